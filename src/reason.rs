@@ -82,6 +82,8 @@ reasons! {
         "The queue does not exist." => "Create it, or fix the name.";
     TopicNotFound = "TOPIC_NOT_FOUND", NotFound, None, ["topic"],
         "The topic does not exist." => "Create it, or fix the name.";
+    ScheduleNotFound = "SCHEDULE_NOT_FOUND", NotFound, None, ["schedule"],
+        "The schedule does not exist." => "Create it, or fix the name.";
     BindingNotFound = "BINDING_NOT_FOUND", NotFound, None, ["topic", "queue"],
         "The topic has no such binding." => "List the topic's bindings.";
     TokenNotFound = "TOKEN_NOT_FOUND", NotFound, None, ["token"],
@@ -90,6 +92,8 @@ reasons! {
         "No node has this ID." => "List the nodes with GetCluster.";
     QueueExists = "QUEUE_EXISTS", AlreadyExists, None, ["queue"],
         "The queue exists with different settings." => "Use UpdateQueue.";
+    ScheduleExists = "SCHEDULE_EXISTS", AlreadyExists, None, ["schedule"],
+        "The schedule exists with a different configuration." => "Use UpdateSchedule.";
     PermissionMissing = "PERMISSION_MISSING", PermissionDenied, None, ["permission", "queue", "topic"],
         "The token lacks the permission. If no queue or topic is given, it lacks it on all of them."
             => "Use a token that has it.";
@@ -123,6 +127,8 @@ reasons! {
         "The caller has used its share of queues." => "Delete some, or raise `memory`.";
     TooManyTopics = "TOO_MANY_TOPICS", ResourceExhausted, None, ["limit", "key"],
         "The caller has used its share of topics and bindings." => "Delete some, or raise `memory`.";
+    TooManySchedules = "TOO_MANY_SCHEDULES", ResourceExhausted, None, ["limit", "key"],
+        "The caller has used its share of schedules." => "Delete some, or raise `memory`.";
     TooManyBindings = "TOO_MANY_BINDINGS", ResourceExhausted, None, ["topic"],
         "The topic has reached its limit of bindings." => "Delete some.";
     TooManyTokens = "TOO_MANY_TOKENS", ResourceExhausted, None, [],
@@ -142,6 +148,10 @@ reasons! {
         "The message has a priority, but the queue is FIFO or BY_KEY." => "Remove the priority.";
     OrderingKeyNotSupported = "ORDERING_KEY_NOT_SUPPORTED", FailedPrecondition, None, ["queue"],
         "The message has an ordering key, but the queue is not BY_KEY." => "Remove the key.";
+    FairnessKeyNotSupported = "FAIRNESS_KEY_NOT_SUPPORTED", FailedPrecondition, None, ["queue"],
+        "The message has a fairness key, but the queue is FIFO or BY_KEY." => "Remove the key.";
+    UpgradeRequired = "UPGRADE_REQUIRED", FailedPrecondition, None, [],
+        "A node of the cluster is too old for this feature." => "Upgrade every node.";
     DeduplicationDisabled = "DEDUPLICATION_DISABLED", FailedPrecondition, None, ["queue"],
         "The message has a `deduplication_id`, but the queue has no deduplication window."
         => "Set `deduplication_window`.";

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bbq_engine::PriorResult;
 use bbq_types::{ClockOffset, Command, Duration, Timestamp};
 
-use super::admin::explain::explain;
+use super::admin::explain::{explain, explain_route, unroutable_topics};
 use super::admin::{peek, tokens, topics};
 use super::batch::{Batch, CHUNK_MESSAGES, Stage, prepare_response};
 use super::dispatch::streams::{self, Streams};
@@ -28,7 +28,7 @@ use super::publish::Publisher;
 use super::settings::BrokerSettings;
 use super::state::State;
 use super::types::PublishCall;
-use super::{admin, dispatch, leases};
+use super::{admin, cron, dispatch, leases};
 use crate::limits::{CallerName, Permit};
 use crate::raft::PeerDiskSpace;
 use crate::raft::replica::Replica;
@@ -81,6 +81,10 @@ impl Coordinator {
         self.state.set_peer_disk_space(peer_disk_space, quorum_free);
     }
 
+    pub(crate) fn set_feature_version(&mut self, version: u32) {
+        self.state.set_feature_version(version);
+    }
+
     /// Sets the cluster id that backups record.
     pub(crate) fn set_cluster_id(&mut self, cluster_id: u64) {
         self.backups.set_cluster_id(cluster_id);
@@ -93,6 +97,7 @@ impl Coordinator {
         self.state.apply(batch, Command::StartEpoch { limit: CHUNK_MESSAGES, grace });
         self.state.build_derived_state();
         self.pager.start(&self.state);
+        cron::start(&mut self.state);
     }
 
     /// Fails every consumer with `error`, and gives up the replica.
@@ -121,6 +126,8 @@ impl Coordinator {
             streams::next_deadline(state),
             self.streams.next_admission(),
             pager.next_deadline(state),
+            state.schedule().next_deadline(),
+            cron::next_deadline(state),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -140,6 +147,8 @@ impl Coordinator {
         streams::release_old_sessions(state, batch);
         self.pager.fire_timers(state, batch);
         self.expiry.expire_due(state, batch);
+        state.schedule_mut().fire_timers(batch.now);
+        cron::fire_due(state, batch);
     }
 
     /// Whether the inbox has a request, or a publish that may be admitted.
@@ -213,7 +222,7 @@ impl Coordinator {
                 self.streams.open(state, batch, &queue, caller, lease_owner, &options),
             ),
             Request::Receive { queue, lease_owner, options, reply } => {
-                match self.streams.start_receive(state, &queue, caller, lease_owner, &options, reply) {
+                match self.streams.start_receive(state, batch.now, &queue, caller, lease_owner, &options, reply) {
                     Some(rejection) => rejection,
                     None => return,
                 }
@@ -252,8 +261,19 @@ impl Coordinator {
                 prepare_response(reply, admin::promote_messages(state, batch, &queue, sequences))
             }
             Request::Explain { queue, message, reply } => {
-                prepare_response(reply, explain(state, &queue, message))
+                prepare_response(reply, explain(state, batch.now, &queue, message))
             }
+            Request::ExplainRoute { topic, key, attributes, reply } => prepare_response(reply, explain_route(state, &topic, &key, attributes)),
+            Request::UnroutableTopics { queue, reply } => prepare_response(reply, unroutable_topics(state, &queue)),
+            Request::Consumers { queue, after, count, reply } => prepare_response(reply, admin::consumers::list(state, queue.as_ref(), after.as_ref(), count)),
+            Request::History { queues, reply } => prepare_response(reply, Ok(state.usage().history(batch.now, queues.as_deref()))),
+            Request::PeekFailed { queue, page_request, bytes, reply } => {
+                peek::plan_for_queue(state, &queue, reply, |store, queue| peek::plan_failed(store, queue, &page_request, bytes))
+            }
+            Request::PutSchedule { name, spec, replaces, mode, reply } => prepare_response(reply, cron::put(state, batch, caller, (name, spec), replaces.as_ref(), mode)),
+            Request::ShowSchedule { name, reply } => prepare_response(reply, cron::show(state, &name)),
+            Request::ListSchedules { page_request, queue, reply } => prepare_response(reply, Ok(cron::list(state, &page_request, queue.as_ref()))),
+            Request::DeleteSchedule { name, queue, reply } => prepare_response(reply, cron::delete(state, batch, name, &queue)),
             Request::Leases { queue, page_request, reply } => prepare_response(
                 reply,
                 state.queue_by_name(&queue).map(|queue| peek::list_leases(queue, &page_request)),

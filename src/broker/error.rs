@@ -187,9 +187,22 @@ pub enum BrokerError {
     TooManyDelayedRuns { queue: QueueName, share: StateExhausted },
     #[error(
         "queue {0} does not order by key, so an ordering_key has no effect; leave it unset, or use a queue \
-         with ordering BY_KEY"
+         with ordering BY_KEY. To let keys take turns without an order, set fairness_key instead"
     )]
     OrderingKeyNotSupported(QueueName),
+    #[error("queue {0} is ordered, so a fairness_key has no effect; leave it unset, or use an UNORDERED queue")]
+    FairnessKeyNotSupported(QueueName),
+    #[error("schedule {0} does not exist; `bbq schedule list` shows those that do")]
+    NoSchedule(bbq_types::ScheduleName),
+    #[error("schedule {0} already exists with another configuration; update it, or choose another name")]
+    ScheduleExists(bbq_types::ScheduleName),
+    #[error("your fair share has no room for more schedules: {0}; delete some, or raise `memory`")]
+    TooManySchedules(StateExhausted),
+    #[error(
+        "a node of the cluster is too old for rate limits, fairness keys, circuit breakers and schedules; \
+         upgrade every node first (`bbq cluster status` shows their versions)"
+    )]
+    UpgradeRequired,
     #[error(
         "queue {queue}: your fair share has no room for more deduplication ids: {share}; publish without an \
          id, wait until some expire, shorten the queue's window, or raise `memory`"

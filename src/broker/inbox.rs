@@ -13,12 +13,15 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bbq_store::{Backup, ReadError};
 use bbq_types::{
-    Content, FairShare, IdempotencyKey, LeaseOwnerId, Published, QueueName, QueueSettings, Receipt,
+    PackedAttributes, QueueId, RoutingKey, ScheduleName, Content, FairShare, IdempotencyKey, LeaseOwnerId, Published, QueueName, QueueSettings, Receipt,
     ReceiptFailure, Sequence, SmallList, Timestamp, TokenChange, TokenRows, TopicName,
 };
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
-use super::admin::explain::{BlockedReason, ExplainTarget};
+use super::admin::consumers::{ConsumerPosition, ConsumerView};
+use super::admin::explain::{BlockedReason, ExplainTarget, RouteExplanation, UnroutableTopic};
+use super::cron::{CronSchedule, NamedSchedule, ScheduleSpec};
+use super::history::StatsHistory;
 use super::admin::peek::first_ready_at;
 use super::batch::{Batch, prepare_response};
 use super::clock::ClockView;
@@ -159,6 +162,22 @@ requests! {
 
     /// Explains why a message or, given `None`, the whole queue is not being delivered.
     Explain => pub fn explain(queue: QueueName, message: Option<ExplainTarget>) -> BlockedReason;
+    /// Finds where a topic would route a message.
+    ExplainRoute => pub fn explain_route(
+        topic: TopicName, key: RoutingKey, attributes: PackedAttributes
+    ) -> RouteExplanation;
+    /// The first topics that a queue is bound to, and that have dropped messages which matched no binding.
+    UnroutableTopics => pub fn unroutable_topics(queue: QueueName) -> Vec<UnroutableTopic>;
+    /// Lists up to `count` consumers of one queue or of all, by queue name.
+    Consumers => pub fn consumers(
+        queue: Option<QueueName>, after: Option<ConsumerPosition>, count: usize
+    ) -> Vec<ConsumerView>;
+    /// Returns the last hour of `queues`, which must be sorted, or of all queues.
+    History => pub fn history(queues: Option<Vec<QueueId>>) -> StatsHistory;
+    /// Like [`peek`](Self::peek), for the messages that have failed or died and are not leased.
+    PeekFailed => pub fn peek_failed(
+        queue: QueueName, page_request: PageRequest<Sequence>, bytes: usize
+    ) -> Page<PeekedMessage, Sequence>;
     /// Lists leases in sequence order. A page may be short, or even empty, without being the last.
     Leases => pub fn leases(
         queue: QueueName, page_request: PageRequest<Sequence>
@@ -185,6 +204,19 @@ requests! {
     /// Lists topics in name order.
     ListTopics => pub fn topics(page_request: PageRequest<String>) -> Page<TopicView, TopicName>;
 
+    /// Creates a schedule, or changes one whose configuration is `replaces`. Fails if it has another.
+    PutSchedule => pub fn put_schedule(
+        name: ScheduleName, spec: ScheduleSpec, replaces: Option<ScheduleSpec>, mode: RunMode
+    ) -> CronSchedule;
+    /// Returns a schedule. Fails if it does not exist.
+    ShowSchedule => pub fn schedule(name: ScheduleName) -> CronSchedule;
+    /// Lists the schedules of one queue or of all, in name order.
+    ListSchedules => pub fn schedules(
+        page_request: PageRequest<String>, queue: Option<QueueName>
+    ) -> Page<NamedSchedule, ScheduleName>;
+    /// Deletes a schedule. Fails unless it publishes to `queue`.
+    DeleteSchedule => pub fn delete_schedule(name: ScheduleName, queue: QueueName) -> ();
+
     /// Writes and deletes access tokens atomically. When it returns, [`tokens`](Self::tokens) has the change.
     ChangeTokens => pub fn change_tokens(changes: Vec<TokenChange>) -> ();
 
@@ -201,7 +233,7 @@ requests! {
 
 impl Request {
     fn reads_messages(&self) -> bool {
-        matches!(self, Self::Peek { .. } | Self::Find { .. } | Self::Oldest { .. })
+        matches!(self, Self::Peek { .. } | Self::PeekFailed { .. } | Self::Find { .. } | Self::Oldest { .. })
     }
 }
 

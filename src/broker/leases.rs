@@ -51,7 +51,7 @@ pub(crate) fn settle(
         let settled = (requested - rejected.len()) as u64;
         metrics::counter!("bbq_messages_settled_total", "outcome" => label).increment(settled);
         if is_ack {
-            state.activity_mut(id).acked += settled;
+            state.activity_mut(id).record_acks(settled);
         }
         failures = rejected;
     }

@@ -3,8 +3,8 @@
 //! Calls enter through a [`Handle`] (`inbox`). The `task` passes them to the `coordinator`, which decides
 //! without I/O and fills a `batch` by applying commands to the `state`. The task appends the batch as one log
 //! entry and fills the next one while the first is being committed, which amounts to group commit. The
-//! features are in `publish`, `dispatch`, `leases`, `paging`, `admin` and `maintenance`. In a cluster, `node`
-//! runs a broker whenever this node is the leader.
+//! features are in `publish`, `dispatch`, `leases`, `paging`, `cron`, `admin` and `maintenance`. In a cluster,
+//! `node` runs a broker whenever this node is the leader.
 //!
 //! Invariants:
 //! - No response or delivery is sent before its entry is committed. The one exception is the response to a
@@ -24,6 +24,7 @@ mod admin;
 mod batch;
 mod clock;
 mod coordinator;
+mod cron;
 mod disk_share;
 mod dispatch;
 mod error;
@@ -31,6 +32,7 @@ mod events;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
 mod gauges;
+mod history;
 mod inbox;
 mod leases;
 mod maintenance;
@@ -48,7 +50,10 @@ mod task;
 mod types;
 mod usage;
 
-pub use admin::explain::{BlockedReason, DelayCause, ExplainTarget};
+pub use admin::consumers::{ConsumerPosition, ConsumerView};
+pub use admin::explain::{BlockedReason, DelayCause, ExplainTarget, RouteExplanation, UnroutableTopic};
+pub use cron::{CronSchedule, MissedPolicy, NamedSchedule, ScheduleSpec, Timetable, TimetableError};
+pub use history::{HISTORY_INTERVAL, HistoryPoint, StatsHistory};
 pub use bbq_engine::Depth;
 pub use bbq_store::Backup;
 pub use bbq_types::Credit;
@@ -74,7 +79,7 @@ pub use stats::{QueueMetrics, Stats, StatsRow, Watch};
 pub use task::{Broker, refresh_oldest_message_times, start, start_with_clock};
 pub use types::{
     ConsumerOptions, Disconnect, FailedReceipt, IfMissing, LeaseView, MessageMove, MessageState, MoveResult,
-    NamedBinding, Page, PageRequest, Part, PartResult, Patch, PeekedMessage, Precondition, QueueView,
+    NamedBinding, Page, PageRequest, Part, PartResult, Patch, PeekedMessage, Precondition, CircuitView, QueueView,
     Receipts, Routed, RunMode, SelectedMessage, Settlement, Submission, Target, TopicResult, TopicView,
     UpdatedQueue, Waiting,
 };

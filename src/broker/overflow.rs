@@ -319,7 +319,7 @@ impl Trimmer {
 
 /// The page whose ready messages are dropped first among those of `priority`.
 fn first_ready_page(queue: &Queue, priority: Priority) -> Option<&PageRecord> {
-    let classes = [ReadyClass::Requeued, ReadyClass::Suspect, ReadyClass::Retry];
+    let classes = [ReadyClass::Requeued, ReadyClass::Suspect, ReadyClass::Retry, ReadyClass::Keyed];
     classes.into_iter().find_map(|class| queue.ready_pages(Lane { priority, class }).next())
 }
 

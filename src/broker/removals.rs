@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use bbq_types::{Duration, QueueName, Timestamp, TopicName};
+use bbq_types::{CircuitState, RoutingKey, Duration, QueueName, Timestamp, TopicName};
 
 /// The counter for the whole node. Unlike the per-queue counters, it ignores `broker.queues_in_metrics`.
 const TOTAL_METRIC: &str = "bbq_messages_dropped_total";
@@ -76,8 +76,9 @@ impl Dropped {
 
 /// Counts and logs removals.
 pub(crate) struct RemovalLog {
-    /// For each topic, the number of messages that matched no binding since this node became leader.
-    unroutable: HashMap<TopicName, u64>,
+    /// For each topic, the number of messages that matched no binding since this node became leader, and the
+    /// routing key of the last.
+    unroutable: HashMap<TopicName, (u64, String)>,
     warnings: WarningLimiter,
 }
 
@@ -110,8 +111,9 @@ impl RemovalLog {
     }
 
     /// Records that `messages` were published to `topic` and matched no binding.
-    pub(crate) fn record_unroutable(&mut self, now: Timestamp, topic: &TopicName, messages: u64) {
-        let total = self.unroutable.entry(topic.clone()).or_default();
+    pub(crate) fn record_unroutable(&mut self, now: Timestamp, topic: &TopicName, key: &RoutingKey, messages: u64) {
+        let (total, last_key) = self.unroutable.entry(topic.clone()).or_default();
+        key.as_str().clone_into(last_key);
         *total += messages;
         metrics::counter!(TOTAL_METRIC, "reason" => UNROUTABLE).increment(messages);
         if self.warnings.allows(now, UNROUTABLE, topic.as_str()) {
@@ -123,7 +125,23 @@ impl RemovalLog {
     }
 
     pub(crate) fn unroutable(&self, topic: &TopicName) -> u64 {
-        self.unroutable.get(topic).copied().unwrap_or(0)
+        self.unroutable.get(topic).map_or(0, |&(total, _)| total)
+    }
+
+    /// The routing key of the last message that matched no binding of `topic`.
+    pub(crate) fn last_unroutable_key(&self, topic: &TopicName) -> Option<&str> {
+        self.unroutable.get(topic).map(|(_, key)| key.as_str())
+    }
+
+    /// Logs that the circuit of `queue` has opened or closed.
+    pub(crate) fn record_circuit_change(&mut self, now: Timestamp, queue: &QueueName, circuit: CircuitState) {
+        if circuit != CircuitState::Open {
+            if self.warnings.allows(now, "circuit closed", queue.as_str()) {
+                tracing::info!(%queue, "the circuit has closed: a message was acked");
+            }
+        } else if self.warnings.allows(now, "circuit opened", queue.as_str()) {
+            tracing::warn!(%queue, "the circuit has opened, so only probes are delivered; `bbq failures` shows the errors");
+        }
     }
 
     pub(crate) fn remove_topic(&mut self, topic: &TopicName) {

@@ -5,7 +5,7 @@
 //! state is kept in memory, and on *blocked* messages, which wait behind an earlier message with the same
 //! ordering key. Scheduling a queue that turns out to have no work is harmless.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound;
 
 use bbq_types::{Lane, QueueId, Timestamp};
@@ -24,6 +24,10 @@ pub(crate) struct Schedule {
     /// Queues to dispatch at the next checkpoint tick, because one of their consumers is suspended after a
     /// lease expired. See `dispatch::ring`.
     awaiting_tick: BTreeSet<QueueId>,
+    /// Queues that their rate limit or open circuit holds back, by the time at which that ends.
+    throttled: BTreeSet<(Timestamp, QueueId)>,
+    /// The time of each queue in `throttled`.
+    throttled_until: HashMap<QueueId, Timestamp>,
     /// Queues that cannot lease until a checkpoint has flushed the memtable.
     awaiting_checkpoint: BTreeSet<QueueId>,
     /// Queues that have used up their share of the memory for tracked messages.
@@ -52,6 +56,31 @@ impl Schedule {
 
     pub(crate) fn schedule_dispatch_after_checkpoint(&mut self, queue: QueueId) {
         self.awaiting_checkpoint.insert(queue);
+    }
+
+    /// Schedules a queue for `at`, instead of any time given earlier. `None` only cancels that.
+    pub(crate) fn schedule_dispatch_at(&mut self, queue: QueueId, at: Option<Timestamp>) {
+        if !self.throttled.is_empty()
+            && let Some(old) = self.throttled_until.remove(&queue)
+        {
+            self.throttled.remove(&(old, queue));
+        }
+        if let Some(at) = at {
+            self.throttled_until.insert(queue, at);
+            self.throttled.insert((at, queue));
+        }
+    }
+
+    /// When [`Self::fire_timers`] next has work.
+    pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
+        self.throttled.first().map(|&(at, _)| at)
+    }
+
+    pub(crate) fn fire_timers(&mut self, now: Timestamp) {
+        while let Some(&(_, queue)) = self.throttled.first().filter(|&&(at, _)| at <= now) {
+            self.schedule_dispatch_at(queue, None);
+            self.schedule_dispatch(queue);
+        }
     }
 
     pub(crate) fn on_tick(&mut self) {

@@ -7,18 +7,19 @@
 use bbq_engine::{Effects, Engine, Outcome, Queue};
 use bbq_store::{DiskSpace, Lookup, Store};
 use bbq_types::{
-    Change, Command, DeliveryStatus, QueueId, QueueName, RETAINED_BYTES_MAX, Sequence, SubQueueId, Timestamp,
+    Change, CircuitState, Command, DeliveryStatus, QueueId, QueueName, RETAINED_BYTES_MAX, Sequence, SubQueueId, Timestamp,
     TopicName,
 };
 
 use super::batch::Batch;
+use super::cron::CronIndex;
 use super::disk_share::DiskShares;
 use super::dispatch::consumers::Consumers;
 use super::error::{BrokerError, Stopped};
 use super::events::{ReadKind, ReadResult};
 use super::maintenance::stalled::StalledQueues;
 use super::overflow::PendingDrops;
-use super::paging::Pins;
+use super::paging::{self, Pins};
 use super::removals::{RemovalLog, RemovalReason};
 use super::schedule::Schedule;
 use super::settings::BrokerSettings;
@@ -26,7 +27,7 @@ use super::state_share::{StateExhausted, StateShare};
 use super::types::{IfMissing, Precondition, QueueView};
 use super::usage::{Activity, RemainingCapacity, Usage};
 use crate::limits::CallerName;
-use crate::raft::PeerDiskSpace;
+use crate::raft::{FEATURE_VERSION, FLOW_CONTROL_VERSION, PeerDiskSpace};
 use crate::raft::replica::Replica;
 
 /// The state that the [`Coordinator`](super::coordinator::Coordinator)'s components share.
@@ -40,6 +41,9 @@ pub(crate) struct State {
     pending_drops: PendingDrops,
     pins: Pins,
     stalled: StalledQueues,
+    cron: CronIndex,
+    /// The feature version that every node supports.
+    feature_version: u32,
     peer_disk_space: PeerDiskSpace,
     /// The free bytes that a majority of the voters has. `None` on a standalone server, or while unknown.
     quorum_disk_free: Option<u64>,
@@ -57,6 +61,8 @@ impl State {
             pending_drops: PendingDrops::default(),
             pins: Pins::default(),
             stalled: StalledQueues::default(),
+            cron: CronIndex::default(),
+            feature_version: FEATURE_VERSION,
             peer_disk_space: PeerDiskSpace::NoAlternative,
             quorum_disk_free: None,
         }
@@ -97,6 +103,7 @@ impl State {
             self.track_limits(change);
         }
         effects.queues_with_ended_delays.iter().for_each(|&queue| self.schedule.schedule_dispatch(queue));
+        effects.circuit_changes.iter().for_each(|&(queue, circuit)| self.on_circuit_changed(batch.now, queue, circuit));
         let memory = self.engine().memory();
         // A nack can grow the total, and yet free a consumer's share: its message can be paged out.
         if memory.total() < memory_before.total()
@@ -110,6 +117,29 @@ impl State {
         }
         self.replica.store_changes(effects.changes);
         outcome
+    }
+
+    fn on_circuit_changed(&mut self, now: Timestamp, id: QueueId, circuit: CircuitState) {
+        let Some(queue) = self.replica.engine.queue(id) else { return };
+        self.usage.activity_mut(id).circuit_openings += u64::from(circuit == CircuitState::Open);
+        self.removals.record_circuit_change(now, &queue.record().name, circuit);
+    }
+
+    /// Fails while a node of the cluster could not apply the commands for flow control and schedules.
+    pub(crate) fn check_flow_control_supported(&self) -> Result<(), BrokerError> {
+        if self.feature_version >= FLOW_CONTROL_VERSION { Ok(()) } else { Err(BrokerError::UpgradeRequired) }
+    }
+
+    pub(crate) fn set_feature_version(&mut self, version: u32) {
+        self.feature_version = version;
+    }
+
+    pub(crate) fn cron(&self) -> &CronIndex {
+        &self.cron
+    }
+
+    pub(crate) fn cron_mut(&mut self) -> &mut CronIndex {
+        &mut self.cron
     }
 
     /// Pages out those of `sequences` that no waiting call has pinned.
@@ -135,9 +165,9 @@ impl State {
     }
 
     /// Counts and logs that `messages` matched no binding of `topic`.
-    pub(crate) fn record_unroutable(&mut self, now: Timestamp, topic: &TopicName, messages: u64) {
+    pub(crate) fn record_unroutable(&mut self, now: Timestamp, topic: &TopicName, key: &bbq_types::RoutingKey, messages: u64) {
         if messages > 0 {
-            self.removals.record_unroutable(now, topic, messages);
+            self.removals.record_unroutable(now, topic, key, messages);
         }
     }
 
@@ -194,10 +224,11 @@ impl State {
     }
 
     /// Handles a message that was removed or marked dead. That may allow the next delivery in a parked or
-    /// ordered queue, or if it was the last lease of a single active consumer from before a restart.
+    /// ordered queue, in one with flow control, or if it was the last lease of a single active consumer
+    /// from before a restart.
     fn on_message_removed_or_dead(&mut self, queue: QueueId) {
         let was_parked = self.schedule.on_tracked_capacity_freed(queue);
-        let may_have_waited = |queue: &Queue| queue.is_ordered() || queue.settings().single_active_consumer;
+        let may_have_waited = |queue: &Queue| queue.is_ordered() || queue.settings().single_active_consumer || queue.settings().has_flow_control();
         if was_parked || self.engine().queue(queue).is_some_and(may_have_waited) {
             self.schedule.schedule_dispatch(queue);
         }
@@ -205,6 +236,7 @@ impl State {
 
     /// Builds the derived state for the queues that exist when the broker starts.
     pub(crate) fn build_derived_state(&mut self) {
+        self.usage.start_history(self.replica.engine.record().now);
         for queue in self.replica.engine.queues() {
             let id = queue.record().id;
             self.usage.add_existing_queue(&self.replica.engine, queue);
@@ -249,7 +281,9 @@ impl State {
 
     /// How many more of a queue's messages may become tracked or blocked.
     pub(crate) fn remaining_capacity(&self, id: QueueId) -> RemainingCapacity {
-        self.usage.remaining_capacity(self.engine(), id, self.consumers.caller_of(id))
+        let capacity = self.usage.remaining_capacity(self.engine(), id, self.consumers.caller_of(id));
+        let has_room = self.usage.has_room_for_pages(self.engine(), id);
+        RemainingCapacity { backlog_messages: if has_room { paging::room_in_messages(self) } else { 0 }, ..capacity }
     }
 
     /// See [`Usage::tombstone_capacity`].
@@ -379,6 +413,7 @@ impl State {
             consumers,
             activity,
             is_dead_letter_queue: self.engine().is_dead_letter_queue(queue),
+            waiting_keys: queue.backlog_count() as u64,
         }
     }
 

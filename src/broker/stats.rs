@@ -27,6 +27,7 @@ use super::clock::ClockView;
 use super::error::BrokerError;
 use super::removals::{RemovalReason, UNROUTABLE};
 use super::state::State;
+use super::types::CircuitView;
 use super::usage::Activity;
 
 /// The minimum time between the starts of two snapshots, and hence the shortest watch interval.
@@ -63,6 +64,9 @@ pub struct StatsRow {
     /// message, or if it has to be read from disk.
     pub oldest: Option<Timestamp>,
     pub activity: Activity,
+    pub circuit: Option<CircuitView>,
+    /// The number of backlogs of fairness keys.
+    pub waiting_keys: u64,
 }
 
 impl StatsRow {
@@ -77,6 +81,8 @@ impl StatsRow {
             consumers: state.consumers().count(record.id),
             oldest: oldest_publish_time(queue, state.store(), state.engine().record().now),
             activity: state.usage().activity(record.id),
+            circuit: CircuitView::of(record),
+            waiting_keys: queue.backlog_count() as u64,
         }
     }
 }
@@ -273,6 +279,8 @@ pub(super) struct MetricsSnapshot {
     topics: Arc<[(TopicName, u64)]>,
     /// The token names with the largest backlogs, each with the size of its backlog and its share.
     backlogs: Arc<[(PublisherName, u64, u64)]>,
+    /// The number of schedules, and of those that cannot publish.
+    schedules: (u64, u64),
 }
 
 /// The metrics of one queue.
@@ -282,6 +290,8 @@ pub(super) struct QueueRow {
     is_dead_letter_queue: bool,
     /// The used fraction of the queue's limits; `None` if the queue has no limits or uses DROP_OLDEST.
     limit_used_ratio: Option<f64>,
+    /// In messages per second.
+    rate_limit: Option<f64>,
     head: Option<HeadFingerprint>,
 }
 
@@ -303,7 +313,7 @@ struct HeadTime {
 /// A metric, as (name, Prometheus type, help text, function that computes the value).
 type Metric = (&'static str, &'static str, &'static str, fn(&QueueRow) -> Option<f64>);
 
-const METRICS: [Metric; 14] = [
+const METRICS: [Metric; 19] = [
     ("ready", "gauge", "Messages ready for delivery", |row| to_sample(row.stats.depth.ready)),
     ("delayed", "gauge", "Messages waiting for a delay to end", |row| to_sample(row.stats.depth.delayed)),
     ("blocked", "gauge", "Messages blocked by their ordering key", |row| to_sample(row.stats.depth.blocked)),
@@ -321,6 +331,15 @@ const METRICS: [Metric; 14] = [
         to_sample(row.stats.activity.redelivered)
     }),
     ("acked_total", "counter", "Messages that were acked", |row| to_sample(row.stats.activity.acked)),
+    ("failed_total", "counter", "Attempts that failed", |row| to_sample(row.stats.activity.failed)),
+    ("waiting_keys", "gauge", "Fairness keys that wait for their turn", |row| to_sample(row.stats.waiting_keys)),
+    ("rate_limit", "gauge", "The rate limit, in messages per second", |row| row.rate_limit),
+    ("circuit_open", "gauge", "1 from the opening of the circuit to the next ack", |row| {
+        to_sample(row.stats.circuit?.circuit.open.is_some().into())
+    }),
+    ("circuit_openings_total", "counter", "Times that the circuit opened", |row| {
+        row.stats.circuit.and(to_sample(row.stats.activity.circuit_openings))
+    }),
     ("dead_lettered_total", "counter", "Messages moved to the dead-letter queue", |row| {
         to_sample(row.stats.activity.dead_lettered)
     }),
@@ -344,7 +363,7 @@ impl QueueMetrics {
     /// Renders the metrics in the Prometheus text format.
     #[must_use]
     pub fn text(&self) -> String {
-        let MetricsSnapshot { queues: snapshot, topics, backlogs } = self.snapshot.borrow().clone();
+        let MetricsSnapshot { queues: snapshot, topics, backlogs, schedules } = self.snapshot.borrow().clone();
         let mut text = String::new();
         for (metric, kind, help, value) in METRICS {
             let values = snapshot.iter().filter_map(|row| Some((row, value(row)?)));
@@ -356,6 +375,10 @@ impl QueueMetrics {
         write_metric(&mut text, "oldest_message_age_seconds", "gauge", help, ages);
         write_removal_metrics(&mut text, &snapshot, &topics);
         write_disk_share_metrics(&mut text, &backlogs);
+        let schedules = [("bbq_schedules", "Cron schedules", schedules.0), ("bbq_schedules_blocked", "Schedules whose latest time could not publish", schedules.1)];
+        for (metric, help, value) in schedules {
+            let _ = writeln!(text, "# HELP {metric} {help}\n# TYPE {metric} gauge\n{metric} {value}");
+        }
         text
     }
 
@@ -471,12 +494,13 @@ pub(super) fn publish_metrics(state: &State, sender: &QueueMetricsSender) {
         stats: StatsRow::new(state, queue),
         is_dead_letter_queue: engine.is_dead_letter_queue(queue),
         limit_used_ratio: limit_used_ratio(queue),
+        rate_limit: queue.settings().rate_limit.map(|limit| f64::from(limit.messages) / Duration::from(limit.period).as_secs_f64()),
         head: head_fingerprint(queue),
     });
     let topics = engine.topics_from("").take(state.settings().queues_in_metrics);
     let topics = topics.map(|(name, _)| (name.clone(), state.removals().unroutable(name)));
     let backlogs = state.disk_shares().largest(TOKENS_IN_METRICS).into();
-    sender.send_replace(MetricsSnapshot { queues: rows.collect(), topics: topics.collect(), backlogs });
+    sender.send_replace(MetricsSnapshot { queues: rows.collect(), topics: topics.collect(), backlogs, schedules: state.cron().counts() });
 }
 
 /// Clears the metrics after losing leadership, because the new leader reports them.

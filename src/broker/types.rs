@@ -70,6 +70,23 @@ pub struct QueueView {
     pub activity: Activity,
     /// Whether the server created the queue for dead letters, or another queue names it for that.
     pub is_dead_letter_queue: bool,
+    /// The number of backlogs of fairness keys.
+    pub waiting_keys: u64,
+}
+
+/// A queue's circuit breaker, with the state that it had at its last change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CircuitView {
+    pub breaker: bbq_types::CircuitBreaker,
+    pub circuit: bbq_types::Circuit,
+}
+
+impl CircuitView {
+    /// `None` if the queue has no circuit breaker.
+    #[must_use]
+    pub fn of(record: &QueueRecord) -> Option<Self> {
+        Some(Self { breaker: record.settings.circuit_breaker?, circuit: record.circuit })
+    }
 }
 
 /// The result of an update.

@@ -11,11 +11,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bbq_engine::{
     BLOCKED_BYTES, DEDUPLICATION_ID_BYTES, Deduplicated, Depth, Effects, Engine, Footprint,
-    PAGE_RECORD_BYTES, Queue, TOMBSTONE_BYTES, TRACKED_BYTES, Topic, queue_bytes,
+    PAGE_RECORD_BYTES, Queue, TOMBSTONE_BYTES, TRACKED_BYTES, Topic, queue_bytes, schedule_bytes,
 };
-use bbq_types::{Change, PAGE_ENTRIES_MAX, QueueId, TopicName, remaining_queue_share};
+use bbq_types::{Change, PAGE_ENTRIES_MAX, LimitExceeded, QueueId, ScheduleName, Timestamp, TopicName, remaining_queue_share};
 
 use super::error::BrokerError;
+use super::history::{Counts, History, StatsHistory};
 use super::removals::Dropped;
 use super::settings::BrokerSettings;
 use super::state_share::{StateExhausted, StateShare};
@@ -45,6 +46,8 @@ pub(crate) struct Usage {
 pub struct RemainingCapacity {
     pub tracked_messages: u64,
     pub blocked_messages: u64,
+    /// How many more messages may join the backlogs of fairness keys before the pager has caught up.
+    pub backlog_messages: u64,
 }
 
 /// A queue's message counters since this node became leader, or since the queue was created.
@@ -61,6 +64,27 @@ pub struct Activity {
     pub dead_lettered: u64,
     /// Messages removed without an ack, because a setting asked for it.
     pub dropped: Dropped,
+    /// Attempts that failed, whether or not they counted.
+    pub failed: u64,
+    pub failed_since_ack: u64,
+    pub circuit_openings: u64,
+    /// The size in bytes of the last publish that `max_bytes` rejected.
+    pub rejected_bytes: u64,
+}
+
+impl Activity {
+    pub(crate) fn record_acks(&mut self, count: u64) {
+        self.acked += count;
+        if count > 0 {
+            self.failed_since_ack = 0;
+        }
+    }
+
+    pub(crate) fn record_rejection(&mut self, exceeded: LimitExceeded) {
+        if exceeded.unit == bbq_types::LimitUnit::Bytes && exceeded.incoming <= exceeded.limit {
+            self.rejected_bytes = exceeded.incoming;
+        }
+    }
 }
 
 impl Usage {
@@ -102,6 +126,11 @@ impl Usage {
             }
             self.callers.record_change(change, publisher);
         }
+        for failures in effects.failures.chunk_by(|a, b| a == b) {
+            let activity = self.activity_mut(failures[0]);
+            activity.failed += failures.len() as u64;
+            activity.failed_since_ack += failures.len() as u64;
+        }
         effects.queues_with_ended_delays.iter().for_each(|&queue| self.totals.mark_changed(queue));
         for &queue in &effects.queues_with_pruned_ids {
             self.callers.record_pruning(engine, queue);
@@ -111,7 +140,7 @@ impl Usage {
     /// Starts counting a queue that existed before this node became leader.
     pub(crate) fn add_existing_queue(&mut self, engine: &Engine, queue: &Queue) {
         let record = queue.record();
-        self.totals.mark_changed(record.id);
+        self.totals.recount(record.id, Some(queue.depth()), Activity::default());
         self.namespaces.add_queue(engine, record.id);
     }
 
@@ -135,6 +164,29 @@ impl Usage {
     pub(crate) fn refresh_topic(&mut self, engine: &Engine, topic: &TopicName, caller: &CallerName) {
         let bytes = engine.topic(topic).map_or(0, Topic::memory_bytes);
         self.callers.topics.set(topic.clone(), bytes, || caller.clone());
+    }
+
+    /// Recounts a schedule, which is charged to `owner` unless already charged to someone.
+    pub(crate) fn refresh_schedule(&mut self, engine: &Engine, name: &ScheduleName, owner: &CallerName) {
+        let bytes = engine.schedule(name).map_or(0, |row| schedule_bytes(name, row));
+        self.callers.schedules.set(name.clone(), bytes, || owner.clone());
+    }
+
+    /// Whether a queue's share has room for the record of another page.
+    pub(crate) fn has_room_for_pages(&self, engine: &Engine, id: QueueId) -> bool {
+        let own = self.callers.pages.caller_of(&id).map_or(0, |caller| self.callers.pages.held_by(caller));
+        remaining_queue_share(self.share(engine).pages_remaining(own), own) >= PAGE_RECORD_BYTES
+    }
+
+    pub(crate) fn start_history(&mut self, now: Timestamp) {
+        self.totals.history = History::starting_at(now);
+    }
+
+    /// The last hour of `queues`, which must be sorted, or of all queues.
+    pub(crate) fn history(&self, now: Timestamp, queues: Option<&[QueueId]>) -> StatsHistory {
+        let depth_of = |id| self.totals.counted.get(id).map_or(0, |counted| counted.depth.messages());
+        let depth = queues.map_or(self.totals.sum.messages(), |queues| queues.iter().map(depth_of).sum());
+        self.totals.history.read(now, queues, depth)
     }
 
     pub(crate) fn set_consumer_count(&mut self, consumers: usize) {
@@ -186,6 +238,7 @@ impl Usage {
         RemainingCapacity {
             tracked_messages: tracked_messages.max(holds_none.into()),
             blocked_messages: blocked_bytes.div_ceil(BLOCKED_BYTES),
+            backlog_messages: 0,
         }
     }
 
@@ -354,18 +407,28 @@ impl Usage {
 
     /// Runs one step of the refresh in progress, if any. Returns whether that step completed it.
     pub(crate) fn refresh_totals(&mut self, engine: &Engine) -> bool {
-        self.totals.is_refreshing && self.totals.refresh(engine)
+        self.totals.is_refreshing && self.totals.refresh(engine, &self.activity)
     }
 }
 
-/// The sum of all queues' depths. A refresh visits only the queues that changed since the previous one.
+/// A queue as last added to [`DepthTotals`].
+#[derive(Clone, Copy, Debug, Default)]
+struct Counted {
+    depth: Depth,
+    published: u64,
+    acked: u64,
+    failed: u64,
+}
+
+/// The sum of all queues' depths, and their history. A refresh visits only the queues that changed since the
+/// previous one.
 #[derive(Debug, Default)]
 struct DepthTotals {
     changed: BTreeSet<QueueId>,
     /// The queue that was last marked as changed. Saves a set lookup if the next change is to the same queue.
     last_changed: Option<QueueId>,
-    /// Each queue's depth as last added to `sum`.
-    depths: HashMap<QueueId, Depth>,
+    counted: HashMap<QueueId, Counted>,
+    history: History,
     sum: Depth,
     is_refreshing: bool,
 }
@@ -378,17 +441,29 @@ impl DepthTotals {
         }
     }
 
+    /// Updates the sum for one queue, and returns what has happened to it. `depth` is `None` if it is deleted.
+    fn recount(&mut self, id: QueueId, depth: Option<Depth>, activity: Activity) -> Counts {
+        let Activity { published, acked, failed, .. } = activity;
+        let new = Counted { depth: depth.unwrap_or_default(), published, acked, failed };
+        let old = if depth.is_some() { self.counted.insert(id, new) } else { self.counted.remove(&id) }.unwrap_or_default();
+        self.sum = self.sum.minus(old.depth).plus(new.depth);
+        let growth = |old: u64, new: u64| u32::try_from(new.saturating_sub(old)).unwrap_or(u32::MAX);
+        let (before, after) = (old.depth.messages(), new.depth.messages());
+        Counts {
+            published: growth(old.published, published),
+            acked: growth(old.acked, acked),
+            failed: growth(old.failed, failed),
+            depth_change: 0_i32.saturating_add_unsigned(growth(before, after)).saturating_sub_unsigned(growth(after, before)),
+        }
+    }
+
     /// Recounts some of the changed queues, and returns whether none are left.
-    fn refresh(&mut self, engine: &Engine) -> bool {
+    fn refresh(&mut self, engine: &Engine, activity: &HashMap<QueueId, Activity>) -> bool {
         self.last_changed = None;
         for _ in 0..QUEUES_PER_STEP {
             let Some(id) = self.changed.pop_first() else { break };
-            let depth = engine.queue(id).map(Queue::depth);
-            let before = match depth {
-                Some(depth) => self.depths.insert(id, depth),
-                None => self.depths.remove(&id),
-            };
-            self.sum = self.sum.minus(before.unwrap_or_default()).plus(depth.unwrap_or_default());
+            let counts = self.recount(id, engine.queue(id).map(Queue::depth), activity.get(&id).copied().unwrap_or_default());
+            self.history.record(engine.record().now, id, counts);
         }
         self.is_refreshing = !self.changed.is_empty();
         !self.is_refreshing

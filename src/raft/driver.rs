@@ -388,6 +388,11 @@ impl RaftDriver {
         self.node.as_ref().map_or(0, |node| node.config().cluster_id)
     }
 
+    /// The feature version that every node supports.
+    pub(crate) fn feature_version(&self) -> u32 {
+        self.node.as_ref().map_or(super::FEATURE_VERSION, |node| node.config().feature_version)
+    }
+
     /// Whether another node votes, and so has the data that this node would need for a repair.
     pub(crate) fn has_other_voters(&self) -> bool {
         self.node.as_ref().is_some_and(|node| node.config().voters.iter().any(|&voter| voter != node.id()))

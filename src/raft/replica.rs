@@ -106,7 +106,8 @@ fn restore_engine(snapshot: Snapshot) -> Engine {
             .with_topics(snapshot.topics, snapshot.bindings)
             .with_transactions(snapshot.transactions)
             .with_producers(snapshot.producers)
-            .with_tokens(snapshot.tokens);
+            .with_tokens(snapshot.tokens)
+            .with_schedules(snapshot.schedules);
     for (queue, sequence, id, at) in drain_and_free(snapshot.deduplication_ids) {
         engine.restore_deduplication_id(queue, sequence, at, id);
     }

@@ -20,17 +20,19 @@ macro_rules! methods {
 }
 
 /// Every RPC, with its required permissions.
-pub(super) const METHODS: [RequiredPermissions; 43] = methods! {
+pub(super) const METHODS: [RequiredPermissions; 53] = methods! {
     "bbq.v1.QueueService":
         PUBLISH { "Publish" }
         CONSUME { "Subscribe" "Receive" "Ack" "Nack" "Extend" }
         PUBLISH_OR_CONSUME { "Transact" };
     "bbq.v1.AdminService":
-        NONE { "GetServer" "GetQueue" "ListQueues" "ListTopics" "WatchStats" }
+        NONE { "GetServer" "GetQueue" "ListQueues" "ListTopics" "WatchStats" "GetStatsHistory" }
         MANAGE {
             "CreateQueue" "UpdateQueue" "DeleteQueue" "PurgeQueue" "PeekMessages" "ListLeases"
             "ExplainDelivery" "DeleteMessages" "PromoteMessages" "RedriveMessages"
             "CreateTopic" "DeleteTopic" "CreateBinding" "DeleteBinding"
+            "ListConsumers" "ListFailures" "RetryFailures" "DeleteFailures"
+            "CreateSchedule" "GetSchedule" "ListSchedules" "UpdateSchedule" "DeleteSchedule"
         }
         ADMIN { "CreateToken" "ListTokens" "RotateToken" "RevokeToken" "Backup" };
     "bbq.v1.ClusterService":
@@ -44,14 +46,15 @@ pub(super) const METHODS: [RequiredPermissions; 43] = methods! {
 pub(super) const BACKUP: &str = "/bbq.v1.AdminService/Backup";
 
 /// The audited RPCs that only read: those that reveal tokens, or a message without consuming it.
-pub(super) const READS: [&str; 3] = [
+pub(super) const READS: [&str; 4] = [
+    "/bbq.v1.AdminService/ListFailures",
     "/bbq.v1.AdminService/PeekMessages",
     "/bbq.v1.AdminService/ExplainDelivery",
     "/bbq.v1.AdminService/ListTokens",
 ];
 
 /// The other audited RPCs: administrative changes, and backups.
-pub(super) const CHANGES: [&str; 19] = [
+pub(super) const CHANGES: [&str; 24] = [
     "/bbq.v1.AdminService/CreateQueue",
     "/bbq.v1.AdminService/UpdateQueue",
     "/bbq.v1.AdminService/DeleteQueue",
@@ -63,6 +66,11 @@ pub(super) const CHANGES: [&str; 19] = [
     "/bbq.v1.AdminService/DeleteTopic",
     "/bbq.v1.AdminService/CreateBinding",
     "/bbq.v1.AdminService/DeleteBinding",
+    "/bbq.v1.AdminService/RetryFailures",
+    "/bbq.v1.AdminService/DeleteFailures",
+    "/bbq.v1.AdminService/CreateSchedule",
+    "/bbq.v1.AdminService/UpdateSchedule",
+    "/bbq.v1.AdminService/DeleteSchedule",
     "/bbq.v1.AdminService/CreateToken",
     "/bbq.v1.AdminService/RotateToken",
     "/bbq.v1.AdminService/RevokeToken",
@@ -100,7 +108,7 @@ mod tests {
 
     #[test]
     fn administrative_calls_are_audited_unless_they_reveal_no_message_and_no_token() {
-        let read_only = ["ListLeases", "GetCluster"];
+        let read_only = ["ListLeases", "ListConsumers", "GetSchedule", "ListSchedules", "GetCluster"];
         for (path, required) in METHODS {
             let is_administrative =
                 [MANAGE, ADMIN].contains(&required) && !read_only.iter().any(|name| path.ends_with(name));

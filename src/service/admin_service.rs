@@ -215,13 +215,17 @@ impl AdminService for Services {
         request: Request<proto::ExplainDeliveryRequest>,
     ) -> Result<Response<proto::ExplainDeliveryResponse>, Status> {
         let (mut services, caller) = self.for_caller(&request)?;
-        let proto::ExplainDeliveryRequest { queue, sequence } = request.into_inner();
+        let request = request.into_inner();
+        if !(request.topic.is_empty() && request.routing_key.is_empty() && request.attributes.is_empty()) {
+            return services.with_read_permit(&caller, services.explain_route(&caller, request)).await;
+        }
+        let proto::ExplainDeliveryRequest { queue, sequence, .. } = request;
         let queue = validate::queue_name("queue", &queue)?;
         services.authorize(&caller, &[Permission::Manage], &queue)?;
         if sequence > 0 {
             caller.audit.set_request(&[audit::sequences(&[sequence])]);
         }
-        services.with_read_permit(&caller, services.explain(queue, sequence)).await
+        services.with_read_permit(&caller, services.explain(&caller, queue, sequence)).await
     }
 
     async fn delete_messages(
@@ -253,6 +257,60 @@ impl AdminService for Services {
             services.with_read_permit(&caller, services.promote_selected(queue, selection)).await?;
         caller.audit.set_result(&format!("messages promoted: {}", response.get_ref().promoted));
         Ok(response)
+    }
+
+    async fn list_consumers(&self, request: Request<proto::ListConsumersRequest>) -> Result<Response<proto::ListConsumersResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        self.page(&caller, LIST_PAGE_BYTES, services.list_visible_consumers(&caller, request.into_inner())).await
+    }
+
+    async fn get_stats_history(&self, request: Request<proto::GetStatsHistoryRequest>) -> Result<Response<proto::GetStatsHistoryResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        self.page(&caller, LIST_PAGE_BYTES, services.stats_history(&caller, &request.get_ref().queue)).await
+    }
+
+    async fn list_failures(&self, request: Request<proto::ListFailuresRequest>) -> Result<Response<proto::ListFailuresResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        self.large_page(&caller, services.group_failures(&caller, request.into_inner())).await
+    }
+
+    async fn retry_failures(&self, request: Request<proto::RetryFailuresRequest>) -> Result<Response<proto::RetryFailuresResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        self.with_read_permit(&caller, services.retry_failed(&caller, request.into_inner())).await
+    }
+
+    async fn delete_failures(&self, request: Request<proto::DeleteFailuresRequest>) -> Result<Response<proto::DeleteFailuresResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        self.with_read_permit(&caller, services.delete_failed(&caller, request.into_inner())).await
+    }
+
+    async fn create_schedule(&self, request: Request<proto::CreateScheduleRequest>) -> Result<Response<proto::CreateScheduleResponse>, Status> {
+        let (mut services, caller) = self.for_caller(&request)?;
+        let schedule = services.add_schedule(&caller, request.into_inner()).await?;
+Ok(Response::new(proto::CreateScheduleResponse { schedule: Some(schedule) }))
+    }
+
+    async fn get_schedule(&self, request: Request<proto::GetScheduleRequest>) -> Result<Response<proto::GetScheduleResponse>, Status> {
+        let (mut services, caller) = self.for_caller(&request)?;
+        let schedule = services.describe_schedule(&caller, &request.get_ref().name).await?;
+Ok(Response::new(proto::GetScheduleResponse { schedule: Some(schedule) }))
+    }
+
+    async fn list_schedules(&self, request: Request<proto::ListSchedulesRequest>) -> Result<Response<proto::ListSchedulesResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        self.large_page(&caller, services.list_visible_schedules(&caller, request.into_inner())).await
+    }
+
+    async fn update_schedule(&self, request: Request<proto::UpdateScheduleRequest>) -> Result<Response<proto::UpdateScheduleResponse>, Status> {
+        let (mut services, caller) = self.for_caller(&request)?;
+        let schedule = services.change_schedule(&caller, request.into_inner()).await?;
+Ok(Response::new(proto::UpdateScheduleResponse { schedule: Some(schedule) }))
+    }
+
+    async fn delete_schedule(&self, request: Request<proto::DeleteScheduleRequest>) -> Result<Response<proto::DeleteScheduleResponse>, Status> {
+        let (mut services, caller) = self.for_caller(&request)?;
+        services.remove_schedule(&caller, &request.get_ref().name).await?;
+Ok(Response::new(proto::DeleteScheduleResponse {}))
     }
 
     async fn create_token(
@@ -424,7 +482,7 @@ impl Services {
 }
 
 /// Converts `validate_only`, and reports it to the audit log together with the requested `settings`.
-fn run_mode(caller: &Caller, validate_only: bool, settings: String) -> RunMode {
+pub(super) fn run_mode(caller: &Caller, validate_only: bool, settings: String) -> RunMode {
     let (mode, mark) = if validate_only { (RunMode::Dry, "validate_only") } else { (RunMode::Real, "") };
     caller.audit.set_request(&[mark.to_owned(), settings]);
     mode

@@ -51,7 +51,7 @@ impl Caller {
 
     /// Records that the call concerns the queue or topic `name`. Fails with `NAMESPACE_MISMATCH` if the call
     /// was routed for another namespace.
-    fn enter(&self, name: &str, namespace: &str) -> Result<(), Status> {
+    pub(super) fn enter(&self, name: &str, namespace: &str) -> Result<(), Status> {
         self.audit.set_object(name);
         match &self.namespace {
             Some(header) if header != namespace => Err(status::namespace_mismatch(name, namespace)),
@@ -99,6 +99,10 @@ impl Caller {
         allows(&*self.principal, &VIEW_PERMISSIONS, queue, origin)
     }
 
+    pub(super) fn can_manage_queue(&self, queue: &QueueName, origin: QueueOrigin) -> bool {
+        allows(&*self.principal, &[Permission::Manage], queue, origin)
+    }
+
     /// Whether the caller may see `queue`, whoever created it.
     pub(super) fn can_see(&self, queue: &QueueName) -> bool {
         [QueueOrigin::User, QueueOrigin::Server].into_iter().all(|origin| self.can_see_queue(queue, origin))
@@ -144,6 +148,16 @@ impl Services {
     ) -> Result<(), Status> {
         caller.enter(queue.as_str(), queue.namespace())?;
         self.authorize_principal(&*caller.principal, any_of, queue, IfMissing::Pass)
+    }
+
+    /// Parses and authorizes the `queue` field of a request in which it may be empty.
+    pub(super) fn authorize_optional(&mut self, caller: &Caller, any_of: &[Permission], queue: &str) -> Result<Option<QueueName>, Status> {
+        if queue.is_empty() {
+            return Ok(None);
+        }
+        let queue = super::validate::queue_name("queue", queue)?;
+        self.authorize(caller, any_of, &queue)?;
+        Ok(Some(queue))
     }
 
     /// Like [`Self::authorize`], for a call that creates `queue` or refers to it before it exists. Only a

@@ -4,11 +4,14 @@
 //!
 //! An explanation is one line. Only that of a single message may go on, with the further lines of a failure.
 
-use bbq_types::{Consumer, Duration, Lease, LeaseOwner, QueueName, Sequence, Timestamp};
+use bbq_types::{Consumer, Duration, Lease, LeaseOwner, PackedAttributes, QueueName, Sequence, Timestamp};
 use tonic::Status;
 
-use super::{Services, proto};
-use crate::broker::{BlockedReason, ClockView, DelayCause, ExplainTarget};
+use super::caller::{Caller, Permission};
+use super::selection::Filter;
+use super::status::InvalidField;
+use super::{Services, proto, validate};
+use crate::broker::{BlockedReason, ClockView, DelayCause, ExplainTarget, NamedBinding, PageRequest, QueueView, RouteExplanation, UnroutableTopic, dead_letter_attribute};
 
 struct Explanation {
     reason: proto::BlockedReason,
@@ -19,6 +22,7 @@ struct Explanation {
 impl Services {
     pub(super) async fn explain(
         &self,
+        caller: &Caller,
         queue: QueueName,
         sequence: u64,
     ) -> Result<proto::ExplainDeliveryResponse, Status> {
@@ -27,13 +31,14 @@ impl Services {
             let mut peeked = None;
             self.find_messages(&queue, vec![sequence], |found| peeked = Some(found)).await?;
             let Some(peeked) = peeked else {
-                return Ok(self.explain_missing(&queue, sequence).await?.into());
+                return Ok(self.explain_missing(caller, &queue, sequence).await?.into());
             };
             let key = peeked.message.content.envelope().and_then(|envelope| envelope.key);
             target = Some(ExplainTarget {
                 sequence: Sequence(sequence),
                 priority: peeked.sub_queue.priority(),
                 key,
+                fairness_key: peeked.message.content.fairness_key(),
             });
         }
         let reason = self.broker.explain(queue.clone(), target).await?;
@@ -43,14 +48,126 @@ impl Services {
             clock: self.broker.clock(),
         };
         let mut explained = subject.explain(&reason);
+        if reason == BlockedReason::Empty {
+            self.explain_emptiness(caller, &queue, &mut explained).await?;
+        }
         if target.is_none() {
             explained.explanation = first_line(&explained.explanation).to_owned();
         }
         Ok(explained.into())
     }
 
-    async fn explain_missing(&self, queue: &QueueName, sequence: u64) -> Result<Explanation, Status> {
-        let next = self.broker.show(queue.clone()).await?.record.next_sequence;
+    /// The dead-letter queue of `view`, if it exists and the caller may manage it.
+    async fn visible_dead_letter_queue(&self, caller: &Caller, view: &QueueView) -> Option<QueueView> {
+        let found = self.clone().find_dead_letter_queue(caller, &view.record).await;
+        caller.audit.set_object(view.record.name.as_str());
+        found.ok().flatten()
+    }
+
+    /// Adds where the messages of an empty queue may have gone, or when the next one comes.
+    async fn explain_emptiness(&self, caller: &Caller, queue: &QueueName, explained: &mut Explanation) -> Result<(), Status> {
+        let mut add = |reason, explanation: String, advice: String| {
+            if explained.reason == proto::BlockedReason::Empty {
+                explained.reason = reason;
+            }
+            explained.explanation = format!("{} {explanation}", explained.explanation);
+            explained.advice = format!("{} {advice}", explained.advice).trim().to_owned();
+        };
+        let topics = self.broker.unroutable_topics(queue.clone()).await?;
+        if let Some(UnroutableTopic { topic, messages, last_routing_key: key }) = topics.into_iter().find(|it| caller.can_see_name(it.topic.as_str())) {
+            add(
+                proto::BlockedReason::Unroutable,
+                format!("Topic {topic}, to which it is bound, has dropped {} that matched no binding, the last with the routing key {key:?}.", pluralize(messages, "message")),
+                format!("`bbq explain --topic {topic} --routing-key {key:?}` shows the bindings."),
+            );
+        }
+        let view = self.broker.show(queue.clone()).await?;
+        if let Some(dead) = self.visible_dead_letter_queue(caller, &view).await.filter(|dead| dead.depth.messages() > 0) {
+            let text = format!("Its dead-letter queue {} holds {}.", dead.record.name, pluralize(dead.depth.messages(), "message"));
+            add(proto::BlockedReason::Empty, text, format!("`bbq failures {queue}` shows why they failed."));
+        }
+        let schedules = self.broker.schedules(PageRequest { from: String::new(), count: 100 }, Some(queue.clone())).await?.items;
+        let next = schedules.iter().filter_map(|(name, it)| Some((it.next_run?, name, &it.problem))).min();
+        match next {
+            Some((at, name, problem)) if problem.is_empty() => {
+                add(proto::BlockedReason::Empty, format!("Schedule {name} publishes next at {}.", super::wire::format_rfc3339(at)), String::new());
+            }
+            Some((_, name, problem)) => add(proto::BlockedReason::Empty, format!("Schedule {name} {problem}."), String::new()),
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Explains a message that has moved to the dead-letter queue. `None` if it is not known to have.
+    async fn explain_dead_letter(&self, caller: &Caller, view: &QueueView, sequence: u64) -> Result<Option<Explanation>, Status> {
+        let (queue, reason) = (&view.record.name, proto::BlockedReason::DeadLettered);
+        let Some(dead) = self.visible_dead_letter_queue(caller, view).await else { return Ok(None) };
+        let name = &dead.record.name;
+        let attributes = [("queue", queue.to_string()), ("sequence", sequence.to_string())];
+        let filter = Filter::new("", 0, attributes.map(|(key, value)| (format!("bbq-dead-letter-{key}"), value)).into())?;
+        let page = self.peek_matching(name, &filter, PageRequest { from: Sequence(0), count: 1 }).await?;
+        let Some(found) = page.items.first().map(|peeked| &peeked.message) else {
+            let place = if page.next.is_some() { "is not among the first messages of" } else { "has since left" };
+            let explanation = format!("Message {sequence} became a dead letter, and {place} {name}.");
+            let advice = format!("`bbq failures {queue} --search TEXT` finds dead letters by their error or body.");
+            return Ok(view.record.dead_letter_log.contains(Sequence(sequence)).then_some(Explanation { reason, explanation, advice }));
+        };
+        let attribute = |key| dead_letter_attribute(&found.content, key);
+        let attempts = pluralize(attribute("attempts").and_then(|text| text.parse().ok()).unwrap_or(0), "attempt");
+        let (why, error) = (attribute("reason").unwrap_or_default(), attribute("error"));
+        let error = error.filter(|error| *error != why).map(|error| format!(" Its last error: {:?}.", first_line(&error))).unwrap_or_default();
+        let explanation = format!("Message {sequence} is in the dead-letter queue {name}, as message {}, after {attempts}: {:?}.{error}", found.sequence, first_line(&why));
+        Ok(Some(Explanation { reason, explanation, advice: format!("Fix the cause; `bbq failures {queue} --retry` then returns the dead letters.") }))
+    }
+
+    /// Explains where a topic would route a message.
+    pub(super) async fn explain_route(&self, caller: &Caller, request: proto::ExplainDeliveryRequest) -> Result<proto::ExplainDeliveryResponse, Status> {
+        if !request.queue.is_empty() || request.sequence > 0 {
+            return Err(InvalidField::new("topic", "set either queue and sequence, or topic, routing_key and attributes").into());
+        }
+        let topic: bbq_types::TopicName = request.topic.parse().map_err(|error: bbq_types::NameError| InvalidField::new("topic", error.to_string()))?;
+        caller.authorize_topic(&[Permission::Manage], &topic)?;
+        let key = validate::routing_key("routing_key", &request.routing_key)?;
+        let attributes = PackedAttributes::from(&validate::parse_attribute_filter("attributes", request.attributes)?);
+        let RouteExplanation { queues, queue_count, bindings } = self.broker.explain_route(topic.clone(), key, attributes).await?;
+        let subject = format!("A message with the routing key {:?}", request.routing_key);
+        let name = |(queue, origin, _): &(QueueName, _, _)| if caller.can_see_queue(queue, *origin) { queue.to_string() } else { "a queue that you may not see".to_owned() };
+        let (reason, explanation, advice) = match queues.first() {
+            None => {
+                let describe = |NamedBinding { queue, pattern, attributes }: &NamedBinding| {
+                    let attributes = if attributes.is_empty() { String::new() } else { format!(" with {attributes:?}") };
+                    format!("{:?}{attributes} to {queue}", pattern.as_str())
+                };
+                let visible: Vec<_> = bindings.iter().filter(|it| caller.can_see(&it.queue)).map(describe).collect();
+                let listed = if visible.is_empty() { String::new() } else { format!(" Its bindings include {}.", visible.join(", ")) };
+                (
+                    proto::BlockedReason::Unroutable,
+                    format!("{subject} matches no binding of topic {topic}, and is dropped.{listed}"),
+                    "Correct the routing key, or bind a queue: in a pattern, `*` matches one word and `#` any number.".to_owned(),
+                )
+            }
+            Some(full @ (.., Some(_))) => (
+                proto::BlockedReason::Full,
+                format!("{subject} is rejected, because it is routed to {}, which is full.", name(full)),
+                "Consume or purge that queue, or raise its limit.".to_owned(),
+            ),
+            Some(_) => {
+                let names = queues.iter().map(name).collect::<Vec<_>>().join(", ");
+                let more = if queue_count > queues.len() { ", and others" } else { "" };
+                (proto::BlockedReason::Unspecified, format!("{subject} goes to {names}{more}."), String::new())
+            }
+        };
+        Ok(Explanation { reason, explanation, advice }.into())
+    }
+
+    async fn explain_missing(&self, caller: &Caller, queue: &QueueName, sequence: u64) -> Result<Explanation, Status> {
+        let view = self.broker.show(queue.clone()).await?;
+        let next = view.record.next_sequence;
+        if sequence < next.0
+            && let Some(explained) = self.explain_dead_letter(caller, &view, sequence).await?
+        {
+            return Ok(explained);
+        }
         let explanation = if sequence >= next.0 {
             format!("Queue {queue} has no message {sequence} yet; the next sequence number is {next}.")
         } else {
@@ -211,7 +328,9 @@ impl Subject<'_> {
                 format!("Settle message {later}, or wait. `bbq leases {queue}` shows who holds it."),
             ),
             BlockedReason::Failed { reason, failure } => {
+                let is_load = matches!(**reason, BlockedReason::NotBlocked { .. } | BlockedReason::Busy { .. } | BlockedReason::Leased { is_disconnected: false, .. });
                 let Explanation { reason, explanation, advice } = self.explain(reason);
+                let advice = if is_load { self.failure_advice() } else { advice };
                 let (summary, trace) = failure.error.split_at(first_line(&failure.error).len());
                 let text = format!(
                     "{explanation} {subject_text} last failed {} ago, at {}, on {}: {summary:?}.{trace}",
@@ -243,6 +362,50 @@ impl Subject<'_> {
                     advice,
                 )
             }
+            BlockedReason::RateLimit { limit, ready } => (
+                proto::BlockedReason::RateLimit,
+                format!("Queue {queue} has a rate limit of {limit}, so its {} take about {}.", pluralize(*ready, "ready message"), truncate_to_seconds(Duration(ready.saturating_mul(limit.period.0) / u64::from(limit.messages.max(1))))),
+                format!("Wait, or raise it: `bbq queue update {queue} --rate RATE`. More workers will not help."),
+            ),
+            BlockedReason::KeyLimit { limit } => (
+                proto::BlockedReason::KeyLimit,
+                format!("{subject_text} waits because its fairness key has {} in flight, the queue's max_in_flight_per_key.", pluralize((*limit).into(), "message")),
+                format!("`bbq leases {queue}` shows what is running. Raise max_in_flight_per_key; more workers will not help."),
+            ),
+            BlockedReason::CircuitOpen { opened_at, times_out_at, failure } => (
+                proto::BlockedReason::CircuitOpen,
+                format!(
+                    "The circuit of queue {queue} opened {} ago, because its messages kept failing. It sends one probe at a time, and failures use no attempts, for another {} at most.{}",
+                    truncate_to_seconds(self.clock.since(*opened_at)),
+                    self.remaining(*times_out_at),
+                    failure.as_ref().map(|(sequence, it)| format!(" Message {sequence} failed with {:?}.", first_line(&it.error))).unwrap_or_default(),
+                ),
+                format!("Fix what the handler depends on; the first ack closes the circuit. `bbq failures {queue}` groups the errors."),
+            ),
+            BlockedReason::Priority { lower, higher } => (
+                proto::BlockedReason::Priority,
+                format!(
+                    "{} priority {}, and waits as long as messages of a higher priority are ready, now of priority {}.",
+                    if message.is_some() { format!("{subject_text} has") } else { format!("Part of queue {queue} has") },
+                    lower.number(),
+                    higher.number(),
+                ),
+                "Deliver faster than those arrive, or give the lower priority a queue of its own.".to_owned(),
+            ),
+            BlockedReason::Failing { example, failure } => (
+                proto::BlockedReason::Failing,
+                format!("The messages of queue {queue} are delivered, but keep failing. Message {example} failed on {} with {:?}.", describe_consumer(&failure.consumer), first_line(&failure.error)),
+                self.failure_advice(),
+            ),
+            BlockedReason::Full { exceeded, reason } => {
+                let Explanation { explanation, advice, .. } = self.explain(reason);
+                let (unit, setting) = (exceeded.unit, exceeded.unit.setting());
+                (
+                    proto::BlockedReason::Full,
+                    format!("Queue {queue} is full and rejects publishes: it holds {}, and {setting} is {}. {explanation}", unit.format(exceeded.current), exceeded.limit),
+                    format!("{advice} To accept more, raise {setting}.").trim_start().to_owned(),
+                )
+            }
             BlockedReason::TrackingLimit => (
                 proto::BlockedReason::Limit,
                 format!(
@@ -260,6 +423,12 @@ impl Subject<'_> {
             ),
         };
         Explanation { reason, explanation, advice }
+    }
+
+    fn failure_advice(&self) -> String {
+        let queue = self.queue;
+        let delete = self.message.map(|sequence| format!(" If the message itself is bad, remove it: `bbq message delete {queue} {sequence}`.")).unwrap_or_default();
+        format!("Fix the handler or what it depends on: `bbq failures {queue}` groups the errors.{delete} More workers will not help.")
     }
 
     fn explain_delay(&self, subject_text: &str, until: Timestamp, cause: DelayCause) -> Explanation {

@@ -29,7 +29,7 @@ use super::{
 use crate::broker::fuzzing::{ConfiguredBounds, listen};
 
 /// The fuzzed RPCs. The first byte of an input indexes this list, so appending keeps the corpus valid.
-const CALLS: [&str; 31] = [
+const CALLS: [&str; 41] = [
     "QueueService/Publish",
     "QueueService/Ack",
     "QueueService/Nack",
@@ -61,6 +61,16 @@ const CALLS: [&str; 31] = [
     "AdminService/DeleteMessages",
     "AdminService/PromoteMessages",
     "AdminService/RotateToken",
+    "AdminService/ListConsumers",
+    "AdminService/ListFailures",
+    "AdminService/RetryFailures",
+    "AdminService/DeleteFailures",
+    "AdminService/CreateSchedule",
+    "AdminService/GetSchedule",
+    "AdminService/ListSchedules",
+    "AdminService/UpdateSchedule",
+    "AdminService/DeleteSchedule",
+    "AdminService/GetStatsHistory",
 ];
 
 /// The prefix of the names on which the test caller has no permission.

@@ -12,12 +12,15 @@ mod backup;
 mod caller;
 mod cluster;
 mod explain;
+mod failures;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
+mod overview;
 mod queue_service;
 mod queue_settings;
 mod redrive;
 mod response;
+mod schedules;
 mod selection;
 mod sending;
 mod settings;

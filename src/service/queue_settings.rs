@@ -2,15 +2,17 @@
 //!
 //! The conversions are generated from the `each_setting!` list, so a new setting cannot be left out.
 
+use std::num::NonZeroU32;
+
 use bbq_types::{
-    DEDUPLICATION_MAX, DELAY_MAX, DESCRIPTION_MAX, DeliveryMode, Durability, Duration, LEASE_MAX, LEASE_MIN,
+    CircuitBreaker, RateLimit,    DEDUPLICATION_MAX, DELAY_MAX, DESCRIPTION_MAX, DeliveryMode, Durability, Duration, LEASE_MAX, LEASE_MIN,
     Ordering, Overflow, QueueName, QueueSettings, RetryBackoff, SettingsField, each_setting,
 };
 
 use super::status::InvalidField;
 use super::validate::{duration, queue_name};
 use super::{proto, validate, wire};
-use crate::broker::{ClockView, QueueView};
+use crate::broker::{CircuitView, ClockView, QueueView};
 
 /// Converts one setting to and from its protobuf field. An unset field selects the default.
 trait ProtoField: Sized {
@@ -205,6 +207,70 @@ impl ProtoField for Option<QueueName> {
     }
 }
 
+impl ProtoField for Option<NonZeroU32> {
+    type Value = u32;
+
+    fn read(_: &'static str, value: &u32, _: Self) -> Result<Self, InvalidField> {
+        Ok(NonZeroU32::new(*value))
+    }
+
+    fn to_proto(&self) -> u32 {
+        self.map_or(0, NonZeroU32::get)
+    }
+}
+
+impl ProtoField for Option<RateLimit> {
+    type Value = Option<proto::RateLimit>;
+
+    fn read(field: &'static str, value: &Self::Value, _: Self) -> Result<Self, InvalidField> {
+        let Some(proto::RateLimit { messages, period, burst }) = *value else { return Ok(None) };
+        let max = RateLimit::MESSAGES_MAX;
+        if !(1..=max).contains(&messages) {
+            let problem = format!("must be 1 to {max}, got {messages}; to deliver nothing, pause the queue, and for no limit, leave rate_limit unset");
+            return Err(InvalidField::new(format!("{field}.messages"), problem));
+        }
+        let second = Duration::seconds(1);
+        let period = validate::duration_in(&format!("{field}.period"), period, second, second..=DELAY_MAX)?;
+        let limit = RateLimit { messages, period, burst: validate::bounded(&format!("{field}.burst"), burst, 1, max)? };
+        if limit.refill_time() > RateLimit::REFILL_MAX {
+            let problem = format!("at {limit}, a burst of {burst} takes more than a year to earn; lower it");
+            return Err(InvalidField::new(format!("{field}.burst"), problem));
+        }
+        Ok(Some(limit))
+    }
+
+    fn to_proto(&self) -> Self::Value {
+        self.map(|RateLimit { messages, period, burst }| proto::RateLimit { messages, period: Some(wire::duration(period)), burst })
+    }
+}
+
+impl ProtoField for Option<CircuitBreaker> {
+    type Value = Option<proto::CircuitBreaker>;
+
+    fn read(field: &'static str, value: &Self::Value, _: Self) -> Result<Self, InvalidField> {
+        let Some(proto::CircuitBreaker { failures, max_probe_interval, max_open }) = *value else { return Ok(None) };
+        let (max, default) = (CircuitBreaker::FAILURES_MAX, CircuitBreaker::new(failures));
+        if !(1..=max).contains(&failures) {
+            let problem = format!("must be 1 to {max}, got {failures}; for no breaker, leave circuit_breaker unset");
+            return Err(InvalidField::new(format!("{field}.failures"), problem));
+        }
+        let time = |name: &str, wire, default, range| validate::duration_in(&format!("{field}.{name}"), wire, default, range);
+        Ok(Some(CircuitBreaker {
+            failures,
+            max_probe_interval: time("max_probe_interval", max_probe_interval, default.max_probe_interval, Duration(1)..=Duration::seconds(60 * 60))?,
+            max_open: time("max_open", max_open, default.max_open, Duration::seconds(1)..=DELAY_MAX)?,
+        }))
+    }
+
+    fn to_proto(&self) -> Self::Value {
+        self.map(|breaker| proto::CircuitBreaker {
+            failures: breaker.failures,
+            max_probe_interval: Some(wire::duration(breaker.max_probe_interval)),
+            max_open: Some(wire::duration(breaker.max_open)),
+        })
+    }
+}
+
 /// Returns `None` for an `initial` of zero, which asks for no backoff.
 fn parse_backoff(wire: proto::RetryBackoff) -> Result<Option<RetryBackoff>, InvalidField> {
     let field = |name: &str| format!("settings.retry_backoff.{name}");
@@ -235,7 +301,7 @@ pub(super) fn queue_to_proto(view: &QueueView, clock: &ClockView) -> proto::Queu
         name: record.name.to_string(),
         settings: Some(to_proto(&record.settings)),
         created_at: Some(wire::timestamp(clock.wall(record.created_at))),
-        stats: Some(wire::queue_stats(*depth, *consumers)),
+        stats: Some(wire::queue_stats(*depth, *consumers, CircuitView::of(record), view.waiting_keys, clock)),
     }
 }
 

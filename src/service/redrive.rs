@@ -139,7 +139,7 @@ impl Services {
 
     /// The named or default dead-letter queue of `source`, if it exists. The caller must be allowed to manage
     /// it.
-    async fn find_dead_letter_queue(
+    pub(super) async fn find_dead_letter_queue(
         &mut self,
         caller: &Caller,
         source: &QueueRecord,

@@ -156,7 +156,7 @@ impl Services {
     }
 }
 
-fn to_selected_message(peeked: &PeekedMessage) -> SelectedMessage {
+pub(super) fn to_selected_message(peeked: &PeekedMessage) -> SelectedMessage {
     let PeekedMessage { message, sub_queue, .. } = peeked;
     SelectedMessage { sequence: message.sequence, size: message.content.size(), sub_queue: *sub_queue }
 }

@@ -45,6 +45,8 @@ impl From<SettingsError> for InvalidField {
         let problem = error.to_string();
         match error {
             SettingsError::NoLimit => Self::new("settings.overflow", problem),
+            SettingsError::KeyLimitNotSupported => Self::new("settings.max_in_flight_per_key", problem),
+            SettingsError::BreakerNotSupported => Self::new("settings.circuit_breaker", problem),
             SettingsError::DelayOutlastsTtl { .. } => Self::new("settings.delay", problem),
             SettingsError::AtMostOnce(field) | SettingsError::Discards(field) => {
                 Self::new(format!("settings.{}", field.name()), problem)
@@ -105,6 +107,11 @@ impl From<BrokerError> for Status {
             BrokerError::OrderingKeyNotSupported(queue) => {
                 with_reason(Reason::OrderingKeyNotSupported).with("queue", queue)
             }
+            BrokerError::FairnessKeyNotSupported(queue) => with_reason(Reason::FairnessKeyNotSupported).with("queue", queue),
+            BrokerError::NoSchedule(name) => with_reason(Reason::ScheduleNotFound).with("schedule", name),
+            BrokerError::ScheduleExists(name) => with_reason(Reason::ScheduleExists).with("schedule", name),
+            BrokerError::TooManySchedules(share) => over_share(Reason::TooManySchedules).with("limit", share.limit),
+            BrokerError::UpgradeRequired => with_reason(Reason::UpgradeRequired),
             BrokerError::DelayNotSupported(queue) => {
                 bad_delay(Reason::DelayNotSupported).with("queue", queue)
             }

@@ -12,7 +12,7 @@ use std::time::Duration as StdDuration;
 
 use bbq_http3::codec::SizedCodec;
 use bbq_types::{
-    Attributes, Content, DELAY_MAX, DeduplicationId, Duration, Envelope, LEASE_MAX, LEASE_MIN, OrderingKey,
+    Attributes, Content, DELAY_MAX, DeduplicationId, Duration, Envelope, FairnessKey, LEASE_MAX, LEASE_MIN, OrderingKey,
     PackedAttributes, Priority, QueueName, RETRY_DELAY_MAX, Receipt, ReceiptFailure, RoutingKey, Sequence,
     SmallList, TopicName,
 };
@@ -69,6 +69,8 @@ struct DecodedMessage {
     time_to_live: Option<prost_types::Duration>,
     #[prost(string, tag = "7")]
     deduplication_id: String,
+    #[prost(string, tag = "8")]
+    fairness_key: String,
 }
 
 pub(super) fn queue_name(field: &str, name: &str) -> Result<QueueName, InvalidField> {
@@ -163,12 +165,13 @@ fn decode_message(
 }
 
 fn parse_envelope(index: usize, decoded: &DecodedMessage) -> Result<Envelope, InvalidField> {
-    let DecodedMessage { ordering_key, priority, delay, time_to_live, deduplication_id, .. } = decoded;
+    let DecodedMessage { ordering_key, priority, delay, time_to_live, deduplication_id, fairness_key, .. } = decoded;
     if ordering_key.is_empty()
         && *priority == 0
         && delay.is_none()
         && time_to_live.is_none()
         && deduplication_id.is_empty()
+        && fairness_key.is_empty()
     {
         return Ok(Envelope::default());
     }
@@ -199,6 +202,7 @@ fn parse_envelope(index: usize, decoded: &DecodedMessage) -> Result<Envelope, In
         delay,
         time_to_live,
         key,
+        fairness_key: hash_id(&field("fairness_key"), fairness_key, ORDERING_KEY_MAX)?.map(FairnessKey::from),
     })
 }
 
@@ -310,6 +314,15 @@ pub(super) fn duration(field: &str, duration: prost_types::Duration) -> Result<D
         StdDuration::try_from(duration).map_err(|_| InvalidField::new(field, "must not be negative"))?;
     let ms = duration.as_nanos().div_ceil(1_000_000);
     u64::try_from(ms).map(Duration).map_err(|_| InvalidField::new(field, "the duration is too long"))
+}
+
+/// Converts a duration that must be in `range`. Unset selects `default`.
+pub(super) fn duration_in(field: &str, wire: Option<prost_types::Duration>, default: Duration, range: std::ops::RangeInclusive<Duration>) -> Result<Duration, InvalidField> {
+    let value = wire.map_or(Ok(default), |wire| duration(field, wire))?;
+    if !range.contains(&value) {
+        return Err(InvalidField::new(field, format!("must be {} to {}, got {value}", range.start(), range.end())));
+    }
+    Ok(value)
 }
 
 /// Converts a duration to the nearest value in `min..=max`, rounding up to whole milliseconds.

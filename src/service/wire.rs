@@ -2,15 +2,24 @@
 //!
 //! The broker's timestamps are on its own clock, so conversions take a `ClockView` to map them to wall time.
 
-use bbq_types::{DeliveryState, Duration, LeaseOwner, Sequence, WallTime};
+use bbq_types::{CircuitState, DeliveryState, DeliveryStatus, Duration, LeaseOwner, Sequence, WallTime};
 use prost_types::{Duration as WireDuration, Timestamp as WireTimestamp};
 
 use super::proto;
-use crate::broker::{ClockView, Depth, LeaseView, MessageState, PeekedMessage, dead_letter_attribute};
+use crate::broker::{CircuitView, ClockView, Depth, LeaseView, MessageState, PeekedMessage, dead_letter_attribute};
 
 /// Builds a queue's statistics. `oldest_published_at` is left unset, because finding it may need a disk read.
-pub(super) fn queue_stats(depth: Depth, consumers: u64) -> proto::QueueStats {
+pub(super) fn queue_stats(depth: Depth, consumers: u64, circuit: Option<CircuitView>, waiting_keys: u64, clock: &ClockView) -> proto::QueueStats {
+    let circuit_state = match circuit.map(|it| it.circuit.state(it.breaker, clock.now())) {
+        None => proto::CircuitState::Unspecified,
+        Some(CircuitState::Closed) => proto::CircuitState::Closed,
+        Some(CircuitState::Open) => proto::CircuitState::Open,
+        Some(CircuitState::TimedOut) => proto::CircuitState::TimedOut,
+    };
     proto::QueueStats {
+        circuit_state: circuit_state.into(),
+        circuit_opened_at: circuit.and_then(|it| it.circuit.open).map(|open| timestamp(clock.wall(open.opened_at))),
+        waiting_keys,
         ready: depth.ready,
         delayed: depth.delayed,
         leased: depth.leased,
@@ -53,7 +62,19 @@ pub(super) fn peeked_message_to_proto(peeked: PeekedMessage, clock: &ClockView) 
             failed_at: attribute("failed-at").and_then(|at| at.parse().ok()),
         })
     };
+    let dead_letter = has_moved.then(|| attribute("queue")).flatten().map(|source_queue| proto::DeadLetter {
+        source_queue,
+        source_sequence: attribute("sequence").and_then(|text| text.parse().ok()).unwrap_or(0),
+        reason: attribute("reason").unwrap_or_default(),
+        attempts: attribute("attempts").and_then(|text| text.parse().ok()).unwrap_or(0),
+    });
+    let ready_at = match delivery_state.as_ref().map(|state| &state.status) {
+        Some(&DeliveryStatus::Delayed { until }) => Some(timestamp(clock.wall(until))),
+        _ => None,
+    };
     proto::PeekedMessage {
+        dead_letter,
+        ready_at,
         last_failure: last_failure.or_else(earlier_failure),
         sequence: message.sequence.0,
         state: state.into(),

@@ -139,8 +139,8 @@ impl Engine {
         }
         let (old, new) = (queue.settings().dead_letter_queue.clone(), settings.dead_letter_queue.clone());
         self.update_dead_letter_index(id, old, new);
-        self.queues.entry(id).and_modify(|queue| queue.set_settings(settings));
         let now = self.record.now;
+        self.queues.entry(id).and_modify(|queue| queue.set_settings(settings, now));
         self.end_queue_delay(id, effects, |queue| queue.apply_new_delay(now));
         self.schedule_pruning(id);
         self.dirty_queues.insert(id);

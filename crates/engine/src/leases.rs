@@ -20,6 +20,7 @@ use bbq_types::{
 use super::backlogs::SettledMessage;
 use super::index::owner_key;
 use super::outcome::{Effects, EndedLease, GrantedLease, LeaseEnd, Outcome, RestoredLease};
+use super::queue::Turn;
 use super::requeue::RequeueCause;
 use super::{Engine, Queue};
 
@@ -36,11 +37,14 @@ impl Engine {
         let (blocked_before, tracked_before) = (queue.blocked_count(), queue.tracked_count());
         let mut granted = Vec::with_capacity(candidates.len());
         let first_new_change = effects.changes.len();
-        queue.start_turn();
+        let (mut turn, allowance) = (Turn::default(), queue.lease_allowance(now));
         for &candidate in candidates {
             let sequence = candidate.sequence;
             let Some(index) = candidate.terms_index else {
-                let blocked_state = block_candidate(queue, candidate, effects);
+                let blocked_state = match queue.is_ordered() {
+                    true => block_candidate(queue, candidate, effects),
+                    false => add_to_backlog(queue, candidate, effects).inspect(|_| turn.added_to_backlog = true),
+                };
                 effects.changes.extend(blocked_state.map(|state| Change::Tracked {
                     queue: id,
                     sequence,
@@ -49,8 +53,11 @@ impl Engine {
                 continue;
             };
             let terms = usize::try_from(index).ok().and_then(|index| all_terms.get(index));
-            let lease = terms.map(|terms| new_lease(queue.settings(), terms, now, epoch));
-            let state = lease.and_then(|lease| start_attempt(queue, candidate, lease, effects));
+            let lease = terms.filter(|_| (granted.len() as u64) < allowance).map(|terms| Lease {
+                fairness_key: candidate.fairness_key.filter(|_| !queue.is_ordered()),
+                ..new_lease(queue.settings(), terms, now, epoch)
+            });
+            let state = lease.and_then(|lease| start_attempt(queue, candidate, lease, &mut turn, effects));
             let Some(state) = state else { continue };
             let DeliveryState { attempt, .. } = state;
             granted.push(GrantedLease { sequence, attempt, counted_attempts: state.counted_attempts() });
@@ -67,6 +74,8 @@ impl Engine {
                 effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state: state });
             }
         }
+        queue.end_turn(turn);
+        queue.record_leases(&granted, now);
         self.blocked_count = self.blocked_count + queue.blocked_count() - blocked_before;
         self.tracked_count = self.tracked_count + queue.tracked_count() - tracked_before;
         self.dirty_queues.insert(id);
@@ -79,10 +88,21 @@ impl Engine {
     }
 
     pub(super) fn ack(&mut self, id: QueueId, lease_refs: &[LeaseRef], effects: &mut Effects) -> Outcome {
+        let has_breaker = self.queues.get(&id).is_some_and(|queue| queue.settings().circuit_breaker.is_some());
         self.for_each_lease(id, lease_refs, 0..lease_refs.len(), Ok(()), |engine, sequence| {
+            if has_breaker {
+                engine.record_ack(id, sequence, effects);
+            }
             engine.settle(id, sequence, effects);
             Ok(())
         })
+    }
+
+    /// Tells the queue's circuit breaker, if it has one, that a message is about to be acked.
+    pub(super) fn record_ack(&mut self, id: QueueId, sequence: Sequence, effects: &mut Effects) {
+        if let Some(queue) = self.queues.get_mut(&id) {
+            queue.record_ack(sequence, self.record.now, effects);
+        }
     }
 
     pub(super) fn nack(
@@ -164,7 +184,7 @@ impl Engine {
     }
 
     /// Replaces a message's lapsed lease by `lease`, and refunds what the lapse has cost the message. Fails
-    /// if the queue's ordering or its single active consumer has moved on.
+    /// if the queue's ordering or its single active consumer has moved on, or the key's limit is used up.
     pub(super) fn restore_lease(
         &mut self,
         id: QueueId,
@@ -186,6 +206,7 @@ impl Engine {
         let state = DeliveryState {
             uncounted: old.uncounted.saturating_sub(u32::from(!was_counted)),
             history: History { crashes: crashes_before, last_failure, ..History::default() }.into_shared(),
+            backlog_key: None,
             status: DeliveryStatus::Leased(lease),
             ..old
         };
@@ -393,6 +414,7 @@ pub(super) fn new_lease(settings: &QueueSettings, terms: &LeaseTerms, now: Times
         duration: terms.duration,
         consumer: Arc::clone(&terms.consumer),
         on_expiry: OnExpiry::Count,
+        fairness_key: None,
     }
 }
 
@@ -417,6 +439,7 @@ fn start_attempt(
     queue: &mut Queue,
     candidate: LeaseCandidate,
     lease: Lease,
+    turn: &mut Turn,
     effects: &mut Effects,
 ) -> Option<DeliveryState> {
     let mut key = candidate.key.filter(|_| queue.is_by_key());
@@ -425,7 +448,7 @@ fn start_attempt(
     {
         return None;
     }
-    let (mut uncounted, mut history) = (0, History::default());
+    let (mut uncounted, mut history, mut backlog_key) = (0, History::default(), None);
     let (attempt, size, sub_queue) = if queue.is_next_untracked(candidate.priority, candidate.sequence) {
         if queue.is_held_back(candidate.sequence) {
             return None;
@@ -437,16 +460,46 @@ fn start_attempt(
         (Attempt(1), size, SubQueue::default())
     } else {
         let state = queue.delivery_state(candidate.sequence).filter(|state| state.is_ready())?;
-        (key, uncounted) = (state.key, state.uncounted);
+        (key, uncounted, backlog_key) = (state.key, state.uncounted, state.backlog_key);
         history = state.history.as_deref().cloned().unwrap_or_default();
         (Attempt(state.attempt.0.checked_add(1)?), state.size, state.sub_queue)
     };
     let (epoch, status) = (lease.epoch, DeliveryStatus::Leased(lease));
-    if history.ready_at.is_some() && attempt > Attempt(1) {
-        queue.record_retry_in_turn();
+    if let Some(key) = backlog_key {
+        queue.end_turn_of(sub_queue.priority(), key);
+        turn.leased_from_backlog = true;
+    } else {
+        turn.leased_other = true;
+        turn.leased_retry |= history.ready_at.is_some() && attempt > Attempt(1);
     }
     let history = History { ready_at: None, lapsed: None, ..history }.into_shared();
-    Some(DeliveryState { attempt, uncounted, history, epoch, size, sub_queue, key, status })
+    Some(DeliveryState { attempt, uncounted, history, epoch, size, sub_queue, key, backlog_key: None, status })
+}
+
+/// Moves a ready message to the backlog of its fairness key. `None` if it is not ready, or is untracked and
+/// not next in its sub-queue.
+fn add_to_backlog(queue: &mut Queue, candidate: LeaseCandidate, effects: &mut Effects) -> Option<DeliveryState> {
+    let LeaseCandidate { sequence, size, priority, fairness_key, .. } = candidate;
+    let backlog_key = Some(fairness_key?);
+    let state = match queue.delivery_state(sequence) {
+        Some(state) => Some(state).filter(|state| state.is_ready())?.clone(),
+        None => {
+            take_untracked(queue, candidate, effects)?;
+            DeliveryState::unleased(size, SubQueue::of(priority), DeliveryStatus::Ready)
+        }
+    };
+    let state = DeliveryState { backlog_key, ..state };
+    queue.set_delivery_state(sequence, state.clone());
+    Some(state)
+}
+
+/// Moves the cursor past `candidate`. `None` if it is not the next ready message of its sub-queue.
+fn take_untracked(queue: &mut Queue, candidate: LeaseCandidate, effects: &mut Effects) -> Option<()> {
+    let LeaseCandidate { sequence, size, priority, .. } = candidate;
+    let is_next = queue.is_next_untracked(priority, sequence)
+        && !queue.is_deleted(priority, sequence)
+        && !queue.is_held_back(sequence);
+    is_next.then(|| effects.settle_all(queue.advance_cursor(priority, sequence, size)))
 }
 
 /// Moves the cursor past `candidate` and records it as blocked. `None` if it is not next in its sub-queue.
@@ -457,13 +510,7 @@ fn block_candidate(
 ) -> Option<DeliveryState> {
     let LeaseCandidate { sequence, size, priority, .. } = candidate;
     let key = candidate.key.filter(|_| queue.is_by_key() && !queue.at_most_once())?;
-    if !queue.is_next_untracked(priority, sequence)
-        || queue.is_deleted(priority, sequence)
-        || queue.is_held_back(sequence)
-    {
-        return None;
-    }
-    effects.settle_all(queue.advance_cursor(priority, sequence, size));
+    take_untracked(queue, candidate, effects)?;
     queue.block(sequence, size, key);
     Some(DeliveryState {
         key: Some(key),

@@ -26,6 +26,7 @@ mod queue;
 mod removal;
 mod requeue;
 mod routing;
+mod schedules;
 mod sessions;
 mod tokens;
 mod topic;
@@ -45,7 +46,7 @@ use boxed_map::BoxedMap;
 pub use catalog::DeadLetterTarget;
 use index::{LeaseOwners, Timers};
 pub use memory::{
-    BLOCKED_BYTES, DEDUPLICATION_ID_BYTES, Footprint, PAGE_RECORD_BYTES, SCHEDULED_BYTES, SHORT_TEXT_BYTES,
+    BACKLOG_BYTES, BLOCKED_BYTES, DEDUPLICATION_ID_BYTES, Footprint, PAGE_RECORD_BYTES, SCHEDULED_BYTES, SHORT_TEXT_BYTES,
     StateMemory, TOMBSTONE_BYTES, TRACKED_BYTES, binding_bytes_max, queue_bytes, topic_bytes,
 };
 pub use outcome::{
@@ -54,7 +55,9 @@ pub use outcome::{
 };
 use producers::Producers;
 pub use publish::{Deduplicated, Removals};
-pub use queue::{Depth, Eligibility, OldestWaiting, PagedTotals, Queue};
+pub use queue::{Backlog, Depth, Eligibility, OldestWaiting, PagedTotals, Queue, Throttle, ThrottleCause};
+use schedules::Schedules;
+pub use schedules::schedule_bytes;
 use tokens::Tokens;
 use topic::Topics;
 pub use topic::{COMPARISONS_MAX, RouteBudget, RouteError, Topic};
@@ -63,7 +66,7 @@ use transactions::Transactions;
 /// How many lease owners of deleted queues each command cleans up.
 const OWNERS_SWEPT_PER_COMMAND: usize = 256;
 
-/// The replicated state: queues, leases, topics, access tokens, and the results retained for retries.
+/// The replicated state: queues, leases, topics, schedules, access tokens, and the results retained for retries.
 #[derive(Debug, Default)]
 pub struct Engine {
     record: EngineRecord,
@@ -77,6 +80,7 @@ pub struct Engine {
     transactions: Transactions,
     producers: Producers,
     tokens: Tokens,
+    schedules: Schedules,
     /// The queues whose record changed since the last [`Self::take_dirty`].
     dirty_queues: BTreeSet<QueueId>,
     /// The number of deduplication ids in all queues.
@@ -209,6 +213,7 @@ impl Engine {
             + self.topics.dirty_count()
             + self.transactions.dirty_count()
             + self.producers.dirty_count()
+            + self.schedules.dirty_count()
     }
 
     /// Takes the records that changed since the last call.
@@ -220,6 +225,7 @@ impl Engine {
         self.transactions.take_dirty(&mut dirty);
         self.producers.take_dirty(&mut dirty);
         self.tokens.take_dirty(&mut dirty);
+        self.schedules.take_dirty(&mut dirty);
         dirty
     }
 
@@ -233,6 +239,7 @@ impl Engine {
         self.transactions.hash(hasher);
         self.producers.hash(hasher);
         self.tokens.hash(hasher);
+        self.schedules.hash(hasher);
     }
 
     /// Applies `command` at time `now` and appends its side effects to `effects`.
@@ -306,6 +313,7 @@ impl Engine {
             Command::Move { queue, kind, messages } => self.move_messages(queue, kind, messages, effects),
             Command::Topic(command) => self.change_topic(command, now),
             Command::ChangeTokens(changes) => self.tokens.change(changes),
+            Command::ChangeSchedule { name, row } => self.schedules.change(name, row),
         }
     }
 
@@ -324,7 +332,7 @@ impl Engine {
         self.record.sessions_until =
             if has_grace { self.record.now.after(grace) } else { Timestamp::default() };
         // The turn is not stored. Resetting it gives the same order after a replay as after a checkpoint.
-        self.queues.values_mut().for_each(Queue::start_turn);
+        self.queues.values_mut().for_each(Queue::reset_turns);
         let released = self.release_old_streams(limit, false, effects);
         Outcome::Started { epoch: self.record.epoch, released }
     }

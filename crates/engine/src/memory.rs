@@ -32,6 +32,8 @@ pub const SHORT_TEXT_BYTES: usize = 64;
 const FAILED_CONSUMER_BYTES: u64 = 128;
 /// A message that is blocked behind its ordering key.
 pub const BLOCKED_BYTES: u64 = 128;
+/// The backlog of a fairness key, without its messages and pages.
+pub const BACKLOG_BYTES: u64 = 512;
 /// The record of a message that was deleted while untracked.
 pub const TOMBSTONE_BYTES: u64 = 48;
 /// The record of a page, which stands for up to 512 messages.
@@ -64,7 +66,7 @@ pub struct Footprint {
     pub retry_page_count: u64,
     /// The other tracked messages with their error texts, and tombstones.
     pub tracked: u64,
-    /// Messages that are blocked behind their ordering key.
+    /// Messages that are blocked behind their ordering key, and the backlogs of fairness keys.
     pub blocked: u64,
 }
 
@@ -105,6 +107,7 @@ pub struct StateMemory {
     /// The results of producers' requests and of transactions, retained for retries.
     pub retained_results: u64,
     pub tokens: u64,
+    pub schedules: u64,
     /// The streams and calls that hold leases.
     pub lease_owners: u64,
 }
@@ -112,7 +115,7 @@ pub struct StateMemory {
 impl StateMemory {
     #[must_use]
     pub fn total(self) -> u64 {
-        self.queues.total() + self.topics + self.retained_results + self.tokens + self.lease_owners
+        self.queues.total() + self.topics + self.retained_results + self.tokens + self.schedules + self.lease_owners
     }
 }
 
@@ -175,7 +178,7 @@ impl Queue {
             pages: if pages > 0 { PAGE_ROOTS_BYTES + pages * PAGE_RECORD_BYTES } else { 0 },
             retry_page_count: self.paged().pages_with_receipts,
             tracked: self.deleted_count() as u64 * TOMBSTONE_BYTES,
-            blocked: self.blocked_count() * BLOCKED_BYTES,
+            blocked: self.blocked_count() * BLOCKED_BYTES + self.backlog_count() as u64 * BACKLOG_BYTES,
         })
     }
 }
@@ -195,6 +198,7 @@ impl Engine {
             topics: self.topics.memory_bytes(),
             retained_results: self.producers.bytes() + self.transactions.bytes(),
             tokens: self.tokens.memory_bytes(),
+            schedules: self.schedules.memory_bytes(),
             lease_owners: self.lease_owners.len() as u64 * LEASE_OWNER_BYTES,
         }
     }

@@ -4,7 +4,7 @@
 //! dispatcher.
 
 use bbq_types::{
-    Attempt, Binding, Change, Credit, Epoch, LeaseOwnerId, LimitExceeded, PublishResult, Published, QueueId,
+    Attempt, Binding, Change, CircuitState, Credit, Epoch, LeaseOwnerId, LimitExceeded, PublishResult, Published, QueueId,
     QueueName, Receipt, ReceiptFailure, Sequence, SettingsField, SmallList, TopicName,
 };
 
@@ -33,6 +33,7 @@ pub enum Outcome {
     },
     Topic(TopicOutcome),
     TokensChanged,
+    ScheduleChanged,
     /// The publication was applied. One result per fan-out (a range of messages for one queue).
     Published(SmallList<Published>),
     PublishFailed(PublishError),
@@ -180,6 +181,10 @@ pub struct Effects {
     pub restored_leases: Vec<RestoredLease>,
     /// The queue of each dead letter that was deleted because of `discard_dead_letters`.
     pub discarded: Vec<QueueId>,
+    /// The queue of each attempt that failed, whether or not it counted.
+    pub failures: Vec<QueueId>,
+    /// The queues whose circuit has opened or closed.
+    pub circuit_changes: Vec<(QueueId, CircuitState)>,
     /// The queues whose expired deduplication ids were removed.
     pub queues_with_pruned_ids: Vec<QueueId>,
     /// The queues whose `delay` has ended for some messages. The store sees no change for those messages.

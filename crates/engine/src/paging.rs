@@ -11,7 +11,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use bbq_types::{
-    Change, Consumer, EntrySet, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn, PageRecord,
+    Change, Consumer, EntrySet, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn, PageKind, PageRecord,
     PageSummary, Position, QueueId, ReadyClass, Sequence,
 };
 
@@ -48,7 +48,7 @@ impl PageBuilder {
     }
 
     fn accepts(&self, entry: &PageEntry) -> bool {
-        let kind = |entry: &PageEntry| (entry.state.sub_queue, ReadyClass::of(&entry.state));
+        let kind = |entry: &PageEntry| PageKind::of(&entry.state);
         self.entries.first().is_some_and(|first| kind(first) == kind(entry))
             && self.entries.len() < PAGE_ENTRIES_MAX
             && HEADER_BYTES + self.bytes_with(entry) <= PAGE_BYTES_MAX
@@ -71,6 +71,7 @@ impl PageBuilder {
             id,
             sub_queue: first.sub_queue,
             class: ReadyClass::of(first),
+            backlog_key: first.backlog_key,
             len,
             is_small: entries.len() < PAGE_ENTRIES_MAX / 4 && *encoded_bytes < PAGE_BYTES_MAX / 4,
             has_receipts: entries.iter().any(|entry| entry.state.attempt.0 > 0),
@@ -101,7 +102,7 @@ impl Engine {
         let mut entries: Vec<_> =
             sequences.iter().filter_map(|&sequence| self.take_pageable(id, sequence)).collect();
         entries.sort_by_key(|entry @ PageEntry { sequence, state }| {
-            (state.sub_queue, ReadyClass::of(state), entry.due(), Position::of(*sequence, state))
+            (PageKind::of(state), entry.due(), Position::of(*sequence, state))
         });
         let messages = entries.len() as u64;
         let mut page = PageBuilder::default();

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bbq_types::{
-    Change, Content, DeduplicationId, DeliveryState, DeliveryStatus, Duration, Excess, Fanout,
+    Change, Content, DeduplicationId, DeliveryState, DeliveryStatus, Duration, Excess, FairnessKey, Fanout,
     IdempotencyKey, LeaseRef, LimitExceeded, LimitUnit, Overflow, Publication, PublishResult, Published,
     PublisherName, QueueId, QueueRecord, Sequence, SmallList, SubQueue, Timestamp, Transaction,
 };
@@ -129,13 +129,14 @@ impl Engine {
         if let Err(reason) = self.check_publication(&publication) {
             return Outcome::PublishFailed(reason);
         }
-        let Publication { id, acks, messages, fanouts, publisher } = publication;
+        let Publication { id, acks, messages, fanouts, publisher, new_backlogs_max } = publication;
         for (queue, lease_refs) in acks {
             for LeaseRef { sequence, .. } in lease_refs {
+                self.record_ack(queue, sequence, effects);
                 self.settle(queue, sequence, effects);
             }
         }
-        let published = self.fan_out(messages, &fanouts, &publisher, effects);
+        let published = self.fan_out(messages, &fanouts, &publisher, new_backlogs_max, effects);
         match id {
             Some(IdempotencyKey::Producer(request)) => {
                 self.producers.record(request, PublishResult::new(&fanouts, &published), self.record.now);
@@ -155,6 +156,7 @@ impl Engine {
         mut messages: Vec<Content>,
         fanouts: &[Fanout],
         publisher: &PublisherName,
+        mut new_backlogs: Option<u32>,
         effects: &mut Effects,
     ) -> SmallList<Published> {
         let mut published = SmallList::with_capacity(fanouts.len());
@@ -165,7 +167,7 @@ impl Engine {
                 true => std::mem::take(&mut messages),
                 false => selected.to_vec(),
             };
-            published.extend(self.store_messages(fanout.queue, selected, publisher, effects));
+            published.extend(self.store_messages(fanout.queue, selected, publisher, new_backlogs.as_mut(), effects));
         }
         published
     }
@@ -245,17 +247,19 @@ impl Queue {
 }
 
 impl Engine {
-    /// Stores messages, skipping duplicates. The caller has checked the queue's limits.
+    /// Stores messages, skipping duplicates. The caller has checked the queue's limits. `new_backlogs` counts
+    /// down from [`Publication::new_backlogs_max`].
     pub(super) fn store_messages(
         &mut self,
         id: QueueId,
         mut messages: Vec<Content>,
         publisher: &PublisherName,
+        new_backlogs: Option<&mut u32>,
         effects: &mut Effects,
     ) -> Option<Published> {
         let now = self.record.now;
         let queue = self.queues.get_mut(&id)?;
-        let Deduplicated { duplicates, new_ids, sub_queues, delays, last_with_ttl, .. } =
+        let Deduplicated { duplicates, new_ids, mut sub_queues, delays, last_with_ttl, .. } =
             queue.deduplicate(&messages, now);
         if !duplicates.is_empty() {
             let mut index = 0;
@@ -268,6 +272,14 @@ impl Engine {
             let pruned = queue.prune_ids(now, new_ids.len() + EXTRA_IDS_PRUNED);
             self.deduplication_id_count -= pruned;
             effects.queues_with_pruned_ids.extend((pruned > 0).then_some(id));
+        }
+        let mut states = delayed_states(&messages, &sub_queues, &delays, now);
+        if let Some(new_backlogs) = new_backlogs {
+            let waiting = queue.backlog_states(&messages, new_backlogs);
+            let mut by_index: BTreeMap<_, _> = sub_queues.into_iter().collect();
+            by_index.extend(waiting.iter().map(|(index, state)| (*index, state.sub_queue)));
+            sub_queues = by_index.into_iter().collect();
+            states.extend(waiting);
         }
         let first = queue.publish(&messages, &sub_queues, now);
         queue.charge(publisher, first, &messages, &sub_queues, &mut self.backlogs);
@@ -291,7 +303,6 @@ impl Engine {
             // Ids may have been pruned, and no change will report the queue.
             self.recount(id);
         }
-        let delayed_states = delayed_states(&messages, &sub_queues, &delays, now);
         if !messages.is_empty() {
             effects.changes.push(Change::Stored {
                 queue: id,
@@ -301,7 +312,7 @@ impl Engine {
                 sub_queues,
             });
         }
-        for (index, state) in delayed_states {
+        for (index, state) in states {
             self.set_delivery_state(id, first.plus(u64::from(index)), state, effects);
         }
         Some(Published { first, duplicates })
@@ -391,6 +402,26 @@ impl Queue {
             }
         }
         result
+    }
+
+    /// The index and initial delivery state of each message that joins the backlog of its fairness key. Those
+    /// that are delayed join it when they are ready.
+    fn backlog_states(&self, messages: &[Content], new_backlogs: &mut u32) -> Vec<(u32, DeliveryState)> {
+        if self.is_ordered() || self.settings().delay > Duration::default() {
+            return Vec::new();
+        }
+        let mut created = BTreeSet::<(_, FairnessKey)>::new();
+        let state_of = |(index, content): (u32, &Content)| {
+            let envelope = content.envelope().filter(|envelope| envelope.delay == Duration::default())?;
+            let (priority, key) = (envelope.priority, envelope.fairness_key?);
+            if !self.has_backlog(priority, key) && !created.contains(&(priority, key)) {
+                *new_backlogs = new_backlogs.checked_sub(1)?;
+                created.insert((priority, key));
+            }
+            let state = DeliveryState::unleased(content.size(), SubQueue::delayed(priority), DeliveryStatus::Ready);
+            Some((index, DeliveryState { backlog_key: Some(key), ..state }))
+        };
+        (0..).zip(messages).filter_map(state_of).collect()
     }
 
     /// The number of deduplication ids that the queue retains.

@@ -4,6 +4,7 @@
 //! A nack, an expired lease and a processing timeout count as attempts. A crash counts only if it can be
 //! attributed to the message: the consumer held no other one, or the message is a *suspect* because two
 //! consumers have already crashed while they held it. A consumer holds at most one suspect.
+//! A circuit breaker can excuse the first three.
 //!
 //! Invariant: in a FIFO queue or within an ordering key, requeueing a stream's message revokes the leases of
 //! all later messages. Leases from `Receive` stay, and nothing of the group is delivered until they have
@@ -53,6 +54,11 @@ impl RequeueCause<'_> {
         }
     }
 
+    /// Whether an outage of what the handler depends on can be the cause.
+    fn may_be_outage(self) -> bool {
+        matches!(self, Self::Nack(Retry::Backoff | Retry::After(_), _) | Self::Expired | Self::TimedOut)
+    }
+
     /// The text of the message's last failure. `None` if the attempt did not fail.
     fn error(self) -> Option<Arc<str>> {
         Some(match self {
@@ -99,11 +105,18 @@ impl Engine {
         cause: RequeueCause<'_>,
         effects: &mut Effects,
     ) -> u64 {
-        let Some(queue) = self.queues.get(&id) else { return 0 };
+        let Some(queue) = self.queues.get_mut(&id) else { return 0 };
         let Some(old) = queue.delivery_state(sequence).cloned() else { return 0 };
         let Some(lease) = old.lease() else { return 0 };
+        let now = self.record.now;
+        let mut was_counted = cause.counts_as_attempt(&old);
+        if cause.may_be_outage() && queue.settings().circuit_breaker.is_some() {
+            was_counted = !queue.record_failure(sequence, now, effects);
+            self.dirty_queues.insert(id);
+        }
+        let error = cause.error().inspect(|_| effects.failures.push(id));
         let seed = sequence.0 ^ u64::from(id.0) << 40;
-        let state = state_after(cause, &old, lease, queue.settings(), self.record.now, seed);
+        let state = state_after(Ending { cause, was_counted, error }, &old, lease, queue.settings(), now, seed);
         // A dead message holds up nothing. But if its time ran out, its consumer has not started on the later
         // ones, which would otherwise be charged for the same stall.
         let ran_out = matches!(cause, RequeueCause::Expired | RequeueCause::TimedOut);
@@ -179,16 +192,24 @@ impl Engine {
     }
 }
 
-/// The state of a message after `cause` has ended its `lease`. `seed` selects the backoff's jitter.
+/// How a lease has ended.
+struct Ending<'a> {
+    cause: RequeueCause<'a>,
+    /// Whether the attempt counts towards `max_attempts`.
+    was_counted: bool,
+    /// See [`RequeueCause::error`].
+    error: Option<Arc<str>>,
+}
+
+/// The state of a message after its `lease` has ended. `seed` selects the backoff's jitter.
 fn state_after(
-    cause: RequeueCause<'_>,
+    Ending { cause, was_counted, error }: Ending<'_>,
     old: &DeliveryState,
     lease: &Lease,
     settings: &QueueSettings,
     now: Timestamp,
     seed: u64,
 ) -> DeliveryState {
-    let was_counted = cause.counts_as_attempt(old);
     let uncounted = old.uncounted + u32::from(!was_counted);
     let attempts = old.attempt.0.saturating_sub(uncounted);
     let backoff = || settings.retry_backoff.map_or(Duration(0), |backoff| backoff.delay(attempts, seed));
@@ -227,7 +248,7 @@ fn state_after(
         _ => crashes_before,
     };
     let failure =
-        cause.error().map(|error| Failure { error, consumer: Arc::clone(&lease.consumer), at: now });
+        error.map(|error| Failure { error, consumer: Arc::clone(&lease.consumer), at: now });
     let lapsed =
         cause.is_lapse(lease).then(|| LapsedLease { lease: lease.clone(), was_counted, crashes_before });
     let history = History { crashes, ready_at, last_failure: failure.or(last_failure), lapsed }.into_shared();

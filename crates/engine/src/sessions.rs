@@ -233,6 +233,7 @@ impl Engine {
         let (now, size) = (self.record.now, state.size);
         let lease = Lease {
             granted_at: old.granted_at,
+            fairness_key: old.fairness_key,
             deadline: queue.settings().lease_deadline(old.granted_at, now, terms.duration),
             ..new_lease(queue.settings(), terms, now, self.record.epoch)
         };

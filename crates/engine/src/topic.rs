@@ -369,6 +369,11 @@ impl Engine {
         self.topic(topic).ok_or(RouteError::NoTopic)?.route(key, messages, budget)
     }
 
+    /// The topic of each binding of `queue`, in name order.
+    pub fn topics_bound_to(&self, queue: QueueId) -> impl Iterator<Item = &TopicName> {
+        self.topics.bindings_by_queue.get(&queue).into_iter().flatten().map(|(topic, _)| topic)
+    }
+
     pub(super) fn change_topic(&mut self, command: TopicCommand, now: Timestamp) -> Outcome {
         let outcome = match command {
             TopicCommand::Create(name) => self.topics.create(name, now),

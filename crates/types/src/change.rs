@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::{
     Binding, BindingKey, ClockOffset, Content, DeduplicationId, DeliveryState, Epoch, PageEntry, PageId,
-    PageRecord, Producer, ProducerName, QueueId, QueueRecord, Sequence, SubQueue, Timestamp, TopicName,
+    PageRecord, Producer, ProducerName, QueueId, QueueRecord, ScheduleName, Sequence, SubQueue, Timestamp, TopicName,
     Transaction,
 };
 
@@ -101,18 +101,21 @@ pub struct DirtyRecords {
     pub producers: BTreeMap<ProducerName, Option<Producer>>,
     /// The row of each access token, by id.
     pub tokens: BTreeMap<String, Option<Bytes>>,
+    /// The row of each cron schedule.
+    pub schedules: BTreeMap<ScheduleName, Option<Bytes>>,
 }
 
 impl DirtyRecords {
     /// Adds `later`, whose records replace those with the same key.
     pub fn merge(&mut self, later: Self) {
-        let Self { queues, topics, bindings, transactions, producers, tokens } = later;
+        let Self { queues, topics, bindings, transactions, producers, tokens, schedules } = later;
         self.queues.extend(queues);
         self.topics.extend(topics);
         self.bindings.extend(bindings);
         self.transactions.extend(transactions);
         self.producers.extend(producers);
         self.tokens.extend(tokens);
+        self.schedules.extend(schedules);
     }
 }
 

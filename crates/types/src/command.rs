@@ -9,9 +9,11 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::{
-    Binding, ClockOffset, Consumer, Content, Duration, LeaseOwner, LeaseOwnerId, LeaseRef, OrderingKey,
-    PageIn, Priority, Publication, QueueId, QueueName, QueueSettings, Retry, Sequence, TokenChange,
+    Binding, ClockOffset, Consumer, Content, Duration, FairnessKey, LeaseOwner, LeaseOwnerId, LeaseRef, OrderingKey,
+    PageIn, Priority, Publication, QueueId, QueueName, QueueSettings, Retry, ScheduleName, Sequence, TokenChange,
     TopicName,
 };
 
@@ -29,12 +31,14 @@ pub struct LeaseCandidate {
     pub sequence: Sequence,
     /// In bytes.
     pub size: u32,
-    /// The consumer, as an index into the `terms` of [`Command::Lease`]. `None` blocks the message behind
-    /// earlier messages with the same ordering key.
+    /// The consumer, as an index into the `terms` of [`Command::Lease`]. `None` sets the message aside,
+    /// behind the earlier messages with the same ordering key or fairness key.
     pub terms_index: Option<u32>,
     pub priority: Priority,
     /// The message's ordering key. Only used in a `BY_KEY` queue.
     pub key: Option<OrderingKey>,
+    /// The message's fairness key. Only used in an unordered queue.
+    pub fairness_key: Option<FairnessKey>,
 }
 
 /// Identifies a message to remove. The engine does not know the size and priority of an untracked message.
@@ -240,6 +244,11 @@ pub enum Command {
     Topic(TopicCommand),
     /// Writes and deletes access tokens atomically.
     ChangeTokens(Vec<TokenChange>),
+    /// Writes the row of a cron schedule, of at most 32 KiB. `None` deletes the schedule.
+    ChangeSchedule {
+        name: ScheduleName,
+        row: Option<Bytes>,
+    },
     /// Sets the memory for the retained results of producers and transactions. Which results are evicted must
     /// be the same on every node, so the leader's budget travels in the log.
     LimitRetainedResults {

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use super::{
-    Attempt, Duration, Epoch, LeaseOwnerId, OrderingKey, QueueId, Sequence, SessionId, SubQueue, Timestamp,
+    Attempt, Duration, Epoch, FairnessKey, LeaseOwnerId, OrderingKey, QueueId, Sequence, SessionId, SubQueue, Timestamp,
 };
 
 /// An amount of messages and bytes: a consumer's flow-control limit, or its current usage.
@@ -61,6 +61,8 @@ pub struct Lease {
     pub duration: Duration,
     pub consumer: Arc<Consumer>,
     pub on_expiry: OnExpiry,
+    /// The key whose `max_in_flight_per_key` the lease counts towards. Only set in an unordered queue.
+    pub fairness_key: Option<FairnessKey>,
 }
 
 /// The consequence of a lease reaching its deadline. It changes when the stream of a session ends.
@@ -136,6 +138,8 @@ pub struct DeliveryState {
     pub sub_queue: SubQueue,
     /// The message's ordering key. Only set in a `BY_KEY` queue.
     pub key: Option<OrderingKey>,
+    /// The fairness key in whose backlog the message waits for a turn. Only set in an unordered queue.
+    pub backlog_key: Option<FairnessKey>,
     pub status: DeliveryStatus,
 }
 
@@ -167,7 +171,7 @@ impl DeliveryState {
     #[must_use]
     pub fn unleased(size: u32, sub_queue: SubQueue, status: DeliveryStatus) -> Self {
         let (attempt, epoch) = (Attempt(0), Epoch(0));
-        Self { attempt, uncounted: 0, history: None, epoch, size, sub_queue, key: None, status }
+        Self { attempt, uncounted: 0, history: None, epoch, size, sub_queue, key: None, backlog_key: None, status }
     }
 
     /// Makes a waiting message ready. One that was published with a delay keeps its due time, or `now` if

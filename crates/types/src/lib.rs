@@ -8,6 +8,7 @@ mod change;
 mod command;
 mod fair_share;
 mod fanout;
+mod flow_control;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod id;
@@ -37,6 +38,7 @@ pub use fair_share::{
     remaining_queue_share, remaining_share,
 };
 pub use fanout::{Fanout, PublishResult, Published, SmallList};
+pub use flow_control::{ArrivalTime, Circuit, CircuitBreaker, CircuitState, EndedAttempt, OpenCircuit, RateLimit};
 pub use id::{Attempt, Epoch, LeaseOwnerId, LogId, QueueId, Sequence, SessionId};
 pub use lease::{
     Consumer, Credit, DeliveryState, DeliveryStatus, Failure, History, LapsedLease, Lease, LeaseOwner,
@@ -44,10 +46,10 @@ pub use lease::{
 };
 pub use ledger::{Backlogs, Charge, Ledger, PublisherName, Run, Runs, disk_cost};
 pub use memory::{MemoryBudget, cap};
-pub use message::{Content, DELAY_MAX, DeduplicationId, Envelope, OrderingKey, StoredMessage};
-pub use name::{NameError, QueueName};
+pub use message::{Content, DELAY_MAX, DeduplicationId, Envelope, FairnessKey, OrderingKey, StoredMessage};
+pub use name::{NameError, QueueName, ScheduleName};
 pub use page::{
-    EntrySet, Lane, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn, PageRecord, PageSummary,
+    EntrySet, Lane, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn, PageKind, PageRecord, PageSummary,
     Position, ReadyClass,
 };
 pub use publication::{

@@ -2,11 +2,13 @@
 //! [`Envelope`] that holds the fields the server acts on:
 //!
 //! `0x01 | flags: u8 | deduplication id: u128 | priority: u8 | delay: u64 | time to live: u64 | key: u128 |
-//! first published at: u64`
+//! first published at: u64 | fairness key: u64`
 //!
-//! Bits 0 to 5 of `flags` say which of the six following fields are present. Integers are big-endian, and
+//! Bits 0 to 6 of `flags` say which of the seven later fields are present. Integers are big-endian, and
 //! times are in milliseconds. An empty envelope is omitted. That is unambiguous, because no protobuf message
 //! starts with `0x01`.
+
+use std::num::NonZeroU64;
 
 use bytes::Bytes;
 
@@ -27,6 +29,22 @@ pub struct DeduplicationId(pub [u64; 2]);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OrderingKey(pub [u64; 2]);
 
+/// A 64-bit hash of a message's fairness key. Two keys that collide share their turns and their limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct FairnessKey(pub NonZeroU64);
+
+impl FairnessKey {
+    pub const MIN: Self = Self(NonZeroU64::MIN);
+    pub const MAX: Self = Self(NonZeroU64::MAX);
+}
+
+impl From<u128> for FairnessKey {
+    fn from(hash: u128) -> Self {
+        let [_, low] = split_u128(hash);
+        NonZeroU64::new(low).map_or(Self::MIN, Self)
+    }
+}
+
 /// The fields of a message that the server acts on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Envelope {
@@ -43,6 +61,8 @@ pub struct Envelope {
     pub key: Option<OrderingKey>,
     /// When the message was published, if it has since moved to another queue. The server sets it.
     pub first_published_at: Option<Timestamp>,
+    /// The hash of the message's fairness key. In an unordered queue, keys take turns.
+    pub fairness_key: Option<FairnessKey>,
 }
 
 impl Envelope {
@@ -51,7 +71,7 @@ impl Envelope {
         if *self == Self::default() {
             return;
         }
-        let Self { deduplication, priority, delay, time_to_live, key, first_published_at } = *self;
+        let Self { deduplication, priority, delay, time_to_live, key, first_published_at, fairness_key } = *self;
         let start = out.len();
         out.extend_from_slice(&[MAGIC, 0]);
         let mut write_field = |flag: u8, bytes: &[u8]| {
@@ -68,6 +88,7 @@ impl Envelope {
         time_to_live.iter().for_each(|time| write_field(8, &time.0.to_be_bytes()));
         key.iter().for_each(|key| write_field(16, &join_u128(key.0)));
         first_published_at.iter().for_each(|at| write_field(32, &at.0.to_be_bytes()));
+        fairness_key.iter().for_each(|key| write_field(64, &key.0.get().to_be_bytes()));
     }
 
     /// Decodes the envelope at the start of `content` and returns it with its encoded length.
@@ -96,6 +117,9 @@ impl Envelope {
         }
         if flags & 32 != 0 {
             envelope.first_published_at = Some(Timestamp(read_u64(&mut rest)?));
+        }
+        if flags & 64 != 0 {
+            envelope.fairness_key = Some(FairnessKey(NonZeroU64::new(read_u64(&mut rest)?)?));
         }
         Some((envelope, content.len() - rest.len()))
     }
@@ -171,6 +195,11 @@ impl Content {
     #[must_use]
     pub fn envelope(&self) -> Option<Envelope> {
         Envelope::decode(&self.0).map(|(envelope, _)| envelope)
+    }
+
+    #[must_use]
+    pub fn fairness_key(&self) -> Option<FairnessKey> {
+        self.envelope()?.fairness_key
     }
 
     /// The protobuf bytes without the envelope.

@@ -1,4 +1,4 @@
-//! Queue names. Topic names have the same syntax.
+//! Queue and schedule names. Topic names have the same syntax.
 //!
 //! A name is validated once, when it is parsed from a request or from the store.
 
@@ -108,6 +108,43 @@ impl FromStr for QueueName {
             }
         }
         Ok(Self(text.into()))
+    }
+}
+
+/// A cron schedule's name, with the syntax of a queue's.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ScheduleName(QueueName);
+
+impl ScheduleName {
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        self.0.as_str()
+    }
+
+    /// See [`QueueName::namespace`].
+    #[must_use]
+    pub fn namespace(&self) -> &str {
+        self.0.namespace()
+    }
+}
+
+impl FromStr for ScheduleName {
+    type Err = NameError;
+
+    fn from_str(text: &str) -> Result<Self, NameError> {
+        text.parse().map(Self)
+    }
+}
+
+impl Borrow<str> for ScheduleName {
+    fn borrow(&self) -> &str {
+        self.as_str()
+    }
+}
+
+impl fmt::Display for ScheduleName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Pages: the delivery states of waiting messages, moved from memory to disk.
 //!
-//! A *page* is an immutable list of [`PageEntry`]s of one sub-queue and one [`ReadyClass`]. The engine keeps
+//! A *page* is an immutable list of [`PageEntry`]s of one [`PageKind`]. The engine keeps
 //! only a [`PageRecord`] for it. A message is *paged* while its entry is *live*, and *resident* while the
 //! engine holds its state. Its body stays in its chunk either way.
 //!
@@ -11,7 +11,7 @@
 
 use std::ops::Range;
 
-use super::{DeliveryState, DeliveryStatus, Priority, QueueId, Sequence, SubQueue, Timestamp};
+use super::{DeliveryState, DeliveryStatus, FairnessKey, Priority, QueueId, Sequence, SubQueue, Timestamp};
 
 /// The maximum number of entries in a page.
 pub const PAGE_ENTRIES_MAX: usize = 512;
@@ -34,6 +34,8 @@ pub enum ReadyClass {
     Suspect,
     /// Messages that failed or were snoozed, in the order in which they became ready again.
     Retry,
+    /// Messages in the backlog of their fairness key. They are delivered key by key, not by position.
+    Keyed,
     /// Untracked messages. No page has this class.
     New,
 }
@@ -43,6 +45,7 @@ impl ReadyClass {
     #[must_use]
     pub fn of(state: &DeliveryState) -> Self {
         match &state.history {
+            _ if state.backlog_key.is_some() => Self::Keyed,
             Some(_) if state.is_suspect() => Self::Suspect,
             Some(history) if history.ready_at.is_some() && state.attempt.0 > 0 => Self::Retry,
             Some(_) | None => Self::Requeued,
@@ -70,11 +73,28 @@ impl Position {
     #[must_use]
     pub fn of(sequence: Sequence, state: &DeliveryState) -> Self {
         let ready_at = match (&state.history, &state.status) {
+            _ if state.backlog_key.is_some() => None,
             (None, &DeliveryStatus::Delayed { until }) if state.attempt.0 == 0 => Some(until),
             (Some(history), _) if !state.is_suspect() => history.ready_at,
             _ => None,
         };
         Self { ready_at: ready_at.unwrap_or_default(), sequence }
+    }
+}
+
+/// What all entries of a page have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PageKind {
+    pub sub_queue: SubQueue,
+    pub class: ReadyClass,
+    pub backlog_key: Option<FairnessKey>,
+}
+
+impl PageKind {
+    /// The kind of page that a message in `state` goes to.
+    #[must_use]
+    pub fn of(state: &DeliveryState) -> Self {
+        Self { sub_queue: state.sub_queue, class: ReadyClass::of(state), backlog_key: state.backlog_key }
     }
 }
 
@@ -105,11 +125,12 @@ impl PageEntry {
     /// A page holds each distinct description once, in at most 48 bytes plus the length of its strings.
     #[must_use]
     pub fn encoded_bytes(&self) -> usize {
+        let key = |key: Option<FairnessKey>| if key.is_some() { 8 } else { 0 };
         let history = self.state.history.as_deref().map_or(0, |history| {
             let failure = history.last_failure.as_ref().map_or(0, |failure| 16 + failure.error.len());
-            16 + failure + if history.lapsed.is_some() { 56 } else { 0 }
+            16 + failure + history.lapsed.as_ref().map_or(0, |lapsed| 56 + key(lapsed.lease.fairness_key))
         });
-        48 + history
+        48 + history + key(self.state.backlog_key)
     }
 
     fn position(&self) -> Position {
@@ -211,6 +232,8 @@ pub struct PageRecord {
     pub sub_queue: SubQueue,
     /// The class of all entries.
     pub class: ReadyClass,
+    /// The fairness key of all entries, if the class is [`ReadyClass::Keyed`].
+    pub backlog_key: Option<FairnessKey>,
     /// The number of entries, live or not: 1 to [`PAGE_ENTRIES_MAX`].
     pub len: u16,
     /// Whether the page was less than a quarter full when it was written. Such pages are merged.
@@ -224,6 +247,11 @@ pub struct PageRecord {
 }
 
 impl PageRecord {
+    #[must_use]
+    pub fn kind(&self) -> PageKind {
+        PageKind { sub_queue: self.sub_queue, class: self.class, backlog_key: self.backlog_key }
+    }
+
     #[must_use]
     pub fn lane(&self) -> Lane {
         Lane { priority: self.sub_queue.priority(), class: self.class }

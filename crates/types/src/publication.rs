@@ -35,6 +35,10 @@ pub struct Publication {
     pub fanouts: SmallList<Fanout>,
     /// Whose share of the disk the messages count towards.
     pub publisher: PublisherName,
+    /// If set, messages with a fairness key join the backlog of their key at once, and this many backlogs may
+    /// be created for them. Other messages wait in line until the dispatcher reaches them. The leader decides,
+    /// because backlogs take memory.
+    pub new_backlogs_max: Option<u32>,
 }
 
 impl Publication {

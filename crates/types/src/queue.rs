@@ -9,13 +9,14 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::{Ledger, QueueId, QueueName, QueueSettings, Sequence, SequenceSet, Timestamp};
+use super::{ArrivalTime, Circuit, Ledger, QueueId, QueueName, QueueSettings, Sequence, SequenceSet, Timestamp};
 
 /// A message priority from 0 (the default) to 9. Higher priorities are delivered first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Priority(u8);
 
-/// Selects a sub-queue. Each priority has two: one for messages published with a delay, one for the rest.
+/// Selects a sub-queue. Each priority has two. The *delayed* one is for messages that are tracked from their
+/// publish on, because they have a delay or join the backlog of their fairness key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SubQueue(u8);
 
@@ -81,7 +82,7 @@ impl SubQueue {
         Priority(self.0 % DELAYED_OFFSET)
     }
 
-    /// Whether its messages were published with a delay. Such messages are always tracked.
+    /// Whether its messages are always tracked; see [`SubQueue`].
     #[must_use]
     pub fn is_delayed(self) -> bool {
         self.0 >= DELAYED_OFFSET
@@ -245,6 +246,10 @@ pub struct QueueRecord {
     /// The namespace whose quota the queue counts towards, unless its own namespace has a quota by name. Set
     /// if its namespace was first used under a grant that does not name it, such as `shop*`.
     pub quota_namespace: Option<Arc<str>>,
+    /// The state of the rate limit. Zero without one.
+    pub arrival_time: ArrivalTime,
+    /// The state of the circuit breaker. The default without one.
+    pub circuit: Circuit,
 }
 
 /// Consecutive messages that wait for their queue's `delay`, and become ready together. A run ends where the
@@ -324,6 +329,8 @@ impl QueueRecord {
             delayed_runs: VecDeque::new(),
             ledger: Ledger::default(),
             quota_namespace: None,
+            arrival_time: ArrivalTime::default(),
+            circuit: Circuit::default(),
         }
     }
 }

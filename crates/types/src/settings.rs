@@ -5,8 +5,9 @@
 //! command-line flag.
 
 use std::fmt;
+use std::num::NonZeroU32;
 
-use super::{Duration, QueueName, RetryBackoff, Timestamp};
+use super::{CircuitBreaker, Duration, QueueName, RateLimit, RetryBackoff, Timestamp};
 
 /// The delivery order that a queue promises.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -101,6 +102,12 @@ macro_rules! each_setting {
             18 discard_dead_letters DiscardDeadLetters: bool = false;
             /// Turns expired messages into dead letters instead of deleting them.
             19 dead_letter_expired DeadLetterExpired: bool = false;
+            /// Limits the rate of deliveries across all consumers.
+            20 rate_limit RateLimit: Option<RateLimit> = None;
+            /// The most leased messages with the same fairness key.
+            21 max_in_flight_per_key MaxInFlightPerKey: Option<NonZeroU32> = None;
+            /// Holds deliveries back while all of them fail.
+            22 circuit_breaker CircuitBreaker: Option<CircuitBreaker> = None;
         }
     };
 }
@@ -169,6 +176,18 @@ pub enum SettingsError {
     /// A retry setting is set on an at-most-once queue.
     #[error("an AT_MOST_ONCE queue never retries a message; leave {} unset", .0.name())]
     AtMostOnce(SettingsField),
+    /// `max_in_flight_per_key` is set on a queue that is ordered or has no leases.
+    #[error(
+        "only an UNORDERED, AT_LEAST_ONCE queue can limit the messages in flight per key; leave it unset. A \
+         BY_KEY queue already delivers one message of each key at a time"
+    )]
+    KeyLimitNotSupported,
+    /// A FIFO queue has a circuit breaker.
+    #[error(
+        "a FIFO queue cannot try other messages to tell an outage from a bad message; leave it unset, and set \
+         max_attempts to 0 so that an outage makes no dead letters"
+    )]
+    BreakerNotSupported,
     /// `overflow` is set, but no limit is.
     #[error("DROP_OLDEST needs a limit: set max_messages or max_bytes, or leave overflow unset")]
     NoLimit,
@@ -216,6 +235,12 @@ impl QueueSettings {
         self.processing_deadline(granted_at).map_or(deadline, |limit| deadline.min(limit))
     }
 
+    /// Whether a rate limit, a limit per key or a circuit breaker is set.
+    #[must_use]
+    pub fn has_flow_control(&self) -> bool {
+        self.rate_limit.is_some() || self.max_in_flight_per_key.is_some() || self.circuit_breaker.is_some()
+    }
+
     #[must_use]
     pub fn limits(&self) -> Limits {
         Limits { messages: self.max_messages, bytes: self.max_bytes, overflow: self.overflow }
@@ -253,6 +278,15 @@ impl QueueSettings {
         }
         if at_most_once && self.processing_timeout > Duration(0) {
             return Err(SettingsError::AtMostOnce(SettingsField::ProcessingTimeout));
+        }
+        if at_most_once && self.circuit_breaker.is_some() {
+            return Err(SettingsError::AtMostOnce(SettingsField::CircuitBreaker));
+        }
+        if self.ordering == Ordering::Fifo && self.circuit_breaker.is_some() {
+            return Err(SettingsError::BreakerNotSupported);
+        }
+        if self.max_in_flight_per_key.is_some() && (at_most_once || self.ordering != Ordering::Unordered) {
+            return Err(SettingsError::KeyLimitNotSupported);
         }
         if self.discard_dead_letters && self.dead_letter_queue.is_some() {
             return Err(SettingsError::Discards(SettingsField::DeadLetterQueue));

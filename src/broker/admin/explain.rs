@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use bbq_engine::{Depth, Queue};
+use bbq_engine::{COMPARISONS_MAX, Depth, Queue, Removals, RouteBudget, RouteError, Throttle, ThrottleCause};
 use bbq_store::Pressure;
 use bbq_types::{
-    DeliveryState, DeliveryStatus, Duration, Failure, Lane, Lease, LeaseOwner, OrderingKey, PageRecord,
+    FairnessKey, LimitExceeded, PackedAttributes, QueueOrigin, RateLimit, RoutingKey, TopicName, DeliveryState, DeliveryStatus, Duration, Failure, Lane, Lease, LeaseOwner, OrderingKey, PageRecord,
     Priority, QueueName, ReadyClass, Sequence, Timestamp,
 };
 
@@ -16,9 +16,15 @@ use crate::broker::dispatch::selector::ConsumerSelector;
 use crate::broker::error::BrokerError;
 use crate::broker::maintenance::stalled::StallReason;
 use crate::broker::state::State;
+use crate::broker::types::NamedBinding;
 
 /// The maximum number of messages that are checked for being suspects.
 const SUSPECTS_SCAN_MAX: usize = 4096;
+
+/// The number of failures without an ack from which a queue counts as failing.
+const FAILING_STREAK_MIN: u64 = 3;
+/// The most queues, bindings or topics that an explanation names.
+const NAMES_MAX: usize = 10;
 
 /// The message to explain, with the properties that only the store knows.
 #[derive(Clone, Copy, Debug)]
@@ -26,6 +32,7 @@ pub struct ExplainTarget {
     pub sequence: Sequence,
     pub priority: Priority,
     pub key: Option<OrderingKey>,
+    pub fairness_key: Option<FairnessKey>,
 }
 
 /// Why a message is not being delivered.
@@ -86,7 +93,7 @@ pub enum BlockedReason {
         /// When that lease expires.
         until: Timestamp,
     },
-    /// The message waits for `reason`, and an earlier attempt has failed.
+    /// The message waits or is leased for `reason`, and an earlier attempt has failed.
     Failed { reason: Box<Self>, failure: Failure },
     /// The queue is ordered, and `blocker` must be delivered before this message.
     Order {
@@ -101,6 +108,18 @@ pub enum BlockedReason {
         /// Why it cannot move. `None` if it is about to.
         stall_reason: Option<StallReason>,
     },
+    /// The queue delivers as fast as its rate limit allows.
+    RateLimit { limit: RateLimit, ready: u64 },
+    /// The message's fairness key, or every key that waits, has `limit` messages in flight.
+    KeyLimit { limit: u32 },
+    /// The queue's circuit is open.
+    CircuitOpen { opened_at: Timestamp, times_out_at: Timestamp, failure: Option<(Sequence, Failure)> },
+    /// Messages of priority `higher` go before those of priority `lower`, and the consumers do not keep up.
+    Priority { lower: Priority, higher: Priority },
+    /// Messages are delivered, but keep failing.
+    Failing { example: Sequence, failure: Failure },
+    /// The queue rejects publishes. `reason` says why it does not drain.
+    Full { exceeded: LimitExceeded, reason: Box<Self> },
     /// The queue has used up its share of the memory for tracked messages.
     TrackingLimit,
     /// No new leases are granted until a checkpoint has flushed the memtable.
@@ -133,21 +152,129 @@ impl BlockedReason {
 /// Explains one message or, if `message` is `None`, the whole queue.
 pub(crate) fn explain(
     state: &State,
+    now: Timestamp,
     name: &QueueName,
     message: Option<ExplainTarget>,
 ) -> Result<BlockedReason, BrokerError> {
     let queue = state.queue_by_name(name)?;
     Ok(match message {
-        Some(target) => explain_message(state, queue, target),
-        None => explain_queue(state, queue),
+        Some(target) => refine(state, queue, now, Some(target), explain_message(state, queue, target)),
+        None => {
+            let reason = refine(state, queue, now, None, explain_queue(state, queue));
+            match fullness(state, queue) {
+                Some(exceeded) => BlockedReason::Full { exceeded, reason: Box::new(reason) },
+                None => reason,
+            }
+        }
     })
 }
 
-/// Explains a message and, if it is waiting, adds its last failure.
+/// The limit that makes a queue reject publishes now.
+fn fullness(state: &State, queue: &Queue) -> Option<LimitExceeded> {
+    let bytes = state.usage().activity(queue.record().id).rejected_bytes.max(1);
+    queue.rejection(&Removals::default(), 1, bytes).filter(|exceeded| exceeded.current > 0)
+}
+
+/// Replaces a reason that only describes the consumers' load by its cause: flow control, failures or
+/// priorities. More workers help with none of the first two.
+fn refine(state: &State, queue: &Queue, now: Timestamp, target: Option<ExplainTarget>, reason: BlockedReason) -> BlockedReason {
+    use BlockedReason::{ActiveConsumerBusy, Busy, Failed, NoneReady, NotBlocked};
+    let is_ready = match reason {
+        Failed { reason, failure } => return Failed { reason: Box::new(refine(state, queue, now, target, *reason)), failure },
+        NotBlocked { .. } | Busy { .. } | ActiveConsumerBusy { .. } => true,
+        NoneReady { .. } => false,
+        _ => return reason,
+    };
+    let failures = queue.tracked().take(SUSPECTS_SCAN_MAX).filter_map(|(&sequence, it)| Some((sequence, it.last_failure()?)));
+    let failure = failures.max_by_key(|(_, failure)| failure.at).map(|(sequence, failure)| (sequence, failure.clone()));
+    let settings = queue.settings();
+    if let Some((open, breaker)) = queue.record().circuit.open.zip(settings.circuit_breaker)
+        && let times_out_at = open.opened_at.after(breaker.max_open)
+        && now < times_out_at
+    {
+        return BlockedReason::CircuitOpen { opened_at: open.opened_at, times_out_at, failure };
+    }
+    if let Some((example, failure)) = failure.filter(|_| is_ready && target.is_none() && is_failing(state, queue)) {
+        return BlockedReason::Failing { example, failure };
+    }
+    if !is_ready {
+        return reason;
+    }
+    let has_credit = matches!(reason, NotBlocked { .. });
+    let waits_for_key = match target {
+        Some(target) => target.fairness_key.is_some_and(|key| queue.key_credit(key) == 0),
+        None => has_credit && queue.backlog_count() > 0 && Priority::descending().all(|it| queue.backlogs_in_turn(it).next().is_none()),
+    };
+    if let Some(limit) = settings.max_in_flight_per_key.filter(|_| waits_for_key) {
+        return BlockedReason::KeyLimit { limit: limit.get() };
+    }
+    let lower = target.map(|target| target.priority).or_else(|| queue.ready_priorities().next_back());
+    if let Some((lower, higher)) = lower.zip(queue.ready_priorities().next()).filter(|(lower, higher)| lower < higher) {
+        return BlockedReason::Priority { lower, higher };
+    }
+    // A consumer with credit waits only for the rate limit, whether or not the next delivery is due right now.
+    let is_throttled = matches!(queue.throttle(now), Some(Throttle { cause: ThrottleCause::RateLimit, .. }));
+    match settings.rate_limit.filter(|_| has_credit || is_throttled) {
+        Some(limit) => BlockedReason::RateLimit { limit, ready: queue.depth().ready },
+        None => reason,
+    }
+}
+
+/// Whether the consumers are mostly occupied with failures.
+fn is_failing(state: &State, queue: &Queue) -> bool {
+    let leased = || queue.tracked().take(SUSPECTS_SCAN_MAX).filter(|(_, it)| it.lease().is_some());
+    let retries = leased().filter(|(_, it)| it.last_failure().is_some()).count();
+    state.usage().activity(queue.record().id).failed_since_ack >= FAILING_STREAK_MIN || 2 * retries > leased().count()
+}
+
+/// Where a topic would route a message.
+#[derive(Clone, Debug)]
+pub struct RouteExplanation {
+    /// The first queues that it would reach, each with the limit at which it rejects publishes now.
+    pub queues: Vec<(QueueName, QueueOrigin, Option<LimitExceeded>)>,
+    pub queue_count: usize,
+    /// The topic's first bindings.
+    pub bindings: Vec<NamedBinding>,
+}
+
+pub(crate) fn explain_route(state: &State, topic: &TopicName, key: &RoutingKey, attributes: PackedAttributes) -> Result<RouteExplanation, BrokerError> {
+    let engine = state.engine();
+    let mut budget = RouteBudget { copies: u64::MAX, comparisons: COMPARISONS_MAX };
+    let fanouts = engine.route(topic, key, &[attributes], &mut budget).map_err(|error| match error {
+        RouteError::NoTopic => BrokerError::NoTopic(topic.clone()),
+        RouteError::TooManyComparisons | RouteError::TooManyCopies => BrokerError::TooManyComparisons(topic.clone()),
+    })?;
+    let queues = fanouts.iter().filter_map(|fanout| engine.queue(fanout.queue));
+    let mut queues: Vec<_> = queues.map(|it| (it.record().name.clone(), it.record().origin, fullness(state, it))).collect();
+    queues.sort_by_key(|(.., full)| full.is_none());
+    queues.truncate(NAMES_MAX);
+    let bindings = engine.topic(topic).into_iter().flat_map(|topic| topic.bindings()).take(NAMES_MAX).filter_map(|it| {
+        let queue = engine.queue(it.queue)?.record().name.clone();
+        Some(NamedBinding { queue, pattern: it.pattern.clone(), attributes: it.attributes.clone() })
+    });
+    Ok(RouteExplanation { queues, queue_count: fanouts.len(), bindings: bindings.collect() })
+}
+
+/// A topic that has dropped messages which matched no binding.
+#[derive(Clone, Debug)]
+pub struct UnroutableTopic {
+    pub topic: TopicName,
+    pub messages: u64,
+    pub last_routing_key: String,
+}
+
+pub(crate) fn unroutable_topics(state: &State, name: &QueueName) -> Result<Vec<UnroutableTopic>, BrokerError> {
+    let topics = state.engine().topics_bound_to(state.queue_id(name)?).filter_map(|topic| {
+        let last_routing_key = state.removals().last_unroutable_key(topic)?.to_owned();
+        Some(UnroutableTopic { topic: topic.clone(), messages: state.removals().unroutable(topic), last_routing_key })
+    });
+    Ok(topics.take(NAMES_MAX).collect())
+}
+
+/// Explains a message and adds its last failure.
 fn explain_message(state: &State, queue: &Queue, target: ExplainTarget) -> BlockedReason {
     let reason = find_reason(state, queue, target);
-    let waiting = queue.delivery_state(target.sequence).filter(|it| it.lease().is_none());
-    match waiting.and_then(DeliveryState::last_failure) {
+    match queue.delivery_state(target.sequence).and_then(DeliveryState::last_failure) {
         Some(failure) => BlockedReason::Failed { reason: Box::new(reason), failure: failure.clone() },
         None => reason,
     }
@@ -155,7 +282,7 @@ fn explain_message(state: &State, queue: &Queue, target: ExplainTarget) -> Block
 
 /// Explains a message whose priority and key do not matter, or are known to the engine.
 fn explain_sequence(state: &State, queue: &Queue, sequence: Sequence) -> BlockedReason {
-    explain_message(state, queue, ExplainTarget { sequence, priority: Priority::default(), key: None })
+    explain_message(state, queue, ExplainTarget { sequence, priority: Priority::default(), key: None, fairness_key: None })
 }
 
 fn find_reason(state: &State, queue: &Queue, target: ExplainTarget) -> BlockedReason {

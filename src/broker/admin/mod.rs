@@ -3,6 +3,7 @@
 //!
 //! Invariant: a dry run performs the same checks as a real run and changes nothing.
 
+pub(super) mod consumers;
 pub(super) mod explain;
 mod page_search;
 pub(super) mod peek;
@@ -40,6 +41,9 @@ pub(crate) fn create(
     grant_prefix: Option<Arc<str>>,
     mode: RunMode,
 ) -> Result<QueueView, BrokerError> {
+    if settings.has_flow_control() {
+        state.check_flow_control_supported()?;
+    }
     let quota_namespace = quota_namespace_for(state.engine(), &name, grant_prefix);
     match state.engine().check_create(&name, &settings) {
         Some(Created::New(_) | Created::Existed(_)) => {
@@ -60,6 +64,7 @@ pub(crate) fn create(
             consumers: 0,
             activity: Activity::default(),
             is_dead_letter_queue: false,
+            waiting_keys: 0,
         }),
         RunMode::Real => {
             state.apply(batch, Command::CreateQueue { name: name.clone(), settings });
@@ -118,6 +123,9 @@ pub(crate) fn update(
     let previous = queue.settings().clone();
     let settings = patch.apply_to(&previous);
     settings.check().map_err(BrokerError::Settings)?;
+    if settings.has_flow_control() {
+        state.check_flow_control_supported()?;
+    }
     match state.engine().check_update(queue, &settings) {
         None | Some(Updated::Done) => {}
         Some(Updated::NotEmpty(field)) => return Err(BrokerError::NotEmpty(name, field)),

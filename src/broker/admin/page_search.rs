@@ -19,6 +19,8 @@ use crate::broker::types::MessageState;
 pub(super) enum Wanted {
     /// The first `count` messages at or after `from`, optionally only those in `state`.
     Range { from: Sequence, state: Option<MessageState>, count: usize },
+    /// The first `count` messages at or after `from` that have failed.
+    Failed { from: Sequence, count: usize },
     /// These messages, in ascending order.
     Listed(Vec<Sequence>),
 }
@@ -26,20 +28,21 @@ pub(super) enum Wanted {
 impl Wanted {
     fn first(&self) -> Sequence {
         match self {
-            Self::Range { from, .. } => *from,
+            Self::Range { from, .. } | Self::Failed { from, .. } => *from,
             Self::Listed(sequences) => sequences.first().copied().unwrap_or_default(),
         }
     }
 
     fn count(&self) -> usize {
         match self {
-            Self::Range { count, .. } => *count,
+            Self::Range { count, .. } | Self::Failed { count, .. } => *count,
             Self::Listed(sequences) => sequences.len(),
         }
     }
 
-    fn includes(&self, sequence: Sequence, actual: MessageState) -> bool {
+    fn includes(&self, sequence: Sequence, actual: MessageState, stored: &DeliveryState) -> bool {
         match self {
+            Self::Failed { from, .. } => sequence >= *from && stored.last_failure().is_some(),
             Self::Range { from, state, .. } => sequence >= *from && state.is_none_or(|state| state == actual),
             Self::Listed(sequences) => sequences.binary_search(&sequence).is_ok(),
         }
@@ -62,8 +65,9 @@ impl PageSearch {
     pub(super) fn plan(store: &Store, queue: &Queue, wanted: Wanted, mut until: Sequence) -> (Self, Found) {
         let mut pages: Vec<_> = match &wanted {
             Wanted::Listed(sequences) => queue.pages_spanning(sequences).copied().collect(),
-            &Wanted::Range { from, state, count } => {
-                let pages = queue.pages_overlapping(from..until).filter(|page| matches_in(page, state) > 0);
+            &(Wanted::Range { from, count, .. } | Wanted::Failed { from, count }) => {
+                let (state, needs_receipts) = if let Wanted::Range { state, .. } = wanted { (state, false) } else { (None, true) };
+                let pages = queue.pages_overlapping(from..until).filter(|page| matches_in(page, state) > 0 && (page.has_receipts || !needs_receipts));
                 let mut pages: Vec<_> = pages.collect();
                 until = end_of_enough(&mut pages, from, state, count).map_or(until, |end| end.min(until));
                 pages.into_iter().filter(|page| page.summary.first < until).copied().collect()
@@ -107,7 +111,7 @@ impl PageSearch {
                 true => (MessageState::Ready, &DeliveryStatus::Ready),
                 false => (MessageState::Delayed, &state.status),
             };
-            if *sequence < self.until && page.live.contains(index) && self.wanted.includes(*sequence, actual)
+            if *sequence < self.until && page.live.contains(index) && self.wanted.includes(*sequence, actual, state)
             {
                 found.insert(*sequence, DeliveryState { status: status.clone(), ..state.clone() });
                 if found.len() > self.wanted.count()

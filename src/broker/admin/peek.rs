@@ -135,6 +135,20 @@ pub(crate) fn plan_page(
     job
 }
 
+/// Plans one page of the messages that have failed or died, and are not leased.
+pub(crate) fn plan_failed(store: &Store, queue: &Queue, page_request: &PageRequest<Sequence>, bytes_max: usize) -> PeekJob {
+    let Page { items: hits, next } = page_of_tracked(queue, page_request, |sequence, state| {
+        (state.is_dead() || state.last_failure().is_some() && state.lease().is_none()).then(|| {
+            let message = lookup_in_memory(store, SubQueueId::new(queue.record().id, state.sub_queue), sequence);
+            PeekHit { message, ..PeekHit::tracked(sequence, state.clone()) }
+        })
+    });
+    let scanned_until = next.unwrap_or(SEQUENCE_END);
+    let mut job = PeekJob { hits, scanned_until, ..PeekJob::new(queue, page_request.count, bytes_max) };
+    add_paged(store, queue, Wanted::Failed { from: page_request.from, count: job.count }, &mut job);
+    job
+}
+
 fn lookup_in_memory(store: &Store, sub_queue: SubQueueId, sequence: Sequence) -> Option<StoredMessage> {
     match store.lookup(sub_queue, sequence) {
         Lookup::Hot(message) => Some(message),

@@ -33,6 +33,7 @@ pub(super) struct ConnectedConsumer {
     pub(super) caller: CallerName,
     pub(super) lease_duration: Option<Duration>,
     pub(super) identity: Arc<Consumer>,
+    pub(super) connected_at: Timestamp,
     pub(super) unsent: Arc<UnsentCounters>,
     pub(super) channel: DeliveryChannel,
 }
@@ -160,6 +161,17 @@ impl Consumers {
             .get(&queue)
             .map(|queue_consumers| queue_consumers.ring.consumer_ids().collect())
             .unwrap_or_default()
+    }
+
+    /// The queues that have consumers, in no particular order.
+    pub(crate) fn queues(&self) -> impl Iterator<Item = QueueId> {
+        self.by_queue.keys().copied()
+    }
+
+    /// Who a consumer is, when it connected, and whether it is a Receive call.
+    pub(crate) fn describe(&self, id: LeaseOwnerId) -> Option<(Arc<Consumer>, Timestamp, bool)> {
+        let ConnectedConsumer { identity, connected_at, channel, .. } = self.by_id.get(&id)?;
+        Some((Arc::clone(identity), *connected_at, matches!(channel, DeliveryChannel::Receive { .. })))
     }
 
     pub(super) fn ids(&self) -> Vec<LeaseOwnerId> {

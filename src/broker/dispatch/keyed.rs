@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use bbq_engine::{Eligibility, Queue, ReadyClass};
 use bbq_store::Lookup;
 use bbq_types::{
-    Epoch, LeaseOwnerId, MessageRef, OrderingKey, Priority, Sequence, StoredMessage, SubQueue, SubQueueId,
+    Epoch, Lane, LeaseOwnerId, MessageRef, OrderingKey, Priority, Sequence, StoredMessage, SubQueue, SubQueueId,
     Timestamp,
 };
 
@@ -45,13 +45,13 @@ pub(super) fn plan_pass(
 ) -> PassPlan {
     let PassInput { store, queue, epoch, now, capacity } = *input;
     let (selector, assigned, pass) =
-        (ConsumerSelector::new(queue, epoch), HashMap::new(), PassPlan::default());
+        (ConsumerSelector::throttled(queue, epoch, now), HashMap::new(), PassPlan::default());
     let may_expire = queue.may_expire();
     let mut keyed = KeyedPass { store, queue, epoch, now, may_expire, selector, assigned, capacity, pass };
-    for class in queue.class_order() {
+    for Lane { class, .. } in queue.lanes() {
         let flow = match class {
             ReadyClass::New => keyed.assign_untracked(queue_consumers),
-            ReadyClass::Requeued | ReadyClass::Suspect | ReadyClass::Retry => {
+            ReadyClass::Requeued | ReadyClass::Suspect | ReadyClass::Retry | ReadyClass::Keyed => {
                 keyed.assign_heads(queue_consumers, class)
             }
         };

@@ -10,6 +10,7 @@
 
 pub(super) mod consumers;
 pub(super) mod delivery;
+pub(super) mod fair;
 mod keyed;
 mod prefetch;
 pub(super) mod read_ahead;
@@ -30,6 +31,7 @@ use bbq_types::{
 
 use self::consumers::QueueConsumers;
 use self::delivery::Delivery;
+use self::fair::{KeyPass, Placement};
 use self::read_ahead::{MESSAGE_BYTES, ReadAhead, ReadNeed, plan_tracked_read};
 use self::selector::ConsumerSelector;
 use super::batch::Batch;
@@ -121,6 +123,8 @@ impl Dispatcher {
                 break;
             }
         }
+        let throttle = state.engine().queue(id).and_then(|queue| queue.throttle(batch.now)).filter(|_| passes > 0);
+        state.schedule_mut().schedule_dispatch_at(id, throttle.map(|throttle| throttle.until));
         if passes > 0 {
             if state.consumers().of_queue(id).is_some_and(|queue_consumers| queue_consumers.ring.has_timers())
             {
@@ -190,6 +194,9 @@ fn run_pass(state: &mut State, batch: &mut Batch, id: QueueId) -> Option<PassOut
     let input = PassInput { store: &replica.store, queue, epoch, now, capacity };
     let mut pass = plan_pass(&input, queue_consumers);
     let (hit_tracked_limit, hit_blocked_limit) = (pass.hit_tracked_limit, pass.hit_blocked_limit);
+    if pass.lacks_backlog_room {
+        state.schedule_mut().schedule_dispatch_after_tick(id);
+    }
     if pass.candidates.len() >= PASS_MESSAGES_MAX {
         state.schedule_mut().schedule_dispatch(id);
     }
@@ -393,6 +400,8 @@ pub struct PassPlan {
     hit_tracked_limit: bool,
     /// Whether the pass hit the limit on blocked messages.
     hit_blocked_limit: bool,
+    /// Whether a message could not join the backlog of its fairness key for lack of memory.
+    lacks_backlog_room: bool,
 }
 
 impl PassPlan {
@@ -442,7 +451,7 @@ impl PassPlan {
         if is_full { WalkControl::Stop } else { WalkControl::Continue }
     }
 
-    /// Assigns a message to a consumer or, given `None`, marks it as blocked.
+    /// Assigns a message to a consumer or, given `None`, sets it aside behind its key.
     fn add(
         &mut self,
         lease_owner: Option<LeaseOwnerId>,
@@ -460,7 +469,8 @@ impl PassPlan {
             terms_index
         });
         let (sequence, size, priority) = (message.sequence, message.content.size(), sub_queue.priority());
-        self.candidates.push(LeaseCandidate { sequence, size, terms_index, priority, key });
+        let fairness_key = message.content.fairness_key();
+        self.candidates.push(LeaseCandidate { sequence, size, terms_index, priority, key, fairness_key });
         self.messages.push(message);
     }
 }
@@ -502,15 +512,12 @@ pub fn plan_pass(
     let PassInput { store, queue, epoch, now, capacity } = *input;
     let mut pass = PassPlan::default();
     let has_leases = !queue.at_most_once();
-    let QueueConsumers { ring, read_ahead, .. } = queue_consumers;
-    let mut selector = ConsumerSelector::new(queue, epoch);
+    let (mut selector, mut keys) = (ConsumerSelector::throttled(queue, epoch, now), KeyPass::new(queue, capacity));
     let (barrier, may_expire) = (queue.fifo_barrier(), queue.may_expire());
-    let classes =
-        queue.ready_priorities().flat_map(|priority| queue.class_order().map(|class| (priority, class)));
-    for (priority, class) in classes {
-        let lane = Lane { priority, class };
+    for lane @ Lane { priority, class } in queue.lanes() {
+        let ring = &queue_consumers.ring;
         if queue.page_barrier(lane).is_some() {
-            if !selector.has_credit(ring) {
+            if !selector.has_credit(ring) && !keys.looks_ahead() {
                 break;
             }
             if class == ReadyClass::Suspect && !selector.can_assign_suspect(ring, 0) {
@@ -518,8 +525,16 @@ pub fn plan_pass(
             }
             pass.paged_lanes.push(lane);
         }
+        if class == ReadyClass::Keyed {
+            if keys.assign_backlogs(input, priority, queue_consumers, &mut selector, &mut pass) == WalkControl::Stop {
+                selector.stop();
+            }
+            continue;
+        }
+        let QueueConsumers { ring, read_ahead, .. } = queue_consumers;
         let flow = walk_lane(store, queue, lane, read_ahead, |item| {
-            if pass.candidates.len() >= PASS_MESSAGES_MAX || !selector.has_credit(ring) {
+            let has_credit = selector.has_credit(ring);
+            if pass.candidates.len() >= PASS_MESSAGES_MAX || !has_credit && !keys.looks_ahead() {
                 return WalkControl::Stop;
             }
             let (sub_queue, message) = match item {
@@ -554,6 +569,19 @@ pub fn plan_pass(
                 pass.newly_tracked += usize::from(newly_tracked);
                 return pass.expire(MessageRef { sequence: message.sequence, size, priority });
             }
+            let key = keys.key_of(&message);
+            match key.map(|key| (key, keys.place(priority, key, || has_credit))) {
+                None | Some((_, Placement::Lease)) => {}
+                Some((key, Placement::Backlog)) => {
+                    pass.needs_another_pass |= has_credit && keys.has_credit(key);
+                    pass.add(None, sub_queue, None, message);
+                    return WalkControl::Continue;
+                }
+                Some((_, Placement::Wait)) => {
+                    pass.lacks_backlog_room = true;
+                    return WalkControl::SkipClass;
+                }
+            }
             let lease_owner = if class != ReadyClass::New && queue.is_suspect(message.sequence) {
                 selector.assign_suspect(ring, message.sequence, size)
             } else {
@@ -561,11 +589,15 @@ pub fn plan_pass(
             };
             let Some(lease_owner) = lease_owner else { return WalkControl::after_refusal(class) };
             pass.newly_tracked += usize::from(newly_tracked);
+            key.into_iter().for_each(|key| keys.on_leased(key));
             pass.add(Some(lease_owner), sub_queue, None, message);
             WalkControl::Continue
         });
         if !pass.continues_after(class, flow) {
-            break;
+            if !keys.looks_ahead() {
+                break;
+            }
+            selector.stop();
         }
     }
     pass
@@ -596,6 +628,16 @@ impl WalkControl {
     }
 }
 
+/// A tracked or blocked message that is ready, with its sub-queue. `None` if it must be read from disk.
+fn find_in_memory(store: &impl MessageSource, queue: &Queue, read_ahead: &ReadAhead, priority: Priority, sequence: Sequence) -> Option<(SubQueue, StoredMessage)> {
+    let sub_queue = queue.delivery_state(sequence).map_or(SubQueue::of(priority), |state| state.sub_queue);
+    match store.lookup(SubQueueId::new(queue.record().id, sub_queue), sequence) {
+        Lookup::Hot(message) => Some((sub_queue, message)),
+        Lookup::Cold => Some((sub_queue, read_ahead.get(sub_queue, sequence)?.clone())),
+        Lookup::Gone => unreachable!("a ready message must be in the store"),
+    }
+}
+
 /// Visits the ready messages of one lane in delivery order.
 fn walk_lane(
     store: &impl MessageSource,
@@ -608,7 +650,7 @@ fn walk_lane(
     if class == ReadyClass::New {
         return walk_untracked(store, queue, priority, read_ahead, visit);
     }
-    let (id, page_barrier) = (queue.record().id, queue.page_barrier(lane));
+    let page_barrier = queue.page_barrier(lane);
     // With only a few resident messages before the barrier, the page is likely to hold earlier ones.
     let resident = page_barrier.map_or(usize::MAX, |last| {
         // No pass gets further than this, even if it expires as many messages as it leases.
@@ -617,15 +659,7 @@ fn walk_lane(
     });
     let mut gap = page_barrier.map(|_| WalkItem::Paged);
     for sequence in queue.ready_of(priority, class).take(resident) {
-        let sub_queue = queue
-            .delivery_state(sequence)
-            .map_or(SubQueue::of(priority), |delivery_state| delivery_state.sub_queue);
-        let in_memory = match store.lookup(SubQueueId::new(id, sub_queue), sequence) {
-            Lookup::Hot(message) => Some(message),
-            Lookup::Cold => read_ahead.get(sub_queue, sequence).cloned(),
-            Lookup::Gone => unreachable!("a ready message must be in the store"),
-        };
-        let Some(message) = in_memory else {
+        let Some((sub_queue, message)) = find_in_memory(store, queue, read_ahead, priority, sequence) else {
             gap = Some(WalkItem::Cold);
             break;
         };
@@ -690,8 +724,9 @@ fn walk_untracked(
         if queue.is_held_back(sequence) {
             return WalkControl::Continue;
         }
-        if visit(WalkItem::Ready(sub_queue, message)) == WalkControl::Stop {
-            return WalkControl::Stop;
+        let flow = visit(WalkItem::Ready(sub_queue, message));
+        if flow != WalkControl::Continue {
+            return flow;
         }
         read_ahead.take(sub_queue, sequence);
         from = sequence.next();
@@ -704,8 +739,9 @@ fn walk_untracked(
         if queue.is_held_back(message.sequence) {
             return WalkControl::Continue;
         }
-        if visit(WalkItem::Ready(sub_queue, message)) == WalkControl::Stop {
-            return WalkControl::Stop;
+        let flow = visit(WalkItem::Ready(sub_queue, message));
+        if flow != WalkControl::Continue {
+            return flow;
         }
         remaining -= 1;
     }

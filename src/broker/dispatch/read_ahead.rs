@@ -24,6 +24,7 @@ use bbq_types::{
 };
 
 use super::consumers::QueueConsumers;
+use super::fair::next_in_turn;
 use super::{ColdMessages, MessageSource};
 use crate::broker::events::{ReadKind, ReadRequest};
 use crate::broker::paging::LOOKAHEAD;
@@ -325,13 +326,16 @@ impl ReadAhead {
         }
         self.check_credit = 0;
         let is_within_limit = self.bytes <= bytes_max;
-        let is_wanted = |state: &DeliveryState| match state.status {
+        let lanes = queue.lanes().filter(|lane| lane.class == ReadyClass::Keyed && !is_within_limit);
+        let in_turn: BTreeSet<_> = lanes.flat_map(|lane| next_in_turn(queue, lane, REQUEUED_READ_MAX)).collect();
+        let is_wanted = |sequence, state: &DeliveryState| match state.status {
+            _ if state.backlog_key.is_some() && !is_within_limit => in_turn.contains(&sequence),
             DeliveryStatus::Delayed { until } => !queue.is_ordered() && until <= now.after(LOOKAHEAD),
             _ => state.is_ready(),
         };
         // The head of a key stays even above the limit. The next read would fetch it again, without end.
         let keep = |sequence| {
-            queue.delivery_state(sequence).is_some_and(is_wanted)
+            queue.delivery_state(sequence).is_some_and(|state| is_wanted(sequence, state))
                 || queue.is_blocked(sequence) && (is_within_limit || !queue.waits_for_key(sequence))
         };
         for sub_queue in SubQueue::all() {
@@ -450,7 +454,7 @@ impl ReadAhead {
         bytes: usize,
         messages: impl Fn() -> usize,
     ) -> Option<ReadRequest> {
-        let plan = |priority, class| match class {
+        let plan = |lane @ Lane { priority, class }| match class {
             ReadyClass::Suspect if cold != ColdMessages::WithSuspect => None,
             ReadyClass::New => {
                 let from = untracked_read_start(store, queue, priority, self)?;
@@ -459,6 +463,14 @@ impl ReadAhead {
                 let messages = messages().min(UNTRACKED_READ_MAX);
                 Some(ReadRequest::Untracked { sub_queue, from, until, messages, bytes })
             }
+            ReadyClass::Keyed => {
+                let next = next_in_turn(queue, lane, REQUEUED_READ_MAX);
+                let is_in_memory = |&sequence| self.unread(store, queue, sequence).is_none();
+                if cold == ColdMessages::None && next.get(REQUEUED_LOW_WATER).is_some_and(is_in_memory) {
+                    return None;
+                }
+                plan_tracked_read(next.into_iter().filter_map(|sequence| self.unread(store, queue, sequence)), bytes, &messages)
+            }
             _ if queue.is_by_key() => plan_heads_read(store, queue, self, class, bytes),
             _ => {
                 let low_water = || queue.ready_of(priority, class).nth(REQUEUED_LOW_WATER);
@@ -466,7 +478,6 @@ impl ReadAhead {
                 if cold == ColdMessages::None && low_water().is_some_and(is_in_memory) {
                     return None;
                 }
-                let lane = Lane { priority, class };
                 let count = queue.page_barrier(lane).map_or(REQUEUED_SCAN_MAX, |last| {
                     queue.ready_through(lane, last).take(REQUEUED_SCAN_MAX).count()
                 });
@@ -478,9 +489,7 @@ impl ReadAhead {
                 )
             }
         };
-        queue
-            .ready_priorities()
-            .find_map(|priority| queue.class_order().into_iter().find_map(|class| plan(priority, class)))
+        queue.lanes().find_map(plan)
     }
 }
 

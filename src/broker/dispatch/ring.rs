@@ -15,7 +15,7 @@
 //! - **Suspects.** A consumer holds at most one message that is suspected of crashing consumers, beside its
 //!   other messages. If it crashes, that message is charged.
 //! - **Processing timeouts** run from the delivery. In a queue that has one, a consumer gets no message that
-//!   it cannot start at once.
+//!   it cannot start at once. The same holds under a rate limit, which counts deliveries and is meant for starts.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -118,9 +118,9 @@ impl ConsumerRing {
         self.readmit(lease_owner);
     }
 
-    /// Follows the queue's `processing_timeout`, which can change while consumers are connected.
+    /// Follows the queue's `processing_timeout` and `rate_limit`, which can change while consumers are connected.
     pub fn follow_settings(&mut self, queue: &Queue) {
-        let limits_prefetch = queue.settings().processing_timeout > Duration(0);
+        let limits_prefetch = queue.settings().processing_timeout > Duration(0) || queue.settings().rate_limit.is_some();
         if std::mem::replace(&mut self.limits_prefetch, limits_prefetch) == limits_prefetch {
             return;
         }
@@ -438,6 +438,12 @@ impl ConsumerRing {
     pub fn holds_prefetched(&self, lease_owner: LeaseOwnerId) -> bool {
         let slot = self.slots.get(&lease_owner);
         slot.is_some_and(|slot| slot.prefetch.is_allowed() && slot.held.messages > slot.limit.messages)
+    }
+
+    /// The number of messages that a consumer has asked to hold, and what it holds.
+    #[must_use]
+    pub fn load(&self, lease_owner: LeaseOwnerId) -> Option<(u32, Credit)> {
+        self.slots.get(&lease_owner).map(|slot| (slot.requested_messages, slot.held))
     }
 
     /// The size of all messages that a consumer holds.

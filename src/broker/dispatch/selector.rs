@@ -4,7 +4,7 @@
 //! can change with each message that a pass assigns.
 
 use bbq_engine::{Eligibility, Queue};
-use bbq_types::{Epoch, LeaseOwnerId, Sequence};
+use bbq_types::{Epoch, LeaseOwnerId, Sequence, Timestamp};
 
 use super::ring::{ConsumerRing, EligibleConsumers};
 
@@ -17,6 +17,8 @@ pub struct ConsumerSelector {
     is_fifo: bool,
     /// Whether the queue delivers without leases. If so, credit limits only unsent deliveries.
     at_most_once: bool,
+    /// How many more messages the rate limit and the circuit breaker allow.
+    allowance: u64,
 }
 
 impl ConsumerSelector {
@@ -31,27 +33,42 @@ impl ConsumerSelector {
             Eligibility::Only(..) | Eligibility::Nobody => None,
         };
         let at_most_once = queue.at_most_once();
-        Self { candidates, is_fifo: queue.is_fifo() && !at_most_once, at_most_once }
+        Self { candidates, is_fifo: queue.is_fifo() && !at_most_once, at_most_once, allowance: u64::MAX }
+    }
+
+    /// Like [`Self::new`], but assigns no more than the queue's flow control allows at `now`.
+    #[must_use]
+    pub fn throttled(queue: &Queue, epoch: Epoch, now: Timestamp) -> Self {
+        Self { allowance: queue.lease_allowance(now), ..Self::new(queue, epoch) }
+    }
+
+    /// Makes every further assignment fail.
+    pub fn stop(&mut self) {
+        self.allowance = 0;
+    }
+
+    fn eligible(&self) -> Option<EligibleConsumers> {
+        self.candidates.filter(|_| self.allowance > 0)
     }
 
     /// Whether an eligible consumer may have credit for another message.
     #[must_use]
     pub fn has_credit(&self, ring: &ConsumerRing) -> bool {
-        self.candidates.is_some_and(|candidates| ring.has_credit(candidates))
+        self.eligible().is_some_and(|candidates| ring.has_credit(candidates))
     }
 
     /// Assigns a message of `size` bytes to one specific consumer. Returns `false` if that consumer cannot
     /// take the message.
     #[must_use]
-    pub fn assign_to(self, ring: &mut ConsumerRing, lease_owner: LeaseOwnerId, size: u32) -> bool {
-        self.candidates.is_some()
+    pub fn assign_to(&mut self, ring: &mut ConsumerRing, lease_owner: LeaseOwnerId, size: u32) -> bool {
+        self.eligible().is_some()
             && self.assign_among(ring, EligibleConsumers::Only(lease_owner), size).is_some()
     }
 
     /// Whether an eligible consumer can take a suspect of `size` bytes.
     #[must_use]
     pub fn can_assign_suspect(&self, ring: &ConsumerRing, size: u32) -> bool {
-        self.candidates.is_some_and(|candidates| ring.find_for_suspect(candidates, size).is_some())
+        self.eligible().is_some_and(|candidates| ring.find_for_suspect(candidates, size).is_some())
     }
 
     /// Assigns a suspect of `size` bytes to an eligible consumer. In a FIFO queue, nothing may follow it.
@@ -61,7 +78,8 @@ impl ConsumerSelector {
         sequence: Sequence,
         size: u32,
     ) -> Option<LeaseOwnerId> {
-        let lease_owner = ring.assign_suspect(self.candidates?, sequence, size)?;
+        let lease_owner = ring.assign_suspect(self.eligible()?, sequence, size)?;
+        self.allowance -= 1;
         if self.is_fifo {
             self.candidates = None;
         }
@@ -70,7 +88,7 @@ impl ConsumerSelector {
 
     /// Assigns the next message, of `size` bytes, to an eligible consumer.
     pub fn assign(&mut self, ring: &mut ConsumerRing, size: u32) -> Option<LeaseOwnerId> {
-        let lease_owner = self.assign_among(ring, self.candidates?, size)?;
+        let lease_owner = self.assign_among(ring, self.eligible()?, size)?;
         if self.is_fifo {
             self.candidates = Some(EligibleConsumers::Only(lease_owner));
         }
@@ -78,12 +96,13 @@ impl ConsumerSelector {
     }
 
     fn assign_among(
-        self,
+        &mut self,
         ring: &mut ConsumerRing,
         candidates: EligibleConsumers,
         size: u32,
     ) -> Option<LeaseOwnerId> {
         let lease_owner = ring.assign_among(candidates, size)?;
+        self.allowance -= 1;
         if self.at_most_once {
             ring.return_credit(lease_owner, size);
         }

@@ -89,16 +89,18 @@ impl Streams {
         // A consumer that neither wants nor holds messages is leaving. Dropping the channel ends its stream.
         if options.credit.messages > 0 || !options.receipts.is_empty() {
             let consumer =
-                new_consumer(queue, caller, options, Arc::clone(&unsent), DeliveryChannel::Stream(channel));
+                new_consumer(queue, batch.now, caller, options, Arc::clone(&unsent), DeliveryChannel::Stream(channel));
             register(state, lease_owner, slot, consumer);
         }
         Ok(OpenedStream { receiver, failures, unsent })
     }
 
     /// Registers a Receive call. Returns an error response if it cannot be registered.
+    #[expect(clippy::too_many_arguments, reason = "the fields of one request")]
     pub(crate) fn start_receive(
         &mut self,
         state: &mut State,
+        now: Timestamp,
         name: &QueueName,
         caller: &CallerName,
         lease_owner: LeaseOwnerId,
@@ -110,7 +112,7 @@ impl Streams {
             Err(error) => return Some(prepare_response(reply, Err(error))),
         };
         let unsent = self.unsent_shares.new_counters(caller, lease_owner);
-        let consumer = new_consumer(queue, caller, options, unsent, DeliveryChannel::Receive { reply });
+        let consumer = new_consumer(queue, now, caller, options, unsent, DeliveryChannel::Receive { reply });
         register(state, lease_owner, NewConsumer::new(options.credit, 0), consumer);
         None
     }
@@ -302,13 +304,14 @@ pub(crate) fn release_old_sessions(state: &mut State, batch: &mut Batch) {
 
 fn new_consumer(
     queue: QueueId,
+    connected_at: Timestamp,
     caller: &CallerName,
     options: &ConsumerOptions,
     unsent: Arc<UnsentCounters>,
     channel: DeliveryChannel,
 ) -> ConnectedConsumer {
     let (lease_duration, identity) = (options.lease_duration, Arc::clone(&options.consumer));
-    ConnectedConsumer { queue, caller: Arc::clone(caller), lease_duration, identity, unsent, channel }
+    ConnectedConsumer { queue, caller: Arc::clone(caller), lease_duration, identity, connected_at, unsent, channel }
 }
 
 /// Registers a consumer and schedules its queue.

@@ -447,11 +447,11 @@ impl<'a> MoveBuilder<'a> {
 }
 
 /// Prepares a message for another queue: replaces its dead-letter attributes with `attributes`, and reduces
-/// its envelope to the ordering key and the first publish time.
+/// its envelope to its keys and the first publish time.
 pub(crate) fn content_for_move(message: &StoredMessage, attributes: Attributes) -> Content {
-    let key = message.content.envelope().and_then(|envelope| envelope.key);
+    let Envelope { key, fairness_key, .. } = message.content.envelope().unwrap_or_default();
     let envelope =
-        Envelope { key, first_published_at: Some(message.first_published_at()), ..Envelope::default() };
+        Envelope { key, fairness_key, first_published_at: Some(message.first_published_at()), ..Envelope::default() };
     Content::new(&envelope, &replace_attributes(&message.content.message(), ATTRIBUTE_PREFIX, attributes))
 }
 
@@ -472,9 +472,9 @@ const TIME_TO_LIVE_FIELD: u32 = 6;
 
 /// A `bbq.v1.Message` with only its attributes.
 #[derive(Clone, PartialEq, prost::Message)]
-struct AttributesOnly {
+pub(crate) struct AttributesOnly {
     #[prost(btree_map = "string, string", tag = "2")]
-    attributes: Attributes,
+    pub(crate) attributes: Attributes,
 }
 
 /// Replaces the attributes whose keys start with `prefix` by `attributes`, and removes the delay and the TTL,

@@ -68,6 +68,11 @@ pub(crate) fn is_over_ceiling(state: &State) -> bool {
     pageable_bytes(state) > Limits::of(state).ceiling
 }
 
+/// How many more messages may become pageable before the pager must catch up.
+pub(crate) fn room_in_messages(state: &State) -> u64 {
+    Limits::of(state).ceiling.saturating_sub(pageable_bytes(state)) / TRACKED_BYTES
+}
+
 /// The queues that have lately kept ready messages resident for their consumers. They share that memory.
 #[derive(Debug, Default)]
 struct ConsumedQueues {
@@ -88,9 +93,17 @@ impl ConsumedQueues {
     /// How many messages of a lane are paged in at a time, once fewer than that are resident. So a lane holds
     /// at most two slices, and all lanes together about half of the target.
     fn slice(&self, state: &State) -> usize {
+        self.messages_per_queue(state).clamp(SLICE_MIN, SLICE_MAX)
+    }
+
+    /// Like [`Self::slice`], for each backlog of a fairness key.
+    fn backlog_slice(&self, state: &State, queue: &Queue) -> usize {
+        (self.messages_per_queue(state) / queue.backlog_count().max(1)).clamp(1, SLICE_MAX)
+    }
+
+    fn messages_per_queue(&self, state: &State) -> usize {
         let queues = self.current.len().max(self.previous.len()).max(1) as u64;
-        let messages = Limits::of(state).target / (4 * TRACKED_BYTES) / queues;
-        usize::try_from(messages).unwrap_or(SLICE_MAX).clamp(SLICE_MIN, SLICE_MAX)
+        usize::try_from(Limits::of(state).target / (4 * TRACKED_BYTES) / queues).unwrap_or(usize::MAX)
     }
 }
 

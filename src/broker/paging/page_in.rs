@@ -15,8 +15,8 @@ use std::sync::Arc;
 use bbq_engine::Queue;
 use bbq_store::Pressure;
 use bbq_types::{
-    Command, Duration, Lane, PageEntry, PageId, PageRecord, Position, QueueId, ReadyClass, StoredMessage,
-    SubQueue, Timestamp,
+    Command, Duration, Lane, PageEntry, PageId, PageKind, PageRecord, Position, QueueId, ReadyClass, StoredMessage,
+    Timestamp,
 };
 
 use super::{ConsumedQueues, LEAD, LOOKAHEAD, Limits, pageable_bytes};
@@ -36,7 +36,7 @@ const STEP_ITEMS_MAX: usize = 1024;
 const VISIT_PAUSE_MAX: Duration = Duration(250);
 /// A visit also reads the messages that may come within its reach while the read is in flight.
 const READ_TIME: Duration = Duration(100);
-/// Small pages of one sub-queue and class are merged once there are this many.
+/// Small pages of one kind are merged once there are this many.
 const MERGE_PAGES_MIN: usize = 8;
 /// The least that a small page counts towards [`READ_MESSAGES_MAX`].
 const SMALL_PAGE_COST: u64 = 8;
@@ -77,6 +77,21 @@ impl Read {
             || self.0.iter().map(|request| request.messages).sum::<u64>() >= READ_MESSAGES_MAX
     }
 
+    /// Adds a slice for each backlog of a fairness key that is next in turn and is running low.
+    fn add_backlogs(&mut self, queue: &Queue, lane: Lane, slice: usize) {
+        for (_, backlog) in queue.backlogs_in_turn(lane.priority).take(dispatch::fair::STALLED_BACKLOGS_MAX) {
+            if self.is_full() {
+                break;
+            }
+            if let Some(page) = backlog.first_page().and_then(|page| queue.page(page))
+                && backlog.deliverable().nth(slice / 2).is_none()
+            {
+                let messages = page.ready_count().min(slice as u64);
+                self.0.push(Request { queue: queue.record().id, page: page.id, messages, bodies_due: None });
+            }
+        }
+    }
+
     fn start(&self, batch: &mut Batch, purpose: Purpose) {
         if !self.0.is_empty() {
             let request = |&Request { queue, page, bodies_due, .. }| PageRead { queue, page, bodies_due };
@@ -93,9 +108,9 @@ pub(super) struct Loader {
     /// The length of `visits` when it was last cleared of removed pages.
     visits_checked: usize,
     /// Where small pages have accumulated, in the order in which that happened.
-    to_merge: VecDeque<(QueueId, SubQueue, ReadyClass)>,
+    to_merge: VecDeque<(QueueId, PageKind)>,
     /// The elements of `to_merge`.
-    merge_set: BTreeSet<(QueueId, SubQueue, ReadyClass)>,
+    merge_set: BTreeSet<(QueueId, PageKind)>,
     visit_read: Read,
     consumers_read: Read,
     merge_read: Read,
@@ -140,10 +155,10 @@ impl Loader {
                 self.visits.insert((first_visit(page), id, page.id));
             }
             if page.is_small
-                && queue.small_pages(page.sub_queue, page.class).nth(MERGE_PAGES_MIN - 1).is_some()
-                && self.merge_set.insert((id, page.sub_queue, page.class))
+                && queue.small_pages(page.kind()).nth(MERGE_PAGES_MIN - 1).is_some()
+                && self.merge_set.insert((id, page.kind()))
             {
-                self.to_merge.push_back((id, page.sub_queue, page.class));
+                self.to_merge.push_back((id, page.kind()));
             }
         }
     }
@@ -234,6 +249,10 @@ impl Loader {
                 continue;
             };
             consumed.current.insert(id);
+            if lane.class == ReadyClass::Keyed {
+                read.add_backlogs(queue, lane, consumed.backlog_slice(state, queue));
+                continue;
+            }
             let slice = consumed.slice(state);
             if queue.ready_through(lane, last).nth(slice - 1).is_some() {
                 continue;
@@ -262,12 +281,12 @@ impl Loader {
         }
         let mut cost = 0;
         while cost < READ_MESSAGES_MAX
-            && let Some(group @ (id, sub_queue, class)) = self.to_merge.pop_front()
+            && let Some(group @ (id, kind)) = self.to_merge.pop_front()
         {
             self.merge_set.remove(&group);
             cost += 1;
             let queue = state.engine().queue(id);
-            let pages = queue.into_iter().flat_map(|queue| queue.small_pages(sub_queue, class));
+            let pages = queue.into_iter().flat_map(|queue| queue.small_pages(kind));
             for (index, page) in pages.enumerate() {
                 if cost >= READ_MESSAGES_MAX && index >= MERGE_PAGES_MIN {
                     self.merge_set.insert(group);

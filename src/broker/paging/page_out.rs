@@ -9,10 +9,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bbq_engine::Queue;
-use bbq_types::{DeliveryState, Lane, PAGE_ENTRIES_MAX, Priority, QueueId, ReadyClass, Sequence, Timestamp};
+use bbq_types::{DeliveryState, Lane, PAGE_ENTRIES_MAX, PageKind, Priority, QueueId, Sequence, Timestamp};
 
 use super::{ConsumedQueues, HORIZON, Limits, SLICE_MIN, pageable_bytes};
 use crate::broker::batch::Batch;
+use crate::broker::dispatch::fair::STALLED_BACKLOGS_MAX;
 use crate::broker::state::State;
 
 /// The most messages in one sweep. Choosing that many takes about 3 ms.
@@ -23,6 +24,16 @@ const STEP_MESSAGES_MAX: usize = 8 * PAGE_ENTRIES_MAX;
 const SWEEP_COST: usize = 16;
 /// The most queues whose growth one step looks at.
 const STEP_QUEUES_MAX: usize = 4096;
+
+/// The fewest messages of a fairness key that get a page while memory is not short.
+const BACKLOG_PAGE_MIN: usize = 16;
+
+/// How many ready messages a sweep leaves for consumers.
+#[derive(Clone, Copy, Default)]
+struct Keep {
+    per_lane: usize,
+    per_backlog: usize,
+}
 
 /// A sweep in progress.
 struct Sweep {
@@ -145,7 +156,10 @@ impl Evictor {
         if state.consumers().count(id) > 0 && queue.requeued().nth(2 * SLICE_MIN).is_some() {
             consumed.current.insert(id);
         }
-        let keep = if consumed.contains(state, queue) { 2 * consumed.slice(state) } else { 0 };
+        let keep = match consumed.contains(state, queue) {
+ true => Keep { per_lane: 2 * consumed.slice(state), per_backlog: 2 * consumed.backlog_slice(state, queue) },
+ false => Keep::default(),
+};
         let mut messages = choose(queue, now, keep, Scope::Distant);
         let freed = messages.iter().map(|(_, state)| queue.footprint_of(state).pageable).sum::<u64>();
         if pageable_bytes(state) > Limits::of(state).ceiling
@@ -154,8 +168,8 @@ impl Evictor {
         {
             messages = choose(queue, now, keep, Scope::All);
         }
-        // The sort is stable, so each sub-queue and class stays in the order of delivery.
-        messages.sort_by_key(|(_, state)| (state.sub_queue, ReadyClass::of(state)));
+        // The sort is stable, so each kind of page stays in the order of delivery.
+        messages.sort_by_key(|(_, state)| PageKind::of(state));
         let is_partial = messages.len() == SWEEP_MESSAGES_MAX;
         Some(Sweep {
             queue: id,
@@ -184,9 +198,23 @@ fn bytes_in(state: &State, id: QueueId) -> u64 {
     state.engine().queue(id).map_or(0, |queue| queue.footprint().pageable)
 }
 
+/// The messages of the backlogs of fairness keys to page out. Each page holds only one key, so short backlogs
+/// stay unless memory is short. Then only those that are next in turn keep any messages.
+fn choose_in_backlogs(queue: &Queue, priority: Priority, keep: usize, scope: Scope) -> impl Iterator<Item = Sequence> {
+    let next: BTreeSet<_> = queue.backlogs_in_turn(priority).take(STALLED_BACKLOGS_MAX).map(|(key, _)| key).collect();
+    queue.backlogs(priority).flat_map(move |(key, backlog)| {
+        backlog.resident().skip(match scope {
+            Scope::Distant if backlog.resident().len() < keep + BACKLOG_PAGE_MIN => usize::MAX,
+            Scope::All if !next.contains(&key) => 0,
+            Scope::Distant | Scope::All => keep,
+        })
+    })
+}
+
 /// The messages to page out. The first `keep` ready messages of each lane of the highest priority stay, and a
 /// few of each other lane.
-fn choose(queue: &Queue, now: Timestamp, keep: usize, scope: Scope) -> Vec<(Sequence, &DeliveryState)> {
+fn choose(queue: &Queue, now: Timestamp, keep: Keep, scope: Scope) -> Vec<(Sequence, &DeliveryState)> {
+    let Keep { per_lane: keep, per_backlog } = keep;
     let first_due = if scope == Scope::All { Timestamp(0) } else { now.after(HORIZON) };
     let highest = queue.ready_priorities().next();
     let ready = move |Lane { priority, class }| {
@@ -196,7 +224,7 @@ fn choose(queue: &Queue, now: Timestamp, keep: usize, scope: Scope) -> Vec<(Sequ
     let of_priority = move |priority| {
         let lanes = queue.class_order().map(|class| Lane { priority, class });
         let delayed = queue.delayed_from(priority, first_due).map(|(_, sequence)| sequence);
-        lanes.into_iter().flat_map(ready).chain(delayed)
+        lanes.into_iter().flat_map(ready).chain(choose_in_backlogs(queue, priority, per_backlog, scope)).chain(delayed)
     };
     let has_just_lapsed = |state: &DeliveryState| {
         let lapsed = state.history.as_ref().and_then(|history| history.lapsed.as_ref());

@@ -150,7 +150,14 @@ impl Publisher {
         let Some(mut call) = respond_if_repeated(state, batch, call) else { return };
         let (fanouts, published) = match publish(state, batch, &mut call) {
             Ok(applied) => applied,
-            Err(error) => return send_response(batch, call, Err(error), Durability::Synced),
+            Err(error) => {
+                if let BrokerError::Full(name, exceeded) = &error
+                    && let Ok(id) = state.queue_id(name)
+                {
+                    state.activity_mut(id).record_rejection(*exceeded);
+                }
+                return send_response(batch, call, Err(error), Durability::Synced);
+            }
         };
         self.memtable_usage.add(caller, state.store().memtable_bytes().saturating_sub(memtable_before));
         if paging::pageable_bytes(state) > pageable_before && paging::is_over_ceiling(state) {
@@ -200,9 +207,9 @@ fn respond_if_repeated(state: &State, batch: &mut Batch, call: PublishCall) -> O
 /// Reports the messages that were published to a topic and matched no binding.
 fn record_unroutable(state: &mut State, batch: &Batch, targets: &[TargetRange], results: &[PartResult]) {
     for (TargetRange { target, .. }, result) in targets.iter().zip(results) {
-        if let (Target::Topic(topic, _), PartResult::Topic(results)) = (target, result) {
+        if let (Target::Topic(topic, key), PartResult::Topic(results)) = (target, result) {
             let unroutable = results.iter().filter(|result| result.routed.is_empty()).count();
-            state.record_unroutable(batch.now, topic, unroutable as u64);
+            state.record_unroutable(batch.now, topic, key, unroutable as u64);
         }
     }
 }
@@ -240,6 +247,7 @@ fn publish(
     }
     let messages = std::mem::take(&mut call.messages);
     let publication = Publication {
+        new_backlogs_max: new_backlogs_max(state, &messages, &fanouts)?,
         id: call.id.clone(),
         acks,
         messages,
@@ -253,7 +261,7 @@ fn publish(
         Outcome::Published(published) => {
             for (queue, count) in settled {
                 metrics::counter!("bbq_messages_settled_total", "outcome" => "ack").increment(count);
-                state.activity_mut(queue).acked += count;
+                state.activity_mut(queue).record_acks(count);
             }
             let stored = fanouts.iter().zip(&published);
             let stored =
@@ -264,6 +272,35 @@ fn publish(
         Outcome::PublishFailed(reason) => Err(rejection_error(state, call, reason)),
         other => unreachable!("unexpected outcome of a publish: {other:?}"),
     }
+}
+
+/// Publishes one message on behalf of `caller`, with the same checks as for a call.
+pub(super) fn publish_for(state: &mut State, batch: &mut Batch, caller: &CallerName, name: &QueueName, message: Content) -> Result<(), BrokerError> {
+    let queue = state.queue_by_name(name)?;
+    let mut publication = Publication { publisher: publisher_name(caller), ..Publication::to(queue.record().id, vec![message]) };
+    check_envelopes(queue, &publication.messages)?;
+    if let Some(exceeded) = queue.rejection(&Removals::default(), 1, publication.messages.iter().map(|it| u64::from(it.size())).sum()) {
+        return Err(BrokerError::Full(name.clone(), exceeded));
+    }
+    publication.new_backlogs_max = new_backlogs_max(state, &publication.messages, &publication.fanouts)?;
+    check_limits(state, batch, caller, &publication)?;
+    match state.apply_for_publisher(batch, caller, Command::Publish(publication)) {
+        Outcome::Published(_) => metrics::counter!("bbq_messages_published_total").increment(1),
+        other => unreachable!("unexpected outcome of a publish that was checked: {other:?}"),
+    }
+    Ok(())
+}
+
+/// See [`Publication::new_backlogs_max`]. Without memory for backlogs, messages are stored like any others.
+fn new_backlogs_max(state: &State, messages: &[Content], fanouts: &[Fanout]) -> Result<Option<u32>, BrokerError> {
+    if messages.iter().all(|message| message.fairness_key().is_none()) {
+        return Ok(None);
+    }
+    state.check_flow_control_supported()?;
+    let room = |&Fanout { queue, .. }: &Fanout| {
+        state.usage().has_room_for_pages(state.engine(), queue).then(|| state.remaining_capacity(queue).backlogs())
+    };
+    Ok(fanouts.iter().map(room).min().flatten().map(|room| u32::try_from(room).unwrap_or(u32::MAX)))
 }
 
 /// Resolves the call's targets to queues. Fails if routing exceeds the budget of one call.
@@ -316,7 +353,7 @@ fn resolve_acks(state: &State, call: &PublishCall) -> Result<Vec<(QueueId, Vec<L
 ///
 /// A publish to a topic is not checked, because the publisher does not know the bound queues, and the
 /// settings of one must not keep a message from the others.
-fn check_envelopes(queue: &Queue, messages: &[Content]) -> Result<(), BrokerError> {
+pub(super) fn check_envelopes(queue: &Queue, messages: &[Content]) -> Result<(), BrokerError> {
     let name = || queue.record().name.clone();
     for envelope in messages.iter().filter_map(Content::envelope) {
         if queue.is_ordered() && envelope.priority != Priority::default() {
@@ -324,6 +361,9 @@ fn check_envelopes(queue: &Queue, messages: &[Content]) -> Result<(), BrokerErro
         }
         if !queue.is_by_key() && envelope.key.is_some() {
             return Err(BrokerError::OrderingKeyNotSupported(name()));
+        }
+        if queue.is_ordered() && envelope.fairness_key.is_some() {
+            return Err(BrokerError::FairnessKeyNotSupported(name()));
         }
         if queue.settings().deduplication_window == Duration::default() && envelope.deduplication.is_some() {
             return Err(BrokerError::DeduplicationDisabled(name()));
@@ -414,7 +454,7 @@ fn check_sub_queues(publication: &Publication, limit: usize) -> Result<(), Broke
         return Ok(());
     }
     let kind_of = |content: &Content| {
-        content.envelope().map(|envelope| (envelope.priority, envelope.delay.0 > 0)).unwrap_or_default()
+        content.envelope().map(|envelope| (envelope.priority, envelope.delay.0 > 0 || envelope.fairness_key.is_some())).unwrap_or_default()
     };
     let kinds: Vec<_> = messages.iter().map(kind_of).collect();
     if kinds.iter().all(|kind| *kind == kinds[0]) {

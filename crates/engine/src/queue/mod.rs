@@ -10,6 +10,8 @@
 
 mod deduplication;
 mod delay;
+mod fairness;
+mod flow_control;
 mod ordering;
 mod pages;
 
@@ -20,11 +22,14 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use bbq_types::{
-    Change, Content, DelayedRun, DeliveryMode, DeliveryState, DeliveryStatus, Ledger, Position, Priority,
+    Change, Content, DelayedRun, DeliveryMode, DeliveryState, DeliveryStatus, Lane, Ledger, Position, Priority,
     QueueRecord, QueueSettings, ReadyClass, Sequence, SubQueue, SubQueueRecord, Timestamp,
 };
 use deduplication::DeduplicationIds;
 pub(super) use delay::QUEUE_DELAY_TIMER;
+pub use fairness::Backlog;
+use fairness::{Fairness, KeyEntry};
+pub use flow_control::{Throttle, ThrottleCause};
 pub use ordering::Eligibility;
 use ordering::OrderingKeys;
 pub use pages::PagedTotals;
@@ -41,7 +46,7 @@ type DeliveryOrder = (Reverse<Priority>, u64, Sequence);
 
 /// Sorts ready messages by class, and within a class by the time in their [`Position`].
 fn ready_rank(class: ReadyClass, ready_at: Timestamp) -> u64 {
-    const TIME_BITS: u32 = 62;
+    const TIME_BITS: u32 = 61;
     (class as u64) << TIME_BITS | ready_at.0.min((1 << TIME_BITS) - 1)
 }
 
@@ -72,8 +77,22 @@ pub struct Queue {
     tombstones: Tombstones,
     /// `None` while the queue has no pages.
     pages: Option<Box<Pages>>,
+    /// `None` while no message with a fairness key is leased or in a backlog.
+    fairness: Option<Box<Fairness>>,
     /// Whether the latest `Lease` command leased a retry. It only guides the dispatcher, so it is not stored.
     retry_had_last_turn: bool,
+    /// The same for the backlogs of fairness keys.
+    backlog_had_last_turn: bool,
+}
+
+/// The classes of ready messages that one `Lease` command has served.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Turn {
+    pub(super) leased_retry: bool,
+    pub(super) leased_from_backlog: bool,
+    /// Whether any message was leased that was in no backlog.
+    pub(super) leased_other: bool,
+    pub(super) added_to_backlog: bool,
 }
 
 /// Selects one of the indexes over a queue's tracked messages.
@@ -144,7 +163,9 @@ impl Queue {
             keys: OrderingKeys::default(),
             tombstones: Tombstones::default(),
             pages: None,
+            fairness: None,
             retry_had_last_turn: false,
+            backlog_had_last_turn: false,
         }
     }
 
@@ -179,7 +200,8 @@ impl Queue {
         {
             return (Reverse(state.sub_queue.priority()), until.0, sequence);
         }
-        let rank = if state.history.is_some() && state.is_ready() && !self.is_fifo() {
+        let has_rank = state.history.is_some() || state.backlog_key.is_some();
+        let rank = if has_rank && state.is_ready() && !self.is_fifo() {
             ready_rank(ReadyClass::of(state), Position::of(sequence, state).ready_at)
         } else {
             0
@@ -216,12 +238,37 @@ impl Queue {
         }
     }
 
-    pub(super) fn start_turn(&mut self) {
-        self.retry_had_last_turn = false;
+    /// [`Self::class_order`] with the backlogs of fairness keys, which take turns with all the rest.
+    fn classes(&self) -> impl Iterator<Item = ReadyClass> {
+        let keyed = (self.backlog_count() > 0).then_some(ReadyClass::Keyed);
+        let (first, last) = if self.backlog_had_last_turn { (None, keyed) } else { (keyed, None) };
+        first.into_iter().chain(self.class_order()).chain(last)
     }
 
-    pub(super) fn record_retry_in_turn(&mut self) {
-        self.retry_had_last_turn = true;
+    /// The lanes of the priorities that have ready messages, in the order in which to deliver them. While a
+    /// circuit breaker is in doubt, messages that have failed come last, whatever their priority.
+    pub fn lanes(&self) -> impl Iterator<Item = Lane> {
+        let all = move || {
+            self.ready_priorities().flat_map(move |priority| self.classes().map(move |class| Lane { priority, class }))
+        };
+        let is_in_doubt = self.record.circuit.is_in_doubt();
+        let comes_last = move |lane: &Lane| is_in_doubt && matches!(lane.class, ReadyClass::Suspect | ReadyClass::Retry);
+        let last = is_in_doubt.then(all).into_iter().flatten().filter(comes_last);
+        all().filter(move |lane| !comes_last(lane)).chain(last)
+    }
+
+    pub(super) fn reset_turns(&mut self) {
+        (self.retry_had_last_turn, self.backlog_had_last_turn) = (false, false);
+    }
+
+    /// Records whose turn it was. A command that concerns only backlogs is no turn among the other classes.
+    pub(super) fn end_turn(&mut self, turn: Turn) {
+        if turn.leased_other || !(turn.leased_from_backlog || turn.added_to_backlog) {
+            self.retry_had_last_turn = turn.leased_retry;
+        }
+        if turn.leased_other || turn.leased_from_backlog {
+            self.backlog_had_last_turn = turn.leased_from_backlog;
+        }
     }
 
     /// The deliverable tracked and blocked messages of one priority and class, in delivery order. In a
@@ -242,7 +289,7 @@ impl Queue {
 
     /// [`Self::ready_of`] for all classes.
     pub fn tracked_ready_of(&self, priority: Priority) -> impl Iterator<Item = Sequence> {
-        self.class_order().into_iter().flat_map(move |class| self.ready_of(priority, class))
+        self.classes().flat_map(move |class| self.ready_of(priority, class))
     }
 
     /// See [`DeliveryState::is_suspect`].
@@ -469,8 +516,12 @@ impl Queue {
         self.record.quota_namespace = Some(namespace);
     }
 
-    pub(super) fn set_settings(&mut self, settings: QueueSettings) {
-        self.record.settings = settings;
+    pub(super) fn set_settings(&mut self, settings: QueueSettings, now: Timestamp) {
+        self.adapt_flow_control(&settings, now);
+        let old = std::mem::replace(&mut self.record.settings, settings);
+        if old.max_in_flight_per_key != self.settings().max_in_flight_per_key {
+            self.apply_new_key_limit();
+        }
     }
 
     /// Restores a message's delivery state from the store. Must be called in sequence order.
@@ -496,7 +547,9 @@ impl Queue {
         let (key, class) = (state.key, WaitingClass::of(&state));
         self.tracked_bytes += u64::from(state.size);
         self.tracked_footprint = self.tracked_footprint.plus(self.footprint_of(&state));
+        let key_entry = KeyEntry::of(&state);
         let old = self.tracked.insert(sequence, state);
+        self.replace_key_entry(sequence, old.as_ref().and_then(KeyEntry::of), key_entry);
         if let Some(old) = &old {
             self.tracked_bytes -= u64::from(old.size);
             self.tracked_footprint = self.tracked_footprint.minus(self.footprint_of(old));
@@ -527,6 +580,7 @@ impl Queue {
     /// Removes a tracked message.
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<DeliveryState> {
         let state = self.tracked.remove(&sequence)?;
+        self.replace_key_entry(sequence, KeyEntry::of(&state), None);
         let (set, position) = (TrackedSet::of(&state), self.delivery_order(sequence, &state));
         if let Some(index) = self.index_mut(set) {
             index.remove(&position);
@@ -834,5 +888,6 @@ impl Queue {
         self.verify_tombstones();
         self.verify_order();
         self.verify_keys();
+        self.verify_fairness();
     }
 }

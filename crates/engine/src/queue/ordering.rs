@@ -120,7 +120,7 @@ impl Queue {
             return false;
         }
         match self.settings().ordering {
-            Ordering::Unordered => true,
+            Ordering::Unordered => self.has_key_credit(lease),
             Ordering::Fifo => self.fifo_head() == Some(sequence) && self.eligibility().allows(lease),
             Ordering::ByKey => self
                 .key_of(sequence)
@@ -129,11 +129,15 @@ impl Queue {
         }
     }
 
+    fn has_key_credit(&self, lease: &Lease) -> bool {
+        lease.fairness_key.is_none_or(|key| self.key_credit(key) > 0)
+    }
+
     /// Whether a tracked message can get its lapsed lease back. A stream must hold the message before it in
     /// its ordering group, if there is one. For a `Receive` call it is enough that nobody else holds the
     /// group.
     pub(crate) fn may_restore(&self, sequence: Sequence, lease: &Lease) -> bool {
-        let Some(key) = self.ordering_group(sequence) else { return true };
+        let Some(key) = self.ordering_group(sequence) else { return self.has_key_credit(lease) };
         let group = key.and_then(|key| self.keys.groups.get(&key));
         if matches!(lease.lease_owner, LeaseOwner::Receive(_)) {
             let lease_of = |sequence: &Sequence| self.delivery_state(*sequence)?.lease();

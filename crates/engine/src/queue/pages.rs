@@ -8,7 +8,7 @@ use std::hash::{Hash, Hasher};
 use std::ops::Range;
 
 use bbq_types::{
-    DeliveryState, DeliveryStatus, Lane, PageId, PageRecord, Position, Priority, ReadyClass, Sequence,
+    DeliveryState, DeliveryStatus, Lane, PageId, PageKind, PageRecord, Position, Priority, ReadyClass, Sequence,
     SubQueue, Timestamp,
 };
 
@@ -24,7 +24,7 @@ pub(super) struct Pages {
     /// The lowest sequence of each page, among its ready entries and among those that wait for a retry.
     waiting: BTreeSet<(WaitingClass, Sequence, SubQueue)>,
     /// See [`PageRecord::is_small`].
-    small: BTreeSet<(SubQueue, ReadyClass, PageId)>,
+    small: BTreeSet<(PageKind, PageId)>,
     totals: PagedTotals,
 }
 
@@ -55,7 +55,7 @@ impl Pages {
             self.ready.insert((page.lane(), page.summary.last_ready, page.id));
         }
         self.waiting.extend(waiting_keys(&page));
-        self.small.extend(page.is_small.then_some((page.sub_queue, page.class, page.id)));
+        self.small.extend(page.is_small.then_some((page.kind(), page.id)));
         self.totals.ready += page.ready_count();
         self.totals.delayed += page.delayed_count();
         self.totals.bytes += page.bytes;
@@ -67,7 +67,7 @@ impl Pages {
         let page = self.records.remove(&id)?;
         self.ready.remove(&(page.lane(), page.summary.last_ready, id));
         waiting_keys(&page).for_each(|key| _ = self.waiting.remove(&key));
-        self.small.remove(&(page.sub_queue, page.class, id));
+        self.small.remove(&(page.kind(), id));
         self.totals.ready -= page.ready_count();
         self.totals.delayed -= page.delayed_count();
         self.totals.bytes -= page.bytes;
@@ -171,9 +171,9 @@ impl Queue {
         next.is_some_and(|(lane, ..)| lane.priority == priority)
     }
 
-    /// The small pages of a sub-queue and class, oldest first.
-    pub fn small_pages(&self, sub_queue: SubQueue, class: ReadyClass) -> impl Iterator<Item = &PageRecord> {
-        let range = (sub_queue, class, PageId(0))..=(sub_queue, class, PageId(u64::MAX));
+    /// The small pages of one kind, oldest first.
+    pub fn small_pages(&self, kind: PageKind) -> impl Iterator<Item = &PageRecord> {
+        let range = (kind, PageId(0))..=(kind, PageId(u64::MAX));
         self.pages.iter().flat_map(move |pages| {
             pages.small.range(range.clone()).filter_map(|(.., id)| pages.records.get(id))
         })
@@ -194,12 +194,13 @@ impl Queue {
     /// Adds or replaces the record of a page, or removes it if it has no live entries.
     pub(crate) fn set_page(&mut self, page: PageRecord) {
         let pages = self.pages.get_or_insert_default();
-        pages.remove(page.id);
+        let old = pages.remove(page.id);
         if !page.live.is_empty() {
             pages.insert(page);
         } else if pages.records.is_empty() {
             self.pages = None;
         }
+        self.replace_backlog_page(old.as_ref(), &page);
     }
 
     pub(super) fn verify_pages(&self) {

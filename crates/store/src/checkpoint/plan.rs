@@ -40,6 +40,7 @@ pub(super) struct Plan {
     pub(super) transactions: RowWrites,
     pub(super) producers: RowWrites,
     pub(super) tokens: RowWrites,
+    pub(super) schedules: RowWrites,
     /// Chunks before the cursor that have no live message left.
     pub(super) dead_chunks: Vec<ChunkInfo>,
     /// Chunks whose only live messages are paged ones, and few enough for `ChunkCompactor`.
@@ -57,7 +58,7 @@ pub(super) struct Plan {
 impl Plan {
     /// Starts a plan with the rows that come straight from `dirty`.
     pub(super) fn new(state: &StateDb, dirty: &DirtyRecords) -> Result<Self, ReadError> {
-        let DirtyRecords { queues, topics, bindings, transactions, producers, tokens } = dirty;
+        let DirtyRecords { queues, topics, bindings, transactions, producers, tokens, schedules } = dirty;
         let queue_row =
             |record: &QueueRecord| (rows::queue_key(record.id).to_vec(), Some(rows::encode_queue(record)));
         Ok(Self {
@@ -78,6 +79,10 @@ impl Plan {
             tokens: tokens
                 .iter()
                 .map(|(id, row)| (id.as_bytes().to_vec(), row.as_deref().map(<[u8]>::to_vec)))
+                .collect(),
+            schedules: schedules
+                .iter()
+                .map(|(name, row)| (name.as_str().as_bytes().to_vec(), row.as_deref().map(<[u8]>::to_vec)))
                 .collect(),
             ..Self::default()
         })
@@ -153,6 +158,7 @@ pub(super) fn commit(
         &plan.paged,
         &plan.paged_in,
         &plan.queues,
+        &plan.schedules,
     ];
     Ok(commit::commit(state, &Writes { rows, checksums: &plan.checksums, others: &others }, rows_max)?)
 }

@@ -14,6 +14,8 @@ pub(crate) mod producer;
 pub(crate) mod record;
 pub(crate) mod rows;
 pub(crate) mod settings;
+mod flow_control;
+pub(crate) mod schedule;
 pub(crate) mod token;
 pub(crate) mod topic;
 pub(crate) mod transaction;

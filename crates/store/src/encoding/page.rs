@@ -4,7 +4,7 @@
 //! item         layout
 //! page         | checksum u64 | version u8 = 1 | entries |                      a value of `pages`
 //! entries      | list of consumers | list of: sequence, sub-queue, state |
-//! page record  | version u8 = 1 | sub-queue | class u8 | length | flags u8 | bytes | summary |
+//! page record  | version u8 = 1 | sub-queue | class u8 | [key] | length | flags u8 | bytes | summary |
 //!              | live entries, as a u64 for every 64 entries |                  a value of `page_records`
 //! summary      | ready end | first | last | first ready | last ready | next due | last position | last due |
 //! position     | retry time | sequence |
@@ -12,7 +12,8 @@
 //! ```
 //!
 //! Numbers without a width are varints. Consumers and states are those of `super::record`. The class is 0 for
-//! requeued messages, 1 for suspects and 2 for retries. Flag 1 is `is_small`, and flag 2 is `has_receipts`.
+//! requeued messages, 1 for suspects, 2 for retries, and 3 for the backlog of the fairness key that follows.
+//! Flag 1 is `is_small`, and flag 2 is `has_receipts`.
 //!
 //! Invariant: an entry takes at most `PageEntry::encoded_bytes`, which is how the engine keeps a page within
 //! the size limit of a value.
@@ -23,6 +24,7 @@ use bbq_types::{
 };
 
 use super::chunk::{verify_checksum, with_checksum};
+use super::flow_control::{put_fairness_key, read_fairness_key};
 use super::record::{StateList, read_consumers, read_delivery_state};
 use super::rows::PageKey;
 use super::{Input, Malformed, put_varint, read_list, read_queue_id, to_u64};
@@ -46,14 +48,16 @@ pub(crate) fn decode(value: &[u8], id: PageId) -> Result<Vec<PageEntry>, Malform
 }
 
 pub(crate) fn encode_record(record: &PageRecord) -> Vec<u8> {
-    let PageRecord { id: _, sub_queue, class, len, is_small, has_receipts, live, bytes, summary } = record;
+    let PageRecord { id: _, sub_queue, class, backlog_key, len, is_small, has_receipts, live, bytes, summary } = record;
     let class = match class {
         ReadyClass::Requeued => 0,
         ReadyClass::Suspect => 1,
         ReadyClass::Retry => 2,
+        ReadyClass::Keyed => 3,
         ReadyClass::New => unreachable!("only tracked messages are paged"),
     };
     let mut out = vec![VERSION, sub_queue.number(), class];
+    put_fairness_key(&mut out, *backlog_key);
     put_varint(&mut out, u64::from(*len));
     out.push(u8::from(*is_small) * SMALL_FLAG + u8::from(*has_receipts) * RECEIPTS_FLAG);
     put_varint(&mut out, *bytes);
@@ -71,8 +75,10 @@ pub(crate) fn decode_record(key: &[u8], value: &[u8]) -> Result<(QueueId, PageRe
         0 => ReadyClass::Requeued,
         1 => ReadyClass::Suspect,
         2 => ReadyClass::Retry,
+        3 => ReadyClass::Keyed,
         _ => return Err(Malformed("unknown class of a page")),
     };
+    let backlog_key = read_fairness_key(&mut input, u8::from(class == ReadyClass::Keyed), 1)?;
     let (len, flags, bytes) = (read_index(&mut input)?, input.u8()?, input.varint()?);
     let summary = read_summary(&mut input)?;
     let mut live = EntrySet::default();
@@ -84,7 +90,7 @@ pub(crate) fn decode_record(key: &[u8], value: &[u8]) -> Result<(QueueId, PageRe
         return Err(Malformed("a page record does not fit the length of its page"));
     }
     let (is_small, has_receipts) = (flags & SMALL_FLAG != 0, flags & RECEIPTS_FLAG != 0);
-    Ok((queue, PageRecord { id, sub_queue, class, len, is_small, has_receipts, live, bytes, summary }))
+    Ok((queue, PageRecord { id, sub_queue, class, backlog_key, len, is_small, has_receipts, live, bytes, summary }))
 }
 
 pub(super) fn put_page_in(out: &mut Vec<u8>, PageIn { queue, page, entries, summary }: &PageIn) {

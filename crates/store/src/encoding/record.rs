@@ -4,9 +4,10 @@
 //! ```text
 //! item      layout
 //! record  | checksum u64 | version u8 = 3 | piece count u16 | list of consumers | list of states |
-//! state   | sequence - chunk's first | attempt | uncounted | epoch | size | status u8 | [key] | details |
-//!         | [history] |
+//! state   | sequence - chunk's first | attempt | uncounted | epoch | size | status u8 | [key] | [backlog key] |
+//!         | details | [history] |
 //! lease   | lease owner id | epoch | granted at | deadline | duration | consumer index | on expiry u8 |
+//!         | [fairness key] |
 //! history | crashes u8 | optional: retry time | optional: error, consumer index, failure time |
 //!         | optional: status u8, lease, was counted u8, earlier crashes u8 |
 //!
@@ -21,7 +22,8 @@
 //! ```
 //!
 //! Numbers without a width are varints, and an optional part follows a byte 1 or is replaced by a byte 0. The
-//! status byte also carries `HAS_KEY_FLAG` and `HAS_HISTORY_FLAG`. A record above 32 KiB is split into pieces
+//! status byte also carries `HAS_KEY_FLAG`, `HAS_FAIRNESS_KEY_FLAG` and `HAS_HISTORY_FLAG`, and "on expiry"
+//! the second of them. A record above 32 KiB is split into pieces
 //! of this same layout. If delivery has advanced past a message, and neither a record nor a bitmap of paged
 //! messages lists it, the message is settled: it was acked or otherwise removed.
 //!
@@ -36,6 +38,7 @@ use bbq_types::{
 };
 
 use super::chunk::{VALUE_BYTES_MAX, verify_checksum, with_checksum};
+use super::flow_control::{put_fairness_key, read_fairness_key};
 use super::rows::ChunkKey;
 use super::{Input, Malformed, put_bytes, put_varint, to_u64};
 use crate::encoding;
@@ -45,6 +48,8 @@ const HEADER_BYTES: usize = 24;
 /// Status flag: an ordering key (two u64) follows.
 const HAS_KEY_FLAG: u8 = 64;
 
+/// Flag of the status, and of "on expiry": a fairness key follows.
+const HAS_FAIRNESS_KEY_FLAG: u8 = 128;
 /// Status flag: a history follows the details.
 const HAS_HISTORY_FLAG: u8 = 32;
 
@@ -99,17 +104,19 @@ impl StateList {
     }
 
     fn put_state(&mut self, delivery_state: &DeliveryState) {
-        let DeliveryState { attempt, uncounted, history, epoch, size, sub_queue: _, key, status } =
+        let DeliveryState { attempt, uncounted, history, epoch, size, sub_queue: _, key, backlog_key, status } =
             delivery_state;
         for number in [attempt.0, *uncounted, epoch.0, *size] {
             put_varint(&mut self.states, u64::from(number));
         }
         let key_flag = if key.is_some() { HAS_KEY_FLAG } else { 0 };
         let history_flag = if history.is_some() { HAS_HISTORY_FLAG } else { 0 };
-        self.states.push(status_byte(status) + key_flag + history_flag);
+        let backlog_flag = if backlog_key.is_some() { HAS_FAIRNESS_KEY_FLAG } else { 0 };
+        self.states.push(status_byte(status) + key_flag + history_flag + backlog_flag);
         if let Some(OrderingKey(key)) = key {
             key.iter().for_each(|half| self.states.extend_from_slice(&half.to_be_bytes()));
         }
+        put_fairness_key(&mut self.states, *backlog_key);
         match status {
             DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted => {}
             DeliveryStatus::Delayed { until } => put_varint(&mut self.states, until.0),
@@ -122,17 +129,19 @@ impl StateList {
     }
 
     fn put_lease(&mut self, lease: &Lease) {
-        let Lease { lease_owner, epoch, granted_at, deadline, duration, consumer, on_expiry } = lease;
+        let Lease { lease_owner, epoch, granted_at, deadline, duration, consumer, on_expiry, fairness_key } = lease;
         for number in [lease_owner.id().0, u64::from(epoch.0), granted_at.0, deadline.0, duration.0] {
             put_varint(&mut self.states, number);
         }
         self.put_consumer_index(consumer);
-        self.states.push(match on_expiry {
+        let on_expiry = match on_expiry {
             OnExpiry::Count => 0,
             OnExpiry::Requeue => 1,
             OnExpiry::Crash => 2,
             OnExpiry::CrashAlone => 3,
-        });
+        };
+        self.states.push(on_expiry + if fairness_key.is_some() { HAS_FAIRNESS_KEY_FLAG } else { 0 });
+        put_fairness_key(&mut self.states, *fairness_key);
     }
 
     fn put_history(&mut self, History { crashes, ready_at, last_failure, lapsed }: &History) {
@@ -226,10 +235,12 @@ pub(super) fn read_delivery_state(
     } else {
         Some(OrderingKey([input.u64()?, input.u64()?]))
     };
-    let status = read_status(status_and_flags & !(HAS_KEY_FLAG | HAS_HISTORY_FLAG), input, consumers)?;
+    let backlog_key = read_fairness_key(input, status_and_flags, HAS_FAIRNESS_KEY_FLAG)?;
+    let flags = HAS_KEY_FLAG | HAS_FAIRNESS_KEY_FLAG | HAS_HISTORY_FLAG;
+    let status = read_status(status_and_flags & !flags, input, consumers)?;
     let has_history = status_and_flags & HAS_HISTORY_FLAG != 0;
     let history = has_history.then(|| read_history(input, consumers).map(Arc::new)).transpose()?;
-    Ok(DeliveryState { attempt, uncounted, history, epoch, size, sub_queue, key, status })
+    Ok(DeliveryState { attempt, uncounted, history, epoch, size, sub_queue, key, backlog_key, status })
 }
 
 fn read_history(input: &mut Input<'_>, consumers: &[Arc<Consumer>]) -> Result<History, Malformed> {
@@ -271,14 +282,16 @@ fn read_lease(kind: u8, input: &mut Input<'_>, consumers: &[Arc<Consumer>]) -> R
     let deadline = Timestamp(input.varint()?);
     let duration = Duration(input.varint()?);
     let consumer = read_consumer_index(input, consumers)?;
-    let on_expiry = match input.u8()? {
+    let byte = input.u8()?;
+    let fairness_key = read_fairness_key(input, byte, HAS_FAIRNESS_KEY_FLAG)?;
+    let on_expiry = match byte & !HAS_FAIRNESS_KEY_FLAG {
         0 => OnExpiry::Count,
         1 => OnExpiry::Requeue,
         2 => OnExpiry::Crash,
         3 => OnExpiry::CrashAlone,
         _ => return Err(Malformed("unknown meaning of a lease's expiry")),
     };
-    Ok(Lease { lease_owner, epoch, granted_at, deadline, duration, consumer, on_expiry })
+    Ok(Lease { lease_owner, epoch, granted_at, deadline, duration, consumer, on_expiry, fairness_key })
 }
 
 fn read_consumer_index(

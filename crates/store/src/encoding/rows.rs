@@ -3,10 +3,11 @@
 //! Keys are big-endian, so that sled's byte order is numeric order. Each layout is documented at its encoder.
 
 use bbq_types::{
-    ClockOffset, DelayedRun, EngineRecord, Epoch, Ledger, LogId, PageId, Priority, QueueId, QueueOrigin,
+    ArrivalTime, Circuit, ClockOffset, DelayedRun, EngineRecord, Epoch, Ledger, LogId, PageId, Priority, QueueId, QueueOrigin,
     QueueRecord, Sequence, SubQueue, SubQueueId, SubQueueRecord, SubQueues, Timestamp,
 };
 
+use super::flow_control::{put_circuit, read_circuit};
 use super::ledger::{put_ledger, read_ledger};
 use super::{Input, Malformed, put_bytes, put_varint, settings};
 use crate::encoding;
@@ -161,6 +162,8 @@ const QUEUE_VERSION: u8 = 3;
 // In a queue row, these bytes appear where a priority would, and announce an optional field.
 const LEDGER_TAG: u8 = 240;
 const QUOTA_NAMESPACE_TAG: u8 = 241;
+const ARRIVAL_TIME_TAG: u8 = 242;
+const CIRCUIT_TAG: u8 = 243;
 const DELAYED_RUNS_TAG: u8 = 253;
 const FORGOTTEN_IDS_TAG: u8 = 254;
 const MESSAGE_TTL_TAG: u8 = 255;
@@ -225,6 +228,8 @@ pub(crate) fn decode_state(value: &[u8]) -> Result<(LogId, EngineRecord), Malfor
 /// | priority u8 | cursor | messages | bytes |     for each sub-queue ever used, lowest priority first
 /// | 240 u8 | ledger |                             only if the queue has messages; see `ledger`
 /// | 241 u8 | quota namespace |                    only if it has one
+/// | 242 u8 | arrival time |                       only with a rate limit; in nanoseconds
+/// | 243 u8 | circuit |                            only with a circuit breaker; see `flow_control`
 /// | 253 u8 | list of: first sequence, publish time, messages |    only if `delay` holds back messages;
 /// |                                               sequence and time are relative to the previous run
 /// | 254 u8 | list of: gap before the range, length |      only if deduplication ids were forgotten
@@ -256,6 +261,14 @@ pub(crate) fn encode_queue(record: &QueueRecord) -> Vec<u8> {
     if let Some(namespace) = &record.quota_namespace {
         out.push(QUOTA_NAMESPACE_TAG);
         put_bytes(&mut out, namespace.as_bytes());
+    }
+    if record.arrival_time != ArrivalTime::default() {
+        out.push(ARRIVAL_TIME_TAG);
+        put_varint(&mut out, record.arrival_time.0);
+    }
+    if record.circuit != Circuit::default() {
+        out.push(CIRCUIT_TAG);
+        put_circuit(&mut out, &record.circuit);
     }
     if !record.delayed_runs.is_empty() {
         out.push(DELAYED_RUNS_TAG);
@@ -304,6 +317,8 @@ fn read_tagged_fields(input: &mut Input<'_>, record: &mut QueueRecord) -> Result
         match input.u8()? {
             LEDGER_TAG => record.ledger = read_ledger(input)?,
             QUOTA_NAMESPACE_TAG => record.quota_namespace = Some(input.text()?.into()),
+            ARRIVAL_TIME_TAG => record.arrival_time = ArrivalTime(input.varint()?),
+            CIRCUIT_TAG => record.circuit = read_circuit(input)?,
             DELAYED_RUNS_TAG => {
                 let (mut first, mut published_at) = (0_u64, 0_u64);
                 record.delayed_runs = encoding::read_list(input, 3, |input| {

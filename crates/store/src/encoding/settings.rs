@@ -6,11 +6,15 @@
 //!
 //! Numbers, durations (in milliseconds), flags and enums are varints, and names are strings. `retry_backoff`
 //! is three varints (initial delay, multiplier in thousandths, maximum delay), or a single 0 for none.
+//! `rate_limit` (messages, period, burst) and `circuit_breaker` (failures, longest probe interval, longest
+//! time open) are three varints too.
 //!
 //! Changing a default changes the meaning of stored settings, so it needs a new [`crate::FORMAT`].
 
+use std::num::NonZeroU32;
+
 use bbq_types::{
-    DeliveryMode, Durability, Duration, Ordering, Overflow, QueueName, QueueSettings, RetryBackoff,
+    CircuitBreaker, DeliveryMode, Durability, Duration, Ordering, Overflow, QueueName, QueueSettings, RateLimit, RetryBackoff,
     each_setting,
 };
 
@@ -117,6 +121,32 @@ impl_for_numbers! {
     u64: |&number| number, Input::varint;
     Duration: |time: &Duration| time.0, |input: &mut Input<'_>| input.varint().map(Duration);
     bool: |&is_set| u64::from(is_set), encoding::read_flag;
+    Option<NonZeroU32>: |limit: &Option<NonZeroU32>| limit.map_or(0, |limit| limit.get().into()),
+        |input: &mut Input<'_>| input.varint_u32().map(NonZeroU32::new);
+}
+
+impl SettingValue for Option<RateLimit> {
+    fn encode(&self, out: &mut Vec<u8>) {
+        let numbers = self.iter().flat_map(|limit| [limit.messages.into(), limit.period.0, limit.burst.into()]);
+        numbers.for_each(|number| put_varint(out, number));
+    }
+
+    fn decode(input: &mut Input<'_>) -> Result<Self, Malformed> {
+        let (messages, period) = (input.varint_u32()?, Duration(input.varint()?));
+        Ok(Some(RateLimit { messages, period, burst: input.varint_u32()? }))
+    }
+}
+
+impl SettingValue for Option<CircuitBreaker> {
+    fn encode(&self, out: &mut Vec<u8>) {
+        let numbers = self.iter().flat_map(|it| [it.failures.into(), it.max_probe_interval.0, it.max_open.0]);
+        numbers.for_each(|number| put_varint(out, number));
+    }
+
+    fn decode(input: &mut Input<'_>) -> Result<Self, Malformed> {
+        let (failures, max_probe_interval) = (input.varint_u32()?, Duration(input.varint()?));
+        Ok(Some(CircuitBreaker { failures, max_probe_interval, max_open: Duration(input.varint()?) }))
+    }
 }
 
 impl SettingValue for Option<RetryBackoff> {

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! key                value   meaning
-//! "sum"              u64     checksum of queues, topics, bindings, transactions, producers and tokens
+//! "sum"              u64     checksum of queues, topics, bindings, transactions, producers, tokens, schedules
 //! "sum", queue u32   u64     checksum of the queue's rows in records, page_records, paged and paged_in;
 //!                            omitted if 0
 //! "ids"              empty   marks the per-queue "ids" checksums as valid
@@ -37,7 +37,8 @@ const IDS_TREE: &str = "ids";
 /// Either checksums or deltas to add to them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Checksums {
-    /// The checksum of the trees `queues`, `topics`, `bindings`, `transactions`, `producers` and `tokens`.
+    /// The checksum of the trees `queues`, `topics`, `bindings`, `transactions`, `producers`, `tokens` and
+    /// `schedules`.
     metadata: u64,
     records: BTreeMap<QueueId, u64>,
     ids: BTreeMap<QueueId, u64>,
@@ -134,6 +135,7 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -
         ("transactions", transactions),
         ("producers", producers),
         ("tokens", &state.tokens),
+        ("schedules", &state.schedules),
     ];
     for (name, tree) in trees {
         for row in tree {
@@ -161,7 +163,7 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -
     computed.ids.retain(|_, sum| *sum != 0);
     let Some(stored) = state.meta.get(SUM_KEY)? else { return initialize(state, &computed) };
     if decode_checksum(&stored) != computed.metadata {
-        return Err(mismatch_error("queues, topics, bindings, transactions, producers and tokens"));
+        return Err(mismatch_error("queues, topics, bindings, transactions, producers, tokens and schedules"));
     }
     compare_per_queue(
         "records, page_records, paged and paged_in",

@@ -22,9 +22,9 @@ use crate::ReadError;
 use crate::encoding::{Input, Malformed, put_bytes, read_flag};
 use crate::env::tree::{self, TransactionResult, TransactionalTree};
 
-/// The trees that a checkpoint writes rows to. `queues` is last, because deleting a queue's row also deletes
-/// the checksums of its other rows.
-const TREES: [&str; 11] = [
+/// The trees that a checkpoint writes rows to. `queues` follows those of its messages, because deleting a
+/// queue's row also deletes the checksums of its other rows. The redo log refers to a tree by its index.
+const TREES: [&str; 12] = [
     "sweeps",
     "topics",
     "bindings",
@@ -36,6 +36,7 @@ const TREES: [&str; 11] = [
     "paged",
     "paged_in",
     "queues",
+    "schedules",
 ];
 const MARKER_KEY: &[u8] = b"redo";
 /// The exclusive upper bound of the keys that start with `MARKER_KEY`.
@@ -177,6 +178,7 @@ fn transact(
         &state.paged,
         &state.paged_in,
         &state.queues,
+        &state.schedules,
     ];
     let result = tree::transaction(trees, |[meta, chunks, parts, trees @ ..]| {
         let mut checksums = deltas.clone();

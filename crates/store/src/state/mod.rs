@@ -68,6 +68,7 @@ pub(crate) struct StateDb {
     pub(crate) transactions: Tree,
     pub(crate) producers: Tree,
     pub(crate) tokens: Tree,
+    pub(crate) schedules: Tree,
     pub(crate) ids: Tree,
     pub(crate) blobs: BlobFiles,
     pub(crate) threads: Arc<dyn Threads>,
@@ -182,6 +183,7 @@ impl StateDb {
             transactions: tree("transactions")?,
             producers: tree("producers")?,
             tokens: tree("tokens")?,
+            schedules: tree("schedules")?,
             ids: tree("ids")?,
             blobs,
             threads,
@@ -222,7 +224,7 @@ impl StateDb {
         Ok(trees)
     }
 
-    fn named_trees(&self) -> [(&'static str, &Tree); 17] {
+    fn named_trees(&self) -> [(&'static str, &Tree); 18] {
         [
             ("meta", &self.meta),
             ("queues", &self.queues),
@@ -240,6 +242,7 @@ impl StateDb {
             ("transactions", &self.transactions),
             ("producers", &self.producers),
             ("tokens", &self.tokens),
+            ("schedules", &self.schedules),
             ("ids", &self.ids),
         ]
     }

@@ -10,7 +10,7 @@ use std::ops::Bound;
 
 use bbq_types::{
     Binding, BindingKey, DeduplicationId, DeliveryState, EngineRecord, LogId, PageRecord, Producer,
-    ProducerName, QueueId, QueueRecord, Sequence, SubQueue, SubQueueId, Timestamp, TokenRows, TopicName,
+    ProducerName, QueueId, QueueRecord, ScheduleName, Sequence, SubQueue, SubQueueId, Timestamp, TokenRows, TopicName,
     Transaction,
 };
 
@@ -19,7 +19,7 @@ use super::{REMOVALS_PER_FLUSH, StateDb, checksums, chunk_info, chunk_key, corru
 use crate::ReadError;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
-use crate::encoding::{Malformed, page, producer, token, topic, transaction};
+use crate::encoding::{Malformed, page, producer, schedule, token, topic, transaction};
 use crate::env::tree::Tree;
 
 /// A deduplication id with its message's queue and sequence, and the time of publishing.
@@ -48,6 +48,8 @@ pub struct Snapshot {
     /// The producers whose request results are retained for retries.
     pub producers: Vec<(ProducerName, Producer)>,
     pub tokens: TokenRows,
+    /// The row of each cron schedule.
+    pub schedules: Vec<(ScheduleName, bytes::Bytes)>,
     /// The unexpired deduplication ids, ordered by queue and sequence.
     pub deduplication_ids: Vec<DeduplicationEntry>,
 }
@@ -115,6 +117,7 @@ pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
         transactions,
         producers,
         tokens,
+        schedules: decode_rows(&state.schedules, "schedules", schedule::decode)?,
         deduplication_ids: ids,
     })
 }

@@ -138,6 +138,7 @@ impl Model {
             | Command::LimitRetainedResults { .. }
             | Command::SetClock { .. }
             | Command::ChangeTokens(_)
+            | Command::ChangeSchedule { .. }
             | Command::Topic(_) => {}
         }
         Vec::new()

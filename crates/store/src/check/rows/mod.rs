@@ -21,7 +21,7 @@ use crate::blobs::Pointer;
 use crate::encoding::chunk::{self, ContentLocation, Slot};
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
-use crate::encoding::{Malformed, producer, to_u64, token, topic, transaction};
+use crate::encoding::{Malformed, producer, schedule, to_u64, token, topic, transaction};
 use crate::env::tree::Tree;
 use crate::state::sweep::{Sweep, load_sweeps};
 use crate::state::{StateDb, checksums, deduplication};
@@ -139,6 +139,7 @@ impl RowChecker<'_, '_> {
         let producers = self.decode_tree(&self.state.producers, "producers", producer::decode_page)?;
         self.ok_or_report(|| "tree producers".to_owned(), producer::join_pages(producers));
         self.decode_tree(&self.state.tokens, "tokens", token::decode)?;
+        self.decode_tree(&self.state.schedules, "schedules", schedule::decode)?;
         self.decode_tree(&self.state.ids, "ids", deduplication::decode)?;
         Ok(())
     }

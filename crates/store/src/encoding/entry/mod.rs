@@ -20,10 +20,11 @@ use bytes::Bytes;
 
 use super::ledger::{put_publisher, read_publisher};
 use super::settings::{put_settings, read_settings};
+use super::flow_control::{put_fairness_key, read_fairness_key};
 use super::{
     Input, Malformed, producer, put_bytes, put_consumer, put_lease_owner, put_lease_refs, put_varint,
     read_consumer, read_flag, read_lease_owner, read_lease_refs, read_list, read_priority, read_queue_id,
-    read_queue_name, to_u64, token, topic, transaction,
+    read_queue_name, schedule, to_u64, token, topic, transaction,
 };
 
 /// The size of the journal's record header, reserved at the start of each entry's buffer.
@@ -151,7 +152,13 @@ fn put_command(out: &mut Vec<u8>, command: &Command) {
     };
     match command {
         Command::Publish(publication) => {
-            put_tag(1, None);
+            match publication.new_backlogs_max {
+                None => put_tag(1, None),
+                Some(max) => {
+                    put_tag(19, None);
+                    put_varint(out, max.into());
+                }
+            }
             put_publication(out, publication);
         }
         Command::Lease { queue, terms, candidates } => {
@@ -275,12 +282,17 @@ fn put_command(out: &mut Vec<u8>, command: &Command) {
         }
         Command::Topic(command) => topic::put_command(out, command),
         Command::ChangeTokens(changes) => token::put_command(out, changes),
+        Command::ChangeSchedule { name, row } => schedule::put_command(out, name, row.as_deref()),
     }
 }
 
 fn read_command(input: &mut Input<'_>, payload: &Bytes) -> Result<Command, Malformed> {
     Ok(match input.u8()? {
         1 => Command::Publish(read_publication(input, payload)?),
+        19 => {
+            let new_backlogs_max = Some(input.varint_u32()?);
+            Command::Publish(Publication { new_backlogs_max, ..read_publication(input, payload)? })
+        }
         2 => {
             let queue = read_queue_id(input)?;
             let terms = read_list(input, 5, read_lease_terms)?;
@@ -361,6 +373,7 @@ fn read_command(input: &mut Input<'_>, payload: &Bytes) -> Result<Command, Malfo
         },
         27 => Command::PageIn(super::page::read_page_in(input)?),
         tag @ 30..=33 => Command::Topic(topic::read_command(tag, input)?),
+        schedule::COMMAND_TAG => schedule::read_command(input)?,
         token::COMMAND_TAG => Command::ChangeTokens(token::read_command(input)?),
         _ => return Err(Malformed("unknown command tag")),
     })
@@ -440,7 +453,7 @@ fn encoded_size_bound(messages: &[Content]) -> usize {
     messages.iter().map(|Content(content)| content.len() + LENGTH_BYTES_MAX).sum()
 }
 
-/// Encodes a `Publish` command.
+/// Encodes a `Publish` command. If it has `new_backlogs_max`, that follows the tag, which is then 19.
 ///
 /// ```text
 /// field      encoding
@@ -450,7 +463,8 @@ fn encoded_size_bound(messages: &[Content]) -> usize {
 /// publisher  a string
 /// contents   a list of byte strings
 /// ```
-fn put_publication(out: &mut Vec<u8>, Publication { id, acks, messages, fanouts, publisher }: &Publication) {
+fn put_publication(out: &mut Vec<u8>, publication: &Publication) {
+    let Publication { id, acks, messages, fanouts, publisher, new_backlogs_max: _ } = publication;
     match id {
         None => out.push(0),
         Some(IdempotencyKey::Producer(request)) => {
@@ -511,7 +525,7 @@ pub(crate) fn read_publication(input: &mut Input<'_>, payload: &Bytes) -> Result
     let publisher = read_publisher(input)?;
     let ranges: Vec<_> = (0..input.count(1)?).map(|_| input.byte_string()).collect::<Result<_, _>>()?;
     let messages = copy_contents(payload, &ranges);
-    Ok(Publication { id, acks, messages, fanouts, publisher })
+    Ok(Publication { id, acks, messages, fanouts, publisher, new_backlogs_max: None })
 }
 
 /// Encodes a `Move` command. The first byte is its kind: 0 for dead letters, 1 for ready messages in order,
@@ -549,7 +563,7 @@ fn read_moves(input: &mut Input<'_>, payload: &Bytes) -> Result<(MoveKind, Vec<M
     };
     let messages = read_list(input, 4, |input| {
         let (sequence, size) = (Sequence(input.varint()?), input.varint_u32()?);
-        let (priority, key) = read_priority_and_key(input)?;
+        let (priority, key) = read_priority_and_key(input.u8()?, input)?;
         let target = match read_flag(input)? {
             true => Some(MoveTarget {
                 queue: read_queue_id(input)?,
@@ -564,6 +578,8 @@ fn read_moves(input: &mut Input<'_>, payload: &Bytes) -> Result<(MoveKind, Vec<M
 
 /// A flag in the priority byte, which is set if an ordering key follows.
 const HAS_KEY: u8 = 16;
+/// Flag in the priority byte of a lease candidate: a fairness key comes last.
+const HAS_FAIRNESS_KEY: u8 = 32;
 
 /// Encodes one message of a `Lease` command.
 ///
@@ -571,18 +587,25 @@ const HAS_KEY: u8 = 16;
 /// | sequence | size | index of its lease terms + 1, or 0 if it is blocked | priority and key |
 /// ```
 fn put_candidate(out: &mut Vec<u8>, candidate: &LeaseCandidate) {
-    let LeaseCandidate { sequence, size, terms_index, priority, key } = candidate;
+    let LeaseCandidate { sequence, size, terms_index, priority, key, fairness_key } = candidate;
     put_varint(out, sequence.0);
     put_varint(out, u64::from(*size));
     put_varint(out, terms_index.map_or(0, |terms_index| u64::from(terms_index) + 1));
+    let priority_byte = out.len();
     put_priority_and_key(out, *priority, *key);
+    if fairness_key.is_some() {
+        out[priority_byte] |= HAS_FAIRNESS_KEY;
+    }
+    put_fairness_key(out, *fairness_key);
 }
 
 pub(crate) fn read_candidate(input: &mut Input<'_>) -> Result<LeaseCandidate, Malformed> {
     let (sequence, size) = (Sequence(input.varint()?), input.varint_u32()?);
     let terms_index = input.varint_u32()?.checked_sub(1);
-    let (priority, key) = read_priority_and_key(input)?;
-    Ok(LeaseCandidate { sequence, size, terms_index, priority, key })
+    let byte = input.u8()?;
+    let (priority, key) = read_priority_and_key(byte & !HAS_FAIRNESS_KEY, input)?;
+    let fairness_key = read_fairness_key(input, byte, HAS_FAIRNESS_KEY)?;
+    Ok(LeaseCandidate { sequence, size, terms_index, priority, key, fairness_key })
 }
 
 /// Encodes a priority byte, followed by the ordering key (two u64) if there is one.
@@ -593,8 +616,7 @@ fn put_priority_and_key(out: &mut Vec<u8>, priority: Priority, key: Option<Order
     }
 }
 
-fn read_priority_and_key(input: &mut Input<'_>) -> Result<(Priority, Option<OrderingKey>), Malformed> {
-    let byte = input.u8()?;
+fn read_priority_and_key(byte: u8, input: &mut Input<'_>) -> Result<(Priority, Option<OrderingKey>), Malformed> {
     let has_key = byte & HAS_KEY != 0;
     let priority =
         Priority::new(u32::from(byte & !HAS_KEY)).ok_or(Malformed("a priority is greater than 9"))?;

@@ -1,0 +1,303 @@
+//! Cron schedules: publishes a schedule's message at each of its times.
+//!
+//! The replicated state holds each schedule with its next time. The leader only keeps an index of when to
+//! look at each, and builds it again when it starts.
+//!
+//! Invariants:
+//! - A message and the schedule's progress are logged in the same entry, so no time fires twice or is lost.
+//! - A time that does not fire is counted and logged.
+
+mod row;
+mod timetable;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bbq_engine::schedule_bytes;
+use bbq_store::Pressure;
+use bbq_types::{Attributes, Command, Content, Duration, QueueName, ScheduleName, Timestamp, WallTime};
+use prost::Message as _;
+
+pub use self::row::{CronSchedule, MissedPolicy, ScheduleSpec};
+pub use self::timetable::{Timetable, TimetableError};
+use super::batch::Batch;
+use super::error::BrokerError;
+use super::maintenance::dead_letters::AttributesOnly;
+use super::publish;
+use super::removals::WarningLimiter;
+use super::state::State;
+use super::types::{Page, PageRequest, RunMode};
+use crate::limits::CallerName;
+
+/// The most times that one step handles, whether they fire or are counted as missed.
+const STEP_TIMES_MAX: u64 = 256;
+/// The most missed times that are counted for one outage.
+const MISSED_COUNT_MAX: u64 = 100;
+/// The bounds of the pause before a schedule tries again to publish. It grows with the time's lateness.
+const RETRY_PAUSE_MIN: u64 = 500;
+const RETRY_PAUSE_MAX: u64 = 10_000;
+
+/// A schedule and its name.
+pub type NamedSchedule = (ScheduleName, CronSchedule);
+
+/// The leader's index of the schedules.
+#[derive(Debug, Default)]
+pub(crate) struct CronIndex {
+    entries: BTreeMap<ScheduleName, IndexEntry>,
+    due: BTreeSet<(WallTime, ScheduleName)>,
+    blocked_count: u64,
+    warnings: WarningLimiter,
+}
+
+#[derive(Debug)]
+struct IndexEntry {
+    queue: QueueName,
+    /// The schedule's key in `CronIndex::due`.
+    visit_at: Option<WallTime>,
+    has_problem: bool,
+}
+
+impl CronIndex {
+    fn remove(&mut self, name: &ScheduleName) {
+        let Some(entry) = self.entries.remove(name) else { return };
+        self.blocked_count -= u64::from(entry.has_problem);
+        if let Some(at) = entry.visit_at {
+            self.due.remove(&(at, name.clone()));
+        }
+    }
+
+    fn insert(&mut self, name: &ScheduleName, schedule: &CronSchedule, visit_at: Option<WallTime>) {
+        self.remove(name);
+        let has_problem = !schedule.problem.is_empty();
+        self.blocked_count += u64::from(has_problem);
+        self.due.extend(visit_at.map(|at| (at, name.clone())));
+        self.entries.insert(name.clone(), IndexEntry { queue: schedule.spec.queue.clone(), visit_at, has_problem });
+    }
+
+    /// The number of schedules, and of those whose latest time could not fire.
+    pub(crate) fn counts(&self) -> (u64, u64) {
+        (self.entries.len() as u64, self.blocked_count)
+    }
+}
+
+/// Indexes the schedules that exist when the broker starts.
+pub(crate) fn start(state: &mut State) {
+    for outcome in ["fired", "skipped"] {
+        count_times(outcome, 0);
+    }
+    let rows: Vec<_> = state.engine().schedules_from("").map(|(name, row)| (name.clone(), row.clone())).collect();
+    for (name, row) in rows {
+        let Some(schedule) = CronSchedule::decode(&row) else {
+            tracing::error!(schedule = %name, "cannot decode a schedule, so it does not fire; create it again");
+            continue;
+        };
+        state.cron_mut().insert(&name, &schedule, schedule.next_run);
+        let (engine, usage) = state.engine_and_usage();
+        usage.refresh_schedule(engine, &name, &schedule.owner);
+    }
+}
+
+fn count_times(outcome: &'static str, times: u64) {
+    metrics::counter!("bbq_schedule_times_total", "outcome" => outcome).increment(times);
+}
+
+fn wall_now(state: &State, batch: &Batch) -> WallTime {
+    state.engine().record().clock_offset.wall(batch.now)
+}
+
+fn find(state: &State, name: &ScheduleName) -> Option<CronSchedule> {
+    CronSchedule::decode(state.engine().schedule(name)?)
+}
+
+/// Logs a schedule, and has it looked at again at `visit_at`.
+fn save(state: &mut State, batch: &mut Batch, name: &ScheduleName, schedule: &CronSchedule, visit_at: Option<WallTime>) {
+    let row = schedule.encode();
+    if state.engine().schedule(name) != Some(&row) {
+        state.apply(batch, Command::ChangeSchedule { name: name.clone(), row: Some(row) });
+        let (engine, usage) = state.engine_and_usage();
+        usage.refresh_schedule(engine, name, &schedule.owner);
+    }
+    state.cron_mut().insert(name, schedule, visit_at);
+}
+
+/// When [`fire_due`] next has work. `None` while the store accepts no publishes.
+pub(crate) fn next_deadline(state: &State) -> Option<Timestamp> {
+    let (at, _) = state.cron().due.first()?;
+    let at = Timestamp(at.0.saturating_add_signed(state.engine().record().clock_offset.0.saturating_neg()));
+    matches!(state.store().pressure(), Pressure::None).then_some(at)
+}
+
+/// Handles some of the schedules that are due, earliest first.
+pub(crate) fn fire_due(state: &mut State, batch: &mut Batch) {
+    let mut times = 0;
+    while times < STEP_TIMES_MAX
+        && next_deadline(state).is_some_and(|at| at <= batch.now)
+        && batch.bytes() < state.settings().entry_bytes
+        && let Some((_, name)) = state.cron_mut().due.pop_first()
+    {
+        times += 1 + find(state, &name).map_or(0, |schedule| visit(state, batch, &name, schedule));
+    }
+}
+
+/// Fires or skips a schedule's next time, or tries again later. Returns how many times it has skipped.
+fn visit(state: &mut State, batch: &mut Batch, name: &ScheduleName, mut schedule: CronSchedule) -> u64 {
+    let Some(due) = schedule.next_run else { return 0 };
+    let now = wall_now(state, batch);
+    let timetable = match Timetable::parse(&schedule.spec.cron, &schedule.spec.time_zone) {
+        Ok(timetable) => timetable,
+        Err(error) => {
+            // Only a server with another zone database or parser can have accepted the schedule.
+            schedule.problem = format!("{error}; update the schedule");
+            save(state, batch, name, &schedule, None);
+            return 0;
+        }
+    };
+    // The times before this one are missed.
+    let cutoff = WallTime(now.0.saturating_sub(schedule.spec.missed_after.0));
+    let fires = due >= cutoff || schedule.spec.missed == MissedPolicy::FireOnce;
+    if fires {
+        let message = message_for(name, &schedule.spec.message, due);
+        if let Err(error) = publish::publish_for(state, batch, &schedule.owner, &schedule.spec.queue, message) {
+            if state.cron_mut().warnings.allows(batch.now, "blocked", name.as_str()) {
+                tracing::warn!(schedule = %name, "a schedule cannot publish, and keeps trying: {error}");
+            }
+            // An error's numbers change, and each change of the row would be logged.
+            if schedule.problem.is_empty() {
+                schedule.problem = format!("could not publish for {}: {error}", timetable.format_local(due));
+            }
+            let pause = (now.0.saturating_sub(due.0) / 10).clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX);
+            save(state, batch, name, &schedule, Some(WallTime(now.0 + pause)));
+            return 0;
+        }
+        (schedule.fired, schedule.last_fired_at, schedule.problem) = (schedule.fired + 1, Some(now), String::new());
+        count_times("fired", 1);
+    }
+    let (next_run, passed) = advance(&timetable, due, cutoff);
+    let skipped = passed - u64::from(fires);
+    if skipped > 0 {
+        (schedule.skipped, schedule.last_skipped_at) = (schedule.skipped + skipped, Some(now));
+        count_times("skipped", skipped);
+        if state.cron_mut().warnings.allows(batch.now, "skipped", name.as_str()) {
+            let (from, missed_after) = (timetable.format_local(due), schedule.spec.missed_after);
+            tracing::warn!(schedule = %name, skipped, from, "a schedule skipped times that were more than {missed_after} late");
+        }
+    }
+    schedule.next_run = next_run;
+    save(state, batch, name, &schedule, next_run);
+    skipped
+}
+
+/// The first time after `due` that is not before `cutoff`, and the number of times from `due` up to it.
+fn advance(timetable: &Timetable, due: WallTime, cutoff: WallTime) -> (Option<WallTime>, u64) {
+    let (mut next, mut passed) = (timetable.next_after(due), 1);
+    while let Some(missed) = next.filter(|&next| next < cutoff) {
+        passed += 1;
+        next = timetable.next_after(if passed < MISSED_COUNT_MAX { missed } else { WallTime(cutoff.0 - 1) });
+    }
+    (next, passed)
+}
+
+/// Adds the server's attributes to a schedule's message. In protobuf, appending to a message merges.
+fn message_for(name: &ScheduleName, template: &Content, due: WallTime) -> Content {
+    let at = prost_types::Timestamp::from(std::time::UNIX_EPOCH + std::time::Duration::from(Duration(due.0)));
+    let attributes = Attributes::from([("bbq-schedule".to_owned(), name.to_string()), ("bbq-scheduled-at".to_owned(), at.to_string())]);
+    Content([&template.0[..], &AttributesOnly { attributes }.encode_to_vec()].concat().into())
+}
+
+/// Returns a schedule. Its `problem` also says if its next time will find no queue.
+pub(crate) fn show(state: &State, name: &ScheduleName) -> Result<CronSchedule, BrokerError> {
+    let mut schedule = find(state, name).ok_or_else(|| BrokerError::NoSchedule(name.clone()))?;
+    let queue = &schedule.spec.queue;
+    if state.engine().queue_by_name(queue).is_none() {
+        schedule.problem = format!("queue {queue} does not exist; create it, or update or delete the schedule");
+    }
+    Ok(schedule)
+}
+
+/// Lists schedules in name order, optionally only those of one queue.
+pub(crate) fn list(state: &State, page_request: &PageRequest<String>, queue: Option<&QueueName>) -> Page<NamedSchedule, ScheduleName> {
+    let from = (std::ops::Bound::Included(page_request.from.as_str()), std::ops::Bound::Unbounded);
+    let entries = state.cron().entries.range::<str, _>(from);
+    let mut names = entries.filter(|(_, entry)| queue.is_none_or(|queue| *queue == entry.queue)).map(|(name, _)| name);
+    let page = names.by_ref().take(page_request.count);
+    let items = page.filter_map(|name| Some((name.clone(), show(state, name).ok()?))).collect();
+    Page { items, next: names.next().cloned() }
+}
+
+/// Creates a schedule or, if its configuration is still `replaces`, changes it. Succeeds without a change if
+/// it already has `spec`.
+pub(crate) fn put(
+    state: &mut State,
+    batch: &mut Batch,
+    caller: &CallerName,
+    (name, spec): (ScheduleName, ScheduleSpec),
+    replaces: Option<&ScheduleSpec>,
+    mode: RunMode,
+) -> Result<CronSchedule, BrokerError> {
+    state.check_flow_control_supported()?;
+    let old = find(state, &name);
+    match (old.as_ref().map(|old| &old.spec), replaces) {
+        (Some(current), _) if *current == spec => return show(state, &name),
+        (None, Some(_)) => return Err(BrokerError::NoSchedule(name)),
+        (current, replaces) if current != replaces => return Err(BrokerError::ScheduleExists(name)),
+        _ => {}
+    }
+    // A schedule whose queue is gone can still be paused.
+    if replaces.is_none_or(|old| (&old.queue, &old.message) != (&spec.queue, &spec.message)) {
+        publish::check_envelopes(state.queue_by_name(&spec.queue)?, std::slice::from_ref(&spec.message))?;
+        state.check_disk_space()?;
+    }
+    let now = wall_now(state, batch);
+    let has_same_times = |old: &&CronSchedule| (&old.spec.cron, &old.spec.time_zone) == (&spec.cron, &spec.time_zone);
+    let next_run = old.as_ref().filter(has_same_times).and_then(|old| old.next_run);
+    let next_run = next_run.or_else(|| Timetable::parse(&spec.cron, &spec.time_zone).ok()?.next_after(now));
+    let (next_run, owner, problem) = (next_run.filter(|_| !spec.paused), caller.clone(), String::new());
+    let schedule = match old {
+        Some(old) => CronSchedule { spec, owner, next_run, problem, ..old },
+        None => CronSchedule {
+            spec,
+            owner,
+            created_at: now,
+            next_run,
+            last_fired_at: None,
+            fired: 0,
+            skipped: 0,
+            last_skipped_at: None,
+            problem,
+        },
+    };
+    let old_bytes = state.engine().schedule(&name).map_or(0, |row| schedule_bytes(&name, row));
+    let growth = schedule_bytes(&name, &schedule.encode()).saturating_sub(old_bytes);
+    state.usage().check_standing(state.engine(), caller, growth).map_err(BrokerError::TooManySchedules)?;
+    if mode == RunMode::Dry {
+        return Ok(schedule);
+    }
+    save(state, batch, &name, &schedule, next_run);
+    show(state, &name)
+}
+
+/// Deletes a schedule if it still publishes to `queue`, for which the caller was authorized.
+pub(crate) fn delete(state: &mut State, batch: &mut Batch, name: ScheduleName, queue: &QueueName) -> Result<(), BrokerError> {
+    let Some(schedule) = find(state, &name).filter(|schedule| schedule.spec.queue == *queue) else {
+        return Err(BrokerError::NoSchedule(name));
+    };
+    state.apply(batch, Command::ChangeSchedule { name: name.clone(), row: None });
+    state.cron_mut().remove(&name);
+    let (engine, usage) = state.engine_and_usage();
+    usage.refresh_schedule(engine, &name, &schedule.owner);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advancing_passes_every_missed_time_and_no_other() {
+        let timetable = Timetable::parse("* * * * * *", "UTC").unwrap();
+        let advance = |cutoff| advance(&timetable, WallTime(1000), WallTime(cutoff));
+        assert_eq!(advance(0), (Some(WallTime(2000)), 1));
+        assert_eq!(advance(4000), (Some(WallTime(4000)), 3));
+        assert_eq!(advance(4001), (Some(WallTime(5000)), 4));
+        assert_eq!(advance(86_400_000), (Some(WallTime(86_400_000)), MISSED_COUNT_MAX));
+    }
+}

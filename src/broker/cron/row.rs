@@ -1,0 +1,147 @@
+//! A schedule, and the row in which the replicated state holds it.
+//!
+//! A row is the protobuf encoding of [`Row`]. Times are in milliseconds since the Unix epoch.
+
+use bbq_types::{Content, Duration, QueueName, WallTime};
+use bytes::Bytes;
+use prost::Message as _;
+
+use crate::limits::CallerName;
+
+/// What a schedule does about its missed times.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MissedPolicy {
+    /// Publishes one message for all of them.
+    FireOnce,
+    Skip,
+}
+
+/// The configuration of a schedule; see `bbq.v1.ScheduleSpec`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScheduleSpec {
+    pub cron: String,
+    pub time_zone: String,
+    pub queue: QueueName,
+    pub message: Content,
+    pub missed: MissedPolicy,
+    /// How late a time may fire before it is missed.
+    pub missed_after: Duration,
+    pub paused: bool,
+}
+
+/// A schedule with its progress.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CronSchedule {
+    pub spec: ScheduleSpec,
+    /// The token name that set the configuration, and whose shares the schedule and its messages use.
+    pub owner: CallerName,
+    pub created_at: WallTime,
+    /// The first time that has neither fired nor been skipped. `None` while the schedule is paused.
+    pub next_run: Option<WallTime>,
+    pub last_fired_at: Option<WallTime>,
+    pub fired: u64,
+    pub skipped: u64,
+    pub last_skipped_at: Option<WallTime>,
+    /// Why the latest time could not fire, with the remedy. Empty if it has fired.
+    pub problem: String,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Row {
+    #[prost(string, tag = "1")]
+    cron: String,
+    #[prost(string, tag = "2")]
+    time_zone: String,
+    #[prost(string, tag = "3")]
+    queue: String,
+    #[prost(bytes = "bytes", tag = "4")]
+    message: Bytes,
+    #[prost(bool, tag = "5")]
+    skips_missed: bool,
+    #[prost(uint64, tag = "6")]
+    missed_after_ms: u64,
+    #[prost(bool, tag = "7")]
+    paused: bool,
+    #[prost(string, tag = "8")]
+    owner: String,
+    #[prost(uint64, tag = "9")]
+    created_at: u64,
+    #[prost(uint64, optional, tag = "10")]
+    next_run: Option<u64>,
+    #[prost(uint64, optional, tag = "11")]
+    last_fired_at: Option<u64>,
+    #[prost(uint64, tag = "12")]
+    fired: u64,
+    #[prost(uint64, tag = "13")]
+    skipped: u64,
+    #[prost(uint64, optional, tag = "14")]
+    last_skipped_at: Option<u64>,
+    #[prost(string, tag = "15")]
+    problem: String,
+}
+
+impl CronSchedule {
+    pub(super) fn encode(&self) -> Bytes {
+        let ScheduleSpec { cron, time_zone, queue, message, missed, missed_after, paused } = self.spec.clone();
+        let row = Row {
+            cron,
+            time_zone,
+            queue: queue.to_string(),
+            message: message.0,
+            skips_missed: missed == MissedPolicy::Skip,
+            missed_after_ms: missed_after.0,
+            paused,
+            owner: self.owner.to_string(),
+            created_at: self.created_at.0,
+            next_run: self.next_run.map(|at| at.0),
+            last_fired_at: self.last_fired_at.map(|at| at.0),
+            fired: self.fired,
+            skipped: self.skipped,
+            last_skipped_at: self.last_skipped_at.map(|at| at.0),
+            problem: self.problem.clone(),
+        };
+        row.encode_to_vec().into()
+    }
+
+    /// `None` if the row is malformed.
+    pub(super) fn decode(row: &Bytes) -> Option<Self> {
+        let row = Row::decode(row.clone()).ok()?;
+        let spec = ScheduleSpec {
+            cron: row.cron,
+            time_zone: row.time_zone,
+            queue: row.queue.parse().ok()?,
+            message: Content(row.message),
+            missed: if row.skips_missed { MissedPolicy::Skip } else { MissedPolicy::FireOnce },
+            missed_after: Duration(row.missed_after_ms),
+            paused: row.paused,
+        };
+        Some(Self {
+            spec,
+            owner: row.owner.into(),
+            created_at: WallTime(row.created_at),
+            next_run: row.next_run.map(WallTime),
+            last_fired_at: row.last_fired_at.map(WallTime),
+            fired: row.fired,
+            skipped: row.skipped,
+            last_skipped_at: row.last_skipped_at.map(WallTime),
+            problem: row.problem,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_matches_golden_bytes_and_round_trips() {
+        let golden = Bytes::from_static(
+            b"\x0a\x01c\x12\x01z\x1a\x01q\x22\x01m\x28\x01\x30\x02\x38\x01\x42\x01o\
+              \x48\x03\x50\x04\x58\x05\x60\x06\x68\x07\x70\x08\x7a\x01p",
+        );
+        let schedule = CronSchedule::decode(&golden).unwrap();
+        assert_eq!((schedule.spec.missed, schedule.next_run), (MissedPolicy::Skip, Some(WallTime(4))));
+        assert_eq!((schedule.fired, schedule.skipped, schedule.problem.as_str()), (6, 7, "p"));
+        assert_eq!(schedule.encode(), golden);
+    }
+}

@@ -1,0 +1,121 @@
+//! The times of a cron expression in a time zone.
+//!
+//! `croner` parses and searches, and `jiff` supplies the IANA database. The database is compiled in, so every
+//! node has the same one, and a container needs no zone files.
+
+use bbq_types::WallTime;
+use croner::Cron;
+use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
+use jiff::tz::{TimeZone, TimeZoneDatabase};
+use jiff::{Timestamp, ZonedDateTime};
+
+/// A parsed cron expression with its time zone.
+pub struct Timetable {
+    cron: Cron,
+    zone: TimeZone,
+}
+
+/// Why a [`Timetable`] cannot be parsed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TimetableError {
+    #[error(
+        "{expression:?} is not a valid cron expression ({problem}); give minute (0-59), hour (0-23), day of \
+         month (1-31), month (1-12) and day of week (0-7), as in \"0 3 * * *\""
+    )]
+    Cron { expression: String, problem: String },
+    #[error("{0:?} is not a known time zone; use an IANA name, such as Europe/Berlin or UTC")]
+    Zone(String),
+}
+
+impl Timetable {
+    /// # Errors
+    /// If `expression` is malformed, or `time_zone` is unknown.
+    pub fn parse(expression: &str, time_zone: &str) -> Result<Self, TimetableError> {
+        let parse = |rule| {
+            let parser = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed);
+            parser.sloppy_ranges(true).fixed_time_rule(rule).build().parse(expression).map_err(|error| {
+                let problem = error.to_string().trim_end_matches('.').to_owned();
+                TimetableError::Cron { expression: expression.to_owned(), problem }
+            })
+        };
+        // A schedule that names hours must neither lose a time to a change of the clock, nor run it twice.
+        let mut cron = parse(FixedTimeRule::All)?;
+        if (0..24).all(|hour| cron.pattern.hour_match(hour).unwrap_or(false)) {
+            cron = parse(FixedTimeRule::SingleValue)?;
+        }
+        let zone = TimeZoneDatabase::bundled().get(time_zone).ok().filter(|zone| zone.iana_name().is_some());
+        Ok(Self { cron, zone: zone.ok_or_else(|| TimetableError::Zone(time_zone.to_owned()))? })
+    }
+
+    /// `at` on the zone's clock, truncated to seconds.
+    fn zoned(&self, at: WallTime) -> Option<ZonedDateTime> {
+        let at = Timestamp::from_second(i64::try_from(at.0 / 1000).ok()?).ok()?;
+        Some(at.to_zoned_datetime(self.zone.clone()))
+    }
+
+    /// The first time after `after`. `None` if there is none, as for the 30th of February.
+    #[must_use]
+    pub fn next_after(&self, after: WallTime) -> Option<WallTime> {
+        let next = self.cron.find_next_occurrence(&self.zoned(after)?, false).ok()?;
+        u64::try_from(next.timestamp().as_millisecond()).ok().map(WallTime).filter(|&next| next > after)
+    }
+
+    /// Formats `at` in RFC 3339, with the zone's offset.
+    #[must_use]
+    pub fn format_local(&self, at: WallTime) -> String {
+        self.zoned(at).map(|at| at.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn times(expression: &str, zone: &str, after: &str, count: usize) -> Vec<String> {
+        let timetable = Timetable::parse(expression, zone).unwrap();
+        let after = WallTime(after.parse::<Timestamp>().unwrap().as_millisecond().try_into().unwrap());
+        let times = std::iter::successors(timetable.next_after(after), |&at| timetable.next_after(at));
+        times.take(count).map(|at| timetable.format_local(at)).collect()
+    }
+
+    #[test]
+    fn a_time_that_summer_time_skips_fires_at_the_change() {
+        for expression in ["30 2 * * *", "*/15 2 * * *"] {
+            let times = times(expression, "Europe/Berlin", "2027-03-27T12:00:00Z", 2);
+            assert_eq!(times[0], "2027-03-28T03:00:00+02:00");
+            assert!(times[1].starts_with("2027-03-29T02:"), "{times:?}");
+        }
+    }
+
+    #[test]
+    fn a_time_that_the_end_of_summer_time_repeats_fires_once() {
+        let expected = ["2027-10-31T02:30:00+02:00", "2027-11-01T02:30:00+01:00"];
+        assert_eq!(times("30 2 * * *", "Europe/Berlin", "2027-10-30T12:00:00Z", 2), expected);
+        assert_eq!(times("30 2 * * *", "Europe/Berlin", "2027-10-31T01:10:00Z", 1), expected[1..]);
+    }
+
+    #[test]
+    fn an_hourly_schedule_fires_every_hour_through_both_changes() {
+        let autumn = ["2027-10-31T02:30:00+02:00", "2027-10-31T02:30:00+01:00", "2027-10-31T03:30:00+01:00"];
+        assert_eq!(times("30 * * * *", "Europe/Berlin", "2027-10-31T00:00:00Z", 3), autumn);
+        let spring = ["2027-03-28T01:30:00+01:00", "2027-03-28T03:30:00+02:00"];
+        assert_eq!(times("30 * * * *", "Europe/Berlin", "2027-03-28T00:00:00Z", 2), spring);
+    }
+
+    #[test]
+    fn the_next_time_is_strictly_later_and_on_a_whole_second() {
+        assert_eq!(times("* * * * * *", "UTC", "2027-01-01T00:00:00.999Z", 1), ["2027-01-01T00:00:01+00:00"]);
+        assert_eq!(times("@daily", "UTC", "2027-01-01T00:00:00Z", 1), ["2027-01-02T00:00:00+00:00"]);
+        assert!(times("0 0 30 2 *", "UTC", "2027-01-01T00:00:00Z", 1).is_empty());
+    }
+
+    #[test]
+    fn malformed_expressions_and_unknown_zones_are_errors() {
+        for expression in ["", "61 * * * *", "* * * *", "*/0 * * * *", "0 0 0 * * * 2030", "@reboot", "é * * * *"] {
+            assert!(matches!(Timetable::parse(expression, "UTC"), Err(TimetableError::Cron { .. })), "{expression}");
+        }
+        for zone in ["Berlin", "+02:00", "Etc/Unknown", "../etc/passwd"] {
+            assert!(matches!(Timetable::parse("@daily", zone), Err(TimetableError::Zone(_))), "{zone}");
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! The calls on cron schedules.
+//!
+//! Invariant: every call needs the MANAGE permission on the schedule's queue. A schedule whose queue the
+//! caller may not see does not exist for that caller, except that its name is taken.
+
+use bbq_types::{DELAY_MAX, Duration, NameError, QueueName, ScheduleName};
+use prost::Message as _;
+use tonic::Status;
+
+use super::admin_service::run_mode;
+use super::caller::{Caller, Permission};
+use super::status::InvalidField;
+use super::validate::{PAGE_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
+use super::{Services, proto, validate, wire};
+use crate::broker::{BrokerError, CronSchedule, MissedPolicy, PageRequest, ScheduleSpec, Timetable, TimetableError};
+
+const TEXT_BYTES_MAX: usize = 256;
+/// Keeps a schedule's row in the store below 32 KiB.
+const MESSAGE_BYTES_MAX: usize = 16 << 10;
+/// Long enough for an election or a restart.
+const MISSED_AFTER_DEFAULT: Duration = Duration::seconds(10);
+/// The number of schedules fetched per broker request while listing.
+const LIST_BATCH_SIZE: usize = 256;
+/// How often an update starts over because another one came between its read and its write.
+const UPDATE_TRIES_MAX: usize = 16;
+
+impl Services {
+    pub(super) async fn add_schedule(&mut self, caller: &Caller, request: proto::CreateScheduleRequest) -> Result<proto::Schedule, Status> {
+        let name = parse_name(caller, &request.name)?;
+        let spec = self.parse_spec(caller, &name, request.spec.unwrap_or_default())?;
+        let mode = run_mode(caller, request.validate_only, describe(&spec));
+        Ok(to_proto(&name, self.broker.put_schedule(name.clone(), spec, None, mode).await?))
+    }
+
+    pub(super) async fn describe_schedule(&mut self, caller: &Caller, name: &str) -> Result<proto::Schedule, Status> {
+        let name = parse_name(caller, name)?;
+        Ok(to_proto(&name, self.authorized_schedule(caller, &name).await?))
+    }
+
+    pub(super) async fn change_schedule(&mut self, caller: &Caller, request: proto::UpdateScheduleRequest) -> Result<proto::Schedule, Status> {
+        let name = parse_name(caller, &request.name)?;
+        let (new, paths) = (request.spec.unwrap_or_default(), request.update_mask.unwrap_or_default().paths);
+        for _ in 0..UPDATE_TRIES_MAX {
+            let old = self.authorized_schedule(caller, &name).await?.spec;
+            let spec = self.parse_spec(caller, &name, merge(spec_to_proto(&old), &new, &paths)?)?;
+            let mode = run_mode(caller, request.validate_only, describe(&spec));
+            match self.broker.put_schedule(name.clone(), spec, Some(old), mode).await {
+                Err(BrokerError::ScheduleExists(_)) => {}
+                result => return Ok(to_proto(&name, result?)),
+            }
+        }
+        Err(BrokerError::StoreBehind.into())
+    }
+
+    pub(super) async fn remove_schedule(&mut self, caller: &Caller, name: &str) -> Result<(), Status> {
+        let name = parse_name(caller, name)?;
+        let queue = self.authorized_schedule(caller, &name).await?.spec.queue;
+        Ok(self.broker.delete_schedule(name, queue).await?)
+    }
+
+    pub(super) async fn list_visible_schedules(mut self, caller: &Caller, request: proto::ListSchedulesRequest) -> Result<proto::ListSchedulesResponse, Status> {
+        let page_size = validate::bounded("page_size", request.page_size, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX)?;
+        let queue = self.authorize_optional(caller, &[Permission::Manage], &request.queue)?;
+        // The token is the last name of the previous page, so it reveals no schedule that the caller may not see.
+        let mut from = Some(match request.page_token.as_str() {
+            "" => String::new(),
+            token => format!("{}\0", validate::queue_name("page_token", token)?),
+        });
+        let (mut schedules, mut bytes) = (Vec::<proto::Schedule>::new(), 0);
+        while let Some(first) = from {
+            let page = self.broker.schedules(PageRequest { from: first, count: LIST_BATCH_SIZE }, queue.clone()).await?;
+            for (name, schedule) in page.items {
+                if !caller.principal.allows(Permission::Manage, Some(schedule.spec.queue.as_str())) {
+                    continue;
+                }
+                let schedule = to_proto(&name, schedule);
+                bytes += schedule.encoded_len();
+                if schedules.len() as u64 == u64::from(page_size) || bytes > PAGE_BYTES_MAX {
+                    let next_page_token = schedules.last().map(|last| last.name.clone()).unwrap_or_default();
+                    return Ok(proto::ListSchedulesResponse { schedules, next_page_token });
+                }
+                schedules.push(schedule);
+            }
+            from = page.next.map(|next| next.to_string());
+        }
+        Ok(proto::ListSchedulesResponse { schedules, next_page_token: String::new() })
+    }
+
+    async fn authorized_schedule(&mut self, caller: &Caller, name: &ScheduleName) -> Result<CronSchedule, Status> {
+        let schedule = self.broker.schedule(name.clone()).await?;
+        if !caller.can_see(&schedule.spec.queue) {
+            return Err(BrokerError::NoSchedule(name.clone()).into());
+        }
+        self.authorize_target(caller, name, &schedule.spec.queue)?;
+        Ok(schedule)
+    }
+
+    fn authorize_target(&mut self, caller: &Caller, name: &ScheduleName, queue: &QueueName) -> Result<(), Status> {
+        let result = self.authorize(caller, &[Permission::Manage], queue);
+        caller.audit.set_object(name.as_str());
+        result
+    }
+
+    /// Validates a configuration, and authorizes the caller for its queue.
+    fn parse_spec(&mut self, caller: &Caller, name: &ScheduleName, spec: proto::ScheduleSpec) -> Result<ScheduleSpec, Status> {
+        let proto::ScheduleSpec { cron, time_zone, queue, message, missed, missed_after, paused } = spec;
+        let queue = validate::queue_name("spec.queue", &queue)?;
+        if queue.namespace() != name.namespace() {
+            let problem = format!("{queue} must be in the same namespace as the schedule {name}; give both the same part before the '/'");
+            return Err(InvalidField::new("spec.queue", problem).into());
+        }
+        // Who may use such a name depends on who creates the queue, which can change before a time fires.
+        if queue.without_dead_letter_suffix().is_some() {
+            let problem = "a schedule cannot publish to a queue whose name ends in .dead; choose another queue";
+            return Err(InvalidField::new("spec.queue", problem).into());
+        }
+        self.authorize_target(caller, name, &queue)?;
+        let time_zone = if time_zone.is_empty() { "UTC".to_owned() } else { time_zone };
+        self.check_times(&cron, &time_zone)?;
+        let missed = match proto::MissedPolicy::try_from(missed) {
+            Ok(proto::MissedPolicy::Unspecified | proto::MissedPolicy::FireOnce) => MissedPolicy::FireOnce,
+            Ok(proto::MissedPolicy::Skip) => MissedPolicy::Skip,
+            Err(unknown) => return Err(InvalidField::new("spec.missed", unknown.to_string()).into()),
+        };
+        let range = Duration::seconds(1)..=DELAY_MAX;
+        let missed_after = validate::duration_in("spec.missed_after", missed_after, MISSED_AFTER_DEFAULT, range)?;
+        let message = self.parse_template(&message.unwrap_or_default())?;
+        Ok(ScheduleSpec { cron, time_zone, queue, message, missed, missed_after, paused })
+    }
+
+    fn check_times(&self, cron: &str, time_zone: &str) -> Result<(), InvalidField> {
+        validate::max_len("spec.cron", cron, TEXT_BYTES_MAX)?;
+        validate::max_len("spec.time_zone", time_zone, TEXT_BYTES_MAX)?;
+        let timetable = Timetable::parse(cron, time_zone).map_err(|error| match error {
+            TimetableError::Cron { .. } => InvalidField::new("spec.cron", error.to_string()),
+            TimetableError::Zone(_) => InvalidField::new("spec.time_zone", error.to_string()),
+        })?;
+        let clock = self.broker.clock();
+        let never = || InvalidField::new("spec.cron", format!("{cron:?} matches no date; check the day and the month"));
+        timetable.next_after(clock.wall(clock.now())).map(drop).ok_or_else(never)
+    }
+
+    fn parse_template(&self, message: &proto::Message) -> Result<bbq_types::Content, InvalidField> {
+        if !message.deduplication_id.is_empty() {
+            let problem = "every time after the first would be dropped as a duplicate; leave it unset";
+            return Err(InvalidField::new("spec.message.deduplication_id", problem));
+        }
+        let size = message.encoded_len();
+        if size > MESSAGE_BYTES_MAX {
+            let problem = format!("is {size} bytes, the limit is {MESSAGE_BYTES_MAX}; send a reference to the data");
+            return Err(InvalidField::over_limit("spec.message", problem));
+        }
+        let (mut contents, _) = validate::messages(&[message.encode_to_vec().into()], &self.limits, None)
+            .map_err(|invalid| InvalidField { field: invalid.field.replace("messages[0]", "spec.message"), ..invalid })?;
+        contents.pop().ok_or_else(|| InvalidField::new("spec.message", "is missing"))
+    }
+}
+
+fn parse_name(caller: &Caller, name: &str) -> Result<ScheduleName, Status> {
+    let name: ScheduleName = name.parse().map_err(|error: NameError| InvalidField::new("name", error.to_string()))?;
+    caller.enter(name.as_str(), name.namespace())?;
+    Ok(name)
+}
+
+/// Copies the fields that `paths` name from `new`.
+fn merge(mut spec: proto::ScheduleSpec, new: &proto::ScheduleSpec, paths: &[String]) -> Result<proto::ScheduleSpec, InvalidField> {
+    let invalid = |problem: &str| {
+        let fields = "cron, time_zone, queue, message, missed, missed_after and paused";
+        InvalidField::new("update_mask", format!("{problem}; choose among {fields}"))
+    };
+    if paths.is_empty() {
+        return Err(invalid("names no field"));
+    }
+    for path in paths {
+        match path.as_str() {
+            "cron" => spec.cron.clone_from(&new.cron),
+            "time_zone" => spec.time_zone.clone_from(&new.time_zone),
+            "queue" => spec.queue.clone_from(&new.queue),
+            "message" => spec.message.clone_from(&new.message),
+            "missed" => spec.missed = new.missed,
+            "missed_after" => spec.missed_after = new.missed_after,
+            "paused" => spec.paused = new.paused,
+            other => return Err(invalid(&format!("{:?} is no field of a schedule", &other[..other.floor_char_boundary(64)]))),
+        }
+    }
+    Ok(spec)
+}
+
+/// The configuration for the audit log, without the message.
+fn describe(spec: &ScheduleSpec) -> String {
+    format!("cron={:?} time_zone={} queue={} paused={}", spec.cron, spec.time_zone, spec.queue, spec.paused)
+}
+
+fn spec_to_proto(spec: &ScheduleSpec) -> proto::ScheduleSpec {
+    let missed = match spec.missed {
+        MissedPolicy::FireOnce => proto::MissedPolicy::FireOnce,
+        MissedPolicy::Skip => proto::MissedPolicy::Skip,
+    };
+    proto::ScheduleSpec {
+        cron: spec.cron.clone(),
+        time_zone: spec.time_zone.clone(),
+        queue: spec.queue.to_string(),
+        message: proto::Message::decode(spec.message.message()).ok(),
+        missed: missed.into(),
+        missed_after: Some(wire::duration(spec.missed_after)),
+        paused: spec.paused,
+    }
+}
+
+fn to_proto(name: &ScheduleName, schedule: CronSchedule) -> proto::Schedule {
+    let (mut next_runs, mut next_runs_local) = (Vec::new(), Vec::new());
+    if let Ok(timetable) = Timetable::parse(&schedule.spec.cron, &schedule.spec.time_zone) {
+        let times = std::iter::successors(schedule.next_run, |&at| timetable.next_after(at)).take(3);
+        (next_runs, next_runs_local) = times.map(|at| (wire::timestamp(at), timetable.format_local(at))).unzip();
+    }
+    proto::Schedule {
+        name: name.to_string(),
+        spec: Some(spec_to_proto(&schedule.spec)),
+        created_at: Some(wire::timestamp(schedule.created_at)),
+        next_runs,
+        next_runs_local,
+        last_fired_at: schedule.last_fired_at.map(wire::timestamp),
+        fired: schedule.fired,
+        skipped: schedule.skipped,
+        last_skipped_at: schedule.last_skipped_at.map(wire::timestamp),
+        problem: schedule.problem,
+    }
+}
