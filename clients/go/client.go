@@ -19,9 +19,10 @@ import (
 	"bbq.internal/client/gen/bbq/v1/bbqv1connect"
 )
 
-// closeTimeout is how long a subscription waits for pending acks and nacks, and then for its session to end.
-// Abandoning either only causes a redelivery. It is a variable so that tests do not depend on speed.
-var closeTimeout = 2 * time.Second
+// closeSettlements is how long a closing subscription waits for pending acks and nacks before it returns the
+// other messages, and closeTimeout how long it waits for its session to end. They are variables so that tests
+// do not depend on speed.
+var closeSettlements, closeTimeout = 2 * time.Second, 2 * time.Second
 
 // closeWrites is how long Close waits for unconfirmed publishes, settlements and transactions. Abandoning one
 // can lose a message. It is a variable so that a test can shorten it.
@@ -175,12 +176,12 @@ func (c *Client) drainSubscriptions(panicked *PanicError) {
 	}
 }
 
-// closeSubscriptions closes all subscriptions in parallel.
+// closeSubscriptions ends all sessions in parallel.
 func (c *Client) closeSubscriptions() {
 	var closing sync.WaitGroup
 	for each := range c.subscriptions.Range {
 		subscription, _ := each.(*Subscription)
-		closing.Go(subscription.Close)
+		closing.Go(subscription.abandon)
 	}
 	closing.Wait()
 }

@@ -91,8 +91,8 @@ func (d *Delivery) Ack(ctx context.Context) error { return d.settle(ctx, disposi
 // many times faster.
 //
 // A failure is logged with [log/slog], and the message may be redelivered. It is also redelivered if the
-// process exits before the ack is sent. Closing the subscription waits up to 2 s for pending acks, and closing
-// the client up to 10 s.
+// process exits before the ack is sent. A pending ack outlives its subscription, and closing the client
+// waits up to 10 s for it.
 func (d *Delivery) AckLater(ctx context.Context) {
 	if d.Receipt != "" {
 		d.startSettlement(ctx, disposition{ack: true}, func(err error) { d.logUnsettled(ctx, err) })
@@ -154,10 +154,12 @@ func (d *Delivery) Extend(ctx context.Context, lease time.Duration) error {
 }
 
 // Settled reports whether this delivery has been settled, or a settlement is in flight.
-func (d *Delivery) Settled() bool {
+func (d *Delivery) Settled() bool { return d.settlement() != nil }
+
+func (d *Delivery) settlement() *settleResult {
 	d.mutex.Lock()
 	defer d.mutex.Unlock()
-	return d.settled != nil
+	return d.settled
 }
 
 // Lost reports whether the lease has ended before the message was settled, so that another consumer may have

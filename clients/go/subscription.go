@@ -56,6 +56,11 @@ type Subscription struct {
 	drain context.CancelFunc
 	// ended is closed when the session is over and all goroutines have ended.
 	ended chan struct{}
+	// detached is closed when Close should return although the session still waits for settlements.
+	detached chan struct{}
+	// abandoned ends when the client closes, and with it that wait.
+	abandoned     context.Context
+	markAbandoned context.CancelFunc
 	// hasLeased and hasAtMostOnce are set once such a message has arrived.
 	hasLeased, hasAtMostOnce atomic.Bool
 	// streamsRead is closed when all streams so far have been read to their end. Only open replaces it.
@@ -94,6 +99,7 @@ func (c *Client) subscribe(ctx context.Context, queue string, opts consumerOptio
 		readable: make(chan struct{}, 1),
 		writable: make(chan struct{}, 1),
 		ended:    make(chan struct{}),
+		detached: make(chan struct{}),
 	}
 	s.leases = newLeases(c, queue, s.readable)
 	if opts.inFlight > 0 {
@@ -104,6 +110,7 @@ func (c *Client) subscribe(ctx context.Context, queue string, opts consumerOptio
 	s.closed, s.markClosed = context.WithCancel(ctx)
 	s.ctx, s.cancel = context.WithCancel(s.closed)
 	s.stopping, s.drain = context.WithCancel(s.ctx)
+	s.abandoned, s.markAbandoned = context.WithCancel(context.Background())
 	c.subscriptions.Store(s, nil)
 	go s.run()
 	return s
@@ -192,8 +199,9 @@ func (s *Subscription) All() iter.Seq2[*Delivery, error] {
 }
 
 // Close sends the pending acks and nacks, and then returns all unsettled messages to the queue without
-// counting their attempt. It waits up to 2 s for each of the two steps. Messages of an [AtMostOnce] queue
-// that have arrived but were not taken are discarded, and their count is logged.
+// counting their attempt. It waits up to 2 s for each of the two steps. An ack or nack that is still pending
+// then keeps its lease, and is retried until the client is closed. Messages of an [AtMostOnce] queue that
+// have arrived but were not taken are discarded, and their count is logged.
 //
 // If a panic runs it, as in `defer subscription.Close()`, it first nacks the unsettled messages that the
 // application has taken, so that a poison message uses up its attempts. The panic then continues.
@@ -203,8 +211,18 @@ func (s *Subscription) Close() {
 		s.nackTaken(newPanicError(value))
 	}
 	s.markClosed()
-	<-s.ended
+	select {
+	case <-s.ended:
+	case <-s.detached:
+	}
 	s.discard()
+}
+
+// abandon is Close for a client that is closing: the session ends even if settlements are still pending.
+func (s *Subscription) abandon() {
+	s.markAbandoned()
+	s.Close()
+	<-s.ended
 }
 
 // discard empties the buffer, and warns of the messages that the queue no longer has.
@@ -242,18 +260,16 @@ func (s *Subscription) run() {
 	s.tasks.Go(func() { s.leases.run(calls) })
 	s.tasks.Go(func() {
 		defer close(loopEnded)
-		s.failure.Store(s.streamLoop(calls))
+		s.failure.Store(s.streamLoop(calls, s.ctx))
 		s.cancel()
 	})
 	<-s.ctx.Done()
-	waitAll(closeTimeout, s.client.settler(s.request.GetQueue()).flushed())
-	for _, delivery := range s.takenAtStop() {
-		delivery.markLost(errLeft)
-	}
+	waitAll(closeSettlements, s.client.settler(s.request.GetQueue()).flushed())
+	lastLoopEnded := s.awaitSettlements(calls, loopEnded)
 	if !s.unreachable.Load() {
 		timeout := time.AfterFunc(closeTimeout, cancelCalls)
 		// A stream that is still being opened could overtake the last one, and get new messages.
-		<-loopEnded
+		<-lastLoopEnded
 		if s.leave(calls) && !s.hasLeased.Load() {
 			// Read the earlier streams to their end. A stopping worker has its grace period for that.
 			if s.hasAtMostOnce.Load() && s.closed.Err() == nil && timeout.Stop() {
@@ -270,6 +286,41 @@ func (s *Subscription) run() {
 	}
 	s.client.subscriptions.Delete(s)
 	close(s.ended)
+}
+
+// awaitSettlements gives up all leases but those with a pending settlement, and keeps a stream open for these
+// until each has an outcome. If the session ended first, their finished jobs would be redelivered. It returns
+// a channel that is closed when no streamLoop runs any more.
+func (s *Subscription) awaitSettlements(calls context.Context, loopEnded <-chan struct{}) <-chan struct{} {
+	var pending []*settleResult
+	for _, delivery := range s.takenAtStop() {
+		delivery.markLost(errLeft)
+		if settlement := delivery.settlement(); settlement != nil {
+			pending = append(pending, settlement)
+		} else {
+			s.leases.release(delivery.Receipt)
+		}
+	}
+	if len(pending) == 0 || s.abandoned.Err() != nil {
+		return loopEnded
+	}
+	time.AfterFunc(closeSettlements, func() { close(s.detached) })
+	waiting, stopWaiting := context.WithCancel(calls)
+	defer stopWaiting()
+	lastLoopEnded := make(chan struct{})
+	s.tasks.Go(func() {
+		defer close(lastLoopEnded)
+		<-loopEnded
+		// The settlements report their own failures.
+		_ = s.streamLoop(calls, waiting)
+	})
+	for _, settlement := range pending {
+		select {
+		case <-settlement.done:
+		case <-s.abandoned.Done():
+		}
+	}
+	return lastLoopEnded
 }
 
 // takenAtStop gives up the buffered messages and returns the others. The lock waits for a concurrent pop or
@@ -295,15 +346,16 @@ func (s *Subscription) leave(ctx context.Context) bool {
 	return false
 }
 
-// streamLoop keeps a stream open until the subscription stops and needs none, or returns a permanent error.
-// On a drain it opens a stream with Closing set, which keeps the listed leases and gets no new messages.
-func (s *Subscription) streamLoop(ctx context.Context) *Error {
+// streamLoop keeps a stream open until wanted ends or the stopping subscription needs none, or returns a
+// permanent error. On a drain it opens a stream with Closing set, which keeps the listed leases and gets no
+// new messages.
+func (s *Subscription) streamLoop(ctx, wanted context.Context) *Error {
 	pause, brokeAt, hasWarned, awaitsRenewal := newBackoff(), time.Time{}, false, false
-	for s.ctx.Err() == nil {
+	for wanted.Err() == nil {
 		request, stop := proto.CloneOf(s.request), s.stopping.Done()
 		if s.stopping.Err() != nil {
 			s.takenAtStop()
-			request.Closing, stop = true, s.ctx.Done()
+			request.Closing, stop = true, wanted.Done()
 		}
 		generation, sent := s.nextGeneration(), time.Now()
 		request.Receipts = s.leases.receipts()
@@ -321,7 +373,7 @@ func (s *Subscription) streamLoop(ctx context.Context) *Error {
 			continue
 		}
 		failure := toError(ctx, err)
-		if s.ctx.Err() != nil || errors.Is(failure, ErrClosed) {
+		if wanted.Err() != nil || errors.Is(failure, ErrClosed) {
 			return nil
 		}
 		awaitsRenewal = s.client.connection.credentials.awaitsRenewal(failure)

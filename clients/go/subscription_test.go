@@ -36,7 +36,7 @@ func TestABrokenStreamKeepsTakenAndBufferedMessages(t *testing.T) {
 
 func TestMain(m *testing.M) {
 	// So that pending acks precede the end of a session on a slow machine too.
-	closeTimeout = 10 * time.Second
+	closeSettlements, closeTimeout = 10*time.Second, 10*time.Second
 	// So that a worker returns no messages just because the machine is slow.
 	prefetchWait = time.Hour
 	m.Run()
@@ -73,6 +73,79 @@ func TestEveryCleanStopSendsThePendingAcksAndThenLeavesTheSession(t *testing.T) 
 			}
 		})
 	}
+}
+
+// slowToSettle returns a server that answers no ack or nack before goOn is closed, which is too late for
+// Subscription.Close.
+func slowToSettle(t *testing.T) (server *server, goOn chan struct{}) {
+	before := closeSettlements
+	closeSettlements = time.Millisecond
+	t.Cleanup(func() { closeSettlements = before })
+	server, goOn = newServer(), make(chan struct{})
+	server.onSettle = func(ctx context.Context) error {
+		select {
+		case <-goOn:
+			return nil
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	return server, goOn
+}
+
+// keepsOnly waits for a closing stream with these receipts, and checks that the session was not left.
+func (s *server) keepsOnly(t *testing.T, receipts ...string) {
+	t.Helper()
+	var hasLeft bool
+	until(t, "the other messages are returned", func() bool {
+		s.mutex.Lock()
+		defer s.mutex.Unlock()
+		hasLeft = len(s.leaves) > 0
+		return hasLeft || slices.ContainsFunc(s.subscribed, func(request *bbqv1.SubscribeRequest) bool {
+			return request.GetClosing() && slices.Equal(request.GetReceipts(), receipts)
+		})
+	})
+	is(t, "whether the session was left", hasLeft, false)
+}
+
+func TestAnAckThatOutlastsCloseKeepsItsLeaseAndOnlyThat(t *testing.T) {
+	server, goOn := slowToSettle(t)
+	subscription := server.serve(t).Subscribe(t.Context(), "q")
+	server.deliver("acked", "held", "buffered")
+	next(t, subscription).AckLater(t.Context())
+	next(t, subscription)
+	soon(t, "Close", subscription.Close)
+	server.keepsOnly(t, "acked")
+	close(goOn)
+	server.leftAfter(t, "ack acked")
+}
+
+func TestTheAckOfACancelledHandlerOutlastsItsWorker(t *testing.T) {
+	server, goOn := slowToSettle(t)
+	started := make(chan *Delivery, 2)
+	working := begin(t, server.serve(t), func(ctx context.Context, job *Delivery) error {
+		started <- job
+		return job.Ack(ctx)
+	}, GraceTime(0))
+	server.deliver("a")
+	until(t, "the ack is on its way", (<-started).Settled)
+	working.end(t)
+	server.keepsOnly(t, "a")
+	close(goOn)
+	server.leftAfter(t, "ack a")
+}
+
+func TestClosingTheClientEndsASessionThatStillWaitsForAnAck(t *testing.T) {
+	waitForWrites(t, time.Millisecond)
+	server, _ := slowToSettle(t)
+	client := server.serve(t)
+	subscription := client.Subscribe(t.Context(), "q")
+	server.deliver("a")
+	next(t, subscription).AckLater(t.Context())
+	soon(t, "Close", subscription.Close)
+	server.keepsOnly(t, "a")
+	soon(t, "Client.Close", func() { _ = client.Close() })
+	server.leftAfter(t)
 }
 
 func TestAPanicNacksTheTakenMessagesAndContinues(t *testing.T) {

@@ -159,9 +159,11 @@ func (w *worker) process(job *Delivery, freeSlot func()) {
 func (w *worker) settle(ctx context.Context, job *Delivery, failure *report) {
 	disposition := disposition{ack: true}
 	if ctx.Err() != nil {
-		// The server has taken the message back, or will when the lease expires or the session ends.
 		log(ctx, slog.LevelWarn, "bbq: a cancelled handler ended, and its result is ignored", job, failure)
-		job.leases.release(job.Receipt)
+		if !job.Settled() {
+			// The server has taken the message back, or will when the lease expires or the session ends.
+			job.leases.release(job.Receipt)
+		}
 		return
 	} else if failure != nil {
 		disposition = handleFailure(ctx, job, failure)

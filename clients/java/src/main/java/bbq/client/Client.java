@@ -61,8 +61,8 @@ public final class Client implements AutoCloseable {
   /** How long {@code close} waits for unconfirmed writes. Abandoning one can lose a message. */
   private static final Duration CLOSE_WRITES = Duration.ofSeconds(10);
   /**
-   * How long a subscription waits for pending acks and nacks, and then for its session to end. Abandoning
-   * either only causes a redelivery.
+   * How long a closing subscription waits for pending acks and nacks before it returns the other messages,
+   * and how long it waits for its session to end.
    */
   static final Duration CLOSE_TIMEOUT = Duration.ofSeconds(2);
   /** The deadline of a worker's acks and nacks: the longest lease, so that they outlast an outage. */

@@ -251,6 +251,11 @@ public final class Delivery {
     return isLost;
   }
 
+  /** Returns the latest settlement, or null. */
+  CompletableFuture<Void> settlement() {
+    return settlement;
+  }
+
   /** Whether a handler or a settlement is using the delivery. */
   synchronized boolean isInUse() {
     return onLost != null || isSettled();

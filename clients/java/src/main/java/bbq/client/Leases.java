@@ -8,6 +8,7 @@ import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
 import java.util.concurrent.ScheduledExecutorService;
 import java.util.concurrent.ScheduledFuture;
@@ -106,9 +107,18 @@ final class Leases {
     held.values().removeIf(lease -> !lease.isTaken);
   }
 
-  /** Gives up all leases, because the session ends. */
-  synchronized void releaseAll() {
+  /**
+   * Gives up the leases without a settlement, because the subscription ends. The result completes when the
+   * settlements of the others have an outcome.
+   */
+  synchronized CompletableFuture<Void> keepOnlySettling() {
     held.values().forEach(lease -> lease.delivery.markLost("the subscription has ended"));
+    held.values().removeIf(lease -> !lease.delivery.isSettled());
+    return CompletableFuture.allOf(Outstanding.futures(held.values(), lease -> lease.delivery.settlement()));
+  }
+
+  /** Stops extending the remaining leases, because the session ends. */
+  synchronized void releaseAll() {
     held.clear();
   }
 

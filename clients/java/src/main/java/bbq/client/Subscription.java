@@ -42,6 +42,8 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     OPEN,
     /** Receives no more messages, but keeps the leases of those that the application has. */
     DRAINING,
+    /** Is ending, and keeps only the leases whose acks or nacks are pending. */
+    SETTLING,
     ENDED
   }
 
@@ -57,6 +59,10 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   private final DeliveryBuffer ready;
   /** Completes when the session is over. */
   private final CompletableFuture<Void> left = new CompletableFuture<>();
+  /** Completes when {@link #close} should return although the session still waits for settlements. */
+  private final CompletableFuture<Void> detached = new CompletableFuture<>();
+  /** Completes when the client closes, which ends that wait. */
+  private final CompletableFuture<Void> abandoned = new CompletableFuture<>();
   /** Completes when the first stream has been accepted or has ended. Fails if the subscription has. */
   private final CompletableFuture<Void> opened = new CompletableFuture<>();
   /** Completes when the application takes no more messages, not even at-most-once ones. */
@@ -119,7 +125,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
 
   /** Whether no further stream is needed. */
   private boolean isOver() {
-    return phase == Phase.ENDED || (phase == Phase.DRAINING && leases.receipts().isEmpty());
+    return phase == Phase.ENDED || (phase != Phase.OPEN && leases.receipts().isEmpty());
   }
 
   /**
@@ -227,15 +233,21 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
    * Sends the pending acks and nacks, and then returns all unsettled messages to the queue without counting
    * their attempt. At-most-once messages cannot be returned: those that were received but not taken are
    * discarded, and their count is logged. Waits up to 2 s for each step, even if the thread is interrupted.
+   * An ack or nack that is still pending then keeps its lease, until its own deadline or the client's close.
    */
   @Override
   public void close() {
     SerialRunner.handOff();
-    leave().join();
+    CompletableFuture.anyOf(startClosing(), detached).join();
   }
 
-  /** Starts closing. */
-  synchronized CompletableFuture<Void> leave() {
+  /** Starts closing, and ends the session even if settlements are still pending after the first wait. */
+  CompletableFuture<Void> leave() {
+    abandoned.complete(null);
+    return startClosing();
+  }
+
+  private synchronized CompletableFuture<Void> startClosing() {
     stopHandingOut();
     end();
     return left.thenRun(this::discardBuffered);
@@ -261,7 +273,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
    * session that just disappears for a crash.
    */
   private synchronized void end() {
-    if (phase != Phase.ENDED) {
+    if (phase == Phase.OPEN || phase == Phase.DRAINING) {
       stopReceiving(Phase.ENDED);
       connection.calls.execute(this::endSession);
     }
@@ -270,6 +282,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   private void endSession() {
     try {
       Client.awaitQuietly(Client.CLOSE_TIMEOUT, settler.flush());
+      awaitSettlements();
       leases.releaseAll();
       if (stream != null && !isUnreachable) {
         Deadline deadline = Deadline.after(Client.CLOSE_TIMEOUT);
@@ -282,6 +295,27 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     } finally {
       readToEnd();
       cancelStreams();
+    }
+  }
+
+  /**
+   * Gives up all leases but those with a pending settlement, and keeps a stream open for these until each has
+   * an outcome. If the session ended first, their finished jobs would be redelivered.
+   */
+  private void awaitSettlements() {
+    CompletableFuture<Void> settled = leases.keepOnlySettling();
+    if (settled.isDone() || abandoned.isDone()) {
+      return;
+    }
+    detached.completeOnTimeout(null, Client.CLOSE_TIMEOUT.toNanos(), TimeUnit.NANOSECONDS);
+    synchronized (this) {
+      phase = Phase.SETTLING;
+      previous = stream;
+      openInBackground();
+    }
+    Client.awaitQuietly(FOREVER, CompletableFuture.anyOf(settled, abandoned));
+    synchronized (this) {
+      phase = Phase.ENDED;
     }
   }
 

@@ -6,12 +6,14 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import bbq.v1.NackRequest;
+import bbq.v1.SubscribeRequest;
 import bbq.v1.TransactRequest;
 import io.grpc.Status;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
@@ -61,16 +63,36 @@ class SettlingTest {
   }
 
   @Test
-  void aSessionIsLeftOnlyAfterItsPendingSettlementsWereAnsweredOrTimedOut() throws Exception {
+  void anAckThatOutlastsCloseKeepsItsLeaseAndOnlyThat() throws Exception {
     try (Server server = Server.gated(); Client client = server.client()) {
-      Subscription subscription = client.subscribe("q");
-      subscription.next().orElseThrow().ackAsync();
-      long since = System.nanoTime();
-      subscription.leave();
-      Server.takeNext(server.leaves);
-      assertTrue(System.nanoTime() - since >= Client.CLOSE_TIMEOUT.toNanos(), "it did not wait for the ack");
+      CompletableFuture<Void> acked = closeWithAPendingAck(server, client);
       server.gate.countDown();
+      Server.takeNext(server.leaves);
+      acked.join();
     }
+  }
+
+  @Test
+  void closingTheClientEndsASessionThatStillWaitsForAnAck() throws Exception {
+    try (Server server = Server.gated(); Client client = server.client()) {
+      closeWithAPendingAck(server, client);
+      client.close(Duration.ZERO);
+      Server.takeNext(server.leaves);
+    }
+  }
+
+  private static CompletableFuture<Void> closeWithAPendingAck(Server server, Client client) throws Exception {
+    server.streams = new LinkedBlockingQueue<>();
+    Subscription subscription = client.withDeadline(Duration.ofHours(1)).subscribe("q");
+    Server.takeNext(server.streams).deliver("acked", "held", "buffered");
+    CompletableFuture<Void> acked = subscription.next().orElseThrow().ackAsync();
+    Delivery held = subscription.next().orElseThrow();
+    subscription.close();
+    assertTrue(server.leaves.isEmpty(), "it has left the session before the ack");
+    SubscribeRequest closing = Server.takeNext(server.streams).request();
+    assertTrue(closing.getClosing() && held.isLost());
+    assertEquals(List.of("acked"), closing.getReceiptsList());
+    return acked;
   }
 
   @Test
