@@ -1,7 +1,8 @@
 package bbq
 
 // Concurrent publishes of single messages share calls. There is no linger time: a target has one call in
-// flight, and the messages that arrive meanwhile wait in its outbox for the next.
+// flight, and the messages that arrive meanwhile wait in its outbox for the next. One that has waited long
+// leaves the outbox, and its caller makes a call of its own.
 //
 // Invariants:
 //   - A target has an outbox only while a call to it is in flight or about to start.
@@ -30,6 +31,10 @@ import (
 
 // sharedBytesMax is the encoded size from which a message gets a call of its own, to delay no others.
 const sharedBytesMax = 64 << 10
+
+// shareWait is how long a message waits for the call before it, which may be stuck. It is a variable so that
+// tests do not depend on speed.
+var shareWait = time.Second
 
 // noRoomReasons reject a call although some of its messages may fit.
 var noRoomReasons = map[string]bool{"QUEUE_FULL": true, "QUOTA_EXCEEDED": true, "DISK_LOW": true}
@@ -122,7 +127,17 @@ func (c *Client) publishOne(
 		defaultDeadline: time.Now().Add(Deadline - time.Duration(box.transferTime.Load()))}
 	box.waiting = append(box.waiting, own)
 	c.outboxes.mutex.Unlock()
-	if box.wait(own); own.batch != nil {
+	select {
+	case <-own.done:
+	case <-ctx.Done():
+		box.wait(own)
+	case <-time.After(min(shareWait, time.Until(box.deadlineOf(own))/2)):
+		if box.takeBack(own) {
+			return box.sendBeside(own)
+		}
+		box.wait(own)
+	}
+	if own.batch != nil {
 		own.batch.Done()
 	}
 	return own.outcome.result, own.outcome.err
@@ -150,6 +165,32 @@ func (o *outbox) sendFirst(ctx context.Context, message *bbqv1.Message) (*bbqv1.
 	ctx, cancel := withDeadline(context.WithValue(ctx, sharedCallKey{}, &sharedCall{outbox: o}), Deadline, o)
 	defer cancel()
 	return o.client.publishAlone(ctx, o.target, message)
+}
+
+// takeBack removes a message that is still wanted and in no batch yet, and reports whether it did.
+func (o *outbox) takeBack(p *pending) bool {
+	o.mutex.Lock()
+	defer o.mutex.Unlock()
+	return p.ctx.Err() == nil && o.remove(p)
+}
+
+// remove reports whether p was waiting. The caller holds the mutex.
+func (o *outbox) remove(p *pending) bool {
+	i := slices.Index(o.waiting, p)
+	if i >= 0 {
+		// The oldest leave first, so the part in front is the shorter one to move.
+		copy(o.waiting[1:], o.waiting[:i])
+		o.waiting = o.waiting[1:]
+	}
+	return i >= 0
+}
+
+// sendBeside publishes a message that was taken back, beside the call in flight and within its own deadline.
+func (o *outbox) sendBeside(p *pending) (*bbqv1.PublishResult, error) {
+	ctx := context.WithValue(p.ctx, sharedCallKey{}, &sharedCall{outbox: o})
+	ctx, cancel := withDeadline(ctx, time.Until(o.deadlineOf(p)))
+	defer cancel()
+	return o.client.publishAlone(ctx, o.target, p.message)
 }
 
 // removeIfEmpty must be called between two calls, with the mutex held.
@@ -188,9 +229,7 @@ func (o *outbox) wait(p *pending) {
 	}
 	o.mutex.Lock()
 	defer o.mutex.Unlock()
-	if i := slices.Index(o.waiting, p); i >= 0 {
-		o.waiting = slices.Delete(o.waiting, i, i+1)
-	}
+	o.remove(p)
 	o.giveUp(p)
 }
 

@@ -285,13 +285,36 @@ func TestAWaitingPublishEndsWithItsOwnContextAndIsNotSent(t *testing.T) {
 	cancelled, patient := s.enqueue(cancellable, Message{}), s.enqueueAll("patient")[0]
 	cancel()
 	cancelled.fails(t, connect.CodeCanceled, notStored)
-	short, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
+	expired, cancel := context.WithTimeout(t.Context(), 0)
 	defer cancel()
-	s.start(short, "q", Message{}).fails(t, connect.CodeDeadlineExceeded, notStored)
+	s.start(expired, "q", Message{}).fails(t, connect.CodeDeadlineExceeded, notStored)
 	is(t, "waiting", s.waiting(), 1)
 	first.answer <- nil
 	s.expect("patient").answer <- nil
 	patient.succeeds(t)
+}
+
+func TestAPublishBehindAStuckCallGetsACallOfItsOwnAndIsSentOnce(t *testing.T) {
+	before := shareWait
+	shareWait = time.Millisecond
+	t.Cleanup(func() { shareWait = before })
+	s := newSharing(t)
+	stuck := s.occupy()
+	behind := s.start(t.Context(), "q", Message{Body: []byte("behind")})
+	s.expect("behind").answer <- errUnknownOutcome
+	s.expect("behind").answer <- nil
+	behind.succeeds(t)
+	is(t, "whether the retry is identical", proto.Equal(s.server.calls[1], s.server.calls[2]), true)
+	stuck.answer <- nil
+	s.expectIdle()
+}
+
+func TestOnlyAMessageThatIsInNoBatchIsTakenBack(t *testing.T) {
+	a, b, c := &pending{ctx: t.Context()}, &pending{ctx: t.Context()}, &pending{ctx: t.Context()}
+	box := &outbox{mutex: new(sync.Mutex), waiting: []*pending{a, b, c}}
+	is(t, "the first try", box.takeBack(b), true)
+	is(t, "the second try", box.takeBack(b), false)
+	is(t, "whether the others wait", slices.Equal(box.waiting, []*pending{a, c}), true)
 }
 
 func TestACallerThatLeavesASentCallChangesNothingInItsRetry(t *testing.T) {
@@ -347,9 +370,9 @@ func TestACallerThatLeavesDuringAnOutageIsNotSentAfterIt(t *testing.T) {
 	firstCtx, cancelFirst := context.WithCancel(t.Context())
 	s.start(firstCtx, "q", Message{})
 	until(t, "an attempt has failed", hasFailed)
-	short, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
+	expired, cancel := context.WithTimeout(t.Context(), 0)
 	defer cancel()
-	if err := s.start(short, "q", Message{}).fails(t, connect.CodeUnavailable, notStored); !strings.Contains(
+	if err := s.start(expired, "q", Message{}).fails(t, connect.CodeUnavailable, notStored); !strings.Contains(
 		err.Message, "no such host") {
 		t.Fatal(err)
 	}

@@ -25,7 +25,8 @@ type Published struct {
 // Attributes, also after an error.
 //
 // Concurrent publishes to one queue share calls: those that arrive while one is in flight go into the next.
-// Each keeps its own result, deadline and span. A message of 64 KiB or more gets a call of its own.
+// Each keeps its own result, deadline and span. A message gets a call of its own if it has 64 KiB or more, or
+// once it has waited for 1 s or half of its deadline.
 func (c *Client) Publish(ctx context.Context, queue string, message Message) (Published, error) {
 	protos, err := toProtos(message)
 	if err != nil {

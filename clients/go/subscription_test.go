@@ -39,6 +39,8 @@ func TestMain(m *testing.M) {
 	closeSettlements, closeTimeout = 10*time.Second, 10*time.Second
 	// So that a worker returns no messages just because the machine is slow.
 	prefetchWait = time.Hour
+	// So that publishes wait for the call that a test holds up.
+	shareWait = time.Hour
 	m.Run()
 }
 

@@ -118,9 +118,14 @@ public final class Client implements AutoCloseable {
 
   /** Returns a client that connects on its first call. */
   public static Client connectLazily(Profile profile) {
+    return connectLazily(profile, PublishBatcher.WAIT_MAX);
+  }
+
+  /** The same, with another limit on how long a publish waits to share a call. */
+  static Client connectLazily(Profile profile, Duration shareWait) {
     Connection connection = new Connection(profile);
     Producers producers = new Producers(connection, System::nanoTime);
-    PublishBatcher batcher = new PublishBatcher(connection, producers);
+    PublishBatcher batcher = new PublishBatcher(connection, producers, shareWait);
     return new Client(connection, producers, batcher, Timeout.DEFAULT, new Outstanding());
   }
 
@@ -214,8 +219,8 @@ public final class Client implements AutoCloseable {
    * Publishes one message, waits for the confirmation, and returns the message's sequence number.
    *
    * <p>Concurrent publishes to one queue share a call: while one is in flight, the messages of other threads
-   * collect for the next. Each keeps its own result, deadline and span. A message of 64 KiB or more gets a
-   * call of its own.
+   * collect for the next. Each keeps its own result, deadline and span. A message gets a call of its own if
+   * it has 64 KiB or more, or once it has waited for 1 s or half of its deadline.
    */
   public long publish(String queue, Message message) {
     return publishOne(PublishRequest.newBuilder().setQueue(queue), message).sequence();

@@ -14,19 +14,24 @@ import java.util.Deque;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.stream.Collectors;
 
 /**
  * Lets concurrent publishes of single messages share a call. Per target, one call is in flight, and the
  * messages that arrive meanwhile go into the next. A message that finds no call in flight is sent at once, by
- * its caller's thread. Shared calls run on a pool thread, so that any caller can stop waiting.
+ * its caller's thread, and so is one that has waited long. Shared calls run on a pool thread, so that any
+ * caller can stop waiting.
  *
  * <p>Invariants: a caller's deadline, interrupt or rejected message never fails another caller. A message is
  * put into a new request only if the previous one certainly stored nothing. The parts of a rejected call are
  * sent beside the target's next calls, which do not wait for them. An idle target has no state.
  */
 final class PublishBatcher {
+  /** How long a message waits for the call before it, which may be stuck. */
+  static final Duration WAIT_MAX = Duration.ofSeconds(1);
+
   private static final int BATCH_MESSAGES_MAX = 1_000;
   private static final int BATCH_BYTES_MAX = 1024 * 1024;
   /** A message of this size gains little from sharing a call, and would delay the others. */
@@ -36,12 +41,14 @@ final class PublishBatcher {
 
   private final Connection connection;
   private final Producers producers;
+  private final Duration waitMax;
   /** The targets with a call in flight, keyed by their request without messages. */
   private final Map<PublishRequest, Target> targets = new HashMap<>();
 
-  PublishBatcher(Connection connection, Producers producers) {
+  PublishBatcher(Connection connection, Producers producers, Duration waitMax) {
     this.connection = connection;
     this.producers = producers;
+    this.waitMax = waitMax;
   }
 
   /** Publishes a message to the queue, or the topic and routing key, of {@code destination}. */
@@ -51,8 +58,7 @@ final class PublishBatcher {
     }
     int bytes = CodedOutputStream.computeMessageSize(PublishRequest.MESSAGES_FIELD_NUMBER, message.wire());
     if (bytes >= LARGE_BYTES) {
-      return producers.publish(destination.toBuilder().addMessages(message.wire()), deadline, error -> {})
-          .get(0);
+      return publishUnshared(destination, message, deadline);
     }
     Target target;
     Entry entry = null;
@@ -66,7 +72,15 @@ final class PublishBatcher {
         target.waiting.add(entry);
       }
     }
-    return entry == null ? target.sendAlone(message, deadline) : entry.await();
+    if (entry == null) {
+      return target.sendAlone(message, deadline);
+    }
+    return entry.await().orElseGet(() -> publishUnshared(destination, message, deadline));
+  }
+
+  private Published publishUnshared(PublishRequest destination, Message message, Deadline deadline) {
+    return producers.publish(destination.toBuilder().addMessages(message.wire()), deadline, error -> {})
+        .get(0);
   }
 
   /** Returns the number of targets that have state. */
@@ -103,13 +117,19 @@ final class PublishBatcher {
       return connection.renewed(initial).atMost(initial.limitFor(target.startedBytes - bytesBefore));
     }
 
-    Published await() {
+    /** Returns empty if the message has waited too long and was taken back, without having been sent. */
+    Optional<Published> await() {
       // A call on the caller's own thread would end with its gRPC context too.
       Context context = Context.current();
       Context.CancellationListener onCancel = cancelled ->
           giveUp(CallException.from(Contexts.statusFromCancelled(cancelled).asRuntimeException()));
       context.addListener(onCancel, Runnable::run);
       try {
+        Duration half = initial.left().dividedBy(2);
+        Client.awaitQuietly(half.compareTo(waitMax) < 0 ? half : waitMax, result);
+        if (!result.isDone() && takeBack()) {
+          return Optional.empty();
+        }
         while (!result.isDone()) {
           Client.awaitQuietly(deadline().left(), result);
           if (Thread.currentThread().isInterrupted()) {
@@ -118,10 +138,17 @@ final class PublishBatcher {
             giveUpIfExpired();
           }
         }
-        return Client.await(result);
+        return Optional.of(Client.await(result));
       } finally {
         context.removeListener(onCancel);
         resumed.complete(null);
+      }
+    }
+
+    /** Removes the message if it is still wanted and in no batch yet. */
+    private boolean takeBack() {
+      synchronized (PublishBatcher.this) {
+        return !Thread.currentThread().isInterrupted() && !initial.hasPassed() && target.waiting.remove(this);
       }
     }
 

@@ -53,7 +53,7 @@ class PublishBatcherTest {
   void begin() throws Exception {
     server = Server.open();
     server.unansweredPublishes = new LinkedBlockingQueue<>();
-    client = server.client().withDeadline(LONG);
+    client = Client.connectLazily(profile(), LONG).withDeadline(LONG);
     start(() -> client.publish("q", "first"));
     first = called("first");
   }
@@ -98,6 +98,25 @@ class PublishBatcherTest {
   }
 
   @Test
+  void aPublishBehindAStuckCallGetsACallOfItsOwnAndIsSentOnce() throws Exception {
+    try (Client impatient = Client.connectLazily(profile(), Duration.ofMillis(1)).withDeadline(LONG)) {
+      Caller ahead = start(() -> impatient.publish("q", "stuck"));
+      PublishCall stuck = called("stuck");
+      Caller behind = start(() -> impatient.publish("q", "behind"));
+      PublishCall lost = called("behind");
+      lost.answer().onError(Status.UNAVAILABLE.asRuntimeException());
+      PublishCall again = called("behind");
+      assertEquals(lost.request(), again.request());
+      again.confirm();
+      behind.value();
+      stuck.confirm();
+      ahead.value();
+      start(() -> impatient.publish("q", "next"));
+      called("next").confirm();
+    }
+  }
+
+  @Test
   void aCallHasAtMostOneMebibyte() throws Exception {
     IntStream.range(0, 20).forEach(i -> add("x".repeat(60_000)));
     first.confirm();
@@ -110,7 +129,7 @@ class PublishBatcherTest {
 
   @Test
   void aMessageWhoseCallerGivesUpBeforeItsCallIsNotSent() throws Exception {
-    Client hasty = client.withDeadline(Duration.ofMillis(1));
+    Client hasty = client.withDeadline(Duration.ZERO);
     CallException expired = assertThrows(CallException.class, () -> hasty.publish("q", "expired"));
     assertEquals(Status.Code.DEADLINE_EXCEEDED, expired.code());
     CallException interrupted = add("interrupted").interrupt();
@@ -132,7 +151,7 @@ class PublishBatcherTest {
   void aCallerThatTimesOutBehindARetriedCallGetsItsError() throws Exception {
     first.answer().onError(Server.rejection(Status.Code.UNAVAILABLE, "LEADER_CHANGED"));
     called("first");
-    Client hasty = client.withDeadline(Duration.ofMillis(1));
+    Client hasty = client.withDeadline(Duration.ZERO);
     assertEquals("LEADER_CHANGED; nothing was stored",
         assertThrows(CallException.class, () -> hasty.publish("q", "a")).getMessage());
   }
@@ -237,9 +256,10 @@ class PublishBatcherTest {
 
   @Test
   void anIdleTargetHasNoState() throws Exception {
-    Connection connection = new Connection(Profile.of("http://127.0.0.1:" + server.port(), null, null));
+    Connection connection = new Connection(profile());
     try {
-      PublishBatcher batcher = new PublishBatcher(connection, new Producers(connection, System::nanoTime));
+      PublishBatcher batcher =
+          new PublishBatcher(connection, new Producers(connection, System::nanoTime), LONG);
       PublishRequest queue = PublishRequest.newBuilder().setQueue("q").build();
       Supplier<Object> publish =
           () -> batcher.publish(queue, Message.of("a"), Tracing.NONE, Deadline.after(LONG));
@@ -255,6 +275,10 @@ class PublishBatcherTest {
     } finally {
       connection.close();
     }
+  }
+
+  private Profile profile() {
+    return Profile.of("http://127.0.0.1:" + server.port(), null, null);
   }
 
   private Caller add(String body) {
