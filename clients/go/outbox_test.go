@@ -269,13 +269,17 @@ func TestAFullQueueTakesWhatFitsWithoutACallPerMessage(t *testing.T) {
 }
 
 func TestASharedCallThatMayBeStoredIsNotBisectedForLackOfRoom(t *testing.T) {
-	s := newSharing(t)
-	first, all := s.occupy(), s.enqueueAll("a", "b")
-	first.answer <- nil
-	s.expect("a", "b").answer <- errUnknownOutcome
-	s.expect("a", "b").answer <- rejection(connect.CodeResourceExhausted, "QUEUE_FULL")
-	s.expectIdle()
-	all[0].fails(t, connect.CodeResourceExhausted, maybeStored)
+	for _, reason := range []string{"QUEUE_FULL", "TOO_MANY_DELAYED_MESSAGES"} {
+		t.Run(reason, func(t *testing.T) {
+			s := newSharing(t)
+			first, all := s.occupy(), s.enqueueAll("a", "b")
+			first.answer <- nil
+			s.expect("a", "b").answer <- errUnknownOutcome
+			s.expect("a", "b").answer <- rejection(connect.CodeResourceExhausted, reason)
+			all[0].fails(t, connect.CodeResourceExhausted, maybeStored)
+			s.expectIdle()
+		})
+	}
 }
 
 func TestAWaitingPublishEndsWithItsOwnContextAndIsNotSent(t *testing.T) {

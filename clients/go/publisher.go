@@ -236,7 +236,10 @@ func (p *Publisher) logUnconfirmed(count int64, err error) {
 	}
 }
 
+// isCausedByMessage reports whether a batch may be split and sent again. After an attempt with an unknown
+// outcome, an exhausted limit does not allow that: the attempt may still arrive, and find room.
 func isCausedByMessage(err error) bool {
 	own, ok := errors.AsType[*Error](err)
-	return ok && (own.Code == connect.CodeInvalidArgument || messageReasons[own.Reason])
+	return ok && (own.Code == connect.CodeInvalidArgument || messageReasons[own.Reason]) &&
+		(own.unprocessed || own.Code != connect.CodeResourceExhausted)
 }

@@ -258,8 +258,13 @@ public final class CallException extends BbqException {
 
   /**
    * Whether individual messages caused the rejection, so that the rest of the batch may succeed without them.
+   * After an attempt with an unknown outcome, an exhausted limit does not count: that attempt may still
+   * arrive, and find room.
    */
   boolean isCausedByMessage() {
+    if (code == Status.Code.RESOURCE_EXHAUSTED && !isUnprocessed()) {
+      return false;
+    }
     return (code == Status.Code.INVALID_ARGUMENT && !"NAMESPACE_MISMATCH".equals(info.reason()))
         || reason().map(MESSAGE_REASONS::contains).orElse(false);
   }

@@ -279,7 +279,7 @@ final class PublishBatcher {
           call(part);
         }
       } catch (CallException error) {
-        if (error.isUnprocessed() && (error.isCausedByMessage() || error.isNoRoom())) {
+        if (error.isCausedByMessage() || (error.isUnprocessed() && error.isNoRoom())) {
           synchronized (PublishBatcher.this) {
             part.forEach(entry -> entry.isSent = false);
           }

@@ -232,11 +232,26 @@ class PublishBatcherTest {
   }
 
   @Test
-  void messagesThatMayHaveBeenStoredAreNotSentInANewRequest() throws Exception {
+  void anInvalidMessageFailsAloneAfterALostResponseToo() throws Exception {
+    List<Caller> callers = List.of(add("bad"), add("a"));
+    first.confirm();
+    Throwable invalid = Server.rejection(Status.Code.INVALID_ARGUMENT, "INVALID_FIELD");
+    called("bad", "a").answer().onError(Status.UNAVAILABLE.asRuntimeException());
+    called("bad", "a").answer().onError(invalid);
+    Map<String, PublishCall> halves = concurrent("bad", "a");
+    halves.get("a").confirm();
+    halves.get("bad").answer().onError(invalid);
+    assertEquals(1L, callers.get(1).value());
+    assertEquals(Status.Code.INVALID_ARGUMENT, callers.get(0).error().code());
+  }
+
+  @ParameterizedTest
+  @ValueSource(strings = {"QUEUE_FULL", "TOO_MANY_DELAYED_MESSAGES"})
+  void messagesThatMayHaveBeenStoredAreNotSentInANewRequest(String reason) throws Exception {
     List<Caller> callers = List.of(add("a"), add("b"));
     first.confirm();
     called("a", "b").answer().onError(Status.UNAVAILABLE.asRuntimeException());
-    called("a", "b").answer().onError(Server.rejection(Status.Code.RESOURCE_EXHAUSTED, "QUEUE_FULL"));
+    called("a", "b").answer().onError(Server.rejection(Status.Code.RESOURCE_EXHAUSTED, reason));
     start(() -> client.publish("q", "c"));
     called("c");
     callers.forEach(caller -> assertFalse(caller.error().isUnprocessed()));
