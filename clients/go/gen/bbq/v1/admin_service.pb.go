@@ -116,6 +116,22 @@ const (
 	BlockedReason_BLOCKED_REASON_DEAD BlockedReason = 9
 	// The server has reached a resource limit.
 	BlockedReason_BLOCKED_REASON_LIMIT BlockedReason = 10
+	// The queue's `rate_limit` allows no delivery yet.
+	BlockedReason_BLOCKED_REASON_RATE_LIMIT BlockedReason = 11
+	// The message's fairness key has reached `max_in_flight_per_key`.
+	BlockedReason_BLOCKED_REASON_KEY_LIMIT BlockedReason = 12
+	// The queue's circuit breaker is open.
+	BlockedReason_BLOCKED_REASON_CIRCUIT_OPEN BlockedReason = 13
+	// The message has moved to the dead-letter queue.
+	BlockedReason_BLOCKED_REASON_DEAD_LETTERED BlockedReason = 14
+	// The queue is full and rejects publishes.
+	BlockedReason_BLOCKED_REASON_FULL BlockedReason = 15
+	// Messages of a higher priority go first.
+	BlockedReason_BLOCKED_REASON_PRIORITY BlockedReason = 16
+	// No binding of the topic matches.
+	BlockedReason_BLOCKED_REASON_UNROUTABLE BlockedReason = 17
+	// Messages are delivered, but their handlers keep failing.
+	BlockedReason_BLOCKED_REASON_FAILING BlockedReason = 18
 )
 
 // Enum value maps for BlockedReason.
@@ -132,19 +148,35 @@ var (
 		8:  "BLOCKED_REASON_ORDER",
 		9:  "BLOCKED_REASON_DEAD",
 		10: "BLOCKED_REASON_LIMIT",
+		11: "BLOCKED_REASON_RATE_LIMIT",
+		12: "BLOCKED_REASON_KEY_LIMIT",
+		13: "BLOCKED_REASON_CIRCUIT_OPEN",
+		14: "BLOCKED_REASON_DEAD_LETTERED",
+		15: "BLOCKED_REASON_FULL",
+		16: "BLOCKED_REASON_PRIORITY",
+		17: "BLOCKED_REASON_UNROUTABLE",
+		18: "BLOCKED_REASON_FAILING",
 	}
 	BlockedReason_value = map[string]int32{
-		"BLOCKED_REASON_UNSPECIFIED": 0,
-		"BLOCKED_REASON_EMPTY":       1,
-		"BLOCKED_REASON_GONE":        2,
-		"BLOCKED_REASON_PAUSED":      3,
-		"BLOCKED_REASON_NO_CONSUMER": 4,
-		"BLOCKED_REASON_BUSY":        5,
-		"BLOCKED_REASON_LEASED":      6,
-		"BLOCKED_REASON_DELAYED":     7,
-		"BLOCKED_REASON_ORDER":       8,
-		"BLOCKED_REASON_DEAD":        9,
-		"BLOCKED_REASON_LIMIT":       10,
+		"BLOCKED_REASON_UNSPECIFIED":   0,
+		"BLOCKED_REASON_EMPTY":         1,
+		"BLOCKED_REASON_GONE":          2,
+		"BLOCKED_REASON_PAUSED":        3,
+		"BLOCKED_REASON_NO_CONSUMER":   4,
+		"BLOCKED_REASON_BUSY":          5,
+		"BLOCKED_REASON_LEASED":        6,
+		"BLOCKED_REASON_DELAYED":       7,
+		"BLOCKED_REASON_ORDER":         8,
+		"BLOCKED_REASON_DEAD":          9,
+		"BLOCKED_REASON_LIMIT":         10,
+		"BLOCKED_REASON_RATE_LIMIT":    11,
+		"BLOCKED_REASON_KEY_LIMIT":     12,
+		"BLOCKED_REASON_CIRCUIT_OPEN":  13,
+		"BLOCKED_REASON_DEAD_LETTERED": 14,
+		"BLOCKED_REASON_FULL":          15,
+		"BLOCKED_REASON_PRIORITY":      16,
+		"BLOCKED_REASON_UNROUTABLE":    17,
+		"BLOCKED_REASON_FAILING":       18,
 	}
 )
 
@@ -173,6 +205,59 @@ func (x BlockedReason) Number() protoreflect.EnumNumber {
 // Deprecated: Use BlockedReason.Descriptor instead.
 func (BlockedReason) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{1}
+}
+
+// What a schedule does about its missed times.
+type MissedPolicy int32
+
+const (
+	// Selects the default, FIRE_ONCE.
+	MissedPolicy_MISSED_POLICY_UNSPECIFIED MissedPolicy = 0
+	// Publishes one message for all missed times, as soon as that is possible.
+	MissedPolicy_MISSED_POLICY_FIRE_ONCE MissedPolicy = 1
+	// Publishes nothing for them.
+	MissedPolicy_MISSED_POLICY_SKIP MissedPolicy = 2
+)
+
+// Enum value maps for MissedPolicy.
+var (
+	MissedPolicy_name = map[int32]string{
+		0: "MISSED_POLICY_UNSPECIFIED",
+		1: "MISSED_POLICY_FIRE_ONCE",
+		2: "MISSED_POLICY_SKIP",
+	}
+	MissedPolicy_value = map[string]int32{
+		"MISSED_POLICY_UNSPECIFIED": 0,
+		"MISSED_POLICY_FIRE_ONCE":   1,
+		"MISSED_POLICY_SKIP":        2,
+	}
+)
+
+func (x MissedPolicy) Enum() *MissedPolicy {
+	p := new(MissedPolicy)
+	*p = x
+	return p
+}
+
+func (x MissedPolicy) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (MissedPolicy) Descriptor() protoreflect.EnumDescriptor {
+	return file_bbq_v1_admin_service_proto_enumTypes[2].Descriptor()
+}
+
+func (MissedPolicy) Type() protoreflect.EnumType {
+	return &file_bbq_v1_admin_service_proto_enumTypes[2]
+}
+
+func (x MissedPolicy) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use MissedPolicy.Descriptor instead.
+func (MissedPolicy) EnumDescriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{2}
 }
 
 // A set of operations that a token allows.
@@ -221,11 +306,11 @@ func (x Permission) String() string {
 }
 
 func (Permission) Descriptor() protoreflect.EnumDescriptor {
-	return file_bbq_v1_admin_service_proto_enumTypes[2].Descriptor()
+	return file_bbq_v1_admin_service_proto_enumTypes[3].Descriptor()
 }
 
 func (Permission) Type() protoreflect.EnumType {
-	return &file_bbq_v1_admin_service_proto_enumTypes[2]
+	return &file_bbq_v1_admin_service_proto_enumTypes[3]
 }
 
 func (x Permission) Number() protoreflect.EnumNumber {
@@ -234,7 +319,7 @@ func (x Permission) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Permission.Descriptor instead.
 func (Permission) EnumDescriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{2}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{3}
 }
 
 type GetServerRequest struct {
@@ -1182,7 +1267,11 @@ type PeekedMessage struct {
 	// The message as published.
 	Message *Message `protobuf:"bytes,5,opt,name=message,proto3" json:"message,omitempty"`
 	// The message's most recent failed attempt. Unset if there was none.
-	LastFailure   *Failure `protobuf:"bytes,6,opt,name=last_failure,json=lastFailure,proto3" json:"last_failure,omitempty"`
+	LastFailure *Failure `protobuf:"bytes,6,opt,name=last_failure,json=lastFailure,proto3" json:"last_failure,omitempty"`
+	// Set if the message is a dead letter from another queue.
+	DeadLetter *DeadLetter `protobuf:"bytes,7,opt,name=dead_letter,json=deadLetter,proto3" json:"dead_letter,omitempty"`
+	// When the message's own delay, retry backoff or snooze ends. Unset if it has none.
+	ReadyAt       *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=ready_at,json=readyAt,proto3" json:"ready_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1259,6 +1348,93 @@ func (x *PeekedMessage) GetLastFailure() *Failure {
 	return nil
 }
 
+func (x *PeekedMessage) GetDeadLetter() *DeadLetter {
+	if x != nil {
+		return x.DeadLetter
+	}
+	return nil
+}
+
+func (x *PeekedMessage) GetReadyAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ReadyAt
+	}
+	return nil
+}
+
+// Where a dead letter came from, and why.
+type DeadLetter struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue in which the message died.
+	SourceQueue string `protobuf:"bytes,1,opt,name=source_queue,json=sourceQueue,proto3" json:"source_queue,omitempty"`
+	// Its sequence number there.
+	SourceSequence uint64 `protobuf:"varint,2,opt,name=source_sequence,json=sourceSequence,proto3" json:"source_sequence,omitempty"`
+	// The `reason` of the last nack, or `max_attempts`, `nack` or `time_to_live`.
+	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	// The number of attempts that it used there.
+	Attempts      uint32 `protobuf:"varint,4,opt,name=attempts,proto3" json:"attempts,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeadLetter) Reset() {
+	*x = DeadLetter{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeadLetter) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeadLetter) ProtoMessage() {}
+
+func (x *DeadLetter) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeadLetter.ProtoReflect.Descriptor instead.
+func (*DeadLetter) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *DeadLetter) GetSourceQueue() string {
+	if x != nil {
+		return x.SourceQueue
+	}
+	return ""
+}
+
+func (x *DeadLetter) GetSourceSequence() uint64 {
+	if x != nil {
+		return x.SourceSequence
+	}
+	return 0
+}
+
+func (x *DeadLetter) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *DeadLetter) GetAttempts() uint32 {
+	if x != nil {
+		return x.Attempts
+	}
+	return 0
+}
+
 // A failed attempt to process a message.
 type Failure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1276,7 +1452,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[18]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1288,7 +1464,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[18]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1301,7 +1477,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{18}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Failure) GetError() string {
@@ -1346,7 +1522,7 @@ type ListLeasesRequest struct {
 
 func (x *ListLeasesRequest) Reset() {
 	*x = ListLeasesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[19]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1358,7 +1534,7 @@ func (x *ListLeasesRequest) String() string {
 func (*ListLeasesRequest) ProtoMessage() {}
 
 func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[19]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1371,7 +1547,7 @@ func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesRequest.ProtoReflect.Descriptor instead.
 func (*ListLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{19}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListLeasesRequest) GetQueue() string {
@@ -1407,7 +1583,7 @@ type ListLeasesResponse struct {
 
 func (x *ListLeasesResponse) Reset() {
 	*x = ListLeasesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1419,7 +1595,7 @@ func (x *ListLeasesResponse) String() string {
 func (*ListLeasesResponse) ProtoMessage() {}
 
 func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1432,7 +1608,7 @@ func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesResponse.ProtoReflect.Descriptor instead.
 func (*ListLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{20}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ListLeasesResponse) GetLeases() []*Lease {
@@ -1474,7 +1650,7 @@ type Lease struct {
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1486,7 +1662,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1499,7 +1675,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{21}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Lease) GetSequence() uint64 {
@@ -1558,19 +1734,877 @@ func (x *Lease) GetViaReceive() bool {
 	return false
 }
 
-type ExplainDeliveryRequest struct {
+type ListConsumersRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name. Empty means all queues that the caller may manage.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// The maximum number of results: at most 1,000. 0 means 100.
+	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	// `next_page_token` from the previous response; empty for the first page.
+	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListConsumersRequest) Reset() {
+	*x = ListConsumersRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListConsumersRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListConsumersRequest) ProtoMessage() {}
+
+func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListConsumersRequest.ProtoReflect.Descriptor instead.
+func (*ListConsumersRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *ListConsumersRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *ListConsumersRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *ListConsumersRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type ListConsumersResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One page of consumers.
+	Consumers []*Consumer `protobuf:"bytes,1,rep,name=consumers,proto3" json:"consumers,omitempty"`
+	// The `page_token` for the next page; empty on the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListConsumersResponse) Reset() {
+	*x = ListConsumersResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListConsumersResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListConsumersResponse) ProtoMessage() {}
+
+func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListConsumersResponse.ProtoReflect.Descriptor instead.
+func (*ListConsumersResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *ListConsumersResponse) GetConsumers() []*Consumer {
+	if x != nil {
+		return x.Consumers
+	}
+	return nil
+}
+
+func (x *ListConsumersResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+// A Subscribe stream, or a Receive call that is waiting.
+type Consumer struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// The `consumer_name` from the consumer's request.
+	ConsumerName string `protobuf:"bytes,2,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
+	// The consumer's network address.
+	Peer string `protobuf:"bytes,3,opt,name=peer,proto3" json:"peer,omitempty"`
+	// The consumer's transport: `h3`, `h2`, `h2c` or `web`.
+	Transport string `protobuf:"bytes,4,opt,name=transport,proto3" json:"transport,omitempty"`
+	// When the stream or call started.
+	ConnectedAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=connected_at,json=connectedAt,proto3" json:"connected_at,omitempty"`
+	// True for a Receive call.
+	ViaReceive bool `protobuf:"varint,6,opt,name=via_receive,json=viaReceive,proto3" json:"via_receive,omitempty"`
+	// The number of messages that the consumer has asked to hold at once.
+	MaxInFlight uint32 `protobuf:"varint,7,opt,name=max_in_flight,json=maxInFlight,proto3" json:"max_in_flight,omitempty"`
+	// The number of messages that it holds.
+	Leased uint32 `protobuf:"varint,8,opt,name=leased,proto3" json:"leased,omitempty"`
+	// Their total size, in bytes.
+	LeasedBytes uint64 `protobuf:"varint,9,opt,name=leased_bytes,json=leasedBytes,proto3" json:"leased_bytes,omitempty"`
+	// The sequence numbers of the first of them: at most 10.
+	Sequences     []uint64 `protobuf:"varint,10,rep,packed,name=sequences,proto3" json:"sequences,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Consumer) Reset() {
+	*x = Consumer{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Consumer) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Consumer) ProtoMessage() {}
+
+func (x *Consumer) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Consumer.ProtoReflect.Descriptor instead.
+func (*Consumer) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *Consumer) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *Consumer) GetConsumerName() string {
+	if x != nil {
+		return x.ConsumerName
+	}
+	return ""
+}
+
+func (x *Consumer) GetPeer() string {
+	if x != nil {
+		return x.Peer
+	}
+	return ""
+}
+
+func (x *Consumer) GetTransport() string {
+	if x != nil {
+		return x.Transport
+	}
+	return ""
+}
+
+func (x *Consumer) GetConnectedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ConnectedAt
+	}
+	return nil
+}
+
+func (x *Consumer) GetViaReceive() bool {
+	if x != nil {
+		return x.ViaReceive
+	}
+	return false
+}
+
+func (x *Consumer) GetMaxInFlight() uint32 {
+	if x != nil {
+		return x.MaxInFlight
+	}
+	return 0
+}
+
+func (x *Consumer) GetLeased() uint32 {
+	if x != nil {
+		return x.Leased
+	}
+	return 0
+}
+
+func (x *Consumer) GetLeasedBytes() uint64 {
+	if x != nil {
+		return x.LeasedBytes
+	}
+	return 0
+}
+
+func (x *Consumer) GetSequences() []uint64 {
+	if x != nil {
+		return x.Sequences
+	}
+	return nil
+}
+
+// Selects failed messages. A message must match every field that is set.
+type FailureFilter struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Matches only the messages of this `FailureGroup.id`.
+	GroupId string `protobuf:"bytes,1,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
+	// Matches only messages whose error or body contains this text, ignoring the case of ASCII letters. At most
+	// 256 bytes.
+	Search        string `protobuf:"bytes,2,opt,name=search,proto3" json:"search,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FailureFilter) Reset() {
+	*x = FailureFilter{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FailureFilter) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FailureFilter) ProtoMessage() {}
+
+func (x *FailureFilter) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FailureFilter.ProtoReflect.Descriptor instead.
+func (*FailureFilter) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *FailureFilter) GetGroupId() string {
+	if x != nil {
+		return x.GroupId
+	}
+	return ""
+}
+
+func (x *FailureFilter) GetSearch() string {
+	if x != nil {
+		return x.Search
+	}
+	return ""
+}
+
+type ListFailuresRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// Default: all failed messages.
+	Filter *FailureFilter `protobuf:"bytes,2,opt,name=filter,proto3" json:"filter,omitempty"`
+	// `next_page_token` from the previous response; empty for the first call.
+	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListFailuresRequest) Reset() {
+	*x = ListFailuresRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListFailuresRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListFailuresRequest) ProtoMessage() {}
+
+func (x *ListFailuresRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListFailuresRequest.ProtoReflect.Descriptor instead.
+func (*ListFailuresRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *ListFailuresRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *ListFailuresRequest) GetFilter() *FailureFilter {
+	if x != nil {
+		return x.Filter
+	}
+	return nil
+}
+
+func (x *ListFailuresRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type ListFailuresResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The groups in the part that this call has scanned, largest first: at most 100. A group can recur on
+	// later pages; add up its counts by `id`.
+	Groups []*FailureGroup `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
+	// The `page_token` that continues the scan; empty once everything has been scanned.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// The queue's dead-letter queue. Empty if it has none yet, or the caller may not manage it.
+	DeadLetterQueue string `protobuf:"bytes,3,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *ListFailuresResponse) Reset() {
+	*x = ListFailuresResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListFailuresResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListFailuresResponse) ProtoMessage() {}
+
+func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListFailuresResponse.ProtoReflect.Descriptor instead.
+func (*ListFailuresResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *ListFailuresResponse) GetGroups() []*FailureGroup {
+	if x != nil {
+		return x.Groups
+	}
+	return nil
+}
+
+func (x *ListFailuresResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+func (x *ListFailuresResponse) GetDeadLetterQueue() string {
+	if x != nil {
+		return x.DeadLetterQueue
+	}
+	return ""
+}
+
+// The failed messages whose errors have the same summary.
+type FailureGroup struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Identifies the group in a `FailureFilter`. It depends only on `summary`.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The first line of the error, with `*` for the words that tend to vary, such as numbers and addresses.
+	Summary string `protobuf:"bytes,2,opt,name=summary,proto3" json:"summary,omitempty"`
+	// The number of messages that wait for a retry.
+	Retrying uint64 `protobuf:"varint,3,opt,name=retrying,proto3" json:"retrying,omitempty"`
+	// The number of dead letters.
+	Dead uint64 `protobuf:"varint,4,opt,name=dead,proto3" json:"dead,omitempty"`
+	// The messages that failed last, latest first: up to 3, or up to 50 if the filter has a `group_id`.
+	Examples      []*FailedMessage `protobuf:"bytes,5,rep,name=examples,proto3" json:"examples,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FailureGroup) Reset() {
+	*x = FailureGroup{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FailureGroup) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FailureGroup) ProtoMessage() {}
+
+func (x *FailureGroup) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FailureGroup.ProtoReflect.Descriptor instead.
+func (*FailureGroup) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *FailureGroup) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *FailureGroup) GetSummary() string {
+	if x != nil {
+		return x.Summary
+	}
+	return ""
+}
+
+func (x *FailureGroup) GetRetrying() uint64 {
+	if x != nil {
+		return x.Retrying
+	}
+	return 0
+}
+
+func (x *FailureGroup) GetDead() uint64 {
+	if x != nil {
+		return x.Dead
+	}
+	return 0
+}
+
+func (x *FailureGroup) GetExamples() []*FailedMessage {
+	if x != nil {
+		return x.Examples
+	}
+	return nil
+}
+
+// A message that waits for a retry, or is a dead letter.
+type FailedMessage struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue that holds the message now, which can be the dead-letter queue.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// Its sequence number there.
+	Sequence uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// True for a dead letter.
+	Dead bool `protobuf:"varint,3,opt,name=dead,proto3" json:"dead,omitempty"`
+	// The number of attempts that it has used.
+	Attempts uint32 `protobuf:"varint,4,opt,name=attempts,proto3" json:"attempts,omitempty"`
+	// The last failure, with the whole error text. For a message that expired, `error` is `time_to_live`.
+	Failure *Failure `protobuf:"bytes,5,opt,name=failure,proto3" json:"failure,omitempty"`
+	// When the backoff ends. Unset if it has ended, and for a dead letter.
+	RetryAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=retry_at,json=retryAt,proto3" json:"retry_at,omitempty"`
+	// The first 256 bytes of the body.
+	BodyPrefix    []byte `protobuf:"bytes,7,opt,name=body_prefix,json=bodyPrefix,proto3" json:"body_prefix,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FailedMessage) Reset() {
+	*x = FailedMessage{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FailedMessage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FailedMessage) ProtoMessage() {}
+
+func (x *FailedMessage) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FailedMessage.ProtoReflect.Descriptor instead.
+func (*FailedMessage) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *FailedMessage) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *FailedMessage) GetSequence() uint64 {
+	if x != nil {
+		return x.Sequence
+	}
+	return 0
+}
+
+func (x *FailedMessage) GetDead() bool {
+	if x != nil {
+		return x.Dead
+	}
+	return false
+}
+
+func (x *FailedMessage) GetAttempts() uint32 {
+	if x != nil {
+		return x.Attempts
+	}
+	return 0
+}
+
+func (x *FailedMessage) GetFailure() *Failure {
+	if x != nil {
+		return x.Failure
+	}
+	return nil
+}
+
+func (x *FailedMessage) GetRetryAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.RetryAt
+	}
+	return nil
+}
+
+func (x *FailedMessage) GetBodyPrefix() []byte {
+	if x != nil {
+		return x.BodyPrefix
+	}
+	return nil
+}
+
+type RetryFailuresRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// Default: all failed messages.
+	Filter *FailureFilter `protobuf:"bytes,2,opt,name=filter,proto3" json:"filter,omitempty"`
+	// `next_page_token` from the previous response; empty for the first call.
+	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RetryFailuresRequest) Reset() {
+	*x = RetryFailuresRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RetryFailuresRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RetryFailuresRequest) ProtoMessage() {}
+
+func (x *RetryFailuresRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RetryFailuresRequest.ProtoReflect.Descriptor instead.
+func (*RetryFailuresRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *RetryFailuresRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *RetryFailuresRequest) GetFilter() *FailureFilter {
+	if x != nil {
+		return x.Filter
+	}
+	return nil
+}
+
+func (x *RetryFailuresRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type RetryFailuresResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of messages whose backoff this call has ended.
+	Promoted uint64 `protobuf:"varint,1,opt,name=promoted,proto3" json:"promoted,omitempty"`
+	// The number of dead letters that this call has moved back.
+	Redriven uint64 `protobuf:"varint,2,opt,name=redriven,proto3" json:"redriven,omitempty"`
+	// The `page_token` that continues the scan; empty once everything has been scanned.
+	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RetryFailuresResponse) Reset() {
+	*x = RetryFailuresResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RetryFailuresResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RetryFailuresResponse) ProtoMessage() {}
+
+func (x *RetryFailuresResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RetryFailuresResponse.ProtoReflect.Descriptor instead.
+func (*RetryFailuresResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *RetryFailuresResponse) GetPromoted() uint64 {
+	if x != nil {
+		return x.Promoted
+	}
+	return 0
+}
+
+func (x *RetryFailuresResponse) GetRedriven() uint64 {
+	if x != nil {
+		return x.Redriven
+	}
+	return 0
+}
+
+func (x *RetryFailuresResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+type DeleteFailuresRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// Required, with at least one field set.
+	Filter *FailureFilter `protobuf:"bytes,2,opt,name=filter,proto3" json:"filter,omitempty"`
+	// `next_page_token` from the previous response; empty for the first call.
+	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteFailuresRequest) Reset() {
+	*x = DeleteFailuresRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteFailuresRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteFailuresRequest) ProtoMessage() {}
+
+func (x *DeleteFailuresRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteFailuresRequest.ProtoReflect.Descriptor instead.
+func (*DeleteFailuresRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *DeleteFailuresRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *DeleteFailuresRequest) GetFilter() *FailureFilter {
+	if x != nil {
+		return x.Filter
+	}
+	return nil
+}
+
+func (x *DeleteFailuresRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type DeleteFailuresResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of messages that this call has deleted.
+	Deleted uint64 `protobuf:"varint,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	// The `page_token` that continues the scan; empty once everything has been scanned.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteFailuresResponse) Reset() {
+	*x = DeleteFailuresResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteFailuresResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteFailuresResponse) ProtoMessage() {}
+
+func (x *DeleteFailuresResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteFailuresResponse.ProtoReflect.Descriptor instead.
+func (*DeleteFailuresResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *DeleteFailuresResponse) GetDeleted() uint64 {
+	if x != nil {
+		return x.Deleted
+	}
+	return 0
+}
+
+func (x *DeleteFailuresResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+type ExplainDeliveryRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name. Set this or `topic`.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// The sequence number of the message. 0 explains the queue as a whole.
-	Sequence      uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	Sequence uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// Explains where this topic would route a message with `routing_key` and `attributes`.
+	Topic string `protobuf:"bytes,3,opt,name=topic,proto3" json:"topic,omitempty"`
+	// The routing key of that message.
+	RoutingKey string `protobuf:"bytes,4,opt,name=routing_key,json=routingKey,proto3" json:"routing_key,omitempty"`
+	// The attributes of that message: at most 16 entries and 4 KiB in total.
+	Attributes    map[string]string `protobuf:"bytes,5,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ExplainDeliveryRequest) Reset() {
 	*x = ExplainDeliveryRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1582,7 +2616,7 @@ func (x *ExplainDeliveryRequest) String() string {
 func (*ExplainDeliveryRequest) ProtoMessage() {}
 
 func (x *ExplainDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1595,7 +2629,7 @@ func (x *ExplainDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*ExplainDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{22}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ExplainDeliveryRequest) GetQueue() string {
@@ -1610,6 +2644,27 @@ func (x *ExplainDeliveryRequest) GetSequence() uint64 {
 		return x.Sequence
 	}
 	return 0
+}
+
+func (x *ExplainDeliveryRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *ExplainDeliveryRequest) GetRoutingKey() string {
+	if x != nil {
+		return x.RoutingKey
+	}
+	return ""
+}
+
+func (x *ExplainDeliveryRequest) GetAttributes() map[string]string {
+	if x != nil {
+		return x.Attributes
+	}
+	return nil
 }
 
 type ExplainDeliveryResponse struct {
@@ -1627,7 +2682,7 @@ type ExplainDeliveryResponse struct {
 
 func (x *ExplainDeliveryResponse) Reset() {
 	*x = ExplainDeliveryResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1639,7 +2694,7 @@ func (x *ExplainDeliveryResponse) String() string {
 func (*ExplainDeliveryResponse) ProtoMessage() {}
 
 func (x *ExplainDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1652,7 +2707,7 @@ func (x *ExplainDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*ExplainDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{23}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ExplainDeliveryResponse) GetBlockedReason() BlockedReason {
@@ -1689,7 +2744,7 @@ type MessageFilter struct {
 
 func (x *MessageFilter) Reset() {
 	*x = MessageFilter{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1701,7 +2756,7 @@ func (x *MessageFilter) String() string {
 func (*MessageFilter) ProtoMessage() {}
 
 func (x *MessageFilter) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1714,7 +2769,7 @@ func (x *MessageFilter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MessageFilter.ProtoReflect.Descriptor instead.
 func (*MessageFilter) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{24}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *MessageFilter) GetState() MessageState {
@@ -1748,7 +2803,7 @@ type DeleteMessagesRequest struct {
 
 func (x *DeleteMessagesRequest) Reset() {
 	*x = DeleteMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1760,7 +2815,7 @@ func (x *DeleteMessagesRequest) String() string {
 func (*DeleteMessagesRequest) ProtoMessage() {}
 
 func (x *DeleteMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1773,7 +2828,7 @@ func (x *DeleteMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMessagesRequest.ProtoReflect.Descriptor instead.
 func (*DeleteMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{25}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *DeleteMessagesRequest) GetQueue() string {
@@ -1816,7 +2871,7 @@ type DeleteMessagesResponse struct {
 
 func (x *DeleteMessagesResponse) Reset() {
 	*x = DeleteMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1828,7 +2883,7 @@ func (x *DeleteMessagesResponse) String() string {
 func (*DeleteMessagesResponse) ProtoMessage() {}
 
 func (x *DeleteMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1841,7 +2896,7 @@ func (x *DeleteMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMessagesResponse.ProtoReflect.Descriptor instead.
 func (*DeleteMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{26}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *DeleteMessagesResponse) GetDeleted() uint64 {
@@ -1874,7 +2929,7 @@ type PromoteMessagesRequest struct {
 
 func (x *PromoteMessagesRequest) Reset() {
 	*x = PromoteMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1886,7 +2941,7 @@ func (x *PromoteMessagesRequest) String() string {
 func (*PromoteMessagesRequest) ProtoMessage() {}
 
 func (x *PromoteMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1899,7 +2954,7 @@ func (x *PromoteMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteMessagesRequest.ProtoReflect.Descriptor instead.
 func (*PromoteMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{27}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *PromoteMessagesRequest) GetQueue() string {
@@ -1942,7 +2997,7 @@ type PromoteMessagesResponse struct {
 
 func (x *PromoteMessagesResponse) Reset() {
 	*x = PromoteMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1954,7 +3009,7 @@ func (x *PromoteMessagesResponse) String() string {
 func (*PromoteMessagesResponse) ProtoMessage() {}
 
 func (x *PromoteMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1967,7 +3022,7 @@ func (x *PromoteMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteMessagesResponse.ProtoReflect.Descriptor instead.
 func (*PromoteMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{28}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *PromoteMessagesResponse) GetPromoted() uint64 {
@@ -2005,7 +3060,7 @@ type RedriveMessagesRequest struct {
 
 func (x *RedriveMessagesRequest) Reset() {
 	*x = RedriveMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2017,7 +3072,7 @@ func (x *RedriveMessagesRequest) String() string {
 func (*RedriveMessagesRequest) ProtoMessage() {}
 
 func (x *RedriveMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2030,7 +3085,7 @@ func (x *RedriveMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveMessagesRequest.ProtoReflect.Descriptor instead.
 func (*RedriveMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{29}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *RedriveMessagesRequest) GetQueue() string {
@@ -2082,7 +3137,7 @@ type RedriveMessagesResponse struct {
 
 func (x *RedriveMessagesResponse) Reset() {
 	*x = RedriveMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2094,7 +3149,7 @@ func (x *RedriveMessagesResponse) String() string {
 func (*RedriveMessagesResponse) ProtoMessage() {}
 
 func (x *RedriveMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2107,7 +3162,7 @@ func (x *RedriveMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveMessagesResponse.ProtoReflect.Descriptor instead.
 func (*RedriveMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{30}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RedriveMessagesResponse) GetMoved() uint64 {
@@ -2146,7 +3201,7 @@ type Topic struct {
 
 func (x *Topic) Reset() {
 	*x = Topic{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2158,7 +3213,7 @@ func (x *Topic) String() string {
 func (*Topic) ProtoMessage() {}
 
 func (x *Topic) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2171,7 +3226,7 @@ func (x *Topic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Topic.ProtoReflect.Descriptor instead.
 func (*Topic) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{31}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *Topic) GetName() string {
@@ -2211,7 +3266,7 @@ type Binding struct {
 
 func (x *Binding) Reset() {
 	*x = Binding{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2223,7 +3278,7 @@ func (x *Binding) String() string {
 func (*Binding) ProtoMessage() {}
 
 func (x *Binding) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2236,7 +3291,7 @@ func (x *Binding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Binding.ProtoReflect.Descriptor instead.
 func (*Binding) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{32}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *Binding) GetQueue() string {
@@ -2270,7 +3325,7 @@ type CreateTopicRequest struct {
 
 func (x *CreateTopicRequest) Reset() {
 	*x = CreateTopicRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2282,7 +3337,7 @@ func (x *CreateTopicRequest) String() string {
 func (*CreateTopicRequest) ProtoMessage() {}
 
 func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2295,7 +3350,7 @@ func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicRequest.ProtoReflect.Descriptor instead.
 func (*CreateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{33}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *CreateTopicRequest) GetName() string {
@@ -2315,7 +3370,7 @@ type CreateTopicResponse struct {
 
 func (x *CreateTopicResponse) Reset() {
 	*x = CreateTopicResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2327,7 +3382,7 @@ func (x *CreateTopicResponse) String() string {
 func (*CreateTopicResponse) ProtoMessage() {}
 
 func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2340,7 +3395,7 @@ func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicResponse.ProtoReflect.Descriptor instead.
 func (*CreateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{34}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *CreateTopicResponse) GetTopic() *Topic {
@@ -2362,7 +3417,7 @@ type ListTopicsRequest struct {
 
 func (x *ListTopicsRequest) Reset() {
 	*x = ListTopicsRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2374,7 +3429,7 @@ func (x *ListTopicsRequest) String() string {
 func (*ListTopicsRequest) ProtoMessage() {}
 
 func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2387,7 +3442,7 @@ func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{35}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ListTopicsRequest) GetPageSize() uint32 {
@@ -2416,7 +3471,7 @@ type ListTopicsResponse struct {
 
 func (x *ListTopicsResponse) Reset() {
 	*x = ListTopicsResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2428,7 +3483,7 @@ func (x *ListTopicsResponse) String() string {
 func (*ListTopicsResponse) ProtoMessage() {}
 
 func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2441,7 +3496,7 @@ func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{36}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ListTopicsResponse) GetTopics() []*Topic {
@@ -2468,7 +3523,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2480,7 +3535,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2493,7 +3548,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{37}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -2511,7 +3566,7 @@ type DeleteTopicResponse struct {
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2523,7 +3578,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2536,7 +3591,7 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{38}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{51}
 }
 
 type CreateBindingRequest struct {
@@ -2551,7 +3606,7 @@ type CreateBindingRequest struct {
 
 func (x *CreateBindingRequest) Reset() {
 	*x = CreateBindingRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2563,7 +3618,7 @@ func (x *CreateBindingRequest) String() string {
 func (*CreateBindingRequest) ProtoMessage() {}
 
 func (x *CreateBindingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2576,7 +3631,7 @@ func (x *CreateBindingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBindingRequest.ProtoReflect.Descriptor instead.
 func (*CreateBindingRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{39}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *CreateBindingRequest) GetTopic() string {
@@ -2601,7 +3656,7 @@ type CreateBindingResponse struct {
 
 func (x *CreateBindingResponse) Reset() {
 	*x = CreateBindingResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2613,7 +3668,7 @@ func (x *CreateBindingResponse) String() string {
 func (*CreateBindingResponse) ProtoMessage() {}
 
 func (x *CreateBindingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2626,7 +3681,7 @@ func (x *CreateBindingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBindingResponse.ProtoReflect.Descriptor instead.
 func (*CreateBindingResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{40}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{53}
 }
 
 type DeleteBindingRequest struct {
@@ -2641,7 +3696,7 @@ type DeleteBindingRequest struct {
 
 func (x *DeleteBindingRequest) Reset() {
 	*x = DeleteBindingRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2653,7 +3708,7 @@ func (x *DeleteBindingRequest) String() string {
 func (*DeleteBindingRequest) ProtoMessage() {}
 
 func (x *DeleteBindingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2666,7 +3721,7 @@ func (x *DeleteBindingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBindingRequest.ProtoReflect.Descriptor instead.
 func (*DeleteBindingRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{41}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *DeleteBindingRequest) GetTopic() string {
@@ -2691,7 +3746,7 @@ type DeleteBindingResponse struct {
 
 func (x *DeleteBindingResponse) Reset() {
 	*x = DeleteBindingResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2703,7 +3758,7 @@ func (x *DeleteBindingResponse) String() string {
 func (*DeleteBindingResponse) ProtoMessage() {}
 
 func (x *DeleteBindingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2716,7 +3771,944 @@ func (x *DeleteBindingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBindingResponse.ProtoReflect.Descriptor instead.
 func (*DeleteBindingResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{42}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{55}
+}
+
+// The configuration of a schedule.
+type ScheduleSpec struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Five fields: minute, hour, day of month, month and day of week (0 or 7 is Sunday). A sixth field in front
+	// gives the second. Aliases such as `@daily` work too. At most 256 bytes. Required.
+	Cron string `protobuf:"bytes,1,opt,name=cron,proto3" json:"cron,omitempty"`
+	// An IANA time zone, such as `Europe/Berlin`. Default: `UTC`. If the hour field is `*` or `*/N`, the
+	// schedule follows the clock through a change to or from summer time. Otherwise a time that the change
+	// skips fires at the moment of the change, and a time that it repeats fires only the first time.
+	TimeZone string `protobuf:"bytes,2,opt,name=time_zone,json=timeZone,proto3" json:"time_zone,omitempty"`
+	// The queue to publish to. It must exist, and be in the namespace of the schedule. Required.
+	Queue string `protobuf:"bytes,3,opt,name=queue,proto3" json:"queue,omitempty"`
+	// The message to publish: at most 16 KiB, without a `deduplication_id`. The server adds the attributes
+	// `bbq-schedule` (the name) and `bbq-scheduled-at` (the time, in RFC 3339). Default: an empty message.
+	Message *Message `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
+	// What to do about missed times. Default: FIRE_ONCE.
+	Missed MissedPolicy `protobuf:"varint,5,opt,name=missed,proto3,enum=bbq.v1.MissedPolicy" json:"missed,omitempty"`
+	// A time is missed if its message could not be published for this long, because the server was down or the
+	// queue did not accept it. Until then, each time fires, however late. 1 s to 30 days. Default: 10 s.
+	MissedAfter *durationpb.Duration `protobuf:"bytes,6,opt,name=missed_after,json=missedAfter,proto3" json:"missed_after,omitempty"`
+	// If true, the schedule does not fire, and its times do not count as missed.
+	Paused        bool `protobuf:"varint,7,opt,name=paused,proto3" json:"paused,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ScheduleSpec) Reset() {
+	*x = ScheduleSpec{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScheduleSpec) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScheduleSpec) ProtoMessage() {}
+
+func (x *ScheduleSpec) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScheduleSpec.ProtoReflect.Descriptor instead.
+func (*ScheduleSpec) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{56}
+}
+
+func (x *ScheduleSpec) GetCron() string {
+	if x != nil {
+		return x.Cron
+	}
+	return ""
+}
+
+func (x *ScheduleSpec) GetTimeZone() string {
+	if x != nil {
+		return x.TimeZone
+	}
+	return ""
+}
+
+func (x *ScheduleSpec) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *ScheduleSpec) GetMessage() *Message {
+	if x != nil {
+		return x.Message
+	}
+	return nil
+}
+
+func (x *ScheduleSpec) GetMissed() MissedPolicy {
+	if x != nil {
+		return x.Missed
+	}
+	return MissedPolicy_MISSED_POLICY_UNSPECIFIED
+}
+
+func (x *ScheduleSpec) GetMissedAfter() *durationpb.Duration {
+	if x != nil {
+		return x.MissedAfter
+	}
+	return nil
+}
+
+func (x *ScheduleSpec) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
+}
+
+// A schedule, which publishes a message at the times of a cron expression. Each time fires at most once.
+type Schedule struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The schedule name, in the same format as a queue name.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The configuration, with defaults filled in.
+	Spec *ScheduleSpec `protobuf:"bytes,2,opt,name=spec,proto3" json:"spec,omitempty"`
+	// When the schedule was created.
+	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	// The next three times. The first can be in the past while there is a `problem`. Empty while the schedule
+	// is paused.
+	NextRuns []*timestamppb.Timestamp `protobuf:"bytes,4,rep,name=next_runs,json=nextRuns,proto3" json:"next_runs,omitempty"`
+	// The same times on the clock of the schedule's time zone, in RFC 3339.
+	NextRunsLocal []string `protobuf:"bytes,5,rep,name=next_runs_local,json=nextRunsLocal,proto3" json:"next_runs_local,omitempty"`
+	// When the schedule last published its message. Unset if it never has.
+	LastFiredAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=last_fired_at,json=lastFiredAt,proto3" json:"last_fired_at,omitempty"`
+	// The number of messages that it has published.
+	Fired uint64 `protobuf:"varint,7,opt,name=fired,proto3" json:"fired,omitempty"`
+	// The number of missed times for which it has published nothing. At most 100 are counted for one outage.
+	Skipped uint64 `protobuf:"varint,8,opt,name=skipped,proto3" json:"skipped,omitempty"`
+	// When it last skipped a time. Unset if it never has.
+	LastSkippedAt *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=last_skipped_at,json=lastSkippedAt,proto3" json:"last_skipped_at,omitempty"`
+	// Why the schedule cannot publish, and what to do about it. Empty if nothing is wrong.
+	Problem       string `protobuf:"bytes,10,opt,name=problem,proto3" json:"problem,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Schedule) Reset() {
+	*x = Schedule{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Schedule) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Schedule) ProtoMessage() {}
+
+func (x *Schedule) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Schedule.ProtoReflect.Descriptor instead.
+func (*Schedule) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{57}
+}
+
+func (x *Schedule) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Schedule) GetSpec() *ScheduleSpec {
+	if x != nil {
+		return x.Spec
+	}
+	return nil
+}
+
+func (x *Schedule) GetCreatedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CreatedAt
+	}
+	return nil
+}
+
+func (x *Schedule) GetNextRuns() []*timestamppb.Timestamp {
+	if x != nil {
+		return x.NextRuns
+	}
+	return nil
+}
+
+func (x *Schedule) GetNextRunsLocal() []string {
+	if x != nil {
+		return x.NextRunsLocal
+	}
+	return nil
+}
+
+func (x *Schedule) GetLastFiredAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.LastFiredAt
+	}
+	return nil
+}
+
+func (x *Schedule) GetFired() uint64 {
+	if x != nil {
+		return x.Fired
+	}
+	return 0
+}
+
+func (x *Schedule) GetSkipped() uint64 {
+	if x != nil {
+		return x.Skipped
+	}
+	return 0
+}
+
+func (x *Schedule) GetLastSkippedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.LastSkippedAt
+	}
+	return nil
+}
+
+func (x *Schedule) GetProblem() string {
+	if x != nil {
+		return x.Problem
+	}
+	return ""
+}
+
+type CreateScheduleRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The schedule name; see `Schedule.name`.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The configuration. Required.
+	Spec *ScheduleSpec `protobuf:"bytes,2,opt,name=spec,proto3" json:"spec,omitempty"`
+	// Dry run: returns the response or error that the call would produce now, and changes nothing.
+	ValidateOnly  bool `protobuf:"varint,3,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CreateScheduleRequest) Reset() {
+	*x = CreateScheduleRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreateScheduleRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreateScheduleRequest) ProtoMessage() {}
+
+func (x *CreateScheduleRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreateScheduleRequest.ProtoReflect.Descriptor instead.
+func (*CreateScheduleRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{58}
+}
+
+func (x *CreateScheduleRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *CreateScheduleRequest) GetSpec() *ScheduleSpec {
+	if x != nil {
+		return x.Spec
+	}
+	return nil
+}
+
+func (x *CreateScheduleRequest) GetValidateOnly() bool {
+	if x != nil {
+		return x.ValidateOnly
+	}
+	return false
+}
+
+type CreateScheduleResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The new or existing schedule.
+	Schedule      *Schedule `protobuf:"bytes,1,opt,name=schedule,proto3" json:"schedule,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CreateScheduleResponse) Reset() {
+	*x = CreateScheduleResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreateScheduleResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreateScheduleResponse) ProtoMessage() {}
+
+func (x *CreateScheduleResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreateScheduleResponse.ProtoReflect.Descriptor instead.
+func (*CreateScheduleResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{59}
+}
+
+func (x *CreateScheduleResponse) GetSchedule() *Schedule {
+	if x != nil {
+		return x.Schedule
+	}
+	return nil
+}
+
+type GetScheduleRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The schedule name.
+	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetScheduleRequest) Reset() {
+	*x = GetScheduleRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetScheduleRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetScheduleRequest) ProtoMessage() {}
+
+func (x *GetScheduleRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetScheduleRequest.ProtoReflect.Descriptor instead.
+func (*GetScheduleRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{60}
+}
+
+func (x *GetScheduleRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+type GetScheduleResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The schedule.
+	Schedule      *Schedule `protobuf:"bytes,1,opt,name=schedule,proto3" json:"schedule,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetScheduleResponse) Reset() {
+	*x = GetScheduleResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetScheduleResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetScheduleResponse) ProtoMessage() {}
+
+func (x *GetScheduleResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetScheduleResponse.ProtoReflect.Descriptor instead.
+func (*GetScheduleResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{61}
+}
+
+func (x *GetScheduleResponse) GetSchedule() *Schedule {
+	if x != nil {
+		return x.Schedule
+	}
+	return nil
+}
+
+type ListSchedulesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The maximum number of results: at most 1,000. 0 means 100. A page stays below 4 MiB.
+	PageSize uint32 `protobuf:"varint,1,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	// `next_page_token` from the previous response; empty for the first page.
+	PageToken string `protobuf:"bytes,2,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// Lists only the schedules of this queue. Empty matches all.
+	Queue         string `protobuf:"bytes,3,opt,name=queue,proto3" json:"queue,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListSchedulesRequest) Reset() {
+	*x = ListSchedulesRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListSchedulesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListSchedulesRequest) ProtoMessage() {}
+
+func (x *ListSchedulesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListSchedulesRequest.ProtoReflect.Descriptor instead.
+func (*ListSchedulesRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{62}
+}
+
+func (x *ListSchedulesRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *ListSchedulesRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+func (x *ListSchedulesRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+type ListSchedulesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One page of schedules, ordered by name.
+	Schedules []*Schedule `protobuf:"bytes,1,rep,name=schedules,proto3" json:"schedules,omitempty"`
+	// The `page_token` for the next page; empty on the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListSchedulesResponse) Reset() {
+	*x = ListSchedulesResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListSchedulesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListSchedulesResponse) ProtoMessage() {}
+
+func (x *ListSchedulesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListSchedulesResponse.ProtoReflect.Descriptor instead.
+func (*ListSchedulesResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{63}
+}
+
+func (x *ListSchedulesResponse) GetSchedules() []*Schedule {
+	if x != nil {
+		return x.Schedules
+	}
+	return nil
+}
+
+func (x *ListSchedulesResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+type UpdateScheduleRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The schedule name.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The new values of the fields in `update_mask`.
+	Spec *ScheduleSpec `protobuf:"bytes,2,opt,name=spec,proto3" json:"spec,omitempty"`
+	// The fields of `spec` to change, such as `paused`. Must not be empty.
+	UpdateMask *fieldmaskpb.FieldMask `protobuf:"bytes,3,opt,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
+	// Dry run: returns the response or error that the call would produce now, and changes nothing.
+	ValidateOnly  bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UpdateScheduleRequest) Reset() {
+	*x = UpdateScheduleRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateScheduleRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateScheduleRequest) ProtoMessage() {}
+
+func (x *UpdateScheduleRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateScheduleRequest.ProtoReflect.Descriptor instead.
+func (*UpdateScheduleRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{64}
+}
+
+func (x *UpdateScheduleRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *UpdateScheduleRequest) GetSpec() *ScheduleSpec {
+	if x != nil {
+		return x.Spec
+	}
+	return nil
+}
+
+func (x *UpdateScheduleRequest) GetUpdateMask() *fieldmaskpb.FieldMask {
+	if x != nil {
+		return x.UpdateMask
+	}
+	return nil
+}
+
+func (x *UpdateScheduleRequest) GetValidateOnly() bool {
+	if x != nil {
+		return x.ValidateOnly
+	}
+	return false
+}
+
+type UpdateScheduleResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The schedule after the update.
+	Schedule      *Schedule `protobuf:"bytes,1,opt,name=schedule,proto3" json:"schedule,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UpdateScheduleResponse) Reset() {
+	*x = UpdateScheduleResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateScheduleResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateScheduleResponse) ProtoMessage() {}
+
+func (x *UpdateScheduleResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateScheduleResponse.ProtoReflect.Descriptor instead.
+func (*UpdateScheduleResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{65}
+}
+
+func (x *UpdateScheduleResponse) GetSchedule() *Schedule {
+	if x != nil {
+		return x.Schedule
+	}
+	return nil
+}
+
+type DeleteScheduleRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The schedule name.
+	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteScheduleRequest) Reset() {
+	*x = DeleteScheduleRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteScheduleRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteScheduleRequest) ProtoMessage() {}
+
+func (x *DeleteScheduleRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteScheduleRequest.ProtoReflect.Descriptor instead.
+func (*DeleteScheduleRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{66}
+}
+
+func (x *DeleteScheduleRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+type DeleteScheduleResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteScheduleResponse) Reset() {
+	*x = DeleteScheduleResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteScheduleResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteScheduleResponse) ProtoMessage() {}
+
+func (x *DeleteScheduleResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteScheduleResponse.ProtoReflect.Descriptor instead.
+func (*DeleteScheduleResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{67}
+}
+
+type GetStatsHistoryRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name. Empty means the sum of all queues that the caller may access.
+	Queue         string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetStatsHistoryRequest) Reset() {
+	*x = GetStatsHistoryRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetStatsHistoryRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetStatsHistoryRequest) ProtoMessage() {}
+
+func (x *GetStatsHistoryRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetStatsHistoryRequest.ProtoReflect.Descriptor instead.
+func (*GetStatsHistoryRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{68}
+}
+
+func (x *GetStatsHistoryRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+type GetStatsHistoryResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Consecutive intervals, oldest first: at most 360. The last is still in progress. The leader keeps the
+	// history in memory, so it begins again after a restart or a change of leader.
+	Intervals []*StatsInterval `protobuf:"bytes,1,rep,name=intervals,proto3" json:"intervals,omitempty"`
+	// The length of an interval: 10 s.
+	Interval *durationpb.Duration `protobuf:"bytes,2,opt,name=interval,proto3" json:"interval,omitempty"`
+	// True if some activity is missing, because more queues were active than the server keeps a history for.
+	Incomplete    bool `protobuf:"varint,3,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetStatsHistoryResponse) Reset() {
+	*x = GetStatsHistoryResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetStatsHistoryResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetStatsHistoryResponse) ProtoMessage() {}
+
+func (x *GetStatsHistoryResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetStatsHistoryResponse.ProtoReflect.Descriptor instead.
+func (*GetStatsHistoryResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{69}
+}
+
+func (x *GetStatsHistoryResponse) GetIntervals() []*StatsInterval {
+	if x != nil {
+		return x.Intervals
+	}
+	return nil
+}
+
+func (x *GetStatsHistoryResponse) GetInterval() *durationpb.Duration {
+	if x != nil {
+		return x.Interval
+	}
+	return nil
+}
+
+func (x *GetStatsHistoryResponse) GetIncomplete() bool {
+	if x != nil {
+		return x.Incomplete
+	}
+	return false
+}
+
+// The activity during one interval.
+type StatsInterval struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// When the interval started.
+	Start *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
+	// The number of messages published.
+	Published uint64 `protobuf:"varint,2,opt,name=published,proto3" json:"published,omitempty"`
+	// The number of messages acked.
+	Acked uint64 `protobuf:"varint,3,opt,name=acked,proto3" json:"acked,omitempty"`
+	// The number of failed attempts: nacks, expired leases, timeouts and crashes.
+	Failed uint64 `protobuf:"varint,4,opt,name=failed,proto3" json:"failed,omitempty"`
+	// The number of messages in any state at the end of the interval.
+	Depth         uint64 `protobuf:"varint,5,opt,name=depth,proto3" json:"depth,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StatsInterval) Reset() {
+	*x = StatsInterval{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StatsInterval) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StatsInterval) ProtoMessage() {}
+
+func (x *StatsInterval) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StatsInterval.ProtoReflect.Descriptor instead.
+func (*StatsInterval) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{70}
+}
+
+func (x *StatsInterval) GetStart() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *StatsInterval) GetPublished() uint64 {
+	if x != nil {
+		return x.Published
+	}
+	return 0
+}
+
+func (x *StatsInterval) GetAcked() uint64 {
+	if x != nil {
+		return x.Acked
+	}
+	return 0
+}
+
+func (x *StatsInterval) GetFailed() uint64 {
+	if x != nil {
+		return x.Failed
+	}
+	return 0
+}
+
+func (x *StatsInterval) GetDepth() uint64 {
+	if x != nil {
+		return x.Depth
+	}
+	return 0
 }
 
 type WatchStatsRequest struct {
@@ -2733,7 +4725,7 @@ type WatchStatsRequest struct {
 
 func (x *WatchStatsRequest) Reset() {
 	*x = WatchStatsRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2745,7 +4737,7 @@ func (x *WatchStatsRequest) String() string {
 func (*WatchStatsRequest) ProtoMessage() {}
 
 func (x *WatchStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2758,7 +4750,7 @@ func (x *WatchStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchStatsRequest.ProtoReflect.Descriptor instead.
 func (*WatchStatsRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{43}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *WatchStatsRequest) GetQueue() string {
@@ -2796,7 +4788,7 @@ type WatchStatsResponse struct {
 
 func (x *WatchStatsResponse) Reset() {
 	*x = WatchStatsResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2808,7 +4800,7 @@ func (x *WatchStatsResponse) String() string {
 func (*WatchStatsResponse) ProtoMessage() {}
 
 func (x *WatchStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2821,7 +4813,7 @@ func (x *WatchStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchStatsResponse.ProtoReflect.Descriptor instead.
 func (*WatchStatsResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{44}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *WatchStatsResponse) GetAt() *timestamppb.Timestamp {
@@ -2867,7 +4859,7 @@ type QueueReport struct {
 
 func (x *QueueReport) Reset() {
 	*x = QueueReport{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2879,7 +4871,7 @@ func (x *QueueReport) String() string {
 func (*QueueReport) ProtoMessage() {}
 
 func (x *QueueReport) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2892,7 +4884,7 @@ func (x *QueueReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueReport.ProtoReflect.Descriptor instead.
 func (*QueueReport) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{45}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *QueueReport) GetQueue() string {
@@ -2950,7 +4942,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2962,7 +4954,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2975,7 +4967,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{46}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *Grant) GetPermission() Permission {
@@ -3015,7 +5007,7 @@ type Token struct {
 
 func (x *Token) Reset() {
 	*x = Token{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3027,7 +5019,7 @@ func (x *Token) String() string {
 func (*Token) ProtoMessage() {}
 
 func (x *Token) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3040,7 +5032,7 @@ func (x *Token) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Token.ProtoReflect.Descriptor instead.
 func (*Token) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{47}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *Token) GetId() string {
@@ -3110,7 +5102,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3122,7 +5114,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3135,7 +5127,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{48}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *CreateTokenRequest) GetName() string {
@@ -3178,7 +5170,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3190,7 +5182,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3203,7 +5195,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{49}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *CreateTokenResponse) GetToken() *Token {
@@ -3232,7 +5224,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3244,7 +5236,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3257,7 +5249,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{50}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *ListTokensRequest) GetPageSize() uint32 {
@@ -3286,7 +5278,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3298,7 +5290,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3311,7 +5303,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{51}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *ListTokensResponse) GetTokens() []*Token {
@@ -3340,7 +5332,7 @@ type RotateTokenRequest struct {
 
 func (x *RotateTokenRequest) Reset() {
 	*x = RotateTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3352,7 +5344,7 @@ func (x *RotateTokenRequest) String() string {
 func (*RotateTokenRequest) ProtoMessage() {}
 
 func (x *RotateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3365,7 +5357,7 @@ func (x *RotateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateTokenRequest.ProtoReflect.Descriptor instead.
 func (*RotateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{52}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *RotateTokenRequest) GetId() string {
@@ -3394,7 +5386,7 @@ type RotateTokenResponse struct {
 
 func (x *RotateTokenResponse) Reset() {
 	*x = RotateTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3406,7 +5398,7 @@ func (x *RotateTokenResponse) String() string {
 func (*RotateTokenResponse) ProtoMessage() {}
 
 func (x *RotateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3419,7 +5411,7 @@ func (x *RotateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateTokenResponse.ProtoReflect.Descriptor instead.
 func (*RotateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{53}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *RotateTokenResponse) GetToken() *Token {
@@ -3446,7 +5438,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3458,7 +5450,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3471,7 +5463,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{54}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -3489,7 +5481,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3501,7 +5493,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3514,7 +5506,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{55}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{83}
 }
 
 type BackupRequest struct {
@@ -3525,7 +5517,7 @@ type BackupRequest struct {
 
 func (x *BackupRequest) Reset() {
 	*x = BackupRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3537,7 +5529,7 @@ func (x *BackupRequest) String() string {
 func (*BackupRequest) ProtoMessage() {}
 
 func (x *BackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3550,7 +5542,7 @@ func (x *BackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupRequest.ProtoReflect.Descriptor instead.
 func (*BackupRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{56}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{84}
 }
 
 type BackupResponse struct {
@@ -3565,7 +5557,7 @@ type BackupResponse struct {
 
 func (x *BackupResponse) Reset() {
 	*x = BackupResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3577,7 +5569,7 @@ func (x *BackupResponse) String() string {
 func (*BackupResponse) ProtoMessage() {}
 
 func (x *BackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3590,7 +5582,7 @@ func (x *BackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupResponse.ProtoReflect.Descriptor instead.
 func (*BackupResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{57}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *BackupResponse) GetData() []byte {
@@ -3673,14 +5665,23 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"q\n" +
 	"\x14PeekMessagesResponse\x121\n" +
 	"\bmessages\x18\x01 \x03(\v2\x15.bbq.v1.PeekedMessageR\bmessages\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x8f\x02\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xfb\x02\n" +
 	"\rPeekedMessage\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12*\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x14.bbq.v1.MessageStateR\x05state\x12\x18\n" +
 	"\aattempt\x18\x03 \x01(\rR\aattempt\x12=\n" +
 	"\fpublished_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\vpublishedAt\x12)\n" +
 	"\amessage\x18\x05 \x01(\v2\x0f.bbq.v1.MessageR\amessage\x122\n" +
-	"\flast_failure\x18\x06 \x01(\v2\x0f.bbq.v1.FailureR\vlastFailure\"\x91\x01\n" +
+	"\flast_failure\x18\x06 \x01(\v2\x0f.bbq.v1.FailureR\vlastFailure\x123\n" +
+	"\vdead_letter\x18\a \x01(\v2\x12.bbq.v1.DeadLetterR\n" +
+	"deadLetter\x125\n" +
+	"\bready_at\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\areadyAt\"\x8c\x01\n" +
+	"\n" +
+	"DeadLetter\x12!\n" +
+	"\fsource_queue\x18\x01 \x01(\tR\vsourceQueue\x12'\n" +
+	"\x0fsource_sequence\x18\x02 \x01(\x04R\x0esourceSequence\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x1a\n" +
+	"\battempts\x18\x04 \x01(\rR\battempts\"\x91\x01\n" +
 	"\aFailure\x12\x14\n" +
 	"\x05error\x18\x01 \x01(\tR\x05error\x12#\n" +
 	"\rconsumer_name\x18\x02 \x01(\tR\fconsumerName\x12\x12\n" +
@@ -3704,10 +5705,84 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
 	"expires_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1f\n" +
 	"\vvia_receive\x18\b \x01(\bR\n" +
-	"viaReceive\"J\n" +
+	"viaReceive\"h\n" +
+	"\x14ListConsumersRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1b\n" +
+	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"o\n" +
+	"\x15ListConsumersResponse\x12.\n" +
+	"\tconsumers\x18\x01 \x03(\v2\x10.bbq.v1.ConsumerR\tconsumers\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xd4\x02\n" +
+	"\bConsumer\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12#\n" +
+	"\rconsumer_name\x18\x02 \x01(\tR\fconsumerName\x12\x12\n" +
+	"\x04peer\x18\x03 \x01(\tR\x04peer\x12\x1c\n" +
+	"\ttransport\x18\x04 \x01(\tR\ttransport\x12=\n" +
+	"\fconnected_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\vconnectedAt\x12\x1f\n" +
+	"\vvia_receive\x18\x06 \x01(\bR\n" +
+	"viaReceive\x12\"\n" +
+	"\rmax_in_flight\x18\a \x01(\rR\vmaxInFlight\x12\x16\n" +
+	"\x06leased\x18\b \x01(\rR\x06leased\x12!\n" +
+	"\fleased_bytes\x18\t \x01(\x04R\vleasedBytes\x12\x1c\n" +
+	"\tsequences\x18\n" +
+	" \x03(\x04R\tsequences\"B\n" +
+	"\rFailureFilter\x12\x19\n" +
+	"\bgroup_id\x18\x01 \x01(\tR\agroupId\x12\x16\n" +
+	"\x06search\x18\x02 \x01(\tR\x06search\"y\n" +
+	"\x13ListFailuresRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12-\n" +
+	"\x06filter\x18\x02 \x01(\v2\x15.bbq.v1.FailureFilterR\x06filter\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"\x98\x01\n" +
+	"\x14ListFailuresResponse\x12,\n" +
+	"\x06groups\x18\x01 \x03(\v2\x14.bbq.v1.FailureGroupR\x06groups\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12*\n" +
+	"\x11dead_letter_queue\x18\x03 \x01(\tR\x0fdeadLetterQueue\"\x9b\x01\n" +
+	"\fFailureGroup\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
+	"\asummary\x18\x02 \x01(\tR\asummary\x12\x1a\n" +
+	"\bretrying\x18\x03 \x01(\x04R\bretrying\x12\x12\n" +
+	"\x04dead\x18\x04 \x01(\x04R\x04dead\x121\n" +
+	"\bexamples\x18\x05 \x03(\v2\x15.bbq.v1.FailedMessageR\bexamples\"\xf4\x01\n" +
+	"\rFailedMessage\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
+	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x12\n" +
+	"\x04dead\x18\x03 \x01(\bR\x04dead\x12\x1a\n" +
+	"\battempts\x18\x04 \x01(\rR\battempts\x12)\n" +
+	"\afailure\x18\x05 \x01(\v2\x0f.bbq.v1.FailureR\afailure\x125\n" +
+	"\bretry_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\aretryAt\x12\x1f\n" +
+	"\vbody_prefix\x18\a \x01(\fR\n" +
+	"bodyPrefix\"z\n" +
+	"\x14RetryFailuresRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12-\n" +
+	"\x06filter\x18\x02 \x01(\v2\x15.bbq.v1.FailureFilterR\x06filter\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"w\n" +
+	"\x15RetryFailuresResponse\x12\x1a\n" +
+	"\bpromoted\x18\x01 \x01(\x04R\bpromoted\x12\x1a\n" +
+	"\bredriven\x18\x02 \x01(\x04R\bredriven\x12&\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"{\n" +
+	"\x15DeleteFailuresRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12-\n" +
+	"\x06filter\x18\x02 \x01(\v2\x15.bbq.v1.FailureFilterR\x06filter\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"Z\n" +
+	"\x16DeleteFailuresResponse\x12\x18\n" +
+	"\adeleted\x18\x01 \x01(\x04R\adeleted\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x90\x02\n" +
 	"\x16ExplainDeliveryRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
-	"\bsequence\x18\x02 \x01(\x04R\bsequence\"\x91\x01\n" +
+	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x14\n" +
+	"\x05topic\x18\x03 \x01(\tR\x05topic\x12\x1f\n" +
+	"\vrouting_key\x18\x04 \x01(\tR\n" +
+	"routingKey\x12N\n" +
+	"\n" +
+	"attributes\x18\x05 \x03(\v2..bbq.v1.ExplainDeliveryRequest.AttributesEntryR\n" +
+	"attributes\x1a=\n" +
+	"\x0fAttributesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x91\x01\n" +
 	"\x17ExplainDeliveryResponse\x12<\n" +
 	"\x0eblocked_reason\x18\x01 \x01(\x0e2\x15.bbq.v1.BlockedReasonR\rblockedReason\x12 \n" +
 	"\vexplanation\x18\x02 \x01(\tR\vexplanation\x12\x16\n" +
@@ -3783,7 +5858,71 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x14DeleteBindingRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12)\n" +
 	"\abinding\x18\x02 \x01(\v2\x0f.bbq.v1.BindingR\abinding\"\x17\n" +
-	"\x15DeleteBindingResponse\"x\n" +
+	"\x15DeleteBindingResponse\"\x84\x02\n" +
+	"\fScheduleSpec\x12\x12\n" +
+	"\x04cron\x18\x01 \x01(\tR\x04cron\x12\x1b\n" +
+	"\ttime_zone\x18\x02 \x01(\tR\btimeZone\x12\x14\n" +
+	"\x05queue\x18\x03 \x01(\tR\x05queue\x12)\n" +
+	"\amessage\x18\x04 \x01(\v2\x0f.bbq.v1.MessageR\amessage\x12,\n" +
+	"\x06missed\x18\x05 \x01(\x0e2\x14.bbq.v1.MissedPolicyR\x06missed\x12<\n" +
+	"\fmissed_after\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\vmissedAfter\x12\x16\n" +
+	"\x06paused\x18\a \x01(\bR\x06paused\"\xb2\x03\n" +
+	"\bSchedule\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12(\n" +
+	"\x04spec\x18\x02 \x01(\v2\x14.bbq.v1.ScheduleSpecR\x04spec\x129\n" +
+	"\n" +
+	"created_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\x127\n" +
+	"\tnext_runs\x18\x04 \x03(\v2\x1a.google.protobuf.TimestampR\bnextRuns\x12&\n" +
+	"\x0fnext_runs_local\x18\x05 \x03(\tR\rnextRunsLocal\x12>\n" +
+	"\rlast_fired_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\vlastFiredAt\x12\x14\n" +
+	"\x05fired\x18\a \x01(\x04R\x05fired\x12\x18\n" +
+	"\askipped\x18\b \x01(\x04R\askipped\x12B\n" +
+	"\x0flast_skipped_at\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\rlastSkippedAt\x12\x18\n" +
+	"\aproblem\x18\n" +
+	" \x01(\tR\aproblem\"z\n" +
+	"\x15CreateScheduleRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12(\n" +
+	"\x04spec\x18\x02 \x01(\v2\x14.bbq.v1.ScheduleSpecR\x04spec\x12#\n" +
+	"\rvalidate_only\x18\x03 \x01(\bR\fvalidateOnly\"F\n" +
+	"\x16CreateScheduleResponse\x12,\n" +
+	"\bschedule\x18\x01 \x01(\v2\x10.bbq.v1.ScheduleR\bschedule\"(\n" +
+	"\x12GetScheduleRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\"C\n" +
+	"\x13GetScheduleResponse\x12,\n" +
+	"\bschedule\x18\x01 \x01(\v2\x10.bbq.v1.ScheduleR\bschedule\"h\n" +
+	"\x14ListSchedulesRequest\x12\x1b\n" +
+	"\tpage_size\x18\x01 \x01(\rR\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x02 \x01(\tR\tpageToken\x12\x14\n" +
+	"\x05queue\x18\x03 \x01(\tR\x05queue\"o\n" +
+	"\x15ListSchedulesResponse\x12.\n" +
+	"\tschedules\x18\x01 \x03(\v2\x10.bbq.v1.ScheduleR\tschedules\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xb7\x01\n" +
+	"\x15UpdateScheduleRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12(\n" +
+	"\x04spec\x18\x02 \x01(\v2\x14.bbq.v1.ScheduleSpecR\x04spec\x12;\n" +
+	"\vupdate_mask\x18\x03 \x01(\v2\x1a.google.protobuf.FieldMaskR\n" +
+	"updateMask\x12#\n" +
+	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"F\n" +
+	"\x16UpdateScheduleResponse\x12,\n" +
+	"\bschedule\x18\x01 \x01(\v2\x10.bbq.v1.ScheduleR\bschedule\"+\n" +
+	"\x15DeleteScheduleRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\"\x18\n" +
+	"\x16DeleteScheduleResponse\".\n" +
+	"\x16GetStatsHistoryRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\"\xa5\x01\n" +
+	"\x17GetStatsHistoryResponse\x123\n" +
+	"\tintervals\x18\x01 \x03(\v2\x15.bbq.v1.StatsIntervalR\tintervals\x125\n" +
+	"\binterval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\binterval\x12\x1e\n" +
+	"\n" +
+	"incomplete\x18\x03 \x01(\bR\n" +
+	"incomplete\"\xa3\x01\n" +
+	"\rStatsInterval\x120\n" +
+	"\x05start\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x05start\x12\x1c\n" +
+	"\tpublished\x18\x02 \x01(\x04R\tpublished\x12\x14\n" +
+	"\x05acked\x18\x03 \x01(\x04R\x05acked\x12\x16\n" +
+	"\x06failed\x18\x04 \x01(\x04R\x06failed\x12\x14\n" +
+	"\x05depth\x18\x05 \x01(\x04R\x05depth\"x\n" +
 	"\x11WatchStatsRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x125\n" +
 	"\binterval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\binterval\x12\x16\n" +
@@ -3851,7 +5990,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x15MESSAGE_STATE_DELAYED\x10\x02\x12\x18\n" +
 	"\x14MESSAGE_STATE_LEASED\x10\x03\x12\x19\n" +
 	"\x15MESSAGE_STATE_BLOCKED\x10\x04\x12\x16\n" +
-	"\x12MESSAGE_STATE_DEAD\x10\x05*\xba\x02\n" +
+	"\x12MESSAGE_STATE_DEAD\x10\x05*\xab\x04\n" +
 	"\rBlockedReason\x12\x1e\n" +
 	"\x1aBLOCKED_REASON_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14BLOCKED_REASON_EMPTY\x10\x01\x12\x17\n" +
@@ -3864,14 +6003,26 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x14BLOCKED_REASON_ORDER\x10\b\x12\x17\n" +
 	"\x13BLOCKED_REASON_DEAD\x10\t\x12\x18\n" +
 	"\x14BLOCKED_REASON_LIMIT\x10\n" +
-	"*\x85\x01\n" +
+	"\x12\x1d\n" +
+	"\x19BLOCKED_REASON_RATE_LIMIT\x10\v\x12\x1c\n" +
+	"\x18BLOCKED_REASON_KEY_LIMIT\x10\f\x12\x1f\n" +
+	"\x1bBLOCKED_REASON_CIRCUIT_OPEN\x10\r\x12 \n" +
+	"\x1cBLOCKED_REASON_DEAD_LETTERED\x10\x0e\x12\x17\n" +
+	"\x13BLOCKED_REASON_FULL\x10\x0f\x12\x1b\n" +
+	"\x17BLOCKED_REASON_PRIORITY\x10\x10\x12\x1d\n" +
+	"\x19BLOCKED_REASON_UNROUTABLE\x10\x11\x12\x1a\n" +
+	"\x16BLOCKED_REASON_FAILING\x10\x12*b\n" +
+	"\fMissedPolicy\x12\x1d\n" +
+	"\x19MISSED_POLICY_UNSPECIFIED\x10\x00\x12\x1b\n" +
+	"\x17MISSED_POLICY_FIRE_ONCE\x10\x01\x12\x16\n" +
+	"\x12MISSED_POLICY_SKIP\x10\x02*\x85\x01\n" +
 	"\n" +
 	"Permission\x12\x1a\n" +
 	"\x16PERMISSION_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12PERMISSION_PUBLISH\x10\x01\x12\x16\n" +
 	"\x12PERMISSION_CONSUME\x10\x02\x12\x15\n" +
 	"\x11PERMISSION_MANAGE\x10\x03\x12\x14\n" +
-	"\x10PERMISSION_ADMIN\x10\x042\xb0\x0e\n" +
+	"\x10PERMISSION_ADMIN\x10\x042\xe8\x14\n" +
 	"\fAdminService\x12E\n" +
 	"\tGetServer\x12\x18.bbq.v1.GetServerRequest\x1a\x19.bbq.v1.GetServerResponse\"\x03\x90\x02\x01\x12K\n" +
 	"\vCreateQueue\x12\x1a.bbq.v1.CreateQueueRequest\x1a\x1b.bbq.v1.CreateQueueResponse\"\x03\x90\x02\x02\x12B\n" +
@@ -3884,7 +6035,11 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"PurgeQueue\x12\x19.bbq.v1.PurgeQueueRequest\x1a\x1a.bbq.v1.PurgeQueueResponse\x12N\n" +
 	"\fPeekMessages\x12\x1b.bbq.v1.PeekMessagesRequest\x1a\x1c.bbq.v1.PeekMessagesResponse\"\x03\x90\x02\x01\x12H\n" +
 	"\n" +
-	"ListLeases\x12\x19.bbq.v1.ListLeasesRequest\x1a\x1a.bbq.v1.ListLeasesResponse\"\x03\x90\x02\x01\x12W\n" +
+	"ListLeases\x12\x19.bbq.v1.ListLeasesRequest\x1a\x1a.bbq.v1.ListLeasesResponse\"\x03\x90\x02\x01\x12Q\n" +
+	"\rListConsumers\x12\x1c.bbq.v1.ListConsumersRequest\x1a\x1d.bbq.v1.ListConsumersResponse\"\x03\x90\x02\x01\x12N\n" +
+	"\fListFailures\x12\x1b.bbq.v1.ListFailuresRequest\x1a\x1c.bbq.v1.ListFailuresResponse\"\x03\x90\x02\x01\x12L\n" +
+	"\rRetryFailures\x12\x1c.bbq.v1.RetryFailuresRequest\x1a\x1d.bbq.v1.RetryFailuresResponse\x12O\n" +
+	"\x0eDeleteFailures\x12\x1d.bbq.v1.DeleteFailuresRequest\x1a\x1e.bbq.v1.DeleteFailuresResponse\x12W\n" +
 	"\x0fExplainDelivery\x12\x1e.bbq.v1.ExplainDeliveryRequest\x1a\x1f.bbq.v1.ExplainDeliveryResponse\"\x03\x90\x02\x01\x12T\n" +
 	"\x0eDeleteMessages\x12\x1d.bbq.v1.DeleteMessagesRequest\x1a\x1e.bbq.v1.DeleteMessagesResponse\"\x03\x90\x02\x02\x12W\n" +
 	"\x0fPromoteMessages\x12\x1e.bbq.v1.PromoteMessagesRequest\x1a\x1f.bbq.v1.PromoteMessagesResponse\"\x03\x90\x02\x02\x12T\n" +
@@ -3894,7 +6049,13 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"ListTopics\x12\x19.bbq.v1.ListTopicsRequest\x1a\x1a.bbq.v1.ListTopicsResponse\"\x03\x90\x02\x01\x12F\n" +
 	"\vDeleteTopic\x12\x1a.bbq.v1.DeleteTopicRequest\x1a\x1b.bbq.v1.DeleteTopicResponse\x12Q\n" +
 	"\rCreateBinding\x12\x1c.bbq.v1.CreateBindingRequest\x1a\x1d.bbq.v1.CreateBindingResponse\"\x03\x90\x02\x02\x12L\n" +
-	"\rDeleteBinding\x12\x1c.bbq.v1.DeleteBindingRequest\x1a\x1d.bbq.v1.DeleteBindingResponse\x12J\n" +
+	"\rDeleteBinding\x12\x1c.bbq.v1.DeleteBindingRequest\x1a\x1d.bbq.v1.DeleteBindingResponse\x12T\n" +
+	"\x0eCreateSchedule\x12\x1d.bbq.v1.CreateScheduleRequest\x1a\x1e.bbq.v1.CreateScheduleResponse\"\x03\x90\x02\x02\x12K\n" +
+	"\vGetSchedule\x12\x1a.bbq.v1.GetScheduleRequest\x1a\x1b.bbq.v1.GetScheduleResponse\"\x03\x90\x02\x01\x12Q\n" +
+	"\rListSchedules\x12\x1c.bbq.v1.ListSchedulesRequest\x1a\x1d.bbq.v1.ListSchedulesResponse\"\x03\x90\x02\x01\x12T\n" +
+	"\x0eUpdateSchedule\x12\x1d.bbq.v1.UpdateScheduleRequest\x1a\x1e.bbq.v1.UpdateScheduleResponse\"\x03\x90\x02\x02\x12O\n" +
+	"\x0eDeleteSchedule\x12\x1d.bbq.v1.DeleteScheduleRequest\x1a\x1e.bbq.v1.DeleteScheduleResponse\x12W\n" +
+	"\x0fGetStatsHistory\x12\x1e.bbq.v1.GetStatsHistoryRequest\x1a\x1f.bbq.v1.GetStatsHistoryResponse\"\x03\x90\x02\x01\x12J\n" +
 	"\n" +
 	"WatchStats\x12\x19.bbq.v1.WatchStatsRequest\x1a\x1a.bbq.v1.WatchStatsResponse\"\x03\x90\x02\x010\x01\x12F\n" +
 	"\vCreateToken\x12\x1a.bbq.v1.CreateTokenRequest\x1a\x1b.bbq.v1.CreateTokenResponse\x12H\n" +
@@ -3917,182 +6078,262 @@ func file_bbq_v1_admin_service_proto_rawDescGZIP() []byte {
 	return file_bbq_v1_admin_service_proto_rawDescData
 }
 
-var file_bbq_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
+var file_bbq_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
+var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 90)
 var file_bbq_v1_admin_service_proto_goTypes = []any{
 	(MessageState)(0),               // 0: bbq.v1.MessageState
 	(BlockedReason)(0),              // 1: bbq.v1.BlockedReason
-	(Permission)(0),                 // 2: bbq.v1.Permission
-	(*GetServerRequest)(nil),        // 3: bbq.v1.GetServerRequest
-	(*GetServerResponse)(nil),       // 4: bbq.v1.GetServerResponse
-	(*ServerLimits)(nil),            // 5: bbq.v1.ServerLimits
-	(*CreateQueueRequest)(nil),      // 6: bbq.v1.CreateQueueRequest
-	(*CreateQueueResponse)(nil),     // 7: bbq.v1.CreateQueueResponse
-	(*GetQueueRequest)(nil),         // 8: bbq.v1.GetQueueRequest
-	(*GetQueueResponse)(nil),        // 9: bbq.v1.GetQueueResponse
-	(*ListQueuesRequest)(nil),       // 10: bbq.v1.ListQueuesRequest
-	(*ListQueuesResponse)(nil),      // 11: bbq.v1.ListQueuesResponse
-	(*UpdateQueueRequest)(nil),      // 12: bbq.v1.UpdateQueueRequest
-	(*UpdateQueueResponse)(nil),     // 13: bbq.v1.UpdateQueueResponse
-	(*DeleteQueueRequest)(nil),      // 14: bbq.v1.DeleteQueueRequest
-	(*DeleteQueueResponse)(nil),     // 15: bbq.v1.DeleteQueueResponse
-	(*PurgeQueueRequest)(nil),       // 16: bbq.v1.PurgeQueueRequest
-	(*PurgeQueueResponse)(nil),      // 17: bbq.v1.PurgeQueueResponse
-	(*PeekMessagesRequest)(nil),     // 18: bbq.v1.PeekMessagesRequest
-	(*PeekMessagesResponse)(nil),    // 19: bbq.v1.PeekMessagesResponse
-	(*PeekedMessage)(nil),           // 20: bbq.v1.PeekedMessage
-	(*Failure)(nil),                 // 21: bbq.v1.Failure
-	(*ListLeasesRequest)(nil),       // 22: bbq.v1.ListLeasesRequest
-	(*ListLeasesResponse)(nil),      // 23: bbq.v1.ListLeasesResponse
-	(*Lease)(nil),                   // 24: bbq.v1.Lease
-	(*ExplainDeliveryRequest)(nil),  // 25: bbq.v1.ExplainDeliveryRequest
-	(*ExplainDeliveryResponse)(nil), // 26: bbq.v1.ExplainDeliveryResponse
-	(*MessageFilter)(nil),           // 27: bbq.v1.MessageFilter
-	(*DeleteMessagesRequest)(nil),   // 28: bbq.v1.DeleteMessagesRequest
-	(*DeleteMessagesResponse)(nil),  // 29: bbq.v1.DeleteMessagesResponse
-	(*PromoteMessagesRequest)(nil),  // 30: bbq.v1.PromoteMessagesRequest
-	(*PromoteMessagesResponse)(nil), // 31: bbq.v1.PromoteMessagesResponse
-	(*RedriveMessagesRequest)(nil),  // 32: bbq.v1.RedriveMessagesRequest
-	(*RedriveMessagesResponse)(nil), // 33: bbq.v1.RedriveMessagesResponse
-	(*Topic)(nil),                   // 34: bbq.v1.Topic
-	(*Binding)(nil),                 // 35: bbq.v1.Binding
-	(*CreateTopicRequest)(nil),      // 36: bbq.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),     // 37: bbq.v1.CreateTopicResponse
-	(*ListTopicsRequest)(nil),       // 38: bbq.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),      // 39: bbq.v1.ListTopicsResponse
-	(*DeleteTopicRequest)(nil),      // 40: bbq.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),     // 41: bbq.v1.DeleteTopicResponse
-	(*CreateBindingRequest)(nil),    // 42: bbq.v1.CreateBindingRequest
-	(*CreateBindingResponse)(nil),   // 43: bbq.v1.CreateBindingResponse
-	(*DeleteBindingRequest)(nil),    // 44: bbq.v1.DeleteBindingRequest
-	(*DeleteBindingResponse)(nil),   // 45: bbq.v1.DeleteBindingResponse
-	(*WatchStatsRequest)(nil),       // 46: bbq.v1.WatchStatsRequest
-	(*WatchStatsResponse)(nil),      // 47: bbq.v1.WatchStatsResponse
-	(*QueueReport)(nil),             // 48: bbq.v1.QueueReport
-	(*Grant)(nil),                   // 49: bbq.v1.Grant
-	(*Token)(nil),                   // 50: bbq.v1.Token
-	(*CreateTokenRequest)(nil),      // 51: bbq.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 52: bbq.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),       // 53: bbq.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 54: bbq.v1.ListTokensResponse
-	(*RotateTokenRequest)(nil),      // 55: bbq.v1.RotateTokenRequest
-	(*RotateTokenResponse)(nil),     // 56: bbq.v1.RotateTokenResponse
-	(*RevokeTokenRequest)(nil),      // 57: bbq.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 58: bbq.v1.RevokeTokenResponse
-	(*BackupRequest)(nil),           // 59: bbq.v1.BackupRequest
-	(*BackupResponse)(nil),          // 60: bbq.v1.BackupResponse
-	nil,                             // 61: bbq.v1.PeekMessagesRequest.AttributesEntry
-	nil,                             // 62: bbq.v1.MessageFilter.AttributesEntry
-	nil,                             // 63: bbq.v1.Binding.AttributesEntry
-	(*QueueSettings)(nil),           // 64: bbq.v1.QueueSettings
-	(*Queue)(nil),                   // 65: bbq.v1.Queue
-	(*fieldmaskpb.FieldMask)(nil),   // 66: google.protobuf.FieldMask
-	(*timestamppb.Timestamp)(nil),   // 67: google.protobuf.Timestamp
-	(*Message)(nil),                 // 68: bbq.v1.Message
-	(*durationpb.Duration)(nil),     // 69: google.protobuf.Duration
-	(*QueueStats)(nil),              // 70: bbq.v1.QueueStats
+	(MissedPolicy)(0),               // 2: bbq.v1.MissedPolicy
+	(Permission)(0),                 // 3: bbq.v1.Permission
+	(*GetServerRequest)(nil),        // 4: bbq.v1.GetServerRequest
+	(*GetServerResponse)(nil),       // 5: bbq.v1.GetServerResponse
+	(*ServerLimits)(nil),            // 6: bbq.v1.ServerLimits
+	(*CreateQueueRequest)(nil),      // 7: bbq.v1.CreateQueueRequest
+	(*CreateQueueResponse)(nil),     // 8: bbq.v1.CreateQueueResponse
+	(*GetQueueRequest)(nil),         // 9: bbq.v1.GetQueueRequest
+	(*GetQueueResponse)(nil),        // 10: bbq.v1.GetQueueResponse
+	(*ListQueuesRequest)(nil),       // 11: bbq.v1.ListQueuesRequest
+	(*ListQueuesResponse)(nil),      // 12: bbq.v1.ListQueuesResponse
+	(*UpdateQueueRequest)(nil),      // 13: bbq.v1.UpdateQueueRequest
+	(*UpdateQueueResponse)(nil),     // 14: bbq.v1.UpdateQueueResponse
+	(*DeleteQueueRequest)(nil),      // 15: bbq.v1.DeleteQueueRequest
+	(*DeleteQueueResponse)(nil),     // 16: bbq.v1.DeleteQueueResponse
+	(*PurgeQueueRequest)(nil),       // 17: bbq.v1.PurgeQueueRequest
+	(*PurgeQueueResponse)(nil),      // 18: bbq.v1.PurgeQueueResponse
+	(*PeekMessagesRequest)(nil),     // 19: bbq.v1.PeekMessagesRequest
+	(*PeekMessagesResponse)(nil),    // 20: bbq.v1.PeekMessagesResponse
+	(*PeekedMessage)(nil),           // 21: bbq.v1.PeekedMessage
+	(*DeadLetter)(nil),              // 22: bbq.v1.DeadLetter
+	(*Failure)(nil),                 // 23: bbq.v1.Failure
+	(*ListLeasesRequest)(nil),       // 24: bbq.v1.ListLeasesRequest
+	(*ListLeasesResponse)(nil),      // 25: bbq.v1.ListLeasesResponse
+	(*Lease)(nil),                   // 26: bbq.v1.Lease
+	(*ListConsumersRequest)(nil),    // 27: bbq.v1.ListConsumersRequest
+	(*ListConsumersResponse)(nil),   // 28: bbq.v1.ListConsumersResponse
+	(*Consumer)(nil),                // 29: bbq.v1.Consumer
+	(*FailureFilter)(nil),           // 30: bbq.v1.FailureFilter
+	(*ListFailuresRequest)(nil),     // 31: bbq.v1.ListFailuresRequest
+	(*ListFailuresResponse)(nil),    // 32: bbq.v1.ListFailuresResponse
+	(*FailureGroup)(nil),            // 33: bbq.v1.FailureGroup
+	(*FailedMessage)(nil),           // 34: bbq.v1.FailedMessage
+	(*RetryFailuresRequest)(nil),    // 35: bbq.v1.RetryFailuresRequest
+	(*RetryFailuresResponse)(nil),   // 36: bbq.v1.RetryFailuresResponse
+	(*DeleteFailuresRequest)(nil),   // 37: bbq.v1.DeleteFailuresRequest
+	(*DeleteFailuresResponse)(nil),  // 38: bbq.v1.DeleteFailuresResponse
+	(*ExplainDeliveryRequest)(nil),  // 39: bbq.v1.ExplainDeliveryRequest
+	(*ExplainDeliveryResponse)(nil), // 40: bbq.v1.ExplainDeliveryResponse
+	(*MessageFilter)(nil),           // 41: bbq.v1.MessageFilter
+	(*DeleteMessagesRequest)(nil),   // 42: bbq.v1.DeleteMessagesRequest
+	(*DeleteMessagesResponse)(nil),  // 43: bbq.v1.DeleteMessagesResponse
+	(*PromoteMessagesRequest)(nil),  // 44: bbq.v1.PromoteMessagesRequest
+	(*PromoteMessagesResponse)(nil), // 45: bbq.v1.PromoteMessagesResponse
+	(*RedriveMessagesRequest)(nil),  // 46: bbq.v1.RedriveMessagesRequest
+	(*RedriveMessagesResponse)(nil), // 47: bbq.v1.RedriveMessagesResponse
+	(*Topic)(nil),                   // 48: bbq.v1.Topic
+	(*Binding)(nil),                 // 49: bbq.v1.Binding
+	(*CreateTopicRequest)(nil),      // 50: bbq.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),     // 51: bbq.v1.CreateTopicResponse
+	(*ListTopicsRequest)(nil),       // 52: bbq.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),      // 53: bbq.v1.ListTopicsResponse
+	(*DeleteTopicRequest)(nil),      // 54: bbq.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),     // 55: bbq.v1.DeleteTopicResponse
+	(*CreateBindingRequest)(nil),    // 56: bbq.v1.CreateBindingRequest
+	(*CreateBindingResponse)(nil),   // 57: bbq.v1.CreateBindingResponse
+	(*DeleteBindingRequest)(nil),    // 58: bbq.v1.DeleteBindingRequest
+	(*DeleteBindingResponse)(nil),   // 59: bbq.v1.DeleteBindingResponse
+	(*ScheduleSpec)(nil),            // 60: bbq.v1.ScheduleSpec
+	(*Schedule)(nil),                // 61: bbq.v1.Schedule
+	(*CreateScheduleRequest)(nil),   // 62: bbq.v1.CreateScheduleRequest
+	(*CreateScheduleResponse)(nil),  // 63: bbq.v1.CreateScheduleResponse
+	(*GetScheduleRequest)(nil),      // 64: bbq.v1.GetScheduleRequest
+	(*GetScheduleResponse)(nil),     // 65: bbq.v1.GetScheduleResponse
+	(*ListSchedulesRequest)(nil),    // 66: bbq.v1.ListSchedulesRequest
+	(*ListSchedulesResponse)(nil),   // 67: bbq.v1.ListSchedulesResponse
+	(*UpdateScheduleRequest)(nil),   // 68: bbq.v1.UpdateScheduleRequest
+	(*UpdateScheduleResponse)(nil),  // 69: bbq.v1.UpdateScheduleResponse
+	(*DeleteScheduleRequest)(nil),   // 70: bbq.v1.DeleteScheduleRequest
+	(*DeleteScheduleResponse)(nil),  // 71: bbq.v1.DeleteScheduleResponse
+	(*GetStatsHistoryRequest)(nil),  // 72: bbq.v1.GetStatsHistoryRequest
+	(*GetStatsHistoryResponse)(nil), // 73: bbq.v1.GetStatsHistoryResponse
+	(*StatsInterval)(nil),           // 74: bbq.v1.StatsInterval
+	(*WatchStatsRequest)(nil),       // 75: bbq.v1.WatchStatsRequest
+	(*WatchStatsResponse)(nil),      // 76: bbq.v1.WatchStatsResponse
+	(*QueueReport)(nil),             // 77: bbq.v1.QueueReport
+	(*Grant)(nil),                   // 78: bbq.v1.Grant
+	(*Token)(nil),                   // 79: bbq.v1.Token
+	(*CreateTokenRequest)(nil),      // 80: bbq.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),     // 81: bbq.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),       // 82: bbq.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 83: bbq.v1.ListTokensResponse
+	(*RotateTokenRequest)(nil),      // 84: bbq.v1.RotateTokenRequest
+	(*RotateTokenResponse)(nil),     // 85: bbq.v1.RotateTokenResponse
+	(*RevokeTokenRequest)(nil),      // 86: bbq.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 87: bbq.v1.RevokeTokenResponse
+	(*BackupRequest)(nil),           // 88: bbq.v1.BackupRequest
+	(*BackupResponse)(nil),          // 89: bbq.v1.BackupResponse
+	nil,                             // 90: bbq.v1.PeekMessagesRequest.AttributesEntry
+	nil,                             // 91: bbq.v1.ExplainDeliveryRequest.AttributesEntry
+	nil,                             // 92: bbq.v1.MessageFilter.AttributesEntry
+	nil,                             // 93: bbq.v1.Binding.AttributesEntry
+	(*QueueSettings)(nil),           // 94: bbq.v1.QueueSettings
+	(*Queue)(nil),                   // 95: bbq.v1.Queue
+	(*fieldmaskpb.FieldMask)(nil),   // 96: google.protobuf.FieldMask
+	(*timestamppb.Timestamp)(nil),   // 97: google.protobuf.Timestamp
+	(*Message)(nil),                 // 98: bbq.v1.Message
+	(*durationpb.Duration)(nil),     // 99: google.protobuf.Duration
+	(*QueueStats)(nil),              // 100: bbq.v1.QueueStats
 }
 var file_bbq_v1_admin_service_proto_depIdxs = []int32{
-	5,  // 0: bbq.v1.GetServerResponse.limits:type_name -> bbq.v1.ServerLimits
-	49, // 1: bbq.v1.GetServerResponse.grants:type_name -> bbq.v1.Grant
-	64, // 2: bbq.v1.CreateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
-	65, // 3: bbq.v1.CreateQueueResponse.queue:type_name -> bbq.v1.Queue
-	65, // 4: bbq.v1.GetQueueResponse.queue:type_name -> bbq.v1.Queue
-	65, // 5: bbq.v1.ListQueuesResponse.queues:type_name -> bbq.v1.Queue
-	64, // 6: bbq.v1.UpdateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
-	66, // 7: bbq.v1.UpdateQueueRequest.update_mask:type_name -> google.protobuf.FieldMask
-	65, // 8: bbq.v1.UpdateQueueResponse.queue:type_name -> bbq.v1.Queue
-	0,  // 9: bbq.v1.PeekMessagesRequest.state:type_name -> bbq.v1.MessageState
-	61, // 10: bbq.v1.PeekMessagesRequest.attributes:type_name -> bbq.v1.PeekMessagesRequest.AttributesEntry
-	20, // 11: bbq.v1.PeekMessagesResponse.messages:type_name -> bbq.v1.PeekedMessage
-	0,  // 12: bbq.v1.PeekedMessage.state:type_name -> bbq.v1.MessageState
-	67, // 13: bbq.v1.PeekedMessage.published_at:type_name -> google.protobuf.Timestamp
-	68, // 14: bbq.v1.PeekedMessage.message:type_name -> bbq.v1.Message
-	21, // 15: bbq.v1.PeekedMessage.last_failure:type_name -> bbq.v1.Failure
-	67, // 16: bbq.v1.Failure.failed_at:type_name -> google.protobuf.Timestamp
-	24, // 17: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
-	67, // 18: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
-	67, // 19: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
-	1,  // 20: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
-	0,  // 21: bbq.v1.MessageFilter.state:type_name -> bbq.v1.MessageState
-	62, // 22: bbq.v1.MessageFilter.attributes:type_name -> bbq.v1.MessageFilter.AttributesEntry
-	27, // 23: bbq.v1.DeleteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
-	27, // 24: bbq.v1.PromoteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
-	35, // 25: bbq.v1.Topic.bindings:type_name -> bbq.v1.Binding
-	67, // 26: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
-	63, // 27: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
-	34, // 28: bbq.v1.CreateTopicResponse.topic:type_name -> bbq.v1.Topic
-	34, // 29: bbq.v1.ListTopicsResponse.topics:type_name -> bbq.v1.Topic
-	35, // 30: bbq.v1.CreateBindingRequest.binding:type_name -> bbq.v1.Binding
-	35, // 31: bbq.v1.DeleteBindingRequest.binding:type_name -> bbq.v1.Binding
-	69, // 32: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
-	67, // 33: bbq.v1.WatchStatsResponse.at:type_name -> google.protobuf.Timestamp
-	48, // 34: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
-	70, // 35: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
-	2,  // 36: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
-	49, // 37: bbq.v1.Token.grants:type_name -> bbq.v1.Grant
-	67, // 38: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
-	67, // 39: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
-	67, // 40: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
-	49, // 41: bbq.v1.CreateTokenRequest.grants:type_name -> bbq.v1.Grant
-	69, // 42: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
-	50, // 43: bbq.v1.CreateTokenResponse.token:type_name -> bbq.v1.Token
-	50, // 44: bbq.v1.ListTokensResponse.tokens:type_name -> bbq.v1.Token
-	69, // 45: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
-	50, // 46: bbq.v1.RotateTokenResponse.token:type_name -> bbq.v1.Token
-	3,  // 47: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
-	6,  // 48: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
-	8,  // 49: bbq.v1.AdminService.GetQueue:input_type -> bbq.v1.GetQueueRequest
-	10, // 50: bbq.v1.AdminService.ListQueues:input_type -> bbq.v1.ListQueuesRequest
-	12, // 51: bbq.v1.AdminService.UpdateQueue:input_type -> bbq.v1.UpdateQueueRequest
-	14, // 52: bbq.v1.AdminService.DeleteQueue:input_type -> bbq.v1.DeleteQueueRequest
-	16, // 53: bbq.v1.AdminService.PurgeQueue:input_type -> bbq.v1.PurgeQueueRequest
-	18, // 54: bbq.v1.AdminService.PeekMessages:input_type -> bbq.v1.PeekMessagesRequest
-	22, // 55: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
-	25, // 56: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
-	28, // 57: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
-	30, // 58: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
-	32, // 59: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
-	36, // 60: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
-	38, // 61: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
-	40, // 62: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
-	42, // 63: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
-	44, // 64: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
-	46, // 65: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
-	51, // 66: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
-	53, // 67: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
-	55, // 68: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
-	57, // 69: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
-	59, // 70: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
-	4,  // 71: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
-	7,  // 72: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
-	9,  // 73: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
-	11, // 74: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
-	13, // 75: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
-	15, // 76: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
-	17, // 77: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
-	19, // 78: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
-	23, // 79: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
-	26, // 80: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
-	29, // 81: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
-	31, // 82: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
-	33, // 83: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
-	37, // 84: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
-	39, // 85: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
-	41, // 86: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
-	43, // 87: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
-	45, // 88: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
-	47, // 89: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
-	52, // 90: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
-	54, // 91: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
-	56, // 92: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
-	58, // 93: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
-	60, // 94: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
-	71, // [71:95] is the sub-list for method output_type
-	47, // [47:71] is the sub-list for method input_type
-	47, // [47:47] is the sub-list for extension type_name
-	47, // [47:47] is the sub-list for extension extendee
-	0,  // [0:47] is the sub-list for field type_name
+	6,   // 0: bbq.v1.GetServerResponse.limits:type_name -> bbq.v1.ServerLimits
+	78,  // 1: bbq.v1.GetServerResponse.grants:type_name -> bbq.v1.Grant
+	94,  // 2: bbq.v1.CreateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
+	95,  // 3: bbq.v1.CreateQueueResponse.queue:type_name -> bbq.v1.Queue
+	95,  // 4: bbq.v1.GetQueueResponse.queue:type_name -> bbq.v1.Queue
+	95,  // 5: bbq.v1.ListQueuesResponse.queues:type_name -> bbq.v1.Queue
+	94,  // 6: bbq.v1.UpdateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
+	96,  // 7: bbq.v1.UpdateQueueRequest.update_mask:type_name -> google.protobuf.FieldMask
+	95,  // 8: bbq.v1.UpdateQueueResponse.queue:type_name -> bbq.v1.Queue
+	0,   // 9: bbq.v1.PeekMessagesRequest.state:type_name -> bbq.v1.MessageState
+	90,  // 10: bbq.v1.PeekMessagesRequest.attributes:type_name -> bbq.v1.PeekMessagesRequest.AttributesEntry
+	21,  // 11: bbq.v1.PeekMessagesResponse.messages:type_name -> bbq.v1.PeekedMessage
+	0,   // 12: bbq.v1.PeekedMessage.state:type_name -> bbq.v1.MessageState
+	97,  // 13: bbq.v1.PeekedMessage.published_at:type_name -> google.protobuf.Timestamp
+	98,  // 14: bbq.v1.PeekedMessage.message:type_name -> bbq.v1.Message
+	23,  // 15: bbq.v1.PeekedMessage.last_failure:type_name -> bbq.v1.Failure
+	22,  // 16: bbq.v1.PeekedMessage.dead_letter:type_name -> bbq.v1.DeadLetter
+	97,  // 17: bbq.v1.PeekedMessage.ready_at:type_name -> google.protobuf.Timestamp
+	97,  // 18: bbq.v1.Failure.failed_at:type_name -> google.protobuf.Timestamp
+	26,  // 19: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
+	97,  // 20: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
+	97,  // 21: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
+	29,  // 22: bbq.v1.ListConsumersResponse.consumers:type_name -> bbq.v1.Consumer
+	97,  // 23: bbq.v1.Consumer.connected_at:type_name -> google.protobuf.Timestamp
+	30,  // 24: bbq.v1.ListFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
+	33,  // 25: bbq.v1.ListFailuresResponse.groups:type_name -> bbq.v1.FailureGroup
+	34,  // 26: bbq.v1.FailureGroup.examples:type_name -> bbq.v1.FailedMessage
+	23,  // 27: bbq.v1.FailedMessage.failure:type_name -> bbq.v1.Failure
+	97,  // 28: bbq.v1.FailedMessage.retry_at:type_name -> google.protobuf.Timestamp
+	30,  // 29: bbq.v1.RetryFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
+	30,  // 30: bbq.v1.DeleteFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
+	91,  // 31: bbq.v1.ExplainDeliveryRequest.attributes:type_name -> bbq.v1.ExplainDeliveryRequest.AttributesEntry
+	1,   // 32: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
+	0,   // 33: bbq.v1.MessageFilter.state:type_name -> bbq.v1.MessageState
+	92,  // 34: bbq.v1.MessageFilter.attributes:type_name -> bbq.v1.MessageFilter.AttributesEntry
+	41,  // 35: bbq.v1.DeleteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
+	41,  // 36: bbq.v1.PromoteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
+	49,  // 37: bbq.v1.Topic.bindings:type_name -> bbq.v1.Binding
+	97,  // 38: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
+	93,  // 39: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
+	48,  // 40: bbq.v1.CreateTopicResponse.topic:type_name -> bbq.v1.Topic
+	48,  // 41: bbq.v1.ListTopicsResponse.topics:type_name -> bbq.v1.Topic
+	49,  // 42: bbq.v1.CreateBindingRequest.binding:type_name -> bbq.v1.Binding
+	49,  // 43: bbq.v1.DeleteBindingRequest.binding:type_name -> bbq.v1.Binding
+	98,  // 44: bbq.v1.ScheduleSpec.message:type_name -> bbq.v1.Message
+	2,   // 45: bbq.v1.ScheduleSpec.missed:type_name -> bbq.v1.MissedPolicy
+	99,  // 46: bbq.v1.ScheduleSpec.missed_after:type_name -> google.protobuf.Duration
+	60,  // 47: bbq.v1.Schedule.spec:type_name -> bbq.v1.ScheduleSpec
+	97,  // 48: bbq.v1.Schedule.created_at:type_name -> google.protobuf.Timestamp
+	97,  // 49: bbq.v1.Schedule.next_runs:type_name -> google.protobuf.Timestamp
+	97,  // 50: bbq.v1.Schedule.last_fired_at:type_name -> google.protobuf.Timestamp
+	97,  // 51: bbq.v1.Schedule.last_skipped_at:type_name -> google.protobuf.Timestamp
+	60,  // 52: bbq.v1.CreateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
+	61,  // 53: bbq.v1.CreateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	61,  // 54: bbq.v1.GetScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	61,  // 55: bbq.v1.ListSchedulesResponse.schedules:type_name -> bbq.v1.Schedule
+	60,  // 56: bbq.v1.UpdateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
+	96,  // 57: bbq.v1.UpdateScheduleRequest.update_mask:type_name -> google.protobuf.FieldMask
+	61,  // 58: bbq.v1.UpdateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	74,  // 59: bbq.v1.GetStatsHistoryResponse.intervals:type_name -> bbq.v1.StatsInterval
+	99,  // 60: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
+	97,  // 61: bbq.v1.StatsInterval.start:type_name -> google.protobuf.Timestamp
+	99,  // 62: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
+	97,  // 63: bbq.v1.WatchStatsResponse.at:type_name -> google.protobuf.Timestamp
+	77,  // 64: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
+	100, // 65: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
+	3,   // 66: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
+	78,  // 67: bbq.v1.Token.grants:type_name -> bbq.v1.Grant
+	97,  // 68: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
+	97,  // 69: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
+	97,  // 70: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
+	78,  // 71: bbq.v1.CreateTokenRequest.grants:type_name -> bbq.v1.Grant
+	99,  // 72: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
+	79,  // 73: bbq.v1.CreateTokenResponse.token:type_name -> bbq.v1.Token
+	79,  // 74: bbq.v1.ListTokensResponse.tokens:type_name -> bbq.v1.Token
+	99,  // 75: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
+	79,  // 76: bbq.v1.RotateTokenResponse.token:type_name -> bbq.v1.Token
+	4,   // 77: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
+	7,   // 78: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
+	9,   // 79: bbq.v1.AdminService.GetQueue:input_type -> bbq.v1.GetQueueRequest
+	11,  // 80: bbq.v1.AdminService.ListQueues:input_type -> bbq.v1.ListQueuesRequest
+	13,  // 81: bbq.v1.AdminService.UpdateQueue:input_type -> bbq.v1.UpdateQueueRequest
+	15,  // 82: bbq.v1.AdminService.DeleteQueue:input_type -> bbq.v1.DeleteQueueRequest
+	17,  // 83: bbq.v1.AdminService.PurgeQueue:input_type -> bbq.v1.PurgeQueueRequest
+	19,  // 84: bbq.v1.AdminService.PeekMessages:input_type -> bbq.v1.PeekMessagesRequest
+	24,  // 85: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
+	27,  // 86: bbq.v1.AdminService.ListConsumers:input_type -> bbq.v1.ListConsumersRequest
+	31,  // 87: bbq.v1.AdminService.ListFailures:input_type -> bbq.v1.ListFailuresRequest
+	35,  // 88: bbq.v1.AdminService.RetryFailures:input_type -> bbq.v1.RetryFailuresRequest
+	37,  // 89: bbq.v1.AdminService.DeleteFailures:input_type -> bbq.v1.DeleteFailuresRequest
+	39,  // 90: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
+	42,  // 91: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
+	44,  // 92: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
+	46,  // 93: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
+	50,  // 94: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
+	52,  // 95: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
+	54,  // 96: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
+	56,  // 97: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
+	58,  // 98: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
+	62,  // 99: bbq.v1.AdminService.CreateSchedule:input_type -> bbq.v1.CreateScheduleRequest
+	64,  // 100: bbq.v1.AdminService.GetSchedule:input_type -> bbq.v1.GetScheduleRequest
+	66,  // 101: bbq.v1.AdminService.ListSchedules:input_type -> bbq.v1.ListSchedulesRequest
+	68,  // 102: bbq.v1.AdminService.UpdateSchedule:input_type -> bbq.v1.UpdateScheduleRequest
+	70,  // 103: bbq.v1.AdminService.DeleteSchedule:input_type -> bbq.v1.DeleteScheduleRequest
+	72,  // 104: bbq.v1.AdminService.GetStatsHistory:input_type -> bbq.v1.GetStatsHistoryRequest
+	75,  // 105: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
+	80,  // 106: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
+	82,  // 107: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
+	84,  // 108: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
+	86,  // 109: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
+	88,  // 110: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
+	5,   // 111: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
+	8,   // 112: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
+	10,  // 113: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
+	12,  // 114: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
+	14,  // 115: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
+	16,  // 116: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
+	18,  // 117: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
+	20,  // 118: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
+	25,  // 119: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
+	28,  // 120: bbq.v1.AdminService.ListConsumers:output_type -> bbq.v1.ListConsumersResponse
+	32,  // 121: bbq.v1.AdminService.ListFailures:output_type -> bbq.v1.ListFailuresResponse
+	36,  // 122: bbq.v1.AdminService.RetryFailures:output_type -> bbq.v1.RetryFailuresResponse
+	38,  // 123: bbq.v1.AdminService.DeleteFailures:output_type -> bbq.v1.DeleteFailuresResponse
+	40,  // 124: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
+	43,  // 125: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
+	45,  // 126: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
+	47,  // 127: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
+	51,  // 128: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
+	53,  // 129: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
+	55,  // 130: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
+	57,  // 131: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
+	59,  // 132: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
+	63,  // 133: bbq.v1.AdminService.CreateSchedule:output_type -> bbq.v1.CreateScheduleResponse
+	65,  // 134: bbq.v1.AdminService.GetSchedule:output_type -> bbq.v1.GetScheduleResponse
+	67,  // 135: bbq.v1.AdminService.ListSchedules:output_type -> bbq.v1.ListSchedulesResponse
+	69,  // 136: bbq.v1.AdminService.UpdateSchedule:output_type -> bbq.v1.UpdateScheduleResponse
+	71,  // 137: bbq.v1.AdminService.DeleteSchedule:output_type -> bbq.v1.DeleteScheduleResponse
+	73,  // 138: bbq.v1.AdminService.GetStatsHistory:output_type -> bbq.v1.GetStatsHistoryResponse
+	76,  // 139: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
+	81,  // 140: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
+	83,  // 141: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
+	85,  // 142: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
+	87,  // 143: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
+	89,  // 144: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
+	111, // [111:145] is the sub-list for method output_type
+	77,  // [77:111] is the sub-list for method input_type
+	77,  // [77:77] is the sub-list for extension type_name
+	77,  // [77:77] is the sub-list for extension extendee
+	0,   // [0:77] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_admin_service_proto_init() }
@@ -4107,8 +6348,8 @@ func file_bbq_v1_admin_service_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_admin_service_proto_rawDesc), len(file_bbq_v1_admin_service_proto_rawDesc)),
-			NumEnums:      3,
-			NumMessages:   61,
+			NumEnums:      4,
+			NumMessages:   90,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

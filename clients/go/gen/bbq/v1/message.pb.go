@@ -119,8 +119,13 @@ type Message struct {
 	// empty disables deduplication. A queue without a window rejects an ID with DEDUPLICATION_DISABLED. The ID
 	// is forgotten if its message is purged, deleted, dropped or discarded, or expires.
 	DeduplicationId string `protobuf:"bytes,7,opt,name=deduplication_id,json=deduplicationId,proto3" json:"deduplication_id,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// In an UNORDERED queue, the keys that have waiting messages take turns, so that one key's backlog does not
+	// delay the others. Typically a tenant or customer ID; see also `QueueSettings.max_in_flight_per_key`. At
+	// most 256 bytes. FIFO and BY_KEY queues reject a key with FAIRNESS_KEY_NOT_SUPPORTED, and ignore it if the
+	// message comes through a topic.
+	FairnessKey   string `protobuf:"bytes,8,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Message) Reset() {
@@ -198,6 +203,13 @@ func (x *Message) GetTimeToLive() *durationpb.Duration {
 func (x *Message) GetDeduplicationId() string {
 	if x != nil {
 		return x.DeduplicationId
+	}
+	return ""
+}
+
+func (x *Message) GetFairnessKey() string {
+	if x != nil {
+		return x.FairnessKey
 	}
 	return ""
 }
@@ -382,7 +394,7 @@ var File_bbq_v1_message_proto protoreflect.FileDescriptor
 
 const file_bbq_v1_message_proto_rawDesc = "" +
 	"\n" +
-	"\x14bbq/v1/message.proto\x12\x06bbq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xf5\x02\n" +
+	"\x14bbq/v1/message.proto\x12\x06bbq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x98\x03\n" +
 	"\aMessage\x12\x12\n" +
 	"\x04body\x18\x01 \x01(\fR\x04body\x12?\n" +
 	"\n" +
@@ -393,7 +405,8 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\x05delay\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\x05delay\x12;\n" +
 	"\ftime_to_live\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\n" +
 	"timeToLive\x12)\n" +
-	"\x10deduplication_id\x18\a \x01(\tR\x0fdeduplicationId\x1a=\n" +
+	"\x10deduplication_id\x18\a \x01(\tR\x0fdeduplicationId\x12!\n" +
+	"\ffairness_key\x18\b \x01(\tR\vfairnessKey\x1a=\n" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xb3\x03\n" +

@@ -241,6 +241,64 @@ func (Overflow) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{3}
 }
 
+// The state of a queue's circuit breaker.
+type CircuitState int32
+
+const (
+	// The queue has no circuit breaker.
+	CircuitState_CIRCUIT_STATE_UNSPECIFIED CircuitState = 0
+	// Messages are delivered as usual.
+	CircuitState_CIRCUIT_STATE_CLOSED CircuitState = 1
+	// Only probes are delivered, and failures use no attempts.
+	CircuitState_CIRCUIT_STATE_OPEN CircuitState = 2
+	// The circuit was open for `max_open`. Messages are delivered as usual, and the breaker does not act again
+	// before one is acked.
+	CircuitState_CIRCUIT_STATE_TIMED_OUT CircuitState = 3
+)
+
+// Enum value maps for CircuitState.
+var (
+	CircuitState_name = map[int32]string{
+		0: "CIRCUIT_STATE_UNSPECIFIED",
+		1: "CIRCUIT_STATE_CLOSED",
+		2: "CIRCUIT_STATE_OPEN",
+		3: "CIRCUIT_STATE_TIMED_OUT",
+	}
+	CircuitState_value = map[string]int32{
+		"CIRCUIT_STATE_UNSPECIFIED": 0,
+		"CIRCUIT_STATE_CLOSED":      1,
+		"CIRCUIT_STATE_OPEN":        2,
+		"CIRCUIT_STATE_TIMED_OUT":   3,
+	}
+)
+
+func (x CircuitState) Enum() *CircuitState {
+	p := new(CircuitState)
+	*p = x
+	return p
+}
+
+func (x CircuitState) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (CircuitState) Descriptor() protoreflect.EnumDescriptor {
+	return file_bbq_v1_queue_proto_enumTypes[4].Descriptor()
+}
+
+func (CircuitState) Type() protoreflect.EnumType {
+	return &file_bbq_v1_queue_proto_enumTypes[4]
+}
+
+func (x CircuitState) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use CircuitState.Descriptor instead.
+func (CircuitState) EnumDescriptor() ([]byte, []int) {
+	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{4}
+}
+
 // Exponential backoff between attempts, applied after a nack, an expired lease or a processing timeout. Each
 // delay is lengthened by up to 50 % (jitter), and stays between `initial` and `max`.
 type RetryBackoff struct {
@@ -307,6 +365,141 @@ func (x *RetryBackoff) GetMax() *durationpb.Duration {
 	return nil
 }
 
+// Limits how fast a queue delivers, across all consumers. Messages wait in the queue and use no attempts.
+// Every delivery counts, including redeliveries.
+type RateLimit struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of deliveries per `period`: 1 to 1,000,000. Required.
+	Messages uint32 `protobuf:"varint,1,opt,name=messages,proto3" json:"messages,omitempty"`
+	// 1 s to 30 days. Default: 1 s.
+	Period *durationpb.Duration `protobuf:"bytes,2,opt,name=period,proto3" json:"period,omitempty"`
+	// The number of messages that can be delivered at once after an idle time: at most 1,000,000. 0 means 1,
+	// which spaces all deliveries evenly.
+	Burst         uint32 `protobuf:"varint,3,opt,name=burst,proto3" json:"burst,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RateLimit) Reset() {
+	*x = RateLimit{}
+	mi := &file_bbq_v1_queue_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RateLimit) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RateLimit) ProtoMessage() {}
+
+func (x *RateLimit) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_queue_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RateLimit.ProtoReflect.Descriptor instead.
+func (*RateLimit) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *RateLimit) GetMessages() uint32 {
+	if x != nil {
+		return x.Messages
+	}
+	return 0
+}
+
+func (x *RateLimit) GetPeriod() *durationpb.Duration {
+	if x != nil {
+		return x.Period
+	}
+	return nil
+}
+
+func (x *RateLimit) GetBurst() uint32 {
+	if x != nil {
+		return x.Burst
+	}
+	return 0
+}
+
+// Protects messages from an outage of whatever their handler depends on. After a run of failures the circuit
+// opens: the queue delivers one message at a time as a probe, and failures use no attempts. The ack of a probe
+// closes the circuit.
+type CircuitBreaker struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of different messages that must fail in a row, without an ack between them: 1 to 10,000.
+	// Required. A failure is a nack, an expired lease or a processing timeout.
+	Failures uint32 `protobuf:"varint,1,opt,name=failures,proto3" json:"failures,omitempty"`
+	// The longest time from one probe to the next: 1 ms to 1 h. Probes start quickly, and slow down to this as
+	// the circuit stays open. Default: 1 s.
+	MaxProbeInterval *durationpb.Duration `protobuf:"bytes,2,opt,name=max_probe_interval,json=maxProbeInterval,proto3" json:"max_probe_interval,omitempty"`
+	// After this long without a successful probe, the messages are taken to be at fault: delivery resumes and
+	// failures count again, until the next ack. 1 s to 30 days. Default: 1 h.
+	MaxOpen       *durationpb.Duration `protobuf:"bytes,3,opt,name=max_open,json=maxOpen,proto3" json:"max_open,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CircuitBreaker) Reset() {
+	*x = CircuitBreaker{}
+	mi := &file_bbq_v1_queue_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CircuitBreaker) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CircuitBreaker) ProtoMessage() {}
+
+func (x *CircuitBreaker) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_queue_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CircuitBreaker.ProtoReflect.Descriptor instead.
+func (*CircuitBreaker) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *CircuitBreaker) GetFailures() uint32 {
+	if x != nil {
+		return x.Failures
+	}
+	return 0
+}
+
+func (x *CircuitBreaker) GetMaxProbeInterval() *durationpb.Duration {
+	if x != nil {
+		return x.MaxProbeInterval
+	}
+	return nil
+}
+
+func (x *CircuitBreaker) GetMaxOpen() *durationpb.Duration {
+	if x != nil {
+		return x.MaxOpen
+	}
+	return nil
+}
+
 // The configuration of a queue. An unset field takes its default.
 type QueueSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -354,13 +547,20 @@ type QueueSettings struct {
 	DiscardDeadLetters bool `protobuf:"varint,18,opt,name=discard_dead_letters,json=discardDeadLetters,proto3" json:"discard_dead_letters,omitempty"`
 	// If true, a message whose time to live has passed becomes a dead letter. By default it is deleted.
 	DeadLetterExpired bool `protobuf:"varint,19,opt,name=dead_letter_expired,json=deadLetterExpired,proto3" json:"dead_letter_expired,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Limits the rate of deliveries. Default: no limit.
+	RateLimit *RateLimit `protobuf:"bytes,20,opt,name=rate_limit,json=rateLimit,proto3" json:"rate_limit,omitempty"`
+	// The maximum number of leased messages with the same `fairness_key`. Only for UNORDERED, AT_LEAST_ONCE
+	// queues. Messages without a key are not limited. 0 means no limit.
+	MaxInFlightPerKey uint32 `protobuf:"varint,21,opt,name=max_in_flight_per_key,json=maxInFlightPerKey,proto3" json:"max_in_flight_per_key,omitempty"`
+	// Not for FIFO or AT_MOST_ONCE queues. Changing it closes the circuit. Default: none.
+	CircuitBreaker *CircuitBreaker `protobuf:"bytes,22,opt,name=circuit_breaker,json=circuitBreaker,proto3" json:"circuit_breaker,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *QueueSettings) Reset() {
 	*x = QueueSettings{}
-	mi := &file_bbq_v1_queue_proto_msgTypes[1]
+	mi := &file_bbq_v1_queue_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -372,7 +572,7 @@ func (x *QueueSettings) String() string {
 func (*QueueSettings) ProtoMessage() {}
 
 func (x *QueueSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_proto_msgTypes[1]
+	mi := &file_bbq_v1_queue_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -385,7 +585,7 @@ func (x *QueueSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueSettings.ProtoReflect.Descriptor instead.
 func (*QueueSettings) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{1}
+	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *QueueSettings) GetOrdering() Ordering {
@@ -521,6 +721,27 @@ func (x *QueueSettings) GetDeadLetterExpired() bool {
 	return false
 }
 
+func (x *QueueSettings) GetRateLimit() *RateLimit {
+	if x != nil {
+		return x.RateLimit
+	}
+	return nil
+}
+
+func (x *QueueSettings) GetMaxInFlightPerKey() uint32 {
+	if x != nil {
+		return x.MaxInFlightPerKey
+	}
+	return 0
+}
+
+func (x *QueueSettings) GetCircuitBreaker() *CircuitBreaker {
+	if x != nil {
+		return x.CircuitBreaker
+	}
+	return nil
+}
+
 // A queue with its settings and statistics.
 type Queue struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -538,7 +759,7 @@ type Queue struct {
 
 func (x *Queue) Reset() {
 	*x = Queue{}
-	mi := &file_bbq_v1_queue_proto_msgTypes[2]
+	mi := &file_bbq_v1_queue_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -550,7 +771,7 @@ func (x *Queue) String() string {
 func (*Queue) ProtoMessage() {}
 
 func (x *Queue) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_proto_msgTypes[2]
+	mi := &file_bbq_v1_queue_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -563,7 +784,7 @@ func (x *Queue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Queue.ProtoReflect.Descriptor instead.
 func (*Queue) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{2}
+	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Queue) GetName() string {
@@ -615,14 +836,20 @@ type QueueStats struct {
 	// full, missing or cannot be created; ExplainDelivery gives the cause and the remedy.
 	Dead uint64 `protobuf:"varint,7,opt,name=dead,proto3" json:"dead,omitempty"`
 	// The number of messages waiting behind an earlier message with the same ordering key, in a BY_KEY queue.
-	Blocked       uint64 `protobuf:"varint,8,opt,name=blocked,proto3" json:"blocked,omitempty"`
+	Blocked uint64 `protobuf:"varint,8,opt,name=blocked,proto3" json:"blocked,omitempty"`
+	// The state of the circuit breaker.
+	CircuitState CircuitState `protobuf:"varint,9,opt,name=circuit_state,json=circuitState,proto3,enum=bbq.v1.CircuitState" json:"circuit_state,omitempty"`
+	// When the circuit opened. Unset unless it is OPEN or TIMED_OUT.
+	CircuitOpenedAt *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=circuit_opened_at,json=circuitOpenedAt,proto3" json:"circuit_opened_at,omitempty"`
+	// The number of fairness keys whose messages are waiting for their turn.
+	WaitingKeys   uint64 `protobuf:"varint,11,opt,name=waiting_keys,json=waitingKeys,proto3" json:"waiting_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *QueueStats) Reset() {
 	*x = QueueStats{}
-	mi := &file_bbq_v1_queue_proto_msgTypes[3]
+	mi := &file_bbq_v1_queue_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -634,7 +861,7 @@ func (x *QueueStats) String() string {
 func (*QueueStats) ProtoMessage() {}
 
 func (x *QueueStats) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_proto_msgTypes[3]
+	mi := &file_bbq_v1_queue_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -647,7 +874,7 @@ func (x *QueueStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueStats.ProtoReflect.Descriptor instead.
 func (*QueueStats) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{3}
+	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *QueueStats) GetReady() uint64 {
@@ -706,6 +933,27 @@ func (x *QueueStats) GetBlocked() uint64 {
 	return 0
 }
 
+func (x *QueueStats) GetCircuitState() CircuitState {
+	if x != nil {
+		return x.CircuitState
+	}
+	return CircuitState_CIRCUIT_STATE_UNSPECIFIED
+}
+
+func (x *QueueStats) GetCircuitOpenedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CircuitOpenedAt
+	}
+	return nil
+}
+
+func (x *QueueStats) GetWaitingKeys() uint64 {
+	if x != nil {
+		return x.WaitingKeys
+	}
+	return 0
+}
+
 var File_bbq_v1_queue_proto protoreflect.FileDescriptor
 
 const file_bbq_v1_queue_proto_rawDesc = "" +
@@ -716,7 +964,15 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\n" +
 	"multiplier\x18\x02 \x01(\x01R\n" +
 	"multiplier\x12+\n" +
-	"\x03max\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x03max\"\xcb\a\n" +
+	"\x03max\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x03max\"p\n" +
+	"\tRateLimit\x12\x1a\n" +
+	"\bmessages\x18\x01 \x01(\rR\bmessages\x121\n" +
+	"\x06period\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x06period\x12\x14\n" +
+	"\x05burst\x18\x03 \x01(\rR\x05burst\"\xab\x01\n" +
+	"\x0eCircuitBreaker\x12\x1a\n" +
+	"\bfailures\x18\x01 \x01(\rR\bfailures\x12G\n" +
+	"\x12max_probe_interval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x10maxProbeInterval\x124\n" +
+	"\bmax_open\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\amaxOpen\"\xf0\b\n" +
 	"\rQueueSettings\x12,\n" +
 	"\bordering\x18\x01 \x01(\x0e2\x10.bbq.v1.OrderingR\bordering\x120\n" +
 	"\bdelivery\x18\x02 \x01(\x0e2\x14.bbq.v1.DeliveryModeR\bdelivery\x122\n" +
@@ -740,14 +996,18 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\x12processing_timeout\x18\x10 \x01(\v2\x19.google.protobuf.DurationR\x11processingTimeout\x12/\n" +
 	"\x05delay\x18\x11 \x01(\v2\x19.google.protobuf.DurationR\x05delay\x120\n" +
 	"\x14discard_dead_letters\x18\x12 \x01(\bR\x12discardDeadLetters\x12.\n" +
-	"\x13dead_letter_expired\x18\x13 \x01(\bR\x11deadLetterExpiredB\x0f\n" +
+	"\x13dead_letter_expired\x18\x13 \x01(\bR\x11deadLetterExpired\x120\n" +
+	"\n" +
+	"rate_limit\x18\x14 \x01(\v2\x11.bbq.v1.RateLimitR\trateLimit\x120\n" +
+	"\x15max_in_flight_per_key\x18\x15 \x01(\rR\x11maxInFlightPerKey\x12?\n" +
+	"\x0fcircuit_breaker\x18\x16 \x01(\v2\x16.bbq.v1.CircuitBreakerR\x0ecircuitBreakerB\x0f\n" +
 	"\r_max_attempts\"\xb3\x01\n" +
 	"\x05Queue\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x121\n" +
 	"\bsettings\x18\x02 \x01(\v2\x15.bbq.v1.QueueSettingsR\bsettings\x129\n" +
 	"\n" +
 	"created_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\x12(\n" +
-	"\x05stats\x18\x04 \x01(\v2\x12.bbq.v1.QueueStatsR\x05stats\"\x82\x02\n" +
+	"\x05stats\x18\x04 \x01(\v2\x12.bbq.v1.QueueStatsR\x05stats\"\xa8\x03\n" +
 	"\n" +
 	"QueueStats\x12\x14\n" +
 	"\x05ready\x18\x01 \x01(\x04R\x05ready\x12\x18\n" +
@@ -757,7 +1017,11 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\tconsumers\x18\x05 \x01(\x04R\tconsumers\x12J\n" +
 	"\x13oldest_published_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\x11oldestPublishedAt\x12\x12\n" +
 	"\x04dead\x18\a \x01(\x04R\x04dead\x12\x18\n" +
-	"\ablocked\x18\b \x01(\x04R\ablocked*d\n" +
+	"\ablocked\x18\b \x01(\x04R\ablocked\x129\n" +
+	"\rcircuit_state\x18\t \x01(\x0e2\x14.bbq.v1.CircuitStateR\fcircuitState\x12F\n" +
+	"\x11circuit_opened_at\x18\n" +
+	" \x01(\v2\x1a.google.protobuf.TimestampR\x0fcircuitOpenedAt\x12!\n" +
+	"\fwaiting_keys\x18\v \x01(\x04R\vwaitingKeys*d\n" +
 	"\bOrdering\x12\x18\n" +
 	"\x14ORDERING_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12ORDERING_UNORDERED\x10\x01\x12\x11\n" +
@@ -775,7 +1039,12 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\bOverflow\x12\x18\n" +
 	"\x14OVERFLOW_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fOVERFLOW_REJECT\x10\x01\x12\x18\n" +
-	"\x14OVERFLOW_DROP_OLDEST\x10\x02B<\n" +
+	"\x14OVERFLOW_DROP_OLDEST\x10\x02*|\n" +
+	"\fCircuitState\x12\x1d\n" +
+	"\x19CIRCUIT_STATE_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14CIRCUIT_STATE_CLOSED\x10\x01\x12\x16\n" +
+	"\x12CIRCUIT_STATE_OPEN\x10\x02\x12\x1b\n" +
+	"\x17CIRCUIT_STATE_TIMED_OUT\x10\x03B<\n" +
 	"\x06bbq.v1B\n" +
 	"QueueProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
 
@@ -791,42 +1060,52 @@ func file_bbq_v1_queue_proto_rawDescGZIP() []byte {
 	return file_bbq_v1_queue_proto_rawDescData
 }
 
-var file_bbq_v1_queue_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_bbq_v1_queue_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_bbq_v1_queue_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
+var file_bbq_v1_queue_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_bbq_v1_queue_proto_goTypes = []any{
 	(Ordering)(0),                 // 0: bbq.v1.Ordering
 	(DeliveryMode)(0),             // 1: bbq.v1.DeliveryMode
 	(Durability)(0),               // 2: bbq.v1.Durability
 	(Overflow)(0),                 // 3: bbq.v1.Overflow
-	(*RetryBackoff)(nil),          // 4: bbq.v1.RetryBackoff
-	(*QueueSettings)(nil),         // 5: bbq.v1.QueueSettings
-	(*Queue)(nil),                 // 6: bbq.v1.Queue
-	(*QueueStats)(nil),            // 7: bbq.v1.QueueStats
-	(*durationpb.Duration)(nil),   // 8: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 9: google.protobuf.Timestamp
+	(CircuitState)(0),             // 4: bbq.v1.CircuitState
+	(*RetryBackoff)(nil),          // 5: bbq.v1.RetryBackoff
+	(*RateLimit)(nil),             // 6: bbq.v1.RateLimit
+	(*CircuitBreaker)(nil),        // 7: bbq.v1.CircuitBreaker
+	(*QueueSettings)(nil),         // 8: bbq.v1.QueueSettings
+	(*Queue)(nil),                 // 9: bbq.v1.Queue
+	(*QueueStats)(nil),            // 10: bbq.v1.QueueStats
+	(*durationpb.Duration)(nil),   // 11: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 12: google.protobuf.Timestamp
 }
 var file_bbq_v1_queue_proto_depIdxs = []int32{
-	8,  // 0: bbq.v1.RetryBackoff.initial:type_name -> google.protobuf.Duration
-	8,  // 1: bbq.v1.RetryBackoff.max:type_name -> google.protobuf.Duration
-	0,  // 2: bbq.v1.QueueSettings.ordering:type_name -> bbq.v1.Ordering
-	1,  // 3: bbq.v1.QueueSettings.delivery:type_name -> bbq.v1.DeliveryMode
-	2,  // 4: bbq.v1.QueueSettings.durability:type_name -> bbq.v1.Durability
-	8,  // 5: bbq.v1.QueueSettings.lease_duration:type_name -> google.protobuf.Duration
-	4,  // 6: bbq.v1.QueueSettings.retry_backoff:type_name -> bbq.v1.RetryBackoff
-	8,  // 7: bbq.v1.QueueSettings.time_to_live:type_name -> google.protobuf.Duration
-	3,  // 8: bbq.v1.QueueSettings.overflow:type_name -> bbq.v1.Overflow
-	8,  // 9: bbq.v1.QueueSettings.deduplication_window:type_name -> google.protobuf.Duration
-	8,  // 10: bbq.v1.QueueSettings.processing_timeout:type_name -> google.protobuf.Duration
-	8,  // 11: bbq.v1.QueueSettings.delay:type_name -> google.protobuf.Duration
-	5,  // 12: bbq.v1.Queue.settings:type_name -> bbq.v1.QueueSettings
-	9,  // 13: bbq.v1.Queue.created_at:type_name -> google.protobuf.Timestamp
-	7,  // 14: bbq.v1.Queue.stats:type_name -> bbq.v1.QueueStats
-	9,  // 15: bbq.v1.QueueStats.oldest_published_at:type_name -> google.protobuf.Timestamp
-	16, // [16:16] is the sub-list for method output_type
-	16, // [16:16] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	11, // 0: bbq.v1.RetryBackoff.initial:type_name -> google.protobuf.Duration
+	11, // 1: bbq.v1.RetryBackoff.max:type_name -> google.protobuf.Duration
+	11, // 2: bbq.v1.RateLimit.period:type_name -> google.protobuf.Duration
+	11, // 3: bbq.v1.CircuitBreaker.max_probe_interval:type_name -> google.protobuf.Duration
+	11, // 4: bbq.v1.CircuitBreaker.max_open:type_name -> google.protobuf.Duration
+	0,  // 5: bbq.v1.QueueSettings.ordering:type_name -> bbq.v1.Ordering
+	1,  // 6: bbq.v1.QueueSettings.delivery:type_name -> bbq.v1.DeliveryMode
+	2,  // 7: bbq.v1.QueueSettings.durability:type_name -> bbq.v1.Durability
+	11, // 8: bbq.v1.QueueSettings.lease_duration:type_name -> google.protobuf.Duration
+	5,  // 9: bbq.v1.QueueSettings.retry_backoff:type_name -> bbq.v1.RetryBackoff
+	11, // 10: bbq.v1.QueueSettings.time_to_live:type_name -> google.protobuf.Duration
+	3,  // 11: bbq.v1.QueueSettings.overflow:type_name -> bbq.v1.Overflow
+	11, // 12: bbq.v1.QueueSettings.deduplication_window:type_name -> google.protobuf.Duration
+	11, // 13: bbq.v1.QueueSettings.processing_timeout:type_name -> google.protobuf.Duration
+	11, // 14: bbq.v1.QueueSettings.delay:type_name -> google.protobuf.Duration
+	6,  // 15: bbq.v1.QueueSettings.rate_limit:type_name -> bbq.v1.RateLimit
+	7,  // 16: bbq.v1.QueueSettings.circuit_breaker:type_name -> bbq.v1.CircuitBreaker
+	8,  // 17: bbq.v1.Queue.settings:type_name -> bbq.v1.QueueSettings
+	12, // 18: bbq.v1.Queue.created_at:type_name -> google.protobuf.Timestamp
+	10, // 19: bbq.v1.Queue.stats:type_name -> bbq.v1.QueueStats
+	12, // 20: bbq.v1.QueueStats.oldest_published_at:type_name -> google.protobuf.Timestamp
+	4,  // 21: bbq.v1.QueueStats.circuit_state:type_name -> bbq.v1.CircuitState
+	12, // 22: bbq.v1.QueueStats.circuit_opened_at:type_name -> google.protobuf.Timestamp
+	23, // [23:23] is the sub-list for method output_type
+	23, // [23:23] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_queue_proto_init() }
@@ -834,14 +1113,14 @@ func file_bbq_v1_queue_proto_init() {
 	if File_bbq_v1_queue_proto != nil {
 		return
 	}
-	file_bbq_v1_queue_proto_msgTypes[1].OneofWrappers = []any{}
+	file_bbq_v1_queue_proto_msgTypes[3].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_queue_proto_rawDesc), len(file_bbq_v1_queue_proto_rawDesc)),
-			NumEnums:      4,
-			NumMessages:   4,
+			NumEnums:      5,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

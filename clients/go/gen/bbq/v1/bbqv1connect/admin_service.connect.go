@@ -55,6 +55,18 @@ const (
 	AdminServicePeekMessagesProcedure = "/bbq.v1.AdminService/PeekMessages"
 	// AdminServiceListLeasesProcedure is the fully-qualified name of the AdminService's ListLeases RPC.
 	AdminServiceListLeasesProcedure = "/bbq.v1.AdminService/ListLeases"
+	// AdminServiceListConsumersProcedure is the fully-qualified name of the AdminService's
+	// ListConsumers RPC.
+	AdminServiceListConsumersProcedure = "/bbq.v1.AdminService/ListConsumers"
+	// AdminServiceListFailuresProcedure is the fully-qualified name of the AdminService's ListFailures
+	// RPC.
+	AdminServiceListFailuresProcedure = "/bbq.v1.AdminService/ListFailures"
+	// AdminServiceRetryFailuresProcedure is the fully-qualified name of the AdminService's
+	// RetryFailures RPC.
+	AdminServiceRetryFailuresProcedure = "/bbq.v1.AdminService/RetryFailures"
+	// AdminServiceDeleteFailuresProcedure is the fully-qualified name of the AdminService's
+	// DeleteFailures RPC.
+	AdminServiceDeleteFailuresProcedure = "/bbq.v1.AdminService/DeleteFailures"
 	// AdminServiceExplainDeliveryProcedure is the fully-qualified name of the AdminService's
 	// ExplainDelivery RPC.
 	AdminServiceExplainDeliveryProcedure = "/bbq.v1.AdminService/ExplainDelivery"
@@ -81,6 +93,24 @@ const (
 	// AdminServiceDeleteBindingProcedure is the fully-qualified name of the AdminService's
 	// DeleteBinding RPC.
 	AdminServiceDeleteBindingProcedure = "/bbq.v1.AdminService/DeleteBinding"
+	// AdminServiceCreateScheduleProcedure is the fully-qualified name of the AdminService's
+	// CreateSchedule RPC.
+	AdminServiceCreateScheduleProcedure = "/bbq.v1.AdminService/CreateSchedule"
+	// AdminServiceGetScheduleProcedure is the fully-qualified name of the AdminService's GetSchedule
+	// RPC.
+	AdminServiceGetScheduleProcedure = "/bbq.v1.AdminService/GetSchedule"
+	// AdminServiceListSchedulesProcedure is the fully-qualified name of the AdminService's
+	// ListSchedules RPC.
+	AdminServiceListSchedulesProcedure = "/bbq.v1.AdminService/ListSchedules"
+	// AdminServiceUpdateScheduleProcedure is the fully-qualified name of the AdminService's
+	// UpdateSchedule RPC.
+	AdminServiceUpdateScheduleProcedure = "/bbq.v1.AdminService/UpdateSchedule"
+	// AdminServiceDeleteScheduleProcedure is the fully-qualified name of the AdminService's
+	// DeleteSchedule RPC.
+	AdminServiceDeleteScheduleProcedure = "/bbq.v1.AdminService/DeleteSchedule"
+	// AdminServiceGetStatsHistoryProcedure is the fully-qualified name of the AdminService's
+	// GetStatsHistory RPC.
+	AdminServiceGetStatsHistoryProcedure = "/bbq.v1.AdminService/GetStatsHistory"
 	// AdminServiceWatchStatsProcedure is the fully-qualified name of the AdminService's WatchStats RPC.
 	AdminServiceWatchStatsProcedure = "/bbq.v1.AdminService/WatchStats"
 	// AdminServiceCreateTokenProcedure is the fully-qualified name of the AdminService's CreateToken
@@ -122,6 +152,16 @@ type AdminServiceClient interface {
 	PeekMessages(context.Context, *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error)
 	// Lists the current leases of a queue and their consumers.
 	ListLeases(context.Context, *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error)
+	// Lists the connected consumers, including idle ones, ordered by queue name.
+	ListConsumers(context.Context, *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error)
+	// Groups a queue's failed messages by error: those that wait for a retry, and its dead letters. Each call
+	// scans up to 50,000 of them.
+	ListFailures(context.Context, *v1.ListFailuresRequest) (*v1.ListFailuresResponse, error)
+	// Retries failed messages now: ends their backoff, or moves them back from the dead-letter queue. Fails
+	// with QUEUE_FULL when the queue is full; the rest stays where it is.
+	RetryFailures(context.Context, *v1.RetryFailuresRequest) (*v1.RetryFailuresResponse, error)
+	// Deletes failed messages from a queue and its dead-letter queue.
+	DeleteFailures(context.Context, *v1.DeleteFailuresRequest) (*v1.DeleteFailuresResponse, error)
 	// Explains why a queue, or one message, is not being delivered, and suggests a remedy.
 	ExplainDelivery(context.Context, *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error)
 	// Deletes messages in any state, by sequence number or filter. A subscriber that holds one of them is
@@ -143,6 +183,20 @@ type AdminServiceClient interface {
 	CreateBinding(context.Context, *v1.CreateBindingRequest) (*v1.CreateBindingResponse, error)
 	// Deletes a binding. Fails with NOT_FOUND (BINDING_NOT_FOUND) unless an identical one exists.
 	DeleteBinding(context.Context, *v1.DeleteBindingRequest) (*v1.DeleteBindingResponse, error)
+	// Creates a schedule. Succeeds if it already exists with the same `spec`, and fails with ALREADY_EXISTS
+	// (SCHEDULE_EXISTS) if that differs. Every call on a schedule needs the MANAGE permission on its queue.
+	CreateSchedule(context.Context, *v1.CreateScheduleRequest) (*v1.CreateScheduleResponse, error)
+	// Returns a schedule. Fails with NOT_FOUND (SCHEDULE_NOT_FOUND).
+	GetSchedule(context.Context, *v1.GetScheduleRequest) (*v1.GetScheduleResponse, error)
+	// Lists the schedules that the caller may manage, ordered by name.
+	ListSchedules(context.Context, *v1.ListSchedulesRequest) (*v1.ListSchedulesResponse, error)
+	// Changes a schedule. If its `cron` or `time_zone` changes, or it is resumed, it continues with its next
+	// time from now.
+	UpdateSchedule(context.Context, *v1.UpdateScheduleRequest) (*v1.UpdateScheduleResponse, error)
+	// Deletes a schedule. The messages that it has published stay.
+	DeleteSchedule(context.Context, *v1.DeleteScheduleRequest) (*v1.DeleteScheduleResponse, error)
+	// Returns the activity of the last hour.
+	GetStatsHistory(context.Context, *v1.GetStatsHistoryRequest) (*v1.GetStatsHistoryResponse, error)
 	// Streams queue statistics and rates at a fixed interval.
 	WatchStats(context.Context, *v1.WatchStatsRequest) (*connect.ServerStreamForClient[v1.WatchStatsResponse], error)
 	// Creates a token. Its secret is returned only by this call.
@@ -232,6 +286,32 @@ func NewAdminServiceClient(httpClient connect.HTTPClient, baseURL string, opts .
 			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
 			connect.WithClientOptions(opts...),
 		),
+		listConsumers: connect.NewClient[v1.ListConsumersRequest, v1.ListConsumersResponse](
+			httpClient,
+			baseURL+AdminServiceListConsumersProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("ListConsumers")),
+			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+			connect.WithClientOptions(opts...),
+		),
+		listFailures: connect.NewClient[v1.ListFailuresRequest, v1.ListFailuresResponse](
+			httpClient,
+			baseURL+AdminServiceListFailuresProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("ListFailures")),
+			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+			connect.WithClientOptions(opts...),
+		),
+		retryFailures: connect.NewClient[v1.RetryFailuresRequest, v1.RetryFailuresResponse](
+			httpClient,
+			baseURL+AdminServiceRetryFailuresProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("RetryFailures")),
+			connect.WithClientOptions(opts...),
+		),
+		deleteFailures: connect.NewClient[v1.DeleteFailuresRequest, v1.DeleteFailuresResponse](
+			httpClient,
+			baseURL+AdminServiceDeleteFailuresProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("DeleteFailures")),
+			connect.WithClientOptions(opts...),
+		),
 		explainDelivery: connect.NewClient[v1.ExplainDeliveryRequest, v1.ExplainDeliveryResponse](
 			httpClient,
 			baseURL+AdminServiceExplainDeliveryProcedure,
@@ -292,6 +372,47 @@ func NewAdminServiceClient(httpClient connect.HTTPClient, baseURL string, opts .
 			connect.WithSchema(adminServiceMethods.ByName("DeleteBinding")),
 			connect.WithClientOptions(opts...),
 		),
+		createSchedule: connect.NewClient[v1.CreateScheduleRequest, v1.CreateScheduleResponse](
+			httpClient,
+			baseURL+AdminServiceCreateScheduleProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("CreateSchedule")),
+			connect.WithIdempotency(connect.IdempotencyIdempotent),
+			connect.WithClientOptions(opts...),
+		),
+		getSchedule: connect.NewClient[v1.GetScheduleRequest, v1.GetScheduleResponse](
+			httpClient,
+			baseURL+AdminServiceGetScheduleProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("GetSchedule")),
+			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+			connect.WithClientOptions(opts...),
+		),
+		listSchedules: connect.NewClient[v1.ListSchedulesRequest, v1.ListSchedulesResponse](
+			httpClient,
+			baseURL+AdminServiceListSchedulesProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("ListSchedules")),
+			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+			connect.WithClientOptions(opts...),
+		),
+		updateSchedule: connect.NewClient[v1.UpdateScheduleRequest, v1.UpdateScheduleResponse](
+			httpClient,
+			baseURL+AdminServiceUpdateScheduleProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("UpdateSchedule")),
+			connect.WithIdempotency(connect.IdempotencyIdempotent),
+			connect.WithClientOptions(opts...),
+		),
+		deleteSchedule: connect.NewClient[v1.DeleteScheduleRequest, v1.DeleteScheduleResponse](
+			httpClient,
+			baseURL+AdminServiceDeleteScheduleProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("DeleteSchedule")),
+			connect.WithClientOptions(opts...),
+		),
+		getStatsHistory: connect.NewClient[v1.GetStatsHistoryRequest, v1.GetStatsHistoryResponse](
+			httpClient,
+			baseURL+AdminServiceGetStatsHistoryProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("GetStatsHistory")),
+			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+			connect.WithClientOptions(opts...),
+		),
 		watchStats: connect.NewClient[v1.WatchStatsRequest, v1.WatchStatsResponse](
 			httpClient,
 			baseURL+AdminServiceWatchStatsProcedure,
@@ -345,6 +466,10 @@ type adminServiceClient struct {
 	purgeQueue      *connect.Client[v1.PurgeQueueRequest, v1.PurgeQueueResponse]
 	peekMessages    *connect.Client[v1.PeekMessagesRequest, v1.PeekMessagesResponse]
 	listLeases      *connect.Client[v1.ListLeasesRequest, v1.ListLeasesResponse]
+	listConsumers   *connect.Client[v1.ListConsumersRequest, v1.ListConsumersResponse]
+	listFailures    *connect.Client[v1.ListFailuresRequest, v1.ListFailuresResponse]
+	retryFailures   *connect.Client[v1.RetryFailuresRequest, v1.RetryFailuresResponse]
+	deleteFailures  *connect.Client[v1.DeleteFailuresRequest, v1.DeleteFailuresResponse]
 	explainDelivery *connect.Client[v1.ExplainDeliveryRequest, v1.ExplainDeliveryResponse]
 	deleteMessages  *connect.Client[v1.DeleteMessagesRequest, v1.DeleteMessagesResponse]
 	promoteMessages *connect.Client[v1.PromoteMessagesRequest, v1.PromoteMessagesResponse]
@@ -354,6 +479,12 @@ type adminServiceClient struct {
 	deleteTopic     *connect.Client[v1.DeleteTopicRequest, v1.DeleteTopicResponse]
 	createBinding   *connect.Client[v1.CreateBindingRequest, v1.CreateBindingResponse]
 	deleteBinding   *connect.Client[v1.DeleteBindingRequest, v1.DeleteBindingResponse]
+	createSchedule  *connect.Client[v1.CreateScheduleRequest, v1.CreateScheduleResponse]
+	getSchedule     *connect.Client[v1.GetScheduleRequest, v1.GetScheduleResponse]
+	listSchedules   *connect.Client[v1.ListSchedulesRequest, v1.ListSchedulesResponse]
+	updateSchedule  *connect.Client[v1.UpdateScheduleRequest, v1.UpdateScheduleResponse]
+	deleteSchedule  *connect.Client[v1.DeleteScheduleRequest, v1.DeleteScheduleResponse]
+	getStatsHistory *connect.Client[v1.GetStatsHistoryRequest, v1.GetStatsHistoryResponse]
 	watchStats      *connect.Client[v1.WatchStatsRequest, v1.WatchStatsResponse]
 	createToken     *connect.Client[v1.CreateTokenRequest, v1.CreateTokenResponse]
 	listTokens      *connect.Client[v1.ListTokensRequest, v1.ListTokensResponse]
@@ -443,6 +574,42 @@ func (c *adminServiceClient) ListLeases(ctx context.Context, req *v1.ListLeasesR
 	return nil, err
 }
 
+// ListConsumers calls bbq.v1.AdminService.ListConsumers.
+func (c *adminServiceClient) ListConsumers(ctx context.Context, req *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error) {
+	response, err := c.listConsumers.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
+// ListFailures calls bbq.v1.AdminService.ListFailures.
+func (c *adminServiceClient) ListFailures(ctx context.Context, req *v1.ListFailuresRequest) (*v1.ListFailuresResponse, error) {
+	response, err := c.listFailures.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
+// RetryFailures calls bbq.v1.AdminService.RetryFailures.
+func (c *adminServiceClient) RetryFailures(ctx context.Context, req *v1.RetryFailuresRequest) (*v1.RetryFailuresResponse, error) {
+	response, err := c.retryFailures.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
+// DeleteFailures calls bbq.v1.AdminService.DeleteFailures.
+func (c *adminServiceClient) DeleteFailures(ctx context.Context, req *v1.DeleteFailuresRequest) (*v1.DeleteFailuresResponse, error) {
+	response, err := c.deleteFailures.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
 // ExplainDelivery calls bbq.v1.AdminService.ExplainDelivery.
 func (c *adminServiceClient) ExplainDelivery(ctx context.Context, req *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error) {
 	response, err := c.explainDelivery.CallUnary(ctx, connect.NewRequest(req))
@@ -520,6 +687,60 @@ func (c *adminServiceClient) DeleteBinding(ctx context.Context, req *v1.DeleteBi
 	return nil, err
 }
 
+// CreateSchedule calls bbq.v1.AdminService.CreateSchedule.
+func (c *adminServiceClient) CreateSchedule(ctx context.Context, req *v1.CreateScheduleRequest) (*v1.CreateScheduleResponse, error) {
+	response, err := c.createSchedule.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
+// GetSchedule calls bbq.v1.AdminService.GetSchedule.
+func (c *adminServiceClient) GetSchedule(ctx context.Context, req *v1.GetScheduleRequest) (*v1.GetScheduleResponse, error) {
+	response, err := c.getSchedule.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
+// ListSchedules calls bbq.v1.AdminService.ListSchedules.
+func (c *adminServiceClient) ListSchedules(ctx context.Context, req *v1.ListSchedulesRequest) (*v1.ListSchedulesResponse, error) {
+	response, err := c.listSchedules.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
+// UpdateSchedule calls bbq.v1.AdminService.UpdateSchedule.
+func (c *adminServiceClient) UpdateSchedule(ctx context.Context, req *v1.UpdateScheduleRequest) (*v1.UpdateScheduleResponse, error) {
+	response, err := c.updateSchedule.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
+// DeleteSchedule calls bbq.v1.AdminService.DeleteSchedule.
+func (c *adminServiceClient) DeleteSchedule(ctx context.Context, req *v1.DeleteScheduleRequest) (*v1.DeleteScheduleResponse, error) {
+	response, err := c.deleteSchedule.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
+// GetStatsHistory calls bbq.v1.AdminService.GetStatsHistory.
+func (c *adminServiceClient) GetStatsHistory(ctx context.Context, req *v1.GetStatsHistoryRequest) (*v1.GetStatsHistoryResponse, error) {
+	response, err := c.getStatsHistory.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
 // WatchStats calls bbq.v1.AdminService.WatchStats.
 func (c *adminServiceClient) WatchStats(ctx context.Context, req *v1.WatchStatsRequest) (*connect.ServerStreamForClient[v1.WatchStatsResponse], error) {
 	return c.watchStats.CallServerStream(ctx, connect.NewRequest(req))
@@ -590,6 +811,16 @@ type AdminServiceHandler interface {
 	PeekMessages(context.Context, *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error)
 	// Lists the current leases of a queue and their consumers.
 	ListLeases(context.Context, *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error)
+	// Lists the connected consumers, including idle ones, ordered by queue name.
+	ListConsumers(context.Context, *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error)
+	// Groups a queue's failed messages by error: those that wait for a retry, and its dead letters. Each call
+	// scans up to 50,000 of them.
+	ListFailures(context.Context, *v1.ListFailuresRequest) (*v1.ListFailuresResponse, error)
+	// Retries failed messages now: ends their backoff, or moves them back from the dead-letter queue. Fails
+	// with QUEUE_FULL when the queue is full; the rest stays where it is.
+	RetryFailures(context.Context, *v1.RetryFailuresRequest) (*v1.RetryFailuresResponse, error)
+	// Deletes failed messages from a queue and its dead-letter queue.
+	DeleteFailures(context.Context, *v1.DeleteFailuresRequest) (*v1.DeleteFailuresResponse, error)
 	// Explains why a queue, or one message, is not being delivered, and suggests a remedy.
 	ExplainDelivery(context.Context, *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error)
 	// Deletes messages in any state, by sequence number or filter. A subscriber that holds one of them is
@@ -611,6 +842,20 @@ type AdminServiceHandler interface {
 	CreateBinding(context.Context, *v1.CreateBindingRequest) (*v1.CreateBindingResponse, error)
 	// Deletes a binding. Fails with NOT_FOUND (BINDING_NOT_FOUND) unless an identical one exists.
 	DeleteBinding(context.Context, *v1.DeleteBindingRequest) (*v1.DeleteBindingResponse, error)
+	// Creates a schedule. Succeeds if it already exists with the same `spec`, and fails with ALREADY_EXISTS
+	// (SCHEDULE_EXISTS) if that differs. Every call on a schedule needs the MANAGE permission on its queue.
+	CreateSchedule(context.Context, *v1.CreateScheduleRequest) (*v1.CreateScheduleResponse, error)
+	// Returns a schedule. Fails with NOT_FOUND (SCHEDULE_NOT_FOUND).
+	GetSchedule(context.Context, *v1.GetScheduleRequest) (*v1.GetScheduleResponse, error)
+	// Lists the schedules that the caller may manage, ordered by name.
+	ListSchedules(context.Context, *v1.ListSchedulesRequest) (*v1.ListSchedulesResponse, error)
+	// Changes a schedule. If its `cron` or `time_zone` changes, or it is resumed, it continues with its next
+	// time from now.
+	UpdateSchedule(context.Context, *v1.UpdateScheduleRequest) (*v1.UpdateScheduleResponse, error)
+	// Deletes a schedule. The messages that it has published stay.
+	DeleteSchedule(context.Context, *v1.DeleteScheduleRequest) (*v1.DeleteScheduleResponse, error)
+	// Returns the activity of the last hour.
+	GetStatsHistory(context.Context, *v1.GetStatsHistoryRequest) (*v1.GetStatsHistoryResponse, error)
 	// Streams queue statistics and rates at a fixed interval.
 	WatchStats(context.Context, *v1.WatchStatsRequest, *connect.ServerStream[v1.WatchStatsResponse]) error
 	// Creates a token. Its secret is returned only by this call.
@@ -696,6 +941,32 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
 		connect.WithHandlerOptions(opts...),
 	)
+	adminServiceListConsumersHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceListConsumersProcedure,
+		svc.ListConsumers,
+		connect.WithSchema(adminServiceMethods.ByName("ListConsumers")),
+		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+		connect.WithHandlerOptions(opts...),
+	)
+	adminServiceListFailuresHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceListFailuresProcedure,
+		svc.ListFailures,
+		connect.WithSchema(adminServiceMethods.ByName("ListFailures")),
+		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+		connect.WithHandlerOptions(opts...),
+	)
+	adminServiceRetryFailuresHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceRetryFailuresProcedure,
+		svc.RetryFailures,
+		connect.WithSchema(adminServiceMethods.ByName("RetryFailures")),
+		connect.WithHandlerOptions(opts...),
+	)
+	adminServiceDeleteFailuresHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceDeleteFailuresProcedure,
+		svc.DeleteFailures,
+		connect.WithSchema(adminServiceMethods.ByName("DeleteFailures")),
+		connect.WithHandlerOptions(opts...),
+	)
 	adminServiceExplainDeliveryHandler := connect.NewUnaryHandlerSimple(
 		AdminServiceExplainDeliveryProcedure,
 		svc.ExplainDelivery,
@@ -754,6 +1025,47 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 		AdminServiceDeleteBindingProcedure,
 		svc.DeleteBinding,
 		connect.WithSchema(adminServiceMethods.ByName("DeleteBinding")),
+		connect.WithHandlerOptions(opts...),
+	)
+	adminServiceCreateScheduleHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceCreateScheduleProcedure,
+		svc.CreateSchedule,
+		connect.WithSchema(adminServiceMethods.ByName("CreateSchedule")),
+		connect.WithIdempotency(connect.IdempotencyIdempotent),
+		connect.WithHandlerOptions(opts...),
+	)
+	adminServiceGetScheduleHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceGetScheduleProcedure,
+		svc.GetSchedule,
+		connect.WithSchema(adminServiceMethods.ByName("GetSchedule")),
+		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+		connect.WithHandlerOptions(opts...),
+	)
+	adminServiceListSchedulesHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceListSchedulesProcedure,
+		svc.ListSchedules,
+		connect.WithSchema(adminServiceMethods.ByName("ListSchedules")),
+		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+		connect.WithHandlerOptions(opts...),
+	)
+	adminServiceUpdateScheduleHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceUpdateScheduleProcedure,
+		svc.UpdateSchedule,
+		connect.WithSchema(adminServiceMethods.ByName("UpdateSchedule")),
+		connect.WithIdempotency(connect.IdempotencyIdempotent),
+		connect.WithHandlerOptions(opts...),
+	)
+	adminServiceDeleteScheduleHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceDeleteScheduleProcedure,
+		svc.DeleteSchedule,
+		connect.WithSchema(adminServiceMethods.ByName("DeleteSchedule")),
+		connect.WithHandlerOptions(opts...),
+	)
+	adminServiceGetStatsHistoryHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceGetStatsHistoryProcedure,
+		svc.GetStatsHistory,
+		connect.WithSchema(adminServiceMethods.ByName("GetStatsHistory")),
+		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
 		connect.WithHandlerOptions(opts...),
 	)
 	adminServiceWatchStatsHandler := connect.NewServerStreamHandlerSimple(
@@ -815,6 +1127,14 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 			adminServicePeekMessagesHandler.ServeHTTP(w, r)
 		case AdminServiceListLeasesProcedure:
 			adminServiceListLeasesHandler.ServeHTTP(w, r)
+		case AdminServiceListConsumersProcedure:
+			adminServiceListConsumersHandler.ServeHTTP(w, r)
+		case AdminServiceListFailuresProcedure:
+			adminServiceListFailuresHandler.ServeHTTP(w, r)
+		case AdminServiceRetryFailuresProcedure:
+			adminServiceRetryFailuresHandler.ServeHTTP(w, r)
+		case AdminServiceDeleteFailuresProcedure:
+			adminServiceDeleteFailuresHandler.ServeHTTP(w, r)
 		case AdminServiceExplainDeliveryProcedure:
 			adminServiceExplainDeliveryHandler.ServeHTTP(w, r)
 		case AdminServiceDeleteMessagesProcedure:
@@ -833,6 +1153,18 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 			adminServiceCreateBindingHandler.ServeHTTP(w, r)
 		case AdminServiceDeleteBindingProcedure:
 			adminServiceDeleteBindingHandler.ServeHTTP(w, r)
+		case AdminServiceCreateScheduleProcedure:
+			adminServiceCreateScheduleHandler.ServeHTTP(w, r)
+		case AdminServiceGetScheduleProcedure:
+			adminServiceGetScheduleHandler.ServeHTTP(w, r)
+		case AdminServiceListSchedulesProcedure:
+			adminServiceListSchedulesHandler.ServeHTTP(w, r)
+		case AdminServiceUpdateScheduleProcedure:
+			adminServiceUpdateScheduleHandler.ServeHTTP(w, r)
+		case AdminServiceDeleteScheduleProcedure:
+			adminServiceDeleteScheduleHandler.ServeHTTP(w, r)
+		case AdminServiceGetStatsHistoryProcedure:
+			adminServiceGetStatsHistoryHandler.ServeHTTP(w, r)
 		case AdminServiceWatchStatsProcedure:
 			adminServiceWatchStatsHandler.ServeHTTP(w, r)
 		case AdminServiceCreateTokenProcedure:
@@ -890,6 +1222,22 @@ func (UnimplementedAdminServiceHandler) ListLeases(context.Context, *v1.ListLeas
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListLeases is not implemented"))
 }
 
+func (UnimplementedAdminServiceHandler) ListConsumers(context.Context, *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListConsumers is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) ListFailures(context.Context, *v1.ListFailuresRequest) (*v1.ListFailuresResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListFailures is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) RetryFailures(context.Context, *v1.RetryFailuresRequest) (*v1.RetryFailuresResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.RetryFailures is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) DeleteFailures(context.Context, *v1.DeleteFailuresRequest) (*v1.DeleteFailuresResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.DeleteFailures is not implemented"))
+}
+
 func (UnimplementedAdminServiceHandler) ExplainDelivery(context.Context, *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ExplainDelivery is not implemented"))
 }
@@ -924,6 +1272,30 @@ func (UnimplementedAdminServiceHandler) CreateBinding(context.Context, *v1.Creat
 
 func (UnimplementedAdminServiceHandler) DeleteBinding(context.Context, *v1.DeleteBindingRequest) (*v1.DeleteBindingResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.DeleteBinding is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) CreateSchedule(context.Context, *v1.CreateScheduleRequest) (*v1.CreateScheduleResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.CreateSchedule is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) GetSchedule(context.Context, *v1.GetScheduleRequest) (*v1.GetScheduleResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.GetSchedule is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) ListSchedules(context.Context, *v1.ListSchedulesRequest) (*v1.ListSchedulesResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListSchedules is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) UpdateSchedule(context.Context, *v1.UpdateScheduleRequest) (*v1.UpdateScheduleResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.UpdateSchedule is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) DeleteSchedule(context.Context, *v1.DeleteScheduleRequest) (*v1.DeleteScheduleResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.DeleteSchedule is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) GetStatsHistory(context.Context, *v1.GetStatsHistoryRequest) (*v1.GetStatsHistoryResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.GetStatsHistory is not implemented"))
 }
 
 func (UnimplementedAdminServiceHandler) WatchStats(context.Context, *v1.WatchStatsRequest, *connect.ServerStream[v1.WatchStatsResponse]) error {
