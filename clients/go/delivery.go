@@ -65,6 +65,7 @@ func (c *Client) delivery(queue string, wire *bbqv1.Delivery, leases *leases) *D
 			Body:            message.GetBody(),
 			Attributes:      message.GetAttributes(),
 			OrderingKey:     message.GetOrderingKey(),
+			FairnessKey:     message.GetFairnessKey(),
 			Priority:        message.GetPriority(),
 			DeduplicationID: message.GetDeduplicationId(),
 		},

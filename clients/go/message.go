@@ -24,6 +24,9 @@ type Message struct {
 	Attributes map[string]string
 	// OrderingKey is at most 256 bytes. A [ByKey] queue delivers the messages of one key in order.
 	OrderingKey string
+	// FairnessKey is at most 256 bytes, typically a tenant's ID. In an [Unordered] queue the keys take turns;
+	// see also [MaxInFlightPerKey]. Other queues reject it with FAIRNESS_KEY_NOT_SUPPORTED.
+	FairnessKey string
 	// Priority is 0 to 9. Higher priorities are delivered first.
 	Priority uint32
 	// Delay postpones the first delivery, by at most 30 days.
@@ -93,10 +96,24 @@ func (m Message) wire() *bbqv1.Message {
 		Body:            m.Body,
 		Attributes:      m.Attributes,
 		OrderingKey:     m.OrderingKey,
+		FairnessKey:     m.FairnessKey,
 		Priority:        m.Priority,
 		Delay:           duration(m.Delay),
 		TimeToLive:      duration(m.TimeToLive),
 		DeduplicationId: m.DeduplicationID,
+	}
+}
+
+func fromWire(wire *bbqv1.Message) Message {
+	return Message{
+		Body:            wire.GetBody(),
+		Attributes:      wire.GetAttributes(),
+		OrderingKey:     wire.GetOrderingKey(),
+		FairnessKey:     wire.GetFairnessKey(),
+		Priority:        wire.GetPriority(),
+		Delay:           wire.GetDelay().AsDuration(),
+		TimeToLive:      wire.GetTimeToLive().AsDuration(),
+		DeduplicationID: wire.GetDeduplicationId(),
 	}
 }
 

@@ -34,7 +34,7 @@ func isInvalidInName(r rune) bool {
 	return !isAlphanumeric && r != '.' && r != '_' && r != '-'
 }
 
-// nameIn returns the first queue name, topic name or name prefix in a request, or "".
+// nameIn returns the first name of a queue, topic or schedule, or name prefix, in a request, or "".
 func nameIn(request any) string {
 	switch request := request.(type) {
 	case *bbqv1.PublishRequest:
@@ -46,6 +46,8 @@ func nameIn(request any) string {
 		if publishes := request.GetPublishes(); len(publishes) > 0 {
 			return nameIn(publishes[0])
 		}
+	case *bbqv1.ExplainDeliveryRequest:
+		return cmp.Or(request.GetQueue(), request.GetTopic())
 	case *bbqv1.WatchStatsRequest:
 		return cmp.Or(request.GetQueue(), request.GetPrefix())
 	case *bbqv1.ListQueuesRequest:

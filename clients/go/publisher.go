@@ -80,7 +80,7 @@ type Confirmation struct {
 // messageReasons are the reasons, besides any InvalidArgument, that may blame a single message of a batch.
 var messageReasons = map[string]bool{
 	"PRIORITY_NOT_SUPPORTED": true, "ORDERING_KEY_NOT_SUPPORTED": true, "DEDUPLICATION_DISABLED": true,
-	"LIMIT_EXCEEDED": true, "REQUEST_TOO_LARGE": true,
+	"FAIRNESS_KEY_NOT_SUPPORTED": true, "LIMIT_EXCEEDED": true, "REQUEST_TOO_LARGE": true,
 	"TOO_MANY_DELAYED_MESSAGES": true, "TOO_MANY_DEDUPLICATION_IDS": true,
 }
 

@@ -21,6 +21,7 @@ func TestOneInvalidMessageDoesNotFailItsBatch(t *testing.T) {
 		"DELAY_NOT_SUPPORTED":        connect.CodeInvalidArgument,
 		"PRIORITY_NOT_SUPPORTED":     connect.CodeFailedPrecondition,
 		"ORDERING_KEY_NOT_SUPPORTED": connect.CodeFailedPrecondition,
+		"FAIRNESS_KEY_NOT_SUPPORTED": connect.CodeFailedPrecondition,
 		"DEDUPLICATION_DISABLED":     connect.CodeFailedPrecondition,
 		"LIMIT_EXCEEDED":             connect.CodeResourceExhausted,
 		"REQUEST_TOO_LARGE":          connect.CodeResourceExhausted,

@@ -1,6 +1,7 @@
 package bbq
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"time"
@@ -70,7 +71,32 @@ type RetryBackoff struct {
 	Max        time.Duration
 }
 
+// RateLimit limits a queue's deliveries across all consumers, redeliveries included. Waiting uses no attempts.
+// The zero value means no limit.
+type RateLimit struct {
+	// Messages is the number of deliveries per Period: 1 to 1,000,000.
+	Messages uint32
+	// Period is 1 s to 30 days; 0 means 1 s.
+	Period time.Duration
+	// Burst is how many can be delivered at once after an idle time: at most 1,000,000; 0 means 1.
+	Burst uint32
+}
+
+// CircuitBreaker makes a queue deliver only probes after a run of failures, until one is acked. Meanwhile
+// failures use no attempts. It is not for [FIFO] or [AtMostOnce] queues. The zero value means none.
+type CircuitBreaker struct {
+	// Failures is the number of different messages that must fail in a row: 1 to 10,000.
+	Failures uint32
+	// MaxProbeInterval is the longest time between two probes: 1 ms to 1 h; 0 means 1 s.
+	MaxProbeInterval time.Duration
+	// MaxOpen is the time after which delivery resumes without a successful probe: 1 s to 30 days; 0 means 1 h.
+	MaxOpen time.Duration
+}
+
 type (
+	// MaxInFlightPerKey is the most leased messages with the same [Message.FairnessKey], in an [Unordered],
+	// [AtLeastOnce] queue. Messages without a key are not limited.
+	MaxInFlightPerKey uint32
 	// MaxAttempts is the number of attempts after which a message is dead-lettered. A queue without this
 	// setting allows 25 if it is [Unordered], and has no limit otherwise.
 	MaxAttempts uint32
@@ -194,6 +220,32 @@ func (p Paused) set(settings *bbqv1.QueueSettings) string {
 func (d Description) set(settings *bbqv1.QueueSettings) string {
 	settings.Description = string(d)
 	return "description"
+}
+
+// set fills in the defaults, so that EnsureQueue finds an unchanged limit equal to the server's.
+func (r RateLimit) set(settings *bbqv1.QueueSettings) string {
+	settings.RateLimit = nil
+	if r != (RateLimit{}) {
+		settings.RateLimit = &bbqv1.RateLimit{Messages: r.Messages,
+			Period: duration(cmp.Or(r.Period, time.Second)), Burst: max(r.Burst, 1)}
+	}
+	return "rate_limit"
+}
+
+// set fills in the defaults, so that EnsureQueue does not update an unchanged breaker and close its circuit.
+func (c CircuitBreaker) set(settings *bbqv1.QueueSettings) string {
+	settings.CircuitBreaker = nil
+	if c != (CircuitBreaker{}) {
+		settings.CircuitBreaker = &bbqv1.CircuitBreaker{Failures: c.Failures,
+			MaxProbeInterval: duration(cmp.Or(c.MaxProbeInterval, time.Second)),
+			MaxOpen:          duration(cmp.Or(c.MaxOpen, time.Hour))}
+	}
+	return "circuit_breaker"
+}
+
+func (m MaxInFlightPerKey) set(settings *bbqv1.QueueSettings) string {
+	settings.MaxInFlightPerKey = uint32(m)
+	return "max_in_flight_per_key"
 }
 
 // EnsureQueue creates the queue or, if it exists, updates those of the given settings that differ. Other

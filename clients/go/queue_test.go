@@ -97,12 +97,25 @@ func TestNoLimitAndNoBackoffAreSentExplicitlyAndRecognised(t *testing.T) {
 	same(t, "updated", admin.updated, nil)
 }
 
+func TestEnsureQueueLeavesAnUnchangedRateLimitAndCircuitBreakerAlone(t *testing.T) {
+	second := durationpb.New(time.Second)
+	server, admin := newServer(), &admin{settings: &bbqv1.QueueSettings{Paused: true,
+		RateLimit: &bbqv1.RateLimit{Messages: 5, Period: second, Burst: 1},
+		CircuitBreaker: &bbqv1.CircuitBreaker{Failures: 3, MaxProbeInterval: second,
+			MaxOpen: durationpb.New(time.Hour)}}}
+	server.admin = admin
+	err := server.serve(t).EnsureQueue(t.Context(), "q", RateLimit{Messages: 5}, CircuitBreaker{Failures: 3})
+	is(t, "the error", err, nil)
+	same(t, "updated", admin.updated, nil)
+}
+
 func TestASettingNamesItsField(t *testing.T) {
 	all := []QueueSetting{
 		FIFO, AtMostOnce, Buffered, DropOldest, LeaseDuration(1), MaxAttempts(1), RetryBackoff{Max: 1},
 		DeadLetterQueue("x"), TimeToLive(1),
 		MaxMessages(1), MaxBytes(1), DeduplicationWindow(1), SingleActiveConsumer(true), Paused(true),
 		Description("x"), ProcessingTimeout(1), Delay(1), DiscardDeadLetters(true), DeadLetterExpired(true),
+		RateLimit{Messages: 1}, MaxInFlightPerKey(1), CircuitBreaker{Failures: 1},
 	}
 	fields := new(bbqv1.QueueSettings).ProtoReflect().Descriptor().Fields()
 	if len(all) != fields.Len() {

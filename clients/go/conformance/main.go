@@ -34,6 +34,7 @@ var scenarios = map[string]func(*fixture){
 	"endings":         endings,
 	"failure-report":  failureReport,
 	"helpers":         helpers,
+	"flow-control":    flowControl,
 	"testing":         testKit,
 	"exit":            exit,
 }

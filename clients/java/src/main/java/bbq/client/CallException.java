@@ -33,6 +33,7 @@ public final class CallException extends BbqException {
   private static final Set<String> MESSAGE_REASONS = Set.of(
       "PRIORITY_NOT_SUPPORTED",
       "ORDERING_KEY_NOT_SUPPORTED",
+      "FAIRNESS_KEY_NOT_SUPPORTED",
       "DEDUPLICATION_DISABLED",
       "LIMIT_EXCEEDED",
       "REQUEST_TOO_LARGE",

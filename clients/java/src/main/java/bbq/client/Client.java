@@ -11,11 +11,16 @@ import bbq.v1.AdminServiceGrpc.AdminServiceBlockingStub;
 import bbq.v1.Binding;
 import bbq.v1.CreateBindingRequest;
 import bbq.v1.CreateQueueRequest;
+import bbq.v1.CreateScheduleRequest;
 import bbq.v1.CreateTopicRequest;
 import bbq.v1.DeleteBindingRequest;
+import bbq.v1.DeleteScheduleRequest;
 import bbq.v1.DeleteTopicRequest;
 import bbq.v1.ExtendRequest;
 import bbq.v1.GetQueueRequest;
+import bbq.v1.GetScheduleRequest;
+import bbq.v1.ListSchedulesRequest;
+import bbq.v1.ListSchedulesResponse;
 import bbq.v1.ListTopicsRequest;
 import bbq.v1.ListTopicsResponse;
 import bbq.v1.NackRequest;
@@ -24,9 +29,11 @@ import bbq.v1.PublishResponse;
 import bbq.v1.QueueServiceGrpc;
 import bbq.v1.ReceiptFailure;
 import bbq.v1.ReceiveRequest;
+import bbq.v1.Schedule;
 import bbq.v1.Topic;
 import bbq.v1.TransactRequest;
 import bbq.v1.UpdateQueueRequest;
+import bbq.v1.UpdateScheduleRequest;
 import com.google.protobuf.FieldMask;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status;
@@ -213,6 +220,51 @@ public final class Client implements AutoCloseable {
     DeleteBindingRequest request =
         DeleteBindingRequest.newBuilder().setTopic(topic).setBinding(binding(queue, pattern)).build();
     admin(calls -> calls.deleteBinding(request));
+  }
+
+  /**
+   * Creates a schedule, unless one exists with the same spec, and returns it with its next three times.
+   *
+   * @throws CallException with the reason {@code SCHEDULE_EXISTS} if that spec differs, or {@code
+   *     TOO_MANY_SCHEDULES}; with the code {@code INVALID_ARGUMENT} for a bad cron line or zone
+   */
+  public Schedule createSchedule(String name, ScheduleSpec spec) {
+    CreateScheduleRequest request =
+        CreateScheduleRequest.newBuilder().setName(name).setSpec(spec.wire()).build();
+    return admin(calls -> calls.createSchedule(request)).getSchedule();
+  }
+
+  /** Replaces a schedule's whole spec. Fails with {@code SCHEDULE_NOT_FOUND} if there is none. */
+  public Schedule updateSchedule(String name, ScheduleSpec spec) {
+    FieldMask.Builder all = FieldMask.newBuilder();
+    bbq.v1.ScheduleSpec.getDescriptor().getFields().forEach(field -> all.addPaths(field.getName()));
+    UpdateScheduleRequest request =
+        UpdateScheduleRequest.newBuilder().setName(name).setSpec(spec.wire()).setUpdateMask(all).build();
+    return admin(calls -> calls.updateSchedule(request)).getSchedule();
+  }
+
+  /** Returns a schedule. Fails with {@code SCHEDULE_NOT_FOUND} if there is none. */
+  public Schedule getSchedule(String name) {
+    GetScheduleRequest request = GetScheduleRequest.newBuilder().setName(name).build();
+    return admin(calls -> calls.getSchedule(request)).getSchedule();
+  }
+
+  /** Returns the schedules of a queue, ordered by name; for an empty name, all that the token may manage. */
+  public List<Schedule> listSchedules(String queue) {
+    List<Schedule> schedules = new ArrayList<>();
+    ListSchedulesRequest.Builder request = ListSchedulesRequest.newBuilder().setQueue(queue);
+    do {
+      ListSchedulesResponse page = admin(calls -> calls.listSchedules(request.build()));
+      schedules.addAll(page.getSchedulesList());
+      request.setPageToken(page.getNextPageToken());
+    } while (!request.getPageToken().isEmpty());
+    return schedules;
+  }
+
+  /** Deletes a schedule; its messages stay. Fails with {@code SCHEDULE_NOT_FOUND} if there is none. */
+  public void deleteSchedule(String name) {
+    DeleteScheduleRequest request = DeleteScheduleRequest.newBuilder().setName(name).build();
+    admin(calls -> calls.deleteSchedule(request));
   }
 
   /**

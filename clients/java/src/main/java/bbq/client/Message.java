@@ -60,6 +60,14 @@ public final class Message {
     return new Message(wire.toBuilder().setOrderingKey(key).build());
   }
 
+  /**
+   * Sets the fairness key, at most 256 bytes: typically a tenant's id. In an UNORDERED queue the keys take
+   * turns. Other queues reject it with {@code FAIRNESS_KEY_NOT_SUPPORTED}.
+   */
+  public Message fairnessKey(String key) {
+    return new Message(wire.toBuilder().setFairnessKey(key).build());
+  }
+
   /** Sets the priority, from 0 (the default) to 9. Higher priorities are delivered first. */
   public Message priority(int priority) {
     return new Message(wire.toBuilder().setPriority(priority).build());
@@ -116,6 +124,11 @@ public final class Message {
   /** Returns the ordering key, or an empty string. */
   public String orderingKey() {
     return wire.getOrderingKey();
+  }
+
+  /** Returns the fairness key, or an empty string. */
+  public String fairnessKey() {
+    return wire.getFairnessKey();
   }
 
   /** Returns the priority, 0 to 9. */

@@ -30,7 +30,8 @@ final class Namespaces implements ClientInterceptor {
   /** The fields of requests that hold the name of a queue or topic, or its beginning. */
   private static final List<String> NAME_FIELDS = List.of("queue", "topic", "prefix");
   /** Requests such as GetQueueRequest call that field {@code name}. So does a token, which is no queue. */
-  private static final List<String> QUEUE_OR_TOPIC_FIELDS = List.of("name");
+  private static final List<String> TYPES_WITH_NAME =
+      List.of("QueueRequest", "TopicRequest", "ScheduleRequest");
 
   /** Returns the namespace that a request names, or an empty string. */
   static String of(MessageOrBuilder request) {
@@ -44,9 +45,8 @@ final class Namespaces implements ClientInterceptor {
           : transaction.getPublishesCount() > 0 ? name(transaction.getPublishes(0)) : "";
     }
     Descriptor type = request.getDescriptorForType();
-    boolean isQueueOrTopic =
-        type.getName().endsWith("QueueRequest") || type.getName().endsWith("TopicRequest");
-    for (String fieldName : isQueueOrTopic ? QUEUE_OR_TOPIC_FIELDS : NAME_FIELDS) {
+    boolean hasName = TYPES_WITH_NAME.stream().anyMatch(type.getName()::endsWith);
+    for (String fieldName : hasName ? List.of("name") : NAME_FIELDS) {
       FieldDescriptor field = type.findFieldByName(fieldName);
       if (field != null && request.getField(field) instanceof String name && !name.isEmpty()) {
         return name;

@@ -170,6 +170,53 @@ public final class QueueSettings {
     return with("description", description);
   }
 
+  /** Like {@link #rateLimit(int, Duration, int)} with a burst of 1, which spaces all deliveries evenly. */
+  public QueueSettings rateLimit(int messages, Duration period) {
+    return rateLimit(messages, period, 1);
+  }
+
+  /**
+   * Limits deliveries across all consumers to {@code messages} (1 to 1,000,000) per {@code period} (1 s to 30
+   * days). After an idle time, {@code burst} can be delivered at once. Waiting uses no attempts.
+   */
+  public QueueSettings rateLimit(int messages, Duration period, int burst) {
+    return with("rate_limit", bbq.v1.RateLimit.newBuilder().setMessages(messages)
+        .setPeriod(Times.wire(period)).setBurst(burst == 0 ? 1 : burst).build());
+  }
+
+  /** Removes the rate limit. A new queue has none. */
+  public QueueSettings noRateLimit() {
+    return with("rate_limit", null);
+  }
+
+  /**
+   * The most leased messages with the same fairness key, in an UNORDERED, AT_LEAST_ONCE queue; 0, the
+   * default, means no limit. Messages without a key are not limited.
+   */
+  public QueueSettings maxInFlightPerKey(int messages) {
+    return with("max_in_flight_per_key", messages);
+  }
+
+  /** Like {@link #circuitBreaker(int, Duration, Duration)}, with 1 s and 1 h. */
+  public QueueSettings circuitBreaker(int failures) {
+    return circuitBreaker(failures, Duration.ofSeconds(1), Duration.ofHours(1));
+  }
+
+  /**
+   * After {@code failures} (1 to 10,000) different messages have failed in a row, the queue delivers only
+   * probes, at most {@code maxProbeInterval} (1 ms to 1 h) apart, and failures use no attempts. That ends
+   * with an ack, or after {@code maxOpen} (1 s to 30 days). Not for FIFO or AT_MOST_ONCE queues.
+   */
+  public QueueSettings circuitBreaker(int failures, Duration maxProbeInterval, Duration maxOpen) {
+    return with("circuit_breaker", bbq.v1.CircuitBreaker.newBuilder().setFailures(failures)
+        .setMaxProbeInterval(Times.wire(maxProbeInterval)).setMaxOpen(Times.wire(maxOpen)).build());
+  }
+
+  /** Removes the circuit breaker. A new queue has none. */
+  public QueueSettings noCircuitBreaker() {
+    return with("circuit_breaker", null);
+  }
+
   bbq.v1.QueueSettings wire() {
     return wire;
   }

@@ -15,8 +15,11 @@ import bbq.v1.DeleteQueueRequest;
 import bbq.v1.DeleteQueueResponse;
 import bbq.v1.GetQueueRequest;
 import bbq.v1.GetQueueResponse;
+import bbq.v1.ListSchedulesRequest;
+import bbq.v1.ListSchedulesResponse;
 import bbq.v1.Queue;
 import bbq.v1.RetryBackoff;
+import bbq.v1.Schedule;
 import bbq.v1.UpdateQueueRequest;
 import bbq.v1.UpdateQueueResponse;
 import bbq.v1.WatchStatsRequest;
@@ -131,8 +134,21 @@ class AdminTest extends AdminServiceImplBase {
         .overflow(QueueSettings.Overflow.DROP_OLDEST).leaseDuration(time).maxAttempts(1).retryBackoff(time)
         .processingTimeout(time).delay(time).deadLetterQueue("x").discardDeadLetters(true)
         .deadLetterExpired(true).timeToLive(time).maxMessages(1).maxBytes(1).deduplicationWindow(time)
-        .singleActiveConsumer(true).paused(true).description("x");
+        .singleActiveConsumer(true).paused(true).description("x").rateLimit(1, time).maxInFlightPerKey(1)
+        .circuitBreaker(1);
     assertEquals(bbq.v1.QueueSettings.getDescriptor().getFields().size(), all.wire().getAllFields().size());
+  }
+
+  @Test
+  void listSchedulesReadsAllPages() {
+    assertEquals(List.of("q", "q2"), client.listSchedules("q").stream().map(Schedule::getName).toList());
+  }
+
+  @Override
+  public void listSchedules(ListSchedulesRequest request, StreamObserver<ListSchedulesResponse> answer) {
+    String token = request.getPageToken();
+    answer("list", answer, ListSchedulesResponse.newBuilder().setNextPageToken(token.isEmpty() ? "2" : "")
+        .addSchedules(Schedule.newBuilder().setName(request.getQueue() + token)).build());
   }
 
   @Override

@@ -19,10 +19,12 @@ import bbq.client.Profile;
 import bbq.client.Published;
 import bbq.client.Publisher;
 import bbq.client.ReceiptException;
+import bbq.client.ScheduleSpec;
 import bbq.client.SubscribeOptions;
 import bbq.client.Subscription;
 import bbq.client.WorkOptions;
 import bbq.v1.AckRequest;
+import bbq.v1.CircuitState;
 import bbq.v1.CreateQueueRequest;
 import bbq.v1.CreateTokenRequest;
 import bbq.v1.GetQueueRequest;
@@ -31,6 +33,7 @@ import bbq.v1.Ordering;
 import bbq.v1.Permission;
 import bbq.v1.QueueSettings;
 import bbq.v1.ReceiptFailure;
+import bbq.v1.Schedule;
 import bbq.v1.TransactRequest;
 import bbq.v1.UpdateQueueRequest;
 import com.fasterxml.jackson.databind.JsonNode;
@@ -84,6 +87,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
       case "helpers" -> new Handlers(client, queue).helpers();
       case "testing" -> new Handlers(client, queue).testing();
       case "exit" -> new Handlers(client, queue).exit();
+      case "flow-control" -> flowControl();
       case "work" -> work();
       default -> throw new AssertionError("there is no scenario " + scenario);
     }
@@ -476,6 +480,42 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     untilCounts(client, queue, 0, 0);
     all.forEach(Subscription::close);
     untilCounts(client, queue, 0, 0, 0);
+  }
+
+  private void flowControl() {
+    client.ensureQueue(queue, new bbq.client.QueueSettings().maxInFlightPerKey(1)
+        .rateLimit(1000, Duration.ofSeconds(1), 10).circuitBreaker(5));
+    GetQueueRequest request = GetQueueRequest.newBuilder().setName(queue).build();
+    bbq.v1.Queue shown = client.admin(calls -> calls.getQueue(request)).getQueue();
+    QueueSettings settings = shown.getSettings();
+    same(List.of(1, 1000, seconds(1), 10, 5), List.of(settings.getMaxInFlightPerKey(),
+        settings.getRateLimit().getMessages(), settings.getRateLimit().getPeriod(),
+        settings.getRateLimit().getBurst(), settings.getCircuitBreaker().getFailures()), "the settings");
+    same(CircuitState.CIRCUIT_STATE_CLOSED, shown.getStats().getCircuitState(), "the circuit");
+
+    for (String body : List.of("a0", "a1", "a2", "a3", "a4", "b0")) {
+      client.publish(queue, Message.of(body).fairnessKey(body.substring(0, 1)));
+    }
+    try (Subscription subscription = client.subscribe(queue, TEN_MINUTES.maxInFlight(10))) {
+      List<Delivery> first = take(subscription, 2);
+      same(List.of("a0 a", "b0 b"),
+          first.stream().map(job -> job.text() + " " + job.message().fairnessKey()).sorted().toList(),
+          "the first deliveries");
+      untilCounts(client, queue, 4, 2);
+      first.forEach(Delivery::ack);
+      IntStream.range(0, 4).forEach(i -> take(subscription).ack());
+    }
+
+    String name = queue + "-tick";
+    ScheduleSpec spec = ScheduleSpec.of("* * * * * *", queue).message(Message.of("tick"));
+    same(3, client.createSchedule(name, spec).getNextRunsCount(), "the number of next runs");
+    Delivery tick = take(client.subscribe(queue));
+    same("tick of " + name, tick.text() + " of " + tick.attributes().get("bbq-schedule"), "the message");
+    same(List.of(name), client.listSchedules(queue).stream().map(Schedule::getName).toList(), "the list");
+    same(0, client.updateSchedule(name, spec.paused(true)).getNextRunsCount(), "the next runs while paused");
+    client.deleteSchedule(name);
+    fails("NOT_FOUND", "SCHEDULE_NOT_FOUND", () -> client.getSchedule(name));
+    fails("INVALID_ARGUMENT", "any", () -> client.createSchedule(name, ScheduleSpec.of("61 * * * *", queue)));
   }
 
   /** Runs a worker until SIGTERM, and reports no result. */

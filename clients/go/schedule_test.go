@@ -1,0 +1,42 @@
+package bbq
+
+import (
+	"context"
+	"reflect"
+	"testing"
+	"time"
+
+	bbqv1 "bbq.internal/client/gen/bbq/v1"
+)
+
+// ListSchedules has two pages with one schedule each.
+func (a *admin) ListSchedules(
+	_ context.Context, request *bbqv1.ListSchedulesRequest,
+) (*bbqv1.ListSchedulesResponse, error) {
+	token := request.GetPageToken()
+	return &bbqv1.ListSchedulesResponse{NextPageToken: map[string]string{"": "2"}[token],
+		Schedules: []*bbqv1.Schedule{{Name: request.GetQueue() + token}}}, nil
+}
+
+func TestListSchedulesReadsAllPages(t *testing.T) {
+	server := newServer()
+	server.admin = new(admin)
+	var names []string
+	for _, schedule := range must(server.serve(t).ListSchedules(t.Context(), "q")) {
+		names = append(names, schedule.Name)
+	}
+	same(t, "the names", names, []string{"q", "q2"})
+}
+
+func TestEveryFieldOfASpecAndItsMessageIsSentAndRead(t *testing.T) {
+	spec := ScheduleSpec{Cron: "@daily", TimeZone: "UTC", Queue: "q", SkipMissed: true, Paused: true,
+		MissedAfter: time.Minute, Message: Message{Body: []byte("x"), Attributes: map[string]string{"a": "b"},
+			OrderingKey: "o", FairnessKey: "f", Priority: 1, Delay: 1, TimeToLive: 2, DeduplicationID: "d"}}
+	wire := must(spec.wire())
+	if read := toSchedule(&bbqv1.Schedule{Spec: wire}).Spec; !reflect.DeepEqual(read, spec) {
+		t.Fatal(read)
+	}
+	is(t, "the fields of an update", len(specFields), wire.ProtoReflect().Descriptor().Fields().Len())
+	delivery := new(Client).delivery("q", &bbqv1.Delivery{Message: wire.GetMessage()}, nil)
+	is(t, "the key of a delivery", delivery.FairnessKey, "f")
+}

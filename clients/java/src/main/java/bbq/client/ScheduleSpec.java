@@ -1,0 +1,57 @@
+package bbq.client;
+
+import bbq.v1.MissedPolicy;
+import java.time.Duration;
+
+/**
+ * The configuration of a schedule: {@code ScheduleSpec.of("0 3 * * *", "jobs").timeZone("Europe/Berlin")}.
+ *
+ * <p>Immutable: each setter returns a copy. A null argument throws {@link NullPointerException}.
+ */
+public final class ScheduleSpec {
+  private final bbq.v1.ScheduleSpec wire;
+
+  private ScheduleSpec(bbq.v1.ScheduleSpec.Builder wire) {
+    this.wire = wire.build();
+  }
+
+  /**
+   * Publishes to {@code queue}, which must exist in the schedule's namespace. {@code cron} has five fields:
+   * minute, hour, day of month, month and day of week. A sixth in front gives the second.
+   */
+  public static ScheduleSpec of(String cron, String queue) {
+    return new ScheduleSpec(bbq.v1.ScheduleSpec.newBuilder().setCron(cron).setQueue(queue));
+  }
+
+  /** An IANA time zone; UTC by default. */
+  public ScheduleSpec timeZone(String zone) {
+    return new ScheduleSpec(wire.toBuilder().setTimeZone(zone));
+  }
+
+  /**
+   * The message to publish: at most 16 KiB, without a deduplication id; empty by default. The server adds the
+   * attributes {@code bbq-schedule} and {@code bbq-scheduled-at}.
+   */
+  public ScheduleSpec message(Message message) {
+    return new ScheduleSpec(wire.toBuilder().setMessage(message.wire()));
+  }
+
+  /** Publishes nothing for missed times. By default, one message stands for all of them. */
+  public ScheduleSpec skipMissed() {
+    return new ScheduleSpec(wire.toBuilder().setMissed(MissedPolicy.MISSED_POLICY_SKIP));
+  }
+
+  /** How late a time must be to count as missed: 1 s to 30 days, 10 s by default. */
+  public ScheduleSpec missedAfter(Duration time) {
+    return new ScheduleSpec(wire.toBuilder().setMissedAfter(Times.wire(time)));
+  }
+
+  /** Whether the schedule is stopped, without its times counting as missed. False by default. */
+  public ScheduleSpec paused(boolean paused) {
+    return new ScheduleSpec(wire.toBuilder().setPaused(paused));
+  }
+
+  bbq.v1.ScheduleSpec wire() {
+    return wire;
+  }
+}
