@@ -376,8 +376,8 @@ func TestACallerThatLeavesDuringAnOutageIsNotSentAfterIt(t *testing.T) {
 	until(t, "an attempt has failed", hasFailed)
 	expired, cancel := context.WithTimeout(t.Context(), 0)
 	defer cancel()
-	if err := s.start(expired, "q", Message{}).fails(t, connect.CodeUnavailable, notStored); !strings.Contains(
-		err.Message, "no such host") {
+	err := s.start(expired, "q", Message{}).fails(t, connect.CodeUnavailable, notStored)
+	if !strings.Contains(err.Message, "no such host") {
 		t.Fatal(err)
 	}
 

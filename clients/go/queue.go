@@ -71,8 +71,8 @@ type RetryBackoff struct {
 	Max        time.Duration
 }
 
-// RateLimit limits a queue's deliveries across all consumers, redeliveries included. Waiting uses no attempts.
-// The zero value means no limit.
+// RateLimit limits a queue's deliveries across all consumers, redeliveries included. Waiting uses no
+// attempts. The zero value means no limit.
 type RateLimit struct {
 	// Messages is the number of deliveries per Period: 1 to 1,000,000.
 	Messages uint32
@@ -89,7 +89,7 @@ type CircuitBreaker struct {
 	Failures uint32
 	// MaxProbeInterval is the longest time between two probes: 1 ms to 1 h; 0 means 1 s.
 	MaxProbeInterval time.Duration
-	// MaxOpen is the time after which delivery resumes without a successful probe: 1 s to 30 days; 0 means 1 h.
+	// MaxOpen is when delivery resumes without a successful probe: 1 s to 30 days; 0 means 1 h.
 	MaxOpen time.Duration
 }
 

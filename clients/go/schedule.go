@@ -100,8 +100,8 @@ func (c *Client) UpdateSchedule(ctx context.Context, name string, spec ScheduleS
 	if err != nil {
 		return Schedule{}, err
 	}
-	response, err := c.Admin.UpdateSchedule(ctx,
-		&bbqv1.UpdateScheduleRequest{Name: name, Spec: wire, UpdateMask: &fieldmaskpb.FieldMask{Paths: specFields}})
+	response, err := c.Admin.UpdateSchedule(ctx, &bbqv1.UpdateScheduleRequest{Name: name, Spec: wire,
+		UpdateMask: &fieldmaskpb.FieldMask{Paths: specFields}})
 	return toSchedule(response.GetSchedule()), err
 }
 

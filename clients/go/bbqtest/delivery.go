@@ -132,7 +132,8 @@ func (r *recorder) Transact(
 	for _, wire := range publish.GetMessages() {
 		message := bbq.Message{
 			Body: slices.Clone(wire.GetBody()), Attributes: maps.Clone(wire.GetAttributes()),
-			OrderingKey: wire.GetOrderingKey(), FairnessKey: wire.GetFairnessKey(), Priority: wire.GetPriority(),
+			OrderingKey: wire.GetOrderingKey(), FairnessKey: wire.GetFairnessKey(),
+			Priority:        wire.GetPriority(),
 			Delay:           wire.GetDelay().AsDuration(),
 			TimeToLive:      wire.GetTimeToLive().AsDuration(),
 			DeduplicationID: wire.GetDeduplicationId(),
