@@ -80,7 +80,7 @@ type Confirmation struct {
 // messageReasons are the reasons, besides any InvalidArgument, that may blame a single message of a batch.
 var messageReasons = map[string]bool{
 	"PRIORITY_NOT_SUPPORTED": true, "ORDERING_KEY_NOT_SUPPORTED": true, "DEDUPLICATION_DISABLED": true,
-	"LIMIT_EXCEEDED": true, "REQUEST_TOO_LARGE": true,
+	"FAIRNESS_KEY_NOT_SUPPORTED": true, "LIMIT_EXCEEDED": true, "REQUEST_TOO_LARGE": true,
 	"TOO_MANY_DELAYED_MESSAGES": true, "TOO_MANY_DEDUPLICATION_IDS": true,
 }
 
@@ -236,7 +236,10 @@ func (p *Publisher) logUnconfirmed(count int64, err error) {
 	}
 }
 
+// isCausedByMessage reports whether a batch may be split and sent again. After an attempt with an unknown
+// outcome, an exhausted limit does not allow that: the attempt may still arrive, and find room.
 func isCausedByMessage(err error) bool {
 	own, ok := errors.AsType[*Error](err)
-	return ok && (own.Code == connect.CodeInvalidArgument || messageReasons[own.Reason])
+	return ok && (own.Code == connect.CodeInvalidArgument || messageReasons[own.Reason]) &&
+		(own.unprocessed || own.Code != connect.CodeResourceExhausted)
 }

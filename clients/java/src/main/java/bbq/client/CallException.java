@@ -33,6 +33,7 @@ public final class CallException extends BbqException {
   private static final Set<String> MESSAGE_REASONS = Set.of(
       "PRIORITY_NOT_SUPPORTED",
       "ORDERING_KEY_NOT_SUPPORTED",
+      "FAIRNESS_KEY_NOT_SUPPORTED",
       "DEDUPLICATION_DISABLED",
       "LIMIT_EXCEEDED",
       "REQUEST_TOO_LARGE",
@@ -258,8 +259,13 @@ public final class CallException extends BbqException {
 
   /**
    * Whether individual messages caused the rejection, so that the rest of the batch may succeed without them.
+   * After an attempt with an unknown outcome, an exhausted limit does not count: that attempt may still
+   * arrive, and find room.
    */
   boolean isCausedByMessage() {
+    if (code == Status.Code.RESOURCE_EXHAUSTED && !isUnprocessed()) {
+      return false;
+    }
     return (code == Status.Code.INVALID_ARGUMENT && !"NAMESPACE_MISMATCH".equals(info.reason()))
         || reason().map(MESSAGE_REASONS::contains).orElse(false);
   }

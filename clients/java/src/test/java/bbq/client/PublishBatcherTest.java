@@ -53,7 +53,7 @@ class PublishBatcherTest {
   void begin() throws Exception {
     server = Server.open();
     server.unansweredPublishes = new LinkedBlockingQueue<>();
-    client = server.client().withDeadline(LONG);
+    client = Client.connectLazily(profile(), LONG).withDeadline(LONG);
     start(() -> client.publish("q", "first"));
     first = called("first");
   }
@@ -98,6 +98,25 @@ class PublishBatcherTest {
   }
 
   @Test
+  void aPublishBehindAStuckCallGetsACallOfItsOwnAndIsSentOnce() throws Exception {
+    try (Client impatient = Client.connectLazily(profile(), Duration.ofMillis(1)).withDeadline(LONG)) {
+      Caller ahead = start(() -> impatient.publish("q", "stuck"));
+      PublishCall stuck = called("stuck");
+      Caller behind = start(() -> impatient.publish("q", "behind"));
+      PublishCall lost = called("behind");
+      lost.answer().onError(Status.UNAVAILABLE.asRuntimeException());
+      PublishCall again = called("behind");
+      assertEquals(lost.request(), again.request());
+      again.confirm();
+      behind.value();
+      stuck.confirm();
+      ahead.value();
+      start(() -> impatient.publish("q", "next"));
+      called("next").confirm();
+    }
+  }
+
+  @Test
   void aCallHasAtMostOneMebibyte() throws Exception {
     IntStream.range(0, 20).forEach(i -> add("x".repeat(60_000)));
     first.confirm();
@@ -110,7 +129,7 @@ class PublishBatcherTest {
 
   @Test
   void aMessageWhoseCallerGivesUpBeforeItsCallIsNotSent() throws Exception {
-    Client hasty = client.withDeadline(Duration.ofMillis(1));
+    Client hasty = client.withDeadline(Duration.ZERO);
     CallException expired = assertThrows(CallException.class, () -> hasty.publish("q", "expired"));
     assertEquals(Status.Code.DEADLINE_EXCEEDED, expired.code());
     CallException interrupted = add("interrupted").interrupt();
@@ -132,7 +151,7 @@ class PublishBatcherTest {
   void aCallerThatTimesOutBehindARetriedCallGetsItsError() throws Exception {
     first.answer().onError(Server.rejection(Status.Code.UNAVAILABLE, "LEADER_CHANGED"));
     called("first");
-    Client hasty = client.withDeadline(Duration.ofMillis(1));
+    Client hasty = client.withDeadline(Duration.ZERO);
     assertEquals("LEADER_CHANGED; nothing was stored",
         assertThrows(CallException.class, () -> hasty.publish("q", "a")).getMessage());
   }
@@ -213,11 +232,26 @@ class PublishBatcherTest {
   }
 
   @Test
-  void messagesThatMayHaveBeenStoredAreNotSentInANewRequest() throws Exception {
+  void anInvalidMessageFailsAloneAfterALostResponseToo() throws Exception {
+    List<Caller> callers = List.of(add("bad"), add("a"));
+    first.confirm();
+    Throwable invalid = Server.rejection(Status.Code.INVALID_ARGUMENT, "INVALID_FIELD");
+    called("bad", "a").answer().onError(Status.UNAVAILABLE.asRuntimeException());
+    called("bad", "a").answer().onError(invalid);
+    Map<String, PublishCall> halves = concurrent("bad", "a");
+    halves.get("a").confirm();
+    halves.get("bad").answer().onError(invalid);
+    assertEquals(1L, callers.get(1).value());
+    assertEquals(Status.Code.INVALID_ARGUMENT, callers.get(0).error().code());
+  }
+
+  @ParameterizedTest
+  @ValueSource(strings = {"QUEUE_FULL", "TOO_MANY_DELAYED_MESSAGES"})
+  void messagesThatMayHaveBeenStoredAreNotSentInANewRequest(String reason) throws Exception {
     List<Caller> callers = List.of(add("a"), add("b"));
     first.confirm();
     called("a", "b").answer().onError(Status.UNAVAILABLE.asRuntimeException());
-    called("a", "b").answer().onError(Server.rejection(Status.Code.RESOURCE_EXHAUSTED, "QUEUE_FULL"));
+    called("a", "b").answer().onError(Server.rejection(Status.Code.RESOURCE_EXHAUSTED, reason));
     start(() -> client.publish("q", "c"));
     called("c");
     callers.forEach(caller -> assertFalse(caller.error().isUnprocessed()));
@@ -237,9 +271,10 @@ class PublishBatcherTest {
 
   @Test
   void anIdleTargetHasNoState() throws Exception {
-    Connection connection = new Connection(Profile.of("http://127.0.0.1:" + server.port(), null, null));
+    Connection connection = new Connection(profile());
     try {
-      PublishBatcher batcher = new PublishBatcher(connection, new Producers(connection, System::nanoTime));
+      PublishBatcher batcher =
+          new PublishBatcher(connection, new Producers(connection, System::nanoTime), LONG);
       PublishRequest queue = PublishRequest.newBuilder().setQueue("q").build();
       Supplier<Object> publish =
           () -> batcher.publish(queue, Message.of("a"), Tracing.NONE, Deadline.after(LONG));
@@ -255,6 +290,10 @@ class PublishBatcherTest {
     } finally {
       connection.close();
     }
+  }
+
+  private Profile profile() {
+    return Profile.of("http://127.0.0.1:" + server.port(), null, null);
   }
 
   private Caller add(String body) {
