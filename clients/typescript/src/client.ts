@@ -15,11 +15,11 @@ import { checkTarget, type Publishable, type Published, type Target, wireMessage
 import { findProfile, type Profile, profileFor } from "./profile.js";
 import { Publisher, type PublisherOptions } from "./publisher.js";
 import { Settler } from "./settler.js";
-import { checkNack, type Nack, QueueStub, type Transaction } from "./stub.js";
+import { checkNack, checkTransaction, type Nack, QueueStub, type Transaction } from "./stub.js";
 import { defaultConsumerName, type Prefetcher, type SubscribeOptions, Subscription } from "./subscription.js";
 import { duration, waitUpTo } from "./time.js";
 import * as tracing from "./tracing.js";
-import { checkArgumentCount, checkShape, type Shape } from "./validation.js";
+import { checkArgumentCount, checkReceipts, checkShape, type Shape } from "./validation.js";
 import { work, type WorkOptions } from "./worker.js";
 
 const { method } = QueueService;
@@ -68,9 +68,8 @@ class Shared {
   readonly settlers = new Set<Settler>();
   readonly publishers = new Set<Publisher>();
   readonly subscriptions = new Set<Subscription>();
-  /** The client's own running calls: those that only publish, and those that may settle messages. */
-  readonly publishing = new Set<Promise<unknown>>();
-  readonly settling = new Set<Promise<unknown>>();
+  /** The client's own running calls that publish or settle. */
+  readonly writes = new Set<Promise<unknown>>();
   isClosing = false;
 
   constructor(readonly coalescer: Coalescer) {}
@@ -154,7 +153,7 @@ export class Client implements AsyncDisposable {
     checkArgumentCount(arguments, 2);
     const wires = wireMessages(to, messages);
     const span = tracing.send(to, wires, true);
-    return span.endWith(this.#write("publishing", () => span.run(() => this.stub.publish(to, wires))));
+    return span.endWith(this.#write([], () => span.run(() => this.stub.publish(to, wires))));
   }
 
   /** Publishes one message to a topic. The result's `routed` lists the queues that got it; maybe none. */
@@ -213,17 +212,20 @@ export class Client implements AsyncDisposable {
   }
 
   /** Acks messages by receipt. Returns the receipts that the server rejected. */
-  ack(queue: string, receipts: string[]): Promise<ReceiptFailure[]> {
+  async ack(queue: string, receipts: string[]): Promise<ReceiptFailure[]> {
+    checkReceipts(receipts);
     const span = tracing.settleAll("ack", queue, receipts.length);
-    return span.endWith(this.#write("settling", () => span.run(() => this.stub.ack(queue, receipts))));
+    const ack = () => span.run(() => this.stub.ack(queue, receipts));
+    return span.endWith(this.#write([{ queue, receipts }], ack));
   }
 
   /** Nacks messages by receipt. Returns the receipts that the server rejected. */
   async nack(queue: string, receipts: string[], options: Nack = {}): Promise<ReceiptFailure[]> {
+    checkReceipts(receipts);
     checkNack(options);
     const span = tracing.settleAll("nack", queue, receipts.length);
     const nack = () => span.run(() => this.stub.nack(queue, receipts, options));
-    return span.endWith(this.#write("settling", nack));
+    return span.endWith(this.#write([{ queue, receipts }], nack));
   }
 
   /** Extends leases from now, by default by the queue's lease duration. Returns the rejected receipts. */
@@ -232,8 +234,9 @@ export class Client implements AsyncDisposable {
   }
 
   /** Acks and publishes atomically across the queues of one namespace. Returns each publish's results. */
-  transact(transaction: Transaction): Promise<Published[][]> {
-    return this.#write("settling", () => this.stub.transact(transaction));
+  async transact(transaction: Transaction): Promise<Published[][]> {
+    checkTransaction(transaction);
+    return this.#write(transaction.acks ?? [], () => this.stub.transact(transaction));
   }
 
   /** Creates the queue, or updates those of the given settings that differ. */
@@ -286,15 +289,13 @@ export class Client implements AsyncDisposable {
    * pending in a publisher failed.
    */
   async close(): Promise<void> {
-    const { coalescer, publishers, settlers, subscriptions, publishing, settling } = this.shared;
+    const { coalescer, publishers, settlers, subscriptions, writes } = this.shared;
     this.shared.isClosing = true;
     const published = Promise.all([...publishers].map((publisher) => publisher.drain()));
     const flushed = [...settlers].map((settler) => settler.flush());
-    const settled = waitUpTo(Promise.allSettled([...flushed, ...settling]), FLUSH_TIMEOUT_MS);
     await Promise.all([
-      waitUpTo(Promise.allSettled([published, coalescer.flush(), ...publishing]), FLUSH_TIMEOUT_MS),
-      settled,
-      ...[...subscriptions].map((subscription) => subscription.closeAfter(settled)),
+      waitUpTo(Promise.allSettled([published, coalescer.flush(), ...flushed, ...writes]), FLUSH_TIMEOUT_MS),
+      ...[...subscriptions].map((subscription) => subscription.closeAfter(FLUSH_TIMEOUT_MS)),
     ]);
     this.stub.connection.close();
     // Closing the connection has failed all messages that were still pending.
@@ -306,11 +307,12 @@ export class Client implements AsyncDisposable {
     await this.close();
   }
 
-  /** Starts a call that `close` waits for, unless that has begun. */
-  #write<T>(kind: "publishing" | "settling", start: () => Promise<T>): Promise<T> {
+  /** Starts a call that `close` waits for, unless that has begun. Subscriptions wait if it `settles`. */
+  #write<T>(settles: { queue: string; receipts: string[] }[], start: () => Promise<T>): Promise<T> {
     const call = this.shared.isClosing ? Promise.reject(closed("client")) : start();
-    const forget = () => this.shared[kind].delete(call);
-    this.shared[kind].add(call);
+    const forget = () => this.shared.writes.delete(call);
+    this.shared.writes.add(call);
+    for (const { queue, receipts } of settles) void this.#settler(queue).track(call, receipts);
     call.then(forget, forget);
     return withCallerStack(call);
   }

@@ -174,7 +174,7 @@ export class Delivery {
     const acks = this.receipt === "" ? [] : [{ queue: this.queue, receipts: [this.receipt] }];
     const commit = () => {
       const committed = this.settler.stub.transact({ acks, publishes });
-      return withCallerStack(this.settler.track(committed.then(([results = []]) => void onResults(results))));
+      return withCallerStack(this.track(committed.then(([results = []]) => void onResults(results))));
     };
     return this.receipt === "" ? commit() : this.#settle("ack", commit);
   }
@@ -218,6 +218,11 @@ export class Delivery {
   /** @internal Aborts `signal`, unless a settlement ends the lease itself and reports its own failure. */
   lose(reason: BbqError): void {
     if (!this.settled) this.cancel(reason);
+  }
+
+  /** @internal Makes closing keep the lease until `settled` ends. */
+  track(settled: Promise<void>): Promise<void> {
+    return this.settler.track(settled, [this.receipt]);
   }
 
   /** @internal Stops extending the lease. */

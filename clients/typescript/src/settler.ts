@@ -8,13 +8,14 @@ import type { Nack, QueueStub } from "./stub.js";
 import type { Span } from "./tracing.js";
 
 interface Entry {
-  receipt: string;
   resolve: () => void;
   reject: (error: unknown) => void;
 }
 
 interface Group {
   nack: Nack | undefined;
+  receipts: string[];
+  /** One for each receipt. */
   entries: Entry[];
   /** The call belongs to the trace of its first receipt. */
   span: Span | undefined;
@@ -23,8 +24,8 @@ interface Group {
 }
 
 export class Settler implements Unfinished {
-  /** What `flush` waits for: a promise per group, and those of `track`. Each with its settlements. */
-  readonly #pending = new Map<Promise<void>, { readonly length: number }>();
+  /** What `flush` waits for: a promise per group, and those of `track`. Each with its receipts. */
+  readonly #pending = new Map<Promise<unknown>, readonly string[]>();
   #next = new Map<string | undefined, Group>();
   #running = false;
 
@@ -39,13 +40,14 @@ export class Settler implements Unfinished {
   settle(receipt: string, nack?: Nack, span?: Span): Promise<void> {
     // Settlements with the same key can share a call.
     const key = nack && JSON.stringify({ ...nack, delayMs: String(nack.delayMs) });
-    const { entries } = this.#next.get(key) ?? this.#addGroup(key, nack, span);
+    const { receipts, entries } = this.#next.get(key) ?? this.#addGroup(key, nack, span);
+    receipts.push(receipt);
     if (!this.#running) void this.#run();
-    return new Promise((resolve, reject) => entries.push({ receipt, resolve, reject }));
+    return new Promise((resolve, reject) => entries.push({ resolve, reject }));
   }
 
-  /** Makes `flush` wait for a call. The report at exit counts its `receipts`, by default one. */
-  track(settled: Promise<void>, receipts: { readonly length: number } = { length: 1 }): Promise<void> {
+  /** Makes `flush` wait for a call that settles `receipts`. */
+  track<T>(settled: Promise<T>, receipts: readonly string[]): Promise<T> {
     this.#pending.set(settled, receipts);
     this.active.add(this);
     reportAtExit(this);
@@ -65,15 +67,26 @@ export class Settler implements Unfinished {
     await Promise.allSettled(this.#pending.keys());
   }
 
+  /** The pending settlements of the queue by receipt, including those of the connection's other clients. */
+  pendingByReceipt(): Map<string, Promise<unknown>> {
+    const byReceipt = new Map<string, Promise<unknown>>();
+    for (const settler of this.active) {
+      if (settler.queue !== this.queue) continue;
+      for (const [settled, receipts] of settler.#pending)
+        for (const receipt of receipts) byReceipt.set(receipt, settled);
+    }
+    return byReceipt;
+  }
+
   describeLoss(): string {
-    const count = [...this.#pending.values()].reduce((sum, { length }) => sum + length, 0);
+    const count = new Set([...this.#pending.values()].flat()).size;
     const pending = `${count} acks or nacks for ${this.queue} are unconfirmed`;
     return `${pending}, so their messages may be redelivered; await client.close() first`;
   }
 
   #addGroup(key: string | undefined, nack: Nack | undefined, span: Span | undefined): Group {
-    const group: Group = { nack, entries: [], span, done: () => {} };
-    void this.track(new Promise((resolve) => (group.done = resolve)), group.entries);
+    const group: Group = { nack, receipts: [], entries: [], span, done: () => {} };
+    void this.track(new Promise<void>((resolve) => (group.done = resolve)), group.receipts);
     this.#next.set(key, group);
     return group;
   }
@@ -90,18 +103,17 @@ export class Settler implements Unfinished {
     this.#running = false;
   }
 
-  async #settle({ nack, entries, span, done }: Group): Promise<void> {
-    const receipts = entries.map((entry) => entry.receipt);
+  async #settle({ nack, receipts, entries, span, done }: Group): Promise<void> {
     try {
       const call = () =>
         nack === undefined ? this.stub.ack(this.queue, receipts) : this.stub.nack(this.queue, receipts, nack);
       const failures = await (span === undefined ? call() : span.run(call));
       const failed = new Map(failures.map((failure) => [failure.receipt, failure]));
-      for (const entry of entries) {
-        const failure = failed.get(entry.receipt);
+      entries.forEach((entry, index) => {
+        const failure = failed.get(receipts[index]!);
         if (failure === undefined) entry.resolve();
         else entry.reject(new ReceiptError(failure));
-      }
+      });
     } catch (error) {
       for (const entry of entries) entry.reject(error);
     }

@@ -82,7 +82,8 @@ export function checkNack(options: Nack): void {
   checkShape("the nack options", options, NACK);
 }
 
-function checkTransaction(transaction: Transaction): void {
+/** Throws INVALID_ARGUMENT for an unknown key or a wrong type. Does not check the messages. */
+export function checkTransaction(transaction: Transaction): void {
   checkShape("the transaction", transaction, TRANSACTION);
   for (const ack of transaction.acks ?? []) {
     checkShape("an entry of `acks`", ack, { queue: "a string", receipts: "an array" }, ["queue", "receipts"]);
@@ -167,8 +168,8 @@ export class QueueStub {
     );
   }
 
+  /** The caller has run `checkTransaction`. */
   async transact(transaction: Transaction): Promise<Published[][]> {
-    checkTransaction(transaction);
     const { acks = [], publishes = [], transactionId } = transaction;
     const batches = publishes.map(({ to, messages }) => ({ to, messages: wireMessages(to, messages) }));
     const spans = batches.map(({ to, messages }) => tracing.send(to, messages, true));

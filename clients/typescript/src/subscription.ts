@@ -2,6 +2,8 @@
 //
 // Invariants:
 // - The subscription's session owns the leases. Only closing gives them up, never a lost connection.
+// - The session is not ended while one of its settlements is pending, even if `close` has stopped waiting.
+//   Otherwise the server could redeliver the message before the settlement arrives.
 // - Deliveries are yielded in order, and never one whose lease is lost or in doubt.
 // - An at-most-once message that has arrived is yielded, or counted in a warning. It cannot be returned.
 // - A prefetched message that has been returned is never yielded, and its lease is no longer extended.
@@ -102,7 +104,10 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
   #delivering = 0;
   /** Set once the server has accepted a closing stream. What is left of the others is then bounded. */
   #isFlowStopped = false;
-  #closed: Promise<void> | undefined;
+  /** Set by closing: when no settlement is pending any more, and when the session has then ended. */
+  #leaving: { flushed: Promise<void>; ended: Promise<void> } | undefined;
+  /** Set once only the leases of pending settlements are left. */
+  #hasReturnedUnsettled = false;
   #error: BbqError | undefined;
   #waiters: (() => void)[] = [];
   readonly #onAbort = () => void this.close();
@@ -182,14 +187,17 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
    * Sends the pending acks and nacks, then returns all other messages without counting an attempt, including
    * those that were yielded. Each of the two steps takes at most 2 s. At-most-once messages cannot be
    * returned: they are yielded until then, and a warning gives the number of those that are left.
+   *
+   * Acks and nacks that are still pending after the wait keep their leases, until they have an outcome or the
+   * client is closed.
    */
   close(): Promise<void> {
-    return this.closeAfter();
+    return this.closeAfter(CLOSE_TIMEOUT_MS);
   }
 
-  /** @internal Like `close`, but keeps the leases until `settled` resolves. */
-  async closeAfter(settled?: Promise<unknown>): Promise<void> {
-    await (this.#closed ??= this.#leave(settled));
+  /** @internal Like `close`, but waits up to `flushTimeoutMs` for the pending settlements. */
+  async closeAfter(flushTimeoutMs: number): Promise<void> {
+    await this.#leave(flushTimeoutMs);
     if (!this.outlivesClose) this.discard();
   }
 
@@ -286,24 +294,62 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
     this.#notify();
   }
 
-  /** Ends the session, with a closing stream that lists no receipts. */
-  async #leave(settled?: Promise<unknown>): Promise<void> {
-    this.#stopLeasing();
-    this.#options.signal?.removeEventListener("abort", this.#onAbort);
+  /** Starts to end the session, and waits for a bounded time. The rest continues in the background. */
+  async #leave(flushTimeoutMs: number): Promise<void> {
+    if (this.#leaving === undefined) {
+      this.#stopLeasing();
+      this.#options.signal?.removeEventListener("abort", this.#onAbort);
+      const flushed = this.#flush();
+      this.#leaving = { flushed, ended: flushed.then(() => this.#endSession()) };
+    }
+    const { flushed, ended } = this.#leaving;
+    if (await waitUpTo(flushed, flushTimeoutMs)) return ended;
+    if (!this.#hasReturnedUnsettled) {
+      this.#hasReturnedUnsettled = true;
+      this.#giveUpLeases(this.#settler.pendingByReceipt());
+      void this.#read();
+    }
+    if (!this.#isUnreachable) await waitUpTo(ended, CLOSE_TIMEOUT_MS);
+  }
+
+  /** Waits for the pending settlements, and for those of held messages that start meanwhile. */
+  async #flush(): Promise<void> {
     // The timer is the turn of the event loop that `return` relies on.
-    const flushed = sleep(0).then(() => this.#settler.flush());
-    await Promise.all([waitUpTo(flushed, CLOSE_TIMEOUT_MS), settled]);
+    await sleep(0);
+    await this.#settler.flush();
+    for (;;) {
+      // Whoever retries a failed settlement runs first.
+      await nextTurn();
+      const pending = this.#settler.pendingByReceipt();
+      const needed = [...this.#leases.held.keys()].flatMap((receipt) => pending.get(receipt) ?? []);
+      if (needed.length === 0) return;
+      await Promise.allSettled(needed);
+    }
+  }
+
+  /** Aborts the work on all held messages but those in `kept`. The next stream returns them. */
+  #giveUpLeases(kept?: ReadonlyMap<string, unknown>): void {
     const reason = this.#error ?? new BbqError("CANCELLED", "the subscription was closed");
-    for (const { item } of this.#leases.held.values()) item.lose(reason);
-    this.#leases.held.clear();
-    if (!this.#isUnreachable) await waitUpTo(this.#endSession(), CLOSE_TIMEOUT_MS);
+    for (const [receipt, { item }] of this.#leases.held) {
+      if (kept?.has(receipt)) continue;
+      item.lose(reason);
+      this.#leases.held.delete(receipt);
+    }
+  }
+
+  /** Ends the session, with a closing stream that lists no receipts. */
+  async #endSession(): Promise<void> {
+    this.#giveUpLeases();
+    if (!this.#isUnreachable) await waitUpTo(this.#readToEnd(), CLOSE_TIMEOUT_MS);
     if (this.#awaitsAtMostOnce) this.#warnOfTransit("the stream did not end in time");
     for (const stream of this.#streams) stream.abort();
+    // At-most-once messages may have arrived since `close` stopped waiting.
+    if (this.#isStopped) this.discard();
     this.#active.delete(this);
     this.#notify();
   }
 
-  async #endSession(): Promise<void> {
+  async #readToEnd(): Promise<void> {
     await this.#read();
     while (this.#awaitsAtMostOnce) await this.#nextChange();
   }
@@ -334,7 +380,8 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
       if (!shouldReopen(error)) {
         if (!this.#isClosing) this.#error = error;
         // Not `close`, because buffered at-most-once messages are yielded before the error.
-        return void (this.#closed ??= this.#leave());
+        if (this.#leaving === undefined) void this.#leave(CLOSE_TIMEOUT_MS);
+        return;
       }
       const isAwaited = now < outage.since + SESSION_WAIT_MS;
       if (!isAwaited && !outage.isReported && !error.awaitsCredential) this.onOutage(error);

@@ -112,7 +112,7 @@ class Recorder implements Settlements {
     else this.outcome = { kind: "nacked", reason, ...delay };
   }
 
-  track(settled: Promise<void>): Promise<void> {
+  track<T>(settled: Promise<T>): Promise<T> {
     return settled;
   }
 }

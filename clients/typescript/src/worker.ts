@@ -188,6 +188,7 @@ export class Jobs {
   /** Retries for as long as the server is unavailable, so that finished work is not repeated. */
   async #untilSettled(job: Delivery, nack: Nack | undefined): Promise<void> {
     this.#settling += 1;
+    let endRetries: (() => void) | undefined;
     for (let backoff: Backoff | undefined; ;) {
       try {
         await job.settleForWorker(nack);
@@ -203,9 +204,12 @@ export class Jobs {
           job.abandon();
           break;
         }
+        // No call is pending during the backoff, but closing must still keep the lease.
+        if (endRetries === undefined) void job.track(new Promise((resolve) => (endRetries = resolve)));
         await sleep((backoff ??= new Backoff()).delay(error));
       }
     }
+    endRetries?.();
     this.#settling -= 1;
     if (this.#settling === 0) this.#onSettled();
   }
