@@ -182,18 +182,30 @@ async def test_a_full_queue_behind_a_topic_fails_only_the_messages_for_it(networ
 
 
 @simulated
-async def test_a_message_that_is_cancelled_or_expires_in_the_queue_is_not_sent(network: Network) -> None:
+async def test_a_message_that_is_cancelled_in_the_queue_is_not_sent(network: Network) -> None:
     client = await AsyncClient.connect(PROFILE)
     first = asyncio.create_task(client.publish("q", "a"))
     await called(network, 0)
     second, cancelled = (asyncio.create_task(client.publish("q", body)) for body in "bc")
-    started = now()
-    with pytest.raises(DeadlineExceeded, match="nothing was stored"):
-        await client.with_deadline(1.01).publish("q", "late")
-    assert now() - started == pytest.approx(1.01, abs=0.001)
+    await asyncio.sleep(0.5)
     cancelled.cancel()
     await serve(network, [first, second])
     assert sent(network) == [["a"], ["b"]]
+
+
+@simulated
+async def test_messages_wait_for_a_stuck_call_1_s_or_half_their_deadline(network: Network) -> None:
+    client = await AsyncClient.connect(PROFILE)
+    calls = [asyncio.create_task(client.publish("q", "a"))]
+    await called(network, 0)
+    for count, (deadline, wait) in enumerate(((30, 1), (1, 0.5)), 2):
+        started = now()
+        calls += (asyncio.create_task(client.with_deadline(deadline).publish("q", body)) for body in "bc")
+        await called(network, 0, count)
+        assert now() - started == pytest.approx(wait, abs=0.01)
+    assert await serve(network, calls) == list(b"abcbc")
+    assert sent(network) == [["a"], ["b", "c"], ["b", "c"]]
+    assert not client._state.coalescers._busy and not client._stub.writes._running
 
 
 @simulated
@@ -253,7 +265,7 @@ async def test_a_stuck_call_ends_when_its_last_caller_is_cancelled(network: Netw
     connection = await called(network, 0)
     later = asyncio.create_task(client.publish("q", "c"))
     second.cancel()
-    await asyncio.sleep(1)
+    await asyncio.sleep(0.5)
     assert not connection.cancelled and not first.done()
     first.cancel()
     await asyncio.sleep(0.001)

@@ -4,6 +4,7 @@
 // Invariants:
 // - Each message has its own result, deadline and span.
 // - The parts of a rejected call are sent beside the target's next calls, which do not wait for them.
+// - A stuck call holds up later messages only briefly. They have not been sent, so they get a call beside it.
 // - A message whose error says that nothing was stored is never sent afterwards.
 // - A retry is the identical request. To leave a message out, a new call replaces one that had no effect.
 // - A target without pending messages has no state.
@@ -28,6 +29,8 @@ import { send, withContextOf } from "./tracing.js";
 
 /** A message of this size gets a call of its own, so that small ones do not wait for its upload. */
 const LARGE_BYTES = 64 * 1024;
+/** How long a message waits for the call before it, which may be stuck. At most half its time left. */
+const WAIT_MAX_MS = 1_000;
 
 /** A message, and the caller that waits for its result. */
 interface Entry {
@@ -44,7 +47,7 @@ interface Entry {
 /** The pending messages of `Client.publish`. Shared by all clients of a connection. */
 export class Coalescer {
   readonly #queues = new Map<string | symbol, SendQueue>();
-  /** Also has the queues that take no more messages, but still resolve a rejected call. */
+  /** Also has the queues that take no more messages, but still have calls in flight. */
   readonly #unfinished = new Set<SendQueue>();
 
   constructor(private readonly stub: QueueStub) {}
@@ -102,12 +105,14 @@ class SendQueue implements Progress, Unfinished {
   readonly #pending = new Set<Entry>();
   /** Those of them that are in no batch yet, in the order of their arrival. */
   readonly #waiting = new Set<Entry>();
-  /** The calls in flight: that of the latest batch, and the parts of rejected ones. */
+  /** The calls in flight: that of the latest batch, overtaken ones, and the parts of rejected ones. */
   readonly #calls = new Set<Attempts>();
-  /** The rejected batches whose messages do not all have a result yet. */
+  /** The batches whose messages do not all have a result yet. */
   readonly #resolving = new Set<Promise<unknown>>();
   /** When an earlier call last made progress. */
   #movedAt = -Infinity;
+  /** Set while the next batch waits for a call: how to end the wait, and when that happens at the latest. */
+  #wait: { end: () => void; until: number; timer?: NodeJS.Timeout } | undefined;
 
   constructor(
     private readonly stub: QueueStub,
@@ -134,6 +139,7 @@ class SendQueue implements Progress, Unfinished {
       const entry: Entry = { message, bytes, deadline, resolve, reject, stopTimer, call: undefined };
       this.#pending.add(entry);
       this.#waiting.add(entry);
+      if (this.#wait !== undefined) this.#limitWait(Math.min(WAIT_MAX_MS, deadline.leftMs / 2));
     });
   }
 
@@ -149,14 +155,35 @@ class SendQueue implements Progress, Unfinished {
       // Callers that the last call has woken run first, so that their next messages join this batch.
       await new Promise((resolve) => process.nextTick(resolve));
       if (this.#waiting.size === 0) break;
-      const rejection = await this.#send(this.#nextBatch());
-      if (rejection === undefined) continue;
-      const done: Promise<unknown> = this.#resolve(rejection).then(() => this.#resolving.delete(done));
+      const sent = this.#send(this.#nextBatch());
+      const done: Promise<unknown> = sent
+        .then((rejection) => rejection && this.#resolve(rejection))
+        .then(() => this.#resolving.delete(done));
       this.#resolving.add(done);
+      await this.#waitFor(sent);
     }
     onIdle();
     if (this.#resolving.size > 0) await Promise.all(this.#resolving);
     forgetAtExit(this);
+  }
+
+  /** Waits until `call` has ended, or a message has waited too long for it. */
+  async #waitFor(call: Promise<unknown>): Promise<void> {
+    await new Promise<void>((end) => {
+      this.#wait = { end, until: Infinity };
+      if (this.#waiting.size > 0) this.#limitWait(WAIT_MAX_MS);
+      void call.then(() => end());
+    });
+    clearTimeout(this.#wait?.timer);
+    this.#wait = undefined;
+  }
+
+  #limitWait(ms: number): void {
+    const [wait, until] = [this.#wait, performance.now() + ms];
+    if (wait === undefined || wait.until <= until) return;
+    clearTimeout(wait.timer);
+    wait.until = until;
+    wait.timer = setTimeout(wait.end, ms);
   }
 
   /** The messages for the next call, at least one. */

@@ -199,3 +199,26 @@ test("closing the client waits for the messages that have no call yet", TIMEOUT,
   assert.deepEqual(await outcomes(results), ["1", "1"]);
   await closed;
 });
+
+test("messages wait for a stuck call 1 s, or half their deadline", TIMEOUT, async (context) => {
+  const { client, calls, arrived, release } = await served(context);
+  const advance = mockTime(context);
+  const held = client.publish("q", "held");
+  await arrived;
+  const waiting = [client.publish("q", "a")];
+  advance(999);
+  await turn();
+  waiting.push(client.publish("q", "b"));
+  advance(1);
+  await Promise.all(waiting);
+  const heldToo = client.publish("q", "held");
+  await turn();
+  const hasty = client.withDeadline(1_000).publish("q", "hasty");
+  advance(500);
+  await hasty;
+  const closed = client.close();
+  await turn();
+  release.open();
+  await Promise.all([held, heldToo, closed]);
+  assert.deepEqual(calls.map(String).sort(), ["a,b", "hasty", "held", "held"]);
+});

@@ -5,6 +5,7 @@ Each target has one call in flight, and whatever queues up meanwhile goes into t
 Invariants:
 - Each message has its own result and deadline.
 - The parts of a rejected call move to coalescers of their own, so that later messages do not wait for them.
+- A stuck call holds up later messages only briefly. They have not been sent, so they get a call beside it.
 - A message whose caller has stopped waiting is not sent, except in the retry of an attempt that may have been
   processed: the server deduplicates only an identical request.
 - A call ends when none of its callers waits for it, and an idle target has no state.
@@ -16,7 +17,7 @@ import asyncio
 import copy
 import math
 from collections import deque
-from collections.abc import Callable, Coroutine, Hashable, Iterable
+from collections.abc import Coroutine, Hashable, Iterable
 from itertools import chain
 from typing import Any
 
@@ -34,6 +35,8 @@ CALL_MESSAGES_MAX = 1_000
 CALL_BYTES_MAX = 1024 * 1024
 # A message of this many bytes gets a call of its own, so that small ones do not wait for its upload.
 LARGE_MESSAGE_BYTES = 64 * 1024
+# Seconds that a message waits for the call before it, which may be stuck. At most half its timeout.
+WAIT_MAX = 1.0
 # The fewest seconds between two scans for expired messages.
 EXPIRY_SCAN_INTERVAL = 0.02
 # The reasons for which a call may be rejected although some of its messages fit.
@@ -90,9 +93,7 @@ class Coalescers:
         return coalescer.put(message, size, timeout)
 
     def _add(self, target: Target) -> PublishCoalescer:
-        write = _SharedWrite(self._writes)
-        self._busy[target] = PublishCoalescer(self._rpc, target, write, lambda: self._busy.pop(target))
-        return self._busy[target]
+        return PublishCoalescer(self._rpc, target, _SharedWrite(self._writes), self._busy)
 
 
 class _SharedWrite:
@@ -115,12 +116,18 @@ class _NothingToSend(Exception):
 
 
 class PublishCoalescer:
-    """The messages of one target. `on_idle` is called when none remain, and ends its use."""
+    """The messages of one target. It is the target's entry in `busy` until it is idle or overtaken."""
 
     def __init__(
-        self, rpc: Rpc, target: Target, write: _SharedWrite, on_idle: Callable[[], object] = lambda: None
+        self,
+        rpc: Rpc,
+        target: Target,
+        write: _SharedWrite,
+        busy: dict[Target, PublishCoalescer] | None = None,
     ) -> None:
-        self._rpc, self._target, self._write, self._on_idle = rpc, target, write, on_idle
+        self._rpc, self._target, self._write = rpc, target, write
+        self._busy = {} if busy is None else busy
+        self._busy[target] = self
         write.hold()
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[PendingPublish] = deque()
@@ -131,6 +138,8 @@ class PublishCoalescer:
         # One timer serves all messages. One for each would add 10 % to the cost of a publish.
         self._timer: asyncio.TimerHandle | None = None
         self._scan_at = math.inf
+        # Runs while messages wait for the call in flight.
+        self._wait_timer: asyncio.TimerHandle | None = None
 
     def put(self, message: proto.Message, size: int, timeout: float) -> PendingPublish:
         entry = PendingPublish(loop=self._loop)
@@ -141,7 +150,33 @@ class PublishCoalescer:
             self._schedule_scan(entry.end)
         if self._task is None:
             self._start(self._send_next_batch())
+        elif self._sending and not self._task.done():
+            self._limit_wait(min(WAIT_MAX, timeout / 2))
         return entry
+
+    def _limit_wait(self, seconds: float) -> None:
+        at = self._loop.time() + seconds
+        if self._wait_timer is None or at < self._wait_timer.when():
+            self._stop_wait_timer()
+            self._wait_timer = self._loop.call_at(at, self._overtake)
+
+    def _stop_wait_timer(self) -> None:
+        if self._wait_timer is not None:
+            self._wait_timer.cancel()
+            self._wait_timer = None
+
+    def _overtake(self) -> None:
+        """Moves the waiting messages to a new coalescer, which also takes the target's later ones."""
+        self._wait_timer = None
+        waiting = deque(self._unexpired(self._waiting))
+        self._waiting.clear()
+        if waiting:
+            successor = PublishCoalescer(self._rpc, self._target, self._write, self._busy)
+            successor._waiting = waiting
+            for entry in waiting:
+                entry.coalescer = successor
+            successor._schedule_scan(min(entry.end for entry in waiting))
+            successor._start(successor._send_next_batch())
 
     def cancel_abandoned_call(self) -> None:
         """Cancels the call in flight if nobody waits for it, so that it does not hold up later messages."""
@@ -160,6 +195,7 @@ class PublishCoalescer:
         self._task.add_done_callback(self._on_sent)
 
     def _on_sent(self, task: asyncio.Task[None]) -> None:
+        self._stop_wait_timer()
         if task.cancelled() and not self._is_abandoned:
             for entry in (*self._sending, *self._waiting):
                 entry.fail(LoopStopped("the event loop stopped during the call"))
@@ -170,7 +206,8 @@ class PublishCoalescer:
             return self._start(self._send_next_batch())
         if self._timer is not None:
             self._timer.cancel()
-        self._on_idle()
+        if self._busy.get(self._target) is self:
+            del self._busy[self._target]
         self._write.release()
 
     def _schedule_scan(self, at: float) -> None:
@@ -201,6 +238,8 @@ class PublishCoalescer:
             if self._sending and total > CALL_BYTES_MAX:
                 break
             self._sending.append(waiting.popleft())
+        if waiting:
+            self._limit_wait(WAIT_MAX)
         await self._send_in_turn([self._sending.copy()])
 
     async def _send_in_turn(self, parts: list[list[PendingPublish]]) -> None:
