@@ -16,14 +16,17 @@ from bbq_client import (
     AsyncClient,
     AsyncDelivery,
     BbqError,
+    CircuitBreaker,
     Message,
     Permanent,
     Profile,
+    RateLimit,
     ReceiptError,
     Unavailable,
 )
 from bbq_client.proto import (
     AckRequest,
+    CircuitState,
     CreateTokenRequest,
     GetQueueRequest,
     Grant,
@@ -482,6 +485,42 @@ async def probe_transport(harness: Harness, profile: Profile) -> tuple[str, floa
             return lease.transport, took
 
 
+async def flow_control(harness: Harness) -> None:
+    client, queue = harness.client, harness.queue
+    limit, breaker = RateLimit(1000, burst=10), CircuitBreaker(5)
+    await client.ensure_queue(queue, max_in_flight_per_key=1, rate_limit=limit, circuit_breaker=breaker)
+    info = (await client.call(GetQueueRequest(name=queue))).queue
+    rate = info.settings.rate_limit
+    expect_equal("the rate limit", (rate.messages, rate.period.seconds, rate.burst), (1000, 1, 10))
+    expect_equal("the limit per key", info.settings.max_in_flight_per_key, 1)
+    expect_equal("the breaker's failures", info.settings.circuit_breaker.failures, 5)
+    expect_equal("the circuit", info.stats.circuit_state, CircuitState.CLOSED)
+
+    for body in ("a0", "a1", "a2", "a3", "a4", "b0"):
+        await client.publish(queue, Message(body, fairness_key=body[0]))
+    async with harness.subscribe(max_in_flight=10) as subscription:
+        first = await take(subscription, 2)
+        keys = {delivery.body: delivery.fairness_key for delivery in first}
+        expect_equal("the first deliveries", keys, {b"a0": "a", b"b0": "b"})
+        await harness.until(ready=4, leased=2)
+        for delivery in first:
+            await delivery.ack()
+        for _ in range(4):
+            await (await next_delivery(subscription)).ack()
+
+    name = f"{queue}-tick"
+    schedule = await client.ensure_schedule(name, cron="* * * * * *", queue=queue, message="tick")
+    expect_equal("the number of next runs", len(schedule.next_runs), 3)
+    async with harness.subscribe() as subscription:
+        tick = await next_delivery(subscription)
+        expect_equal("the tick", (tick.body, tick.attributes.get("bbq-schedule")), (b"tick", name))
+    expect_equal("the schedules", [each.name for each in await client.list_schedules(queue)], [name])
+    await client.delete_schedule(name)
+    await expect_error("a deleted schedule", client.get_schedule(name), "NOT_FOUND", "SCHEDULE_NOT_FOUND")
+    invalid = client.ensure_schedule(name, cron="61 * * * *", queue=queue)
+    await expect_error("a bad cron line", invalid, "INVALID_ARGUMENT", "INVALID_FIELD")
+
+
 async def work(harness: Harness) -> None:
     """A worker process; the test host starts and stops several of them."""
 
@@ -521,5 +560,6 @@ ALL = [
     unicode,
     auto,
     node_lost,
+    flow_control,
     work,
 ]

@@ -24,6 +24,7 @@ class Bisection(ClientTest):
             (Code.INVALID_ARGUMENT, "DELAY_NOT_SUPPORTED", InvalidArgument),
             (Code.FAILED_PRECONDITION, "PRIORITY_NOT_SUPPORTED", FailedPrecondition),
             (Code.FAILED_PRECONDITION, "ORDERING_KEY_NOT_SUPPORTED", FailedPrecondition),
+            (Code.FAILED_PRECONDITION, "FAIRNESS_KEY_NOT_SUPPORTED", FailedPrecondition),
             (Code.FAILED_PRECONDITION, "DEDUPLICATION_DISABLED", FailedPrecondition),
             (Code.RESOURCE_EXHAUSTED, "LIMIT_EXCEEDED", ResourceExhausted),
             (Code.RESOURCE_EXHAUSTED, "REQUEST_TOO_LARGE", ResourceExhausted),

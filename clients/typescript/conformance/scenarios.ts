@@ -17,7 +17,7 @@ import {
   RetryAfter,
   Snooze,
 } from "../src/index.js";
-import { Permission } from "../src/proto.js";
+import { CircuitState, Permission } from "../src/proto.js";
 import { askHost, fails, responses, take, type Task, until, untilCounts, within } from "./harness.js";
 
 const TEN_MINUTES = 600_000;
@@ -471,6 +471,37 @@ async function scripted({ client, queue, subscriptions: concurrency }: Task): Pr
   await client.work(queue, handle, { concurrency });
 }
 
+async function flowControl({ client, queue }: Task): Promise<void> {
+  const limits = { rateLimit: { messages: 1_000, burst: 10 }, circuitBreaker: { failures: 5 } };
+  await client.ensureQueue(queue, { maxInFlightPerKey: 1, ...limits });
+  const { settings, stats } = (await client.admin.getQueue({ name: queue })).queue!;
+  const { maxInFlightPerKey, rateLimit: rate, circuitBreaker } = settings!;
+  assert.deepEqual([rate?.messages, rate?.period?.seconds, rate?.burst], [1_000, 1n, 10]);
+  assert.deepEqual([maxInFlightPerKey, circuitBreaker?.failures], [1, 5]);
+  assert.equal(stats?.circuitState, CircuitState.CLOSED);
+
+  for (const body of ["a0", "a1", "a2", "a3", "a4", "b0"])
+    await client.publish(queue, { body, fairnessKey: body[0]! });
+  const subscription = client.subscribe(queue, { maxInFlight: 10, leaseDurationMs: TEN_MINUTES });
+  const first = await take(subscription, 2);
+  assert.deepEqual(first.map((job) => `${job.text()} ${job.fairnessKey}`).sort(), ["a0 a", "b0 b"]);
+  await untilCounts(client, queue, 4, 2);
+  for (const job of first) await job.ack();
+  for (let left = 4; left > 0; left--) await (await take(subscription, 1))[0]!.ack();
+  await subscription.close();
+
+  const name = `${queue}-tick`;
+  const schedule = await client.ensureSchedule(name, { cron: "* * * * * *", queue, message: "tick" });
+  assert.equal(schedule.nextRuns.length, 3);
+  const [tick] = await take(client.subscribe(queue), 1);
+  assert.deepEqual([tick!.text(), tick!.attributes["bbq-schedule"]], ["tick", name]);
+  const listed = (await client.listSchedules(queue)).map((each) => each.name);
+  assert.deepEqual(listed, [name]);
+  await client.deleteSchedule(name);
+  await fails(client.getSchedule(name), "NOT_FOUND", "SCHEDULE_NOT_FOUND");
+  await fails(client.ensureSchedule(name, { cron: "61 * * * *", queue }), "INVALID_ARGUMENT");
+}
+
 /** The scenarios that run until SIGTERM and write no result. */
 export const WORKERS: Record<string, (task: Task) => Promise<void>> = { work, scripted };
 
@@ -494,4 +525,5 @@ export const SCENARIOS: Record<string, (task: Task) => Promise<void>> = {
   outage,
   "node-lost": nodeLost,
   idle,
+  "flow-control": flowControl,
 };

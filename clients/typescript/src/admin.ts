@@ -99,6 +99,15 @@ export interface QueueSettings {
   discardDeadLetters?: boolean | null;
   /** Whether a message whose time to live has passed becomes a dead letter instead of being deleted. */
   deadLetterExpired?: boolean | null;
+  /** At most `messages` deliveries per `periodMs` (default 1 s), `burst` at once (1). Default: no limit. */
+  rateLimit?: { messages: number; periodMs?: number; burst?: number } | null;
+  /** The maximum number of leased messages with the same `fairnessKey`. Default, and 0: no limit. */
+  maxInFlightPerKey?: number | null;
+  /**
+   * After `failures` different messages have failed in a row, the queue delivers only probes, at most
+   * `maxProbeIntervalMs` (1 s) apart, until one is acked or `maxOpenMs` (1 h) has passed. Default: none.
+   */
+  circuitBreaker?: { failures: number; maxProbeIntervalMs?: number; maxOpenMs?: number } | null;
 }
 
 const ORDERING = { unordered: Ordering.UNORDERED, fifo: Ordering.FIFO, "by-key": Ordering.BY_KEY };
@@ -131,6 +140,14 @@ const SETTINGS: { [Name in keyof QueueSettings]-?: (value: NonNullable<QueueSett
   delayMs: (value) => ({ delay: duration(value) }),
   discardDeadLetters: (value) => ({ discardDeadLetters: value }),
   deadLetterExpired: (value) => ({ deadLetterExpired: value }),
+  // The defaults are explicit, because `matches` skips omitted parts: 5 a second would match 5 a minute.
+  rateLimit: ({ messages, periodMs = 1_000, burst }) => ({
+    rateLimit: { messages, period: duration(periodMs), burst: burst || 1 },
+  }),
+  maxInFlightPerKey: (value) => ({ maxInFlightPerKey: value }),
+  circuitBreaker: ({ failures, maxProbeIntervalMs: probeMs = 1_000, maxOpenMs = 3_600_000 }) => ({
+    circuitBreaker: { failures, maxProbeInterval: duration(probeMs), maxOpen: duration(maxOpenMs) },
+  }),
 };
 
 /** Creates the queue, or updates those of the given settings that differ. */

@@ -9,11 +9,14 @@ import { Connection } from "./connection.js";
 import { Deadline } from "./deadline.js";
 import { Delivery } from "./delivery.js";
 import { closed, type ReceiptFailure, withCallerStack } from "./error.js";
+import type { Consumer, FailureGroup, Schedule } from "./gen/bbq/v1/admin_service_pb.js";
 import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
 import type { Handler } from "./handlers.js";
 import { checkTarget, type Publishable, type Published, type Target, wireMessages } from "./message.js";
+import { allPages, checkFilter, type FailureFilter, mergeGroups } from "./pages.js";
 import { findProfile, type Profile, profileFor } from "./profile.js";
 import { Publisher, type PublisherOptions } from "./publisher.js";
+import { ensureSchedule, type ScheduleSettings } from "./schedules.js";
 import { Settler } from "./settler.js";
 import { checkNack, checkTransaction, type Nack, QueueStub, type Transaction } from "./stub.js";
 import { defaultConsumerName, type Prefetcher, type SubscribeOptions, Subscription } from "./subscription.js";
@@ -279,6 +282,60 @@ export class Client implements AsyncDisposable {
   async deleteBinding(topic: string, queue: string, binding: Binding = {}): Promise<void> {
     checkShape("the binding", binding, BINDING);
     await this.admin.deleteBinding({ topic, binding: { queue, ...binding } });
+  }
+
+  /**
+   * Creates a schedule, or updates the given settings. Throws INVALID_ARGUMENT for a bad cron line or time
+   * zone, NOT_FOUND for a missing queue, and RESOURCE_EXHAUSTED (`TOO_MANY_SCHEDULES`) at the server's limit.
+   */
+  ensureSchedule(name: string, settings: ScheduleSettings): Promise<Schedule> {
+    return ensureSchedule(this.admin, name, settings);
+  }
+
+  /** Returns a schedule with its next runs. Throws NOT_FOUND (`SCHEDULE_NOT_FOUND`). */
+  async getSchedule(name: string): Promise<Schedule> {
+    return (await this.admin.getSchedule({ name })).schedule!;
+  }
+
+  /** The schedules of `queue`, by default all that the caller may manage, ordered by name. */
+  async listSchedules(queue = ""): Promise<Schedule[]> {
+    const pages = await allPages((pageToken) => this.admin.listSchedules({ queue, pageToken }));
+    return pages.flatMap((page) => page.schedules);
+  }
+
+  /** Deletes a schedule, but not the messages that it has published. Throws NOT_FOUND. */
+  async deleteSchedule(name: string): Promise<void> {
+    await this.admin.deleteSchedule({ name });
+  }
+
+  /** A queue's waiting retries and dead letters, grouped by error, largest group first. */
+  async listFailures(queue: string, filter: FailureFilter = {}): Promise<FailureGroup[]> {
+    checkFilter(filter);
+    const pages = await allPages((pageToken) => this.admin.listFailures({ queue, filter, pageToken }));
+    return mergeGroups(pages.flatMap((page) => page.groups));
+  }
+
+  /**
+   * Ends the backoff of failed messages, by default all, and moves dead letters back. Returns their number.
+   * It is not atomic: after an error, such as `QUEUE_FULL`, some may have been retried.
+   */
+  async retryFailures(queue: string, filter: FailureFilter = {}): Promise<number> {
+    checkFilter(filter);
+    const pages = await allPages((pageToken) => this.admin.retryFailures({ queue, filter, pageToken }));
+    return pages.reduce((sum, page) => sum + Number(page.promoted + page.redriven), 0);
+  }
+
+  /** Deletes failed messages, not atomically, and returns their number. The filter must not be empty. */
+  async deleteFailures(queue: string, filter: FailureFilter): Promise<number> {
+    checkFilter(filter);
+    const pages = await allPages((pageToken) => this.admin.deleteFailures({ queue, filter, pageToken }));
+    return pages.reduce((sum, page) => sum + Number(page.deleted), 0);
+  }
+
+  /** The connected consumers of `queue`, including idle ones. By default those of all queues. */
+  async listConsumers(queue = ""): Promise<Consumer[]> {
+    const pages = await allPages((pageToken) => this.admin.listConsumers({ queue, pageToken }));
+    return pages.flatMap((page) => page.consumers);
   }
 
   /**

@@ -33,6 +33,8 @@ export class Delivery {
   readonly body: Uint8Array;
   readonly attributes: Readonly<Record<string, string>>;
   readonly orderingKey: string;
+  /** The key by which an `unordered` queue takes turns; empty if none. */
+  readonly fairnessKey: string;
   readonly priority: number;
   readonly deduplicationId: string;
   /** The opaque token that settles this delivery, from any client. Empty in an at-most-once queue. */
@@ -66,6 +68,7 @@ export class Delivery {
     this.body = wire.message?.body ?? new Uint8Array();
     this.attributes = wire.message?.attributes ?? {};
     this.orderingKey = wire.message?.orderingKey ?? "";
+    this.fairnessKey = wire.message?.fairnessKey ?? "";
     this.priority = wire.message?.priority ?? 0;
     this.deduplicationId = wire.message?.deduplicationId ?? "";
     this.receipt = wire.receipt;

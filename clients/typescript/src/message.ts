@@ -26,6 +26,8 @@ export interface Message {
   attributes?: Record<string, string>;
   /** Messages of one key keep their order in a `by-key` queue. At most 256 bytes. */
   orderingKey?: string;
+  /** In an `unordered` queue, keys take turns, so one's backlog delays no other. At most 256 bytes. */
+  fairnessKey?: string;
   /** 0 (the default) to 9; higher is delivered first. */
   priority?: number;
   /** The time before the message becomes deliverable. Default: none. */
@@ -40,6 +42,7 @@ const MESSAGE: Shape<Message> = {
   body: "checked by the caller",
   attributes: "an object with string values",
   orderingKey: "a string",
+  fairnessKey: "a string",
   priority: "a number",
   delayMs: "a number",
   timeToLiveMs: "a number",
@@ -83,7 +86,7 @@ export function describeTarget(to: Target): string {
 /** Returns `publishable` as a whole message. Throws INVALID_ARGUMENT if it is not one. */
 export function checkMessage(publishable: Publishable): Message {
   const message = checkTypes(publishable);
-  const { body, attributes = {}, orderingKey = "", deduplicationId = "" } = message;
+  const { body, attributes = {}, orderingKey = "", fairnessKey = "", deduplicationId = "" } = message;
   if (typeof body === "string") checkText("body", body);
   else checkAttached(body);
   for (const [key, value] of Object.entries(attributes)) {
@@ -91,6 +94,7 @@ export function checkMessage(publishable: Publishable): Message {
     checkText("attributes", value);
   }
   checkText("orderingKey", orderingKey);
+  checkText("fairnessKey", fairnessKey);
   checkText("deduplicationId", deduplicationId);
   return message;
 }
@@ -167,6 +171,7 @@ export function wireMessage(publishable: Publishable): WireMessage {
     body: Buffer.from(body),
     attributes: { ...message.attributes },
     orderingKey: message.orderingKey ?? "",
+    fairnessKey: message.fairnessKey ?? "",
     priority: message.priority ?? 0,
     deduplicationId: message.deduplicationId ?? "",
   });
@@ -177,8 +182,9 @@ export function wireMessage(publishable: Publishable): WireMessage {
 
 /** The message's size in a request, including framing. Throws INVALID_ARGUMENT if it cannot be encoded. */
 export function encodedBytes(message: WireMessage): number {
-  const { body, attributes, orderingKey, priority, delay, timeToLive, deduplicationId } = message;
-  const hasOptions = orderingKey || priority !== 0 || delay || timeToLive || deduplicationId;
+  const { body, attributes, orderingKey, fairnessKey, priority, deduplicationId } = message;
+  const { delay, timeToLive } = message;
+  const hasOptions = orderingKey || fairnessKey || priority !== 0 || delay || timeToLive || deduplicationId;
   if (!hasOptions && Object.keys(attributes).length === 0) return body.length + FRAME_BYTES;
   try {
     // Encode without the body, to avoid copying it.

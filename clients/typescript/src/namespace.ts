@@ -9,7 +9,7 @@ import { AdminService } from "./gen/bbq/v1/admin_service_pb.js";
 
 const NAMESPACE_HEADER = "bbq-namespace";
 
-/** The fields in which requests name a queue or topic. Nothing has checked their types yet. */
+/** The fields in which requests name a queue, topic or schedule. Nothing has checked their types yet. */
 interface Names {
   queue?: unknown;
   topic?: unknown;

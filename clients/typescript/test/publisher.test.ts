@@ -13,6 +13,7 @@ for (const [code, reason] of [
   [Code.InvalidArgument, "DELAY_NOT_SUPPORTED"],
   [Code.FailedPrecondition, "PRIORITY_NOT_SUPPORTED"],
   [Code.FailedPrecondition, "ORDERING_KEY_NOT_SUPPORTED"],
+  [Code.FailedPrecondition, "FAIRNESS_KEY_NOT_SUPPORTED"],
   [Code.FailedPrecondition, "DEDUPLICATION_DISABLED"],
   [Code.ResourceExhausted, "LIMIT_EXCEEDED"],
   [Code.ResourceExhausted, "REQUEST_TOO_LARGE"],
@@ -84,6 +85,7 @@ test("the byte limit counts the encoded message", async (context) => {
   const message = { body: "body", attributes: { ключ: "значение", emoji: "🔥🍖" }, orderingKey: "漢字" };
   const bytes = encodedBytes(wireMessage(message));
   assert(bytes >= 4 + 8 + 16 + 5 + 8 + 6, `${bytes} is less than its texts take in UTF-8`);
+  assert(encodedBytes(wireMessage({ body: "", fairnessKey: "k".repeat(200) })) > 200);
   const counts: number[] = [];
   const url = await serve(context, {
     publish: (request) => {

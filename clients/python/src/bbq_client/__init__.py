@@ -15,7 +15,7 @@ from .errors import __all__ as _errors
 from .message import Message, Nack, Published
 from .profile import Profile
 from .publisher import AsyncPublisher
-from .settings import RetryBackoff
+from .settings import CircuitBreaker, RateLimit, RetryBackoff
 from .subscription import AsyncSubscription
 
 __all__ = [
@@ -24,6 +24,7 @@ __all__ = [
     "AsyncDelivery",
     "AsyncPublisher",
     "AsyncSubscription",
+    "CircuitBreaker",
     "Client",
     "Delivery",
     "Handler",
@@ -33,6 +34,7 @@ __all__ = [
     "Profile",
     "Published",
     "Publisher",
+    "RateLimit",
     "RetryAfter",
     "RetryBackoff",
     "Snooze",

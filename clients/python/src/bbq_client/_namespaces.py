@@ -11,7 +11,7 @@ from .proto import CreateTokenRequest, TransactRequest
 
 NAMESPACE_HEADER = "bbq-namespace"
 
-# The fields of requests that hold the name of a queue or topic, or the prefix of such names.
+# The fields of requests that hold the name of a queue, topic or schedule, or the prefix of such names.
 _NAME_FIELDS = ("queue", "topic", "name", "prefix")
 # Other characters may not fit into a header. The server rejects such a name.
 _NAMESPACE = re.compile(r"([A-Za-z0-9._-]+)/")

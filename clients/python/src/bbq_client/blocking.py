@@ -31,7 +31,7 @@ from .errors import Closed, LoopStopped, ReceiptError
 from .message import Message, Nack, Published, Seconds, routes, to_wire
 from .profile import Profile
 from .publisher import AsyncPublisher, Pipeline, closed_error
-from .settings import Settings
+from .settings import ScheduleSettings, Settings
 from .subscription import AsyncSubscription, ConsumerOptions, SubscribeOptions
 from .worker import GRACE, Worker
 
@@ -271,6 +271,42 @@ class Client:
     ) -> None:
         """Deletes the binding that was created with exactly these arguments."""
         self._run(self._client.delete_binding(topic, queue, pattern, attributes))
+
+    def ensure_schedule(
+        self, name: str, *, cron: str, queue: str, **given: Unpack[ScheduleSettings]
+    ) -> proto.Schedule:
+        """Creates a schedule that publishes to `queue`, or updates the given settings."""
+        return self._run(self._client.ensure_schedule(name, cron=cron, queue=queue, **given))
+
+    def get_schedule(self, name: str) -> proto.Schedule:
+        """Returns a schedule with its next runs. Raises NotFound (SCHEDULE_NOT_FOUND)."""
+        return self._run(self._client.get_schedule(name))
+
+    def list_schedules(self, queue: str = "") -> list[proto.Schedule]:
+        """Returns the schedules of `queue`, by default all that the caller may manage, ordered by name."""
+        return self._run(self._client.list_schedules(queue))
+
+    def delete_schedule(self, name: str) -> None:
+        """Deletes a schedule, but not the messages that it has published. Raises NotFound."""
+        self._run(self._client.delete_schedule(name))
+
+    def list_failures(
+        self, queue: str, *, group_id: str = "", search: str = ""
+    ) -> list[proto.FailureGroup]:
+        """Returns a queue's waiting retries and dead letters, grouped by error, largest group first."""
+        return self._run(self._client.list_failures(queue, group_id=group_id, search=search))
+
+    def retry_failures(self, queue: str, *, group_id: str = "", search: str = "") -> int:
+        """Ends the backoff of failed messages and moves dead letters back. Returns their number."""
+        return self._run(self._client.retry_failures(queue, group_id=group_id, search=search))
+
+    def delete_failures(self, queue: str, *, group_id: str = "", search: str = "") -> int:
+        """Deletes failed messages, not atomically, and returns their number. Needs `group_id` or `search`."""
+        return self._run(self._client.delete_failures(queue, group_id=group_id, search=search))
+
+    def list_consumers(self, queue: str = "") -> list[proto.Consumer]:
+        """Returns the connected consumers of `queue`, including idle ones. By default those of all queues."""
+        return self._run(self._client.list_consumers(queue))
 
     def watch_stats(
         self, queue: str = "", *, prefix: str = "", interval: Seconds | None = None

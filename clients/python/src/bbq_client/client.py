@@ -390,6 +390,76 @@ class AsyncClient:
         binding = proto.Binding(queue=queue, pattern=pattern, attributes=attributes or {})
         await self.call(proto.DeleteBindingRequest(topic=topic, binding=binding))
 
+    async def ensure_schedule(
+        self, name: str, *, cron: str, queue: str, **given: Unpack[settings.ScheduleSettings]
+    ) -> proto.Schedule:
+        """Creates a schedule that publishes to `queue`, or updates the given settings.
+
+        `cron` has minute, hour, day of month, month and day of week; a sixth field in front is the second.
+        Raises InvalidArgument for a bad cron line or time zone, NotFound for a missing queue, and
+        ResourceExhausted (TOO_MANY_SCHEDULES) at the server's limit.
+        """
+        spec = settings.schedule_to_wire(cron, queue, given)
+        try:
+            return (await self.call(proto.CreateScheduleRequest(name=name, spec=spec))).schedule
+        except AlreadyExists:
+            request = proto.UpdateScheduleRequest(name=name, spec=spec)
+            request.update_mask.paths.extend(["cron", "queue", *given])
+            return (await self.call(request)).schedule
+
+    async def get_schedule(self, name: str) -> proto.Schedule:
+        """Returns a schedule with its next runs. Raises NotFound (SCHEDULE_NOT_FOUND)."""
+        return (await self.call(proto.GetScheduleRequest(name=name))).schedule
+
+    async def list_schedules(self, queue: str = "") -> list[proto.Schedule]:
+        """Returns the schedules of `queue`, by default all that the caller may manage, ordered by name."""
+        pages = await self._all_pages(proto.ListSchedulesRequest(queue=queue))
+        return [schedule for page in pages for schedule in page.schedules]
+
+    async def delete_schedule(self, name: str) -> None:
+        """Deletes a schedule, but not the messages that it has published. Raises NotFound."""
+        await self.call(proto.DeleteScheduleRequest(name=name))
+
+    async def list_failures(
+        self, queue: str, *, group_id: str = "", search: str = ""
+    ) -> list[proto.FailureGroup]:
+        """Returns a queue's waiting retries and dead letters, grouped by error, largest group first.
+
+        `group_id` selects one group, and `search` the messages whose error or body contains that text.
+        """
+        selected = proto.FailureFilter(group_id=group_id, search=search)
+        pages = await self._all_pages(proto.ListFailuresRequest(queue=queue, filter=selected))
+        return _merge_groups([group for page in pages for group in page.groups])
+
+    async def retry_failures(self, queue: str, *, group_id: str = "", search: str = "") -> int:
+        """Ends the backoff of failed messages and moves dead letters back. Returns their number.
+
+        See `list_failures`. It is not atomic: after an error, such as QUEUE_FULL, some may have been retried.
+        """
+        selected = proto.FailureFilter(group_id=group_id, search=search)
+        pages = await self._all_pages(proto.RetryFailuresRequest(queue=queue, filter=selected))
+        return sum(page.promoted + page.redriven for page in pages)
+
+    async def delete_failures(self, queue: str, *, group_id: str = "", search: str = "") -> int:
+        """Deletes failed messages, not atomically, and returns their number. Needs `group_id` or `search`."""
+        selected = proto.FailureFilter(group_id=group_id, search=search)
+        pages = await self._all_pages(proto.DeleteFailuresRequest(queue=queue, filter=selected))
+        return sum(page.deleted for page in pages)
+
+    async def list_consumers(self, queue: str = "") -> list[proto.Consumer]:
+        """Returns the connected consumers of `queue`, including idle ones. By default those of all queues."""
+        pages = await self._all_pages(proto.ListConsumersRequest(queue=queue))
+        return [consumer for page in pages for consumer in page.consumers]
+
+    async def _all_pages(self, request: Request[Response]) -> list[Response]:
+        """Repeats a request that has a `page_token` until its last page."""
+        paged: Any = request
+        pages: list[Any] = [await self.call(request)]
+        while pages[-1].next_page_token:
+            paged.page_token = pages[-1].next_page_token
+            pages.append(await self.call(request))
+        return pages
+
     async def watch_stats(
         self, queue: str = "", *, prefix: str = "", interval: Seconds | None = None
     ) -> AsyncIterator[proto.WatchStatsResponse]:
@@ -399,6 +469,20 @@ class AsyncClient:
             # A response without a timestamp is a heartbeat.
             if response.HasField("at"):
                 yield response
+
+
+def _merge_groups(groups: list[proto.FailureGroup]) -> list[proto.FailureGroup]:
+    """One group per id, largest first. Each keeps its latest examples, as many as one page had."""
+    merged: dict[str, proto.FailureGroup] = {}
+    for group in groups:
+        if (total := merged.setdefault(group.id, group)) is not group:
+            total.retrying += group.retrying
+            total.dead += group.dead
+            count = max(len(total.examples), len(group.examples))
+            total.examples.extend(group.examples)
+            total.examples.sort(key=lambda example: -example.failure.failed_at.ToNanoseconds())
+            del total.examples[count:]
+    return sorted(merged.values(), key=lambda group: -(group.retrying + group.dead))
 
 
 class Connecting:

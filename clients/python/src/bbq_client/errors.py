@@ -86,7 +86,7 @@ class BbqError(Exception):
 
 
 class NotFound(BbqError):
-    """The queue, topic or token does not exist."""
+    """The queue, topic, schedule or token does not exist."""
 
     code = "NOT_FOUND"
     _implies_unprocessed = True

@@ -56,6 +56,7 @@ class MessageOptions(TypedDict, total=False):
     delay: Seconds | None
     time_to_live: Seconds | None
     deduplication_id: str
+    fairness_key: str
 
 
 @dataclass(slots=True)
@@ -70,6 +71,8 @@ class Message:
         delay: The time before the message becomes deliverable. None: no delay.
         time_to_live: How long the message may wait for delivery. None: the queue's setting.
         deduplication_id: Messages with the same id are stored once within the queue's deduplication window.
+        fairness_key: In an `unordered` queue, keys take turns, so that one's backlog delays no other. At
+            most 256 bytes.
     """
 
     body: bytes | str
@@ -79,6 +82,7 @@ class Message:
     delay: Seconds | None = None
     time_to_live: Seconds | None = None
     deduplication_id: str = ""
+    fairness_key: str = ""
 
     @classmethod
     def json(cls, value: object, **options: Unpack[MessageOptions]) -> Message:
@@ -111,6 +115,7 @@ def to_wire(given: Message | bytes | str) -> proto.Message:
             delay=duration(given.delay),
             time_to_live=duration(given.time_to_live),
             deduplication_id=given.deduplication_id,
+            fairness_key=given.fairness_key,
         )
     except (ValueError, TypeError, OverflowError) as error:
         raise InvalidArgument(f"the message cannot be encoded: {error}; nothing was stored") from error
@@ -130,6 +135,7 @@ def _check(message: object) -> None:
     _check_type("ordering_key", message.ordering_key, str)
     _check_type("priority", message.priority, int)
     _check_type("deduplication_id", message.deduplication_id, str)
+    _check_type("fairness_key", message.fairness_key, str)
 
 
 def _check_type(name: str, value: object, expected: type) -> None:
@@ -246,6 +252,11 @@ class Received:
     def ordering_key(self) -> str:
         """The key within which a `by_key` queue keeps order; empty if none."""
         return self._wire.message.ordering_key
+
+    @property
+    def fairness_key(self) -> str:
+        """The key by which an `unordered` queue takes turns; empty if none."""
+        return self._wire.message.fairness_key
 
     @property
     def priority(self) -> int:

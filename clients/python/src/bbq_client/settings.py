@@ -1,4 +1,4 @@
-"""Queue settings as keyword arguments in Python types.
+"""The settings of queues and schedules, as keyword arguments in Python types.
 
 `ensure_queue` uses this module to convert them to protobuf and to find those that need an update.
 """
@@ -11,8 +11,8 @@ from typing import Any, Literal, TypedDict
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from . import proto
-from .message import Seconds, duration
+from . import message, proto
+from .message import Message, Seconds, duration
 
 
 @dataclass(frozen=True)
@@ -25,6 +25,41 @@ class RetryBackoff:
     initial: Seconds
     multiplier: float = 0
     max: Seconds | None = None
+
+
+@dataclass(frozen=True)
+class RateLimit:
+    """At most `messages` deliveries per `period` across all consumers; `burst` at once after an idle time."""
+
+    messages: int
+    period: Seconds = 1
+    burst: int = 1
+
+
+@dataclass(frozen=True)
+class CircuitBreaker:
+    """After `failures` different messages have failed in a row, the queue delivers only probes.
+
+    They are at most `max_probe_interval` apart and use no attempts, until one is acked or `max_open` passes.
+    """
+
+    failures: int
+    max_probe_interval: Seconds = 1
+    max_open: Seconds = 3600
+
+
+class ScheduleSettings(TypedDict, total=False):
+    """A schedule's optional settings. An omitted setting keeps its value or default."""
+
+    # At most 16 KiB, without a `deduplication_id`. Default: an empty message.
+    message: Message | bytes | str
+    # An IANA time zone, such as Europe/Berlin. Default: UTC.
+    time_zone: str
+    # Whether missed times publish one message (the default) or none.
+    missed: Literal["fire_once", "skip"]
+    # A time is missed if it could not fire for this long: 1 s to 30 days. Default: 10 s.
+    missed_after: Seconds
+    paused: bool
 
 
 class Settings(TypedDict, total=False):
@@ -49,6 +84,10 @@ class Settings(TypedDict, total=False):
     delay: Seconds
     discard_dead_letters: bool
     dead_letter_expired: bool
+    # None removes the rate limit or the circuit breaker, and 0 the limit per `fairness_key`.
+    rate_limit: RateLimit | None
+    max_in_flight_per_key: int
+    circuit_breaker: CircuitBreaker | None
 
 
 _ENUMS = {
@@ -78,7 +117,31 @@ def to_wire(settings: Settings) -> proto.QueueSettings:
             fields[name] = proto.RetryBackoff(
                 initial=duration(backoff.initial), multiplier=backoff.multiplier, max=duration(backoff.max)
             )
+        elif isinstance(value, RateLimit):
+            fields[name] = proto.RateLimit(
+                messages=value.messages, period=duration(value.period), burst=value.burst
+            )
+        elif isinstance(value, CircuitBreaker):
+            fields[name] = proto.CircuitBreaker(
+                failures=value.failures,
+                max_probe_interval=duration(value.max_probe_interval),
+                max_open=duration(value.max_open),
+            )
     return proto.QueueSettings(**fields)
+
+
+def schedule_to_wire(cron: str, queue: str, settings: ScheduleSettings) -> proto.ScheduleSpec:
+    """Like `to_wire`, for a schedule."""
+    fields: dict[str, Any] = dict(settings)
+    if unknown := fields.keys() - ScheduleSettings.__annotations__.keys():
+        known = ", ".join(ScheduleSettings.__annotations__)
+        raise TypeError(f"a schedule has no setting {min(unknown)!r}; there are {known}")
+    if "message" in settings:
+        fields["message"] = message.to_wire(settings["message"])
+    if "missed" in settings:
+        fields["missed"] = _enum_value("missed", proto.MissedPolicy, settings["missed"])
+    fields["missed_after"] = duration(settings.get("missed_after"))
+    return proto.ScheduleSpec(cron=cron, queue=queue, **fields)
 
 
 def _enum_value(setting: str, enum: type[IntEnum], value: str) -> int:

@@ -60,6 +60,11 @@ class Message(_Message):
     """Messages with the same ID within the queue's `deduplication_window` are stored once. At most 256 bytes;
     empty disables deduplication. A queue without a window rejects an ID with DEDUPLICATION_DISABLED. The ID
     is forgotten if its message is purged, deleted, dropped or discarded, or expires."""
+    fairness_key: str
+    """In an UNORDERED queue, the keys that have waiting messages take turns, so that one key's backlog does
+    not delay the others. Typically a tenant or customer ID; see also `QueueSettings.max_in_flight_per_key`.
+    At most 256 bytes. FIFO and BY_KEY queues reject a key with FAIRNESS_KEY_NOT_SUPPORTED, and ignore it if
+    the message comes through a topic."""
     def __init__(
         self,
         *,
@@ -70,6 +75,7 @@ class Message(_Message):
         delay: Duration | None = ...,
         time_to_live: Duration | None = ...,
         deduplication_id: str = ...,
+        fairness_key: str = ...,
     ) -> None: ...
 
 class Delivery(_Message):
@@ -162,6 +168,18 @@ class Overflow(IntEnum):
     """New messages are always accepted. The oldest ready messages of the lowest priority are dropped to make
     room, but never more than came in, and never the only ready message. A redrive stops at the limit."""
 
+class CircuitState(IntEnum):
+    """The state of a queue's circuit breaker."""
+    UNSPECIFIED = 0
+    """The queue has no circuit breaker."""
+    CLOSED = 1
+    """Messages are delivered as usual."""
+    OPEN = 2
+    """Only probes are delivered, and failures use no attempts."""
+    TIMED_OUT = 3
+    """The circuit was open for `max_open`. Messages are delivered as usual, and the breaker does not act
+    again before one is acked."""
+
 class RetryBackoff(_Message):
     """Exponential backoff between attempts, applied after a nack, an expired lease or a processing timeout.
     Each delay is lengthened by up to 50 % (jitter), and stays between `initial` and `max`."""
@@ -178,6 +196,45 @@ class RetryBackoff(_Message):
         initial: Duration | None = ...,
         multiplier: float = ...,
         max: Duration | None = ...,
+    ) -> None: ...
+
+class RateLimit(_Message):
+    """Limits how fast a queue delivers, across all consumers. Messages wait in the queue and use no attempts.
+    Every delivery counts, including redeliveries."""
+    messages: int
+    """The number of deliveries per `period`: 1 to 1,000,000. Required."""
+    period: Duration
+    """1 s to 30 days. Default: 1 s."""
+    burst: int
+    """The number of messages that can be delivered at once after an idle time: at most 1,000,000. 0 means 1,
+    which spaces all deliveries evenly."""
+    def __init__(
+        self,
+        *,
+        messages: int = ...,
+        period: Duration | None = ...,
+        burst: int = ...,
+    ) -> None: ...
+
+class CircuitBreaker(_Message):
+    """Protects messages from an outage of whatever their handler depends on. After a run of failures the
+    circuit opens: the queue delivers one message at a time as a probe, and failures use no attempts. The ack
+    of a probe closes the circuit."""
+    failures: int
+    """The number of different messages that must fail in a row, without an ack between them: 1 to 10,000.
+    Required. A failure is a nack, an expired lease or a processing timeout."""
+    max_probe_interval: Duration
+    """The longest time from one probe to the next: 1 ms to 1 h. Probes start quickly, and slow down to this
+    as the circuit stays open. Default: 1 s."""
+    max_open: Duration
+    """After this long without a successful probe, the messages are taken to be at fault: delivery resumes and
+    failures count again, until the next ack. 1 s to 30 days. Default: 1 h."""
+    def __init__(
+        self,
+        *,
+        failures: int = ...,
+        max_probe_interval: Duration | None = ...,
+        max_open: Duration | None = ...,
     ) -> None: ...
 
 class QueueSettings(_Message):
@@ -226,6 +283,13 @@ class QueueSettings(_Message):
     """If true, dead letters are deleted instead of kept. Cannot be combined with `dead_letter_queue`."""
     dead_letter_expired: bool
     """If true, a message whose time to live has passed becomes a dead letter. By default it is deleted."""
+    rate_limit: RateLimit
+    """Limits the rate of deliveries. Default: no limit."""
+    max_in_flight_per_key: int
+    """The maximum number of leased messages with the same `fairness_key`. Only for UNORDERED, AT_LEAST_ONCE
+    queues. Messages without a key are not limited. 0 means no limit."""
+    circuit_breaker: CircuitBreaker
+    """Not for FIFO or AT_MOST_ONCE queues. Changing it closes the circuit. Default: none."""
     def __init__(
         self,
         *,
@@ -248,6 +312,9 @@ class QueueSettings(_Message):
         delay: Duration | None = ...,
         discard_dead_letters: bool = ...,
         dead_letter_expired: bool = ...,
+        rate_limit: RateLimit | None = ...,
+        max_in_flight_per_key: int = ...,
+        circuit_breaker: CircuitBreaker | None = ...,
     ) -> None: ...
 
 class Queue(_Message):
@@ -291,6 +358,12 @@ class QueueStats(_Message):
     blocked: int
     """The number of messages waiting behind an earlier message with the same ordering key, in a BY_KEY
     queue."""
+    circuit_state: int
+    """The state of the circuit breaker."""
+    circuit_opened_at: Timestamp
+    """When the circuit opened. Unset unless it is OPEN or TIMED_OUT."""
+    waiting_keys: int
+    """The number of fairness keys whose messages are waiting for their turn."""
     def __init__(
         self,
         *,
@@ -302,6 +375,9 @@ class QueueStats(_Message):
         oldest_published_at: Timestamp | None = ...,
         dead: int = ...,
         blocked: int = ...,
+        circuit_state: int = ...,
+        circuit_opened_at: Timestamp | None = ...,
+        waiting_keys: int = ...,
     ) -> None: ...
 
 class MessageState(IntEnum):
@@ -345,6 +421,31 @@ class BlockedReason(IntEnum):
     """The message is waiting to be moved to the dead-letter queue."""
     LIMIT = 10
     """The server has reached a resource limit."""
+    RATE_LIMIT = 11
+    """The queue's `rate_limit` allows no delivery yet."""
+    KEY_LIMIT = 12
+    """The message's fairness key has reached `max_in_flight_per_key`."""
+    CIRCUIT_OPEN = 13
+    """The queue's circuit breaker is open."""
+    DEAD_LETTERED = 14
+    """The message has moved to the dead-letter queue."""
+    FULL = 15
+    """The queue is full and rejects publishes."""
+    PRIORITY = 16
+    """Messages of a higher priority go first."""
+    UNROUTABLE = 17
+    """No binding of the topic matches."""
+    FAILING = 18
+    """Messages are delivered, but their handlers keep failing."""
+
+class MissedPolicy(IntEnum):
+    """What a schedule does about its missed times."""
+    UNSPECIFIED = 0
+    """Selects the default, FIRE_ONCE."""
+    FIRE_ONCE = 1
+    """Publishes one message for all missed times, as soon as that is possible."""
+    SKIP = 2
+    """Publishes nothing for them."""
 
 class Permission(IntEnum):
     """A set of operations that a token allows."""
@@ -579,6 +680,10 @@ class PeekedMessage(_Message):
     """The message as published."""
     last_failure: Failure
     """The message's most recent failed attempt. Unset if there was none."""
+    dead_letter: DeadLetter
+    """Set if the message is a dead letter from another queue."""
+    ready_at: Timestamp
+    """When the message's own delay, retry backoff or snooze ends. Unset if it has none."""
     def __init__(
         self,
         *,
@@ -588,6 +693,27 @@ class PeekedMessage(_Message):
         published_at: Timestamp | None = ...,
         message: Message | None = ...,
         last_failure: Failure | None = ...,
+        dead_letter: DeadLetter | None = ...,
+        ready_at: Timestamp | None = ...,
+    ) -> None: ...
+
+class DeadLetter(_Message):
+    """Where a dead letter came from, and why."""
+    source_queue: str
+    """The queue in which the message died."""
+    source_sequence: int
+    """Its sequence number there."""
+    reason: str
+    """The `reason` of the last nack, or `max_attempts`, `nack` or `time_to_live`."""
+    attempts: int
+    """The number of attempts that it used there."""
+    def __init__(
+        self,
+        *,
+        source_queue: str = ...,
+        source_sequence: int = ...,
+        reason: str = ...,
+        attempts: int = ...,
     ) -> None: ...
 
 class Failure(_Message):
@@ -667,16 +793,242 @@ class Lease(_Message):
         via_receive: bool = ...,
     ) -> None: ...
 
-class ExplainDeliveryRequest(_Request[ExplainDeliveryResponse]):
+class ListConsumersRequest(_Request[ListConsumersResponse]):
+    queue: str
+    """The queue name. Empty means all queues that the caller may manage."""
+    page_size: int
+    """The maximum number of results: at most 1,000. 0 means 100."""
+    page_token: str
+    """`next_page_token` from the previous response; empty for the first page."""
+    def __init__(
+        self,
+        *,
+        queue: str = ...,
+        page_size: int = ...,
+        page_token: str = ...,
+    ) -> None: ...
+
+class ListConsumersResponse(_Message):
+    consumers: RepeatedCompositeFieldContainer[Consumer]
+    """One page of consumers."""
+    next_page_token: str
+    """The `page_token` for the next page; empty on the last page."""
+    def __init__(
+        self,
+        *,
+        consumers: Iterable[Consumer] = ...,
+        next_page_token: str = ...,
+    ) -> None: ...
+
+class Consumer(_Message):
+    """A Subscribe stream, or a Receive call that is waiting."""
     queue: str
     """The queue name."""
+    consumer_name: str
+    """The `consumer_name` from the consumer's request."""
+    peer: str
+    """The consumer's network address."""
+    transport: str
+    """The consumer's transport: `h3`, `h2`, `h2c` or `web`."""
+    connected_at: Timestamp
+    """When the stream or call started."""
+    via_receive: bool
+    """True for a Receive call."""
+    max_in_flight: int
+    """The number of messages that the consumer has asked to hold at once."""
+    leased: int
+    """The number of messages that it holds."""
+    leased_bytes: int
+    """Their total size, in bytes."""
+    sequences: RepeatedScalarFieldContainer[int]
+    """The sequence numbers of the first of them: at most 10."""
+    def __init__(
+        self,
+        *,
+        queue: str = ...,
+        consumer_name: str = ...,
+        peer: str = ...,
+        transport: str = ...,
+        connected_at: Timestamp | None = ...,
+        via_receive: bool = ...,
+        max_in_flight: int = ...,
+        leased: int = ...,
+        leased_bytes: int = ...,
+        sequences: Iterable[int] = ...,
+    ) -> None: ...
+
+class FailureFilter(_Message):
+    """Selects failed messages. A message must match every field that is set."""
+    group_id: str
+    """Matches only the messages of this `FailureGroup.id`."""
+    search: str
+    """Matches only messages whose error or body contains this text, ignoring the case of ASCII letters. At
+    most 256 bytes."""
+    def __init__(
+        self,
+        *,
+        group_id: str = ...,
+        search: str = ...,
+    ) -> None: ...
+
+class ListFailuresRequest(_Request[ListFailuresResponse]):
+    queue: str
+    """The queue name."""
+    filter: FailureFilter
+    """Default: all failed messages."""
+    page_token: str
+    """`next_page_token` from the previous response; empty for the first call."""
+    def __init__(
+        self,
+        *,
+        queue: str = ...,
+        filter: FailureFilter | None = ...,
+        page_token: str = ...,
+    ) -> None: ...
+
+class ListFailuresResponse(_Message):
+    groups: RepeatedCompositeFieldContainer[FailureGroup]
+    """The groups in the part that this call has scanned, largest first: at most 100. A group can recur on
+    later pages; add up its counts by `id`."""
+    next_page_token: str
+    """The `page_token` that continues the scan; empty once everything has been scanned."""
+    dead_letter_queue: str
+    """The queue's dead-letter queue. Empty if it has none yet, or the caller may not manage it."""
+    def __init__(
+        self,
+        *,
+        groups: Iterable[FailureGroup] = ...,
+        next_page_token: str = ...,
+        dead_letter_queue: str = ...,
+    ) -> None: ...
+
+class FailureGroup(_Message):
+    """The failed messages whose errors have the same summary."""
+    id: str
+    """Identifies the group in a `FailureFilter`. It depends only on `summary`."""
+    summary: str
+    """The first line of the error, with `*` for the words that tend to vary, such as numbers and
+    addresses."""
+    retrying: int
+    """The number of messages that wait for a retry."""
+    dead: int
+    """The number of dead letters."""
+    examples: RepeatedCompositeFieldContainer[FailedMessage]
+    """The messages that failed last, latest first: up to 3, or up to 50 if the filter has a `group_id`."""
+    def __init__(
+        self,
+        *,
+        id: str = ...,
+        summary: str = ...,
+        retrying: int = ...,
+        dead: int = ...,
+        examples: Iterable[FailedMessage] = ...,
+    ) -> None: ...
+
+class FailedMessage(_Message):
+    """A message that waits for a retry, or is a dead letter."""
+    queue: str
+    """The queue that holds the message now, which can be the dead-letter queue."""
     sequence: int
-    """The sequence number of the message. 0 explains the queue as a whole."""
+    """Its sequence number there."""
+    dead: bool
+    """True for a dead letter."""
+    attempts: int
+    """The number of attempts that it has used."""
+    failure: Failure
+    """The last failure, with the whole error text. For a message that expired, `error` is `time_to_live`."""
+    retry_at: Timestamp
+    """When the backoff ends. Unset if it has ended, and for a dead letter."""
+    body_prefix: bytes
+    """The first 256 bytes of the body."""
     def __init__(
         self,
         *,
         queue: str = ...,
         sequence: int = ...,
+        dead: bool = ...,
+        attempts: int = ...,
+        failure: Failure | None = ...,
+        retry_at: Timestamp | None = ...,
+        body_prefix: bytes = ...,
+    ) -> None: ...
+
+class RetryFailuresRequest(_Request[RetryFailuresResponse]):
+    queue: str
+    """The queue name."""
+    filter: FailureFilter
+    """Default: all failed messages."""
+    page_token: str
+    """`next_page_token` from the previous response; empty for the first call."""
+    def __init__(
+        self,
+        *,
+        queue: str = ...,
+        filter: FailureFilter | None = ...,
+        page_token: str = ...,
+    ) -> None: ...
+
+class RetryFailuresResponse(_Message):
+    promoted: int
+    """The number of messages whose backoff this call has ended."""
+    redriven: int
+    """The number of dead letters that this call has moved back."""
+    next_page_token: str
+    """The `page_token` that continues the scan; empty once everything has been scanned."""
+    def __init__(
+        self,
+        *,
+        promoted: int = ...,
+        redriven: int = ...,
+        next_page_token: str = ...,
+    ) -> None: ...
+
+class DeleteFailuresRequest(_Request[DeleteFailuresResponse]):
+    queue: str
+    """The queue name."""
+    filter: FailureFilter
+    """Required, with at least one field set."""
+    page_token: str
+    """`next_page_token` from the previous response; empty for the first call."""
+    def __init__(
+        self,
+        *,
+        queue: str = ...,
+        filter: FailureFilter | None = ...,
+        page_token: str = ...,
+    ) -> None: ...
+
+class DeleteFailuresResponse(_Message):
+    deleted: int
+    """The number of messages that this call has deleted."""
+    next_page_token: str
+    """The `page_token` that continues the scan; empty once everything has been scanned."""
+    def __init__(
+        self,
+        *,
+        deleted: int = ...,
+        next_page_token: str = ...,
+    ) -> None: ...
+
+class ExplainDeliveryRequest(_Request[ExplainDeliveryResponse]):
+    queue: str
+    """The queue name. Set this or `topic`."""
+    sequence: int
+    """The sequence number of the message. 0 explains the queue as a whole."""
+    topic: str
+    """Explains where this topic would route a message with `routing_key` and `attributes`."""
+    routing_key: str
+    """The routing key of that message."""
+    attributes: ScalarMap[str, str]
+    """The attributes of that message: at most 16 entries and 4 KiB in total."""
+    def __init__(
+        self,
+        *,
+        queue: str = ...,
+        sequence: int = ...,
+        topic: str = ...,
+        routing_key: str = ...,
+        attributes: Mapping[str, str] = ...,
     ) -> None: ...
 
 class ExplainDeliveryResponse(_Message):
@@ -924,6 +1276,235 @@ class DeleteBindingRequest(_Request[DeleteBindingResponse]):
 
 class DeleteBindingResponse(_Message):
     def __init__(self) -> None: ...
+
+class ScheduleSpec(_Message):
+    """The configuration of a schedule."""
+    cron: str
+    """Five fields: minute, hour, day of month, month and day of week (0 or 7 is Sunday). A sixth field in
+    front gives the second. Aliases such as `@daily` work too. At most 256 bytes. Required."""
+    time_zone: str
+    """An IANA time zone, such as `Europe/Berlin`. Default: `UTC`. If the hour field is `*` or `*/N`, the
+    schedule follows the clock through a change to or from summer time. Otherwise a time that the change skips
+    fires at the moment of the change, and a time that it repeats fires only the first time."""
+    queue: str
+    """The queue to publish to. It must exist, and be in the namespace of the schedule. Required."""
+    message: Message
+    """The message to publish: at most 16 KiB, without a `deduplication_id`. The server adds the attributes
+    `bbq-schedule` (the name) and `bbq-scheduled-at` (the time, in RFC 3339). Default: an empty message."""
+    missed: int
+    """What to do about missed times. Default: FIRE_ONCE."""
+    missed_after: Duration
+    """A time is missed if its message could not be published for this long, because the server was down or
+    the queue did not accept it. Until then, each time fires, however late. 1 s to 30 days. Default: 10 s."""
+    paused: bool
+    """If true, the schedule does not fire, and its times do not count as missed."""
+    def __init__(
+        self,
+        *,
+        cron: str = ...,
+        time_zone: str = ...,
+        queue: str = ...,
+        message: Message | None = ...,
+        missed: int = ...,
+        missed_after: Duration | None = ...,
+        paused: bool = ...,
+    ) -> None: ...
+
+class Schedule(_Message):
+    """A schedule, which publishes a message at the times of a cron expression. Each time fires at most
+    once."""
+    name: str
+    """The schedule name, in the same format as a queue name."""
+    spec: ScheduleSpec
+    """The configuration, with defaults filled in."""
+    created_at: Timestamp
+    """When the schedule was created."""
+    next_runs: RepeatedCompositeFieldContainer[Timestamp]
+    """The next three times. The first can be in the past while there is a `problem`. Empty while the schedule
+    is paused."""
+    next_runs_local: RepeatedScalarFieldContainer[str]
+    """The same times on the clock of the schedule's time zone, in RFC 3339."""
+    last_fired_at: Timestamp
+    """When the schedule last published its message. Unset if it never has."""
+    fired: int
+    """The number of messages that it has published."""
+    skipped: int
+    """The number of missed times for which it has published nothing. At most 100 are counted for one
+    outage."""
+    last_skipped_at: Timestamp
+    """When it last skipped a time. Unset if it never has."""
+    problem: str
+    """Why the schedule cannot publish, and what to do about it. Empty if nothing is wrong."""
+    def __init__(
+        self,
+        *,
+        name: str = ...,
+        spec: ScheduleSpec | None = ...,
+        created_at: Timestamp | None = ...,
+        next_runs: Iterable[Timestamp] = ...,
+        next_runs_local: Iterable[str] = ...,
+        last_fired_at: Timestamp | None = ...,
+        fired: int = ...,
+        skipped: int = ...,
+        last_skipped_at: Timestamp | None = ...,
+        problem: str = ...,
+    ) -> None: ...
+
+class CreateScheduleRequest(_Request[CreateScheduleResponse]):
+    name: str
+    """The schedule name; see `Schedule.name`."""
+    spec: ScheduleSpec
+    """The configuration. Required."""
+    validate_only: bool
+    """Dry run: returns the response or error that the call would produce now, and changes nothing."""
+    def __init__(
+        self,
+        *,
+        name: str = ...,
+        spec: ScheduleSpec | None = ...,
+        validate_only: bool = ...,
+    ) -> None: ...
+
+class CreateScheduleResponse(_Message):
+    schedule: Schedule
+    """The new or existing schedule."""
+    def __init__(
+        self,
+        *,
+        schedule: Schedule | None = ...,
+    ) -> None: ...
+
+class GetScheduleRequest(_Request[GetScheduleResponse]):
+    name: str
+    """The schedule name."""
+    def __init__(
+        self,
+        *,
+        name: str = ...,
+    ) -> None: ...
+
+class GetScheduleResponse(_Message):
+    schedule: Schedule
+    """The schedule."""
+    def __init__(
+        self,
+        *,
+        schedule: Schedule | None = ...,
+    ) -> None: ...
+
+class ListSchedulesRequest(_Request[ListSchedulesResponse]):
+    page_size: int
+    """The maximum number of results: at most 1,000. 0 means 100. A page stays below 4 MiB."""
+    page_token: str
+    """`next_page_token` from the previous response; empty for the first page."""
+    queue: str
+    """Lists only the schedules of this queue. Empty matches all."""
+    def __init__(
+        self,
+        *,
+        page_size: int = ...,
+        page_token: str = ...,
+        queue: str = ...,
+    ) -> None: ...
+
+class ListSchedulesResponse(_Message):
+    schedules: RepeatedCompositeFieldContainer[Schedule]
+    """One page of schedules, ordered by name."""
+    next_page_token: str
+    """The `page_token` for the next page; empty on the last page."""
+    def __init__(
+        self,
+        *,
+        schedules: Iterable[Schedule] = ...,
+        next_page_token: str = ...,
+    ) -> None: ...
+
+class UpdateScheduleRequest(_Request[UpdateScheduleResponse]):
+    name: str
+    """The schedule name."""
+    spec: ScheduleSpec
+    """The new values of the fields in `update_mask`."""
+    update_mask: FieldMask
+    """The fields of `spec` to change, such as `paused`. Must not be empty."""
+    validate_only: bool
+    """Dry run: returns the response or error that the call would produce now, and changes nothing."""
+    def __init__(
+        self,
+        *,
+        name: str = ...,
+        spec: ScheduleSpec | None = ...,
+        update_mask: FieldMask | None = ...,
+        validate_only: bool = ...,
+    ) -> None: ...
+
+class UpdateScheduleResponse(_Message):
+    schedule: Schedule
+    """The schedule after the update."""
+    def __init__(
+        self,
+        *,
+        schedule: Schedule | None = ...,
+    ) -> None: ...
+
+class DeleteScheduleRequest(_Request[DeleteScheduleResponse]):
+    name: str
+    """The schedule name."""
+    def __init__(
+        self,
+        *,
+        name: str = ...,
+    ) -> None: ...
+
+class DeleteScheduleResponse(_Message):
+    def __init__(self) -> None: ...
+
+class GetStatsHistoryRequest(_Request[GetStatsHistoryResponse]):
+    queue: str
+    """The queue name. Empty means the sum of all queues that the caller may access."""
+    def __init__(
+        self,
+        *,
+        queue: str = ...,
+    ) -> None: ...
+
+class GetStatsHistoryResponse(_Message):
+    intervals: RepeatedCompositeFieldContainer[StatsInterval]
+    """Consecutive intervals, oldest first: at most 360. The last is still in progress. The leader keeps the
+    history in memory, so it begins again after a restart or a change of leader."""
+    interval: Duration
+    """The length of an interval: 10 s."""
+    incomplete: bool
+    """True if some activity is missing, because more queues were active than the server keeps a history
+    for."""
+    def __init__(
+        self,
+        *,
+        intervals: Iterable[StatsInterval] = ...,
+        interval: Duration | None = ...,
+        incomplete: bool = ...,
+    ) -> None: ...
+
+class StatsInterval(_Message):
+    """The activity during one interval."""
+    start: Timestamp
+    """When the interval started."""
+    published: int
+    """The number of messages published."""
+    acked: int
+    """The number of messages acked."""
+    failed: int
+    """The number of failed attempts: nacks, expired leases, timeouts and crashes."""
+    depth: int
+    """The number of messages in any state at the end of the interval."""
+    def __init__(
+        self,
+        *,
+        start: Timestamp | None = ...,
+        published: int = ...,
+        acked: int = ...,
+        failed: int = ...,
+        depth: int = ...,
+    ) -> None: ...
 
 class WatchStatsRequest(_StreamRequest[WatchStatsResponse]):
     queue: str

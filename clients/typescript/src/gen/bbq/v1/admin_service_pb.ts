@@ -16,7 +16,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/admin_service.proto.
  */
 export const file_bbq_v1_admin_service: GenFile = /*@__PURE__*/
-  fileDesc("ChpiYnEvdjEvYWRtaW5fc2VydmljZS5wcm90bxIGYmJxLnYxIhIKEEdldFNlcnZlclJlcXVlc3QifQoRR2V0U2VydmVyUmVzcG9uc2USDwoHdmVyc2lvbhgBIAEoCRIkCgZsaW1pdHMYAiABKAsyFC5iYnEudjEuU2VydmVyTGltaXRzEhIKCnRva2VuX25hbWUYAyABKAkSHQoGZ3JhbnRzGAQgAygLMg0uYmJxLnYxLkdyYW50IoYBCgxTZXJ2ZXJMaW1pdHMSFQoNbWVzc2FnZV9ieXRlcxgBIAEoBBIVCg1yZXF1ZXN0X2J5dGVzGAIgASgEEhMKC2JhdGNoX2l0ZW1zGAMgASgEEhoKEmluX2ZsaWdodF9tZXNzYWdlcxgEIAEoDRIXCg9pbl9mbGlnaHRfYnl0ZXMYBSABKAQiYgoSQ3JlYXRlUXVldWVSZXF1ZXN0EgwKBG5hbWUYASABKAkSJwoIc2V0dGluZ3MYAiABKAsyFS5iYnEudjEuUXVldWVTZXR0aW5ncxIVCg12YWxpZGF0ZV9vbmx5GAMgASgIIjMKE0NyZWF0ZVF1ZXVlUmVzcG9uc2USHAoFcXVldWUYASABKAsyDS5iYnEudjEuUXVldWUiHwoPR2V0UXVldWVSZXF1ZXN0EgwKBG5hbWUYASABKAkiMAoQR2V0UXVldWVSZXNwb25zZRIcCgVxdWV1ZRgBIAEoCzINLmJicS52MS5RdWV1ZSJKChFMaXN0UXVldWVzUmVxdWVzdBIRCglwYWdlX3NpemUYASABKA0SEgoKcGFnZV90b2tlbhgCIAEoCRIOCgZwcmVmaXgYAyABKAkiTAoSTGlzdFF1ZXVlc1Jlc3BvbnNlEh0KBnF1ZXVlcxgBIAMoCzINLmJicS52MS5RdWV1ZRIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkikwEKElVwZGF0ZVF1ZXVlUmVxdWVzdBIMCgRuYW1lGAEgASgJEicKCHNldHRpbmdzGAIgASgLMhUuYmJxLnYxLlF1ZXVlU2V0dGluZ3MSLwoLdXBkYXRlX21hc2sYAyABKAsyGi5nb29nbGUucHJvdG9idWYuRmllbGRNYXNrEhUKDXZhbGlkYXRlX29ubHkYBCABKAgiMwoTVXBkYXRlUXVldWVSZXNwb25zZRIcCgVxdWV1ZRgBIAEoCzINLmJicS52MS5RdWV1ZSIiChJEZWxldGVRdWV1ZVJlcXVlc3QSDAoEbmFtZRgBIAEoCSIVChNEZWxldGVRdWV1ZVJlc3BvbnNlIiEKEVB1cmdlUXVldWVSZXF1ZXN0EgwKBG5hbWUYASABKAkiJAoSUHVyZ2VRdWV1ZVJlc3BvbnNlEg4KBnB1cmdlZBgBIAEoBCLkAQoTUGVla01lc3NhZ2VzUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIjCgVzdGF0ZRgCIAEoDjIULmJicS52MS5NZXNzYWdlU3RhdGUSEQoJcGFnZV9zaXplGAMgASgNEhIKCnBhZ2VfdG9rZW4YBCABKAkSPwoKYXR0cmlidXRlcxgFIAMoCzIrLmJicS52MS5QZWVrTWVzc2FnZXNSZXF1ZXN0LkF0dHJpYnV0ZXNFbnRyeRoxCg9BdHRyaWJ1dGVzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASJYChRQZWVrTWVzc2FnZXNSZXNwb25zZRInCghtZXNzYWdlcxgBIAMoCzIVLmJicS52MS5QZWVrZWRNZXNzYWdlEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSLSAQoNUGVla2VkTWVzc2FnZRIQCghzZXF1ZW5jZRgBIAEoBBIjCgVzdGF0ZRgCIAEoDjIULmJicS52MS5NZXNzYWdlU3RhdGUSDwoHYXR0ZW1wdBgDIAEoDRIwCgxwdWJsaXNoZWRfYXQYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiAKB21lc3NhZ2UYBSABKAsyDy5iYnEudjEuTWVzc2FnZRIlCgxsYXN0X2ZhaWx1cmUYBiABKAsyDy5iYnEudjEuRmFpbHVyZSJsCgdGYWlsdXJlEg0KBWVycm9yGAEgASgJEhUKDWNvbnN1bWVyX25hbWUYAiABKAkSDAoEcGVlchgDIAEoCRItCglmYWlsZWRfYXQYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIkkKEUxpc3RMZWFzZXNSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhEKCXBhZ2Vfc2l6ZRgCIAEoDRISCgpwYWdlX3Rva2VuGAMgASgJIkwKEkxpc3RMZWFzZXNSZXNwb25zZRIdCgZsZWFzZXMYASADKAsyDS5iYnEudjEuTGVhc2USFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJItYBCgVMZWFzZRIQCghzZXF1ZW5jZRgBIAEoBBIPCgdhdHRlbXB0GAIgASgNEhUKDWNvbnN1bWVyX25hbWUYAyABKAkSDAoEcGVlchgEIAEoCRIRCgl0cmFuc3BvcnQYBSABKAkSLQoJbGVhc2VkX2F0GAYgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIuCgpleHBpcmVzX2F0GAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBITCgt2aWFfcmVjZWl2ZRgIIAEoCCI5ChZFeHBsYWluRGVsaXZlcnlSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhAKCHNlcXVlbmNlGAIgASgEIm0KF0V4cGxhaW5EZWxpdmVyeVJlc3BvbnNlEi0KDmJsb2NrZWRfcmVhc29uGAEgASgOMhUuYmJxLnYxLkJsb2NrZWRSZWFzb24SEwoLZXhwbGFuYXRpb24YAiABKAkSDgoGYWR2aWNlGAMgASgJIqIBCg1NZXNzYWdlRmlsdGVyEiMKBXN0YXRlGAEgASgOMhQuYmJxLnYxLk1lc3NhZ2VTdGF0ZRI5CgphdHRyaWJ1dGVzGAIgAygLMiUuYmJxLnYxLk1lc3NhZ2VGaWx0ZXIuQXR0cmlidXRlc0VudHJ5GjEKD0F0dHJpYnV0ZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBInQKFURlbGV0ZU1lc3NhZ2VzUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIRCglzZXF1ZW5jZXMYAiADKAQSJQoGZmlsdGVyGAMgASgLMhUuYmJxLnYxLk1lc3NhZ2VGaWx0ZXISEgoKcGFnZV90b2tlbhgEIAEoCSJCChZEZWxldGVNZXNzYWdlc1Jlc3BvbnNlEg8KB2RlbGV0ZWQYASABKAQSFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJInUKFlByb21vdGVNZXNzYWdlc1JlcXVlc3QSDQoFcXVldWUYASABKAkSEQoJc2VxdWVuY2VzGAIgAygEEiUKBmZpbHRlchgDIAEoCzIVLmJicS52MS5NZXNzYWdlRmlsdGVyEhIKCnBhZ2VfdG9rZW4YBCABKAkiRAoXUHJvbW90ZU1lc3NhZ2VzUmVzcG9uc2USEAoIcHJvbW90ZWQYASABKAQSFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJInwKFlJlZHJpdmVNZXNzYWdlc1JlcXVlc3QSDQoFcXVldWUYASABKAkSFAoMbWF4X21lc3NhZ2VzGAIgASgEEhQKDHNvdXJjZV9xdWV1ZRgDIAEoCRIUCgx0YXJnZXRfcXVldWUYBCABKAkSEQoJc2VxdWVuY2VzGAUgAygEIlYKF1JlZHJpdmVNZXNzYWdlc1Jlc3BvbnNlEg0KBW1vdmVkGAEgASgEEhEKCXJlbWFpbmluZxgCIAEoBBIZChFkZWFkX2xldHRlcl9xdWV1ZRgDIAEoCSJoCgVUb3BpYxIMCgRuYW1lGAEgASgJEiEKCGJpbmRpbmdzGAIgAygLMg8uYmJxLnYxLkJpbmRpbmcSLgoKY3JlYXRlZF9hdBgDIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAikQEKB0JpbmRpbmcSDQoFcXVldWUYASABKAkSDwoHcGF0dGVybhgCIAEoCRIzCgphdHRyaWJ1dGVzGAMgAygLMh8uYmJxLnYxLkJpbmRpbmcuQXR0cmlidXRlc0VudHJ5GjEKD0F0dHJpYnV0ZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBIiIKEkNyZWF0ZVRvcGljUmVxdWVzdBIMCgRuYW1lGAEgASgJIjMKE0NyZWF0ZVRvcGljUmVzcG9uc2USHAoFdG9waWMYASABKAsyDS5iYnEudjEuVG9waWMiOgoRTGlzdFRvcGljc1JlcXVlc3QSEQoJcGFnZV9zaXplGAEgASgNEhIKCnBhZ2VfdG9rZW4YAiABKAkiTAoSTGlzdFRvcGljc1Jlc3BvbnNlEh0KBnRvcGljcxgBIAMoCzINLmJicS52MS5Ub3BpYxIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkiIgoSRGVsZXRlVG9waWNSZXF1ZXN0EgwKBG5hbWUYASABKAkiFQoTRGVsZXRlVG9waWNSZXNwb25zZSJHChRDcmVhdGVCaW5kaW5nUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIgCgdiaW5kaW5nGAIgASgLMg8uYmJxLnYxLkJpbmRpbmciFwoVQ3JlYXRlQmluZGluZ1Jlc3BvbnNlIkcKFERlbGV0ZUJpbmRpbmdSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEiAKB2JpbmRpbmcYAiABKAsyDy5iYnEudjEuQmluZGluZyIXChVEZWxldGVCaW5kaW5nUmVzcG9uc2UiXwoRV2F0Y2hTdGF0c1JlcXVlc3QSDQoFcXVldWUYASABKAkSKwoIaW50ZXJ2YWwYAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SDgoGcHJlZml4GAMgASgJInQKEldhdGNoU3RhdHNSZXNwb25zZRImCgJhdBgBIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASIwoGcXVldWVzGAIgAygLMhMuYmJxLnYxLlF1ZXVlUmVwb3J0EhEKCXRydW5jYXRlZBgDIAEoCCK1AQoLUXVldWVSZXBvcnQSDQoFcXVldWUYASABKAkSIQoFc3RhdHMYAiABKAsyEi5iYnEudjEuUXVldWVTdGF0cxIcChRwdWJsaXNoZWRfcGVyX3NlY29uZBgDIAEoARIcChRkZWxpdmVyZWRfcGVyX3NlY29uZBgEIAEoARIYChBhY2tlZF9wZXJfc2Vjb25kGAUgASgBEh4KFnJlZGVsaXZlcmVkX3Blcl9zZWNvbmQYBiABKAEiRgoFR3JhbnQSJgoKcGVybWlzc2lvbhgBIAEoDjISLmJicS52MS5QZXJtaXNzaW9uEhUKDXF1ZXVlX3BhdHRlcm4YAiABKAki7AEKBVRva2VuEgoKAmlkGAEgASgJEgwKBG5hbWUYAiABKAkSHQoGZ3JhbnRzGAMgAygLMg0uYmJxLnYxLkdyYW50Ei4KCmNyZWF0ZWRfYXQYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi4KCmV4cGlyZXNfYXQYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhgKEGNlcnRpZmljYXRlX25hbWUYBiABKAkSMAoMbGFzdF91c2VkX2F0GAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCKMAQoSQ3JlYXRlVG9rZW5SZXF1ZXN0EgwKBG5hbWUYASABKAkSHQoGZ3JhbnRzGAIgAygLMg0uYmJxLnYxLkdyYW50Ei8KDHRpbWVfdG9fbGl2ZRgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIYChBjZXJ0aWZpY2F0ZV9uYW1lGAQgASgJIkMKE0NyZWF0ZVRva2VuUmVzcG9uc2USHAoFdG9rZW4YASABKAsyDS5iYnEudjEuVG9rZW4SDgoGc2VjcmV0GAIgASgJIjoKEUxpc3RUb2tlbnNSZXF1ZXN0EhEKCXBhZ2Vfc2l6ZRgBIAEoDRISCgpwYWdlX3Rva2VuGAIgASgJIkwKEkxpc3RUb2tlbnNSZXNwb25zZRIdCgZ0b2tlbnMYASADKAsyDS5iYnEudjEuVG9rZW4SFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJIkwKElJvdGF0ZVRva2VuUmVxdWVzdBIKCgJpZBgBIAEoCRIqCgdvdmVybGFwGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIkMKE1JvdGF0ZVRva2VuUmVzcG9uc2USHAoFdG9rZW4YASABKAsyDS5iYnEudjEuVG9rZW4SDgoGc2VjcmV0GAIgASgJIiAKElJldm9rZVRva2VuUmVxdWVzdBIKCgJpZBgBIAEoCSIVChNSZXZva2VUb2tlblJlc3BvbnNlIg8KDUJhY2t1cFJlcXVlc3QiMwoOQmFja3VwUmVzcG9uc2USDAoEZGF0YRgBIAEoDBITCgt0b3RhbF9ieXRlcxgCIAEoBCquAQoMTWVzc2FnZVN0YXRlEh0KGU1FU1NBR0VfU1RBVEVfVU5TUEVDSUZJRUQQABIXChNNRVNTQUdFX1NUQVRFX1JFQURZEAESGQoVTUVTU0FHRV9TVEFURV9ERUxBWUVEEAISGAoUTUVTU0FHRV9TVEFURV9MRUFTRUQQAxIZChVNRVNTQUdFX1NUQVRFX0JMT0NLRUQQBBIWChJNRVNTQUdFX1NUQVRFX0RFQUQQBSq6AgoNQmxvY2tlZFJlYXNvbhIeChpCTE9DS0VEX1JFQVNPTl9VTlNQRUNJRklFRBAAEhgKFEJMT0NLRURfUkVBU09OX0VNUFRZEAESFwoTQkxPQ0tFRF9SRUFTT05fR09ORRACEhkKFUJMT0NLRURfUkVBU09OX1BBVVNFRBADEh4KGkJMT0NLRURfUkVBU09OX05PX0NPTlNVTUVSEAQSFwoTQkxPQ0tFRF9SRUFTT05fQlVTWRAFEhkKFUJMT0NLRURfUkVBU09OX0xFQVNFRBAGEhoKFkJMT0NLRURfUkVBU09OX0RFTEFZRUQQBxIYChRCTE9DS0VEX1JFQVNPTl9PUkRFUhAIEhcKE0JMT0NLRURfUkVBU09OX0RFQUQQCRIYChRCTE9DS0VEX1JFQVNPTl9MSU1JVBAKKoUBCgpQZXJtaXNzaW9uEhoKFlBFUk1JU1NJT05fVU5TUEVDSUZJRUQQABIWChJQRVJNSVNTSU9OX1BVQkxJU0gQARIWChJQRVJNSVNTSU9OX0NPTlNVTUUQAhIVChFQRVJNSVNTSU9OX01BTkFHRRADEhQKEFBFUk1JU1NJT05fQURNSU4QBDKwDgoMQWRtaW5TZXJ2aWNlEkUKCUdldFNlcnZlchIYLmJicS52MS5HZXRTZXJ2ZXJSZXF1ZXN0GhkuYmJxLnYxLkdldFNlcnZlclJlc3BvbnNlIgOQAgESSwoLQ3JlYXRlUXVldWUSGi5iYnEudjEuQ3JlYXRlUXVldWVSZXF1ZXN0GhsuYmJxLnYxLkNyZWF0ZVF1ZXVlUmVzcG9uc2UiA5ACAhJCCghHZXRRdWV1ZRIXLmJicS52MS5HZXRRdWV1ZVJlcXVlc3QaGC5iYnEudjEuR2V0UXVldWVSZXNwb25zZSIDkAIBEkgKCkxpc3RRdWV1ZXMSGS5iYnEudjEuTGlzdFF1ZXVlc1JlcXVlc3QaGi5iYnEudjEuTGlzdFF1ZXVlc1Jlc3BvbnNlIgOQAgESSwoLVXBkYXRlUXVldWUSGi5iYnEudjEuVXBkYXRlUXVldWVSZXF1ZXN0GhsuYmJxLnYxLlVwZGF0ZVF1ZXVlUmVzcG9uc2UiA5ACAhJGCgtEZWxldGVRdWV1ZRIaLmJicS52MS5EZWxldGVRdWV1ZVJlcXVlc3QaGy5iYnEudjEuRGVsZXRlUXVldWVSZXNwb25zZRJDCgpQdXJnZVF1ZXVlEhkuYmJxLnYxLlB1cmdlUXVldWVSZXF1ZXN0GhouYmJxLnYxLlB1cmdlUXVldWVSZXNwb25zZRJOCgxQZWVrTWVzc2FnZXMSGy5iYnEudjEuUGVla01lc3NhZ2VzUmVxdWVzdBocLmJicS52MS5QZWVrTWVzc2FnZXNSZXNwb25zZSIDkAIBEkgKCkxpc3RMZWFzZXMSGS5iYnEudjEuTGlzdExlYXNlc1JlcXVlc3QaGi5iYnEudjEuTGlzdExlYXNlc1Jlc3BvbnNlIgOQAgESVwoPRXhwbGFpbkRlbGl2ZXJ5Eh4uYmJxLnYxLkV4cGxhaW5EZWxpdmVyeVJlcXVlc3QaHy5iYnEudjEuRXhwbGFpbkRlbGl2ZXJ5UmVzcG9uc2UiA5ACARJUCg5EZWxldGVNZXNzYWdlcxIdLmJicS52MS5EZWxldGVNZXNzYWdlc1JlcXVlc3QaHi5iYnEudjEuRGVsZXRlTWVzc2FnZXNSZXNwb25zZSIDkAICElcKD1Byb21vdGVNZXNzYWdlcxIeLmJicS52MS5Qcm9tb3RlTWVzc2FnZXNSZXF1ZXN0Gh8uYmJxLnYxLlByb21vdGVNZXNzYWdlc1Jlc3BvbnNlIgOQAgISVAoPUmVkcml2ZU1lc3NhZ2VzEh4uYmJxLnYxLlJlZHJpdmVNZXNzYWdlc1JlcXVlc3QaHy5iYnEudjEuUmVkcml2ZU1lc3NhZ2VzUmVzcG9uc2UwARJLCgtDcmVhdGVUb3BpYxIaLmJicS52MS5DcmVhdGVUb3BpY1JlcXVlc3QaGy5iYnEudjEuQ3JlYXRlVG9waWNSZXNwb25zZSIDkAICEkgKCkxpc3RUb3BpY3MSGS5iYnEudjEuTGlzdFRvcGljc1JlcXVlc3QaGi5iYnEudjEuTGlzdFRvcGljc1Jlc3BvbnNlIgOQAgESRgoLRGVsZXRlVG9waWMSGi5iYnEudjEuRGVsZXRlVG9waWNSZXF1ZXN0GhsuYmJxLnYxLkRlbGV0ZVRvcGljUmVzcG9uc2USUQoNQ3JlYXRlQmluZGluZxIcLmJicS52MS5DcmVhdGVCaW5kaW5nUmVxdWVzdBodLmJicS52MS5DcmVhdGVCaW5kaW5nUmVzcG9uc2UiA5ACAhJMCg1EZWxldGVCaW5kaW5nEhwuYmJxLnYxLkRlbGV0ZUJpbmRpbmdSZXF1ZXN0Gh0uYmJxLnYxLkRlbGV0ZUJpbmRpbmdSZXNwb25zZRJKCgpXYXRjaFN0YXRzEhkuYmJxLnYxLldhdGNoU3RhdHNSZXF1ZXN0GhouYmJxLnYxLldhdGNoU3RhdHNSZXNwb25zZSIDkAIBMAESRgoLQ3JlYXRlVG9rZW4SGi5iYnEudjEuQ3JlYXRlVG9rZW5SZXF1ZXN0GhsuYmJxLnYxLkNyZWF0ZVRva2VuUmVzcG9uc2USSAoKTGlzdFRva2VucxIZLmJicS52MS5MaXN0VG9rZW5zUmVxdWVzdBoaLmJicS52MS5MaXN0VG9rZW5zUmVzcG9uc2UiA5ACARJGCgtSb3RhdGVUb2tlbhIaLmJicS52MS5Sb3RhdGVUb2tlblJlcXVlc3QaGy5iYnEudjEuUm90YXRlVG9rZW5SZXNwb25zZRJGCgtSZXZva2VUb2tlbhIaLmJicS52MS5SZXZva2VUb2tlblJlcXVlc3QaGy5iYnEudjEuUmV2b2tlVG9rZW5SZXNwb25zZRI+CgZCYWNrdXASFS5iYnEudjEuQmFja3VwUmVxdWVzdBoWLmJicS52MS5CYWNrdXBSZXNwb25zZSIDkAIBMAFCQwoGYmJxLnYxQhFBZG1pblNlcnZpY2VQcm90b1ABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjFiBnByb3RvMw", [file_bbq_v1_message, file_bbq_v1_queue, file_google_protobuf_duration, file_google_protobuf_field_mask, file_google_protobuf_timestamp]);
+  fileDesc("ChpiYnEvdjEvYWRtaW5fc2VydmljZS5wcm90bxIGYmJxLnYxIhIKEEdldFNlcnZlclJlcXVlc3QifQoRR2V0U2VydmVyUmVzcG9uc2USDwoHdmVyc2lvbhgBIAEoCRIkCgZsaW1pdHMYAiABKAsyFC5iYnEudjEuU2VydmVyTGltaXRzEhIKCnRva2VuX25hbWUYAyABKAkSHQoGZ3JhbnRzGAQgAygLMg0uYmJxLnYxLkdyYW50IoYBCgxTZXJ2ZXJMaW1pdHMSFQoNbWVzc2FnZV9ieXRlcxgBIAEoBBIVCg1yZXF1ZXN0X2J5dGVzGAIgASgEEhMKC2JhdGNoX2l0ZW1zGAMgASgEEhoKEmluX2ZsaWdodF9tZXNzYWdlcxgEIAEoDRIXCg9pbl9mbGlnaHRfYnl0ZXMYBSABKAQiYgoSQ3JlYXRlUXVldWVSZXF1ZXN0EgwKBG5hbWUYASABKAkSJwoIc2V0dGluZ3MYAiABKAsyFS5iYnEudjEuUXVldWVTZXR0aW5ncxIVCg12YWxpZGF0ZV9vbmx5GAMgASgIIjMKE0NyZWF0ZVF1ZXVlUmVzcG9uc2USHAoFcXVldWUYASABKAsyDS5iYnEudjEuUXVldWUiHwoPR2V0UXVldWVSZXF1ZXN0EgwKBG5hbWUYASABKAkiMAoQR2V0UXVldWVSZXNwb25zZRIcCgVxdWV1ZRgBIAEoCzINLmJicS52MS5RdWV1ZSJKChFMaXN0UXVldWVzUmVxdWVzdBIRCglwYWdlX3NpemUYASABKA0SEgoKcGFnZV90b2tlbhgCIAEoCRIOCgZwcmVmaXgYAyABKAkiTAoSTGlzdFF1ZXVlc1Jlc3BvbnNlEh0KBnF1ZXVlcxgBIAMoCzINLmJicS52MS5RdWV1ZRIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkikwEKElVwZGF0ZVF1ZXVlUmVxdWVzdBIMCgRuYW1lGAEgASgJEicKCHNldHRpbmdzGAIgASgLMhUuYmJxLnYxLlF1ZXVlU2V0dGluZ3MSLwoLdXBkYXRlX21hc2sYAyABKAsyGi5nb29nbGUucHJvdG9idWYuRmllbGRNYXNrEhUKDXZhbGlkYXRlX29ubHkYBCABKAgiMwoTVXBkYXRlUXVldWVSZXNwb25zZRIcCgVxdWV1ZRgBIAEoCzINLmJicS52MS5RdWV1ZSIiChJEZWxldGVRdWV1ZVJlcXVlc3QSDAoEbmFtZRgBIAEoCSIVChNEZWxldGVRdWV1ZVJlc3BvbnNlIiEKEVB1cmdlUXVldWVSZXF1ZXN0EgwKBG5hbWUYASABKAkiJAoSUHVyZ2VRdWV1ZVJlc3BvbnNlEg4KBnB1cmdlZBgBIAEoBCLkAQoTUGVla01lc3NhZ2VzUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIjCgVzdGF0ZRgCIAEoDjIULmJicS52MS5NZXNzYWdlU3RhdGUSEQoJcGFnZV9zaXplGAMgASgNEhIKCnBhZ2VfdG9rZW4YBCABKAkSPwoKYXR0cmlidXRlcxgFIAMoCzIrLmJicS52MS5QZWVrTWVzc2FnZXNSZXF1ZXN0LkF0dHJpYnV0ZXNFbnRyeRoxCg9BdHRyaWJ1dGVzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASJYChRQZWVrTWVzc2FnZXNSZXNwb25zZRInCghtZXNzYWdlcxgBIAMoCzIVLmJicS52MS5QZWVrZWRNZXNzYWdlEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSKpAgoNUGVla2VkTWVzc2FnZRIQCghzZXF1ZW5jZRgBIAEoBBIjCgVzdGF0ZRgCIAEoDjIULmJicS52MS5NZXNzYWdlU3RhdGUSDwoHYXR0ZW1wdBgDIAEoDRIwCgxwdWJsaXNoZWRfYXQYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiAKB21lc3NhZ2UYBSABKAsyDy5iYnEudjEuTWVzc2FnZRIlCgxsYXN0X2ZhaWx1cmUYBiABKAsyDy5iYnEudjEuRmFpbHVyZRInCgtkZWFkX2xldHRlchgHIAEoCzISLmJicS52MS5EZWFkTGV0dGVyEiwKCHJlYWR5X2F0GAggASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCJdCgpEZWFkTGV0dGVyEhQKDHNvdXJjZV9xdWV1ZRgBIAEoCRIXCg9zb3VyY2Vfc2VxdWVuY2UYAiABKAQSDgoGcmVhc29uGAMgASgJEhAKCGF0dGVtcHRzGAQgASgNImwKB0ZhaWx1cmUSDQoFZXJyb3IYASABKAkSFQoNY29uc3VtZXJfbmFtZRgCIAEoCRIMCgRwZWVyGAMgASgJEi0KCWZhaWxlZF9hdBgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAiSQoRTGlzdExlYXNlc1JlcXVlc3QSDQoFcXVldWUYASABKAkSEQoJcGFnZV9zaXplGAIgASgNEhIKCnBhZ2VfdG9rZW4YAyABKAkiTAoSTGlzdExlYXNlc1Jlc3BvbnNlEh0KBmxlYXNlcxgBIAMoCzINLmJicS52MS5MZWFzZRIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAki1gEKBUxlYXNlEhAKCHNlcXVlbmNlGAEgASgEEg8KB2F0dGVtcHQYAiABKA0SFQoNY29uc3VtZXJfbmFtZRgDIAEoCRIMCgRwZWVyGAQgASgJEhEKCXRyYW5zcG9ydBgFIAEoCRItCglsZWFzZWRfYXQYBiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi4KCmV4cGlyZXNfYXQYByABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhMKC3ZpYV9yZWNlaXZlGAggASgIIkwKFExpc3RDb25zdW1lcnNSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhEKCXBhZ2Vfc2l6ZRgCIAEoDRISCgpwYWdlX3Rva2VuGAMgASgJIlUKFUxpc3RDb25zdW1lcnNSZXNwb25zZRIjCgljb25zdW1lcnMYASADKAsyEC5iYnEudjEuQ29uc3VtZXISFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJIugBCghDb25zdW1lchINCgVxdWV1ZRgBIAEoCRIVCg1jb25zdW1lcl9uYW1lGAIgASgJEgwKBHBlZXIYAyABKAkSEQoJdHJhbnNwb3J0GAQgASgJEjAKDGNvbm5lY3RlZF9hdBgFIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASEwoLdmlhX3JlY2VpdmUYBiABKAgSFQoNbWF4X2luX2ZsaWdodBgHIAEoDRIOCgZsZWFzZWQYCCABKA0SFAoMbGVhc2VkX2J5dGVzGAkgASgEEhEKCXNlcXVlbmNlcxgKIAMoBCIxCg1GYWlsdXJlRmlsdGVyEhAKCGdyb3VwX2lkGAEgASgJEg4KBnNlYXJjaBgCIAEoCSJfChNMaXN0RmFpbHVyZXNSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEiUKBmZpbHRlchgCIAEoCzIVLmJicS52MS5GYWlsdXJlRmlsdGVyEhIKCnBhZ2VfdG9rZW4YAyABKAkicAoUTGlzdEZhaWx1cmVzUmVzcG9uc2USJAoGZ3JvdXBzGAEgAygLMhQuYmJxLnYxLkZhaWx1cmVHcm91cBIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkSGQoRZGVhZF9sZXR0ZXJfcXVldWUYAyABKAkidAoMRmFpbHVyZUdyb3VwEgoKAmlkGAEgASgJEg8KB3N1bW1hcnkYAiABKAkSEAoIcmV0cnlpbmcYAyABKAQSDAoEZGVhZBgEIAEoBBInCghleGFtcGxlcxgFIAMoCzIVLmJicS52MS5GYWlsZWRNZXNzYWdlIrUBCg1GYWlsZWRNZXNzYWdlEg0KBXF1ZXVlGAEgASgJEhAKCHNlcXVlbmNlGAIgASgEEgwKBGRlYWQYAyABKAgSEAoIYXR0ZW1wdHMYBCABKA0SIAoHZmFpbHVyZRgFIAEoCzIPLmJicS52MS5GYWlsdXJlEiwKCHJldHJ5X2F0GAYgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBITCgtib2R5X3ByZWZpeBgHIAEoDCJgChRSZXRyeUZhaWx1cmVzUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIlCgZmaWx0ZXIYAiABKAsyFS5iYnEudjEuRmFpbHVyZUZpbHRlchISCgpwYWdlX3Rva2VuGAMgASgJIlQKFVJldHJ5RmFpbHVyZXNSZXNwb25zZRIQCghwcm9tb3RlZBgBIAEoBBIQCghyZWRyaXZlbhgCIAEoBBIXCg9uZXh0X3BhZ2VfdG9rZW4YAyABKAkiYQoVRGVsZXRlRmFpbHVyZXNSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEiUKBmZpbHRlchgCIAEoCzIVLmJicS52MS5GYWlsdXJlRmlsdGVyEhIKCnBhZ2VfdG9rZW4YAyABKAkiQgoWRGVsZXRlRmFpbHVyZXNSZXNwb25zZRIPCgdkZWxldGVkGAEgASgEEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSLUAQoWRXhwbGFpbkRlbGl2ZXJ5UmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIQCghzZXF1ZW5jZRgCIAEoBBINCgV0b3BpYxgDIAEoCRITCgtyb3V0aW5nX2tleRgEIAEoCRJCCgphdHRyaWJ1dGVzGAUgAygLMi4uYmJxLnYxLkV4cGxhaW5EZWxpdmVyeVJlcXVlc3QuQXR0cmlidXRlc0VudHJ5GjEKD0F0dHJpYnV0ZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBIm0KF0V4cGxhaW5EZWxpdmVyeVJlc3BvbnNlEi0KDmJsb2NrZWRfcmVhc29uGAEgASgOMhUuYmJxLnYxLkJsb2NrZWRSZWFzb24SEwoLZXhwbGFuYXRpb24YAiABKAkSDgoGYWR2aWNlGAMgASgJIqIBCg1NZXNzYWdlRmlsdGVyEiMKBXN0YXRlGAEgASgOMhQuYmJxLnYxLk1lc3NhZ2VTdGF0ZRI5CgphdHRyaWJ1dGVzGAIgAygLMiUuYmJxLnYxLk1lc3NhZ2VGaWx0ZXIuQXR0cmlidXRlc0VudHJ5GjEKD0F0dHJpYnV0ZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBInQKFURlbGV0ZU1lc3NhZ2VzUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIRCglzZXF1ZW5jZXMYAiADKAQSJQoGZmlsdGVyGAMgASgLMhUuYmJxLnYxLk1lc3NhZ2VGaWx0ZXISEgoKcGFnZV90b2tlbhgEIAEoCSJCChZEZWxldGVNZXNzYWdlc1Jlc3BvbnNlEg8KB2RlbGV0ZWQYASABKAQSFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJInUKFlByb21vdGVNZXNzYWdlc1JlcXVlc3QSDQoFcXVldWUYASABKAkSEQoJc2VxdWVuY2VzGAIgAygEEiUKBmZpbHRlchgDIAEoCzIVLmJicS52MS5NZXNzYWdlRmlsdGVyEhIKCnBhZ2VfdG9rZW4YBCABKAkiRAoXUHJvbW90ZU1lc3NhZ2VzUmVzcG9uc2USEAoIcHJvbW90ZWQYASABKAQSFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJInwKFlJlZHJpdmVNZXNzYWdlc1JlcXVlc3QSDQoFcXVldWUYASABKAkSFAoMbWF4X21lc3NhZ2VzGAIgASgEEhQKDHNvdXJjZV9xdWV1ZRgDIAEoCRIUCgx0YXJnZXRfcXVldWUYBCABKAkSEQoJc2VxdWVuY2VzGAUgAygEIlYKF1JlZHJpdmVNZXNzYWdlc1Jlc3BvbnNlEg0KBW1vdmVkGAEgASgEEhEKCXJlbWFpbmluZxgCIAEoBBIZChFkZWFkX2xldHRlcl9xdWV1ZRgDIAEoCSJoCgVUb3BpYxIMCgRuYW1lGAEgASgJEiEKCGJpbmRpbmdzGAIgAygLMg8uYmJxLnYxLkJpbmRpbmcSLgoKY3JlYXRlZF9hdBgDIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAikQEKB0JpbmRpbmcSDQoFcXVldWUYASABKAkSDwoHcGF0dGVybhgCIAEoCRIzCgphdHRyaWJ1dGVzGAMgAygLMh8uYmJxLnYxLkJpbmRpbmcuQXR0cmlidXRlc0VudHJ5GjEKD0F0dHJpYnV0ZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBIiIKEkNyZWF0ZVRvcGljUmVxdWVzdBIMCgRuYW1lGAEgASgJIjMKE0NyZWF0ZVRvcGljUmVzcG9uc2USHAoFdG9waWMYASABKAsyDS5iYnEudjEuVG9waWMiOgoRTGlzdFRvcGljc1JlcXVlc3QSEQoJcGFnZV9zaXplGAEgASgNEhIKCnBhZ2VfdG9rZW4YAiABKAkiTAoSTGlzdFRvcGljc1Jlc3BvbnNlEh0KBnRvcGljcxgBIAMoCzINLmJicS52MS5Ub3BpYxIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkiIgoSRGVsZXRlVG9waWNSZXF1ZXN0EgwKBG5hbWUYASABKAkiFQoTRGVsZXRlVG9waWNSZXNwb25zZSJHChRDcmVhdGVCaW5kaW5nUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIgCgdiaW5kaW5nGAIgASgLMg8uYmJxLnYxLkJpbmRpbmciFwoVQ3JlYXRlQmluZGluZ1Jlc3BvbnNlIkcKFERlbGV0ZUJpbmRpbmdSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEiAKB2JpbmRpbmcYAiABKAsyDy5iYnEudjEuQmluZGluZyIXChVEZWxldGVCaW5kaW5nUmVzcG9uc2UixwEKDFNjaGVkdWxlU3BlYxIMCgRjcm9uGAEgASgJEhEKCXRpbWVfem9uZRgCIAEoCRINCgVxdWV1ZRgDIAEoCRIgCgdtZXNzYWdlGAQgASgLMg8uYmJxLnYxLk1lc3NhZ2USJAoGbWlzc2VkGAUgASgOMhQuYmJxLnYxLk1pc3NlZFBvbGljeRIvCgxtaXNzZWRfYWZ0ZXIYBiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SDgoGcGF1c2VkGAcgASgIIs0CCghTY2hlZHVsZRIMCgRuYW1lGAEgASgJEiIKBHNwZWMYAiABKAsyFC5iYnEudjEuU2NoZWR1bGVTcGVjEi4KCmNyZWF0ZWRfYXQYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi0KCW5leHRfcnVucxgEIAMoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASFwoPbmV4dF9ydW5zX2xvY2FsGAUgAygJEjEKDWxhc3RfZmlyZWRfYXQYBiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEg0KBWZpcmVkGAcgASgEEg8KB3NraXBwZWQYCCABKAQSMwoPbGFzdF9za2lwcGVkX2F0GAkgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIPCgdwcm9ibGVtGAogASgJImAKFUNyZWF0ZVNjaGVkdWxlUmVxdWVzdBIMCgRuYW1lGAEgASgJEiIKBHNwZWMYAiABKAsyFC5iYnEudjEuU2NoZWR1bGVTcGVjEhUKDXZhbGlkYXRlX29ubHkYAyABKAgiPAoWQ3JlYXRlU2NoZWR1bGVSZXNwb25zZRIiCghzY2hlZHVsZRgBIAEoCzIQLmJicS52MS5TY2hlZHVsZSIiChJHZXRTY2hlZHVsZVJlcXVlc3QSDAoEbmFtZRgBIAEoCSI5ChNHZXRTY2hlZHVsZVJlc3BvbnNlEiIKCHNjaGVkdWxlGAEgASgLMhAuYmJxLnYxLlNjaGVkdWxlIkwKFExpc3RTY2hlZHVsZXNSZXF1ZXN0EhEKCXBhZ2Vfc2l6ZRgBIAEoDRISCgpwYWdlX3Rva2VuGAIgASgJEg0KBXF1ZXVlGAMgASgJIlUKFUxpc3RTY2hlZHVsZXNSZXNwb25zZRIjCglzY2hlZHVsZXMYASADKAsyEC5iYnEudjEuU2NoZWR1bGUSFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJIpEBChVVcGRhdGVTY2hlZHVsZVJlcXVlc3QSDAoEbmFtZRgBIAEoCRIiCgRzcGVjGAIgASgLMhQuYmJxLnYxLlNjaGVkdWxlU3BlYxIvCgt1cGRhdGVfbWFzaxgDIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5GaWVsZE1hc2sSFQoNdmFsaWRhdGVfb25seRgEIAEoCCI8ChZVcGRhdGVTY2hlZHVsZVJlc3BvbnNlEiIKCHNjaGVkdWxlGAEgASgLMhAuYmJxLnYxLlNjaGVkdWxlIiUKFURlbGV0ZVNjaGVkdWxlUmVxdWVzdBIMCgRuYW1lGAEgASgJIhgKFkRlbGV0ZVNjaGVkdWxlUmVzcG9uc2UiJwoWR2V0U3RhdHNIaXN0b3J5UmVxdWVzdBINCgVxdWV1ZRgBIAEoCSKEAQoXR2V0U3RhdHNIaXN0b3J5UmVzcG9uc2USKAoJaW50ZXJ2YWxzGAEgAygLMhUuYmJxLnYxLlN0YXRzSW50ZXJ2YWwSKwoIaW50ZXJ2YWwYAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SEgoKaW5jb21wbGV0ZRgDIAEoCCJ7Cg1TdGF0c0ludGVydmFsEikKBXN0YXJ0GAEgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIRCglwdWJsaXNoZWQYAiABKAQSDQoFYWNrZWQYAyABKAQSDgoGZmFpbGVkGAQgASgEEg0KBWRlcHRoGAUgASgEIl8KEVdhdGNoU3RhdHNSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEisKCGludGVydmFsGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEg4KBnByZWZpeBgDIAEoCSJ0ChJXYXRjaFN0YXRzUmVzcG9uc2USJgoCYXQYASABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiMKBnF1ZXVlcxgCIAMoCzITLmJicS52MS5RdWV1ZVJlcG9ydBIRCgl0cnVuY2F0ZWQYAyABKAgitQEKC1F1ZXVlUmVwb3J0Eg0KBXF1ZXVlGAEgASgJEiEKBXN0YXRzGAIgASgLMhIuYmJxLnYxLlF1ZXVlU3RhdHMSHAoUcHVibGlzaGVkX3Blcl9zZWNvbmQYAyABKAESHAoUZGVsaXZlcmVkX3Blcl9zZWNvbmQYBCABKAESGAoQYWNrZWRfcGVyX3NlY29uZBgFIAEoARIeChZyZWRlbGl2ZXJlZF9wZXJfc2Vjb25kGAYgASgBIkYKBUdyYW50EiYKCnBlcm1pc3Npb24YASABKA4yEi5iYnEudjEuUGVybWlzc2lvbhIVCg1xdWV1ZV9wYXR0ZXJuGAIgASgJIuwBCgVUb2tlbhIKCgJpZBgBIAEoCRIMCgRuYW1lGAIgASgJEh0KBmdyYW50cxgDIAMoCzINLmJicS52MS5HcmFudBIuCgpjcmVhdGVkX2F0GAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIuCgpleHBpcmVzX2F0GAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIYChBjZXJ0aWZpY2F0ZV9uYW1lGAYgASgJEjAKDGxhc3RfdXNlZF9hdBgHIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAijAEKEkNyZWF0ZVRva2VuUmVxdWVzdBIMCgRuYW1lGAEgASgJEh0KBmdyYW50cxgCIAMoCzINLmJicS52MS5HcmFudBIvCgx0aW1lX3RvX2xpdmUYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SGAoQY2VydGlmaWNhdGVfbmFtZRgEIAEoCSJDChNDcmVhdGVUb2tlblJlc3BvbnNlEhwKBXRva2VuGAEgASgLMg0uYmJxLnYxLlRva2VuEg4KBnNlY3JldBgCIAEoCSI6ChFMaXN0VG9rZW5zUmVxdWVzdBIRCglwYWdlX3NpemUYASABKA0SEgoKcGFnZV90b2tlbhgCIAEoCSJMChJMaXN0VG9rZW5zUmVzcG9uc2USHQoGdG9rZW5zGAEgAygLMg0uYmJxLnYxLlRva2VuEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSJMChJSb3RhdGVUb2tlblJlcXVlc3QSCgoCaWQYASABKAkSKgoHb3ZlcmxhcBgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiJDChNSb3RhdGVUb2tlblJlc3BvbnNlEhwKBXRva2VuGAEgASgLMg0uYmJxLnYxLlRva2VuEg4KBnNlY3JldBgCIAEoCSIgChJSZXZva2VUb2tlblJlcXVlc3QSCgoCaWQYASABKAkiFQoTUmV2b2tlVG9rZW5SZXNwb25zZSIPCg1CYWNrdXBSZXF1ZXN0IjMKDkJhY2t1cFJlc3BvbnNlEgwKBGRhdGEYASABKAwSEwoLdG90YWxfYnl0ZXMYAiABKAQqrgEKDE1lc3NhZ2VTdGF0ZRIdChlNRVNTQUdFX1NUQVRFX1VOU1BFQ0lGSUVEEAASFwoTTUVTU0FHRV9TVEFURV9SRUFEWRABEhkKFU1FU1NBR0VfU1RBVEVfREVMQVlFRBACEhgKFE1FU1NBR0VfU1RBVEVfTEVBU0VEEAMSGQoVTUVTU0FHRV9TVEFURV9CTE9DS0VEEAQSFgoSTUVTU0FHRV9TVEFURV9ERUFEEAUqqwQKDUJsb2NrZWRSZWFzb24SHgoaQkxPQ0tFRF9SRUFTT05fVU5TUEVDSUZJRUQQABIYChRCTE9DS0VEX1JFQVNPTl9FTVBUWRABEhcKE0JMT0NLRURfUkVBU09OX0dPTkUQAhIZChVCTE9DS0VEX1JFQVNPTl9QQVVTRUQQAxIeChpCTE9DS0VEX1JFQVNPTl9OT19DT05TVU1FUhAEEhcKE0JMT0NLRURfUkVBU09OX0JVU1kQBRIZChVCTE9DS0VEX1JFQVNPTl9MRUFTRUQQBhIaChZCTE9DS0VEX1JFQVNPTl9ERUxBWUVEEAcSGAoUQkxPQ0tFRF9SRUFTT05fT1JERVIQCBIXChNCTE9DS0VEX1JFQVNPTl9ERUFEEAkSGAoUQkxPQ0tFRF9SRUFTT05fTElNSVQQChIdChlCTE9DS0VEX1JFQVNPTl9SQVRFX0xJTUlUEAsSHAoYQkxPQ0tFRF9SRUFTT05fS0VZX0xJTUlUEAwSHwobQkxPQ0tFRF9SRUFTT05fQ0lSQ1VJVF9PUEVOEA0SIAocQkxPQ0tFRF9SRUFTT05fREVBRF9MRVRURVJFRBAOEhcKE0JMT0NLRURfUkVBU09OX0ZVTEwQDxIbChdCTE9DS0VEX1JFQVNPTl9QUklPUklUWRAQEh0KGUJMT0NLRURfUkVBU09OX1VOUk9VVEFCTEUQERIaChZCTE9DS0VEX1JFQVNPTl9GQUlMSU5HEBIqYgoMTWlzc2VkUG9saWN5Eh0KGU1JU1NFRF9QT0xJQ1lfVU5TUEVDSUZJRUQQABIbChdNSVNTRURfUE9MSUNZX0ZJUkVfT05DRRABEhYKEk1JU1NFRF9QT0xJQ1lfU0tJUBACKoUBCgpQZXJtaXNzaW9uEhoKFlBFUk1JU1NJT05fVU5TUEVDSUZJRUQQABIWChJQRVJNSVNTSU9OX1BVQkxJU0gQARIWChJQRVJNSVNTSU9OX0NPTlNVTUUQAhIVChFQRVJNSVNTSU9OX01BTkFHRRADEhQKEFBFUk1JU1NJT05fQURNSU4QBDLoFAoMQWRtaW5TZXJ2aWNlEkUKCUdldFNlcnZlchIYLmJicS52MS5HZXRTZXJ2ZXJSZXF1ZXN0GhkuYmJxLnYxLkdldFNlcnZlclJlc3BvbnNlIgOQAgESSwoLQ3JlYXRlUXVldWUSGi5iYnEudjEuQ3JlYXRlUXVldWVSZXF1ZXN0GhsuYmJxLnYxLkNyZWF0ZVF1ZXVlUmVzcG9uc2UiA5ACAhJCCghHZXRRdWV1ZRIXLmJicS52MS5HZXRRdWV1ZVJlcXVlc3QaGC5iYnEudjEuR2V0UXVldWVSZXNwb25zZSIDkAIBEkgKCkxpc3RRdWV1ZXMSGS5iYnEudjEuTGlzdFF1ZXVlc1JlcXVlc3QaGi5iYnEudjEuTGlzdFF1ZXVlc1Jlc3BvbnNlIgOQAgESSwoLVXBkYXRlUXVldWUSGi5iYnEudjEuVXBkYXRlUXVldWVSZXF1ZXN0GhsuYmJxLnYxLlVwZGF0ZVF1ZXVlUmVzcG9uc2UiA5ACAhJGCgtEZWxldGVRdWV1ZRIaLmJicS52MS5EZWxldGVRdWV1ZVJlcXVlc3QaGy5iYnEudjEuRGVsZXRlUXVldWVSZXNwb25zZRJDCgpQdXJnZVF1ZXVlEhkuYmJxLnYxLlB1cmdlUXVldWVSZXF1ZXN0GhouYmJxLnYxLlB1cmdlUXVldWVSZXNwb25zZRJOCgxQZWVrTWVzc2FnZXMSGy5iYnEudjEuUGVla01lc3NhZ2VzUmVxdWVzdBocLmJicS52MS5QZWVrTWVzc2FnZXNSZXNwb25zZSIDkAIBEkgKCkxpc3RMZWFzZXMSGS5iYnEudjEuTGlzdExlYXNlc1JlcXVlc3QaGi5iYnEudjEuTGlzdExlYXNlc1Jlc3BvbnNlIgOQAgESUQoNTGlzdENvbnN1bWVycxIcLmJicS52MS5MaXN0Q29uc3VtZXJzUmVxdWVzdBodLmJicS52MS5MaXN0Q29uc3VtZXJzUmVzcG9uc2UiA5ACARJOCgxMaXN0RmFpbHVyZXMSGy5iYnEudjEuTGlzdEZhaWx1cmVzUmVxdWVzdBocLmJicS52MS5MaXN0RmFpbHVyZXNSZXNwb25zZSIDkAIBEkwKDVJldHJ5RmFpbHVyZXMSHC5iYnEudjEuUmV0cnlGYWlsdXJlc1JlcXVlc3QaHS5iYnEudjEuUmV0cnlGYWlsdXJlc1Jlc3BvbnNlEk8KDkRlbGV0ZUZhaWx1cmVzEh0uYmJxLnYxLkRlbGV0ZUZhaWx1cmVzUmVxdWVzdBoeLmJicS52MS5EZWxldGVGYWlsdXJlc1Jlc3BvbnNlElcKD0V4cGxhaW5EZWxpdmVyeRIeLmJicS52MS5FeHBsYWluRGVsaXZlcnlSZXF1ZXN0Gh8uYmJxLnYxLkV4cGxhaW5EZWxpdmVyeVJlc3BvbnNlIgOQAgESVAoORGVsZXRlTWVzc2FnZXMSHS5iYnEudjEuRGVsZXRlTWVzc2FnZXNSZXF1ZXN0Gh4uYmJxLnYxLkRlbGV0ZU1lc3NhZ2VzUmVzcG9uc2UiA5ACAhJXCg9Qcm9tb3RlTWVzc2FnZXMSHi5iYnEudjEuUHJvbW90ZU1lc3NhZ2VzUmVxdWVzdBofLmJicS52MS5Qcm9tb3RlTWVzc2FnZXNSZXNwb25zZSIDkAICElQKD1JlZHJpdmVNZXNzYWdlcxIeLmJicS52MS5SZWRyaXZlTWVzc2FnZXNSZXF1ZXN0Gh8uYmJxLnYxLlJlZHJpdmVNZXNzYWdlc1Jlc3BvbnNlMAESSwoLQ3JlYXRlVG9waWMSGi5iYnEudjEuQ3JlYXRlVG9waWNSZXF1ZXN0GhsuYmJxLnYxLkNyZWF0ZVRvcGljUmVzcG9uc2UiA5ACAhJICgpMaXN0VG9waWNzEhkuYmJxLnYxLkxpc3RUb3BpY3NSZXF1ZXN0GhouYmJxLnYxLkxpc3RUb3BpY3NSZXNwb25zZSIDkAIBEkYKC0RlbGV0ZVRvcGljEhouYmJxLnYxLkRlbGV0ZVRvcGljUmVxdWVzdBobLmJicS52MS5EZWxldGVUb3BpY1Jlc3BvbnNlElEKDUNyZWF0ZUJpbmRpbmcSHC5iYnEudjEuQ3JlYXRlQmluZGluZ1JlcXVlc3QaHS5iYnEudjEuQ3JlYXRlQmluZGluZ1Jlc3BvbnNlIgOQAgISTAoNRGVsZXRlQmluZGluZxIcLmJicS52MS5EZWxldGVCaW5kaW5nUmVxdWVzdBodLmJicS52MS5EZWxldGVCaW5kaW5nUmVzcG9uc2USVAoOQ3JlYXRlU2NoZWR1bGUSHS5iYnEudjEuQ3JlYXRlU2NoZWR1bGVSZXF1ZXN0Gh4uYmJxLnYxLkNyZWF0ZVNjaGVkdWxlUmVzcG9uc2UiA5ACAhJLCgtHZXRTY2hlZHVsZRIaLmJicS52MS5HZXRTY2hlZHVsZVJlcXVlc3QaGy5iYnEudjEuR2V0U2NoZWR1bGVSZXNwb25zZSIDkAIBElEKDUxpc3RTY2hlZHVsZXMSHC5iYnEudjEuTGlzdFNjaGVkdWxlc1JlcXVlc3QaHS5iYnEudjEuTGlzdFNjaGVkdWxlc1Jlc3BvbnNlIgOQAgESVAoOVXBkYXRlU2NoZWR1bGUSHS5iYnEudjEuVXBkYXRlU2NoZWR1bGVSZXF1ZXN0Gh4uYmJxLnYxLlVwZGF0ZVNjaGVkdWxlUmVzcG9uc2UiA5ACAhJPCg5EZWxldGVTY2hlZHVsZRIdLmJicS52MS5EZWxldGVTY2hlZHVsZVJlcXVlc3QaHi5iYnEudjEuRGVsZXRlU2NoZWR1bGVSZXNwb25zZRJXCg9HZXRTdGF0c0hpc3RvcnkSHi5iYnEudjEuR2V0U3RhdHNIaXN0b3J5UmVxdWVzdBofLmJicS52MS5HZXRTdGF0c0hpc3RvcnlSZXNwb25zZSIDkAIBEkoKCldhdGNoU3RhdHMSGS5iYnEudjEuV2F0Y2hTdGF0c1JlcXVlc3QaGi5iYnEudjEuV2F0Y2hTdGF0c1Jlc3BvbnNlIgOQAgEwARJGCgtDcmVhdGVUb2tlbhIaLmJicS52MS5DcmVhdGVUb2tlblJlcXVlc3QaGy5iYnEudjEuQ3JlYXRlVG9rZW5SZXNwb25zZRJICgpMaXN0VG9rZW5zEhkuYmJxLnYxLkxpc3RUb2tlbnNSZXF1ZXN0GhouYmJxLnYxLkxpc3RUb2tlbnNSZXNwb25zZSIDkAIBEkYKC1JvdGF0ZVRva2VuEhouYmJxLnYxLlJvdGF0ZVRva2VuUmVxdWVzdBobLmJicS52MS5Sb3RhdGVUb2tlblJlc3BvbnNlEkYKC1Jldm9rZVRva2VuEhouYmJxLnYxLlJldm9rZVRva2VuUmVxdWVzdBobLmJicS52MS5SZXZva2VUb2tlblJlc3BvbnNlEj4KBkJhY2t1cBIVLmJicS52MS5CYWNrdXBSZXF1ZXN0GhYuYmJxLnYxLkJhY2t1cFJlc3BvbnNlIgOQAgEwAUJDCgZiYnEudjFCEUFkbWluU2VydmljZVByb3RvUAFaJGJicS5pbnRlcm5hbC9jbGllbnQvZ2VuL2JicS92MTtiYnF2MWIGcHJvdG8z", [file_bbq_v1_message, file_bbq_v1_queue, file_google_protobuf_duration, file_google_protobuf_field_mask, file_google_protobuf_timestamp]);
 
 /**
  * @generated from message bbq.v1.GetServerRequest
@@ -521,6 +521,20 @@ export type PeekedMessage = Message<"bbq.v1.PeekedMessage"> & {
    * @generated from field: bbq.v1.Failure last_failure = 6;
    */
   lastFailure?: Failure | undefined;
+
+  /**
+   * Set if the message is a dead letter from another queue.
+   *
+   * @generated from field: bbq.v1.DeadLetter dead_letter = 7;
+   */
+  deadLetter?: DeadLetter | undefined;
+
+  /**
+   * When the message's own delay, retry backoff or snooze ends. Unset if it has none.
+   *
+   * @generated from field: google.protobuf.Timestamp ready_at = 8;
+   */
+  readyAt?: Timestamp | undefined;
 };
 
 /**
@@ -529,6 +543,48 @@ export type PeekedMessage = Message<"bbq.v1.PeekedMessage"> & {
  */
 export const PeekedMessageSchema: GenMessage<PeekedMessage> = /*@__PURE__*/
   messageDesc(file_bbq_v1_admin_service, 17);
+
+/**
+ * Where a dead letter came from, and why.
+ *
+ * @generated from message bbq.v1.DeadLetter
+ */
+export type DeadLetter = Message<"bbq.v1.DeadLetter"> & {
+  /**
+   * The queue in which the message died.
+   *
+   * @generated from field: string source_queue = 1;
+   */
+  sourceQueue: string;
+
+  /**
+   * Its sequence number there.
+   *
+   * @generated from field: uint64 source_sequence = 2;
+   */
+  sourceSequence: bigint;
+
+  /**
+   * The `reason` of the last nack, or `max_attempts`, `nack` or `time_to_live`.
+   *
+   * @generated from field: string reason = 3;
+   */
+  reason: string;
+
+  /**
+   * The number of attempts that it used there.
+   *
+   * @generated from field: uint32 attempts = 4;
+   */
+  attempts: number;
+};
+
+/**
+ * Describes the message bbq.v1.DeadLetter.
+ * Use `create(DeadLetterSchema)` to create a new message.
+ */
+export const DeadLetterSchema: GenMessage<DeadLetter> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 18);
 
 /**
  * A failed attempt to process a message.
@@ -570,7 +626,7 @@ export type Failure = Message<"bbq.v1.Failure"> & {
  * Use `create(FailureSchema)` to create a new message.
  */
 export const FailureSchema: GenMessage<Failure> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 18);
+  messageDesc(file_bbq_v1_admin_service, 19);
 
 /**
  * @generated from message bbq.v1.ListLeasesRequest
@@ -603,7 +659,7 @@ export type ListLeasesRequest = Message<"bbq.v1.ListLeasesRequest"> & {
  * Use `create(ListLeasesRequestSchema)` to create a new message.
  */
 export const ListLeasesRequestSchema: GenMessage<ListLeasesRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 19);
+  messageDesc(file_bbq_v1_admin_service, 20);
 
 /**
  * @generated from message bbq.v1.ListLeasesResponse
@@ -629,7 +685,7 @@ export type ListLeasesResponse = Message<"bbq.v1.ListLeasesResponse"> & {
  * Use `create(ListLeasesResponseSchema)` to create a new message.
  */
 export const ListLeasesResponseSchema: GenMessage<ListLeasesResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 20);
+  messageDesc(file_bbq_v1_admin_service, 21);
 
 /**
  * A consumer's lease on one message.
@@ -699,14 +755,490 @@ export type Lease = Message<"bbq.v1.Lease"> & {
  * Use `create(LeaseSchema)` to create a new message.
  */
 export const LeaseSchema: GenMessage<Lease> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 21);
+  messageDesc(file_bbq_v1_admin_service, 22);
+
+/**
+ * @generated from message bbq.v1.ListConsumersRequest
+ */
+export type ListConsumersRequest = Message<"bbq.v1.ListConsumersRequest"> & {
+  /**
+   * The queue name. Empty means all queues that the caller may manage.
+   *
+   * @generated from field: string queue = 1;
+   */
+  queue: string;
+
+  /**
+   * The maximum number of results: at most 1,000. 0 means 100.
+   *
+   * @generated from field: uint32 page_size = 2;
+   */
+  pageSize: number;
+
+  /**
+   * `next_page_token` from the previous response; empty for the first page.
+   *
+   * @generated from field: string page_token = 3;
+   */
+  pageToken: string;
+};
+
+/**
+ * Describes the message bbq.v1.ListConsumersRequest.
+ * Use `create(ListConsumersRequestSchema)` to create a new message.
+ */
+export const ListConsumersRequestSchema: GenMessage<ListConsumersRequest> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 23);
+
+/**
+ * @generated from message bbq.v1.ListConsumersResponse
+ */
+export type ListConsumersResponse = Message<"bbq.v1.ListConsumersResponse"> & {
+  /**
+   * One page of consumers.
+   *
+   * @generated from field: repeated bbq.v1.Consumer consumers = 1;
+   */
+  consumers: Consumer[];
+
+  /**
+   * The `page_token` for the next page; empty on the last page.
+   *
+   * @generated from field: string next_page_token = 2;
+   */
+  nextPageToken: string;
+};
+
+/**
+ * Describes the message bbq.v1.ListConsumersResponse.
+ * Use `create(ListConsumersResponseSchema)` to create a new message.
+ */
+export const ListConsumersResponseSchema: GenMessage<ListConsumersResponse> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 24);
+
+/**
+ * A Subscribe stream, or a Receive call that is waiting.
+ *
+ * @generated from message bbq.v1.Consumer
+ */
+export type Consumer = Message<"bbq.v1.Consumer"> & {
+  /**
+   * The queue name.
+   *
+   * @generated from field: string queue = 1;
+   */
+  queue: string;
+
+  /**
+   * The `consumer_name` from the consumer's request.
+   *
+   * @generated from field: string consumer_name = 2;
+   */
+  consumerName: string;
+
+  /**
+   * The consumer's network address.
+   *
+   * @generated from field: string peer = 3;
+   */
+  peer: string;
+
+  /**
+   * The consumer's transport: `h3`, `h2`, `h2c` or `web`.
+   *
+   * @generated from field: string transport = 4;
+   */
+  transport: string;
+
+  /**
+   * When the stream or call started.
+   *
+   * @generated from field: google.protobuf.Timestamp connected_at = 5;
+   */
+  connectedAt?: Timestamp | undefined;
+
+  /**
+   * True for a Receive call.
+   *
+   * @generated from field: bool via_receive = 6;
+   */
+  viaReceive: boolean;
+
+  /**
+   * The number of messages that the consumer has asked to hold at once.
+   *
+   * @generated from field: uint32 max_in_flight = 7;
+   */
+  maxInFlight: number;
+
+  /**
+   * The number of messages that it holds.
+   *
+   * @generated from field: uint32 leased = 8;
+   */
+  leased: number;
+
+  /**
+   * Their total size, in bytes.
+   *
+   * @generated from field: uint64 leased_bytes = 9;
+   */
+  leasedBytes: bigint;
+
+  /**
+   * The sequence numbers of the first of them: at most 10.
+   *
+   * @generated from field: repeated uint64 sequences = 10;
+   */
+  sequences: bigint[];
+};
+
+/**
+ * Describes the message bbq.v1.Consumer.
+ * Use `create(ConsumerSchema)` to create a new message.
+ */
+export const ConsumerSchema: GenMessage<Consumer> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 25);
+
+/**
+ * Selects failed messages. A message must match every field that is set.
+ *
+ * @generated from message bbq.v1.FailureFilter
+ */
+export type FailureFilter = Message<"bbq.v1.FailureFilter"> & {
+  /**
+   * Matches only the messages of this `FailureGroup.id`.
+   *
+   * @generated from field: string group_id = 1;
+   */
+  groupId: string;
+
+  /**
+   * Matches only messages whose error or body contains this text, ignoring the case of ASCII letters. At most
+   * 256 bytes.
+   *
+   * @generated from field: string search = 2;
+   */
+  search: string;
+};
+
+/**
+ * Describes the message bbq.v1.FailureFilter.
+ * Use `create(FailureFilterSchema)` to create a new message.
+ */
+export const FailureFilterSchema: GenMessage<FailureFilter> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 26);
+
+/**
+ * @generated from message bbq.v1.ListFailuresRequest
+ */
+export type ListFailuresRequest = Message<"bbq.v1.ListFailuresRequest"> & {
+  /**
+   * The queue name.
+   *
+   * @generated from field: string queue = 1;
+   */
+  queue: string;
+
+  /**
+   * Default: all failed messages.
+   *
+   * @generated from field: bbq.v1.FailureFilter filter = 2;
+   */
+  filter?: FailureFilter | undefined;
+
+  /**
+   * `next_page_token` from the previous response; empty for the first call.
+   *
+   * @generated from field: string page_token = 3;
+   */
+  pageToken: string;
+};
+
+/**
+ * Describes the message bbq.v1.ListFailuresRequest.
+ * Use `create(ListFailuresRequestSchema)` to create a new message.
+ */
+export const ListFailuresRequestSchema: GenMessage<ListFailuresRequest> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 27);
+
+/**
+ * @generated from message bbq.v1.ListFailuresResponse
+ */
+export type ListFailuresResponse = Message<"bbq.v1.ListFailuresResponse"> & {
+  /**
+   * The groups in the part that this call has scanned, largest first: at most 100. A group can recur on
+   * later pages; add up its counts by `id`.
+   *
+   * @generated from field: repeated bbq.v1.FailureGroup groups = 1;
+   */
+  groups: FailureGroup[];
+
+  /**
+   * The `page_token` that continues the scan; empty once everything has been scanned.
+   *
+   * @generated from field: string next_page_token = 2;
+   */
+  nextPageToken: string;
+
+  /**
+   * The queue's dead-letter queue. Empty if it has none yet, or the caller may not manage it.
+   *
+   * @generated from field: string dead_letter_queue = 3;
+   */
+  deadLetterQueue: string;
+};
+
+/**
+ * Describes the message bbq.v1.ListFailuresResponse.
+ * Use `create(ListFailuresResponseSchema)` to create a new message.
+ */
+export const ListFailuresResponseSchema: GenMessage<ListFailuresResponse> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 28);
+
+/**
+ * The failed messages whose errors have the same summary.
+ *
+ * @generated from message bbq.v1.FailureGroup
+ */
+export type FailureGroup = Message<"bbq.v1.FailureGroup"> & {
+  /**
+   * Identifies the group in a `FailureFilter`. It depends only on `summary`.
+   *
+   * @generated from field: string id = 1;
+   */
+  id: string;
+
+  /**
+   * The first line of the error, with `*` for the words that tend to vary, such as numbers and addresses.
+   *
+   * @generated from field: string summary = 2;
+   */
+  summary: string;
+
+  /**
+   * The number of messages that wait for a retry.
+   *
+   * @generated from field: uint64 retrying = 3;
+   */
+  retrying: bigint;
+
+  /**
+   * The number of dead letters.
+   *
+   * @generated from field: uint64 dead = 4;
+   */
+  dead: bigint;
+
+  /**
+   * The messages that failed last, latest first: up to 3, or up to 50 if the filter has a `group_id`.
+   *
+   * @generated from field: repeated bbq.v1.FailedMessage examples = 5;
+   */
+  examples: FailedMessage[];
+};
+
+/**
+ * Describes the message bbq.v1.FailureGroup.
+ * Use `create(FailureGroupSchema)` to create a new message.
+ */
+export const FailureGroupSchema: GenMessage<FailureGroup> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 29);
+
+/**
+ * A message that waits for a retry, or is a dead letter.
+ *
+ * @generated from message bbq.v1.FailedMessage
+ */
+export type FailedMessage = Message<"bbq.v1.FailedMessage"> & {
+  /**
+   * The queue that holds the message now, which can be the dead-letter queue.
+   *
+   * @generated from field: string queue = 1;
+   */
+  queue: string;
+
+  /**
+   * Its sequence number there.
+   *
+   * @generated from field: uint64 sequence = 2;
+   */
+  sequence: bigint;
+
+  /**
+   * True for a dead letter.
+   *
+   * @generated from field: bool dead = 3;
+   */
+  dead: boolean;
+
+  /**
+   * The number of attempts that it has used.
+   *
+   * @generated from field: uint32 attempts = 4;
+   */
+  attempts: number;
+
+  /**
+   * The last failure, with the whole error text. For a message that expired, `error` is `time_to_live`.
+   *
+   * @generated from field: bbq.v1.Failure failure = 5;
+   */
+  failure?: Failure | undefined;
+
+  /**
+   * When the backoff ends. Unset if it has ended, and for a dead letter.
+   *
+   * @generated from field: google.protobuf.Timestamp retry_at = 6;
+   */
+  retryAt?: Timestamp | undefined;
+
+  /**
+   * The first 256 bytes of the body.
+   *
+   * @generated from field: bytes body_prefix = 7;
+   */
+  bodyPrefix: Uint8Array;
+};
+
+/**
+ * Describes the message bbq.v1.FailedMessage.
+ * Use `create(FailedMessageSchema)` to create a new message.
+ */
+export const FailedMessageSchema: GenMessage<FailedMessage> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 30);
+
+/**
+ * @generated from message bbq.v1.RetryFailuresRequest
+ */
+export type RetryFailuresRequest = Message<"bbq.v1.RetryFailuresRequest"> & {
+  /**
+   * The queue name.
+   *
+   * @generated from field: string queue = 1;
+   */
+  queue: string;
+
+  /**
+   * Default: all failed messages.
+   *
+   * @generated from field: bbq.v1.FailureFilter filter = 2;
+   */
+  filter?: FailureFilter | undefined;
+
+  /**
+   * `next_page_token` from the previous response; empty for the first call.
+   *
+   * @generated from field: string page_token = 3;
+   */
+  pageToken: string;
+};
+
+/**
+ * Describes the message bbq.v1.RetryFailuresRequest.
+ * Use `create(RetryFailuresRequestSchema)` to create a new message.
+ */
+export const RetryFailuresRequestSchema: GenMessage<RetryFailuresRequest> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 31);
+
+/**
+ * @generated from message bbq.v1.RetryFailuresResponse
+ */
+export type RetryFailuresResponse = Message<"bbq.v1.RetryFailuresResponse"> & {
+  /**
+   * The number of messages whose backoff this call has ended.
+   *
+   * @generated from field: uint64 promoted = 1;
+   */
+  promoted: bigint;
+
+  /**
+   * The number of dead letters that this call has moved back.
+   *
+   * @generated from field: uint64 redriven = 2;
+   */
+  redriven: bigint;
+
+  /**
+   * The `page_token` that continues the scan; empty once everything has been scanned.
+   *
+   * @generated from field: string next_page_token = 3;
+   */
+  nextPageToken: string;
+};
+
+/**
+ * Describes the message bbq.v1.RetryFailuresResponse.
+ * Use `create(RetryFailuresResponseSchema)` to create a new message.
+ */
+export const RetryFailuresResponseSchema: GenMessage<RetryFailuresResponse> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 32);
+
+/**
+ * @generated from message bbq.v1.DeleteFailuresRequest
+ */
+export type DeleteFailuresRequest = Message<"bbq.v1.DeleteFailuresRequest"> & {
+  /**
+   * The queue name.
+   *
+   * @generated from field: string queue = 1;
+   */
+  queue: string;
+
+  /**
+   * Required, with at least one field set.
+   *
+   * @generated from field: bbq.v1.FailureFilter filter = 2;
+   */
+  filter?: FailureFilter | undefined;
+
+  /**
+   * `next_page_token` from the previous response; empty for the first call.
+   *
+   * @generated from field: string page_token = 3;
+   */
+  pageToken: string;
+};
+
+/**
+ * Describes the message bbq.v1.DeleteFailuresRequest.
+ * Use `create(DeleteFailuresRequestSchema)` to create a new message.
+ */
+export const DeleteFailuresRequestSchema: GenMessage<DeleteFailuresRequest> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 33);
+
+/**
+ * @generated from message bbq.v1.DeleteFailuresResponse
+ */
+export type DeleteFailuresResponse = Message<"bbq.v1.DeleteFailuresResponse"> & {
+  /**
+   * The number of messages that this call has deleted.
+   *
+   * @generated from field: uint64 deleted = 1;
+   */
+  deleted: bigint;
+
+  /**
+   * The `page_token` that continues the scan; empty once everything has been scanned.
+   *
+   * @generated from field: string next_page_token = 2;
+   */
+  nextPageToken: string;
+};
+
+/**
+ * Describes the message bbq.v1.DeleteFailuresResponse.
+ * Use `create(DeleteFailuresResponseSchema)` to create a new message.
+ */
+export const DeleteFailuresResponseSchema: GenMessage<DeleteFailuresResponse> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 34);
 
 /**
  * @generated from message bbq.v1.ExplainDeliveryRequest
  */
 export type ExplainDeliveryRequest = Message<"bbq.v1.ExplainDeliveryRequest"> & {
   /**
-   * The queue name.
+   * The queue name. Set this or `topic`.
    *
    * @generated from field: string queue = 1;
    */
@@ -718,6 +1250,27 @@ export type ExplainDeliveryRequest = Message<"bbq.v1.ExplainDeliveryRequest"> & 
    * @generated from field: uint64 sequence = 2;
    */
   sequence: bigint;
+
+  /**
+   * Explains where this topic would route a message with `routing_key` and `attributes`.
+   *
+   * @generated from field: string topic = 3;
+   */
+  topic: string;
+
+  /**
+   * The routing key of that message.
+   *
+   * @generated from field: string routing_key = 4;
+   */
+  routingKey: string;
+
+  /**
+   * The attributes of that message: at most 16 entries and 4 KiB in total.
+   *
+   * @generated from field: map<string, string> attributes = 5;
+   */
+  attributes: { [key: string]: string };
 };
 
 /**
@@ -725,7 +1278,7 @@ export type ExplainDeliveryRequest = Message<"bbq.v1.ExplainDeliveryRequest"> & 
  * Use `create(ExplainDeliveryRequestSchema)` to create a new message.
  */
 export const ExplainDeliveryRequestSchema: GenMessage<ExplainDeliveryRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 22);
+  messageDesc(file_bbq_v1_admin_service, 35);
 
 /**
  * @generated from message bbq.v1.ExplainDeliveryResponse
@@ -759,7 +1312,7 @@ export type ExplainDeliveryResponse = Message<"bbq.v1.ExplainDeliveryResponse"> 
  * Use `create(ExplainDeliveryResponseSchema)` to create a new message.
  */
 export const ExplainDeliveryResponseSchema: GenMessage<ExplainDeliveryResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 23);
+  messageDesc(file_bbq_v1_admin_service, 36);
 
 /**
  * Selects messages. A message must match every field that is set.
@@ -787,7 +1340,7 @@ export type MessageFilter = Message<"bbq.v1.MessageFilter"> & {
  * Use `create(MessageFilterSchema)` to create a new message.
  */
 export const MessageFilterSchema: GenMessage<MessageFilter> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 24);
+  messageDesc(file_bbq_v1_admin_service, 37);
 
 /**
  * @generated from message bbq.v1.DeleteMessagesRequest
@@ -828,7 +1381,7 @@ export type DeleteMessagesRequest = Message<"bbq.v1.DeleteMessagesRequest"> & {
  * Use `create(DeleteMessagesRequestSchema)` to create a new message.
  */
 export const DeleteMessagesRequestSchema: GenMessage<DeleteMessagesRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 25);
+  messageDesc(file_bbq_v1_admin_service, 38);
 
 /**
  * @generated from message bbq.v1.DeleteMessagesResponse
@@ -854,7 +1407,7 @@ export type DeleteMessagesResponse = Message<"bbq.v1.DeleteMessagesResponse"> & 
  * Use `create(DeleteMessagesResponseSchema)` to create a new message.
  */
 export const DeleteMessagesResponseSchema: GenMessage<DeleteMessagesResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 26);
+  messageDesc(file_bbq_v1_admin_service, 39);
 
 /**
  * @generated from message bbq.v1.PromoteMessagesRequest
@@ -894,7 +1447,7 @@ export type PromoteMessagesRequest = Message<"bbq.v1.PromoteMessagesRequest"> & 
  * Use `create(PromoteMessagesRequestSchema)` to create a new message.
  */
 export const PromoteMessagesRequestSchema: GenMessage<PromoteMessagesRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 27);
+  messageDesc(file_bbq_v1_admin_service, 40);
 
 /**
  * @generated from message bbq.v1.PromoteMessagesResponse
@@ -920,7 +1473,7 @@ export type PromoteMessagesResponse = Message<"bbq.v1.PromoteMessagesResponse"> 
  * Use `create(PromoteMessagesResponseSchema)` to create a new message.
  */
 export const PromoteMessagesResponseSchema: GenMessage<PromoteMessagesResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 28);
+  messageDesc(file_bbq_v1_admin_service, 41);
 
 /**
  * @generated from message bbq.v1.RedriveMessagesRequest
@@ -970,7 +1523,7 @@ export type RedriveMessagesRequest = Message<"bbq.v1.RedriveMessagesRequest"> & 
  * Use `create(RedriveMessagesRequestSchema)` to create a new message.
  */
 export const RedriveMessagesRequestSchema: GenMessage<RedriveMessagesRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 29);
+  messageDesc(file_bbq_v1_admin_service, 42);
 
 /**
  * @generated from message bbq.v1.RedriveMessagesResponse
@@ -1003,7 +1556,7 @@ export type RedriveMessagesResponse = Message<"bbq.v1.RedriveMessagesResponse"> 
  * Use `create(RedriveMessagesResponseSchema)` to create a new message.
  */
 export const RedriveMessagesResponseSchema: GenMessage<RedriveMessagesResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 30);
+  messageDesc(file_bbq_v1_admin_service, 43);
 
 /**
  * A topic, which copies published messages to the queues that are bound to it.
@@ -1038,7 +1591,7 @@ export type Topic = Message<"bbq.v1.Topic"> & {
  * Use `create(TopicSchema)` to create a new message.
  */
 export const TopicSchema: GenMessage<Topic> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 31);
+  messageDesc(file_bbq_v1_admin_service, 44);
 
 /**
  * Selects the messages of a topic that one queue receives.
@@ -1074,7 +1627,7 @@ export type Binding = Message<"bbq.v1.Binding"> & {
  * Use `create(BindingSchema)` to create a new message.
  */
 export const BindingSchema: GenMessage<Binding> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 32);
+  messageDesc(file_bbq_v1_admin_service, 45);
 
 /**
  * @generated from message bbq.v1.CreateTopicRequest
@@ -1093,7 +1646,7 @@ export type CreateTopicRequest = Message<"bbq.v1.CreateTopicRequest"> & {
  * Use `create(CreateTopicRequestSchema)` to create a new message.
  */
 export const CreateTopicRequestSchema: GenMessage<CreateTopicRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 33);
+  messageDesc(file_bbq_v1_admin_service, 46);
 
 /**
  * @generated from message bbq.v1.CreateTopicResponse
@@ -1112,7 +1665,7 @@ export type CreateTopicResponse = Message<"bbq.v1.CreateTopicResponse"> & {
  * Use `create(CreateTopicResponseSchema)` to create a new message.
  */
 export const CreateTopicResponseSchema: GenMessage<CreateTopicResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 34);
+  messageDesc(file_bbq_v1_admin_service, 47);
 
 /**
  * @generated from message bbq.v1.ListTopicsRequest
@@ -1138,7 +1691,7 @@ export type ListTopicsRequest = Message<"bbq.v1.ListTopicsRequest"> & {
  * Use `create(ListTopicsRequestSchema)` to create a new message.
  */
 export const ListTopicsRequestSchema: GenMessage<ListTopicsRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 35);
+  messageDesc(file_bbq_v1_admin_service, 48);
 
 /**
  * @generated from message bbq.v1.ListTopicsResponse
@@ -1164,7 +1717,7 @@ export type ListTopicsResponse = Message<"bbq.v1.ListTopicsResponse"> & {
  * Use `create(ListTopicsResponseSchema)` to create a new message.
  */
 export const ListTopicsResponseSchema: GenMessage<ListTopicsResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 36);
+  messageDesc(file_bbq_v1_admin_service, 49);
 
 /**
  * @generated from message bbq.v1.DeleteTopicRequest
@@ -1183,7 +1736,7 @@ export type DeleteTopicRequest = Message<"bbq.v1.DeleteTopicRequest"> & {
  * Use `create(DeleteTopicRequestSchema)` to create a new message.
  */
 export const DeleteTopicRequestSchema: GenMessage<DeleteTopicRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 37);
+  messageDesc(file_bbq_v1_admin_service, 50);
 
 /**
  * @generated from message bbq.v1.DeleteTopicResponse
@@ -1196,7 +1749,7 @@ export type DeleteTopicResponse = Message<"bbq.v1.DeleteTopicResponse"> & {
  * Use `create(DeleteTopicResponseSchema)` to create a new message.
  */
 export const DeleteTopicResponseSchema: GenMessage<DeleteTopicResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 38);
+  messageDesc(file_bbq_v1_admin_service, 51);
 
 /**
  * @generated from message bbq.v1.CreateBindingRequest
@@ -1222,7 +1775,7 @@ export type CreateBindingRequest = Message<"bbq.v1.CreateBindingRequest"> & {
  * Use `create(CreateBindingRequestSchema)` to create a new message.
  */
 export const CreateBindingRequestSchema: GenMessage<CreateBindingRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 39);
+  messageDesc(file_bbq_v1_admin_service, 52);
 
 /**
  * @generated from message bbq.v1.CreateBindingResponse
@@ -1235,7 +1788,7 @@ export type CreateBindingResponse = Message<"bbq.v1.CreateBindingResponse"> & {
  * Use `create(CreateBindingResponseSchema)` to create a new message.
  */
 export const CreateBindingResponseSchema: GenMessage<CreateBindingResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 40);
+  messageDesc(file_bbq_v1_admin_service, 53);
 
 /**
  * @generated from message bbq.v1.DeleteBindingRequest
@@ -1261,7 +1814,7 @@ export type DeleteBindingRequest = Message<"bbq.v1.DeleteBindingRequest"> & {
  * Use `create(DeleteBindingRequestSchema)` to create a new message.
  */
 export const DeleteBindingRequestSchema: GenMessage<DeleteBindingRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 41);
+  messageDesc(file_bbq_v1_admin_service, 54);
 
 /**
  * @generated from message bbq.v1.DeleteBindingResponse
@@ -1274,7 +1827,502 @@ export type DeleteBindingResponse = Message<"bbq.v1.DeleteBindingResponse"> & {
  * Use `create(DeleteBindingResponseSchema)` to create a new message.
  */
 export const DeleteBindingResponseSchema: GenMessage<DeleteBindingResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 42);
+  messageDesc(file_bbq_v1_admin_service, 55);
+
+/**
+ * The configuration of a schedule.
+ *
+ * @generated from message bbq.v1.ScheduleSpec
+ */
+export type ScheduleSpec = Message<"bbq.v1.ScheduleSpec"> & {
+  /**
+   * Five fields: minute, hour, day of month, month and day of week (0 or 7 is Sunday). A sixth field in front
+   * gives the second. Aliases such as `@daily` work too. At most 256 bytes. Required.
+   *
+   * @generated from field: string cron = 1;
+   */
+  cron: string;
+
+  /**
+   * An IANA time zone, such as `Europe/Berlin`. Default: `UTC`. If the hour field is `*` or `*\/N`, the
+   * schedule follows the clock through a change to or from summer time. Otherwise a time that the change
+   * skips fires at the moment of the change, and a time that it repeats fires only the first time.
+   *
+   * @generated from field: string time_zone = 2;
+   */
+  timeZone: string;
+
+  /**
+   * The queue to publish to. It must exist, and be in the namespace of the schedule. Required.
+   *
+   * @generated from field: string queue = 3;
+   */
+  queue: string;
+
+  /**
+   * The message to publish: at most 16 KiB, without a `deduplication_id`. The server adds the attributes
+   * `bbq-schedule` (the name) and `bbq-scheduled-at` (the time, in RFC 3339). Default: an empty message.
+   *
+   * @generated from field: bbq.v1.Message message = 4;
+   */
+  message?: Message$1 | undefined;
+
+  /**
+   * What to do about missed times. Default: FIRE_ONCE.
+   *
+   * @generated from field: bbq.v1.MissedPolicy missed = 5;
+   */
+  missed: MissedPolicy;
+
+  /**
+   * A time is missed if its message could not be published for this long, because the server was down or the
+   * queue did not accept it. Until then, each time fires, however late. 1 s to 30 days. Default: 10 s.
+   *
+   * @generated from field: google.protobuf.Duration missed_after = 6;
+   */
+  missedAfter?: Duration | undefined;
+
+  /**
+   * If true, the schedule does not fire, and its times do not count as missed.
+   *
+   * @generated from field: bool paused = 7;
+   */
+  paused: boolean;
+};
+
+/**
+ * Describes the message bbq.v1.ScheduleSpec.
+ * Use `create(ScheduleSpecSchema)` to create a new message.
+ */
+export const ScheduleSpecSchema: GenMessage<ScheduleSpec> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 56);
+
+/**
+ * A schedule, which publishes a message at the times of a cron expression. Each time fires at most once.
+ *
+ * @generated from message bbq.v1.Schedule
+ */
+export type Schedule = Message<"bbq.v1.Schedule"> & {
+  /**
+   * The schedule name, in the same format as a queue name.
+   *
+   * @generated from field: string name = 1;
+   */
+  name: string;
+
+  /**
+   * The configuration, with defaults filled in.
+   *
+   * @generated from field: bbq.v1.ScheduleSpec spec = 2;
+   */
+  spec?: ScheduleSpec | undefined;
+
+  /**
+   * When the schedule was created.
+   *
+   * @generated from field: google.protobuf.Timestamp created_at = 3;
+   */
+  createdAt?: Timestamp | undefined;
+
+  /**
+   * The next three times. The first can be in the past while there is a `problem`. Empty while the schedule
+   * is paused.
+   *
+   * @generated from field: repeated google.protobuf.Timestamp next_runs = 4;
+   */
+  nextRuns: Timestamp[];
+
+  /**
+   * The same times on the clock of the schedule's time zone, in RFC 3339.
+   *
+   * @generated from field: repeated string next_runs_local = 5;
+   */
+  nextRunsLocal: string[];
+
+  /**
+   * When the schedule last published its message. Unset if it never has.
+   *
+   * @generated from field: google.protobuf.Timestamp last_fired_at = 6;
+   */
+  lastFiredAt?: Timestamp | undefined;
+
+  /**
+   * The number of messages that it has published.
+   *
+   * @generated from field: uint64 fired = 7;
+   */
+  fired: bigint;
+
+  /**
+   * The number of missed times for which it has published nothing. At most 100 are counted for one outage.
+   *
+   * @generated from field: uint64 skipped = 8;
+   */
+  skipped: bigint;
+
+  /**
+   * When it last skipped a time. Unset if it never has.
+   *
+   * @generated from field: google.protobuf.Timestamp last_skipped_at = 9;
+   */
+  lastSkippedAt?: Timestamp | undefined;
+
+  /**
+   * Why the schedule cannot publish, and what to do about it. Empty if nothing is wrong.
+   *
+   * @generated from field: string problem = 10;
+   */
+  problem: string;
+};
+
+/**
+ * Describes the message bbq.v1.Schedule.
+ * Use `create(ScheduleSchema)` to create a new message.
+ */
+export const ScheduleSchema: GenMessage<Schedule> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 57);
+
+/**
+ * @generated from message bbq.v1.CreateScheduleRequest
+ */
+export type CreateScheduleRequest = Message<"bbq.v1.CreateScheduleRequest"> & {
+  /**
+   * The schedule name; see `Schedule.name`.
+   *
+   * @generated from field: string name = 1;
+   */
+  name: string;
+
+  /**
+   * The configuration. Required.
+   *
+   * @generated from field: bbq.v1.ScheduleSpec spec = 2;
+   */
+  spec?: ScheduleSpec | undefined;
+
+  /**
+   * Dry run: returns the response or error that the call would produce now, and changes nothing.
+   *
+   * @generated from field: bool validate_only = 3;
+   */
+  validateOnly: boolean;
+};
+
+/**
+ * Describes the message bbq.v1.CreateScheduleRequest.
+ * Use `create(CreateScheduleRequestSchema)` to create a new message.
+ */
+export const CreateScheduleRequestSchema: GenMessage<CreateScheduleRequest> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 58);
+
+/**
+ * @generated from message bbq.v1.CreateScheduleResponse
+ */
+export type CreateScheduleResponse = Message<"bbq.v1.CreateScheduleResponse"> & {
+  /**
+   * The new or existing schedule.
+   *
+   * @generated from field: bbq.v1.Schedule schedule = 1;
+   */
+  schedule?: Schedule | undefined;
+};
+
+/**
+ * Describes the message bbq.v1.CreateScheduleResponse.
+ * Use `create(CreateScheduleResponseSchema)` to create a new message.
+ */
+export const CreateScheduleResponseSchema: GenMessage<CreateScheduleResponse> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 59);
+
+/**
+ * @generated from message bbq.v1.GetScheduleRequest
+ */
+export type GetScheduleRequest = Message<"bbq.v1.GetScheduleRequest"> & {
+  /**
+   * The schedule name.
+   *
+   * @generated from field: string name = 1;
+   */
+  name: string;
+};
+
+/**
+ * Describes the message bbq.v1.GetScheduleRequest.
+ * Use `create(GetScheduleRequestSchema)` to create a new message.
+ */
+export const GetScheduleRequestSchema: GenMessage<GetScheduleRequest> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 60);
+
+/**
+ * @generated from message bbq.v1.GetScheduleResponse
+ */
+export type GetScheduleResponse = Message<"bbq.v1.GetScheduleResponse"> & {
+  /**
+   * The schedule.
+   *
+   * @generated from field: bbq.v1.Schedule schedule = 1;
+   */
+  schedule?: Schedule | undefined;
+};
+
+/**
+ * Describes the message bbq.v1.GetScheduleResponse.
+ * Use `create(GetScheduleResponseSchema)` to create a new message.
+ */
+export const GetScheduleResponseSchema: GenMessage<GetScheduleResponse> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 61);
+
+/**
+ * @generated from message bbq.v1.ListSchedulesRequest
+ */
+export type ListSchedulesRequest = Message<"bbq.v1.ListSchedulesRequest"> & {
+  /**
+   * The maximum number of results: at most 1,000. 0 means 100. A page stays below 4 MiB.
+   *
+   * @generated from field: uint32 page_size = 1;
+   */
+  pageSize: number;
+
+  /**
+   * `next_page_token` from the previous response; empty for the first page.
+   *
+   * @generated from field: string page_token = 2;
+   */
+  pageToken: string;
+
+  /**
+   * Lists only the schedules of this queue. Empty matches all.
+   *
+   * @generated from field: string queue = 3;
+   */
+  queue: string;
+};
+
+/**
+ * Describes the message bbq.v1.ListSchedulesRequest.
+ * Use `create(ListSchedulesRequestSchema)` to create a new message.
+ */
+export const ListSchedulesRequestSchema: GenMessage<ListSchedulesRequest> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 62);
+
+/**
+ * @generated from message bbq.v1.ListSchedulesResponse
+ */
+export type ListSchedulesResponse = Message<"bbq.v1.ListSchedulesResponse"> & {
+  /**
+   * One page of schedules, ordered by name.
+   *
+   * @generated from field: repeated bbq.v1.Schedule schedules = 1;
+   */
+  schedules: Schedule[];
+
+  /**
+   * The `page_token` for the next page; empty on the last page.
+   *
+   * @generated from field: string next_page_token = 2;
+   */
+  nextPageToken: string;
+};
+
+/**
+ * Describes the message bbq.v1.ListSchedulesResponse.
+ * Use `create(ListSchedulesResponseSchema)` to create a new message.
+ */
+export const ListSchedulesResponseSchema: GenMessage<ListSchedulesResponse> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 63);
+
+/**
+ * @generated from message bbq.v1.UpdateScheduleRequest
+ */
+export type UpdateScheduleRequest = Message<"bbq.v1.UpdateScheduleRequest"> & {
+  /**
+   * The schedule name.
+   *
+   * @generated from field: string name = 1;
+   */
+  name: string;
+
+  /**
+   * The new values of the fields in `update_mask`.
+   *
+   * @generated from field: bbq.v1.ScheduleSpec spec = 2;
+   */
+  spec?: ScheduleSpec | undefined;
+
+  /**
+   * The fields of `spec` to change, such as `paused`. Must not be empty.
+   *
+   * @generated from field: google.protobuf.FieldMask update_mask = 3;
+   */
+  updateMask?: FieldMask | undefined;
+
+  /**
+   * Dry run: returns the response or error that the call would produce now, and changes nothing.
+   *
+   * @generated from field: bool validate_only = 4;
+   */
+  validateOnly: boolean;
+};
+
+/**
+ * Describes the message bbq.v1.UpdateScheduleRequest.
+ * Use `create(UpdateScheduleRequestSchema)` to create a new message.
+ */
+export const UpdateScheduleRequestSchema: GenMessage<UpdateScheduleRequest> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 64);
+
+/**
+ * @generated from message bbq.v1.UpdateScheduleResponse
+ */
+export type UpdateScheduleResponse = Message<"bbq.v1.UpdateScheduleResponse"> & {
+  /**
+   * The schedule after the update.
+   *
+   * @generated from field: bbq.v1.Schedule schedule = 1;
+   */
+  schedule?: Schedule | undefined;
+};
+
+/**
+ * Describes the message bbq.v1.UpdateScheduleResponse.
+ * Use `create(UpdateScheduleResponseSchema)` to create a new message.
+ */
+export const UpdateScheduleResponseSchema: GenMessage<UpdateScheduleResponse> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 65);
+
+/**
+ * @generated from message bbq.v1.DeleteScheduleRequest
+ */
+export type DeleteScheduleRequest = Message<"bbq.v1.DeleteScheduleRequest"> & {
+  /**
+   * The schedule name.
+   *
+   * @generated from field: string name = 1;
+   */
+  name: string;
+};
+
+/**
+ * Describes the message bbq.v1.DeleteScheduleRequest.
+ * Use `create(DeleteScheduleRequestSchema)` to create a new message.
+ */
+export const DeleteScheduleRequestSchema: GenMessage<DeleteScheduleRequest> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 66);
+
+/**
+ * @generated from message bbq.v1.DeleteScheduleResponse
+ */
+export type DeleteScheduleResponse = Message<"bbq.v1.DeleteScheduleResponse"> & {
+};
+
+/**
+ * Describes the message bbq.v1.DeleteScheduleResponse.
+ * Use `create(DeleteScheduleResponseSchema)` to create a new message.
+ */
+export const DeleteScheduleResponseSchema: GenMessage<DeleteScheduleResponse> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 67);
+
+/**
+ * @generated from message bbq.v1.GetStatsHistoryRequest
+ */
+export type GetStatsHistoryRequest = Message<"bbq.v1.GetStatsHistoryRequest"> & {
+  /**
+   * The queue name. Empty means the sum of all queues that the caller may access.
+   *
+   * @generated from field: string queue = 1;
+   */
+  queue: string;
+};
+
+/**
+ * Describes the message bbq.v1.GetStatsHistoryRequest.
+ * Use `create(GetStatsHistoryRequestSchema)` to create a new message.
+ */
+export const GetStatsHistoryRequestSchema: GenMessage<GetStatsHistoryRequest> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 68);
+
+/**
+ * @generated from message bbq.v1.GetStatsHistoryResponse
+ */
+export type GetStatsHistoryResponse = Message<"bbq.v1.GetStatsHistoryResponse"> & {
+  /**
+   * Consecutive intervals, oldest first: at most 360. The last is still in progress. The leader keeps the
+   * history in memory, so it begins again after a restart or a change of leader.
+   *
+   * @generated from field: repeated bbq.v1.StatsInterval intervals = 1;
+   */
+  intervals: StatsInterval[];
+
+  /**
+   * The length of an interval: 10 s.
+   *
+   * @generated from field: google.protobuf.Duration interval = 2;
+   */
+  interval?: Duration | undefined;
+
+  /**
+   * True if some activity is missing, because more queues were active than the server keeps a history for.
+   *
+   * @generated from field: bool incomplete = 3;
+   */
+  incomplete: boolean;
+};
+
+/**
+ * Describes the message bbq.v1.GetStatsHistoryResponse.
+ * Use `create(GetStatsHistoryResponseSchema)` to create a new message.
+ */
+export const GetStatsHistoryResponseSchema: GenMessage<GetStatsHistoryResponse> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 69);
+
+/**
+ * The activity during one interval.
+ *
+ * @generated from message bbq.v1.StatsInterval
+ */
+export type StatsInterval = Message<"bbq.v1.StatsInterval"> & {
+  /**
+   * When the interval started.
+   *
+   * @generated from field: google.protobuf.Timestamp start = 1;
+   */
+  start?: Timestamp | undefined;
+
+  /**
+   * The number of messages published.
+   *
+   * @generated from field: uint64 published = 2;
+   */
+  published: bigint;
+
+  /**
+   * The number of messages acked.
+   *
+   * @generated from field: uint64 acked = 3;
+   */
+  acked: bigint;
+
+  /**
+   * The number of failed attempts: nacks, expired leases, timeouts and crashes.
+   *
+   * @generated from field: uint64 failed = 4;
+   */
+  failed: bigint;
+
+  /**
+   * The number of messages in any state at the end of the interval.
+   *
+   * @generated from field: uint64 depth = 5;
+   */
+  depth: bigint;
+};
+
+/**
+ * Describes the message bbq.v1.StatsInterval.
+ * Use `create(StatsIntervalSchema)` to create a new message.
+ */
+export const StatsIntervalSchema: GenMessage<StatsInterval> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 70);
 
 /**
  * @generated from message bbq.v1.WatchStatsRequest
@@ -1307,7 +2355,7 @@ export type WatchStatsRequest = Message<"bbq.v1.WatchStatsRequest"> & {
  * Use `create(WatchStatsRequestSchema)` to create a new message.
  */
 export const WatchStatsRequestSchema: GenMessage<WatchStatsRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 43);
+  messageDesc(file_bbq_v1_admin_service, 71);
 
 /**
  * @generated from message bbq.v1.WatchStatsResponse
@@ -1340,7 +2388,7 @@ export type WatchStatsResponse = Message<"bbq.v1.WatchStatsResponse"> & {
  * Use `create(WatchStatsResponseSchema)` to create a new message.
  */
 export const WatchStatsResponseSchema: GenMessage<WatchStatsResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 44);
+  messageDesc(file_bbq_v1_admin_service, 72);
 
 /**
  * A queue's statistics, and its rates since the previous report. Rates are 0 in the first report.
@@ -1397,7 +2445,7 @@ export type QueueReport = Message<"bbq.v1.QueueReport"> & {
  * Use `create(QueueReportSchema)` to create a new message.
  */
 export const QueueReportSchema: GenMessage<QueueReport> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 45);
+  messageDesc(file_bbq_v1_admin_service, 73);
 
 /**
  * A permission on a set of queues and topics.
@@ -1425,7 +2473,7 @@ export type Grant = Message<"bbq.v1.Grant"> & {
  * Use `create(GrantSchema)` to create a new message.
  */
 export const GrantSchema: GenMessage<Grant> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 46);
+  messageDesc(file_bbq_v1_admin_service, 74);
 
 /**
  * A token, without its secret.
@@ -1488,7 +2536,7 @@ export type Token = Message<"bbq.v1.Token"> & {
  * Use `create(TokenSchema)` to create a new message.
  */
 export const TokenSchema: GenMessage<Token> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 47);
+  messageDesc(file_bbq_v1_admin_service, 75);
 
 /**
  * @generated from message bbq.v1.CreateTokenRequest
@@ -1530,7 +2578,7 @@ export type CreateTokenRequest = Message<"bbq.v1.CreateTokenRequest"> & {
  * Use `create(CreateTokenRequestSchema)` to create a new message.
  */
 export const CreateTokenRequestSchema: GenMessage<CreateTokenRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 48);
+  messageDesc(file_bbq_v1_admin_service, 76);
 
 /**
  * @generated from message bbq.v1.CreateTokenResponse
@@ -1556,7 +2604,7 @@ export type CreateTokenResponse = Message<"bbq.v1.CreateTokenResponse"> & {
  * Use `create(CreateTokenResponseSchema)` to create a new message.
  */
 export const CreateTokenResponseSchema: GenMessage<CreateTokenResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 49);
+  messageDesc(file_bbq_v1_admin_service, 77);
 
 /**
  * @generated from message bbq.v1.ListTokensRequest
@@ -1582,7 +2630,7 @@ export type ListTokensRequest = Message<"bbq.v1.ListTokensRequest"> & {
  * Use `create(ListTokensRequestSchema)` to create a new message.
  */
 export const ListTokensRequestSchema: GenMessage<ListTokensRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 50);
+  messageDesc(file_bbq_v1_admin_service, 78);
 
 /**
  * @generated from message bbq.v1.ListTokensResponse
@@ -1608,7 +2656,7 @@ export type ListTokensResponse = Message<"bbq.v1.ListTokensResponse"> & {
  * Use `create(ListTokensResponseSchema)` to create a new message.
  */
 export const ListTokensResponseSchema: GenMessage<ListTokensResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 51);
+  messageDesc(file_bbq_v1_admin_service, 79);
 
 /**
  * @generated from message bbq.v1.RotateTokenRequest
@@ -1634,7 +2682,7 @@ export type RotateTokenRequest = Message<"bbq.v1.RotateTokenRequest"> & {
  * Use `create(RotateTokenRequestSchema)` to create a new message.
  */
 export const RotateTokenRequestSchema: GenMessage<RotateTokenRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 52);
+  messageDesc(file_bbq_v1_admin_service, 80);
 
 /**
  * @generated from message bbq.v1.RotateTokenResponse
@@ -1660,7 +2708,7 @@ export type RotateTokenResponse = Message<"bbq.v1.RotateTokenResponse"> & {
  * Use `create(RotateTokenResponseSchema)` to create a new message.
  */
 export const RotateTokenResponseSchema: GenMessage<RotateTokenResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 53);
+  messageDesc(file_bbq_v1_admin_service, 81);
 
 /**
  * @generated from message bbq.v1.RevokeTokenRequest
@@ -1679,7 +2727,7 @@ export type RevokeTokenRequest = Message<"bbq.v1.RevokeTokenRequest"> & {
  * Use `create(RevokeTokenRequestSchema)` to create a new message.
  */
 export const RevokeTokenRequestSchema: GenMessage<RevokeTokenRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 54);
+  messageDesc(file_bbq_v1_admin_service, 82);
 
 /**
  * @generated from message bbq.v1.RevokeTokenResponse
@@ -1692,7 +2740,7 @@ export type RevokeTokenResponse = Message<"bbq.v1.RevokeTokenResponse"> & {
  * Use `create(RevokeTokenResponseSchema)` to create a new message.
  */
 export const RevokeTokenResponseSchema: GenMessage<RevokeTokenResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 55);
+  messageDesc(file_bbq_v1_admin_service, 83);
 
 /**
  * @generated from message bbq.v1.BackupRequest
@@ -1705,7 +2753,7 @@ export type BackupRequest = Message<"bbq.v1.BackupRequest"> & {
  * Use `create(BackupRequestSchema)` to create a new message.
  */
 export const BackupRequestSchema: GenMessage<BackupRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 56);
+  messageDesc(file_bbq_v1_admin_service, 84);
 
 /**
  * @generated from message bbq.v1.BackupResponse
@@ -1731,7 +2779,7 @@ export type BackupResponse = Message<"bbq.v1.BackupResponse"> & {
  * Use `create(BackupResponseSchema)` to create a new message.
  */
 export const BackupResponseSchema: GenMessage<BackupResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 57);
+  messageDesc(file_bbq_v1_admin_service, 85);
 
 /**
  * The delivery state of a message.
@@ -1871,6 +2919,62 @@ export enum BlockedReason {
    * @generated from enum value: BLOCKED_REASON_LIMIT = 10;
    */
   LIMIT = 10,
+
+  /**
+   * The queue's `rate_limit` allows no delivery yet.
+   *
+   * @generated from enum value: BLOCKED_REASON_RATE_LIMIT = 11;
+   */
+  RATE_LIMIT = 11,
+
+  /**
+   * The message's fairness key has reached `max_in_flight_per_key`.
+   *
+   * @generated from enum value: BLOCKED_REASON_KEY_LIMIT = 12;
+   */
+  KEY_LIMIT = 12,
+
+  /**
+   * The queue's circuit breaker is open.
+   *
+   * @generated from enum value: BLOCKED_REASON_CIRCUIT_OPEN = 13;
+   */
+  CIRCUIT_OPEN = 13,
+
+  /**
+   * The message has moved to the dead-letter queue.
+   *
+   * @generated from enum value: BLOCKED_REASON_DEAD_LETTERED = 14;
+   */
+  DEAD_LETTERED = 14,
+
+  /**
+   * The queue is full and rejects publishes.
+   *
+   * @generated from enum value: BLOCKED_REASON_FULL = 15;
+   */
+  FULL = 15,
+
+  /**
+   * Messages of a higher priority go first.
+   *
+   * @generated from enum value: BLOCKED_REASON_PRIORITY = 16;
+   */
+  PRIORITY = 16,
+
+  /**
+   * No binding of the topic matches.
+   *
+   * @generated from enum value: BLOCKED_REASON_UNROUTABLE = 17;
+   */
+  UNROUTABLE = 17,
+
+  /**
+   * Messages are delivered, but their handlers keep failing.
+   *
+   * @generated from enum value: BLOCKED_REASON_FAILING = 18;
+   */
+  FAILING = 18,
 }
 
 /**
@@ -1878,6 +2982,40 @@ export enum BlockedReason {
  */
 export const BlockedReasonSchema: GenEnum<BlockedReason> = /*@__PURE__*/
   enumDesc(file_bbq_v1_admin_service, 1);
+
+/**
+ * What a schedule does about its missed times.
+ *
+ * @generated from enum bbq.v1.MissedPolicy
+ */
+export enum MissedPolicy {
+  /**
+   * Selects the default, FIRE_ONCE.
+   *
+   * @generated from enum value: MISSED_POLICY_UNSPECIFIED = 0;
+   */
+  UNSPECIFIED = 0,
+
+  /**
+   * Publishes one message for all missed times, as soon as that is possible.
+   *
+   * @generated from enum value: MISSED_POLICY_FIRE_ONCE = 1;
+   */
+  FIRE_ONCE = 1,
+
+  /**
+   * Publishes nothing for them.
+   *
+   * @generated from enum value: MISSED_POLICY_SKIP = 2;
+   */
+  SKIP = 2,
+}
+
+/**
+ * Describes the enum bbq.v1.MissedPolicy.
+ */
+export const MissedPolicySchema: GenEnum<MissedPolicy> = /*@__PURE__*/
+  enumDesc(file_bbq_v1_admin_service, 2);
 
 /**
  * A set of operations that a token allows.
@@ -1926,7 +3064,7 @@ export enum Permission {
  * Describes the enum bbq.v1.Permission.
  */
 export const PermissionSchema: GenEnum<Permission> = /*@__PURE__*/
-  enumDesc(file_bbq_v1_admin_service, 2);
+  enumDesc(file_bbq_v1_admin_service, 3);
 
 /**
  * The control plane: queues, topics, tokens, inspection and backups.
@@ -2031,6 +3169,48 @@ export const AdminService: GenService<{
     output: typeof ListLeasesResponseSchema;
   },
   /**
+   * Lists the connected consumers, including idle ones, ordered by queue name.
+   *
+   * @generated from rpc bbq.v1.AdminService.ListConsumers
+   */
+  listConsumers: {
+    methodKind: "unary";
+    input: typeof ListConsumersRequestSchema;
+    output: typeof ListConsumersResponseSchema;
+  },
+  /**
+   * Groups a queue's failed messages by error: those that wait for a retry, and its dead letters. Each call
+   * scans up to 50,000 of them.
+   *
+   * @generated from rpc bbq.v1.AdminService.ListFailures
+   */
+  listFailures: {
+    methodKind: "unary";
+    input: typeof ListFailuresRequestSchema;
+    output: typeof ListFailuresResponseSchema;
+  },
+  /**
+   * Retries failed messages now: ends their backoff, or moves them back from the dead-letter queue. Fails
+   * with QUEUE_FULL when the queue is full; the rest stays where it is.
+   *
+   * @generated from rpc bbq.v1.AdminService.RetryFailures
+   */
+  retryFailures: {
+    methodKind: "unary";
+    input: typeof RetryFailuresRequestSchema;
+    output: typeof RetryFailuresResponseSchema;
+  },
+  /**
+   * Deletes failed messages from a queue and its dead-letter queue.
+   *
+   * @generated from rpc bbq.v1.AdminService.DeleteFailures
+   */
+  deleteFailures: {
+    methodKind: "unary";
+    input: typeof DeleteFailuresRequestSchema;
+    output: typeof DeleteFailuresResponseSchema;
+  },
+  /**
    * Explains why a queue, or one message, is not being delivered, and suggests a remedy.
    *
    * @generated from rpc bbq.v1.AdminService.ExplainDelivery
@@ -2122,6 +3302,68 @@ export const AdminService: GenService<{
     methodKind: "unary";
     input: typeof DeleteBindingRequestSchema;
     output: typeof DeleteBindingResponseSchema;
+  },
+  /**
+   * Creates a schedule. Succeeds if it already exists with the same `spec`, and fails with ALREADY_EXISTS
+   * (SCHEDULE_EXISTS) if that differs. Every call on a schedule needs the MANAGE permission on its queue.
+   *
+   * @generated from rpc bbq.v1.AdminService.CreateSchedule
+   */
+  createSchedule: {
+    methodKind: "unary";
+    input: typeof CreateScheduleRequestSchema;
+    output: typeof CreateScheduleResponseSchema;
+  },
+  /**
+   * Returns a schedule. Fails with NOT_FOUND (SCHEDULE_NOT_FOUND).
+   *
+   * @generated from rpc bbq.v1.AdminService.GetSchedule
+   */
+  getSchedule: {
+    methodKind: "unary";
+    input: typeof GetScheduleRequestSchema;
+    output: typeof GetScheduleResponseSchema;
+  },
+  /**
+   * Lists the schedules that the caller may manage, ordered by name.
+   *
+   * @generated from rpc bbq.v1.AdminService.ListSchedules
+   */
+  listSchedules: {
+    methodKind: "unary";
+    input: typeof ListSchedulesRequestSchema;
+    output: typeof ListSchedulesResponseSchema;
+  },
+  /**
+   * Changes a schedule. If its `cron` or `time_zone` changes, or it is resumed, it continues with its next
+   * time from now.
+   *
+   * @generated from rpc bbq.v1.AdminService.UpdateSchedule
+   */
+  updateSchedule: {
+    methodKind: "unary";
+    input: typeof UpdateScheduleRequestSchema;
+    output: typeof UpdateScheduleResponseSchema;
+  },
+  /**
+   * Deletes a schedule. The messages that it has published stay.
+   *
+   * @generated from rpc bbq.v1.AdminService.DeleteSchedule
+   */
+  deleteSchedule: {
+    methodKind: "unary";
+    input: typeof DeleteScheduleRequestSchema;
+    output: typeof DeleteScheduleResponseSchema;
+  },
+  /**
+   * Returns the activity of the last hour.
+   *
+   * @generated from rpc bbq.v1.AdminService.GetStatsHistory
+   */
+  getStatsHistory: {
+    methodKind: "unary";
+    input: typeof GetStatsHistoryRequestSchema;
+    output: typeof GetStatsHistoryResponseSchema;
   },
   /**
    * Streams queue statistics and rates at a fixed interval.

@@ -12,7 +12,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/queue.proto.
  */
 export const file_bbq_v1_queue: GenFile = /*@__PURE__*/
-  fileDesc("ChJiYnEvdjEvcXVldWUucHJvdG8SBmJicS52MSJ2CgxSZXRyeUJhY2tvZmYSKgoHaW5pdGlhbBgBIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhISCgptdWx0aXBsaWVyGAIgASgBEiYKA21heBgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiLCBQoNUXVldWVTZXR0aW5ncxIiCghvcmRlcmluZxgBIAEoDjIQLmJicS52MS5PcmRlcmluZxImCghkZWxpdmVyeRgCIAEoDjIULmJicS52MS5EZWxpdmVyeU1vZGUSJgoKZHVyYWJpbGl0eRgDIAEoDjISLmJicS52MS5EdXJhYmlsaXR5EjEKDmxlYXNlX2R1cmF0aW9uGAQgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhkKDG1heF9hdHRlbXB0cxgFIAEoDUgAiAEBEisKDXJldHJ5X2JhY2tvZmYYBiABKAsyFC5iYnEudjEuUmV0cnlCYWNrb2ZmEhkKEWRlYWRfbGV0dGVyX3F1ZXVlGAcgASgJEi8KDHRpbWVfdG9fbGl2ZRgIIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIUCgxtYXhfbWVzc2FnZXMYCSABKAQSEQoJbWF4X2J5dGVzGAogASgEEiIKCG92ZXJmbG93GAsgASgOMhAuYmJxLnYxLk92ZXJmbG93EjcKFGRlZHVwbGljYXRpb25fd2luZG93GAwgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEh4KFnNpbmdsZV9hY3RpdmVfY29uc3VtZXIYDSABKAgSDgoGcGF1c2VkGA4gASgIEhMKC2Rlc2NyaXB0aW9uGA8gASgJEjUKEnByb2Nlc3NpbmdfdGltZW91dBgQIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIoCgVkZWxheRgRIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIcChRkaXNjYXJkX2RlYWRfbGV0dGVycxgSIAEoCBIbChNkZWFkX2xldHRlcl9leHBpcmVkGBMgASgIQg8KDV9tYXhfYXR0ZW1wdHMikQEKBVF1ZXVlEgwKBG5hbWUYASABKAkSJwoIc2V0dGluZ3MYAiABKAsyFS5iYnEudjEuUXVldWVTZXR0aW5ncxIuCgpjcmVhdGVkX2F0GAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIhCgVzdGF0cxgEIAEoCzISLmJicS52MS5RdWV1ZVN0YXRzIrYBCgpRdWV1ZVN0YXRzEg0KBXJlYWR5GAEgASgEEg8KB2RlbGF5ZWQYAiABKAQSDgoGbGVhc2VkGAMgASgEEg0KBWJ5dGVzGAQgASgEEhEKCWNvbnN1bWVycxgFIAEoBBI3ChNvbGRlc3RfcHVibGlzaGVkX2F0GAYgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIMCgRkZWFkGAcgASgEEg8KB2Jsb2NrZWQYCCABKAQqZAoIT3JkZXJpbmcSGAoUT1JERVJJTkdfVU5TUEVDSUZJRUQQABIWChJPUkRFUklOR19VTk9SREVSRUQQARIRCg1PUkRFUklOR19GSUZPEAISEwoPT1JERVJJTkdfQllfS0VZEAMqbgoMRGVsaXZlcnlNb2RlEh0KGURFTElWRVJZX01PREVfVU5TUEVDSUZJRUQQABIfChtERUxJVkVSWV9NT0RFX0FUX0xFQVNUX09OQ0UQARIeChpERUxJVkVSWV9NT0RFX0FUX01PU1RfT05DRRACKlgKCkR1cmFiaWxpdHkSGgoWRFVSQUJJTElUWV9VTlNQRUNJRklFRBAAEhUKEURVUkFCSUxJVFlfU1lOQ0VEEAESFwoTRFVSQUJJTElUWV9CVUZGRVJFRBACKlMKCE92ZXJmbG93EhgKFE9WRVJGTE9XX1VOU1BFQ0lGSUVEEAASEwoPT1ZFUkZMT1dfUkVKRUNUEAESGAoUT1ZFUkZMT1dfRFJPUF9PTERFU1QQAkI8CgZiYnEudjFCClF1ZXVlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxYgZwcm90bzM", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
+  fileDesc("ChJiYnEvdjEvcXVldWUucHJvdG8SBmJicS52MSJ2CgxSZXRyeUJhY2tvZmYSKgoHaW5pdGlhbBgBIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhISCgptdWx0aXBsaWVyGAIgASgBEiYKA21heBgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiJXCglSYXRlTGltaXQSEAoIbWVzc2FnZXMYASABKA0SKQoGcGVyaW9kGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEg0KBWJ1cnN0GAMgASgNIoYBCg5DaXJjdWl0QnJlYWtlchIQCghmYWlsdXJlcxgBIAEoDRI1ChJtYXhfcHJvYmVfaW50ZXJ2YWwYAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SKwoIbWF4X29wZW4YAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24iuQYKDVF1ZXVlU2V0dGluZ3MSIgoIb3JkZXJpbmcYASABKA4yEC5iYnEudjEuT3JkZXJpbmcSJgoIZGVsaXZlcnkYAiABKA4yFC5iYnEudjEuRGVsaXZlcnlNb2RlEiYKCmR1cmFiaWxpdHkYAyABKA4yEi5iYnEudjEuRHVyYWJpbGl0eRIxCg5sZWFzZV9kdXJhdGlvbhgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIZCgxtYXhfYXR0ZW1wdHMYBSABKA1IAIgBARIrCg1yZXRyeV9iYWNrb2ZmGAYgASgLMhQuYmJxLnYxLlJldHJ5QmFja29mZhIZChFkZWFkX2xldHRlcl9xdWV1ZRgHIAEoCRIvCgx0aW1lX3RvX2xpdmUYCCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFAoMbWF4X21lc3NhZ2VzGAkgASgEEhEKCW1heF9ieXRlcxgKIAEoBBIiCghvdmVyZmxvdxgLIAEoDjIQLmJicS52MS5PdmVyZmxvdxI3ChRkZWR1cGxpY2F0aW9uX3dpbmRvdxgMIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIeChZzaW5nbGVfYWN0aXZlX2NvbnN1bWVyGA0gASgIEg4KBnBhdXNlZBgOIAEoCBITCgtkZXNjcmlwdGlvbhgPIAEoCRI1ChJwcm9jZXNzaW5nX3RpbWVvdXQYECABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SKAoFZGVsYXkYESABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SHAoUZGlzY2FyZF9kZWFkX2xldHRlcnMYEiABKAgSGwoTZGVhZF9sZXR0ZXJfZXhwaXJlZBgTIAEoCBIlCgpyYXRlX2xpbWl0GBQgASgLMhEuYmJxLnYxLlJhdGVMaW1pdBIdChVtYXhfaW5fZmxpZ2h0X3Blcl9rZXkYFSABKA0SLwoPY2lyY3VpdF9icmVha2VyGBYgASgLMhYuYmJxLnYxLkNpcmN1aXRCcmVha2VyQg8KDV9tYXhfYXR0ZW1wdHMikQEKBVF1ZXVlEgwKBG5hbWUYASABKAkSJwoIc2V0dGluZ3MYAiABKAsyFS5iYnEudjEuUXVldWVTZXR0aW5ncxIuCgpjcmVhdGVkX2F0GAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIhCgVzdGF0cxgEIAEoCzISLmJicS52MS5RdWV1ZVN0YXRzIrACCgpRdWV1ZVN0YXRzEg0KBXJlYWR5GAEgASgEEg8KB2RlbGF5ZWQYAiABKAQSDgoGbGVhc2VkGAMgASgEEg0KBWJ5dGVzGAQgASgEEhEKCWNvbnN1bWVycxgFIAEoBBI3ChNvbGRlc3RfcHVibGlzaGVkX2F0GAYgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIMCgRkZWFkGAcgASgEEg8KB2Jsb2NrZWQYCCABKAQSKwoNY2lyY3VpdF9zdGF0ZRgJIAEoDjIULmJicS52MS5DaXJjdWl0U3RhdGUSNQoRY2lyY3VpdF9vcGVuZWRfYXQYCiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhQKDHdhaXRpbmdfa2V5cxgLIAEoBCpkCghPcmRlcmluZxIYChRPUkRFUklOR19VTlNQRUNJRklFRBAAEhYKEk9SREVSSU5HX1VOT1JERVJFRBABEhEKDU9SREVSSU5HX0ZJRk8QAhITCg9PUkRFUklOR19CWV9LRVkQAypuCgxEZWxpdmVyeU1vZGUSHQoZREVMSVZFUllfTU9ERV9VTlNQRUNJRklFRBAAEh8KG0RFTElWRVJZX01PREVfQVRfTEVBU1RfT05DRRABEh4KGkRFTElWRVJZX01PREVfQVRfTU9TVF9PTkNFEAIqWAoKRHVyYWJpbGl0eRIaChZEVVJBQklMSVRZX1VOU1BFQ0lGSUVEEAASFQoRRFVSQUJJTElUWV9TWU5DRUQQARIXChNEVVJBQklMSVRZX0JVRkZFUkVEEAIqUwoIT3ZlcmZsb3cSGAoUT1ZFUkZMT1dfVU5TUEVDSUZJRUQQABITCg9PVkVSRkxPV19SRUpFQ1QQARIYChRPVkVSRkxPV19EUk9QX09MREVTVBACKnwKDENpcmN1aXRTdGF0ZRIdChlDSVJDVUlUX1NUQVRFX1VOU1BFQ0lGSUVEEAASGAoUQ0lSQ1VJVF9TVEFURV9DTE9TRUQQARIWChJDSVJDVUlUX1NUQVRFX09QRU4QAhIbChdDSVJDVUlUX1NUQVRFX1RJTUVEX09VVBADQjwKBmJicS52MUIKUXVldWVQcm90b1ABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
  * Exponential backoff between attempts, applied after a nack, an expired lease or a processing timeout. Each
@@ -50,6 +50,83 @@ export type RetryBackoff = Message<"bbq.v1.RetryBackoff"> & {
  */
 export const RetryBackoffSchema: GenMessage<RetryBackoff> = /*@__PURE__*/
   messageDesc(file_bbq_v1_queue, 0);
+
+/**
+ * Limits how fast a queue delivers, across all consumers. Messages wait in the queue and use no attempts.
+ * Every delivery counts, including redeliveries.
+ *
+ * @generated from message bbq.v1.RateLimit
+ */
+export type RateLimit = Message<"bbq.v1.RateLimit"> & {
+  /**
+   * The number of deliveries per `period`: 1 to 1,000,000. Required.
+   *
+   * @generated from field: uint32 messages = 1;
+   */
+  messages: number;
+
+  /**
+   * 1 s to 30 days. Default: 1 s.
+   *
+   * @generated from field: google.protobuf.Duration period = 2;
+   */
+  period?: Duration | undefined;
+
+  /**
+   * The number of messages that can be delivered at once after an idle time: at most 1,000,000. 0 means 1,
+   * which spaces all deliveries evenly.
+   *
+   * @generated from field: uint32 burst = 3;
+   */
+  burst: number;
+};
+
+/**
+ * Describes the message bbq.v1.RateLimit.
+ * Use `create(RateLimitSchema)` to create a new message.
+ */
+export const RateLimitSchema: GenMessage<RateLimit> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_queue, 1);
+
+/**
+ * Protects messages from an outage of whatever their handler depends on. After a run of failures the circuit
+ * opens: the queue delivers one message at a time as a probe, and failures use no attempts. The ack of a probe
+ * closes the circuit.
+ *
+ * @generated from message bbq.v1.CircuitBreaker
+ */
+export type CircuitBreaker = Message<"bbq.v1.CircuitBreaker"> & {
+  /**
+   * The number of different messages that must fail in a row, without an ack between them: 1 to 10,000.
+   * Required. A failure is a nack, an expired lease or a processing timeout.
+   *
+   * @generated from field: uint32 failures = 1;
+   */
+  failures: number;
+
+  /**
+   * The longest time from one probe to the next: 1 ms to 1 h. Probes start quickly, and slow down to this as
+   * the circuit stays open. Default: 1 s.
+   *
+   * @generated from field: google.protobuf.Duration max_probe_interval = 2;
+   */
+  maxProbeInterval?: Duration | undefined;
+
+  /**
+   * After this long without a successful probe, the messages are taken to be at fault: delivery resumes and
+   * failures count again, until the next ack. 1 s to 30 days. Default: 1 h.
+   *
+   * @generated from field: google.protobuf.Duration max_open = 3;
+   */
+  maxOpen?: Duration | undefined;
+};
+
+/**
+ * Describes the message bbq.v1.CircuitBreaker.
+ * Use `create(CircuitBreakerSchema)` to create a new message.
+ */
+export const CircuitBreakerSchema: GenMessage<CircuitBreaker> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_queue, 2);
 
 /**
  * The configuration of a queue. An unset field takes its default.
@@ -195,6 +272,28 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
    * @generated from field: bool dead_letter_expired = 19;
    */
   deadLetterExpired: boolean;
+
+  /**
+   * Limits the rate of deliveries. Default: no limit.
+   *
+   * @generated from field: bbq.v1.RateLimit rate_limit = 20;
+   */
+  rateLimit?: RateLimit | undefined;
+
+  /**
+   * The maximum number of leased messages with the same `fairness_key`. Only for UNORDERED, AT_LEAST_ONCE
+   * queues. Messages without a key are not limited. 0 means no limit.
+   *
+   * @generated from field: uint32 max_in_flight_per_key = 21;
+   */
+  maxInFlightPerKey: number;
+
+  /**
+   * Not for FIFO or AT_MOST_ONCE queues. Changing it closes the circuit. Default: none.
+   *
+   * @generated from field: bbq.v1.CircuitBreaker circuit_breaker = 22;
+   */
+  circuitBreaker?: CircuitBreaker | undefined;
 };
 
 /**
@@ -202,7 +301,7 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
  * Use `create(QueueSettingsSchema)` to create a new message.
  */
 export const QueueSettingsSchema: GenMessage<QueueSettings> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_queue, 1);
+  messageDesc(file_bbq_v1_queue, 3);
 
 /**
  * A queue with its settings and statistics.
@@ -244,7 +343,7 @@ export type Queue = Message<"bbq.v1.Queue"> & {
  * Use `create(QueueSchema)` to create a new message.
  */
 export const QueueSchema: GenMessage<Queue> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_queue, 2);
+  messageDesc(file_bbq_v1_queue, 4);
 
 /**
  * A snapshot of the contents of a queue.
@@ -310,6 +409,27 @@ export type QueueStats = Message<"bbq.v1.QueueStats"> & {
    * @generated from field: uint64 blocked = 8;
    */
   blocked: bigint;
+
+  /**
+   * The state of the circuit breaker.
+   *
+   * @generated from field: bbq.v1.CircuitState circuit_state = 9;
+   */
+  circuitState: CircuitState;
+
+  /**
+   * When the circuit opened. Unset unless it is OPEN or TIMED_OUT.
+   *
+   * @generated from field: google.protobuf.Timestamp circuit_opened_at = 10;
+   */
+  circuitOpenedAt?: Timestamp | undefined;
+
+  /**
+   * The number of fairness keys whose messages are waiting for their turn.
+   *
+   * @generated from field: uint64 waiting_keys = 11;
+   */
+  waitingKeys: bigint;
 };
 
 /**
@@ -317,7 +437,7 @@ export type QueueStats = Message<"bbq.v1.QueueStats"> & {
  * Use `create(QueueStatsSchema)` to create a new message.
  */
 export const QueueStatsSchema: GenMessage<QueueStats> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_queue, 3);
+  messageDesc(file_bbq_v1_queue, 5);
 
 /**
  * The delivery order that a queue guarantees.
@@ -463,4 +583,46 @@ export enum Overflow {
  */
 export const OverflowSchema: GenEnum<Overflow> = /*@__PURE__*/
   enumDesc(file_bbq_v1_queue, 3);
+
+/**
+ * The state of a queue's circuit breaker.
+ *
+ * @generated from enum bbq.v1.CircuitState
+ */
+export enum CircuitState {
+  /**
+   * The queue has no circuit breaker.
+   *
+   * @generated from enum value: CIRCUIT_STATE_UNSPECIFIED = 0;
+   */
+  UNSPECIFIED = 0,
+
+  /**
+   * Messages are delivered as usual.
+   *
+   * @generated from enum value: CIRCUIT_STATE_CLOSED = 1;
+   */
+  CLOSED = 1,
+
+  /**
+   * Only probes are delivered, and failures use no attempts.
+   *
+   * @generated from enum value: CIRCUIT_STATE_OPEN = 2;
+   */
+  OPEN = 2,
+
+  /**
+   * The circuit was open for `max_open`. Messages are delivered as usual, and the breaker does not act again
+   * before one is acked.
+   *
+   * @generated from enum value: CIRCUIT_STATE_TIMED_OUT = 3;
+   */
+  TIMED_OUT = 3,
+}
+
+/**
+ * Describes the enum bbq.v1.CircuitState.
+ */
+export const CircuitStateSchema: GenEnum<CircuitState> = /*@__PURE__*/
+  enumDesc(file_bbq_v1_queue, 4);
 
