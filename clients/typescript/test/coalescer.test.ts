@@ -177,13 +177,13 @@ test("a message that expires before there is a connection is left out", TIMEOUT,
 
 test("the default deadline does not count the wait behind a call that moves", TIMEOUT, async (context) => {
   const { client, arrived, release } = await served(context, (request) => {
-    if (bodies(request).includes("next")) advance(10_000);
+    if (bodies(request).includes("next")) advance(29_500);
   });
   const advance = mockTime(context);
   const held = client.publish("q", "held");
   await arrived;
   const next = client.publish("q", "next");
-  advance(20_000);
+  advance(900);
   release.open();
   await Promise.all([held, next]);
 });
