@@ -50,6 +50,7 @@ export class Delivery {
   /** When the lease was due to expire at delivery, by the server's clock. */
   readonly leaseExpiresAt: Date | undefined;
   #settlement: Promise<void> | undefined;
+  #failedSettlement: Watched<void> | undefined;
   #aborter: AbortController | undefined;
   #cancelled: BbqError | undefined;
   /** @internal When a subscription buffered it, by `performance.now()`. */
@@ -205,6 +206,11 @@ export class Delivery {
     return this.#settlement;
   }
 
+  /** @internal A failed settlement that nobody has awaited or replaced. */
+  get unseenFailure(): Promise<void> | undefined {
+    return this.settled || this.#failedSettlement?.isWatched ? undefined : this.#failedSettlement;
+  }
+
   /** @internal The reason with which `signal` aborted, if it did. */
   get cancelled(): BbqError | undefined {
     return this.#cancelled;
@@ -239,7 +245,10 @@ export class Delivery {
     const span = settle(operation, this);
     const outcome = this.#follow(span.endWith(begin(span)));
     const settlement = Watched.of(outcome);
-    outcome.catch((error: unknown) => settlement.isWatched || logFailure(error, this));
+    outcome.catch((error: unknown) => {
+      this.#failedSettlement = settlement;
+      if (!settlement.isWatched) logFailure(error, this);
+    });
     return (this.#settlement = settlement);
   }
 

@@ -74,6 +74,7 @@ async function runToEnd(handler: Handler, job: Delivery): Promise<void> {
     if (settlement !== earlier) await settlement;
   }
   if (job.settlement !== earlier) await job.settlement;
+  if (job.unseenFailure !== undefined) await job.unseenFailure;
 }
 
 /** Throws INVALID_ARGUMENT if the end of a call to `handler` would not be the end of its work. */

@@ -428,3 +428,18 @@ test("a worker throws if the queue does not exist", TIMEOUT, async (context) => 
   stream.send(statusError(Code.NotFound, "QUEUE_NOT_FOUND"));
   await assert.rejects(done, { reason: "QUEUE_NOT_FOUND" });
 });
+
+test("a publish that fails unawaited before its handler ends prevents the ack", TIMEOUT, async (context) => {
+  const [stop, logged] = [new AbortController(), gate()];
+  context.mock.method(console, "error", logged.open);
+  const handler = async (job: Delivery) => {
+    void job.ackAndPublish("full", "result");
+    await logged.opened;
+  };
+  const { stream, settled, until, done } = await working(context, handler, { signal: stop.signal });
+  stream.deliver("a");
+  await until(1);
+  stop.abort();
+  await done;
+  assert.match(settled[0]!, /^a nacked .*QUEUE_FULL/);
+});
