@@ -9,17 +9,20 @@ import { Connection } from "./connection.js";
 import { Deadline } from "./deadline.js";
 import { Delivery } from "./delivery.js";
 import { closed, type ReceiptFailure, withCallerStack } from "./error.js";
+import type { Consumer, FailureGroup, Schedule } from "./gen/bbq/v1/admin_service_pb.js";
 import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
 import type { Handler } from "./handlers.js";
 import { checkTarget, type Publishable, type Published, type Target, wireMessages } from "./message.js";
+import { allPages, checkFilter, type FailureFilter, mergeGroups } from "./pages.js";
 import { findProfile, type Profile, profileFor } from "./profile.js";
 import { Publisher, type PublisherOptions } from "./publisher.js";
+import { ensureSchedule, type ScheduleSettings } from "./schedules.js";
 import { Settler } from "./settler.js";
-import { checkNack, type Nack, QueueStub, type Transaction } from "./stub.js";
+import { checkNack, checkTransaction, type Nack, QueueStub, type Transaction } from "./stub.js";
 import { defaultConsumerName, type Prefetcher, type SubscribeOptions, Subscription } from "./subscription.js";
 import { duration, waitUpTo } from "./time.js";
 import * as tracing from "./tracing.js";
-import { checkArgumentCount, checkShape, type Shape } from "./validation.js";
+import { checkArgumentCount, checkReceipts, checkShape, type Shape } from "./validation.js";
 import { work, type WorkOptions } from "./worker.js";
 
 const { method } = QueueService;
@@ -68,9 +71,8 @@ class Shared {
   readonly settlers = new Set<Settler>();
   readonly publishers = new Set<Publisher>();
   readonly subscriptions = new Set<Subscription>();
-  /** The client's own running calls: those that only publish, and those that may settle messages. */
-  readonly publishing = new Set<Promise<unknown>>();
-  readonly settling = new Set<Promise<unknown>>();
+  /** The client's own running calls that publish or settle. */
+  readonly writes = new Set<Promise<unknown>>();
   isClosing = false;
 
   constructor(readonly coalescer: Coalescer) {}
@@ -154,7 +156,7 @@ export class Client implements AsyncDisposable {
     checkArgumentCount(arguments, 2);
     const wires = wireMessages(to, messages);
     const span = tracing.send(to, wires, true);
-    return span.endWith(this.#write("publishing", () => span.run(() => this.stub.publish(to, wires))));
+    return span.endWith(this.#write([], () => span.run(() => this.stub.publish(to, wires))));
   }
 
   /** Publishes one message to a topic. The result's `routed` lists the queues that got it; maybe none. */
@@ -213,17 +215,20 @@ export class Client implements AsyncDisposable {
   }
 
   /** Acks messages by receipt. Returns the receipts that the server rejected. */
-  ack(queue: string, receipts: string[]): Promise<ReceiptFailure[]> {
+  async ack(queue: string, receipts: string[]): Promise<ReceiptFailure[]> {
+    checkReceipts(receipts);
     const span = tracing.settleAll("ack", queue, receipts.length);
-    return span.endWith(this.#write("settling", () => span.run(() => this.stub.ack(queue, receipts))));
+    const ack = () => span.run(() => this.stub.ack(queue, receipts));
+    return span.endWith(this.#write([{ queue, receipts }], ack));
   }
 
   /** Nacks messages by receipt. Returns the receipts that the server rejected. */
   async nack(queue: string, receipts: string[], options: Nack = {}): Promise<ReceiptFailure[]> {
+    checkReceipts(receipts);
     checkNack(options);
     const span = tracing.settleAll("nack", queue, receipts.length);
     const nack = () => span.run(() => this.stub.nack(queue, receipts, options));
-    return span.endWith(this.#write("settling", nack));
+    return span.endWith(this.#write([{ queue, receipts }], nack));
   }
 
   /** Extends leases from now, by default by the queue's lease duration. Returns the rejected receipts. */
@@ -232,8 +237,9 @@ export class Client implements AsyncDisposable {
   }
 
   /** Acks and publishes atomically across the queues of one namespace. Returns each publish's results. */
-  transact(transaction: Transaction): Promise<Published[][]> {
-    return this.#write("settling", () => this.stub.transact(transaction));
+  async transact(transaction: Transaction): Promise<Published[][]> {
+    checkTransaction(transaction);
+    return this.#write(transaction.acks ?? [], () => this.stub.transact(transaction));
   }
 
   /** Creates the queue, or updates those of the given settings that differ. */
@@ -279,6 +285,60 @@ export class Client implements AsyncDisposable {
   }
 
   /**
+   * Creates a schedule, or updates the given settings. Throws INVALID_ARGUMENT for a bad cron line or time
+   * zone, NOT_FOUND for a missing queue, and RESOURCE_EXHAUSTED (`TOO_MANY_SCHEDULES`) at the server's limit.
+   */
+  ensureSchedule(name: string, settings: ScheduleSettings): Promise<Schedule> {
+    return ensureSchedule(this.admin, name, settings);
+  }
+
+  /** Returns a schedule with its next runs. Throws NOT_FOUND (`SCHEDULE_NOT_FOUND`). */
+  async getSchedule(name: string): Promise<Schedule> {
+    return (await this.admin.getSchedule({ name })).schedule!;
+  }
+
+  /** The schedules of `queue`, by default all that the caller may manage, ordered by name. */
+  async listSchedules(queue = ""): Promise<Schedule[]> {
+    const pages = await allPages((pageToken) => this.admin.listSchedules({ queue, pageToken }));
+    return pages.flatMap((page) => page.schedules);
+  }
+
+  /** Deletes a schedule, but not the messages that it has published. Throws NOT_FOUND. */
+  async deleteSchedule(name: string): Promise<void> {
+    await this.admin.deleteSchedule({ name });
+  }
+
+  /** A queue's waiting retries and dead letters, grouped by error, largest group first. */
+  async listFailures(queue: string, filter: FailureFilter = {}): Promise<FailureGroup[]> {
+    checkFilter(filter);
+    const pages = await allPages((pageToken) => this.admin.listFailures({ queue, filter, pageToken }));
+    return mergeGroups(pages.flatMap((page) => page.groups));
+  }
+
+  /**
+   * Ends the backoff of failed messages, by default all, and moves dead letters back. Returns their number.
+   * It is not atomic: after an error, such as `QUEUE_FULL`, some may have been retried.
+   */
+  async retryFailures(queue: string, filter: FailureFilter = {}): Promise<number> {
+    checkFilter(filter);
+    const pages = await allPages((pageToken) => this.admin.retryFailures({ queue, filter, pageToken }));
+    return pages.reduce((sum, page) => sum + Number(page.promoted + page.redriven), 0);
+  }
+
+  /** Deletes failed messages, not atomically, and returns their number. The filter must not be empty. */
+  async deleteFailures(queue: string, filter: FailureFilter): Promise<number> {
+    checkFilter(filter);
+    const pages = await allPages((pageToken) => this.admin.deleteFailures({ queue, filter, pageToken }));
+    return pages.reduce((sum, page) => sum + Number(page.deleted), 0);
+  }
+
+  /** The connected consumers of `queue`, including idle ones. By default those of all queues. */
+  async listConsumers(queue = ""): Promise<Consumer[]> {
+    const pages = await allPages((pageToken) => this.admin.listConsumers({ queue, pageToken }));
+    return pages.flatMap((page) => page.consumers);
+  }
+
+  /**
    * Shuts down this client and all clients that share its connection.
    *
    * Closes subscriptions, waits up to 10 s for the publishes, acks, nacks and transactions that have
@@ -286,15 +346,13 @@ export class Client implements AsyncDisposable {
    * pending in a publisher failed.
    */
   async close(): Promise<void> {
-    const { coalescer, publishers, settlers, subscriptions, publishing, settling } = this.shared;
+    const { coalescer, publishers, settlers, subscriptions, writes } = this.shared;
     this.shared.isClosing = true;
     const published = Promise.all([...publishers].map((publisher) => publisher.drain()));
     const flushed = [...settlers].map((settler) => settler.flush());
-    const settled = waitUpTo(Promise.allSettled([...flushed, ...settling]), FLUSH_TIMEOUT_MS);
     await Promise.all([
-      waitUpTo(Promise.allSettled([published, coalescer.flush(), ...publishing]), FLUSH_TIMEOUT_MS),
-      settled,
-      ...[...subscriptions].map((subscription) => subscription.closeAfter(settled)),
+      waitUpTo(Promise.allSettled([published, coalescer.flush(), ...flushed, ...writes]), FLUSH_TIMEOUT_MS),
+      ...[...subscriptions].map((subscription) => subscription.closeAfter(FLUSH_TIMEOUT_MS)),
     ]);
     this.stub.connection.close();
     // Closing the connection has failed all messages that were still pending.
@@ -306,11 +364,12 @@ export class Client implements AsyncDisposable {
     await this.close();
   }
 
-  /** Starts a call that `close` waits for, unless that has begun. */
-  #write<T>(kind: "publishing" | "settling", start: () => Promise<T>): Promise<T> {
+  /** Starts a call that `close` waits for, unless that has begun. Subscriptions wait if it `settles`. */
+  #write<T>(settles: { queue: string; receipts: string[] }[], start: () => Promise<T>): Promise<T> {
     const call = this.shared.isClosing ? Promise.reject(closed("client")) : start();
-    const forget = () => this.shared[kind].delete(call);
-    this.shared[kind].add(call);
+    const forget = () => this.shared.writes.delete(call);
+    this.shared.writes.add(call);
+    for (const { queue, receipts } of settles) void this.#settler(queue).track(call, receipts);
     call.then(forget, forget);
     return withCallerStack(call);
   }

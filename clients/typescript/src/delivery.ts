@@ -33,6 +33,8 @@ export class Delivery {
   readonly body: Uint8Array;
   readonly attributes: Readonly<Record<string, string>>;
   readonly orderingKey: string;
+  /** The key by which an `unordered` queue takes turns; empty if none. */
+  readonly fairnessKey: string;
   readonly priority: number;
   readonly deduplicationId: string;
   /** The opaque token that settles this delivery, from any client. Empty in an at-most-once queue. */
@@ -48,6 +50,7 @@ export class Delivery {
   /** When the lease was due to expire at delivery, by the server's clock. */
   readonly leaseExpiresAt: Date | undefined;
   #settlement: Promise<void> | undefined;
+  #failedSettlement: Watched<void> | undefined;
   #aborter: AbortController | undefined;
   #cancelled: BbqError | undefined;
   /** @internal When a subscription buffered it, by `performance.now()`. */
@@ -66,6 +69,7 @@ export class Delivery {
     this.body = wire.message?.body ?? new Uint8Array();
     this.attributes = wire.message?.attributes ?? {};
     this.orderingKey = wire.message?.orderingKey ?? "";
+    this.fairnessKey = wire.message?.fairnessKey ?? "";
     this.priority = wire.message?.priority ?? 0;
     this.deduplicationId = wire.message?.deduplicationId ?? "";
     this.receipt = wire.receipt;
@@ -174,7 +178,7 @@ export class Delivery {
     const acks = this.receipt === "" ? [] : [{ queue: this.queue, receipts: [this.receipt] }];
     const commit = () => {
       const committed = this.settler.stub.transact({ acks, publishes });
-      return withCallerStack(this.settler.track(committed.then(([results = []]) => void onResults(results))));
+      return withCallerStack(this.track(committed.then(([results = []]) => void onResults(results))));
     };
     return this.receipt === "" ? commit() : this.#settle("ack", commit);
   }
@@ -202,6 +206,11 @@ export class Delivery {
     return this.#settlement;
   }
 
+  /** @internal A failed settlement that nobody has awaited or replaced. */
+  get unseenFailure(): Promise<void> | undefined {
+    return this.settled || this.#failedSettlement?.isWatched ? undefined : this.#failedSettlement;
+  }
+
   /** @internal The reason with which `signal` aborted, if it did. */
   get cancelled(): BbqError | undefined {
     return this.#cancelled;
@@ -220,6 +229,11 @@ export class Delivery {
     if (!this.settled) this.cancel(reason);
   }
 
+  /** @internal Makes closing keep the lease until `settled` ends. */
+  track(settled: Promise<void>): Promise<void> {
+    return this.settler.track(settled, [this.receipt]);
+  }
+
   /** @internal Stops extending the lease. */
   abandon(): void {
     this.leases?.held.delete(this.receipt);
@@ -231,7 +245,10 @@ export class Delivery {
     const span = settle(operation, this);
     const outcome = this.#follow(span.endWith(begin(span)));
     const settlement = Watched.of(outcome);
-    outcome.catch((error: unknown) => settlement.isWatched || logFailure(error, this));
+    outcome.catch((error: unknown) => {
+      this.#failedSettlement = settlement;
+      if (!settlement.isWatched) logFailure(error, this);
+    });
     return (this.#settlement = settlement);
   }
 
