@@ -70,6 +70,10 @@ export function hasPermission(permission, queue) {
   );
 }
 
+/** Whether the token may manage at least one queue. */
+export const managesAny = () =>
+  (session.server?.grants ?? []).some(({ permission }) => /_(ADMIN|MANAGE)$/.test(permission));
+
 /** Whether the server is reachable. Times are by the browser's clock. */
 export const connection = {
   /** When the connection was lost; 0 while connected. */

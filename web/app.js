@@ -19,13 +19,21 @@ import { age } from "./format.js";
 import { currentRoute, listenForKeys, routes, showHelp } from "./navigation.js";
 import { QueueView } from "./queue/view.js";
 import { QueuesView } from "./queues/view.js";
+import { SchedulesView } from "./schedules/view.js";
 import { TopicsView } from "./topics.js";
 import { afterRender, dialog, dismissNotice, errorMessage, mount, notices, requestRender } from "./ui.js";
+import { WorkersView } from "./workers.js";
 
 /** Data older than this many milliseconds shows its age. */
 const STALE_AFTER = 6000;
 
-const views = { queues: new QueuesView(), topics: new TopicsView(), cluster: new ClusterView() };
+const views = {
+  queues: new QueuesView(),
+  workers: new WorkersView(),
+  schedules: new SchedulesView(),
+  topics: new TopicsView(),
+  cluster: new ClusterView(),
+};
 
 let current = null;
 
@@ -58,13 +66,15 @@ function page() {
     <a class="skip" href="#main" @click=${skip}>Skip to the content</a>
     <nav aria-label="Main">
       <strong>BBQ</strong>
-      ${tab("Queues", routes.queues, current === views.queues || current instanceof QueueView)}
-      ${tab("Topics", routes.topics, current === views.topics)}
-      ${tab("Cluster", routes.cluster, current === views.cluster)}
+      <div class="views">
+        ${Object.entries(views).map(([name, view]) =>
+          tab(view.title, routes[name], view === (current instanceof QueueView ? views.queues : current)),
+        )}
+      </div>
       <span class="gap"></span>
       ${staleness()}
       <span class="token-name">${session.server.tokenName}</span>
-      <button type="button" @click=${showHelp}>Keys <kbd>?</kbd></button>
+      <button type="button" class="medium" @click=${showHelp}>Keys <kbd>?</kbd></button>
       <button type="button" @click=${() => logOut()}>Log out</button>
     </nav>
     ${disconnected()} ${notices()}

@@ -3,7 +3,7 @@
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 import { Poller, call, session } from "./api.js";
 import { count, size } from "./format.js";
-import { errorMessage, requestRender } from "./ui.js";
+import { errorMessage, requestRender, scrollContainer, table } from "./ui.js";
 
 const ROLES = { NODE_ROLE_LEADER: "leader", NODE_ROLE_FOLLOWER: "follower", NODE_ROLE_LEARNER: "learner" };
 
@@ -53,26 +53,7 @@ export class ClusterView {
         This server is standalone. <code>bbq cluster invite</code> shows how to add a second one.
       </p>`;
     }
-    return html`<div class="frame">
-      <table>
-        <caption class="visually-hidden">
-          Nodes
-        </caption>
-        <thead>
-          <tr>
-            <th class="numeric" scope="col">node</th>
-            <th scope="col">address</th>
-            <th scope="col">role</th>
-            <th scope="col">reachable</th>
-            <th class="numeric" scope="col">entries behind</th>
-            <th class="numeric" scope="col">disk free</th>
-          </tr>
-        </thead>
-        <tbody>
-          ${nodes.map((node) => row(node, Number(commitIndex)))}
-        </tbody>
-      </table>
-    </div>`;
+    return scrollContainer(table("Nodes", columns(Number(commitIndex)), nodes));
   }
 }
 
@@ -82,12 +63,15 @@ function disk({ diskFreeBytes = 0, diskLow }) {
   return Number(diskFreeBytes) ? free : "unknown";
 }
 
-const row = ({ id, address, role, reachable, matchIndex = 0, ...rest }, commitIndex) =>
-  html`<tr>
-    <th class="numeric" scope="row">${id}</th>
-    <td>${address}</td>
-    <td>${ROLES[role]}</td>
-    <td>${reachable ? "yes" : html`<span class="alarm">no</span>`}</td>
-    <td class="numeric">${count(Math.max(0, commitIndex - Number(matchIndex)))}</td>
-    <td class="numeric">${disk(rest)}</td>
-  </tr>`;
+const columns = (commitIndex) => [
+  { header: "node", cell: ({ id }) => id },
+  { header: "address", class: "wraps", cell: ({ address }) => address },
+  { header: "role", cell: ({ role }) => ROLES[role] },
+  { header: "reachable", cell: ({ reachable }) => (reachable ? "yes" : html`<span class="alarm">no</span>`) },
+  {
+    header: "entries behind",
+    class: "numeric",
+    cell: ({ matchIndex = 0 }) => count(Math.max(0, commitIndex - Number(matchIndex))),
+  },
+  { header: "disk free", class: "numeric", cell: disk },
+];

@@ -24,6 +24,11 @@ export const plural = (number, noun) => `${count(number)} ${noun}${Number(number
 
 export const rate = (perSecond) => (perSecond < 10 ? oneDecimal : integer).format(perSecond);
 
+const abbreviated = new Intl.NumberFormat("en", { notation: "compact" });
+
+/** `300`, `4K`, `2M`. */
+export const compact = (number) => abbreviated.format(number);
+
 export function size(bytes) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];
   let [value, unit] = [Number(bytes), 0];
@@ -62,6 +67,11 @@ export const milliseconds = (text) => Math.round(Number.parseFloat(text ?? "0") 
 
 export const dateTime = (timestamp) =>
   new Date(timestamp).toLocaleString(undefined, { dateStyle: "medium", timeStyle: "medium" });
+
+export const timeOfDay = (timestamp) => new Date(timestamp).toLocaleTimeString();
+
+/** Untrusted text for one line. Control and format characters could reverse or break the line. */
+export const oneLine = (text) => text.replace(/\s+/g, " ").replace(/[\p{Cc}\p{Cf}]/gu, "·");
 
 /** Parses `kind=order, region=eu`, or one pair per line, into an object. Throws for a part without `=`. */
 export function parseAttributes(text) {

@@ -9,6 +9,8 @@ const encode = encodeURIComponent;
 
 export const routes = {
   queues: "#/queues",
+  workers: "#/workers",
+  schedules: "#/schedules",
   topics: "#/topics",
   cluster: "#/cluster",
   queue: (name, section = "") => `#/queues/${encode(name)}${section && `/${section}`}`,
@@ -43,8 +45,10 @@ const GLOBAL_KEYS = {
   k: { run: () => move(-1) },
   Enter: { description: "open the row" },
   1: { description: "queues", run: () => navigate(routes.queues) },
-  2: { description: "topics", run: () => navigate(routes.topics) },
-  3: { description: "cluster", run: () => navigate(routes.cluster) },
+  2: { description: "workers", run: () => navigate(routes.workers) },
+  3: { description: "schedules", run: () => navigate(routes.schedules) },
+  4: { description: "topics", run: () => navigate(routes.topics) },
+  5: { description: "cluster", run: () => navigate(routes.cluster) },
   "?": { description: "this help", run: () => showHelp() },
 };
 
@@ -80,9 +84,9 @@ function focusFilter() {
 
 /** Moves the focus by `by` rows, staying in the same column. */
 function move(by) {
-  const rows = [...document.querySelectorAll("tr[data-row]")];
-  const from = rows.findIndex((row) => row.contains(document.activeElement));
   const controls = (row) => [...row.querySelectorAll("a, button, input")];
+  const rows = [...document.querySelectorAll("[data-row]")].filter((row) => controls(row).length);
+  const from = rows.findIndex((row) => row.contains(document.activeElement));
   const column = from < 0 ? -1 : controls(rows[from]).indexOf(document.activeElement);
   const row =
     rows[

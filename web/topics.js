@@ -1,10 +1,20 @@
-// The topics view: all topics and their bindings, with a filter.
+// The topics view: all topics and their bindings, with a filter, and a test of where a message would go.
 
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
-import { Poller, call } from "./api.js";
-import { plural } from "./format.js";
+import { Poller, call, managesAny } from "./api.js";
+import { parseAttributes, plural } from "./format.js";
 import { routes } from "./navigation.js";
-import { dimmed, errorMessage, requestRender, scrollContainer, scrollTo, virtualRows } from "./ui.js";
+import {
+  closeDialog,
+  dimmed,
+  errorMessage,
+  explanation,
+  openDialog,
+  requestRender,
+  scrollContainer,
+  scrollTo,
+  virtualRows,
+} from "./ui.js";
 
 const PAGE_SIZE = 1000;
 
@@ -74,10 +84,18 @@ export class TopicsView {
           .value=${this.#text}
           @input=${(event) => this.#filter(event.target.value)}
         />
+        <span class="gap"></span>
+        ${
+          managesAny() && shown.length
+            ? html`<button type="button" @click=${() => testRouting(shown[0].topic)}>
+                Test a routing key
+              </button>`
+            : nothing
+        }
       </header>
       ${errorMessage(this.#error)}
       ${scrollContainer(html`
-        <table aria-rowcount=${shown.length + 1}>
+        <table class="topics" aria-rowcount=${shown.length + 1}>
           <caption class="visually-hidden">
             ${plural(shown.length, "binding")}
           </caption>
@@ -103,6 +121,42 @@ export class TopicsView {
     if (this.#text) return html`<p class="empty">No topic matches. Escape shows all.</p>`;
     return html`<p class="empty">There are no topics. <code>bbq topic create orders</code> creates one.</p>`;
   }
+}
+
+/** Opens a form that asks the server which queues would get a message. Nothing is published. */
+function testRouting(topic) {
+  let [response, error] = [null, ""];
+
+  async function submit(event) {
+    event.preventDefault();
+    const { attributes, ...request } = Object.fromEntries(new FormData(event.target));
+    try {
+      request.attributes = parseAttributes(attributes);
+      [response, error] = [await call("AdminService/ExplainDelivery", request), ""];
+    } catch (failure) {
+      [response, error] = [null, failure.message];
+    }
+    requestRender();
+  }
+
+  openDialog(
+    "Where would a message go?",
+    () => html`
+      <form @submit=${submit}>
+        <label>Topic <input name="topic" value=${topic} required spellcheck="false" /></label>
+        <label>Routing key <input name="routingKey" spellcheck="false" autofocus /></label>
+        <label
+          >Attributes <input name="attributes" spellcheck="false" placeholder="name=value, name=value"
+        /></label>
+        <div aria-live="polite">${explanation(response)}</div>
+        ${errorMessage(error)}
+        <footer>
+          <button type="button" @click=${() => closeDialog()}>Close</button>
+          <button type="submit" class="primary">Test</button>
+        </footer>
+      </form>
+    `,
+  );
 }
 
 const queueLink = (queue) => html`<a data-open href=${routes.queue(queue)}>${queue}</a>`;

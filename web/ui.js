@@ -1,10 +1,11 @@
-// Rendering, and the components that views share: dialogs, notices, virtual rows and sparklines.
+// Rendering, and the components that views share: dialogs, notices, tables and sparklines.
 //
 // Invariant: only `requestRender` writes to the document, from lit-html templates, so untrusted text such as
 // a message body can never become markup.
 
 import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing, render } from "./vendor/lit-html/lit-html.js";
+import { oneLine } from "./format.js";
 
 let page = () => "";
 let isScheduled = false;
@@ -133,6 +134,40 @@ export const notices = () => html`
   </div>
 `;
 
+/**
+ * A table whose rows become labelled lists on a narrow screen. A column is `{ header, class, cell(item) }`,
+ * and the first names the row. Rows with buttons need a `key`, so that the focus stays with its item.
+ */
+export const table = (caption, columns, items, key = (_, index) => index) =>
+  html`<table class="stacks">
+    <caption class="visually-hidden">
+      ${caption}
+    </caption>
+    <thead>
+      <tr>
+        ${columns.map((column) => html`<th scope="col" class=${column.class ?? nothing}>${column.header}</th>`)}
+      </tr>
+    </thead>
+    <tbody>
+      ${repeat(
+        items,
+        key,
+        (item) =>
+          html`<tr data-row>
+            ${columns.map((column, index) => cell(column, index, item))}
+          </tr>`,
+      )}
+    </tbody>
+  </table>`;
+
+function cell(column, index, item) {
+  const [content, name] = [column.cell(item), column.class ?? nothing];
+  if (index === 0) return html`<th scope="row" class=${name}>${content}</th>`;
+  return html`<td class=${name} data-label=${content === nothing ? nothing : column.header}>
+    <div>${content}</div>
+  </td>`;
+}
+
 /** The row height in pixels; must match tables.css. */
 const ROW_HEIGHT = 30;
 /** Rows rendered above and below the viewport, so that the focus can move there. */
@@ -143,7 +178,8 @@ const frame = () => document.querySelector(".frame");
 /** The range `[from, to)` of rows to render. */
 export function visibleRange(length) {
   const { scrollTop = 0, clientHeight = 1000 } = frame() ?? {};
-  const first = Math.floor(scrollTop / ROW_HEIGHT);
+  const tableTop = frame()?.querySelector("table")?.offsetTop ?? 0;
+  const first = Math.floor(Math.max(0, scrollTop - tableTop) / ROW_HEIGHT);
   const from = Math.max(0, Math.min(first, length) - OVERSCAN);
   return [from, Math.min(length, first + Math.ceil(clientHeight / ROW_HEIGHT) + OVERSCAN)];
 }
@@ -196,15 +232,19 @@ export function sparkline(samples, top = Math.max(...samples)) {
   </svg>`;
 }
 
-/** Not shown for dead letters, which are expected to have no consumer. */
-const NO_CONSUMER = "BLOCKED_REASON_NO_CONSUMER";
+/** A text of the server, with the parts in backticks as code. It may quote a worker's error. */
+export const withCode = (text) =>
+  html`<bdi
+    >${oneLine(text)
+      .split("`")
+      .map((part, index) => (index % 2 ? html`<code>${part}</code>` : part))}</bdi
+  >`;
 
-/** Renders an ExplainDelivery response, with the parts in backticks as code. */
-export function explanation(response, isDeadLetter = false) {
-  if (!response?.explanation || (isDeadLetter && response.blockedReason === NO_CONSUMER)) return nothing;
+/** Renders an ExplainDelivery response, followed by `link`. */
+export function explanation(response, link = nothing) {
+  if (!response?.explanation) return nothing;
   // Further lines are a stack trace, which the message's details show.
-  const parts = `${response.explanation.split("\n")[0]} ${response.advice ?? ""}`.split("`");
   return html`<p class="explanation">
-    ${parts.map((part, index) => (index % 2 ? html`<code>${part}</code>` : part))}
+    ${withCode(response.explanation.split("\n")[0])} ${withCode(response.advice ?? "")} ${link}
   </p>`;
 }

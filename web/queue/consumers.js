@@ -1,37 +1,42 @@
-// The consumers tab of a queue: which consumer holds which lease, since when and until when.
+// The workers tab of a queue: who is connected, and who holds which lease, since when and until when.
 
-import { repeat } from "../vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
-import { Poller, call } from "../api.js";
+import { Poller, call, hasPermission } from "../api.js";
 import { age, count, plural, since, until } from "../format.js";
-import { dimmed, errorMessage, requestRender } from "../ui.js";
+import { errorMessage, requestRender, table } from "../ui.js";
+import { Workers, workerName } from "../workers.js";
 
 const PAGE_SIZE = 200;
 
 export class Consumers {
-  readAt = 0;
   #queue;
-  #leases = [];
+  #workers;
+  /** Null until they are loaded. */
+  #leases = null;
   #hasMore = false;
   #error = "";
   #poller = null;
 
   constructor(queue) {
     this.#queue = queue;
+    this.#workers = new Workers(queue);
   }
 
   open() {
+    if (!hasPermission("MANAGE", this.#queue)) return;
     const onError = (error) => ((this.#error = error.message), requestRender());
     this.#poller = new Poller(
       (signal) => this.#read(signal),
       () => 2000,
       onError,
     );
+    this.#workers.open();
   }
 
   close() {
     this.#poller?.stop();
     this.#poller = null;
+    this.#workers.close();
   }
 
   keys() {
@@ -46,53 +51,42 @@ export class Consumers {
     );
     this.#leases = response.leases ?? [];
     this.#hasMore = Boolean(response.nextPageToken);
-    this.readAt = Date.now();
     this.#error = "";
     requestRender();
   }
 
-  template({ consumers, leased }) {
-    if (this.#error) return errorMessage(this.#error);
-    if (!this.readAt) return html`<p class="empty">Loading…</p>`;
-    const connected = `${plural(consumers, "consumer")} connected`;
-    if (!this.#leases.length) return html`<p class="empty">${connected}. No message is leased.</p>`;
+  template({ leased }) {
+    if (!hasPermission("MANAGE", this.#queue)) {
+      return html`<p class="empty">
+        Only a token with the manage permission on a queue can see its workers.
+      </p>`;
+    }
+    const first = this.#hasMore ? `the first ${count(PAGE_SIZE)} of ${plural(leased, "message")}` : nothing;
     return html`
-      <p class="hint">
-        ${connected}, ${plural(leased, "message")}
-        leased${this.#hasMore ? `; these are the first ${count(PAGE_SIZE)}` : ""}.
-      </p>
-      <div class="frame">
-        <table>
-          <caption class="visually-hidden">
-            Leases
-          </caption>
-          <thead>
-            <tr>
-              <th class="numeric" scope="col">message</th>
-              <th scope="col">consumer</th>
-              <th scope="col">address</th>
-              <th class="numeric" scope="col">attempt</th>
-              <th class="numeric" scope="col">held for</th>
-              <th class="numeric" scope="col">lease ends in</th>
-              <th scope="col">requeued</th>
-            </tr>
-          </thead>
-          <tbody>
-            ${repeat(this.#leases, (lease) => lease.sequence, row)}
-          </tbody>
-        </table>
-      </div>
+      <h2 class="bar">Connected <span class="hint">${this.#workers.summary}</span></h2>
+      ${this.#workers.template()}
+      <h2 class="bar">Leases <span class="hint">${first}</span></h2>
+      ${this.#leasesTable()}
     `;
+  }
+
+  #leasesTable() {
+    if (this.#error) return errorMessage(this.#error);
+    if (!this.#leases) return html`<p class="empty">Loading…</p>`;
+    if (!this.#leases.length) return html`<p class="empty">No message is leased.</p>`;
+    return table("Leases", COLUMNS, this.#leases, (lease) => lease.sequence);
   }
 }
 
-const row = (lease) =>
-  html`<tr>
-    <th class="numeric" scope="row">${lease.sequence}</th>
-    <td>${lease.consumerName ? html`<bdi>${lease.consumerName}</bdi>` : dimmed("no name")}</td>
-    <td>${lease.peer} ${lease.transport ? html`<span class="hint">${lease.transport}</span>` : nothing}</td>
-    <td class="numeric">${lease.attempt}</td>
-    <td class="numeric">${age(since(lease.leasedAt))}</td>
-    <td class="numeric">${age(until(lease.expiresAt))}</td>
-    <td>${lease.viaReceive ? "when the lease ends" : "when its connection ends"}</td>
-  </tr>`;
+const COLUMNS = [
+  { header: "message", cell: ({ sequence }) => sequence },
+  { header: "worker", class: "wraps", cell: ({ consumerName }) => workerName(consumerName) },
+  { header: "address", class: "wraps", cell: ({ peer }) => peer ?? nothing },
+  { header: "attempt", class: "numeric", cell: ({ attempt }) => attempt },
+  { header: "held for", class: "numeric", cell: ({ leasedAt }) => age(since(leasedAt)) },
+  { header: "lease ends in", class: "numeric", cell: ({ expiresAt }) => age(until(expiresAt)) },
+  {
+    header: "requeued",
+    cell: ({ viaReceive }) => (viaReceive ? "when the lease ends" : "when its connection ends"),
+  },
+];

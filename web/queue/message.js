@@ -4,9 +4,10 @@
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { call } from "../api.js";
-import { age, dateTime, duration, milliseconds, plural, since, size } from "../format.js";
+import { age, dateTime, duration, milliseconds, oneLine, plural, since, size, until } from "../format.js";
 import { routes } from "../navigation.js";
 import { explanation, requestRender } from "../ui.js";
+import { workerName } from "../workers.js";
 
 const DEAD_LETTER = "bbq-dead-letter-";
 
@@ -14,7 +15,17 @@ const DEAD_LETTER = "bbq-dead-letter-";
 export const stateName = (state = "") => state.replace("MESSAGE_STATE_", "").toLowerCase();
 
 /** Whether the message was dead-lettered from another queue. */
-export const isDeadLetter = ({ message }) => `${DEAD_LETTER}queue` in (message?.attributes ?? {});
+export const isDeadLetter = ({ deadLetter }) => Boolean(deadLetter);
+
+/** A dead letter is "ready" only for a consumer of the dead-letter queue, which rarely has one. */
+export const stateOf = (peeked) =>
+  isDeadLetter(peeked) && peeked.state === "MESSAGE_STATE_READY" ? "dead letter" : stateName(peeked.state);
+
+/** The attempts that the message has used: here, or else in the queue where it died. */
+export const attemptsOf = ({ attempt, deadLetter }) => attempt || deadLetter?.attempts || 0;
+
+/** Whether an ExplainDelivery response says only that there is no consumer, as is normal for dead letters. */
+export const lacksConsumer = (response) => response?.blockedReason === "BLOCKED_REASON_NO_CONSUMER";
 
 /** The server's dead-letter reasons. A consumer's own reason is shown as it is. */
 const REASONS = {
@@ -23,11 +34,10 @@ const REASONS = {
   time_to_live: "its time to live expired",
 };
 
+export const reasonText = (reason) => (Object.hasOwn(REASONS, reason) ? REASONS[reason] : reason);
+
 /** Why the message was dead-lettered, without the stack trace that may follow the first line. */
-export function reasonOf({ message }) {
-  const reason = message?.attributes?.[`${DEAD_LETTER}reason`] ?? "";
-  return REASONS[reason] ?? reason.split("\n")[0];
-}
+export const reasonOf = ({ deadLetter }) => oneLine(reasonText(deadLetter?.reason ?? "").split("\n")[0]);
 
 /** The start of the body, on one line. */
 export const bodyStart = ({ message }) => preview(message?.body);
@@ -63,15 +73,17 @@ export class MessageDetails {
     requestRender();
   }
 
-  /** `actions` is false if the user may not change messages. */
-  template(actions) {
-    const { sequence, state } = this.#peeked;
+  /** `actions` is false if the user may not change messages. `close` closes the pane. */
+  template(actions, close) {
+    const { sequence } = this.#peeked;
     return html`
       <div class="heading">
         <h2>Message ${sequence}</h2>
-        <span class="hint">${this.#isListed ? stateName(state) : "no longer in this list"}</span>
+        <span class="hint">${this.#isListed ? stateOf(this.#peeked) : "no longer in this list"}</span>
+        <span class="gap"></span>
+        <button type="button" @click=${close}>Close</button>
       </div>
-      ${explanation(this.#explanation, isDeadLetter(this.#peeked))}
+      ${isDeadLetter(this.#peeked) && lacksConsumer(this.#explanation) ? nothing : explanation(this.#explanation)}
       ${isDeadLetter(this.#peeked) ? deadLetterInfo(this.#peeked) : nothing}
       ${actions && this.#isListed ? this.#buttons(actions) : nothing} ${this.#body.template()}
       ${metadata(this.#peeked)}
@@ -92,12 +104,13 @@ export class MessageDetails {
 
 function failure({ error, consumerName, peer, failedAt }) {
   return html`<h3>
-      Last failure <span class="hint"><bdi>${consumerName || peer}</bdi>, ${age(since(failedAt))} ago</span>
+      Last failure <span class="hint">${workerName(consumerName || peer)}, ${age(since(failedAt))} ago</span>
     </h3>
     <pre class="trace" tabindex="0" aria-label="Last failure">${error}</pre>`;
 }
 
-function metadata({ attempt = 0, publishedAt, lastFailure, message = {} }) {
+function metadata(peeked) {
+  const { publishedAt, readyAt, lastFailure, message = {} } = peeked;
   const own = Object.entries(message.attributes ?? {}).filter(([name]) => !name.startsWith(DEAD_LETTER));
   const field = (name, value) =>
     value
@@ -121,7 +134,9 @@ function metadata({ attempt = 0, publishedAt, lastFailure, message = {} }) {
     <h3>Metadata</h3>
     <dl>
       ${field("published", `${dateTime(publishedAt)}, ${age(since(publishedAt))} ago`)}
-      ${field("attempts", String(attempt))} ${field("ordering key", message.orderingKey)}
+      ${field("ready", readyAt && until(readyAt) && `${dateTime(readyAt)}, in ${age(until(readyAt))}`)}
+      ${field("attempts", String(attemptsOf(peeked)))} ${field("ordering key", message.orderingKey)}
+      ${field("fairness key", message.fairnessKey)}
       ${field("priority", message.priority && String(message.priority))}
       ${field("delay", message.delay && duration(milliseconds(message.delay)))}
       ${field("time to live", message.timeToLive && duration(milliseconds(message.timeToLive)))}
@@ -131,11 +146,10 @@ function metadata({ attempt = 0, publishedAt, lastFailure, message = {} }) {
 }
 
 function deadLetterInfo(peeked) {
-  const attribute = (name) => peeked.message.attributes[DEAD_LETTER + name];
-  const source = attribute("queue");
+  const { sourceQueue, attempts = 0 } = peeked.deadLetter;
   return html`<p class="dead-letter">
-    Dead-lettered in <a href=${routes.queue(source)}>${source}</a> after
-    ${plural(attribute("attempts") ?? 0, "attempt")}:
+    Dead-lettered in <a href=${routes.queue(sourceQueue, "failures")}>${sourceQueue}</a> after
+    ${plural(attempts, "attempt")}:
     <bdi>${reasonOf(peeked) || "no reason given"}</bdi>
   </p>`;
 }
@@ -230,13 +244,11 @@ function textOf(bytes, isTruncated = false) {
   }
 }
 
-/** The start of a body, on one line. */
-function preview(base64 = "") {
-  const start = bytesOf(base64.slice(0, (PREVIEW_BYTES / 3) * 4));
+/** The first `bytesMax` bytes of a body, on one line. */
+export function preview(base64 = "", bytesMax = PREVIEW_BYTES) {
+  const start = bytesOf(base64.slice(0, (bytesMax / 3) * 4));
   const text = textOf(start, true);
-  if (text === null) return [...start.subarray(0, 24)].map(hexByte).join(" ");
-  // Control and format characters could reverse or break the line.
-  return text.replace(/\s+/g, " ").replace(/[\p{Cc}\p{Cf}]/gu, "·");
+  return text === null ? [...start.subarray(0, 24)].map(hexByte).join(" ") : oneLine(text);
 }
 
 /** Pretty-prints JSON; null if it is invalid. Works on tokens, so large numbers keep their precision. */

@@ -3,10 +3,19 @@
 import { repeat } from "../vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { Poller, call, hasPermission } from "../api.js";
-import { age, count, parseAttributes, since } from "../format.js";
+import { age, count, oneLine, parseAttributes, since } from "../format.js";
 import { errorMessage, requestRender, showError } from "../ui.js";
 import { Actions, hasFilter } from "./actions.js";
-import { MessageDetails, bodyStart, isDeadLetter, lengthOf, reasonOf, stateName } from "./message.js";
+import {
+  MessageDetails,
+  attemptsOf,
+  bodyStart,
+  isDeadLetter,
+  lengthOf,
+  reasonOf,
+  stateName,
+  stateOf,
+} from "./message.js";
 
 const PAGE_SIZE = 50;
 /** The list is reloaded periodically only while its bodies are smaller than this in total. */
@@ -103,6 +112,11 @@ export class Messages {
     return this.#list.some(isDeadLetter);
   }
 
+  /** The queues that the listed dead letters came from. */
+  get sources() {
+    return this.#list.filter(isDeadLetter).map(({ deadLetter }) => deadLetter.sourceQueue);
+  }
+
   /** Without a selection or filter, deleting is left to the "Delete all messages" button. */
   get #canDelete() {
     return this.#selected.size > 0 || hasFilter(this.#filter);
@@ -149,6 +163,13 @@ export class Messages {
     this.#details.explain();
   }
 
+  #closeDetails() {
+    // The focus first, because a row opens its details when it gets the focus.
+    document.querySelector("tr[aria-current] [data-open]")?.focus();
+    this.#details = null;
+    requestRender();
+  }
+
   #toggle(sequence) {
     if (!this.#selected.delete(sequence)) this.#selected.add(sequence);
     requestRender();
@@ -180,7 +201,9 @@ export class Messages {
   template(stats) {
     const option = (state) =>
       html`<option value=${state} ?selected=${state === this.#state}>${stateName(state)}</option>`;
-    const details = this.#details?.template(hasPermission("MANAGE", this.#queue) && this.#actions);
+    const details = this.#details?.template(hasPermission("MANAGE", this.#queue) && this.#actions, () =>
+      this.#closeDetails(),
+    );
     return html`
       <div class="bar">
         <select
@@ -207,7 +230,7 @@ export class Messages {
       </div>
       ${errorMessage(this.#error)}
       <div class="split">
-        <div class="frame">${this.#table()}</div>
+        <div class="list">${this.#table()}</div>
         ${details ? html`<section class="details" aria-label="Message">${details}</section>` : nothing}
       </div>
     `;
@@ -243,6 +266,7 @@ export class Messages {
     }
     const mayChange = hasPermission("MANAGE", this.#queue);
     const withReasons = this.#list.some(reasonOf);
+    const withKeys = this.#list.some(({ message }) => message?.fairnessKey);
     const more = html`<button type="button" class="more" @click=${() => this.#loadMore()}>
       More messages
     </button>`;
@@ -267,9 +291,10 @@ export class Messages {
             }
             <th class="numeric" scope="col">number</th>
             <th scope="col">state</th>
-            <th class="numeric" scope="col">attempt</th>
-            <th class="numeric" scope="col">age</th>
-            ${withReasons ? html`<th scope="col">dead-letter reason</th>` : nothing}
+            <th class="numeric medium" scope="col">attempts</th>
+            <th class="numeric medium" scope="col">age</th>
+            ${withKeys ? html`<th class="medium" scope="col">fairness key</th>` : nothing}
+            ${withReasons ? html`<th class="medium" scope="col">dead-letter reason</th>` : nothing}
             <th scope="col">body</th>
           </tr>
         </thead>
@@ -277,7 +302,7 @@ export class Messages {
           ${repeat(
             this.#list,
             (message) => message.sequence,
-            (message) => this.#row(message, mayChange, withReasons),
+            (message) => this.#row(message, { mayChange, withKeys, withReasons }),
           )}
         </tbody>
       </table>
@@ -285,8 +310,8 @@ export class Messages {
     `;
   }
 
-  #row(peeked, mayChange, withReasons) {
-    const { sequence, state, attempt = 0, publishedAt } = peeked;
+  #row(peeked, { mayChange, withKeys, withReasons }) {
+    const { sequence, publishedAt, message } = peeked;
     return html`<tr
       data-row
       aria-current=${this.#details?.sequence === sequence ? "true" : nothing}
@@ -306,10 +331,11 @@ export class Messages {
           : nothing
       }
       <th class="numeric" scope="row"><button type="button" data-open>${sequence}</button></th>
-      <td>${stateName(state)}</td>
-      <td class="numeric">${attempt}</td>
-      <td class="numeric">${age(since(publishedAt))}</td>
-      ${withReasons ? html`<td class="text"><bdi>${reasonOf(peeked)}</bdi></td>` : nothing}
+      <td>${stateOf(peeked)}</td>
+      <td class="numeric medium">${attemptsOf(peeked)}</td>
+      <td class="numeric medium">${age(since(publishedAt))}</td>
+      ${withKeys ? html`<td class="key medium"><bdi>${oneLine(message?.fairnessKey ?? "")}</bdi></td>` : nothing}
+      ${withReasons ? html`<td class="text medium"><bdi>${reasonOf(peeked)}</bdi></td>` : nothing}
       <td class="text"><bdi>${bodyStart(peeked)}</bdi></td>
     </tr>`;
   }

@@ -1,13 +1,14 @@
 // The settings tab of a queue: a table of all settings, and a dialog that changes one.
 //
 // Each setting has a value type with three functions: `display` for the table, `toInput` for the form, and
-// `parse` for the API. An empty input means the default.
+// `parse` for the API. An empty input means the default. A type with `labels` has one input for each, and
+// its `toInput` returns a list.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { call, hasPermission } from "../api.js";
-import { count, dateTime, duration, milliseconds, size as formatSize } from "../format.js";
+import { count, dateTime, duration, milliseconds, plural, size as formatSize } from "../format.js";
 import { routes } from "../navigation.js";
-import { closeDialog, errorMessage, openDialog, requestRender, showSuccess } from "../ui.js";
+import { closeDialog, errorMessage, openDialog, requestRender, showSuccess, table } from "../ui.js";
 
 const SECONDS = { ms: 0.001, s: 1, m: 60, min: 60, h: 3600, d: 86_400 };
 const PART = /(\d+(?:\.\d+)?)\s*(ms|min|[smhd])\s*/g;
@@ -97,6 +98,51 @@ const backoff = {
   hint: "Initial delay, multiplier and maximum delay: 1s, 2, 10m. 0s: none. Empty: 1s, 2, 1h.",
 };
 
+/** `5/s`, `10/15min`. */
+const rateInput = ({ messages, period }) =>
+  `${messages}/${durationInput(period)
+    .replace(/^1 (\w+)$/, "$1")
+    .replaceAll(" ", "")}`;
+
+const rateLimit = {
+  labels: ["Rate", "Burst"],
+  display(value) {
+    if (!value) return "no limit";
+    const period = displayDuration(value.period).replace(/^1 (\w+)$/, "$1");
+    return `${count(value.messages)} per ${period}${value.burst > 1 ? `, burst ${count(value.burst)}` : ""}`;
+  },
+  toInput: (value) => (value ? [rateInput(value), value.burst > 1 ? String(value.burst) : ""] : ["", ""]),
+  parse(rate, burst) {
+    if (!rate) return undefined;
+    const [, messages, period] = /^(\d+)\s*\/\s*(\S.*)$/.exec(rate) ?? [];
+    if (!messages) throw new Error(`"${rate}" is not a rate: use a form like 5/s, 100/m or 10/15m`);
+    return { messages, period: parseDuration(period.replace(/^(?=[a-z])/, "1")), burst: number.parse(burst) };
+  },
+  hint: "A rate such as 5/s, 100/m or 10/15m; empty: no limit. The burst is how many may go at once; empty: 1.",
+};
+
+const circuitBreaker = {
+  labels: ["Failures in a row", "Longest time between probes", "Longest time open"],
+  display: (value) =>
+    value
+      ? `after ${plural(value.failures, "failure")}, probes at most ${displayDuration(value.maxProbeInterval)} ` +
+        `apart, for up to ${displayDuration(value.maxOpen)}`
+      : "none",
+  toInput: (value) =>
+    value
+      ? [String(value.failures), durationInput(value.maxProbeInterval), durationInput(value.maxOpen)]
+      : ["", "", ""],
+  parse: (failures, maxProbeInterval, maxOpen) =>
+    failures
+      ? {
+          failures: number.parse(failures),
+          maxProbeInterval: parseDuration(maxProbeInterval),
+          maxOpen: parseDuration(maxOpen),
+        }
+      : undefined,
+  hint: "Empty failures: no circuit breaker. The times default to 1s and 1h. A change closes an open circuit.",
+};
+
 /** Each setting's JSON name, value type and description. */
 const SETTINGS = [
   ["description", text, "what the queue is for"],
@@ -119,6 +165,13 @@ const SETTINGS = [
   ["processingTimeout", time("no limit"), "after this long an attempt fails, even if its lease is extended"],
   ["maxAttempts", attempts, "after this many attempts a message becomes a dead letter"],
   ["retryBackoff", backoff, "how long a failed message waits"],
+  ["rateLimit", rateLimit, "how fast messages are delivered, across all workers"],
+  ["maxInFlightPerKey", number, "how many messages of one fairness key may be leased at once"],
+  [
+    "circuitBreaker",
+    circuitBreaker,
+    "after a run of failures only probes are delivered, and they use no attempts",
+  ],
   ["deadLetterQueue", text, "where dead letters go; without one, to this queue's name plus .dead"],
   ["discardDeadLetters", flag, "dead letters are deleted instead of kept"],
   ["delay", time("none"), "how long after its publish every message becomes ready"],
@@ -159,43 +212,44 @@ export function settingsTable(queue, changed) {
   const link = deadLetterQueue
     ? html`<a href=${routes.queue(deadLetterQueue)}>Open ${deadLetterQueue}</a>`
     : nothing;
+  const columns = [
+    { header: "setting", cell: ([field]) => snakeCase(field) },
+    { header: "value", class: "wraps", cell: (setting) => cell(...setting) },
+    {
+      header: "meaning",
+      class: "hint wraps",
+      cell: ([field, , description]) => html`${description} ${field === "deadLetterQueue" ? link : nothing}`,
+    },
+  ];
   return html`
-    <div class="frame">
-      <table class="settings">
-        <caption class="visually-hidden">
-          Settings
-        </caption>
-        <thead>
-          <tr>
-            <th scope="col">setting</th>
-            <th scope="col">value</th>
-            <th scope="col">meaning</th>
-          </tr>
-        </thead>
-        <tbody>
-          ${SETTINGS.map(
-            ([field, kind, description]) =>
-              html`<tr data-row>
-                <th scope="row">${snakeCase(field)}</th>
-                <td>${cell(field, kind, description)}</td>
-                <td class="hint">${description} ${field === "deadLetterQueue" ? link : nothing}</td>
-              </tr>`,
-          )}
-        </tbody>
-      </table>
-      ${createdAt ? html`<p class="hint">Created ${dateTime(createdAt)}.</p>` : nothing}
-    </div>
+    <div class="settings">${table("Settings", columns, SETTINGS)}</div>
+    ${createdAt ? html`<p class="hint">Created ${dateTime(createdAt)}.</p>` : nothing}
   `;
 }
 
 function change({ name, settings }, field, kind, description, changed) {
   let error = "";
   const option = (name) => html`<option ?selected=${name === kind.toInput(settings[field])}>${name}</option>`;
+  const input = (value) => html`<input name="value" value=${value} spellcheck="false" autocomplete="off" />`;
+  const current = kind.toInput(settings[field]);
+  const fields = kind.labels
+    ? html`<p class="about">${description}</p>
+        ${kind.labels.map((label, index) => html`<label>${label} ${input(current[index])}</label>`)}`
+    : html`<label>
+        ${description}
+        ${
+          kind.choices
+            ? html`<select name="value">
+                ${kind.choices.map(option)}
+              </select>`
+            : input(current)
+        }
+      </label>`;
 
   async function submit(event) {
     event.preventDefault();
     try {
-      const value = kind.parse(new FormData(event.target).get("value").trim());
+      const value = kind.parse(...new FormData(event.target).getAll("value").map((text) => text.trim()));
       const request = { name, settings: { [field]: value }, updateMask: field };
       const { queue } = await call("AdminService/UpdateQueue", request);
       closeDialog();
@@ -211,23 +265,7 @@ function change({ name, settings }, field, kind, description, changed) {
     `${snakeCase(field)} of ${name}`,
     () => html`
       <form @submit=${submit}>
-        <label>
-          ${description}
-          ${
-            kind.choices
-              ? html`<select name="value" autofocus>
-                  ${kind.choices.map(option)}
-                </select>`
-              : html`<input
-                  name="value"
-                  value=${kind.toInput(settings[field])}
-                  spellcheck="false"
-                  autocomplete="off"
-                  autofocus
-                />`
-          }
-        </label>
-        ${kind.hint ? html`<p class="hint">${kind.hint}</p>` : nothing} ${errorMessage(error)}
+        ${fields} ${kind.hint ? html`<p class="hint">${kind.hint}</p>` : nothing} ${errorMessage(error)}
         <footer>
           <button type="button" @click=${() => closeDialog()}>Cancel</button>
           <button type="submit" class="primary">Change</button>

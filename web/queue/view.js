@@ -1,24 +1,28 @@
-// The view of one queue: its delivery status, statistics and actions, above the tabs for messages,
-// consumers and settings.
+// The view of one queue: its delivery status, statistics, chart and actions, above the tabs for messages,
+// failures, workers, schedules and settings.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { Poller, call, hasPermission, stream } from "../api.js";
-import { age, count, parseAttributes, plural, rate, since, size, syncClock } from "../format.js";
+import { Chart } from "../chart.js";
+import { age, count, plural, rate, since, size, syncClock } from "../format.js";
 import { navigate, routes } from "../navigation.js";
+import { Schedules } from "../schedules/view.js";
 import {
-  closeDialog,
   confirmAction,
   errorMessage,
   explanation,
-  openDialog,
   pushSample,
   requestRender,
+  scrollContainer,
   showError,
   showSuccess,
   sparkline,
 } from "../ui.js";
 import { Consumers } from "./consumers.js";
+import { Failures } from "./failures.js";
+import { lacksConsumer } from "./message.js";
 import { Messages } from "./messages.js";
+import { publish } from "./publish.js";
 import { settingsTable } from "./settings.js";
 
 const RATES = {
@@ -27,13 +31,39 @@ const RATES = {
   redelivered: "redelivered/s",
   acked: "acked/s",
 };
-const SECTIONS = { "": "Messages", consumers: "Consumers", settings: "Settings" };
+const SECTIONS = {
+  "": { name: "Messages", key: "m" },
+  failures: { name: "Failures", key: "e" },
+  consumers: { name: "Workers", key: "w" },
+  schedules: { name: "Schedules", key: "t" },
+  settings: { name: "Settings", key: "s" },
+};
+
+/** The tab that has the details or the remedy for a `BlockedReason`. */
+const REMEDIES = {
+  BLOCKED_REASON_FAILING: "failures",
+  BLOCKED_REASON_CIRCUIT_OPEN: "failures",
+  BLOCKED_REASON_DEAD_LETTERED: "failures",
+  BLOCKED_REASON_BUSY: "consumers",
+  BLOCKED_REASON_RATE_LIMIT: "settings",
+  BLOCKED_REASON_KEY_LIMIT: "settings",
+  BLOCKED_REASON_FULL: "settings",
+};
+
+/** A queue without a `dead_letter_queue` gets one with this suffix when it first needs it. */
+const DEAD_SUFFIX = ".dead";
 
 export class QueueView {
   readAt = 0;
   #queue = null;
   #stats = {};
   #oldest = null;
+  #circuit = {};
+  /** The dead-letter queue, if it exists and the token may see it. */
+  #deadLetterQueue = null;
+  /** The name of the queue whose default dead-letter queue this is, if any. */
+  #defaultSource = "";
+  #chart;
   #rates = {};
   #samples = { published: [], delivered: [], redelivered: [], acked: [] };
   #explanation = null;
@@ -45,9 +75,13 @@ export class QueueView {
   constructor(name) {
     this.name = name;
     this.title = name;
+    this.#chart = new Chart(name);
+    const changed = () => this.#pollers[1]?.refresh();
     this.#tabs = {
-      "": new Messages(name, () => this.#pollers[1]?.refresh()),
+      "": new Messages(name, changed),
+      failures: new Failures(name, changed),
       consumers: new Consumers(name),
+      schedules: new Schedules(name),
     };
   }
 
@@ -65,17 +99,19 @@ export class QueueView {
         onError,
       ),
     ];
+    this.#chart.open();
     this.#tabs[this.#section]?.open();
   }
 
   close() {
     this.#pollers.forEach((poller) => poller.stop());
+    this.#chart.close();
     this.#tabs[this.#section]?.close();
   }
 
   /** Switches to the tab that the URL names. */
   set section(section) {
-    const next = section in SECTIONS ? section : "";
+    const next = Object.hasOwn(SECTIONS, section) ? section : "";
     if (next === this.#section) return;
     this.#tabs[this.#section]?.close();
     this.#section = next;
@@ -86,9 +122,12 @@ export class QueueView {
     const manage = hasPermission("MANAGE", this.name);
     return {
       Escape: { description: "back to all queues", run: () => navigate(routes.queues) },
-      m: { description: "messages", run: () => navigate(routes.queue(this.name)) },
-      c: { description: "consumers", run: () => navigate(routes.queue(this.name, "consumers")) },
-      s: { description: "settings", run: () => navigate(routes.queue(this.name, "settings")) },
+      ...Object.fromEntries(
+        Object.entries(SECTIONS).map(([section, { name, key }]) => [
+          key,
+          { description: `its ${name.toLowerCase()}`, run: () => navigate(routes.queue(this.name, section)) },
+        ]),
+      ),
       ...(hasPermission("PUBLISH", this.name) && {
         n: { description: "publish a new message", run: () => this.#publish() },
       }),
@@ -117,18 +156,35 @@ export class QueueView {
     this.#setStats(queue.stats);
     this.#error = "";
     requestRender();
-    const explaining = call("AdminService/ExplainDelivery", { queue: this.name }, signal);
-    this.#explanation = await explaining.catch((error) => {
-      if (signal.aborted) throw error;
-      return null;
-    });
+    // These are extras: the token may lack the permission, and the other queues need not exist.
+    const optional = (method, request) =>
+      call(method, request, signal).catch((error) => {
+        if (signal.aborted) throw error;
+        return null;
+      });
+    const other = async (name) =>
+      (name && (await optional("AdminService/GetQueue", { name }))?.queue) || null;
+    const [explanation, deadLetterQueue, source] = await Promise.all([
+      optional("AdminService/ExplainDelivery", { queue: this.name }),
+      other(deadLetterQueueOf(queue)),
+      other(this.name.endsWith(DEAD_SUFFIX) && this.name.slice(0, -DEAD_SUFFIX.length)),
+    ]);
+    this.#explanation = explanation;
+    this.#deadLetterQueue = deadLetterQueue;
+    this.#defaultSource = source && deadLetterQueueOf(source) === this.name ? source.name : "";
     requestRender();
   }
 
+  /** The queues whose dead letters this one is known to hold. */
+  get #sources() {
+    return [...new Set([this.#defaultSource, ...this.#tabs[""].sources])].filter(Boolean);
+  }
+
   #setStats(stats = {}) {
-    const names = ["ready", "leased", "delayed", "blocked", "dead", "bytes", "consumers"];
+    const names = ["ready", "leased", "delayed", "blocked", "dead", "bytes", "consumers", "waitingKeys"];
     this.#stats = Object.fromEntries(names.map((name) => [name, Number(stats[name] ?? 0)]));
     this.#oldest = stats.oldestPublishedAt ?? null;
+    this.#circuit = { state: stats.circuitState, openedAt: stats.circuitOpenedAt };
     this.readAt = Date.now();
   }
 
@@ -174,7 +230,7 @@ export class QueueView {
 
   template() {
     const isPaused = this.#queue?.settings.paused;
-    return html`
+    return scrollContainer(html`
       <header class="bar">
         <h1><a href=${routes.queues}>Queues</a> / ${this.name}</h1>
         ${isPaused ? html`<span class="badge">paused</span>` : nothing}
@@ -182,7 +238,7 @@ export class QueueView {
         ${this.#queue ? this.#buttons(isPaused) : nothing}
       </header>
       ${errorMessage(this.#error)} ${this.#queue ? this.#content() : nothing}
-    `;
+    `);
   }
 
   #buttons(isPaused) {
@@ -200,10 +256,10 @@ export class QueueView {
 
   #content() {
     return html`
-      ${explanation(this.#explanation, this.#tabs[""].hasDeadLetters)} ${this.#statistics()}
+      ${this.#status()} ${this.#statistics()} ${this.#chart.template()}
       <nav class="tabs" aria-label="About this queue">
         ${Object.entries(SECTIONS).map(
-          ([section, name]) =>
+          ([section, { name }]) =>
             html`<a
               href=${routes.queue(this.name, section)}
               aria-current=${section === this.#section ? "page" : nothing}
@@ -215,86 +271,84 @@ export class QueueView {
     `;
   }
 
+  /** Whether messages are delivered, and if not, why. */
+  #status() {
+    const reason = this.#explanation?.blockedReason;
+    const sources = this.#sources.map(
+      (name, index) => html`${index ? ", " : ""}<a href=${routes.queue(name, "failures")}>${name}</a>`,
+    );
+    // The circuit's banner says the same, and comes from the statistics, which every token may read.
+    const isRedundant =
+      reason === "BLOCKED_REASON_CIRCUIT_OPEN" || (sources.length && lacksConsumer(this.#explanation));
+    return html`
+      <div role="status">${this.#circuitBanner()}</div>
+      ${sources.length ? html`<p class="explanation">This queue holds the dead letters of ${sources}.</p>` : nothing}
+      ${isRedundant ? nothing : explanation(this.#explanation, this.#linkTo(REMEDIES[reason]))}
+    `;
+  }
+
+  #linkTo(section) {
+    if (!section || section === this.#section || !hasPermission("MANAGE", this.name)) return nothing;
+    return html`<a href=${routes.queue(this.name, section)}
+      >See the ${SECTIONS[section].name.toLowerCase()}.</a
+    >`;
+  }
+
+  #circuitBanner() {
+    const link = this.#linkTo("failures");
+    if (this.#circuit.state === "CIRCUIT_STATE_OPEN") {
+      return html`<p class="circuit open">
+        <strong>The circuit is open.</strong> After a run of failures, one message at a time is delivered as a
+        probe, and failures use no attempts. The first ack closes the circuit. ${link}
+      </p>`;
+    }
+    if (this.#circuit.state !== "CIRCUIT_STATE_TIMED_OUT") return nothing;
+    return html`<p class="circuit">
+      <strong>The circuit breaker has timed out.</strong> No probe succeeded within <code>max_open</code>, so
+      all messages are delivered again, and failures use attempts. The next ack resets it. ${link}
+    </p>`;
+  }
+
   #tab() {
     if (this.#section !== "settings") return this.#tabs[this.#section].template(this.#stats);
     return settingsTable(this.#queue, (queue) => ((this.#queue = queue), this.#refresh()));
   }
 
   #statistics() {
-    const { ready, leased, delayed, blocked, dead, bytes, consumers } = this.#stats;
+    const { ready, leased, delayed, blocked, dead, bytes, consumers, waitingKeys } = this.#stats;
+    const holdsDeadLetters = this.#sources.length > 0;
     const statistic = (name, value, isAlarm) =>
-      html`<div>
+      html`<div class=${Object.values(RATES).includes(name) ? "medium" : nothing}>
         <dt>${name}</dt>
         <dd class=${isAlarm ? "alarm" : ""}>${value}</dd>
       </div>`;
     const top = Math.max(...Object.values(this.#samples).flat());
     const trend = (name) => html`${rate(this.#rates[name] ?? 0)} ${sparkline(this.#samples[name], top)}`;
     return html`<dl class="statistics">
-      ${statistic("ready", count(ready))} ${statistic("leased", count(leased))}
+      ${statistic(holdsDeadLetters ? "waiting" : "ready", count(ready))} ${statistic("leased", count(leased))}
       ${delayed ? statistic("delayed", count(delayed)) : nothing}
       ${blocked ? statistic("blocked", count(blocked)) : nothing}
       ${dead ? statistic("dead", count(dead), true) : nothing}
+      ${this.#deadLetterQueue ? statistic("dead letters", deadLettersLink(this.#deadLetterQueue)) : nothing}
+      ${waitingKeys ? statistic("waiting keys", count(waitingKeys)) : nothing}
+      ${this.#circuit.openedAt ? statistic("circuit opened", `${age(since(this.#circuit.openedAt))} ago`, true) : nothing}
       ${statistic("oldest", this.#oldest ? age(since(this.#oldest)) : "–")} ${statistic("size", size(bytes))}
-      ${statistic("consumers", count(consumers), !consumers && ready > 0 && !this.#tabs[""].hasDeadLetters)}
+      ${statistic("workers", count(consumers), !consumers && ready > 0 && !holdsDeadLetters)}
       ${Object.entries(RATES).map(([name, label]) => statistic(label, trend(name)))}
     </dl>`;
   }
 }
 
-const KEY_FIELD = html`<label>Ordering key <input name="key" spellcheck="false" /></label>`;
-const DELAY_FIELD = html`<label
-  >Delay in seconds <input name="delay" type="number" min="0" step="any"
-/></label>`;
+const deadLetterQueueOf = ({ name, settings }) =>
+  settings.discardDeadLetters ? "" : settings.deadLetterQueue || name + DEAD_SUFFIX;
 
-const base64 = (text) =>
-  btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join(""));
-
-/** Opens a form that publishes one test message. Resolves to true if it was published. */
-function publish({ name, settings }) {
-  let error = "";
-  const hasOrder = ["ORDERING_FIFO", "ORDERING_BY_KEY"].includes(settings.ordering);
-
-  async function submit(event) {
-    event.preventDefault();
-    const form = new FormData(event.target);
-    try {
-      const message = { body: base64(form.get("body")), attributes: parseAttributes(form.get("attributes")) };
-      if (form.get("key")) message.orderingKey = form.get("key");
-      if (Number(form.get("delay"))) message.delay = `${form.get("delay")}s`;
-      const { results } = await call("QueueService/Publish", { queue: name, messages: [message] });
-      closeDialog(true);
-      showSuccess(`Published message ${results[0].sequence}.`);
-    } catch (failure) {
-      error = failure.message;
-      requestRender();
-    }
-  }
-
-  const submitOnCtrlEnter = (event) => {
-    if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) event.currentTarget.requestSubmit();
-  };
-
-  return openDialog(
-    `Publish to ${name}`,
-    () => html`
-      <form @submit=${submit} @keydown=${submitOnCtrlEnter}>
-        <label>Body <textarea name="body" rows="6" spellcheck="false" autofocus></textarea></label>
-        <label
-          >Attributes
-          <textarea
-            name="attributes"
-            rows="2"
-            spellcheck="false"
-            placeholder="name=value, one per line"
-          ></textarea>
-        </label>
-        ${settings.ordering === "ORDERING_BY_KEY" ? KEY_FIELD : nothing} ${hasOrder ? nothing : DELAY_FIELD}
-        ${errorMessage(error)}
-        <footer>
-          <button type="button" @click=${() => closeDialog()}>Cancel</button>
-          <button type="submit" class="primary">Publish</button>
-        </footer>
-      </form>
-    `,
+/** It names the queue, because other queues may share it. */
+function deadLettersLink({ name, stats = {} }) {
+  const number = ["ready", "leased", "delayed", "blocked"].reduce(
+    (sum, state) => sum + Number(stats[state] ?? 0),
+    0,
   );
+  return html`<a class=${number ? "dead" : nothing} href=${routes.queue(name)}
+    >${count(number)} <small>in ${name}</small></a
+  >`;
 }

@@ -1,7 +1,8 @@
-// The queue list: live statistics of all queues, with filters and sorting.
+// The queue list: the chart of all queues, and the live statistics of each, with filters and sorting.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { Poller } from "../api.js";
+import { Chart } from "../chart.js";
 import { age, count, plural, rate, since } from "../format.js";
 import { navigate, routes } from "../navigation.js";
 import {
@@ -38,6 +39,8 @@ const lacksConsumer = (queue) =>
 
 const isPaused = (queue) => Boolean(queue.settings?.paused);
 
+const isCircuitOpen = (queue) => Boolean(queue.stats.isCircuitOpen);
+
 const deadLetterQueueOf = (queue) => queue.settings?.deadLetterQueue || queue.defaultDeadLetterQueue;
 
 /**
@@ -50,23 +53,30 @@ function deadLetters(queue, queues) {
   return queue.stats.dead + (stats ? stats.ready + stats.leased + stats.delayed + stats.blocked : 0);
 }
 
-/** The table's columns. `value` is the sort key, and `cell` renders a queue. */
+/**
+ * The table's columns. `value` is the sort key, and `cell` renders a queue. A column that `needs` a medium or
+ * wide screen is left out on a narrower one.
+ */
 const columns = (queues) => ({
   name: {
     header: "queue",
     isText: true,
     value: (queue) => queue.name,
     cell: (queue) =>
-      html`<a data-open href=${routes.queue(queue.name)} title=${queue.settings?.description || nothing}
+      html`<div class="name">
+        <a data-open href=${routes.queue(queue.name)} title=${queue.settings?.description || nothing}
           >${queue.name}</a
-        >${isPaused(queue) ? html`<span class="badge">paused</span>` : nothing}`,
+        >
+        ${isPaused(queue) ? html`<span class="badge">paused</span>` : nothing}
+        ${isCircuitOpen(queue) ? html`<span class="badge open">circuit open</span>` : nothing}
+      </div>`,
   },
   ready: { header: "ready", ...countColumn("ready") },
-  leased: { header: "leased", ...countColumn("leased") },
-  delayed: { header: "delayed", ...countColumn("delayed") },
-  blocked: { header: "blocked", ...countColumn("blocked") },
+  leased: { header: "leased", needs: "medium", ...countColumn("leased") },
+  delayed: { header: "delayed", needs: "medium", ...countColumn("delayed") },
+  blocked: { header: "blocked", needs: "wide", ...countColumn("blocked") },
   dead: {
-    header: "dead letters",
+    header: html`dead <span class="medium">letters</span>`,
     value: (queue) => deadLetters(queue, queues),
     cell: (queue) => {
       const number = deadLetters(queue, queues);
@@ -79,14 +89,15 @@ const columns = (queues) => ({
   },
   oldest: {
     header: "oldest",
+    needs: "medium",
     title: "The age of the oldest message that has never been delivered",
     value: (queue) => (queue.oldest ? since(queue.oldest) : 0),
     cell: (queue) => (queue.oldest ? age(since(queue.oldest)) : nothing),
   },
-  published: { header: "published/s", ...rateColumn("published") },
-  acked: { header: "acked/s", ...rateColumn("acked") },
+  published: { header: "published/s", needs: "wide", ...rateColumn("published") },
+  acked: { header: "acked/s", needs: "wide", ...rateColumn("acked") },
   consumers: {
-    header: "consumers",
+    header: "workers",
     value: (queue) => queue.stats.consumers ?? 0,
     cell: (queue) =>
       lacksConsumer(queue)
@@ -95,9 +106,11 @@ const columns = (queues) => ({
   },
 });
 
+/** A rare filter is offered only while a queue matches it. */
 const FILTERS = {
   all: { name: "All", has: () => true },
-  noConsumer: { name: "No consumer", has: lacksConsumer },
+  noConsumer: { name: "No worker", has: lacksConsumer, isAlarm: true },
+  circuitOpen: { name: "Circuit open", has: isCircuitOpen, isAlarm: true, isRare: true },
   dead: { name: "Dead letters", has: (queue, queues) => deadLetters(queue, queues) > 0 },
   paused: { name: "Paused", has: isPaused },
 };
@@ -109,6 +122,7 @@ const RESORT_INTERVAL = 5000;
 export class QueuesView {
   title = "Queues";
   #catalog = new Catalog();
+  #chart = new Chart();
   #columns = columns(this.#catalog.queues);
   #text = "";
   #kind = "all";
@@ -131,6 +145,7 @@ export class QueuesView {
     afterRender(() => (scrollTo(this.#scrollPosition), requestRender()));
     const onError = (error) => ((this.#error = error.message), requestRender());
     const onUpdate = () => this.#onUpdate();
+    this.#chart.open();
     this.#pollers = [
       new Poller(
         (signal) => this.#catalog.watch(this.#prefix, signal, onUpdate),
@@ -154,6 +169,7 @@ export class QueuesView {
   close() {
     this.#scrollPosition = scrollPosition();
     this.#pollers.forEach((poller) => poller.stop());
+    this.#chart.close();
   }
 
   /** The element to focus: the link of the queue that the user came back from. */
@@ -269,6 +285,9 @@ export class QueuesView {
     const total = (kind) =>
       count(this.#counts[kind] ?? 0) + (!this.#catalog.isComplete && kind === "all" ? "+" : "");
     const all = Object.entries(this.#columns);
+    const filters = Object.entries(FILTERS).filter(
+      ([kind, { isRare }]) => !isRare || this.#counts[kind] || kind === this.#kind,
+    );
     return html`
       <header class="bar">
         <h1>Queues</h1>
@@ -282,12 +301,12 @@ export class QueuesView {
           @keydown=${(event) => event.key === "Enter" && this.#openFirst()}
         />
         <div class="choice" role="group" aria-label="Which queues">
-          ${Object.entries(FILTERS).map(
-            ([kind, { name }]) =>
+          ${filters.map(
+            ([kind, { name, isAlarm }]) =>
               html`<button
                 type="button"
                 aria-pressed=${kind === this.#kind}
-                class=${kind === "noConsumer" && this.#counts[kind] ? "alarm" : ""}
+                class=${isAlarm && this.#counts[kind] ? "alarm" : ""}
                 @click=${() => this.#setFilter({ kind })}
               >
                 ${name}
@@ -303,6 +322,7 @@ export class QueuesView {
       }
       ${errorMessage(this.#error)}
       ${scrollContainer(html`
+        ${this.#text || this.#kind !== "all" ? nothing : this.#chart.template()}
         <table class="queues" aria-rowcount=${this.#shown.length + 1}>
           <caption class="visually-hidden">
             ${plural(this.#shown.length, "queue")}
@@ -322,7 +342,7 @@ export class QueuesView {
                   ${all.map(([, column]) =>
                     column.isText
                       ? html`<th scope="row">${column.cell(queue)}</th>`
-                      : html`<td>${column.cell(queue)}</td>`,
+                      : html`<td class=${column.needs ?? nothing}>${column.cell(queue)}</td>`,
                   )}
                 </tr>`,
             )}
@@ -333,12 +353,12 @@ export class QueuesView {
     `;
   }
 
-  #header(name, { header, title, isText }) {
+  #header(name, { header, title, isText, needs = "" }) {
     const isSorted = this.#sort.column === name;
     const order = this.#sort.isDescending ? "descending" : "ascending";
     return html`<th
       scope="col"
-      class=${isText ? "" : "numeric"}
+      class=${isText ? "" : `numeric ${needs}`}
       aria-sort=${isSorted ? order : "none"}
       title=${title ?? nothing}
     >

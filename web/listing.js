@@ -1,0 +1,102 @@
+// A list that the server pages: all of it is loaded and kept current, filtered here, and shown in part.
+
+import { html, nothing } from "./vendor/lit-html/lit-html.js";
+import { Poller, call } from "./api.js";
+import { count } from "./format.js";
+import { errorMessage, requestRender } from "./ui.js";
+
+const PAGE_SIZE = 1000;
+/** The number of rows shown at first, and added by the "more" button. */
+const ROWS_STEP = 100;
+
+export class Listing {
+  readAt = 0;
+  items = [];
+  #source;
+  #text = "";
+  #rowsMax = ROWS_STEP;
+  #error = "";
+  #poller = null;
+  #loadTime = 0;
+
+  /**
+   * The RPC `method` with `request` returns the items in `field`. The filter searches `textOf(item)`, and
+   * `compare` may change the server's order.
+   */
+  constructor({ method, request, field, textOf, compare = () => 0 }) {
+    this.#source = { method, request, field, textOf, compare };
+  }
+
+  open() {
+    const onError = (error) => ((this.#error = error.message), requestRender());
+    this.#poller = new Poller(
+      (signal) => this.#read(signal),
+      // A long list is reloaded less often.
+      () => Math.max(2000, 20 * this.#loadTime),
+      onError,
+    );
+  }
+
+  close() {
+    this.#poller?.stop();
+    this.#poller = null;
+  }
+
+  refresh() {
+    this.#poller?.refresh();
+  }
+
+  async #read(signal) {
+    const { method, request, field, compare } = this.#source;
+    const from = performance.now();
+    let [pageToken, items] = ["", []];
+    do {
+      const page = await call(method, { ...request, pageToken, pageSize: PAGE_SIZE }, signal);
+      items = items.concat(page[field] ?? []);
+      pageToken = page.nextPageToken ?? "";
+    } while (pageToken);
+    this.items = items.sort(compare);
+    this.#loadTime = performance.now() - from;
+    this.readAt = Date.now();
+    this.#error = "";
+    requestRender();
+  }
+
+  filter(text) {
+    this.#text = text;
+    this.#rowsMax = ROWS_STEP;
+    requestRender();
+  }
+
+  filterField(label) {
+    return html`<input
+      type="search"
+      aria-label=${label}
+      placeholder=${label}
+      spellcheck="false"
+      .value=${this.#text}
+      @input=${(event) => this.filter(event.target.value)}
+    />`;
+  }
+
+  /** `table(items)` renders the items that match. `empty` is the text for a list without any. */
+  template(table, empty) {
+    if (this.#error) return errorMessage(this.#error);
+    if (!this.readAt) return html`<p class="empty">Loading…</p>`;
+    if (!this.items.length) return html`<p class="empty">${empty}</p>`;
+    const text = this.#text.trim().toLowerCase();
+    const found = this.items.filter((item) => this.#source.textOf(item).toLowerCase().includes(text));
+    if (!found.length) return html`<p class="empty">Nothing matches the filter.</p>`;
+    const more = () => ((this.#rowsMax += ROWS_STEP), requestRender());
+    return html`
+      ${table(found.slice(0, this.#rowsMax))}
+      ${
+        found.length > this.#rowsMax
+          ? html`<button type="button" class="more" @click=${more}>
+              These are ${count(this.#rowsMax)} of ${count(found.length)}. Show more
+            </button>`
+          : nothing
+      }
+    `;
+  }
+}

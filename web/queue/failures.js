@@ -1,0 +1,428 @@
+// The failures tab of a queue: its waiting retries and dead letters, grouped by error.
+//
+// ListFailures reads the messages themselves, so the tab scans rarely, a bounded part at a time, and not by
+// itself while the user reads a group.
+//
+// Invariant: an action uses the search of the scan that is on the screen, never text that was only typed.
+
+import { repeat } from "../vendor/lit-html/directives/repeat.js";
+import { html, nothing } from "../vendor/lit-html/lit-html.js";
+import { Poller, call, hasPermission } from "../api.js";
+import { age, count, dateTime, oneLine, plural, since, until } from "../format.js";
+import { routes } from "../navigation.js";
+import {
+  confirmAction,
+  dimmed,
+  errorMessage,
+  requestRender,
+  showError,
+  showProgress,
+  showSuccess,
+} from "../ui.js";
+import { workerName } from "../workers.js";
+import { Actions } from "./actions.js";
+import { preview, reasonText } from "./message.js";
+
+/** The least time between two scans that the user did not ask for, in milliseconds. */
+const RESCAN_INTERVAL = 30_000;
+/** A scan stops after this many calls, until the user asks for more. */
+const PAGES_STEP = 4;
+/** The server returns at most this many groups per call, and examples per group. */
+const GROUPS_MAX = 100;
+const EXAMPLES_MAX = 50;
+/** The length of `FailedMessage.body_prefix`. */
+const BODY_PREFIX_BYTES = 256;
+
+/** The merged pages of ListFailures for one filter. */
+class Scan {
+  /** Largest first: `{ id, summary, retrying, dead, examples }`. */
+  groups = [];
+  deadLetterQueue = "";
+  /** Whether the server left out small groups. */
+  isTruncated = false;
+  #queue;
+  #pageToken = "";
+
+  constructor(queue, filter) {
+    this.#queue = queue;
+    this.filter = filter;
+  }
+
+  get hasMore() {
+    return this.#pageToken !== "";
+  }
+
+  /** The numbers of waiting retries and dead letters in all groups. */
+  get totals() {
+    const sum = (name) => this.groups.reduce((sum, group) => sum + group[name], 0);
+    return { retrying: sum("retrying"), dead: sum("dead") };
+  }
+
+  /** Reads the next pages. */
+  async advance(signal) {
+    for (let pages = 0; pages === 0 || (this.hasMore && pages < PAGES_STEP); pages++) {
+      const request = { queue: this.#queue, filter: this.filter, pageToken: this.#pageToken };
+      this.#merge(await call("AdminService/ListFailures", request, signal));
+    }
+    return this;
+  }
+
+  #merge({ groups = [], nextPageToken = "", deadLetterQueue = "" }) {
+    const byId = new Map(this.groups.map((group) => [group.id, group]));
+    for (const { id, summary = "", retrying = 0, dead = 0, examples = [] } of groups) {
+      const before = byId.get(id) ?? { retrying: 0, dead: 0, examples: [] };
+      byId.set(id, {
+        id,
+        summary,
+        retrying: before.retrying + Number(retrying),
+        dead: before.dead + Number(dead),
+        examples: [...before.examples, ...examples]
+          .sort((one, other) => failedAt(other) - failedAt(one))
+          .slice(0, this.filter.groupId ? EXAMPLES_MAX : Math.max(before.examples.length, examples.length)),
+      });
+    }
+    this.groups = [...byId.values()].sort((one, other) => sizeOf(other) - sizeOf(one));
+    this.isTruncated ||= groups.length >= GROUPS_MAX;
+    this.deadLetterQueue = deadLetterQueue;
+    this.#pageToken = nextPageToken;
+  }
+}
+
+const sizeOf = ({ retrying, dead }) => retrying + dead;
+
+const failedAt = ({ failure }) => Date.parse(failure?.failedAt) || 0;
+
+export class Failures {
+  #queue;
+  #changed;
+  #search = "";
+  #scan = null;
+  #scannedAt = 0;
+  #scanTime = 0;
+  /** Whether the user asked for a scan that has not finished. */
+  #isRequested = true;
+  #isLoadingMore = false;
+  /** The open group: its `id`, the key of the open `message`, and `examples` once more have been loaded. */
+  #open = null;
+  #error = "";
+  #poller = null;
+
+  /** `changed` is called after an action has changed messages. */
+  constructor(queue, changed) {
+    this.#queue = queue;
+    this.#changed = () => (this.refresh(), changed());
+  }
+
+  open() {
+    if (!hasPermission("MANAGE", this.#queue)) return;
+    this.#isRequested = true;
+    const onError = (error) => {
+      [this.#error, this.#scan, this.#isRequested] = [error.message, null, false];
+      requestRender();
+    };
+    this.#poller = new Poller(
+      (signal) => this.#read(signal),
+      () => Math.max(RESCAN_INTERVAL, 50 * this.#scanTime),
+      onError,
+    );
+  }
+
+  close() {
+    this.#poller?.stop();
+    this.#poller = null;
+  }
+
+  refresh() {
+    this.#isRequested = true;
+    this.#poller?.refresh();
+    requestRender();
+  }
+
+  keys() {
+    if (!hasPermission("MANAGE", this.#queue)) return {};
+    const key = (description, run) => ({
+      description,
+      run: () => this.#focusedGroup && run(this.#focusedGroup),
+    });
+    return {
+      r: key("retry the group", (group) => this.#retry(group)),
+      Delete: key("delete the group", (group) => this.#delete(group)),
+    };
+  }
+
+  get #focusedGroup() {
+    const id = document.activeElement.closest("[data-group]")?.dataset.group;
+    return this.#scan?.groups.find((group) => group.id === id);
+  }
+
+  async #read(signal) {
+    const isDue = Date.now() - this.#scannedAt >= RESCAN_INTERVAL && !this.#open && !this.#scan?.hasMore;
+    if (!this.#isRequested && !isDue) return;
+    const from = performance.now();
+    this.#scan = await new Scan(this.#queue, { search: this.#search }).advance(signal);
+    this.#scanTime = performance.now() - from;
+    this.#scannedAt = Date.now();
+    [this.#error, this.#isRequested] = ["", false];
+    const isListed = this.#scan.groups.some(({ id }) => id === this.#open?.id);
+    this.#open = isListed ? { ...this.#open, examples: null } : null;
+    requestRender();
+  }
+
+  #searchFor(text) {
+    if (text.trim() === this.#search) return;
+    this.#search = text.trim();
+    this.refresh();
+  }
+
+  /** Runs one further scan at a time. */
+  async #loadMore(load) {
+    if (this.#isLoadingMore) return;
+    this.#isLoadingMore = true;
+    requestRender();
+    await load().catch((error) => showError("Loading more failures failed", error));
+    this.#isLoadingMore = false;
+    requestRender();
+  }
+
+  async #loadExamples(open) {
+    const scan = await new Scan(this.#queue, { ...this.#scan.filter, groupId: open.id }).advance();
+    open.examples = scan.groups[0]?.examples ?? [];
+  }
+
+  #toggle({ id, examples }) {
+    this.#open = this.#open?.id === id ? null : { id, message: keyOf(examples[0]), examples: null };
+    requestRender();
+  }
+
+  /** What an action on a group, or else on everything listed, affects: its filter, and the same in words. */
+  #selection(group) {
+    const { filter, totals, hasMore, isTruncated } = this.#scan;
+    const counts = group ?? totals;
+    const conditions = [
+      group && `with the error “${summaryOf(group)}”`,
+      filter.search && `whose error or body contains “${oneLine(filter.search)}”`,
+    ].filter(Boolean);
+    return {
+      filter: { ...filter, groupId: group?.id },
+      number: `${hasMore || isTruncated ? "at least " : ""}${plural(sizeOf(counts), "failed message")}`,
+      text: html`All failed messages of ${this.#queue} <bdi>${conditions.join(", and ")}</bdi>`,
+      counts: `At the last scan: ${describe(counts)}.`,
+    };
+  }
+
+  async #retry(group) {
+    const { filter, number, text, counts } = this.#selection(group);
+    if (!(await confirmAction(`Retry ${number}?`, html`${text} become ready now. ${counts}`, "Retry")))
+      return;
+    await this.#change("AdminService/RetryFailures", filter, "Retrying", "Retried");
+  }
+
+  async #delete(group) {
+    const { filter, number, text, counts } = this.#selection(group);
+    const warning = html`${text} will be deleted permanently. ${counts}`;
+    if (!(await confirmAction(`Delete ${number}?`, warning, "Delete"))) return;
+    await this.#change("AdminService/DeleteFailures", filter, "Deleting", "Deleted");
+  }
+
+  async #change(method, filter, progressLabel, doneLabel) {
+    let [pageToken, sum] = ["", 0];
+    try {
+      do {
+        showProgress(`${progressLabel} messages: ${count(sum)} so far`);
+        const page = await call(method, { queue: this.#queue, filter, pageToken });
+        sum += Number(page.promoted ?? 0) + Number(page.redriven ?? 0) + Number(page.deleted ?? 0);
+        pageToken = page.nextPageToken ?? "";
+      } while (pageToken);
+      showSuccess(`${doneLabel} ${plural(sum, "message")}.`);
+    } catch (error) {
+      showError(`${progressLabel} messages stopped`, error);
+    }
+    this.#changed();
+  }
+
+  template() {
+    if (!hasPermission("MANAGE", this.#queue)) {
+      return html`<p class="empty">
+        Only a token with the manage permission on a queue can see its failures.
+      </p>`;
+    }
+    const label = "Search errors and bodies";
+    return html`
+      <div class="bar">
+        <input
+          type="search"
+          aria-label=${label}
+          placeholder=${`${label}, then Enter`}
+          enterkeyhint="search"
+          spellcheck="false"
+          .value=${this.#search}
+          @change=${(event) => this.#searchFor(event.target.value)}
+          @input=${(event) => event.target.value || this.#searchFor("")}
+        />
+        ${this.#scan?.groups.length ? this.#buttons() : nothing}
+        <span class="gap"></span>
+        <span class="hint">
+          ${this.#isRequested ? "Scanning…" : this.#scan ? `Scanned ${age(Date.now() - this.#scannedAt)} ago` : nothing}
+        </span>
+        <button type="button" @click=${() => this.refresh()}>Reload</button>
+      </div>
+      ${errorMessage(this.#error)}
+      ${this.#scan ? this.#groups() : this.#error ? nothing : html`<p class="empty">Loading…</p>`}
+    `;
+  }
+
+  /** The server deletes only by a filter, so there is no "Delete all". */
+  #buttons() {
+    return this.#scan.filter.search
+      ? html`<button type="button" @click=${() => this.#retry()}>Retry all that match</button>
+          <button type="button" @click=${() => this.#delete()}>Delete all that match</button>`
+      : html`<button type="button" @click=${() => this.#retry()}>Retry all</button>`;
+  }
+
+  #groups() {
+    const scan = this.#scan;
+    const { groups, filter, deadLetterQueue, totals } = scan;
+    const link = html` in <a href=${routes.queue(deadLetterQueue)}>${deadLetterQueue}</a>`;
+    const none = filter.search
+      ? "No failed message matches."
+      : "No message waits for a retry, and none is dead.";
+    return html`
+      ${
+        groups.length
+          ? html`<p class="hint">
+                ${plural(groups.length, "error")}:
+                ${describe(totals)}${totals.dead && deadLetterQueue ? link : nothing}.
+                ${scan.isTruncated ? "The rarest errors are left out; a search finds them." : nothing}
+              </p>
+              <ul class="failures" aria-label="Errors">
+                ${repeat(
+                  groups,
+                  ({ id }) => id,
+                  (group) => this.#group(group, sizeOf(totals)),
+                )}
+              </ul>`
+          : html`<p class="empty">${scan.hasMore ? "Nothing found so far." : none}</p>`
+      }
+      ${scan.hasMore ? this.#moreButton("This is only a part of the messages. Scan further", () => scan.advance()) : nothing}
+    `;
+  }
+
+  #moreButton(label, load) {
+    return html`<button type="button" class="more" @click=${() => this.#loadMore(load)}>
+      ${this.#isLoadingMore ? "Scanning…" : label}
+    </button>`;
+  }
+
+  #group(group, total) {
+    const { id, retrying, dead, examples } = group;
+    const isOpen = this.#open?.id === id;
+    const latest = examples[0]?.failure?.failedAt;
+    return html`<li data-group=${id}>
+      <div class="group" data-row>
+        <button
+          type="button"
+          class="disclosure"
+          data-open
+          aria-expanded=${isOpen}
+          @click=${() => this.#toggle(group)}
+        >
+          <bdi>${summaryOf(group)}</bdi>
+        </button>
+        <span class="share" aria-hidden="true"
+          ><span .style=${`width: ${(100 * sizeOf(group)) / total}%`}></span
+        ></span>
+        <span class="counts">
+          <span class=${retrying ? "warning" : "dimmed"}>${count(retrying)} retrying</span>
+          <span class=${dead ? "alarm" : "dimmed"}>${count(dead)} dead</span>
+          ${dimmed(latest ? `${age(since(latest))} ago` : "")}
+        </span>
+        <span class="actions">
+          <button type="button" @click=${() => this.#retry(group)}>Retry</button>
+          <button type="button" @click=${() => this.#delete(group)}>Delete</button>
+        </span>
+      </div>
+      ${isOpen ? this.#examples(group, this.#open) : nothing}
+    </li>`;
+  }
+
+  #examples(group, open) {
+    const examples = open.examples ?? group.examples;
+    const rest = sizeOf(group) - examples.length;
+    const more = open.examples
+      ? html`<p class="hint">These ${count(examples.length)} failed last. A search finds the others.</p>`
+      : this.#moreButton("More messages", () => this.#loadExamples(open));
+    return html`<ul class="examples" aria-label="Messages">
+        ${repeat(examples, keyOf, (example) => this.#example(example, open))}
+      </ul>
+      ${rest > 0 ? more : nothing}`;
+  }
+
+  #example(example, open) {
+    const { sequence, attempts = 0, failure = {}, bodyPrefix } = example;
+    const isOpen = open.message === keyOf(example);
+    const toggle = () => ((open.message = isOpen ? null : keyOf(example)), requestRender());
+    return html`<li>
+      <div class="example" data-row>
+        <button type="button" class="disclosure" data-open aria-expanded=${isOpen} @click=${toggle}>
+          Message ${sequence}
+        </button>
+        <span>${stateOf(example)}, after ${plural(attempts, "attempt")}</span>
+        <span class="text"><bdi>${preview(bodyPrefix)}</bdi></span>
+      </div>
+      ${isOpen ? this.#details(example, failure) : nothing}
+    </li>`;
+  }
+
+  #details({ queue, sequence, dead, retryAt, bodyPrefix = "" }, { error, consumerName, peer, failedAt }) {
+    const actions = new Actions(queue, this.#changed);
+    const one = { sequences: [sequence] };
+    // A dead letter that has not moved yet has no number in the dead-letter queue to redrive it by.
+    const retry = dead
+      ? queue !== this.#queue && (() => actions.retry(one))
+      : retryAt && (() => actions.promote(one));
+    const isCut = atob(bodyPrefix).length >= BODY_PREFIX_BYTES;
+    return html`<div class="failure-details">
+      <pre class="trace" tabindex="0" aria-label="Error">${error || "no reason given"}</pre>
+      <dl>
+        ${
+          consumerName || peer
+            ? html`<dt>worker</dt>
+                <dd>${workerName(consumerName)} ${dimmed(peer)}</dd>`
+            : nothing
+        }
+        ${
+          failedAt
+            ? html`<dt>failed</dt>
+                <dd>${dateTime(failedAt)}, ${age(since(failedAt))} ago</dd>`
+            : nothing
+        }
+        <dt>queue</dt>
+        <dd><a href=${routes.queue(queue)}>${queue}</a></dd>
+        <dt>body</dt>
+        <dd>
+          <code><bdi>${preview(bodyPrefix, Infinity) || dimmed("empty")}</bdi></code
+          >${isCut ? "…" : nothing}
+        </dd>
+      </dl>
+      <div class="actions">
+        ${retry ? html`<button type="button" @click=${retry}>Retry this message</button>` : nothing}
+        <button type="button" @click=${() => actions.delete(one)}>Delete this message</button>
+      </div>
+    </div>`;
+  }
+}
+
+const keyOf = (example) => `${example?.queue} ${example?.sequence}`;
+
+const summaryOf = ({ summary }) => oneLine(reasonText(summary)) || "no reason given";
+
+/** `2 waiting retries and 1 dead letter` */
+function describe({ retrying, dead }) {
+  const retries = `${count(retrying)} waiting ${retrying === 1 ? "retry" : "retries"}`;
+  return [retrying && retries, dead && plural(dead, "dead letter")].filter(Boolean).join(" and ");
+}
+
+function stateOf({ dead, retryAt }) {
+  if (dead) return "dead";
+  return retryAt && until(retryAt) ? `retry in ${age(until(retryAt))}` : "retry due";
+}

@@ -1,0 +1,69 @@
+// The dialog that publishes one test message, and the fields of a message that schedules share with it.
+
+import { html, nothing } from "../vendor/lit-html/lit-html.js";
+import { call } from "../api.js";
+import { parseAttributes } from "../format.js";
+import { closeDialog, errorMessage, openDialog, requestRender, showSuccess } from "../ui.js";
+
+export const MESSAGE_FIELDS = html`
+  <label>Body <textarea name="body" rows="4" spellcheck="false"></textarea></label>
+  <label
+    >Attributes
+    <textarea name="attributes" rows="2" spellcheck="false" placeholder="name=value, one per line"></textarea>
+  </label>
+`;
+
+const ORDERING_KEY_FIELD = html`<label>Ordering key <input name="orderingKey" spellcheck="false" /></label>`;
+
+const UNORDERED_FIELDS = html`
+  <label>Fairness key <input name="fairnessKey" spellcheck="false" /></label>
+  <label>Delay in seconds <input name="delay" type="number" min="0" step="any" /></label>
+`;
+
+const base64 = (text) =>
+  btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join(""));
+
+/** The message that a form describes. Throws if its attributes are invalid. */
+export function messageOf(form) {
+  const message = { body: base64(form.get("body")), attributes: parseAttributes(form.get("attributes")) };
+  for (const key of ["orderingKey", "fairnessKey"]) if (form.get(key)) message[key] = form.get(key);
+  if (Number(form.get("delay"))) message.delay = `${form.get("delay")}s`;
+  return message;
+}
+
+/** Resolves to true if the message was published. */
+export function publish({ name, settings }) {
+  let error = "";
+  const moreFields =
+    { ORDERING_FIFO: nothing, ORDERING_BY_KEY: ORDERING_KEY_FIELD }[settings.ordering] ?? UNORDERED_FIELDS;
+
+  async function submit(event) {
+    event.preventDefault();
+    try {
+      const messages = [messageOf(new FormData(event.target))];
+      const { results } = await call("QueueService/Publish", { queue: name, messages });
+      closeDialog(true);
+      showSuccess(`Published message ${results[0].sequence}.`);
+    } catch (failure) {
+      error = failure.message;
+      requestRender();
+    }
+  }
+
+  const submitOnCtrlEnter = (event) => {
+    if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) event.currentTarget.requestSubmit();
+  };
+
+  return openDialog(
+    `Publish to ${name}`,
+    () => html`
+      <form @submit=${submit} @keydown=${submitOnCtrlEnter}>
+        ${MESSAGE_FIELDS} ${moreFields} ${errorMessage(error)}
+        <footer>
+          <button type="button" @click=${() => closeDialog()}>Cancel</button>
+          <button type="submit" class="primary">Publish</button>
+        </footer>
+      </form>
+    `,
+  );
+}
