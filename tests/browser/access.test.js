@@ -87,7 +87,15 @@ for (const [colorScheme, ...rules] of [["light"], ["dark", "color-contrast"]]) {
       const check = async (what) => assert.deepEqual(await violations(page, ...rules), [], what);
       await row(page, queue, "1");
       await check("queues");
-      for (const path of ["/topics", "/cluster", `/queues/${queue}/settings`, `/queues/${queue}/consumers`]) {
+      for (const path of [
+        "/workers",
+        "/schedules",
+        "/topics",
+        "/cluster",
+        `/queues/${queue}/failures`,
+        `/queues/${queue}/settings`,
+        `/queues/${queue}/consumers`,
+      ]) {
         await page.evaluate((path) => (location.hash = path), path);
         await page.getByText("Loading…").waitFor({ state: "hidden" });
         await check(path);

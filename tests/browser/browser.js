@@ -87,3 +87,13 @@ export async function violations(page, ...runOnly) {
     nodes.map((node) => `${id}: ${node.html}: ${node.failureSummary}`),
   );
 }
+
+export const PHONE = { width: 360, height: 720 };
+
+/** The elements that scroll sideways. */
+export const sidewaysScrollers = (page) =>
+  page.evaluate(() =>
+    [...document.querySelectorAll("html, .frame, .details, dialog")]
+      .filter((element) => element.scrollWidth > element.clientWidth)
+      .map((element) => `${element.tagName} ${element.className}: ${element.scrollWidth} px`),
+  );

@@ -3,9 +3,9 @@
 import test from "node:test";
 import assert from "node:assert/strict";
 import { readFileSync, readdirSync } from "node:fs";
-import { open } from "./browser.js";
+import { PHONE, open, sidewaysScrollers } from "./browser.js";
 import { fileOf } from "./packages.js";
-import { createQueue, deadLetter, publish } from "./server.js";
+import { call, createQueue, deadLetter, fail, publish, subscribe } from "./server.js";
 
 const ATTACK =
   `"'><img src=x onerror=alert(1)><script>alert(2)</script>` +
@@ -27,6 +27,39 @@ test("no body, attribute, reason or description runs as a script or becomes an e
     await page.evaluate(() => (location.hash = "/queues/hostile-failed"));
     await page.getByRole("cell", { name: "·txt.exe·" }).waitFor();
     await isClean();
+  });
+});
+
+test("hostile errors and long names stay text, and fit a phone", async (t) => {
+  const queue = "w".repeat(80);
+  await createQueue(queue);
+  await fail(queue, `${ATTACK}\n${"W".repeat(500)}`, [ATTACK]);
+  await call("AdminService/CreateSchedule", { name: queue, spec: { cron: "@yearly", queue } });
+  t.after(await subscribe(queue, ATTACK));
+  await open("/topics", async (page) => {
+    await page.setViewportSize(PHONE);
+    const visit = async (path, text) => {
+      await page.evaluate((path) => (location.hash = path), path);
+      await page.getByText(text).first().waitFor();
+    };
+    const check = async () => {
+      assert.equal(await page.locator("img, body script, [href^=javascript]").count(), 0);
+      assert.deepEqual(await sidewaysScrollers(page), [], page.url());
+    };
+    for (const [path, text] of [
+      ["/queues", "Dead letters"],
+      ["/workers", "<img"],
+      ["/schedules", "@yearly"],
+      [`/queues/${queue}`, "<img"],
+      [`/queues/${queue}/settings`, "rate_limit"],
+      [`/queues/${queue}/failures`, "1 retrying"],
+    ]) {
+      await visit(path, text);
+      await check();
+    }
+    await page.getByRole("button", { expanded: false }).click();
+    await page.getByLabel("Error", { exact: true }).getByText(ATTACK).waitFor();
+    await check();
   });
 });
 

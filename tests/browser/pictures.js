@@ -2,7 +2,17 @@
 
 import { join } from "node:path";
 import { browser as executablePath, chromium } from "./packages.js";
-import { address, call, createQueue, deadLetter, loginFragment, publish, receive } from "./server.js";
+import {
+  address,
+  call,
+  createQueue,
+  deadLetter,
+  fail,
+  loginFragment,
+  publish,
+  receive,
+  subscribe,
+} from "./server.js";
 
 const directory = process.argv[2];
 
@@ -21,12 +31,52 @@ async function fill() {
   const mail = (name, order) => JSON.stringify({ to: `${name}@example.org`, template: "receipt", order });
   const mails = ["ada", "bob", "eve", "joe"].map((name, at) => mail(name, 1041 + at));
   await deadLetter("mails", "mails-failed", "550 no such mailbox", ...mails);
+  const timeout =
+    "TimeoutError: smtp.example.org did not answer in 30 s\n    at connect (smtp.js:88)\n    at send (mailer.js:41)";
+  await fail(
+    "mails",
+    timeout,
+    Array.from({ length: 17 }, (_, at) => mail("kim", 1045 + at)),
+  );
+  await fail("mails", "KeyError: 'first_name'", [mail("lee", 1062)], { deadLetter: true });
+  for (const [name, cron, timeZone, queue, paused] of [
+    ["nightly-invoices", "0 3 * * *", "Europe/Berlin", "invoices"],
+    ["sync-stock", "*/5 * * * * *", "UTC", "shop-sync"],
+    ["weekly-report", "0 8 * * 1", "America/New_York", "reports", true],
+  ]) {
+    if (queue === "shop-sync") await createQueue(queue);
+    await call("AdminService/CreateSchedule", { name, spec: { cron, timeZone, queue, paused } });
+  }
+}
+
+/** A made-up hour with a short outage, because a real one would take an hour. */
+function history() {
+  let depth = 0;
+  const intervals = Array.from({ length: 360 }, (_, at) => {
+    const published = Math.round(1500 + 400 * Math.sin(at / 40) + 300 * Math.random());
+    const isDown = at >= 200 && at < 230;
+    const acked = isDown ? 0 : Math.min(depth + published, 2700 + Math.round(200 * Math.random()));
+    depth += published - acked;
+    const start = new Date(Date.now() - (359 - at) * 10_000).toISOString();
+    return { start, published, acked, failed: Math.round((isDown ? 500 : 0) + 30 * Math.random()), depth };
+  });
+  return { intervals, interval: "10s" };
 }
 
 await fill();
+const workers = await Promise.all([
+  subscribe("thumbnails", "resizer-1", 3),
+  subscribe("thumbnails", "resizer-2", 3),
+  subscribe("reports", "reporter-1", 1),
+]);
+const hour = history();
 const browser = await chromium.launch({ executablePath });
 for (const colorScheme of ["light", "dark"]) {
-  const page = await browser.newPage({ colorScheme, viewport: { width: 1080, height: 400 } });
+  const page = await browser.newPage({ colorScheme, viewport: { width: 1080, height: 480 } });
+  await page.route("**/GetStatsHistory", (route) =>
+    route.request().postDataJSON().queue ? route.continue() : route.fulfill({ json: hour }),
+  );
+  const take = (name) => page.screenshot({ path: join(directory, `web-${name}-${colorScheme}.png`) });
   // Generate traffic for the sparklines.
   const publishing = setInterval(
     () => publish("invoices", ...Array(20 + Math.round(60 * Math.random())).fill("x")),
@@ -40,13 +90,32 @@ for (const colorScheme of ["light", "dark"]) {
   await page.waitForFunction(() => document.querySelector("polyline")?.points.length > 12, null, {
     timeout: 60_000,
   });
-  await page.screenshot({ path: join(directory, `web-queues-${colorScheme}.png`) });
+  await take("queues");
   clearInterval(publishing);
   clearInterval(consuming);
   await page.goto(`${address}/#/queues/mails-failed`);
   await page.getByRole("button", { name: "2", exact: true }).click();
-  await page.setViewportSize({ width: 1080, height: 520 });
+  await page.setViewportSize({ width: 1080, height: 760 });
   await page.getByText("Dead-lettered in").waitFor();
-  await page.screenshot({ path: join(directory, `web-message-${colorScheme}.png`) });
+  await take("message");
+  await page.goto(`${address}/#/queues/mails/failures`);
+  await page.getByRole("button", { name: "TimeoutError" }).click();
+  await page.getByText("smtp.js:88").waitFor();
+  await page.setViewportSize({ width: 1080, height: 880 });
+  await take("failures");
+  await page.setViewportSize({ width: 360, height: 720 });
+  await page.locator(".tabs").evaluate((tabs) => tabs.scrollIntoView());
+  await take("phone");
+  await page.setViewportSize({ width: 1080, height: 280 });
+  for (const [name, text] of [
+    ["workers", "reporter-1"],
+    ["schedules", "weekly-report"],
+  ]) {
+    await page.goto(`${address}/#/${name}`);
+    await page.getByText(text).waitFor();
+    await take(name);
+  }
+  await page.close();
 }
 await browser.close();
+await Promise.all(workers.map((disconnect) => disconnect()));

@@ -1,9 +1,19 @@
-// The view of one queue: message bodies, leases, settings and actions.
+// The view of one queue: message bodies, failures, workers, schedules, the chart, settings and actions.
 
 import test from "node:test";
 import assert from "node:assert/strict";
 import { button, open, row, waitForStatus } from "./browser.js";
-import { bodies, call, createQueue, publish, receive } from "./server.js";
+import {
+  bodies,
+  call,
+  createQueue,
+  deadLetter,
+  fail,
+  publish,
+  receive,
+  subscribe,
+  tokenFor,
+} from "./server.js";
 
 test("a message's body is shown as JSON, text and hex, and numbers stay exact", async () => {
   await createQueue("bodies");
@@ -96,4 +106,120 @@ test("all messages are deleted only after confirmation", async () => {
     await waitForStatus(page, "Deleted 2 messages.");
     assert.deepEqual(await bodies("purged"), []);
   });
+});
+
+test("a dead letter is not shown as ready, and links to its queue and back", async () => {
+  await deadLetter("linked", "linked-failed", "timeout", "a");
+  await open("/queues/linked", async (page) => {
+    await page.getByRole("link", { name: "1 in linked-failed" }).click();
+    await row(page, "1", "dead letter", "timeout");
+    await page.getByText("holds the dead letters of").getByRole("link", { name: "linked" }).click();
+    await page.getByRole("heading", { name: "Queues / linked", exact: true }).waitFor();
+  });
+});
+
+test("failures are grouped by error, searched, retried, and deleted only after confirmation", async () => {
+  await createQueue("failing");
+  const trace = "timeout after 30 s\n  at send (mail.js:7)";
+  await fail("failing", trace, ["ada", "bob"]);
+  await fail("failing", "no such mailbox", ["eve", "joe"], { deadLetter: true });
+  await open("/queues/failing/failures", async (page) => {
+    const group = (text) => page.locator("[data-group]").filter({ hasText: text });
+    await group("no such mailbox").getByText("2 dead").waitFor();
+    await group("2 retrying").getByRole("button", { name: "timeout after" }).click();
+    assert.equal(await page.getByLabel("Error", { exact: true }).textContent(), trace);
+    await group("timeout").getByText("resizer-3").waitFor();
+
+    await page.getByRole("searchbox").fill("EVE");
+    await page.keyboard.press("Enter");
+    await group("timeout").waitFor({ state: "hidden" });
+    await button(group("no such mailbox"), "Delete").click();
+    await button(page.getByRole("dialog", { name: "Delete 1 failed message?" }), "Delete").click();
+    await waitForStatus(page, "Deleted 1 message.");
+
+    await page.getByRole("searchbox").fill("");
+    await group("timeout").waitFor();
+    await group("no such mailbox").getByRole("button", { name: "no such mailbox" }).press("r");
+    await button(page.getByRole("dialog", { name: "Retry 1 failed message?" }), "Retry").click();
+    await waitForStatus(page, "Retried 1 message.");
+    assert.deepEqual(await bodies("failing"), ["ada", "bob", "joe"]);
+  });
+});
+
+test("busy and idle workers are listed, for their queue and overall", async (t) => {
+  await createQueue("staffed");
+  await publish("staffed", "a", "b");
+  t.after(await subscribe("staffed", "busy-1"));
+  await open("/queues/staffed/consumers", async (page) => {
+    await row(page, "busy-1", "1, 2");
+    t.after(await subscribe("staffed", "idle-1"));
+    await page.getByRole("navigation", { name: "Main" }).getByRole("link", { name: "Workers" }).click();
+    await row(page, "idle-1", "staffed", "idle");
+  });
+});
+
+test("the chart shows what happened before the page opened", async () => {
+  await createQueue("charted");
+  await fail("charted", "timeout", ["a"]);
+  await publish("charted", "b", "c");
+  await open("/queues/charted", async (page) => {
+    const chart = page.getByRole("region", { name: "The last hour" });
+    for (const text of ["published 3", "acked 0", "failed 1", "depth 3"])
+      await chart.getByText(text, { exact: true }).waitFor();
+  });
+});
+
+test("a schedule is previewed, created, paused, resumed and deleted", async () => {
+  await createQueue("timed");
+  const schedules = async () =>
+    (await call("AdminService/ListSchedules", { queue: "timed" })).schedules ?? [];
+  await open("/queues/timed/schedules", async (page) => {
+    await button(page, "Add a schedule").click();
+    const dialog = page.getByRole("dialog");
+    await dialog.getByLabel("Name", { exact: true }).fill("yearly");
+    await dialog.getByLabel("Time zone").fill("Europe/Berlin");
+    await dialog.getByLabel("Cron expression").fill("0 3 1 1 *");
+    await dialog.getByText(/Next runs: \d+-01-01 03:00/).waitFor();
+    assert.deepEqual(await schedules(), []);
+    await button(page, "Create").click();
+    await (await row(page, "yearly")).getByText("-01-01 03:00").waitFor();
+    await button(page, "Pause yearly").click();
+    await row(page, "yearly", "paused");
+    await button(page, "Resume yearly").click();
+    await waitForStatus(page, "yearly runs again");
+    await button(page, "Delete yearly").click();
+    await button(dialog, "Delete").click();
+    await waitForStatus(page, "Deleted the schedule yearly.");
+    assert.deepEqual(await schedules(), []);
+  });
+});
+
+test("a rate limit is set, a fairness key is published, and an open circuit is shown", async () => {
+  await createQueue("guarded", { circuitBreaker: { failures: 2 } });
+  await fail("guarded", "connection refused", ["a", "b"]);
+  await open("/queues/guarded/settings", async (page) => {
+    await waitForStatus(page, "The circuit is open.");
+    await page.getByRole("button", { name: "rate_limit: no limit" }).click();
+    await page.getByRole("textbox", { name: "Rate", exact: true }).fill("10/15m");
+    await page.getByRole("textbox", { name: "Burst" }).fill("3");
+    await page.keyboard.press("Enter");
+    await waitForStatus(page, "rate_limit of guarded is now 10 per 15 min, burst 3.");
+    await button(page, "Publish a message").click();
+    await page.getByRole("textbox", { name: "Fairness key" }).fill("tenant-7");
+    await button(page, "Publish").click();
+    await page.getByRole("link", { name: "Messages" }).click();
+    await row(page, "3", "tenant-7");
+  });
+});
+
+test("a token that may not manage is told why it sees no failures, workers or schedules", async () => {
+  await createQueue("watched");
+  const scenario = async (page) => {
+    for (const name of ["Failures", "Workers", "Schedules"]) {
+      await page.getByRole("navigation", { name: "About this queue" }).getByRole("link", { name }).click();
+      await page.getByText(`manage permission on a queue can see its ${name.toLowerCase()}`).waitFor();
+    }
+    await page.getByText("depth 0", { exact: true }).waitFor();
+  };
+  await open("/queues/watched", scenario, { as: await tokenFor("PUBLISH") });
 });

@@ -52,6 +52,26 @@ export async function deadLetter(source, failed, reason, ...bodies) {
   await call("QueueService/Nack", { queue: source, receipts, deadLetter: true, reason });
 }
 
+/** Publishes one message per body and fails it once. `nack` has further fields of the Nack request. */
+export async function fail(queue, reason, bodies, nack = { delay: "3600s" }) {
+  await publish(queue, ...bodies);
+  const receipts = (await receive(queue, bodies.length)).map((delivery) => delivery.receipt);
+  await call("QueueService/Nack", { queue, receipts, reason, ...nack });
+}
+
+/** Connects a worker that never settles anything. Resolves to a function that disconnects it. */
+export async function subscribe(queue, consumerName, maxInFlight = 10) {
+  const request = Buffer.from(JSON.stringify({ queue, consumerName, maxInFlight }));
+  const prefix = Buffer.alloc(5);
+  prefix.writeUInt32BE(request.length, 1);
+  const response = await fetch(`${address}/bbq.v1.QueueService/Subscribe`, {
+    method: "POST",
+    headers: { "content-type": "application/connect+json", authorization: `Bearer ${token}` },
+    body: Buffer.concat([prefix, request]),
+  });
+  return () => response.body.cancel();
+}
+
 /** Creates a token with one grant and returns its secret. */
 export async function tokenFor(permission, queuePattern = "") {
   const grants = [{ permission: `PERMISSION_${permission}`, queuePattern }];
