@@ -97,7 +97,7 @@ for (const [colorScheme, ...rules] of [["light"], ["dark", "color-contrast"]]) {
         `/queues/${queue}/consumers`,
       ]) {
         await page.evaluate((path) => (location.hash = path), path);
-        await page.getByText("Loading…").waitFor({ state: "hidden" });
+        await page.getByText("Loading…").first().waitFor({ state: "hidden" });
         await check(path);
       }
       await page.evaluate((path) => (location.hash = path), `/queues/${failed}`);

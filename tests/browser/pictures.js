@@ -95,7 +95,7 @@ for (const colorScheme of ["light", "dark"]) {
   clearInterval(consuming);
   await page.goto(`${address}/#/queues/mails-failed`);
   await page.getByRole("button", { name: "2", exact: true }).click();
-  await page.setViewportSize({ width: 1080, height: 760 });
+  await page.setViewportSize({ width: 1080, height: 820 });
   await page.getByText("Dead-lettered in").waitFor();
   await take("message");
   await page.goto(`${address}/#/queues/mails/failures`);

@@ -252,7 +252,7 @@ export class Failures {
         <input
           type="search"
           aria-label=${label}
-          placeholder=${`${label}, then Enter`}
+          placeholder=${label}
           enterkeyhint="search"
           spellcheck="false"
           .value=${this.#search}

@@ -41,6 +41,14 @@ const isPaused = (queue) => Boolean(queue.settings?.paused);
 
 const isCircuitOpen = (queue) => Boolean(queue.stats.isCircuitOpen);
 
+const link = ({ name, settings }) =>
+  html`<a data-open href=${routes.queue(name)} title=${settings?.description || nothing}>${name}</a>`;
+
+const badges = (queue) => [
+  isPaused(queue) ? html`<span class="badge">paused</span>` : nothing,
+  isCircuitOpen(queue) ? html`<span class="badge open">circuit open</span>` : nothing,
+];
+
 const deadLetterQueueOf = (queue) => queue.settings?.deadLetterQueue || queue.defaultDeadLetterQueue;
 
 /**
@@ -62,14 +70,7 @@ const columns = (queues) => ({
     header: "queue",
     isText: true,
     value: (queue) => queue.name,
-    cell: (queue) =>
-      html`<div class="name">
-        <a data-open href=${routes.queue(queue.name)} title=${queue.settings?.description || nothing}
-          >${queue.name}</a
-        >
-        ${isPaused(queue) ? html`<span class="badge">paused</span>` : nothing}
-        ${isCircuitOpen(queue) ? html`<span class="badge open">circuit open</span>` : nothing}
-      </div>`,
+    cell: (queue) => html`<div class="name">${[link(queue), ...badges(queue)]}</div>`,
   },
   ready: { header: "ready", ...countColumn("ready") },
   leased: { header: "leased", needs: "medium", ...countColumn("leased") },
