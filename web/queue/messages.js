@@ -4,7 +4,7 @@ import { repeat } from "../vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { Poller, call, hasPermission } from "../api.js";
 import { age, count, oneLine, parseAttributes, since } from "../format.js";
-import { errorMessage, requestRender, showError } from "../ui.js";
+import { afterRender, errorMessage, requestRender, showError } from "../ui.js";
 import { Actions, hasFilter } from "./actions.js";
 import {
   MessageDetails,
@@ -316,7 +316,11 @@ export class Messages {
       data-row
       aria-current=${this.#details?.sequence === sequence ? "true" : nothing}
       @focusin=${() => this.#showDetails(peeked)}
-      @click=${() => this.#showDetails(peeked)}
+      @click=${({ currentTarget: row }) => {
+        this.#showDetails(peeked);
+        // On a narrow screen, the details may cover the row.
+        afterRender(() => row.scrollIntoView({ block: "nearest" }));
+      }}
     >
       ${
         mayChange
