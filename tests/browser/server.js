@@ -61,7 +61,7 @@ export async function fail(queue, reason, bodies, nack = { delay: "3600s" }) {
 
 /** Connects a worker that never settles anything. Resolves to a function that disconnects it. */
 export async function subscribe(queue, consumerName, maxInFlight = 10) {
-  const request = Buffer.from(JSON.stringify({ queue, consumerName, maxInFlight }));
+  const request = Buffer.from(JSON.stringify({ queue, consumerName, maxInFlight, leaseDuration: "3600s" }));
   const prefix = Buffer.alloc(5);
   prefix.writeUInt32BE(request.length, 1);
   const response = await fetch(`${address}/bbq.v1.QueueService/Subscribe`, {
