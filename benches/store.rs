@@ -195,6 +195,7 @@ fn backlog(path: &Path, messages: u64, size: usize) {
             sub_queue: SubQueue::default(),
             key: None,
             status: DeliveryStatus::Ready,
+            backlog_key: None,
         };
         let leased =
             |sequence| Change::Tracked { queue: QUEUE, sequence, delivery_state: delivery_state.clone() };

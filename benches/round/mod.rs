@@ -78,6 +78,7 @@ impl Harness {
                 size,
                 terms_index: Some(0),
                 key: None,
+                fairness_key: None,
             });
         }
         let consumer = Arc::clone(&self.consumer);

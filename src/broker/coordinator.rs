@@ -222,7 +222,15 @@ impl Coordinator {
                 self.streams.open(state, batch, &queue, caller, lease_owner, &options),
             ),
             Request::Receive { queue, lease_owner, options, reply } => {
-                match self.streams.start_receive(state, batch.now, &queue, caller, lease_owner, &options, reply) {
+                match self.streams.start_receive(
+                    state,
+                    batch.now,
+                    &queue,
+                    caller,
+                    lease_owner,
+                    &options,
+                    reply,
+                ) {
                     Some(rejection) => rejection,
                     None => return,
                 }
@@ -263,17 +271,35 @@ impl Coordinator {
             Request::Explain { queue, message, reply } => {
                 prepare_response(reply, explain(state, batch.now, &queue, message))
             }
-            Request::ExplainRoute { topic, key, attributes, reply } => prepare_response(reply, explain_route(state, &topic, &key, attributes)),
-            Request::UnroutableTopics { queue, reply } => prepare_response(reply, unroutable_topics(state, &queue)),
-            Request::Consumers { queue, after, count, reply } => prepare_response(reply, admin::consumers::list(state, queue.as_ref(), after.as_ref(), count)),
-            Request::History { queues, reply } => prepare_response(reply, Ok(state.usage().history(batch.now, queues.as_deref()))),
-            Request::PeekFailed { queue, page_request, bytes, reply } => {
-                peek::plan_for_queue(state, &queue, reply, |store, queue| peek::plan_failed(store, queue, &page_request, bytes))
+            Request::ExplainRoute { topic, key, attributes, reply } => {
+                prepare_response(reply, explain_route(state, &topic, &key, attributes))
             }
-            Request::PutSchedule { name, spec, replaces, mode, reply } => prepare_response(reply, cron::put(state, batch, caller, (name, spec), replaces.as_ref(), mode)),
+            Request::UnroutableTopics { queue, reply } => {
+                prepare_response(reply, unroutable_topics(state, &queue))
+            }
+            Request::Consumers { queue, after, count, reply } => {
+                prepare_response(reply, admin::consumers::list(state, queue.as_ref(), after.as_ref(), count))
+            }
+            Request::History { queues, reply } => {
+                let (engine, usage) = state.engine_and_usage();
+                prepare_response(reply, Ok(usage.history(engine, batch.now, queues.as_deref())))
+            }
+            Request::PeekFailed { queue, page_request, bytes, reply } => {
+                peek::plan_for_queue(state, &queue, reply, |store, queue| {
+                    peek::plan_failed(store, queue, &page_request, bytes)
+                })
+            }
+            Request::PutSchedule { name, spec, replaces, mode, reply } => prepare_response(
+                reply,
+                cron::put(state, batch, caller, (name, spec), replaces.as_ref(), mode),
+            ),
             Request::ShowSchedule { name, reply } => prepare_response(reply, cron::show(state, &name)),
-            Request::ListSchedules { page_request, queue, reply } => prepare_response(reply, Ok(cron::list(state, &page_request, queue.as_ref()))),
-            Request::DeleteSchedule { name, queue, reply } => prepare_response(reply, cron::delete(state, batch, name, &queue)),
+            Request::ListSchedules { page_request, queue, reply } => {
+                prepare_response(reply, Ok(cron::list(state, &page_request, queue.as_ref())))
+            }
+            Request::DeleteSchedule { name, queue, reply } => {
+                prepare_response(reply, cron::delete(state, batch, name, &queue))
+            }
             Request::Leases { queue, page_request, reply } => prepare_response(
                 reply,
                 state.queue_by_name(&queue).map(|queue| peek::list_leases(queue, &page_request)),

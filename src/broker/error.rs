@@ -190,7 +190,9 @@ pub enum BrokerError {
          with ordering BY_KEY. To let keys take turns without an order, set fairness_key instead"
     )]
     OrderingKeyNotSupported(QueueName),
-    #[error("queue {0} is ordered, so a fairness_key has no effect; leave it unset, or use an UNORDERED queue")]
+    #[error(
+        "queue {0} is ordered, so a fairness_key has no effect; leave it unset, or use an UNORDERED queue"
+    )]
     FairnessKeyNotSupported(QueueName),
     #[error("schedule {0} does not exist; `bbq schedule list` shows those that do")]
     NoSchedule(bbq_types::ScheduleName),

@@ -177,7 +177,21 @@ impl Listener {
             Request::List { page_request, .. } | Request::ListTopics { page_request, .. } => {
                 assert!((1..=PAGE_MAX).contains(&page_request.count));
             }
-            Request::Peek { queue, page_request, bytes, .. } => {
+            Request::ExplainRoute { topic, .. } => self.check_topic(&topic),
+            Request::UnroutableTopics { queue, .. } | Request::DeleteSchedule { queue, .. } => {
+                self.check_queue(&queue)
+            }
+            Request::Consumers { queue, .. } | Request::ListSchedules { queue, .. } => {
+                queue.iter().for_each(|queue| self.check_queue(queue));
+            }
+            Request::PutSchedule { name, spec, .. } => {
+                self.check_queue(&spec.queue);
+                self.check_message(&spec.message);
+                assert_eq!(name.namespace(), spec.queue.namespace());
+                assert!(super::Timetable::parse(&spec.cron, &spec.time_zone).is_ok());
+            }
+            Request::Peek { queue, page_request, bytes, .. }
+            | Request::PeekFailed { queue, page_request, bytes, .. } => {
                 self.check_queue(&queue);
                 assert!((1..=PAGE_MAX).contains(&page_request.count) && (1..=4 << 20).contains(&bytes));
             }
@@ -188,6 +202,8 @@ impl Listener {
             Request::IsRepeat { reply, .. } => _ = reply.send(Ok(false)),
             Request::ReceiveTimeout(_)
             | Request::ChangeTokens { .. }
+            | Request::History { .. }
+            | Request::ShowSchedule { .. }
             | Request::StartWatch { .. }
             | Request::StartBackup { .. } => {}
             Request::MoveMessages { .. }
@@ -293,5 +309,6 @@ fn empty_queue_view(name: QueueName) -> QueueView {
         consumers: 0,
         activity: super::Activity::default(),
         is_dead_letter_queue: true,
+        waiting_keys: 0,
     }
 }

@@ -35,7 +35,10 @@ impl Counts {
     }
 
     fn weight(self) -> u64 {
-        [self.published, self.acked, self.failed, self.depth_change.unsigned_abs()].map(u64::from).iter().sum()
+        [self.published, self.acked, self.failed, self.depth_change.unsigned_abs()]
+            .map(u64::from)
+            .iter()
+            .sum()
     }
 }
 
@@ -114,19 +117,29 @@ impl History {
     pub(crate) fn read(&self, now: Timestamp, queues: Option<&[QueueId]>, mut depth: u64) -> StatsHistory {
         let is_selected = |id: &QueueId| queues.is_none_or(|queues| queues.binary_search(id).is_ok());
         let current = self.current.iter().filter(|(id, _)| is_selected(id)).map(|(_, &counts)| counts);
-        let mut by_number = HashMap::from([(self.current_number, current.fold(Counts::default(), Counts::plus))]);
+        let mut by_number =
+            HashMap::from([(self.current_number, current.fold(Counts::default(), Counts::plus))]);
         let (last, mut history) = (interval_number(now), StatsHistory::default());
         let first = self.first.max((last + 1).saturating_sub(INTERVALS_MAX));
         for interval in self.past.iter().filter(|interval| interval.number >= first) {
-            let selected = || interval.queues.iter().filter(|(id, _)| is_selected(id)).map(|&(_, counts)| counts);
+            let selected =
+                || interval.queues.iter().filter(|(id, _)| is_selected(id)).map(|&(_, counts)| counts);
             let counts = queues.map_or(interval.total, |_| selected().fold(Counts::default(), Counts::plus));
-            history.is_incomplete |= interval.is_truncated && queues.is_some_and(|queues| selected().count() < queues.len());
+            history.is_incomplete |=
+                interval.is_truncated && queues.is_some_and(|queues| selected().count() < queues.len());
             by_number.insert(interval.number, counts);
         }
         for number in (first..=last).rev() {
-            let Counts { published, acked, failed, depth_change } = by_number.remove(&number).unwrap_or_default();
+            let Counts { published, acked, failed, depth_change } =
+                by_number.remove(&number).unwrap_or_default();
             let [published, acked, failed] = [published, acked, failed].map(u64::from);
-            history.points.push(HistoryPoint { start: Timestamp(number * HISTORY_INTERVAL.0), published, acked, failed, depth });
+            history.points.push(HistoryPoint {
+                start: Timestamp(number * HISTORY_INTERVAL.0),
+                published,
+                acked,
+                failed,
+                depth,
+            });
             depth = depth.saturating_add_signed(-i64::from(depth_change));
         }
         history.points.reverse();
@@ -157,11 +170,23 @@ mod tests {
     fn memory_is_bounded_and_the_total_stays_exact() {
         let (mut history, now) = (History::starting_at(Timestamp(0)), Timestamp(400 * HISTORY_INTERVAL.0));
         for at in (0..=now.0).step_by(10_000) {
-            (1..=200).for_each(|queue| history.record(Timestamp(at), QueueId(queue.into()), published(queue)));
+            (1..=200)
+                .for_each(|queue| history.record(Timestamp(at), QueueId(queue.into()), published(queue)));
         }
-        assert!(history.past.iter().map(|interval| size_of_val(&*interval.queues) + size_of::<PastInterval>()).sum::<usize>() <= 1 << 20);
+        assert!(
+            history
+                .past
+                .iter()
+                .map(|interval| size_of_val(&*interval.queues) + size_of::<PastInterval>())
+                .sum::<usize>()
+                <= 1 << 20
+        );
         let all = history.read(now, None, 0);
-        assert!(all.points.len() == 360 && all.points.iter().all(|point| point.published == 20_100) && !all.is_incomplete);
+        assert!(
+            all.points.len() == 360
+                && all.points.iter().all(|point| point.published == 20_100)
+                && !all.is_incomplete
+        );
         assert!(!history.read(now, Some(&[QueueId(200)]), 0).is_incomplete);
         assert!(history.read(now, Some(&[QueueId(1)]), 0).is_incomplete);
     }

@@ -13,24 +13,25 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bbq_store::{Backup, ReadError};
 use bbq_types::{
-    PackedAttributes, QueueId, RoutingKey, ScheduleName, Content, FairShare, IdempotencyKey, LeaseOwnerId, Published, QueueName, QueueSettings, Receipt,
-    ReceiptFailure, Sequence, SmallList, Timestamp, TokenChange, TokenRows, TopicName,
+    Content, FairShare, IdempotencyKey, LeaseOwnerId, PackedAttributes, Published, QueueId, QueueName,
+    QueueSettings, Receipt, ReceiptFailure, RoutingKey, ScheduleName, Sequence, SmallList, Timestamp,
+    TokenChange, TokenRows, TopicName,
 };
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use super::admin::consumers::{ConsumerPosition, ConsumerView};
 use super::admin::explain::{BlockedReason, ExplainTarget, RouteExplanation, UnroutableTopic};
-use super::cron::{CronSchedule, NamedSchedule, ScheduleSpec};
-use super::history::StatsHistory;
 use super::admin::peek::first_ready_at;
 use super::batch::{Batch, prepare_response};
 use super::clock::ClockView;
+use super::cron::{CronSchedule, NamedSchedule, ScheduleSpec};
 use super::dispatch::delivery::{
     Delivery, DeliveryBatch, LeaseGuard, OpenedStream, SendPermit, Subscription,
 };
 use super::dispatch::unsent::UnsentShares;
 use super::error::BrokerError;
 use super::events::BrokerEvent;
+use super::history::StatsHistory;
 use super::stats::{QueueMetrics, Watch};
 use super::types::{
     ConsumerOptions, FailedReceipt, LeaseView, MessageMove, MessageState, MoveResult, NamedBinding, Page,

@@ -52,12 +52,11 @@ mod usage;
 
 pub use admin::consumers::{ConsumerPosition, ConsumerView};
 pub use admin::explain::{BlockedReason, DelayCause, ExplainTarget, RouteExplanation, UnroutableTopic};
-pub use cron::{CronSchedule, MissedPolicy, NamedSchedule, ScheduleSpec, Timetable, TimetableError};
-pub use history::{HISTORY_INTERVAL, HistoryPoint, StatsHistory};
 pub use bbq_engine::Depth;
 pub use bbq_store::Backup;
 pub use bbq_types::Credit;
 pub use clock::{ClockView, WallClock, wall as wall_clock};
+pub use cron::{CronSchedule, MissedPolicy, NamedSchedule, ScheduleSpec, Timetable, TimetableError};
 pub use dispatch::consumers::QueueConsumers;
 pub use dispatch::delivery::{
     DELIVERY_OVERHEAD, Delivery, LeaseGuard, RESPONSE_BYTES_MAX, SendPermit, Subscription, SubscriptionEvent,
@@ -66,6 +65,7 @@ pub use dispatch::ring::{ConsumerRing, NewConsumer};
 pub use dispatch::unsent::UnsentCounters;
 pub use dispatch::{MessageSource, PassInput, PassPlan, plan_pass};
 pub use error::{BrokerError, Stopped};
+pub use history::{HISTORY_INTERVAL, HistoryPoint, StatsHistory};
 pub use inbox::Handle;
 pub(crate) use maintenance::dead_letters::{
     attribute_value as attribute, dead_letter_attribute, dead_letter_source,
@@ -78,10 +78,10 @@ pub use state_share::StateExhausted;
 pub use stats::{QueueMetrics, Stats, StatsRow, Watch};
 pub use task::{Broker, refresh_oldest_message_times, start, start_with_clock};
 pub use types::{
-    ConsumerOptions, Disconnect, FailedReceipt, IfMissing, LeaseView, MessageMove, MessageState, MoveResult,
-    NamedBinding, Page, PageRequest, Part, PartResult, Patch, PeekedMessage, Precondition, CircuitView, QueueView,
-    Receipts, Routed, RunMode, SelectedMessage, Settlement, Submission, Target, TopicResult, TopicView,
-    UpdatedQueue, Waiting,
+    CircuitView, ConsumerOptions, Disconnect, FailedReceipt, IfMissing, LeaseView, MessageMove, MessageState,
+    MoveResult, NamedBinding, Page, PageRequest, Part, PartResult, Patch, PeekedMessage, Precondition,
+    QueueView, Receipts, Routed, RunMode, SelectedMessage, Settlement, Submission, Target, TopicResult,
+    TopicView, UpdatedQueue, Waiting,
 };
 pub use usage::{Activity, RemainingCapacity};
 

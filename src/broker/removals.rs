@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use bbq_types::{CircuitState, RoutingKey, Duration, QueueName, Timestamp, TopicName};
+use bbq_types::{CircuitState, Duration, QueueName, RoutingKey, Timestamp, TopicName};
 
 /// The counter for the whole node. Unlike the per-queue counters, it ignores `broker.queues_in_metrics`.
 const TOTAL_METRIC: &str = "bbq_messages_dropped_total";
@@ -111,7 +111,13 @@ impl RemovalLog {
     }
 
     /// Records that `messages` were published to `topic` and matched no binding.
-    pub(crate) fn record_unroutable(&mut self, now: Timestamp, topic: &TopicName, key: &RoutingKey, messages: u64) {
+    pub(crate) fn record_unroutable(
+        &mut self,
+        now: Timestamp,
+        topic: &TopicName,
+        key: &RoutingKey,
+        messages: u64,
+    ) {
         let (total, last_key) = self.unroutable.entry(topic.clone()).or_default();
         key.as_str().clone_into(last_key);
         *total += messages;

@@ -7,8 +7,8 @@
 use bbq_engine::{Effects, Engine, Outcome, Queue};
 use bbq_store::{DiskSpace, Lookup, Store};
 use bbq_types::{
-    Change, CircuitState, Command, DeliveryStatus, QueueId, QueueName, RETAINED_BYTES_MAX, Sequence, SubQueueId, Timestamp,
-    TopicName,
+    Change, CircuitState, Command, DeliveryStatus, QueueId, QueueName, RETAINED_BYTES_MAX, Sequence,
+    SubQueueId, Timestamp, TopicName,
 };
 
 use super::batch::Batch;
@@ -27,8 +27,8 @@ use super::state_share::{StateExhausted, StateShare};
 use super::types::{IfMissing, Precondition, QueueView};
 use super::usage::{Activity, RemainingCapacity, Usage};
 use crate::limits::CallerName;
-use crate::raft::{FEATURE_VERSION, FLOW_CONTROL_VERSION, PeerDiskSpace};
 use crate::raft::replica::Replica;
+use crate::raft::{FEATURE_VERSION, FLOW_CONTROL_VERSION, PeerDiskSpace};
 
 /// The state that the [`Coordinator`](super::coordinator::Coordinator)'s components share.
 pub(crate) struct State {
@@ -103,7 +103,10 @@ impl State {
             self.track_limits(change);
         }
         effects.queues_with_ended_delays.iter().for_each(|&queue| self.schedule.schedule_dispatch(queue));
-        effects.circuit_changes.iter().for_each(|&(queue, circuit)| self.on_circuit_changed(batch.now, queue, circuit));
+        effects
+            .circuit_changes
+            .iter()
+            .for_each(|&(queue, circuit)| self.on_circuit_changed(batch.now, queue, circuit));
         let memory = self.engine().memory();
         // A nack can grow the total, and yet free a consumer's share: its message can be paged out.
         if memory.total() < memory_before.total()
@@ -165,7 +168,13 @@ impl State {
     }
 
     /// Counts and logs that `messages` matched no binding of `topic`.
-    pub(crate) fn record_unroutable(&mut self, now: Timestamp, topic: &TopicName, key: &bbq_types::RoutingKey, messages: u64) {
+    pub(crate) fn record_unroutable(
+        &mut self,
+        now: Timestamp,
+        topic: &TopicName,
+        key: &bbq_types::RoutingKey,
+        messages: u64,
+    ) {
         if messages > 0 {
             self.removals.record_unroutable(now, topic, key, messages);
         }
@@ -228,7 +237,11 @@ impl State {
     /// from before a restart.
     fn on_message_removed_or_dead(&mut self, queue: QueueId) {
         let was_parked = self.schedule.on_tracked_capacity_freed(queue);
-        let may_have_waited = |queue: &Queue| queue.is_ordered() || queue.settings().single_active_consumer || queue.settings().has_flow_control();
+        let may_have_waited = |queue: &Queue| {
+            queue.is_ordered()
+                || queue.settings().single_active_consumer
+                || queue.settings().has_flow_control()
+        };
         if was_parked || self.engine().queue(queue).is_some_and(may_have_waited) {
             self.schedule.schedule_dispatch(queue);
         }
@@ -283,7 +296,10 @@ impl State {
     pub(crate) fn remaining_capacity(&self, id: QueueId) -> RemainingCapacity {
         let capacity = self.usage.remaining_capacity(self.engine(), id, self.consumers.caller_of(id));
         let has_room = self.usage.has_room_for_pages(self.engine(), id);
-        RemainingCapacity { backlog_messages: if has_room { paging::room_in_messages(self) } else { 0 }, ..capacity }
+        RemainingCapacity {
+            backlog_messages: if has_room { paging::room_in_messages(self) } else { 0 },
+            ..capacity
+        }
     }
 
     /// See [`Usage::tombstone_capacity`].

@@ -332,7 +332,9 @@ const METRICS: [Metric; 19] = [
     }),
     ("acked_total", "counter", "Messages that were acked", |row| to_sample(row.stats.activity.acked)),
     ("failed_total", "counter", "Attempts that failed", |row| to_sample(row.stats.activity.failed)),
-    ("waiting_keys", "gauge", "Fairness keys that wait for their turn", |row| to_sample(row.stats.waiting_keys)),
+    ("waiting_keys", "gauge", "Fairness keys that wait for their turn", |row| {
+        to_sample(row.stats.waiting_keys)
+    }),
     ("rate_limit", "gauge", "The rate limit, in messages per second", |row| row.rate_limit),
     ("circuit_open", "gauge", "1 from the opening of the circuit to the next ack", |row| {
         to_sample(row.stats.circuit?.circuit.open.is_some().into())
@@ -363,7 +365,8 @@ impl QueueMetrics {
     /// Renders the metrics in the Prometheus text format.
     #[must_use]
     pub fn text(&self) -> String {
-        let MetricsSnapshot { queues: snapshot, topics, backlogs, schedules } = self.snapshot.borrow().clone();
+        let MetricsSnapshot { queues: snapshot, topics, backlogs, schedules } =
+            self.snapshot.borrow().clone();
         let mut text = String::new();
         for (metric, kind, help, value) in METRICS {
             let values = snapshot.iter().filter_map(|row| Some((row, value(row)?)));
@@ -375,7 +378,10 @@ impl QueueMetrics {
         write_metric(&mut text, "oldest_message_age_seconds", "gauge", help, ages);
         write_removal_metrics(&mut text, &snapshot, &topics);
         write_disk_share_metrics(&mut text, &backlogs);
-        let schedules = [("bbq_schedules", "Cron schedules", schedules.0), ("bbq_schedules_blocked", "Schedules whose latest time could not publish", schedules.1)];
+        let schedules = [
+            ("bbq_schedules", "Cron schedules", schedules.0),
+            ("bbq_schedules_blocked", "Schedules whose latest time could not publish", schedules.1),
+        ];
         for (metric, help, value) in schedules {
             let _ = writeln!(text, "# HELP {metric} {help}\n# TYPE {metric} gauge\n{metric} {value}");
         }
@@ -494,13 +500,21 @@ pub(super) fn publish_metrics(state: &State, sender: &QueueMetricsSender) {
         stats: StatsRow::new(state, queue),
         is_dead_letter_queue: engine.is_dead_letter_queue(queue),
         limit_used_ratio: limit_used_ratio(queue),
-        rate_limit: queue.settings().rate_limit.map(|limit| f64::from(limit.messages) / Duration::from(limit.period).as_secs_f64()),
+        rate_limit: queue
+            .settings()
+            .rate_limit
+            .map(|limit| f64::from(limit.messages) / Duration::from(limit.period).as_secs_f64()),
         head: head_fingerprint(queue),
     });
     let topics = engine.topics_from("").take(state.settings().queues_in_metrics);
     let topics = topics.map(|(name, _)| (name.clone(), state.removals().unroutable(name)));
     let backlogs = state.disk_shares().largest(TOKENS_IN_METRICS).into();
-    sender.send_replace(MetricsSnapshot { queues: rows.collect(), topics: topics.collect(), backlogs, schedules: state.cron().counts() });
+    sender.send_replace(MetricsSnapshot {
+        queues: rows.collect(),
+        topics: topics.collect(),
+        backlogs,
+        schedules: state.cron().counts(),
+    });
 }
 
 /// Clears the metrics after losing leadership, because the new leader reports them.

@@ -13,7 +13,10 @@ use bbq_engine::{
     BLOCKED_BYTES, DEDUPLICATION_ID_BYTES, Deduplicated, Depth, Effects, Engine, Footprint,
     PAGE_RECORD_BYTES, Queue, TOMBSTONE_BYTES, TRACKED_BYTES, Topic, queue_bytes, schedule_bytes,
 };
-use bbq_types::{Change, PAGE_ENTRIES_MAX, LimitExceeded, QueueId, ScheduleName, Timestamp, TopicName, remaining_queue_share};
+use bbq_types::{
+    Change, LimitExceeded, PAGE_ENTRIES_MAX, QueueId, ScheduleName, Timestamp, TopicName,
+    remaining_queue_share,
+};
 
 use super::error::BrokerError;
 use super::history::{Counts, History, StatsHistory};
@@ -183,7 +186,16 @@ impl Usage {
     }
 
     /// The last hour of `queues`, which must be sorted, or of all queues.
-    pub(crate) fn history(&self, now: Timestamp, queues: Option<&[QueueId]>) -> StatsHistory {
+    pub(crate) fn history(
+        &mut self,
+        engine: &Engine,
+        now: Timestamp,
+        queues: Option<&[QueueId]>,
+    ) -> StatsHistory {
+        // The periodic refresh can be seconds away. If one is in progress, it must still end by itself.
+        if !self.totals.is_refreshing {
+            self.totals.refresh(engine, &self.activity);
+        }
         let depth_of = |id| self.totals.counted.get(id).map_or(0, |counted| counted.depth.messages());
         let depth = queues.map_or(self.totals.sum.messages(), |queues| queues.iter().map(depth_of).sum());
         self.totals.history.read(now, queues, depth)
@@ -445,7 +457,8 @@ impl DepthTotals {
     fn recount(&mut self, id: QueueId, depth: Option<Depth>, activity: Activity) -> Counts {
         let Activity { published, acked, failed, .. } = activity;
         let new = Counted { depth: depth.unwrap_or_default(), published, acked, failed };
-        let old = if depth.is_some() { self.counted.insert(id, new) } else { self.counted.remove(&id) }.unwrap_or_default();
+        let old = if depth.is_some() { self.counted.insert(id, new) } else { self.counted.remove(&id) }
+            .unwrap_or_default();
         self.sum = self.sum.minus(old.depth).plus(new.depth);
         let growth = |old: u64, new: u64| u32::try_from(new.saturating_sub(old)).unwrap_or(u32::MAX);
         let (before, after) = (old.depth.messages(), new.depth.messages());
@@ -453,7 +466,9 @@ impl DepthTotals {
             published: growth(old.published, published),
             acked: growth(old.acked, acked),
             failed: growth(old.failed, failed),
-            depth_change: 0_i32.saturating_add_unsigned(growth(before, after)).saturating_sub_unsigned(growth(after, before)),
+            depth_change: 0_i32
+                .saturating_add_unsigned(growth(before, after))
+                .saturating_sub_unsigned(growth(after, before)),
         }
     }
 
@@ -462,7 +477,11 @@ impl DepthTotals {
         self.last_changed = None;
         for _ in 0..QUEUES_PER_STEP {
             let Some(id) = self.changed.pop_first() else { break };
-            let counts = self.recount(id, engine.queue(id).map(Queue::depth), activity.get(&id).copied().unwrap_or_default());
+            let counts = self.recount(
+                id,
+                engine.queue(id).map(Queue::depth),
+                activity.get(&id).copied().unwrap_or_default(),
+            );
             self.history.record(engine.record().now, id, counts);
         }
         self.is_refreshing = !self.changed.is_empty();

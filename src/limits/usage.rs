@@ -42,7 +42,10 @@ pub(crate) struct LargestHoldings {
 impl CallerUsage {
     /// The queues, topics, schedules and deduplication ids that are charged to `caller`.
     pub(crate) fn standing(&self, caller: &CallerName) -> u64 {
-        self.deduplication_ids.held_by(caller) + self.queues.held_by(caller) + self.topics.held_by(caller) + self.schedules.held_by(caller)
+        self.deduplication_ids.held_by(caller)
+            + self.queues.held_by(caller)
+            + self.topics.held_by(caller)
+            + self.schedules.held_by(caller)
     }
 
     /// Visits every caller. Ids and messages that are charged to nobody count as those of one further caller.
@@ -51,7 +54,12 @@ impl CallerUsage {
         let largest = |callers: &FairShare<CallerName>, total: u64| {
             callers.owners().map(|(_, held)| held).fold(total.saturating_sub(callers.held()), u64::max)
         };
-        let standing = [&self.deduplication_ids.callers, &self.queues.callers, &self.topics.callers, &self.schedules.callers];
+        let standing = [
+            &self.deduplication_ids.callers,
+            &self.queues.callers,
+            &self.topics.callers,
+            &self.schedules.callers,
+        ];
         let standing = standing.into_iter().flat_map(FairShare::owners).map(|(name, _)| self.standing(name));
         LargestHoldings {
             standing: standing.fold(largest(&self.deduplication_ids.callers, deduplication_ids), u64::max),

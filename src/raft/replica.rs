@@ -489,6 +489,7 @@ mod tests {
                 messages: (0..count).map(|_| content.clone()).collect(),
                 fanouts: [Fanout { queue, from: 0, count }].into_iter().collect(),
                 publisher: Default::default(),
+                new_backlogs_max: None,
             }));
         }
 

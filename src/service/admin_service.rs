@@ -259,58 +259,89 @@ impl AdminService for Services {
         Ok(response)
     }
 
-    async fn list_consumers(&self, request: Request<proto::ListConsumersRequest>) -> Result<Response<proto::ListConsumersResponse>, Status> {
+    async fn list_consumers(
+        &self,
+        request: Request<proto::ListConsumersRequest>,
+    ) -> Result<Response<proto::ListConsumersResponse>, Status> {
         let (services, caller) = self.for_caller(&request)?;
-        self.page(&caller, LIST_PAGE_BYTES, services.list_visible_consumers(&caller, request.into_inner())).await
+        self.page(&caller, LIST_PAGE_BYTES, services.list_visible_consumers(&caller, request.into_inner()))
+            .await
     }
 
-    async fn get_stats_history(&self, request: Request<proto::GetStatsHistoryRequest>) -> Result<Response<proto::GetStatsHistoryResponse>, Status> {
+    async fn get_stats_history(
+        &self,
+        request: Request<proto::GetStatsHistoryRequest>,
+    ) -> Result<Response<proto::GetStatsHistoryResponse>, Status> {
         let (services, caller) = self.for_caller(&request)?;
         self.page(&caller, LIST_PAGE_BYTES, services.stats_history(&caller, &request.get_ref().queue)).await
     }
 
-    async fn list_failures(&self, request: Request<proto::ListFailuresRequest>) -> Result<Response<proto::ListFailuresResponse>, Status> {
+    async fn list_failures(
+        &self,
+        request: Request<proto::ListFailuresRequest>,
+    ) -> Result<Response<proto::ListFailuresResponse>, Status> {
         let (services, caller) = self.for_caller(&request)?;
         self.large_page(&caller, services.group_failures(&caller, request.into_inner())).await
     }
 
-    async fn retry_failures(&self, request: Request<proto::RetryFailuresRequest>) -> Result<Response<proto::RetryFailuresResponse>, Status> {
+    async fn retry_failures(
+        &self,
+        request: Request<proto::RetryFailuresRequest>,
+    ) -> Result<Response<proto::RetryFailuresResponse>, Status> {
         let (services, caller) = self.for_caller(&request)?;
         self.with_read_permit(&caller, services.retry_failed(&caller, request.into_inner())).await
     }
 
-    async fn delete_failures(&self, request: Request<proto::DeleteFailuresRequest>) -> Result<Response<proto::DeleteFailuresResponse>, Status> {
+    async fn delete_failures(
+        &self,
+        request: Request<proto::DeleteFailuresRequest>,
+    ) -> Result<Response<proto::DeleteFailuresResponse>, Status> {
         let (services, caller) = self.for_caller(&request)?;
         self.with_read_permit(&caller, services.delete_failed(&caller, request.into_inner())).await
     }
 
-    async fn create_schedule(&self, request: Request<proto::CreateScheduleRequest>) -> Result<Response<proto::CreateScheduleResponse>, Status> {
+    async fn create_schedule(
+        &self,
+        request: Request<proto::CreateScheduleRequest>,
+    ) -> Result<Response<proto::CreateScheduleResponse>, Status> {
         let (mut services, caller) = self.for_caller(&request)?;
         let schedule = services.add_schedule(&caller, request.into_inner()).await?;
-Ok(Response::new(proto::CreateScheduleResponse { schedule: Some(schedule) }))
+        Ok(Response::new(proto::CreateScheduleResponse { schedule: Some(schedule) }))
     }
 
-    async fn get_schedule(&self, request: Request<proto::GetScheduleRequest>) -> Result<Response<proto::GetScheduleResponse>, Status> {
+    async fn get_schedule(
+        &self,
+        request: Request<proto::GetScheduleRequest>,
+    ) -> Result<Response<proto::GetScheduleResponse>, Status> {
         let (mut services, caller) = self.for_caller(&request)?;
         let schedule = services.describe_schedule(&caller, &request.get_ref().name).await?;
-Ok(Response::new(proto::GetScheduleResponse { schedule: Some(schedule) }))
+        Ok(Response::new(proto::GetScheduleResponse { schedule: Some(schedule) }))
     }
 
-    async fn list_schedules(&self, request: Request<proto::ListSchedulesRequest>) -> Result<Response<proto::ListSchedulesResponse>, Status> {
+    async fn list_schedules(
+        &self,
+        request: Request<proto::ListSchedulesRequest>,
+    ) -> Result<Response<proto::ListSchedulesResponse>, Status> {
         let (services, caller) = self.for_caller(&request)?;
         self.large_page(&caller, services.list_visible_schedules(&caller, request.into_inner())).await
     }
 
-    async fn update_schedule(&self, request: Request<proto::UpdateScheduleRequest>) -> Result<Response<proto::UpdateScheduleResponse>, Status> {
+    async fn update_schedule(
+        &self,
+        request: Request<proto::UpdateScheduleRequest>,
+    ) -> Result<Response<proto::UpdateScheduleResponse>, Status> {
         let (mut services, caller) = self.for_caller(&request)?;
         let schedule = services.change_schedule(&caller, request.into_inner()).await?;
-Ok(Response::new(proto::UpdateScheduleResponse { schedule: Some(schedule) }))
+        Ok(Response::new(proto::UpdateScheduleResponse { schedule: Some(schedule) }))
     }
 
-    async fn delete_schedule(&self, request: Request<proto::DeleteScheduleRequest>) -> Result<Response<proto::DeleteScheduleResponse>, Status> {
+    async fn delete_schedule(
+        &self,
+        request: Request<proto::DeleteScheduleRequest>,
+    ) -> Result<Response<proto::DeleteScheduleResponse>, Status> {
         let (mut services, caller) = self.for_caller(&request)?;
         services.remove_schedule(&caller, &request.get_ref().name).await?;
-Ok(Response::new(proto::DeleteScheduleResponse {}))
+        Ok(Response::new(proto::DeleteScheduleResponse {}))
     }
 
     async fn create_token(

@@ -191,6 +191,27 @@ impl Describe for Option<QueueName> {
     }
 }
 
+impl Describe for Option<std::num::NonZeroU32> {
+    fn describe(&self) -> String {
+        self.map_or_else(|| "none".to_owned(), |limit| limit.to_string())
+    }
+}
+
+impl Describe for Option<bbq_types::RateLimit> {
+    fn describe(&self) -> String {
+        self.map_or_else(|| "none".to_owned(), |limit| format!("{limit} with burst {}", limit.burst))
+    }
+}
+
+impl Describe for Option<bbq_types::CircuitBreaker> {
+    fn describe(&self) -> String {
+        let Some(bbq_types::CircuitBreaker { failures, max_probe_interval, max_open }) = *self else {
+            return "none".to_owned();
+        };
+        format!("{failures} failures with probes up to {max_probe_interval} apart for up to {max_open}")
+    }
+}
+
 impl Describe for Option<RetryBackoff> {
     fn describe(&self) -> String {
         let Some(RetryBackoff { initial, multiplier_thousandths, max }) = *self else {

@@ -151,7 +151,12 @@ impl Services {
     }
 
     /// Parses and authorizes the `queue` field of a request in which it may be empty.
-    pub(super) fn authorize_optional(&mut self, caller: &Caller, any_of: &[Permission], queue: &str) -> Result<Option<QueueName>, Status> {
+    pub(super) fn authorize_optional(
+        &mut self,
+        caller: &Caller,
+        any_of: &[Permission],
+        queue: &str,
+    ) -> Result<Option<QueueName>, Status> {
         if queue.is_empty() {
             return Ok(None);
         }

@@ -11,7 +11,10 @@ use super::caller::{Caller, Permission};
 use super::selection::Filter;
 use super::status::InvalidField;
 use super::{Services, proto, validate};
-use crate::broker::{BlockedReason, ClockView, DelayCause, ExplainTarget, NamedBinding, PageRequest, QueueView, RouteExplanation, UnroutableTopic, dead_letter_attribute};
+use crate::broker::{
+    BlockedReason, ClockView, DelayCause, ExplainTarget, NamedBinding, PageRequest, QueueView,
+    RouteExplanation, UnroutableTopic, dead_letter_attribute,
+};
 
 struct Explanation {
     reason: proto::BlockedReason,
@@ -65,7 +68,12 @@ impl Services {
     }
 
     /// Adds where the messages of an empty queue may have gone, or when the next one comes.
-    async fn explain_emptiness(&self, caller: &Caller, queue: &QueueName, explained: &mut Explanation) -> Result<(), Status> {
+    async fn explain_emptiness(
+        &self,
+        caller: &Caller,
+        queue: &QueueName,
+        explained: &mut Explanation,
+    ) -> Result<(), Status> {
         let mut add = |reason, explanation: String, advice: String| {
             if explained.reason == proto::BlockedReason::Empty {
                 explained.reason = reason;
@@ -74,72 +82,145 @@ impl Services {
             explained.advice = format!("{} {advice}", explained.advice).trim().to_owned();
         };
         let topics = self.broker.unroutable_topics(queue.clone()).await?;
-        if let Some(UnroutableTopic { topic, messages, last_routing_key: key }) = topics.into_iter().find(|it| caller.can_see_name(it.topic.as_str())) {
+        if let Some(UnroutableTopic { topic, messages, last_routing_key: key }) =
+            topics.into_iter().find(|it| caller.can_see_name(it.topic.as_str()))
+        {
             add(
                 proto::BlockedReason::Unroutable,
-                format!("Topic {topic}, to which it is bound, has dropped {} that matched no binding, the last with the routing key {key:?}.", pluralize(messages, "message")),
+                format!(
+                    "Topic {topic}, to which it is bound, has dropped {} that matched no binding, the last with the routing key {key:?}.",
+                    pluralize(messages, "message")
+                ),
                 format!("`bbq explain --topic {topic} --routing-key {key:?}` shows the bindings."),
             );
         }
         let view = self.broker.show(queue.clone()).await?;
-        if let Some(dead) = self.visible_dead_letter_queue(caller, &view).await.filter(|dead| dead.depth.messages() > 0) {
-            let text = format!("Its dead-letter queue {} holds {}.", dead.record.name, pluralize(dead.depth.messages(), "message"));
+        if let Some(dead) =
+            self.visible_dead_letter_queue(caller, &view).await.filter(|dead| dead.depth.messages() > 0)
+        {
+            let text = format!(
+                "Its dead-letter queue {} holds {}.",
+                dead.record.name,
+                pluralize(dead.depth.messages(), "message")
+            );
             add(proto::BlockedReason::Empty, text, format!("`bbq failures {queue}` shows why they failed."));
         }
-        let schedules = self.broker.schedules(PageRequest { from: String::new(), count: 100 }, Some(queue.clone())).await?.items;
+        let schedules = self
+            .broker
+            .schedules(PageRequest { from: String::new(), count: 100 }, Some(queue.clone()))
+            .await?
+            .items;
         let next = schedules.iter().filter_map(|(name, it)| Some((it.next_run?, name, &it.problem))).min();
         match next {
             Some((at, name, problem)) if problem.is_empty() => {
-                add(proto::BlockedReason::Empty, format!("Schedule {name} publishes next at {}.", super::wire::format_rfc3339(at)), String::new());
+                add(
+                    proto::BlockedReason::Empty,
+                    format!("Schedule {name} publishes next at {}.", super::wire::format_rfc3339(at)),
+                    String::new(),
+                );
             }
-            Some((_, name, problem)) => add(proto::BlockedReason::Empty, format!("Schedule {name} {problem}."), String::new()),
+            Some((_, name, problem)) => {
+                add(proto::BlockedReason::Empty, format!("Schedule {name} {problem}."), String::new())
+            }
             None => {}
         }
         Ok(())
     }
 
     /// Explains a message that has moved to the dead-letter queue. `None` if it is not known to have.
-    async fn explain_dead_letter(&self, caller: &Caller, view: &QueueView, sequence: u64) -> Result<Option<Explanation>, Status> {
+    async fn explain_dead_letter(
+        &self,
+        caller: &Caller,
+        view: &QueueView,
+        sequence: u64,
+    ) -> Result<Option<Explanation>, Status> {
         let (queue, reason) = (&view.record.name, proto::BlockedReason::DeadLettered);
         let Some(dead) = self.visible_dead_letter_queue(caller, view).await else { return Ok(None) };
         let name = &dead.record.name;
         let attributes = [("queue", queue.to_string()), ("sequence", sequence.to_string())];
-        let filter = Filter::new("", 0, attributes.map(|(key, value)| (format!("bbq-dead-letter-{key}"), value)).into())?;
+        let filter = Filter::new(
+            "",
+            0,
+            attributes.map(|(key, value)| (format!("bbq-dead-letter-{key}"), value)).into(),
+        )?;
         let page = self.peek_matching(name, &filter, PageRequest { from: Sequence(0), count: 1 }).await?;
         let Some(found) = page.items.first().map(|peeked| &peeked.message) else {
-            let place = if page.next.is_some() { "is not among the first messages of" } else { "has since left" };
+            let place =
+                if page.next.is_some() { "is not among the first messages of" } else { "has since left" };
             let explanation = format!("Message {sequence} became a dead letter, and {place} {name}.");
-            let advice = format!("`bbq failures {queue} --search TEXT` finds dead letters by their error or body.");
-            return Ok(view.record.dead_letter_log.contains(Sequence(sequence)).then_some(Explanation { reason, explanation, advice }));
+            let advice =
+                format!("`bbq failures {queue} --search TEXT` finds dead letters by their error or body.");
+            return Ok(view.record.dead_letter_log.contains(Sequence(sequence)).then_some(Explanation {
+                reason,
+                explanation,
+                advice,
+            }));
         };
         let attribute = |key| dead_letter_attribute(&found.content, key);
-        let attempts = pluralize(attribute("attempts").and_then(|text| text.parse().ok()).unwrap_or(0), "attempt");
+        let attempts =
+            pluralize(attribute("attempts").and_then(|text| text.parse().ok()).unwrap_or(0), "attempt");
         let (why, error) = (attribute("reason").unwrap_or_default(), attribute("error"));
-        let error = error.filter(|error| *error != why).map(|error| format!(" Its last error: {:?}.", first_line(&error))).unwrap_or_default();
-        let explanation = format!("Message {sequence} is in the dead-letter queue {name}, as message {}, after {attempts}: {:?}.{error}", found.sequence, first_line(&why));
-        Ok(Some(Explanation { reason, explanation, advice: format!("Fix the cause; `bbq failures {queue} --retry` then returns the dead letters.") }))
+        let error = error
+            .filter(|error| *error != why)
+            .map(|error| format!(" Its last error: {:?}.", first_line(&error)))
+            .unwrap_or_default();
+        let explanation = format!(
+            "Message {sequence} is in the dead-letter queue {name}, as message {}, after {attempts}: {:?}.{error}",
+            found.sequence,
+            first_line(&why)
+        );
+        Ok(Some(Explanation {
+            reason,
+            explanation,
+            advice: format!("Fix the cause; `bbq failures {queue} --retry` then returns the dead letters."),
+        }))
     }
 
     /// Explains where a topic would route a message.
-    pub(super) async fn explain_route(&self, caller: &Caller, request: proto::ExplainDeliveryRequest) -> Result<proto::ExplainDeliveryResponse, Status> {
+    pub(super) async fn explain_route(
+        &self,
+        caller: &Caller,
+        request: proto::ExplainDeliveryRequest,
+    ) -> Result<proto::ExplainDeliveryResponse, Status> {
         if !request.queue.is_empty() || request.sequence > 0 {
-            return Err(InvalidField::new("topic", "set either queue and sequence, or topic, routing_key and attributes").into());
+            return Err(InvalidField::new(
+                "topic",
+                "set either queue and sequence, or topic, routing_key and attributes",
+            )
+            .into());
         }
-        let topic: bbq_types::TopicName = request.topic.parse().map_err(|error: bbq_types::NameError| InvalidField::new("topic", error.to_string()))?;
+        let topic: bbq_types::TopicName = request
+            .topic
+            .parse()
+            .map_err(|error: bbq_types::NameError| InvalidField::new("topic", error.to_string()))?;
         caller.authorize_topic(&[Permission::Manage], &topic)?;
         let key = validate::routing_key("routing_key", &request.routing_key)?;
-        let attributes = PackedAttributes::from(&validate::parse_attribute_filter("attributes", request.attributes)?);
-        let RouteExplanation { queues, queue_count, bindings } = self.broker.explain_route(topic.clone(), key, attributes).await?;
+        let attributes =
+            PackedAttributes::from(&validate::parse_attribute_filter("attributes", request.attributes)?);
+        let RouteExplanation { queues, queue_count, bindings } =
+            self.broker.explain_route(topic.clone(), key, attributes).await?;
         let subject = format!("A message with the routing key {:?}", request.routing_key);
-        let name = |(queue, origin, _): &(QueueName, _, _)| if caller.can_see_queue(queue, *origin) { queue.to_string() } else { "a queue that you may not see".to_owned() };
+        let name = |(queue, origin, _): &(QueueName, _, _)| {
+            if caller.can_see_queue(queue, *origin) {
+                queue.to_string()
+            } else {
+                "a queue that you may not see".to_owned()
+            }
+        };
         let (reason, explanation, advice) = match queues.first() {
             None => {
                 let describe = |NamedBinding { queue, pattern, attributes }: &NamedBinding| {
-                    let attributes = if attributes.is_empty() { String::new() } else { format!(" with {attributes:?}") };
-                    format!("{:?}{attributes} to {queue}", pattern.as_str())
+                    let attributes =
+                        if attributes.is_empty() { String::new() } else { format!(" with {attributes:?}") };
+                    format!("{:?}{attributes} to {queue}", pattern.to_string())
                 };
-                let visible: Vec<_> = bindings.iter().filter(|it| caller.can_see(&it.queue)).map(describe).collect();
-                let listed = if visible.is_empty() { String::new() } else { format!(" Its bindings include {}.", visible.join(", ")) };
+                let visible: Vec<_> =
+                    bindings.iter().filter(|it| caller.can_see(&it.queue)).map(describe).collect();
+                let listed = if visible.is_empty() {
+                    String::new()
+                } else {
+                    format!(" Its bindings include {}.", visible.join(", "))
+                };
                 (
                     proto::BlockedReason::Unroutable,
                     format!("{subject} matches no binding of topic {topic}, and is dropped.{listed}"),
@@ -154,13 +235,22 @@ impl Services {
             Some(_) => {
                 let names = queues.iter().map(name).collect::<Vec<_>>().join(", ");
                 let more = if queue_count > queues.len() { ", and others" } else { "" };
-                (proto::BlockedReason::Unspecified, format!("{subject} goes to {names}{more}."), String::new())
+                (
+                    proto::BlockedReason::Unspecified,
+                    format!("{subject} goes to {names}{more}."),
+                    String::new(),
+                )
             }
         };
         Ok(Explanation { reason, explanation, advice }.into())
     }
 
-    async fn explain_missing(&self, caller: &Caller, queue: &QueueName, sequence: u64) -> Result<Explanation, Status> {
+    async fn explain_missing(
+        &self,
+        caller: &Caller,
+        queue: &QueueName,
+        sequence: u64,
+    ) -> Result<Explanation, Status> {
         let view = self.broker.show(queue.clone()).await?;
         let next = view.record.next_sequence;
         if sequence < next.0
@@ -328,7 +418,12 @@ impl Subject<'_> {
                 format!("Settle message {later}, or wait. `bbq leases {queue}` shows who holds it."),
             ),
             BlockedReason::Failed { reason, failure } => {
-                let is_load = matches!(**reason, BlockedReason::NotBlocked { .. } | BlockedReason::Busy { .. } | BlockedReason::Leased { is_disconnected: false, .. });
+                let is_load = matches!(
+                    **reason,
+                    BlockedReason::NotBlocked { .. }
+                        | BlockedReason::Busy { .. }
+                        | BlockedReason::Leased { is_disconnected: false, .. }
+                );
                 let Explanation { reason, explanation, advice } = self.explain(reason);
                 let advice = if is_load { self.failure_advice() } else { advice };
                 let (summary, trace) = failure.error.split_at(first_line(&failure.error).len());
@@ -364,13 +459,26 @@ impl Subject<'_> {
             }
             BlockedReason::RateLimit { limit, ready } => (
                 proto::BlockedReason::RateLimit,
-                format!("Queue {queue} has a rate limit of {limit}, so its {} take about {}.", pluralize(*ready, "ready message"), truncate_to_seconds(Duration(ready.saturating_mul(limit.period.0) / u64::from(limit.messages.max(1))))),
-                format!("Wait, or raise it: `bbq queue update {queue} --rate RATE`. More workers will not help."),
+                format!(
+                    "Queue {queue} has a rate limit of {limit}, so its {} take about {}.",
+                    pluralize(*ready, "ready message"),
+                    truncate_to_seconds(Duration(
+                        ready.saturating_mul(limit.period.0) / u64::from(limit.messages.max(1))
+                    ))
+                ),
+                format!(
+                    "Wait, or raise it: `bbq queue update {queue} --rate RATE`. More workers will not help."
+                ),
             ),
             BlockedReason::KeyLimit { limit } => (
                 proto::BlockedReason::KeyLimit,
-                format!("{subject_text} waits because its fairness key has {} in flight, the queue's max_in_flight_per_key.", pluralize((*limit).into(), "message")),
-                format!("`bbq leases {queue}` shows what is running. Raise max_in_flight_per_key; more workers will not help."),
+                format!(
+                    "{subject_text} waits because its fairness key has {} in flight, the queue's max_in_flight_per_key.",
+                    pluralize((*limit).into(), "message")
+                ),
+                format!(
+                    "`bbq leases {queue}` shows what is running. Raise max_in_flight_per_key; more workers will not help."
+                ),
             ),
             BlockedReason::CircuitOpen { opened_at, times_out_at, failure } => (
                 proto::BlockedReason::CircuitOpen,
@@ -378,15 +486,27 @@ impl Subject<'_> {
                     "The circuit of queue {queue} opened {} ago, because its messages kept failing. It sends one probe at a time, and failures use no attempts, for another {} at most.{}",
                     truncate_to_seconds(self.clock.since(*opened_at)),
                     self.remaining(*times_out_at),
-                    failure.as_ref().map(|(sequence, it)| format!(" Message {sequence} failed with {:?}.", first_line(&it.error))).unwrap_or_default(),
+                    failure
+                        .as_ref()
+                        .map(|(sequence, it)| format!(
+                            " Message {sequence} failed with {:?}.",
+                            first_line(&it.error)
+                        ))
+                        .unwrap_or_default(),
                 ),
-                format!("Fix what the handler depends on; the first ack closes the circuit. `bbq failures {queue}` groups the errors."),
+                format!(
+                    "Fix what the handler depends on; the first ack closes the circuit. `bbq failures {queue}` groups the errors."
+                ),
             ),
             BlockedReason::Priority { lower, higher } => (
                 proto::BlockedReason::Priority,
                 format!(
                     "{} priority {}, and waits as long as messages of a higher priority are ready, now of priority {}.",
-                    if message.is_some() { format!("{subject_text} has") } else { format!("Part of queue {queue} has") },
+                    if message.is_some() {
+                        format!("{subject_text} has")
+                    } else {
+                        format!("Part of queue {queue} has")
+                    },
                     lower.number(),
                     higher.number(),
                 ),
@@ -394,7 +514,11 @@ impl Subject<'_> {
             ),
             BlockedReason::Failing { example, failure } => (
                 proto::BlockedReason::Failing,
-                format!("The messages of queue {queue} are delivered, but keep failing. Message {example} failed on {} with {:?}.", describe_consumer(&failure.consumer), first_line(&failure.error)),
+                format!(
+                    "The messages of queue {queue} are delivered, but keep failing. Message {example} failed on {} with {:?}.",
+                    describe_consumer(&failure.consumer),
+                    first_line(&failure.error)
+                ),
                 self.failure_advice(),
             ),
             BlockedReason::Full { exceeded, reason } => {
@@ -402,7 +526,11 @@ impl Subject<'_> {
                 let (unit, setting) = (exceeded.unit, exceeded.unit.setting());
                 (
                     proto::BlockedReason::Full,
-                    format!("Queue {queue} is full and rejects publishes: it holds {}, and {setting} is {}. {explanation}", unit.format(exceeded.current), exceeded.limit),
+                    format!(
+                        "Queue {queue} is full and rejects publishes: it holds {}, and {setting} is {}. {explanation}",
+                        unit.format(exceeded.current),
+                        exceeded.limit
+                    ),
                     format!("{advice} To accept more, raise {setting}.").trim_start().to_owned(),
                 )
             }
@@ -427,8 +555,15 @@ impl Subject<'_> {
 
     fn failure_advice(&self) -> String {
         let queue = self.queue;
-        let delete = self.message.map(|sequence| format!(" If the message itself is bad, remove it: `bbq message delete {queue} {sequence}`.")).unwrap_or_default();
-        format!("Fix the handler or what it depends on: `bbq failures {queue}` groups the errors.{delete} More workers will not help.")
+        let delete = self
+            .message
+            .map(|sequence| {
+                format!(" If the message itself is bad, remove it: `bbq message delete {queue} {sequence}`.")
+            })
+            .unwrap_or_default();
+        format!(
+            "Fix the handler or what it depends on: `bbq failures {queue}` groups the errors.{delete} More workers will not help."
+        )
     }
 
     fn explain_delay(&self, subject_text: &str, until: Timestamp, cause: DelayCause) -> Explanation {

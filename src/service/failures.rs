@@ -63,7 +63,13 @@ struct Scan {
 }
 
 impl Scan {
-    async fn start(mut services: Services, caller: &Caller, queue: &str, filter: Option<proto::FailureFilter>, page_token: &str) -> Result<Self, Status> {
+    async fn start(
+        mut services: Services,
+        caller: &Caller,
+        queue: &str,
+        filter: Option<proto::FailureFilter>,
+        page_token: &str,
+    ) -> Result<Self, Status> {
         let queue = validate::queue_name("queue", queue)?;
         services.authorize(caller, &[Permission::Manage], &queue)?;
         let proto::FailureFilter { group_id, search } = filter.unwrap_or_default();
@@ -79,16 +85,34 @@ impl Scan {
         };
         caller.audit.set_object(queue.as_str());
         let (place, from, dead_letters_end) = match page_token {
-            "" => (Place::Queue, Sequence(0), dead.as_ref().map(|view| view.record.next_sequence).unwrap_or_default()),
-            token => parse_page_token(token).ok_or_else(|| InvalidField::new("page_token", "is not from this call; leave it empty to start over"))?,
+            "" => (
+                Place::Queue,
+                Sequence(0),
+                dead.as_ref().map(|view| view.record.next_sequence).unwrap_or_default(),
+            ),
+            token => parse_page_token(token).ok_or_else(|| {
+                InvalidField::new("page_token", "is not from this call; leave it empty to start over")
+            })?,
         };
         let (dead_letter_queue, search) = (dead.map(|view| view.record.name), search.to_ascii_lowercase());
         let position = Some((place, from));
-        Ok(Self { services, queue, dead_letter_queue, group_id, search, position, dead_letters_end, messages: 0, bytes: 0 })
+        Ok(Self {
+            services,
+            queue,
+            dead_letter_queue,
+            group_id,
+            search,
+            position,
+            dead_letters_end,
+            messages: 0,
+            bytes: 0,
+        })
     }
 
     fn page_token(&self) -> String {
-        let token = |(place, from)| format!("{}.{from}.{}", if place == Place::Queue { 'q' } else { 'd' }, self.dead_letters_end);
+        let token = |(place, from)| {
+            format!("{}.{from}.{}", if place == Place::Queue { 'q' } else { 'd' }, self.dead_letters_end)
+        };
         self.position.map(token).unwrap_or_default()
     }
 
@@ -98,15 +122,21 @@ impl Scan {
         let Some((place, from)) = self.position.filter(|_| has_budget) else { return Ok(None) };
         let (broker, request) = (&self.services.broker, PageRequest { from, count: STEP_MESSAGES_MAX });
         let (holder, mut page) = match (place, self.dead_letter_queue.clone()) {
-            (Place::Queue, _) => (self.queue.clone(), broker.peek_failed(self.queue.clone(), request, STEP_BYTES_MAX).await?),
-            (Place::DeadLetterQueue, Some(name)) => (name.clone(), broker.peek(name, request, None, STEP_BYTES_MAX).await?),
+            (Place::Queue, _) => {
+                (self.queue.clone(), broker.peek_failed(self.queue.clone(), request, STEP_BYTES_MAX).await?)
+            }
+            (Place::DeadLetterQueue, Some(name)) => {
+                (name.clone(), broker.peek(name, request, None, STEP_BYTES_MAX).await?)
+            }
             (Place::DeadLetterQueue, None) => {
                 self.position = None;
                 return Ok(None);
             }
         };
         self.position = match place {
-            Place::Queue => Some(page.next.map_or((Place::DeadLetterQueue, Sequence(0)), |next| (place, next))),
+            Place::Queue => {
+                Some(page.next.map_or((Place::DeadLetterQueue, Sequence(0)), |next| (place, next)))
+            }
             Place::DeadLetterQueue => {
                 page.items.retain(|peeked| peeked.message.sequence < self.dead_letters_end);
                 page.next.filter(|&next| next < self.dead_letters_end).map(|next| (place, next))
@@ -114,7 +144,8 @@ impl Scan {
         };
         self.messages += page.items.len().max(STEP_MESSAGES_MAX / 2);
         self.bytes += page.items.iter().map(|peeked| peeked.message.content.0.len()).sum::<usize>();
-        let matches = page.items.into_iter().filter_map(|peeked| self.to_match(place, &holder, peeked)).collect();
+        let matches =
+            page.items.into_iter().filter_map(|peeked| self.to_match(place, &holder, peeked)).collect();
         Ok(Some((place, holder, matches)))
     }
 
@@ -124,16 +155,22 @@ impl Scan {
             (Place::Queue, Some(DeliveryStatus::Dead { reason })) => (wire.attempt, Some(reason.to_string())),
             (Place::Queue, _) => (wire.attempt, None),
             (Place::DeadLetterQueue, _) => {
-                let is_ours = |it: &proto::DeadLetter| it.source_queue == self.queue.as_str() && peeked.state != MessageState::Leased;
+                let is_ours = |it: &proto::DeadLetter| {
+                    it.source_queue == self.queue.as_str() && peeked.state != MessageState::Leased
+                };
                 wire.dead_letter.filter(is_ours).map(|it| (it.attempts, Some(it.reason)))?
             }
         };
         let (mut failure, dead) = (wire.last_failure.unwrap_or_default(), reason.is_some());
-        if let Some(reason) = reason.filter(|reason| reason == REASON_TIME_TO_LIVE || failure.error.is_empty()) {
+        if let Some(reason) =
+            reason.filter(|reason| reason == REASON_TIME_TO_LIVE || failure.error.is_empty())
+        {
             failure.error = reason;
         }
-        let (summary, body) = (summarize(&failure.error), proto::Message::decode(wire.message).unwrap_or_default().body);
-        let contains = |text: &[u8]| memchr::memmem::find(&text.to_ascii_lowercase(), self.search.as_bytes()).is_some();
+        let (summary, body) =
+            (summarize(&failure.error), proto::Message::decode(wire.message).unwrap_or_default().body);
+        let contains =
+            |text: &[u8]| memchr::memmem::find(&text.to_ascii_lowercase(), self.search.as_bytes()).is_some();
         let is_match = (self.group_id.is_empty() || self.group_id == group_id(&summary))
             && (self.search.is_empty() || contains(failure.error.as_bytes()) || contains(&body));
         let description = is_match.then(|| proto::FailedMessage {
@@ -172,7 +209,10 @@ fn summarize(error: &str) -> String {
     let (mut summary, mut previous) = (String::new(), "");
     for piece in line.split_inclusive(is_separator) {
         let word = piece.trim_end_matches(is_separator);
-        let is_status = word.len() <= 3 && ["http", "status", "code", "error", "errno"].iter().any(|label| previous.eq_ignore_ascii_case(label));
+        let is_status = word.len() <= 3
+            && ["http", "status", "code", "error", "errno"]
+                .iter()
+                .any(|label| previous.eq_ignore_ascii_case(label));
         let varies = word.contains(|c: char| c.is_ascii_digit() || c == '@') && !is_status;
         summary.push_str(if varies { "*" } else { word });
         summary.push_str(&piece[word.len()..]);
@@ -183,7 +223,11 @@ fn summarize(error: &str) -> String {
 }
 
 impl Services {
-    pub(super) async fn group_failures(self, caller: &Caller, request: proto::ListFailuresRequest) -> Result<proto::ListFailuresResponse, Status> {
+    pub(super) async fn group_failures(
+        self,
+        caller: &Caller,
+        request: proto::ListFailuresRequest,
+    ) -> Result<proto::ListFailuresResponse, Status> {
         let mut scan = Scan::start(self, caller, &request.queue, request.filter, &request.page_token).await?;
         let examples_max = if scan.group_id.is_empty() { 3 } else { 50 };
         let failed_at = |example: &proto::FailedMessage| {
@@ -199,12 +243,14 @@ impl Services {
                 }
                 let group = groups.entry(summary).or_default();
                 *(if description.dead { &mut group.dead } else { &mut group.retrying }) += 1;
-                let index = group.examples.partition_point(|other| failed_at(other) < failed_at(&description));
+                let index =
+                    group.examples.partition_point(|other| failed_at(other) < failed_at(&description));
                 group.examples.insert(index, description);
                 group.examples.truncate(examples_max);
             }
         }
-        let named = |(summary, group): (String, _)| proto::FailureGroup { id: group_id(&summary), summary, ..group };
+        let named =
+            |(summary, group): (String, _)| proto::FailureGroup { id: group_id(&summary), summary, ..group };
         let mut groups: Vec<_> = groups.into_iter().map(named).collect();
         groups.sort_by_cached_key(|group| (Reverse(group.retrying + group.dead), group.summary.clone()));
         caller.audit.set_result(&format!("groups listed: {}", groups.len()));
@@ -212,7 +258,11 @@ impl Services {
         Ok(proto::ListFailuresResponse { groups, next_page_token: scan.page_token(), dead_letter_queue })
     }
 
-    pub(super) async fn retry_failed(self, caller: &Caller, request: proto::RetryFailuresRequest) -> Result<proto::RetryFailuresResponse, Status> {
+    pub(super) async fn retry_failed(
+        self,
+        caller: &Caller,
+        request: proto::RetryFailuresRequest,
+    ) -> Result<proto::RetryFailuresResponse, Status> {
         let mut scan = Scan::start(self, caller, &request.queue, request.filter, &request.page_token).await?;
         let (mut promoted, mut redriven) = (0, 0);
         while let Some((place, holder, matches)) = scan.step().await? {
@@ -225,7 +275,11 @@ impl Services {
                     promoted += broker.promote_messages(holder, sequences).await?;
                 }
             } else {
-                let to_move = |PeekedMessage { message, sub_queue, .. }| MessageMove { message, sub_queue, to: scan.queue.clone() };
+                let to_move = |PeekedMessage { message, sub_queue, .. }| MessageMove {
+                    message,
+                    sub_queue,
+                    to: scan.queue.clone(),
+                };
                 let moves: Vec<_> = peeked.map(to_move).collect();
                 while !moves.is_empty() {
                     match broker.move_messages(holder.clone(), moves.clone()).await {
@@ -244,10 +298,16 @@ impl Services {
         Ok(proto::RetryFailuresResponse { promoted, redriven, next_page_token: scan.page_token() })
     }
 
-    pub(super) async fn delete_failed(self, caller: &Caller, request: proto::DeleteFailuresRequest) -> Result<proto::DeleteFailuresResponse, Status> {
+    pub(super) async fn delete_failed(
+        self,
+        caller: &Caller,
+        request: proto::DeleteFailuresRequest,
+    ) -> Result<proto::DeleteFailuresResponse, Status> {
         let mut scan = Scan::start(self, caller, &request.queue, request.filter, &request.page_token).await?;
         if scan.group_id.is_empty() && scan.search.is_empty() {
-            return Err(InvalidField::new("filter", "select the messages to delete by group_id or search").into());
+            return Err(
+                InvalidField::new("filter", "select the messages to delete by group_id or search").into()
+            );
         }
         let mut deleted = 0;
         while let Some((_, holder, matches)) = scan.step().await? {

@@ -15,12 +15,18 @@ const LIST_BATCH_SIZE: usize = 1000;
 const SUMMED_QUEUES_MAX: usize = 1000;
 
 impl Services {
-    pub(super) async fn list_visible_consumers(mut self, caller: &Caller, request: proto::ListConsumersRequest) -> Result<proto::ListConsumersResponse, Status> {
+    pub(super) async fn list_visible_consumers(
+        mut self,
+        caller: &Caller,
+        request: proto::ListConsumersRequest,
+    ) -> Result<proto::ListConsumersResponse, Status> {
         let page_size = validate::bounded("page_size", request.page_size, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX)?;
         let queue = self.authorize_optional(caller, &[Permission::Manage], &request.queue)?;
         let mut after = match request.page_token.as_str() {
             "" => None,
-            token => Some(parse_page_token(token).ok_or_else(|| InvalidField::new("page_token", "is not from this call; leave it empty to start over"))?),
+            token => Some(parse_page_token(token).ok_or_else(|| {
+                InvalidField::new("page_token", "is not from this call; leave it empty to start over")
+            })?),
         };
         let mut response = proto::ListConsumersResponse::default();
         // The token names the last consumer of the page, so it reveals no queue that the caller may not see.
@@ -28,7 +34,9 @@ impl Services {
         loop {
             let views = self.broker.consumers(queue.clone(), after, LIST_BATCH_SIZE).await?;
             after = views.get(LIST_BATCH_SIZE - 1).map(|last| last.position.clone());
-            for view in views.into_iter().filter(|view| caller.can_manage_queue(&view.position.0, view.origin)) {
+            for view in
+                views.into_iter().filter(|view| caller.can_manage_queue(&view.position.0, view.origin))
+            {
                 if response.consumers.len() as u64 == u64::from(page_size) {
                     return Ok(proto::ListConsumersResponse { next_page_token: token, ..response });
                 }
@@ -56,7 +64,11 @@ impl Services {
         }
     }
 
-    pub(super) async fn stats_history(mut self, caller: &Caller, queue: &str) -> Result<proto::GetStatsHistoryResponse, Status> {
+    pub(super) async fn stats_history(
+        mut self,
+        caller: &Caller,
+        queue: &str,
+    ) -> Result<proto::GetStatsHistoryResponse, Status> {
         let (mut ids, mut incomplete) = (Some(Vec::new()), false);
         if let Some(queue) = self.authorize_optional(caller, &VIEW_PERMISSIONS, queue)? {
             ids = Some(vec![self.broker.show(queue).await?.record.id]);
@@ -66,15 +78,23 @@ impl Services {
             for range in caller.visible_ranges("") {
                 let page_request = PageRequest { from: String::new(), count: SUMMED_QUEUES_MAX };
                 let page = self.broker.list(page_request, range.prefix().to_owned()).await?;
-                let is_visible = |it: &&QueueRecord| range.contains(it.name.as_str()) && caller.can_see_queue(&it.name, it.origin);
-                ids.extend(page.items.iter().map(|view| &view.record).filter(is_visible).map(|record| record.id));
+                let is_visible = |it: &&QueueRecord| {
+                    range.contains(it.name.as_str()) && caller.can_see_queue(&it.name, it.origin)
+                };
+                ids.extend(
+                    page.items.iter().map(|view| &view.record).filter(is_visible).map(|record| record.id),
+                );
                 incomplete |= page.next.is_some_and(|next| range.contains(next.as_str()));
             }
             ids.sort_unstable();
         }
         let (history, clock) = (self.broker.history(ids).await?, self.broker.clock());
-        let to_proto = |HistoryPoint { start, published, acked, failed, depth }| {
-            proto::StatsInterval { start: Some(wire::timestamp(clock.wall(start))), published, acked, failed, depth }
+        let to_proto = |HistoryPoint { start, published, acked, failed, depth }| proto::StatsInterval {
+            start: Some(wire::timestamp(clock.wall(start))),
+            published,
+            acked,
+            failed,
+            depth,
         };
         Ok(proto::GetStatsHistoryResponse {
             intervals: history.points.into_iter().map(to_proto).collect(),

@@ -5,8 +5,9 @@
 use std::num::NonZeroU32;
 
 use bbq_types::{
-    CircuitBreaker, RateLimit,    DEDUPLICATION_MAX, DELAY_MAX, DESCRIPTION_MAX, DeliveryMode, Durability, Duration, LEASE_MAX, LEASE_MIN,
-    Ordering, Overflow, QueueName, QueueSettings, RetryBackoff, SettingsField, each_setting,
+    CircuitBreaker, DEDUPLICATION_MAX, DELAY_MAX, DESCRIPTION_MAX, DeliveryMode, Durability, Duration,
+    LEASE_MAX, LEASE_MIN, Ordering, Overflow, QueueName, QueueSettings, RateLimit, RetryBackoff,
+    SettingsField, each_setting,
 };
 
 use super::status::InvalidField;
@@ -226,12 +227,18 @@ impl ProtoField for Option<RateLimit> {
         let Some(proto::RateLimit { messages, period, burst }) = *value else { return Ok(None) };
         let max = RateLimit::MESSAGES_MAX;
         if !(1..=max).contains(&messages) {
-            let problem = format!("must be 1 to {max}, got {messages}; to deliver nothing, pause the queue, and for no limit, leave rate_limit unset");
+            let problem = format!(
+                "must be 1 to {max}, got {messages}; to deliver nothing, pause the queue, and for no limit, leave rate_limit unset"
+            );
             return Err(InvalidField::new(format!("{field}.messages"), problem));
         }
         let second = Duration::seconds(1);
         let period = validate::duration_in(&format!("{field}.period"), period, second, second..=DELAY_MAX)?;
-        let limit = RateLimit { messages, period, burst: validate::bounded(&format!("{field}.burst"), burst, 1, max)? };
+        let limit = RateLimit {
+            messages,
+            period,
+            burst: validate::bounded(&format!("{field}.burst"), burst, 1, max)?,
+        };
         if limit.refill_time() > RateLimit::REFILL_MAX {
             let problem = format!("at {limit}, a burst of {burst} takes more than a year to earn; lower it");
             return Err(InvalidField::new(format!("{field}.burst"), problem));
@@ -240,7 +247,11 @@ impl ProtoField for Option<RateLimit> {
     }
 
     fn to_proto(&self) -> Self::Value {
-        self.map(|RateLimit { messages, period, burst }| proto::RateLimit { messages, period: Some(wire::duration(period)), burst })
+        self.map(|RateLimit { messages, period, burst }| proto::RateLimit {
+            messages,
+            period: Some(wire::duration(period)),
+            burst,
+        })
     }
 }
 
@@ -248,16 +259,26 @@ impl ProtoField for Option<CircuitBreaker> {
     type Value = Option<proto::CircuitBreaker>;
 
     fn read(field: &'static str, value: &Self::Value, _: Self) -> Result<Self, InvalidField> {
-        let Some(proto::CircuitBreaker { failures, max_probe_interval, max_open }) = *value else { return Ok(None) };
+        let Some(proto::CircuitBreaker { failures, max_probe_interval, max_open }) = *value else {
+            return Ok(None);
+        };
         let (max, default) = (CircuitBreaker::FAILURES_MAX, CircuitBreaker::new(failures));
         if !(1..=max).contains(&failures) {
-            let problem = format!("must be 1 to {max}, got {failures}; for no breaker, leave circuit_breaker unset");
+            let problem =
+                format!("must be 1 to {max}, got {failures}; for no breaker, leave circuit_breaker unset");
             return Err(InvalidField::new(format!("{field}.failures"), problem));
         }
-        let time = |name: &str, wire, default, range| validate::duration_in(&format!("{field}.{name}"), wire, default, range);
+        let time = |name: &str, wire, default, range| {
+            validate::duration_in(&format!("{field}.{name}"), wire, default, range)
+        };
         Ok(Some(CircuitBreaker {
             failures,
-            max_probe_interval: time("max_probe_interval", max_probe_interval, default.max_probe_interval, Duration(1)..=Duration::seconds(60 * 60))?,
+            max_probe_interval: time(
+                "max_probe_interval",
+                max_probe_interval,
+                default.max_probe_interval,
+                Duration(1)..=Duration::seconds(60 * 60),
+            )?,
             max_open: time("max_open", max_open, default.max_open, Duration::seconds(1)..=DELAY_MAX)?,
         }))
     }

@@ -12,7 +12,9 @@ use super::caller::{Caller, Permission};
 use super::status::InvalidField;
 use super::validate::{PAGE_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
 use super::{Services, proto, validate, wire};
-use crate::broker::{BrokerError, CronSchedule, MissedPolicy, PageRequest, ScheduleSpec, Timetable, TimetableError};
+use crate::broker::{
+    BrokerError, CronSchedule, MissedPolicy, PageRequest, ScheduleSpec, Timetable, TimetableError,
+};
 
 const TEXT_BYTES_MAX: usize = 256;
 /// Keeps a schedule's row in the store below 32 KiB.
@@ -25,19 +27,31 @@ const LIST_BATCH_SIZE: usize = 256;
 const UPDATE_TRIES_MAX: usize = 16;
 
 impl Services {
-    pub(super) async fn add_schedule(&mut self, caller: &Caller, request: proto::CreateScheduleRequest) -> Result<proto::Schedule, Status> {
+    pub(super) async fn add_schedule(
+        &mut self,
+        caller: &Caller,
+        request: proto::CreateScheduleRequest,
+    ) -> Result<proto::Schedule, Status> {
         let name = parse_name(caller, &request.name)?;
         let spec = self.parse_spec(caller, &name, request.spec.unwrap_or_default())?;
         let mode = run_mode(caller, request.validate_only, describe(&spec));
         Ok(to_proto(&name, self.broker.put_schedule(name.clone(), spec, None, mode).await?))
     }
 
-    pub(super) async fn describe_schedule(&mut self, caller: &Caller, name: &str) -> Result<proto::Schedule, Status> {
+    pub(super) async fn describe_schedule(
+        &mut self,
+        caller: &Caller,
+        name: &str,
+    ) -> Result<proto::Schedule, Status> {
         let name = parse_name(caller, name)?;
         Ok(to_proto(&name, self.authorized_schedule(caller, &name).await?))
     }
 
-    pub(super) async fn change_schedule(&mut self, caller: &Caller, request: proto::UpdateScheduleRequest) -> Result<proto::Schedule, Status> {
+    pub(super) async fn change_schedule(
+        &mut self,
+        caller: &Caller,
+        request: proto::UpdateScheduleRequest,
+    ) -> Result<proto::Schedule, Status> {
         let name = parse_name(caller, &request.name)?;
         let (new, paths) = (request.spec.unwrap_or_default(), request.update_mask.unwrap_or_default().paths);
         for _ in 0..UPDATE_TRIES_MAX {
@@ -58,7 +72,11 @@ impl Services {
         Ok(self.broker.delete_schedule(name, queue).await?)
     }
 
-    pub(super) async fn list_visible_schedules(mut self, caller: &Caller, request: proto::ListSchedulesRequest) -> Result<proto::ListSchedulesResponse, Status> {
+    pub(super) async fn list_visible_schedules(
+        mut self,
+        caller: &Caller,
+        request: proto::ListSchedulesRequest,
+    ) -> Result<proto::ListSchedulesResponse, Status> {
         let page_size = validate::bounded("page_size", request.page_size, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX)?;
         let queue = self.authorize_optional(caller, &[Permission::Manage], &request.queue)?;
         // The token is the last name of the previous page, so it reveals no schedule that the caller may not see.
@@ -68,7 +86,10 @@ impl Services {
         });
         let (mut schedules, mut bytes) = (Vec::<proto::Schedule>::new(), 0);
         while let Some(first) = from {
-            let page = self.broker.schedules(PageRequest { from: first, count: LIST_BATCH_SIZE }, queue.clone()).await?;
+            let page = self
+                .broker
+                .schedules(PageRequest { from: first, count: LIST_BATCH_SIZE }, queue.clone())
+                .await?;
             for (name, schedule) in page.items {
                 if !caller.principal.allows(Permission::Manage, Some(schedule.spec.queue.as_str())) {
                     continue;
@@ -86,7 +107,11 @@ impl Services {
         Ok(proto::ListSchedulesResponse { schedules, next_page_token: String::new() })
     }
 
-    async fn authorized_schedule(&mut self, caller: &Caller, name: &ScheduleName) -> Result<CronSchedule, Status> {
+    async fn authorized_schedule(
+        &mut self,
+        caller: &Caller,
+        name: &ScheduleName,
+    ) -> Result<CronSchedule, Status> {
         let schedule = self.broker.schedule(name.clone()).await?;
         if !caller.can_see(&schedule.spec.queue) {
             return Err(BrokerError::NoSchedule(name.clone()).into());
@@ -95,23 +120,36 @@ impl Services {
         Ok(schedule)
     }
 
-    fn authorize_target(&mut self, caller: &Caller, name: &ScheduleName, queue: &QueueName) -> Result<(), Status> {
+    fn authorize_target(
+        &mut self,
+        caller: &Caller,
+        name: &ScheduleName,
+        queue: &QueueName,
+    ) -> Result<(), Status> {
         let result = self.authorize(caller, &[Permission::Manage], queue);
         caller.audit.set_object(name.as_str());
         result
     }
 
     /// Validates a configuration, and authorizes the caller for its queue.
-    fn parse_spec(&mut self, caller: &Caller, name: &ScheduleName, spec: proto::ScheduleSpec) -> Result<ScheduleSpec, Status> {
+    fn parse_spec(
+        &mut self,
+        caller: &Caller,
+        name: &ScheduleName,
+        spec: proto::ScheduleSpec,
+    ) -> Result<ScheduleSpec, Status> {
         let proto::ScheduleSpec { cron, time_zone, queue, message, missed, missed_after, paused } = spec;
         let queue = validate::queue_name("spec.queue", &queue)?;
         if queue.namespace() != name.namespace() {
-            let problem = format!("{queue} must be in the same namespace as the schedule {name}; give both the same part before the '/'");
+            let problem = format!(
+                "{queue} must be in the same namespace as the schedule {name}; give both the same part before the '/'"
+            );
             return Err(InvalidField::new("spec.queue", problem).into());
         }
         // Who may use such a name depends on who creates the queue, which can change before a time fires.
         if queue.without_dead_letter_suffix().is_some() {
-            let problem = "a schedule cannot publish to a queue whose name ends in .dead; choose another queue";
+            let problem =
+                "a schedule cannot publish to a queue whose name ends in .dead; choose another queue";
             return Err(InvalidField::new("spec.queue", problem).into());
         }
         self.authorize_target(caller, name, &queue)?;
@@ -123,7 +161,8 @@ impl Services {
             Err(unknown) => return Err(InvalidField::new("spec.missed", unknown.to_string()).into()),
         };
         let range = Duration::seconds(1)..=DELAY_MAX;
-        let missed_after = validate::duration_in("spec.missed_after", missed_after, MISSED_AFTER_DEFAULT, range)?;
+        let missed_after =
+            validate::duration_in("spec.missed_after", missed_after, MISSED_AFTER_DEFAULT, range)?;
         let message = self.parse_template(&message.unwrap_or_default())?;
         Ok(ScheduleSpec { cron, time_zone, queue, message, missed, missed_after, paused })
     }
@@ -136,7 +175,9 @@ impl Services {
             TimetableError::Zone(_) => InvalidField::new("spec.time_zone", error.to_string()),
         })?;
         let clock = self.broker.clock();
-        let never = || InvalidField::new("spec.cron", format!("{cron:?} matches no date; check the day and the month"));
+        let never = || {
+            InvalidField::new("spec.cron", format!("{cron:?} matches no date; check the day and the month"))
+        };
         timetable.next_after(clock.wall(clock.now())).map(drop).ok_or_else(never)
     }
 
@@ -147,23 +188,31 @@ impl Services {
         }
         let size = message.encoded_len();
         if size > MESSAGE_BYTES_MAX {
-            let problem = format!("is {size} bytes, the limit is {MESSAGE_BYTES_MAX}; send a reference to the data");
+            let problem =
+                format!("is {size} bytes, the limit is {MESSAGE_BYTES_MAX}; send a reference to the data");
             return Err(InvalidField::over_limit("spec.message", problem));
         }
-        let (mut contents, _) = validate::messages(&[message.encode_to_vec().into()], &self.limits, None)
-            .map_err(|invalid| InvalidField { field: invalid.field.replace("messages[0]", "spec.message"), ..invalid })?;
+        let (mut contents, _) =
+            validate::messages(&[message.encode_to_vec().into()], &self.limits, None).map_err(|invalid| {
+                InvalidField { field: invalid.field.replace("messages[0]", "spec.message"), ..invalid }
+            })?;
         contents.pop().ok_or_else(|| InvalidField::new("spec.message", "is missing"))
     }
 }
 
 fn parse_name(caller: &Caller, name: &str) -> Result<ScheduleName, Status> {
-    let name: ScheduleName = name.parse().map_err(|error: NameError| InvalidField::new("name", error.to_string()))?;
+    let name: ScheduleName =
+        name.parse().map_err(|error: NameError| InvalidField::new("name", error.to_string()))?;
     caller.enter(name.as_str(), name.namespace())?;
     Ok(name)
 }
 
 /// Copies the fields that `paths` name from `new`.
-fn merge(mut spec: proto::ScheduleSpec, new: &proto::ScheduleSpec, paths: &[String]) -> Result<proto::ScheduleSpec, InvalidField> {
+fn merge(
+    mut spec: proto::ScheduleSpec,
+    new: &proto::ScheduleSpec,
+    paths: &[String],
+) -> Result<proto::ScheduleSpec, InvalidField> {
     let invalid = |problem: &str| {
         let fields = "cron, time_zone, queue, message, missed, missed_after and paused";
         InvalidField::new("update_mask", format!("{problem}; choose among {fields}"))
@@ -180,7 +229,12 @@ fn merge(mut spec: proto::ScheduleSpec, new: &proto::ScheduleSpec, paths: &[Stri
             "missed" => spec.missed = new.missed,
             "missed_after" => spec.missed_after = new.missed_after,
             "paused" => spec.paused = new.paused,
-            other => return Err(invalid(&format!("{:?} is no field of a schedule", &other[..other.floor_char_boundary(64)]))),
+            other => {
+                return Err(invalid(&format!(
+                    "{:?} is no field of a schedule",
+                    &other[..other.floor_char_boundary(64)]
+                )));
+            }
         }
     }
     Ok(spec)
@@ -211,7 +265,8 @@ fn to_proto(name: &ScheduleName, schedule: CronSchedule) -> proto::Schedule {
     let (mut next_runs, mut next_runs_local) = (Vec::new(), Vec::new());
     if let Ok(timetable) = Timetable::parse(&schedule.spec.cron, &schedule.spec.time_zone) {
         let times = std::iter::successors(schedule.next_run, |&at| timetable.next_after(at)).take(3);
-        (next_runs, next_runs_local) = times.map(|at| (wire::timestamp(at), timetable.format_local(at))).unzip();
+        (next_runs, next_runs_local) =
+            times.map(|at| (wire::timestamp(at), timetable.format_local(at))).unzip();
     }
     proto::Schedule {
         name: name.to_string(),

@@ -107,10 +107,14 @@ impl From<BrokerError> for Status {
             BrokerError::OrderingKeyNotSupported(queue) => {
                 with_reason(Reason::OrderingKeyNotSupported).with("queue", queue)
             }
-            BrokerError::FairnessKeyNotSupported(queue) => with_reason(Reason::FairnessKeyNotSupported).with("queue", queue),
+            BrokerError::FairnessKeyNotSupported(queue) => {
+                with_reason(Reason::FairnessKeyNotSupported).with("queue", queue)
+            }
             BrokerError::NoSchedule(name) => with_reason(Reason::ScheduleNotFound).with("schedule", name),
             BrokerError::ScheduleExists(name) => with_reason(Reason::ScheduleExists).with("schedule", name),
-            BrokerError::TooManySchedules(share) => over_share(Reason::TooManySchedules).with("limit", share.limit),
+            BrokerError::TooManySchedules(share) => {
+                over_share(Reason::TooManySchedules).with("limit", share.limit)
+            }
             BrokerError::UpgradeRequired => with_reason(Reason::UpgradeRequired),
             BrokerError::DelayNotSupported(queue) => {
                 bad_delay(Reason::DelayNotSupported).with("queue", queue)

@@ -12,9 +12,9 @@ use std::time::Duration as StdDuration;
 
 use bbq_http3::codec::SizedCodec;
 use bbq_types::{
-    Attributes, Content, DELAY_MAX, DeduplicationId, Duration, Envelope, FairnessKey, LEASE_MAX, LEASE_MIN, OrderingKey,
-    PackedAttributes, Priority, QueueName, RETRY_DELAY_MAX, Receipt, ReceiptFailure, RoutingKey, Sequence,
-    SmallList, TopicName,
+    Attributes, Content, DELAY_MAX, DeduplicationId, Duration, Envelope, FairnessKey, LEASE_MAX, LEASE_MIN,
+    OrderingKey, PackedAttributes, Priority, QueueName, RETRY_DELAY_MAX, Receipt, ReceiptFailure, RoutingKey,
+    Sequence, SmallList, TopicName,
 };
 use bytes::{Buf as _, Bytes};
 use prost::Message;
@@ -165,7 +165,9 @@ fn decode_message(
 }
 
 fn parse_envelope(index: usize, decoded: &DecodedMessage) -> Result<Envelope, InvalidField> {
-    let DecodedMessage { ordering_key, priority, delay, time_to_live, deduplication_id, fairness_key, .. } = decoded;
+    let DecodedMessage {
+        ordering_key, priority, delay, time_to_live, deduplication_id, fairness_key, ..
+    } = decoded;
     if ordering_key.is_empty()
         && *priority == 0
         && delay.is_none()
@@ -317,10 +319,18 @@ pub(super) fn duration(field: &str, duration: prost_types::Duration) -> Result<D
 }
 
 /// Converts a duration that must be in `range`. Unset selects `default`.
-pub(super) fn duration_in(field: &str, wire: Option<prost_types::Duration>, default: Duration, range: std::ops::RangeInclusive<Duration>) -> Result<Duration, InvalidField> {
+pub(super) fn duration_in(
+    field: &str,
+    wire: Option<prost_types::Duration>,
+    default: Duration,
+    range: std::ops::RangeInclusive<Duration>,
+) -> Result<Duration, InvalidField> {
     let value = wire.map_or(Ok(default), |wire| duration(field, wire))?;
     if !range.contains(&value) {
-        return Err(InvalidField::new(field, format!("must be {} to {}, got {value}", range.start(), range.end())));
+        return Err(InvalidField::new(
+            field,
+            format!("must be {} to {}, got {value}", range.start(), range.end()),
+        ));
     }
     Ok(value)
 }

@@ -162,7 +162,7 @@ fn queue_report(
     at: Timestamp,
     clock: &ClockView,
 ) -> proto::QueueReport {
-    let mut stats = wire::queue_stats(row.depth, row.consumers, row.circuit, row.waiting_keys, self.broker.clock());
+    let mut stats = wire::queue_stats(row.depth, row.consumers, row.circuit, row.waiting_keys, clock);
     stats.oldest_published_at = row.oldest.map(|at| wire::timestamp(clock.wall(at)));
     let baseline = previous.and_then(|previous| {
         // The counters of a queue created since the previous report start at zero.
@@ -205,6 +205,8 @@ mod tests {
             consumers: 2,
             oldest: None,
             activity: Activity { published, ..Activity::default() },
+            circuit: Default::default(),
+            waiting_keys: 0,
         }
     }
 

@@ -6,10 +6,18 @@ use bbq_types::{CircuitState, DeliveryState, DeliveryStatus, Duration, LeaseOwne
 use prost_types::{Duration as WireDuration, Timestamp as WireTimestamp};
 
 use super::proto;
-use crate::broker::{CircuitView, ClockView, Depth, LeaseView, MessageState, PeekedMessage, dead_letter_attribute};
+use crate::broker::{
+    CircuitView, ClockView, Depth, LeaseView, MessageState, PeekedMessage, dead_letter_attribute,
+};
 
 /// Builds a queue's statistics. `oldest_published_at` is left unset, because finding it may need a disk read.
-pub(super) fn queue_stats(depth: Depth, consumers: u64, circuit: Option<CircuitView>, waiting_keys: u64, clock: &ClockView) -> proto::QueueStats {
+pub(super) fn queue_stats(
+    depth: Depth,
+    consumers: u64,
+    circuit: Option<CircuitView>,
+    waiting_keys: u64,
+    clock: &ClockView,
+) -> proto::QueueStats {
     let circuit_state = match circuit.map(|it| it.circuit.state(it.breaker, clock.now())) {
         None => proto::CircuitState::Unspecified,
         Some(CircuitState::Closed) => proto::CircuitState::Closed,
@@ -18,7 +26,9 @@ pub(super) fn queue_stats(depth: Depth, consumers: u64, circuit: Option<CircuitV
     };
     proto::QueueStats {
         circuit_state: circuit_state.into(),
-        circuit_opened_at: circuit.and_then(|it| it.circuit.open).map(|open| timestamp(clock.wall(open.opened_at))),
+        circuit_opened_at: circuit
+            .and_then(|it| it.circuit.open)
+            .map(|open| timestamp(clock.wall(open.opened_at))),
         waiting_keys,
         ready: depth.ready,
         delayed: depth.delayed,

@@ -136,6 +136,7 @@ impl Disk {
             transactions,
             producers,
             tokens,
+            schedules,
             deduplication_ids,
         } = snapshot;
         COVERAGE.restored_pages.fetch_add(pages.len() as u64, Ordering::Relaxed);
@@ -144,7 +145,8 @@ impl Disk {
             .with_topics(topics, bindings)
             .with_transactions(transactions)
             .with_producers(producers)
-            .with_tokens(tokens);
+            .with_tokens(tokens)
+            .with_schedules(schedules);
         for (queue, sequence, id, at) in deduplication_ids {
             engine.restore_deduplication_id(queue, sequence, at, id);
         }

@@ -113,7 +113,10 @@ async fn each_line_says_what_was_read_or_changed_and_shows_no_content() {
     let peek =
         proto::PeekMessagesRequest { queue: jobs(), attributes: attributes.clone(), ..Default::default() };
     raw.admin.peek_messages(peek).await.unwrap();
-    raw.admin.explain_delivery(proto::ExplainDeliveryRequest { queue: jobs(), sequence: 2 }).await.unwrap();
+    raw.admin
+        .explain_delivery(proto::ExplainDeliveryRequest { queue: jobs(), sequence: 2, ..Default::default() })
+        .await
+        .unwrap();
     let delete = proto::DeleteMessagesRequest { queue: jobs(), sequences: vec![1, 9], ..Default::default() };
     raw.admin.delete_messages(delete).await.unwrap();
     let redrive =

@@ -6,7 +6,7 @@ use crate::support::pages::{DocShell, block, blocks, page, tool};
 use crate::support::{Cli, Process};
 
 /// Pages whose commands need only a server and run from top to bottom.
-const PAGES: [&str; 4] = ["queues", "operations", "security", "performance"];
+const PAGES: [&str; 6] = ["queues", "flow-control", "schedules", "operations", "security", "performance"];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_documented_commands_work() {

@@ -222,6 +222,7 @@ fn command(engine: &Engine, id: LogId, scheduler: &Scheduler) -> Command {
                 terms_index: Some(0),
                 priority: Priority::default(),
                 key: None,
+                fairness_key: None,
             };
             let lease_owner = LeaseOwner::Receive(LeaseOwnerId(draw(5)));
             let consumer = Arc::new(Consumer::default());

@@ -306,6 +306,7 @@ fn encode(message: Message) -> Content {
         priority: Priority::new(message.priority).unwrap(),
         delay: message.delay.map(time).unwrap_or_default(),
         time_to_live: message.time_to_live.map(time),
+        fairness_key: None,
     };
     Content::new(&envelope, &proto::Message::from(message).encode_to_vec())
 }

@@ -43,7 +43,9 @@ impl Engine {
             let Some(index) = candidate.terms_index else {
                 let blocked_state = match queue.is_ordered() {
                     true => block_candidate(queue, candidate, effects),
-                    false => add_to_backlog(queue, candidate, effects).inspect(|_| turn.added_to_backlog = true),
+                    false => {
+                        add_to_backlog(queue, candidate, effects).inspect(|_| turn.added_to_backlog = true)
+                    }
                 };
                 effects.changes.extend(blocked_state.map(|state| Change::Tracked {
                     queue: id,
@@ -88,7 +90,8 @@ impl Engine {
     }
 
     pub(super) fn ack(&mut self, id: QueueId, lease_refs: &[LeaseRef], effects: &mut Effects) -> Outcome {
-        let has_breaker = self.queues.get(&id).is_some_and(|queue| queue.settings().circuit_breaker.is_some());
+        let has_breaker =
+            self.queues.get(&id).is_some_and(|queue| queue.settings().circuit_breaker.is_some());
         self.for_each_lease(id, lease_refs, 0..lease_refs.len(), Ok(()), |engine, sequence| {
             if has_breaker {
                 engine.record_ack(id, sequence, effects);
@@ -473,12 +476,26 @@ fn start_attempt(
         turn.leased_retry |= history.ready_at.is_some() && attempt > Attempt(1);
     }
     let history = History { ready_at: None, lapsed: None, ..history }.into_shared();
-    Some(DeliveryState { attempt, uncounted, history, epoch, size, sub_queue, key, backlog_key: None, status })
+    Some(DeliveryState {
+        attempt,
+        uncounted,
+        history,
+        epoch,
+        size,
+        sub_queue,
+        key,
+        backlog_key: None,
+        status,
+    })
 }
 
 /// Moves a ready message to the backlog of its fairness key. `None` if it is not ready, or is untracked and
 /// not next in its sub-queue.
-fn add_to_backlog(queue: &mut Queue, candidate: LeaseCandidate, effects: &mut Effects) -> Option<DeliveryState> {
+fn add_to_backlog(
+    queue: &mut Queue,
+    candidate: LeaseCandidate,
+    effects: &mut Effects,
+) -> Option<DeliveryState> {
     let LeaseCandidate { sequence, size, priority, fairness_key, .. } = candidate;
     let backlog_key = Some(fairness_key?);
     let state = match queue.delivery_state(sequence) {

@@ -46,8 +46,9 @@ use boxed_map::BoxedMap;
 pub use catalog::DeadLetterTarget;
 use index::{LeaseOwners, Timers};
 pub use memory::{
-    BACKLOG_BYTES, BLOCKED_BYTES, DEDUPLICATION_ID_BYTES, Footprint, PAGE_RECORD_BYTES, SCHEDULED_BYTES, SHORT_TEXT_BYTES,
-    StateMemory, TOMBSTONE_BYTES, TRACKED_BYTES, binding_bytes_max, queue_bytes, topic_bytes,
+    BACKLOG_BYTES, BLOCKED_BYTES, DEDUPLICATION_ID_BYTES, Footprint, PAGE_RECORD_BYTES, SCHEDULED_BYTES,
+    SHORT_TEXT_BYTES, StateMemory, TOMBSTONE_BYTES, TRACKED_BYTES, binding_bytes_max, queue_bytes,
+    topic_bytes,
 };
 pub use outcome::{
     Created, Effects, EndedLease, GrantedLease, LeaseEnd, Outcome, PriorResult, PublishError, RestoredLease,

@@ -115,7 +115,12 @@ pub struct StateMemory {
 impl StateMemory {
     #[must_use]
     pub fn total(self) -> u64 {
-        self.queues.total() + self.topics + self.retained_results + self.tokens + self.schedules + self.lease_owners
+        self.queues.total()
+            + self.topics
+            + self.retained_results
+            + self.tokens
+            + self.schedules
+            + self.lease_owners
     }
 }
 

@@ -4,8 +4,8 @@
 //! dispatcher.
 
 use bbq_types::{
-    Attempt, Binding, Change, CircuitState, Credit, Epoch, LeaseOwnerId, LimitExceeded, PublishResult, Published, QueueId,
-    QueueName, Receipt, ReceiptFailure, Sequence, SettingsField, SmallList, TopicName,
+    Attempt, Binding, Change, CircuitState, Credit, Epoch, LeaseOwnerId, LimitExceeded, PublishResult,
+    Published, QueueId, QueueName, Receipt, ReceiptFailure, Sequence, SettingsField, SmallList, TopicName,
 };
 
 use super::backlogs::SettledMessage;

@@ -11,8 +11,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use bbq_types::{
-    Change, Consumer, EntrySet, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn, PageKind, PageRecord,
-    PageSummary, Position, QueueId, ReadyClass, Sequence,
+    Change, Consumer, EntrySet, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn, PageKind,
+    PageRecord, PageSummary, Position, QueueId, ReadyClass, Sequence,
 };
 
 use super::Engine;
@@ -180,7 +180,13 @@ mod tests {
         let (name, settings) = ("q".parse().unwrap(), QueueSettings::default());
         engine.apply(Timestamp(0), Command::CreateQueue { name, settings }, effects);
         let content = |n| Content::new(&Envelope { delay: Duration(1000 - n), ..Envelope::default() }, b"m");
-        engine.store_messages(QUEUE, (1..=messages).map(content).collect(), &Default::default(), effects);
+        engine.store_messages(
+            QUEUE,
+            (1..=messages).map(content).collect(),
+            &Default::default(),
+            None,
+            effects,
+        );
         engine.recount(QUEUE);
         engine
     }

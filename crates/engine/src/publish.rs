@@ -167,7 +167,13 @@ impl Engine {
                 true => std::mem::take(&mut messages),
                 false => selected.to_vec(),
             };
-            published.extend(self.store_messages(fanout.queue, selected, publisher, new_backlogs.as_mut(), effects));
+            published.extend(self.store_messages(
+                fanout.queue,
+                selected,
+                publisher,
+                new_backlogs.as_mut(),
+                effects,
+            ));
         }
         published
     }
@@ -418,7 +424,8 @@ impl Queue {
                 *new_backlogs = new_backlogs.checked_sub(1)?;
                 created.insert((priority, key));
             }
-            let state = DeliveryState::unleased(content.size(), SubQueue::delayed(priority), DeliveryStatus::Ready);
+            let state =
+                DeliveryState::unleased(content.size(), SubQueue::delayed(priority), DeliveryStatus::Ready);
             Some((index, DeliveryState { backlog_key: Some(key), ..state }))
         };
         (0..).zip(messages).filter_map(state_of).collect()

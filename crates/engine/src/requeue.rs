@@ -116,7 +116,8 @@ impl Engine {
         }
         let error = cause.error().inspect(|_| effects.failures.push(id));
         let seed = sequence.0 ^ u64::from(id.0) << 40;
-        let state = state_after(Ending { cause, was_counted, error }, &old, lease, queue.settings(), now, seed);
+        let state =
+            state_after(Ending { cause, was_counted, error }, &old, lease, queue.settings(), now, seed);
         // A dead message holds up nothing. But if its time ran out, its consumer has not started on the later
         // ones, which would otherwise be charged for the same stall.
         let ran_out = matches!(cause, RequeueCause::Expired | RequeueCause::TimedOut);
@@ -247,8 +248,7 @@ fn state_after(
         RequeueCause::Nack(retry, _) if retry != Retry::Unstarted => 0,
         _ => crashes_before,
     };
-    let failure =
-        error.map(|error| Failure { error, consumer: Arc::clone(&lease.consumer), at: now });
+    let failure = error.map(|error| Failure { error, consumer: Arc::clone(&lease.consumer), at: now });
     let lapsed =
         cause.is_lapse(lease).then(|| LapsedLease { lease: lease.clone(), was_counted, crashes_before });
     let history = History { crashes, ready_at, last_failure: failure.or(last_failure), lapsed }.into_shared();

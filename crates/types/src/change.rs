@@ -13,8 +13,8 @@ use bytes::Bytes;
 
 use super::{
     Binding, BindingKey, ClockOffset, Content, DeduplicationId, DeliveryState, Epoch, PageEntry, PageId,
-    PageRecord, Producer, ProducerName, QueueId, QueueRecord, ScheduleName, Sequence, SubQueue, Timestamp, TopicName,
-    Transaction,
+    PageRecord, Producer, ProducerName, QueueId, QueueRecord, ScheduleName, Sequence, SubQueue, Timestamp,
+    TopicName, Transaction,
 };
 
 /// A change to the messages of a queue. The store holds it in the memtable until the next checkpoint.

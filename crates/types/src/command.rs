@@ -12,9 +12,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{
-    Binding, ClockOffset, Consumer, Content, Duration, FairnessKey, LeaseOwner, LeaseOwnerId, LeaseRef, OrderingKey,
-    PageIn, Priority, Publication, QueueId, QueueName, QueueSettings, Retry, ScheduleName, Sequence, TokenChange,
-    TopicName,
+    Binding, ClockOffset, Consumer, Content, Duration, FairnessKey, LeaseOwner, LeaseOwnerId, LeaseRef,
+    OrderingKey, PageIn, Priority, Publication, QueueId, QueueName, QueueSettings, Retry, ScheduleName,
+    Sequence, TokenChange, TopicName,
 };
 
 /// The owner and duration of the leases that a command grants to one consumer.

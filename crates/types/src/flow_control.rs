@@ -53,7 +53,9 @@ impl RateLimit {
     /// The time in which a whole burst is earned back.
     #[must_use]
     pub fn refill_time(self) -> Duration {
-        Duration(u64::try_from(self.interval() * u128::from(self.burst) / NANOS_PER_MILLI).unwrap_or(u64::MAX))
+        Duration(
+            u64::try_from(self.interval() * u128::from(self.burst) / NANOS_PER_MILLI).unwrap_or(u64::MAX),
+        )
     }
 
     /// `arrival` in nanoseconds, or `now` if the queue has been idle.
@@ -277,7 +279,8 @@ mod tests {
 
     #[test]
     fn a_raised_limit_does_not_wait_for_the_old_one() {
-        let (hourly, now) = (RateLimit { period: Duration::seconds(3600), ..per_second(1, 1) }, Timestamp(START));
+        let (hourly, now) =
+            (RateLimit { period: Duration::seconds(3600), ..per_second(1, 1) }, Timestamp(START));
         let arrival = per_second(10, 1).adopt(hourly.after(ArrivalTime::default(), now, 1), now);
         assert_eq!(per_second(10, 1).next_allowed_at(arrival), Timestamp(START + 100));
     }

@@ -8,7 +8,8 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use super::{
-    Attempt, Duration, Epoch, FairnessKey, LeaseOwnerId, OrderingKey, QueueId, Sequence, SessionId, SubQueue, Timestamp,
+    Attempt, Duration, Epoch, FairnessKey, LeaseOwnerId, OrderingKey, QueueId, Sequence, SessionId, SubQueue,
+    Timestamp,
 };
 
 /// An amount of messages and bytes: a consumer's flow-control limit, or its current usage.
@@ -171,7 +172,17 @@ impl DeliveryState {
     #[must_use]
     pub fn unleased(size: u32, sub_queue: SubQueue, status: DeliveryStatus) -> Self {
         let (attempt, epoch) = (Attempt(0), Epoch(0));
-        Self { attempt, uncounted: 0, history: None, epoch, size, sub_queue, key: None, backlog_key: None, status }
+        Self {
+            attempt,
+            uncounted: 0,
+            history: None,
+            epoch,
+            size,
+            sub_queue,
+            key: None,
+            backlog_key: None,
+            status,
+        }
     }
 
     /// Makes a waiting message ready. One that was published with a delay keeps its due time, or `now` if

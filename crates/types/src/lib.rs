@@ -38,7 +38,9 @@ pub use fair_share::{
     remaining_queue_share, remaining_share,
 };
 pub use fanout::{Fanout, PublishResult, Published, SmallList};
-pub use flow_control::{ArrivalTime, Circuit, CircuitBreaker, CircuitState, EndedAttempt, OpenCircuit, RateLimit};
+pub use flow_control::{
+    ArrivalTime, Circuit, CircuitBreaker, CircuitState, EndedAttempt, OpenCircuit, RateLimit,
+};
 pub use id::{Attempt, Epoch, LeaseOwnerId, LogId, QueueId, Sequence, SessionId};
 pub use lease::{
     Consumer, Credit, DeliveryState, DeliveryStatus, Failure, History, LapsedLease, Lease, LeaseOwner,
@@ -49,8 +51,8 @@ pub use memory::{MemoryBudget, cap};
 pub use message::{Content, DELAY_MAX, DeduplicationId, Envelope, FairnessKey, OrderingKey, StoredMessage};
 pub use name::{NameError, QueueName, ScheduleName};
 pub use page::{
-    EntrySet, Lane, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn, PageKind, PageRecord, PageSummary,
-    Position, ReadyClass,
+    EntrySet, Lane, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn, PageKind, PageRecord,
+    PageSummary, Position, ReadyClass,
 };
 pub use publication::{
     CompletedRequest, IdempotencyKey, PRODUCER_BYTES, PRODUCER_RETENTION, Producer, ProducerId, ProducerName,

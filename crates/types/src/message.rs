@@ -71,7 +71,8 @@ impl Envelope {
         if *self == Self::default() {
             return;
         }
-        let Self { deduplication, priority, delay, time_to_live, key, first_published_at, fairness_key } = *self;
+        let Self { deduplication, priority, delay, time_to_live, key, first_published_at, fairness_key } =
+            *self;
         let start = out.len();
         out.extend_from_slice(&[MAGIC, 0]);
         let mut write_field = |flag: u8, bytes: &[u8]| {
@@ -230,6 +231,7 @@ mod tests {
             time_to_live: Some(Duration(5)),
             key: Some(OrderingKey([6, 7])),
             first_published_at: Some(Timestamp(8)),
+            fairness_key: Some(FairnessKey::from(9)),
         }
     }
 
@@ -238,8 +240,8 @@ mod tests {
         let mut bytes = Vec::new();
         full_envelope().encode(&mut bytes);
         let be_bytes = |value| [0, 0, 0, 0, 0, 0, 0, value];
-        let numbers = [be_bytes(4), be_bytes(5), be_bytes(6), be_bytes(7), be_bytes(8)].concat();
-        assert_eq!(bytes, [&[1, 63][..], &be_bytes(1), &be_bytes(2), &[3], &numbers].concat());
+        let numbers = [be_bytes(4), be_bytes(5), be_bytes(6), be_bytes(7), be_bytes(8), be_bytes(9)].concat();
+        assert_eq!(bytes, [&[1, 127][..], &be_bytes(1), &be_bytes(2), &[3], &numbers].concat());
         assert_eq!(
             Envelope::decode(&[&bytes[..], b"message"].concat()),
             Some((full_envelope(), bytes.len()))
@@ -249,7 +251,7 @@ mod tests {
 
     #[test]
     fn each_field_round_trips_alone_and_an_empty_envelope_is_omitted() {
-        let Envelope { deduplication, priority, delay, time_to_live, key, first_published_at } =
+        let Envelope { deduplication, priority, delay, time_to_live, key, first_published_at, fairness_key } =
             full_envelope();
         let empty = Envelope::default();
         for envelope in [
@@ -258,6 +260,7 @@ mod tests {
             Envelope { delay, ..empty },
             Envelope { time_to_live, ..empty },
             Envelope { key, ..empty },
+            Envelope { fairness_key, ..empty },
             Envelope { first_published_at, ..empty },
         ] {
             let mut bytes = Vec::new();

@@ -9,7 +9,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::{ArrivalTime, Circuit, Ledger, QueueId, QueueName, QueueSettings, Sequence, SequenceSet, Timestamp};
+use super::{
+    ArrivalTime, Circuit, Ledger, QueueId, QueueName, QueueSettings, Sequence, SequenceSet, Timestamp,
+};
 
 /// A message priority from 0 (the default) to 9. Higher priorities are delivered first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

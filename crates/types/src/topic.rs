@@ -139,6 +139,11 @@ impl RoutingKey {
     /// The maximum length of a key or pattern.
     pub const BYTES_MAX: usize = 255;
 
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
     pub fn words(&self) -> impl Iterator<Item = &str> {
         words(&self.0)
     }

@@ -30,7 +30,12 @@ pub struct ConsumerView {
 }
 
 /// Up to `count` consumers after `after`, of one queue or of all.
-pub(crate) fn list(state: &State, queue: Option<&QueueName>, after: Option<&ConsumerPosition>, count: usize) -> Result<Vec<ConsumerView>, BrokerError> {
+pub(crate) fn list(
+    state: &State,
+    queue: Option<&QueueName>,
+    after: Option<&ConsumerPosition>,
+    count: usize,
+) -> Result<Vec<ConsumerView>, BrokerError> {
     let (engine, consumers) = (state.engine(), state.consumers());
     let mut queues = match queue {
         Some(name) => vec![state.queue_by_name(name)?.record()],
@@ -48,7 +53,16 @@ pub(crate) fn list(state: &State, queue: Option<&QueueName>, after: Option<&Cons
             let leases = engine.stream_leases(record.id, id).take(SEQUENCES_MAX);
             let sequences = leases.map(|(lease_ref, _)| lease_ref.sequence).collect();
             let (position, origin) = ((record.name.clone(), id), record.origin);
-            Some(ConsumerView { position, origin, identity, connected_at, is_receive, max_in_flight, held, sequences })
+            Some(ConsumerView {
+                position,
+                origin,
+                identity,
+                connected_at,
+                is_receive,
+                max_in_flight,
+                held,
+                sequences,
+            })
         })
     });
     Ok(views.take(count).collect())

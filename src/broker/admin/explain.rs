@@ -8,8 +8,9 @@ use std::sync::Arc;
 use bbq_engine::{COMPARISONS_MAX, Depth, Queue, Removals, RouteBudget, RouteError, Throttle, ThrottleCause};
 use bbq_store::Pressure;
 use bbq_types::{
-    FairnessKey, LimitExceeded, PackedAttributes, QueueOrigin, RateLimit, RoutingKey, TopicName, DeliveryState, DeliveryStatus, Duration, Failure, Lane, Lease, LeaseOwner, OrderingKey, PageRecord,
-    Priority, QueueName, ReadyClass, Sequence, Timestamp,
+    DeliveryState, DeliveryStatus, Duration, Failure, FairnessKey, Lane, Lease, LeaseOwner, LimitExceeded,
+    OrderingKey, PackedAttributes, PageRecord, Priority, QueueName, QueueOrigin, RateLimit, ReadyClass,
+    RoutingKey, Sequence, Timestamp, TopicName,
 };
 
 use crate::broker::dispatch::selector::ConsumerSelector;
@@ -177,16 +178,28 @@ fn fullness(state: &State, queue: &Queue) -> Option<LimitExceeded> {
 
 /// Replaces a reason that only describes the consumers' load by its cause: flow control, failures or
 /// priorities. More workers help with none of the first two.
-fn refine(state: &State, queue: &Queue, now: Timestamp, target: Option<ExplainTarget>, reason: BlockedReason) -> BlockedReason {
+fn refine(
+    state: &State,
+    queue: &Queue,
+    now: Timestamp,
+    target: Option<ExplainTarget>,
+    reason: BlockedReason,
+) -> BlockedReason {
     use BlockedReason::{ActiveConsumerBusy, Busy, Failed, NoneReady, NotBlocked};
     let is_ready = match reason {
-        Failed { reason, failure } => return Failed { reason: Box::new(refine(state, queue, now, target, *reason)), failure },
+        Failed { reason, failure } => {
+            return Failed { reason: Box::new(refine(state, queue, now, target, *reason)), failure };
+        }
         NotBlocked { .. } | Busy { .. } | ActiveConsumerBusy { .. } => true,
         NoneReady { .. } => false,
         _ => return reason,
     };
-    let failures = queue.tracked().take(SUSPECTS_SCAN_MAX).filter_map(|(&sequence, it)| Some((sequence, it.last_failure()?)));
-    let failure = failures.max_by_key(|(_, failure)| failure.at).map(|(sequence, failure)| (sequence, failure.clone()));
+    let failures = queue
+        .tracked()
+        .take(SUSPECTS_SCAN_MAX)
+        .filter_map(|(&sequence, it)| Some((sequence, it.last_failure()?)));
+    let failure =
+        failures.max_by_key(|(_, failure)| failure.at).map(|(sequence, failure)| (sequence, failure.clone()));
     let settings = queue.settings();
     if let Some((open, breaker)) = queue.record().circuit.open.zip(settings.circuit_breaker)
         && let times_out_at = open.opened_at.after(breaker.max_open)
@@ -194,7 +207,9 @@ fn refine(state: &State, queue: &Queue, now: Timestamp, target: Option<ExplainTa
     {
         return BlockedReason::CircuitOpen { opened_at: open.opened_at, times_out_at, failure };
     }
-    if let Some((example, failure)) = failure.filter(|_| is_ready && target.is_none() && is_failing(state, queue)) {
+    if let Some((example, failure)) =
+        failure.filter(|_| is_ready && target.is_none() && is_failing(state, queue))
+    {
         return BlockedReason::Failing { example, failure };
     }
     if !is_ready {
@@ -203,13 +218,19 @@ fn refine(state: &State, queue: &Queue, now: Timestamp, target: Option<ExplainTa
     let has_credit = matches!(reason, NotBlocked { .. });
     let waits_for_key = match target {
         Some(target) => target.fairness_key.is_some_and(|key| queue.key_credit(key) == 0),
-        None => has_credit && queue.backlog_count() > 0 && Priority::descending().all(|it| queue.backlogs_in_turn(it).next().is_none()),
+        None => {
+            has_credit
+                && queue.backlog_count() > 0
+                && Priority::descending().all(|it| queue.backlogs_in_turn(it).next().is_none())
+        }
     };
     if let Some(limit) = settings.max_in_flight_per_key.filter(|_| waits_for_key) {
         return BlockedReason::KeyLimit { limit: limit.get() };
     }
     let lower = target.map(|target| target.priority).or_else(|| queue.ready_priorities().next_back());
-    if let Some((lower, higher)) = lower.zip(queue.ready_priorities().next()).filter(|(lower, higher)| lower < higher) {
+    if let Some((lower, higher)) =
+        lower.zip(queue.ready_priorities().next()).filter(|(lower, higher)| lower < higher)
+    {
         return BlockedReason::Priority { lower, higher };
     }
     // A consumer with credit waits only for the rate limit, whether or not the next delivery is due right now.
@@ -224,7 +245,8 @@ fn refine(state: &State, queue: &Queue, now: Timestamp, target: Option<ExplainTa
 fn is_failing(state: &State, queue: &Queue) -> bool {
     let leased = || queue.tracked().take(SUSPECTS_SCAN_MAX).filter(|(_, it)| it.lease().is_some());
     let retries = leased().filter(|(_, it)| it.last_failure().is_some()).count();
-    state.usage().activity(queue.record().id).failed_since_ack >= FAILING_STREAK_MIN || 2 * retries > leased().count()
+    state.usage().activity(queue.record().id).failed_since_ack >= FAILING_STREAK_MIN
+        || 2 * retries > leased().count()
 }
 
 /// Where a topic would route a message.
@@ -237,21 +259,32 @@ pub struct RouteExplanation {
     pub bindings: Vec<NamedBinding>,
 }
 
-pub(crate) fn explain_route(state: &State, topic: &TopicName, key: &RoutingKey, attributes: PackedAttributes) -> Result<RouteExplanation, BrokerError> {
+pub(crate) fn explain_route(
+    state: &State,
+    topic: &TopicName,
+    key: &RoutingKey,
+    attributes: PackedAttributes,
+) -> Result<RouteExplanation, BrokerError> {
     let engine = state.engine();
     let mut budget = RouteBudget { copies: u64::MAX, comparisons: COMPARISONS_MAX };
     let fanouts = engine.route(topic, key, &[attributes], &mut budget).map_err(|error| match error {
         RouteError::NoTopic => BrokerError::NoTopic(topic.clone()),
-        RouteError::TooManyComparisons | RouteError::TooManyCopies => BrokerError::TooManyComparisons(topic.clone()),
+        RouteError::TooManyComparisons | RouteError::TooManyCopies => {
+            BrokerError::TooManyComparisons(topic.clone())
+        }
     })?;
     let queues = fanouts.iter().filter_map(|fanout| engine.queue(fanout.queue));
-    let mut queues: Vec<_> = queues.map(|it| (it.record().name.clone(), it.record().origin, fullness(state, it))).collect();
+    let mut queues: Vec<_> =
+        queues.map(|it| (it.record().name.clone(), it.record().origin, fullness(state, it))).collect();
     queues.sort_by_key(|(.., full)| full.is_none());
     queues.truncate(NAMES_MAX);
-    let bindings = engine.topic(topic).into_iter().flat_map(|topic| topic.bindings()).take(NAMES_MAX).filter_map(|it| {
-        let queue = engine.queue(it.queue)?.record().name.clone();
-        Some(NamedBinding { queue, pattern: it.pattern.clone(), attributes: it.attributes.clone() })
-    });
+    let bindings =
+        engine.topic(topic).into_iter().flat_map(bbq_engine::Topic::bindings).take(NAMES_MAX).filter_map(
+            |it| {
+                let queue = engine.queue(it.queue)?.record().name.clone();
+                Some(NamedBinding { queue, pattern: it.pattern.clone(), attributes: it.attributes.clone() })
+            },
+        );
     Ok(RouteExplanation { queues, queue_count: fanouts.len(), bindings: bindings.collect() })
 }
 
@@ -263,10 +296,17 @@ pub struct UnroutableTopic {
     pub last_routing_key: String,
 }
 
-pub(crate) fn unroutable_topics(state: &State, name: &QueueName) -> Result<Vec<UnroutableTopic>, BrokerError> {
+pub(crate) fn unroutable_topics(
+    state: &State,
+    name: &QueueName,
+) -> Result<Vec<UnroutableTopic>, BrokerError> {
     let topics = state.engine().topics_bound_to(state.queue_id(name)?).filter_map(|topic| {
         let last_routing_key = state.removals().last_unroutable_key(topic)?.to_owned();
-        Some(UnroutableTopic { topic: topic.clone(), messages: state.removals().unroutable(topic), last_routing_key })
+        Some(UnroutableTopic {
+            topic: topic.clone(),
+            messages: state.removals().unroutable(topic),
+            last_routing_key,
+        })
     });
     Ok(topics.take(NAMES_MAX).collect())
 }
@@ -282,11 +322,15 @@ fn explain_message(state: &State, queue: &Queue, target: ExplainTarget) -> Block
 
 /// Explains a message whose priority and key do not matter, or are known to the engine.
 fn explain_sequence(state: &State, queue: &Queue, sequence: Sequence) -> BlockedReason {
-    explain_message(state, queue, ExplainTarget { sequence, priority: Priority::default(), key: None, fairness_key: None })
+    explain_message(
+        state,
+        queue,
+        ExplainTarget { sequence, priority: Priority::default(), key: None, fairness_key: None },
+    )
 }
 
 fn find_reason(state: &State, queue: &Queue, target: ExplainTarget) -> BlockedReason {
-    let ExplainTarget { sequence, priority, key } = target;
+    let ExplainTarget { sequence, priority, key, .. } = target;
     let delivery_state = queue.delivery_state(sequence);
     match delivery_state.map(|delivery_state| (&delivery_state.status, delivery_state.counted_attempts())) {
         Some((DeliveryStatus::Leased(lease), attempt)) => {

@@ -66,8 +66,11 @@ impl PageSearch {
         let mut pages: Vec<_> = match &wanted {
             Wanted::Listed(sequences) => queue.pages_spanning(sequences).copied().collect(),
             &(Wanted::Range { from, count, .. } | Wanted::Failed { from, count }) => {
-                let (state, needs_receipts) = if let Wanted::Range { state, .. } = wanted { (state, false) } else { (None, true) };
-                let pages = queue.pages_overlapping(from..until).filter(|page| matches_in(page, state) > 0 && (page.has_receipts || !needs_receipts));
+                let (state, needs_receipts) =
+                    if let Wanted::Range { state, .. } = wanted { (state, false) } else { (None, true) };
+                let pages = queue
+                    .pages_overlapping(from..until)
+                    .filter(|page| matches_in(page, state) > 0 && (page.has_receipts || !needs_receipts));
                 let mut pages: Vec<_> = pages.collect();
                 until = end_of_enough(&mut pages, from, state, count).map_or(until, |end| end.min(until));
                 pages.into_iter().filter(|page| page.summary.first < until).copied().collect()
@@ -111,7 +114,9 @@ impl PageSearch {
                 true => (MessageState::Ready, &DeliveryStatus::Ready),
                 false => (MessageState::Delayed, &state.status),
             };
-            if *sequence < self.until && page.live.contains(index) && self.wanted.includes(*sequence, actual, state)
+            if *sequence < self.until
+                && page.live.contains(index)
+                && self.wanted.includes(*sequence, actual, state)
             {
                 found.insert(*sequence, DeliveryState { status: status.clone(), ..state.clone() });
                 if found.len() > self.wanted.count()

@@ -136,10 +136,16 @@ pub(crate) fn plan_page(
 }
 
 /// Plans one page of the messages that have failed or died, and are not leased.
-pub(crate) fn plan_failed(store: &Store, queue: &Queue, page_request: &PageRequest<Sequence>, bytes_max: usize) -> PeekJob {
+pub(crate) fn plan_failed(
+    store: &Store,
+    queue: &Queue,
+    page_request: &PageRequest<Sequence>,
+    bytes_max: usize,
+) -> PeekJob {
     let Page { items: hits, next } = page_of_tracked(queue, page_request, |sequence, state| {
         (state.is_dead() || state.last_failure().is_some() && state.lease().is_none()).then(|| {
-            let message = lookup_in_memory(store, SubQueueId::new(queue.record().id, state.sub_queue), sequence);
+            let message =
+                lookup_in_memory(store, SubQueueId::new(queue.record().id, state.sub_queue), sequence);
             PeekHit { message, ..PeekHit::tracked(sequence, state.clone()) }
         })
     });

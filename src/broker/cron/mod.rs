@@ -70,7 +70,8 @@ impl CronIndex {
         let has_problem = !schedule.problem.is_empty();
         self.blocked_count += u64::from(has_problem);
         self.due.extend(visit_at.map(|at| (at, name.clone())));
-        self.entries.insert(name.clone(), IndexEntry { queue: schedule.spec.queue.clone(), visit_at, has_problem });
+        self.entries
+            .insert(name.clone(), IndexEntry { queue: schedule.spec.queue.clone(), visit_at, has_problem });
     }
 
     /// The number of schedules, and of those whose latest time could not fire.
@@ -84,7 +85,8 @@ pub(crate) fn start(state: &mut State) {
     for outcome in ["fired", "skipped"] {
         count_times(outcome, 0);
     }
-    let rows: Vec<_> = state.engine().schedules_from("").map(|(name, row)| (name.clone(), row.clone())).collect();
+    let rows: Vec<_> =
+        state.engine().schedules_from("").map(|(name, row)| (name.clone(), row.clone())).collect();
     for (name, row) in rows {
         let Some(schedule) = CronSchedule::decode(&row) else {
             tracing::error!(schedule = %name, "cannot decode a schedule, so it does not fire; create it again");
@@ -109,7 +111,13 @@ fn find(state: &State, name: &ScheduleName) -> Option<CronSchedule> {
 }
 
 /// Logs a schedule, and has it looked at again at `visit_at`.
-fn save(state: &mut State, batch: &mut Batch, name: &ScheduleName, schedule: &CronSchedule, visit_at: Option<WallTime>) {
+fn save(
+    state: &mut State,
+    batch: &mut Batch,
+    name: &ScheduleName,
+    schedule: &CronSchedule,
+    visit_at: Option<WallTime>,
+) {
     let row = schedule.encode();
     if state.engine().schedule(name) != Some(&row) {
         state.apply(batch, Command::ChangeSchedule { name: name.clone(), row: Some(row) });
@@ -156,7 +164,8 @@ fn visit(state: &mut State, batch: &mut Batch, name: &ScheduleName, mut schedule
     let fires = due >= cutoff || schedule.spec.missed == MissedPolicy::FireOnce;
     if fires {
         let message = message_for(name, &schedule.spec.message, due);
-        if let Err(error) = publish::publish_for(state, batch, &schedule.owner, &schedule.spec.queue, message) {
+        if let Err(error) = publish::publish_for(state, batch, &schedule.owner, &schedule.spec.queue, message)
+        {
             if state.cron_mut().warnings.allows(batch.now, "blocked", name.as_str()) {
                 tracing::warn!(schedule = %name, "a schedule cannot publish, and keeps trying: {error}");
             }
@@ -168,7 +177,8 @@ fn visit(state: &mut State, batch: &mut Batch, name: &ScheduleName, mut schedule
             save(state, batch, name, &schedule, Some(WallTime(now.0 + pause)));
             return 0;
         }
-        (schedule.fired, schedule.last_fired_at, schedule.problem) = (schedule.fired + 1, Some(now), String::new());
+        (schedule.fired, schedule.last_fired_at, schedule.problem) =
+            (schedule.fired + 1, Some(now), String::new());
         count_times("fired", 1);
     }
     let (next_run, passed) = advance(&timetable, due, cutoff);
@@ -199,7 +209,10 @@ fn advance(timetable: &Timetable, due: WallTime, cutoff: WallTime) -> (Option<Wa
 /// Adds the server's attributes to a schedule's message. In protobuf, appending to a message merges.
 fn message_for(name: &ScheduleName, template: &Content, due: WallTime) -> Content {
     let at = prost_types::Timestamp::from(std::time::UNIX_EPOCH + std::time::Duration::from(Duration(due.0)));
-    let attributes = Attributes::from([("bbq-schedule".to_owned(), name.to_string()), ("bbq-scheduled-at".to_owned(), at.to_string())]);
+    let attributes = Attributes::from([
+        ("bbq-schedule".to_owned(), name.to_string()),
+        ("bbq-scheduled-at".to_owned(), at.to_string()),
+    ]);
     Content([&template.0[..], &AttributesOnly { attributes }.encode_to_vec()].concat().into())
 }
 
@@ -208,16 +221,22 @@ pub(crate) fn show(state: &State, name: &ScheduleName) -> Result<CronSchedule, B
     let mut schedule = find(state, name).ok_or_else(|| BrokerError::NoSchedule(name.clone()))?;
     let queue = &schedule.spec.queue;
     if state.engine().queue_by_name(queue).is_none() {
-        schedule.problem = format!("queue {queue} does not exist; create it, or update or delete the schedule");
+        schedule.problem =
+            format!("queue {queue} does not exist; create it, or update or delete the schedule");
     }
     Ok(schedule)
 }
 
 /// Lists schedules in name order, optionally only those of one queue.
-pub(crate) fn list(state: &State, page_request: &PageRequest<String>, queue: Option<&QueueName>) -> Page<NamedSchedule, ScheduleName> {
+pub(crate) fn list(
+    state: &State,
+    page_request: &PageRequest<String>,
+    queue: Option<&QueueName>,
+) -> Page<NamedSchedule, ScheduleName> {
     let from = (std::ops::Bound::Included(page_request.from.as_str()), std::ops::Bound::Unbounded);
     let entries = state.cron().entries.range::<str, _>(from);
-    let mut names = entries.filter(|(_, entry)| queue.is_none_or(|queue| *queue == entry.queue)).map(|(name, _)| name);
+    let mut names =
+        entries.filter(|(_, entry)| queue.is_none_or(|queue| *queue == entry.queue)).map(|(name, _)| name);
     let page = names.by_ref().take(page_request.count);
     let items = page.filter_map(|name| Some((name.clone(), show(state, name).ok()?))).collect();
     Page { items, next: names.next().cloned() }
@@ -247,7 +266,8 @@ pub(crate) fn put(
         state.check_disk_space()?;
     }
     let now = wall_now(state, batch);
-    let has_same_times = |old: &&CronSchedule| (&old.spec.cron, &old.spec.time_zone) == (&spec.cron, &spec.time_zone);
+    let has_same_times =
+        |old: &&CronSchedule| (&old.spec.cron, &old.spec.time_zone) == (&spec.cron, &spec.time_zone);
     let next_run = old.as_ref().filter(has_same_times).and_then(|old| old.next_run);
     let next_run = next_run.or_else(|| Timetable::parse(&spec.cron, &spec.time_zone).ok()?.next_after(now));
     let (next_run, owner, problem) = (next_run.filter(|_| !spec.paused), caller.clone(), String::new());
@@ -276,7 +296,12 @@ pub(crate) fn put(
 }
 
 /// Deletes a schedule if it still publishes to `queue`, for which the caller was authorized.
-pub(crate) fn delete(state: &mut State, batch: &mut Batch, name: ScheduleName, queue: &QueueName) -> Result<(), BrokerError> {
+pub(crate) fn delete(
+    state: &mut State,
+    batch: &mut Batch,
+    name: ScheduleName,
+    queue: &QueueName,
+) -> Result<(), BrokerError> {
     let Some(schedule) = find(state, &name).filter(|schedule| schedule.spec.queue == *queue) else {
         return Err(BrokerError::NoSchedule(name));
     };

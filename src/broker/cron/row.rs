@@ -82,7 +82,8 @@ struct Row {
 
 impl CronSchedule {
     pub(super) fn encode(&self) -> Bytes {
-        let ScheduleSpec { cron, time_zone, queue, message, missed, missed_after, paused } = self.spec.clone();
+        let ScheduleSpec { cron, time_zone, queue, message, missed, missed_after, paused } =
+            self.spec.clone();
         let row = Row {
             cron,
             time_zone,

@@ -111,8 +111,13 @@ mod tests {
 
     #[test]
     fn malformed_expressions_and_unknown_zones_are_errors() {
-        for expression in ["", "61 * * * *", "* * * *", "*/0 * * * *", "0 0 0 * * * 2030", "@reboot", "é * * * *"] {
-            assert!(matches!(Timetable::parse(expression, "UTC"), Err(TimetableError::Cron { .. })), "{expression}");
+        for expression in
+            ["", "61 * * * *", "* * * *", "*/0 * * * *", "0 0 0 * * * 2030", "@reboot", "é * * * *"]
+        {
+            assert!(
+                matches!(Timetable::parse(expression, "UTC"), Err(TimetableError::Cron { .. })),
+                "{expression}"
+            );
         }
         for zone in ["Berlin", "+02:00", "Etc/Unknown", "../etc/passwd"] {
             assert!(matches!(Timetable::parse("@daily", zone), Err(TimetableError::Zone(_))), "{zone}");

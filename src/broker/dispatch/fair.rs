@@ -75,7 +75,12 @@ impl<'a> KeyPass<'a> {
 
     /// Decides about a message of `key`, and reserves its room in the backlog. `may_lease` says whether a
     /// consumer has credit.
-    pub(super) fn place(&mut self, priority: Priority, key: FairnessKey, may_lease: impl FnOnce() -> bool) -> Placement {
+    pub(super) fn place(
+        &mut self,
+        priority: Priority,
+        key: FairnessKey,
+        may_lease: impl FnOnce() -> bool,
+    ) -> Placement {
         let has_backlog = self.queue.has_backlog(priority, key) || self.created.contains(&(priority, key));
         if self.has_credit(key) && !(has_backlog && self.keeps_order()) && may_lease() {
             return Placement::Lease;
@@ -102,14 +107,18 @@ impl<'a> KeyPass<'a> {
     ) -> WalkControl {
         let PassInput { store, queue, now, capacity, .. } = *input;
         let (may_expire, has_leases) = (queue.may_expire(), !queue.at_most_once());
-        let mut first_round = queue.backlogs_in_turn(priority).map(|(key, backlog)| (key, backlog, backlog.deliverable()));
+        let mut first_round =
+            queue.backlogs_in_turn(priority).map(|(key, backlog)| (key, backlog, backlog.deliverable()));
         let mut later_rounds = VecDeque::new();
         let (mut stalled, mut flow) = (0, WalkControl::Continue);
         while stalled < STALLED_BACKLOGS_MAX {
             if pass.len() >= PASS_MESSAGES_MAX || !selector.has_credit(ring) {
                 return WalkControl::Stop;
             }
-            let Some((key, backlog, mut messages)) = first_round.next().or_else(|| later_rounds.pop_front()) else { break };
+            let Some((key, backlog, mut messages)) = first_round.next().or_else(|| later_rounds.pop_front())
+            else {
+                break;
+            };
             if !self.has_credit(key) {
                 continue;
             }
@@ -128,7 +137,8 @@ impl<'a> KeyPass<'a> {
                 later_rounds.push_back((key, backlog, messages));
                 continue;
             }
-            let Some((sub_queue, message)) = find_in_memory(store, queue, read_ahead, priority, sequence) else {
+            let Some((sub_queue, message)) = find_in_memory(store, queue, read_ahead, priority, sequence)
+            else {
                 pass.record_cold(ReadyClass::Keyed);
                 (stalled, flow) = (stalled + 1, WalkControl::Stop);
                 continue;
@@ -143,7 +153,11 @@ impl<'a> KeyPass<'a> {
                     return WalkControl::Stop;
                 }
             } else {
-                let lease_owner = if is_suspect { selector.assign_suspect(ring, sequence, size) } else { selector.assign(ring, size) };
+                let lease_owner = if is_suspect {
+                    selector.assign_suspect(ring, sequence, size)
+                } else {
+                    selector.assign(ring, size)
+                };
                 if lease_owner.is_none() {
                     return WalkControl::Stop;
                 }
@@ -159,7 +173,8 @@ impl<'a> KeyPass<'a> {
 
 /// The resident messages of a lane of backlogs that are delivered next, in that order: at most `count`.
 pub(super) fn next_in_turn(queue: &Queue, Lane { priority, .. }: Lane, count: usize) -> Vec<Sequence> {
-    let mut first_round = queue.backlogs_in_turn(priority).take(count).map(|(_, backlog)| backlog.deliverable());
+    let mut first_round =
+        queue.backlogs_in_turn(priority).take(count).map(|(_, backlog)| backlog.deliverable());
     let (mut later_rounds, mut sequences) = (VecDeque::new(), Vec::new());
     while sequences.len() < count
         && let Some(mut messages) = first_round.next().or_else(|| later_rounds.pop_front())

@@ -10,8 +10,8 @@ use std::collections::HashMap;
 use bbq_engine::{Eligibility, Queue, ReadyClass};
 use bbq_store::Lookup;
 use bbq_types::{
-    Epoch, Lane, LeaseOwnerId, MessageRef, OrderingKey, Priority, Sequence, StoredMessage, SubQueue, SubQueueId,
-    Timestamp,
+    Epoch, Lane, LeaseOwnerId, MessageRef, OrderingKey, Priority, Sequence, StoredMessage, SubQueue,
+    SubQueueId, Timestamp,
 };
 
 use super::consumers::QueueConsumers;

@@ -123,7 +123,8 @@ impl Dispatcher {
                 break;
             }
         }
-        let throttle = state.engine().queue(id).and_then(|queue| queue.throttle(batch.now)).filter(|_| passes > 0);
+        let throttle =
+            state.engine().queue(id).and_then(|queue| queue.throttle(batch.now)).filter(|_| passes > 0);
         state.schedule_mut().schedule_dispatch_at(id, throttle.map(|throttle| throttle.until));
         if passes > 0 {
             if state.consumers().of_queue(id).is_some_and(|queue_consumers| queue_consumers.ring.has_timers())
@@ -512,7 +513,8 @@ pub fn plan_pass(
     let PassInput { store, queue, epoch, now, capacity } = *input;
     let mut pass = PassPlan::default();
     let has_leases = !queue.at_most_once();
-    let (mut selector, mut keys) = (ConsumerSelector::throttled(queue, epoch, now), KeyPass::new(queue, capacity));
+    let (mut selector, mut keys) =
+        (ConsumerSelector::throttled(queue, epoch, now), KeyPass::new(queue, capacity));
     let (barrier, may_expire) = (queue.fifo_barrier(), queue.may_expire());
     for lane @ Lane { priority, class } in queue.lanes() {
         let ring = &queue_consumers.ring;
@@ -526,7 +528,9 @@ pub fn plan_pass(
             pass.paged_lanes.push(lane);
         }
         if class == ReadyClass::Keyed {
-            if keys.assign_backlogs(input, priority, queue_consumers, &mut selector, &mut pass) == WalkControl::Stop {
+            if keys.assign_backlogs(input, priority, queue_consumers, &mut selector, &mut pass)
+                == WalkControl::Stop
+            {
                 selector.stop();
             }
             continue;
@@ -629,7 +633,13 @@ impl WalkControl {
 }
 
 /// A tracked or blocked message that is ready, with its sub-queue. `None` if it must be read from disk.
-fn find_in_memory(store: &impl MessageSource, queue: &Queue, read_ahead: &ReadAhead, priority: Priority, sequence: Sequence) -> Option<(SubQueue, StoredMessage)> {
+fn find_in_memory(
+    store: &impl MessageSource,
+    queue: &Queue,
+    read_ahead: &ReadAhead,
+    priority: Priority,
+    sequence: Sequence,
+) -> Option<(SubQueue, StoredMessage)> {
     let sub_queue = queue.delivery_state(sequence).map_or(SubQueue::of(priority), |state| state.sub_queue);
     match store.lookup(SubQueueId::new(queue.record().id, sub_queue), sequence) {
         Lookup::Hot(message) => Some((sub_queue, message)),
@@ -799,7 +809,8 @@ mod tests {
             read.map(message).into(),
         );
 
-        let capacity = RemainingCapacity { tracked_messages: 10, blocked_messages: 0 };
+        let capacity =
+            RemainingCapacity { tracked_messages: 10, blocked_messages: 0, backlog_messages: 1 << 20 };
         let queue = engine.queue(QueueId(0)).unwrap();
         let input = PassInput { store: &ColdStore, queue, epoch: Epoch(0), now, capacity };
         let pass = plan_pass(&input, &mut consumers);

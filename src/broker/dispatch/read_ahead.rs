@@ -327,7 +327,8 @@ impl ReadAhead {
         self.check_credit = 0;
         let is_within_limit = self.bytes <= bytes_max;
         let lanes = queue.lanes().filter(|lane| lane.class == ReadyClass::Keyed && !is_within_limit);
-        let in_turn: BTreeSet<_> = lanes.flat_map(|lane| next_in_turn(queue, lane, REQUEUED_READ_MAX)).collect();
+        let in_turn: BTreeSet<_> =
+            lanes.flat_map(|lane| next_in_turn(queue, lane, REQUEUED_READ_MAX)).collect();
         let is_wanted = |sequence, state: &DeliveryState| match state.status {
             _ if state.backlog_key.is_some() && !is_within_limit => in_turn.contains(&sequence),
             DeliveryStatus::Delayed { until } => !queue.is_ordered() && until <= now.after(LOOKAHEAD),
@@ -469,7 +470,11 @@ impl ReadAhead {
                 if cold == ColdMessages::None && next.get(REQUEUED_LOW_WATER).is_some_and(is_in_memory) {
                     return None;
                 }
-                plan_tracked_read(next.into_iter().filter_map(|sequence| self.unread(store, queue, sequence)), bytes, &messages)
+                plan_tracked_read(
+                    next.into_iter().filter_map(|sequence| self.unread(store, queue, sequence)),
+                    bytes,
+                    &messages,
+                )
             }
             _ if queue.is_by_key() => plan_heads_read(store, queue, self, class, bytes),
             _ => {

@@ -120,7 +120,8 @@ impl ConsumerRing {
 
     /// Follows the queue's `processing_timeout` and `rate_limit`, which can change while consumers are connected.
     pub fn follow_settings(&mut self, queue: &Queue) {
-        let limits_prefetch = queue.settings().processing_timeout > Duration(0) || queue.settings().rate_limit.is_some();
+        let limits_prefetch =
+            queue.settings().processing_timeout > Duration(0) || queue.settings().rate_limit.is_some();
         if std::mem::replace(&mut self.limits_prefetch, limits_prefetch) == limits_prefetch {
             return;
         }

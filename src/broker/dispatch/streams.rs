@@ -88,8 +88,14 @@ impl Streams {
         let unsent = self.unsent_shares.new_counters(caller, lease_owner);
         // A consumer that neither wants nor holds messages is leaving. Dropping the channel ends its stream.
         if options.credit.messages > 0 || !options.receipts.is_empty() {
-            let consumer =
-                new_consumer(queue, batch.now, caller, options, Arc::clone(&unsent), DeliveryChannel::Stream(channel));
+            let consumer = new_consumer(
+                queue,
+                batch.now,
+                caller,
+                options,
+                Arc::clone(&unsent),
+                DeliveryChannel::Stream(channel),
+            );
             register(state, lease_owner, slot, consumer);
         }
         Ok(OpenedStream { receiver, failures, unsent })
@@ -311,7 +317,15 @@ fn new_consumer(
     channel: DeliveryChannel,
 ) -> ConnectedConsumer {
     let (lease_duration, identity) = (options.lease_duration, Arc::clone(&options.consumer));
-    ConnectedConsumer { queue, caller: Arc::clone(caller), lease_duration, identity, connected_at, unsent, channel }
+    ConnectedConsumer {
+        queue,
+        caller: Arc::clone(caller),
+        lease_duration,
+        identity,
+        connected_at,
+        unsent,
+        channel,
+    }
 }
 
 /// Registers a consumer and schedules its queue.

@@ -450,8 +450,12 @@ impl<'a> MoveBuilder<'a> {
 /// its envelope to its keys and the first publish time.
 pub(crate) fn content_for_move(message: &StoredMessage, attributes: Attributes) -> Content {
     let Envelope { key, fairness_key, .. } = message.content.envelope().unwrap_or_default();
-    let envelope =
-        Envelope { key, fairness_key, first_published_at: Some(message.first_published_at()), ..Envelope::default() };
+    let envelope = Envelope {
+        key,
+        fairness_key,
+        first_published_at: Some(message.first_published_at()),
+        ..Envelope::default()
+    };
     Content::new(&envelope, &replace_attributes(&message.content.message(), ATTRIBUTE_PREFIX, attributes))
 }
 

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use bbq_engine::Queue;
 use bbq_store::Pressure;
 use bbq_types::{
-    Command, Duration, Lane, PageEntry, PageId, PageKind, PageRecord, Position, QueueId, ReadyClass, StoredMessage,
-    Timestamp,
+    Command, Duration, Lane, PageEntry, PageId, PageKind, PageRecord, Position, QueueId, ReadyClass,
+    StoredMessage, Timestamp,
 };
 
 use super::{ConsumedQueues, LEAD, LOOKAHEAD, Limits, pageable_bytes};

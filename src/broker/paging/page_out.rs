@@ -157,9 +157,12 @@ impl Evictor {
             consumed.current.insert(id);
         }
         let keep = match consumed.contains(state, queue) {
- true => Keep { per_lane: 2 * consumed.slice(state), per_backlog: 2 * consumed.backlog_slice(state, queue) },
- false => Keep::default(),
-};
+            true => Keep {
+                per_lane: 2 * consumed.slice(state),
+                per_backlog: 2 * consumed.backlog_slice(state, queue),
+            },
+            false => Keep::default(),
+        };
         let mut messages = choose(queue, now, keep, Scope::Distant);
         let freed = messages.iter().map(|(_, state)| queue.footprint_of(state).pageable).sum::<u64>();
         if pageable_bytes(state) > Limits::of(state).ceiling
@@ -200,8 +203,14 @@ fn bytes_in(state: &State, id: QueueId) -> u64 {
 
 /// The messages of the backlogs of fairness keys to page out. Each page holds only one key, so short backlogs
 /// stay unless memory is short. Then only those that are next in turn keep any messages.
-fn choose_in_backlogs(queue: &Queue, priority: Priority, keep: usize, scope: Scope) -> impl Iterator<Item = Sequence> {
-    let next: BTreeSet<_> = queue.backlogs_in_turn(priority).take(STALLED_BACKLOGS_MAX).map(|(key, _)| key).collect();
+fn choose_in_backlogs(
+    queue: &Queue,
+    priority: Priority,
+    keep: usize,
+    scope: Scope,
+) -> impl Iterator<Item = Sequence> {
+    let next: BTreeSet<_> =
+        queue.backlogs_in_turn(priority).take(STALLED_BACKLOGS_MAX).map(|(key, _)| key).collect();
     queue.backlogs(priority).flat_map(move |(key, backlog)| {
         backlog.resident().skip(match scope {
             Scope::Distant if backlog.resident().len() < keep + BACKLOG_PAGE_MIN => usize::MAX,
@@ -224,7 +233,11 @@ fn choose(queue: &Queue, now: Timestamp, keep: Keep, scope: Scope) -> Vec<(Seque
     let of_priority = move |priority| {
         let lanes = queue.class_order().map(|class| Lane { priority, class });
         let delayed = queue.delayed_from(priority, first_due).map(|(_, sequence)| sequence);
-        lanes.into_iter().flat_map(ready).chain(choose_in_backlogs(queue, priority, per_backlog, scope)).chain(delayed)
+        lanes
+            .into_iter()
+            .flat_map(ready)
+            .chain(choose_in_backlogs(queue, priority, per_backlog, scope))
+            .chain(delayed)
     };
     let has_just_lapsed = |state: &DeliveryState| {
         let lapsed = state.history.as_ref().and_then(|history| history.lapsed.as_ref());

@@ -275,11 +275,24 @@ fn publish(
 }
 
 /// Publishes one message on behalf of `caller`, with the same checks as for a call.
-pub(super) fn publish_for(state: &mut State, batch: &mut Batch, caller: &CallerName, name: &QueueName, message: Content) -> Result<(), BrokerError> {
+pub(super) fn publish_for(
+    state: &mut State,
+    batch: &mut Batch,
+    caller: &CallerName,
+    name: &QueueName,
+    message: Content,
+) -> Result<(), BrokerError> {
     let queue = state.queue_by_name(name)?;
-    let mut publication = Publication { publisher: publisher_name(caller), ..Publication::to(queue.record().id, vec![message]) };
+    let mut publication = Publication {
+        publisher: publisher_name(caller),
+        ..Publication::to(queue.record().id, vec![message])
+    };
     check_envelopes(queue, &publication.messages)?;
-    if let Some(exceeded) = queue.rejection(&Removals::default(), 1, publication.messages.iter().map(|it| u64::from(it.size())).sum()) {
+    if let Some(exceeded) = queue.rejection(
+        &Removals::default(),
+        1,
+        publication.messages.iter().map(|it| u64::from(it.size())).sum(),
+    ) {
         return Err(BrokerError::Full(name.clone(), exceeded));
     }
     publication.new_backlogs_max = new_backlogs_max(state, &publication.messages, &publication.fanouts)?;
@@ -292,13 +305,20 @@ pub(super) fn publish_for(state: &mut State, batch: &mut Batch, caller: &CallerN
 }
 
 /// See [`Publication::new_backlogs_max`]. Without memory for backlogs, messages are stored like any others.
-fn new_backlogs_max(state: &State, messages: &[Content], fanouts: &[Fanout]) -> Result<Option<u32>, BrokerError> {
+fn new_backlogs_max(
+    state: &State,
+    messages: &[Content],
+    fanouts: &[Fanout],
+) -> Result<Option<u32>, BrokerError> {
     if messages.iter().all(|message| message.fairness_key().is_none()) {
         return Ok(None);
     }
     state.check_flow_control_supported()?;
     let room = |&Fanout { queue, .. }: &Fanout| {
-        state.usage().has_room_for_pages(state.engine(), queue).then(|| state.remaining_capacity(queue).backlogs())
+        state
+            .usage()
+            .has_room_for_pages(state.engine(), queue)
+            .then(|| state.remaining_capacity(queue).backlogs())
     };
     Ok(fanouts.iter().map(room).min().flatten().map(|room| u32::try_from(room).unwrap_or(u32::MAX)))
 }
@@ -454,7 +474,10 @@ fn check_sub_queues(publication: &Publication, limit: usize) -> Result<(), Broke
         return Ok(());
     }
     let kind_of = |content: &Content| {
-        content.envelope().map(|envelope| (envelope.priority, envelope.delay.0 > 0 || envelope.fairness_key.is_some())).unwrap_or_default()
+        content
+            .envelope()
+            .map(|envelope| (envelope.priority, envelope.delay.0 > 0 || envelope.fairness_key.is_some()))
+            .unwrap_or_default()
     };
     let kinds: Vec<_> = messages.iter().map(kind_of).collect();
     if kinds.iter().all(|kind| *kind == kinds[0]) {

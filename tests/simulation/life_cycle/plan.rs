@@ -254,6 +254,8 @@ fn draw_setting(rng: &mut SmallRng, queue: &str, field: SettingsField, settings:
         SettingsField::DiscardDeadLetters => {
             settings.discard_dead_letters = settings.dead_letter_queue.is_none() && rng.random_ratio(1, 4);
         }
+        // The model does not know these. `broker::tests::paging::flow_control` draws them at random.
+        SettingsField::RateLimit | SettingsField::MaxInFlightPerKey | SettingsField::CircuitBreaker => {}
         SettingsField::DeadLetterExpired => {
             settings.dead_letter_expired = !settings.discard_dead_letters && rng.random_ratio(1, 3);
         }

@@ -71,18 +71,28 @@ impl KeyEntry {
     pub(super) fn of(state: &DeliveryState) -> Option<Self> {
         match state.lease() {
             Some(lease) => lease.fairness_key.map(Self::Leased),
-            None => Some(Self::Waiting((state.sub_queue.priority(), state.backlog_key.filter(|_| state.is_ready())?))),
+            None => Some(Self::Waiting((
+                state.sub_queue.priority(),
+                state.backlog_key.filter(|_| state.is_ready())?,
+            ))),
         }
     }
 }
 
 impl Fairness {
     fn credit(&self, key: FairnessKey, limit: Option<NonZeroU32>) -> u32 {
-        limit.map_or(u32::MAX, |limit| limit.get().saturating_sub(self.in_flight.get(&key).copied().unwrap_or(0)))
+        limit.map_or(u32::MAX, |limit| {
+            limit.get().saturating_sub(self.in_flight.get(&key).copied().unwrap_or(0))
+        })
     }
 
     /// Changes a backlog. One that is new waits behind all others, and one that is empty is removed.
-    fn update(&mut self, id @ (priority, key): BacklogId, limit: Option<NonZeroU32>, change: impl FnOnce(&mut Backlog)) {
+    fn update(
+        &mut self,
+        id @ (priority, key): BacklogId,
+        limit: Option<NonZeroU32>,
+        change: impl FnOnce(&mut Backlog),
+    ) {
         let has_credit = self.credit(key, limit) > 0;
         let backlog = self.backlogs.entry(id).or_insert_with(|| {
             self.last_turn += 1;
@@ -158,7 +168,9 @@ impl Queue {
     /// The backlogs of `priority` whose key has credit, in the order of their turns.
     pub fn backlogs_in_turn(&self, priority: Priority) -> impl Iterator<Item = (FairnessKey, &Backlog)> {
         self.fairness.iter().flat_map(move |fairness| {
-            let turns = fairness.turns.range((priority, 0, FairnessKey::MIN)..=(priority, u64::MAX, FairnessKey::MAX));
+            let turns = fairness
+                .turns
+                .range((priority, 0, FairnessKey::MIN)..=(priority, u64::MAX, FairnessKey::MAX));
             turns.filter_map(move |&(.., key)| Some((key, fairness.backlogs.get(&(priority, key))?)))
         })
     }
@@ -183,18 +195,27 @@ impl Queue {
     }
 
     /// Records that a message's entry has changed.
-    pub(super) fn replace_key_entry(&mut self, sequence: Sequence, old: Option<KeyEntry>, new: Option<KeyEntry>) {
+    pub(super) fn replace_key_entry(
+        &mut self,
+        sequence: Sequence,
+        old: Option<KeyEntry>,
+        new: Option<KeyEntry>,
+    ) {
         if old == new {
             return;
         }
         self.update_fairness(|fairness, limit| {
             match old {
-                Some(KeyEntry::Waiting(id)) => fairness.update(id, limit, |it| _ = it.resident.remove(&sequence)),
+                Some(KeyEntry::Waiting(id)) => {
+                    fairness.update(id, limit, |it| _ = it.resident.remove(&sequence))
+                }
                 Some(KeyEntry::Leased(key)) => fairness.count_lease(key, limit, -1),
                 None => {}
             }
             match new {
-                Some(KeyEntry::Waiting(id)) => fairness.update(id, limit, |it| _ = it.resident.insert(sequence)),
+                Some(KeyEntry::Waiting(id)) => {
+                    fairness.update(id, limit, |it| _ = it.resident.insert(sequence))
+                }
                 Some(KeyEntry::Leased(key)) => fairness.count_lease(key, limit, 1),
                 None => {}
             }
@@ -223,12 +244,17 @@ impl Queue {
         let (mut expected, limit) = (Fairness::default(), self.settings().max_in_flight_per_key);
         for (&sequence, state) in self.tracked() {
             match KeyEntry::of(state) {
-                Some(KeyEntry::Waiting(id)) => expected.update(id, limit, |it| _ = it.resident.insert(sequence)),
+                Some(KeyEntry::Waiting(id)) => {
+                    expected.update(id, limit, |it| _ = it.resident.insert(sequence))
+                }
                 Some(KeyEntry::Leased(key)) => expected.count_lease(key, limit, 1),
                 None => {}
             }
             let may_have_backlog = state.is_ready() || state.is_dead();
-            assert!(state.backlog_key.is_none() || may_have_backlog, "{sequence} is in a backlog, but not ready");
+            assert!(
+                state.backlog_key.is_none() || may_have_backlog,
+                "{sequence} is in a backlog, but not ready"
+            );
         }
         for (page, key) in self.pages().filter_map(|page| Some((page, page.backlog_key?))) {
             let entry = (page.summary.first, page.id);

@@ -32,21 +32,29 @@ impl Queue {
     /// The message that is leased as a probe.
     #[must_use]
     pub fn leased_probe(&self) -> Option<Sequence> {
-        self.record.circuit.open?.probe.filter(|&probe| self.delivery_state(probe).and_then(DeliveryState::lease).is_some())
+        self.record
+            .circuit
+            .open?
+            .probe
+            .filter(|&probe| self.delivery_state(probe).and_then(DeliveryState::lease).is_some())
     }
 
     /// When an open circuit allows the next lease. `None` unless the circuit is open.
     fn next_probe_at(&self, now: Timestamp) -> Option<Timestamp> {
         let open = self.record.circuit.open?;
         let times_out_at = open.opened_at.after(self.settings().circuit_breaker?.max_open);
-        let at = if self.leased_probe().is_some() { times_out_at } else { open.next_probe_at.min(times_out_at) };
+        let at =
+            if self.leased_probe().is_some() { times_out_at } else { open.next_probe_at.min(times_out_at) };
         (now < times_out_at).then_some(at)
     }
 
     /// The number of leases that the rate limit and the circuit breaker allow at `now`.
     #[must_use]
     pub fn lease_allowance(&self, now: Timestamp) -> u64 {
-        let by_rate = self.settings().rate_limit.map_or(u64::MAX, |limit| limit.allowance(self.record.arrival_time, now));
+        let by_rate = self
+            .settings()
+            .rate_limit
+            .map_or(u64::MAX, |limit| limit.allowance(self.record.arrival_time, now));
         by_rate.min(self.next_probe_at(now).map_or(u64::MAX, |at| u64::from(at <= now)))
     }
 
@@ -54,8 +62,11 @@ impl Queue {
     #[must_use]
     pub fn throttle(&self, now: Timestamp) -> Option<Throttle> {
         let by_rate = self.settings().rate_limit.map(|limit| limit.next_allowed_at(self.record.arrival_time));
-        let throttle = |cause, until: Option<Timestamp>| Some(Throttle { cause, until: until.filter(|&until| until > now)? });
-        throttle(ThrottleCause::OpenCircuit, self.next_probe_at(now)).or_else(|| throttle(ThrottleCause::RateLimit, by_rate))
+        let throttle = |cause, until: Option<Timestamp>| {
+            Some(Throttle { cause, until: until.filter(|&until| until > now)? })
+        };
+        throttle(ThrottleCause::OpenCircuit, self.next_probe_at(now))
+            .or_else(|| throttle(ThrottleCause::RateLimit, by_rate))
     }
 
     /// Counts the leases of one command.
@@ -72,7 +83,10 @@ impl Queue {
     /// Tells the circuit breaker that a message is about to be acked.
     pub(crate) fn record_ack(&mut self, sequence: Sequence, now: Timestamp, effects: &mut Effects) {
         let Some(breaker) = self.settings().circuit_breaker else { return };
-        let Some(attempt) = self.delivery_state(sequence).and_then(|state| ended_attempt(sequence, state)) else { return };
+        let Some(attempt) = self.delivery_state(sequence).and_then(|state| ended_attempt(sequence, state))
+        else {
+            return;
+        };
         let was_open = self.record.circuit.open.is_some();
         self.record.circuit.on_ack(breaker, attempt, now);
         if was_open && self.record.circuit.open.is_none() {
@@ -81,7 +95,12 @@ impl Queue {
     }
 
     /// Tells the circuit breaker that a leased message has failed. Returns whether the failure is excused.
-    pub(crate) fn record_failure(&mut self, sequence: Sequence, now: Timestamp, effects: &mut Effects) -> bool {
+    pub(crate) fn record_failure(
+        &mut self,
+        sequence: Sequence,
+        now: Timestamp,
+        effects: &mut Effects,
+    ) -> bool {
         let Some(breaker) = self.settings().circuit_breaker else { return false };
         let Some(state) = self.tracked.get(&sequence) else { return false };
         let Some(attempt) = ended_attempt(sequence, state) else { return false };

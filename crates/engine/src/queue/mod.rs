@@ -22,8 +22,8 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use bbq_types::{
-    Change, Content, DelayedRun, DeliveryMode, DeliveryState, DeliveryStatus, Lane, Ledger, Position, Priority,
-    QueueRecord, QueueSettings, ReadyClass, Sequence, SubQueue, SubQueueRecord, Timestamp,
+    Change, Content, DelayedRun, DeliveryMode, DeliveryState, DeliveryStatus, Lane, Ledger, Position,
+    Priority, QueueRecord, QueueSettings, ReadyClass, Sequence, SubQueue, SubQueueRecord, Timestamp,
 };
 use deduplication::DeduplicationIds;
 pub(super) use delay::QUEUE_DELAY_TIMER;
@@ -249,10 +249,12 @@ impl Queue {
     /// circuit breaker is in doubt, messages that have failed come last, whatever their priority.
     pub fn lanes(&self) -> impl Iterator<Item = Lane> {
         let all = move || {
-            self.ready_priorities().flat_map(move |priority| self.classes().map(move |class| Lane { priority, class }))
+            self.ready_priorities()
+                .flat_map(move |priority| self.classes().map(move |class| Lane { priority, class }))
         };
         let is_in_doubt = self.record.circuit.is_in_doubt();
-        let comes_last = move |lane: &Lane| is_in_doubt && matches!(lane.class, ReadyClass::Suspect | ReadyClass::Retry);
+        let comes_last =
+            move |lane: &Lane| is_in_doubt && matches!(lane.class, ReadyClass::Suspect | ReadyClass::Retry);
         let last = is_in_doubt.then(all).into_iter().flatten().filter(comes_last);
         all().filter(move |lane| !comes_last(lane)).chain(last)
     }

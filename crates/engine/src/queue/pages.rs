@@ -8,8 +8,8 @@ use std::hash::{Hash, Hasher};
 use std::ops::Range;
 
 use bbq_types::{
-    DeliveryState, DeliveryStatus, Lane, PageId, PageKind, PageRecord, Position, Priority, ReadyClass, Sequence,
-    SubQueue, Timestamp,
+    DeliveryState, DeliveryStatus, Lane, PageId, PageKind, PageRecord, Position, Priority, ReadyClass,
+    Sequence, SubQueue, Timestamp,
 };
 
 use super::{Queue, WaitingClass, ready_rank};

@@ -16,7 +16,9 @@ use super::{Input, Malformed, put_varint, read_flag};
 
 pub(super) fn put_circuit(out: &mut Vec<u8>, circuit: &Circuit) {
     let &Circuit { failures, first_failure_at, has_retry_succeeded, closed_at, open } = circuit;
-    for number in [failures.into(), first_failure_at.0, has_retry_succeeded.into(), closed_at.0, open.is_some().into()] {
+    for number in
+        [failures.into(), first_failure_at.0, has_retry_succeeded.into(), closed_at.0, open.is_some().into()]
+    {
         put_varint(out, number);
     }
     if let Some(OpenCircuit { opened_at, probe, next_probe_at }) = open {
@@ -46,7 +48,11 @@ pub(super) fn put_fairness_key(out: &mut Vec<u8>, key: Option<FairnessKey>) {
 }
 
 /// Reads a key if `flags` has `flag`.
-pub(super) fn read_fairness_key(input: &mut Input<'_>, flags: u8, flag: u8) -> Result<Option<FairnessKey>, Malformed> {
+pub(super) fn read_fairness_key(
+    input: &mut Input<'_>,
+    flags: u8,
+    flag: u8,
+) -> Result<Option<FairnessKey>, Malformed> {
     if flags & flag == 0 {
         return Ok(None);
     }
@@ -59,8 +65,15 @@ mod tests {
 
     #[test]
     fn circuit_matches_golden_bytes_and_round_trips() {
-        let closed = Circuit { failures: 2, first_failure_at: Timestamp(3), has_retry_succeeded: true, closed_at: Timestamp(4), open: None };
-        let open = OpenCircuit { opened_at: Timestamp(5), probe: Some(Sequence(6)), next_probe_at: Timestamp(7) };
+        let closed = Circuit {
+            failures: 2,
+            first_failure_at: Timestamp(3),
+            has_retry_succeeded: true,
+            closed_at: Timestamp(4),
+            open: None,
+        };
+        let open =
+            OpenCircuit { opened_at: Timestamp(5), probe: Some(Sequence(6)), next_probe_at: Timestamp(7) };
         let open = Circuit { open: Some(open), ..Circuit::default() };
         for (circuit, golden) in [(closed, &[2, 3, 1, 4, 0][..]), (open, &[0, 0, 0, 0, 1, 5, 6, 7])] {
             let mut bytes = Vec::new();

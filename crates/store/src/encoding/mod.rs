@@ -7,15 +7,15 @@
 pub(crate) mod bitmap;
 pub(crate) mod chunk;
 pub(crate) mod entry;
+mod flow_control;
 mod ledger;
 pub(crate) mod page;
 pub(crate) mod page_bodies;
 pub(crate) mod producer;
 pub(crate) mod record;
 pub(crate) mod rows;
-pub(crate) mod settings;
-mod flow_control;
 pub(crate) mod schedule;
+pub(crate) mod settings;
 pub(crate) mod token;
 pub(crate) mod topic;
 pub(crate) mod transaction;

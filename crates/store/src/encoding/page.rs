@@ -48,7 +48,18 @@ pub(crate) fn decode(value: &[u8], id: PageId) -> Result<Vec<PageEntry>, Malform
 }
 
 pub(crate) fn encode_record(record: &PageRecord) -> Vec<u8> {
-    let PageRecord { id: _, sub_queue, class, backlog_key, len, is_small, has_receipts, live, bytes, summary } = record;
+    let PageRecord {
+        id: _,
+        sub_queue,
+        class,
+        backlog_key,
+        len,
+        is_small,
+        has_receipts,
+        live,
+        bytes,
+        summary,
+    } = record;
     let class = match class {
         ReadyClass::Requeued => 0,
         ReadyClass::Suspect => 1,
@@ -90,7 +101,10 @@ pub(crate) fn decode_record(key: &[u8], value: &[u8]) -> Result<(QueueId, PageRe
         return Err(Malformed("a page record does not fit the length of its page"));
     }
     let (is_small, has_receipts) = (flags & SMALL_FLAG != 0, flags & RECEIPTS_FLAG != 0);
-    Ok((queue, PageRecord { id, sub_queue, class, backlog_key, len, is_small, has_receipts, live, bytes, summary }))
+    Ok((
+        queue,
+        PageRecord { id, sub_queue, class, backlog_key, len, is_small, has_receipts, live, bytes, summary },
+    ))
 }
 
 pub(super) fn put_page_in(out: &mut Vec<u8>, PageIn { queue, page, entries, summary }: &PageIn) {
@@ -246,6 +260,7 @@ mod tests {
             live: EntrySet::first(66),
             bytes: 300,
             summary: summary(),
+            backlog_key: None,
         };
         record.live.remove(0);
         let (key, value) = (PageKey { queue: QueueId(7), id: ID }.encode(), encode_record(&record));
@@ -282,6 +297,7 @@ mod tests {
             duration: Duration(u64::MAX),
             consumer: Arc::clone(&consumer),
             on_expiry: OnExpiry::Crash,
+            fairness_key: None,
         };
         let history = History {
             crashes: u8::MAX,

@@ -104,8 +104,17 @@ impl StateList {
     }
 
     fn put_state(&mut self, delivery_state: &DeliveryState) {
-        let DeliveryState { attempt, uncounted, history, epoch, size, sub_queue: _, key, backlog_key, status } =
-            delivery_state;
+        let DeliveryState {
+            attempt,
+            uncounted,
+            history,
+            epoch,
+            size,
+            sub_queue: _,
+            key,
+            backlog_key,
+            status,
+        } = delivery_state;
         for number in [attempt.0, *uncounted, epoch.0, *size] {
             put_varint(&mut self.states, u64::from(number));
         }
@@ -129,7 +138,8 @@ impl StateList {
     }
 
     fn put_lease(&mut self, lease: &Lease) {
-        let Lease { lease_owner, epoch, granted_at, deadline, duration, consumer, on_expiry, fairness_key } = lease;
+        let Lease { lease_owner, epoch, granted_at, deadline, duration, consumer, on_expiry, fairness_key } =
+            lease;
         for number in [lease_owner.id().0, u64::from(epoch.0), granted_at.0, deadline.0, duration.0] {
             put_varint(&mut self.states, number);
         }
@@ -325,6 +335,7 @@ mod tests {
             sub_queue,
             key: None,
             status: state,
+            backlog_key: None,
         }
     }
 
@@ -337,6 +348,7 @@ mod tests {
             duration: Duration(8),
             consumer: consumer.clone(),
             on_expiry: OnExpiry::Count,
+            fairness_key: None,
         }
     }
 

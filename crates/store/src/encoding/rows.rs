@@ -3,8 +3,8 @@
 //! Keys are big-endian, so that sled's byte order is numeric order. Each layout is documented at its encoder.
 
 use bbq_types::{
-    ArrivalTime, Circuit, ClockOffset, DelayedRun, EngineRecord, Epoch, Ledger, LogId, PageId, Priority, QueueId, QueueOrigin,
-    QueueRecord, Sequence, SubQueue, SubQueueId, SubQueueRecord, SubQueues, Timestamp,
+    ArrivalTime, Circuit, ClockOffset, DelayedRun, EngineRecord, Epoch, Ledger, LogId, PageId, Priority,
+    QueueId, QueueOrigin, QueueRecord, Sequence, SubQueue, SubQueueId, SubQueueRecord, SubQueues, Timestamp,
 };
 
 use super::flow_control::{put_circuit, read_circuit};
@@ -447,6 +447,8 @@ mod tests {
             delayed_runs: Default::default(),
             ledger: Ledger::default(),
             quota_namespace: None,
+            arrival_time: Default::default(),
+            circuit: Default::default(),
         };
         let bytes = encode_queue(&record);
         assert_eq!(bytes[..17], [3, 3, b'a', b'/', b'b', 3, 4, 0xac, 2, 1, 3, 5, 6, 1, 1, 1, 1]);

@@ -15,7 +15,10 @@ use super::{Input, Malformed, put_bytes, read_flag};
 pub(crate) const COMMAND_TAG: u8 = 35;
 
 fn parse_name(name: &[u8]) -> Result<ScheduleName, Malformed> {
-    std::str::from_utf8(name).ok().and_then(|name| name.parse().ok()).ok_or(Malformed("invalid schedule name"))
+    std::str::from_utf8(name)
+        .ok()
+        .and_then(|name| name.parse().ok())
+        .ok_or(Malformed("invalid schedule name"))
 }
 
 pub(crate) fn decode(key: &[u8], value: &[u8]) -> Result<(ScheduleName, Bytes), Malformed> {
@@ -46,11 +49,14 @@ mod tests {
     #[test]
     fn command_matches_golden_bytes_and_round_trips() {
         let name: ScheduleName = "ab".parse().unwrap();
-        for (row, golden) in [(Some(&b"r"[..]), &[35, 2, b'a', b'b', 1, 1, b'r'][..]), (None, &[35, 2, b'a', b'b', 0])] {
+        for (row, golden) in
+            [(Some(&b"r"[..]), &[35, 2, b'a', b'b', 1, 1, b'r'][..]), (None, &[35, 2, b'a', b'b', 0])]
+        {
             let mut bytes = Vec::new();
             put_command(&mut bytes, &name, row);
             assert_eq!(bytes, golden);
-            let command = Command::ChangeSchedule { name: name.clone(), row: row.map(Bytes::copy_from_slice) };
+            let command =
+                Command::ChangeSchedule { name: name.clone(), row: row.map(Bytes::copy_from_slice) };
             assert_eq!(read_command(&mut Input::new(&bytes[1..])), Ok(command));
             (1..bytes.len()).for_each(|cut| assert!(read_command(&mut Input::new(&bytes[1..cut])).is_err()));
         }

@@ -14,8 +14,8 @@
 use std::num::NonZeroU32;
 
 use bbq_types::{
-    CircuitBreaker, DeliveryMode, Durability, Duration, Ordering, Overflow, QueueName, QueueSettings, RateLimit, RetryBackoff,
-    each_setting,
+    CircuitBreaker, DeliveryMode, Durability, Duration, Ordering, Overflow, QueueName, QueueSettings,
+    RateLimit, RetryBackoff, each_setting,
 };
 
 use super::{Input, Malformed, put_bytes, put_varint};
@@ -127,7 +127,8 @@ impl_for_numbers! {
 
 impl SettingValue for Option<RateLimit> {
     fn encode(&self, out: &mut Vec<u8>) {
-        let numbers = self.iter().flat_map(|limit| [limit.messages.into(), limit.period.0, limit.burst.into()]);
+        let numbers =
+            self.iter().flat_map(|limit| [limit.messages.into(), limit.period.0, limit.burst.into()]);
         numbers.for_each(|number| put_varint(out, number));
     }
 
@@ -220,6 +221,9 @@ mod tests {
             delay: Duration(4),
             discard_dead_letters: true,
             dead_letter_expired: true,
+            circuit_breaker: None,
+            max_in_flight_per_key: None,
+            rate_limit: None,
         };
         let golden: [&[u8]; 14] = [
             &[51, 1, 1, 2, 1, 3, 1],

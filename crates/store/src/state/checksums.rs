@@ -163,7 +163,9 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -
     computed.ids.retain(|_, sum| *sum != 0);
     let Some(stored) = state.meta.get(SUM_KEY)? else { return initialize(state, &computed) };
     if decode_checksum(&stored) != computed.metadata {
-        return Err(mismatch_error("queues, topics, bindings, transactions, producers, tokens and schedules"));
+        return Err(mismatch_error(
+            "queues, topics, bindings, transactions, producers, tokens and schedules",
+        ));
     }
     compare_per_queue(
         "records, page_records, paged and paged_in",

@@ -10,8 +10,8 @@ use std::ops::Bound;
 
 use bbq_types::{
     Binding, BindingKey, DeduplicationId, DeliveryState, EngineRecord, LogId, PageRecord, Producer,
-    ProducerName, QueueId, QueueRecord, ScheduleName, Sequence, SubQueue, SubQueueId, Timestamp, TokenRows, TopicName,
-    Transaction,
+    ProducerName, QueueId, QueueRecord, ScheduleName, Sequence, SubQueue, SubQueueId, Timestamp, TokenRows,
+    TopicName, Transaction,
 };
 
 use super::sweep::{Sweep, load_sweeps};

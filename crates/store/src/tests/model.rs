@@ -106,6 +106,7 @@ impl Model {
                     duration: terms.duration,
                     consumer: terms.consumer.clone(),
                     on_expiry: bbq_types::OnExpiry::Count,
+                    fairness_key: None,
                 };
                 let leases: Vec<Lease> = terms.iter().map(lease).collect();
                 let lease_message = |pick: &LeaseCandidate| {
@@ -267,7 +268,14 @@ impl Model {
         let untracked = (cursor(&state.record).0..state.record.next_sequence.0).map(Sequence);
         let pick = |sequence: Sequence| {
             let (terms_index, size) = (u32::try_from(sequence.0 % 2).ok(), content(queue, sequence).size());
-            LeaseCandidate { sequence, size, terms_index, priority: Priority::default(), key: None }
+            LeaseCandidate {
+                sequence,
+                size,
+                terms_index,
+                priority: Priority::default(),
+                key: None,
+                fairness_key: None,
+            }
         };
         let terms_of = |n| LeaseTerms {
             lease_owner: LeaseOwner::Receive(LeaseOwnerId(index + n)),
@@ -510,6 +518,7 @@ pub(super) fn delivery_state(attempt: u32) -> DeliveryState {
         sub_queue: SubQueue::default(),
         key: None,
         status: DeliveryStatus::Ready,
+        backlog_key: None,
     }
 }
 

@@ -52,6 +52,7 @@ impl Model {
             live: EntrySet::first(len),
             bytes: entries.iter().map(|entry| u64::from(entry.state.size)).sum(),
             summary: PageSummary::new(&entries, &EntrySet::first(len), 0),
+            backlog_key: None,
         };
         self.engine.next_page.0 += 1;
         self.pages.insert((queue, record.id), (record, Arc::clone(&entries)));

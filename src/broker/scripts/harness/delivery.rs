@@ -133,6 +133,7 @@ impl<S: ScriptStore> Script<S> {
                 terms_index: Some(0),
                 priority: message.map_or(Priority::default(), |message| message.sub_queue.priority()),
                 key: message.and_then(|message| message.content.envelope()?.key),
+                fairness_key: None,
             }
         };
         let candidates = words.iter().map(candidate).collect();
@@ -167,7 +168,11 @@ impl<S: ScriptStore> Script<S> {
         actions: &mut Vec<Action>,
     ) -> bool {
         let Some(queue) = self.engine.queue(id) else { return false };
-        let capacity = RemainingCapacity { tracked_messages: u64::MAX, blocked_messages: u64::MAX };
+        let capacity = RemainingCapacity {
+            tracked_messages: u64::MAX,
+            blocked_messages: u64::MAX,
+            backlog_messages: 1 << 20,
+        };
         let (store, epoch) = (self.store.messages(), self.engine.record().epoch);
         let pass = plan_pass(&PassInput { store, queue, epoch, now: self.now, capacity }, group);
         if !pass.expired.is_empty() {

@@ -83,6 +83,7 @@ pub(super) fn parse_messages(words: &[&str]) -> NewMessages {
             delay: delay.map_or(Duration::default(), parse_duration),
             time_to_live,
             key: key.map(|key| xxhash_rust::xxh3::xxh3_128(key.as_bytes()).into()),
+            fairness_key: None,
         };
         let size = size.saturating_sub(Content::new(&envelope, &[]).0.len());
         parsed.labels.push(label.to_owned());

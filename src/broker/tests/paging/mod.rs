@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::*;
 
+mod flow_control;
 mod operations;
 
 /// A broker whose clock only the test moves.

@@ -104,7 +104,12 @@ async fn single_messages_can_be_explained_deleted_promoted_and_moved() {
     for place in PLACES {
         let (paging, queue) = Paging::filled(place, QueueSettings::default()).await;
         let (handle, other) = (&paging.rig.handle, "other".parse::<QueueName>().unwrap());
-        let target = ExplainTarget { sequence: Sequence(1001), priority: Priority::default(), key: None };
+        let target = ExplainTarget {
+            sequence: Sequence(1001),
+            priority: Priority::default(),
+            key: None,
+            fairness_key: None,
+        };
         let reason = handle.explain(queue.clone(), Some(target)).await.unwrap();
         assert!(matches!(reason, BlockedReason::Delayed { cause: DelayCause::Own, .. }), "{reason:?}");
 

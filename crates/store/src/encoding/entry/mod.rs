@@ -18,9 +18,9 @@ use bbq_types::{
 };
 use bytes::Bytes;
 
+use super::flow_control::{put_fairness_key, read_fairness_key};
 use super::ledger::{put_publisher, read_publisher};
 use super::settings::{put_settings, read_settings};
-use super::flow_control::{put_fairness_key, read_fairness_key};
 use super::{
     Input, Malformed, producer, put_bytes, put_consumer, put_lease_owner, put_lease_refs, put_varint,
     read_consumer, read_flag, read_lease_owner, read_lease_refs, read_list, read_priority, read_queue_id,
@@ -616,7 +616,10 @@ fn put_priority_and_key(out: &mut Vec<u8>, priority: Priority, key: Option<Order
     }
 }
 
-fn read_priority_and_key(byte: u8, input: &mut Input<'_>) -> Result<(Priority, Option<OrderingKey>), Malformed> {
+fn read_priority_and_key(
+    byte: u8,
+    input: &mut Input<'_>,
+) -> Result<(Priority, Option<OrderingKey>), Malformed> {
     let has_key = byte & HAS_KEY != 0;
     let priority =
         Priority::new(u32::from(byte & !HAS_KEY)).ok_or(Malformed("a priority is greater than 9"))?;

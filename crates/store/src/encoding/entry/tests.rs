@@ -12,7 +12,14 @@ fn candidate(
     priority: Priority,
     key: Option<OrderingKey>,
 ) -> LeaseCandidate {
-    LeaseCandidate { sequence: Sequence(sequence), size: 2, terms_index: terms, priority, key }
+    LeaseCandidate {
+        sequence: Sequence(sequence),
+        size: 2,
+        terms_index: terms,
+        priority,
+        key,
+        fairness_key: None,
+    }
 }
 
 fn moved(sequence: u64, priority: Priority, key: Option<OrderingKey>, to: Option<MoveTarget>) -> MoveEntry {
@@ -129,6 +136,7 @@ fn commands() -> Vec<Command> {
                 .into_iter()
                 .collect(),
             publisher: bbq_types::PublisherName::new("me").unwrap(),
+            new_backlogs_max: None,
         }),
         Command::Publish(Publication {
             id: Some(IdempotencyKey::Producer(call())),

@@ -1,0 +1,289 @@
+//! Rate limits, fairness keys, circuit breakers and schedules, on a clock that only the test moves.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+
+use bbq_types::{CircuitBreaker, FairnessKey, RateLimit, RetryBackoff, ScheduleName};
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::*;
+
+/// A message whose body names its key. Key 0 stands for none.
+fn keyed(key: u8, envelope: Envelope) -> Content {
+    let fairness_key = (key > 0).then(|| FairnessKey::from(u128::from(key)));
+    Content::new(&Envelope { fairness_key, ..envelope }, &[key])
+}
+
+fn key_of(delivery: &Delivery) -> u8 {
+    delivery.message.content.message()[0]
+}
+
+impl Paging {
+    async fn publish_keys(&self, queue: &QueueName, keys: impl IntoIterator<Item = u8>) {
+        let messages = keys.into_iter().map(|key| keyed(key, Envelope::default())).collect();
+        self.rig.handle.publish(queue.clone(), messages).await.unwrap();
+    }
+
+    async fn settle_all(&self, queue: &QueueName, deliveries: &[Delivery], settlement: Settlement) {
+        let receipts = deliveries.iter().map(|delivery| Ok(delivery.receipt)).collect();
+        assert_eq!(self.rig.handle.settle(queue.clone(), receipts, settlement).await, Ok(vec![]));
+    }
+
+    /// Receives and acks `count` messages, one call each, and returns their keys.
+    async fn receive_keys(&self, queue: &QueueName, count: usize) -> Vec<u8> {
+        let mut keys = Vec::new();
+        for _ in 0..count {
+            let deliveries = self.rig.receive(queue, 1).await;
+            keys.push(key_of(deliveries.first().expect("a ready message")));
+            self.settle_all(queue, &deliveries, Settlement::Ack).await;
+        }
+        keys
+    }
+
+    async fn explain(&self, queue: &QueueName) -> BlockedReason {
+        self.rig.handle.explain(queue.clone(), None).await.unwrap()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rate_limit_wakes_a_waiting_stream_and_survives_a_restart() {
+    let mut test = Paging::new(THRESHOLD);
+    let rate_limit = Some(RateLimit { messages: 1, period: Duration::seconds(10), burst: 3 });
+    let queue = test.rig.create(QueueSettings { rate_limit, ..QueueSettings::default() }).await;
+    test.publish_keys(&queue, [0; 10]).await;
+    let mut stream = test.rig.subscribe(&queue, 100).await;
+    assert_eq!(test.consume((&queue, &mut stream), 3, &Settlement::Ack).await, [1, 2, 3]);
+    advance(9_999).await;
+    assert!(matches!(test.explain(&queue).await, BlockedReason::RateLimit { ready: 7, .. }));
+    advance(1).await;
+    assert_eq!(test.consume((&queue, &mut stream), 1, &Settlement::Ack).await, [4]);
+    test.restart(1000).await;
+    assert!(test.rig.receive(&queue, 10).await.is_empty());
+    advance(9000).await;
+    assert_eq!(test.rig.receive(&queue, 10).await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_key_overtakes_a_backlog_that_is_on_disk() {
+    let mut test = Paging::new(THRESHOLD);
+    let queue = test.rig.create(QueueSettings::default()).await;
+    for _ in 0..20 {
+        test.publish_keys(&queue, [1; 1000]).await;
+    }
+    test.publish_keys(&queue, [2, 2, 3]).await;
+    let view = test.wait_until(&queue, |view| view.footprint.pageable <= 2 * THRESHOLD).await;
+    assert_eq!((view.depth.ready, view.waiting_keys), (20_003, 3));
+    test.restart(0).await;
+    let mut first = test.receive_keys(&queue, 6).await;
+    first.sort_unstable();
+    assert_eq!(first, [1, 1, 1, 2, 2, 3]);
+    let mut stream = test.rig.subscribe(&queue, 500).await;
+    assert_eq!(
+        test.consume((&queue, &mut stream), 19_997, &Settlement::Ack).await,
+        Vec::from_iter(4..=20_000)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn delayed_messages_take_turns_too() {
+    let test = Paging::new(THRESHOLD);
+    let queue =
+        test.rig.create(QueueSettings { delay: Duration::seconds(5), ..QueueSettings::default() }).await;
+    test.publish_keys(&queue, [1; 500].into_iter().chain([2])).await;
+    advance(6000).await;
+    assert!(test.receive_keys(&queue, 3).await.contains(&2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_at_its_limit_holds_up_no_other_and_a_late_extension_cannot_exceed_it() {
+    let test = Paging::new(THRESHOLD);
+    let max_in_flight_per_key = NonZeroU32::new(2);
+    let queue = test.rig.create(QueueSettings { max_in_flight_per_key, ..QueueSettings::default() }).await;
+    test.publish_keys(&queue, [1, 1, 1, 1, 1, 2, 0, 0, 0]).await;
+    let held = test.rig.receive(&queue, 100).await;
+    let mut keys: Vec<_> = held.iter().map(key_of).collect();
+    keys.sort_unstable();
+    assert_eq!(keys, [0, 0, 0, 1, 1, 2]);
+    advance(30_000).await;
+    let later = test.rig.receive(&queue, 100).await;
+    assert_eq!(later.iter().map(key_of).collect::<Vec<_>>(), [1, 1]);
+    let lapsed = held.iter().find(|delivery| key_of(delivery) == 1).unwrap().receipt;
+    assert_eq!(
+        test.rig.settle(&queue, lapsed, Settlement::Extend(None)).await,
+        Some(ReceiptFailure::Expired)
+    );
+}
+
+/// Keys, priorities, delays, failures and restarts at random, under settings drawn at random.
+#[tokio::test(start_paused = true)]
+async fn random_work_under_flow_control_keeps_every_limit_and_loses_nothing() {
+    for seed in 0..12 {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let mut test = Paging::with(BrokerSettings {
+            paging_threshold_bytes: [0, 20_000, THRESHOLD][random.random_range(0..3_usize)],
+            paging_target_bytes_min: [8_000, THRESHOLD][random.random_range(0..2_usize)],
+            ..BrokerSettings::default()
+        });
+        let settings = QueueSettings {
+            max_attempts: 0,
+            lease_duration: Duration::seconds(3600),
+            retry_backoff: random
+                .random_bool(0.5)
+                .then_some(RetryBackoff { max: Duration::seconds(2), ..RetryBackoff::DEFAULT }),
+            delay: Duration([0, 0, 700][random.random_range(0..3_usize)]),
+            max_in_flight_per_key: NonZeroU32::new(random.random_range(0..4_u32)),
+            rate_limit: random.random_bool(0.5).then(|| RateLimit {
+                messages: 40,
+                period: Duration::seconds(1),
+                burst: random.random_range(5..30_u32),
+            }),
+            circuit_breaker: random
+                .random_bool(0.5)
+                .then(|| CircuitBreaker::new(random.random_range(1..4_u32))),
+            ..QueueSettings::default()
+        };
+        let queue = test.rig.create(settings.clone()).await;
+        let (mut unacked, mut held, mut delivered) = (BTreeSet::new(), Vec::<Delivery>::new(), 0_u128);
+        for step in 0.. {
+            assert!(step < 3000, "seed {seed}: {} messages are stuck", unacked.len());
+            if step < 60 && random.random_range(0..6_u8) == 0 {
+                let (priority, delay) = (
+                    Priority::new(random.random_range(0..2_u32)).unwrap(),
+                    Duration([0, 0, 900][random.random_range(0..3_usize)]),
+                );
+                let count = random.random_range(1..70_u64);
+                let keys = (0..count)
+                    .map(|_| if random.random_bool(0.5) { 1 } else { random.random_range(0..6_u8) });
+                let messages =
+                    keys.map(|key| keyed(key, Envelope { priority, delay, ..Envelope::default() })).collect();
+                let first = test.rig.handle.publish(queue.clone(), messages).await.unwrap().first.0;
+                unacked.extend(first..first + count);
+            } else if step > 60 && unacked.is_empty() {
+                break;
+            }
+            let received = test.rig.receive(&queue, random.random_range(1..30_u32)).await;
+            delivered += received.len() as u128;
+            held.extend(received);
+            let mut per_key = BTreeMap::<_, u32>::new();
+            held.iter()
+                .filter(|it| key_of(it) > 0)
+                .for_each(|it| *per_key.entry(key_of(it)).or_default() += 1);
+            let limit = settings.max_in_flight_per_key.map_or(u32::MAX, NonZeroU32::get);
+            assert!(per_key.values().all(|&count| count <= limit), "seed {seed}: {per_key:?}");
+            let allowed =
+                settings.rate_limit.map(|it| u128::from(it.burst) + test.started.elapsed().as_millis() / 25);
+            assert!(
+                allowed.is_none_or(|allowed| delivered <= allowed),
+                "seed {seed}: {delivered} of {allowed:?}"
+            );
+            let settled: Vec<_> = held.extract_if(.., |_| random.random_range(0..4_u8) > 0).collect();
+            if step < 80 && random.random_range(0..3_u8) == 0 {
+                test.settle_all(&queue, &settled, nack(Retry::Backoff)).await;
+            } else {
+                assert!(
+                    settled.iter().all(|it| unacked.remove(&it.receipt.sequence.0)),
+                    "seed {seed}: doubled"
+                );
+                test.settle_all(&queue, &settled, Settlement::Ack).await;
+            }
+            if step % 40 == 39 && step < 100 {
+                test.restart(0).await;
+            }
+            advance(random.random_range(0..600_u64)).await;
+        }
+        let view = test.rig.handle.show(queue).await.unwrap();
+        assert_eq!(
+            (view.depth.messages(), view.waiting_keys, view.footprint.pages),
+            (0, 0, 0),
+            "seed {seed}"
+        );
+        test.rig.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_makes_no_dead_letters_and_one_ack_restores_full_speed() {
+    let mut test = Paging::new(THRESHOLD);
+    let circuit_breaker = Some(CircuitBreaker::new(5));
+    let queue =
+        test.rig.create(QueueSettings { max_attempts: 1, circuit_breaker, ..QueueSettings::default() }).await;
+    test.publish_keys(&queue, [0; 50]).await;
+    test.settle_all(&queue, &test.rig.receive(&queue, 8).await, nack(Retry::Backoff)).await;
+    for second in 0..120 {
+        advance(1000).await;
+        let probes = test.rig.receive(&queue, 8).await;
+        assert_eq!((probes.len(), test.rig.receive(&queue, 8).await.len()), (1, 0));
+        test.settle_all(&queue, &probes, nack(Retry::Backoff)).await;
+        if second == 60 {
+            test.restart(0).await;
+        }
+    }
+    advance(2000).await;
+    test.receive_keys(&queue, 1).await;
+    assert_eq!(test.rig.receive(&queue, 100).await.len(), 49);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_of_bad_messages_holds_up_neither_the_good_ones_nor_its_own_end() {
+    let test = Paging::new(THRESHOLD);
+    let circuit_breaker = Some(CircuitBreaker::new(3));
+    let queue =
+        test.rig.create(QueueSettings { max_attempts: 3, circuit_breaker, ..QueueSettings::default() }).await;
+    test.publish_keys(&queue, [0; 30]).await;
+    for _ in 0..60 {
+        let (bad, good): (Vec<_>, Vec<_>) =
+            test.rig.receive(&queue, 8).await.into_iter().partition(|it| it.receipt.sequence.0 <= 20);
+        test.settle_all(&queue, &bad, nack(Retry::Backoff)).await;
+        test.settle_all(&queue, &good, Settlement::Ack).await;
+        advance(1000).await;
+    }
+    let activity = test.rig.handle.show(queue).await.unwrap().activity;
+    assert_eq!((activity.acked, activity.dead_lettered, activity.circuit_openings), (10, 20, 1));
+}
+
+/// Creates a schedule that fires every minute.
+async fn every_minute(test: &Paging, queue: &QueueName, missed: MissedPolicy) -> ScheduleName {
+    let (name, message) = ("tick".parse::<ScheduleName>().unwrap(), Content(Bytes::new()));
+    let (cron, time_zone, missed_after) = ("* * * * *".to_owned(), "UTC".to_owned(), Duration::seconds(10));
+    let spec =
+        ScheduleSpec { cron, time_zone, queue: queue.clone(), message, missed, missed_after, paused: false };
+    let schedule = test.rig.handle.put_schedule(name.clone(), spec, None, RunMode::Real).await.unwrap();
+    // The test's clock starts 40 s into a minute.
+    assert_eq!(schedule.next_run.unwrap().0 - schedule.created_at.0, 20_000);
+    name
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_time_fires_once_through_restarts_and_missed_times_follow_the_policy() {
+    for (missed, fired, skipped) in [(MissedPolicy::FireOnce, 3, 2), (MissedPolicy::Skip, 2, 3)] {
+        let mut test = Paging::new(THRESHOLD);
+        let queue = test.rig.create(QueueSettings::default()).await;
+        let name = every_minute(&test, &queue, missed).await;
+        for (downtime_ms, ready) in [(19_999, 0), (1, 1), (0, 1), (69_000, 2), (200_000, fired)] {
+            test.restart(downtime_ms).await;
+            assert_eq!(test.rig.depth(&queue).await.ready, ready);
+        }
+        let schedule = test.rig.handle.schedule(name).await.unwrap();
+        assert_eq!((schedule.fired, schedule.skipped), (fired, skipped));
+        let message = test.rig.receive(&queue, 1).await[0].message.content.message();
+        assert_eq!(attribute(&message, "bbq-scheduled-at").as_deref(), Some("2026-05-28T20:27:00Z"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_schedule_whose_queue_is_full_or_gone_says_so_and_fires_later() {
+    let test = Paging::new(THRESHOLD);
+    let queue = test.rig.create(QueueSettings { max_messages: 1, ..QueueSettings::default() }).await;
+    test.publish_keys(&queue, [0]).await;
+    let name = every_minute(&test, &queue, MissedPolicy::FireOnce).await;
+    let problem = async || test.rig.handle.schedule(name.clone()).await.unwrap().problem;
+    advance(20_000).await;
+    assert!(problem().await.contains("max_messages"));
+    assert!(matches!(test.explain(&queue).await, BlockedReason::Full { .. }));
+    test.rig.handle.delete(queue.clone()).await.unwrap();
+    assert!(problem().await.contains("does not exist"));
+    test.rig.create(QueueSettings::default()).await;
+    advance(30_000).await;
+    assert_eq!((problem().await.as_str(), test.rig.depth(&queue).await.ready), ("", 1));
+}
