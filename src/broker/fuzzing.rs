@@ -179,7 +179,7 @@ impl Listener {
             }
             Request::ExplainRoute { topic, .. } => self.check_topic(&topic),
             Request::UnroutableTopics { queue, .. } | Request::DeleteSchedule { queue, .. } => {
-                self.check_queue(&queue)
+                self.check_queue(&queue);
             }
             Request::Consumers { queue, .. } | Request::ListSchedules { queue, .. } => {
                 queue.iter().for_each(|queue| self.check_queue(queue));

@@ -120,7 +120,7 @@ impl Services {
                 );
             }
             Some((_, name, problem)) => {
-                add(proto::BlockedReason::Empty, format!("Schedule {name} {problem}."), String::new())
+                add(proto::BlockedReason::Empty, format!("Schedule {name} {problem}."), String::new());
             }
             None => {}
         }

@@ -207,14 +207,14 @@ impl Queue {
         self.update_fairness(|fairness, limit| {
             match old {
                 Some(KeyEntry::Waiting(id)) => {
-                    fairness.update(id, limit, |it| _ = it.resident.remove(&sequence))
+                    fairness.update(id, limit, |it| _ = it.resident.remove(&sequence));
                 }
                 Some(KeyEntry::Leased(key)) => fairness.count_lease(key, limit, -1),
                 None => {}
             }
             match new {
                 Some(KeyEntry::Waiting(id)) => {
-                    fairness.update(id, limit, |it| _ = it.resident.insert(sequence))
+                    fairness.update(id, limit, |it| _ = it.resident.insert(sequence));
                 }
                 Some(KeyEntry::Leased(key)) => fairness.count_lease(key, limit, 1),
                 None => {}
@@ -245,7 +245,7 @@ impl Queue {
         for (&sequence, state) in self.tracked() {
             match KeyEntry::of(state) {
                 Some(KeyEntry::Waiting(id)) => {
-                    expected.update(id, limit, |it| _ = it.resident.insert(sequence))
+                    expected.update(id, limit, |it| _ = it.resident.insert(sequence));
                 }
                 Some(KeyEntry::Leased(key)) => expected.count_lease(key, limit, 1),
                 None => {}

@@ -3780,7 +3780,7 @@ type ScheduleSpec struct {
 	// Five fields: minute, hour, day of month, month and day of week (0 or 7 is Sunday). A sixth field in front
 	// gives the second. Aliases such as `@daily` work too. At most 256 bytes. Required.
 	Cron string `protobuf:"bytes,1,opt,name=cron,proto3" json:"cron,omitempty"`
-	// An IANA time zone, such as `Europe/Berlin`. Default: `UTC`. If the hour field is `*` or `*/N`, the
+	// An IANA time zone, such as `Europe/Berlin`. Default: `UTC`. If the hour field matches every hour, the
 	// schedule follows the clock through a change to or from summer time. Otherwise a time that the change
 	// skips fires at the moment of the change, and a time that it repeats fires only the first time.
 	TimeZone string `protobuf:"bytes,2,opt,name=time_zone,json=timeZone,proto3" json:"time_zone,omitempty"`

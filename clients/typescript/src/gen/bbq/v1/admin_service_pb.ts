@@ -1844,7 +1844,7 @@ export type ScheduleSpec = Message<"bbq.v1.ScheduleSpec"> & {
   cron: string;
 
   /**
-   * An IANA time zone, such as `Europe/Berlin`. Default: `UTC`. If the hour field is `*` or `*\/N`, the
+   * An IANA time zone, such as `Europe/Berlin`. Default: `UTC`. If the hour field matches every hour, the
    * schedule follows the clock through a change to or from summer time. Otherwise a time that the change
    * skips fires at the moment of the change, and a time that it repeats fires only the first time.
    *
