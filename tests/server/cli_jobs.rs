@@ -176,3 +176,42 @@ async fn explain_says_whether_a_topic_routes_a_message() {
         assert_eq!(explained["blocked_reason"] != "unroutable", is_routed, "{flags}: {explained}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn explain_names_the_cause_and_not_the_load() {
+    let server = Server::start().await;
+    let explain = async |arguments: &str, reason: &str, text: &str| {
+        let explained = json(&server, &format!("explain {arguments}")).await;
+        assert_eq!(explained["blocked_reason"], reason, "{explained}");
+        assert!(explained.to_string().contains(text), "{explained}");
+    };
+    for line in
+        ["queue create q --max-attempts 2", "publish q bad", "topic create t", "topic bind t q --pattern a"]
+    {
+        run(&server, line).await.ok();
+    }
+    fail(&server, "boom", &[]).await;
+    let retry = json(&server, "receive q --max 1 --wait 20s").await;
+    explain("q 1", "leased", "Fix the handler").await;
+    run(&server, &format!("nack q {} --reason boom", retry["receipt"].as_str().unwrap())).await.ok();
+    explain("q 1", "dead_lettered", "dead-letter queue q.dead, as message 1, after 2 attempts").await;
+    explain("q", "empty", "q.dead holds 1 message").await;
+    run(&server, "publish --topic t --routing-key b.c lost").await;
+    explain("q", "unroutable", "b.c").await;
+
+    for line in [
+        "queue update q --max-messages 3 --rate 1/h",
+        "publish q low",
+        "publish q high --priority 5",
+        "publish q high --priority 5",
+    ] {
+        run(&server, line).await.ok();
+    }
+    explain("q", "full", "max_messages is 3").await;
+    json(&server, "receive q --max 1 --wait 20s").await;
+    let client = server.client().await;
+    let _waiting = client.subscribe("q").start().await.unwrap();
+    eventually("the worker", async || run(&server, "workers q --json").await.json().pop()).await;
+    explain("q 2", "priority", "now of priority 5").await;
+    explain("q 4", "rate_limit", "1 per 1h").await;
+}

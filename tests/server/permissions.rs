@@ -28,9 +28,9 @@ impl Principal {
         let mut fields = json!({
             "name": "q", "queue": "q", "receipts": receipts["receipts"], "messages": [{}], "acks": [receipts],
             "binding": { "topic": "q", "queue": "q", "pattern": "a" }, "pattern": "a", "sequences": [1],
-            "updateMask": "paused", "settings": {},
+            "updateMask": "paused", "settings": {}, "spec": { "queue": "q", "cron": "@yearly" },
         });
-        if method.name() != "Publish" {
+        if !["Publish", "ExplainDelivery"].contains(&method.name()) {
             fields["topic"] = "q".into();
         }
         let options = DeserializeOptions::new().deny_unknown_fields(false);
@@ -96,6 +96,9 @@ async fn each_call_needs_the_permission_that_the_security_page_names() {
         for caller in &unknown_callers {
             assert_eq!(caller.try_call(&method).await, Code::Unauthenticated, "{}", method.name());
         }
+        if method.name() == "CreateSchedule" {
+            server.run(&["queue", "create", "q"]).await.ok();
+        }
         let mut allowed = Vec::new();
         for kinds in &known {
             let mut permitted = Vec::new();
@@ -113,6 +116,9 @@ async fn each_call_needs_the_permission_that_the_security_page_names() {
             [false, true, false, true, true] => "`publish` on the queue or topic",
             [false, false, true, true, true] => "`consume` on the queue",
             [false, false, false, true, true] => "`manage` on the queue or topic",
+            [true, false, false, true, true] => {
+                "`manage` on the queue; to others, the schedule does not exist"
+            }
             [false, false, false, false, true] => "`admin`",
             _ => panic!("{}: {allowed:?} for {GRANTS:?}", method.name()),
         };
