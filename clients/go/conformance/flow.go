@@ -23,7 +23,7 @@ func flowControl(w *fixture) {
 	for _, body := range []string{"a0", "a1", "a2", "a3", "a4", "b0"} {
 		get(w.client.Publish(w.ctx, w.queue, bbq.Message{Body: []byte(body), FairnessKey: body[:1]}))
 	}
-	subscription := w.subscribe(10)
+	subscription := w.client.Subscribe(w.ctx, w.queue, bbq.MaxInFlight(10), bbq.Concurrency(10), longLease)
 	first, keys := w.take(subscription, 2), map[string]string{}
 	for _, job := range first {
 		keys[string(job.Body)] = job.FairnessKey

@@ -498,7 +498,7 @@ async def flow_control(harness: Harness) -> None:
 
     for body in ("a0", "a1", "a2", "a3", "a4", "b0"):
         await client.publish(queue, Message(body, fairness_key=body[0]))
-    async with harness.subscribe(max_in_flight=10) as subscription:
+    async with harness.subscribe(max_in_flight=10, concurrency=10) as subscription:
         first = await take(subscription, 2)
         keys = {delivery.body: delivery.fairness_key for delivery in first}
         expect_equal("the first deliveries", keys, {b"a0": "a", b"b0": "b"})

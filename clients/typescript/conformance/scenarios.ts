@@ -482,7 +482,7 @@ async function flowControl({ client, queue }: Task): Promise<void> {
 
   for (const body of ["a0", "a1", "a2", "a3", "a4", "b0"])
     await client.publish(queue, { body, fairnessKey: body[0]! });
-  const subscription = client.subscribe(queue, { maxInFlight: 10, leaseDurationMs: TEN_MINUTES });
+  const subscription = client.subscribe(queue, { maxInFlight: 10, concurrency: 10 });
   const first = await take(subscription, 2);
   assert.deepEqual(first.map((job) => `${job.text()} ${job.fairnessKey}`).sort(), ["a0 a", "b0 b"]);
   await untilCounts(client, queue, 4, 2);

@@ -31,7 +31,7 @@ async fn fairness(context: &Context) -> Outcome {
     let bodies = ["a0", "a1", "a2", "a3", "a4", "b0"];
     let messages = bodies.map(|body| Message::new(body).fairness_key(&body[..1]));
     context.client.publish_all(&context.queue, messages.to_vec()).await?;
-    let mut subscription = context.subscribe().max_in_flight(10).start().await?;
+    let mut subscription = context.subscribe().max_in_flight(10).concurrency(10).start().await?;
     let first = take(&mut subscription, 2).await?;
     let mut seen: Vec<_> =
         first.iter().map(|job| (&job.body()[..], job.message().fairness_key.as_str())).collect();

@@ -496,7 +496,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     for (String body : List.of("a0", "a1", "a2", "a3", "a4", "b0")) {
       client.publish(queue, Message.of(body).fairnessKey(body.substring(0, 1)));
     }
-    try (Subscription subscription = client.subscribe(queue, TEN_MINUTES.maxInFlight(10))) {
+    try (Subscription subscription = client.subscribe(queue, TEN_MINUTES.maxInFlight(10).concurrency(10))) {
       List<Delivery> first = take(subscription, 2);
       same(List.of("a0 a", "b0 b"),
           first.stream().map(job -> job.text() + " " + job.message().fairnessKey()).sorted().toList(),
