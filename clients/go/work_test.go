@@ -152,7 +152,8 @@ func TestACancelledHandlerIsSettledOnlyByItsOwnCall(t *testing.T) {
 	working := begin(t, server.serve(t), func(ctx context.Context, job *Delivery) error {
 		began <- struct{}{}
 		<-ctx.Done()
-		causes <- context.Cause(ctx)
+		// A stopping worker does not wait for a cancelled handler, so report only after the ack.
+		defer func() { causes <- context.Cause(ctx) }()
 		switch job.Receipt {
 		case "returns":
 			return nil
