@@ -277,7 +277,8 @@ mod tests {
         rows.iter().for_each(|&row| encode_row(&mut piece, row));
         assert_eq!(piece, b"\x06\x01k\x01\x02vw\x0a\x01q\x00");
         assert_eq!(decode_rows(&piece), Ok(rows.to_vec()));
-        assert!(decode_rows(b"\x0b\x01q\x00").is_err());
+        assert_eq!(decode_rows(b"\x0b\x01q\x00"), Ok(vec![Row { tree: 11, key: b"q", value: None }]));
+        assert!(decode_rows(b"\x0c\x01q\x00").is_err());
     }
 
     #[test]
