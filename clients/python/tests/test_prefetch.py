@@ -10,7 +10,7 @@ from typing import Any, TypeVar, cast
 from bbq_client import AsyncClient, AsyncDelivery, Internal, Profile, proto
 from bbq_client._schema import METHODS
 from bbq_client._stub import OVERLAP_AFTER
-from bbq_client.subscription import PREFETCH_MAX, RETURN_AFTER
+from bbq_client.subscription import ACK_LINGER, PREFETCH_MAX, RETURN_AFTER
 from fake_network import FakeConnection, Network, VirtualLoop, simulated
 from google.protobuf.message import Message
 from test_liveness import ONE, called, delivery
@@ -172,6 +172,27 @@ async def test_acks_gather_behind_a_call_in_flight_but_only_briefly(network: Net
         rig.started[receipt].set()
     await asyncio.sleep(OVERLAP_AFTER)
     assert ["".join(each.receipts) for each in rig.requests(proto.AckRequest)] == ["a", "bc"]
+
+
+@simulated
+async def test_acks_linger_only_while_the_worker_has_prefetched_messages(network: Network) -> None:
+    def acks() -> list[str]:
+        return ["".join(each.receipts) for each in rig.requests(proto.AckRequest)]
+
+    rig = await Rig().work(network, concurrency=1)
+    rig.deliver("abcdef")
+    for receipt in "ab":
+        await asyncio.sleep(ACK_LINGER / 4)
+        rig.started[receipt].set()
+    await asyncio.sleep(ACK_LINGER / 4)
+    assert acks() == []
+    await asyncio.sleep(ACK_LINGER)
+    assert acks() == ["ab"]
+    await asyncio.sleep(OVERLAP_AFTER)
+    for receipt in "cde":
+        rig.started[receipt].set()
+        await asyncio.sleep(ACK_LINGER / 8)
+    assert acks() == ["ab", "cde"], "the buffer is running out"
 
 
 @simulated

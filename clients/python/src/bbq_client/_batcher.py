@@ -1,6 +1,7 @@
 """Groups items into batches, so that many items share one call.
 
-There is no linger timer: a batch is sent as soon as a call is allowed, and the next one fills meanwhile.
+A batch is sent as soon as a call is allowed, and the next one fills meanwhile. Only items that ask for it
+linger, and only until an item arrives that does not.
 
 Invariant: items enter calls in the order of `put`.
 """
@@ -8,6 +9,7 @@ Invariant: items enter calls in the order of `put`.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Generic, TypeVar
@@ -43,7 +45,9 @@ class Batcher(Generic[Item, Result]):
         self._waiting: deque[tuple[Item, int, asyncio.Future[Result]]] = deque()
         self._tasks: set[asyncio.Task[None]] = set()
         self._overlap_after, self._overlap_at = overlap_after, 0.0
-        self._overlap_timer: asyncio.TimerHandle | None = None
+        # When the most urgent waiting item has lingered long enough.
+        self._due_at = math.inf
+        self._timer: asyncio.TimerHandle | None = None
         # Whether a task has been created, and has not yet taken its batch.
         self._is_starting = False
         # Items are numbered in order. These count the items that were put and that have left `_waiting`.
@@ -53,12 +57,13 @@ class Batcher(Generic[Item, Result]):
         # Set and replaced whenever a call completes.
         self._completed = asyncio.Event()
 
-    def put(self, item: Item, size: int = 0) -> asyncio.Future[Result]:
-        """Enqueues an item. It is sent whether or not the future is awaited."""
+    def put(self, item: Item, size: int = 0, linger: float = 0) -> asyncio.Future[Result]:
+        """Enqueues an item, which may wait `linger` seconds for others. The future need not be awaited."""
         future: asyncio.Future[Result] = self._loop.create_future()
         self._waiting.append((item, size, future))
         self._enqueued += 1
-        if not self._is_starting:
+        if (due_at := self._loop.time() + linger if linger else 0.0) < self._due_at:
+            self._due_at = due_at
             self._start_if_allowed()
         return future
 
@@ -70,26 +75,32 @@ class Batcher(Generic[Item, Result]):
     def _start_if_allowed(self) -> None:
         if not self._waiting or self._is_starting or len(self._tasks) >= self._calls_max:
             return
-        if not self._tasks or self._loop.time() >= self._overlap_at:
+        at = max(self._due_at, self._overlap_at) if self._tasks else self._due_at
+        if at <= self._loop.time():
             self._is_starting = True
             self._tasks.add(task := self._loop.create_task(self._run()))
             task.add_done_callback(self._on_done)
-        elif self._overlap_timer is None:
-            self._overlap_timer = self._loop.call_at(self._overlap_at, self._on_overlap_timer)
+        elif self._timer is None or at < self._timer.when():
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = self._loop.call_at(at, self._on_timer)
 
-    def _on_overlap_timer(self) -> None:
-        self._overlap_timer = None
+    def _on_timer(self) -> None:
+        self._timer = None
         self._start_if_allowed()
 
     async def flushed(self) -> None:
         """Waits until every item that was put before this call has its result."""
         last = self._enqueued
+        if self._waiting:
+            self._due_at = 0.0
+            self._start_if_allowed()
         while min(self._in_flight, default=self._dequeued) < last:
             await self._completed.wait()
 
     async def _run(self) -> None:
         self._is_starting = False
-        while self._waiting:
+        while self._waiting and self._due_at <= self._loop.time():
             first = self._dequeued
             items, futures = self._next_batch()
             self._in_flight[first] = futures
@@ -109,6 +120,7 @@ class Batcher(Generic[Item, Result]):
             futures = [future for batch in self._in_flight.values() for future in batch]
             futures += [future for _, _, future in self._waiting]
             self._waiting.clear()
+            self._due_at = math.inf
             self._dequeued = self._enqueued
             self._in_flight.clear()
             self._resolve(0, futures, [LoopStopped("the event loop stopped during the call")] * len(futures))
@@ -116,7 +128,9 @@ class Batcher(Generic[Item, Result]):
 
     def _remove(self, task: asyncio.Task[None] | None) -> None:
         self._tasks.discard(task)
-        if self._on_idle and not self._tasks:
+        if self._waiting:
+            self._start_if_allowed()
+        elif self._on_idle and not self._tasks:
             self._on_idle()
 
     def _next_batch(self) -> tuple[list[Item], list[asyncio.Future[Result]]]:
@@ -133,6 +147,8 @@ class Batcher(Generic[Item, Result]):
             if self._on_idle is None or not future.done():
                 items.append(item)
                 futures.append(future)
+        if not waiting:
+            self._due_at = math.inf
         return items, futures
 
     def _resolve(

@@ -155,8 +155,10 @@ class QueueStub:
             failed += map(ReceiptError.of, response.failures)
         return failed
 
-    def settle(self, queue: str, receipt: str, nack: Nack | None, trace: Any = None) -> asyncio.Future[None]:
-        """Enqueues an ack (`nack` is None) or a nack. It is sent whether or not the future is awaited."""
+    def settle(
+        self, queue: str, receipt: str, nack: Nack | None, trace: Any = None, linger: float = 0
+    ) -> asyncio.Future[None]:
+        """Enqueues an ack (`nack` is None) or a nack; see `Batcher.put`."""
         settler = self._settlers.get(queue)
         if settler is None:
             # The batcher also serves other copies of this stub, so it must not inherit a short deadline.
@@ -169,7 +171,7 @@ class QueueStub:
                 on_idle=lambda: self._settlers.pop(queue),
             )
         self.unsettled[queue, receipt] = nack
-        settlement = settler.put((receipt, nack, trace))
+        settlement = settler.put((receipt, nack, trace), 0, linger)
         if nack is not None and nack.unstarted:
             # Other workers wait for this message, and the next handler may block the event loop for long.
             settler.expedite()

@@ -26,6 +26,9 @@ LEASE_MIN, LEASE_MAX = 1.0, 12 * 3600.0
 class LeaseHolder(Protocol):
     """The subscription's record of its leases."""
 
+    # Seconds for which a settlement that nobody waits for may wait for others.
+    linger: float
+
     def renew(self, delivery: AsyncDelivery, sent_at: float, length: float) -> None: ...
 
     def release(self, delivery: AsyncDelivery) -> None: ...
@@ -137,7 +140,7 @@ class AsyncDelivery(Received):
 
     def _settle_later(self, nack: Nack | None) -> None:
         if self._settlement is None and self.receipt:
-            self._start_settlement(nack, self._on_settled_later)
+            self._start_settlement(nack, self._on_settled_later, self._holder.linger if self._holder else 0)
 
     def _on_settled_later(self, settlement: asyncio.Future[None]) -> None:
         self._on_settled(settlement)
@@ -146,14 +149,15 @@ class AsyncDelivery(Received):
             _log_unsettled(self, error)
 
     def _start_settlement(
-        self, nack: Nack | None, on_done: Callable[[asyncio.Future[None]], None]
+        self, nack: Nack | None, on_done: Callable[[asyncio.Future[None]], None], linger: float = 0
     ) -> asyncio.Future[None]:
         self._check_process()
         settlement = self._settlement
         if settlement is None or (nack == self._nack and _may_retry(settlement)):
             self._nack = nack
             span = _tracing.settle("ack" if nack is None else "nack", self)
-            settlement = self._settlement = self._stub.settle(self.queue, self.receipt, nack, span.context)
+            settlement = self._stub.settle(self.queue, self.receipt, nack, span.context, linger)
+            self._settlement = settlement
             span.end_with(settlement)
             # The subscription keeps extending the lease until the settlement completes.
             settlement.add_done_callback(on_done)

@@ -57,6 +57,9 @@ YIELD_ITERATIONS = 3
 PREFETCH_MAX = 1_000
 # Seconds that a prefetched message may wait for a handler. Then another worker should get it.
 RETURN_AFTER = 0.05
+# Seconds that a worker's acks wait for others while it has prefetched messages to go on with. A call costs as
+# much CPU time as a dozen jobs. The server's prefetch covers about 15 ms.
+ACK_LINGER = 0.005
 
 _UNSTARTED = Nack(unstarted=True)
 
@@ -114,6 +117,8 @@ class Leases:
         self.length = LEASE_MIN
         # When the server last answered an Extend or sent a response on the stream.
         self.heard_at = 0.0
+        # See `LeaseHolder`.
+        self.linger = 0.0
         self._extend_at = math.inf
         self._timer: asyncio.TimerHandle | None = None
         self._calls: set[asyncio.Task[None]] = set()
@@ -305,6 +310,8 @@ class AsyncSubscription:
             if self._ready and (not self._ready[0].receipt or self._leases.confirm(self._ready[0])):
                 delivery = self._ready.popleft()
                 delivery._is_started = True
+                has_prefetched = self._request.max_prefetch and len(self._ready) > self._request.concurrency
+                self._leases.linger = ACK_LINGER if has_prefetched else 0
                 self._buffer_has_space.set()
                 return delivery
             if self._request.closing:

@@ -104,7 +104,9 @@ class _Recorder(QueueStub):
     def __init__(self) -> None:
         self.deadline, self.process, self.outcome = DEADLINE, _process.current(), Outcome()
 
-    def settle(self, queue: str, receipt: str, nack: Nack | None, trace: Any = None) -> asyncio.Future[None]:
+    def settle(
+        self, queue: str, receipt: str, nack: Nack | None, trace: Any = None, linger: float = 0
+    ) -> asyncio.Future[None]:
         outcome = self.outcome
         if nack is None:
             outcome.kind = "acked"
