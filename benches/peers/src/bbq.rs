@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use crate::case::Workload;
+use crate::case::{Publishing, Workload};
 use crate::figures::Timing;
 use crate::process::{Process, end_all, free_ports};
 use crate::settings::Nodes;
@@ -84,7 +84,7 @@ impl Bbq {
             Transport::Http3 => {}
             Transport::Http2 | Transport::Plaintext => _ = command.arg("--http2"),
         }
-        let Workload { messages, rate, size, single_calls, producers, consumers, window } = *workload;
+        let Workload { messages, rate, size, publishing, producers, consumers, window } = *workload;
         let mut flag = |name: &str, value: u64| _ = command.arg(format!("--{name}={value}"));
         flag("messages", messages);
         flag("size", size.into());
@@ -94,9 +94,13 @@ impl Bbq {
         if let Some(rate) = rate {
             flag("rate", rate.into());
         }
-        if let Some(calls) = single_calls {
-            flag("batch", 1);
-            flag("calls", calls.into());
+        match publishing {
+            Publishing::Batches => {}
+            Publishing::Awaited(tasks) => flag("tasks", tasks.into()),
+            Publishing::SingleRequests(calls) => {
+                flag("batch", 1);
+                flag("calls", calls.into());
+            }
         }
         let output = command.output().await.context("bbq bench can't be run")?;
         if !output.status.success() {

@@ -16,14 +16,27 @@ pub enum Case {
     Small,
     /// 64 KiB in batches, at full load
     Large,
+    /// 1 KiB, one message per call of the client library, at full load
+    Awaited,
     /// 1 KiB, one message per publish request, at full load
     Single,
 }
 
 /// The cases of a group share one start of the servers. The paced case runs first, so that cleanup after a
 /// full load can't disturb it.
-pub const GROUPS: [&[Case]; 4] =
-    [&[Case::Paced, Case::Batches], &[Case::Small], &[Case::Large], &[Case::Single]];
+pub const GROUPS: [&[Case]; 5] =
+    [&[Case::Paced, Case::Batches], &[Case::Small], &[Case::Large], &[Case::Awaited], &[Case::Single]];
+
+/// How a producer publishes.
+#[derive(Clone, Copy, Debug)]
+pub enum Publishing {
+    Batches,
+    /// This many tasks each pass one message to the client library and await its confirmation. The library
+    /// may pipeline or combine their requests.
+    Awaited(u16),
+    /// This many requests of one message are in flight.
+    SingleRequests(u16),
+}
 
 /// The parameters of one run.
 #[derive(Clone, Copy, Debug)]
@@ -34,8 +47,7 @@ pub struct Workload {
     pub rate: Option<u32>,
     /// Bytes of each body.
     pub size: u32,
-    /// Single-message requests in flight per producer; `None` means batches.
-    pub single_calls: Option<u16>,
+    pub publishing: Publishing,
     /// Producers, each with a connection of its own.
     pub producers: u32,
     /// Consumers, each with a connection of its own.
@@ -49,7 +61,7 @@ impl Case {
     pub fn includes(self, system: System, nodes: Nodes) -> bool {
         match self {
             Self::Batches | Self::Paced => true,
-            Self::Small | Self::Large | Self::Single => {
+            Self::Small | Self::Large | Self::Awaited | Self::Single => {
                 nodes == Nodes::One && (system.is_bbq() || matches!(system, System::Redis | System::RedisTls))
             }
         }
@@ -58,13 +70,14 @@ impl Case {
     /// The workload of this case for a given number of messages.
     pub fn workload(self, settings: &Settings, messages: u64) -> Workload {
         let Settings { producers, consumers, window, .. } = *settings;
-        let (size, rate, single_calls) = match self {
-            Self::Batches => (1024, None, None),
-            Self::Paced => (1024, Some(settings.rate), None),
-            Self::Small => (64, None, None),
-            Self::Large => (64 * 1024, None, None),
-            Self::Single => (1024, None, Some(settings.calls_in_flight())),
+        let (size, rate, publishing) = match self {
+            Self::Batches => (1024, None, Publishing::Batches),
+            Self::Paced => (1024, Some(settings.rate), Publishing::Batches),
+            Self::Small => (64, None, Publishing::Batches),
+            Self::Large => (64 * 1024, None, Publishing::Batches),
+            Self::Awaited => (1024, None, Publishing::Awaited(settings.calls_in_flight())),
+            Self::Single => (1024, None, Publishing::SingleRequests(settings.calls_in_flight())),
         };
-        Workload { messages, rate, size, single_calls, producers, consumers, window }
+        Workload { messages, rate, size, publishing, producers, consumers, window }
     }
 }

@@ -11,7 +11,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::case::Workload;
+use crate::case::{Publishing, Workload};
 use crate::figures::Timing;
 use crate::peer::{Consumer, Peer, Producer};
 use crate::run::{Run, times};
@@ -65,9 +65,10 @@ async fn measure<P: Peer>(peer: &P, workload: &Workload) -> Result<Timing> {
 async fn produce<P: Producer>(run: Arc<Run>, producer: P, workload: Workload, place: u32) -> Result<()> {
     let mut pace = Pace::new(workload.rate, place, workload.producers);
     let fitting = u16::try_from(BATCH_BYTES_MAX / workload.size).unwrap_or(u16::MAX);
-    let (batch_max, window) = match workload.single_calls {
-        Some(calls) => (1, calls),
-        None => (P::BATCH.min(workload.window).min(fitting), workload.window),
+    let (batch_max, window) = match workload.publishing {
+        // The peers' libraries send one request per call, and pipeline them.
+        Publishing::Awaited(calls) | Publishing::SingleRequests(calls) => (1, calls),
+        Publishing::Batches => (P::BATCH.min(workload.window).min(fitting), workload.window),
     };
     let mut calls = FuturesUnordered::new();
     let mut unconfirmed = 0;

@@ -17,6 +17,7 @@ mod peer;
 mod postgres;
 mod process;
 mod program;
+mod provenance;
 mod rabbitmq;
 mod redis;
 mod report;
@@ -38,6 +39,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[tokio::main]
 async fn main() -> Result<()> {
     let settings = settings::Settings::parse();
+    let commit = provenance::commit_of_binary(&settings)?;
     let machine = machine::Machine::look(&settings.directory())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -53,7 +55,7 @@ async fn main() -> Result<()> {
         if outcomes.iter().all(|outcome| outcome.runs.is_empty()) {
             bail!("nothing was measured; check --only, --cases and --nodes, or add --all");
         }
-        report::write(&settings, &machine, round, &outcomes)?;
+        report::write(&settings, &machine, commit.as_deref(), round, &outcomes)?;
     }
     Ok(())
 }

@@ -20,10 +20,16 @@ const OTHERS_MAX: f64 = 0.15;
 /// The page warns if it has fewer rounds.
 const ROUNDS_MIN: u32 = 5;
 
-/// Writes the page and its chart with the results after `rounds` rounds.
-pub fn write(settings: &Settings, machine: &Machine, rounds: u32, outcomes: &[Outcome]) -> Result<()> {
+/// Writes the page and its chart with the results after `rounds` rounds. `commit` is that of BBQ's binary.
+pub fn write(
+    settings: &Settings,
+    machine: &Machine,
+    commit: Option<&str>,
+    rounds: u32,
+    outcomes: &[Outcome],
+) -> Result<()> {
     let page = [
-        head(machine, rounds),
+        head(machine, commit, rounds),
         disturbed(outcomes),
         "![The first table as bars, with latency beside it](benchmarks.svg)\n\n".to_owned(),
         tables::all(settings, outcomes),
@@ -43,11 +49,13 @@ pub fn write(settings: &Settings, machine: &Machine, rounds: u32, outcomes: &[Ou
     Ok(())
 }
 
-fn head(machine: &Machine, rounds: u32) -> String {
+fn head(machine: &Machine, commit: Option<&str>, rounds: u32) -> String {
+    let built_from =
+        commit.map(|commit| format!(", with BBQ built from commit `{commit:.12}`")).unwrap_or_default();
     let runs = if rounds == 1 { "one run".to_owned() } else { format!("{rounds} alternating runs") };
     let mut text = format!(
         "# Benchmarks\n\n\
-         `{}` wrote this page on {}. Run it to get the figures for your machine.\n\n\
+         `{}` wrote this page on {}{built_from}. Run it to get the figures for your machine.\n\n\
          Each figure is the **median** (lowest–highest) of {runs}. Where ranges overlap, call it a tie.\n\
          Connections are plaintext unless the row says TLS. Ratios compare with plaintext Redis.\n\
          Servers fsync before they confirm, unless the row says \"no fsync\". Servers and clients share {} cores.\n\n",
@@ -97,8 +105,10 @@ fn method(settings: &Settings, outcomes: &[Outcome]) -> String {
          Each holds up to {window} unconfirmed or unacked messages. Every publish is confirmed and every message acked.\n\
          - **Bodies** are an 8-byte time stamp, then random bytes cut from a pool of at least 4 MiB at varying offsets.\n\
          - **Batches** hold up to 1 MiB, or less where the settings below say so. \
-         **Single calls** publish one message per request, with {calls} in flight per \
-         producer. Clients may put several requests in one packet. Consumers still read and ack in batches.\n\
+         **Awaited publishes** pass one message to the client library, from {calls} tasks per producer: \
+         BBQ's client lets them share requests, and Redis's pipelines them. \
+         **Single requests** keep BBQ's client from sharing, so they show what one request costs. \
+         Consumers still read and ack in batches.\n\
          - **At a fixed rate** the producers take turns, so messages come evenly.\n\
          - **Runs** take about {seconds} s at full load and {paced_seconds} s at a fixed rate, after a warm-up. \
          Systems take turns, on new data directories in each round. \

@@ -9,6 +9,9 @@ use clap::{Parser, ValueEnum};
 use crate::case::Case;
 use crate::system::System;
 
+/// Where the project's own benchmark page is.
+pub const PUBLISHED_DIRECTORY: &str = "docs";
+
 /// The flags.
 #[derive(Clone, Debug, Parser)]
 #[command(about = "BBQ and other queues under the same workload, side by side", version)]
@@ -22,7 +25,7 @@ pub struct Settings {
     /// Messages a second in all, in paced runs
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub rate: u32,
-    /// Publish requests in flight for each producer, with single calls; at most --window
+    /// Publishes in flight for each producer, in the cases awaited and single; at most --window
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=1000))]
     calls: u16,
     /// Producers, each with a connection of its own
@@ -43,7 +46,7 @@ pub struct Settings {
     /// Only these cases
     #[arg(long, value_enum, value_delimiter = ',')]
     pub cases: Vec<Case>,
-    /// Run every system in every case; otherwise small, large and single are for BBQ and Redis on one node
+    /// Run every system in every case; otherwise all but batches and paced are for BBQ and Redis on one node
     #[arg(long)]
     pub all: bool,
     /// How many nodes each system has, all on this machine
@@ -59,8 +62,9 @@ pub struct Settings {
     /// The program of NATS [default: the one on the PATH]
     #[arg(long)]
     pub nats_server: Option<PathBuf>,
-    /// The directory that benchmarks.md and benchmarks.svg are written to
-    #[arg(long, default_value = "docs")]
+    /// The directory that benchmarks.md and benchmarks.svg are written to; the default needs a binary whose
+    /// commit is known
+    #[arg(long, default_value = PUBLISHED_DIRECTORY)]
     pub out: PathBuf,
 }
 

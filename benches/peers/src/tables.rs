@@ -63,7 +63,8 @@ pub fn title(settings: &Settings, row: &Outcome) -> String {
         Case::Paced => &format!("1 KiB, {} messages a second", grouped(settings.rate.into())),
         Case::Small => "64 B in batches, full load",
         Case::Large => "64 KiB in batches, full load",
-        Case::Single => "1 KiB in single calls, full load",
+        Case::Awaited => "1 KiB in awaited publishes, full load",
+        Case::Single => "1 KiB in single requests, full load",
     };
     match row.nodes {
         Nodes::One => case.to_owned(),

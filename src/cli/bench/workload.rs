@@ -68,6 +68,11 @@ pub(super) struct Workload {
     /// The maximum number of concurrent Publish calls per producer
     #[arg(long, default_value_t = 1, value_parser = integer::<u32>(1..=1000), allow_negative_numbers = true)]
     calls: u32,
+    /// Publish like an application's request handlers: each producer has this many tasks, which publish one
+    /// message and await its confirmation [default: one task, with a pipelining publisher]
+    #[arg(long, value_parser = integer::<u32>(1..=10_000), allow_negative_numbers = true,
+        conflicts_with_all = ["batch", "calls"])]
+    tasks: Option<u32>,
 }
 
 /// The state that all producers and consumers share.
@@ -152,7 +157,15 @@ impl Workload {
         let started = run.started.elapsed();
         let mut producers = JoinSet::new();
         for (index, client) in (0..).zip(clients) {
-            producers.spawn(produce(Arc::clone(&run), client, self.clone(), index));
+            let Some(tasks) = self.tasks else {
+                let producer = self.producer(&run, index, self.producers);
+                producers.spawn(publish_pipelined(producer, client, self.publisher_options()));
+                continue;
+            };
+            for task in 0..tasks {
+                let producer = self.producer(&run, index * tasks + task, self.producers * tasks);
+                producers.spawn(publish_awaited(producer, client.clone()));
+            }
         }
         join_tasks(&mut producers, |()| {}).await?;
         let publish_time = run.started.elapsed() - started;
@@ -166,6 +179,17 @@ impl Workload {
         futures_util::future::join_all(connections.iter().map(Client::close)).await;
         run.bar.finish_and_clear();
         Ok(Measurement { publish_time, delivery_time, latencies: all_latencies })
+    }
+
+    /// Producer number `index` of `count`.
+    fn producer(&self, run: &Arc<BenchRun>, index: u32, count: u32) -> Producer {
+        Producer {
+            run: Arc::clone(run),
+            messages_left: even_share(self.messages, count.into(), index.into()),
+            size: usize::try_from(self.size).unwrap_or(TIMESTAMP_BYTES),
+            random: SmallRng::seed_from_u64(rand::random()),
+            pacer: Pacer::new(self.rate, index, count),
+        }
     }
 
     fn publisher_options(&self) -> PublisherOptions {
@@ -193,20 +217,40 @@ fn even_share(total: u64, parts: u64, index: u64) -> u64 {
     total / parts + u64::from(index < total % parts)
 }
 
-async fn produce(run: Arc<BenchRun>, client: Client, workload: Workload, index: u32) -> Result<()> {
-    let share = even_share(workload.messages, workload.producers.into(), index.into());
-    let publisher = client.publisher_with(&run.queue, workload.publisher_options());
-    let size = usize::try_from(workload.size).unwrap_or(TIMESTAMP_BYTES);
-    let mut random = SmallRng::seed_from_u64(rand::random());
-    let (mut unconfirmed, window) = (VecDeque::new(), usize::try_from(workload.window)?);
-    let mut pacer = Pacer::new(workload.rate, index, workload.producers);
-    for _ in 0..share {
-        pacer.wait_until_due().await;
-        let mut body = BytesMut::with_capacity(size);
-        body.put_u64(run.now_us());
-        let offset = random.random_range(0..RANDOM_BUFFER_BYTES);
-        body.put_slice(&run.random_bytes[offset..offset + size - TIMESTAMP_BYTES]);
-        unconfirmed.push_back(publisher.publish(Message::new(body.freeze())).await);
+/// The source of one task's messages.
+struct Producer {
+    run: Arc<BenchRun>,
+    messages_left: u64,
+    size: usize,
+    random: SmallRng,
+    pacer: Pacer,
+}
+
+impl Producer {
+    /// Waits until the next message is due. `None` after the last.
+    async fn next(&mut self) -> Option<Message> {
+        self.messages_left = self.messages_left.checked_sub(1)?;
+        self.pacer.wait_until_due().await;
+        let mut body = BytesMut::with_capacity(self.size);
+        body.put_u64(self.run.now_us());
+        let offset = self.random.random_range(0..RANDOM_BUFFER_BYTES);
+        body.put_slice(&self.run.random_bytes[offset..offset + self.size - TIMESTAMP_BYTES]);
+        Some(Message::new(body.freeze()))
+    }
+}
+
+async fn publish_awaited(mut producer: Producer, client: Client) -> Result<()> {
+    while let Some(message) = producer.next().await {
+        client.publish(&producer.run.queue, message).await?;
+    }
+    Ok(())
+}
+
+async fn publish_pipelined(mut producer: Producer, client: Client, options: PublisherOptions) -> Result<()> {
+    let (mut unconfirmed, window) = (VecDeque::new(), usize::try_from(options.unconfirmed_max)?);
+    let publisher = client.publisher_with(&producer.run.queue, options);
+    while let Some(message) = producer.next().await {
+        unconfirmed.push_back(publisher.publish(message).await);
         // The publisher already enforces the window. Confirmations are awaited here only so that the run
         // stops at the first error.
         if unconfirmed.len() > window
