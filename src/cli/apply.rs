@@ -42,7 +42,7 @@ pub(super) struct Apply {
     #[arg(long)]
     dry_run: bool,
     /// Reset the settings that the file omits, and remove the bindings of its topics and the schedules of its
-    /// queues that it omits
+    /// queues that it omits. Whatever is paused stays paused
     #[arg(long)]
     prune: bool,
     /// Do not ask on a terminal before a change that deletes messages
@@ -225,7 +225,7 @@ fn schedule_step(
         let changes = spec_differences(&proto::ScheduleSpec::default(), &spec);
         return ApplyStep { changes, ..step(Operation::CreateSchedule(spec)) };
     };
-    let pruned = declared.over(default_spec());
+    let pruned = declared.over(proto::ScheduleSpec { paused: existing.paused, ..default_spec() });
     let spec = match undeclared {
         Undeclared::List => declared.over(existing.clone()),
         Undeclared::Prune => pruned.clone(),
@@ -315,7 +315,11 @@ fn queue_step(
         let changes = differences(&proto::QueueSettings::default(), &settings, &fields);
         return ApplyStep { changes, ..ApplyStep::new("queue", name, Operation::CreateQueue(settings)) };
     };
-    let pruned = with_defaults(settings.clone());
+    let mut pruned = with_defaults(settings.clone());
+    // A pause is an operator's action, which the next deployment must not undo by omission.
+    if !fields.iter().any(|field| field == SettingsField::Paused.name()) {
+        pruned.paused = existing.paused;
+    }
     let all_fields: Vec<_> = SettingsField::ALL.iter().map(|field| field.name().to_owned()).collect();
     let mut pruning = differences(existing, &pruned, &all_fields);
     let changes = match undeclared {
@@ -327,7 +331,7 @@ fn queue_step(
             merge_parts(&mut settings, existing);
             // A file can declare a part of a setting, such as a rate without its burst. The other parts
             // are undeclared.
-            let mut declared_values = settings_json(&settings);
+            let mut declared_values = settings_json(&with_defaults(settings.clone()));
             pruning.retain_mut(|(field, current, default)| {
                 if fields.contains(field) {
                     *current = declared_values.remove(field.as_str()).unwrap_or(default.clone());

@@ -311,6 +311,10 @@ async fn parts_of_a_rate_limit_and_a_circuit_breaker_are_kept_unless_pruned() {
     let prune = ["apply", "-f", &path, "--prune"];
     assert_eq!(server.run(&prune).await.ok(), "~ queue q\n    burst: 10 -> 1\n    max_open: 5m -> 1h\n");
     assert_eq!(server.run(&prune).await.ok(), "= queue q\n");
+
+    server.run(&["queue", "update", "q", "--rate", "none", "--circuit-breaker", "none"]).await.ok();
+    let text = server.run(&["apply", "-f", &path]).await.ok();
+    assert!(!text.contains('?'), "the defaults of a new setting are not undeclared: {text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -342,4 +346,15 @@ async fn schedules_are_created_with_their_queue_updated_and_pruned() {
     let text = apply(less, &["--prune"]).await.ok();
     assert!(text.contains("~ schedule s\n    body: x -> none\n- schedule other\n"), "{text}");
     assert_eq!(apply(less, &["--dry-run"]).await.ok(), "= queue q\n= schedule s\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pruning_resumes_nothing_that_an_operator_has_paused() {
+    let server = Server::start().await;
+    let (_directory, path) = file("[queues.q]\n[schedules.s]\nqueue = 'q'\ncron = '@yearly'\n");
+    let prune = ["apply", "-f", &path, "--prune"];
+    server.run(&prune).await.ok();
+    server.run(&["queue", "pause", "q"]).await.ok();
+    server.run(&["schedule", "pause", "s"]).await.ok();
+    assert_eq!(server.run(&prune).await.ok(), "= queue q\n= schedule s\n");
 }
