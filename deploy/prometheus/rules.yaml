@@ -146,6 +146,29 @@ groups:
           summary: "{{ $labels.queue }} is {{ $value | humanizePercentage }} full."
           description: "At 100% it refuses messages. Add consumers, or raise the queue's max_messages or max_bytes."
 
+      - alert: BbqCircuitOpen
+        expr: bbq_queue_circuit_open == 1
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "The messages of {{ $labels.queue }} keep failing, so its circuit is open."
+          description: "`bbq failures {{ $labels.queue }}` shows the errors. Fix what the handler depends on. After the breaker's max_open, the failures use attempts again."
+
+      - alert: BbqScheduleBlocked
+        expr: bbq_schedules_blocked > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} schedules cannot publish."
+          description: "`bbq schedule list` says which, and why. Their queue is full or gone."
+
+      - alert: BbqScheduleSkipped
+        expr: increase(bbq_schedule_times_total{outcome="skipped"}[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A schedule has skipped some of its times."
+          description: "`bbq schedule list` and the server's log say which. Publish its message by hand if the job must run."
+
       - alert: BbqNearLimit
         expr: bbq_limit_used_ratio > 0.8
         for: 10m

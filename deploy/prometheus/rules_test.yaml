@@ -22,6 +22,9 @@ tests:
       - { series: 'bbq_token_disk_bytes{token="mail"}', values: '90x120' }
       - { series: 'bbq_token_disk_share_bytes{token="mail"}', values: '100x120' }
       - { series: bbq_config_last_reload_successful, values: '0x120' }
+      - { series: 'bbq_queue_circuit_open{queue="mails"}', values: '1x120' }
+      - { series: bbq_schedules_blocked, values: '1x120' }
+      - { series: 'bbq_schedule_times_total{outcome="skipped"}', values: '0+1x120' }
       - { series: bbq_memory_low, values: '1x120' }
       - { series: bbq_disk_stalled, values: '1x120' }
       - { series: bbq_commit_seconds_sum, values: '0+60x120' }
@@ -45,6 +48,9 @@ tests:
           - { labels: '{alertname="BbqDeadLettersStalled"}', value: 1 }
           - { labels: '{alertname="BbqMessagesDropped"}', value: 1 }
           - { labels: '{alertname="BbqRedeliveries"}', value: 1 }
+          - { labels: '{alertname="BbqCircuitOpen"}', value: 1 }
+          - { labels: '{alertname="BbqScheduleBlocked"}', value: 1 }
+          - { labels: '{alertname="BbqScheduleSkipped"}', value: 1 }
           - { labels: '{alertname="BbqDiskFullSoon"}', value: 1 }
           - { labels: '{alertname="BbqDiskShareNearlyUsed"}', value: 1 }
           - { labels: '{alertname="BbqConfigNotReloaded"}', value: 1 }
@@ -126,6 +132,10 @@ tests:
       - { series: 'bbq_token_disk_bytes{token="mail"}', values: '10x120' }
       - { series: 'bbq_token_disk_share_bytes{token="mail"}', values: '100x120' }
       - { series: bbq_config_last_reload_successful, values: '1x120' }
+      - { series: 'bbq_queue_circuit_open{queue="jobs"}', values: '0x100 1x3 0x20' }
+      - { series: bbq_schedules_blocked, values: '0x120' }
+      - { series: 'bbq_schedule_times_total{outcome="fired"}', values: '0+1x120' }
+      - { series: 'bbq_schedule_times_total{outcome="skipped"}', values: '2x120' }
       - { series: bbq_memory_low, values: '0x120' }
       - { series: bbq_disk_stalled, values: '0x120' }
       - { series: bbq_commit_seconds_sum, values: '0+1x120' }

@@ -72,6 +72,7 @@ async fn every_metric_in_alerts_and_panels_is_exported() {
     client.create_queue("jobs", settings).await.unwrap();
     client.publish_all("jobs", vec![Message::new("a"), Message::new("b")]).await.unwrap();
     client.create_topic("orders").await.unwrap();
+    server.run(&["queue", "create", "guarded", "--circuit-breaker", "3"]).await.ok();
     let taken = client.receive("jobs", 1, Duration::ZERO, None).await.unwrap();
     client.nack("jobs", &[taken[0].receipt()], &Nack::new()).await.unwrap();
     server.run(&["backup", server.data().join("../a.backup").to_str().unwrap()]).await.ok();
