@@ -7,6 +7,7 @@ mod certificates;
 mod damage;
 mod every_file;
 pub mod files;
+mod flow_control;
 pub mod ledger;
 mod membership;
 mod quotas;
