@@ -15,7 +15,7 @@ const INTERVALS_MAX: u64 = 360;
 /// The most queues whose counts a past interval keeps.
 const QUEUES_MAX: usize = 128;
 
-/// What happened in one interval. The counts saturate.
+/// The activity of one interval. The counts saturate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
     pub(crate) published: u32,

@@ -4,7 +4,7 @@
 //! filter selects what is shown and what is changed, so a listing previews `--retry` and `--delete`.
 
 use anyhow::{Result, anyhow};
-use bbq_client::{Client, Error, FailureFilter, Retried, proto};
+use bbq_client::{Client, Error, FailureFilter, PageRequest, Retried, proto};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
@@ -26,7 +26,7 @@ const COLUMNS: [Column; 5] =
 pub(super) struct Failures {
     /// The queue in which the messages failed
     queue: String,
-    /// Only messages whose error or body contains this text, ignoring case
+    /// Only messages whose error, body or fairness key contains this text, ignoring case
     #[arg(long, value_name = "TEXT", group = "filter", value_parser = NonEmptyStringValueParser::new())]
     search: Option<String>,
     /// Only this group; shows its latest messages, each with its worker and stack trace
@@ -47,6 +47,7 @@ impl Failures {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let mut output = Output::new(global);
         with_client(global, async |client| {
+            self.warn_of_hidden_dead_letters(&client).await;
             if self.retry {
                 self.retry(&client, &mut output).await
             } else if self.delete {
@@ -56,6 +57,18 @@ impl Failures {
             }
         })
         .await
+    }
+
+    /// The server leaves out the dead letters in a queue that the token may not manage.
+    async fn warn_of_hidden_dead_letters(&self, client: &Client) {
+        let settings = client.get_queue(&self.queue).await.ok().and_then(|queue| queue.settings);
+        if let Some(name) = settings.map(|it| it.dead_letter_queue).filter(|name| !name.is_empty())
+            && let Err(Error::PermissionDenied(_)) = peek_first(client, &name).await
+        {
+            print_stderr(format_args!(
+                "warning: the dead letters are left out: your token may not manage {name}"
+            ));
+        }
     }
 
     fn filter(&self) -> FailureFilter {
@@ -72,7 +85,9 @@ impl Failures {
             return output.print_result(group_text(group), &group_json(group));
         }
         let rows: Vec<_> = groups.iter().map(|group| (table_cells(group), group_json(group))).collect();
-        let empty_hint = if self.filter() == FailureFilter::default() {
+        let empty_hint = if let Some(source) = self.dead_letter_source(client, &groups).await {
+            format!("{queue} holds the dead letters of {source}; `bbq failures {source}` groups them")
+        } else if self.filter() == FailureFilter::default() {
             format!("{queue} has no failed messages")
         } else {
             format!("no failed message of {queue} matches; `bbq failures {queue}` shows all")
@@ -82,6 +97,14 @@ impl Failures {
             print_stderr("--group ID shows a group's messages; add --retry or --delete to act on them");
         }
         Ok(())
+    }
+
+    /// The queue whose dead letters this one holds, if that explains why `groups` is empty.
+    async fn dead_letter_source(&self, client: &Client, groups: &[proto::FailureGroup]) -> Option<String> {
+        if !groups.is_empty() {
+            return None;
+        }
+        Some(peek_first(client, &self.queue).await.ok()??.dead_letter?.source_queue)
     }
 
     async fn retry(&self, client: &Client, output: &mut Output) -> Result<()> {
@@ -116,6 +139,11 @@ impl Failures {
             error.into()
         }
     }
+}
+
+async fn peek_first(client: &Client, queue: &str) -> Result<Option<proto::PeekedMessage>, Error> {
+    let first = PageRequest { size: 1, ..PageRequest::default() };
+    Ok(client.peek(queue, proto::MessageState::Unspecified, first).await?.items.pop())
 }
 
 fn table_cells(group: &proto::FailureGroup) -> [String; 5] {

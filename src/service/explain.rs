@@ -172,7 +172,9 @@ impl Services {
         Ok(Some(Explanation {
             reason,
             explanation,
-            advice: format!("Fix the cause; `bbq failures {queue} --retry` then returns the dead letters."),
+            advice: format!(
+                "Fix the cause. `bbq failures {queue}` groups the dead letters by error, and with `--group ID --retry` returns a group."
+            ),
         }))
     }
 
@@ -386,8 +388,8 @@ impl Subject<'_> {
                 ),
                 match lease.lease_owner {
                     LeaseOwner::Stream(_) => {
-                        "If the consumer hangs, kill it, and its messages are redelivered. The queue's \
-                         processing_timeout ends such attempts by itself."
+                        "If the consumer hangs, kill it, and its messages are redelivered. With a \
+                         processing_timeout, the queue ends such attempts by itself."
                     }
                     LeaseOwner::Receive(_) => {
                         "Unless it is settled, it is redelivered after the lease expires."
@@ -480,7 +482,7 @@ impl Subject<'_> {
                     "`bbq leases {queue}` shows what is running. Raise max_in_flight_per_key; more workers will not help."
                 ),
             ),
-            BlockedReason::CircuitOpen { opened_at, times_out_at, failure } => (
+            BlockedReason::CircuitOpen { opened_at, times_out_at, failure, has_consumers } => (
                 proto::BlockedReason::CircuitOpen,
                 format!(
                     "The circuit of queue {queue} opened {} ago, because its messages kept failing. It sends one probe at a time, and failures use no attempts, for another {} at most.{}",
@@ -495,7 +497,12 @@ impl Subject<'_> {
                         .unwrap_or_default(),
                 ),
                 format!(
-                    "Fix what the handler depends on; the first ack closes the circuit. `bbq failures {queue}` groups the errors."
+                    "{}Fix what the handler depends on; the first ack closes the circuit. `bbq failures {queue}` groups the errors.",
+                    if *has_consumers {
+                        ""
+                    } else {
+                        "No worker is connected now; start one, or no probe is sent. "
+                    }
                 ),
             ),
             BlockedReason::Priority { lower, higher } => (

@@ -8,7 +8,6 @@
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
-use std::time::Duration;
 
 use bbq_types::{DeliveryStatus, QueueName, REASON_TIME_TO_LIVE, Sequence};
 use prost::Message as _;
@@ -19,7 +18,7 @@ use super::caller::{Caller, Permission};
 use super::selection::to_selected_message;
 use super::status::InvalidField;
 use super::{Services, audit, proto, validate, wire};
-use crate::broker::{BrokerError, MessageMove, MessageState, PageRequest, PeekedMessage};
+use crate::broker::{MessageMove, MessageState, PageRequest, PeekedMessage};
 
 /// The most messages that one call scans, and their greatest size.
 const SCAN_MESSAGES_MAX: usize = 50_000;
@@ -31,8 +30,6 @@ const GROUPS_MAX: usize = 100;
 const SUMMARY_BYTES_MAX: usize = 200;
 const BODY_PREFIX_BYTES: usize = 256;
 const SEARCH_BYTES_MAX: usize = 256;
-/// The pause before a move is tried again while the store applies backpressure.
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The two places where failed messages are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -167,12 +164,14 @@ impl Scan {
         {
             failure.error = reason;
         }
-        let (summary, body) =
-            (summarize(&failure.error), proto::Message::decode(wire.message).unwrap_or_default().body);
+        let summary = summarize(&failure.error);
+        let proto::Message { body, fairness_key, .. } =
+            proto::Message::decode(wire.message).unwrap_or_default();
         let contains =
             |text: &[u8]| memchr::memmem::find(&text.to_ascii_lowercase(), self.search.as_bytes()).is_some();
         let is_match = (self.group_id.is_empty() || self.group_id == group_id(&summary))
-            && (self.search.is_empty() || contains(failure.error.as_bytes()) || contains(&body));
+            && (self.search.is_empty()
+                || [failure.error.as_bytes(), &body, fairness_key.as_bytes()].into_iter().any(contains));
         let description = is_match.then(|| proto::FailedMessage {
             queue: holder.to_string(),
             sequence: wire.sequence,
@@ -206,17 +205,20 @@ fn group_id(summary: &str) -> String {
 fn summarize(error: &str) -> String {
     let line = error.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
     let is_separator = |c: char| c.is_whitespace() || "\"'`()[]{}<>,;:=/#".contains(c);
-    let (mut summary, mut previous) = (String::new(), "");
+    let (mut summary, mut previous) = (String::new(), String::new());
     for piece in line.split_inclusive(is_separator) {
         let word = piece.trim_end_matches(is_separator);
-        let is_status = word.len() <= 3
-            && ["http", "status", "code", "error", "errno"]
-                .iter()
-                .any(|label| previous.eq_ignore_ascii_case(label));
+        let follows_label =
+            ["http", "status", "code", "error", "errno"].iter().any(|label| previous.ends_with(label));
+        // SMTP and HTTP libraries often begin with the code.
+        let begins_with_code = summary.is_empty() && word.len() == 3 && word.starts_with(['4', '5']);
+        let is_status = word.len() <= 3 && follows_label || begins_with_code;
         let varies = word.contains(|c: char| c.is_ascii_digit() || c == '@') && !is_status;
         summary.push_str(if varies { "*" } else { word });
         summary.push_str(&piece[word.len()..]);
-        previous = if word.is_empty() { previous } else { word };
+        if !word.is_empty() {
+            previous = word.to_ascii_lowercase();
+        }
     }
     summary.truncate(summary.floor_char_boundary(SUMMARY_BYTES_MAX));
     summary
@@ -281,15 +283,9 @@ impl Services {
                     to: scan.queue.clone(),
                 };
                 let moves: Vec<_> = peeked.map(to_move).collect();
-                while !moves.is_empty() {
-                    match broker.move_messages(holder.clone(), moves.clone()).await {
-                        Err(BrokerError::StoreBehind) => tokio::time::sleep(RETRY_INTERVAL).await,
-                        result => {
-                            let result = result?;
-                            (redriven, full) = (redriven + result.messages, result.full);
-                            break;
-                        }
-                    }
+                if !moves.is_empty() {
+                    let result = scan.services.move_with_retry(&holder, moves).await?;
+                    (redriven, full) = (redriven + result.messages, result.full);
                 }
             }
             caller.audit.set_result(&format!("messages promoted: {promoted}, redriven: {redriven}"));
@@ -330,6 +326,8 @@ mod tests {
         assert_eq!(summarize("\nNo order 4711 for 'ann@example.com'\n  at line 3"), "No order * for '*'");
         assert_eq!(summarize("connect 10.0.0.7:5432: refused"), "connect *:*: refused");
         assert_eq!(summarize("HTTP 503 from /users/12, status: 404"), "HTTP 503 from /users/*, status: 404");
+        assert_eq!(summarize("SMTPError: 450 try in 60 s"), "SMTPError: 450 try in * s");
+        assert_eq!(summarize("550 no mailbox 551"), "550 no mailbox *");
         assert_eq!(summarize(&"é".repeat(300)).len(), 200);
     }
 }

@@ -157,6 +157,20 @@ impl Services {
         self.authorize(caller, &[Permission::Manage], &name)?;
         Ok(Some(view))
     }
+
+    /// Moves messages out of `from`, retrying while the store applies backpressure.
+    pub(super) async fn move_with_retry(
+        &self,
+        from: &QueueName,
+        moves: Vec<MessageMove>,
+    ) -> Result<MoveResult, Status> {
+        loop {
+            match self.broker.move_messages(from.clone(), moves.clone()).await {
+                Err(BrokerError::StoreBehind) => tokio::time::sleep(RETRY_INTERVAL).await,
+                result => return result.map_err(Status::from),
+            }
+        }
+    }
 }
 
 fn check_target(target: &QueueName, queue: &QueueName) -> Result<(), InvalidField> {
@@ -200,7 +214,7 @@ impl RedriveRun {
         self.destinations.extend(moves.iter().map(|planned| planned.to.clone()));
         // Before the move too, because it takes effect even if the call is cancelled meanwhile.
         self.audit_progress();
-        let MoveResult { messages: moved, full } = self.move_with_retry(moves).await?;
+        let MoveResult { messages: moved, full } = self.services.move_with_retry(&self.queue, moves).await?;
         self.moved += moved;
         self.audit_progress();
         self.moves_left = self.moves_left.saturating_sub(moved);
@@ -234,16 +248,6 @@ impl RedriveRun {
         selected.truncate(selected.len() - scanned_count);
         page.next = selected.last().map(|&next| Sequence(next));
         Ok(page)
-    }
-
-    /// Moves the messages, retrying while the store applies backpressure.
-    async fn move_with_retry(&self, moves: Vec<MessageMove>) -> Result<MoveResult, Status> {
-        loop {
-            match self.services.broker.move_messages(self.queue.clone(), moves.clone()).await {
-                Err(BrokerError::StoreBehind) => tokio::time::sleep(RETRY_INTERVAL).await,
-                result => return result.map_err(Status::from),
-            }
-        }
     }
 
     /// Chooses a message's destination. Returns `None` if it stays in the dead-letter queue.

@@ -154,7 +154,7 @@ impl Services {
         }
         self.authorize_target(caller, name, &queue)?;
         let time_zone = if time_zone.is_empty() { "UTC".to_owned() } else { time_zone };
-        self.check_times(&cron, &time_zone)?;
+        Self::check_times(&cron, &time_zone)?;
         let missed = match proto::MissedPolicy::try_from(missed) {
             Ok(proto::MissedPolicy::Unspecified | proto::MissedPolicy::FireOnce) => MissedPolicy::FireOnce,
             Ok(proto::MissedPolicy::Skip) => MissedPolicy::Skip,
@@ -167,18 +167,15 @@ impl Services {
         Ok(ScheduleSpec { cron, time_zone, queue, message, missed, missed_after, paused })
     }
 
-    fn check_times(&self, cron: &str, time_zone: &str) -> Result<(), InvalidField> {
+    fn check_times(cron: &str, time_zone: &str) -> Result<(), InvalidField> {
         validate::max_len("spec.cron", cron, TEXT_BYTES_MAX)?;
         validate::max_len("spec.time_zone", time_zone, TEXT_BYTES_MAX)?;
-        let timetable = Timetable::parse(cron, time_zone).map_err(|error| match error {
-            TimetableError::Cron { .. } => InvalidField::new("spec.cron", error.to_string()),
+        Timetable::parse(cron, time_zone).map(drop).map_err(|error| match error {
+            TimetableError::Cron { .. } | TimetableError::NoDate(_) => {
+                InvalidField::new("spec.cron", error.to_string())
+            }
             TimetableError::Zone(_) => InvalidField::new("spec.time_zone", error.to_string()),
-        })?;
-        let clock = self.broker.clock();
-        let never = || {
-            InvalidField::new("spec.cron", format!("{cron:?} matches no date; check the day and the month"))
-        };
-        timetable.next_after(clock.wall(clock.now())).map(drop).ok_or_else(never)
+        })
     }
 
     fn parse_template(&self, message: &proto::Message) -> Result<bbq_types::Content, InvalidField> {

@@ -1,9 +1,10 @@
 //! The CLI's commands for flow control, schedules, failures and workers.
 
+use bbq_client::Profile;
 use serde_json::{Value, json};
 
 use crate::support::command::Output;
-use crate::support::{Server, eventually};
+use crate::support::{Cli, Server, eventually};
 
 /// Runs a command line whose arguments contain no spaces.
 async fn run(server: &Server, line: &str) -> Output {
@@ -70,6 +71,8 @@ async fn a_fairness_key_reaches_tables_json_and_commands() {
     run(&server, "publish q x --fairness-key acme").await.ok();
     assert_eq!(json(&server, "peek q").await["fairness_key"], "acme");
     assert!(run(&server, "peek q").await.ok().contains("acme"));
+    fail(&server, "down", &["--delay", "0s"]).await;
+    assert_eq!(json(&server, "failures q --search acme").await["summary"], "down");
     let printed = server.run(&["subscribe", "q", "--count", "1", "--exec", "echo $BBQ_FAIRNESS_KEY"]).await;
     assert_eq!(printed.ok(), "acme\n");
 }
@@ -129,6 +132,8 @@ async fn failures_are_grouped_searched_retried_and_deleted() {
     let table = run(&server, "peek q.dead").await.ok();
     assert!(table.contains("dead letter") && !table.contains("ready"), "{table}");
     assert_eq!(json(&server, "peek q.dead").await["dead_letter"]["source_queue"], "q");
+
+    assert!(run(&server, "failures q.dead").await.stderr.contains("`bbq failures q`"));
 
     let id = groups[0]["id"].as_str().unwrap();
     assert!(run(&server, "failures q").await.ok().contains(id));
@@ -214,4 +219,19 @@ async fn explain_names_the_cause_and_not_the_load() {
     eventually("the worker", async || run(&server, "workers q --json").await.json().pop()).await;
     explain("q 2", "priority", "now of priority 5").await;
     explain("q 4", "rate_limit", "1 per 1h").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failures_warns_of_dead_letters_that_the_token_may_not_see() {
+    let server = Server::start().await;
+    for line in ["queue create theirs", "queue create q --dead-letter-queue theirs"] {
+        run(&server, line).await.ok();
+    }
+    assert!(!run(&server, "failures q").await.stderr.contains("warning"));
+    let token = json(&server, "token create narrow --grant manage:q").await["secret"].take();
+    let (directory, token) = (tempfile::tempdir().unwrap(), token.as_str().map(Into::into));
+    let profile = directory.path().join("narrow.toml");
+    Profile { token, ..server.profile() }.save(&profile).unwrap();
+    let stderr = Cli::new(&["failures", "q"]).profile(&profile).run().await.stderr;
+    assert!(stderr.contains("may not manage theirs"), "{stderr}");
 }

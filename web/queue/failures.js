@@ -200,7 +200,7 @@ export class Failures {
     const counts = group ?? totals;
     const conditions = [
       group && `with the error “${summaryOf(group)}”`,
-      filter.search && `whose error or body contains “${oneLine(filter.search)}”`,
+      filter.search && `whose error, body or key contains “${oneLine(filter.search)}”`,
     ].filter(Boolean);
     return {
       filter: { ...filter, groupId: group?.id },
@@ -285,7 +285,7 @@ export class Failures {
     const link = html` in <a href=${routes.queue(deadLetterQueue)}>${deadLetterQueue}</a>`;
     const none = filter.search
       ? "No failed message matches."
-      : "No message waits for a retry, and none is dead.";
+      : "No message has failed in this queue and waits for a retry or as a dead letter.";
     return html`
       ${
         groups.length

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use super::{Duration, Sequence, Timestamp};
+use super::{Attempt, Duration, Sequence, Timestamp};
 
 const NANOS_PER_MILLI: u128 = 1_000_000;
 
@@ -120,6 +120,10 @@ impl CircuitBreaker {
     /// a short run of bad messages thus costs little time, and a long outage few calls.
     const PROBES_PER_OPEN_TIME: u64 = 100;
 
+    /// The longest pause after a probe with a message that was never tried. The next one may be the good one
+    /// behind a long run of bad messages.
+    const UNTRIED_PAUSE_MAX: Duration = Duration(10);
+
     /// A breaker with the default times.
     #[must_use]
     pub fn new(failures: u32) -> Self {
@@ -127,7 +131,7 @@ impl CircuitBreaker {
     }
 }
 
-/// What a circuit breaker is doing.
+/// The effect that a circuit breaker has at some time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CircuitState {
     Closed,
@@ -139,17 +143,19 @@ pub enum CircuitState {
 
 /// The state of a circuit breaker.
 ///
-/// An outage and a run of bad messages look alike until something succeeds. A message that fails again after
-/// others have succeeded is therefore taken to be bad: its failure counts, and does not open the circuit.
-/// That changes once a retry succeeds, which shows that failing is not the messages' own fault.
+/// An outage and a run of bad messages look alike until other messages succeed. One success proves little,
+/// because a job may not need the service that is down. So new messages must succeed more often than they fail,
+/// by the breaker's `failures`. Then a message that fails again is taken to be bad: its failure counts, and does
+/// not open the circuit. That ends when a retry succeeds, which shows that failing is not the messages' fault.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Circuit {
     /// The number of different messages that have failed since the last ack. Zero while the circuit is open.
     pub failures: u32,
     /// When the first of them failed.
     pub first_failure_at: Timestamp,
-    /// Whether a message was acked after a failure since the circuit last opened.
-    pub has_retry_succeeded: bool,
+    /// By how many the recent successes of new messages exceed their failures: 0 to twice the breaker's
+    /// `failures`. It starts again when a new message opens the circuit, or a retry succeeds.
+    pub successes: u32,
     /// When an ack last closed the circuit.
     pub closed_at: Timestamp,
     pub open: Option<OpenCircuit>,
@@ -190,9 +196,17 @@ impl Circuit {
     }
 
     /// Records a lease. While the circuit is open, it is a probe.
-    pub fn on_lease(&mut self, breaker: CircuitBreaker, sequence: Sequence, now: Timestamp) {
+    pub fn on_lease(
+        &mut self,
+        breaker: CircuitBreaker,
+        sequence: Sequence,
+        attempt: Attempt,
+        now: Timestamp,
+    ) {
         if let Some(open) = &mut self.open {
             let pause = Duration(now.since(open.opened_at).0 / CircuitBreaker::PROBES_PER_OPEN_TIME);
+            let pause =
+                if attempt == Attempt(1) { pause.min(CircuitBreaker::UNTRIED_PAUSE_MAX) } else { pause };
             open.next_probe_at = now.after(pause.min(breaker.max_probe_interval));
             open.probe = Some(sequence);
         }
@@ -200,6 +214,8 @@ impl Circuit {
 
     /// Records a failure, and returns whether an outage excuses it, so that it uses no attempt.
     pub fn on_failure(&mut self, breaker: CircuitBreaker, attempt: EndedAttempt, now: Timestamp) -> bool {
+        let is_new = attempt.previous_failure_at.is_none();
+        self.successes = self.successes.saturating_sub(is_new.into());
         match self.state(breaker, now) {
             CircuitState::Open => return true,
             CircuitState::TimedOut => return false,
@@ -207,7 +223,7 @@ impl Circuit {
             CircuitState::Closed => {}
         }
         let extends_run = attempt.previous_failure_at.is_none_or(|previous| {
-            self.has_retry_succeeded && (self.failures == 0 || previous < self.first_failure_at)
+            self.successes < breaker.failures && (self.failures == 0 || previous < self.first_failure_at)
         });
         if extends_run {
             if self.failures == 0 {
@@ -217,7 +233,8 @@ impl Circuit {
         }
         if self.failures >= breaker.failures {
             let open = OpenCircuit { opened_at: now, probe: None, next_probe_at: now };
-            *self = Self { open: Some(open), ..Self::default() };
+            let successes = if is_new { 0 } else { self.successes };
+            *self = Self { open: Some(open), successes, ..Self::default() };
         }
         self.open.is_some()
     }
@@ -231,7 +248,10 @@ impl Circuit {
             self.closed_at = now;
         }
         (self.failures, self.open) = (0, None);
-        self.has_retry_succeeded |= attempt.previous_failure_at.is_some();
+        self.successes = match attempt.previous_failure_at {
+            Some(_) => 0,
+            None => self.successes.saturating_add(1).min(breaker.failures.saturating_mul(2)),
+        };
     }
 }
 
@@ -297,7 +317,8 @@ mod tests {
         fn start(&mut self, message: u64) -> EndedAttempt {
             self.now += 1;
             let (sequence, started_at) = (Sequence(message), Timestamp(self.now));
-            self.circuit.on_lease(CircuitBreaker::new(3), sequence, started_at);
+            let attempt = Attempt(1 + u32::from(self.failed_at.contains_key(&message)));
+            self.circuit.on_lease(CircuitBreaker::new(3), sequence, attempt, started_at);
             EndedAttempt { sequence, started_at, previous_failure_at: self.failed_at.get(&message).copied() }
         }
 
@@ -330,17 +351,38 @@ mod tests {
     }
 
     #[test]
-    fn messages_that_fail_again_after_a_new_one_succeeded_use_their_attempts() {
+    fn messages_that_fail_again_after_enough_new_ones_succeeded_use_their_attempts() {
         let mut rig = Rig::default();
         rig.fail([1, 2, 3, 4]);
-        rig.ack(5);
+        (5..8).for_each(|message| rig.ack(message));
         assert_eq!(rig.fail([1, 2, 3, 4]), [false; 4]);
+    }
+
+    #[test]
+    fn a_few_jobs_that_succeed_during_an_outage_do_not_disarm_the_breaker() {
+        let mut rig = Rig::default();
+        rig.fail([1, 2, 3, 4]);
+        for message in 5..20 {
+            rig.ack(message);
+            assert_eq!(rig.fail([1, 2, 3, 100 + message]), [false, false, true, true]);
+        }
+    }
+
+    #[test]
+    fn scattered_bad_messages_do_not_open_the_circuit_with_their_retries() {
+        let mut rig = Rig::default();
+        for bad in [10, 20, 30, 40] {
+            (bad - 3..bad).for_each(|message| rig.ack(message));
+            rig.fail([bad]);
+        }
+        assert_eq!(rig.fail([10, 20, 30, 40]), [false; 4]);
     }
 
     #[test]
     fn a_second_outage_opens_the_circuit_although_its_messages_have_failed_before() {
         let mut rig = Rig::default();
         rig.fail([1, 2, 3, 4]);
+        (5..8).for_each(|message| rig.ack(message));
         rig.ack(4);
         assert_eq!(rig.fail([1, 2, 3]), [false, false, true]);
     }
@@ -354,6 +396,18 @@ mod tests {
         assert_eq!(rig.state(), CircuitState::Open);
         rig.ack(4);
         assert!(rig.circuit.on_failure(breaker, fails, Timestamp(rig.now)));
+    }
+
+    #[test]
+    fn probes_slow_down_only_once_every_message_has_been_tried() {
+        let mut rig = Rig::default();
+        rig.fail([1, 2, 3]);
+        rig.now += 600_000;
+        let pauses = [4, 4].map(|message| {
+            rig.fail([message]);
+            rig.circuit.open.unwrap().next_probe_at.0 - rig.now
+        });
+        assert_eq!(pauses, [10, 1000]);
     }
 
     #[test]

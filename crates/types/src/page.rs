@@ -82,7 +82,7 @@ impl Position {
     }
 }
 
-/// What all entries of a page have in common.
+/// The properties that all entries of a page have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PageKind {
     pub sub_queue: SubQueue,

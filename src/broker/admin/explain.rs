@@ -114,7 +114,12 @@ pub enum BlockedReason {
     /// The message's fairness key, or every key that waits, has `limit` messages in flight.
     KeyLimit { limit: u32 },
     /// The queue's circuit is open.
-    CircuitOpen { opened_at: Timestamp, times_out_at: Timestamp, failure: Option<(Sequence, Failure)> },
+    CircuitOpen {
+        opened_at: Timestamp,
+        times_out_at: Timestamp,
+        failure: Option<(Sequence, Failure)>,
+        has_consumers: bool,
+    },
     /// Messages of priority `higher` go before those of priority `lower`, and the consumers do not keep up.
     Priority { lower: Priority, higher: Priority },
     /// Messages are delivered, but keep failing.
@@ -176,8 +181,8 @@ fn fullness(state: &State, queue: &Queue) -> Option<LimitExceeded> {
     queue.rejection(&Removals::default(), 1, bytes).filter(|exceeded| exceeded.current > 0)
 }
 
-/// Replaces a reason that only describes the consumers' load by its cause: flow control, failures or
-/// priorities. More workers help with none of the first two.
+/// Replaces a reason that only describes the consumers by its cause: flow control, failures or priorities.
+/// More workers help with none of the first two.
 fn refine(
     state: &State,
     queue: &Queue,
@@ -185,68 +190,85 @@ fn refine(
     target: Option<ExplainTarget>,
     reason: BlockedReason,
 ) -> BlockedReason {
-    use BlockedReason::{ActiveConsumerBusy, Busy, Failed, NoneReady, NotBlocked};
-    let is_ready = match reason {
+    use BlockedReason::{ActiveConsumerBusy, Busy, Failed, NoConsumer, NoneReady, NotBlocked};
+    let cause = match reason {
         Failed { reason, failure } => {
             return Failed { reason: Box::new(refine(state, queue, now, target, *reason)), failure };
         }
-        NotBlocked { .. } | Busy { .. } | ActiveConsumerBusy { .. } => true,
-        NoneReady { .. } => false,
-        _ => return reason,
+        NoneReady { .. } => open_circuit(state, queue, now),
+        // A worker that polls is not a consumer between its calls.
+        NoConsumer { .. } => open_circuit(state, queue, now)
+            .or_else(|| key_limit(queue, target))
+            .or_else(|| rate_limit(queue).filter(|_| is_rate_limited(queue, now))),
+        NotBlocked { .. } | Busy { .. } | ActiveConsumerBusy { .. } => {
+            // A consumer with credit waits only for a limit, whether or not a delivery is due right now.
+            let has_credit = matches!(reason, NotBlocked { .. });
+            open_circuit(state, queue, now)
+                .or_else(|| target.is_none().then(|| failing(state, queue))?)
+                .or_else(|| key_limit(queue, target).filter(|_| has_credit || target.is_some()))
+                .or_else(|| starvation(queue, target))
+                .or_else(|| rate_limit(queue).filter(|_| has_credit || is_rate_limited(queue, now)))
+        }
+        _ => None,
     };
-    let failures = queue
-        .tracked()
-        .take(SUSPECTS_SCAN_MAX)
-        .filter_map(|(&sequence, it)| Some((sequence, it.last_failure()?)));
-    let failure =
-        failures.max_by_key(|(_, failure)| failure.at).map(|(sequence, failure)| (sequence, failure.clone()));
-    let settings = queue.settings();
-    if let Some((open, breaker)) = queue.record().circuit.open.zip(settings.circuit_breaker)
-        && let times_out_at = open.opened_at.after(breaker.max_open)
-        && now < times_out_at
-    {
-        return BlockedReason::CircuitOpen { opened_at: open.opened_at, times_out_at, failure };
-    }
-    if let Some((example, failure)) =
-        failure.filter(|_| is_ready && target.is_none() && is_failing(state, queue))
-    {
-        return BlockedReason::Failing { example, failure };
-    }
-    if !is_ready {
-        return reason;
-    }
-    let has_credit = matches!(reason, NotBlocked { .. });
-    let waits_for_key = match target {
+    cause.unwrap_or(reason)
+}
+
+fn open_circuit(state: &State, queue: &Queue, now: Timestamp) -> Option<BlockedReason> {
+    let opened_at = queue.record().circuit.open?.opened_at;
+    let times_out_at = opened_at.after(queue.settings().circuit_breaker?.max_open);
+    let has_consumers = state.consumers().count(queue.record().id) > 0 || queue.leased_probe().is_some();
+    (now < times_out_at).then(|| BlockedReason::CircuitOpen {
+        opened_at,
+        times_out_at,
+        failure: latest_failure(queue),
+        has_consumers,
+    })
+}
+
+fn latest_failure(queue: &Queue) -> Option<(Sequence, Failure)> {
+    let tracked = queue.tracked().take(SUSPECTS_SCAN_MAX);
+    let failures = tracked.filter_map(|(&sequence, it)| Some((sequence, it.last_failure()?)));
+    failures.max_by_key(|(_, failure)| failure.at).map(|(sequence, failure)| (sequence, failure.clone()))
+}
+
+/// The reason if the consumers are mostly occupied with failures.
+fn failing(state: &State, queue: &Queue) -> Option<BlockedReason> {
+    let are_most_leases_retries = || {
+        let leased = queue.tracked().take(SUSPECTS_SCAN_MAX).filter(|(_, it)| it.lease().is_some());
+        leased.map(|(_, it)| if it.last_failure().is_some() { 1 } else { -1 }).sum::<i32>() > 0
+    };
+    let has_streak = state.usage().activity(queue.record().id).failed_since_ack >= FAILING_STREAK_MIN;
+    let (example, failure) = (has_streak || are_most_leases_retries()).then(|| latest_failure(queue))??;
+    Some(BlockedReason::Failing { example, failure })
+}
+
+/// The reason if the message's fairness key, or every key that waits, is at its limit.
+fn key_limit(queue: &Queue, target: Option<ExplainTarget>) -> Option<BlockedReason> {
+    let limit = queue.settings().max_in_flight_per_key?.get();
+    let is_at_limit = match target {
         Some(target) => target.fairness_key.is_some_and(|key| queue.key_credit(key) == 0),
         None => {
-            has_credit
-                && queue.backlog_count() > 0
+            queue.backlog_count() > 0
                 && Priority::descending().all(|it| queue.backlogs_in_turn(it).next().is_none())
         }
     };
-    if let Some(limit) = settings.max_in_flight_per_key.filter(|_| waits_for_key) {
-        return BlockedReason::KeyLimit { limit: limit.get() };
-    }
-    let lower = target.map(|target| target.priority).or_else(|| queue.ready_priorities().next_back());
-    if let Some((lower, higher)) =
-        lower.zip(queue.ready_priorities().next()).filter(|(lower, higher)| lower < higher)
-    {
-        return BlockedReason::Priority { lower, higher };
-    }
-    // A consumer with credit waits only for the rate limit, whether or not the next delivery is due right now.
-    let is_throttled = matches!(queue.throttle(now), Some(Throttle { cause: ThrottleCause::RateLimit, .. }));
-    match settings.rate_limit.filter(|_| has_credit || is_throttled) {
-        Some(limit) => BlockedReason::RateLimit { limit, ready: queue.depth().ready },
-        None => reason,
-    }
+    is_at_limit.then_some(BlockedReason::KeyLimit { limit })
 }
 
-/// Whether the consumers are mostly occupied with failures.
-fn is_failing(state: &State, queue: &Queue) -> bool {
-    let leased = || queue.tracked().take(SUSPECTS_SCAN_MAX).filter(|(_, it)| it.lease().is_some());
-    let retries = leased().filter(|(_, it)| it.last_failure().is_some()).count();
-    state.usage().activity(queue.record().id).failed_since_ack >= FAILING_STREAK_MIN
-        || 2 * retries > leased().count()
+/// The reason if the message, or a part of the queue, waits behind a higher priority.
+fn starvation(queue: &Queue, target: Option<ExplainTarget>) -> Option<BlockedReason> {
+    let lower = target.map(|target| target.priority).or_else(|| queue.ready_priorities().next_back())?;
+    let higher = queue.ready_priorities().next().filter(|&higher| lower < higher)?;
+    Some(BlockedReason::Priority { lower, higher })
+}
+
+fn rate_limit(queue: &Queue) -> Option<BlockedReason> {
+    Some(BlockedReason::RateLimit { limit: queue.settings().rate_limit?, ready: queue.depth().ready })
+}
+
+fn is_rate_limited(queue: &Queue, now: Timestamp) -> bool {
+    matches!(queue.throttle(now), Some(Throttle { cause: ThrottleCause::RateLimit, .. }))
 }
 
 /// Where a topic would route a message.

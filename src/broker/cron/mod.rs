@@ -35,6 +35,10 @@ const MISSED_COUNT_MAX: u64 = 100;
 /// The bounds of the pause before a schedule tries again to publish. It grows with the time's lateness.
 const RETRY_PAUSE_MIN: u64 = 500;
 const RETRY_PAUSE_MAX: u64 = 10_000;
+/// After the wall clock steps back by up to this many milliseconds, schedules wait for it, so that no time
+/// fires twice. A larger step corrects a wrong clock, and they go on from the new time. Vixie cron has the same
+/// limit.
+const CLOCK_STEP_BACK_MAX: u64 = 3 * 60 * 60 * 1000;
 
 /// A schedule and its name.
 pub type NamedSchedule = (ScheduleName, CronSchedule);
@@ -46,6 +50,8 @@ pub(crate) struct CronIndex {
     due: BTreeSet<(WallTime, ScheduleName)>,
     blocked_count: u64,
     warnings: WarningLimiter,
+    /// The latest wall time that the schedules have seen since they were last checked against the clock.
+    latest: WallTime,
 }
 
 #[derive(Debug)]
@@ -74,6 +80,23 @@ impl CronIndex {
             .insert(name.clone(), IndexEntry { queue: schedule.spec.queue.clone(), visit_at, has_problem });
     }
 
+    /// After a correction of the clock, and at the start, has those schedules visited that may be far ahead.
+    fn follow_clock(&mut self, now: WallTime) {
+        let horizon = WallTime(now.0.saturating_add(CLOCK_STEP_BACK_MAX));
+        if self.latest <= horizon {
+            self.latest = self.latest.max(now);
+            return;
+        }
+        self.latest = now;
+        for (name, entry) in &mut self.entries {
+            if let Some(at) = entry.visit_at.filter(|&at| at > horizon) {
+                self.due.remove(&(at, name.clone()));
+                self.due.insert((now, name.clone()));
+                entry.visit_at = Some(now);
+            }
+        }
+    }
+
     /// The number of schedules, and of those whose latest time could not fire.
     pub(crate) fn counts(&self) -> (u64, u64) {
         (self.entries.len() as u64, self.blocked_count)
@@ -85,6 +108,8 @@ pub(crate) fn start(state: &mut State) {
     for outcome in ["fired", "skipped"] {
         count_times(outcome, 0);
     }
+    // The clock may have been corrected while no leader ran.
+    state.cron_mut().latest = WallTime(u64::MAX);
     let rows: Vec<_> =
         state.engine().schedules_from("").map(|(name, row)| (name.clone(), row.clone())).collect();
     for (name, row) in rows {
@@ -136,6 +161,8 @@ pub(crate) fn next_deadline(state: &State) -> Option<Timestamp> {
 
 /// Handles some of the schedules that are due, earliest first.
 pub(crate) fn fire_due(state: &mut State, batch: &mut Batch) {
+    let now = wall_now(state, batch);
+    state.cron_mut().follow_clock(now);
     let mut times = 0;
     while times < STEP_TIMES_MAX
         && next_deadline(state).is_some_and(|at| at <= batch.now)
@@ -159,6 +186,18 @@ fn visit(state: &mut State, batch: &mut Batch, name: &ScheduleName, mut schedule
             return 0;
         }
     };
+    if due > now {
+        let horizon = WallTime(now.0.saturating_add(CLOCK_STEP_BACK_MAX));
+        if timetable.next_after(horizon).is_some_and(|latest| due > latest) {
+            if state.cron_mut().warnings.allows(batch.now, "clock", name.as_str()) {
+                let was = timetable.format_local(due);
+                tracing::warn!(schedule = %name, was, "the clock was set back, so a schedule goes on from the new time");
+            }
+            schedule.next_run = timetable.next_after(now);
+        }
+        save(state, batch, name, &schedule, schedule.next_run);
+        return 0;
+    }
     // The times before this one are missed.
     let cutoff = WallTime(now.0.saturating_sub(schedule.spec.missed_after.0));
     let fires = due >= cutoff || schedule.spec.missed == MissedPolicy::FireOnce;
@@ -183,17 +222,53 @@ fn visit(state: &mut State, batch: &mut Batch, name: &ScheduleName, mut schedule
     }
     let (next_run, passed) = advance(&timetable, due, cutoff);
     let skipped = passed - u64::from(fires);
-    if skipped > 0 {
-        (schedule.skipped, schedule.last_skipped_at) = (schedule.skipped + skipped, Some(now));
-        count_times("skipped", skipped);
-        if state.cron_mut().warnings.allows(batch.now, "skipped", name.as_str()) {
-            let (from, missed_after) = (timetable.format_local(due), schedule.spec.missed_after);
-            tracing::warn!(schedule = %name, skipped, from, "a schedule skipped times that were more than {missed_after} late");
-        }
-    }
+    record_skipped(
+        state,
+        batch,
+        (name, &mut schedule),
+        &timetable,
+        skipped,
+        "were later than its missed_after",
+    );
     schedule.next_run = next_run;
     save(state, batch, name, &schedule, next_run);
     skipped
+}
+
+/// Counts and logs `skipped` times from the schedule's `next_run` on, for the reason `why`.
+fn record_skipped(
+    state: &mut State,
+    batch: &Batch,
+    (name, schedule): (&ScheduleName, &mut CronSchedule),
+    timetable: &Timetable,
+    skipped: u64,
+    why: &str,
+) {
+    let Some(due) = schedule.next_run.filter(|_| skipped > 0) else { return };
+    (schedule.skipped, schedule.last_skipped_at) = (schedule.skipped + skipped, Some(wall_now(state, batch)));
+    count_times("skipped", skipped);
+    if state.cron_mut().warnings.allows(batch.now, "skipped", name.as_str()) {
+        let from = timetable.format_local(due);
+        tracing::warn!(schedule = %name, skipped, from, "a schedule skipped times that {why}");
+    }
+}
+
+/// Skips the times that are overdue, because a pause or a new cron expression is about to drop them.
+fn skip_overdue(state: &mut State, batch: &Batch, name: &ScheduleName, schedule: &mut CronSchedule) {
+    let now = wall_now(state, batch);
+    if let Some(due) = schedule.next_run.filter(|&due| due <= now)
+        && let Ok(timetable) = Timetable::parse(&schedule.spec.cron, &schedule.spec.time_zone)
+    {
+        let (_, skipped) = advance(&timetable, due, WallTime(now.0 + 1));
+        record_skipped(
+            state,
+            batch,
+            (name, schedule),
+            &timetable,
+            skipped,
+            "were overdue when it was changed",
+        );
+    }
 }
 
 /// The first time after `due` that is not before `cutoff`, and the number of times from `due` up to it.
@@ -253,7 +328,7 @@ pub(crate) fn put(
     mode: RunMode,
 ) -> Result<CronSchedule, BrokerError> {
     state.check_flow_control_supported()?;
-    let old = find(state, &name);
+    let mut old = find(state, &name);
     match (old.as_ref().map(|old| &old.spec), replaces) {
         (Some(current), _) if *current == spec => return show(state, &name),
         (None, Some(_)) => return Err(BrokerError::NoSchedule(name)),
@@ -271,7 +346,7 @@ pub(crate) fn put(
     let next_run = old.as_ref().filter(has_same_times).and_then(|old| old.next_run);
     let next_run = next_run.or_else(|| Timetable::parse(&spec.cron, &spec.time_zone).ok()?.next_after(now));
     let (next_run, owner, problem) = (next_run.filter(|_| !spec.paused), caller.clone(), String::new());
-    let schedule = match old {
+    let mut schedule = match old.clone() {
         Some(old) => CronSchedule { spec, owner, next_run, problem, ..old },
         None => CronSchedule {
             spec,
@@ -290,6 +365,10 @@ pub(crate) fn put(
     state.usage().check_standing(state.engine(), caller, growth).map_err(BrokerError::TooManySchedules)?;
     if mode == RunMode::Dry {
         return Ok(schedule);
+    }
+    if let Some(old) = old.as_mut().filter(|old| old.next_run != next_run) {
+        skip_overdue(state, batch, &name, old);
+        (schedule.skipped, schedule.last_skipped_at) = (old.skipped, old.last_skipped_at);
     }
     save(state, batch, &name, &schedule, next_run);
     show(state, &name)

@@ -8,7 +8,7 @@ use prost::Message as _;
 
 use crate::limits::CallerName;
 
-/// What a schedule does about its missed times.
+/// The policy for a schedule's missed times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MissedPolicy {
     /// Publishes one message for all of them.

@@ -4,8 +4,9 @@
 //! node has the same one, and a container needs no zone files.
 
 use bbq_types::WallTime;
-use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
+use croner::{Cron, Weekday};
+use jiff::civil::{Date, date};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{Timestamp, ZonedDateTime};
 
@@ -23,13 +24,15 @@ pub enum TimetableError {
          month (1-31), month (1-12) and day of week (0-7), as in \"0 3 * * *\""
     )]
     Cron { expression: String, problem: String },
+    #[error("{0:?} matches no date; check the day and the month")]
+    NoDate(String),
     #[error("{0:?} is not a known time zone; use an IANA name, such as Europe/Berlin or UTC")]
     Zone(String),
 }
 
 impl Timetable {
     /// # Errors
-    /// If `expression` is malformed, or `time_zone` is unknown.
+    /// If `expression` is malformed or matches no date, or `time_zone` is unknown.
     pub fn parse(expression: &str, time_zone: &str) -> Result<Self, TimetableError> {
         let parse = |rule| {
             let parser = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed);
@@ -38,10 +41,16 @@ impl Timetable {
                 TimetableError::Cron { expression: expression.to_owned(), problem }
             })
         };
+        if let Some(problem) = find_oversized_step(expression) {
+            return Err(TimetableError::Cron { expression: expression.to_owned(), problem });
+        }
         // A schedule that names hours must neither lose a time to a change of the clock, nor run it twice.
         let mut cron = parse(FixedTimeRule::All)?;
         if (0..24).all(|hour| cron.pattern.hour_match(hour).unwrap_or(false)) {
             cron = parse(FixedTimeRule::SingleValue)?;
+        }
+        if !matches_any_date(&cron) {
+            return Err(TimetableError::NoDate(expression.to_owned()));
         }
         let zone = TimeZoneDatabase::bundled().get(time_zone).ok().filter(|zone| zone.iana_name().is_some());
         Ok(Self { cron, zone: zone.ok_or_else(|| TimetableError::Zone(time_zone.to_owned()))? })
@@ -53,7 +62,7 @@ impl Timetable {
         Some(at.to_zoned_datetime(self.zone.clone()))
     }
 
-    /// The first time after `after`. `None` if there is none, as for the 30th of February.
+    /// The first time after `after`. `None` beyond the range of the calendar.
     #[must_use]
     pub fn next_after(&self, after: WallTime) -> Option<WallTime> {
         let next = self.cron.find_next_occurrence(&self.zoned(after)?, false).ok()?;
@@ -65,6 +74,39 @@ impl Timetable {
     pub fn format_local(&self, at: WallTime) -> String {
         self.zoned(at).map(|at| at.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()).unwrap_or_default()
     }
+}
+
+/// Whether some day matches. For the 30th of February, `croner` would search three thousand years.
+fn matches_any_date(cron: &Cron) -> bool {
+    let is_match = |date: Date| {
+        let [month, day, weekday] = [date.month(), date.day(), date.weekday().to_sunday_zero_offset()]
+            .map(|number| u32::from(number.unsigned_abs()));
+        cron.pattern.day_match(date.year().into(), month, day, Weekday::from_days_from_sunday(weekday))
+    };
+    let months =
+        (1..=12_i8).filter(|month| cron.pattern.month_match(month.unsigned_abs().into()).unwrap_or(false));
+    // Every kind of year, by its first weekday and its length, occurs within 28 years.
+    let firsts = months.flat_map(|month| (2001..=2028).map(move |year| date(year, month, 1)));
+    let mut days = firsts
+        .flat_map(|first| (1..=first.days_in_month()).map(move |day| date(first.year(), first.month(), day)));
+    days.any(|day| is_match(day).unwrap_or(false))
+}
+
+/// Describes a step that exceeds its field. `croner` accepts `*/90` as minutes, and fires every 60.
+fn find_oversized_step(expression: &str) -> Option<String> {
+    const FIELDS_FROM_LAST: [(&str, u32); 6] = [
+        ("day of week", 7),
+        ("month", 12),
+        ("day of month", 31),
+        ("hour", 24),
+        ("minute", 60),
+        ("second", 60),
+    ];
+    expression.split_whitespace().rev().zip(FIELDS_FROM_LAST).find_map(|(field, (name, values))| {
+        let mut steps = field.split(',').filter_map(|part| part.split_once('/')?.1.parse::<u32>().ok());
+        let step = steps.find(|&step| step > values)?;
+        Some(format!("a step starts again with each cycle of its field, so the {name}'s can be {values} at most, not {step}"))
+    })
 }
 
 #[cfg(test)]
@@ -106,14 +148,29 @@ mod tests {
     fn the_next_time_is_strictly_later_and_on_a_whole_second() {
         assert_eq!(times("* * * * * *", "UTC", "2027-01-01T00:00:00.999Z", 1), ["2027-01-01T00:00:01+00:00"]);
         assert_eq!(times("@daily", "UTC", "2027-01-01T00:00:00Z", 1), ["2027-01-02T00:00:00+00:00"]);
-        assert!(times("0 0 30 2 *", "UTC", "2027-01-01T00:00:00Z", 1).is_empty());
+    }
+
+    #[test]
+    fn an_expression_without_a_date_is_an_error_but_a_rare_one_is_not() {
+        for expression in ["0 0 30 2 *", "0 0 31 4,6,9,11 *", "0 0 1 * +1#5"] {
+            assert!(matches!(Timetable::parse(expression, "UTC"), Err(TimetableError::NoDate(_))));
+        }
+        assert_eq!(times("0 0 * 2 1#5", "UTC", "2027-01-01T00:00:00Z", 1), ["2044-02-29T00:00:00+00:00"]);
     }
 
     #[test]
     fn malformed_expressions_and_unknown_zones_are_errors() {
-        for expression in
-            ["", "61 * * * *", "* * * *", "*/0 * * * *", "0 0 0 * * * 2030", "@reboot", "é * * * *"]
-        {
+        for expression in [
+            "",
+            "61 * * * *",
+            "* * * *",
+            "*/0 * * * *",
+            "*/90 * * * *",
+            "0 0 1,2/48 * * *",
+            "0 0 0 * * * 2030",
+            "@reboot",
+            "é * * * *",
+        ] {
             assert!(
                 matches!(Timetable::parse(expression, "UTC"), Err(TimetableError::Cron { .. })),
                 "{expression}"

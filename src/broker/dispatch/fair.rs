@@ -27,7 +27,7 @@ impl RemainingCapacity {
     }
 }
 
-/// What a pass does with a message that is in no backlog.
+/// A pass's decision about a message that is in no backlog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Placement {
     Lease,
@@ -36,7 +36,7 @@ pub(super) enum Placement {
     Wait,
 }
 
-/// What one pass has done to the keys so far.
+/// The leases and backlogs that one pass has planned so far, by key.
 pub(super) struct KeyPass<'a> {
     queue: &'a Queue,
     leased: HashMap<FairnessKey, u32>,

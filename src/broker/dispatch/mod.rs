@@ -202,6 +202,9 @@ fn run_pass(state: &mut State, batch: &mut Batch, id: QueueId) -> Option<PassOut
         state.schedule_mut().schedule_dispatch(id);
     }
     let has_blocked = pass.candidates.iter().any(|candidate| candidate.terms_index.is_none());
+    if !pass.candidates.is_empty() {
+        state.activity_mut(id).has_unsorted_keys = pass.has_unsorted_keys;
+    }
     let PassPlan { cold, awaits_page, needs_another_pass, .. } = pass;
     let outcome = PassOutcome { cold, awaits_page, needs_another_pass, has_blocked };
     pass.paged_lanes.iter().for_each(|&lane| state.schedule_mut().schedule_page_in(id, lane));
@@ -291,6 +294,7 @@ fn refill_read_ahead(
     has_blocked: bool,
 ) {
     let needs_read = cold != ColdMessages::None;
+    let looks_ahead = has_blocked || state.usage().activity(id).has_unsorted_keys;
     let (queue_bytes_max, total_bytes_max) =
         (state.settings().read_ahead_bytes, state.settings().read_ahead_total_bytes);
     let (replica, consumers) = state.replica_and_consumers();
@@ -319,9 +323,9 @@ fn refill_read_ahead(
     }
     let Some(queue_consumers) = consumers.of_queue_mut(id) else { return };
     // The buffer is discarded when the last consumer leaves. If there are only Receive calls, read no more
-    // than they can take.
+    // than they can take, unless the passes sort what is read by key.
     let messages = || {
-        if queue_consumers.stream_count > 0 || has_blocked {
+        if queue_consumers.stream_count > 0 || looks_ahead {
             messages_max
         } else {
             queue_consumers.ring.unused_message_credit().min(messages_max)
@@ -403,6 +407,8 @@ pub struct PassPlan {
     hit_blocked_limit: bool,
     /// Whether a message could not join the backlog of its fairness key for lack of memory.
     lacks_backlog_room: bool,
+    /// Whether the pass met an untracked message that has a fairness key.
+    has_unsorted_keys: bool,
 }
 
 impl PassPlan {
@@ -574,6 +580,7 @@ pub fn plan_pass(
                 return pass.expire(MessageRef { sequence: message.sequence, size, priority });
             }
             let key = keys.key_of(&message);
+            pass.has_unsorted_keys |= key.is_some() && class == ReadyClass::New;
             match key.map(|key| (key, keys.place(priority, key, || has_credit))) {
                 None | Some((_, Placement::Lease)) => {}
                 Some((key, Placement::Backlog)) => {

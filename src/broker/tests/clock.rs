@@ -108,3 +108,29 @@ async fn data_written_with_a_far_future_clock_reports_correct_times_and_still_ex
     assert_eq!(rig.first(&queue, TODAY_MS).await, None);
     rig.stop().await;
 }
+
+#[tokio::test]
+async fn a_schedule_waits_out_a_small_step_back_and_follows_a_large_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let ahead = |hours: u64| TODAY_MS + hours * HOUR_MS;
+    let clock = TestClock::to(ahead(2000));
+    let mut rig = clock.start(dir.path());
+    let queue = rig.create(QueueSettings::default()).await;
+    let name: bbq_types::ScheduleName = "hourly".parse().unwrap();
+    let created =
+        rig.handle.put_schedule(name.clone(), schedule_spec("@hourly", &queue), None, RunMode::Real);
+    created.await.unwrap();
+    for (hours, restarts, expected) in
+        [(1998, false, 2000), (1998, true, 2000), (1000, false, 1000), (0, true, 0)]
+    {
+        if restarts {
+            rig.stop().await;
+            clock.set(ahead(hours));
+            rig = clock.start(dir.path());
+        }
+        clock.set(ahead(hours));
+        let next_run = rig.handle.schedule(name.clone()).await.unwrap().next_run.unwrap().0;
+        assert!((ahead(expected)..ahead(expected + 2)).contains(&next_run), "at {hours} h: {next_run}");
+    }
+    rig.stop().await;
+}

@@ -45,14 +45,18 @@ fn node(id: u64) -> raft::Node {
 
 impl Cluster {
     fn new(size: u64) -> Self {
+        Self::of_version(size, FEATURE_VERSION)
+    }
+
+    fn of_version(size: u64, feature_version: u32) -> Self {
         let senders = Arc::new(Mutex::new(vec![None; usize::try_from(size).unwrap()]));
         let directory = tempfile::tempdir().unwrap();
         let disks = (0..=size).map(|_| FaultyDisk::default()).collect();
-        let mut cluster =
-            Self { senders, directory, members: Vec::new(), disks, feature_version: FEATURE_VERSION };
+        let mut cluster = Self { senders, directory, members: Vec::new(), disks, feature_version };
         for id in 1..=size {
             cluster.members.push(None);
-            cluster.start(id, Some(ClusterConfig::new(7, (1..=size).map(node).collect())));
+            let config = ClusterConfig::new(7, (1..=size).map(node).collect());
+            cluster.start(id, Some(ClusterConfig { feature_version, ..config }));
         }
         cluster
     }
@@ -267,6 +271,26 @@ async fn a_standalone_node_becomes_a_cluster_without_interruption() {
     cluster.start(1, Some(ClusterConfig::new(7, vec![node(1)])));
     let (_, handle) = cluster.leader().await;
     assert_eq!(handle.show(queue).await.unwrap().depth.messages(), 1);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn flow_control_and_schedules_are_refused_while_a_node_is_too_old_for_them() {
+    let mut cluster = Cluster::of_version(3, raft::FLOW_CONTROL_VERSION - 1);
+    let (_, handle) = cluster.leader().await;
+    let queue: QueueName = "jobs".parse().unwrap();
+    let circuit_breaker = Some(bbq_types::CircuitBreaker::new(3));
+    let created = handle.create(queue.clone(), QueueSettings { circuit_breaker, ..Default::default() }).await;
+    assert_eq!(created.err(), Some(BrokerError::UpgradeRequired));
+
+    handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
+    let envelope = Envelope { fairness_key: Some(1_u128.into()), ..Envelope::default() };
+    let published = handle.publish(queue.clone(), vec![Content::new(&envelope, b"x")]).await;
+    assert_eq!(published.err(), Some(BrokerError::UpgradeRequired));
+
+    let spec = schedule_spec("@daily", &queue);
+    let scheduled = handle.put_schedule("daily".parse().unwrap(), spec, None, RunMode::Real).await;
+    assert_eq!(scheduled.err(), Some(BrokerError::UpgradeRequired));
     cluster.stop().await;
 }
 

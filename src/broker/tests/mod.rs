@@ -502,6 +502,18 @@ async fn deduplication_ids_survive_a_restart_and_are_limited() {
     rig.stop().await;
 }
 
+fn schedule_spec(cron: &str, queue: &QueueName) -> ScheduleSpec {
+    ScheduleSpec {
+        cron: cron.to_owned(),
+        time_zone: "UTC".to_owned(),
+        queue: queue.clone(),
+        message: Content(Bytes::new()),
+        missed: MissedPolicy::FireOnce,
+        missed_after: Duration::seconds(10),
+        paused: false,
+    }
+}
+
 /// Publishes messages given as (body, priority).
 async fn publish_prioritized(rig: &Rig, queue: &QueueName, messages: &[(&str, u32)]) {
     let content = |&(body, priority): &(&str, u32)| {

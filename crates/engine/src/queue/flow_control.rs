@@ -76,7 +76,7 @@ impl Queue {
             self.record.arrival_time = limit.after(self.record.arrival_time, now, granted.len() as u64);
         }
         if let Some(breaker) = self.settings().circuit_breaker {
-            self.record.circuit.on_lease(breaker, last.sequence, now);
+            self.record.circuit.on_lease(breaker, last.sequence, last.attempt, now);
         }
     }
 
@@ -121,6 +121,11 @@ impl Queue {
         self.record.arrival_time = arrival_time.unwrap_or_default();
         if settings.circuit_breaker != self.settings().circuit_breaker {
             self.record.circuit = Circuit::default();
+        }
+        // A paused queue sends no probes, so the pause says nothing about the outage.
+        let is_resumed = self.settings().paused && !settings.paused;
+        if let Some(open) = self.record.circuit.open.as_mut().filter(|_| is_resumed) {
+            open.opened_at = now;
         }
     }
 }

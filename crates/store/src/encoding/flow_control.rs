@@ -1,7 +1,7 @@
 //! The encoding of a circuit breaker's state, in a row of `queues`, and of fairness keys.
 //!
 //! ```text
-//! circuit   | failures | first failure at | has retry succeeded u8 | closed at | 0 |
+//! circuit   | failures | first failure at | successes | closed at | 0 |
 //!           | ... | 1 | opened at | probe's sequence, or 0 | next probe at |        if it is open
 //! key       | u64, never 0 |
 //! ```
@@ -15,9 +15,8 @@ use bbq_types::{Circuit, FairnessKey, OpenCircuit, Sequence, Timestamp};
 use super::{Input, Malformed, put_varint, read_flag};
 
 pub(super) fn put_circuit(out: &mut Vec<u8>, circuit: &Circuit) {
-    let &Circuit { failures, first_failure_at, has_retry_succeeded, closed_at, open } = circuit;
-    for number in
-        [failures.into(), first_failure_at.0, has_retry_succeeded.into(), closed_at.0, open.is_some().into()]
+    let &Circuit { failures, first_failure_at, successes, closed_at, open } = circuit;
+    for number in [failures.into(), first_failure_at.0, successes.into(), closed_at.0, open.is_some().into()]
     {
         put_varint(out, number);
     }
@@ -30,8 +29,8 @@ pub(super) fn put_circuit(out: &mut Vec<u8>, circuit: &Circuit) {
 
 pub(super) fn read_circuit(input: &mut Input<'_>) -> Result<Circuit, Malformed> {
     let (failures, first_failure_at) = (input.varint_u32()?, Timestamp(input.varint()?));
-    let (has_retry_succeeded, closed_at) = (read_flag(input)?, Timestamp(input.varint()?));
-    let mut circuit = Circuit { failures, first_failure_at, has_retry_succeeded, closed_at, open: None };
+    let (successes, closed_at) = (input.varint_u32()?, Timestamp(input.varint()?));
+    let mut circuit = Circuit { failures, first_failure_at, successes, closed_at, open: None };
     if read_flag(input)? {
         let opened_at = Timestamp(input.varint()?);
         let probe = Some(Sequence(input.varint()?)).filter(|probe| probe.0 > 0);
@@ -68,7 +67,7 @@ mod tests {
         let closed = Circuit {
             failures: 2,
             first_failure_at: Timestamp(3),
-            has_retry_succeeded: true,
+            successes: 1,
             closed_at: Timestamp(4),
             open: None,
         };

@@ -87,12 +87,17 @@ async fn a_new_key_overtakes_a_backlog_that_is_on_disk() {
 
 #[tokio::test(start_paused = true)]
 async fn delayed_messages_take_turns_too() {
-    let test = Paging::new(THRESHOLD);
-    let queue =
-        test.rig.create(QueueSettings { delay: Duration::seconds(5), ..QueueSettings::default() }).await;
-    test.publish_keys(&queue, [1; 500].into_iter().chain([2])).await;
-    advance(6000).await;
-    assert!(test.receive_keys(&queue, 3).await.contains(&2));
+    for is_on_disk in [false, true] {
+        let mut test = Paging::new(THRESHOLD);
+        let queue =
+            test.rig.create(QueueSettings { delay: Duration::seconds(5), ..QueueSettings::default() }).await;
+        test.publish_keys(&queue, [1; 500].into_iter().chain([2])).await;
+        if is_on_disk {
+            test.restart(0).await;
+        }
+        advance(6000).await;
+        assert!(test.receive_keys(&queue, 4).await.contains(&2), "on disk: {is_on_disk}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -239,15 +244,85 @@ async fn a_run_of_bad_messages_holds_up_neither_the_good_ones_nor_its_own_end() 
         advance(1000).await;
     }
     let activity = test.rig.handle.show(queue).await.unwrap().activity;
-    assert_eq!((activity.acked, activity.dead_lettered, activity.circuit_openings), (10, 20, 1));
+    assert_eq!((activity.acked, activity.dead_lettered, activity.circuit_openings), (10, 20, 3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn jobs_that_do_not_need_the_broken_service_do_not_make_dead_letters_of_the_others() {
+    let test = Paging::new(THRESHOLD);
+    let circuit_breaker = Some(CircuitBreaker::new(5));
+    let queue =
+        test.rig.create(QueueSettings { max_attempts: 3, circuit_breaker, ..QueueSettings::default() }).await;
+    test.publish_keys(&queue, [0; 100]).await;
+    for _ in 0..300 {
+        let (free, others): (Vec<_>, Vec<_>) =
+            test.rig.receive(&queue, 1).await.into_iter().partition(|it| it.receipt.sequence.0 % 20 == 0);
+        test.settle_all(&queue, &free, Settlement::Ack).await;
+        test.settle_all(&queue, &others, nack(Retry::Backoff)).await;
+        advance(300).await;
+    }
+    let activity = test.rig.handle.show(queue).await.unwrap().activity;
+    assert_eq!((activity.acked, activity.dead_lettered), (5, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pause_does_not_use_up_the_time_that_a_circuit_stays_open() {
+    let test = Paging::new(THRESHOLD);
+    let circuit_breaker = Some(CircuitBreaker { max_open: Duration::seconds(100), ..CircuitBreaker::new(1) });
+    let queue = test.rig.create(QueueSettings { circuit_breaker, ..QueueSettings::default() }).await;
+    test.publish_keys(&queue, [0; 3]).await;
+    test.settle_all(&queue, &test.rig.receive(&queue, 1).await, nack(Retry::Backoff)).await;
+    for paused in [true, false] {
+        advance(60_000).await;
+        let patch =
+            Patch::new(vec![SettingsField::Paused], QueueSettings { paused, ..QueueSettings::default() });
+        test.rig.handle.update(queue.clone(), patch).await.unwrap();
+    }
+    assert_eq!(test.rig.receive(&queue, 8).await.len(), 1, "only a probe");
+}
+
+/// A worker that polls is no consumer between its calls, and another one would not help.
+#[tokio::test(start_paused = true)]
+async fn explain_names_the_limit_that_holds_back_a_polled_queue() {
+    let rate_limit = Some(RateLimit { messages: 1, period: Duration::seconds(10), burst: 1 });
+    let max_in_flight_per_key = NonZeroU32::new(1);
+    for (settings, expected) in [
+        (
+            QueueSettings { rate_limit, ..QueueSettings::default() },
+            BlockedReason::RateLimit { limit: rate_limit.unwrap(), ready: 2 },
+        ),
+        (
+            QueueSettings { max_in_flight_per_key, ..QueueSettings::default() },
+            BlockedReason::KeyLimit { limit: 1 },
+        ),
+    ] {
+        let test = Paging::new(THRESHOLD);
+        let queue = test.rig.create(settings).await;
+        test.publish_keys(&queue, [1; 3]).await;
+        assert!(matches!(test.explain(&queue).await, BlockedReason::NoConsumer { .. }));
+        assert_eq!(test.rig.receive(&queue, 8).await.len(), 1);
+        assert_eq!(test.explain(&queue).await, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn explain_names_failures_and_an_open_circuit_rather_than_busy_workers() {
+    let test = Paging::new(THRESHOLD);
+    let circuit_breaker = Some(CircuitBreaker::new(5));
+    let queue = test.rig.create(QueueSettings { circuit_breaker, ..QueueSettings::default() }).await;
+    test.publish_keys(&queue, [0; 20]).await;
+    let mut stream = test.rig.subscribe(&queue, 1).await;
+    test.consume((&queue, &mut stream), 3, &nack(Retry::Backoff)).await;
+    assert!(matches!(test.explain(&queue).await, BlockedReason::Failing { .. }));
+    test.consume((&queue, &mut stream), 2, &nack(Retry::Backoff)).await;
+    let reason = test.explain(&queue).await;
+    assert!(matches!(reason, BlockedReason::CircuitOpen { has_consumers: true, .. }), "{reason:?}");
 }
 
 /// Creates a schedule that fires every minute.
 async fn every_minute(test: &Paging, queue: &QueueName, missed: MissedPolicy) -> ScheduleName {
-    let (name, message) = ("tick".parse::<ScheduleName>().unwrap(), Content(Bytes::new()));
-    let (cron, time_zone, missed_after) = ("* * * * *".to_owned(), "UTC".to_owned(), Duration::seconds(10));
-    let spec =
-        ScheduleSpec { cron, time_zone, queue: queue.clone(), message, missed, missed_after, paused: false };
+    let name: ScheduleName = "tick".parse().unwrap();
+    let spec = ScheduleSpec { missed, ..schedule_spec("* * * * *", queue) };
     let schedule = test.rig.handle.put_schedule(name.clone(), spec, None, RunMode::Real).await.unwrap();
     // The test's clock starts 40 s into a minute.
     assert_eq!(schedule.next_run.unwrap().0 - schedule.created_at.0, 20_000);
@@ -286,4 +361,21 @@ async fn a_schedule_whose_queue_is_full_or_gone_says_so_and_fires_later() {
     test.rig.create(QueueSettings::default()).await;
     advance(30_000).await;
     assert_eq!((problem().await.as_str(), test.rig.depth(&queue).await.ready), ("", 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn overdue_times_that_a_pause_or_new_times_drop_are_counted() {
+    let changes: [fn(&mut ScheduleSpec); 2] = [|spec| spec.paused = true, |spec| spec.cron = "@daily".into()];
+    for change in changes {
+        let test = Paging::new(THRESHOLD);
+        let queue = test.rig.create(QueueSettings { max_messages: 1, ..QueueSettings::default() }).await;
+        test.publish_keys(&queue, [0]).await;
+        let name = every_minute(&test, &queue, MissedPolicy::FireOnce).await;
+        advance(150_000).await;
+        let old = test.rig.handle.schedule(name.clone()).await.unwrap().spec;
+        let mut spec = old.clone();
+        change(&mut spec);
+        let changed = test.rig.handle.put_schedule(name, spec, Some(old), RunMode::Real).await.unwrap();
+        assert_eq!((changed.fired, changed.skipped), (0, 3));
+    }
 }

@@ -207,7 +207,7 @@ func (BlockedReason) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{1}
 }
 
-// What a schedule does about its missed times.
+// The policy for a schedule's missed times.
 type MissedPolicy int32
 
 const (
@@ -1636,7 +1636,7 @@ type Lease struct {
 	ConsumerName string `protobuf:"bytes,3,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
 	// The consumer's network address.
 	Peer string `protobuf:"bytes,4,opt,name=peer,proto3" json:"peer,omitempty"`
-	// The consumer's transport: `h3`, `h2`, `h2c` or `web`.
+	// The consumer's transport: `h3`, `h2`, `h2c` or `web`; `node` if a follower forwards its calls.
 	Transport string `protobuf:"bytes,5,opt,name=transport,proto3" json:"transport,omitempty"`
 	// When the lease started.
 	LeasedAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=leased_at,json=leasedAt,proto3" json:"leased_at,omitempty"`
@@ -1860,7 +1860,7 @@ type Consumer struct {
 	ConsumerName string `protobuf:"bytes,2,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
 	// The consumer's network address.
 	Peer string `protobuf:"bytes,3,opt,name=peer,proto3" json:"peer,omitempty"`
-	// The consumer's transport: `h3`, `h2`, `h2c` or `web`.
+	// The consumer's transport: `h3`, `h2`, `h2c` or `web`; `node` if a follower forwards its calls.
 	Transport string `protobuf:"bytes,4,opt,name=transport,proto3" json:"transport,omitempty"`
 	// When the stream or call started.
 	ConnectedAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=connected_at,json=connectedAt,proto3" json:"connected_at,omitempty"`
@@ -1983,8 +1983,8 @@ type FailureFilter struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Matches only the messages of this `FailureGroup.id`.
 	GroupId string `protobuf:"bytes,1,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
-	// Matches only messages whose error or body contains this text, ignoring the case of ASCII letters. At most
-	// 256 bytes.
+	// Matches only messages whose error, body or fairness key contains this text, ignoring the case of ASCII
+	// letters. At most 256 bytes.
 	Search        string `protobuf:"bytes,2,opt,name=search,proto3" json:"search,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3789,7 +3789,7 @@ type ScheduleSpec struct {
 	// The message to publish: at most 16 KiB, without a `deduplication_id`. The server adds the attributes
 	// `bbq-schedule` (the name) and `bbq-scheduled-at` (the time, in RFC 3339). Default: an empty message.
 	Message *Message `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
-	// What to do about missed times. Default: FIRE_ONCE.
+	// The policy for missed times. Default: FIRE_ONCE.
 	Missed MissedPolicy `protobuf:"varint,5,opt,name=missed,proto3,enum=bbq.v1.MissedPolicy" json:"missed,omitempty"`
 	// A time is missed if its message could not be published for this long, because the server was down or the
 	// queue did not accept it. Until then, each time fires, however late. 1 s to 30 days. Default: 10 s.

@@ -440,7 +440,7 @@ type CircuitBreaker struct {
 	// Required. A failure is a nack, an expired lease or a processing timeout.
 	Failures uint32 `protobuf:"varint,1,opt,name=failures,proto3" json:"failures,omitempty"`
 	// The longest time from one probe to the next: 1 ms to 1 h. Probes start quickly, and slow down to this as
-	// the circuit stays open. Default: 1 s.
+	// the circuit stays open. After a message that was never tried, the pause is 10 ms at most. Default: 1 s.
 	MaxProbeInterval *durationpb.Duration `protobuf:"bytes,2,opt,name=max_probe_interval,json=maxProbeInterval,proto3" json:"max_probe_interval,omitempty"`
 	// After this long without a successful probe, the messages are taken to be at fault: delivery resumes and
 	// failures count again, until the next ack. 1 s to 30 days. Default: 1 h.

@@ -340,7 +340,8 @@ type SubscribeRequest struct {
 	ConsumerName string `protobuf:"bytes,5,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
 	// The number of messages that the consumer processes in parallel. In a FIFO or BY_KEY queue, the consumer
 	// receives the next message of the queue or key only after it has settled the previous one. In a queue with
-	// a `processing_timeout`, it holds at most this many messages, so that none times out before it starts.
+	// a `processing_timeout` or a `rate_limit`, it holds at most this many messages, so that each starts when it
+	// is delivered.
 	//
 	// 0 means that the consumer itself processes ordered messages sequentially.
 	Concurrency uint32 `protobuf:"varint,6,opt,name=concurrency,proto3" json:"concurrency,omitempty"`

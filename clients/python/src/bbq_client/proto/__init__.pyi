@@ -225,7 +225,8 @@ class CircuitBreaker(_Message):
     Required. A failure is a nack, an expired lease or a processing timeout."""
     max_probe_interval: Duration
     """The longest time from one probe to the next: 1 ms to 1 h. Probes start quickly, and slow down to this
-    as the circuit stays open. Default: 1 s."""
+    as the circuit stays open. After a message that was never tried, the pause is 10 ms at most. Default: 1
+    s."""
     max_open: Duration
     """After this long without a successful probe, the messages are taken to be at fault: delivery resumes and
     failures count again, until the next ack. 1 s to 30 days. Default: 1 h."""
@@ -439,7 +440,7 @@ class BlockedReason(IntEnum):
     """Messages are delivered, but their handlers keep failing."""
 
 class MissedPolicy(IntEnum):
-    """What a schedule does about its missed times."""
+    """The policy for a schedule's missed times."""
     UNSPECIFIED = 0
     """Selects the default, FIRE_ONCE."""
     FIRE_ONCE = 1
@@ -773,7 +774,7 @@ class Lease(_Message):
     peer: str
     """The consumer's network address."""
     transport: str
-    """The consumer's transport: `h3`, `h2`, `h2c` or `web`."""
+    """The consumer's transport: `h3`, `h2`, `h2c` or `web`; `node` if a follower forwards its calls."""
     leased_at: Timestamp
     """When the lease started."""
     expires_at: Timestamp
@@ -829,7 +830,7 @@ class Consumer(_Message):
     peer: str
     """The consumer's network address."""
     transport: str
-    """The consumer's transport: `h3`, `h2`, `h2c` or `web`."""
+    """The consumer's transport: `h3`, `h2`, `h2c` or `web`; `node` if a follower forwards its calls."""
     connected_at: Timestamp
     """When the stream or call started."""
     via_receive: bool
@@ -862,8 +863,8 @@ class FailureFilter(_Message):
     group_id: str
     """Matches only the messages of this `FailureGroup.id`."""
     search: str
-    """Matches only messages whose error or body contains this text, ignoring the case of ASCII letters. At
-    most 256 bytes."""
+    """Matches only messages whose error, body or fairness key contains this text, ignoring the case of ASCII
+    letters. At most 256 bytes."""
     def __init__(
         self,
         *,
@@ -1292,7 +1293,7 @@ class ScheduleSpec(_Message):
     """The message to publish: at most 16 KiB, without a `deduplication_id`. The server adds the attributes
     `bbq-schedule` (the name) and `bbq-scheduled-at` (the time, in RFC 3339). Default: an empty message."""
     missed: int
-    """What to do about missed times. Default: FIRE_ONCE."""
+    """The policy for missed times. Default: FIRE_ONCE."""
     missed_after: Duration
     """A time is missed if its message could not be published for this long, because the server was down or
     the queue did not accept it. Until then, each time fires, however late. 1 s to 30 days. Default: 10 s."""
@@ -1928,8 +1929,8 @@ class SubscribeRequest(_StreamRequest[SubscribeResponse]):
     concurrency: int
     """The number of messages that the consumer processes in parallel. In a FIFO or BY_KEY queue, the consumer
     receives the next message of the queue or key only after it has settled the previous one. In a queue with
-    a `processing_timeout`, it holds at most this many messages, so that none times out before it starts. 0
-    means that the consumer itself processes ordered messages sequentially."""
+    a `processing_timeout` or a `rate_limit`, it holds at most this many messages, so that each starts when it
+    is delivered. 0 means that the consumer itself processes ordered messages sequentially."""
     session: str
     """A random ID of at most 64 bytes that the consumer generates at startup. The session owns the leases,
     and a new stream with the same session takes them over. Until then they last: -

@@ -722,7 +722,7 @@ export type Lease = Message<"bbq.v1.Lease"> & {
   peer: string;
 
   /**
-   * The consumer's transport: `h3`, `h2`, `h2c` or `web`.
+   * The consumer's transport: `h3`, `h2`, `h2c` or `web`; `node` if a follower forwards its calls.
    *
    * @generated from field: string transport = 5;
    */
@@ -844,7 +844,7 @@ export type Consumer = Message<"bbq.v1.Consumer"> & {
   peer: string;
 
   /**
-   * The consumer's transport: `h3`, `h2`, `h2c` or `web`.
+   * The consumer's transport: `h3`, `h2`, `h2c` or `web`; `node` if a follower forwards its calls.
    *
    * @generated from field: string transport = 4;
    */
@@ -914,8 +914,8 @@ export type FailureFilter = Message<"bbq.v1.FailureFilter"> & {
   groupId: string;
 
   /**
-   * Matches only messages whose error or body contains this text, ignoring the case of ASCII letters. At most
-   * 256 bytes.
+   * Matches only messages whose error, body or fairness key contains this text, ignoring the case of ASCII
+   * letters. At most 256 bytes.
    *
    * @generated from field: string search = 2;
    */
@@ -1868,7 +1868,7 @@ export type ScheduleSpec = Message<"bbq.v1.ScheduleSpec"> & {
   message?: Message$1 | undefined;
 
   /**
-   * What to do about missed times. Default: FIRE_ONCE.
+   * The policy for missed times. Default: FIRE_ONCE.
    *
    * @generated from field: bbq.v1.MissedPolicy missed = 5;
    */
@@ -2984,7 +2984,7 @@ export const BlockedReasonSchema: GenEnum<BlockedReason> = /*@__PURE__*/
   enumDesc(file_bbq_v1_admin_service, 1);
 
 /**
- * What a schedule does about its missed times.
+ * The policy for a schedule's missed times.
  *
  * @generated from enum bbq.v1.MissedPolicy
  */

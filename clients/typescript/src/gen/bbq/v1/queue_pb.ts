@@ -106,7 +106,7 @@ export type CircuitBreaker = Message<"bbq.v1.CircuitBreaker"> & {
 
   /**
    * The longest time from one probe to the next: 1 ms to 1 h. Probes start quickly, and slow down to this as
-   * the circuit stays open. Default: 1 s.
+   * the circuit stays open. After a message that was never tried, the pause is 10 ms at most. Default: 1 s.
    *
    * @generated from field: google.protobuf.Duration max_probe_interval = 2;
    */

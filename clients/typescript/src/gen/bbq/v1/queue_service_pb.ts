@@ -219,7 +219,8 @@ export type SubscribeRequest = Message<"bbq.v1.SubscribeRequest"> & {
   /**
    * The number of messages that the consumer processes in parallel. In a FIFO or BY_KEY queue, the consumer
    * receives the next message of the queue or key only after it has settled the previous one. In a queue with
-   * a `processing_timeout`, it holds at most this many messages, so that none times out before it starts.
+   * a `processing_timeout` or a `rate_limit`, it holds at most this many messages, so that each starts when it
+   * is delivered.
    *
    * 0 means that the consumer itself processes ordered messages sequentially.
    *
