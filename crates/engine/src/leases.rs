@@ -204,7 +204,10 @@ impl Engine {
             return Err(ReceiptFailure::Expired);
         }
         let (epoch, lease_owner) = owner_key(&lease);
-        let last_failure = old.last_failure().filter(|failure| failure.at <= lease.granted_at).cloned();
+        // A circuit breaker has seen the lapse, and would take a message without a failure for another one.
+        let has_breaker = queue.settings().circuit_breaker.is_some();
+        let last_failure =
+            old.last_failure().filter(|failure| has_breaker || failure.at <= lease.granted_at).cloned();
         self.remove_from_indexes(id, sequence, &old);
         let state = DeliveryState {
             uncounted: old.uncounted.saturating_sub(u32::from(!was_counted)),

@@ -175,7 +175,7 @@ pub struct OpenCircuit {
 pub struct EndedAttempt {
     pub sequence: Sequence,
     pub started_at: Timestamp,
-    /// When an earlier attempt of the message last failed.
+    /// When the message last failed. That is after `started_at` if this attempt's lease had lapsed.
     pub previous_failure_at: Option<Timestamp>,
 }
 
@@ -248,10 +248,9 @@ impl Circuit {
             self.closed_at = now;
         }
         (self.failures, self.open) = (0, None);
-        self.successes = match attempt.previous_failure_at {
-            Some(_) => 0,
-            None => self.successes.saturating_add(1).min(breaker.failures.saturating_mul(2)),
-        };
+        let is_retry = attempt.previous_failure_at.is_some_and(|at| at <= attempt.started_at);
+        let successes_max = breaker.failures.saturating_mul(2);
+        self.successes = if is_retry { 0 } else { self.successes.saturating_add(1).min(successes_max) };
     }
 }
 

@@ -132,7 +132,6 @@ impl Queue {
 
 fn ended_attempt(sequence: Sequence, state: &DeliveryState) -> Option<EndedAttempt> {
     let started_at = latest_lease(state)?.granted_at;
-    // A lease that has lapsed is the message's last failure, although its ack has come after all.
-    let previous_failure_at = state.last_failure().map(|failure| failure.at).filter(|&at| at <= started_at);
+    let previous_failure_at = state.last_failure().map(|failure| failure.at);
     Some(EndedAttempt { sequence, started_at, previous_failure_at })
 }

@@ -319,6 +319,19 @@ async fn explain_names_failures_and_an_open_circuit_rather_than_busy_workers() {
     assert!(matches!(reason, BlockedReason::CircuitOpen { has_consumers: true, .. }), "{reason:?}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_late_nack_is_not_the_failure_of_a_second_message() {
+    let test = Paging::new(THRESHOLD);
+    let circuit_breaker = Some(CircuitBreaker::new(2));
+    let queue = test.rig.create(QueueSettings { circuit_breaker, ..QueueSettings::default() }).await;
+    test.publish_keys(&queue, [0]).await;
+    let held = test.rig.receive(&queue, 1).await;
+    advance(30_000).await;
+    test.settle_all(&queue, &held, nack(Retry::Backoff)).await;
+    let circuit = test.rig.handle.show(queue).await.unwrap().record.circuit;
+    assert_eq!((circuit.failures, circuit.open), (1, None));
+}
+
 /// Creates a schedule that fires every minute.
 async fn every_minute(test: &Paging, queue: &QueueName, missed: MissedPolicy) -> ScheduleName {
     let name: ScheduleName = "tick".parse().unwrap();
