@@ -61,8 +61,11 @@ impl<'a> KeyPass<'a> {
         self.messages_left > 0 && !self.queue.record().circuit.is_in_doubt()
     }
 
+    /// The pager keeps nothing resident for a paused queue. What a pass had it page in would be paged out
+    /// again at once, and so on without end.
     pub(super) fn looks_ahead(&self) -> bool {
-        (self.queue.has_fairness_keys() || !self.leased.is_empty()) && self.keeps_order()
+        let has_keys = self.queue.has_fairness_keys() || !self.leased.is_empty();
+        has_keys && self.keeps_order() && !self.queue.settings().paused
     }
 
     pub(super) fn has_credit(&self, key: FairnessKey) -> bool {

@@ -826,6 +826,27 @@ mod tests {
     }
 
     #[test]
+    fn a_paused_queue_pages_in_no_backlog() {
+        let paged_lanes = |paused| {
+            let (mut engine, effects, now) = (Engine::default(), &mut Effects::default(), Timestamp(0));
+            let envelope = Envelope { fairness_key: Some(1_u128.into()), ..Envelope::default() };
+            let (name, settings) =
+                ("q".parse().unwrap(), QueueSettings { paused, ..QueueSettings::default() });
+            let publication = Publication::to(QueueId(0), vec![Content::new(&envelope, b"m")]);
+            let publication = Publication { new_backlogs_max: Some(1), ..publication };
+            engine.apply(now, Command::CreateQueue { name, settings }, effects);
+            engine.apply(now, Command::Publish(publication), effects);
+            engine.apply(now, Command::PageOut { queue: QueueId(0), sequences: vec![Sequence(1)] }, effects);
+            let capacity =
+                RemainingCapacity { tracked_messages: 10, blocked_messages: 10, backlog_messages: 10 };
+            let queue = engine.queue(QueueId(0)).unwrap();
+            let input = PassInput { store: &ColdStore, queue, epoch: Epoch(0), now, capacity };
+            plan_pass(&input, &mut QueueConsumers::default()).paged_lanes.len()
+        };
+        assert_eq!([false, true].map(paged_lanes), [1, 0]);
+    }
+
+    #[test]
     fn delayed_messages_are_read_once_shortly_before_they_are_due() {
         let (mut engine, effects) = (Engine::default(), &mut Effects::default());
         let content = |delay| Content::new(&Envelope { delay: Duration(delay), ..Envelope::default() }, b"m");
