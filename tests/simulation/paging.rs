@@ -19,7 +19,12 @@ pub fn draw(rng: &mut SmallRng, settings: BrokerSettings) -> BrokerSettings {
     BrokerSettings { paging_threshold_bytes, paging_target_bytes_min, page_out_messages_max, ..settings }
 }
 
+/// Whether even the messages that are needed within seconds lack memory.
+pub fn is_short_of_memory(settings: &BrokerSettings) -> bool {
+    settings.paging_target_bytes_min < BrokerSettings::default().paging_target_bytes_min
+}
+
 /// How late a paged message may become ready, in milliseconds: the longest pause between two reads of a page.
 pub fn lateness_ms(settings: &BrokerSettings) -> u64 {
-    if settings.paging_target_bytes_min < BrokerSettings::default().paging_target_bytes_min { 250 } else { 0 }
+    if is_short_of_memory(settings) { 250 } else { 0 }
 }

@@ -9,11 +9,11 @@ use bbq::broker::{
     BrokerError, BrokerSettings, Handle, MessageMove, MessageState, PageRequest, PeekedMessage, QueueView,
     SelectedMessage,
 };
-use bbq_types::{Content, Ordering, Overflow, QueueSettings, Sequence};
+use bbq_types::{Content, Ordering, Overflow, QueueSettings, Sequence, Timestamp};
 
-use super::Log;
 use super::model::{Entry, Model};
 use super::plan::{DELAY_MAX_MS, Job, QueuePlan, decode};
+use super::{Log, START_MS};
 use crate::simulation::paging;
 use crate::workload::queues::name;
 
@@ -62,6 +62,7 @@ impl Books {
         let mut queue = Model::new(plan.name.clone(), plan.settings.clone());
         if plan.settings.ordering == Ordering::Unordered {
             queue.lateness = paging::lateness_ms(broker);
+            queue.is_short_of_memory = paging::is_short_of_memory(broker);
         }
         Self { queue, dead_letters, was_redriven: false, expiry_due: 0 }
     }
@@ -74,9 +75,9 @@ impl Books {
         self.dead_letters.restart(grace, log);
     }
 
-    /// Enters a message whose publish was confirmed with `sequence`.
-    pub fn publish(&mut self, job: Job, content: &Content, sequence: u64, log: &mut Log) {
-        let (queue, now, envelope) = (&mut self.queue, log.now, content.envelope().unwrap_or_default());
+    /// Enters a message that was stored under `sequence` at `now`.
+    pub fn publish(&mut self, job: Job, content: &Content, sequence: u64, now: u64, log: &mut Log) {
+        let (queue, envelope) = (&mut self.queue, content.envelope().unwrap_or_default());
         let (name, window) = (queue.name.clone(), queue.settings.deduplication_window.0);
         let id = envelope.deduplication.map(|id| id.0[1]).filter(|_| window > 0);
         let original = id.and_then(|id| queue.deduplication_ids.get(&id).copied());
@@ -95,15 +96,49 @@ impl Books {
         let slack = DELAY_SLACK_MS + if envelope.delay.0 > 0 { queue.lateness } else { 0 };
         let entry = queue.append(job, content, envelope.priority.number(), now);
         entry.ready = (ready_at, if ready_at > now { ready_at + slack } else { now });
+        entry.is_in_backlog = entry.fairness_key.is_some() && ready_at == now;
         entry.expires = entry.expires.into_iter().chain(envelope.time_to_live.map(|it| now + it.0)).min();
         log.note("published", format_args!("{name} {sequence}: {job:?}, {envelope:?}"));
     }
 
-    /// Checks that the queue had reason to refuse a publish of `amount`.
-    pub fn check_refusal(&self, amount: Amount) {
-        let Model { name, settings, .. } = &self.queue;
-        assert_eq!(settings.overflow, Overflow::Reject, "{name} refused a publish");
-        assert!(self.queue.amount().plus(amount).exceeds(settings), "{name} refused {amount:?}, which fits");
+    /// Whether the queue has reason to refuse a publish of `amount`.
+    pub fn refuses(&self, amount: Amount) -> bool {
+        let settings = &self.queue.settings;
+        settings.overflow == Overflow::Reject && self.queue.amount().plus(amount).exceeds(settings)
+    }
+
+    /// Asks the server which of the `failed` messages have survived their last attempt; see
+    /// [`Model::survivors`]. A survivor may have expired at once, and be a dead letter for that reason.
+    pub async fn find_survivors(&mut self, handle: &Handle, failed: Vec<u64>) {
+        let (name, max_attempts) = (self.queue.name.clone(), self.queue.settings.max_attempts);
+        self.queue.survivors.clear();
+        for sequence in failed {
+            if !self.queue.may_be_spared(sequence) {
+                continue;
+            }
+            let found = handle.find(name.clone(), vec![Sequence(sequence)], 1 << 20).await.unwrap().items;
+            let has_survived = if let Some(PeekedMessage { state, delivery_state, .. }) = found.first() {
+                *state != MessageState::Dead
+                    || delivery_state.as_ref().is_some_and(|it| it.counted_attempts() < max_attempts)
+            } else if !handle
+                .show(name.clone())
+                .await
+                .unwrap()
+                .record
+                .dead_letter_log
+                .contains(Sequence(sequence))
+            {
+                true
+            } else if self.queue.settings.dead_letter_expired {
+                peek(handle, &self.dead_letters).await.values().any(|PeekedMessage { message, .. }| {
+                    let number = |what| dead_letter_number(&message.content, what);
+                    number("sequence") == sequence && number("attempts") < max_attempts.into()
+                })
+            } else {
+                false
+            };
+            self.queue.survivors.extend(has_survived.then_some(sequence));
+        }
     }
 
     pub async fn purge(&mut self, handle: &Handle, log: &mut Log) {
@@ -187,6 +222,15 @@ impl Books {
     /// Returns how many messages the server has leased.
     pub async fn audit(&mut self, handle: &Handle, delivered: &BTreeSet<u64>, log: &mut Log) -> u64 {
         let view = handle.show(self.queue.name.clone()).await.unwrap();
+        let circuit = view
+            .record
+            .settings
+            .circuit_breaker
+            .map(|breaker| view.record.circuit.state(breaker, Timestamp(START_MS + log.now)));
+        assert_eq!(circuit, self.queue.circuit_state(log.now), "the circuit of {}", self.queue.name);
+        if view.waiting_keys > 1 && view.footprint.pages > 0 {
+            log.count("keys beside pages");
+        }
         let departed = self.queue.audit(handle, &view, delivered, log).await;
         if std::mem::take(&mut self.was_redriven) || !departed.is_empty() {
             self.audit_dead_letters(handle, departed, log).await;
@@ -231,10 +275,9 @@ impl Books {
         let stored = peek(handle, target).await;
         let new = target.next_sequence..view.record.next_sequence.0;
         for (&sequence, PeekedMessage { message, sub_queue, .. }) in stored.range(new.clone()) {
-            let attributes = decode(&message.content).attributes;
-            let number = |what: &str| attributes[&format!("bbq-dead-letter-{what}")].parse::<u64>().unwrap();
+            let number = |what| dead_letter_number(&message.content, what);
             let Some(entry) = departed.remove(&number("sequence")) else {
-                panic!("{name} has a message that did not die: {attributes:?}")
+                panic!("{name} has a message that did not die: {:?}", decode(&message.content).attributes)
             };
             assert!(entry.job.is_in(&message.content), "{name} {sequence} has another job's body");
             assert_eq!(number("attempts"), u64::from(entry.attempts), "the attempts of {name} {sequence}");
@@ -263,7 +306,9 @@ impl Model {
     fn append(&mut self, job: Job, content: &Content, priority: u8, now: u64) -> &mut Entry {
         let mut entry = Entry::new(job, content.size());
         entry.group = self.group_of(content.envelope().and_then(|envelope| envelope.key).map(|key| key.0[1]));
-        entry.priority = if self.settings.ordering == Ordering::Unordered { priority } else { 0 };
+        if self.settings.ordering == Ordering::Unordered {
+            (entry.priority, entry.fairness_key) = (priority, content.fairness_key().map(|key| key.0.get()));
+        }
         entry.expires = Some(self.settings.time_to_live.0).filter(|&it| it > 0).map(|it| now + it);
         self.next_sequence += 1;
         self.entries.entry(self.next_sequence - 1).or_insert(entry)
@@ -380,6 +425,10 @@ impl Model {
         let spared = kept().find(|entry| Some(entry.priority) < highest);
         assert!(spared.is_none(), "{name} dropped a message of priority {highest:?} before {spared:?}");
     }
+}
+
+fn dead_letter_number(content: &Content, what: &str) -> u64 {
+    decode(content).attributes[&format!("bbq-dead-letter-{what}")].parse().unwrap()
 }
 
 /// All messages of a queue, by sequence.

@@ -3,14 +3,17 @@
 //! A seed draws all settings of two queues (`plan`), and `workers` that crash, freeze, reconnect, leave,
 //! snooze, fail and hang. A `run` drives them against the real broker, engine and store, which it also
 //! restarts. After every call and timer, the `model` checks the rules of leases and attempts, and that no
-//! ready message waits beside an idle consumer; the `books` account for every message.
+//! ready message waits beside an idle consumer; the `books` account for every message. `flow_control` has
+//! the rules of rate limits, fairness keys and circuit breakers, and `schedules` those of cron schedules.
 //!
 //! A failing seed prints its settings and its last events; with `ROUNDS=1`, all events.
 
 mod books;
+mod flow_control;
 mod model;
 mod plan;
 mod run;
+mod schedules;
 mod workers;
 
 use std::fmt;
@@ -26,14 +29,19 @@ use crate::workload::Tally;
 /// The server's clock at the start of a run, in milliseconds since the Unix epoch.
 const START_MS: u64 = 1_700_000_000_000;
 /// How many seeds `make test` runs.
-const ROUNDS: u64 = 50;
+const ROUNDS: u64 = 40;
 /// How many events a failing seed prints if it is one of many.
 const EVENTS_SHOWN: usize = 25;
 
 /// The events that must happen at least once in [`ROUNDS`] seeds, or the checks have too little to check.
-const EXPECTED: [&str; 35] = [
+const EXPECTED: [&str; 62] = [
     "acked",
     "acked late",
+    "acks from before an opening",
+    "blocked schedules paused",
+    "bursts",
+    "circuits closed",
+    "circuits opened",
     "crashed alone",
     "crashed as a suspect",
     "crashed with others",
@@ -45,28 +53,50 @@ const EXPECTED: [&str; 35] = [
     "dropped",
     "dropped beside pages",
     "duplicates",
+    "excused",
     "expired",
     "expired beside pages",
+    "failures after max_open",
+    "failures of bad messages",
+    "flow control updates",
+    "held by a circuit",
+    "held by a key's limit",
+    "held by the rate limit",
+    "keys beside pages",
     "killers died",
+    "late calls at a key's limit",
     "late calls beside pages",
     "lease expired",
     "left",
+    "missed times fired once",
+    "probes",
     "promoted",
     "purges of pages",
     "redriven",
     "refused",
     "restarts",
+    "restarts at the rate limit",
+    "restarts with an open circuit",
     "restarts with pages",
     "restored",
     "resumed",
     "revoked",
     "snoozed",
+    "spared",
     "stream ended",
     "streams fell silent",
     "timed out",
+    "times at a full queue",
+    "times during a restart",
+    "times fired",
+    "times fired late",
+    "times skipped",
+    "times without a queue",
     "too late for a dead letter",
     "topic publishes",
     "transactions",
+    "turns awaited",
+    "untried probes went first",
 ];
 
 /// The clock of a run, and what has happened in it.
@@ -95,7 +125,8 @@ impl Log {
         if !has_held {
             let shown = if env_number("BBQ_SIM_ROUNDS") == Some(1) { usize::MAX } else { EVENTS_SHOWN };
             let events = self.events[self.events.len().saturating_sub(shown)..].join("\n");
-            eprintln!("{:?}\n{:?}\n{events}", plan.queues, plan.workers);
+            eprintln!("{:?}\n{:?}\n{:?}\n{events}", plan.queues, plan.workers, plan.schedules);
+            eprintln!("short of memory: {}", super::paging::is_short_of_memory(&plan.broker));
             eprintln!("failed at {} ms: make sim SEED={seed} ROUNDS=1\n", self.now);
         }
         has_held

@@ -5,13 +5,16 @@
 //! with the server. Times are in milliseconds since the start of the run.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU32;
 
 use bbq::broker::{Delivery, Disconnect, Dropped, Settlement};
 use bbq_types::{
-    DeliveryMode, Ordering, QueueName, QueueSettings, Receipt, ReceiptFailure, Retry, RetryBackoff,
+    CircuitState, DeliveryMode, Ordering, QueueName, QueueSettings, Receipt, ReceiptFailure, Retry,
+    RetryBackoff,
 };
 
 use super::books::Amount;
+use super::flow_control::{Attempt, Backlog, Circuit, RateHistory, Turns};
 use super::plan::{CHECKPOINT_INTERVAL_MAX_MS, Job};
 use super::{Log, START_MS};
 
@@ -25,10 +28,10 @@ pub struct Holder {
     pub is_stream: bool,
     pub session: Option<u64>,
     pub opened: u64,
-    /// How many messages it may hold.
+    /// How many messages it asks for.
     pub credit: usize,
-    /// Whether it may hold several messages of one ordering group.
-    pub keeps_order: bool,
+    /// The concurrency that it declares. Without one, it may hold several messages of one ordering group.
+    pub concurrency: Option<usize>,
     pub lease_duration: u64,
 }
 
@@ -50,6 +53,13 @@ enum End {
     Revoked,
 }
 
+impl End {
+    /// Whether a circuit breaker sees a failure.
+    fn may_be_outage(self) -> bool {
+        matches!(self, Self::Nack(Retry::Backoff | Retry::After(_)) | Self::Expired | Self::TimedOut)
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 pub struct Lease {
     holder: Holder,
@@ -67,6 +77,7 @@ pub struct Lease {
 struct Lapsed {
     lease: Lease,
     attempts: u32,
+    uncounted: u32,
     crashes: u32,
 }
 
@@ -78,6 +89,10 @@ pub struct Entry {
     pub priority: u8,
     /// The ordering group; `None` if the message is unordered.
     pub group: Option<u64>,
+    /// `None` in an ordered queue.
+    pub fairness_key: Option<u64>,
+    /// It has been in the backlog of its fairness key since it was published.
+    pub is_in_backlog: bool,
     /// The earliest and the latest time at which it becomes ready.
     pub ready: (u64, u64),
     pub expires: Option<u64>,
@@ -89,6 +104,12 @@ pub struct Entry {
     pub is_dead: bool,
     /// It has arrived since the last audit.
     pub is_new: bool,
+    /// The leases that have ended and used no attempt.
+    uncounted: u32,
+    /// How its last lease ended.
+    last_end: Option<End>,
+    /// When it last failed or its consumer crashed.
+    failed_at: Option<u64>,
     receipt: Option<Receipt>,
     lapsed: Option<Lapsed>,
     /// The consumers that crashed while they held it, since one survived it.
@@ -105,6 +126,8 @@ impl Entry {
             size: size.into(),
             priority: 0,
             group: None,
+            fairness_key: None,
+            is_in_backlog: false,
             ready: (0, 0),
             expires: None,
             waits_since: 0,
@@ -112,6 +135,9 @@ impl Entry {
             lease: None,
             is_dead: false,
             is_new: true,
+            uncounted: 0,
+            last_end: None,
+            failed_at: None,
             receipt: None,
             lapsed: None,
             crashes: 0,
@@ -152,8 +178,16 @@ pub struct Model {
     pub deduplication_ids: BTreeMap<u64, (u64, u64)>,
     /// How late a delay may end, because its message was paged out.
     pub lateness: u64,
+    /// Whether the server may lack the memory to move a message to the backlog of its fairness key.
+    pub is_short_of_memory: bool,
     /// Whether the queue had pages at the last audit.
     pub has_pages: bool,
+    /// The messages that have just failed their last attempt, and that the server has given another. That
+    /// depends on whether other messages are ready, which the jitter of their backoffs can leave open.
+    pub survivors: BTreeSet<u64>,
+    pub turns: Turns,
+    rate: Option<RateHistory>,
+    circuit: Option<Circuit>,
     epoch: u32,
     /// Until then, the sessions of earlier epochs keep their leases.
     grace_end: u64,
@@ -164,6 +198,10 @@ pub struct Model {
 impl Model {
     pub fn new(name: QueueName, settings: QueueSettings) -> Self {
         Self {
+            survivors: BTreeSet::new(),
+            turns: Turns::default(),
+            rate: settings.rate_limit.map(|limit| RateHistory::new(limit, None)),
+            circuit: settings.circuit_breaker.map(Circuit::new),
             name,
             settings,
             entries: BTreeMap::new(),
@@ -173,11 +211,23 @@ impl Model {
             incoming: Amount::default(),
             deduplication_ids: BTreeMap::new(),
             lateness: 0,
+            is_short_of_memory: false,
             has_pages: false,
             epoch: 0,
             grace_end: 0,
             expiries: BTreeMap::new(),
         }
+    }
+
+    /// Replaces the settings. Only those of flow control may differ.
+    pub fn update(&mut self, settings: QueueSettings, now: u64) {
+        if settings.rate_limit != self.settings.rate_limit {
+            self.rate = settings.rate_limit.map(|limit| RateHistory::new(limit, Some(now)));
+        }
+        if settings.circuit_breaker != self.settings.circuit_breaker {
+            self.circuit = settings.circuit_breaker.map(Circuit::new);
+        }
+        self.settings = settings;
     }
 
     /// The ordering group of a message with this ordering key.
@@ -208,6 +258,72 @@ impl Model {
         self.entries.values().filter(move |entry| entry.is_held_by(holder))
     }
 
+    /// How many messages a consumer may hold.
+    fn credit(&self, holder: &Holder) -> usize {
+        let must_start_at_once = self.settings.processing_timeout.0 > 0 || self.rate.is_some();
+        holder.concurrency.filter(|_| must_start_at_once).unwrap_or(holder.credit)
+    }
+
+    /// Returns a test of whether a message's fairness key has all the leases that it may have.
+    fn key_limit(&self) -> impl Fn(&Entry) -> bool + use<> {
+        let limit = self.settings.max_in_flight_per_key.map_or(u32::MAX, NonZeroU32::get);
+        let mut leases = BTreeMap::new();
+        for key in self.entries.values().filter_map(|entry| entry.lease.and(entry.fairness_key)) {
+            *leases.entry(key).or_insert(0) += 1;
+        }
+        move |entry| entry.fairness_key.and_then(|key| leases.get(&key)).is_some_and(|&count| count >= limit)
+    }
+
+    fn is_at_rate_limit(&self, now: u64) -> bool {
+        self.rate.as_ref().is_some_and(|rate| now < rate.allowed_at())
+    }
+
+    pub fn circuit_state(&self, now: u64) -> Option<CircuitState> {
+        self.circuit.as_ref().map(|circuit| circuit.state(now))
+    }
+
+    fn open_circuit(&self, now: u64) -> Option<&Circuit> {
+        self.circuit.as_ref().filter(|circuit| circuit.state(now) == CircuitState::Open)
+    }
+
+    fn leased_probe(&self) -> Option<u64> {
+        let probe = self.circuit.as_ref()?.probe()?;
+        self.entries.get(&probe)?.lease.map(|_| probe)
+    }
+
+    /// Whether a circuit breaker could give the message one more attempt if it failed now.
+    pub fn may_be_spared(&self, sequence: u64) -> bool {
+        let is_last = |entry: &Entry| entry.attempts + 1 == self.settings.max_attempts;
+        self.circuit.is_some() && self.entries.get(&sequence).is_some_and(is_last)
+    }
+
+    /// Tells the circuit breaker that a leased message has failed. Returns whether that uses no attempt.
+    fn is_excused(&mut self, sequence: u64, lease: &Lease, log: &mut Log) -> bool {
+        let (Some(circuit), entry, now) = (&mut self.circuit, &self.entries[&sequence], log.now) else {
+            return false;
+        };
+        if circuit.fail(
+            &self.name,
+            Attempt { sequence, started: lease.granted, failed_at: entry.failed_at },
+            log,
+        ) {
+            log.count("excused");
+            return true;
+        }
+        if !circuit.is_counting() || entry.uncounted > 0 || !self.may_be_spared(sequence) {
+            return false;
+        }
+        // Timers that are due together fire in the order of their times, and those of pages fire last.
+        let is_one_ready =
+            !self.has_pages && self.ready(now).any(|(_, it)| it.ready.1 < lease.deadline.min(now));
+        let may_one_be_ready = self.entries.values().any(|it| it.is_waiting() && it.ready.0 <= now);
+        let is_spared = is_one_ready || may_one_be_ready && self.survivors.contains(&sequence);
+        if is_spared {
+            log.note("spared", format_args!("{} {sequence}", self.name));
+        }
+        is_spared
+    }
+
     fn timeout(&self, granted: u64) -> u64 {
         match self.settings.processing_timeout.0 {
             0 => u64::MAX,
@@ -219,11 +335,23 @@ impl Model {
         lease.holder.is_stream && lease.epoch < self.epoch
     }
 
-    /// The next time at which a lease or a delay ends.
+    /// The next time at which a lease or a delay ends, or flow control allows a delivery.
     pub fn next_deadline(&self, now: u64) -> Option<u64> {
         let deadlines =
             self.entries.values().map(|entry| entry.lease.map_or(entry.ready.1, |it| it.deadline));
-        deadlines.chain([self.grace_end]).filter(|&at| at > now).min()
+        let throttles = self
+            .rate
+            .iter()
+            .map(RateHistory::allowed_at)
+            .chain(self.circuit.iter().flat_map(Circuit::deadlines));
+        let has_waiting = self.entries.values().any(Entry::is_waiting);
+        let throttles = throttles.filter(|_| has_waiting);
+        deadlines.chain(throttles).chain([self.grace_end]).filter(|&at| at > now).min()
+    }
+
+    /// The messages whose leases have reached their deadline.
+    pub fn due(&self, now: u64) -> Vec<u64> {
+        self.leases().filter(|(_, lease)| lease.deadline <= now).map(|(sequence, _)| sequence).collect()
     }
 
     /// Ends the leases whose time has come.
@@ -251,7 +379,13 @@ impl Model {
     /// The server has started again, and waits `grace` for sessions.
     pub fn restart(&mut self, grace: u64, log: &mut Log) {
         (self.epoch, self.grace_end) = (self.epoch + 1, log.now + grace);
-        self.dropped = Dropped::default();
+        (self.dropped, self.turns) = (Dropped::default(), Turns::default());
+        if self.is_at_rate_limit(log.now) {
+            log.count("restarts at the rate limit");
+        }
+        if self.open_circuit(log.now).is_some() {
+            log.count("restarts with an open circuit");
+        }
         self.release_old_streams(|holder| holder.session.is_none(), log);
     }
 
@@ -264,8 +398,10 @@ impl Model {
 
     /// Ends a message's lease, if it has one.
     fn end(&mut self, sequence: u64, end: End, log: &mut Log) {
-        let Some(entry) = self.entries.get_mut(&sequence) else { return };
-        let Some(lease) = entry.lease.take() else { return };
+        let Some(lease) = self.entries.get(&sequence).and_then(|entry| entry.lease) else { return };
+        let is_excused = end.may_be_outage() && self.is_excused(sequence, &lease, log);
+        let entry = self.entries.get_mut(&sequence).expect("the message is in the queue");
+        (entry.lease, entry.last_end, entry.is_in_backlog) = (None, Some(end), false);
         let (settings, now, was_suspect) = (&self.settings, log.now, entry.is_suspect());
         let (what, is_counted) = match end {
             End::Nack(Retry::Backoff | Retry::After(_) | Retry::Never) => ("failed", true),
@@ -285,10 +421,17 @@ impl Model {
             End::Unclaimed => lease.holder.session.is_some(),
             End::Nack(_) | End::StreamEnded | End::Returned | End::Revoked => false,
         };
-        entry.lapsed =
-            can_be_restored.then_some(Lapsed { lease, attempts: entry.attempts, crashes: entry.crashes });
-        entry.attempts += u32::from(is_counted);
-        entry.kills += u32::from(lease.has_killed && end != End::Unclaimed);
+        let Entry { attempts, uncounted, crashes, .. } = *entry;
+        entry.lapsed = can_be_restored.then_some(Lapsed { lease, attempts, uncounted, crashes });
+        if is_counted || end == End::Crash {
+            entry.failed_at = Some(now);
+        }
+        if is_counted && !is_excused {
+            entry.attempts += 1;
+        } else {
+            entry.uncounted += 1;
+        }
+        entry.kills += u32::from(lease.has_killed && end != End::Unclaimed && !is_excused);
         let (shortest, longest) = match end {
             End::Nack(Retry::After(delay) | Retry::Snooze(delay)) => (delay.0, delay.0),
             End::Nack(Retry::Backoff) | End::Expired | End::TimedOut => backoff(settings, entry.attempts),
@@ -389,6 +532,10 @@ impl Model {
             (Err(ReceiptFailure::Gone), Settlement::Ack) => Ok(()),
             (Err(failure), _) => Err(failure),
             (Ok(()), Settlement::Ack) => {
+                if let (Some(lease), Some(circuit)) = (self.latest_lease(sequence), &mut self.circuit) {
+                    let failed_at = self.entries[&sequence].failed_at;
+                    circuit.ack(&self.name, Attempt { sequence, started: lease.granted, failed_at }, log);
+                }
                 log.count(if self.remove(sequence).lease.is_some() { "acked" } else { "acked late" });
                 Ok(())
             }
@@ -423,14 +570,20 @@ impl Model {
         if is_over { Err(ReceiptFailure::TimedOut) } else { Ok(()) }
     }
 
-    /// Returns the message's lease, after restoring it if necessary. The server may refuse that only if
-    /// another message of the ordering group, or another single active consumer, is in the way.
+    /// Returns the message's lease, after restoring it if necessary. The server must refuse that if the
+    /// fairness key is at its limit. It may if another message of the ordering group, or another single
+    /// active consumer, is in the way.
     fn hold(&mut self, sequence: u64, answer: Answer, log: &mut Log) -> Result<Lease, ReceiptFailure> {
         let entry = &self.entries[&sequence];
         if let Some(lease) = entry.lease {
             return Ok(lease);
         }
-        let Lapsed { mut lease, attempts, crashes } = entry.lapsed.ok_or(ReceiptFailure::Expired)?;
+        let Lapsed { mut lease, attempts, uncounted, crashes } =
+            entry.lapsed.ok_or(ReceiptFailure::Expired)?;
+        if self.key_limit()(entry) {
+            log.count("late calls at a key's limit");
+            return Err(ReceiptFailure::Expired);
+        }
         let may_refuse = self.peers(sequence).any(|(other, entry)| other < sequence || entry.lease.is_some())
             || self.settings.single_active_consumer && self.leases().any(|(_, other)| other.holder.is_stream);
         if may_refuse && answer == Err(ReceiptFailure::Expired) {
@@ -440,7 +593,11 @@ impl Model {
             (lease.epoch, lease.at_deadline) = (self.epoch, End::Unclaimed);
         }
         log.note("restored", format_args!("{} {sequence}", self.name));
+        // Only a circuit breaker remembers the failure.
+        let has_breaker = self.circuit.is_some();
         let entry = self.entry(sequence);
+        entry.failed_at = entry.failed_at.filter(|&at| has_breaker || at <= lease.granted);
+        entry.uncounted = uncounted;
         (entry.lease, entry.lapsed, entry.attempts, entry.crashes) = (Some(lease), None, attempts, crashes);
         Ok(lease)
     }
@@ -497,14 +654,17 @@ impl Model {
         assert_eq!(delivery.attempt, entry.attempts + 1, "the attempt of {which}");
         assert_eq!(delivery.is_last_attempt, delivery.attempt == settings.max_attempts, "{which}");
         for (other, peer) in self.peers(sequence) {
-            let may_follow = holder.keeps_order && peer.is_held_by(holder) && !peer.is_suspect();
+            let may_follow = holder.concurrency.is_none() && peer.is_held_by(holder) && !peer.is_suspect();
             assert!(other > sequence || may_follow, "{which} overtook {other}");
             assert!(
                 other < sequence || peer.lease.is_none(),
                 "{which} was delivered while {other} is leased"
             );
         }
-        assert!(self.held_by(holder).count() < holder.credit, "{which} exceeds the credit of {holder:?}");
+        assert!(
+            self.held_by(holder).count() < self.credit(holder),
+            "{which} exceeds the credit of {holder:?}"
+        );
         let is_second_suspect = entry.is_suspect() && self.held_by(holder).any(Entry::is_suspect);
         assert!(!is_second_suspect, "{which} is the second suspect of its consumer");
         if settings.single_active_consumer {
@@ -515,7 +675,8 @@ impl Model {
             let rival = rivals.find(|(_, lease)| is_earlier(lease));
             assert!(rival.is_none(), "{which} passed the single active consumer: {rival:?}");
         }
-        if settings.delivery == DeliveryMode::AtMostOnce {
+        self.check_flow_control(sequence, &which, log);
+        if self.settings.delivery == DeliveryMode::AtMostOnce {
             log.count("delivered at most once");
             return self.remove(sequence);
         }
@@ -525,6 +686,59 @@ impl Model {
         let leased = Entry { lease: Some(lease), receipt: Some(delivery.receipt), lapsed: None, ..entry };
         self.entries.insert(sequence, leased.clone());
         leased
+    }
+
+    /// Checks that the limit per key, the rate limit and the circuit breaker allow a delivery, and enters it.
+    fn check_flow_control(&mut self, sequence: u64, which: &str, log: &mut Log) {
+        let (entry, now) = (&self.entries[&sequence], log.now);
+        assert!(!self.key_limit()(entry), "{which} exceeds the limit of key {:?}", entry.fairness_key);
+        if let Some(rate) = &mut self.rate {
+            rate.deliver(which, log);
+        }
+        if self.open_circuit(now).is_none() {
+            return;
+        }
+        assert_eq!(self.leased_probe(), None, "{which} was delivered beside a probe");
+        // A retry that has joined the backlog of its fairness key keeps its place there.
+        let is_retry =
+            |entry: &Entry| entry.fairness_key.is_none() && entry.last_end.is_some_and(End::may_be_outage);
+        if is_retry(entry) {
+            let untried = self.deliverable(now).find(|(_, it)| it.last_end.is_none());
+            assert!(untried.is_none(), "{which} has failed, but is a probe before {untried:?}");
+        } else if entry.last_end.is_none() && self.deliverable(now).any(|(_, it)| is_retry(it)) {
+            log.count("untried probes went first");
+        }
+        self.circuit.as_mut().expect("the circuit is open").record_probe(sequence, log);
+    }
+
+    /// The backlogs that are owed a turn. A suspect waits for a consumer that holds no other, and a circuit
+    /// breaker that prefers untried messages overrides the turns.
+    pub fn waiting_backlogs(&self, now: u64) -> BTreeSet<Backlog> {
+        if self.settings.ordering != Ordering::Unordered
+            || self.circuit.as_ref().is_some_and(Circuit::prefers_untried)
+        {
+            return BTreeSet::new();
+        }
+        self.deliverable(now)
+            .filter(|(_, it)| !it.is_suspect())
+            .filter_map(|(_, it)| self.backlog_of(it))
+            .collect()
+    }
+
+    /// The backlog whose turns a message takes. `None` if it may wait in publish order, for lack of memory.
+    pub fn backlog_of(&self, entry: &Entry) -> Option<Backlog> {
+        (entry.is_in_backlog || !self.is_short_of_memory)
+            .then_some(Backlog { priority: entry.priority, key: entry.fairness_key })
+    }
+
+    /// The ready messages that wait for no fairness key. Without memory for its backlog, a message whose key
+    /// is at its limit holds up the others that are in no backlog.
+    fn deliverable(&self, now: u64) -> impl Iterator<Item = (u64, &Entry)> {
+        let is_at_limit = self.key_limit();
+        let is_one_in_the_way = self.is_short_of_memory
+            && self.entries.values().any(|it| it.is_waiting() && !it.is_in_backlog && is_at_limit(it));
+        self.ready(now)
+            .filter(move |(_, entry)| !is_at_limit(entry) && (entry.is_in_backlog || !is_one_in_the_way))
     }
 
     /// The messages that are certainly ready, and wait for no other message.
@@ -537,9 +751,9 @@ impl Model {
     }
 
     /// Checks that no ordering group has two holders, and that no message waits while one of the connected
-    /// `consumers` could take it.
-    pub fn check_consumers(&self, consumers: &[Holder], now: u64) {
-        let name = &self.name;
+    /// `consumers` could take it and flow control allows that.
+    pub fn check_consumers(&self, consumers: &[Holder], log: &mut Log) {
+        let (name, now) = (&self.name, log.now);
         for (sequence, lease) in self.leases() {
             let mut peers = self.peers(sequence);
             let rival = peers.find(|(_, peer)| peer.lease.is_some() && !peer.is_held_by(&lease.holder));
@@ -550,7 +764,7 @@ impl Model {
         }
         let last_expiry = |holder: &Holder| self.expiries.get(&holder.id).copied();
         let has_room = |holder: &&Holder| match last_expiry(holder) {
-            None => self.held_by(holder).count() < holder.credit,
+            None => self.held_by(holder).count() < self.credit(holder),
             Some(at) => at + SUSPENSION_MS < now && self.held_by(holder).count() == 0,
         };
         let mut free: Vec<_> = consumers.iter().filter(has_room).filter(|_| !self.settings.paused).collect();
@@ -568,11 +782,22 @@ impl Model {
         if free.is_empty() {
             return;
         }
-        for (sequence, entry) in self.ready(now) {
+        let is_at_limit = self.key_limit();
+        if self.ready(now).any(|(_, entry)| is_at_limit(entry)) {
+            log.count("held by a key's limit");
+        }
+        for (sequence, entry) in self.deliverable(now) {
             let may_take =
                 |holder: &&&Holder| !entry.is_suspect() || !self.held_by(holder).any(Entry::is_suspect);
-            let idle = free.iter().find(may_take);
-            assert!(idle.is_none(), "{name} {sequence} is ready, but is not delivered to {idle:?}");
+            let Some(idle) = free.iter().find(may_take) else { continue };
+            if self.is_at_rate_limit(now) {
+                return log.count("held by the rate limit");
+            }
+            if self.open_circuit(now).is_some_and(|it| self.leased_probe().is_some() || now < it.probe_due())
+            {
+                return log.count("held by a circuit");
+            }
+            panic!("{name} {sequence} is ready, but is not delivered to {idle:?}");
         }
     }
 }

@@ -1,11 +1,13 @@
-//! The plan that a seed draws before a run: the settings of the queues and the server, the workers, and the
-//! jobs.
+//! The plan that a seed draws before a run: the settings of the queues and the server, the workers, the
+//! schedules and the jobs.
 
-use bbq::broker::BrokerSettings;
+use std::num::NonZeroU32;
+
+use bbq::broker::{BrokerSettings, MissedPolicy};
 use bbq_store::StoreOptions;
 use bbq_types::{
-    Content, DeliveryMode, Durability, Duration, Envelope, Ordering, Overflow, QueueName, QueueSettings,
-    RetryBackoff, SettingsField,
+    CircuitBreaker, Content, DeliveryMode, Durability, Duration, Envelope, FairnessKey, Ordering, Overflow,
+    QueueName, QueueSettings, RateLimit, RetryBackoff, SettingsField,
 };
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
@@ -82,9 +84,24 @@ pub struct QueuePlan {
 
 /// Times are in milliseconds.
 #[derive(Clone, Debug)]
+pub struct SchedulePlan {
+    pub queue: QueueName,
+    /// Whole seconds that divide a minute.
+    pub period: u64,
+    pub missed: MissedPolicy,
+    pub missed_after: u64,
+    pub envelope: Envelope,
+}
+
+/// Times are in milliseconds.
+#[derive(Clone, Debug)]
 pub struct Plan {
     pub queues: Vec<QueuePlan>,
     pub workers: Vec<WorkerOptions>,
+    pub schedules: Vec<SchedulePlan>,
+    /// A small queue without consumers. Only a schedule publishes to it, and the operator purges and deletes
+    /// it.
+    pub sink: Option<QueuePlan>,
     pub broker: BrokerSettings,
     pub store: StoreOptions,
     /// How long jobs are published and faults injected.
@@ -106,9 +123,18 @@ impl Plan {
             workers.extend((0..rng.random_range(1..=4)).map(|_| draw_worker(rng, queue)));
         }
         let kinds = [Kind::Flaky, Kind::Snoozer, Kind::Poison, Kind::Hopeless, Kind::Killer, Kind::Hanger];
+        let sink = rng.random_bool(0.5).then(|| QueuePlan {
+            name: name("sink"),
+            settings: QueueSettings { max_messages: rng.random_range(2..8), ..QueueSettings::default() },
+            dead_letter_settings: QueueSettings::default(),
+        });
+        let scheduled: Vec<_> = queues.iter().filter(|_| rng.random_ratio(1, 4)).chain(&sink).collect();
+        let schedules = scheduled.into_iter().map(|queue| draw_schedule(rng, queue)).collect();
         let plan = Self {
             queues,
             workers,
+            schedules,
+            sink,
             broker: BrokerSettings {
                 read_ahead_bytes: 256 << rng.random_range(0..8),
                 session_reconnect_ms: pick(rng, &[500, 3000]),
@@ -146,6 +172,8 @@ impl Plan {
                 dead_letter_settings: Default::default(),
             }],
             workers: vec![worker; 8],
+            schedules: Vec::new(),
+            sink: None,
             broker: BrokerSettings::default(),
             store: StoreOptions { segment_bytes: 64 << 10, ..StoreOptions::default() },
             storm,
@@ -167,6 +195,22 @@ impl Plan {
 
 pub fn pick<T: Copy>(rng: &mut SmallRng, choices: &[T]) -> T {
     choices[rng.random_range(0..choices.len())]
+}
+
+/// One of three keys, or none.
+pub fn draw_fairness_key(rng: &mut SmallRng) -> Option<FairnessKey> {
+    pick(rng, &[None, Some(1_u128), Some(1), Some(2), Some(3)]).map(FairnessKey::from)
+}
+
+fn draw_schedule(rng: &mut SmallRng, queue: &QueuePlan) -> SchedulePlan {
+    let fairness_key = draw_fairness_key(rng).filter(|_| queue.settings.ordering == Ordering::Unordered);
+    SchedulePlan {
+        queue: queue.name.clone(),
+        period: pick(rng, &[1000, 2000, 3000, 5000]),
+        missed: pick(rng, &[MissedPolicy::FireOnce, MissedPolicy::Skip]),
+        missed_after: pick(rng, &[500, 1000, 10_000]),
+        envelope: Envelope { fairness_key, ..Envelope::default() },
+    }
 }
 
 fn draw_worker(rng: &mut SmallRng, queue: usize) -> WorkerOptions {
@@ -198,14 +242,15 @@ fn draw_queue(rng: &mut SmallRng, queue: &str) -> QueuePlan {
 
 /// Draws one setting, given those before it in [`SettingsField::ALL`]. The match is exhaustive, so that a new
 /// setting does not compile until the simulation uses it.
-fn draw_setting(rng: &mut SmallRng, queue: &str, field: SettingsField, settings: &mut QueueSettings) {
+pub fn draw_setting(rng: &mut SmallRng, queue: &str, field: SettingsField, settings: &mut QueueSettings) {
     let retries = settings.delivery == DeliveryMode::AtLeastOnce;
     let sometimes = |rng: &mut SmallRng, one_in: u32, min: u64, max: u64| {
         if rng.random_ratio(1, one_in) { rng.random_range(min..=max) } else { 0 }
     };
     match field {
         SettingsField::Ordering => {
-            settings.ordering = pick(rng, &[Ordering::Unordered, Ordering::Fifo, Ordering::ByKey]);
+            settings.ordering =
+                pick(rng, &[Ordering::Unordered, Ordering::Unordered, Ordering::Fifo, Ordering::ByKey]);
         }
         SettingsField::Delivery => {
             let at_most_once = rng.random_ratio(1, 10);
@@ -254,8 +299,24 @@ fn draw_setting(rng: &mut SmallRng, queue: &str, field: SettingsField, settings:
         SettingsField::DiscardDeadLetters => {
             settings.discard_dead_letters = settings.dead_letter_queue.is_none() && rng.random_ratio(1, 4);
         }
-        // The model does not know these. `broker::tests::paging::flow_control` draws them at random.
-        SettingsField::RateLimit | SettingsField::MaxInFlightPerKey | SettingsField::CircuitBreaker => {}
+        SettingsField::RateLimit => {
+            settings.rate_limit = rng.random_ratio(1, 3).then(|| RateLimit {
+                messages: pick(rng, &[2, 3, 7, 30]),
+                period: Duration(pick(rng, &[1000, 3000])),
+                burst: pick(rng, &[1, 1, 2, 5]),
+            });
+        }
+        SettingsField::MaxInFlightPerKey if retries && settings.ordering == Ordering::Unordered => {
+            settings.max_in_flight_per_key = NonZeroU32::new(pick(rng, &[0, 0, 1, 1, 2]));
+        }
+        SettingsField::CircuitBreaker if retries && settings.ordering != Ordering::Fifo => {
+            settings.circuit_breaker = rng.random_bool(0.5).then(|| CircuitBreaker {
+                failures: rng.random_range(1..=4),
+                max_probe_interval: Duration(pick(rng, &[20, 1000])),
+                max_open: Duration(pick(rng, &[2000, 8000, 20_000])),
+            });
+        }
+        SettingsField::MaxInFlightPerKey | SettingsField::CircuitBreaker => {}
         SettingsField::DeadLetterExpired => {
             settings.dead_letter_expired = !settings.discard_dead_letters && rng.random_ratio(1, 3);
         }

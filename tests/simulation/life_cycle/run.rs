@@ -4,6 +4,7 @@
 //! time passes meanwhile, so the model knows the order and the time of all events. `world` covers concurrent
 //! calls.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -24,7 +25,8 @@ use tokio::time::Instant;
 
 use super::books::{Amount, Books};
 use super::model::{Answer, Entry, Holder};
-use super::plan::{DELAY_MAX_MS, Job, Kind, Plan, QueuePlan, pick};
+use super::plan::{DELAY_MAX_MS, Job, Kind, Plan, QueuePlan, draw_fairness_key, draw_setting, pick};
+use super::schedules::Schedule;
 use super::workers::{Action, Connection, Outcome, Source, Style, Worker, run_job};
 use super::{Log, START_MS};
 use crate::simulation::disk::{Crash, Image, SimDisk};
@@ -38,8 +40,12 @@ const HEALTHY_JOB_MS: u64 = 2000;
 /// The time that the calm may take for each job that fails until it dies, and once more for the faults to
 /// end.
 const BAD_JOB_MS: u64 = 180_000;
+/// How many deliveries the calm may take for each job under a rate limit, which poison uses too.
+const DELIVERIES_PER_JOB: u64 = 30;
 /// How many rounds of the scheduler the server may take for what follows from one call or timer.
 const BUSY_ROUNDS_MAX: u32 = 2000;
+/// How many steps of the scheduler may pass without any simulated time.
+const BUSY_STEPS_MAX: u32 = 200_000;
 
 /// The state that outlives a restart of the server.
 struct Run<'a> {
@@ -48,7 +54,12 @@ struct Run<'a> {
     rng: SmallRng,
     started: Instant,
     books: Vec<Books>,
+    /// The books of [`Plan::sink`], while that queue exists.
+    sink: Option<Books>,
+    schedules: Vec<Schedule>,
     workers: Vec<Worker>,
+    /// For each queue, the time until which all its jobs fail.
+    outages: Vec<u64>,
     /// The events that the workers' connections have taken, and the model has not seen yet.
     arrivals: Vec<(usize, Holder, SubscriptionEvent)>,
     last_id: u64,
@@ -88,6 +99,9 @@ pub fn run(plan: &Plan, seed: u64, log: &mut Log) {
                 .zip(1..)
                 .map(|(&options, id)| Worker::new(options, id, id))
                 .collect(),
+            sink: None,
+            schedules: Vec::new(),
+            outages: vec![0; plan.queues.len()],
             arrivals: Vec::new(),
             last_id: plan.workers.len() as u64,
             publish_at: 0,
@@ -125,6 +139,13 @@ fn kind_in_calm(kind: Kind, settings: &QueueSettings) -> Kind {
     }
 }
 
+/// The time by which a rate limit and a circuit breaker may hold up each job in the calm.
+fn throttle_ms(settings: &QueueSettings) -> u64 {
+    let by_rate =
+        settings.rate_limit.map_or(0, |it| DELIVERIES_PER_JOB * it.period.0 / u64::from(it.messages));
+    by_rate + settings.circuit_breaker.map_or(0, |breaker| breaker.max_open.0)
+}
+
 impl Run<'_> {
     /// Runs the server until it stops. Returns its disk, unless the run is finished.
     async fn incarnation(&mut self, image: Option<Image>) -> Option<Image> {
@@ -136,16 +157,22 @@ impl Run<'_> {
         let wall = Box::new(move || START_MS * 1000 + u64::try_from(started.elapsed().as_micros()).unwrap());
         let (handle, broker) = broker::start_with_clock(wall, opened, self.plan.broker.clone()).unwrap();
         scheduler.spawn(async move { broker.run().await.unwrap() });
-        let never = || false;
+        let busy = Cell::new((started, 0));
+        let is_busy = || {
+            let ((since, steps), now) = (busy.get(), Instant::now());
+            busy.set((now, if since == now { steps + 1 } else { 0 }));
+            steps > BUSY_STEPS_MAX
+        };
         let clients = async {
             if is_first {
                 self.create_queues(&handle).await;
+                self.create_schedules(&handle).await;
             }
             self.serve(&handle, &scheduler).await
         };
         let stop = tokio::select! {
             biased;
-            _ = scheduler.drive(u64::MAX, &never) => unreachable!("the scheduler has no limit"),
+            _ = scheduler.drive(u64::MAX, &is_busy) => panic!("the server is busy without end"),
             stop = clients => stop,
         };
         if stop == Stop::Finished {
@@ -171,10 +198,25 @@ impl Run<'_> {
         }
     }
 
+    async fn create_schedules(&mut self, handle: &Handle) {
+        self.create_sink(handle).await;
+        for plan in &self.plan.schedules {
+            let job = Job { id: self.new_id(), kind: pick(&mut self.rng, &[Kind::Healthy, Kind::Flaky]) };
+            self.schedules.push(Schedule::create(handle, plan.clone(), job, self.log.now).await);
+        }
+    }
+
+    async fn create_sink(&mut self, handle: &Handle) {
+        let Some(plan) = &self.plan.sink else { return };
+        handle.create(plan.name.clone(), plan.settings.clone()).await.unwrap();
+        self.sink = Some(Books::new(plan, &self.plan.broker));
+    }
+
     /// Lets the downtime pass. Some workers return only after the server has stopped waiting for them.
     async fn restart(&mut self) {
         let grace = self.plan.broker.session_grace_ms;
-        sleep(self.rng.random_range(0..3000)).await;
+        let downtime_max = pick(&mut self.rng, &[300, 3000, 3000]);
+        sleep(self.rng.random_range(0..downtime_max)).await;
         let now = self.read_clock();
         self.log.note("restarts", format_args!(""));
         for worker in &mut self.workers {
@@ -187,6 +229,7 @@ impl Run<'_> {
             }
         }
         self.books.iter_mut().for_each(|books| books.restart(grace, self.log));
+        self.schedules.iter_mut().for_each(|schedule| schedule.restart(self.log));
     }
 
     fn read_clock(&mut self) -> u64 {
@@ -226,6 +269,7 @@ impl Run<'_> {
                 self.inject_fault(handle).await;
             } else {
                 let deadlines = self.books.iter().filter_map(|books| books.queue.next_deadline(now));
+                let deadlines = deadlines.chain(self.schedules.iter().filter_map(|it| it.next_deadline(now)));
                 let own = [self.publish_at, self.fault_at, now + BAD_JOB_MS];
                 let next = deadlines.chain(own).chain(first.map(|(_, (at, _))| at)).min().unwrap();
                 self.wait(next - now).await;
@@ -289,24 +333,35 @@ impl Run<'_> {
             }
         }
         deliveries.sort_by_key(|(.., delivery)| delivery.message.sequence);
+        for schedule in &mut self.schedules {
+            let queue = self.plan.queues.iter().position(|queue| queue.name == schedule.plan.queue);
+            let own = deliveries.iter().filter(|(index, ..)| Some(self.plan.workers[*index].queue) == queue);
+            let delivered: Vec<_> = own.map(|(.., delivery)| &delivery.message).collect();
+            let books = queue.map_or(self.sink.as_mut(), |queue| Some(&mut self.books[queue]));
+            schedule.audit(handle, books, &delivered, self.log).await;
+        }
         for (queue, books) in self.books.iter_mut().enumerate() {
+            books.find_survivors(handle, books.queue.due(now)).await;
             books.queue.advance(self.log);
             let own = deliveries.iter().filter(|(index, ..)| self.plan.workers[*index].queue == queue);
             let sequences: BTreeSet<_> = own.clone().map(|(.., it)| it.message.sequence.0).collect();
             let leased = books.audit(handle, &sequences, self.log).await;
             let model = &mut books.queue;
+            let (waiting, mut served) = (model.waiting_backlogs(now), BTreeSet::new());
             for (index, holder, delivery) in own {
                 let entry = model.deliver(holder, delivery, self.log);
+                served.extend(model.backlog_of(&entry));
                 if entry.lease.is_some() {
                     self.workers[*index].buffer(delivery.receipt, &entry, now + holder.lease_duration / 3);
                 }
             }
+            model.turns.take(&model.name, &waiting, &served, self.log);
             let expected = model.entries.iter().filter(|(_, entry)| entry.lease.is_some());
             let expected: Vec<_> = expected.map(|(sequence, _)| sequence).collect();
             assert_eq!(leased, expected.len() as u64, "the leases of {}, of {expected:?}", model.name);
             let workers = self.workers.iter().filter(|worker| worker.options.queue == queue);
             let consumers: Vec<_> = workers.filter_map(|it| Some(it.connection.as_ref()?.holder)).collect();
-            model.check_consumers(&consumers, now);
+            model.check_consumers(&consumers, self.log);
         }
     }
 
@@ -326,10 +381,18 @@ impl Run<'_> {
         let times = self
             .unfinished()
             .map(|(kind, _)| if kind == Kind::Healthy { HEALTHY_JOB_MS } else { BAD_JOB_MS });
-        let allowance = BAD_JOB_MS + times.sum::<u64>();
+        let throttles = self
+            .books
+            .iter()
+            .map(|Books { queue, .. }| queue.entries.len() as u64 * throttle_ms(&queue.settings));
+        let allowance = BAD_JOB_MS + times.chain(throttles).sum::<u64>();
         self.calm = Some(Calm { all_ready: now, allowance });
         (self.publish_at, self.fault_at) = (u64::MAX, u64::MAX);
+        self.outages.fill(0);
         self.workers.iter_mut().for_each(|worker| worker.end_hangs(now));
+        for schedule in self.schedules.iter_mut().filter(|schedule| !schedule.is_paused()) {
+            schedule.toggle(handle, self.log).await;
+        }
         for queue in 0..self.books.len() {
             self.set_paused(handle, queue, false).await;
         }
@@ -353,7 +416,9 @@ impl Run<'_> {
         let has_long_jobs = !is_calm && self.plan.fault_gap.is_some();
         for worker in &mut self.workers {
             let (settings, rng) = (&self.books[worker.options.queue].queue.settings, &mut self.rng);
+            let has_outage = now < self.outages[worker.options.queue];
             worker.start_tasks(|kind| {
+                let kind = if has_outage { Kind::Poison } else { kind };
                 let longest = if has_long_jobs && rng.random_ratio(1, 6) { 8000 } else { WORK_MS };
                 run_job(if is_calm { kind_in_calm(kind, settings) } else { kind }, now, longest, rng)
             });
@@ -407,10 +472,18 @@ impl Run<'_> {
     }
 
     async fn settle(&mut self, handle: &Handle, index: usize, receipts: &[Receipt], settlement: Settlement) {
-        let model = &mut self.books[self.plan.workers[index].queue].queue;
-        let call =
-            handle.settle(model.name.clone(), receipts.iter().copied().map(Ok).collect(), settlement.clone());
-        for (receipt, answer) in answers(receipts, &call.await.unwrap()) {
+        let books = &mut self.books[self.plan.workers[index].queue];
+        let call = handle.settle(
+            books.queue.name.clone(),
+            receipts.iter().copied().map(Ok).collect(),
+            settlement.clone(),
+        );
+        let failures = call.await.unwrap();
+        if matches!(settlement, Settlement::Nack { .. }) {
+            books.find_survivors(handle, receipts.iter().map(|receipt| receipt.sequence.0).collect()).await;
+        }
+        let model = &mut books.queue;
+        for (receipt, answer) in answers(receipts, &failures) {
             let (name, sequence) = (&model.name, receipt.sequence);
             self.log.note(
                 "calls",
@@ -527,8 +600,17 @@ impl Run<'_> {
         let (now, index) = (self.log.now, self.rng.random_range(0..self.workers.len()));
         let worker = &mut self.workers[index];
         let queue = worker.options.queue;
+        let settings = &self.books[queue].queue.settings;
+        let lease_duration = worker.lease_duration(settings);
+        // A worker that thaws just after its leases have expired finds their keys' places taken.
+        let holds_places = settings.max_in_flight_per_key.is_some() && !worker.tasks.is_empty();
+        if holds_places && lease_duration < 10_000 && self.rng.random_bool(0.5) {
+            let until = now + lease_duration;
+            worker.frozen_until = Some(until);
+            return self.log.note("freezes", format_args!("worker {index} until {until}"));
+        }
         let is_running_session = worker.options.style == Style::Session && worker.frozen_until.is_none();
-        match self.rng.random_range(0..22) {
+        match self.rng.random_range(0..30) {
             0..2 => self.crash(index, Disconnect::Closed),
             // The machine is lost.
             2 => self.crash(index, Disconnect::Silent),
@@ -549,6 +631,16 @@ impl Run<'_> {
             15 if self.rng.random() => self.books[queue].purge(handle, self.log).await,
             16 => self.set_paused(handle, queue, true).await,
             20 | 21 => self.change_one_message(handle, queue).await,
+            22 | 23 => self.update_flow_control(handle, queue).await,
+            24 | 25 => {
+                self.outages[queue] = now + self.rng.random_range(1000..8000);
+                self.log.note("outages", format_args!("queue {queue} until {}", self.outages[queue]));
+            }
+            26 if !self.schedules.is_empty() => {
+                let schedule = self.rng.random_range(0..self.schedules.len());
+                self.schedules[schedule].toggle(handle, self.log).await;
+            }
+            27..30 if self.plan.sink.is_some() => self.change_sink(handle).await,
             _ if self.books[queue].queue.settings.paused => self.set_paused(handle, queue, false).await,
             _ => self.books[queue].redrive(handle, self.log).await,
         }
@@ -572,6 +664,36 @@ impl Run<'_> {
         handle.update(model.name.clone(), patch).await.unwrap();
     }
 
+    /// Draws the rate limit, the limit per key or the circuit breaker anew.
+    async fn update_flow_control(&mut self, handle: &Handle, queue: usize) {
+        let fields =
+            [SettingsField::RateLimit, SettingsField::MaxInFlightPerKey, SettingsField::CircuitBreaker];
+        let (model, field) = (&mut self.books[queue].queue, pick(&mut self.rng, &fields));
+        let mut settings = model.settings.clone();
+        draw_setting(&mut self.rng, model.name.as_str(), field, &mut settings);
+        let QueueSettings { rate_limit, max_in_flight_per_key, circuit_breaker, .. } = settings;
+        self.log.note(
+            "flow control updates",
+            format_args!("{}: {rate_limit:?}, {max_in_flight_per_key:?}, {circuit_breaker:?}", model.name),
+        );
+        handle.update(model.name.clone(), Patch::new(vec![field], settings.clone())).await.unwrap();
+        model.update(settings, self.log.now);
+    }
+
+    /// Purges or deletes [`Plan::sink`], or creates it again.
+    async fn change_sink(&mut self, handle: &Handle) {
+        let Some(books) = &mut self.sink else {
+            self.log.note("sinks created", format_args!(""));
+            return self.create_sink(handle).await;
+        };
+        if self.rng.random() {
+            return books.purge(handle, self.log).await;
+        }
+        self.log.note("sinks deleted", format_args!(""));
+        assert_eq!(handle.delete(books.queue.name.clone()).await, Ok(books.queue.entries.len() as u64));
+        self.sink = None;
+    }
+
     /// A new job for one queue, with the options that it supports, or for the topic, with any.
     fn draw_job(&mut self, queue: Option<usize>) -> (Job, Content) {
         let job = Job { id: self.new_id(), kind: self.plan.draw_kind(&mut self.rng) };
@@ -586,6 +708,11 @@ impl Run<'_> {
         let mut envelope = Envelope::default();
         if has_ordering(Ordering::ByKey) && rng.random_ratio(5, 6) {
             envelope.key = Some(OrderingKey([0, rng.random_range(0..3)]));
+        }
+        // A key's backlog is delivered oldest first, so poison that never dies would starve its key.
+        let may_live_for_ever = self.plan.queues.iter().any(|queue| queue.settings.max_attempts == 0);
+        if is_unordered && !(job.kind == Kind::Poison && may_live_for_ever) {
+            envelope.fairness_key = draw_fairness_key(rng);
         }
         // Poison with a higher priority would be allowed to starve the other jobs.
         if is_unordered && job.kind != Kind::Poison && rng.random_ratio(1, 4) {
@@ -607,7 +734,10 @@ impl Run<'_> {
     /// transaction. Returns whether the call took effect.
     async fn publish(&mut self, handle: &Handle, ack: Option<(usize, Receipt)>) -> bool {
         let queue = Some(self.rng.random_range(0..=self.books.len())).filter(|&it| it < self.books.len());
-        let jobs: Vec<_> = (0..self.rng.random_range(1..=3)).map(|_| self.draw_job(queue)).collect();
+        // Only a long backlog shows whether keys take turns.
+        let is_bulk = self.plan.fault_gap.is_some() && self.rng.random_ratio(1, 30);
+        let count = if is_bulk { 14 } else { self.rng.random_range(1..=3) };
+        let jobs: Vec<_> = (0..count).map(|_| self.draw_job(queue)).collect();
         let name = |queue: usize| self.plan.queues[queue].name.clone();
         let part = Part {
             target: queue.map_or(Target::Topic(topic(), RoutingKey::default()), |it| Target::Queue(name(it))),
@@ -633,7 +763,7 @@ impl Run<'_> {
         match (result, queue) {
             (Ok(PartResult::Queue(published)), Some(queue)) => {
                 for ((job, content), (sequence, _)) in jobs.iter().zip(published.sequences(jobs.len())) {
-                    self.books[queue].publish(*job, content, sequence.0, self.log);
+                    self.books[queue].publish(*job, content, sequence.0, self.log.now, self.log);
                 }
             }
             (Ok(PartResult::Topic(results)), None) => {
@@ -645,6 +775,7 @@ impl Run<'_> {
                             *job,
                             content,
                             routed.expect("every queue is bound").sequence.0,
+                            self.log.now,
                             self.log,
                         );
                     }
@@ -653,7 +784,8 @@ impl Run<'_> {
             (Err(BrokerError::Full(name, _)), _) => {
                 self.log.note("refused", format_args!("{name}"));
                 let books = self.books.iter().find(|books| books.queue.name == name).unwrap();
-                books.check_refusal(Amount::of(jobs.iter().map(|(_, content)| content.size().into())));
+                let amount = Amount::of(jobs.iter().map(|(_, content)| content.size().into()));
+                assert!(books.refuses(amount), "{name} refused {amount:?} without reason");
                 return false;
             }
             (result, _) => panic!("the publish of {jobs:?} returned {result:?}"),

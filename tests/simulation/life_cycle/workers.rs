@@ -119,14 +119,13 @@ impl Worker {
     /// Describes the worker's next stream or call.
     pub fn holder(&self, id: u64, settings: &QueueSettings, now: u64) -> Holder {
         let (WorkerOptions { style, credit, .. }, concurrency) = (self.options, self.declared_concurrency());
-        let has_timeout = settings.processing_timeout > Duration(0);
         Holder {
             id,
             is_stream: style != Style::Poller,
             session: (style == Style::Session).then_some(self.session),
             opened: now,
-            credit: if has_timeout && concurrency > 0 { concurrency } else { credit } as usize,
-            keeps_order: concurrency == 0,
+            credit: credit as usize,
+            concurrency: (concurrency > 0).then_some(concurrency as usize),
             lease_duration: self.lease_duration(settings),
         }
     }
