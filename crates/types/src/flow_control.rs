@@ -170,6 +170,14 @@ pub struct OpenCircuit {
     pub next_probe_at: Timestamp,
 }
 
+impl OpenCircuit {
+    /// A circuit that opens at `now`, and may send a probe at once.
+    #[must_use]
+    pub fn at(now: Timestamp) -> Self {
+        Self { opened_at: now, probe: None, next_probe_at: now }
+    }
+}
+
 /// An attempt that has ended, as a circuit breaker sees it.
 #[derive(Clone, Copy, Debug)]
 pub struct EndedAttempt {
@@ -232,9 +240,8 @@ impl Circuit {
             self.failures += 1;
         }
         if self.failures >= breaker.failures {
-            let open = OpenCircuit { opened_at: now, probe: None, next_probe_at: now };
             let successes = if is_new { 0 } else { self.successes };
-            *self = Self { open: Some(open), successes, ..Self::default() };
+            *self = Self { open: Some(OpenCircuit::at(now)), successes, ..Self::default() };
         }
         self.open.is_some()
     }

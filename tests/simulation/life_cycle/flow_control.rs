@@ -123,7 +123,8 @@ pub struct Circuit {
     breaker: CircuitBreaker,
     /// The failures since the last ack that count towards an opening: the sequence and the time of each.
     failures: Vec<(u64, u64)>,
-    has_retry_succeeded: bool,
+    /// The lead of the new messages' successes over their failures.
+    lead: u32,
     opened_at: Option<u64>,
     /// The sequence and the time of the latest probe.
     probe: Option<(u64, u64)>,
@@ -134,7 +135,7 @@ pub struct Circuit {
 impl Circuit {
     pub fn new(breaker: CircuitBreaker) -> Self {
         let failures = Vec::new();
-        Self { breaker, failures, has_retry_succeeded: false, opened_at: None, probe: None, closed_at: 0 }
+        Self { breaker, failures, lead: 0, opened_at: None, probe: None, closed_at: 0 }
     }
 
     pub fn state(&self, now: u64) -> CircuitState {
@@ -143,6 +144,11 @@ impl Circuit {
             Some(at) if now < at + self.breaker.max_open.0 => CircuitState::Open,
             Some(_) => CircuitState::TimedOut,
         }
+    }
+
+    /// Enters the end of a pause, with which `max_open` starts again.
+    pub fn resume(&mut self, now: u64) {
+        (self.opened_at, self.probe) = (self.opened_at.map(|_| now), None);
     }
 
     /// Whether failures are adding up to an opening.
@@ -178,6 +184,9 @@ impl Circuit {
     /// Enters a nack, an expired lease or a timeout. Returns whether it is excused, and so uses no attempt.
     pub fn fail(&mut self, name: &QueueName, attempt: Attempt, log: &mut Log) -> bool {
         let now = log.now;
+        if attempt.failed_at.is_none() {
+            self.lead = self.lead.saturating_sub(1);
+        }
         match self.state(now) {
             CircuitState::Open => return true,
             CircuitState::TimedOut => {
@@ -190,15 +199,16 @@ impl Circuit {
         }
         let first = self.failures.first().map_or(u64::MAX, |&(_, at)| at);
         let is_new = self.failures.iter().all(|&(sequence, _)| sequence != attempt.sequence);
-        // Until a retry has succeeded, a message that fails again is taken to be bad.
-        if is_new && attempt.failed_at.is_none_or(|at| self.has_retry_succeeded && at < first) {
+        // While new messages mostly succeed, one that fails again is taken to be bad.
+        if is_new && attempt.failed_at.is_none_or(|at| self.lead < self.breaker.failures && at < first) {
             self.failures.push((attempt.sequence, now));
         } else {
             log.count("failures of bad messages");
         }
         if self.failures.len() as u64 >= self.breaker.failures.into() {
             log.note("circuits opened", format_args!("{name}, by {:?}", self.failures));
-            *self = Self { opened_at: Some(now), ..Self::new(self.breaker) };
+            let lead = if attempt.failed_at.is_some() { self.lead } else { 0 };
+            *self = Self { opened_at: Some(now), lead, ..Self::new(self.breaker) };
         }
         self.opened_at.is_some()
     }
@@ -214,6 +224,7 @@ impl Circuit {
         }
         self.failures.clear();
         (self.opened_at, self.probe) = (None, None);
-        self.has_retry_succeeded |= attempt.failed_at.is_some_and(|at| at <= attempt.started);
+        let is_retry = attempt.failed_at.is_some_and(|at| at <= attempt.started);
+        self.lead = if is_retry { 0 } else { (self.lead + 1).min(2 * self.breaker.failures) };
     }
 }

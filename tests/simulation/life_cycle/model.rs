@@ -227,6 +227,9 @@ impl Model {
         if settings.circuit_breaker != self.settings.circuit_breaker {
             self.circuit = settings.circuit_breaker.map(Circuit::new);
         }
+        if let Some(circuit) = self.circuit.as_mut().filter(|_| self.settings.paused && !settings.paused) {
+            circuit.resume(now);
+        }
         self.settings = settings;
     }
 

@@ -658,7 +658,7 @@ impl Run<'_> {
 
     async fn set_paused(&mut self, handle: &Handle, queue: usize, paused: bool) {
         let model = &mut self.books[queue].queue;
-        model.settings.paused = paused;
+        model.update(QueueSettings { paused, ..model.settings.clone() }, self.log.now);
         self.log.note("updates", format_args!("{}, paused: {paused}", model.name));
         let patch = Patch::new(vec![SettingsField::Paused], model.settings.clone());
         handle.update(model.name.clone(), patch).await.unwrap();

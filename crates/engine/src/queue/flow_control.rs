@@ -1,7 +1,9 @@
 //! Applies a queue's rate limit and circuit breaker to its leases. The rules themselves are those of
 //! [`RateLimit`](bbq_types::RateLimit) and [`Circuit`].
 
-use bbq_types::{Circuit, CircuitState, DeliveryState, EndedAttempt, QueueSettings, Sequence, Timestamp};
+use bbq_types::{
+    Circuit, CircuitState, DeliveryState, EndedAttempt, OpenCircuit, QueueSettings, Sequence, Timestamp,
+};
 
 use super::Queue;
 use crate::leases::latest_lease;
@@ -125,7 +127,7 @@ impl Queue {
         // A paused queue sends no probes, so the pause says nothing about the outage.
         let is_resumed = self.settings().paused && !settings.paused;
         if let Some(open) = self.record.circuit.open.as_mut().filter(|_| is_resumed) {
-            open.opened_at = now;
+            *open = OpenCircuit::at(now);
         }
     }
 }
