@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from bbq_client import Client, InvalidArgument, Message, proto
+from bbq_client.message import to_wire as message_to_wire
 from bbq_client.settings import RetryBackoff, Settings, differing, to_wire
 from fake_server import ClientTest, next_delivery
 
@@ -107,3 +108,8 @@ def test_a_queue_with_the_servers_defaults_filled_in_is_equal() -> None:
     other: Settings = {"retry_backoff": 0, "max_attempts": 0, "processing_timeout": 5}
     assert list(differing(equal, to_wire(equal), actual).paths) == []
     assert list(differing(other, to_wire(other), actual).paths) == list(other)
+
+
+def test_both_keys_of_a_message_reach_the_wire() -> None:
+    wire = message_to_wire(Message(b"", ordering_key="order", fairness_key="tenant"))
+    assert (wire.ordering_key, wire.fairness_key) == ("order", "tenant")

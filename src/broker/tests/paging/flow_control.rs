@@ -93,7 +93,9 @@ async fn delayed_messages_take_turns_too() {
             test.rig.create(QueueSettings { delay: Duration::seconds(5), ..QueueSettings::default() }).await;
         test.publish_keys(&queue, [1; 500].into_iter().chain([2])).await;
         if is_on_disk {
-            test.restart(0).await;
+            // A clean stop takes a checkpoint.
+            test.rig.stop().await;
+            test.rig = Rig::on_paused_clock(&test.disk, test.directory.path(), &test.settings, test.started);
         }
         advance(6000).await;
         assert!(test.receive_keys(&queue, 4).await.contains(&2), "on disk: {is_on_disk}");
