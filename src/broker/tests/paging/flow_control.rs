@@ -286,12 +286,12 @@ async fn a_pause_does_not_use_up_the_time_that_a_circuit_stays_open() {
 /// A worker that polls is no consumer between its calls, and another one would not help.
 #[tokio::test(start_paused = true)]
 async fn explain_names_the_limit_that_holds_back_a_polled_queue() {
-    let rate_limit = Some(RateLimit { messages: 1, period: Duration::seconds(10), burst: 1 });
+    let limit = RateLimit { messages: 1, period: Duration::seconds(10), burst: 1 };
     let max_in_flight_per_key = NonZeroU32::new(1);
     for (settings, expected) in [
         (
-            QueueSettings { rate_limit, ..QueueSettings::default() },
-            BlockedReason::RateLimit { limit: rate_limit.unwrap(), ready: 2 },
+            QueueSettings { rate_limit: Some(limit), ..QueueSettings::default() },
+            BlockedReason::RateLimit { limit, ready: 2 },
         ),
         (
             QueueSettings { max_in_flight_per_key, ..QueueSettings::default() },
