@@ -42,7 +42,7 @@ struct SharedClock {
 /// divided by this number.
 const SLEW_DIVISOR: u64 = 10;
 /// The smallest amount by which the clock advances. The slew of a smaller advance would round to zero.
-const RESOLUTION_US: u64 = 100;
+pub(super) const RESOLUTION_US: u64 = 100;
 /// The largest difference from the wall clock that is treated as drift. A larger difference is treated as a
 /// clock step.
 const STEP_THRESHOLD_US: u128 = 60_000_000;

@@ -21,8 +21,11 @@ impl TestClock {
         Self(Arc::new(AtomicU64::new(ms)), tokio::time::Instant::now())
     }
 
-    fn set(&self, ms: u64) {
+    /// Returns once a running broker's next reading must see the new time. Within its resolution of 100 µs,
+    /// the engine's clock repeats its last reading without looking at the wall clock.
+    async fn set(&self, ms: u64) {
         self.0.store(ms, Ordering::Relaxed);
+        tokio::time::sleep(std::time::Duration::from_micros(crate::broker::clock::RESOLUTION_US)).await;
     }
 
     fn start(&self, path: &Path) -> Rig {
@@ -61,7 +64,7 @@ async fn messages_survive_a_clock_step_while_the_server_runs() {
     let rig = clock.start(dir.path());
     let queue = rig.create_for_an_hour().await;
     rig.publish(&queue, &["a"]).await;
-    clock.set(TODAY_MS);
+    clock.set(TODAY_MS).await;
     assert_eq!(rig.first(&queue, TODAY_MS).await.as_deref(), Some("a"));
     rig.stop().await;
 
@@ -69,7 +72,7 @@ async fn messages_survive_a_clock_step_while_the_server_runs() {
     assert_eq!(rig.first(&queue, TODAY_MS).await.as_deref(), Some("a"), "a clock step is not downtime");
     rig.stop().await;
 
-    clock.set(TODAY_MS + 2 * HOUR_MS);
+    clock.set(TODAY_MS + 2 * HOUR_MS).await;
     let rig = clock.start(dir.path());
     assert_eq!(rig.first(&queue, TODAY_MS).await, None, "two hours of real downtime expire the message");
     rig.stop().await;
@@ -83,7 +86,7 @@ async fn messages_survive_the_clock_being_set_while_the_server_is_down() {
     let queue = rig.create_for_an_hour().await;
     rig.publish(&queue, &["a"]).await;
     rig.stop().await;
-    clock.set(TODAY_MS);
+    clock.set(TODAY_MS).await;
     let rig = clock.start(dir.path());
     assert_eq!(rig.first(&queue, TODAY_MS).await.as_deref(), Some("a"));
     rig.stop().await;
@@ -98,12 +101,12 @@ async fn data_written_with_a_far_future_clock_reports_correct_times_and_still_ex
     rig.publish(&queue, &["a"]).await;
     rig.stop().await;
 
-    clock.set(TODAY_MS);
+    clock.set(TODAY_MS).await;
     let rig = clock.start(dir.path());
     assert_eq!(rig.first(&queue, TODAY_MS).await.as_deref(), Some("a"));
     rig.stop().await;
 
-    clock.set(TODAY_MS + 2 * HOUR_MS);
+    clock.set(TODAY_MS + 2 * HOUR_MS).await;
     let rig = clock.start(dir.path());
     assert_eq!(rig.first(&queue, TODAY_MS).await, None);
     rig.stop().await;
@@ -125,10 +128,10 @@ async fn a_schedule_waits_out_a_small_step_back_and_follows_a_large_one() {
     {
         if restarts {
             rig.stop().await;
-            clock.set(ahead(hours));
+            clock.set(ahead(hours)).await;
             rig = clock.start(dir.path());
         }
-        clock.set(ahead(hours));
+        clock.set(ahead(hours)).await;
         let next_run = rig.handle.schedule(name.clone()).await.unwrap().next_run.unwrap().0;
         assert!((ahead(expected)..ahead(expected + 2)).contains(&next_run), "at {hours} h: {next_run}");
     }
