@@ -171,6 +171,15 @@ async def test_messages_that_fit_are_stored_and_the_others_fail_in_few_calls(net
 
 
 @simulated
+async def test_a_call_with_an_unknown_outcome_is_not_split_for_an_exhausted_limit(network: Network) -> None:
+    client = await AsyncClient.connect(PROFILE)
+    for reason in ("QUEUE_FULL", "TOO_MANY_DELAYED_MESSAGES"):
+        errors = iter([Unavailable("lost", reason="LEADER_CHANGED"), ResourceExhausted("no", reason=reason)])
+        outcomes = await serve(network, [client.publish("q", x) for x in "ab"], lambda _: next(errors, None))
+        assert [(error.reason, error.is_unprocessed) for error in outcomes] == [(reason, False)] * 2
+
+
+@simulated
 async def test_a_full_queue_behind_a_topic_fails_only_the_messages_for_it(network: Network) -> None:
     def judge(request: proto.PublishRequest) -> BbqError | None:
         is_full = any(each.attributes["to"] == "a" for each in request.messages)

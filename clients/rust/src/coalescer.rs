@@ -223,8 +223,8 @@ impl Sender {
             let is_out_of_time =
                 matches!(error, Error::Connect { .. } | Error::Unavailable(_) | Error::DeadlineExceeded(_))
                     || error.retry_after().is_some();
-            let may_be_another_message = error.is_message_specific()
-                || error.reason().is_some_and(|reason| NO_ROOM_REASONS.contains(&reason));
+            let has_no_room = error.reason().is_some_and(|reason| NO_ROOM_REASONS.contains(&reason));
+            let may_be_another_message = error.is_message_specific() || has_no_room && error.is_unprocessed();
             let is_shared = request.messages.len() > 1;
             may_be_stored = !error.is_unprocessed() || error.retry_after().is_some();
             let may_repeat = is_out_of_time && RetryPolicy::PUBLISH.allows_after(started.elapsed());

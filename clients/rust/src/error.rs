@@ -227,12 +227,12 @@ impl Error {
     /// Whether a publish failed because of individual messages or the size of its batch. If so, a part of the
     /// batch may succeed when it is sent separately.
     pub(crate) fn is_message_specific(&self) -> bool {
-        matches!(self, Self::InvalidArgument(_))
-            || self.reason().is_some_and(|reason| MESSAGE_SPECIFIC_REASONS.contains(&reason))
+        let has_reason = self.reason().is_some_and(|reason| MESSAGE_SPECIFIC_REASONS.contains(&reason));
+        self.is_unprocessed() && (has_reason || matches!(self, Self::InvalidArgument(_)))
     }
 
     /// Clears the claim that the server did nothing, because an earlier attempt or part of the call may have
-    /// been processed.
+    /// been processed. An exhausted limit does not rule that out: the attempt may arrive late, and find room.
     pub(crate) fn mark_maybe_processed(mut self) -> Self {
         if let Self::Connect { .. } = self {
             return Self::unavailable(self.to_string());
@@ -240,6 +240,7 @@ impl Error {
         if let Self::Unavailable(details)
         | Self::DeadlineExceeded(details)
         | Self::Unimplemented(details)
+        | Self::ResourceExhausted(details)
         | Self::Unauthenticated(details)
         | Self::PermissionDenied(details) = &mut self
         {

@@ -126,10 +126,11 @@ export class BbqError extends Error {
    */
   withOutcome(done: "stored" | "changed", uncertain: boolean): BbqError {
     // The server replays the outcome of a processed attempt, so a rejection covers all attempts. The
-    // exception is an error that arises before the check for duplicates.
+    // exceptions are an error that arises before the check for duplicates, and an exhausted limit: an earlier
+    // attempt may arrive late, and find room.
     const coversAllAttempts =
       !this.transient &&
-      !["UNAUTHENTICATED", "PERMISSION_DENIED"].includes(this.code) &&
+      !["UNAUTHENTICATED", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED"].includes(this.code) &&
       UNPROCESSED_CODES.has(this.code);
     const unprocessed = this.unprocessed && (coversAllAttempts || !uncertain);
     const effect = unprocessed ? `nothing was ${done}` : `it is not known whether anything was ${done}`;

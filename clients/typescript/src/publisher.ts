@@ -255,7 +255,7 @@ export class Publisher implements AsyncDisposable {
       flushAdvanced();
     } catch (reason) {
       const error = BbqError.from(reason);
-      if (error.mayBePerMessage && batch.length > 1) {
+      if (error.unprocessed && error.mayBePerMessage && batch.length > 1) {
         // A publish is atomic, so nothing was stored. Sending the halves in turn keeps the order.
         const half = batch.length >> 1;
         await this.#call(batch.slice(0, half), deadline);

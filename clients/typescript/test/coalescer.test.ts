@@ -125,6 +125,17 @@ for (const reason of ["QUEUE_FULL", "QUOTA_EXCEEDED", "DISK_LOW"]) {
   });
 }
 
+for (const reason of ["QUEUE_FULL", "TOO_MANY_DELAYED_MESSAGES"]) {
+  test(`a call with an unknown outcome is not split for ${reason}`, TIMEOUT, async (context) => {
+    const { client, calls } = await served(context, () => {
+      if (calls.length === 1) throw new ConnectError("connection lost", Code.Unavailable);
+      if (calls.length === 2) throw statusError(Code.ResourceExhausted, reason);
+    });
+    const results = ["a", "b"].map((body) => client.publish("q", body));
+    await Promise.all(results.map((result) => assert.rejects(result, { reason, unprocessed: false })));
+  });
+}
+
 test("a message that expires while it waits is never sent", TIMEOUT, async (context) => {
   const { client, calls, arrived, release } = await served(context);
   const advance = mockTime(context);

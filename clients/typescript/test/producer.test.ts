@@ -92,6 +92,7 @@ test("publishes wait while as many are unconfirmed as the server remembers", asy
 test("an error says whether anything was stored", async (context) => {
   const answers = [
     new ConnectError("connection lost", Code.Unavailable),
+    statusError(Code.InvalidArgument, "INVALID_FIELD"),
     statusError(Code.ResourceExhausted, "QUEUE_FULL"),
     new ConnectError("connection lost", Code.Unavailable),
     statusError(Code.Unauthenticated, "BAD_TOKEN"),
@@ -106,6 +107,7 @@ test("an error says whether anything was stored", async (context) => {
   const client = await Client.connect(url);
   const nothing = { unprocessed: true, message: /; nothing was stored$/ };
   const unknown = { unprocessed: false, message: /; it is not known whether anything was stored$/ };
+  await assert.rejects(client.publish("q", "x"), { reason: "INVALID_FIELD", ...nothing });
   await assert.rejects(client.publish("q", "x"), { reason: "QUEUE_FULL", ...nothing });
   // Authentication fails before the server checks whether the first attempt succeeded.
   await assert.rejects(client.publish("q", "x"), { reason: "BAD_TOKEN", ...unknown });

@@ -256,7 +256,7 @@ class PublishCoalescer:
         self, error: Exception, part: list[PendingPublish], later: list[list[PendingPublish]]
     ) -> None:
         """Fails the messages of `part`, or hands them over in smaller parts if some of them may succeed."""
-        is_full = isinstance(error, BbqError) and error.reason in _NO_ROOM_REASONS
+        is_full = isinstance(error, BbqError) and error.is_unprocessed and error.reason in _NO_ROOM_REASONS
         half = len(part) // 2
         if not half or not (is_full or (isinstance(error, BbqError) and may_be_one_message(error))):
             for entry in chain(part, *later) if is_full else part:

@@ -33,6 +33,7 @@ from .errors import (
     DeadlineExceeded,
     Internal,
     PermissionDenied,
+    ResourceExhausted,
     Unauthenticated,
     Unavailable,
 )
@@ -297,6 +298,9 @@ class Call(Generic[Response]):
                 or channel.closed
                 or loop.time() + delay - uncertain_since >= retry_window
             ):
+                if isinstance(error, ResourceExhausted) and isinstance(self._request, PublishRequest):
+                    # An earlier attempt may arrive late, and find room.
+                    error.is_unprocessed = not self._maybe_processed
                 raise _with_outcome(error, self._request)
             if isinstance(error, Unauthenticated):
                 self._rpc.warn(RENEWAL_WARNING, error)

@@ -286,5 +286,6 @@ def closed_error() -> Closed:
 
 
 def may_be_one_message(error: BbqError) -> bool:
-    """Whether a single message of a call can have caused `error`."""
-    return isinstance(error, InvalidArgument) or error.reason in _PER_MESSAGE_REASONS
+    """Whether a single message of a call can have caused `error`, and the others may be sent again."""
+    is_per_message = isinstance(error, InvalidArgument) or error.reason in _PER_MESSAGE_REASONS
+    return is_per_message and error.is_unprocessed

@@ -5,7 +5,8 @@ use std::time::Duration;
 use bbq_client::proto::{PublishRequest, PublishResponse};
 use bbq_client::{Client, Error, Transport};
 use futures_util::{FutureExt as _, future::BoxFuture};
-use tonic::Status;
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::fake::{Call, Fake, published};
 use crate::within;
@@ -57,6 +58,23 @@ async fn an_invalid_message_fails_alone() {
     }
     assert_eq!(within(good).await.unwrap(), Ok(1));
     assert!(matches!(within(bad).await.unwrap(), Err(Error::InvalidArgument(_))));
+}
+
+/// The first attempt may still arrive, and would then store the messages a second time.
+#[tokio::test]
+async fn a_call_with_an_unknown_outcome_is_not_split_for_an_exhausted_limit() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Auto).await;
+    for reason in ["QUEUE_FULL", "TOO_MANY_DELAYED_MESSAGES"] {
+        let publishes = ["a", "b"].map(|body| queue(&client, "q", body));
+        fake.publish().await.respond(Err(Status::unavailable("lost")));
+        let details = ErrorDetails::with_error_info(reason, "bbq.v1", []);
+        fake.publish().await.respond(Err(Status::with_error_details(Code::ResourceExhausted, "no", details)));
+        for publish in publishes {
+            let error = within(publish).await.unwrap_err();
+            assert_eq!((error.reason(), error.is_unprocessed()), (Some(reason), false));
+        }
+    }
 }
 
 #[tokio::test]
