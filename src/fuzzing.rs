@@ -3,12 +3,12 @@
 //!
 //! `make fuzz` runs them under libFuzzer. `tests/corpora.rs` runs them over the inputs found so far.
 
-use crate::{config, service, transport};
+use crate::{config, service, sqs, transport};
 
 pub type FuzzTarget = fn(&[u8]);
 
 /// All targets with their names. A target's corpus is the directory of the same name in `fuzz/corpus/`.
-pub const TARGETS: [(&str, FuzzTarget); 14] = [
+pub const TARGETS: [(&str, FuzzTarget); 17] = [
     ("backup", bbq_store::fuzzing::backup),
     ("chunks", bbq_store::fuzzing::chunks),
     ("config", config::fuzzing::config),
@@ -23,6 +23,9 @@ pub const TARGETS: [(&str, FuzzTarget); 14] = [
     ("receipts", bbq_types::fuzzing::receipts),
     ("records", bbq_store::fuzzing::records),
     ("requests", service::fuzzing::requests),
+    ("sqs-json", sqs::fuzzing::json),
+    ("sqs-query", sqs::fuzzing::query),
+    ("sqs-signature", sqs::fuzzing::signature),
 ];
 
 /// Looks up a target by its name.

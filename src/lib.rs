@@ -19,6 +19,7 @@ pub mod raft;
 pub mod reason;
 pub mod server;
 pub mod service;
+pub mod sqs;
 pub mod telemetry;
 pub mod transport;
 pub mod web;

@@ -175,6 +175,9 @@ reasons! {
     StaleReceipt = "STALE_RECEIPT", Aborted, None, ["queue", "receipt", "failure"],
         "A receipt in the transaction is no longer valid. Nothing was applied."
             => "Discard the result of that work.";
+    LabelChanged = "LABEL_CHANGED", Aborted, None, [],
+        "A label does not have its value in `expected_labels`. Nothing was applied."
+            => "Read the queue, and decide again.";
     SessionTaken = "SESSION_TAKEN", Aborted, None, [],
         "A newer stream took over this session." => "Stop using this stream.";
     UploadStalled = "UPLOAD_STALLED", Aborted, None, [],

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 
 /// Each module of `src/`, with the modules that it may import.
-const LAYERS: [(&str, &[&str]); 16] = [
+const LAYERS: [(&str, &[&str]); 17] = [
     ("body", &[]),
     ("disconnect", &[]),
     ("files", &[]),
@@ -19,6 +19,7 @@ const LAYERS: [(&str, &[&str]); 16] = [
     ("transport", &["body", "disconnect", "files", "limits"]),
     ("service", &["body", "broker", "disconnect", "limits", "reason"]),
     ("web", &["middleware", "reason", "service", "telemetry"]),
+    ("sqs", &["limits", "middleware", "reason", "service", "telemetry", "transport"]),
     ("config", &["broker", "files", "middleware", "service", "telemetry", "transport"]),
     (
         "cluster",
@@ -45,6 +46,7 @@ const LAYERS: [(&str, &[&str]); 16] = [
             "middleware",
             "raft",
             "service",
+            "sqs",
             "telemetry",
             "transport",
             "web",

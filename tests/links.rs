@@ -34,9 +34,11 @@ fn every_code_block_has_a_test_marker() {
             "cpp",
             "cpp-output",
             "prometheus",
+            "keys",
         ];
         name.is_some_and(|name| {
-            known.contains(&name) || name.starts_with("worker ") || name.starts_with("file ")
+            let is_sqs_client = root().join("tests/sqs/clients").join(name).join("prepare").exists();
+            known.contains(&name) || is_sqs_client || name.starts_with("worker ") || name.starts_with("file ")
         })
     };
     let unmarked = |page: &PathBuf| {

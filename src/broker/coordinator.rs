@@ -241,10 +241,10 @@ impl Coordinator {
             Request::Settle { queue, receipts, settlement, reply } => {
                 prepare_response(reply, leases::settle(state, batch, &queue, &receipts, settlement))
             }
-            Request::Create { queue, settings, grant_prefix, mode, reply } => prepare_response(
-                reply,
-                admin::create(state, batch, caller, queue, settings, grant_prefix, mode),
-            ),
+            Request::Create { queue, new, mode, reply } => {
+                prepare_response(reply, admin::create(state, batch, caller, queue, new, mode))
+            }
+            Request::CheckAccessKeys { reply } => prepare_response(reply, state.check_labels_supported()),
             Request::EnsureDeadLetterQueue { queue, reply } => {
                 prepare_response(reply, ensure_default(state, batch, &queue))
             }

@@ -201,10 +201,14 @@ pub enum BrokerError {
     #[error("your fair share has no room for more schedules: {0}; delete some, or raise `memory`")]
     TooManySchedules(StateExhausted),
     #[error(
-        "a node of the cluster is too old for rate limits, fairness keys, circuit breakers and schedules; \
+        "a node of the cluster is too old for {0}; \
          upgrade every node first (`bbq cluster status` shows their versions)"
     )]
-    UpgradeRequired,
+    UpgradeRequired(&'static str),
+    #[error(transparent)]
+    Labels(bbq_types::LabelError),
+    #[error("queue {0} exists, but its label {1:?} differs; change it with `bbq queue update {0} --label`")]
+    LabelConflict(QueueName, String),
     #[error(
         "queue {queue}: your fair share has no room for more deduplication ids: {share}; publish without an \
          id, wait until some expire, shorten the queue's window, or raise `memory`"

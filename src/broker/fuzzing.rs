@@ -145,13 +145,14 @@ impl Listener {
                 assert!((1..=self.bounds.items).contains(&receipts.len()));
                 check_settlement(&receipts, &kind);
             }
-            Request::Create { queue, settings, .. } => {
+            Request::CheckAccessKeys { .. } => {}
+            Request::Create { queue, new: super::NewQueue { settings, .. }, .. } => {
                 self.check_settings(&queue, &settings);
                 assert_eq!(settings.check(), Ok(()));
             }
             Request::Update { queue, patch, .. } => {
                 self.check_settings(&queue, &patch.settings);
-                assert!(!patch.fields.is_empty());
+                assert!(!patch.fields.is_empty() || patch.labels != bbq_types::LabelChange::default());
                 let masked = QueueSettings::default().with(&patch.settings, &patch.fields);
                 assert_eq!(masked, patch.settings, "fields outside the update mask must keep their defaults");
             }

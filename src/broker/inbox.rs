@@ -34,8 +34,8 @@ use super::events::BrokerEvent;
 use super::history::StatsHistory;
 use super::stats::{QueueMetrics, Watch};
 use super::types::{
-    ConsumerOptions, FailedReceipt, LeaseView, MessageMove, MessageState, MoveResult, NamedBinding, Page,
-    PageRequest, Part, PartResult, Patch, PeekedMessage, Precondition, PublishCall, QueueView, Reply,
+    ConsumerOptions, FailedReceipt, LeaseView, MessageMove, MessageState, MoveResult, NamedBinding, NewQueue,
+    Page, PageRequest, Part, PartResult, Patch, PeekedMessage, Precondition, PublishCall, QueueView, Reply,
     RunMode, SelectedMessage, Settlement, Submission, Target, TargetRange, TopicView, UpdatedQueue, Waiting,
 };
 use crate::limits::{CallerName, Closed, Coalescer, FairSemaphore, Permit};
@@ -135,10 +135,7 @@ requests! {
     ) -> Vec<FailedReceipt>;
 
     /// Creates a queue, or validates its creation. Safe to retry; fails if it exists with other settings.
-    /// `grant_prefix` is the prefix of the caller's grant for the queue, if that grant names no namespace.
-    Create => pub fn try_create(
-        queue: QueueName, settings: QueueSettings, grant_prefix: Option<Arc<str>>, mode: RunMode
-    ) -> QueueView;
+    Create => pub fn try_create(queue: QueueName, new: NewQueue, mode: RunMode) -> QueueView;
     /// Creates `queue` if it is the missing default dead-letter queue of a queue that uses it. Safe to retry.
     EnsureDeadLetterQueue => pub fn ensure_dead_letter_queue(queue: QueueName) -> ();
     /// Changes a queue's settings, or validates the change. Safe to retry; fails if the result is invalid.
@@ -220,6 +217,8 @@ requests! {
 
     /// Writes and deletes access tokens atomically. When it returns, [`tokens`](Self::tokens) has the change.
     ChangeTokens => pub fn change_tokens(changes: Vec<TokenChange>) -> ();
+    /// Fails while a node of the cluster could not read a token with an access key.
+    CheckAccessKeys => pub fn check_access_keys_supported() -> ();
 
     // Used by the hand-written methods below.
     Subscribe => fn open_stream(
@@ -365,7 +364,7 @@ impl Handle {
 
     /// Creates a queue. See [`try_create`](Self::try_create).
     pub async fn create(&self, queue: QueueName, settings: QueueSettings) -> Result<QueueView, BrokerError> {
-        self.try_create(queue, settings, None, RunMode::Real).await
+        self.try_create(queue, settings.into(), RunMode::Real).await
     }
 
     /// Changes a queue's settings. See [`try_update`](Self::try_update).

@@ -79,9 +79,9 @@ pub use stats::{QueueMetrics, Stats, StatsRow, Watch};
 pub use task::{Broker, refresh_oldest_message_times, start, start_with_clock};
 pub use types::{
     CircuitView, ConsumerOptions, Disconnect, FailedReceipt, IfMissing, LeaseView, MessageMove, MessageState,
-    MoveResult, NamedBinding, Page, PageRequest, Part, PartResult, Patch, PeekedMessage, Precondition,
-    QueueView, Receipts, Routed, RunMode, SelectedMessage, Settlement, Submission, Target, TopicResult,
-    TopicView, UpdatedQueue, Waiting,
+    MoveResult, NamedBinding, NewQueue, Page, PageRequest, Part, PartResult, Patch, PeekedMessage,
+    Precondition, QueueView, Receipts, Routed, RunMode, SelectedMessage, Settlement, Submission, Target,
+    TopicResult, TopicView, UpdatedQueue, Waiting,
 };
 pub use usage::{Activity, RemainingCapacity};
 

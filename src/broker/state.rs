@@ -28,7 +28,7 @@ use super::types::{IfMissing, Precondition, QueueView};
 use super::usage::{Activity, RemainingCapacity, Usage};
 use crate::limits::CallerName;
 use crate::raft::replica::Replica;
-use crate::raft::{FEATURE_VERSION, FLOW_CONTROL_VERSION, PeerDiskSpace};
+use crate::raft::{FEATURE_VERSION, FLOW_CONTROL_VERSION, LABELS_VERSION, PeerDiskSpace};
 
 /// The state that the [`Coordinator`](super::coordinator::Coordinator)'s components share.
 pub(crate) struct State {
@@ -130,7 +130,16 @@ impl State {
 
     /// Fails while a node of the cluster could not apply the commands for flow control and schedules.
     pub(crate) fn check_flow_control_supported(&self) -> Result<(), BrokerError> {
-        if self.feature_version >= FLOW_CONTROL_VERSION { Ok(()) } else { Err(BrokerError::UpgradeRequired) }
+        self.check_version(FLOW_CONTROL_VERSION, "rate limits, fairness keys, circuit breakers and schedules")
+    }
+
+    /// Fails while a node of the cluster could not apply labels, or read a token with an access key.
+    pub(crate) fn check_labels_supported(&self) -> Result<(), BrokerError> {
+        self.check_version(LABELS_VERSION, "labels and SQS keys")
+    }
+
+    fn check_version(&self, version: u32, features: &'static str) -> Result<(), BrokerError> {
+        if self.feature_version >= version { Ok(()) } else { Err(BrokerError::UpgradeRequired(features)) }
     }
 
     pub(crate) fn set_feature_version(&mut self, version: u32) {

@@ -89,6 +89,21 @@ impl CircuitView {
     }
 }
 
+/// What a queue is created with.
+#[derive(Clone, Debug, Default)]
+pub struct NewQueue {
+    pub settings: QueueSettings,
+    pub labels: bbq_types::Labels,
+    /// The prefix of the caller's grant for the queue, if that grant names no namespace.
+    pub grant_prefix: Option<std::sync::Arc<str>>,
+}
+
+impl From<QueueSettings> for NewQueue {
+    fn from(settings: QueueSettings) -> Self {
+        Self { settings, ..Self::default() }
+    }
+}
+
 /// The result of an update.
 #[derive(Clone, Debug)]
 pub struct UpdatedQueue {
@@ -186,13 +201,14 @@ pub struct Patch {
     pub settings: QueueSettings,
     /// Those of `fields` that the caller left unset and whose default depends on the kind of queue.
     pub unset_fields: Vec<SettingsField>,
+    pub labels: bbq_types::LabelChange,
 }
 
 impl Patch {
     /// Sets `fields` to their values in `settings`.
     #[must_use]
     pub fn new(fields: Vec<SettingsField>, settings: QueueSettings) -> Self {
-        Self { fields, settings, unset_fields: Vec::new() }
+        Self { fields, settings, unset_fields: Vec::new(), labels: bbq_types::LabelChange::default() }
     }
 
     /// The settings after the update. A retry setting that was left at its default follows a change of

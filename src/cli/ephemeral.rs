@@ -51,10 +51,13 @@ pub(super) async fn serve(flags: Vec<Override>) -> Result<()> {
 }
 
 fn announce(addresses: &server::Addresses, profile: &Path) {
-    let line = serde_json::json!({
+    let mut line = serde_json::json!({
         "url": format!("https://{}", addresses.calls),
         "profile": profile.to_string_lossy(),
     });
+    if let Some(sqs) = &addresses.sqs {
+        line["sqs"] = sqs.as_str().into();
+    }
     // If nobody reads the line, the end of standard input stops the server.
     _ = writeln!(io::stdout(), "{line}");
 }

@@ -12,6 +12,7 @@ use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use super::GlobalArgs;
+use super::argument::attribute;
 use super::connection::with_client;
 use super::declaration::{Declaration, DeclaredQueue};
 use super::output::{
@@ -77,7 +78,7 @@ pub(super) enum QueueCommand {
     },
     /// Show message counts and rates continuously
     Watch(super::watch::WatchArgs),
-    /// Change the given settings of a queue
+    /// Change the given settings and labels of a queue
     Update(UpdateQueueArgs),
     /// Stop delivery; the queue still accepts messages
     Pause {
@@ -113,6 +114,9 @@ pub(super) struct CreateQueueArgs {
     /// Create only the queues of a `bbq apply` file; fails if a queue exists with different settings
     #[arg(long, value_name = "FILE", group = "what", conflicts_with = "SettingsArgs")]
     from: Option<PathBuf>,
+    /// Set a label, which is free text for people and tools; may be repeated
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = attribute, conflicts_with = "from")]
+    labels: Vec<(String, String)>,
     #[command(flatten)]
     settings: SettingsArgs,
 }
@@ -121,6 +125,12 @@ pub(super) struct CreateQueueArgs {
 pub(super) struct UpdateQueueArgs {
     /// The queue
     name: String,
+    /// Set a label, which is free text for people and tools; may be repeated
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = attribute)]
+    labels: Vec<(String, String)>,
+    /// Remove a label; may be repeated
+    #[arg(long = "remove-label", value_name = "KEY")]
+    remove_labels: Vec<String>,
     #[command(flatten)]
     settings: SettingsArgs,
 }
@@ -135,9 +145,15 @@ impl QueueCommand {
             Self::Create(CreateQueueArgs { from: Some(file), .. }) => {
                 create_queues_from_file(&client, &file, &mut output).await
             }
-            Self::Create(CreateQueueArgs { name, settings, from: None }) => {
+            Self::Create(CreateQueueArgs { name, settings, labels, from: None }) => {
                 let name = name.unwrap_or_default();
-                let queue = client.create_queue(&name, settings.into_complete()?).await?;
+                let request = proto::CreateQueueRequest {
+                    name: name.clone(),
+                    settings: Some(settings.into_complete()?),
+                    labels: labels.into_iter().collect(),
+                    validate_only: false,
+                };
+                let queue = client.create_queue_from(request).await?;
                 warn_if_default_name(&client, &name).await;
                 output.print_result(format_args!("queue {name} is ready"), &queue_json(&queue))
             }
@@ -155,9 +171,7 @@ impl QueueCommand {
                 output.print_table(COLUMNS, &rows, &empty_list_hint(&prefix, "queue"))
             }
             Self::Watch(_) => Ok(()),
-            Self::Update(UpdateQueueArgs { name, settings }) => {
-                update(&client, &name, settings, &mut output).await
-            }
+            Self::Update(args) => update(&client, args, &mut output).await,
             Self::Pause { name } => {
                 let settings = proto::QueueSettings { paused: true, ..Default::default() };
                 let queue = client.update_queue(&name, settings, vec!["paused".to_owned()]).await?;
@@ -247,14 +261,15 @@ pub(super) async fn warn_if_default_name(client: &Client, name: &str) {
     }
 }
 
-async fn update(client: &Client, name: &str, settings: SettingsArgs, output: &mut Output) -> Result<()> {
+async fn update(client: &Client, args: UpdateQueueArgs, output: &mut Output) -> Result<()> {
+    let UpdateQueueArgs { name, labels, remove_labels, settings } = args;
     let mask = settings.given_field_names();
-    if mask.is_empty() {
+    if mask.is_empty() && labels.is_empty() && remove_labels.is_empty() {
         bail!("nothing to change; specify a setting, such as --max-attempts 5 (`bbq queue update --help`)");
     }
     let mut settings = proto::QueueSettings::try_from(settings)?;
     if has_parts(&settings) {
-        let current = match client.get_queue(name).await {
+        let current = match client.get_queue(&name).await {
             // The update itself creates a default dead-letter queue, and fails for any other name.
             Err(Error::NotFound(_)) => None,
             queue => queue?.settings,
@@ -265,7 +280,15 @@ async fn update(client: &Client, name: &str, settings: SettingsArgs, output: &mu
             check_complete(&settings)?;
         }
     }
-    let queue = client.update_queue(name, settings, mask).await?;
+    let request = proto::UpdateQueueRequest {
+        name: name.clone(),
+        settings: Some(settings),
+        update_mask: Some(prost_types::FieldMask { paths: mask }),
+        labels: labels.into_iter().collect(),
+        remove_labels,
+        ..Default::default()
+    };
+    let queue = client.update_queue_from(request).await?;
     output.print_result(format_args!("queue {name} was updated"), &queue_json(&queue))
 }
 
@@ -275,6 +298,7 @@ fn queue_json(queue: &proto::Queue) -> Value {
         ("name", queue.name.clone().into()),
         ("created_at", format_timestamp(queue.created_at).into()),
         ("settings", queue.settings.as_ref().map(settings_json).into()),
+        ("labels", if queue.labels.is_empty() { Value::Null } else { json!(queue.labels) }),
         ("ready", stats.ready.into()),
         ("delayed", stats.delayed.into()),
         ("leased", stats.leased.into()),
@@ -312,6 +336,10 @@ fn queue_text(queue: &proto::Queue) -> String {
     for key in LEADING_FIELDS.into_iter().chain(setting_names()) {
         lines.extend(fields.remove(key).map(|value| field_line(key, &value)));
     }
+    if let Some(Value::Object(labels)) = fields.remove("labels") {
+        let line = |(key, value): (&String, &Value)| format!("{}={}", key.escape_debug(), value);
+        lines.extend(labels.iter().map(|label| field_line("label", &line(label).into())));
+    }
     lines.join("\n")
 }
 
@@ -335,6 +363,7 @@ mod tests {
                 ..Default::default()
             }),
             created_at: None,
+            labels: Default::default(),
             stats: Some(proto::QueueStats { ready: 7, bytes: 2048, ..Default::default() }),
         };
         let expected = json!({
@@ -394,6 +423,7 @@ mod tests {
             ..Default::default()
         };
         let queue = proto::Queue {
+            labels: Default::default(),
             name: "jobs".into(),
             settings: Some(settings),
             created_at: at,

@@ -102,7 +102,7 @@ impl Serve {
 
 /// Lists the server's addresses and suggests the next commands.
 fn banner(addresses: &Addresses, data_dir: &Path) -> String {
-    let Addresses { calls, operations, plaintext, web } = addresses;
+    let Addresses { calls, operations, plaintext, web, sqs } = addresses;
     let mut text =
         format!("bbq serves https://{calls} (HTTP/3 and HTTP/2), data in {}\n", data_dir.display());
     if let Some(operations) = operations {
@@ -113,6 +113,9 @@ fn banner(addresses: &Addresses, data_dir: &Path) -> String {
     }
     if let Some(web) = web {
         let _ = writeln!(text, "web page at {web}");
+    }
+    if let Some(sqs) = sqs {
+        let _ = writeln!(text, "SQS endpoint at {sqs}");
     }
     let profile = data_dir.join("client.toml");
     text.push_str("next, in another terminal:\n");

@@ -101,7 +101,9 @@ impl Router {
     /// The caller, as far as this node knows. This is not authorization: the leader checks the token again.
     async fn identify(&self, head: &Parts) -> Option<Arc<Identity>> {
         let (authenticator, peer) = (&self.cluster.authenticator, head.extensions.get::<PeerInfo>()?);
-        let credentials = authenticator.identify_caller(&head.headers, peer.certificate.as_ref()).ok()?;
+        let credentials = authenticator
+            .identify_caller(&head.headers, head.extensions.get(), peer.certificate.as_ref())
+            .ok()?;
         authenticator.verify(credentials, &Owner::from_address(peer.address)).await.ok()
     }
 

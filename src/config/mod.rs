@@ -72,6 +72,8 @@ pub struct Config {
     pub plaintext: Plaintext,
     /// The web page and the JSON API.
     pub web: WebSection,
+    /// The endpoint that speaks the API of Amazon SQS.
+    pub sqs: SqsSection,
     /// Limits on requests and concurrent calls.
     pub limits: RequestLimits,
     /// The level and format of the logs.
@@ -173,6 +175,21 @@ pub struct WebSection {
     pub connections_max: usize,
 }
 
+/// The `[sqs]` section.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct SqsSection {
+    /// The address of the SQS endpoint, such as `127.0.0.1:9324`. Empty, the default, disables it. It uses TLS
+    /// unless the address is loopback.
+    pub listen: Listen<SocketAddr>,
+    /// Serves the SQS endpoint without TLS on any address. The network then sees messages and access key IDs,
+    /// and can replay a request for 15 minutes. It never sees a secret. Default: false.
+    pub plaintext: bool,
+    /// The memory for large requests and responses, in bytes.
+    #[serde(skip)]
+    pub buffer_bytes: usize,
+}
+
 /// An optional listen address. `None` is written as an empty string or `off`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(
@@ -217,6 +234,7 @@ impl Default for Config {
             live_quotas: LiveQuotas::default(),
             plaintext: Plaintext::default(),
             web: WebSection::default(),
+            sqs: SqsSection::default(),
             limits: RequestLimits::default(),
             log: logs::LogSettings::default(),
             tracing: traces::TraceSettings::default(),
@@ -252,6 +270,10 @@ impl Config {
         let budget = self.memory.budget(available);
         self.budget = budget;
         self.limits.fit(budget);
+        if self.sqs.listen.0.is_some() {
+            self.sqs.buffer_bytes = self.limits.upload_bytes / 4;
+            self.limits.upload_bytes -= self.sqs.buffer_bytes;
+        }
         self.tracing.fit(budget);
         self.broker.fit(budget);
         self.store.fit(budget);

@@ -1,4 +1,4 @@
-//! Authentication by bearer secret, JWT or client certificate.
+//! Authentication by bearer secret, JWT, client certificate, or a signature that a node has verified.
 //!
 //! The layer adds an [`Identity`] to the request or rejects the call. An `authorization` header takes
 //! precedence over a certificate. Authorization needs the queue name, so it happens in the service.
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::SystemTime;
 
-use bbq_types::{CertificateNames, Owner};
+use bbq_types::{CertificateNames, Owner, SignedBy};
 use futures_util::future::{BoxFuture, Either};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Request, Response};
@@ -76,11 +76,11 @@ where
             return Either::Left(MaybeRejected::forwarded(self.inner.call(attach_identity(request, None))));
         }
         let peer = request.extensions().get::<Peer>();
-        match self
-            .layer
-            .authenticator
-            .identify_caller(request.headers(), peer.and_then(|peer| peer.certificate.as_ref()))
-        {
+        match self.layer.authenticator.identify_caller(
+            request.headers(),
+            request.extensions().get(),
+            peer.and_then(|peer| peer.certificate.as_ref()),
+        ) {
             Ok(Credentials::Verified(identity)) => Either::Left(MaybeRejected::forwarded(
                 self.inner.call(attach_identity(request, Some(identity))),
             )),
@@ -118,12 +118,17 @@ pub enum Credentials {
 }
 
 impl Authenticator {
-    /// Identifies the caller from the headers or from the verified client certificate.
+    /// Identifies the caller from the verified signature, the headers or the verified client certificate.
     pub fn identify_caller(
         &self,
         headers: &HeaderMap,
+        signed_by: Option<&SignedBy>,
         certificate: Option<&CertificateNames>,
     ) -> Result<Credentials, Rejection> {
+        if let Some(signed_by) = signed_by {
+            let identity = self.table.authenticate_signer(signed_by, (self.clock)());
+            return identity.map(Credentials::Verified).ok_or(Rejection::BadToken);
+        }
         if headers.contains_key(AUTHORIZATION) {
             return self.identify_bearer(bearer_token(headers).ok_or(Rejection::NoToken)?);
         }

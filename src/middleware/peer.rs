@@ -21,7 +21,7 @@ use crate::body;
 pub struct Peer {
     /// Its address as text: `192.0.2.1:50000`, or the socket's path.
     pub address: String,
-    /// `h3`, `h2`, `h2c` or `web`.
+    /// `h3`, `h2`, `h2c`, `web`, `sqs` or `node`.
     pub transport: &'static str,
     /// The key under which shared limits count the peer's unauthenticated calls.
     pub owner: Owner,

@@ -53,9 +53,11 @@ use crate::raft::replica::RecoveryError;
 /// Raise it when adding a command, setting or field that older binaries cannot decode. During a rolling
 /// upgrade, a leader may use the new feature only once [`ClusterConfig::feature_version`] has reached the
 /// raised version.
-pub const FEATURE_VERSION: u32 = 7;
+pub const FEATURE_VERSION: u32 = 8;
 /// The feature version that added rate limits, fairness keys, circuit breakers and schedules.
 pub const FLOW_CONTROL_VERSION: u32 = 7;
+/// The feature version that added labels, and tokens with an access key for SQS.
+pub const LABELS_VERSION: u32 = 8;
 
 /// The parameters of a [`RaftNode`].
 #[derive(Clone, Debug)]

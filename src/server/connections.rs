@@ -32,7 +32,9 @@ impl MetricsObserver {
 /// If the limit is too low to serve any connection.
 pub(super) fn fit_to_descriptor_limit(config: &Config) -> Result<H2Settings, descriptors::FdLimitTooLow> {
     let limit = descriptors::raise_limit();
-    let http2_listener_count = 1 + usize::from(config.plaintext.listen.0.is_some());
+    // The SQS listener has the same limit as those for HTTP/2.
+    let http2_listener_count =
+        1 + usize::from(config.plaintext.listen.0.is_some()) + usize::from(config.sqs.listen.0.is_some());
     // The operations listener serves health checks and metrics.
     let operations_connections_max =
         if config.operations_listen.0.is_some() { config.operations.connections_max } else { 0 };

@@ -9,6 +9,7 @@ mod audit;
 mod check;
 mod connections;
 mod first_start;
+mod gateways;
 mod jwks;
 mod memory;
 mod methods;
@@ -30,6 +31,7 @@ pub use admin_token::request_admin_token;
 pub use advice::{DirectoryOwner, with_damage_advice};
 use anyhow::Context as _;
 pub use check::check;
+use gateways::Gateways;
 use signals::{SignalAction, Signals};
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, JoinSet};
@@ -38,7 +40,7 @@ use crate::broker::{self, QueueMetrics};
 pub(crate) use crate::cluster::is_damage;
 use crate::cluster::{
     self, BuildStack, Cause, Cluster, ClusterAdmin, Hooks, Membership, NodeContext, PeerConnections, Route,
-    Router, Startup,
+    Startup,
 };
 pub use crate::cluster::{ForcedCluster, force_new_cluster};
 use crate::config::{Config, ConfigSources, PlaintextAddress};
@@ -53,9 +55,10 @@ use crate::telemetry::operations::{
     MetricsSources, OperationsListener, Phase, Readiness, router as operations_router,
 };
 use crate::transport::h2::{self, PlainListener};
-use crate::transport::tls::{GeneratedCertificate, ServerIdentity};
-use crate::transport::{Drain, ListenerEnv, TransportObserver, WindowPool, browsers, h3, http1, quic};
-use crate::web::{IssueCodes, Logins, OriginGuard, Web};
+use crate::transport::socket::bind_tcp;
+use crate::transport::tls::GeneratedCertificate;
+use crate::transport::{Drain, ListenerEnv, WindowPool, h3, http1, quic};
+use crate::web::{IssueCodes, Logins};
 
 /// The task that runs the broker.
 type BrokerTask = JoinHandle<anyhow::Result<()>>;
@@ -75,6 +78,8 @@ pub struct Addresses {
     pub plaintext: Option<PlaintextAddress>,
     /// The URL of the web page.
     pub web: Option<String>,
+    /// The URL of the SQS endpoint.
+    pub sqs: Option<String>,
 }
 
 /// Runs the server until SIGTERM or SIGINT, or until the store fails.
@@ -111,6 +116,7 @@ pub async fn run(
     let (sockets, config) = ports::bind(config, join_token.is_some(), membership.as_ref())?;
     let grpc_address = sockets.address()?;
     let web_listener = ports::bind_web(&config, grpc_address).context("web.listen")?;
+    let sqs_listener = config.sqs.listen.0.map(bind_tcp).transpose().context("sqs.listen")?;
     let mut tasks = JoinSet::new();
     let reload_requests = Arc::new(Notify::new());
     tasks.spawn(quota_reloader.run(Arc::clone(&reload_requests)));
@@ -181,12 +187,12 @@ pub async fn run(
         },
         certificate: Arc::clone(&certificate),
     };
-    let cluster = Cluster::new(context, peers, authenticator, hooks);
+    let cluster = Cluster::new(context, peers, Arc::clone(&authenticator), hooks);
     tasks.spawn(tokens::save_last_use_hourly(Arc::clone(&tokens), Arc::clone(&cluster)));
     let on_peer_connection = cluster.peer_connection_handler();
     let web_address = web_listener.as_ref().map(TcpListener::local_addr).transpose()?;
     let logins = Arc::new(Logins::new(web_address, methods::forbidden_to_web_sessions(), audit.clone()));
-    let router = IssueCodes::new(cluster.router(public, pressure), Arc::clone(&logins));
+    let router = IssueCodes::new(cluster.router(public, pressure.clone()), Arc::clone(&logins));
     let mut route = cluster.route();
     let mut broker_task: BrokerTask = tokio::spawn(Arc::clone(&cluster).run(started));
     let admin_tokens = AdminTokenIssuer {
@@ -237,17 +243,13 @@ pub async fn run(
     if let Some(listener) = bind_plaintext(&config)? {
         tasks.spawn(h2::serve_plain(listener, router.clone(), http2, env));
     }
-    let web = match web_listener {
-        Some(listener) => Some(start_web_listener(
-            listener,
-            (router, logins),
-            &config,
-            &identity,
-            (&drain, observer),
-            &mut tasks,
-        )?),
-        None => None,
-    };
+    let mut gateways =
+        Gateways { config: &config, identity: &identity, drain: &drain, observer, tasks: &mut tasks };
+    let web =
+        web_listener.map(|listener| gateways.start_web(listener, router.clone(), logins)).transpose()?;
+    let start_sqs =
+        |listener| gateways.start_sqs(listener, router, authenticator, pressure, readiness.clone());
+    let sqs = sqs_listener.map(start_sqs).transpose()?;
 
     tasks.spawn(track_readiness(route.clone(), cluster.is_disk_stalled(), readiness.clone()));
     if is_new_member {
@@ -258,7 +260,13 @@ pub async fn run(
         }
         renewal::derive_from(&cluster.config(), &certificate).await;
     }
-    ready(&Addresses { calls: grpc_address, operations, plaintext: config.plaintext.listen.0.clone(), web });
+    ready(&Addresses {
+        calls: grpc_address,
+        operations,
+        plaintext: config.plaintext.listen.0.clone(),
+        web,
+        sqs,
+    });
 
     let reload = || {
         reload_requests.notify_one();
@@ -447,30 +455,6 @@ fn bind_plaintext(config: &Config) -> anyhow::Result<Option<PlainListener>> {
         Some(PlaintextAddress::Unix(path)) => Some(PlainListener::unix(path)?),
         None => None,
     })
-}
-
-/// Starts the web listener and returns its URL.
-fn start_web_listener(
-    listener: TcpListener,
-    (router, logins): (IssueCodes<Router>, Arc<Logins>),
-    config: &Config,
-    identity: &ServerIdentity,
-    (drain, observer): (&Drain, Arc<dyn TransportObserver>),
-    tasks: &mut JoinSet<()>,
-) -> anyhow::Result<String> {
-    let address = listener.local_addr()?;
-    // TLS is required everywhere except on loopback.
-    let on_loopback = address.ip().is_loopback();
-    let guard = OriginGuard::new(on_loopback, config.tls.names.clone());
-    let web = Web::new(router, guard, logins, config.limits.request_bytes)?;
-    let identity = (!on_loopback).then_some(identity);
-    let connection_limits = (config.web.connections_max, config.http2.clone());
-    tasks.spawn(browsers::serve((listener, identity), web, connection_limits, drain.clone(), observer)?);
-    Ok(format!(
-        "http{}://{}",
-        if on_loopback { "" } else { "s" },
-        first_start::replace_wildcard_address(address)
-    ))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration as StdDuration, SystemTime, UNIX_EPOCH};
 
-use bbq_types::{CertificatePattern, Duration, Owner, Permission, WallTime};
+use bbq_types::{Duration, Owner, Permission, WallTime};
 use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -17,7 +17,9 @@ use crate::middleware::auth::Authenticator;
 use crate::middleware::identity::{self, Grant, Identity, QueuePattern};
 use crate::middleware::jwt::JwtVerifier;
 use crate::middleware::tokens::{CreateError, Plan, RevokeError, RotateError, Secret, Token, TokenTable};
-use crate::service::{NewToken, Principal, TokenError, TokenGrant, TokenRecord, TokenReply, TokenStore};
+use crate::service::{
+    NewToken, Principal, TokenError, TokenGrant, TokenKind, TokenRecord, TokenReply, TokenStore,
+};
 
 /// Implements the service's token store, and enforces `auth.token_ttl_max_ms`.
 pub(super) struct TableTokenStore {
@@ -169,15 +171,21 @@ impl TokenStore for TableTokenStore {
         name: &'a str,
         grants: &'a [TokenGrant],
         time_to_live: Option<Duration>,
-        certificate: Option<CertificatePattern>,
+        kind: TokenKind,
     ) -> TokenReply<'a, NewToken> {
         Box::pin(async move {
             let grants = grants.iter().enumerate().map(into_grant).collect::<Result<Vec<_>, _>>()?;
             let time_to_live = time_to_live.map(Into::into);
-            let Some(pattern) = certificate else {
+            let TokenKind::Certificate(pattern) = kind else {
                 let time_to_live = self.lifetime(time_to_live)?;
                 let plan = |table: &TokenTable| {
-                    table.plan_create(name, grants, time_to_live, now()).map_err(|error| create_error(&error))
+                    let plan = match &kind {
+                        TokenKind::Sqs { namespace } => {
+                            table.plan_create_access_key(namespace, name, grants, time_to_live, now())
+                        }
+                        _ => table.plan_create(name, grants, time_to_live, now()),
+                    };
+                    plan.map_err(|error| create_error(&error))
                 };
                 return self.writer.commit(plan).await.map(to_new_token);
             };
@@ -186,7 +194,7 @@ impl TokenStore for TableTokenStore {
                 plan.map_err(|error| create_error(&error))
             };
             let token = self.writer.commit(plan).await?;
-            Ok(NewToken { token: to_record(token), secret: String::new() })
+            Ok(NewToken { token: to_record(token), secret: String::new(), access_key_id: String::new() })
         })
     }
 
@@ -228,7 +236,11 @@ impl TokenStore for TableTokenStore {
 }
 
 fn to_new_token((token, secret): (Token, Secret)) -> NewToken {
-    NewToken { token: to_record(token), secret: secret.expose().to_owned() }
+    let (secret, access_key_id) = match &token.access_key {
+        Some(key) => (key.secret(secret.expose()), secret.expose().to_owned()),
+        None => (secret.expose().to_owned(), String::new()),
+    };
+    NewToken { token: to_record(token), secret, access_key_id }
 }
 
 fn create_error(error: &CreateError) -> TokenError {
@@ -262,6 +274,7 @@ fn to_record(token: Token) -> TokenRecord {
         expires_at: token.expires_at.map(to_wall_time),
         certificate: token.certificate,
         last_used_at: token.last_used_at.map(to_wall_time),
+        sqs_namespace: token.access_key.map(|key| key.namespace),
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::str::FromStr;
 
-use bbq_types::{QueueName, QueueRecord, QueueSettings, SettingsField, WallTime};
+use bbq_types::{LabelChange, Labels, QueueName, QueueRecord, QueueSettings, SettingsField, WallTime};
 use tonic::{Request, Response, Status};
 
 use super::caller::{Caller, Permission, VIEW_PERMISSIONS};
@@ -16,12 +16,14 @@ use super::status::InvalidField;
 use super::tokens::grant_to_proto;
 use super::validate::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
 use super::{LIST_PAGE_BYTES, Services, audit, proto, queue_settings, validate, wire};
-use crate::broker::{BrokerError, PageRequest, Patch, QueueView, RunMode, UpdatedQueue, Waiting};
+use crate::broker::{BrokerError, NewQueue, PageRequest, Patch, QueueView, RunMode, UpdatedQueue, Waiting};
 
 /// The default page size of `PeekMessages`.
 const PEEK_PAGE_DEFAULT: u32 = 10;
 /// The number of queues fetched per broker request while listing.
 const LIST_BATCH_SIZE: usize = 1000;
+/// The size of the labels at which a page of queues ends.
+const PAGE_LABEL_BYTES: usize = 1 << 20;
 
 impl Services {
     async fn list_visible_queues(
@@ -39,6 +41,7 @@ impl Services {
         let first_name =
             if request.page_token.is_empty() { String::new() } else { request.page_token + "\0" };
         let mut queues: Vec<proto::Queue> = Vec::new();
+        let mut label_bytes = 0;
         for range in caller.visible_ranges(&request.prefix) {
             let mut from = Some(first_name.clone());
             while let Some(next) = from {
@@ -49,11 +52,12 @@ impl Services {
                     range.contains(name.as_str()) && caller.can_see_queue(name, *origin)
                 };
                 for view in page.items.iter().filter(is_visible) {
-                    if queues.len() == page_size {
+                    if queues.len() == page_size || label_bytes >= PAGE_LABEL_BYTES {
                         let next_page_token =
                             queues.last().map(|queue| queue.name.clone()).unwrap_or_default();
                         return Ok(proto::ListQueuesResponse { queues, next_page_token });
                     }
+                    label_bytes += view.record.labels.bytes();
                     queues.push(queue_settings::queue_to_proto(view, self.broker.clock()));
                 }
                 from = page.next.filter(|next| range.contains(next.as_str())).map(|next| next.to_string());
@@ -115,16 +119,20 @@ impl AdminService for Services {
         request: Request<proto::CreateQueueRequest>,
     ) -> Result<Response<proto::CreateQueueResponse>, Status> {
         let (mut services, caller) = self.for_caller(&request)?;
-        let proto::CreateQueueRequest { name, settings, validate_only } = request.into_inner();
+        let proto::CreateQueueRequest { name, settings, validate_only, labels } = request.into_inner();
         let name = validate::queue_name("name", &name)?;
         name.check_new().map_err(|error| InvalidField::new("name", error.to_string()))?;
         services.authorize_new(&caller, &[Permission::Manage], &name)?;
         let settings = queue_settings::parse_new(&name, settings)?;
         let chosen = audit::changed_fields(&QueueSettings::default(), &settings);
-        let mode = run_mode(&caller, validate_only, audit::settings(&settings, &chosen));
+        let labels = Labels::new(labels.into_iter().collect()).map_err(BrokerError::Labels)?;
+        let keys = audit::label_keys("labels", labels.iter().map(|(key, _)| key));
+        let mode =
+            run_mode(&caller, validate_only, audit::join(&[audit::settings(&settings, &chosen), keys]));
         services.authorize_dead_letter_queue(&caller, &settings)?;
         let grant_prefix = caller.grant_prefix_without_namespace(&name);
-        let result = services.broker.try_create(name, settings, grant_prefix, mode).await;
+        let result =
+            services.broker.try_create(name, NewQueue { settings, labels, grant_prefix }, mode).await;
         let view = result.map_err(|error| caller.redact(error))?;
         Ok(Response::new(proto::CreateQueueResponse {
             queue: Some(queue_settings::queue_to_proto(&view, self.broker.clock())),
@@ -497,15 +505,28 @@ impl Services {
     ) -> Result<proto::UpdateQueueResponse, Status> {
         let name = validate::queue_name("name", &request.name)?;
         self.authorize(caller, &[Permission::Manage], &name)?;
-        let patch = build_patch(&name, &request.settings.unwrap_or_default(), request.update_mask)?;
-        let mode = run_mode(caller, request.validate_only, audit::settings(&patch.settings, &patch.fields));
+        let labels = LabelChange {
+            set: request.labels.into_iter().collect(),
+            remove: request.remove_labels,
+            expected: request.expected_labels.into_iter().collect(),
+        };
+        let patch = build_patch(&name, &request.settings.unwrap_or_default(), request.update_mask, labels)?;
+        let requested = [
+            audit::settings(&patch.settings, &patch.fields),
+            audit::label_keys("labels", patch.labels.set.keys()),
+            audit::label_keys("without labels", &patch.labels.remove),
+        ];
+        let mode = run_mode(caller, request.validate_only, audit::join(&requested));
+        let changes_settings = !patch.fields.is_empty();
         self.authorize_dead_letter_queue(caller, &patch.settings)?;
         if !request.validate_only {
             self.ensure_dead_letter_queue(caller, Permission::Manage, &name).await?;
         }
         let result = self.broker.try_update(name, patch, mode).await;
         let UpdatedQueue { previous, view } = result.map_err(|error| caller.redact(error))?;
-        caller.audit.set_result(&audit::changes(&previous, &view.record.settings));
+        if changes_settings {
+            caller.audit.set_result(&audit::changes(&previous, &view.record.settings));
+        }
         Ok(proto::UpdateQueueResponse {
             queue: Some(queue_settings::queue_to_proto(&view, self.broker.clock())),
         })
@@ -540,9 +561,10 @@ fn build_patch(
     name: &QueueName,
     wire_settings: &proto::QueueSettings,
     mask: Option<prost_types::FieldMask>,
+    labels: LabelChange,
 ) -> Result<Patch, InvalidField> {
     let paths = mask.unwrap_or_default().paths;
-    if paths.is_empty() {
+    if paths.is_empty() && labels.set.is_empty() && labels.remove.is_empty() {
         let problem = "specify the settings to change, such as \"paused\"";
         return Err(InvalidField::new("update_mask", problem));
     }
@@ -554,5 +576,5 @@ fn build_patch(
         wire_settings.max_attempts.is_none().then_some(SettingsField::MaxAttempts),
         wire_settings.retry_backoff.is_none().then_some(SettingsField::RetryBackoff),
     ];
-    Ok(Patch { fields, settings, unset_fields: unset_fields.into_iter().flatten().collect() })
+    Ok(Patch { fields, settings, unset_fields: unset_fields.into_iter().flatten().collect(), labels })
 }

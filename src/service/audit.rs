@@ -72,8 +72,7 @@ impl AuditContext {
     /// Describes the request by those of `parts` that are not empty.
     pub(super) fn set_request(&self, parts: &[String]) {
         if let Some(mut fields) = self.lock() {
-            let parts: Vec<_> = parts.iter().map(String::as_str).filter(|part| !part.is_empty()).collect();
-            fields.request = (!parts.is_empty()).then(|| truncated(&parts.join(", ")));
+            fields.request = Some(truncated(&join(parts))).filter(|text| !text.is_empty());
         }
     }
 
@@ -88,6 +87,16 @@ impl AuditContext {
 fn truncated(text: &str) -> String {
     let end = text.floor_char_boundary(DESCRIPTION_BYTES_MAX);
     format!("{}{}", &text[..end], if end < text.len() { "..." } else { "" })
+}
+
+/// Joins those of `parts` that are not empty.
+pub(super) fn join(parts: &[String]) -> String {
+    parts.iter().map(String::as_str).filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
+}
+
+/// The keys of a queue's labels. Their values can be long, and are left out.
+pub(super) fn label_keys<'a>(heading: &str, keys: impl IntoIterator<Item = &'a String>) -> String {
+    labelled(heading, &keys.into_iter().take(ITEMS_MAX).map(String::as_str).collect::<Vec<_>>().join(" "))
 }
 
 /// `label value`, or nothing for an empty value.

@@ -26,7 +26,7 @@ use crate::disconnect::DisconnectCause;
 pub struct Caller {
     pub principal: Arc<dyn Principal>,
     pub peer: String,
-    /// `h3`, `h2`, `h2c` or `web`.
+    /// `h3`, `h2`, `h2c`, `web`, `sqs` or `node`.
     pub transport: &'static str,
     /// When the caller's streams must end because the connection reaches its maximum age.
     pub stream_ends_at: Option<Instant>,

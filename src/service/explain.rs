@@ -312,7 +312,15 @@ impl Subject<'_> {
                 format!("Queue {queue} is paused."),
                 format!("Resume it: `bbq queue resume {queue}`."),
             ),
-            BlockedReason::NoConsumer { is_dead_letter_queue } => (
+            BlockedReason::NoConsumer { leased: leased @ 1.., .. } => (
+                proto::BlockedReason::NoConsumer,
+                format!(
+                    "Queue {queue} has no consumers that ask for messages now. Workers that poll or are \
+                     reconnecting hold {leased} of its messages."
+                ),
+                "They take more when they return. Start a worker if the backlog grows.".to_owned(),
+            ),
+            BlockedReason::NoConsumer { is_dead_letter_queue, .. } => (
                 proto::BlockedReason::NoConsumer,
                 format!("Queue {queue} has no consumers."),
                 if *is_dead_letter_queue {

@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
-use bbq_types::{CertificatePattern, Duration, Permission, QueueName, WallTime};
+use bbq_types::{Duration, Permission, QueueName, WallTime};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -275,6 +275,7 @@ impl CountingTokenStore {
             expires_at: None,
             certificate: None,
             last_used_at: None,
+            sqs_namespace: None,
         }
     }
 }
@@ -285,13 +286,13 @@ impl TokenStore for CountingTokenStore {
         name: &'a str,
         grants: &'a [TokenGrant],
         _: Option<Duration>,
-        _: Option<CertificatePattern>,
+        _: super::TokenKind,
     ) -> TokenReply<'a, NewToken> {
         if !(1..=128).contains(&name.len()) || !(1..=100).contains(&grants.len()) {
             self.violations.fetch_add(1, Ordering::Relaxed);
         }
         let token = TokenRecord { grants: grants.to_vec(), ..self.token() };
-        Box::pin(async { Ok(NewToken { token, secret: "secret".to_owned() }) })
+        Box::pin(async { Ok(NewToken { token, secret: "secret".to_owned(), access_key_id: String::new() }) })
     }
 
     fn rotate<'a>(&'a self, _: &'a str, _: Duration) -> TokenReply<'a, NewToken> {

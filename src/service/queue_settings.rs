@@ -322,6 +322,7 @@ pub(super) fn queue_to_proto(view: &QueueView, clock: &ClockView) -> proto::Queu
         name: record.name.to_string(),
         settings: Some(to_proto(&record.settings)),
         created_at: Some(wire::timestamp(clock.wall(record.created_at))),
+        labels: record.labels.iter().map(|(key, value)| (key.clone(), value.clone())).collect(),
         stats: Some(wire::queue_stats(*depth, *consumers, CircuitView::of(record), view.waiting_keys, clock)),
     }
 }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use bbq_types::{ReceiptFailure, SettingsError};
+use bbq_types::{LabelError, ReceiptFailure, SettingsError};
 use tonic::{Code, Status};
 
 use crate::broker::BrokerError;
@@ -71,7 +71,9 @@ impl From<BrokerError> for Status {
         let over_share = |reason| with_reason(reason).with("key", "memory");
         let error = match error {
             BrokerError::NoQueue(queue) => with_reason(Reason::QueueNotFound).with("queue", queue),
-            BrokerError::SettingsConflict(queue, _) => with_reason(Reason::QueueExists).with("queue", queue),
+            BrokerError::SettingsConflict(queue, _) | BrokerError::LabelConflict(queue, _) => {
+                with_reason(Reason::QueueExists).with("queue", queue)
+            }
             BrokerError::NotEmpty(queue, field) => {
                 with_reason(Reason::QueueNotEmpty).with("queue", queue).with("field", field.name())
             }
@@ -115,7 +117,9 @@ impl From<BrokerError> for Status {
             BrokerError::TooManySchedules(share) => {
                 over_share(Reason::TooManySchedules).with("limit", share.limit)
             }
-            BrokerError::UpgradeRequired => with_reason(Reason::UpgradeRequired),
+            BrokerError::UpgradeRequired(_) => with_reason(Reason::UpgradeRequired),
+            BrokerError::Labels(LabelError::Unexpected(_)) => with_reason(Reason::LabelChanged),
+            BrokerError::Labels(_) => return InvalidField::new("labels", message).into(),
             BrokerError::DelayNotSupported(queue) => {
                 bad_delay(Reason::DelayNotSupported).with("queue", queue)
             }

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use bbq_types::{CertificatePattern, Duration, Permission, WallTime};
+use bbq_types::{CertificatePattern, Duration, Permission, QueueName, WallTime};
 use futures_util::future::BoxFuture;
 use tonic::Status;
 
@@ -29,14 +29,29 @@ pub struct TokenRecord {
     /// The client certificates that the token applies to. Such a token has no secret.
     pub certificate: Option<CertificatePattern>,
     pub last_used_at: Option<WallTime>,
+    /// The namespace of an access key for SQS; `None` for other tokens.
+    pub sqs_namespace: Option<String>,
 }
 
 /// A newly created token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewToken {
     pub token: TokenRecord,
-    /// The bearer secret. The server stores only its hash.
+    /// The bearer secret or the secret access key; empty for client certificates.
     pub secret: String,
+    /// Empty unless the token is an access key.
+    pub access_key_id: String,
+}
+
+/// How the holder of a token proves it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TokenKind {
+    Bearer,
+    Certificate(CertificatePattern),
+    /// An access key for the SQS endpoint.
+    Sqs {
+        namespace: String,
+    },
 }
 
 /// The reason a token operation failed.
@@ -79,7 +94,7 @@ pub trait TokenStore: Send + Sync {
         name: &'a str,
         grants: &'a [TokenGrant],
         time_to_live: Option<Duration>,
-        certificate: Option<CertificatePattern>,
+        kind: TokenKind,
     ) -> TokenReply<'a, NewToken>;
     /// Creates a replacement for token `id`, which then expires after `overlap`.
     ///
@@ -122,7 +137,7 @@ impl Services {
         caller: &Caller,
         request: proto::CreateTokenRequest,
     ) -> Result<proto::CreateTokenResponse, Status> {
-        let proto::CreateTokenRequest { name, grants, time_to_live, certificate_name } = request;
+        let proto::CreateTokenRequest { name, grants, time_to_live, certificate_name, sqs } = request;
         if name.is_empty() || name.len() > 128 {
             return Err(
                 InvalidField::new("name", format!("must be 1 to 128 bytes, got {}", name.len())).into()
@@ -145,11 +160,24 @@ impl Services {
         let pattern =
             pattern.transpose().map_err(|error| InvalidField::new("certificate_name", error.to_string()))?;
         caller.audit.set_request(&[describe_grants(&grants)]);
-        let created = self.tokens.create(&name, &grants, time_to_live, pattern).await?;
+        let kind = match (pattern, sqs) {
+            (None, None) => TokenKind::Bearer,
+            (Some(pattern), None) => TokenKind::Certificate(pattern),
+            (None, Some(proto::SqsAccess { namespace })) => {
+                check_sqs_access(&namespace, &grants)?;
+                self.broker.check_access_keys_supported().await?;
+                TokenKind::Sqs { namespace }
+            }
+            (Some(_), Some(_)) => {
+                return Err(InvalidField::new("sqs", "cannot be combined with certificate_name").into());
+            }
+        };
+        let created = self.tokens.create(&name, &grants, time_to_live, kind).await?;
         // The result repeats the grants.
         caller.audit.set_request(&[]);
         caller.audit.set_result(&format!("new {}", describe_for_audit(&created.token)));
-        Ok(proto::CreateTokenResponse { token: Some(token_to_proto(created.token)), secret: created.secret })
+        let NewToken { token, secret, access_key_id } = created;
+        Ok(proto::CreateTokenResponse { token: Some(token_to_proto(token)), secret, access_key_id })
     }
 
     pub(super) async fn replace_token(
@@ -163,7 +191,8 @@ impl Services {
         let created = self.tokens.rotate(&request.id, overlap).await?;
         let token = &created.token;
         caller.audit.set_result(&format!("name {}, new {}", token.name, describe_for_audit(token)));
-        Ok(proto::RotateTokenResponse { token: Some(token_to_proto(created.token)), secret: created.secret })
+        let NewToken { token, secret, access_key_id } = created;
+        Ok(proto::RotateTokenResponse { token: Some(token_to_proto(token)), secret, access_key_id })
     }
 
     pub(super) async fn remove_token(&self, caller: &Caller, id: &str) -> Result<(), Status> {
@@ -187,11 +216,40 @@ impl Services {
     }
 }
 
+/// Rejects an access key with a grant that it could never use.
+fn check_sqs_access(namespace: &str, grants: &[TokenGrant]) -> Result<(), InvalidField> {
+    let prefix = if namespace.is_empty() { String::new() } else { format!("{namespace}/") };
+    if format!("{prefix}a").parse::<QueueName>().is_err() {
+        return Err(InvalidField::new(
+            "sqs.namespace",
+            "must be at most 128 letters, digits, '.', '_' and '-'",
+        ));
+    }
+    for (index, TokenGrant { permission, queues }) in grants.iter().enumerate() {
+        if *permission == Permission::Admin {
+            let problem = "an SQS key cannot be an admin; MANAGE allows every SQS action";
+            return Err(InvalidField::new(format!("grants[{index}].permission"), problem));
+        }
+        let covers_namespace =
+            queues.is_empty() || queues.strip_suffix('*').is_some_and(|start| prefix.starts_with(start));
+        if !covers_namespace && queues.strip_prefix(&prefix).is_none_or(|name| name.contains('/')) {
+            let name = queues.rsplit('/').next().unwrap_or_default();
+            let problem = format!(
+                "matches no queue in the key's namespace; write `{prefix}{name}`, or choose another \
+                 namespace (`--namespace`)"
+            );
+            return Err(InvalidField::new(format!("grants[{index}].queue_pattern"), problem));
+        }
+    }
+    Ok(())
+}
+
 fn describe_for_audit(token: &TokenRecord) -> String {
     let certificate = token.certificate.clone().map(|pattern| format!(" for {}", String::from(pattern)));
     let expiry = token.expires_at.map(|at| format!(" until {}", timestamp(at)));
-    let [certificate, expiry] = [certificate, expiry].map(Option::unwrap_or_default);
-    format!("token {}{certificate}{expiry}: {}", token.id, describe_grants(&token.grants))
+    let sqs = token.sqs_namespace.as_ref().map(|namespace| format!(" for SQS in namespace {namespace:?}"));
+    let [holder, expiry] = [certificate.or(sqs), expiry].map(Option::unwrap_or_default);
+    format!("token {}{holder}{expiry}: {}", token.id, describe_grants(&token.grants))
 }
 
 fn describe_grants(grants: &[TokenGrant]) -> String {
@@ -235,5 +293,6 @@ fn token_to_proto(record: TokenRecord) -> proto::Token {
         expires_at: record.expires_at.map(timestamp),
         certificate_name: record.certificate.map(Into::into).unwrap_or_default(),
         last_used_at: record.last_used_at.map(timestamp),
+        sqs: record.sqs_namespace.map(|namespace| proto::SqsAccess { namespace }),
     }
 }

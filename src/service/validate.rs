@@ -41,7 +41,7 @@ pub(super) const PAGE_BYTES_MAX: usize = (4 << 20) - (64 << 10);
 /// The maximum number of attributes in a message.
 const ATTRIBUTES_MAX: usize = 64;
 /// The maximum total size of a message's attribute keys and values.
-const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
+pub const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of attributes in a binding or filter.
 const MATCH_ATTRIBUTES_MAX: usize = 16;
 /// The maximum total size of the attribute keys and values in a binding or filter.

@@ -78,6 +78,17 @@ impl Readiness {
         Self(watch::Sender::new(Phase::Starting))
     }
 
+    /// The response of `/readyz`.
+    #[must_use]
+    pub fn response(&self) -> http::Response<String> {
+        let phase = self.phase();
+        let mut response = http::Response::new(format!("{}\n", phase.as_str()));
+        if phase != Phase::Ready {
+            *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+        }
+        response
+    }
+
     /// Sets the phase. `Failed` is final.
     pub fn set(&self, phase: Phase) {
         self.0.send_if_modified(|current| {
@@ -201,9 +212,8 @@ fn is_own_host(host: &str, names: &[String]) -> bool {
 }
 
 async fn serve_readiness(State(readiness): State<Readiness>) -> impl IntoResponse {
-    let phase = readiness.phase();
-    let code = if phase == Phase::Ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    (code, format!("{}\n", phase.as_str()))
+    let (head, text) = readiness.response().into_parts();
+    (head.status, text)
 }
 
 /// How many renderings of `/metrics` may be in memory. With many queues, one takes megabytes.

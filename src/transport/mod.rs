@@ -19,7 +19,7 @@
 //! | [`h3`] | gRPC over HTTP/3 |
 //! | [`h2`] | gRPC over HTTP/2 |
 //! | [`nodes`] | connections between the nodes of a cluster |
-//! | [`browsers`] | HTTP/1.1 for the web UI |
+//! | [`gateway`] | HTTP/1.1 for the web UI and the SQS endpoint |
 //! | [`http1`] | HTTP/1.1 for metrics and health checks |
 //! | [`descriptors`] | the file descriptor budget |
 //! | [`drain`] | graceful shutdown |
@@ -29,12 +29,12 @@
 //! | `strangers` | limits on connections that have not authenticated |
 //! | [`observer`] | connection and stream counts, for metrics |
 
-pub mod browsers;
 pub mod descriptors;
 pub mod drain;
 mod early_cancels;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
+pub mod gateway;
 mod grpc;
 pub mod h2;
 pub mod h3;

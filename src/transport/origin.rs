@@ -1,7 +1,8 @@
 //! The original caller of a call that a proxy or another node forwards.
 //!
 //! The caller is identified by headers, which any client can forge. So `x-forwarded-client-cert` (Envoy's
-//! format) is trusted only from configured proxies, and `bbq-origin` only from other nodes.
+//! format) is trusted only from configured proxies, and `bbq-origin` and `bbq-signed-by` only from
+//! other nodes. The latter has the ID of the token whose signature that node has verified.
 //!
 //! `bbq-origin` is `<address>;<ms until the connection expires>;<space-separated certificate names>`.
 //! The first two fields may be empty. The third is omitted if the caller has no certificate.
@@ -9,7 +10,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use bbq_types::{CertificateNames, CertificatePattern};
+use bbq_types::{CertificateNames, CertificatePattern, SignedBy};
 use http::{HeaderMap, HeaderName, HeaderValue, Request};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,7 @@ use super::peer::{PeerInfo, Transport};
 
 const FORWARDED_CERT_HEADER: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 const ORIGIN_HEADER: HeaderName = HeaderName::from_static("bbq-origin");
+const SIGNED_BY_HEADER: HeaderName = HeaderName::from_static("bbq-signed-by");
 
 /// Identifies a trusted proxy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,18 +88,28 @@ pub fn resolve<B>(request: &mut Request<B>, proxies: &[Proxy]) {
         Transport::H3 | Transport::H2 | Transport::H2c if proxies.iter().any(|proxy| proxy.matches(peer)) => {
             Some(PeerInfo { certificate: certificate_from_proxy(request.headers()), ..peer.clone() })
         }
-        Transport::H3 | Transport::H2 | Transport::H2c | Transport::Web => None,
+        Transport::H3 | Transport::H2 | Transport::H2c | Transport::Web | Transport::Sqs => None,
     };
+    if peer.transport == Transport::Node
+        && let Some(id) = request.headers().get(SIGNED_BY_HEADER).and_then(|id| id.to_str().ok())
+    {
+        let signed_by = SignedBy(id.into());
+        request.extensions_mut().insert(signed_by);
+    }
     if let Some(peer) = resolved {
         request.extensions_mut().insert(peer);
     }
 }
 
-/// Sets `bbq-origin` before forwarding a request to another node. Removes identity headers sent by the
-/// client.
+/// Sets `bbq-origin` and `bbq-signed-by` before forwarding a request to another node. Removes identity
+/// headers sent by the client.
 pub fn set_origin_header<B>(request: &mut Request<B>) {
     request.headers_mut().remove(FORWARDED_CERT_HEADER);
     request.headers_mut().remove(ORIGIN_HEADER);
+    match request.extensions().get().and_then(|SignedBy(id)| HeaderValue::from_str(id).ok()) {
+        Some(id) => request.headers_mut().insert(SIGNED_BY_HEADER, id),
+        None => request.headers_mut().remove(SIGNED_BY_HEADER),
+    };
     let Some(PeerInfo { address, expires_at, certificate, .. }) = request.extensions().get() else { return };
     let address = address.map(|address| address.to_string()).unwrap_or_default();
     let remaining =
@@ -173,6 +185,28 @@ mod tests {
         resolve(&mut request, &[proxy.to_owned().try_into().unwrap()]);
         let peer = request.extensions().get::<PeerInfo>().unwrap();
         peer.certificate.as_ref().map(ToString::to_string).unwrap_or_default()
+    }
+
+    #[test]
+    fn only_a_node_can_name_a_signer_and_only_one_that_it_has_verified() {
+        let forged = (&SIGNED_BY_HEADER, "abc");
+        for transport in [Transport::H3, Transport::H2, Transport::H2c, Transport::Web, Transport::Sqs] {
+            let mut request = request("10.0.0.1:5", transport, forged);
+            resolve(&mut request, &["10.0.0.1".to_owned().try_into().unwrap()]);
+            assert_eq!(request.extensions().get::<SignedBy>(), None);
+            set_origin_header(&mut request);
+            assert!(!request.headers().contains_key(SIGNED_BY_HEADER), "the forged header was forwarded");
+        }
+        let mut signed = request("10.0.0.1:5", Transport::Sqs, forged);
+        signed.extensions_mut().insert(SignedBy("real".into()));
+        set_origin_header(&mut signed);
+        let mut forwarded = request(
+            "10.0.0.2:5",
+            Transport::Node,
+            (&SIGNED_BY_HEADER, signed.headers()[SIGNED_BY_HEADER].to_str().unwrap()),
+        );
+        resolve(&mut forwarded, &[]);
+        assert_eq!(forwarded.extensions().get(), Some(&SignedBy("real".into())));
     }
 
     #[test]

@@ -22,6 +22,8 @@ pub enum Transport {
     H2c,
     /// HTTP/1.1 from a browser.
     Web,
+    /// HTTP/1.1 to the SQS endpoint.
+    Sqs,
     /// HTTP/2 from another node of the cluster, which either forwards a client's call or makes its own.
     Node,
 }
@@ -35,6 +37,7 @@ impl Transport {
             Self::H2 => "h2",
             Self::H2c => "h2c",
             Self::Web => "web",
+            Self::Sqs => "sqs",
             Self::Node => "node",
         }
     }

@@ -20,13 +20,12 @@ use tonic::body::Body;
 use tower::ServiceExt as _;
 use tower_service::Service;
 
-use super::response::{
-    EnvelopeCache, GrpcResponseReader, end_of_stream_envelope, error_json, error_response,
-};
+use super::response::{EnvelopeCache, end_of_stream_envelope, error_json, error_response};
 use super::schema;
 use super::schema::Schema;
 use super::upload::{ErrorSlot, Framing, json_to_grpc_body};
 use crate::reason::Reason;
+use crate::service::ResponseReader;
 use crate::service::status::{InvalidField, leader_lost};
 
 const UNARY_CONTENT_TYPE: &str = "application/json";
@@ -79,8 +78,7 @@ impl Translator {
                 let response = grpc_service.oneshot(request).await.unwrap_or_else(|never| match never {});
                 // Prefer the local conversion error. If the call was forwarded, the leader only reports that
                 // the upload was aborted.
-                GrpcResponseReader::new(response)
-                    .map_err(|status| error_slot.get().cloned().unwrap_or(status))
+                ResponseReader::new(response).map_err(|status| error_slot.get().cloned().unwrap_or(status))
             }
             Err(status) => Err(status),
         };
@@ -151,7 +149,7 @@ fn to_grpc_timeout(value: &HeaderValue) -> Result<HeaderValue, Status> {
 
 /// Reads a unary response and converts it to JSON.
 async fn unary_json(
-    reply: Result<GrpcResponseReader, Status>,
+    reply: Result<ResponseReader, Status>,
     descriptor: MessageDescriptor,
 ) -> Result<Vec<u8>, Status> {
     let mut reply = reply?;
@@ -170,7 +168,7 @@ fn undecodable_response() -> Status {
 
 /// Converts a streaming response to one envelope per message, followed by the end-of-stream envelope.
 fn stream_envelopes(
-    reply: Result<GrpcResponseReader, Status>,
+    reply: Result<ResponseReader, Status>,
     descriptor: MessageDescriptor,
     translator: Arc<Translator>,
 ) -> Body {
@@ -193,10 +191,10 @@ fn stream_envelopes(
 
 /// Returns the next envelope and the rest of the response, or `None` at the end.
 async fn next_envelope(
-    reply: Result<GrpcResponseReader, Status>,
+    reply: Result<ResponseReader, Status>,
     descriptor: &MessageDescriptor,
     envelopes: &EnvelopeCache,
-) -> Result<Option<(Bytes, GrpcResponseReader)>, Status> {
+) -> Result<Option<(Bytes, ResponseReader)>, Status> {
     let mut reply = reply?;
     let Some(bytes) = reply.next().await? else { return Ok(None) };
     let envelope = envelopes.get_or_build(descriptor, bytes).ok_or_else(undecodable_response)?;

@@ -38,9 +38,9 @@ use tonic::transport::server::TcpConnectInfo;
 use tower::ServiceExt as _;
 use tower_service::Service;
 
-use super::response::GrpcResponseReader;
 use crate::middleware::tokens::token_id_of;
 use crate::reason::Reason;
+use crate::service::ResponseReader;
 use crate::service::proto;
 use crate::service::status::leader_lost;
 use crate::telemetry::audit::{AuditEntry, AuditLog, Class};
@@ -214,7 +214,7 @@ impl Logins {
         uri.path_and_query = Some(PathAndQuery::from_static(GET_SERVER));
         *request.uri_mut() = Uri::from_parts(uri).unwrap_or_default();
         let response = grpc_service.oneshot(request).await.unwrap_or_else(|never| match never {});
-        let mut response = GrpcResponseReader::new(response)?;
+        let mut response = ResponseReader::new(response)?;
         let server = response.next().await?.and_then(|bytes| proto::GetServerResponse::decode(bytes).ok());
         response.next().await?;
         let token_name =

@@ -8,10 +8,10 @@ use std::sync::{Mutex, PoisonError};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::Full;
 use prost::Message as _;
 use prost_reflect::MessageDescriptor;
 use serde_json::{Value, json};
@@ -19,7 +19,6 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::schema::{PREFIX_LEN, Schema, protobuf_to_json};
-use crate::service::status::leader_lost;
 
 const END_OF_STREAM_FLAG: u8 = 2;
 /// The maximum number of cached envelopes.
@@ -70,58 +69,6 @@ fn finish_envelope(flags: u8, mut envelope: Vec<u8>) -> Bytes {
     envelope[0] = flags;
     envelope[1..PREFIX_LEN].copy_from_slice(&length.to_be_bytes());
     envelope.into()
-}
-
-/// Reads the messages and the final status of a gRPC response.
-pub(super) struct GrpcResponseReader {
-    body: Body,
-    buffer: BytesMut,
-}
-
-impl GrpcResponseReader {
-    /// Fails if the response is trailers-only with an error status.
-    pub(super) fn new(response: Response<Body>) -> Result<Self, Status> {
-        if let Some(status) = Status::from_header_map(response.headers())
-            && status.code() != Code::Ok
-        {
-            return Err(status);
-        }
-        Ok(Self { body: response.into_body(), buffer: BytesMut::new() })
-    }
-
-    /// Returns the next message, or `None` after an OK status. Cancel safe.
-    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        loop {
-            if let Some(message) = self.take_message() {
-                return Ok(Some(message));
-            }
-            let Some(frame) = self.body.frame().await else {
-                return Err(leader_lost(
-                    "the response ended without a status; the call may have been applied".to_owned(),
-                ));
-            };
-            match frame?.into_data() {
-                Ok(data) => self.buffer.extend_from_slice(&data),
-                Err(trailers) => {
-                    let status = trailers.trailers_ref().and_then(Status::from_header_map);
-                    return match status {
-                        Some(status) if status.code() != Code::Ok => Err(status),
-                        Some(_) | None => Ok(None),
-                    };
-                }
-            }
-        }
-    }
-
-    fn take_message(&mut self) -> Option<Bytes> {
-        let (&[_, ref length @ ..], rest) = self.buffer.split_first_chunk::<PREFIX_LEN>()?;
-        let length = usize::try_from(u32::from_be_bytes(*length)).ok()?;
-        if rest.len() < length {
-            return None;
-        }
-        self.buffer.advance(PREFIX_LEN);
-        Some(self.buffer.split_to(length).freeze())
-    }
 }
 
 /// Builds the response for a failed unary call.

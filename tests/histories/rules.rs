@@ -221,11 +221,18 @@ impl Queue {
         })
     }
 
-    /// The blocked messages of `head`'s key, or none if the key has other tracked messages.
-    fn followers(&self, head: usize) -> Vec<usize> {
+    /// The blocked and requeued messages that follow `head` in its key, up to a suspect. A stream gets none if
+    /// the key has other tracked messages.
+    fn followers(&self, head: usize, kind: Kind) -> Vec<usize> {
         let state = |index: usize| &self.messages[index].state;
+        let can_follow = |&index: &usize| {
+            matches!(state(index), State::Blocked | State::Requeued) && !self.messages[index].is_suspect()
+        };
         let others: Vec<_> = self.group(head).filter(|&index| *state(index) != State::Untracked).collect();
-        if others.iter().all(|&index| *state(index) == State::Blocked) { others } else { Vec::new() }
+        if kind == Kind::Stream && others.iter().any(|&index| *state(index) != State::Blocked) {
+            return Vec::new();
+        }
+        others.into_iter().take_while(can_follow).collect()
     }
 
     /// Like [`Model::lease`] for a `BY_KEY` queue. Repeats the pass if it only expired or blocked messages.
@@ -261,7 +268,8 @@ struct KeyedPass {
 impl KeyedPass {
     fn run(&mut self, queue: &mut Queue, lease: &Lease) {
         // The dispatcher plans the whole pass before any of it is applied.
-        let followers = |index: usize| if queue.is_head(index) { queue.followers(index) } else { Vec::new() };
+        let followers =
+            |index: usize| if queue.is_head(index) { queue.followers(index, lease.kind) } else { Vec::new() };
         let ready = queue.ready().into_iter().map(|index| (index, queue.class(index), followers(index)));
         for (index, class, followers) in ready.collect::<Vec<_>>() {
             if self.is_done || (self.credit == 0 && queue.settings.single) {

@@ -195,6 +195,7 @@ const snakeCase = (field) => field.replace(/[A-Z]/g, (letter) => `_${letter.toLo
 /** `changed(queue)` receives the updated queue. */
 export function settingsTable(queue, changed) {
   const { name, settings, createdAt } = queue;
+  const labels = Object.entries(queue.labels ?? {}).sort(([a], [b]) => (a < b ? -1 : 1));
   const cell = (field, kind, description) => {
     const display = html`<bdi>${kind.display(settings[field])}</bdi>`;
     if (!hasPermission("MANAGE", name)) return display;
@@ -221,8 +222,13 @@ export function settingsTable(queue, changed) {
       cell: ([field, , description]) => html`${description} ${field === "deadLetterQueue" ? link : nothing}`,
     },
   ];
+  const labelColumns = [
+    { header: "label", class: "wraps", cell: ([key]) => html`<bdi>${key}</bdi>` },
+    { header: "value", class: "wraps", cell: ([, value]) => html`<bdi>${value}</bdi>` },
+  ];
   return html`
     <div class="settings">${table("Settings", columns, SETTINGS)}</div>
+    ${labels.length ? table("Labels", labelColumns, labels) : nothing}
     ${createdAt ? html`<p class="hint">Created ${dateTime(createdAt)}.</p>` : nothing}
   `;
 }

@@ -81,8 +81,21 @@ impl Client {
         settings: proto::QueueSettings,
         validate_only: bool,
     ) -> Result<proto::Queue, Error> {
-        let request =
-            proto::CreateQueueRequest { name: name.to_owned(), settings: Some(settings), validate_only };
+        let (name, settings) = (name.to_owned(), Some(settings));
+        self.create_queue_from(proto::CreateQueueRequest {
+            name,
+            settings,
+            validate_only,
+            ..Default::default()
+        })
+        .await
+    }
+
+    /// Like [`Client::create_queue`], with every field of the request, such as `labels`.
+    ///
+    /// # Errors
+    /// Those of [`Client::create_queue`].
+    pub async fn create_queue_from(&self, request: proto::CreateQueueRequest) -> Result<proto::Queue, Error> {
         require_field(call!(self.rpc, admin_service, create_queue, request).await?.queue)
     }
 
@@ -163,7 +176,16 @@ impl Client {
             settings: Some(settings),
             update_mask: Some(prost_types::FieldMask { paths: mask }),
             validate_only,
+            ..Default::default()
         };
+        self.update_queue_from(request).await
+    }
+
+    /// Like [`Client::update_queue`], with every field of the request, such as `labels` and `remove_labels`.
+    ///
+    /// # Errors
+    /// Those of [`Client::update_queue`].
+    pub async fn update_queue_from(&self, request: proto::UpdateQueueRequest) -> Result<proto::Queue, Error> {
         require_field(call!(self.rpc, admin_service, update_queue, request).await?.queue)
     }
 
@@ -531,8 +553,30 @@ impl Client {
     /// Those of any call.
     pub async fn rotate_token(&self, id: &str, overlap: Duration) -> Result<(proto::Token, String), Error> {
         let request = proto::RotateTokenRequest { id: id.to_owned(), overlap: Some(proto_duration(overlap)) };
-        let response = call!(self.rpc, admin_service, rotate_token, request).await?;
+        let response = self.rotate_token_from(request).await?;
         Ok((require_field(response.token)?, response.secret))
+    }
+
+    /// Creates any kind of token, including an access key for the SQS endpoint.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn create_token_from(
+        &self,
+        request: proto::CreateTokenRequest,
+    ) -> Result<proto::CreateTokenResponse, Error> {
+        call!(self.rpc, admin_service, create_token, request).await
+    }
+
+    /// Like [`Client::rotate_token`], and also returns the new `access_key_id` of an SQS key.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn rotate_token_from(
+        &self,
+        request: proto::RotateTokenRequest,
+    ) -> Result<proto::RotateTokenResponse, Error> {
+        call!(self.rpc, admin_service, rotate_token, request).await
     }
 
     async fn send_create_token(
@@ -547,8 +591,9 @@ impl Client {
             name: name.to_owned(),
             grants,
             time_to_live: time_to_live.map(proto_duration),
+            sqs: None,
         };
-        let response = call!(self.rpc, admin_service, create_token, request).await?;
+        let response = self.create_token_from(request).await?;
         Ok((require_field(response.token)?, response.secret))
     }
 

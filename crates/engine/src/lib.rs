@@ -84,6 +84,8 @@ pub struct Engine {
     schedules: Schedules,
     /// The queues whose record changed since the last [`Self::take_dirty`].
     dirty_queues: BTreeSet<QueueId>,
+    /// Likewise for labels, including those of deleted queues.
+    dirty_labels: BTreeSet<QueueId>,
     /// The number of deduplication ids in all queues.
     deduplication_id_count: usize,
     /// When the oldest deduplication id of each queue expires.
@@ -211,6 +213,7 @@ impl Engine {
     #[must_use]
     pub fn dirty_count(&self) -> usize {
         self.dirty_queues.len()
+            + self.dirty_labels.len()
             + self.topics.dirty_count()
             + self.transactions.dirty_count()
             + self.producers.dirty_count()
@@ -222,6 +225,10 @@ impl Engine {
         let dirty_ids = std::mem::take(&mut self.dirty_queues);
         let queues = dirty_ids.iter().filter_map(|id| self.queues.get(id));
         let mut dirty: DirtyRecords = queues.map(|queue| queue.record().clone()).collect();
+        for id in std::mem::take(&mut self.dirty_labels) {
+            let labels = self.queues.get(&id).map(|queue| queue.record().labels.clone());
+            dirty.labels.insert(id, labels.unwrap_or_default());
+        }
         self.topics.take_dirty(&mut dirty);
         self.transactions.take_dirty(&mut dirty);
         self.producers.take_dirty(&mut dirty);
@@ -269,6 +276,7 @@ impl Engine {
             Command::CreateQueue { name, settings } => self.create_queue(name, settings, now),
             Command::CreateDeadLetterQueue { queue } => self.create_dead_letter_queue(queue, now),
             Command::SetQuotaNamespace { queue, namespace } => self.set_quota_namespace(queue, namespace),
+            Command::SetLabels { queue, labels } => self.set_labels(queue, labels),
             Command::DeleteQueue { queue } => self.delete_queue(queue, effects),
             Command::PurgeQueue { queue } => self.purge(queue, effects),
             Command::PurgeUntracked { queue } => self.purge_untracked(queue, effects),

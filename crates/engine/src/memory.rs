@@ -124,13 +124,17 @@ impl StateMemory {
     }
 }
 
+/// The memory of a label beside its text. Labels are counted in eights, because the map allocates by node.
+const LABEL_BYTES: usize = 96;
+
 /// The memory of a queue with this record and no tracked messages.
 #[must_use]
 pub fn queue_bytes(record: &QueueRecord) -> u64 {
     let QueueRecord { name, settings, dead_letter_log, forgotten_ids, delayed_runs, .. } = record;
     let entries = dead_letter_log.ranges().len() + forgotten_ids.ranges().len() + delayed_runs.len();
     let dead_letter_queue = settings.dead_letter_queue.as_ref().map_or(0, |name| name.as_str().len());
-    let texts = name.as_str().len() + settings.description.len() + dead_letter_queue;
+    let labels = record.labels.bytes() + record.labels.len().next_multiple_of(8) * LABEL_BYTES;
+    let texts = name.as_str().len() + settings.description.len() + dead_letter_queue + labels;
     let charges = record.ledger.charges().skip(1).count();
     QUEUE_BYTES + texts as u64 + entries as u64 * RECORD_ENTRY_BYTES + charges as u64 * CHARGE_BYTES
 }

@@ -63,7 +63,7 @@ pub fn records(bytes: &[u8]) {
                 assert_eq!(rows::decode_queue(key, &reencoded), Ok(record));
             }
         }
-        3 => _ = deduplication::decode(key, value),
+        3 => _ = (deduplication::decode(key, value), crate::encoding::labels::decode(key, value)),
         4 => _ = (topic::decode_topic(key, value), token::decode(key, value), schedule::decode(key, value)),
         5 => {
             if let Ok((binding_key, binding)) = topic::decode_binding(key, value) {

@@ -179,6 +179,11 @@ pub enum Owner {
     UnixSocket,
 }
 
+/// A request extension with the ID of the token whose access key has signed the request. It stands in for
+/// credentials, so only the node that has verified the signature may add it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SignedBy(pub Arc<str>);
+
 impl Owner {
     /// The owner for a caller without a token. `None` means the unix socket.
     #[must_use]

@@ -103,12 +103,14 @@ pub struct DirtyRecords {
     pub tokens: BTreeMap<String, Option<Bytes>>,
     /// The row of each cron schedule.
     pub schedules: BTreeMap<ScheduleName, Option<Bytes>>,
+    /// The labels of the queues whose labels changed. They are empty for a deleted queue.
+    pub labels: BTreeMap<QueueId, crate::Labels>,
 }
 
 impl DirtyRecords {
     /// Adds `later`, whose records replace those with the same key.
     pub fn merge(&mut self, later: Self) {
-        let Self { queues, topics, bindings, transactions, producers, tokens, schedules } = later;
+        let Self { queues, topics, bindings, transactions, producers, tokens, schedules, labels } = later;
         self.queues.extend(queues);
         self.topics.extend(topics);
         self.bindings.extend(bindings);
@@ -116,6 +118,7 @@ impl DirtyRecords {
         self.producers.extend(producers);
         self.tokens.extend(tokens);
         self.schedules.extend(schedules);
+        self.labels.extend(labels);
     }
 }
 

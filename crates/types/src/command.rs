@@ -139,6 +139,11 @@ pub enum Command {
         queue: QueueId,
         namespace: Arc<str>,
     },
+    /// Replaces all labels of a queue.
+    SetLabels {
+        queue: QueueId,
+        labels: crate::Labels,
+    },
     /// Deletes a queue with all its messages.
     DeleteQueue {
         queue: QueueId,

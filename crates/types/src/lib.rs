@@ -12,6 +12,7 @@ mod flow_control;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod id;
+mod labels;
 mod lease;
 mod ledger;
 mod memory;
@@ -28,7 +29,9 @@ mod time;
 mod token;
 mod topic;
 
-pub use auth::{CertificateNames, CertificatePattern, InvalidCertificatePattern, Owner, Permission};
+pub use auth::{
+    CertificateNames, CertificatePattern, InvalidCertificatePattern, Owner, Permission, SignedBy,
+};
 pub use change::{Change, DirtyRecords, EngineRecord};
 pub use command::{
     Command, LeaseCandidate, LeaseTerms, MessageRef, MoveEntry, MoveKind, MoveTarget, StreamEnd, TopicCommand,
@@ -42,6 +45,7 @@ pub use flow_control::{
     ArrivalTime, Circuit, CircuitBreaker, CircuitState, EndedAttempt, OpenCircuit, RateLimit,
 };
 pub use id::{Attempt, Epoch, LeaseOwnerId, LogId, QueueId, Sequence, SessionId};
+pub use labels::{LabelChange, LabelError, Labels};
 pub use lease::{
     Consumer, Credit, DeliveryState, DeliveryStatus, Failure, History, LapsedLease, Lease, LeaseOwner,
     LeaseRef, OnExpiry, Receipt, ReceiptFailure,

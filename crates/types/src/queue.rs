@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::{
-    ArrivalTime, Circuit, Ledger, QueueId, QueueName, QueueSettings, Sequence, SequenceSet, Timestamp,
+    ArrivalTime, Circuit, Labels, Ledger, QueueId, QueueName, QueueSettings, Sequence, SequenceSet, Timestamp,
 };
 
 /// A message priority from 0 (the default) to 9. Higher priorities are delivered first.
@@ -252,6 +252,7 @@ pub struct QueueRecord {
     pub arrival_time: ArrivalTime,
     /// The state of the circuit breaker. The default without one.
     pub circuit: Circuit,
+    pub labels: Labels,
 }
 
 /// Consecutive messages that wait for their queue's `delay`, and become ready together. A run ends where the
@@ -333,6 +334,7 @@ impl QueueRecord {
             quota_namespace: None,
             arrival_time: ArrivalTime::default(),
             circuit: Circuit::default(),
+            labels: Labels::default(),
         }
     }
 }

@@ -52,6 +52,8 @@ pub enum BlockedReason {
     NoConsumer {
         /// Whether the queue is another queue's dead-letter queue.
         is_dead_letter_queue: bool,
+        /// The messages that workers hold between two polls or two connections.
+        leased: u64,
     },
     /// Every consumer has used up its credit (the number of messages and bytes that it may hold at once).
     Busy {
@@ -472,6 +474,7 @@ fn explain_consumers(state: &State, queue: &Queue) -> Option<BlockedReason> {
     if consumers == 0 {
         return Some(BlockedReason::NoConsumer {
             is_dead_letter_queue: state.engine().is_dead_letter_queue(queue),
+            leased: queue.depth().leased,
         });
     }
     if matches!(store.pressure(), Pressure::Leases) || !store.may_lease(id) {

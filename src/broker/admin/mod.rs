@@ -16,8 +16,8 @@ use std::sync::Arc;
 use bbq_engine::{Created, Depth, Outcome, Queue, Updated, queue_bytes};
 use bbq_store::Pressure;
 use bbq_types::{
-    Attributes, Command, DeliveryState, MessageRef, MoveEntry, MoveKind, MoveTarget, QueueId, QueueName,
-    QueueRecord, QueueSettings, Sequence, SettingsField, SubQueue,
+    Attributes, Command, DeliveryState, Labels, MessageRef, MoveEntry, MoveKind, MoveTarget, QueueId,
+    QueueName, QueueRecord, QueueSettings, Sequence, SettingsField, SubQueue,
 };
 
 use super::batch::Batch;
@@ -26,34 +26,38 @@ use super::maintenance::dead_letters::content_for_move;
 use super::overflow::Incoming;
 use super::state::State;
 use super::types::{
-    MessageMove, MoveResult, Page, PageRequest, Patch, QueueView, RunMode, SelectedMessage, UpdatedQueue,
+    MessageMove, MoveResult, NewQueue, Page, PageRequest, Patch, QueueView, RunMode, SelectedMessage,
+    UpdatedQueue,
 };
 use super::usage::Activity;
 use crate::limits::{CallerName, NamespaceChange, quota_namespace_for};
 
-/// Creates a queue. Succeeds without a change if it already exists with the same settings.
+/// Creates a queue. Succeeds without a change if it already exists with the same settings, and has
+/// the given labels.
 pub(crate) fn create(
     state: &mut State,
     batch: &mut Batch,
     caller: &CallerName,
     name: QueueName,
-    settings: QueueSettings,
-    grant_prefix: Option<Arc<str>>,
+    NewQueue { settings, labels, grant_prefix }: NewQueue,
     mode: RunMode,
 ) -> Result<QueueView, BrokerError> {
-    if settings.has_flow_control() {
-        state.check_flow_control_supported()?;
-    }
+    check_supported(state, &settings, &labels)?;
     let quota_namespace = quota_namespace_for(state.engine(), &name, grant_prefix);
     match state.engine().check_create(&name, &settings) {
         Some(Created::New(_) | Created::Existed(_)) => {
-            return state.queue_by_name(&name).map(|queue| state.queue_view(queue));
+            let queue = state.queue_by_name(&name)?;
+            return match labels.iter().find(|(key, value)| queue.record().labels.get(key) != Some(value)) {
+                Some((key, _)) => Err(BrokerError::LabelConflict(name, key.clone())),
+                None => Ok(state.queue_view(queue)),
+            };
         }
         Some(Created::Conflict) => return Err(settings_conflict(state, name, &settings)),
         Some(Created::Cycle(cycle)) => return Err(BrokerError::Cycle(cycle)),
         None => check_new_queue(state, &name, quota_namespace.as_deref())?,
     }
-    let record = QueueRecord::new(QueueId(0), name.clone(), settings.clone(), batch.now);
+    let record =
+        QueueRecord { labels, ..QueueRecord::new(QueueId(0), name.clone(), settings.clone(), batch.now) };
     let fits = state.usage().check_standing(state.engine(), caller, queue_bytes(&record));
     fits.map_err(BrokerError::TooManyQueues)?;
     match mode {
@@ -70,10 +74,21 @@ pub(crate) fn create(
             state.apply(batch, Command::CreateQueue { name: name.clone(), settings });
             state.retry_stalled_dead_letters();
             let id = state.queue_id(&name)?;
+            if !record.labels.is_empty() {
+                state.apply(batch, Command::SetLabels { queue: id, labels: record.labels });
+            }
             charge_new_queue(state, batch, id, caller, quota_namespace);
             state.queue_by_name(&name).map(|queue| state.queue_view(queue))
         }
     }
+}
+
+/// Checks that every node of the cluster can apply these settings and labels.
+fn check_supported(state: &State, settings: &QueueSettings, labels: &Labels) -> Result<(), BrokerError> {
+    if settings.has_flow_control() {
+        state.check_flow_control_supported()?;
+    }
+    if labels.is_empty() { Ok(()) } else { state.check_labels_supported() }
 }
 
 /// Counts a queue that was just created towards the fair share of `caller`, and towards its quota.
@@ -123,15 +138,15 @@ pub(crate) fn update(
     let previous = queue.settings().clone();
     let settings = patch.apply_to(&previous);
     settings.check().map_err(BrokerError::Settings)?;
-    if settings.has_flow_control() {
-        state.check_flow_control_supported()?;
-    }
+    let labels = queue.record().labels.changed(&patch.labels).map_err(BrokerError::Labels)?;
+    let has_new_labels = labels != queue.record().labels;
+    check_supported(state, &settings, &labels)?;
     match state.engine().check_update(queue, &settings) {
         None | Some(Updated::Done) => {}
         Some(Updated::NotEmpty(field)) => return Err(BrokerError::NotEmpty(name, field)),
         Some(Updated::Cycle(cycle)) => return Err(BrokerError::Cycle(cycle)),
     }
-    let updated = QueueRecord { settings: settings.clone(), ..queue.record().clone() };
+    let updated = QueueRecord { settings: settings.clone(), labels, ..queue.record().clone() };
     let (creator, growth) =
         (state.usage().creator_of(id), queue_bytes(&updated).saturating_sub(queue_bytes(queue.record())));
     state.usage().check_standing(state.engine(), &creator, growth).map_err(BrokerError::TooManyQueues)?;
@@ -140,6 +155,9 @@ pub(crate) fn update(
         return Ok(UpdatedQueue { previous, view: QueueView { record: updated, ..view } });
     }
     state.apply(batch, Command::UpdateQueue { queue: id, settings });
+    if has_new_labels {
+        state.apply(batch, Command::SetLabels { queue: id, labels: updated.labels });
+    }
     let (engine, usage) = state.engine_and_usage();
     usage.refresh_queue(engine, id, &creator);
     state.schedule_mut().schedule_dispatch(id);

@@ -133,7 +133,9 @@ impl<S: MessageSource> KeyedPass<'_, S> {
         key: OrderingKey,
         head: Sequence,
     ) -> bool {
-        let (followers, has_more) = self.queue.followers(head, FOLLOWERS_MAX);
+        // A stream gets requeued messages as their turn comes. A Receive call would need one poll for each.
+        let with_requeued = queue_consumers.ring.is_polling(lease_owner);
+        let (followers, has_more) = self.queue.followers(head, FOLLOWERS_MAX, with_requeued);
         for follower in followers {
             let message = if self.pass.len() < PASS_MESSAGES_MAX {
                 self.find_in_memory(queue_consumers, follower)

@@ -513,7 +513,7 @@ fn plan_heads_read(
     let mut sequences: Vec<_> = Vec::new();
     let mut size = 0;
     for head in queue.ready_of(Priority::default(), class).filter(needs_read).take(COLD_HEADS_MAX) {
-        let (followers, _) = queue.followers(head, FOLLOWERS_MAX);
+        let (followers, _) = queue.followers(head, FOLLOWERS_MAX, true);
         for sequence in std::iter::once(head).chain(followers.into_iter().filter(needs_read)) {
             let tracked_size = queue.delivery_state(sequence).map(|delivery_state| delivery_state.size);
             let message_size =

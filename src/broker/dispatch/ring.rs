@@ -42,13 +42,28 @@ pub struct NewConsumer {
     pub held: Credit,
     /// The suspects among its resumed leases.
     pub suspects: Vec<Sequence>,
+    /// Whether it is a Receive call, which gets only one batch.
+    pub is_polling: bool,
 }
 
 impl NewConsumer {
     /// A consumer that holds nothing yet.
     #[must_use]
     pub fn new(limit: Credit, concurrency: u32) -> Self {
-        Self { limit, prefetch_max: 0, concurrency, held: Credit::default(), suspects: Vec::new() }
+        Self {
+            limit,
+            prefetch_max: 0,
+            concurrency,
+            held: Credit::default(),
+            suspects: Vec::new(),
+            is_polling: false,
+        }
+    }
+
+    /// A Receive call.
+    #[must_use]
+    pub fn polling(limit: Credit) -> Self {
+        Self { is_polling: true, ..Self::new(limit, 0) }
     }
 }
 
@@ -92,7 +107,7 @@ pub struct ConsumerRing {
 
 impl ConsumerRing {
     pub fn join(&mut self, lease_owner: LeaseOwnerId, consumer: NewConsumer, unsent: Arc<UnsentCounters>) {
-        let NewConsumer { limit, prefetch_max, concurrency, held, suspects } = consumer;
+        let NewConsumer { limit, prefetch_max, concurrency, held, suspects, is_polling } = consumer;
         let mut slot = ConsumerSlot {
             limit,
             requested_messages: limit.messages,
@@ -103,6 +118,7 @@ impl ConsumerRing {
             unsent,
             probation_state: ProbationState::Healthy,
             is_stalled: false,
+            is_polling,
             position: SlotPosition::Parked,
             join_index: self.next_join_index,
         };
@@ -453,6 +469,12 @@ impl ConsumerRing {
         self.slots.get(&lease_owner).map(|slot| slot.held.bytes)
     }
 
+    /// Whether the consumer is a Receive call.
+    #[must_use]
+    pub fn is_polling(&self, lease_owner: LeaseOwnerId) -> bool {
+        self.slots.get(&lease_owner).is_some_and(|slot| slot.is_polling)
+    }
+
     pub fn consumer_ids(&self) -> impl Iterator<Item = LeaseOwnerId> {
         self.slots.keys().copied()
     }
@@ -474,6 +496,7 @@ struct ConsumerSlot {
     probation_state: ProbationState,
     /// A lease has expired or timed out, and the consumer has settled nothing since.
     is_stalled: bool,
+    is_polling: bool,
     position: SlotPosition,
     join_index: u64,
 }

@@ -119,7 +119,7 @@ impl Streams {
         };
         let unsent = self.unsent_shares.new_counters(caller, lease_owner);
         let consumer = new_consumer(queue, now, caller, options, unsent, DeliveryChannel::Receive { reply });
-        register(state, lease_owner, NewConsumer::new(options.credit, 0), consumer);
+        register(state, lease_owner, NewConsumer::polling(options.credit), consumer);
         None
     }
 

@@ -409,6 +409,20 @@ fn a_receive_keeps_a_later_lease_when_an_earlier_message_returns() {
 }
 
 #[test]
+fn the_returned_messages_of_a_key_are_received_together_up_to_one_that_still_waits() {
+    check(
+        "queue q by-key
+         publish q a1@a a2@a a3@a a4@a
+         receive q 3 1s by r -> a1#1 a2#1 a3#1
+         advance 1s
+         receive q 9 1s by v -> a1#2 a2#2 a3#2 a4#1
+         snooze 9s a3#2
+         advance 1s
+         receive q 9 by w    -> a1#3 a2#3",
+    );
+}
+
+#[test]
 fn late_calls_of_a_receive_count_in_any_order_until_its_group_is_leased_again() {
     for ordering in ["fifo", "by-key"] {
         check(&format!(

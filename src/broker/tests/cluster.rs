@@ -281,16 +281,29 @@ async fn flow_control_and_schedules_are_refused_while_a_node_is_too_old_for_them
     let queue: QueueName = "jobs".parse().unwrap();
     let circuit_breaker = Some(bbq_types::CircuitBreaker::new(3));
     let created = handle.create(queue.clone(), QueueSettings { circuit_breaker, ..Default::default() }).await;
-    assert_eq!(created.err(), Some(BrokerError::UpgradeRequired));
+    assert!(matches!(created, Err(BrokerError::UpgradeRequired(_))));
 
     handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
     let envelope = Envelope { fairness_key: Some(1_u128.into()), ..Envelope::default() };
     let published = handle.publish(queue.clone(), vec![Content::new(&envelope, b"x")]).await;
-    assert_eq!(published.err(), Some(BrokerError::UpgradeRequired));
+    assert!(matches!(published, Err(BrokerError::UpgradeRequired(_))));
 
     let spec = schedule_spec("@daily", &queue);
     let scheduled = handle.put_schedule("daily".parse().unwrap(), spec, None, RunMode::Real).await;
-    assert_eq!(scheduled.err(), Some(BrokerError::UpgradeRequired));
+    assert!(matches!(scheduled, Err(BrokerError::UpgradeRequired(_))));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn labels_are_refused_while_a_node_is_too_old_for_them() {
+    let mut cluster = Cluster::of_version(3, raft::LABELS_VERSION - 1);
+    let (_, handle) = cluster.leader().await;
+    let queue: QueueName = "jobs".parse().unwrap();
+    handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
+    let mut patch = Patch::new(Vec::new(), QueueSettings::default());
+    patch.labels.set.insert("team".to_owned(), "mail".to_owned());
+    assert!(matches!(handle.update(queue, patch).await, Err(BrokerError::UpgradeRequired(_))));
+    assert!(matches!(handle.check_access_keys_supported().await, Err(BrokerError::UpgradeRequired(_))));
     cluster.stop().await;
 }
 

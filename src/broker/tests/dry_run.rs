@@ -35,7 +35,7 @@ async fn a_dry_run_returns_the_real_result_and_changes_nothing() {
     ] {
         let name: QueueName = name.parse().unwrap();
         let before = all(&rig).await;
-        let dry = outcome(rig.handle.try_create(name.clone(), settings.clone(), None, RunMode::Dry).await);
+        let dry = outcome(rig.handle.try_create(name.clone(), settings.clone().into(), RunMode::Dry).await);
         assert_eq!(all(&rig).await, before, "{name}");
         assert_eq!(dry, outcome(rig.handle.create(name, settings).await));
     }

@@ -6,7 +6,6 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -57,7 +56,10 @@ impl TokenEntry {
     /// Whether this is a valid admin token with a secret. A token for client certificates does not count,
     /// because there may be no client with a matching certificate.
     pub(super) fn is_usable_admin(&self, now: SystemTime) -> bool {
-        self.identity.is_admin() && self.hash.is_some() && self.is_valid(now)
+        self.identity.is_admin()
+            && self.hash.is_some()
+            && self.token.access_key.is_none()
+            && self.is_valid(now)
     }
 
     pub(super) fn record_use(&self, now: SystemTime) -> Arc<Identity> {
@@ -89,7 +91,7 @@ impl TokenLookup {
 }
 
 const PREFIX: &str = "bbq_";
-const ID_CHARACTERS: usize = 12;
+pub(super) const ID_CHARACTERS: usize = 12;
 const RANDOM_CHARACTERS: usize = 43;
 
 /// The SHA-256 of a whole secret.
@@ -107,18 +109,11 @@ impl SecretHash {
     }
 
     pub(super) fn to_hexadecimal(&self) -> String {
-        encode_hexadecimal(&self.0)
+        hex::encode(self.0)
     }
 
     pub(super) fn from_hexadecimal(text: &str) -> Option<Self> {
-        let mut bytes = [0; 32];
-        if text.len() != 64 || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
-            return None;
-        }
-        for (byte, offset) in bytes.iter_mut().zip((0..64).step_by(2)) {
-            *byte = u8::from_str_radix(text.get(offset..offset + 2)?, 16).ok()?;
-        }
-        Some(Self(bytes))
+        hex::FromHex::from_hex(text).ok().map(Self)
     }
 }
 
@@ -135,18 +130,11 @@ pub(super) fn is_id(id: &str) -> bool {
 /// Generates an unused ID and a secret for it.
 pub(super) fn generate(is_taken: impl Fn(&str) -> bool) -> (String, String) {
     loop {
-        let id = encode_hexadecimal(&rand::random::<[u8; ID_CHARACTERS / 2]>());
+        let id = hex::encode(rand::random::<[u8; ID_CHARACTERS / 2]>());
         if !is_taken(&id) {
             let random = URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
             let secret = format!("{PREFIX}{id}_{random}");
             return (id, secret);
         }
     }
-}
-
-fn encode_hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("writing to a string never fails");
-        text
-    })
 }

@@ -1,5 +1,5 @@
-//! The token table. A caller authenticates with a token's secret, or with a client certificate that matches
-//! the token's pattern.
+//! The token table. A caller authenticates with a token's secret, with a client certificate that matches the
+//! token's pattern, or with a signature made with its access key.
 //!
 //! The table never reads a clock; callers pass the time. An expired token is rejected like an unknown one.
 //!
@@ -8,6 +8,7 @@
 //!
 //! Invariant: only [`TokenTable::update`] changes the table, so a change takes effect after its commit.
 
+mod access_key;
 mod entry;
 mod row;
 
@@ -15,7 +16,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, SystemTime};
 
-use bbq_types::{CertificateNames, CertificatePattern, TokenChange, TokenRows};
+pub use access_key::{AccessKey, SigningKey};
+use bbq_types::{CertificateNames, CertificatePattern, SignedBy, TokenChange, TokenRows};
 pub(crate) use entry::token_id_of;
 use entry::{SecretHash, TokenEntry, TokenLookup, TokensById};
 use tokio::sync::{OwnedMutexGuard, watch};
@@ -46,9 +48,11 @@ pub struct Token {
     pub last_used_at: Option<SystemTime>,
     /// The ID of the replacement, if the token has been rotated.
     pub replaced_by: Option<String>,
+    /// Set if the token signs SQS requests. It then has no bearer secret.
+    pub access_key: Option<AccessKey>,
 }
 
-/// A bearer secret. Its `Debug` output is redacted.
+/// A bearer secret, or the ID of an access key. Its `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
@@ -155,6 +159,32 @@ impl TokenTable {
         candidates.find(|entry| entry.is_valid(now)).map(|entry| entry.record_use(now))
     }
 
+    /// Finds the key with which to verify a signature, if the token of `access_key_id` is valid at `now`.
+    #[must_use]
+    pub fn signing_key(&self, access_key_id: &str, now: SystemTime) -> Option<SigningKey> {
+        let entry = Arc::clone(self.read().by_id.get(&access_key::token_id_of(access_key_id)?)?);
+        let key = entry.token.access_key.as_ref()?;
+        (entry.hash.as_ref()?.verify(access_key_id) && entry.is_valid(now)).then(|| SigningKey {
+            identity: Arc::clone(&entry.identity),
+            namespace: key.namespace.clone(),
+            secret: Secret(key.secret(access_key_id)),
+        })
+    }
+
+    /// Whether `access_key_id` is well formed and names a token that this table does not have. On a follower,
+    /// that token may be about to arrive.
+    #[must_use]
+    pub fn lacks_token_of(&self, access_key_id: &str) -> bool {
+        access_key::token_id_of(access_key_id).is_some_and(|id| !self.read().by_id.contains_key(&id))
+    }
+
+    /// Finds the identity for a request whose signature a node has verified.
+    #[must_use]
+    pub fn authenticate_signer(&self, SignedBy(id): &SignedBy, now: SystemTime) -> Option<Arc<Identity>> {
+        let entry = Arc::clone(self.read().by_id.get(&**id)?);
+        (entry.token.access_key.is_some() && entry.is_valid(now)).then(|| entry.record_use(now))
+    }
+
     /// Plans a new token. A `time_to_live` of `None` means that it never expires.
     pub fn plan_create(
         &self,
@@ -185,6 +215,23 @@ impl TokenTable {
         Ok(Plan { changes, result: token })
     }
 
+    /// Plans a token with an access key for `namespace`. The result has the access key ID.
+    pub fn plan_create_access_key(
+        &self,
+        namespace: &str,
+        name: &str,
+        grants: Vec<Grant>,
+        time_to_live: Option<Duration>,
+        now: SystemTime,
+    ) -> Result<Plan<(Token, Secret)>, CreateError> {
+        let Plan { mut changes, result: (token, _) } =
+            new_token(&self.read().by_id, name, grants, time_to_live, now)?;
+        let (key, access_key_id) = AccessKey::generate(&token.id, namespace);
+        let token = Token { access_key: Some(key), ..token };
+        changes.push(row::put(&token, Some(&SecretHash::of(&access_key_id))));
+        Ok(Plan { changes, result: (token, Secret(access_key_id)) })
+    }
+
     /// Plans a replacement for token `id`, which then expires after `overlap`.
     ///
     /// The replacement has the same lifetime as the old token. That lifetime is capped at `ttl_max`, unless
@@ -206,8 +253,11 @@ impl TokenTable {
         }
         let lifetime = expires_at.and_then(|expiry| expiry.duration_since(*created_at).ok());
         let ttl_max = ttl_max.filter(|_| !is_last_admin(&self.read().by_id, &old, now));
-        let mut plan =
-            self.plan_create(name, grants.clone(), lifetime.into_iter().chain(ttl_max).min(), now)?;
+        let (grants, lifetime) = (grants.clone(), lifetime.into_iter().chain(ttl_max).min());
+        let mut plan = match &old.token.access_key {
+            Some(key) => self.plan_create_access_key(&key.namespace, name, grants, lifetime, now)?,
+            None => self.plan_create(name, grants, lifetime, now)?,
+        };
         let overlap_end = now.checked_add(overlap).map(row::truncate_to_milliseconds);
         let replaced = Token {
             expires_at: overlap_end.into_iter().chain(*expires_at).min(),
@@ -310,6 +360,7 @@ fn new_token(
         certificate: None,
         last_used_at: None,
         replaced_by: None,
+        access_key: None,
     };
     Ok(Plan { changes, result: (token, Secret(secret)) })
 }

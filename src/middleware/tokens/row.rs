@@ -6,7 +6,8 @@
 //! ```
 //!
 //! A token may also have the fields `last_used_at_ms` and `replaced_by`. A token for client certificates has
-//! `certificate` instead of `sha256`. The store's checksums cover the row, so it has none of its own.
+//! `certificate` instead of `sha256`. One with an access key has `access_key`, with `namespace` and `salt`, and
+//! its `sha256` is that of the access key ID. The store's checksums cover the row, so it has none of its own.
 //!
 //! An unknown field makes a row invalid, because it might restrict the token. A new field therefore needs a
 //! new feature version.
@@ -17,8 +18,8 @@ use bbq_types::{CertificatePattern, TokenChange};
 use serde::{Deserialize, Serialize};
 
 use super::super::identity::Grant;
-use super::Token;
 use super::entry::{SecretHash, is_id};
+use super::{AccessKey, Token};
 
 /// The end of the year 9999, the largest `google.protobuf.Timestamp`.
 const TIMESTAMP_MS_MAX: u64 = 253_402_300_799_999;
@@ -38,12 +39,23 @@ struct TokenRow {
     last_used_at_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     replaced_by: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    access_key: Option<AccessKey>,
 }
 
 /// The change that writes the row of `token`.
 pub(super) fn put(token: &Token, hash: Option<&SecretHash>) -> TokenChange {
-    let Token { id, name, grants, created_at, expires_at, certificate, last_used_at, replaced_by } =
-        token.clone();
+    let Token {
+        id,
+        name,
+        grants,
+        created_at,
+        expires_at,
+        certificate,
+        last_used_at,
+        replaced_by,
+        access_key,
+    } = token.clone();
     let row = TokenRow {
         name,
         sha256: hash.map(SecretHash::to_hexadecimal),
@@ -53,6 +65,7 @@ pub(super) fn put(token: &Token, hash: Option<&SecretHash>) -> TokenChange {
         certificate,
         last_used_at_ms: last_used_at.map(to_unix_ms),
         replaced_by,
+        access_key,
     };
     let row = serde_json::to_vec(&row).expect("strings and numbers can be serialized");
     TokenChange { id, row: Some(row.into()) }
@@ -81,6 +94,7 @@ pub(super) fn decode(id: &str, row: &[u8]) -> Option<(Token, Option<SecretHash>)
         certificate: row.certificate,
         last_used_at: parse_optional_time(row.last_used_at_ms)?,
         replaced_by: row.replaced_by,
+        access_key: row.access_key,
     };
     is_id(id).then_some((token, hash))
 }

@@ -269,6 +269,7 @@ fn the_rows_of_a_stopped_node_do_not_bring_back_a_revoked_token() {
 #[test]
 fn a_row_matches_golden_bytes_and_holds_no_secret() {
     let token = Token {
+        access_key: None,
         id: "0123456789ab".into(),
         name: "shop".into(),
         grants: grant(Permission::Publish, "orders*"),
@@ -335,4 +336,27 @@ fn a_full_table_evicts_expired_tokens_and_no_others() {
     assert!(matches!(fixture.create("new", grants(), None, at(59)), Err(CreateError::TooMany)));
     fixture.rotate(&brief.id, Duration::ZERO, None, at(60)).unwrap();
     assert_eq!((fixture.rows().iter().count(), fixture.rows().get(&brief.id)), (TOKENS_MAX, None));
+}
+
+#[test]
+fn an_access_key_signs_until_it_expires_and_is_nothing_else() {
+    let (table, grants) = (TokenTable::default(), grant(Permission::Manage, ""));
+    let plan = table
+        .plan_create_access_key("shop", "a", grants.clone(), Some(Duration::from_secs(10)), at(0))
+        .unwrap();
+    let row = String::from_utf8(plan.changes[0].row.as_ref().unwrap().to_vec()).unwrap();
+    let (token, key_id) = table.commit(plan);
+    let (key_id, signed_by) = (key_id.expose(), SignedBy(token.id.as_str().into()));
+    let key = table.signing_key(key_id, at(9)).unwrap();
+    assert!(key.namespace == "shop" && table.authenticate_signer(&signed_by, at(9)).is_some());
+    assert!(
+        table.signing_key(key_id, at(10)).is_none()
+            && table.authenticate_signer(&signed_by, at(10)).is_none()
+    );
+    for text in [&key_id[15..], key.secret.expose()] {
+        assert!(!row.to_lowercase().contains(&text.to_lowercase()), "{row}");
+    }
+    assert!(table.authenticate(key_id, at(0)).is_none());
+    let (bearer, _) = table.commit(table.plan_create("b", grants, None, at(0)).unwrap());
+    assert!(table.authenticate_signer(&SignedBy(bearer.id.into()), at(0)).is_none());
 }

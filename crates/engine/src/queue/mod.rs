@@ -518,6 +518,10 @@ impl Queue {
         self.record.quota_namespace = Some(namespace);
     }
 
+    pub(super) fn set_labels(&mut self, labels: bbq_types::Labels) {
+        self.record.labels = labels;
+    }
+
     pub(super) fn set_settings(&mut self, settings: QueueSettings, now: Timestamp) {
         self.adapt_flow_control(&settings, now);
         let old = std::mem::replace(&mut self.record.settings, settings);

@@ -304,17 +304,25 @@ impl Queue {
     }
 
     /// Returns up to `max` messages that can be leased to the same owner right after `head`. The flag says
-    /// whether the key has further tracked or blocked messages.
+    /// whether the key has further tracked or blocked messages. Without `with_requeued`, there are none while
+    /// the key has other tracked messages.
     #[must_use]
-    pub fn followers(&self, head: Sequence, max: usize) -> (Vec<Sequence>, bool) {
+    pub fn followers(&self, head: Sequence, max: usize, with_requeued: bool) -> (Vec<Sequence>, bool) {
         let group = self.key_of(head).and_then(|key| self.keys.groups.get(&key));
         let Some(group) = group else { return (Vec::new(), false) };
-        if group.tracked.iter().any(|&other| other != head) {
-            return (Vec::new(), true);
+        let can_follow = |other: &Sequence| {
+            with_requeued
+                && group.blocked.front().is_none_or(|blocked| other < blocked)
+                && self.delivery_state(*other).is_some_and(|state| state.is_ready() && !state.is_suspect())
+        };
+        let tracked = group.tracked.strip_prefix(&[head]).unwrap_or(&group.tracked);
+        let mut followers: Vec<_> = tracked.iter().copied().take(max).take_while(can_follow).collect();
+        if followers.len() < tracked.len() {
+            return (followers, true);
         }
-        let head_entries = usize::from(group.blocked.front() == Some(&head));
-        let followers = group.blocked.iter().skip(head_entries).take(max).copied().collect();
-        (followers, group.blocked.len() > head_entries + max)
+        let mut blocked = group.blocked.iter().copied().skip_while(|&other| other == head);
+        followers.extend(blocked.by_ref().take(max - followers.len()));
+        (followers, blocked.next().is_some())
     }
 
     /// The ordering key of a message that is tracked or blocked.

@@ -41,6 +41,7 @@ pub(super) struct Plan {
     pub(super) producers: RowWrites,
     pub(super) tokens: RowWrites,
     pub(super) schedules: RowWrites,
+    pub(super) labels: RowWrites,
     /// Chunks before the cursor that have no live message left.
     pub(super) dead_chunks: Vec<ChunkInfo>,
     /// Chunks whose only live messages are paged ones, and few enough for `ChunkCompactor`.
@@ -58,7 +59,8 @@ pub(super) struct Plan {
 impl Plan {
     /// Starts a plan with the rows that come straight from `dirty`.
     pub(super) fn new(state: &StateDb, dirty: &DirtyRecords) -> Result<Self, ReadError> {
-        let DirtyRecords { queues, topics, bindings, transactions, producers, tokens, schedules } = dirty;
+        let DirtyRecords { queues, topics, bindings, transactions, producers, tokens, schedules, labels } =
+            dirty;
         let queue_row =
             |record: &QueueRecord| (rows::queue_key(record.id).to_vec(), Some(rows::encode_queue(record)));
         Ok(Self {
@@ -83,6 +85,10 @@ impl Plan {
             schedules: schedules
                 .iter()
                 .map(|(name, row)| (name.as_str().as_bytes().to_vec(), row.as_deref().map(<[u8]>::to_vec)))
+                .collect(),
+            labels: labels
+                .iter()
+                .map(|(&id, labels)| (rows::queue_key(id).to_vec(), crate::encoding::labels::encode(labels)))
                 .collect(),
             ..Self::default()
         })
@@ -159,6 +165,7 @@ pub(super) fn commit(
         &plan.paged_in,
         &plan.queues,
         &plan.schedules,
+        &plan.labels,
     ];
     Ok(commit::commit(state, &Writes { rows, checksums: &plan.checksums, others: &others }, rows_max)?)
 }

@@ -8,6 +8,7 @@ pub(crate) mod bitmap;
 pub(crate) mod chunk;
 pub(crate) mod entry;
 mod flow_control;
+pub(crate) mod labels;
 mod ledger;
 pub(crate) mod page;
 pub(crate) mod page_bodies;

@@ -219,7 +219,7 @@ pub(crate) fn decode_state(value: &[u8]) -> Result<(LogId, EngineRecord), Malfor
     Ok((applied, engine))
 }
 
-/// Encodes a row of `queues`. Numbers without a width are varints.
+/// Encodes a row of `queues`, which holds all of a record but its labels. Numbers without a width are varints.
 ///
 /// ```text
 /// | version u8 = 3 | name | settings | created at | next sequence | deduplication start | high-water mark |
@@ -447,6 +447,7 @@ mod tests {
             delayed_runs: Default::default(),
             ledger: Ledger::default(),
             quota_namespace: None,
+            labels: bbq_types::Labels::default(),
             arrival_time: Default::default(),
             circuit: Default::default(),
         };

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! key                value   meaning
-//! "sum"              u64     checksum of queues, topics, bindings, transactions, producers, tokens, schedules
+//! "sum"              u64     checksum of queues, topics, bindings, transactions, producers, tokens, schedules, labels
 //! "sum", queue u32   u64     checksum of the queue's rows in records, page_records, paged and paged_in;
 //!                            omitted if 0
 //! "ids"              empty   marks the per-queue "ids" checksums as valid
@@ -38,7 +38,7 @@ const IDS_TREE: &str = "ids";
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Checksums {
     /// The checksum of the trees `queues`, `topics`, `bindings`, `transactions`, `producers`, `tokens` and
-    /// `schedules`.
+    /// `schedules` and `labels`.
     metadata: u64,
     records: BTreeMap<QueueId, u64>,
     ids: BTreeMap<QueueId, u64>,
@@ -136,6 +136,7 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -
         ("producers", producers),
         ("tokens", &state.tokens),
         ("schedules", &state.schedules),
+        ("labels", &state.labels),
     ];
     for (name, tree) in trees {
         for row in tree {
@@ -164,7 +165,7 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -
     let Some(stored) = state.meta.get(SUM_KEY)? else { return initialize(state, &computed) };
     if decode_checksum(&stored) != computed.metadata {
         return Err(mismatch_error(
-            "queues, topics, bindings, transactions, producers, tokens and schedules",
+            "queues, topics, bindings, transactions, producers, tokens, schedules and labels",
         ));
     }
     compare_per_queue(

@@ -69,6 +69,7 @@ pub(crate) struct StateDb {
     pub(crate) producers: Tree,
     pub(crate) tokens: Tree,
     pub(crate) schedules: Tree,
+    pub(crate) labels: Tree,
     pub(crate) ids: Tree,
     pub(crate) blobs: BlobFiles,
     pub(crate) threads: Arc<dyn Threads>,
@@ -184,6 +185,7 @@ impl StateDb {
             producers: tree("producers")?,
             tokens: tree("tokens")?,
             schedules: tree("schedules")?,
+            labels: tree("labels")?,
             ids: tree("ids")?,
             blobs,
             threads,
@@ -224,7 +226,7 @@ impl StateDb {
         Ok(trees)
     }
 
-    fn named_trees(&self) -> [(&'static str, &Tree); 18] {
+    fn named_trees(&self) -> [(&'static str, &Tree); 19] {
         [
             ("meta", &self.meta),
             ("queues", &self.queues),
@@ -243,6 +245,7 @@ impl StateDb {
             ("producers", &self.producers),
             ("tokens", &self.tokens),
             ("schedules", &self.schedules),
+            ("labels", &self.labels),
             ("ids", &self.ids),
         ]
     }

@@ -19,7 +19,7 @@ use super::{REMOVALS_PER_FLUSH, StateDb, checksums, chunk_info, chunk_key, corru
 use crate::ReadError;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
-use crate::encoding::{Malformed, page, producer, schedule, token, topic, transaction};
+use crate::encoding::{Malformed, labels, page, producer, schedule, token, topic, transaction};
 use crate::env::tree::Tree;
 
 /// A deduplication id with its message's queue and sequence, and the time of publishing.
@@ -74,9 +74,14 @@ pub(crate) fn recover(state: &StateDb) -> Result<(Recovered, Vec<Sweep>), ReadEr
 /// Loads and verifies the checkpoint, without touching chunks.
 pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
     let (applied, engine) = state.applied()?;
-    let queues = state.queue_records()?;
+    let mut queues = state.queue_records()?;
     let ids = deduplication::load(state, &queues)?;
     checksums::verify(state, &queues, &ids.checksums)?;
+    for (id, labels) in decode_rows(&state.labels, "labels", labels::decode)? {
+        if let Ok(index) = queues.binary_search_by_key(&id, |queue| queue.id) {
+            queues[index].labels = labels;
+        }
+    }
     // A sweep removes the rows of a deleted queue later.
     let exists = |id: QueueId| queues.binary_search_by_key(&id, |queue| queue.id).is_ok();
     let mut tracked = Vec::new();

@@ -131,6 +131,7 @@ impl Model {
             | Command::UpdateQueue { .. }
             | Command::Move { .. }
             | Command::SetQuotaNamespace { .. }
+            | Command::SetLabels { .. }
             | Command::Drop { .. }
             | Command::DeleteMessages { .. }
             | Command::Promote { .. }

@@ -56,7 +56,9 @@ impl<S: ScriptStore> Script<S> {
             return required("no-queue");
         }
         let mut group = QueueConsumers::default();
-        group.ring.join(owner, NewConsumer::new(Credit { messages, bytes: 1 << 40 }, 0), Arc::default());
+        let is_polling = matches!(kind(owner), LeaseOwner::Receive(_));
+        let consumer = NewConsumer { is_polling, ..NewConsumer::new(Credit { messages, bytes: 1 << 40 }, 0) };
+        group.ring.join(owner, consumer, Arc::default());
         let mut receipts = Vec::new();
         let mut has_more = true;
         while has_more && receipts.is_empty() {

@@ -162,7 +162,7 @@ impl MemoryStore {
 
     fn restored_with(&self, tracked: BTreeMap<(QueueId, Sequence), DeliveryState>) -> Engine {
         let tracked = tracked.into_iter().map(|((id, sequence), state)| (id, sequence, state));
-        let DirtyRecords { queues, topics, bindings, transactions, producers, tokens, schedules } =
+        let DirtyRecords { queues, topics, bindings, transactions, producers, tokens, schedules, labels: _ } =
             self.rows.clone();
         let mut engine = Engine::restore(self.record, queues.into_values(), tracked)
             .with_topics(existing(topics), existing(bindings))

@@ -324,12 +324,7 @@ async fn a_paused_queue_leaves_its_ready_messages_on_disk_until_it_resumes() {
     assert_eq!(paging.wait_until_paged(&queue).await.depth.ready, 50);
     assert!(paging.rig.receive(&queue, 1).await.is_empty());
     let (fields, settings) = (vec![SettingsField::Paused], QueueSettings::default());
-    paging
-        .rig
-        .handle
-        .update(queue.clone(), Patch { fields, settings, unset_fields: Vec::new() })
-        .await
-        .unwrap();
+    paging.rig.handle.update(queue.clone(), Patch::new(fields, settings)).await.unwrap();
     assert_eq!(paging.consume((&queue, &mut stream), 50, &Settlement::Ack).await, Vec::from_iter(1..=50));
 }
 

@@ -519,7 +519,9 @@ type CreateQueueRequest struct {
 	// The settings. Unset fields take their defaults.
 	Settings *QueueSettings `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"`
 	// Dry run: returns the response or error that the call would produce now, and changes nothing.
-	ValidateOnly  bool `protobuf:"varint,3,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	ValidateOnly bool `protobuf:"varint,3,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	// See `Queue.labels`. An existing queue must have these labels, and may have others.
+	Labels        map[string]string `protobuf:"bytes,4,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -573,6 +575,13 @@ func (x *CreateQueueRequest) GetValidateOnly() bool {
 		return x.ValidateOnly
 	}
 	return false
+}
+
+func (x *CreateQueueRequest) GetLabels() map[string]string {
+	if x != nil {
+		return x.Labels
+	}
+	return nil
 }
 
 type CreateQueueResponse struct {
@@ -712,7 +721,7 @@ func (x *GetQueueResponse) GetQueue() *Queue {
 
 type ListQueuesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The maximum number of results: at most 1,000. 0 means 100.
+	// The maximum number of results: at most 1,000. 0 means 100. A page ends early at 1 MiB of labels.
 	PageSize uint32 `protobuf:"varint,1,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// `next_page_token` from the previous response; empty for the first page.
 	PageToken string `protobuf:"bytes,2,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
@@ -833,12 +842,19 @@ type UpdateQueueRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The new values of the fields in `update_mask`.
 	Settings *QueueSettings `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"`
-	// The fields of `settings` to change, such as `paused`. Must not be empty.
+	// The fields of `settings` to change, such as `paused`. May be empty only if labels change.
 	UpdateMask *fieldmaskpb.FieldMask `protobuf:"bytes,3,opt,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
 	// Dry run: returns the response or error that the call would produce now, and changes nothing.
-	ValidateOnly  bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ValidateOnly bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	// The labels to add or replace; see `Queue.labels`. Other labels stay as they are.
+	Labels map[string]string `protobuf:"bytes,5,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The keys of the labels to remove. Unknown keys are ignored, and `labels` takes precedence.
+	RemoveLabels []string `protobuf:"bytes,6,rep,name=remove_labels,json=removeLabels,proto3" json:"remove_labels,omitempty"`
+	// Makes the update conditional: it fails with ABORTED (LABEL_CHANGED) unless these labels have these values.
+	// An empty value also matches a missing label.
+	ExpectedLabels map[string]string `protobuf:"bytes,7,rep,name=expected_labels,json=expectedLabels,proto3" json:"expected_labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *UpdateQueueRequest) Reset() {
@@ -897,6 +913,27 @@ func (x *UpdateQueueRequest) GetValidateOnly() bool {
 		return x.ValidateOnly
 	}
 	return false
+}
+
+func (x *UpdateQueueRequest) GetLabels() map[string]string {
+	if x != nil {
+		return x.Labels
+	}
+	return nil
+}
+
+func (x *UpdateQueueRequest) GetRemoveLabels() []string {
+	if x != nil {
+		return x.RemoveLabels
+	}
+	return nil
+}
+
+func (x *UpdateQueueRequest) GetExpectedLabels() map[string]string {
+	if x != nil {
+		return x.ExpectedLabels
+	}
+	return nil
 }
 
 type UpdateQueueResponse struct {
@@ -1636,7 +1673,7 @@ type Lease struct {
 	ConsumerName string `protobuf:"bytes,3,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
 	// The consumer's network address.
 	Peer string `protobuf:"bytes,4,opt,name=peer,proto3" json:"peer,omitempty"`
-	// The consumer's transport: `h3`, `h2`, `h2c` or `web`; `node` if a follower forwards its calls.
+	// The consumer's transport: `h3`, `h2`, `h2c`, `web` or `sqs`; `node` if a follower forwards its calls.
 	Transport string `protobuf:"bytes,5,opt,name=transport,proto3" json:"transport,omitempty"`
 	// When the lease started.
 	LeasedAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=leased_at,json=leasedAt,proto3" json:"leased_at,omitempty"`
@@ -1860,7 +1897,7 @@ type Consumer struct {
 	ConsumerName string `protobuf:"bytes,2,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
 	// The consumer's network address.
 	Peer string `protobuf:"bytes,3,opt,name=peer,proto3" json:"peer,omitempty"`
-	// The consumer's transport: `h3`, `h2`, `h2c` or `web`; `node` if a follower forwards its calls.
+	// The consumer's transport: `h3`, `h2`, `h2c`, `web` or `sqs`; `node` if a follower forwards its calls.
 	Transport string `protobuf:"bytes,4,opt,name=transport,proto3" json:"transport,omitempty"`
 	// When the stream or call started.
 	ConnectedAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=connected_at,json=connectedAt,proto3" json:"connected_at,omitempty"`
@@ -5000,7 +5037,9 @@ type Token struct {
 	// The client certificate identity that the token applies to; empty for a token with a secret.
 	CertificateName string `protobuf:"bytes,6,opt,name=certificate_name,json=certificateName,proto3" json:"certificate_name,omitempty"`
 	// When a call last used the token; unset if none has. After a crash, this can be up to an hour out of date.
-	LastUsedAt    *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=last_used_at,json=lastUsedAt,proto3" json:"last_used_at,omitempty"`
+	LastUsedAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=last_used_at,json=lastUsedAt,proto3" json:"last_used_at,omitempty"`
+	// Set if the token is an access key for the SQS endpoint.
+	Sqs           *SqsAccess `protobuf:"bytes,8,opt,name=sqs,proto3" json:"sqs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5084,6 +5123,60 @@ func (x *Token) GetLastUsedAt() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *Token) GetSqs() *SqsAccess {
+	if x != nil {
+		return x.Sqs
+	}
+	return nil
+}
+
+// Makes a token an access key, which signs requests to the SQS endpoint and works nowhere else.
+type SqsAccess struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The namespace whose queues the key uses: its queue `jobs` is `NAMESPACE/jobs`, also in grants. Empty means
+	// the default namespace.
+	Namespace     string `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SqsAccess) Reset() {
+	*x = SqsAccess{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SqsAccess) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SqsAccess) ProtoMessage() {}
+
+func (x *SqsAccess) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SqsAccess.ProtoReflect.Descriptor instead.
+func (*SqsAccess) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{76}
+}
+
+func (x *SqsAccess) GetNamespace() string {
+	if x != nil {
+		return x.Namespace
+	}
+	return ""
+}
+
 type CreateTokenRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The token name: 1 to 128 bytes.
@@ -5096,13 +5189,16 @@ type CreateTokenRequest struct {
 	// If set, the token has no secret and applies to clients whose certificate has this SPIFFE ID or DNS name.
 	// `*` can replace the end of the ID's path, or the first label of the DNS name.
 	CertificateName string `protobuf:"bytes,4,opt,name=certificate_name,json=certificateName,proto3" json:"certificate_name,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// If set, the token is an access key for the SQS endpoint. Cannot be combined with `certificate_name` or the
+	// ADMIN permission.
+	Sqs           *SqsAccess `protobuf:"bytes,5,opt,name=sqs,proto3" json:"sqs,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5114,7 +5210,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5127,7 +5223,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{76}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *CreateTokenRequest) GetName() string {
@@ -5158,19 +5254,29 @@ func (x *CreateTokenRequest) GetCertificateName() string {
 	return ""
 }
 
+func (x *CreateTokenRequest) GetSqs() *SqsAccess {
+	if x != nil {
+		return x.Sqs
+	}
+	return nil
+}
+
 type CreateTokenResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The new token.
 	Token *Token `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
-	// The value for the `authorization: Bearer <secret>` header. The server stores only its hash.
-	Secret        string `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
+	// The value for the `authorization: Bearer <secret>` header. The server stores only its hash. For an SQS key,
+	// the secret access key.
+	Secret string `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
+	// For an SQS key, the access key ID. The server stores only its hash, so it cannot show it again.
+	AccessKeyId   string `protobuf:"bytes,3,opt,name=access_key_id,json=accessKeyId,proto3" json:"access_key_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5182,7 +5288,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5195,7 +5301,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{77}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *CreateTokenResponse) GetToken() *Token {
@@ -5212,6 +5318,13 @@ func (x *CreateTokenResponse) GetSecret() string {
 	return ""
 }
 
+func (x *CreateTokenResponse) GetAccessKeyId() string {
+	if x != nil {
+		return x.AccessKeyId
+	}
+	return ""
+}
+
 type ListTokensRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The maximum number of results: at most 1,000. 0 means 100.
@@ -5224,7 +5337,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5236,7 +5349,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5249,7 +5362,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{78}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *ListTokensRequest) GetPageSize() uint32 {
@@ -5278,7 +5391,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5290,7 +5403,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5303,7 +5416,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{79}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *ListTokensResponse) GetTokens() []*Token {
@@ -5332,7 +5445,7 @@ type RotateTokenRequest struct {
 
 func (x *RotateTokenRequest) Reset() {
 	*x = RotateTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5344,7 +5457,7 @@ func (x *RotateTokenRequest) String() string {
 func (*RotateTokenRequest) ProtoMessage() {}
 
 func (x *RotateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5357,7 +5470,7 @@ func (x *RotateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateTokenRequest.ProtoReflect.Descriptor instead.
 func (*RotateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{80}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *RotateTokenRequest) GetId() string {
@@ -5379,14 +5492,16 @@ type RotateTokenResponse struct {
 	// The new token.
 	Token *Token `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
 	// The new token's secret. The server stores only its hash.
-	Secret        string `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
+	Secret string `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
+	// For an SQS key, the new access key ID.
+	AccessKeyId   string `protobuf:"bytes,3,opt,name=access_key_id,json=accessKeyId,proto3" json:"access_key_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RotateTokenResponse) Reset() {
 	*x = RotateTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5398,7 +5513,7 @@ func (x *RotateTokenResponse) String() string {
 func (*RotateTokenResponse) ProtoMessage() {}
 
 func (x *RotateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5411,7 +5526,7 @@ func (x *RotateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateTokenResponse.ProtoReflect.Descriptor instead.
 func (*RotateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{81}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *RotateTokenResponse) GetToken() *Token {
@@ -5428,6 +5543,13 @@ func (x *RotateTokenResponse) GetSecret() string {
 	return ""
 }
 
+func (x *RotateTokenResponse) GetAccessKeyId() string {
+	if x != nil {
+		return x.AccessKeyId
+	}
+	return ""
+}
+
 type RevokeTokenRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The token ID.
@@ -5438,7 +5560,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5450,7 +5572,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5463,7 +5585,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{82}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -5481,7 +5603,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5493,7 +5615,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5506,7 +5628,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{83}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{84}
 }
 
 type BackupRequest struct {
@@ -5517,7 +5639,7 @@ type BackupRequest struct {
 
 func (x *BackupRequest) Reset() {
 	*x = BackupRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5529,7 +5651,7 @@ func (x *BackupRequest) String() string {
 func (*BackupRequest) ProtoMessage() {}
 
 func (x *BackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5542,7 +5664,7 @@ func (x *BackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupRequest.ProtoReflect.Descriptor instead.
 func (*BackupRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{84}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{85}
 }
 
 type BackupResponse struct {
@@ -5557,7 +5679,7 @@ type BackupResponse struct {
 
 func (x *BackupResponse) Reset() {
 	*x = BackupResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5569,7 +5691,7 @@ func (x *BackupResponse) String() string {
 func (*BackupResponse) ProtoMessage() {}
 
 func (x *BackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5582,7 +5704,7 @@ func (x *BackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupResponse.ProtoReflect.Descriptor instead.
 func (*BackupResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{85}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *BackupResponse) GetData() []byte {
@@ -5617,11 +5739,15 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\vbatch_items\x18\x03 \x01(\x04R\n" +
 	"batchItems\x12,\n" +
 	"\x12in_flight_messages\x18\x04 \x01(\rR\x10inFlightMessages\x12&\n" +
-	"\x0fin_flight_bytes\x18\x05 \x01(\x04R\rinFlightBytes\"\x80\x01\n" +
+	"\x0fin_flight_bytes\x18\x05 \x01(\x04R\rinFlightBytes\"\xfb\x01\n" +
 	"\x12CreateQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x121\n" +
 	"\bsettings\x18\x02 \x01(\v2\x15.bbq.v1.QueueSettingsR\bsettings\x12#\n" +
-	"\rvalidate_only\x18\x03 \x01(\bR\fvalidateOnly\":\n" +
+	"\rvalidate_only\x18\x03 \x01(\bR\fvalidateOnly\x12>\n" +
+	"\x06labels\x18\x04 \x03(\v2&.bbq.v1.CreateQueueRequest.LabelsEntryR\x06labels\x1a9\n" +
+	"\vLabelsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\":\n" +
 	"\x13CreateQueueResponse\x12#\n" +
 	"\x05queue\x18\x01 \x01(\v2\r.bbq.v1.QueueR\x05queue\"%\n" +
 	"\x0fGetQueueRequest\x12\x12\n" +
@@ -5635,13 +5761,22 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x06prefix\x18\x03 \x01(\tR\x06prefix\"c\n" +
 	"\x12ListQueuesResponse\x12%\n" +
 	"\x06queues\x18\x01 \x03(\v2\r.bbq.v1.QueueR\x06queues\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xbd\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xf9\x03\n" +
 	"\x12UpdateQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x121\n" +
 	"\bsettings\x18\x02 \x01(\v2\x15.bbq.v1.QueueSettingsR\bsettings\x12;\n" +
 	"\vupdate_mask\x18\x03 \x01(\v2\x1a.google.protobuf.FieldMaskR\n" +
 	"updateMask\x12#\n" +
-	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\":\n" +
+	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\x12>\n" +
+	"\x06labels\x18\x05 \x03(\v2&.bbq.v1.UpdateQueueRequest.LabelsEntryR\x06labels\x12#\n" +
+	"\rremove_labels\x18\x06 \x03(\tR\fremoveLabels\x12W\n" +
+	"\x0fexpected_labels\x18\a \x03(\v2..bbq.v1.UpdateQueueRequest.ExpectedLabelsEntryR\x0eexpectedLabels\x1a9\n" +
+	"\vLabelsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1aA\n" +
+	"\x13ExpectedLabelsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\":\n" +
 	"\x13UpdateQueueResponse\x12#\n" +
 	"\x05queue\x18\x01 \x01(\v2\r.bbq.v1.QueueR\x05queue\"(\n" +
 	"\x12DeleteQueueRequest\x12\x12\n" +
@@ -5942,7 +6077,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
 	"permission\x18\x01 \x01(\x0e2\x12.bbq.v1.PermissionR\n" +
 	"permission\x12#\n" +
-	"\rqueue_pattern\x18\x02 \x01(\tR\fqueuePattern\"\xb1\x02\n" +
+	"\rqueue_pattern\x18\x02 \x01(\tR\fqueuePattern\"\xd6\x02\n" +
 	"\x05Token\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12%\n" +
@@ -5953,16 +6088,21 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"expires_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12)\n" +
 	"\x10certificate_name\x18\x06 \x01(\tR\x0fcertificateName\x12<\n" +
 	"\flast_used_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\n" +
-	"lastUsedAt\"\xb7\x01\n" +
+	"lastUsedAt\x12#\n" +
+	"\x03sqs\x18\b \x01(\v2\x11.bbq.v1.SqsAccessR\x03sqs\")\n" +
+	"\tSqsAccess\x12\x1c\n" +
+	"\tnamespace\x18\x01 \x01(\tR\tnamespace\"\xdc\x01\n" +
 	"\x12CreateTokenRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12%\n" +
 	"\x06grants\x18\x02 \x03(\v2\r.bbq.v1.GrantR\x06grants\x12;\n" +
 	"\ftime_to_live\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\n" +
 	"timeToLive\x12)\n" +
-	"\x10certificate_name\x18\x04 \x01(\tR\x0fcertificateName\"R\n" +
+	"\x10certificate_name\x18\x04 \x01(\tR\x0fcertificateName\x12#\n" +
+	"\x03sqs\x18\x05 \x01(\v2\x11.bbq.v1.SqsAccessR\x03sqs\"v\n" +
 	"\x13CreateTokenResponse\x12#\n" +
 	"\x05token\x18\x01 \x01(\v2\r.bbq.v1.TokenR\x05token\x12\x16\n" +
-	"\x06secret\x18\x02 \x01(\tR\x06secret\"O\n" +
+	"\x06secret\x18\x02 \x01(\tR\x06secret\x12\"\n" +
+	"\raccess_key_id\x18\x03 \x01(\tR\vaccessKeyId\"O\n" +
 	"\x11ListTokensRequest\x12\x1b\n" +
 	"\tpage_size\x18\x01 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
@@ -5972,10 +6112,11 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"Y\n" +
 	"\x12RotateTokenRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x123\n" +
-	"\aoverlap\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\aoverlap\"R\n" +
+	"\aoverlap\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\aoverlap\"v\n" +
 	"\x13RotateTokenResponse\x12#\n" +
 	"\x05token\x18\x01 \x01(\v2\r.bbq.v1.TokenR\x05token\x12\x16\n" +
-	"\x06secret\x18\x02 \x01(\tR\x06secret\"$\n" +
+	"\x06secret\x18\x02 \x01(\tR\x06secret\x12\"\n" +
+	"\raccess_key_id\x18\x03 \x01(\tR\vaccessKeyId\"$\n" +
 	"\x12RevokeTokenRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x15\n" +
 	"\x13RevokeTokenResponse\"\x0f\n" +
@@ -6079,7 +6220,7 @@ func file_bbq_v1_admin_service_proto_rawDescGZIP() []byte {
 }
 
 var file_bbq_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 90)
+var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 94)
 var file_bbq_v1_admin_service_proto_goTypes = []any{
 	(MessageState)(0),               // 0: bbq.v1.MessageState
 	(BlockedReason)(0),              // 1: bbq.v1.BlockedReason
@@ -6161,179 +6302,188 @@ var file_bbq_v1_admin_service_proto_goTypes = []any{
 	(*QueueReport)(nil),             // 77: bbq.v1.QueueReport
 	(*Grant)(nil),                   // 78: bbq.v1.Grant
 	(*Token)(nil),                   // 79: bbq.v1.Token
-	(*CreateTokenRequest)(nil),      // 80: bbq.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 81: bbq.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),       // 82: bbq.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 83: bbq.v1.ListTokensResponse
-	(*RotateTokenRequest)(nil),      // 84: bbq.v1.RotateTokenRequest
-	(*RotateTokenResponse)(nil),     // 85: bbq.v1.RotateTokenResponse
-	(*RevokeTokenRequest)(nil),      // 86: bbq.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 87: bbq.v1.RevokeTokenResponse
-	(*BackupRequest)(nil),           // 88: bbq.v1.BackupRequest
-	(*BackupResponse)(nil),          // 89: bbq.v1.BackupResponse
-	nil,                             // 90: bbq.v1.PeekMessagesRequest.AttributesEntry
-	nil,                             // 91: bbq.v1.ExplainDeliveryRequest.AttributesEntry
-	nil,                             // 92: bbq.v1.MessageFilter.AttributesEntry
-	nil,                             // 93: bbq.v1.Binding.AttributesEntry
-	(*QueueSettings)(nil),           // 94: bbq.v1.QueueSettings
-	(*Queue)(nil),                   // 95: bbq.v1.Queue
-	(*fieldmaskpb.FieldMask)(nil),   // 96: google.protobuf.FieldMask
-	(*timestamppb.Timestamp)(nil),   // 97: google.protobuf.Timestamp
-	(*Message)(nil),                 // 98: bbq.v1.Message
-	(*durationpb.Duration)(nil),     // 99: google.protobuf.Duration
-	(*QueueStats)(nil),              // 100: bbq.v1.QueueStats
+	(*SqsAccess)(nil),               // 80: bbq.v1.SqsAccess
+	(*CreateTokenRequest)(nil),      // 81: bbq.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),     // 82: bbq.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),       // 83: bbq.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 84: bbq.v1.ListTokensResponse
+	(*RotateTokenRequest)(nil),      // 85: bbq.v1.RotateTokenRequest
+	(*RotateTokenResponse)(nil),     // 86: bbq.v1.RotateTokenResponse
+	(*RevokeTokenRequest)(nil),      // 87: bbq.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 88: bbq.v1.RevokeTokenResponse
+	(*BackupRequest)(nil),           // 89: bbq.v1.BackupRequest
+	(*BackupResponse)(nil),          // 90: bbq.v1.BackupResponse
+	nil,                             // 91: bbq.v1.CreateQueueRequest.LabelsEntry
+	nil,                             // 92: bbq.v1.UpdateQueueRequest.LabelsEntry
+	nil,                             // 93: bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
+	nil,                             // 94: bbq.v1.PeekMessagesRequest.AttributesEntry
+	nil,                             // 95: bbq.v1.ExplainDeliveryRequest.AttributesEntry
+	nil,                             // 96: bbq.v1.MessageFilter.AttributesEntry
+	nil,                             // 97: bbq.v1.Binding.AttributesEntry
+	(*QueueSettings)(nil),           // 98: bbq.v1.QueueSettings
+	(*Queue)(nil),                   // 99: bbq.v1.Queue
+	(*fieldmaskpb.FieldMask)(nil),   // 100: google.protobuf.FieldMask
+	(*timestamppb.Timestamp)(nil),   // 101: google.protobuf.Timestamp
+	(*Message)(nil),                 // 102: bbq.v1.Message
+	(*durationpb.Duration)(nil),     // 103: google.protobuf.Duration
+	(*QueueStats)(nil),              // 104: bbq.v1.QueueStats
 }
 var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	6,   // 0: bbq.v1.GetServerResponse.limits:type_name -> bbq.v1.ServerLimits
 	78,  // 1: bbq.v1.GetServerResponse.grants:type_name -> bbq.v1.Grant
-	94,  // 2: bbq.v1.CreateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
-	95,  // 3: bbq.v1.CreateQueueResponse.queue:type_name -> bbq.v1.Queue
-	95,  // 4: bbq.v1.GetQueueResponse.queue:type_name -> bbq.v1.Queue
-	95,  // 5: bbq.v1.ListQueuesResponse.queues:type_name -> bbq.v1.Queue
-	94,  // 6: bbq.v1.UpdateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
-	96,  // 7: bbq.v1.UpdateQueueRequest.update_mask:type_name -> google.protobuf.FieldMask
-	95,  // 8: bbq.v1.UpdateQueueResponse.queue:type_name -> bbq.v1.Queue
-	0,   // 9: bbq.v1.PeekMessagesRequest.state:type_name -> bbq.v1.MessageState
-	90,  // 10: bbq.v1.PeekMessagesRequest.attributes:type_name -> bbq.v1.PeekMessagesRequest.AttributesEntry
-	21,  // 11: bbq.v1.PeekMessagesResponse.messages:type_name -> bbq.v1.PeekedMessage
-	0,   // 12: bbq.v1.PeekedMessage.state:type_name -> bbq.v1.MessageState
-	97,  // 13: bbq.v1.PeekedMessage.published_at:type_name -> google.protobuf.Timestamp
-	98,  // 14: bbq.v1.PeekedMessage.message:type_name -> bbq.v1.Message
-	23,  // 15: bbq.v1.PeekedMessage.last_failure:type_name -> bbq.v1.Failure
-	22,  // 16: bbq.v1.PeekedMessage.dead_letter:type_name -> bbq.v1.DeadLetter
-	97,  // 17: bbq.v1.PeekedMessage.ready_at:type_name -> google.protobuf.Timestamp
-	97,  // 18: bbq.v1.Failure.failed_at:type_name -> google.protobuf.Timestamp
-	26,  // 19: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
-	97,  // 20: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
-	97,  // 21: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
-	29,  // 22: bbq.v1.ListConsumersResponse.consumers:type_name -> bbq.v1.Consumer
-	97,  // 23: bbq.v1.Consumer.connected_at:type_name -> google.protobuf.Timestamp
-	30,  // 24: bbq.v1.ListFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
-	33,  // 25: bbq.v1.ListFailuresResponse.groups:type_name -> bbq.v1.FailureGroup
-	34,  // 26: bbq.v1.FailureGroup.examples:type_name -> bbq.v1.FailedMessage
-	23,  // 27: bbq.v1.FailedMessage.failure:type_name -> bbq.v1.Failure
-	97,  // 28: bbq.v1.FailedMessage.retry_at:type_name -> google.protobuf.Timestamp
-	30,  // 29: bbq.v1.RetryFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
-	30,  // 30: bbq.v1.DeleteFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
-	91,  // 31: bbq.v1.ExplainDeliveryRequest.attributes:type_name -> bbq.v1.ExplainDeliveryRequest.AttributesEntry
-	1,   // 32: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
-	0,   // 33: bbq.v1.MessageFilter.state:type_name -> bbq.v1.MessageState
-	92,  // 34: bbq.v1.MessageFilter.attributes:type_name -> bbq.v1.MessageFilter.AttributesEntry
-	41,  // 35: bbq.v1.DeleteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
-	41,  // 36: bbq.v1.PromoteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
-	49,  // 37: bbq.v1.Topic.bindings:type_name -> bbq.v1.Binding
-	97,  // 38: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
-	93,  // 39: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
-	48,  // 40: bbq.v1.CreateTopicResponse.topic:type_name -> bbq.v1.Topic
-	48,  // 41: bbq.v1.ListTopicsResponse.topics:type_name -> bbq.v1.Topic
-	49,  // 42: bbq.v1.CreateBindingRequest.binding:type_name -> bbq.v1.Binding
-	49,  // 43: bbq.v1.DeleteBindingRequest.binding:type_name -> bbq.v1.Binding
-	98,  // 44: bbq.v1.ScheduleSpec.message:type_name -> bbq.v1.Message
-	2,   // 45: bbq.v1.ScheduleSpec.missed:type_name -> bbq.v1.MissedPolicy
-	99,  // 46: bbq.v1.ScheduleSpec.missed_after:type_name -> google.protobuf.Duration
-	60,  // 47: bbq.v1.Schedule.spec:type_name -> bbq.v1.ScheduleSpec
-	97,  // 48: bbq.v1.Schedule.created_at:type_name -> google.protobuf.Timestamp
-	97,  // 49: bbq.v1.Schedule.next_runs:type_name -> google.protobuf.Timestamp
-	97,  // 50: bbq.v1.Schedule.last_fired_at:type_name -> google.protobuf.Timestamp
-	97,  // 51: bbq.v1.Schedule.last_skipped_at:type_name -> google.protobuf.Timestamp
-	60,  // 52: bbq.v1.CreateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
-	61,  // 53: bbq.v1.CreateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	61,  // 54: bbq.v1.GetScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	61,  // 55: bbq.v1.ListSchedulesResponse.schedules:type_name -> bbq.v1.Schedule
-	60,  // 56: bbq.v1.UpdateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
-	96,  // 57: bbq.v1.UpdateScheduleRequest.update_mask:type_name -> google.protobuf.FieldMask
-	61,  // 58: bbq.v1.UpdateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	74,  // 59: bbq.v1.GetStatsHistoryResponse.intervals:type_name -> bbq.v1.StatsInterval
-	99,  // 60: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
-	97,  // 61: bbq.v1.StatsInterval.start:type_name -> google.protobuf.Timestamp
-	99,  // 62: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
-	97,  // 63: bbq.v1.WatchStatsResponse.at:type_name -> google.protobuf.Timestamp
-	77,  // 64: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
-	100, // 65: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
-	3,   // 66: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
-	78,  // 67: bbq.v1.Token.grants:type_name -> bbq.v1.Grant
-	97,  // 68: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
-	97,  // 69: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
-	97,  // 70: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
-	78,  // 71: bbq.v1.CreateTokenRequest.grants:type_name -> bbq.v1.Grant
-	99,  // 72: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
-	79,  // 73: bbq.v1.CreateTokenResponse.token:type_name -> bbq.v1.Token
-	79,  // 74: bbq.v1.ListTokensResponse.tokens:type_name -> bbq.v1.Token
-	99,  // 75: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
-	79,  // 76: bbq.v1.RotateTokenResponse.token:type_name -> bbq.v1.Token
-	4,   // 77: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
-	7,   // 78: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
-	9,   // 79: bbq.v1.AdminService.GetQueue:input_type -> bbq.v1.GetQueueRequest
-	11,  // 80: bbq.v1.AdminService.ListQueues:input_type -> bbq.v1.ListQueuesRequest
-	13,  // 81: bbq.v1.AdminService.UpdateQueue:input_type -> bbq.v1.UpdateQueueRequest
-	15,  // 82: bbq.v1.AdminService.DeleteQueue:input_type -> bbq.v1.DeleteQueueRequest
-	17,  // 83: bbq.v1.AdminService.PurgeQueue:input_type -> bbq.v1.PurgeQueueRequest
-	19,  // 84: bbq.v1.AdminService.PeekMessages:input_type -> bbq.v1.PeekMessagesRequest
-	24,  // 85: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
-	27,  // 86: bbq.v1.AdminService.ListConsumers:input_type -> bbq.v1.ListConsumersRequest
-	31,  // 87: bbq.v1.AdminService.ListFailures:input_type -> bbq.v1.ListFailuresRequest
-	35,  // 88: bbq.v1.AdminService.RetryFailures:input_type -> bbq.v1.RetryFailuresRequest
-	37,  // 89: bbq.v1.AdminService.DeleteFailures:input_type -> bbq.v1.DeleteFailuresRequest
-	39,  // 90: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
-	42,  // 91: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
-	44,  // 92: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
-	46,  // 93: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
-	50,  // 94: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
-	52,  // 95: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
-	54,  // 96: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
-	56,  // 97: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
-	58,  // 98: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
-	62,  // 99: bbq.v1.AdminService.CreateSchedule:input_type -> bbq.v1.CreateScheduleRequest
-	64,  // 100: bbq.v1.AdminService.GetSchedule:input_type -> bbq.v1.GetScheduleRequest
-	66,  // 101: bbq.v1.AdminService.ListSchedules:input_type -> bbq.v1.ListSchedulesRequest
-	68,  // 102: bbq.v1.AdminService.UpdateSchedule:input_type -> bbq.v1.UpdateScheduleRequest
-	70,  // 103: bbq.v1.AdminService.DeleteSchedule:input_type -> bbq.v1.DeleteScheduleRequest
-	72,  // 104: bbq.v1.AdminService.GetStatsHistory:input_type -> bbq.v1.GetStatsHistoryRequest
-	75,  // 105: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
-	80,  // 106: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
-	82,  // 107: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
-	84,  // 108: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
-	86,  // 109: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
-	88,  // 110: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
-	5,   // 111: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
-	8,   // 112: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
-	10,  // 113: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
-	12,  // 114: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
-	14,  // 115: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
-	16,  // 116: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
-	18,  // 117: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
-	20,  // 118: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
-	25,  // 119: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
-	28,  // 120: bbq.v1.AdminService.ListConsumers:output_type -> bbq.v1.ListConsumersResponse
-	32,  // 121: bbq.v1.AdminService.ListFailures:output_type -> bbq.v1.ListFailuresResponse
-	36,  // 122: bbq.v1.AdminService.RetryFailures:output_type -> bbq.v1.RetryFailuresResponse
-	38,  // 123: bbq.v1.AdminService.DeleteFailures:output_type -> bbq.v1.DeleteFailuresResponse
-	40,  // 124: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
-	43,  // 125: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
-	45,  // 126: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
-	47,  // 127: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
-	51,  // 128: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
-	53,  // 129: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
-	55,  // 130: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
-	57,  // 131: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
-	59,  // 132: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
-	63,  // 133: bbq.v1.AdminService.CreateSchedule:output_type -> bbq.v1.CreateScheduleResponse
-	65,  // 134: bbq.v1.AdminService.GetSchedule:output_type -> bbq.v1.GetScheduleResponse
-	67,  // 135: bbq.v1.AdminService.ListSchedules:output_type -> bbq.v1.ListSchedulesResponse
-	69,  // 136: bbq.v1.AdminService.UpdateSchedule:output_type -> bbq.v1.UpdateScheduleResponse
-	71,  // 137: bbq.v1.AdminService.DeleteSchedule:output_type -> bbq.v1.DeleteScheduleResponse
-	73,  // 138: bbq.v1.AdminService.GetStatsHistory:output_type -> bbq.v1.GetStatsHistoryResponse
-	76,  // 139: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
-	81,  // 140: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
-	83,  // 141: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
-	85,  // 142: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
-	87,  // 143: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
-	89,  // 144: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
-	111, // [111:145] is the sub-list for method output_type
-	77,  // [77:111] is the sub-list for method input_type
-	77,  // [77:77] is the sub-list for extension type_name
-	77,  // [77:77] is the sub-list for extension extendee
-	0,   // [0:77] is the sub-list for field type_name
+	98,  // 2: bbq.v1.CreateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
+	91,  // 3: bbq.v1.CreateQueueRequest.labels:type_name -> bbq.v1.CreateQueueRequest.LabelsEntry
+	99,  // 4: bbq.v1.CreateQueueResponse.queue:type_name -> bbq.v1.Queue
+	99,  // 5: bbq.v1.GetQueueResponse.queue:type_name -> bbq.v1.Queue
+	99,  // 6: bbq.v1.ListQueuesResponse.queues:type_name -> bbq.v1.Queue
+	98,  // 7: bbq.v1.UpdateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
+	100, // 8: bbq.v1.UpdateQueueRequest.update_mask:type_name -> google.protobuf.FieldMask
+	92,  // 9: bbq.v1.UpdateQueueRequest.labels:type_name -> bbq.v1.UpdateQueueRequest.LabelsEntry
+	93,  // 10: bbq.v1.UpdateQueueRequest.expected_labels:type_name -> bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
+	99,  // 11: bbq.v1.UpdateQueueResponse.queue:type_name -> bbq.v1.Queue
+	0,   // 12: bbq.v1.PeekMessagesRequest.state:type_name -> bbq.v1.MessageState
+	94,  // 13: bbq.v1.PeekMessagesRequest.attributes:type_name -> bbq.v1.PeekMessagesRequest.AttributesEntry
+	21,  // 14: bbq.v1.PeekMessagesResponse.messages:type_name -> bbq.v1.PeekedMessage
+	0,   // 15: bbq.v1.PeekedMessage.state:type_name -> bbq.v1.MessageState
+	101, // 16: bbq.v1.PeekedMessage.published_at:type_name -> google.protobuf.Timestamp
+	102, // 17: bbq.v1.PeekedMessage.message:type_name -> bbq.v1.Message
+	23,  // 18: bbq.v1.PeekedMessage.last_failure:type_name -> bbq.v1.Failure
+	22,  // 19: bbq.v1.PeekedMessage.dead_letter:type_name -> bbq.v1.DeadLetter
+	101, // 20: bbq.v1.PeekedMessage.ready_at:type_name -> google.protobuf.Timestamp
+	101, // 21: bbq.v1.Failure.failed_at:type_name -> google.protobuf.Timestamp
+	26,  // 22: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
+	101, // 23: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
+	101, // 24: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
+	29,  // 25: bbq.v1.ListConsumersResponse.consumers:type_name -> bbq.v1.Consumer
+	101, // 26: bbq.v1.Consumer.connected_at:type_name -> google.protobuf.Timestamp
+	30,  // 27: bbq.v1.ListFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
+	33,  // 28: bbq.v1.ListFailuresResponse.groups:type_name -> bbq.v1.FailureGroup
+	34,  // 29: bbq.v1.FailureGroup.examples:type_name -> bbq.v1.FailedMessage
+	23,  // 30: bbq.v1.FailedMessage.failure:type_name -> bbq.v1.Failure
+	101, // 31: bbq.v1.FailedMessage.retry_at:type_name -> google.protobuf.Timestamp
+	30,  // 32: bbq.v1.RetryFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
+	30,  // 33: bbq.v1.DeleteFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
+	95,  // 34: bbq.v1.ExplainDeliveryRequest.attributes:type_name -> bbq.v1.ExplainDeliveryRequest.AttributesEntry
+	1,   // 35: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
+	0,   // 36: bbq.v1.MessageFilter.state:type_name -> bbq.v1.MessageState
+	96,  // 37: bbq.v1.MessageFilter.attributes:type_name -> bbq.v1.MessageFilter.AttributesEntry
+	41,  // 38: bbq.v1.DeleteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
+	41,  // 39: bbq.v1.PromoteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
+	49,  // 40: bbq.v1.Topic.bindings:type_name -> bbq.v1.Binding
+	101, // 41: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
+	97,  // 42: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
+	48,  // 43: bbq.v1.CreateTopicResponse.topic:type_name -> bbq.v1.Topic
+	48,  // 44: bbq.v1.ListTopicsResponse.topics:type_name -> bbq.v1.Topic
+	49,  // 45: bbq.v1.CreateBindingRequest.binding:type_name -> bbq.v1.Binding
+	49,  // 46: bbq.v1.DeleteBindingRequest.binding:type_name -> bbq.v1.Binding
+	102, // 47: bbq.v1.ScheduleSpec.message:type_name -> bbq.v1.Message
+	2,   // 48: bbq.v1.ScheduleSpec.missed:type_name -> bbq.v1.MissedPolicy
+	103, // 49: bbq.v1.ScheduleSpec.missed_after:type_name -> google.protobuf.Duration
+	60,  // 50: bbq.v1.Schedule.spec:type_name -> bbq.v1.ScheduleSpec
+	101, // 51: bbq.v1.Schedule.created_at:type_name -> google.protobuf.Timestamp
+	101, // 52: bbq.v1.Schedule.next_runs:type_name -> google.protobuf.Timestamp
+	101, // 53: bbq.v1.Schedule.last_fired_at:type_name -> google.protobuf.Timestamp
+	101, // 54: bbq.v1.Schedule.last_skipped_at:type_name -> google.protobuf.Timestamp
+	60,  // 55: bbq.v1.CreateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
+	61,  // 56: bbq.v1.CreateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	61,  // 57: bbq.v1.GetScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	61,  // 58: bbq.v1.ListSchedulesResponse.schedules:type_name -> bbq.v1.Schedule
+	60,  // 59: bbq.v1.UpdateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
+	100, // 60: bbq.v1.UpdateScheduleRequest.update_mask:type_name -> google.protobuf.FieldMask
+	61,  // 61: bbq.v1.UpdateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	74,  // 62: bbq.v1.GetStatsHistoryResponse.intervals:type_name -> bbq.v1.StatsInterval
+	103, // 63: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
+	101, // 64: bbq.v1.StatsInterval.start:type_name -> google.protobuf.Timestamp
+	103, // 65: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
+	101, // 66: bbq.v1.WatchStatsResponse.at:type_name -> google.protobuf.Timestamp
+	77,  // 67: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
+	104, // 68: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
+	3,   // 69: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
+	78,  // 70: bbq.v1.Token.grants:type_name -> bbq.v1.Grant
+	101, // 71: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
+	101, // 72: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
+	101, // 73: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
+	80,  // 74: bbq.v1.Token.sqs:type_name -> bbq.v1.SqsAccess
+	78,  // 75: bbq.v1.CreateTokenRequest.grants:type_name -> bbq.v1.Grant
+	103, // 76: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
+	80,  // 77: bbq.v1.CreateTokenRequest.sqs:type_name -> bbq.v1.SqsAccess
+	79,  // 78: bbq.v1.CreateTokenResponse.token:type_name -> bbq.v1.Token
+	79,  // 79: bbq.v1.ListTokensResponse.tokens:type_name -> bbq.v1.Token
+	103, // 80: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
+	79,  // 81: bbq.v1.RotateTokenResponse.token:type_name -> bbq.v1.Token
+	4,   // 82: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
+	7,   // 83: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
+	9,   // 84: bbq.v1.AdminService.GetQueue:input_type -> bbq.v1.GetQueueRequest
+	11,  // 85: bbq.v1.AdminService.ListQueues:input_type -> bbq.v1.ListQueuesRequest
+	13,  // 86: bbq.v1.AdminService.UpdateQueue:input_type -> bbq.v1.UpdateQueueRequest
+	15,  // 87: bbq.v1.AdminService.DeleteQueue:input_type -> bbq.v1.DeleteQueueRequest
+	17,  // 88: bbq.v1.AdminService.PurgeQueue:input_type -> bbq.v1.PurgeQueueRequest
+	19,  // 89: bbq.v1.AdminService.PeekMessages:input_type -> bbq.v1.PeekMessagesRequest
+	24,  // 90: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
+	27,  // 91: bbq.v1.AdminService.ListConsumers:input_type -> bbq.v1.ListConsumersRequest
+	31,  // 92: bbq.v1.AdminService.ListFailures:input_type -> bbq.v1.ListFailuresRequest
+	35,  // 93: bbq.v1.AdminService.RetryFailures:input_type -> bbq.v1.RetryFailuresRequest
+	37,  // 94: bbq.v1.AdminService.DeleteFailures:input_type -> bbq.v1.DeleteFailuresRequest
+	39,  // 95: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
+	42,  // 96: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
+	44,  // 97: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
+	46,  // 98: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
+	50,  // 99: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
+	52,  // 100: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
+	54,  // 101: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
+	56,  // 102: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
+	58,  // 103: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
+	62,  // 104: bbq.v1.AdminService.CreateSchedule:input_type -> bbq.v1.CreateScheduleRequest
+	64,  // 105: bbq.v1.AdminService.GetSchedule:input_type -> bbq.v1.GetScheduleRequest
+	66,  // 106: bbq.v1.AdminService.ListSchedules:input_type -> bbq.v1.ListSchedulesRequest
+	68,  // 107: bbq.v1.AdminService.UpdateSchedule:input_type -> bbq.v1.UpdateScheduleRequest
+	70,  // 108: bbq.v1.AdminService.DeleteSchedule:input_type -> bbq.v1.DeleteScheduleRequest
+	72,  // 109: bbq.v1.AdminService.GetStatsHistory:input_type -> bbq.v1.GetStatsHistoryRequest
+	75,  // 110: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
+	81,  // 111: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
+	83,  // 112: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
+	85,  // 113: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
+	87,  // 114: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
+	89,  // 115: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
+	5,   // 116: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
+	8,   // 117: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
+	10,  // 118: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
+	12,  // 119: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
+	14,  // 120: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
+	16,  // 121: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
+	18,  // 122: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
+	20,  // 123: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
+	25,  // 124: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
+	28,  // 125: bbq.v1.AdminService.ListConsumers:output_type -> bbq.v1.ListConsumersResponse
+	32,  // 126: bbq.v1.AdminService.ListFailures:output_type -> bbq.v1.ListFailuresResponse
+	36,  // 127: bbq.v1.AdminService.RetryFailures:output_type -> bbq.v1.RetryFailuresResponse
+	38,  // 128: bbq.v1.AdminService.DeleteFailures:output_type -> bbq.v1.DeleteFailuresResponse
+	40,  // 129: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
+	43,  // 130: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
+	45,  // 131: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
+	47,  // 132: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
+	51,  // 133: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
+	53,  // 134: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
+	55,  // 135: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
+	57,  // 136: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
+	59,  // 137: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
+	63,  // 138: bbq.v1.AdminService.CreateSchedule:output_type -> bbq.v1.CreateScheduleResponse
+	65,  // 139: bbq.v1.AdminService.GetSchedule:output_type -> bbq.v1.GetScheduleResponse
+	67,  // 140: bbq.v1.AdminService.ListSchedules:output_type -> bbq.v1.ListSchedulesResponse
+	69,  // 141: bbq.v1.AdminService.UpdateSchedule:output_type -> bbq.v1.UpdateScheduleResponse
+	71,  // 142: bbq.v1.AdminService.DeleteSchedule:output_type -> bbq.v1.DeleteScheduleResponse
+	73,  // 143: bbq.v1.AdminService.GetStatsHistory:output_type -> bbq.v1.GetStatsHistoryResponse
+	76,  // 144: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
+	82,  // 145: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
+	84,  // 146: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
+	86,  // 147: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
+	88,  // 148: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
+	90,  // 149: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
+	116, // [116:150] is the sub-list for method output_type
+	82,  // [82:116] is the sub-list for method input_type
+	82,  // [82:82] is the sub-list for extension type_name
+	82,  // [82:82] is the sub-list for extension extendee
+	0,   // [0:82] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_admin_service_proto_init() }
@@ -6349,7 +6499,7 @@ func file_bbq_v1_admin_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_admin_service_proto_rawDesc), len(file_bbq_v1_admin_service_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   90,
+			NumMessages:   94,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -752,7 +752,11 @@ type Queue struct {
 	// When the queue was created.
 	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	// The current statistics.
-	Stats         *QueueStats `protobuf:"bytes,4,opt,name=stats,proto3" json:"stats,omitempty"`
+	Stats *QueueStats `protobuf:"bytes,4,opt,name=stats,proto3" json:"stats,omitempty"`
+	// Free-form text by key, which has no effect on the queue. At most 128 labels and 32 KiB, where each label
+	// counts 8 bytes more than its key and value. A key has 1 to 512 bytes. The SQS endpoint keeps its queue
+	// attributes under keys that start with `sqs:`, and shows all other labels as tags.
+	Labels        map[string]string `protobuf:"bytes,5,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -811,6 +815,13 @@ func (x *Queue) GetCreatedAt() *timestamppb.Timestamp {
 func (x *Queue) GetStats() *QueueStats {
 	if x != nil {
 		return x.Stats
+	}
+	return nil
+}
+
+func (x *Queue) GetLabels() map[string]string {
+	if x != nil {
+		return x.Labels
 	}
 	return nil
 }
@@ -1001,13 +1012,17 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"rate_limit\x18\x14 \x01(\v2\x11.bbq.v1.RateLimitR\trateLimit\x120\n" +
 	"\x15max_in_flight_per_key\x18\x15 \x01(\rR\x11maxInFlightPerKey\x12?\n" +
 	"\x0fcircuit_breaker\x18\x16 \x01(\v2\x16.bbq.v1.CircuitBreakerR\x0ecircuitBreakerB\x0f\n" +
-	"\r_max_attempts\"\xb3\x01\n" +
+	"\r_max_attempts\"\xa1\x02\n" +
 	"\x05Queue\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x121\n" +
 	"\bsettings\x18\x02 \x01(\v2\x15.bbq.v1.QueueSettingsR\bsettings\x129\n" +
 	"\n" +
 	"created_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\x12(\n" +
-	"\x05stats\x18\x04 \x01(\v2\x12.bbq.v1.QueueStatsR\x05stats\"\xa8\x03\n" +
+	"\x05stats\x18\x04 \x01(\v2\x12.bbq.v1.QueueStatsR\x05stats\x121\n" +
+	"\x06labels\x18\x05 \x03(\v2\x19.bbq.v1.Queue.LabelsEntryR\x06labels\x1a9\n" +
+	"\vLabelsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa8\x03\n" +
 	"\n" +
 	"QueueStats\x12\x14\n" +
 	"\x05ready\x18\x01 \x01(\x04R\x05ready\x12\x18\n" +
@@ -1061,7 +1076,7 @@ func file_bbq_v1_queue_proto_rawDescGZIP() []byte {
 }
 
 var file_bbq_v1_queue_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_bbq_v1_queue_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_bbq_v1_queue_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_bbq_v1_queue_proto_goTypes = []any{
 	(Ordering)(0),                 // 0: bbq.v1.Ordering
 	(DeliveryMode)(0),             // 1: bbq.v1.DeliveryMode
@@ -1074,38 +1089,40 @@ var file_bbq_v1_queue_proto_goTypes = []any{
 	(*QueueSettings)(nil),         // 8: bbq.v1.QueueSettings
 	(*Queue)(nil),                 // 9: bbq.v1.Queue
 	(*QueueStats)(nil),            // 10: bbq.v1.QueueStats
-	(*durationpb.Duration)(nil),   // 11: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 12: google.protobuf.Timestamp
+	nil,                           // 11: bbq.v1.Queue.LabelsEntry
+	(*durationpb.Duration)(nil),   // 12: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 13: google.protobuf.Timestamp
 }
 var file_bbq_v1_queue_proto_depIdxs = []int32{
-	11, // 0: bbq.v1.RetryBackoff.initial:type_name -> google.protobuf.Duration
-	11, // 1: bbq.v1.RetryBackoff.max:type_name -> google.protobuf.Duration
-	11, // 2: bbq.v1.RateLimit.period:type_name -> google.protobuf.Duration
-	11, // 3: bbq.v1.CircuitBreaker.max_probe_interval:type_name -> google.protobuf.Duration
-	11, // 4: bbq.v1.CircuitBreaker.max_open:type_name -> google.protobuf.Duration
+	12, // 0: bbq.v1.RetryBackoff.initial:type_name -> google.protobuf.Duration
+	12, // 1: bbq.v1.RetryBackoff.max:type_name -> google.protobuf.Duration
+	12, // 2: bbq.v1.RateLimit.period:type_name -> google.protobuf.Duration
+	12, // 3: bbq.v1.CircuitBreaker.max_probe_interval:type_name -> google.protobuf.Duration
+	12, // 4: bbq.v1.CircuitBreaker.max_open:type_name -> google.protobuf.Duration
 	0,  // 5: bbq.v1.QueueSettings.ordering:type_name -> bbq.v1.Ordering
 	1,  // 6: bbq.v1.QueueSettings.delivery:type_name -> bbq.v1.DeliveryMode
 	2,  // 7: bbq.v1.QueueSettings.durability:type_name -> bbq.v1.Durability
-	11, // 8: bbq.v1.QueueSettings.lease_duration:type_name -> google.protobuf.Duration
+	12, // 8: bbq.v1.QueueSettings.lease_duration:type_name -> google.protobuf.Duration
 	5,  // 9: bbq.v1.QueueSettings.retry_backoff:type_name -> bbq.v1.RetryBackoff
-	11, // 10: bbq.v1.QueueSettings.time_to_live:type_name -> google.protobuf.Duration
+	12, // 10: bbq.v1.QueueSettings.time_to_live:type_name -> google.protobuf.Duration
 	3,  // 11: bbq.v1.QueueSettings.overflow:type_name -> bbq.v1.Overflow
-	11, // 12: bbq.v1.QueueSettings.deduplication_window:type_name -> google.protobuf.Duration
-	11, // 13: bbq.v1.QueueSettings.processing_timeout:type_name -> google.protobuf.Duration
-	11, // 14: bbq.v1.QueueSettings.delay:type_name -> google.protobuf.Duration
+	12, // 12: bbq.v1.QueueSettings.deduplication_window:type_name -> google.protobuf.Duration
+	12, // 13: bbq.v1.QueueSettings.processing_timeout:type_name -> google.protobuf.Duration
+	12, // 14: bbq.v1.QueueSettings.delay:type_name -> google.protobuf.Duration
 	6,  // 15: bbq.v1.QueueSettings.rate_limit:type_name -> bbq.v1.RateLimit
 	7,  // 16: bbq.v1.QueueSettings.circuit_breaker:type_name -> bbq.v1.CircuitBreaker
 	8,  // 17: bbq.v1.Queue.settings:type_name -> bbq.v1.QueueSettings
-	12, // 18: bbq.v1.Queue.created_at:type_name -> google.protobuf.Timestamp
+	13, // 18: bbq.v1.Queue.created_at:type_name -> google.protobuf.Timestamp
 	10, // 19: bbq.v1.Queue.stats:type_name -> bbq.v1.QueueStats
-	12, // 20: bbq.v1.QueueStats.oldest_published_at:type_name -> google.protobuf.Timestamp
-	4,  // 21: bbq.v1.QueueStats.circuit_state:type_name -> bbq.v1.CircuitState
-	12, // 22: bbq.v1.QueueStats.circuit_opened_at:type_name -> google.protobuf.Timestamp
-	23, // [23:23] is the sub-list for method output_type
-	23, // [23:23] is the sub-list for method input_type
-	23, // [23:23] is the sub-list for extension type_name
-	23, // [23:23] is the sub-list for extension extendee
-	0,  // [0:23] is the sub-list for field type_name
+	11, // 20: bbq.v1.Queue.labels:type_name -> bbq.v1.Queue.LabelsEntry
+	13, // 21: bbq.v1.QueueStats.oldest_published_at:type_name -> google.protobuf.Timestamp
+	4,  // 22: bbq.v1.QueueStats.circuit_state:type_name -> bbq.v1.CircuitState
+	13, // 23: bbq.v1.QueueStats.circuit_opened_at:type_name -> google.protobuf.Timestamp
+	24, // [24:24] is the sub-list for method output_type
+	24, // [24:24] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_queue_proto_init() }
@@ -1120,7 +1137,7 @@ func file_bbq_v1_queue_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_queue_proto_rawDesc), len(file_bbq_v1_queue_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   6,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -328,6 +328,10 @@ class Queue(_Message):
     """When the queue was created."""
     stats: QueueStats
     """The current statistics."""
+    labels: ScalarMap[str, str]
+    """Free-form text by key, which has no effect on the queue. At most 128 labels and 32 KiB, where each
+    label counts 8 bytes more than its key and value. A key has 1 to 512 bytes. The SQS endpoint keeps its
+    queue attributes under keys that start with `sqs:`, and shows all other labels as tags."""
     def __init__(
         self,
         *,
@@ -335,6 +339,7 @@ class Queue(_Message):
         settings: QueueSettings | None = ...,
         created_at: Timestamp | None = ...,
         stats: QueueStats | None = ...,
+        labels: Mapping[str, str] = ...,
     ) -> None: ...
 
 class QueueStats(_Message):
@@ -512,12 +517,15 @@ class CreateQueueRequest(_Request[CreateQueueResponse]):
     """The settings. Unset fields take their defaults."""
     validate_only: bool
     """Dry run: returns the response or error that the call would produce now, and changes nothing."""
+    labels: ScalarMap[str, str]
+    """See `Queue.labels`. An existing queue must have these labels, and may have others."""
     def __init__(
         self,
         *,
         name: str = ...,
         settings: QueueSettings | None = ...,
         validate_only: bool = ...,
+        labels: Mapping[str, str] = ...,
     ) -> None: ...
 
 class CreateQueueResponse(_Message):
@@ -549,7 +557,7 @@ class GetQueueResponse(_Message):
 
 class ListQueuesRequest(_Request[ListQueuesResponse]):
     page_size: int
-    """The maximum number of results: at most 1,000. 0 means 100."""
+    """The maximum number of results: at most 1,000. 0 means 100. A page ends early at 1 MiB of labels."""
     page_token: str
     """`next_page_token` from the previous response; empty for the first page."""
     prefix: str
@@ -580,9 +588,16 @@ class UpdateQueueRequest(_Request[UpdateQueueResponse]):
     settings: QueueSettings
     """The new values of the fields in `update_mask`."""
     update_mask: FieldMask
-    """The fields of `settings` to change, such as `paused`. Must not be empty."""
+    """The fields of `settings` to change, such as `paused`. May be empty only if labels change."""
     validate_only: bool
     """Dry run: returns the response or error that the call would produce now, and changes nothing."""
+    labels: ScalarMap[str, str]
+    """The labels to add or replace; see `Queue.labels`. Other labels stay as they are."""
+    remove_labels: RepeatedScalarFieldContainer[str]
+    """The keys of the labels to remove. Unknown keys are ignored, and `labels` takes precedence."""
+    expected_labels: ScalarMap[str, str]
+    """Makes the update conditional: it fails with ABORTED (LABEL_CHANGED) unless these labels have these
+    values. An empty value also matches a missing label."""
     def __init__(
         self,
         *,
@@ -590,6 +605,9 @@ class UpdateQueueRequest(_Request[UpdateQueueResponse]):
         settings: QueueSettings | None = ...,
         update_mask: FieldMask | None = ...,
         validate_only: bool = ...,
+        labels: Mapping[str, str] = ...,
+        remove_labels: Iterable[str] = ...,
+        expected_labels: Mapping[str, str] = ...,
     ) -> None: ...
 
 class UpdateQueueResponse(_Message):
@@ -774,7 +792,8 @@ class Lease(_Message):
     peer: str
     """The consumer's network address."""
     transport: str
-    """The consumer's transport: `h3`, `h2`, `h2c` or `web`; `node` if a follower forwards its calls."""
+    """The consumer's transport: `h3`, `h2`, `h2c`, `web` or `sqs`; `node` if a follower forwards its
+    calls."""
     leased_at: Timestamp
     """When the lease started."""
     expires_at: Timestamp
@@ -830,7 +849,8 @@ class Consumer(_Message):
     peer: str
     """The consumer's network address."""
     transport: str
-    """The consumer's transport: `h3`, `h2`, `h2c` or `web`; `node` if a follower forwards its calls."""
+    """The consumer's transport: `h3`, `h2`, `h2c`, `web` or `sqs`; `node` if a follower forwards its
+    calls."""
     connected_at: Timestamp
     """When the stream or call started."""
     via_receive: bool
@@ -1593,6 +1613,8 @@ class Token(_Message):
     last_used_at: Timestamp
     """When a call last used the token; unset if none has. After a crash, this can be up to an hour out of
     date."""
+    sqs: SqsAccess
+    """Set if the token is an access key for the SQS endpoint."""
     def __init__(
         self,
         *,
@@ -1603,6 +1625,18 @@ class Token(_Message):
         expires_at: Timestamp | None = ...,
         certificate_name: str = ...,
         last_used_at: Timestamp | None = ...,
+        sqs: SqsAccess | None = ...,
+    ) -> None: ...
+
+class SqsAccess(_Message):
+    """Makes a token an access key, which signs requests to the SQS endpoint and works nowhere else."""
+    namespace: str
+    """The namespace whose queues the key uses: its queue `jobs` is `NAMESPACE/jobs`, also in grants. Empty
+    means the default namespace."""
+    def __init__(
+        self,
+        *,
+        namespace: str = ...,
     ) -> None: ...
 
 class CreateTokenRequest(_Request[CreateTokenResponse]):
@@ -1616,6 +1650,9 @@ class CreateTokenRequest(_Request[CreateTokenResponse]):
     certificate_name: str
     """If set, the token has no secret and applies to clients whose certificate has this SPIFFE ID or DNS
     name. `*` can replace the end of the ID's path, or the first label of the DNS name."""
+    sqs: SqsAccess
+    """If set, the token is an access key for the SQS endpoint. Cannot be combined with `certificate_name` or
+    the ADMIN permission."""
     def __init__(
         self,
         *,
@@ -1623,18 +1660,23 @@ class CreateTokenRequest(_Request[CreateTokenResponse]):
         grants: Iterable[Grant] = ...,
         time_to_live: Duration | None = ...,
         certificate_name: str = ...,
+        sqs: SqsAccess | None = ...,
     ) -> None: ...
 
 class CreateTokenResponse(_Message):
     token: Token
     """The new token."""
     secret: str
-    """The value for the `authorization: Bearer <secret>` header. The server stores only its hash."""
+    """The value for the `authorization: Bearer <secret>` header. The server stores only its hash. For an SQS
+    key, the secret access key."""
+    access_key_id: str
+    """For an SQS key, the access key ID. The server stores only its hash, so it cannot show it again."""
     def __init__(
         self,
         *,
         token: Token | None = ...,
         secret: str = ...,
+        access_key_id: str = ...,
     ) -> None: ...
 
 class ListTokensRequest(_Request[ListTokensResponse]):
@@ -1678,11 +1720,14 @@ class RotateTokenResponse(_Message):
     """The new token."""
     secret: str
     """The new token's secret. The server stores only its hash."""
+    access_key_id: str
+    """For an SQS key, the new access key ID."""
     def __init__(
         self,
         *,
         token: Token | None = ...,
         secret: str = ...,
+        access_key_id: str = ...,
     ) -> None: ...
 
 class RevokeTokenRequest(_Request[RevokeTokenResponse]):

@@ -21,7 +21,7 @@ use crate::blobs::Pointer;
 use crate::encoding::chunk::{self, ContentLocation, Slot};
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
-use crate::encoding::{Malformed, producer, schedule, to_u64, token, topic, transaction};
+use crate::encoding::{Malformed, labels, producer, schedule, to_u64, token, topic, transaction};
 use crate::env::tree::Tree;
 use crate::state::sweep::{Sweep, load_sweeps};
 use crate::state::{StateDb, checksums, deduplication};
@@ -140,6 +140,7 @@ impl RowChecker<'_, '_> {
         self.ok_or_report(|| "tree producers".to_owned(), producer::join_pages(producers));
         self.decode_tree(&self.state.tokens, "tokens", token::decode)?;
         self.decode_tree(&self.state.schedules, "schedules", schedule::decode)?;
+        self.decode_tree(&self.state.labels, "labels", labels::decode)?;
         self.decode_tree(&self.state.ids, "ids", deduplication::decode)?;
         Ok(())
     }

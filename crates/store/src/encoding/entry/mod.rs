@@ -19,6 +19,7 @@ use bbq_types::{
 use bytes::Bytes;
 
 use super::flow_control::{put_fairness_key, read_fairness_key};
+use super::labels::{put_labels, read_labels};
 use super::ledger::{put_publisher, read_publisher};
 use super::settings::{put_settings, read_settings};
 use super::{
@@ -271,6 +272,10 @@ fn put_command(out: &mut Vec<u8>, command: &Command) {
             put_tag(50, Some(*queue));
             put_bytes(out, namespace.as_bytes());
         }
+        Command::SetLabels { queue, labels } => {
+            put_tag(51, Some(*queue));
+            put_labels(out, labels);
+        }
         Command::DeleteQueue { queue } => put_tag(22, Some(*queue)),
         Command::PurgeQueue { queue } => put_tag(23, Some(*queue)),
         Command::PurgeUntracked { queue } => put_tag(24, Some(*queue)),
@@ -358,6 +363,7 @@ fn read_command(input: &mut Input<'_>, payload: &Bytes) -> Result<Command, Malfo
         21 => Command::UpdateQueue { queue: read_queue_id(input)?, settings: read_settings(input)? },
         29 => Command::CreateDeadLetterQueue { queue: read_queue_id(input)? },
         50 => Command::SetQuotaNamespace { queue: read_queue_id(input)?, namespace: input.text()?.into() },
+        51 => Command::SetLabels { queue: read_queue_id(input)?, labels: read_labels(input)? },
         22 => Command::DeleteQueue { queue: read_queue_id(input)? },
         23 => Command::PurgeQueue { queue: read_queue_id(input)? },
         24 => Command::PurgeUntracked { queue: read_queue_id(input)? },

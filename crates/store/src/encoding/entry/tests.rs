@@ -240,6 +240,15 @@ fn a_quota_namespace_matches_golden_bytes_and_round_trips() {
 }
 
 #[test]
+fn labels_match_golden_bytes_and_round_trip() {
+    let labels = bbq_types::Labels::new([("a".into(), "b".into())].into()).unwrap();
+    let commands = vec![Command::SetLabels { queue: QueueId(7), labels }];
+    let bytes = encode(1, &commands);
+    assert_eq!(bytes[9..], [51, 7, 1, 1, b'a', 1, b'b']);
+    assert_eq!(decode(&bytes), Ok((Timestamp(1), commands)));
+}
+
+#[test]
 fn session_commands_match_golden_bytes_and_round_trip() {
     let (queue, lease_owner) = (QueueId(7), LeaseOwnerId(6));
     let session = Some(SessionId([1, 2]));

@@ -139,7 +139,7 @@ type AdminServiceClient interface {
 	GetQueue(context.Context, *v1.GetQueueRequest) (*v1.GetQueueResponse, error)
 	// Lists the queues that the caller may access, ordered by name.
 	ListQueues(context.Context, *v1.ListQueuesRequest) (*v1.ListQueuesResponse, error)
-	// Changes a queue's settings. Changing `ordering` or `delivery` fails with FAILED_PRECONDITION
+	// Changes a queue's settings and labels. Changing `ordering` or `delivery` fails with FAILED_PRECONDITION
 	// (QUEUE_NOT_EMPTY) unless the queue is empty.
 	UpdateQueue(context.Context, *v1.UpdateQueueRequest) (*v1.UpdateQueueResponse, error)
 	// Deletes a queue and its messages. Its streams and waiting Receive calls end with NOT_FOUND. Fails with
@@ -798,7 +798,7 @@ type AdminServiceHandler interface {
 	GetQueue(context.Context, *v1.GetQueueRequest) (*v1.GetQueueResponse, error)
 	// Lists the queues that the caller may access, ordered by name.
 	ListQueues(context.Context, *v1.ListQueuesRequest) (*v1.ListQueuesResponse, error)
-	// Changes a queue's settings. Changing `ordering` or `delivery` fails with FAILED_PRECONDITION
+	// Changes a queue's settings and labels. Changing `ordering` or `delivery` fails with FAILED_PRECONDITION
 	// (QUEUE_NOT_EMPTY) unless the queue is empty.
 	UpdateQueue(context.Context, *v1.UpdateQueueRequest) (*v1.UpdateQueueResponse, error)
 	// Deletes a queue and its messages. Its streams and waiting Receive calls end with NOT_FOUND. Fails with

@@ -1,10 +1,10 @@
-//! The listener for the web UI: HTTP/1.1 over TLS, or without TLS on loopback.
+//! The listener for the gateways to the gRPC API, the web UI and the SQS endpoint: HTTP/1.1 with or without TLS.
 //!
 //! Invariants:
 //! - At most `connections_max` connections are open. At the limit, a new connection evicts an
 //!   unauthenticated one.
-//! - Until a connection has authenticated, it has a deadline, and little of a request's body is read.
-//! - A call is dropped as soon as its browser disconnects. If the browser vanishes without closing the
+//! - Until a connection has authenticated, it has a deadline.
+//! - A call is dropped as soon as its client disconnects. If the client vanishes without closing the
 //!   connection, the call is dropped after the TCP keepalive timeout.
 
 use std::convert::Infallible;
@@ -40,6 +40,7 @@ use super::observer::{OpenConnectionGuard, OpenStreamGuard, TransportObserver};
 use super::peer::{PeerInfo, Transport};
 use super::slots::{ConnectionSlot, ConnectionSlots};
 use super::socket::accept_with_retry;
+use super::strangers::StrangerSlots;
 use super::tcp_liveness::{self, WatchedSocket};
 use super::tls::ServerIdentity;
 use crate::body;
@@ -51,8 +52,32 @@ const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// How much of a request's body is read before its connection has authenticated.
 const STRANGER_BODY_BYTES: usize = 16 * 1024;
 
-/// The state that all browser connections share.
-struct BrowserContext<S> {
+/// How long an SQS client's connection may be idle. SDKs keep idle connections for up to a minute, and a
+/// request fails if it crosses the server's close.
+const SQS_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+
+/// The service behind a listener.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Gateway {
+    /// Little of a request's body is read before its connection has authenticated.
+    Web,
+    /// A signature covers the whole body, so the service itself bounds what it reads. Only some of the many
+    /// connections may be unauthenticated.
+    Sqs,
+}
+
+impl Gateway {
+    fn transport(self) -> Transport {
+        match self {
+            Self::Web => Transport::Web,
+            Self::Sqs => Transport::Sqs,
+        }
+    }
+}
+
+/// The state that all connections of a listener share.
+struct GatewayContext<S> {
+    gateway: Gateway,
     service: S,
     tls: Option<(TlsAcceptor, ServerIdentity)>,
     settings: H2Settings,
@@ -61,14 +86,14 @@ struct BrowserContext<S> {
 }
 
 /// Serves `service` until the drain begins; open connections then finish their calls. Uses TLS if `identity`
-/// is given, and the timeouts of the HTTP/2 `settings`. Must be called within a tokio runtime.
+/// is given, and the limits and timeouts of the HTTP/2 `settings`. Must be called within a tokio runtime.
 ///
 /// # Errors
 /// When the listener or the TLS configuration can't be used; nothing is served then.
 pub fn serve<S>(
     (listener, identity): (TcpListener, Option<&ServerIdentity>),
-    service: S,
-    (connections_max, settings): (usize, H2Settings),
+    (gateway, service): (Gateway, S),
+    settings: H2Settings,
     drain: Drain,
     observer: Arc<dyn TransportObserver>,
 ) -> io::Result<impl Future<Output = ()> + Send + use<S>>
@@ -84,14 +109,19 @@ where
         }
         None => None,
     };
-    let slots = ConnectionSlots::new(connections_max);
-    let context = Arc::new(BrowserContext { service, tls, settings, drain, observer });
+    let slots = ConnectionSlots::new(settings.connections_max);
+    let strangers = StrangerSlots::new(settings.handshakes_max.min(settings.connections_max.div_ceil(2)));
+    let context = Arc::new(GatewayContext { gateway, service, tls, settings, drain, observer });
     Ok(async move {
         loop {
             let accepted = async {
                 loop {
                     let (tcp, address) = accept_with_retry(|| listener.accept()).await;
-                    if let Some(slot) = slots.acquire(Some(address)).await {
+                    let slot = match gateway {
+                        Gateway::Web => slots.acquire(Some(address)).await,
+                        Gateway::Sqs => slots.acquire_for_stranger(Some(address), &strangers).await,
+                    };
+                    if let Some(slot) = slot {
                         return (tcp, address, slot);
                     }
                 }
@@ -104,14 +134,14 @@ where
             let task_context = Arc::clone(&context);
             context.drain.spawn(async move {
                 if let Err(error) = task_context.handshake_and_serve(tcp, address, slot).await {
-                    tracing::debug!(%error, %address, "browser connection failed");
+                    tracing::debug!(%error, %address, "HTTP/1.1 connection failed");
                 }
             });
         }
     })
 }
 
-impl<S> BrowserContext<S>
+impl<S> GatewayContext<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + Sync + 'static,
     S::Future: Send,
@@ -123,7 +153,7 @@ where
         slot: ConnectionSlot,
     ) -> io::Result<()> {
         self.set_keepalive(&tcp)?;
-        let mut peer = PeerInfo::new(Some(address), Transport::Web);
+        let mut peer = PeerInfo::new(Some(address), self.gateway.transport());
         let Some((tls, identity)) = &self.tls else { return self.run(tcp, peer, slot).await };
         let handshake_timeout = Duration::from_millis(self.settings.handshake_timeout_ms);
         let stream = tokio::select! {
@@ -152,13 +182,13 @@ where
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let _connection_guard = OpenConnectionGuard::open(&self.observer, Transport::Web);
+        let _connection_guard = OpenConnectionGuard::open(&self.observer, peer.transport);
         let slot = Arc::new(slot);
         let call_service = service_fn(|request: Request<Incoming>| {
-            let stream_guard = OpenStreamGuard::open(&self.observer, Transport::Web);
+            let stream_guard = OpenStreamGuard::open(&self.observer, peer.transport);
             let aborted = |error| Status::aborted(format!("the request body is incomplete: {error}"));
             let mut request = request.map(|body| Body::new(body.map_err(aborted)));
-            if !slot.is_authenticated() {
+            if self.gateway == Gateway::Web && !slot.is_authenticated() {
                 request = request.map(|body| pause_until_authenticated(body, &slot));
             }
             peer.insert_into(request.extensions_mut());
@@ -166,11 +196,13 @@ where
             let response = self.service.clone().oneshot(request);
             response.map_ok(|response| response.map(|body| body::guard_until_drop(body, stream_guard)))
         });
+        // hyper's timeout for the headers also covers the idle time before them.
+        let header_timeout = match self.gateway {
+            Gateway::Web => Duration::from_millis(self.settings.handshake_timeout_ms),
+            Gateway::Sqs => SQS_IDLE_TIMEOUT,
+        };
         let mut builder = http1::Builder::new();
-        builder
-            .timer(TokioTimer::new())
-            .header_read_timeout(Duration::from_millis(self.settings.handshake_timeout_ms))
-            .max_buf_size(READ_BUFFER_BYTES);
+        builder.timer(TokioTimer::new()).header_read_timeout(header_timeout).max_buf_size(READ_BUFFER_BYTES);
         let io = TokioIo::new(WatchedSocket::new(io, peer.clone()));
         let mut connection = pin!(builder.serve_connection(io, call_service));
         let authentication_timeout = Duration::from_millis(self.settings.authentication_timeout_ms);
@@ -240,7 +272,7 @@ mod tests {
             let text = format!("{} {}", peer.transport.as_str(), request.uri());
             Ok(Response::new(Body::new(http_body_util::Full::new(text.into()))))
         });
-        let settings = (8, H2Settings::default());
+        let (service, settings) = ((Gateway::Web, service), H2Settings::default());
         let (drain, observer) = (Drain::new(), Arc::new(NoopObserver));
         let server = serve((listener, Some(&identity)), service, settings, drain.clone(), observer).unwrap();
         let server = tokio::spawn(server);

@@ -1,0 +1,93 @@
+//! Starts the listeners that translate other protocols into gRPC calls: the web page and the SQS endpoint.
+//!
+//! Both use TLS everywhere except on loopback. Only the SQS endpoint can be told not to.
+
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+
+use super::first_start;
+use crate::cluster::Router;
+use crate::config::Config;
+use crate::middleware::auth::Authenticator;
+use crate::middleware::upload::MemoryPressure;
+use crate::sqs::{Buffers, GrpcService, Sqs};
+use crate::telemetry::operations::Readiness;
+use crate::transport::gateway::{self, Gateway};
+use crate::transport::h2::H2Settings;
+use crate::transport::tls::ServerIdentity;
+use crate::transport::{Drain, TransportObserver};
+use crate::web::{IssueCodes, Logins, OriginGuard, Web};
+
+/// What the listeners share.
+pub(super) struct Gateways<'a> {
+    pub(super) config: &'a Config,
+    pub(super) identity: &'a ServerIdentity,
+    pub(super) drain: &'a Drain,
+    pub(super) observer: Arc<dyn TransportObserver>,
+    pub(super) tasks: &'a mut JoinSet<()>,
+}
+
+impl Gateways<'_> {
+    /// Starts the web listener and returns its URL.
+    pub(super) fn start_web(
+        &mut self,
+        listener: TcpListener,
+        router: IssueCodes<Router>,
+        logins: Arc<Logins>,
+    ) -> anyhow::Result<String> {
+        let (address, config) = (listener.local_addr()?, self.config);
+        let on_loopback = address.ip().is_loopback();
+        let guard = OriginGuard::new(on_loopback, config.tls.names.clone());
+        let web = (Gateway::Web, Web::new(router, guard, logins, config.limits.request_bytes)?);
+        let settings = H2Settings { connections_max: config.web.connections_max, ..config.http2.clone() };
+        let listener = (listener, (!on_loopback).then_some(self.identity));
+        self.tasks.spawn(gateway::serve(
+            listener,
+            web,
+            settings,
+            self.drain.clone(),
+            Arc::clone(&self.observer),
+        )?);
+        let scheme = if on_loopback { "http" } else { "https" };
+        Ok(format!("{scheme}://{}", first_start::replace_wildcard_address(address)))
+    }
+
+    /// Starts the SQS listener and returns its URL.
+    pub(super) fn start_sqs(
+        &mut self,
+        listener: TcpListener,
+        router: IssueCodes<Router>,
+        authenticator: Arc<Authenticator>,
+        pressure: MemoryPressure,
+        readiness: Readiness,
+    ) -> anyhow::Result<String> {
+        let (address, config) = (listener.local_addr()?, self.config);
+        let on_loopback = address.ip().is_loopback();
+        if config.sqs.plaintext && !on_loopback {
+            tracing::warn!(
+                %address,
+                "the SQS endpoint has no TLS (sqs.plaintext), so the network can read its messages and replay its \
+                 requests; restrict access to the port"
+            );
+        }
+        let identity = (!on_loopback && !config.sqs.plaintext).then_some(self.identity);
+        let scheme = if identity.is_some() { "https" } else { "http" };
+        let idle = Duration::from_millis(config.limits.upload_idle_ms);
+        let buffers = Buffers::new(config.sqs.buffer_bytes as u64, pressure, idle);
+        let sqs =
+            Sqs::new(GrpcService::new(router), authenticator, buffers, self.drain.clone(), readiness, scheme);
+        let (settings, drain, observer) =
+            (config.http2.clone(), self.drain.clone(), Arc::clone(&self.observer));
+        self.tasks.spawn(gateway::serve(
+            (listener, identity),
+            (Gateway::Sqs, sqs),
+            settings,
+            drain,
+            observer,
+        )?);
+        Ok(format!("{scheme}://{}", first_start::replace_wildcard_address(address)))
+    }
+}
