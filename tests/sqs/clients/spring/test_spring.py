@@ -1,0 +1,17 @@
+"""Spring Cloud AWS, with the documentation's properties. One test, because the JVM is slow to start."""
+
+import re
+
+from support import ProgramTest, doc_block
+
+
+class Spring(ProgramTest):
+    def test_listeners_create_their_queues_get_binary_headers_and_keep_the_order_after_a_failure(self):
+        (self.directory / "application.properties").write_text(doc_block("spring"))
+        classes = f"{self.work}/target/classes:{self.work}/target/dependency/*"
+        application = self.start("java", "-XX:TieredStopAtLevel=1", "-cp", classes, "example.Application")
+
+        self.wait_for_output(application, "order hello 00ff0d0a80 7\n")
+        self.wait_for_output(application, "step e\n")
+        steps = re.findall(r"^step (.*)", application.output(), re.MULTILINE)
+        self.assertEqual(steps, ["a", "b", "c failed", "c", "d", "e"])
