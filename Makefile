@@ -53,6 +53,8 @@ RTT ?=
 PEERS ?=
 # Flags of `make bench-applications`; APPLICATIONS=--help lists them.
 APPLICATIONS ?=
+# The clients of `make test-sqs`: directories of tests/sqs/clients. All without names.
+SQS ?=
 # Seconds for each target of `make fuzz`, and which of them; all without names.
 TIME ?= 60
 TARGETS ?=
@@ -63,7 +65,7 @@ BINARY ?=
 RELEASE_BINARY = $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/bbq)
 LONG_TEST = $(if $(BINARY),BBQ_BINARY=$(abspath $(BINARY))) cargo test --locked --workspace $(if $(BINARY),,--release) --test suite -- --nocapture
 
-.PHONY: help check test test-clients test-network packages acceptance test-deploy generate released lint soak powerloss cluster-test sim hostile fuzz instructions bench bench-network bench-idle bench-peers bench-applications pictures build release sbom checksums fmt tools clean
+.PHONY: help check test test-clients test-network packages acceptance test-deploy test-sqs generate released lint soak powerloss cluster-test sim hostile fuzz instructions bench bench-network bench-idle bench-peers bench-applications bench-flow-control bench-sqs pictures build release sbom checksums fmt tools clean
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/make \1	\2/p' Makefile | expand -t 18
@@ -92,10 +94,11 @@ packages: ## Build each client's package in target/packages
 	client=$$(dirname $$package); out=target/packages/$$(basename $$client); rm -rf $$out; \
 	tools/step "package: $$(basename $$client)" bash -c "$$client/conformance/prepare && $$package $$out" || exit 1; done
 
-acceptance: tools $(ENVOY) ## The slow runs: each client's package with the newest dependencies, an application through Envoy, the whole web page, test-network, test-deploy, a short cluster-test
+acceptance: tools $(ENVOY) ## The slow runs: each client's package with the newest dependencies, an application through Envoy, the whole web page, test-network, test-deploy, test-sqs, a short cluster-test
 	@$(NOTED) BBQ_ACCEPTANCE=1 BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) cargo test --locked --workspace --test suite -- the_packages every_job_completes clients::programs:: browser::
 	@$(MAKE) test-network
 	@$(MAKE) test-deploy
+	@$(MAKE) test-sqs
 	@$(MAKE) cluster-test ROUNDS=50 WALK=short BINARY=$(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/debug/bbq)
 
 test-deploy: $(ENVOY) $(HELM) $(VALIDATE) ## Check deploy/: the chart, rolling restarts, Envoy, the systemd unit
@@ -103,6 +106,10 @@ test-deploy: $(ENVOY) $(HELM) $(VALIDATE) ## Check deploy/: the chart, rolling r
 	$(STEP) 'Python client' env BBQ_CLIENTS_TARGET=$(CURDIR)/target/clients clients/python/conformance/prepare
 	@PATH="$(CURDIR)/target/clients/python/venv/bin:$(dir $(ENVOY)):$(dir $(HELM)):$(dir $(VALIDATE)):$$PATH" \
 		PYTHONPATH=$(dir $(VALIDATE)).. deploy/check $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/debug/bbq)
+
+test-sqs: ## Run real SQS clients, such as Celery, Spring and OpenTofu; SQS='celery spring' for some; needs root
+	$(if $(BINARY),,$(STEP) 'build' cargo build --locked --bin bbq)
+	@$(NOTED) BBQ_ACCEPTANCE=1 tests/sqs/run $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/debug/bbq) $(SQS)
 
 generate: $(BUF) ## Generate the clients' code from proto/ again
 	@for template in clients/*/buf.gen.yaml; do language=$$(basename $$(dirname $$template)); \
@@ -165,6 +172,13 @@ bench-applications: $(if $(BINARY),,release) ## Measure the Node.js, Python and 
 	$(STEP) 'applications: tests' python3 -B -m unittest discover benches/applications/driver
 	$(STEP) 'applications: programs' benches/applications/install target/applications
 	BBQ_TOOLS=$(BBQ_TOOLS) python3 -B benches/applications/driver --bbq $(or $(BINARY),target/packages/bbq) $(APPLICATIONS)
+
+bench-flow-control: $(if $(BINARY),,build) ## Measure fairness, a rate limit, schedules and a circuit breaker at full size
+	$(STEP) 'Python client' env BBQ_CLIENTS_TARGET=$(CURDIR)/target/clients clients/python/conformance/prepare
+	BBQ_BINARY=$(abspath $(RELEASE_BINARY)) PYTHONPATH=tests/sqs target/clients/python/venv/bin/python -B benches/flow_control.py
+
+bench-sqs: $(if $(BINARY),,build) ## Measure the SQS endpoint beside ElasticMQ; needs root, Go, Java and Maven
+	benches/sqs/run $(RELEASE_BINARY)
 
 pictures: ## Regenerate the screenshots in docs/web.md
 	BBQ_PICTURES=$(CURDIR)/docs cargo test --locked --test suite browser::the_web_page_passes

@@ -1,0 +1,3 @@
+module bbq.internal/benches/sqs
+
+go 1.26.0
