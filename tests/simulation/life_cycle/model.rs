@@ -302,6 +302,9 @@ impl Model {
 
     /// Tells the circuit breaker that a leased message has failed. Returns whether that uses no attempt.
     fn is_excused(&mut self, sequence: u64, lease: &Lease, log: &mut Log) -> bool {
+        if self.circuit.is_some() && self.peers(sequence).any(|(other, _)| other < sequence) {
+            return true;
+        }
         let (Some(circuit), entry, now) = (&mut self.circuit, &self.entries[&sequence], log.now) else {
             return false;
         };

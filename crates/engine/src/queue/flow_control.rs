@@ -104,6 +104,11 @@ impl Queue {
         effects: &mut Effects,
     ) -> bool {
         let Some(breaker) = self.settings().circuit_breaker else { return false };
+        // A consumer that keeps the order has not tried a message behind an unfinished one. Counting those
+        // would let one bad message open the circuit, and then be its only probe.
+        if self.blocked_by(sequence, None).is_some() {
+            return true;
+        }
         let Some(state) = self.tracked.get(&sequence) else { return false };
         let Some(attempt) = ended_attempt(sequence, state) else { return false };
         // The failures that lead up to an opening must not make dead letters either. The ready messages go
