@@ -147,7 +147,10 @@ impl Scan {
     }
 
     fn to_match(&self, place: Place, holder: &QueueName, peeked: PeekedMessage) -> Option<Match> {
-        let wire = wire::peeked_message_to_proto(peeked.clone(), self.services.broker.clock());
+        // A failure in the dead-letter queue itself must not hide the one that sent the message there.
+        let mut shown = peeked.clone();
+        shown.delivery_state.take_if(|_| place == Place::DeadLetterQueue);
+        let wire = wire::peeked_message_to_proto(shown, self.services.broker.clock());
         let (attempts, reason) = match (place, peeked.delivery_state.as_ref().map(|state| &state.status)) {
             (Place::Queue, Some(DeliveryStatus::Dead { reason })) => (wire.attempt, Some(reason.to_string())),
             (Place::Queue, _) => (wire.attempt, None),
