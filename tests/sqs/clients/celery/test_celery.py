@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import signal
 from pathlib import Path
 
 import boto3
@@ -72,6 +73,17 @@ class OneNode(CeleryTest):
         self.execute("celery", "-A", "tasks", "call", "tasks.add", "--args=[2, 3]")
         self.wait_for_output(worker, "2 + 3 = 5")
         self.wait_until_empty()
+
+    def test_a_worker_survives_restarts_of_the_server(self):
+        self.environment["TEST_VISIBILITY"] = "5"
+        self.worker()
+        for number, how in enumerate([signal.SIGKILL, signal.SIGTERM, None]):
+            self.call(f"send([{number}])")
+            eventually(f"task {number}", lambda: number in self.numbers())
+            if how:
+                eventually("a poll", lambda: self.cluster.json("queue", "show", "celery")["consumers"])
+                self.cluster.nodes[0].stop(how)
+                self.cluster.nodes[0].start()
 
     def test_tasks_of_a_fifo_queue_run_in_order(self):
         self.call("send(range(30), queue='steps.fifo', MessageGroupId='one')")
