@@ -4,6 +4,7 @@
 //!
 //! Invariants:
 //! - A large body is read or built only after its memory has been reserved, by fair share between callers.
+//! - No sender holds more than half of a pool, and unverified senders have a pool of their own.
 //! - A small body needs no reservation. The limit on connections bounds their total.
 
 use std::fmt;
@@ -17,7 +18,7 @@ use tokio::time::timeout;
 use tonic::body::Body;
 
 use super::error::{Error, ErrorKind};
-use crate::limits::{FairSemaphore, MemoryPressure, Permit};
+use crate::limits::{FairSemaphore, MemoryPressure, Permit, ShareExhausted};
 
 /// The largest request. Escaping can triple the size of a message, which has at most 1 MiB.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
@@ -55,17 +56,19 @@ impl fmt::Display for Sender {
 /// The memory for the endpoint's large bodies.
 #[derive(Debug)]
 pub struct Buffers {
-    pool: FairSemaphore<Sender>,
+    verified: FairSemaphore<Sender>,
+    claimed: FairSemaphore<Sender>,
     pressure: MemoryPressure,
     /// How long an upload may stall.
     idle: Duration,
 }
 
 impl Buffers {
-    /// A pool of `bytes`. Large requests are refused while `pressure` says that memory is low.
+    /// Shares `bytes`. Large requests are refused while `pressure` says that memory is low.
     #[must_use]
     pub fn new(bytes: u64, pressure: MemoryPressure, idle: Duration) -> Self {
-        Self { pool: FairSemaphore::new(FairShare::new(bytes)), pressure, idle }
+        let pool = |bytes| FairSemaphore::new(FairShare::new(bytes));
+        Self { verified: pool(bytes - bytes / 4), claimed: pool(bytes / 4), pressure, idle }
     }
 
     /// Waits until there is memory for a body of `length` bytes.
@@ -77,11 +80,15 @@ impl Buffers {
         if length <= SMALL_BYTES {
             return Ok(None);
         }
-        let permit = timeout(RESERVE_TIMEOUT, self.pool.acquire(sender, COPIES * length as u64)).await;
+        let pool = if matches!(sender, Sender::Verified(_)) { &self.verified } else { &self.claimed };
+        // With a small `memory`, the largest body exceeds the pool. It must still leave room for another sender.
+        let bytes = (COPIES * length as u64).min(pool.usage(sender).limit / 2);
+        let permit = timeout(RESERVE_TIMEOUT, pool.acquire(sender, bytes)).await;
         permit.ok().and_then(Result::ok).map(Some).ok_or_else(|| {
+            let ShareExhausted { held, limit } = pool.usage(sender);
             ErrorKind::RequestThrottled.with(format!(
-                "{sender} has reached its share of the memory for large SQS requests and responses; make \
-                 fewer of them at a time, or raise `memory`"
+                "The memory for large SQS requests and responses is in use; {sender} holds {held} of {limit} \
+                 bytes. Retry, make fewer at a time, or raise `memory`."
             ))
         })
     }

@@ -110,6 +110,10 @@ impl Error {
         Self::invalid(format!("Value {} for parameter {parameter} is invalid. Reason: {reason}", echo(value)))
     }
 
+    pub(super) fn invalid_action(action: &str) -> Self {
+        ErrorKind::InvalidAction.with(format!("The action {} is not valid for this endpoint.", echo(action)))
+    }
+
     pub(super) fn missing(parameter: &str) -> Self {
         ErrorKind::MissingParameter.with(format!("The request must contain the parameter {parameter}."))
     }

@@ -10,6 +10,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use http::HeaderMap;
+use http::header::ACCEPT;
 use http::request::Parts;
 use percent_encoding::percent_decode;
 use serde::de::{self, DeserializeOwned, Visitor};
@@ -17,6 +18,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 
 use super::error::{Error, ErrorKind, echo};
+use super::queue_config::ACCOUNT;
 
 /// The header that names the action in the JSON protocol.
 pub(super) const TARGET_HEADER: &str = "x-amz-target";
@@ -54,11 +56,17 @@ pub(super) enum Protocol {
     Json,
     /// `awsQuery`: a form in, XML out.
     Query,
+    /// A form in, and the same envelope as in XML out, but as JSON. Programs without an SDK ask for this.
+    QueryJson,
 }
 
 impl Protocol {
     pub(super) fn of(headers: &HeaderMap) -> Self {
-        if headers.contains_key(TARGET_HEADER) { Self::Json } else { Self::Query }
+        match headers.get(ACCEPT) {
+            _ if headers.contains_key(TARGET_HEADER) => Self::Json,
+            Some(accepted) if accepted == "application/json" => Self::QueryJson,
+            Some(_) | None => Self::Query,
+        }
     }
 }
 
@@ -92,6 +100,10 @@ impl Input {
         let action = root.children.remove("Action").and_then(|field| field.value);
         let action =
             action.ok_or_else(|| ErrorKind::MissingAction.with("The request must contain an Action."))?;
+        let is_queue_url = path.trim_end_matches('/').rsplit('/').nth(1) == Some(ACCOUNT);
+        if is_queue_url && ["CreateQueue", "ListQueues"].contains(&action.as_str()) {
+            return Err(Error::invalid_action(&action));
+        }
         Ok((action, Self::Query(root.into_object()?)))
     }
 

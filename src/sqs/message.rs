@@ -71,6 +71,17 @@ pub(super) fn md5_hex(bytes: &[u8]) -> String {
     hex::encode(Md5::digest(bytes))
 }
 
+/// A new value for [`ID_KEY`]. It ends with a checksum of the body; see [`is_id_of`].
+pub(super) fn new_id(body: &[u8]) -> String {
+    uuid(rand::random::<u128>() << 32 | u128::from(crc32fast::hash(body)))
+}
+
+/// Whether `id` was made for `body`. A worker that copies attributes to other messages also copies the ID, and
+/// consumers that deduplicate by it would drop them.
+pub(super) fn is_id_of(id: &str, body: &[u8]) -> bool {
+    id.ends_with(&format!("{:08x}", crc32fast::hash(body)))
+}
+
 /// The `MessageId` of a message without [`ID_KEY`]: one from BBQ's own API, or one of a FIFO queue. A duplicate
 /// gets the sequence of the original, and thereby its ID. `salt` tells apart queues that reuse a name.
 pub(super) fn derived_id(queue: &str, sequence: u64, salt: &str) -> String {

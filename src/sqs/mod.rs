@@ -153,10 +153,10 @@ impl Endpoint {
         let Some((action, input)) = input else { return Ok(output::unknown_operation()) };
         let result = call.perform(&action, input)?.await?;
         let permit = call.response_permit.lock().ok().and_then(|mut permit| permit.take());
-        Ok(output::response(protocol, &action, &result, permit))
+        Ok(output::response(protocol, &action, result, permit))
     }
 
-    /// Authenticates and reads a request. There is no action in a bare GET.
+    /// Authenticates and reads a request. A GET may have no action.
     async fn admit(
         self: Arc<Self>,
         protocol: Protocol,
@@ -183,8 +183,10 @@ impl Endpoint {
             return Err(self.refuse(&head, error).await);
         }
         slot.into_iter().for_each(|slot| slot.authenticate(&key.identity.owner));
-        let is_bare = head.method == Method::GET && head.uri.query().is_none() && protocol == Protocol::Query;
-        let input = if is_bare { None } else { Some(Input::read(protocol, &head, bytes)?) };
+        let input = match Input::read(protocol, &head, bytes) {
+            Err(error) if error.kind == ErrorKind::MissingAction && head.method == Method::GET => None,
+            input => Some(input?),
+        };
         head.extensions.insert(SignedBy(key.identity.token_id.as_str().into()));
         let call = Call {
             endpoint: self,
@@ -250,10 +252,7 @@ impl Call {
             "StartMessageMoveTask" => Box::pin(self.start_message_move_task(input.parse()?)),
             "CancelMessageMoveTask" => Box::pin(self.cancel_message_move_task(input.parse()?)),
             "ListMessageMoveTasks" => Box::pin(self.list_message_move_tasks(input.parse()?)),
-            _ => {
-                let message = format!("The action {} is not valid for this endpoint.", error::echo(action));
-                return Err(ErrorKind::InvalidAction.with(message));
-            }
+            _ => return Err(Error::invalid_action(action)),
         })
     }
 

@@ -42,18 +42,26 @@ pub(super) fn uuid(bits: u128) -> String {
 pub(super) fn response(
     protocol: Protocol,
     action: &str,
-    result: &Value,
+    mut result: Value,
     permit: Option<Permit<Sender>>,
 ) -> Response<Body> {
     let request_id = uuid(rand::random());
     let text = match protocol {
         Protocol::Json if result.is_null() => b"{}".to_vec(),
-        Protocol::Json => serde_json::to_vec(result).unwrap_or_default(),
+        Protocol::Json => serde_json::to_vec(&result).unwrap_or_default(),
         Protocol::Query => {
             let mut xml = format!(r#"{XML_DECLARATION}<{action}Response xmlns="{XML_NAMESPACE}">"#);
-            write_element(&mut xml, action, &format!("{action}Result"), result);
+            write_element(&mut xml, action, &format!("{action}Result"), &result);
             write_element(&mut xml, action, "ResponseMetadata", &json!({ "RequestId": request_id }));
             (xml + "</" + action + "Response>").into_bytes()
+        }
+        Protocol::QueryJson => {
+            if let Some(messages) = result.as_object_mut().and_then(|fields| fields.remove("Messages")) {
+                result["messages"] = messages;
+            }
+            let metadata = json!({ "RequestId": request_id });
+            let fields = json!({ format!("{action}Result"): result, "ResponseMetadata": metadata });
+            json!({ format!("{action}Response"): fields }).to_string().into_bytes()
         }
     };
     build(protocol, StatusCode::OK, request_id, Bytes::from_owner(Reserved { text, _permit: permit }))
@@ -65,6 +73,10 @@ pub(super) fn error_response(protocol: Protocol, Error { kind, message, .. }: &E
     let text = match protocol {
         Protocol::Json => {
             json!({ "__type": format!("com.amazonaws.sqs#{}", kind.shape()), "message": message }).to_string()
+        }
+        Protocol::QueryJson => {
+            let error = json!({ "Type": fault, "Code": kind.code(), "Message": message });
+            json!({ "Error": error, "RequestId": request_id }).to_string()
         }
         Protocol::Query => {
             let message = match kind {
@@ -88,7 +100,7 @@ pub(super) fn error_response(protocol: Protocol, Error { kind, message, .. }: &E
     response
 }
 
-/// Amazon's response to a GET without parameters.
+/// Amazon's response to a GET without an action.
 pub(super) fn unknown_operation() -> Response<Body> {
     build(Protocol::Query, StatusCode::NOT_FOUND, uuid(rand::random()), "<UnknownOperationException/>".into())
 }
@@ -108,7 +120,11 @@ impl AsRef<[u8]> for Reserved {
 fn build(protocol: Protocol, status: StatusCode, request_id: String, text: Bytes) -> Response<Body> {
     let mut response = Response::new(Body::new(Full::new(text)));
     *response.status_mut() = status;
-    let content_type = if protocol == Protocol::Json { "application/x-amz-json-1.0" } else { "text/xml" };
+    let content_type = match protocol {
+        Protocol::Json => "application/x-amz-json-1.0",
+        Protocol::Query => "text/xml",
+        Protocol::QueryJson => "application/json",
+    };
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     if let Ok(request_id) = HeaderValue::try_from(request_id) {
         response.headers_mut().insert("x-amzn-requestid", request_id);

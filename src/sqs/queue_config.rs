@@ -24,6 +24,7 @@ use crate::service::proto;
 pub(super) const ACCOUNT: &str = "000000000000";
 /// The prefix of the labels and message attributes that the endpoint keeps for itself.
 pub(super) const RESERVED_PREFIX: &str = "sqs:";
+pub(super) const FIFO_SUFFIX: &str = ".fifo";
 /// The largest message, and the largest batch.
 pub(super) const MESSAGE_BYTES_MAX: u32 = 1 << 20;
 
@@ -79,6 +80,8 @@ pub(super) fn duration(seconds: u32) -> prost_types::Duration {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct QueueConfig {
     pub(super) ordering: proto::Ordering,
+    /// Clients tell a FIFO queue by its name, which BBQ's own API can give to any queue.
+    pub(super) has_fifo_name: bool,
     /// Whether the queue has a deduplication window. A FIFO queue that SQS has created always does.
     pub(super) deduplicates: bool,
     pub(super) deduplicates_by_content: bool,
@@ -101,6 +104,7 @@ impl QueueConfig {
             (seconds(settings.lease_duration), settings.deduplication_window.is_some());
         Self {
             ordering: settings.ordering(),
+            has_fifo_name: queue.name.ends_with(FIFO_SUFFIX),
             deduplicates,
             deduplicates_by_content: deduplicates
                 && label(queue, "ContentBasedDeduplication") == Some("true"),

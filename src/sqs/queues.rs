@@ -13,12 +13,11 @@ use super::attributes::{self, Changes, is_equivalent, unknown_attribute};
 use super::error::{Error, ErrorKind, echo};
 use super::input::{Text, number, required};
 use super::output::object;
-use super::queue_config::{Name, QueueConfig, RESERVED_PREFIX, label_key};
+use super::queue_config::{FIFO_SUFFIX, Name, QueueConfig, RESERVED_PREFIX, label_key};
 use super::{Call, rpc};
 use crate::service::proto;
 
 const NAME_BYTES_MAX: usize = 80;
-const FIFO_SUFFIX: &str = ".fifo";
 const PAGE_SIZE_MAX: u32 = 1000;
 const TAGS_MAX: usize = 50;
 const TAG_KEY_CHARS_MAX: usize = 128;

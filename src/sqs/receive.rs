@@ -14,7 +14,9 @@ use serde_json::{Map, Value};
 use super::batch::{self, BatchInput, ENTRIES_MAX};
 use super::error::{Error, ErrorKind, echo};
 use super::input::{Text, number, required};
-use super::message::{ID_KEY, MessageAttributes, SERVER_PREFIX, TRACE_HEADER_KEY, derived_id, md5_hex};
+use super::message::{
+    ID_KEY, MessageAttributes, SERVER_PREFIX, TRACE_HEADER_KEY, derived_id, is_id_of, md5_hex,
+};
 use super::output::{is_xml_char, object};
 use super::queue_config::{ACCOUNT, Name, QueueConfig, duration};
 use super::send::{sequence_number, unscoped_deduplication_id};
@@ -149,7 +151,7 @@ impl Call {
         let stored_number = |key| stored(key).and_then(|text| text.parse::<u64>().ok());
         let source = stored("bbq-dead-letter-queue");
         let sent_at = milliseconds(delivery.published_at.unwrap_or_default()).to_string();
-        let id = stored(ID_KEY).unwrap_or_else(|| {
+        let id = stored(ID_KEY).filter(|id| is_id_of(id, &message.body)).unwrap_or_else(|| {
             let sequence = stored_number("bbq-dead-letter-sequence").unwrap_or(delivery.sequence);
             let salt = if message.deduplication_id.is_empty() { &sent_at } else { &message.deduplication_id };
             derived_id(source.as_ref().unwrap_or(&name.full()), sequence, salt)
@@ -157,12 +159,13 @@ impl Call {
         let receive_count =
             u64::from(delivery.attempt) + stored_number("bbq-dead-letter-attempts").unwrap_or(0);
         let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        let group = if config.is_fifo() { &message.ordering_key } else { &message.fairness_key };
         let system_attributes = [
             ("SenderId", Some(ACCOUNT.to_owned())),
             ("SentTimestamp", Some(sent_at)),
             ("ApproximateFirstReceiveTimestamp", Some(self.now_ms().to_string())),
             ("ApproximateReceiveCount", Some(receive_count.to_string())),
-            ("MessageGroupId", non_empty(&message.ordering_key).or_else(|| non_empty(&message.fairness_key))),
+            ("MessageGroupId", non_empty(group)),
             ("MessageDeduplicationId", non_empty(unscoped_deduplication_id(&message.deduplication_id))),
             ("SequenceNumber", config.is_fifo().then(|| sequence_number(delivery.sequence))),
             ("AWSTraceHeader", stored(TRACE_HEADER_KEY)),

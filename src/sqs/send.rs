@@ -12,8 +12,10 @@ use serde_json::Value;
 use super::batch::{self, BatchInput};
 use super::error::{Error, ErrorKind};
 use super::input::{Text, number, required};
-use super::message::{AttributeInput, ID_KEY, MessageAttributes, TRACE_HEADER_KEY, derived_id, md5_hex};
-use super::output::{is_xml_char, object, uuid};
+use super::message::{
+    AttributeInput, ID_KEY, MessageAttributes, TRACE_HEADER_KEY, derived_id, md5_hex, new_id,
+};
+use super::output::{is_xml_char, object};
 use super::queue_config::{MESSAGE_BYTES_MAX, Name, QueueConfig, duration};
 use super::signature::sha256_hex;
 use super::{Call, rpc};
@@ -56,9 +58,10 @@ pub(super) struct Prepared {
     pub(super) result: Value,
 }
 
-/// Formats a `SequenceNumber`. It has a fixed width, so that it also sorts as text.
+/// Formats a `SequenceNumber`. Like Amazon's, it has 20 digits and no leading zero, so it sorts as text and
+/// survives a conversion to a number.
 pub(super) fn sequence_number(sequence: u64) -> String {
-    format!("{sequence:020}")
+    (11_111_111_111_111_111_111 + u128::from(sequence)).to_string()
 }
 
 /// The `MessageDeduplicationId` in a stored ID, which starts with a hash of the group if that is its scope.
@@ -116,6 +119,12 @@ impl Outgoing {
 
     /// Checks the parameters that depend on the type of queue. In a batch, these errors fail all entries.
     pub(super) fn check_queue_type(&self, config: &QueueConfig) -> Result<(), Error> {
+        if config.has_fifo_name && !(config.is_fifo() && config.deduplicates) {
+            return Err(ErrorKind::UnsupportedOperation.with(
+                "The queue's name ends with .fifo, but its settings lack order or deduplication. Set them with \
+                 `bbq queue update NAME --ordering by-key --deduplication-window 5m`, and in any file for `bbq apply`.",
+            ));
+        }
         if !config.is_fifo() {
             return self
                 .deduplication_id
@@ -171,7 +180,7 @@ impl Outgoing {
             message.fairness_key = group;
         }
         if message.deduplication_id.is_empty() {
-            message.attributes.insert(ID_KEY.to_owned(), uuid(rand::random()));
+            message.attributes.insert(ID_KEY.to_owned(), new_id(self.body.as_bytes()));
         }
         let bytes: usize = message.attributes.iter().map(|(name, value)| name.len() + value.len()).sum();
         if bytes > ATTRIBUTE_BYTES_MAX {

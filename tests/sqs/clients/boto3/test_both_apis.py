@@ -92,6 +92,36 @@ class BothApis(Case):
         labels = self.cluster.json("queue", "show", short(url))["labels"]
         self.assertEqual(labels["sqs:ReceiveMessageWaitTimeSeconds"], "3")
 
+    def test_a_bad_message_that_returns_with_its_group_opens_no_circuit_and_dies_alone(self):
+        dead = self.fifo()
+        url = self.fifo(RedrivePolicy=self.redrive_policy(dead, 2))
+        self.cluster.cli("queue", "update", short(url), "--circuit-breaker", "3")
+        self.send_to_group(url, "g", "bad", *"abcde")
+        for _ in range(2):
+            self.assertEqual(len(self.receive(url, VisibilityTimeout=0)), 6)
+        self.assertEqual(self.receive_one(dead)["Body"], "bad")
+        self.assertEqual(bodies(self.receive(url)), list("abcde"))
+
+    def test_a_queue_with_a_fifo_name_takes_messages_only_with_order_and_deduplication(self):
+        ordered, deduplicated = ["--ordering", "by-key"], ["--deduplication-window", "5m"]
+        for flags in [ordered, deduplicated]:
+            self.cluster.cli("queue", "create", name := self.name() + ".fifo", *flags)
+            self.fails("AWS.SimpleQueueService.UnsupportedOperation", self.send, name, MessageGroupId="g")
+        self.cluster.cli("queue", "create", name := self.name() + ".fifo", *ordered, *deduplicated)
+        self.send_to_group(name, "g", "a")
+
+    def test_copied_attributes_do_not_give_other_messages_the_same_id(self):
+        sent = self.send(url := self.queue())["MessageId"]
+        self.cluster.cli("publish", short(url), "other", "--attr", f"sqs:message-id={sent}")
+        self.assertEqual([message["MessageId"] == sent for message in self.receive(url)], [True, False])
+
+    def test_looking_at_a_dead_letter_does_not_change_its_failure(self):
+        dead = self.queue()
+        self.send(url := self.queue(RedrivePolicy=self.redrive_policy(dead)))
+        self.receive_one(url, VisibilityTimeout=1)
+        self.receive_one(dead, VisibilityTimeout=0)
+        self.assertIn("expired", self.cluster.cli("failures", short(url)))
+
     def test_a_full_queue_throttles(self):
         url = self.native("--max-messages", "1")
         self.send(url)

@@ -50,7 +50,7 @@ class RedrivePolicy(Case):
         self.set(allowed, RedrivePolicy=self.redrive_policy(dead))
         self.fails("InvalidParameterValue", self.set, other, RedrivePolicy=self.redrive_policy(dead))
         self.set(dead, RedriveAllowPolicy='{"redrivePermission": "denyAll"}')
-        self.fails("InvalidParameterValue", self.set, allowed, RedrivePolicy=self.redrive_policy(dead))
+        self.fails("InvalidParameterValue", self.set, allowed, RedrivePolicy=self.redrive_policy(dead, 2))
         self.fails("InvalidParameterValue", self.set, dead, RedriveAllowPolicy='{"redrivePermission": "byQueue"}')
 
 

@@ -20,7 +20,7 @@ class Order(Case):
         url, group = self.fifo(DeduplicationScope="messageGroup"), "!~" * 64
         sent = [self.send(url, MessageGroupId=group, MessageDeduplicationId=str(n) * 128) for n in range(10)]
         numbers = [it["SequenceNumber"] for it in sent]
-        self.assertEqual(sorted(set(numbers)), numbers)
+        self.assertEqual(sorted({str(int(it)) for it in numbers}), numbers)
         names = ["MessageGroupId", "MessageDeduplicationId", "SequenceNumber"]
         for number, message in enumerate(self.receive(url)):
             self.assertEqual(message["MessageId"], sent[number]["MessageId"])

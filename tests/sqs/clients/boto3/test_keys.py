@@ -91,6 +91,23 @@ class Signatures(Case):
             self.assertEqual(exchange(query, {}, b"", "GET")[0], 200)
         self.assertEqual(self.receive_one(url)["Body"], "a b")
 
+    def get(self, url, **headers):
+        return exchange(url, sign(self.key, url, b"", headers, "GET"), b"", "GET")[::2]
+
+    def test_a_queue_url_takes_only_actions_on_that_queue(self):
+        url = self.queue()
+        self.assertEqual(self.get(f"{url}?Version=2012-11-05"), (404, "<UnknownOperationException/>"))
+        for action in ["CreateQueue&QueueName=other", "ListQueues"]:
+            self.assertIn("<Code>InvalidAction", self.get(f"{url}?Action={action}")[1])
+        self.assertEqual(self.get(f"{self.cluster.url}/000000000000/?Action=ListQueues")[0], 200)
+
+    def test_a_query_is_answered_in_json_if_it_accepts_only_that(self):
+        self.send(url := self.queue(), "a<b")
+        get = lambda action: json.loads(self.get(f"{url}?Action={action}", Accept="application/json")[1])
+        result = get("ReceiveMessage")["ReceiveMessageResponse"]["ReceiveMessageResult"]
+        self.assertEqual(result["messages"][0]["Body"], "a<b")
+        self.assertEqual(get("SendMessage")["Error"]["Code"], "MissingParameter")
+
     def test_malformed_requests_get_the_errors_of_sqs(self):
         for body in [b"{", b"[1, 2]", b'{"QueueNamePrefix": {}}', b"\xff", b"[" + b"0," * 5000 + b"0]", b"[" * 5000]:
             self.assertEqual(self.outcome(self.sign(body=body), body), (400, "SerializationException"))

@@ -3,6 +3,7 @@
 import json
 import os
 import resource
+import selectors
 import signal
 import socket
 import unittest
@@ -112,8 +113,18 @@ class Operations(Case):
         self.start(settings=["memory=8GiB"])
         node, idle, url = self.cluster.nodes[0], self.queue(), self.queue()
         request = self.poll(node, idle)
-        polls = [send_raw(node, request) for _ in range(POLLS)]
-        self.until_consumers(idle, POLLS)
+        polls = [self.enterContext(send_raw(node, request)) for _ in range(POLLS)]
+        answers = self.enterContext(selectors.DefaultSelector())
+        [answers.register(poll, selectors.EVENT_READ) for poll in polls]
+
+        def all_are_waiting():
+            # On a slow machine, the first polls end before the last have begun.
+            for answered, _ in answers.select(0):
+                self.assertIn(b" 200 OK", answered.fileobj.recv(4096))
+                answered.fileobj.sendall(request)
+            return self.cluster.json("queue", "show", short(idle))["consumers"] == POLLS
+
+        eventually(f"{POLLS} polls", all_are_waiting)
         self.send(url)
         self.delete(url, self.receive_one(url))
         [poll.close() for poll in polls]
@@ -126,13 +137,14 @@ class Operations(Case):
         self.start(settings=["memory=256MiB", "limits.handshake_timeout_ms=600000", "limits.upload_idle_ms=600000"])
         node, url = self.cluster.nodes[0], self.queue()
         thief = self.key | {"secret_access_key": "unknown"}
-        request = raw_request(thief, node.url, "SendMessage", {"MessageBody": "a" * 500_000})[:2000]
-        stalled = [send_raw(node, request) for _ in range(20)]
-        eventually("the uploads", lambda: metric(node, 'bbq_streams{transport="sqs"') >= 2)
-        self.send(url, "a" * 500_000)
+        for size in [4_100_000] + [500_000] * 19:
+            request = raw_request(thief, node.url, "SendMessage", {"MessageBody": "a" * size})
+            self.enterContext(send_raw(node, request[:2000]))
+            eventually("the upload", lambda: metric(node, 'bbq_streams{transport="sqs"') >= 1)
+        self.send(url, "a" * 1_000_000)
+        self.assertEqual(len(self.receive_one(url)["Body"]), 1_000_000)
         neighbour = connect(node.url, self.cluster.key(name="neighbour"))
-        neighbour.send_message(QueueUrl=url, MessageBody="a" * 300_000)
-        [connection.close() for connection in stalled]
+        neighbour.send_message(QueueUrl=url, MessageBody="a" * 1_000_000)
 
     def test_a_huge_length_is_refused_before_any_of_the_body_is_sent(self):
         self.start()
