@@ -110,7 +110,8 @@ impl SharedLimit {
         reason: Reason::TooManyConnections,
         resource: "connections",
         setting: "memory",
-        advice: "close some connections, send more calls over each connection, or raise `memory`",
+        advice: "close some connections, send more calls over each connection, or raise `memory` and, for TCP, \
+                 the limit on open files",
     };
     /// Buffered request bytes.
     pub const UPLOADS: Self = Self {

@@ -109,7 +109,8 @@ class Operations(Case):
         self.assertTrue(self.queue().startswith("http://"))
 
     def test_many_long_polls_disturb_nobody_and_end_with_their_connections(self):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+        _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
         self.start(settings=["memory=8GiB"])
         node, idle, url = self.cluster.nodes[0], self.queue(), self.queue()
         request = self.poll(node, idle)
@@ -120,16 +121,22 @@ class Operations(Case):
         def all_are_waiting():
             # On a slow machine, the first polls end before the last have begun.
             for answered, _ in answers.select(0):
-                self.assertIn(b" 200 OK", answered.fileobj.recv(4096))
-                answered.fileobj.sendall(request)
-            return self.cluster.json("queue", "show", short(idle))["consumers"] == POLLS
+                if b" 200 OK" in (response := answered.fileobj.recv(4096)):
+                    answered.fileobj.sendall(request)
+                else:
+                    self.assertIn(b"RequestThrottled", response)
+                    answers.unregister(answered.fileobj)
+            return self.cluster.json("queue", "show", short(idle))["consumers"] == len(answers.get_map())
 
         eventually(f"{POLLS} polls", all_are_waiting)
+        # A token name gets nearly half of its listener's half of the open files.
+        self.assertGreaterEqual(len(answers.get_map()), min(POLLS, files_max // 5))
+        self.sqs = connect(node.url, self.cluster.key(name="neighbour"))
         self.send(url)
         self.delete(url, self.receive_one(url))
         [poll.close() for poll in polls]
         self.until_consumers(idle, 0)
-        eventually("the connections to close", lambda: metric(node, 'bbq_connections{transport="sqs"') <= 1)
+        eventually("the connections to close", lambda: metric(node, 'bbq_connections{transport="sqs"') <= 2)
         self.send(idle)
         self.assertEqual(self.receive_one(idle)["Attributes"]["ApproximateReceiveCount"], "1")
 
