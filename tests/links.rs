@@ -18,8 +18,8 @@ fn relative_links_resolve() {
 fn every_code_block_has_a_test_marker() {
     let is_marker = |marker: &str| {
         let name = marker.strip_prefix("<!-- test:").and_then(|rest| rest.strip_suffix(" -->"));
-        // `elsewhere` marks a block that CI runs, `client` one that a client's own tests or runner do, and
-        // `deploy` one that deploy/tests does.
+        // `elsewhere` marks a block that CI runs, `client` one that a client's own tests or runner do,
+        // `deploy` one that deploy/tests does, and `guide` one that tests/release does.
         let known = [
             "run",
             "quick-start",
@@ -35,6 +35,7 @@ fn every_code_block_has_a_test_marker() {
             "cpp-output",
             "prometheus",
             "keys",
+            "guide",
         ];
         name.is_some_and(|name| {
             let is_sqs_client = root().join("tests/sqs/clients").join(name).join("prepare").exists();

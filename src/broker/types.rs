@@ -89,7 +89,7 @@ impl CircuitView {
     }
 }
 
-/// What a queue is created with.
+/// The settings and labels of a queue to create.
 #[derive(Clone, Debug, Default)]
 pub struct NewQueue {
     pub settings: QueueSettings,

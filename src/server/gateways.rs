@@ -21,7 +21,7 @@ use crate::transport::tls::ServerIdentity;
 use crate::transport::{Drain, TransportObserver};
 use crate::web::{IssueCodes, Logins, OriginGuard, Web};
 
-/// What the listeners share.
+/// The state that both listeners share.
 pub(super) struct Gateways<'a> {
     pub(super) config: &'a Config,
     pub(super) identity: &'a ServerIdentity,

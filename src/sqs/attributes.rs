@@ -51,7 +51,7 @@ pub(super) struct Changes {
     pub(super) fields: Vec<&'static str>,
     pub(super) labels: HashMap<String, String>,
     pub(super) removed_labels: Vec<String>,
-    /// What [`Call::describe`] returns for each attribute afterwards. Empty means that it is absent.
+    /// The new value of each attribute, as [`Call::describe`] returns it. Empty means that it is absent.
     pub(super) values: BTreeMap<String, String>,
     /// The ARN of a new dead-letter queue, which has not been looked up yet.
     dead_letter_arn: Option<String>,

@@ -1,4 +1,4 @@
-//! What the three batch actions share: the rules for entries, and a result for each.
+//! Validates the entries of the three batch actions, and builds a result for each.
 
 use serde::Deserialize;
 use serde_json::{Value, json};

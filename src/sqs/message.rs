@@ -218,7 +218,7 @@ impl MessageAttributes {
         self.0.keys()
     }
 
-    /// What the attributes count towards the size of their message.
+    /// The bytes that the attributes count towards the size of their message.
     pub(super) fn bytes(&self) -> usize {
         self.0.iter().map(|(name, it)| name.len() + it.data_type.len() + it.value.as_bytes().len()).sum()
     }

@@ -28,7 +28,7 @@ mod send;
 mod signature;
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -152,8 +152,7 @@ impl Endpoint {
         let (call, input, _request_permit) = Box::pin(self.admit(protocol, request)).await?;
         let Some((action, input)) = input else { return Ok(output::unknown_operation()) };
         let result = call.perform(&action, input)?.await?;
-        let permit = call.response_permit.lock().ok().and_then(|mut permit| permit.take());
-        Ok(output::response(protocol, &action, result, permit))
+        Ok(output::response(protocol, &action, result, call.replace_response_permit(None)))
     }
 
     /// Authenticates and reads a request. A GET may have no action.
@@ -254,6 +253,10 @@ impl Call {
             "ListMessageMoveTasks" => Box::pin(self.list_message_move_tasks(input.parse()?)),
             _ => return Err(Error::invalid_action(action)),
         })
+    }
+
+    fn replace_response_permit(&self, permit: Option<Permit<Sender>>) -> Option<Permit<Sender>> {
+        std::mem::replace(&mut *self.response_permit.lock().unwrap_or_else(PoisonError::into_inner), permit)
     }
 
     fn header(&self, name: &str) -> Option<&str> {

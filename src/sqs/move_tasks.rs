@@ -249,7 +249,7 @@ impl Call {
             Err(error) => task.fail(&error.message),
             Ok(()) if task.moved >= task.to_move => task.status = Status::Completed,
             Ok(()) if task.moved > moved_before => {}
-            // What is left was sent to the dead-letter queue directly, or its queue is gone.
+            // The remaining messages were sent to the dead-letter queue directly, or their queue is gone.
             Ok(()) if task.destination.is_none() && queue.stats.unwrap_or_default().ready > 0 => {
                 task.fail("CouldNotDetermineMessageSource");
             }

@@ -161,7 +161,7 @@ fn write_element(xml: &mut String, action: &str, name: &str, value: &Value) {
         (Value::Object(fields), None) if fields.is_empty() => xml.extend(["<", name, "/>"]),
         (Value::Object(fields), None) => {
             enclose(xml, name, |xml| {
-                fields.iter().for_each(|(name, value)| write_element(xml, action, name, value))
+                fields.iter().for_each(|(name, value)| write_element(xml, action, name, value));
             });
         }
         (Value::String(text), _) => enclose(xml, name, |xml| xml.push_str(&escape(text))),

@@ -1,6 +1,6 @@
 //! How SQS names a queue, and the part of its configuration that each send and receive needs.
 //!
-//! What BBQ has a setting for is kept in that setting, so both APIs see the same queue. The other attributes
+//! An attribute that BBQ has a setting for is kept there, so both APIs see the same queue. The others
 //! are kept in labels whose keys start with `sqs:`.
 //!
 //! Invariant: a cached configuration is at most a second old, and never older than a change that was made
@@ -76,7 +76,7 @@ pub(super) fn duration(seconds: u32) -> prost_types::Duration {
     prost_types::Duration { seconds: seconds.into(), nanos: 0 }
 }
 
-/// What sends and receives need to know about a queue. Times are in seconds.
+/// The attributes that sends and receives need. Times are in seconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct QueueConfig {
     pub(super) ordering: proto::Ordering,
@@ -126,13 +126,15 @@ impl QueueConfig {
 
 /// The configurations that were read lately. Concurrent requests share one read.
 #[derive(Default)]
-pub(super) struct ConfigCache(Mutex<HashMap<CacheKey, (Instant, Arc<OnceCell<QueueConfig>>)>>);
+pub(super) struct ConfigCache(Mutex<HashMap<CacheKey, CacheEntry>>);
 
 /// A queue, and the ID of the token that has read it. Another token may not be allowed to.
 type CacheKey = (Name, String);
+/// The start of a read, and its result.
+type CacheEntry = (Instant, Arc<OnceCell<QueueConfig>>);
 
 impl ConfigCache {
-    fn lock(&self) -> MutexGuard<'_, HashMap<CacheKey, (Instant, Arc<OnceCell<QueueConfig>>)>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<CacheKey, CacheEntry>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

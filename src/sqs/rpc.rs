@@ -80,12 +80,12 @@ impl Call {
         rpc: Rpc<Q, R>,
         request: Q,
     ) -> Result<R, Error> {
-        self.response_permit.lock().ok().and_then(|mut permit| permit.take());
+        self.replace_response_permit(None);
         let mut reader = self.open(rpc, request).await?;
         let length = reader.peek_length().await?.unwrap_or(0);
         let sender = Sender::Verified(self.identity.owner.clone());
         let reserved = self.endpoint.buffers.reserve(&sender, length).await?;
-        self.response_permit.lock().ok().map(|mut permit| *permit = reserved);
+        self.replace_response_permit(reserved);
         read_unary(reader).await
     }
 

@@ -37,7 +37,7 @@ impl Labels {
     pub const BYTES_MAX: usize = 32 << 10;
     pub const COUNT_MAX: usize = 128;
     pub const KEY_BYTES_MAX: usize = 512;
-    /// What a label counts beside its key and value. It covers their lengths in the encoding.
+    /// The bytes a label counts beside its key and value. It covers their lengths in the encoding.
     const OVERHEAD_BYTES: usize = 8;
 
     /// # Errors

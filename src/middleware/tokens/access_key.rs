@@ -30,7 +30,7 @@ pub struct AccessKey {
     salt: [u8; 32],
 }
 
-/// What a node needs to verify a signature, and to act for its signer.
+/// The secret that verifies a signature, and the identity of its signer.
 #[derive(Clone, Debug)]
 pub struct SigningKey {
     pub identity: Arc<Identity>,
