@@ -86,6 +86,7 @@ async fn watch(size: Size) -> Measurements {
         queue_pattern: format!("queue-{number:04}*"),
     };
     let request = proto::CreateTokenRequest {
+        sqs: None,
         certificate_name: String::new(),
         name: "watcher".to_owned(),
         grants: (0..GRANTS).map(grant).collect(),
