@@ -1,0 +1,76 @@
+"""Runs three nodes and the shop until it is interrupted. `make demo` starts it, with the path of `bbq`."""
+
+import itertools
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection
+from pathlib import Path
+
+BBQ, HERE = Path(sys.argv[1]).resolve(), Path(__file__).resolve().parent
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+# These variables could lead the shop to another server.
+ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("BBQ_")}
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return listener.getsockname()[1]
+
+
+def start(*command, **options):
+    process = subprocess.Popen(command, cwd=directory, env=ENVIRONMENT, start_new_session=True, **options)
+    cleanup.enter_context(process)
+    cleanup.callback(process.kill)
+    return process
+
+
+def bbq(*arguments):
+    done = subprocess.run([BBQ, *arguments], cwd=directory, env=ENVIRONMENT, capture_output=True, text=True)
+    return sys.exit(done.stderr) if done.returncode else done.stdout.strip()
+
+
+def start_node(data, *arguments):
+    flags = [f"--data-dir={data}", f"--listen=127.0.0.1:{free_port()}", "--operations-listen=", "--memory=256MiB"]
+    node = start(BBQ, "serve", "--log-level=error", *flags, *arguments, stdout=subprocess.PIPE)
+    if not node.stdout.readline():
+        sys.exit("a node did not start")
+    return node
+
+
+def stop(*_):
+    for number in STOP_SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
+    sys.exit()
+
+
+for number in STOP_SIGNALS:
+    signal.signal(number, stop)
+with ExitStack() as cleanup:
+    directory = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="bbq-demo-"))
+    nodes = [start_node("bbq-data")]
+    for name in ("node-2", "node-3"):
+        nodes.append(start_node(name, "--join", json.loads(bbq("cluster", "invite", "--json"))["join_token"]))
+    bbq("cluster", "status", "--wait")
+    bbq("apply", "-f", HERE / "queues.toml")
+    port = free_port()
+    print(f"the page:       {bbq('web', '--no-open')}")
+    print(f"a new login:    {BBQ} --profile {directory}/bbq-data/client.toml web")
+    print(f"place an order: curl -d you http://127.0.0.1:{port}/orders")
+    print(f"kill a node:    kill -9 {' or '.join(str(node.pid) for node in nodes)} (the first one leads)")
+    print("Ctrl+C stops everything.\n", flush=True)
+    start(sys.executable, HERE / "web.py", str(port))
+    start(sys.executable, HERE / "payments.py")
+    start("node", HERE / "mails.mjs")
+    for customer in itertools.cycle(["alice", "bob", "carol", "dave", "erin", "mallory"]):
+        time.sleep(1)
+        # The handler may still be starting.
+        with suppress(ConnectionRefusedError), closing(HTTPConnection("127.0.0.1", port)) as connection:
+            connection.request("POST", "/orders", customer)
+            connection.getresponse()
