@@ -1,0 +1,130 @@
+"""Kills workers and servers under BBQ and under Celery on Redis, and counts the lost and doubled jobs of each.
+
+`make crash-test` runs it. All systems get the same kills at the same times. It fails if BBQ leaves a job undone.
+"""
+
+import argparse
+import json
+import os
+import random
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import redis
+
+TITLES = {"bbq": "BBQ, defaults", "celery-defaults": "Celery and Redis, defaults", "celery-safest": "Celery and Redis, safest"}
+VICTIMS = ("worker-1", "worker-2", "server")
+SECONDS_BETWEEN_KILLS = 8
+# The time without faults at the end, in which the workers catch up.
+RECOVERY_SECONDS = 90
+ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("BBQ_", "CELERY_"))}
+
+
+class System:
+    """A server, two workers and a producer."""
+
+    def __init__(self, name, bbq, directory):
+        self.name, self.bbq, self.directory, self.processes = name, bbq, directory, {}
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            self.port = listener.getsockname()[1]
+        if name == "bbq":
+            server = [bbq, "serve", f"--listen=127.0.0.1:{self.port}", "--operations-listen=", "--set=web.listen=off"]
+        else:
+            server = ["redis-server", "--bind", "127.0.0.1", "--port", str(self.port)]
+            server += ["--appendonly", "yes", "--appendfsync", "always"] if name == "celery-safest" else []
+        program = [sys.executable, Path(__file__).resolve().with_name("jobs.py"), name, str(self.port)]
+        self.commands = dict.fromkeys(VICTIMS, [*program, "work"]) | {"server": server, "producer": [*program, "produce"]}
+
+    def start(self, role):
+        with (self.directory / f"{role}.log").open("a") as log:
+            options = {"cwd": self.directory, "env": ENVIRONMENT, "start_new_session": True}
+            self.processes[role] = subprocess.Popen(self.commands[role], stdout=log, stderr=log, **options)
+
+    def kill(self, *roles):
+        for process in filter(None, [self.processes.pop(role, None) for role in roles]):
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+
+    def supervise(self):
+        """Restarts whatever was killed or has exited, as systemd would."""
+        for role in VICTIMS:
+            if role not in self.processes or self.processes[role].poll() is not None:
+                self.kill(role)
+                self.start(role)
+
+    def numbers(self, file):
+        path = self.directory / file
+        return Counter(path.read_text().split() if path.exists() else [])
+
+    def stored(self):
+        """The jobs that the server still has, and would deliver some day."""
+        if self.name == "bbq":
+            command = [self.bbq, "peek", "jobs", "--json", "--count=100000"]
+            lines = subprocess.check_output(command, cwd=self.directory, env=ENVIRONMENT).splitlines()
+            return {json.loads(line)["body"] for line in lines}
+        server = redis.Redis("127.0.0.1", self.port)
+        messages = [*map(json.loads, server.lrange("celery", 0, -1)), *(json.loads(it)[0] for it in server.hvals("unacked"))]
+        return {message["headers"]["id"] for message in messages}
+
+    def report(self):
+        """Prints a row of the table, and returns whether every confirmed job was done."""
+        self.kill("producer", "worker-1", "worker-2")
+        confirmed, done, stored = self.numbers("confirmed"), self.numbers("done"), self.stored()
+        if not done:
+            sys.exit(f"{self.name} ran no job:\n" + "".join(log.read_text()[-2000:] for log in self.directory.glob("*.log")))
+        undone, doubled = confirmed.keys() - done.keys(), [number for number in done if done[number] > 1]
+        columns = [confirmed, undone - stored, undone & stored, doubled, self.numbers("refused")]
+        print(f"| {TITLES[self.name]} |", *(f"{len(column):,} |" for column in columns))
+        return not undone
+
+
+def run_for(seconds, systems):
+    for _ in range(seconds):
+        time.sleep(1)
+        for system in systems:
+            system.supervise()
+
+
+parser = argparse.ArgumentParser(prog="tests/crash", description=__doc__)
+parser.add_argument("bbq", type=os.path.abspath, help="the server")
+parser.add_argument("--kills", type=int, default=24, help="a third of them hit the server (default: 24)")
+parser.add_argument("--seed", type=int, default=1, help="for the order of the kills (default: 1)")
+flags = parser.parse_args()
+if not shutil.which("redis-server"):
+    sys.exit("redis-server is missing; install it, on Debian with `apt-get install redis-server`")
+for number in (signal.SIGTERM, signal.SIGHUP):
+    signal.signal(number, lambda *_: sys.exit("terminated"))
+
+with ExitStack() as cleanup:
+    systems = []
+    for name in TITLES:
+        directory = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="bbq-crash-"))
+        systems.append(system := System(name, flags.bbq, Path(directory)))
+        cleanup.callback(system.kill, *system.commands)
+        system.start("server")
+    run_for(SECONDS_BETWEEN_KILLS, systems)
+    for system in systems:
+        system.start("producer")
+    victims = [VICTIMS[turn % len(VICTIMS)] for turn in range(flags.kills)]
+    random.Random(flags.seed).shuffle(victims)
+    for turn, victim in enumerate(victims, 1):
+        run_for(SECONDS_BETWEEN_KILLS, systems)
+        print(f"{turn} of {flags.kills}: kill -9 {victim}", file=sys.stderr)
+        for system in systems:
+            system.kill(victim)
+    for system in systems:
+        (system.directory / "stop").touch()
+    print(f"{RECOVERY_SECONDS} s to catch up", file=sys.stderr)
+    run_for(RECOVERY_SECONDS, systems)
+    print("| | confirmed | lost | still waiting | ran twice | publishes that failed |\n|---|--:|--:|--:|--:|--:|")
+    is_complete = {system.name: system.report() for system in systems}
+sys.exit(0 if is_complete["bbq"] else "BBQ has left confirmed jobs undone")
