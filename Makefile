@@ -63,12 +63,21 @@ KEEP ?=
 # A server to test, such as that of `make release`. The long runs then need no release build of their own.
 BINARY ?=
 RELEASE_BINARY = $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/bbq)
+DEBUG_BINARY = $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/debug/bbq)
 LONG_TEST = $(if $(BINARY),BBQ_BINARY=$(abspath $(BINARY))) cargo test --locked --workspace $(if $(BINARY),,--release) --test suite -- --nocapture
 
-.PHONY: help check test test-clients test-network packages acceptance test-deploy test-sqs generate released lint soak powerloss cluster-test sim hostile fuzz instructions bench bench-network bench-idle bench-peers bench-applications bench-flow-control bench-sqs pictures build release sbom checksums fmt tools clean
+.PHONY: help check demo crash-test reference test-release test test-clients test-network packages acceptance test-deploy test-sqs generate released lint soak powerloss cluster-test sim hostile fuzz instructions bench bench-network bench-idle bench-peers bench-applications bench-flow-control bench-sqs pictures build release sbom checksums fmt tools clean
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/make \1	\2/p' Makefile | expand -t 18
+
+demo: $(if $(BINARY),,build) ## Run three nodes and a small shop until Ctrl+C; needs Python and Node.js
+	$(STEP) 'install the shop' examples/shop/install target/demo
+	@exec target/demo/venv/bin/python target/demo/demo.py $(RELEASE_BINARY)
+
+crash-test: $(if $(BINARY),,build) ## Kill workers and servers under BBQ and Celery for five minutes, and count lost and doubled jobs; needs Redis
+	$(STEP) 'install Celery' benches/applications/install target/applications python
+	@exec target/applications/python/venv/bin/python -B tests/crash $(RELEASE_BINARY)
 
 check: ## The quick check after an edit: format, lints and unit tests; needs only Rust
 	$(STEP) 'format: Rust' cargo fmt --all --check
@@ -77,7 +86,9 @@ check: ## The quick check after an edit: format, lints and unit tests; needs onl
 
 test: tools lint ## Everything that must hold before a commit: formats, lints, licences, all tests
 	$(STEP) 'build the tests' cargo test --locked --workspace --no-run
-	@$(NOTED) tools/step 'tests' cargo test --locked --workspace --no-fail-fast
+	$(STEP) 'reference pages' tools/reference $(DEBUG_BINARY) $(BUF) --check
+	@$(NOTED) tools/step 'tests' cargo test --locked --workspace --no-fail-fast; \
+	tools/step 'stored data, tutorial' tests/release/run $(DEBUG_BINARY) --quick
 	@printf 'ok      all of make test       %7s\n' "$$(($$(date +%s) - $(STARTED)))s"
 
 test-clients: tools ## Run every client, transport and scenario at full size
@@ -89,27 +100,38 @@ test-network: ## Every client on a bad network, with the time goals; SCENARIOS=m
 	@$(NOTED) BBQ_ACCEPTANCE=1 BBQ_NETWORK=$(SCENARIOS) $(if $(RTT),BBQ_NETWORK_RTT_MS=$(RTT)) \
 		$(if $(BINARY),BBQ_BINARY=$(abspath $(BINARY))) cargo test --locked --workspace --test suite -- --nocapture clients::network::
 
-packages: ## Build each client's package in target/packages
+packages: $(if $(BINARY),,build) ## Build the packages of the clients and of the server in target/packages
 	@export BBQ_CLIENTS_TARGET=$(CURDIR)/target/clients; for package in clients/*/package; do \
 	client=$$(dirname $$package); out=target/packages/$$(basename $$client); rm -rf $$out; \
 	tools/step "package: $$(basename $$client)" bash -c "$$client/conformance/prepare && $$package $$out" || exit 1; done
+	@rm -rf target/packages/server
+	$(STEP) 'package: server' tools/package-server $(RELEASE_BINARY) target/packages/server
 
-acceptance: tools $(ENVOY) ## The slow runs: each client's package with the newest dependencies, an application through Envoy, the whole web page, test-network, test-deploy, test-sqs, a short cluster-test
+acceptance: tools $(ENVOY) ## The slow runs: each client's package with the newest dependencies, an application through Envoy, the whole web page, test-network, test-deploy, test-sqs, test-release, a short cluster-test
 	@$(NOTED) BBQ_ACCEPTANCE=1 BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) cargo test --locked --workspace --test suite -- the_packages every_job_completes clients::programs:: browser::
 	@$(MAKE) test-network
 	@$(MAKE) test-deploy
 	@$(MAKE) test-sqs
-	@$(MAKE) cluster-test ROUNDS=50 WALK=short BINARY=$(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/debug/bbq)
+	@$(MAKE) test-release
+	@$(MAKE) cluster-test ROUNDS=50 WALK=short BINARY=$(DEBUG_BINARY)
 
 test-deploy: $(ENVOY) $(HELM) $(VALIDATE) ## Check deploy/: the chart, rolling restarts, Envoy, the systemd unit
 	$(if $(BINARY),,$(STEP) 'build' cargo build --locked --bin bbq)
 	$(STEP) 'Python client' env BBQ_CLIENTS_TARGET=$(CURDIR)/target/clients clients/python/conformance/prepare
 	@PATH="$(CURDIR)/target/clients/python/venv/bin:$(dir $(ENVOY)):$(dir $(HELM)):$(dir $(VALIDATE)):$$PATH" \
-		PYTHONPATH=$(dir $(VALIDATE)).. deploy/check $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/debug/bbq)
+		PYTHONPATH=$(dir $(VALIDATE)).. deploy/check $(DEBUG_BINARY)
 
 test-sqs: ## Run real SQS clients, such as Celery, Spring and OpenTofu; SQS='celery spring' for some; needs root
 	$(if $(BINARY),,$(STEP) 'build' cargo build --locked --bin bbq)
-	@$(NOTED) BBQ_ACCEPTANCE=1 tests/sqs/run $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/debug/bbq) $(SQS)
+	@$(NOTED) BBQ_ACCEPTANCE=1 tests/sqs/run $(DEBUG_BINARY) $(SQS)
+
+test-release: ## Install and start the server's packages, and run the demo and the guides; needs PostgreSQL and dpkg
+	$(if $(BINARY),,$(STEP) 'build' cargo build --locked --bin bbq)
+	@$(NOTED) tests/release/run $(DEBUG_BINARY)
+
+reference: $(BUF) ## Generate docs/api.md and docs/cli.md again
+	$(if $(BINARY),,$(STEP) 'build' cargo build --locked --bin bbq)
+	tools/reference $(DEBUG_BINARY) $(BUF)
 
 generate: $(BUF) ## Generate the clients' code from proto/ again
 	@for template in clients/*/buf.gen.yaml; do language=$$(basename $$(dirname $$template)); \
@@ -197,8 +219,9 @@ sbom: ## Write the software bill of materials to target/packages/bbq.cdx.json
 checksums: sbom ## Write target/packages/SHA256SUMS for all files there
 	@cd target/packages; find * -type f ! -name SHA256SUMS -exec $(SHA256SUM) {} + | LC_ALL=C sort -k 2 >SHA256SUMS
 
-released: $(BUF) ## Record the current API as the baseline for `make lint`'s compatibility check
+released: $(BUF) ## Record the API and a data directory of `make release`, which later versions must stay compatible with
 	$(BUF) build proto --exclude-source-info -o proto/released.binpb
+	BBQ_BINARY=$(abspath $(or $(BINARY),target/packages/bbq)) target/clients/python/venv/bin/python -B tests/release/test_stored.py
 
 fmt: $(BUF) ## Format Rust and proto files in place
 	cargo fmt --all

@@ -1,0 +1,74 @@
+"""Servers for the tests of packages, guides and stored data. BBQ_BINARY names the binary under test."""
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+BINARY = Path(os.environ["BBQ_BINARY"])
+TIMEOUT = 120
+
+
+def eventually(check):
+    deadline = time.monotonic() + TIMEOUT
+    while not (result := check()):
+        assert time.monotonic() < deadline, "timed out"
+        time.sleep(0.1)
+    return result
+
+
+class Shell(ExitStack):
+    """Runs commands in one directory, with `bbq` and this Python on the PATH. Kills them at its end."""
+
+    def __init__(self, directory):
+        super().__init__()
+        (directory / "bin").mkdir()
+        (directory / "bin/bbq").symlink_to(BINARY)
+        self.directory = directory
+        self.environment = {name: value for name, value in os.environ.items() if not name.startswith(("BBQ_", "PG"))}
+        self.environment["PATH"] = f"{directory}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}"
+
+    def run(self, script):
+        options = {"cwd": self.directory, "env": self.environment, "text": True, "timeout": TIMEOUT}
+        return subprocess.check_output(["sh", "-ec", script], stdin=subprocess.DEVNULL, **options)
+
+    def json(self, command):
+        return [json.loads(line) for line in self.run(f"{command} --json").splitlines()]
+
+    def start(self, script, until=""):
+        """Starts a process group, and waits until its `output()` contains `until`."""
+        log = self.directory / f"{time.monotonic_ns()}.log"
+        with log.open("w") as output:
+            options = {"cwd": self.directory, "env": self.environment, "start_new_session": True}
+            process = subprocess.Popen(["sh", "-ec", script], stdout=output, stderr=output, **options)
+        process.output = log.read_text
+        self.callback(self.kill, process)
+        eventually(lambda: until in process.output() or process.poll() is not None)
+        assert until in process.output()
+        return process
+
+    def kill(self, process, how=signal.SIGKILL):
+        if process.returncode is None:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, how)
+        return process.wait(TIMEOUT)
+
+    def serve(self, command="bbq serve"):
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            self.address = f"127.0.0.1:{listener.getsockname()[1]}"
+        flags = f"--listen {self.address} --operations-listen '' --set web.listen=off"
+        return self.start(f"exec {command} {flags}", until="next, in another terminal:")
+
+
+@pytest.fixture
+def shell(tmp_path):
+    with Shell(tmp_path) as shell:
+        yield shell

@@ -1,0 +1,65 @@
+"""Runs the blocks of the tutorial and of the outbox guide as they are printed."""
+
+import os
+import re
+import shutil
+import signal
+import tempfile
+from glob import glob
+from pathlib import Path
+
+import pytest
+from conftest import ROOT, eventually
+
+
+def blocks(page):
+    return re.findall(r"<!-- test:guide -->\n```\w+\n(.*?)```", (ROOT / "docs" / page).read_text(), re.DOTALL)
+
+
+def test_the_tutorial_ends_with_a_deployed_worker(shell):
+    publish, program, retry, deploy = blocks("tutorial.md")
+    shell.serve()
+    shell.run(publish)
+    (shell.directory / "worker.py").write_text(program)
+    worker = shell.start("exec python worker.py", until="sent to ada@example.org")
+    eventually(lambda: any(it["name"] == "mails.dead" and it["ready"] for it in shell.json("bbq queue list")))
+    assert shell.kill(worker, signal.SIGTERM) == 0
+    assert "not an address" in shell.run(retry)
+    assert [job["body"] for job in shell.json("bbq peek mails")] == ["nobody"]
+    shell.run("bbq publish mails grace@example.org")
+    shell.start(deploy.replace("localhost:6789", shell.address), until="sent to grace@example.org")
+
+
+@pytest.fixture
+def postgres(shell):
+    """A PostgreSQL on a Unix socket. Yields a function that runs SQL."""
+    found = [*glob("/usr/lib/postgresql/*/bin/initdb"), *filter(None, [shutil.which("initdb")])]
+    assert found, "PostgreSQL is missing; install it, on Debian with `apt-get install postgresql`"
+    programs = Path(found[0]).parent
+    with tempfile.TemporaryDirectory() as directory:
+        run_as = ""
+        if os.geteuid() == 0:
+            shutil.chown(directory, "nobody")
+            run_as = "setpriv --reuid nobody"
+        shell.run(f"cd /; {run_as} {programs}/initdb --no-sync --auth trust --no-locale -E UTF8 -U postgres {directory}")
+        server = shell.start(f"exec {run_as} {programs}/postgres -D {directory} -k {directory} -h ''", until="ready to accept")
+        shell.environment |= {"PGHOST": directory, "PGUSER": "postgres"}
+        yield lambda sql: shell.run(f"{programs}/psql -XqAt -v ON_ERROR_STOP=1 <<'END'\n{sql}\nEND").strip()
+        shell.kill(server, signal.SIGINT)
+
+
+def test_the_outbox_publishes_each_commit_once_wherever_its_relay_dies(shell, postgres):
+    table, insert, relay = blocks("outbox.md")
+    shell.serve()
+    postgres(f"{table} BEGIN; {insert} ROLLBACK; BEGIN; {insert} COMMIT;")
+    postgres("INSERT INTO outbox (body) SELECT generate_series(1, 500);")
+    (shell.directory / "relay.py").write_text(relay)
+    for published, dying in [(0, "os._exit(9)"), (100, "(publish(*arguments), os._exit(9))")]:
+        patch = f"publish = Client.publish_all; Client.publish_all = lambda *arguments: {dying}"
+        shell.run(f"python -c 'import os; from bbq_client import Client; {patch}; import relay' || [ $? = 9 ]")
+        assert shell.json("bbq queue show orders")[0]["ready"] == published
+    for _ in range(2):
+        shell.start("exec python relay.py")
+    eventually(lambda: postgres("SELECT count(*) FROM outbox") == "0")
+    bodies = [job["body"] for job in shell.json("bbq peek orders --count 1000")]
+    assert sorted(bodies) == sorted(['{"order": 7}', *map(str, range(1, 501))])

@@ -1,0 +1,28 @@
+"""Installs each package of the server into an empty directory, and sends a message through it."""
+
+import pytest
+from conftest import BINARY, ROOT, Shell
+
+# Each script prints the command that starts the server.
+INSTALL = {
+    "tarball": "tar -xzf $packages/*.tar.gz; echo $PWD/bbq-*/bbq serve",
+    "wheel": "python -m venv venv; venv/bin/pip -q install --no-index $packages/*.whl; echo $PWD/venv/bin/bbq serve",
+    "debian": """mkdir -p root/var/lib/dpkg
+        dpkg --root=$PWD/root --log=/dev/null --force-not-root,depends,script-chrootless,bad-path -i $packages/*.deb >&2
+        sed -n "s|^ExecStart=|$PWD/root|p" root/lib/systemd/system/bbq.service""",
+}
+
+
+@pytest.fixture(scope="module")
+def packages(tmp_path_factory):
+    with Shell(tmp_path_factory.mktemp("packages")) as shell:
+        shell.run(f"'{ROOT}/tools/package-server' '{BINARY}' .")
+        return shell.directory
+
+
+@pytest.mark.parametrize("kind", INSTALL)
+def test_a_package_installs_and_serves(shell, packages, kind):
+    serve = shell.run(f"packages={packages}\n{INSTALL[kind]}").strip()
+    shell.serve(serve)
+    bbq = serve.split()[0]
+    assert shell.run(f"{bbq} queue create q; {bbq} publish q hello; {bbq} subscribe q --count 1").endswith("hello\n")

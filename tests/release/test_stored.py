@@ -1,0 +1,82 @@
+"""Every release's data directory and backup must open, with all their state.
+
+`make released` runs this file as a program, which adds the current version to stored/. Never change the others.
+"""
+
+import signal
+import tempfile
+from pathlib import Path
+
+import pytest
+from conftest import Shell, eventually
+
+STORED = Path(__file__).with_name("stored")
+# It runs twice: one namespace ends up in a checkpoint, and the other only in the journal.
+FILL = """
+bbq queue create $n/jobs --rate 1000/s --circuit-breaker 9 --max-in-flight-per-key 2 --label team=shop
+bbq queue create $n/ordered --ordering by-key --deduplication-window 1h
+bbq queue create $n/ticks
+bbq topic create $n/events
+bbq topic bind $n/events $n/jobs --pattern 'eu.#'
+bbq schedule create $n/yearly --cron '0 3 1 1 *' --time-zone Europe/Berlin --queue $n/ticks
+bbq token create $n --sqs --namespace $n
+bbq publish $n/jobs acked dead retried leased
+bbq receive $n/jobs --ack
+receipt() { bbq receive $n/jobs --wait 10s --json | sed 's/.*"receipt":"\\([^"]*\\)".*/\\1/'; }
+bbq nack $n/jobs $(receipt) --dead-letter --reason declined
+bbq nack $n/jobs $(receipt) --delay 30d --reason busy
+receipt
+bbq publish $n/jobs urgent --priority 9 --attr a=b
+bbq publish $n/jobs delayed --delay 30d
+bbq publish $n/jobs fair --fairness-key tenant
+seq 20000 | bbq publish $n/jobs
+bbq publish $n/ordered first --key k --dedup-id one
+bbq publish $n/ordered second --key k
+"""
+NAMESPACES = ("checkpoint", "journal")
+
+
+@pytest.mark.parametrize("source", ["directory", "backup"])
+@pytest.mark.parametrize("archive", sorted(path.name for path in STORED.iterdir()))
+def test_the_state_of_a_release_is_complete(shell, archive, source):
+    shell.run(f"tar --no-same-owner -xzf '{STORED / archive}'")
+    if source == "backup":
+        shell.run("rm -r bbq-data; bbq restore backup --keep-tokens --data-dir bbq-data")
+    server = shell.serve()
+    shell.environment |= {"BBQ_URL": f"https://{shell.address}", "BBQ_CA_FILE": "bbq-data/ca.pem", "BBQ_TOKEN_FILE": "token"}
+    for name in NAMESPACES:
+        shell.run(f"bbq publish --topic {name}/events --routing-key eu.new routed")
+        jobs = shell.json(f"bbq peek {name}/jobs")
+        large = "".join(f"{number}\n" for number in range(1, 20_001))
+        assert [job["body"] for job in jobs] == ["retried", "leased", "urgent", "delayed", "fair", large, "routed"]
+        assert (jobs[2]["priority"], jobs[2]["attributes"], jobs[4]["fairness_key"]) == (9, {"a": "b"}, "tenant")
+        assert all(error in shell.run(f"bbq failures {name}/jobs") for error in ("declined", "busy"))
+        [queue] = shell.json(f"bbq queue show {name}/jobs")
+        assert (queue["labels"], queue["settings"]["max_in_flight_per_key"]) == ({"team": "shop"}, 2)
+        assert shell.run(f"bbq subscribe {name}/ordered --count 2") == "first\nsecond\n"
+        assert "Europe/Berlin" in shell.run(f"bbq schedule show {name}/yearly")
+        assert name in shell.run("bbq token list")
+    assert shell.kill(server, signal.SIGTERM) == 0
+    shell.run("bbq check bbq-data")
+
+
+def store(shell):
+    archive = STORED / f"{shell.run('bbq --version').split()[1]}.tar.gz"
+    for name, ending in zip(NAMESPACES, (signal.SIGTERM, signal.SIGKILL)):
+        server = shell.serve("bbq serve --set store.segment_bytes=16777216 --set store.checkpoint_interval_ms=3600000")
+        shell.environment |= {"BBQ_PROFILE": "bbq-data/client.toml", "BBQ_URL": f"https://{shell.address}"}
+        shell.run(f"n={name}\n{FILL}\nbbq token create reader --grant admin >token")
+        eventually(lambda: f"{name}/jobs.dead" in shell.run("bbq queue list"))
+        shell.kill(server, ending)
+    # The backup comes from a copy, so that the directory stays as the kill left it.
+    shell.run("cp -a bbq-data copy")
+    shell.serve("bbq serve --data-dir copy")
+    shell.run(f"BBQ_URL=https://{shell.address} bbq backup backup")
+    # Certificates would expire. A server generates them again.
+    shell.run(f"rm bbq-data/*.pem bbq-data/*.key bbq-data/spare; tar --numeric-owner -czf '{archive}' bbq-data backup token")
+    print(f"wrote {archive}")
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as directory, Shell(Path(directory)) as shell:
+        store(shell)
