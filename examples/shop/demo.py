@@ -58,12 +58,14 @@ with ExitStack() as cleanup:
     for name in ("node-2", "node-3"):
         nodes.append(start_node(name, "--join", json.loads(bbq("cluster", "invite", "--json"))["join_token"]))
     bbq("cluster", "status", "--wait")
+    # The first node serves the page, so another one is the leader to kill.
+    bbq("cluster", "transfer-leader", "2")
     bbq("apply", "-f", HERE / "queues.toml")
     port = free_port()
-    print(f"the page:       {bbq('web', '--no-open')}")
-    print(f"a new login:    {BBQ} --profile {directory}/bbq-data/client.toml web")
-    print(f"place an order: curl -d you http://127.0.0.1:{port}/orders")
-    print(f"kill a node:    kill -9 {' or '.join(str(node.pid) for node in nodes)} (the first one leads)")
+    print(f"the page:        {bbq('web', '--no-open')} (logs in once, within a minute)")
+    print(f"a new login:     {BBQ} --profile {directory}/bbq-data/client.toml web")
+    print(f"place an order:  curl -d you http://127.0.0.1:{port}/orders")
+    print(f"kill the leader: kill -9 {nodes[1].pid}")
     print("Ctrl+C stops everything.\n", flush=True)
     start(sys.executable, HERE / "web.py", str(port))
     start(sys.executable, HERE / "payments.py")

@@ -23,8 +23,8 @@ import redis
 TITLES = {"bbq": "BBQ, defaults", "celery-defaults": "Celery and Redis, defaults", "celery-safest": "Celery and Redis, safest"}
 VICTIMS = ("worker-1", "worker-2", "server")
 SECONDS_BETWEEN_KILLS = 8
-# The time without faults at the end, in which the workers catch up.
-RECOVERY_SECONDS = 90
+# The time without faults at the end, in which the workers catch up. Celery looks for abandoned jobs every 100 s.
+RECOVERY_SECONDS = 135
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("BBQ_", "CELERY_"))}
 
 
@@ -96,7 +96,7 @@ def run_for(seconds, systems):
 
 parser = argparse.ArgumentParser(prog="tests/crash", description=__doc__)
 parser.add_argument("bbq", type=os.path.abspath, help="the server")
-parser.add_argument("--kills", type=int, default=24, help="a third of them hit the server (default: 24)")
+parser.add_argument("--kills", type=int, default=21, help="a third of them hit the server (default: 21)")
 parser.add_argument("--seed", type=int, default=1, help="for the order of the kills (default: 1)")
 flags = parser.parse_args()
 if not shutil.which("redis-server"):

@@ -17,6 +17,8 @@ CELERY_SAFEST = {
     "task_reject_on_worker_lost": True,
     "worker_prefetch_multiplier": 1,
     "broker_connection_max_retries": None,
+    # As long as the default deadline of BBQ's publish.
+    "task_publish_retry_policy": {"max_retries": 60, "interval_start": 0.5, "interval_max": 0.5},
     # As long as BBQ's default lease. Celery's default is an hour.
     "broker_transport_options": {"visibility_timeout": 30},
 }

@@ -15,10 +15,10 @@ def test_the_shop_survives_its_leader_and_leaves_nothing_behind(shell):
     eventually(lambda: "to alice" in demo.output())
     page, orders = re.findall(r"http://\S+", demo.output())
     fetch = build_opener(ProxyHandler({})).open
-    assert b"<title>" in fetch(page).read()
     children = Path(f"/proc/{demo.pid}/task/{demo.pid}/children").read_text().split()
     os.kill(int(re.search(r"kill -9 (\d+)", demo.output())[1]), signal.SIGKILL)
     assert fetch(orders, b"zoe").status == 202
+    assert b"<title>" in fetch(page).read()
     eventually(lambda: all(text in demo.output() for text in ("to zoe", "to bob", "newsletter")))
     assert shell.kill(demo, signal.SIGINT) == 0
     assert len(children) == 6 and not any(Path(f"/proc/{child}").exists() for child in children)

@@ -26,7 +26,6 @@ def test_the_tutorial_ends_with_a_deployed_worker(shell):
     assert shell.kill(worker, signal.SIGTERM) == 0
     assert "not an address" in shell.run(retry)
     assert [job["body"] for job in shell.json("bbq peek mails")] == ["nobody"]
-    shell.run("bbq publish mails grace@example.org")
     shell.start(deploy.replace("localhost:6789", shell.address), until="sent to grace@example.org")
 
 

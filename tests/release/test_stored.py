@@ -50,7 +50,8 @@ def test_the_state_of_a_release_is_complete(shell, archive, source):
         large = "".join(f"{number}\n" for number in range(1, 20_001))
         assert [job["body"] for job in jobs] == ["retried", "leased", "urgent", "delayed", "fair", large, "routed"]
         assert (jobs[2]["priority"], jobs[2]["attributes"], jobs[4]["fairness_key"]) == (9, {"a": "b"}, "tenant")
-        assert all(error in shell.run(f"bbq failures {name}/jobs") for error in ("declined", "busy"))
+        for queue, error in [("jobs", "busy"), ("jobs.dead", "declined")]:
+            assert error in shell.run(f"bbq peek {name}/{queue} --failures")
         [queue] = shell.json(f"bbq queue show {name}/jobs")
         assert (queue["labels"], queue["settings"]["max_in_flight_per_key"]) == ({"team": "shop"}, 2)
         assert shell.run(f"bbq subscribe {name}/ordered --count 2") == "first\nsecond\n"
