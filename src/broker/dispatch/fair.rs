@@ -7,7 +7,7 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
-use bbq_engine::{BACKLOG_BYTES, BLOCKED_BYTES, Queue, ReadyClass};
+use bbq_engine::{BACKLOG_BYTES, BLOCKED_BYTES, Backlog, Queue, ReadyClass};
 use bbq_types::{FairnessKey, Lane, MessageRef, Priority, Sequence, StoredMessage};
 
 use super::consumers::QueueConsumers;
@@ -18,7 +18,7 @@ use crate::broker::usage::RemainingCapacity;
 
 /// The most backlogs that a pass goes past because their next message is on disk. Reads and the pager serve
 /// at least as many, in the same order.
-pub(crate) const STALLED_BACKLOGS_MAX: usize = 256;
+const STALLED_BACKLOGS_MAX: usize = 256;
 
 impl RemainingCapacity {
     /// How many more backlogs the queue may get. They share the memory of blocked messages.
@@ -172,6 +172,27 @@ impl<'a> KeyPass<'a> {
         }
         flow
     }
+}
+
+/// A backlog that the pager keeps supplied with resident messages.
+pub(crate) struct NextBacklog<'a> {
+    pub(crate) key: FairnessKey,
+    pub(crate) backlog: &'a Backlog,
+    /// The suspects at its front. A pass goes past them while every consumer holds a suspect, so they don't
+    /// count as supply.
+    pub(crate) suspects: usize,
+}
+
+/// The backlogs of `priority` that a pass can reach, in the order of their turns.
+pub(crate) fn next_backlogs(queue: &Queue, priority: Priority) -> impl Iterator<Item = NextBacklog<'_>> {
+    // A pass goes past no more than these, and a backlog of suspects alone must not be paged in whole.
+    let mut suspects_left = STALLED_BACKLOGS_MAX;
+    queue.backlogs_in_turn(priority).take(STALLED_BACKLOGS_MAX).map(move |(key, backlog)| {
+        let suspects =
+            backlog.deliverable().take(suspects_left).take_while(|&it| queue.is_suspect(it)).count();
+        suspects_left -= suspects;
+        NextBacklog { key, backlog, suspects }
+    })
 }
 
 /// The resident messages of a lane of backlogs that are delivered next, in that order: at most `count`.

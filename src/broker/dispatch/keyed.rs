@@ -79,7 +79,8 @@ impl<S: MessageSource> KeyedPass<'_, S> {
     }
 
     /// Assigns the heads of one class. Keys are independent, so a head that is on disk is left for a later
-    /// pass.
+    /// pass. While the circuit breaker is in doubt, the later classes wait for it, because untried messages must
+    /// go before retries.
     fn assign_heads(&mut self, queue_consumers: &mut QueueConsumers, class: ReadyClass) -> WalkControl {
         let mut cold_heads = Vec::new();
         for head in self.queue.ready_of(Priority::default(), class) {
@@ -120,6 +121,9 @@ impl<S: MessageSource> KeyedPass<'_, S> {
                     !is_suspect && self.assign_followers(queue_consumers, lease_owner, key, head);
                 self.assigned.insert(key, all_assigned.then_some(lease_owner));
             }
+        }
+        if !cold_heads.is_empty() && self.queue.record().circuit.is_in_doubt() {
+            return WalkControl::Stop;
         }
         WalkControl::Continue
     }

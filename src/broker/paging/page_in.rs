@@ -22,6 +22,7 @@ use bbq_types::{
 use super::{ConsumedQueues, LEAD, LOOKAHEAD, Limits, pageable_bytes};
 use crate::broker::batch::Batch;
 use crate::broker::dispatch;
+use crate::broker::dispatch::fair::{NextBacklog, next_backlogs};
 use crate::broker::error::Stopped;
 use crate::broker::events::{DiskRead, PageRead, PageResult};
 use crate::broker::state::State;
@@ -79,12 +80,12 @@ impl Read {
 
     /// Adds a slice for each backlog of a fairness key that is next in turn and is running low.
     fn add_backlogs(&mut self, queue: &Queue, lane: Lane, slice: usize) {
-        for (_, backlog) in queue.backlogs_in_turn(lane.priority).take(dispatch::fair::STALLED_BACKLOGS_MAX) {
+        for NextBacklog { backlog, suspects, .. } in next_backlogs(queue, lane.priority) {
             if self.is_full() {
                 break;
             }
             if let Some(page) = backlog.first_page().and_then(|page| queue.page(page))
-                && backlog.deliverable().nth(slice / 2).is_none()
+                && backlog.deliverable().nth(suspects + slice / 2).is_none()
             {
                 let messages = page.ready_count().min(slice as u64);
                 self.0.push(Request { queue: queue.record().id, page: page.id, messages, bodies_due: None });

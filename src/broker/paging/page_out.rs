@@ -13,7 +13,7 @@ use bbq_types::{DeliveryState, Lane, PAGE_ENTRIES_MAX, PageKind, Priority, Queue
 
 use super::{ConsumedQueues, HORIZON, Limits, SLICE_MIN, pageable_bytes};
 use crate::broker::batch::Batch;
-use crate::broker::dispatch::fair::STALLED_BACKLOGS_MAX;
+use crate::broker::dispatch::fair::next_backlogs;
 use crate::broker::state::State;
 
 /// The most messages in one sweep. Choosing that many takes about 3 ms.
@@ -209,12 +209,12 @@ fn choose_in_backlogs(
     keep: usize,
     scope: Scope,
 ) -> impl Iterator<Item = Sequence> {
-    let next: BTreeSet<_> =
-        queue.backlogs_in_turn(priority).take(STALLED_BACKLOGS_MAX).map(|(key, _)| key).collect();
+    let next: BTreeMap<_, _> = next_backlogs(queue, priority).map(|it| (it.key, it.suspects)).collect();
     queue.backlogs(priority).flat_map(move |(key, backlog)| {
+        let keep = keep + next.get(&key).filter(|_| keep > 0).unwrap_or(&0);
         backlog.resident().skip(match scope {
             Scope::Distant if backlog.resident().len() < keep + BACKLOG_PAGE_MIN => usize::MAX,
-            Scope::All if !next.contains(&key) => 0,
+            Scope::All if !next.contains_key(&key) => 0,
             Scope::Distant | Scope::All => keep,
         })
     })
