@@ -33,6 +33,7 @@ SHA256SUM = $(if $(shell command -v sha256sum),sha256sum,shasum -a 256)
 STEP := @tools/step
 # The store's fault-injection tests take over a minute, so only `make test` runs them.
 SLOW_UNIT_TESTS := backup compaction corruption crash faults
+SKIP_SLOW_TESTS := $(addprefix --skip=,$(shell grep '^[a-z]' tests/slow.txt))
 CLIPPY := cargo clippy --locked --workspace --all-targets -- -D warnings
 # A check that cannot run on this machine appends a line to this file, which `make test` prints at the end.
 export BBQ_NOTICES := $(CURDIR)/target/notices.txt
@@ -64,9 +65,10 @@ KEEP ?=
 BINARY ?=
 RELEASE_BINARY = $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/bbq)
 DEBUG_BINARY = $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/debug/bbq)
-LONG_TEST = $(if $(BINARY),BBQ_BINARY=$(abspath $(BINARY))) cargo test --locked --workspace $(if $(BINARY),,--release) --test suite -- --nocapture
+WITH_BINARY = $(if $(BINARY),BBQ_BINARY=$(abspath $(BINARY)))
+LONG_TEST = $(WITH_BINARY) cargo test --locked --workspace $(if $(BINARY),,--release) --test suite -- --nocapture
 
-.PHONY: help check demo crash-test reference test-release test test-clients test-network packages acceptance test-deploy test-sqs generate released lint soak powerloss cluster-test sim hostile fuzz instructions bench bench-network bench-idle bench-peers bench-applications bench-flow-control bench-sqs pictures build release sbom checksums fmt tools clean
+.PHONY: help check demo crash-test reference test-release test test-full test-clients test-network packages acceptance test-deploy test-sqs generate released lint soak powerloss cluster-test sim hostile fuzz instructions bench bench-network bench-idle bench-peers bench-applications bench-flow-control bench-sqs pictures build release sbom checksums fmt tools clean
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/make \1	\2/p' Makefile | expand -t 18
@@ -84,21 +86,25 @@ check: ## The quick check after an edit: format, lints and unit tests; needs onl
 	$(STEP) 'lint: Rust' $(CLIPPY)
 	$(STEP) 'unit tests' cargo test --locked --workspace --lib -- $(SLOW_UNIT_TESTS:%=--skip tests::%::)
 
-test: tools lint ## Everything that must hold before a commit: formats, lints, licences, all tests
+test: tools lint ## Everything that must hold before a commit: formats, lints, licences, and a small case of every kind of test
 	$(STEP) 'build the tests' cargo test --locked --workspace --no-run
 	$(STEP) 'reference pages' tools/reference $(DEBUG_BINARY) $(BUF) --check
-	@$(NOTED) tools/step 'tests' cargo test --locked --workspace --no-fail-fast; \
+	@$(NOTED) $(WITH_BINARY) tools/step 'tests' cargo test --locked --workspace --no-fail-fast -- $(SKIP_SLOW_TESTS); \
 	tools/step 'stored data, tutorial' tests/release/run $(DEBUG_BINARY) --quick
 	@printf 'ok      all of make test       %7s\n' "$$(($$(date +%s) - $(STARTED)))s"
 
+test-full: tools $(ENVOY) ## All tests with all repetitions; also each client's package with the newest dependencies, and workers behind Envoy
+	@$(NOTED) BBQ_ACCEPTANCE=1 BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) $(WITH_BINARY) \
+		tools/step 'all tests' cargo test --locked --workspace --no-fail-fast -- --skip clients::network::
+
 test-clients: tools ## Run every client, transport and scenario at full size
 	$(STEP) 'examples: packages' clients/examples/install
-	@$(NOTED) BBQ_CLIENTS=full cargo test --locked --workspace --test suite -- --nocapture clients::; \
+	@$(NOTED) BBQ_CLIENTS=full BBQ_ACCEPTANCE=1 cargo test --locked --workspace --test suite -- --nocapture clients:: --skip clients::network::; \
 	tools/step 'C++: generated client' cargo test --locked --test other_languages
 
 test-network: ## Every client on a bad network, with the time goals; SCENARIOS=mtu,slow for some, RTT=100 ms; needs root
 	@$(NOTED) BBQ_ACCEPTANCE=1 BBQ_NETWORK=$(SCENARIOS) $(if $(RTT),BBQ_NETWORK_RTT_MS=$(RTT)) \
-		$(if $(BINARY),BBQ_BINARY=$(abspath $(BINARY))) cargo test --locked --workspace --test suite -- --nocapture clients::network::
+		$(WITH_BINARY) cargo test --locked --workspace --test suite -- --nocapture clients::network::
 
 packages: $(if $(BINARY),,build) ## Build the packages of the clients and of the server in target/packages
 	@export BBQ_CLIENTS_TARGET=$(CURDIR)/target/clients; for package in clients/*/package; do \
@@ -107,8 +113,8 @@ packages: $(if $(BINARY),,build) ## Build the packages of the clients and of the
 	@rm -rf target/packages/server
 	$(STEP) 'package: server' tools/package-server $(RELEASE_BINARY) target/packages/server
 
-acceptance: tools $(ENVOY) ## The slow runs: each client's package with the newest dependencies, an application through Envoy, the whole web page, test-network, test-deploy, test-sqs, test-release, a short cluster-test
-	@$(NOTED) BBQ_ACCEPTANCE=1 BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) cargo test --locked --workspace --test suite -- the_packages every_job_completes clients::programs:: browser::
+acceptance: ## The slow runs: test-full, test-network, test-deploy, test-sqs, test-release and a short cluster-test
+	@$(MAKE) test-full
 	@$(MAKE) test-network
 	@$(MAKE) test-deploy
 	@$(MAKE) test-sqs

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 
 use crate::history::Event;
 use crate::rig::{self, Rig};
-use crate::support::{Process, env_number};
+use crate::support::{Process, env_number, is_acceptance, scaled};
 use crate::workload::{self, Remote, Tally, Workload};
 
 /// Kills between two checks. Bounded because a run's history is kept in memory.
@@ -27,7 +27,7 @@ const ROUNDS_PER_RUN: u64 = 10;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn confirmed_operations_survive_repeated_kills() {
-    let mut rounds = env_number("BBQ_SOAK_ROUNDS").unwrap_or(ROUNDS_PER_RUN);
+    let mut rounds = env_number("BBQ_SOAK_ROUNDS").unwrap_or(scaled(3, ROUNDS_PER_RUN));
     let mut seed = env_number("BBQ_SOAK_SEED").unwrap_or_else(|| u64::from(rand::random::<u32>()));
     let (is_long, mut tally) = (rounds > ROUNDS_PER_RUN, Tally::default());
     while rounds > 0 {
@@ -37,7 +37,10 @@ async fn confirmed_operations_survive_repeated_kills() {
         rounds -= run_rounds;
         seed += 1;
     }
-    assert_eq!(tally.missing(&["confirmed", "acked", "clients killed", "hashes compared"]), None);
+    assert_eq!(tally.missing(&["confirmed", "acked", "clients killed"]), None);
+    if is_long || is_acceptance() {
+        assert_eq!(tally.missing(&["hashes compared"]), None);
+    }
     // A short run on a busy machine may end before these occur.
     if is_long {
         assert_eq!(tally.missing(&["redelivered", "nacked", "extended", "transactions", "restored"]), None);

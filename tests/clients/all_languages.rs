@@ -32,7 +32,7 @@ async fn every_client_passes_every_scenario_over_every_transport() {
             return Vec::new();
         }
         let mut outcomes = Vec::new();
-        for transport in language.transports {
+        for transport in language.tested_transports() {
             outcomes.extend(runner::run_all(language, transport, scale).await);
         }
         outcomes
@@ -146,8 +146,7 @@ async fn the_readme_examples_work() {
 async fn the_packages_install_and_work() {
     let dependencies = std::env::var("BBQ_CLIENTS_DEPENDENCIES");
     let dependencies = PathBuf::from(dependencies.as_deref().unwrap_or("locked"));
-    let is_run = |language: &&Language| crate::support::is_acceptance() || language.name == "python";
-    for language in super::chosen().into_iter().filter(is_run) {
+    for language in super::chosen() {
         if language.prepare().await.is_err() {
             continue;
         }

@@ -27,6 +27,7 @@ use tokio::process::Command;
 use tokio::sync::OnceCell;
 
 use crate::support::notices::report_skipped;
+use crate::support::scaled;
 
 /// The timeout for fetching and building a client on a busy machine.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(900);
@@ -44,6 +45,11 @@ pub struct Language {
 impl Language {
     const fn new(name: &'static str, transports: &'static [&'static str]) -> Self {
         Self { name, transports, prepared: OnceCell::const_new() }
+    }
+
+    /// The transports on which the scenarios are repeated: in `make test`, only the preferred one.
+    fn tested_transports(&self) -> &'static [&'static str] {
+        scaled(&self.transports[..1], self.transports)
     }
 }
 

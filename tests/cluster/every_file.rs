@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::files::{self, Damage};
 use super::ledger::Ledger;
 use super::{Cluster, REPAIRS};
-use crate::support::{Cli, env_number};
+use crate::support::{Cli, env_number, scaled};
 
 /// Small segments, a checkpoint only when a node stops, and a fast scrub.
 const SETTINGS: [&str; 4] = [
@@ -30,7 +30,7 @@ const SETTINGS: [&str; 4] = [
 /// The first node has the most files, and is the one that could take itself for a standalone server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_of_three_nodes_heals_any_damaged_file() {
-    Walk::prepare(3, 0).await.run(1).await;
+    Walk::prepare(3, 0).await.run(scaled(12, 1)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -7,6 +7,8 @@
 
 #[path = "../../src/broker/scripts/harness/mod.rs"]
 mod harness;
+#[path = "../support/scale.rs"]
+mod scale;
 
 mod compare;
 mod disk;
@@ -22,11 +24,8 @@ use bbq::broker;
 use disk::{COVERAGE, Coverage, Disk};
 use harness::store::MemoryStore;
 use history::{History, Sizes};
+use scale::scaled;
 
-/// Histories on the in-memory store. They take about a minute on two cores in a debug build.
-const HISTORIES: u64 = 3_000;
-/// Histories on a real store in a temporary directory. They take about 10 s.
-const STORED_HISTORIES: u64 = 250;
 /// Small, because sizes do not change how the in-memory store works.
 const SIZES: Sizes = Sizes { bytes_max: 200, batch_max: 9 };
 /// Large enough to cross the store's limits of 32 KiB per value and 512 messages per chunk.
@@ -58,7 +57,7 @@ fn each_seed(seeds: u64, history: impl Fn(u64) + Sync) {
 
 #[test]
 fn the_engine_matches_the_model() {
-    let seeds = histories(HISTORIES);
+    let seeds = histories(scaled(300, 3_000));
     each_seed(seeds, |seed| {
         History::new(seed, MemoryStore::default(), SIZES).run(lines(seed, seeds));
     });
@@ -66,7 +65,7 @@ fn the_engine_matches_the_model() {
 
 #[test]
 fn the_engine_matches_the_model_when_restored_from_a_real_store() {
-    let seeds = histories(STORED_HISTORIES);
+    let seeds = histories(scaled(24, 250));
     each_seed(seeds, |seed| {
         History::new(seed, Disk::new(seed), STORED_SIZES).run(lines(seed, seeds));
     });
@@ -83,7 +82,7 @@ fn the_engine_matches_the_model_when_restored_from_a_real_store() {
 /// The script that a failing seed prints must reproduce the history.
 #[test]
 fn a_printed_history_runs_as_a_script() {
-    for seed in 0..20 {
+    for seed in 0..scaled(4, 20) {
         let text = History::new(seed, MemoryStore::default(), SIZES).run(LINES_MAX);
         assert!(text.lines().count() > LINES_MAX / 2, "history {seed} is short");
         harness::check(&text);

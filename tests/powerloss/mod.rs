@@ -24,7 +24,7 @@ use mount::Mounted;
 use run::{ROUNDS_PER_RUN, Run, is_a_finding, mounting_is_allowed};
 
 use crate::support::process::has_panicked;
-use crate::support::{Setup, env_number};
+use crate::support::{Setup, env_number, is_acceptance, scaled};
 use crate::workload::Tally;
 
 /// Seeds that once exposed a bug in the checker.
@@ -35,10 +35,10 @@ async fn confirmed_results_survive_power_cuts() {
     if !mounting_is_allowed() {
         return;
     }
-    for seed in REGRESSION_SEEDS {
+    for seed in REGRESSION_SEEDS.into_iter().filter(|_| is_acceptance()) {
         Run::new(seed, Bug::None).rounds(2).await;
     }
-    let mut rounds = env_number("BBQ_POWERLOSS_ROUNDS").unwrap_or(ROUNDS_PER_RUN);
+    let mut rounds = env_number("BBQ_POWERLOSS_ROUNDS").unwrap_or(scaled(5, ROUNDS_PER_RUN));
     let seed = env_number("BBQ_POWERLOSS_SEED");
     let mut seed = seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
     let mut tally = Tally::default();

@@ -13,12 +13,11 @@ use tokio::sync::oneshot;
 use tonic::Streaming;
 
 use crate::support::raw::{self, channel_at};
-use crate::support::{Process, Server, eventually, within};
+use crate::support::{Process, Server, eventually, scaled, within};
 use crate::wire_h3::Raw;
 
 const QUEUE: &str = "jobs";
 const HELD: u32 = 10;
-const ROUNDS: usize = 200;
 const TRANSPORTS: [Transport; 2] = [Transport::Http3, Transport::Http2];
 
 /// A server with a queue, and a client that observes it.
@@ -96,7 +95,7 @@ async fn take(from: &mut Subscription, attempt: u32) -> Vec<Delivery> {
 /// In each round, one consumer leases everything, a second one subscribes, and the first one leaves.
 async fn rounds(transport: Transport, count: usize, mut leave: impl AsyncFnMut(&Fixture) -> Holder) {
     let fixture = Fixture::start(transport).await;
-    for _ in 0..count {
+    for _ in 0..scaled(count.min(5), count) {
         fixture.publish().await;
         let holder = leave(&fixture).await;
         let waiting = fixture.waiting().await;
@@ -154,7 +153,7 @@ impl Holder {
 
 async fn dropped(transport: Transport) {
     let mut holders = Vec::new();
-    rounds(transport, ROUNDS, async |fixture| {
+    rounds(transport, 200, async |fixture| {
         if holders.is_empty() {
             holders.push(fixture.server.client_over(transport).await);
         }
@@ -177,7 +176,7 @@ async fn a_dropped_subscription_requeues_uncounted_over_http2() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_closed_client_requeues_uncounted() {
-    rounds(Transport::Http3, ROUNDS, async |fixture| {
+    rounds(Transport::Http3, 200, async |fixture| {
         let client = fixture.server.client_over(Transport::Http3).await;
         let mut subscription = subscribe(&client).await;
         take(&mut subscription, 1).await;
@@ -213,7 +212,7 @@ async fn a_cancelled_stream_requeues_over_http2() {
 /// The TCP connection is reset without any HTTP/2 frame.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broken_connection_requeues_over_http2() {
-    rounds(Transport::Http2, ROUNDS, async |fixture| {
+    rounds(Transport::Http2, 200, async |fixture| {
         let (address, cut) = relay(fixture.server.address).await;
         Holder::IsCut(cut, http2_call(fixture, address).await)
     })

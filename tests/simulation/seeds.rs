@@ -12,12 +12,14 @@ use super::raft_cluster::{self, RaftBugs, RepairBug};
 use super::replicas;
 use super::truncations;
 use super::world::{PlantedBugs, Stats, World};
-use crate::support::env_number;
+use crate::support::{env_number, scaled};
 
-/// How many seeds `make test` runs: about 10 s in a debug build on two cores.
-const ROUNDS: u64 = 40;
 /// A planted bug must be caught within this many seeds.
 const BUG_ROUNDS: u64 = 100;
+
+fn rounds() -> u64 {
+    env_number("BBQ_SIM_ROUNDS").unwrap_or(scaled(6, 40))
+}
 
 fn world(seed: u64, bugs: PlantedBugs) -> Result<Stats, String> {
     let scratch = tempfile::tempdir().unwrap();
@@ -56,7 +58,7 @@ fn add(sum: &mut Stats, stats: &Stats) {
 #[test]
 fn confirmed_results_hold_in_every_schedule() {
     let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
-    let rounds = env_number("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS);
+    let rounds = rounds();
     let (mut sum, started) = (Stats::default(), Instant::now());
     for seed in first..first + rounds {
         let _hint = ReplayHint(seed);
@@ -121,19 +123,19 @@ fn run_truncations(what: &str, rounds: u64, run: impl Fn(u64) -> Result<u64, Str
 
 #[test]
 fn journal_truncation_survives_crashes() {
-    let rounds = env_number("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS) * 3;
+    let rounds = rounds() * 3;
     run_truncations("journals", rounds, |seed| truncations::run(seed, None));
 }
 
 #[test]
 fn a_truncated_replica_has_the_state_of_the_remaining_entries() {
-    run_truncations("replicas", env_number("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS), replicas::run);
+    run_truncations("replicas", rounds(), replicas::run);
 }
 
 #[test]
 fn raft_keeps_acknowledged_entries_under_faults() {
     let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
-    let rounds = env_number("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS) / 8;
+    let rounds = rounds() / 8;
     for size in [3, 5] {
         let mut sum = raft_cluster::Stats::default();
         for seed in first..first + rounds.max(1) {
@@ -164,7 +166,10 @@ fn planted_raft_bugs_are_caught() {
     let skip_read_index = RaftBugs { skip_read_index: true, ..RaftBugs::default() };
     let [trusts_tail, skips_reset] = [RepairBug::TrustsTail, RepairBug::SkipsReset]
         .map(|bug| RaftBugs { repair: Some(bug), ..RaftBugs::default() });
-    for bugs in [early_acks, no_sync, skip_read_index, trusts_tail, skips_reset] {
+    for bugs in [early_acks, no_sync, skip_read_index, trusts_tail, skips_reset]
+        .into_iter()
+        .take(scaled(1, usize::MAX))
+    {
         let is_caught = |seed: &u64| {
             // An assertion in raft-rs counts too.
             let ran = std::panic::catch_unwind(|| raft_cluster::run(*seed, 3, bugs));
@@ -186,7 +191,7 @@ fn a_truncation_that_is_not_durable_is_caught() {
 
 #[test]
 fn a_seed_replays_exactly() {
-    for seed in 1..=10 {
+    for seed in 1..=scaled(1, 10) {
         let _hint = ReplayHint(seed);
         assert_eq!(world(seed, PlantedBugs::default()), world(seed, PlantedBugs::default()), "seed {seed}");
     }

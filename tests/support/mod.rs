@@ -18,19 +18,16 @@ pub mod ports;
 pub mod process;
 pub mod raw;
 pub mod resource_usage;
+pub mod scale;
 pub mod server;
 pub mod state_hashes;
 pub mod waiting;
 
 pub use command::{Cli, Output, bbq};
 pub use process::Process;
+pub use scale::{is_acceptance, scaled};
 pub use server::{Server, Setup};
 pub use waiting::{TIMEOUT, eventually, within};
-
-/// Whether slow tests run at full scale, as in `make acceptance`.
-pub fn is_acceptance() -> bool {
-    std::env::var_os("BBQ_ACCEPTANCE").is_some()
-}
 
 /// Reads a numeric environment variable. Panics if it is set to anything else.
 pub fn env_number(name: &str) -> Option<u64> {

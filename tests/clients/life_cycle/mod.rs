@@ -1,5 +1,5 @@
 //! One table of scenarios about the life cycle of a message, run against the worker of every client and of
-//! the Ruby example, on each transport, on one node and on three.
+//! the Ruby example, on each transport, on one node and on three. `make test` runs one transport and one node.
 //!
 //! The scenarios are written once, here. Each language only provides a worker that the test steers.
 
@@ -19,7 +19,7 @@ use self::worker::{Event, Worker};
 use super::Language;
 use crate::cluster::Cluster;
 use crate::support::process::Process;
-use crate::support::{Server, eventually};
+use crate::support::{Server, eventually, scaled};
 
 static RUBY: Language = Language::new("examples/ruby", &["h2"]);
 
@@ -47,11 +47,11 @@ async fn every_worker_follows_the_life_cycle() {
     let is_ruby_chosen = std::env::var("BBQ_CLIENTS_ONLY").is_err();
     for language in super::chosen().into_iter().chain(is_ruby_chosen.then_some(&RUBY)) {
         if language.prepare().await.is_ok() {
-            workers.extend(language.transports.iter().map(|&transport| (language, transport)));
+            workers.extend(language.tested_transports().iter().map(|&transport| (language, transport)));
         }
     }
     let mut failed = Vec::new();
-    for nodes in [1, 3] {
+    for nodes in scaled(vec![1], vec![1, 3]) {
         let deployment = Arc::new(Deployment::start(nodes).await);
         let runs = |scenario: &'static str| {
             let deployment = &deployment;

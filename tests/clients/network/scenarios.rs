@@ -26,7 +26,7 @@ pub struct Scenario {
 }
 
 /// The scenarios of `make test`. A client without the mechanism fails them however long the test waits.
-pub const QUICK: [&str; 5] = ["udp-stops", "mtu-1280-start", "find-ipv6", "find-among-many", "find-no-proxy"];
+pub const QUICK: [&str; 2] = ["udp-stops", "find-among-many"];
 
 const BOTH: &[&str] = &["h3", "h2"];
 const ALL: &[&str] = &["h3", "h2", "auto"];

@@ -31,18 +31,16 @@ use crate::cluster::files;
 use crate::cluster::ledger::Ledger;
 use crate::history::Event;
 use crate::rig;
-use crate::support::env_number;
+use crate::support::{env_number, scaled};
 use crate::workload::{self, Remote, Workload};
 
-/// The default number of faults.
-const ROUNDS: u64 = 4;
 /// Faults between two history checks. Bounded because the history is kept in memory.
 const ROUNDS_PER_RUN: u64 = 25;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn confirmed_results_hold_under_cluster_faults() {
     let requested = env_number("BBQ_CLUSTER_ROUNDS");
-    let mut rounds = requested.unwrap_or(ROUNDS);
+    let mut rounds = requested.unwrap_or(scaled(1, 4));
     let mut seed = env_number("BBQ_CLUSTER_SEED").unwrap_or_else(|| 2 * u64::from(rand::random::<u32>()));
     let (mut all, started) = (Stats::default(), Instant::now());
     while rounds > 0 {
@@ -59,7 +57,7 @@ async fn confirmed_results_hold_under_cluster_faults() {
     }
     eprintln!("{} faults in {} s; {}", all.pauses.len(), started.elapsed().as_secs(), all.done);
     eprintln!("{} reads, none stale\n\n{}", all.reads, all.table());
-    assert!(all.done.count("confirmed") > 100, "there was no load");
+    assert!(all.done.count("confirmed") > scaled(0, 100), "there was no load");
 }
 
 #[derive(Default)]

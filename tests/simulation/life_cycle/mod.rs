@@ -23,12 +23,12 @@ use plan::{Kind, Plan};
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 
-use crate::support::env_number;
+use crate::support::{env_number, scaled};
 use crate::workload::Tally;
 
 /// The server's clock at the start of a run, in milliseconds since the Unix epoch.
 const START_MS: u64 = 1_700_000_000_000;
-/// How many seeds `make test` runs.
+/// How many seeds `make test-full` runs.
 const ROUNDS: u64 = 40;
 /// How many events a failing seed prints if it is one of many.
 const EVENTS_SHOWN: usize = 25;
@@ -140,7 +140,7 @@ fn plan_of(seed: u64) -> Plan {
 #[test]
 fn no_job_is_lost_doubled_or_stuck() {
     let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
-    let rounds = env_number("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS);
+    let rounds = env_number("BBQ_SIM_ROUNDS").unwrap_or(scaled(10, ROUNDS));
     let mut log = Log::default();
     let failed: Vec<_> = (first..first + rounds).filter(|&seed| !log.run(&plan_of(seed), seed)).collect();
     println!("{rounds} seeds from {first}: {}", log.tally);
@@ -148,6 +148,16 @@ fn no_job_is_lost_doubled_or_stuck() {
     if rounds >= 200 || first == 1 && rounds >= ROUNDS {
         assert_eq!(log.tally.missing(&EXPECTED), None);
     }
+}
+
+#[test]
+fn a_backlog_is_paged_in_behind_a_suspect_that_no_consumer_may_take() {
+    assert!(Log::default().run(&plan_of(118), 118));
+}
+
+#[test]
+fn an_untried_head_on_disk_is_probed_before_a_retry() {
+    assert!(Log::default().run(&plan_of(192), 192));
 }
 
 #[test]

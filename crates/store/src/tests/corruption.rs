@@ -15,6 +15,7 @@ use super::crash::copy;
 use super::lifecycle::{create, publish};
 use super::model::{Harness, Model, Queue, content, cursor, expected, options, random_below};
 use super::pages::settle;
+use super::scale::scaled;
 use crate::check::{Report, check};
 use crate::directory::Directory;
 use crate::env::OsEnv;
@@ -108,7 +109,7 @@ fn files(path: &Path) -> Vec<PathBuf> {
 /// The offsets to corrupt: all of a short file, or `count` samples of the written part of a long one.
 fn offsets(bytes: &[u8], count: u64) -> Vec<usize> {
     if bytes.len() < 100 {
-        return (0..bytes.len()).collect();
+        return (0..bytes.len()).step_by(scaled(8, 1)).collect();
     }
     let end = bytes.iter().rposition(|&byte| byte != 0).unwrap_or(0) + 1;
     let offset = |n| usize::try_from(random_below(SEED, n, 20, u64::try_from(end).unwrap())).unwrap();
@@ -219,7 +220,7 @@ fn flips(
 
 #[test]
 fn a_flipped_bit_is_never_served() {
-    flips(400, false, 40, "");
+    flips(400, false, scaled(2, 40), "");
 }
 
 #[test]

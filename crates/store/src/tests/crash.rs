@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::model::{Harness, expected, random_below};
+use super::scale::scaled;
 
 pub(super) fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
@@ -25,7 +26,7 @@ pub(super) fn copy(from: &Path, to: &Path) {
 /// the state of the last entry.
 #[test]
 fn a_random_history_survives_crashes() {
-    for seed in 1..=4 {
+    for seed in 1..=scaled(1, 4) {
         let directory = tempfile::tempdir().unwrap();
         let mut generation = 0;
         let mut harness = Harness::open(&directory.path().join("0"), seed);

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::model::{Harness, expected, options};
+use super::scale::scaled;
 use crate::directory::Directory;
 use crate::env::{FaultyDisk, Operation, OsEnv};
 use crate::state::{SharedStateDb, StateDb};
@@ -105,7 +106,7 @@ fn any_failed_operation_is_reported_and_loses_nothing() {
     // Sample every ninth operation, plus the first of each kind on each file.
     let seen = |at: usize| done[..at].contains(&done[at]);
     let mut injected = 0;
-    for at in (0..done.len()).filter(|&at| !seen(at) || at % 9 == 0) {
+    for at in (0..done.len()).filter(|&at| !seen(at) || at % 9 == 0).step_by(scaled(8, 1)) {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("data");
         let faulty = FaultyDisk::failing_after(at);
@@ -133,7 +134,7 @@ fn any_failed_operation_is_reported_and_loses_nothing() {
         harness.step();
         harness.synced();
     }
-    assert!(injected > 40, "only {injected} operations failed");
+    assert!(injected > scaled(4, 40), "only {injected} operations failed");
 }
 
 /// Confirmed data is intact, so the error must not send anybody looking for a backup.

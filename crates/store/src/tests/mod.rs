@@ -12,4 +12,6 @@ mod page_model;
 mod pages;
 mod removal;
 mod replicated;
+#[path = "../../../../tests/support/scale.rs"]
+mod scale;
 mod scrub;
