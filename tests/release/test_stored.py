@@ -1,4 +1,4 @@
-"""Every release's data directory and backup must open, with all their state.
+"""Every release's data directories, standalone and of a cluster, and its backup must open, with all their state.
 
 `make released` runs this file as a program, which adds the current version to stored/. Never change the others.
 """
@@ -8,10 +8,12 @@ import tempfile
 from pathlib import Path
 
 import pytest
+from cluster import NODES, Cluster
 from conftest import Shell, eventually
 
 STORED = Path(__file__).with_name("stored")
 # It runs twice: one namespace ends up in a checkpoint, and the other only in the journal.
+# The default consumer name would put the host name into the archive.
 FILL = """
 bbq queue create $n/jobs --rate 1000/s --circuit-breaker 9 --max-in-flight-per-key 2 --label team=shop
 bbq queue create $n/ordered --ordering by-key --deduplication-window 1h
@@ -21,8 +23,8 @@ bbq topic bind $n/events $n/jobs --pattern 'eu.#'
 bbq schedule create $n/yearly --cron '0 3 1 1 *' --time-zone Europe/Berlin --queue $n/ticks
 bbq token create $n --sqs --namespace $n
 bbq publish $n/jobs acked dead retried leased
-bbq receive $n/jobs --ack
-receipt() { bbq receive $n/jobs --wait 10s --json | sed 's/.*"receipt":"\\([^"]*\\)".*/\\1/'; }
+bbq receive $n/jobs --name worker --ack
+receipt() { bbq receive $n/jobs --name worker --wait 10s --json | sed 's/.*"receipt":"\\([^"]*\\)".*/\\1/'; }
 bbq nack $n/jobs $(receipt) --dead-letter --reason declined
 bbq nack $n/jobs $(receipt) --delay 30d --reason busy
 receipt
@@ -34,40 +36,68 @@ bbq publish $n/ordered first --key k --dedup-id one
 bbq publish $n/ordered second --key k
 """
 NAMESPACES = ("checkpoint", "journal")
+STORE_FLAGS = "--set store.segment_bytes=16777216 --set store.checkpoint_interval_ms=3600000"
+
+
+def assert_complete(shell):
+    for name in NAMESPACES:
+        jobs = shell.json(f"bbq peek {name}/jobs")
+        large = "".join(f"{number}\n" for number in range(1, 20_001))
+        assert [job["body"] for job in jobs] == ["retried", "leased", "urgent", "delayed", "fair", large]
+        assert (jobs[2]["priority"], jobs[2]["attributes"], jobs[4]["fairness_key"]) == (9, {"a": "b"}, "tenant")
+        for queue, error in [("jobs", "busy"), ("jobs.dead", "declined")]:
+            assert error in shell.run(f"bbq peek {name}/{queue} --failures")
+        [queue] = shell.json(f"bbq queue show {name}/jobs")
+        assert (queue["labels"], queue["settings"]["max_in_flight_per_key"]) == ({"team": "shop"}, 2)
+        assert "Europe/Berlin" in shell.run(f"bbq schedule show {name}/yearly")
+        assert name in shell.run("bbq token list")
+
+
+def assert_usable(shell):
+    for name in NAMESPACES:
+        shell.run(f"bbq publish --topic {name}/events --routing-key eu.new routed")
+        assert [job["body"] for job in shell.json(f"bbq peek {name}/jobs")][6:] == ["routed"]
+        assert shell.run(f"bbq subscribe {name}/ordered --count 2") == "first\nsecond\n"
 
 
 @pytest.mark.parametrize("source", ["directory", "backup"])
-@pytest.mark.parametrize("archive", sorted(path.name for path in STORED.iterdir()))
+@pytest.mark.parametrize("archive", sorted(path.name for path in STORED.glob("*.tar.gz")))
 def test_the_state_of_a_release_is_complete(shell, archive, source):
     shell.run(f"tar --no-same-owner -xzf '{STORED / archive}'")
     if source == "backup":
         shell.run("rm -r bbq-data; bbq restore backup --keep-tokens --data-dir bbq-data")
     server = shell.serve()
     shell.environment |= {"BBQ_URL": f"https://{shell.address}", "BBQ_CA_FILE": "bbq-data/ca.pem", "BBQ_TOKEN_FILE": "token"}
-    for name in NAMESPACES:
-        shell.run(f"bbq publish --topic {name}/events --routing-key eu.new routed")
-        jobs = shell.json(f"bbq peek {name}/jobs")
-        large = "".join(f"{number}\n" for number in range(1, 20_001))
-        assert [job["body"] for job in jobs] == ["retried", "leased", "urgent", "delayed", "fair", large, "routed"]
-        assert (jobs[2]["priority"], jobs[2]["attributes"], jobs[4]["fairness_key"]) == (9, {"a": "b"}, "tenant")
-        for queue, error in [("jobs", "busy"), ("jobs.dead", "declined")]:
-            assert error in shell.run(f"bbq peek {name}/{queue} --failures")
-        [queue] = shell.json(f"bbq queue show {name}/jobs")
-        assert (queue["labels"], queue["settings"]["max_in_flight_per_key"]) == ({"team": "shop"}, 2)
-        assert shell.run(f"bbq subscribe {name}/ordered --count 2") == "first\nsecond\n"
-        assert "Europe/Berlin" in shell.run(f"bbq schedule show {name}/yearly")
-        assert name in shell.run("bbq token list")
+    assert_complete(shell)
+    assert_usable(shell)
     assert shell.kill(server, signal.SIGTERM) == 0
     shell.run("bbq check bbq-data")
 
 
-def store(shell):
-    archive = STORED / f"{shell.run('bbq --version').split()[1]}.tar.gz"
+@pytest.mark.parametrize("archive", sorted(path.name for path in (STORED / "cluster").iterdir()))
+def test_every_node_of_a_released_cluster_has_the_whole_state(shell, archive):
+    shell.run(f"tar --no-same-owner -xzf '{STORED / 'cluster' / archive}'")
+    cluster = Cluster(shell)
+    cluster.open()
+    # Followers forward reads, so only a leader shows its own copy.
+    for node in NODES:
+        cluster.make_leader(node)
+        assert_complete(shell)
+    assert_usable(shell)
+    cluster.stop_and_check()
+
+
+def fill(shell, name):
+    shell.run(f"n={name}\n{FILL}")
+    eventually(lambda: f"{name}/jobs.dead" in shell.run("bbq queue list"))
+
+
+def store_standalone(shell, archive):
     for name, ending in zip(NAMESPACES, (signal.SIGTERM, signal.SIGKILL)):
-        server = shell.serve("bbq serve --set store.segment_bytes=16777216 --set store.checkpoint_interval_ms=3600000")
+        server = shell.serve(f"bbq serve {STORE_FLAGS}")
         shell.environment |= {"BBQ_PROFILE": "bbq-data/client.toml", "BBQ_URL": f"https://{shell.address}"}
-        shell.run(f"n={name}\n{FILL}\nbbq token create reader --grant admin >token")
-        eventually(lambda: f"{name}/jobs.dead" in shell.run("bbq queue list"))
+        fill(shell, name)
+        shell.run("bbq token create reader --grant admin >token")
         shell.kill(server, ending)
     # The backup comes from a copy, so that the directory stays as the kill left it.
     shell.run("cp -a bbq-data copy")
@@ -75,9 +105,23 @@ def store(shell):
     shell.run(f"BBQ_URL=https://{shell.address} bbq backup backup")
     # Certificates would expire. A server generates them again.
     shell.run(f"rm bbq-data/*.pem bbq-data/*.key bbq-data/spare; tar --numeric-owner -czf '{archive}' bbq-data backup token")
-    print(f"wrote {archive}")
+
+
+def store_cluster(shell, archive):
+    cluster = Cluster(shell, STORE_FLAGS)
+    for name, start, ending in zip(NAMESPACES, (cluster.create, cluster.open), (signal.SIGTERM, signal.SIGKILL)):
+        start()
+        fill(shell, name)
+        cluster.wait_until_healthy()
+        for node in NODES:
+            cluster.stop(node, ending)
+    # Server certificates would expire. The nodes issue them again from the cluster's CA.
+    shell.run(f"rm node-*/server.pem node-*/*.key node-*/spare; tar --numeric-owner -czf '{archive}' node-*")
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as directory, Shell(Path(directory)) as shell:
-        store(shell)
+    for store, parent in [(store_standalone, STORED), (store_cluster, STORED / "cluster")]:
+        with tempfile.TemporaryDirectory() as directory, Shell(Path(directory)) as shell:
+            archive = parent.resolve() / f"{shell.run('bbq --version').split()[1]}.tar.gz"
+            store(shell, archive)
+            print(f"wrote {archive}")

@@ -6,15 +6,17 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bbq_client::{Client, Error, Message, PageRequest, proto};
+use prost_types::Timestamp;
 use proto::{Permission, QueueSettings};
 use rustix::process::Signal;
+use serde_json::Value;
 use tokio::task::JoinHandle;
 
 use crate::support::command::Cli;
-use crate::support::{Server, Setup, within};
+use crate::support::{Server, Setup, eventually, within};
 
 /// Publishes to two queues and acks from one until `stop` is set. Returns the confirmed and the acked bodies.
 fn load(client: Client, stop: Arc<AtomicBool>) -> JoinHandle<(HashSet<String>, HashSet<String>)> {
@@ -154,7 +156,7 @@ async fn only_one_backup_runs_at_a_time() {
     let second = async { client.backup().await?.next().await }.await.unwrap_err();
     assert_eq!(second.reason(), Some("BACKUP_RUNNING"), "{second:?}");
     drop(first);
-    crate::support::eventually("the first backup has ended", async || {
+    eventually("the first backup has ended", async || {
         async { client.backup().await?.next().await }.await.ok().map(drop)
     })
     .await;
@@ -200,4 +202,53 @@ async fn an_invalid_backup_file_is_rejected_with_the_offset() {
     assert!(missing.contains("missing"), "{missing}");
     assert_eq!(missing.matches("No such file").count(), 1, "the cause is repeated: {missing}");
     assert!(!directory.path().join("data").exists());
+}
+
+/// Backs up a schedule of each policy, lets several of their times pass, and restores with `flags`.
+async fn assert_restored_schedules_miss_times(server: &Server, flags: &[&str]) {
+    let policies = [("shop/once", "fire-once", 1), ("shop/skip", "skip", 0)];
+    for (name, policy, _) in policies {
+        server.run(&["queue", "create", name]).await.ok();
+        let create = ["schedule", "create", name, "--cron", "* * * * * *", "--queue", name];
+        server.cli(&create).args(&["--missed", policy, "--missed-after", "1s"]).run().await.ok();
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let (file, data) = (directory.path().join("backup.bbq"), directory.path().join("restored"));
+    let (file_text, data_text) = (file.to_str().unwrap(), data.to_str().unwrap());
+    server.run(&["backup", file_text]).await.ok();
+    let now = || Timestamp::from(SystemTime::now()).seconds;
+    // At least two times lie between the backup and `cutoff`. All will be later than `missed_after`.
+    let cutoff = now() + 2;
+    eventually("missed times", async || (now() >= cutoff + 2).then_some(())).await;
+    Cli::new(&["restore", file_text, "--data-dir", data_text]).args(flags).run().await.ok();
+
+    let restored = Setup::at(&data).start().await;
+    let client = restored.client().await;
+    let seconds = |time: &Value| time.as_str().unwrap().parse::<Timestamp>().unwrap().seconds;
+    let scheduled_at = |message: &Value| seconds(&message["attributes"]["bbq-scheduled-at"]);
+    for (name, _, expected) in policies {
+        let messages = eventually("the schedule fires again", async || {
+            let peeked = restored.run(&["peek", name, "--count", "1000", "--json"]).await.json();
+            peeked.iter().any(|it| scheduled_at(it) > cutoff).then_some(peeked)
+        })
+        .await;
+        let late =
+            messages.iter().filter(|it| scheduled_at(it) <= cutoff && seconds(&it["published_at"]) > cutoff);
+        assert_eq!(late.count(), expected, "{messages:?}");
+        assert!(client.get_schedule(name).await.unwrap().skipped > 0, "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_schedules_treat_the_times_since_the_backup_as_missed() {
+    assert_restored_schedules_miss_times(&Server::start().await, &[]).await;
+}
+
+/// Step 3 of "Moving a namespace" in `docs/scaling.md`.
+#[tokio::test(flavor = "multi_thread")]
+async fn schedules_move_to_a_new_cluster_with_their_namespace() {
+    let server = Server::start().await;
+    // The first invitation turns the server into a cluster.
+    server.join_token().await;
+    assert_restored_schedules_miss_times(&server, &["--force-new-cluster", "--keep-tokens"]).await;
 }

@@ -1,10 +1,11 @@
 //! The CLI's commands for flow control, schedules, failures and workers.
 
-use bbq_client::Profile;
+use bbq_client::proto::ScheduleSpec;
+use bbq_client::{Client, Error, Profile, Transport};
 use serde_json::{Value, json};
 
 use crate::support::command::Output;
-use crate::support::{Cli, Server, eventually};
+use crate::support::{Cli, Server, eventually, within};
 
 /// Runs a command line whose arguments contain no spaces.
 async fn run(server: &Server, line: &str) -> Output {
@@ -98,6 +99,23 @@ async fn a_schedule_is_created_changed_paused_and_deleted() {
     assert_eq!(json(&server, "schedule list --queue q").await["name"], "s");
     assert_eq!(json(&server, "schedule delete s").await, json!({"deleted": "s"}));
     assert!(run(&server, "schedule list").await.stderr.contains("no schedules"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schedule_keeps_firing_after_its_creators_token_is_revoked() {
+    let server = Server::start().await;
+    run(&server, "queue create q").await.ok();
+    let token = json(&server, "token create creator --grant manage").await;
+    let profile = server.profile_of(Some(token["secret"].as_str().unwrap()), Transport::Http2);
+    let creator = within("connecting", Client::connect(profile)).await.unwrap();
+    creator.create_schedule("s", ScheduleSpec::new("* * * * * *", "q")).await.unwrap();
+    server.run(&["token", "revoke", token["id"].as_str().unwrap()]).await.ok();
+    let refused = creator.get_schedule("s").await;
+    assert!(matches!(refused, Err(Error::Unauthenticated(_))), "{refused:?}");
+
+    let ready = async || json(&server, "queue show q").await["ready"].as_u64().unwrap();
+    let before = ready().await;
+    eventually("two more messages", async || (ready().await >= before + 2).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,7 @@ use bbq_client::proto::{self, publish_request::Target};
 use tonic::{Code, Request};
 
 use crate::support::Server;
-use crate::support::raw::{Raw, expect_status};
+use crate::support::raw::{Raw, assert_invalid_field, expect_status};
 
 fn routed<T>(namespace: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
@@ -45,4 +45,29 @@ async fn a_call_that_was_routed_for_another_namespace_does_nothing() {
         let response = raw.queues.publish(routed(namespace, to_queue(queue))).await.unwrap();
         assert_eq!(response.into_inner().results[0].sequence, 1);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schedule_cannot_target_a_queue_in_another_namespace() {
+    let server = Server::start().await;
+    let (client, mut raw) = (server.client().await, Raw::connect(&server).await);
+    client.ensure_queue("shop/orders").await.unwrap();
+    let create = |name: &str| proto::CreateScheduleRequest {
+        name: name.to_owned(),
+        spec: Some(proto::ScheduleSpec::new("@daily", "shop/orders")),
+        ..Default::default()
+    };
+    for (namespace, name) in [("shop", "mail/daily"), ("mail", "shop/daily")] {
+        let (code, reason, _, message) =
+            expect_status(raw.admin.create_schedule(routed(namespace, create(name))).await);
+        assert_eq!((code, reason.as_str()), (Code::InvalidArgument, "NAMESPACE_MISMATCH"), "{message}");
+    }
+    // If the header is absent or agrees with the schedule's name, the error blames the queue.
+    for request in [Request::new(create("mail/daily")), routed("mail", create("mail/daily"))] {
+        assert_invalid_field(raw.admin.create_schedule(request).await, "spec.queue");
+    }
+    for name in ["mail/daily", "shop/daily"] {
+        assert!(client.get_schedule(name).await.is_err(), "{name}");
+    }
+    raw.admin.create_schedule(routed("shop", create("shop/daily"))).await.unwrap();
 }

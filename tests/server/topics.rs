@@ -424,3 +424,23 @@ async fn the_cli_creates_binds_lists_and_publishes() {
     server.run(&["topic", "delete", "t"]).await.ok();
     assert_eq!(server.run(&["topic", "list", "--json"]).await.ok(), "");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_ordered_queue_ignores_the_fairness_key_of_a_routed_message() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    client.create_topic("t").await.unwrap();
+    // Each queue is named after its ordering. In the unordered one, the keys take turns.
+    let cases = [("fifo", "a1\na2\nb1\n"), ("by-key", "a1\na2\nb1\n"), ("unordered", "a1\nb1\na2\n")];
+    for (queue, _) in cases {
+        server.run(&["queue", "create", queue, "--ordering", queue]).await.ok();
+        client.create_binding("t", by_pattern(queue, "#")).await.unwrap();
+    }
+    for (body, tenant) in [("a1", "a"), ("a2", "a"), ("b1", "b")] {
+        let message = Message::new(body).ordering_key("k").fairness_key(tenant);
+        assert_eq!(client.publish_to_topic("t", "", message).await.unwrap().len(), 3);
+    }
+    for (queue, expected) in cases {
+        assert_eq!(server.run(&["subscribe", queue, "--count", "3"]).await.ok(), expected, "{queue}");
+    }
+}

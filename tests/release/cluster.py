@@ -1,0 +1,68 @@
+"""Three nodes in the directories node-1 to node-3 of a `Shell`.
+
+A node's address is stored with its data and cannot change, so the ports are fixed. They are above Linux's ephemeral
+range and the ranges of the other tests. Concurrent runs on one machine take turns.
+"""
+
+import signal
+import socket
+from contextlib import suppress
+
+from conftest import BINARY, TIMEOUT, eventually
+
+NODES = {node: f"127.0.0.1:{61780 + node}" for node in (1, 2, 3)}
+
+
+def try_lock_ports():
+    """Listens on a fourth port, which unlike a lock file has the same scope as the nodes' ports."""
+    with suppress(OSError):
+        return socket.create_server(("127.0.0.1", 61780))
+
+
+class Cluster:
+    def __init__(self, shell, flags=""):
+        self._shell, self._flags, self._processes = shell, flags, {}
+        shell.enter_context(eventually(try_lock_ports))
+        urls = ",".join(f"https://{address}" for address in NODES.values())
+        shell.environment |= {"BBQ_PROFILE": "node-1/client.toml", "BBQ_URL": urls}
+
+    def create(self, binary=BINARY):
+        self.start(1, binary)
+        eventually((self._shell.directory / "node-1/client.toml").exists)
+        for node in (2, 3):
+            [invitation] = self._shell.json(f"'{binary}' cluster invite")
+            self.start(node, binary, f"--join {invitation['join_token']}")
+        self.wait_until_healthy()
+
+    def open(self):
+        for node in NODES:
+            self.start(node)
+        self.wait_until_healthy()
+
+    def start(self, node, binary=BINARY, flags=""):
+        listeners = f"--listen {NODES[node]} --operations-listen '' --set web.listen=off"
+        command = f"exec '{binary}' serve --data-dir node-{node} {listeners} {self._flags} {flags}"
+        self._processes[node] = self._shell.start(command, until="bbq serves")
+
+    def stop(self, node, how=signal.SIGTERM):
+        process = self._processes.pop(node)
+        assert self._shell.kill(process, how) == (0 if how == signal.SIGTERM else -how), process.output()
+
+    def wait_until_healthy(self):
+        self._shell.run(f"bbq cluster status --wait --timeout {TIMEOUT - 10}s")
+
+    def make_leader(self, node):
+        def leads():
+            # A transfer times out if the node is slow.
+            self._shell.run(f"bbq cluster transfer-leader {node} || true")
+            return any((it["node"], it["role"]) == (node, "leader") for it in self._shell.json("bbq cluster status"))
+
+        eventually(leads)
+
+    def stop_and_check(self):
+        for node in NODES:
+            self.stop(node)
+            # A node that cannot read its files replaces them with a snapshot, which would hide an incompatibility.
+            directory = self._shell.directory / f"node-{node}"
+            assert not [*directory.glob("damaged"), *directory.glob("lost-*")], f"node {node} discarded its data"
+            self._shell.run(f"bbq check node-{node}")

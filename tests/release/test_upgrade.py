@@ -1,0 +1,41 @@
+"""Upgrades a cluster under load from BBQ_PREVIOUS_BINARY, which defaults to the binary under test."""
+
+import os
+import sys
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+from bbq_client import Client, Profile, proto
+from cluster import NODES, Cluster
+from conftest import BINARY, ROOT, TIMEOUT
+
+sys.path.append(str(ROOT / "deploy/tests"))
+from application import Application
+
+PREVIOUS = Path(os.environ.get("BBQ_PREVIOUS_BINARY") or BINARY).resolve()
+# Workers keep their jobs even if a busy machine delays their reconnection.
+PATIENT = f"--set broker.session_grace_ms={TIMEOUT * 1000} --set broker.session_reconnect_ms={TIMEOUT * 1000}"
+
+
+def test_a_rolling_upgrade_fails_no_call_and_loses_no_message(shell):
+    cluster = Cluster(shell, PATIENT)
+    cluster.create(PREVIOUS)
+    shell.run("bbq queue create backlog; bbq publish backlog before")
+    profile = Profile.load(shell.directory / "node-1/client.toml")
+    admin = shell.enter_context(Client.connect(profile))
+    release = SimpleNamespace(admin=admin, stats=lambda queue: admin.call(proto.GetQueueRequest(name=queue)).queue.stats)
+    applications = [Application(release, replace(profile, transport=name), name, shell) for name in ("http2", "http3")]
+    for node in NODES:
+        cluster.stop(node)
+        cluster.start(node, BINARY)
+        cluster.wait_until_healthy()
+        # Each version replicates to the other: the upgraded node leads, and then the next one to be stopped.
+        for leader in (node, node % len(NODES) + 1):
+            cluster.make_leader(leader)
+            for application in applications:
+                application.goes_on()
+    for application in applications:
+        application.handled_each_message_once()
+    assert [job["body"] for job in shell.json("bbq peek backlog")] == ["before"]
+    cluster.stop_and_check()
