@@ -83,8 +83,12 @@ impl Services {
         Ok(ready + view.depth.leased)
     }
 
-    /// The age of the oldest message that waits for a consumer, in seconds, or 0 if there is none.
+    /// The age of the oldest message that waits for a consumer, in seconds. 0 if there is none, or if the
+    /// queue is paused, because more workers would receive nothing.
     async fn oldest_age_seconds(&self, queue: &QueueName) -> Result<u64, Status> {
+        if self.broker.show(queue.clone()).await?.record.settings.paused {
+            return Ok(0);
+        }
         let oldest = self.broker.oldest(queue.clone(), Waiting::ForConsumer).await?;
         Ok(oldest.map_or(0, |at| self.broker.clock().since(at).0 / 1000))
     }

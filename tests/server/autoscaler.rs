@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 
 use crate::support::pages::tool;
-use crate::support::{Server, within};
+use crate::support::{Server, eventually, within};
 
 /// Calls the scaler as KEDA does, and returns the responses or the error.
 async fn call_scaler(server: &Server, method: &str, request: &Value) -> Result<Vec<Value>, String> {
@@ -77,6 +77,31 @@ async fn the_scaler_counts_ready_and_leased_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_paused_queue_asks_for_no_workers() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    client.create_queue("jobs", QueueSettings::default()).await.unwrap();
+    client.publish("jobs", "m").await.unwrap();
+    let secret = server.run(&["token", "create", "scaler", "--grant", "consume:jobs"]).await.ok();
+    let metadata = json!({ "queue": "jobs", "token": secret.trim(), "secondsPerWorker": "1" });
+    let is_positive = async |metric: &str| {
+        let request = json!({ "scaledObjectRef": { "scalerMetadata": metadata }, "metricName": metric });
+        let measured = call_scaler(&server, "GetMetrics", &request).await.unwrap();
+        // Protobuf's JSON omits a zero.
+        measured[0]["metricValues"][0].get("metricValue").is_some()
+    };
+    let age = "oldest-message-seconds";
+    eventually("the message is a second old", async || is_positive(age).await.then_some(())).await;
+
+    for (command, expected) in [("pause", false), ("resume", true)] {
+        server.run(&["queue", command, "jobs"]).await.ok();
+        for metric in ["messages", age] {
+            assert_eq!(is_positive(metric).await, expected, "{metric} after {command}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_scaler_follows_the_grants_for_a_default_dead_letter_queue() {
     let server = Server::start().await;
     let client = server.client().await;
@@ -84,7 +109,7 @@ async fn the_scaler_follows_the_grants_for_a_default_dead_letter_queue() {
     client.publish("jobs", "m").await.unwrap();
     let held = client.receive("jobs", 1, Duration::from_secs(30), None).await.unwrap();
     client.nack("jobs", &[held[0].receipt()], &bbq_client::Nack::dead_letter("")).await.unwrap();
-    crate::support::eventually("the queue exists", async || client.get_queue("jobs.dead").await.ok()).await;
+    eventually("the queue exists", async || client.get_queue("jobs.dead").await.ok()).await;
     let is_active = async |grant: &str| {
         let secret = server.run(&["token", "create", "scaler", "--grant", grant]).await.ok();
         let trigger = json!({ "scalerMetadata": { "queue": "jobs.dead", "token": secret.trim() } });
