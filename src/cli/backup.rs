@@ -244,13 +244,15 @@ fn summary_text(report: &Report, directory: &str) -> String {
     let Report { applied, last, queues, messages, chunks, entries, damage, leftovers, .. } = report;
     let verdict = if damage.count == 0 { "no damage" } else { "DAMAGED" };
     format!(
-        "{directory}: {verdict}; {}, {} in {} at entry {}, {} in the journal up to {}, {} left over",
+        "{directory}: {verdict}; {}, {} in {} at entry {}, {} in the journal up to {} of term {}, \
+         {} left over",
         count_with_noun(*queues, "queue"),
         count_with_noun(*messages, "message"),
         count_with_noun(*chunks, "chunk"),
         applied.index,
         count_with_noun(*entries, "entry"),
         last.index,
+        last.term,
         leftovers.count
     )
 }
@@ -261,6 +263,7 @@ fn summary_json(report: &Report, directory: &str) -> Value {
         "data_dir": directory,
         "applied_index": report.applied.index,
         "last_index": report.last.index,
+        "last_term": report.last.term,
         "queues": report.queues,
         "messages": report.messages,
         "chunks": report.chunks,

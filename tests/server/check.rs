@@ -214,7 +214,7 @@ async fn a_damaged_file_prevents_startup() {
         let error = server.restart_setup().run().await.error_line();
         assert!(error.contains(displayed), "{displayed}: {error}");
         if file.parent() == Some(&data) && !displayed.ends_with("FORMAT") {
-            assert!(error.contains(advice) && advice.contains("restore it from a backup"), "{error}");
+            assert!(error.contains(advice) && advice.contains("restore your own copy"), "{error}");
         }
         fs::write(&file, before).unwrap();
     }
