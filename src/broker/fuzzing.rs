@@ -1,6 +1,6 @@
 //! A stub broker for fuzzing the service layer.
 //!
-//! It asserts that every request that reaches it is within the bounds of `docs/protocol.md`, and executes
+//! It asserts that every request that reaches it is within the bounds of `docs/api.md`, and executes
 //! none of them. Every call fails with `Draining`, except that looking up a queue returns an empty one.
 
 use std::sync::atomic::AtomicU64;

@@ -9,10 +9,9 @@
 //! Invariants:
 //! - No response or delivery is sent before its entry is committed. The one exception is the response to a
 //!   publish to a BUFFERED queue on a standalone node, which waits only for `write(2)`.
-//! - The task does not block on the disk, except in a cluster: to persist a vote, to read old entries for a
-//!   follower, and to replay the log after a truncation.
+//! - The task does not block on the disk, except in a cluster to replay the log after a truncation.
 //!
-//! Terms: a message is *tracked* while the engine holds its delivery state in memory (leased, requeued,
+//! Terms: a message is *tracked* while the engine has a delivery state for it (leased, requeued,
 //! delayed or dead); *untracked* messages are only counted. A *hot* message is in the memtable, a *cold* one
 //! only on disk. An *epoch* is the lifetime of one broker: it changes with every restart or election. A
 //! *sub-queue* holds the messages of one queue that have the same priority, and its *cursor* is the position

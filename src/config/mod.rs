@@ -183,7 +183,8 @@ pub struct SqsSection {
     /// unless the address is loopback.
     pub listen: Listen<SocketAddr>,
     /// Serves the SQS endpoint without TLS on any address. The network then sees messages and access key IDs,
-    /// and can replay a request for 15 minutes. It never sees a secret. Default: false.
+    /// and can replay a request for 15 minutes, or a presigned URL until it expires. It never sees a secret.
+    /// Default: false.
     pub plaintext: bool,
     /// The memory for large requests and responses, in bytes.
     #[serde(skip)]

@@ -1,4 +1,4 @@
-//! The replicated cluster configuration: members and the feature version.
+//! The replicated cluster configuration: members, feature version, certificate authority and invitations.
 //!
 //! A [`ConfChange`] is a log entry whose first byte is a tag. It takes effect when the entry is committed,
 //! as in raft-rs and etcd. (In §6 of the Raft paper, it takes effect when it is appended.) Each node stores
@@ -226,6 +226,13 @@ impl ConfChange {
     }
 
     /// Encodes the change as the payload of a log entry.
+    ///
+    /// ```text
+    /// | 2 u8 | WireConfChange as protobuf, or nothing to end joint consensus |
+    /// | 4 u8 | feature version u32, big-endian |
+    /// | 5 u8 | the certificate authority as PEM |
+    /// | 6 u8 | InvitationChange as protobuf |
+    /// ```
     pub(super) fn encode_payload(&self, config: &ClusterConfig) -> Bytes {
         let (tag, bytes) = match self {
             Self::FeatureVersion(version) => (FEATURE_VERSION_TAG, version.to_be_bytes().to_vec()),

@@ -1,4 +1,4 @@
-//! Blob files (`bodies/` on disk) hold the large values of the trees `chunks`, `parts` and `pages`; sled
+//! Blob files (`bodies/` on disk) hold the large values of `chunks`, `parts`, `pages` and `page_bodies`; sled
 //! stores only a `Pointer` to each. This is key-value separation as in RocksDB's BlobDB: sled rewrites a
 //! value whenever one of its neighbours changes, which would double the size of a backlog on disk.
 //!
@@ -24,10 +24,11 @@ use crate::env::Disk;
 use crate::env::tree::Tree;
 use crate::error::is_media_error;
 
-/// The `meta` key that holds the number of the newest blob file.
+/// The `meta` key that holds the number of the newest blob file, as a u64.
 pub(crate) const LAST_FILE_KEY: &[u8] = b"bodies";
 
-/// The `meta` key that marks a blob file as in use. Its value is the length of the file, as a u64.
+/// The `meta` key that marks a blob file as in use: `bodies` and its number (u64). The value is the length of
+/// the file, as a u64.
 pub(crate) fn file_key(file: u64) -> Vec<u8> {
     [LAST_FILE_KEY, &file.to_be_bytes()].concat()
 }

@@ -192,6 +192,7 @@ pub(crate) fn read_lease_refs(input: &mut Input<'_>) -> Result<Vec<LeaseRef>, Ma
     })
 }
 
+/// Encodes a list of lease references, each as three varints: sequence, attempt and epoch.
 pub(crate) fn put_lease_refs(out: &mut Vec<u8>, lease_refs: &[LeaseRef]) {
     put_varint(out, to_u64(lease_refs.len()));
     for LeaseRef { sequence, attempt, epoch } in lease_refs {

@@ -18,6 +18,8 @@ use crate::encoding;
 /// | queue u32 | sub-queue u8 | first sequence u64 |
 /// ```
 ///
+/// The sub-queue byte is the priority (0 to 9), plus 16 for a delayed [`SubQueue`].
+///
 /// The sub-queue is the priority (0 to 9), plus 16 for messages published with a delay. Within a sub-queue,
 /// key order is delivery order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -131,7 +133,7 @@ impl From<PageId> for Seed {
     }
 }
 
-/// Key of the `queues` tree.
+/// Key of the `queues` tree: the queue id, as a u32.
 pub(crate) fn queue_key(queue: QueueId) -> [u8; 4] {
     queue.0.to_be_bytes()
 }
@@ -357,7 +359,7 @@ pub(crate) fn decode_queue(key: &[u8], value: &[u8]) -> Result<QueueRecord, Malf
     Ok(record)
 }
 
-/// Encodes a row of `sweeps`: the exclusive end of the swept range.
+/// Encodes a row of `sweeps`: the exclusive end of the swept range, as a u64.
 pub(crate) fn encode_sweep_end(until: Sequence) -> [u8; 8] {
     until.0.to_be_bytes()
 }

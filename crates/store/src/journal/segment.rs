@@ -45,6 +45,8 @@ pub(crate) struct SegmentName {
 /// | magic "BBQJRNL\0" | kind u32 | generation u32 | first index u64 | prev term u64 | salt u64 |
 /// | predecessor's first index u64 | predecessor's end u64 | crc u32 |
 /// ```
+///
+/// `kind` is 2 for a new file and 3 for a reused one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
     pub(super) name: SegmentName,

@@ -5,7 +5,8 @@
 //!
 //! ```text
 //! key                value   meaning
-//! "sum"              u64     checksum of queues, topics, bindings, transactions, producers, tokens, schedules, labels
+//! "sum"              u64     checksum of queues, topics, bindings, transactions, producers, tokens,
+//!                            schedules and labels
 //! "sum", queue u32   u64     checksum of the queue's rows in records, page_records, paged and paged_in;
 //!                            omitted if 0
 //! "ids"              empty   marks the per-queue "ids" checksums as valid
@@ -37,7 +38,7 @@ const IDS_TREE: &str = "ids";
 /// Either checksums or deltas to add to them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Checksums {
-    /// The checksum of the trees `queues`, `topics`, `bindings`, `transactions`, `producers`, `tokens` and
+    /// The checksum of the trees `queues`, `topics`, `bindings`, `transactions`, `producers`, `tokens`,
     /// `schedules` and `labels`.
     metadata: u64,
     records: BTreeMap<QueueId, u64>,

@@ -1,7 +1,25 @@
 //! The state database: the last checkpoint, stored in sled trees and blob files.
 //!
-//! `StateDb` opens the trees and offers typed lookups. `crate::encoding` defines the rows, and
-//! `docs/format.md` lists the trees.
+//! `StateDb` opens the trees and offers typed lookups. These modules document their rows:
+//!
+//! ```text
+//! tree                        layout
+//! meta                        "state", "config": encoding::rows; "sum", "ids": state::checksums;
+//!                             "redo": state::commit; "bodies": blobs; "memory": memory_use
+//! queues, sweeps              encoding::rows, which also has the keys of chunks and pages
+//! chunks, parts               encoding::chunk
+//! records, paged_in           encoding::record
+//! pages, page_records         encoding::page
+//! page_bodies                 encoding::page_bodies
+//! paged                       encoding::bitmap
+//! topics, bindings            encoding::topic
+//! transactions, producers     encoding::transaction, encoding::producer
+//! tokens, schedules, labels   encoding::token, encoding::schedule, encoding::labels
+//! ids                         state::deduplication
+//! ```
+//!
+//! The server encodes the values of `tokens` in `src/middleware/tokens/row.rs`, and those of `schedules` in
+//! `src/broker/cron/row.rs`.
 //!
 //! Invariant: there is one writer at a time (the checkpoint thread while the store is open). Readers are
 //! concurrent.

@@ -30,8 +30,8 @@ pub type DeduplicationEntry = (QueueId, Sequence, DeduplicationId, Timestamp);
 pub struct Snapshot {
     /// The last entry that it covers, or zero before the first checkpoint.
     pub applied: LogId,
-    /// The index of the last entry up to `applied` that changed the cluster's members or feature version, or
-    /// 0. A stored configuration that is older than this has lost a change.
+    /// The index of the last entry up to `applied` that changed the cluster configuration (members, feature
+    /// version, CA or invitations), or 0. A stored configuration older than this has lost a change.
     pub config_index: u64,
     pub engine: EngineRecord,
     /// All queues, by id.

@@ -4,9 +4,9 @@
 //! | kind u8 = 1 | timestamp u64 (ms) | commands, until the end |
 //! ```
 //!
-//! A command is a one-byte tag followed by its fields; see `put_command` and `docs/format.md`. Kinds 2
-//! (membership), 4 (feature version), 5 (certificate authority) and 6 (invitations) are cluster configuration
-//! entries. The Raft layer encodes those, and here they decode as entries without commands.
+//! The timestamp is from the engine's clock, and `put_command` lists the commands. Kinds 2 (membership),
+//! 4 (feature version), 5 (certificate authority) and 6 (invitations) are cluster configuration entries. The
+//! server's `src/raft/config.rs` encodes those, and here they decode as entries without commands.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -144,6 +144,43 @@ pub(crate) fn decode(payload: &Bytes) -> Result<(Timestamp, Vec<Command>), Malfo
     Ok((now, commands))
 }
 
+/// Encodes a command as a one-byte tag and its fields. Numbers without a width are varints, and durations are
+/// in milliseconds.
+///
+/// ```text
+/// tag     command                  fields
+/// 1, 19   Publish                  see `put_publication`
+/// 2       Lease                    queue, list of lease terms, list of candidates (see `put_candidate`)
+/// 3       Ack                      queue, lease references
+/// 4       Nack                     queue, lease references, retry policy (see `put_retry`), reason
+/// 5       Extend                   queue, lease references, duration
+/// 6       Release                  queue, lease owner id, ended by (see `put_stream_end`), limit
+/// 7       Resume                   queue, lease terms, lease references
+/// 8       Move                     queue, then see `put_moves`
+/// 9, 10   Drop, Expire             queue, message references
+/// 11      StartEpoch               limit, grace period for sessions
+/// 12      ReleaseOldStreams        limit, whether sessions end too u8
+/// 13, 14  FireTimers, Prune        limit
+/// 15      SetClock                 offset of the wall clock from the engine's clock i64
+/// 16      DeleteMessages           queue, message references
+/// 17      Promote                  queue, list of sequences
+/// 18      Detach                   queue, lease owner id, ended by, how long the leases are kept, limit
+/// 20      CreateQueue              name, settings
+/// 21      UpdateQueue              queue, settings
+/// 22, 23  DeleteQueue, PurgeQueue  queue
+/// 24      PurgeUntracked           queue
+/// 25      PurgeTracked             queue, first sequence, end sequence (exclusive), limit
+/// 26      PageOut                  queue, list of sequences
+/// 27      PageIn                   see `page`
+/// 29      CreateDeadLetterQueue    the queue that needs it
+/// 30, 31  Topic: Create, Delete    topic name
+/// 32, 33  Topic: Bind, Unbind      topic name, binding (see `topic`)
+/// 34      ChangeTokens             see `token`
+/// 35      ChangeSchedule           see `schedule`
+/// 40      LimitRetainedResults     bytes
+/// 50      SetQuotaNamespace        queue, namespace
+/// 51      SetLabels                queue, list of keys and values in key order
+/// ```
 fn put_command(out: &mut Vec<u8>, command: &Command) {
     let mut put_tag = |tag: u8, queue: Option<QueueId>| {
         out.push(tag);
@@ -394,6 +431,7 @@ fn read_stream_end(input: &mut Input<'_>) -> Result<StreamEnd, Malformed> {
     Ok(if read_flag(input)? { StreamEnd::Consumer } else { StreamEnd::Server })
 }
 
+/// Encodes lease terms: the lease owner, the duration and the consumer.
 fn put_lease_terms(out: &mut Vec<u8>, LeaseTerms { lease_owner, duration, consumer }: &LeaseTerms) {
     put_lease_owner(out, *lease_owner);
     put_varint(out, duration.0);
@@ -405,6 +443,7 @@ fn read_lease_terms(input: &mut Input<'_>) -> Result<LeaseTerms, Malformed> {
     Ok(LeaseTerms { lease_owner, duration, consumer: Arc::new(read_consumer(input)?) })
 }
 
+/// Encodes a list of message references, each as a sequence, a size and a priority (u8).
 fn put_message_refs(out: &mut Vec<u8>, candidates: &[MessageRef]) {
     put_varint(out, to_u64(candidates.len()));
     for MessageRef { sequence, size, priority } in candidates {
@@ -591,6 +630,7 @@ const HAS_FAIRNESS_KEY: u8 = 32;
 ///
 /// ```text
 /// | sequence | size | index of its lease terms + 1, or 0 if it is blocked | priority and key |
+/// | fairness key u64, only with `HAS_FAIRNESS_KEY` |
 /// ```
 fn put_candidate(out: &mut Vec<u8>, candidate: &LeaseCandidate) {
     let LeaseCandidate { sequence, size, terms_index, priority, key, fairness_key } = candidate;
