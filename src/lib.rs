@@ -2,7 +2,7 @@
 //!
 //! From the wire inwards, a call passes through [`transport`], [`middleware`], [`service`] and [`broker`],
 //! and then reaches the `bbq_engine` and `bbq_store` crates. [`server`] assembles these parts.
-//! `docs/architecture.md` says which module may depend on which.
+//! `tests/layers.rs` says which module may depend on which.
 
 mod body;
 pub mod broker;
@@ -10,10 +10,13 @@ pub mod cli;
 pub mod cluster;
 pub mod config;
 pub mod disconnect;
+#[cfg(test)]
+mod docgen;
 pub mod files;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 pub mod limits;
+pub mod metric_specs;
 pub mod middleware;
 pub mod raft;
 pub mod reason;

@@ -1,6 +1,6 @@
 //! The error reasons of the API, and the only code that builds a status with a `google.rpc.ErrorInfo`.
 //!
-//! The error table in `docs/protocol.md` is generated from this file, and the clients' conformance tests
+//! The page `docs/errors.md` is generated from this file, and the clients' conformance tests
 //! iterate over [`Reason::ALL`].
 //!
 //! Invariants: a reason is always sent with the gRPC code listed here, and its name never changes.
@@ -322,18 +322,28 @@ pub fn code_name(code: Code) -> &'static str {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::path::{Path, PathBuf};
 
     use super::*;
+    use crate::docgen::{check_or_update, root, rust_files};
 
-    const BEGIN: &str = "<!-- Generated from src/reason.rs. -->\n";
-    const END: &str = "<!-- End of the generated table. -->\n";
+    const HEADER: &str = "\
+# Errors
 
-    fn root() -> &'static Path {
-        Path::new(env!("CARGO_MANIFEST_DIR"))
-    }
+<!-- Generated from src/reason.rs. Do not edit. -->
 
-    fn table() -> String {
+An error has a gRPC code, a human-readable message, and a `google.rpc.ErrorInfo` with the domain `bbq.v1` and
+one of the reasons below. Reasons are stable, so branch on them and not on the message.
+[The protocol](protocol.md) says which calls are safe to retry, and which errors have no reason.
+
+The details column lists the keys that `ErrorInfo.metadata` can have, where `key` is the setting behind a
+limit, and whether the error has a `RetryInfo`. An error about one field also has a `BadRequest`.
+
+| reason | code | meaning | what to do | details |
+|---|---|---|---|---|
+";
+
+    #[test]
+    fn the_errors_page_is_current() {
         let row = |reason: &Reason| {
             let Spec { name, code, retry_ms, metadata, meaning, action } = reason.spec();
             let keys = metadata.iter().map(|key| format!("`{key}`"));
@@ -341,23 +351,7 @@ mod tests {
             format!("| `{name}` | {} | {meaning} | {action} | {} |\n", code_name(code), details.join(", "))
         };
         let rows: String = Reason::ALL.iter().map(row).collect();
-        format!("\n| reason | code | meaning | what to do | details |\n|---|---|---|---|---|\n{rows}\n")
-    }
-
-    #[test]
-    fn the_table_in_the_protocol_page_is_current() {
-        let path = root().join("docs/protocol.md");
-        let page = fs::read_to_string(&path).unwrap();
-        let (before, rest) = page.split_once(BEGIN).expect("the start marker is missing");
-        let (documented, after) = rest.split_once(END).expect("the end marker is missing");
-        if std::env::var_os("UPDATE_DOCS").is_some() {
-            fs::write(&path, [before, BEGIN, &table(), END, after].concat()).unwrap();
-            return;
-        }
-        assert!(
-            documented == table(),
-            "docs/protocol.md is stale; run `UPDATE_DOCS=1 cargo test --workspace --lib reason::`"
-        );
+        check_or_update("docs/errors.md", &format!("{HEADER}{rows}"));
     }
 
     #[test]
@@ -368,12 +362,6 @@ mod tests {
             let delay = status.get_details_retry_info().and_then(|info| info.retry_delay);
             assert_eq!(delay, spec.retry_ms.map(Duration::from_millis), "{reason:?}");
         }
-    }
-
-    fn rust_files(directory: &Path) -> Vec<PathBuf> {
-        let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-        let paths = paths.flat_map(|path| if path.is_dir() { rust_files(&path) } else { vec![path] });
-        paths.filter(|path| path.extension().is_some_and(|extension| extension == "rs")).collect()
     }
 
     /// Together, the two checks make the table list exactly the reasons that the server can send.

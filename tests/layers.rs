@@ -6,21 +6,23 @@ use std::fs;
 use std::path::Path;
 
 /// Each module of `src/`, with the modules that it may import.
-const LAYERS: [(&str, &[&str]); 17] = [
+const LAYERS: [(&str, &[&str]); 19] = [
     ("body", &[]),
     ("disconnect", &[]),
+    ("docgen", &[]),
     ("files", &[]),
     ("limits", &[]),
     ("raft", &[]),
-    ("reason", &[]),
-    ("telemetry", &["files"]),
-    ("broker", &["disconnect", "limits", "raft"]),
+    ("metric_specs", &["docgen"]),
+    ("reason", &["docgen"]),
+    ("telemetry", &["files", "metric_specs"]),
+    ("broker", &["disconnect", "limits", "metric_specs", "raft"]),
     ("middleware", &["body", "limits", "reason"]),
     ("transport", &["body", "disconnect", "files", "limits"]),
     ("service", &["body", "broker", "disconnect", "limits", "reason"]),
     ("web", &["middleware", "reason", "service", "telemetry"]),
     ("sqs", &["limits", "middleware", "reason", "service", "telemetry", "transport"]),
-    ("config", &["broker", "files", "middleware", "service", "telemetry", "transport"]),
+    ("config", &["broker", "docgen", "files", "middleware", "service", "telemetry", "transport"]),
     (
         "cluster",
         &[

@@ -33,7 +33,7 @@ pub(crate) fn set_totals(state: &State) {
 /// Resets the leader-only gauges after losing leadership.
 pub(crate) fn clear_leader_gauges() {
     set_queue_gauges(Depth::default(), 0, 0);
-    set_gauges([("bbq_publishes_refused", 0)]);
+    set_gauges([("bbq_publishes_refused", 0), ("bbq_journal_bytes", 0), ("bbq_memtable_bytes", 0)]);
     set_state_memory(0.0);
 }
 

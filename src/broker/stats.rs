@@ -29,6 +29,7 @@ use super::removals::{RemovalReason, UNROUTABLE};
 use super::state::State;
 use super::types::CircuitView;
 use super::usage::Activity;
+use crate::metric_specs;
 
 /// The minimum time between the starts of two snapshots, and hence the shortest watch interval.
 const SNAPSHOT_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -310,41 +311,31 @@ struct HeadTime {
     round: u64,
 }
 
-/// A metric, as (name, Prometheus type, help text, function that computes the value).
-type Metric = (&'static str, &'static str, &'static str, fn(&QueueRow) -> Option<f64>);
+/// A metric, as (name, function that computes the value).
+type Metric = (&'static str, fn(&QueueRow) -> Option<f64>);
 
 const METRICS: [Metric; 19] = [
-    ("ready", "gauge", "Messages ready for delivery", |row| to_sample(row.stats.depth.ready)),
-    ("delayed", "gauge", "Messages waiting for a delay to end", |row| to_sample(row.stats.depth.delayed)),
-    ("blocked", "gauge", "Messages blocked by their ordering key", |row| to_sample(row.stats.depth.blocked)),
-    ("dead", "gauge", "Messages awaiting dead-lettering", |row| to_sample(row.stats.depth.dead)),
-    ("leased", "gauge", "Messages leased to consumers", |row| to_sample(row.stats.depth.leased)),
-    ("bytes", "gauge", "Bytes of all messages", |row| to_sample(row.stats.depth.bytes)),
-    ("consumers", "gauge", "Subscriptions and waiting Receive calls", |row| to_sample(row.stats.consumers)),
-    ("is_dead_letter_queue", "gauge", "1 if this is another queue's dead-letter queue", |row| {
-        to_sample(row.is_dead_letter_queue.into())
-    }),
-    ("limit_used_ratio", "gauge", "Used fraction of max_messages or max_bytes", |row| row.limit_used_ratio),
-    ("published_total", "counter", "Messages published", |row| to_sample(row.stats.activity.published)),
-    ("delivered_total", "counter", "Deliveries", |row| to_sample(row.stats.activity.delivered)),
-    ("redelivered_total", "counter", "Deliveries after a failure or a crash", |row| {
-        to_sample(row.stats.activity.redelivered)
-    }),
-    ("acked_total", "counter", "Messages that were acked", |row| to_sample(row.stats.activity.acked)),
-    ("failed_total", "counter", "Attempts that failed", |row| to_sample(row.stats.activity.failed)),
-    ("waiting_keys", "gauge", "Fairness keys that wait for their turn", |row| {
-        to_sample(row.stats.waiting_keys)
-    }),
-    ("rate_limit", "gauge", "The rate limit, in messages per second", |row| row.rate_limit),
-    ("circuit_open", "gauge", "1 from the opening of the circuit to the next ack", |row| {
-        to_sample(row.stats.circuit?.circuit.open.is_some().into())
-    }),
-    ("circuit_openings_total", "counter", "Times that the circuit opened", |row| {
+    ("bbq_queue_ready", |row| to_sample(row.stats.depth.ready)),
+    ("bbq_queue_delayed", |row| to_sample(row.stats.depth.delayed)),
+    ("bbq_queue_blocked", |row| to_sample(row.stats.depth.blocked)),
+    ("bbq_queue_dead", |row| to_sample(row.stats.depth.dead)),
+    ("bbq_queue_leased", |row| to_sample(row.stats.depth.leased)),
+    ("bbq_queue_bytes", |row| to_sample(row.stats.depth.bytes)),
+    ("bbq_queue_consumers", |row| to_sample(row.stats.consumers)),
+    ("bbq_queue_is_dead_letter_queue", |row| to_sample(row.is_dead_letter_queue.into())),
+    ("bbq_queue_limit_used_ratio", |row| row.limit_used_ratio),
+    ("bbq_queue_published_total", |row| to_sample(row.stats.activity.published)),
+    ("bbq_queue_delivered_total", |row| to_sample(row.stats.activity.delivered)),
+    ("bbq_queue_redelivered_total", |row| to_sample(row.stats.activity.redelivered)),
+    ("bbq_queue_acked_total", |row| to_sample(row.stats.activity.acked)),
+    ("bbq_queue_failed_total", |row| to_sample(row.stats.activity.failed)),
+    ("bbq_queue_waiting_keys", |row| to_sample(row.stats.waiting_keys)),
+    ("bbq_queue_rate_limit", |row| row.rate_limit),
+    ("bbq_queue_circuit_open", |row| to_sample(row.stats.circuit?.circuit.open.is_some().into())),
+    ("bbq_queue_circuit_openings_total", |row| {
         row.stats.circuit.and(to_sample(row.stats.activity.circuit_openings))
     }),
-    ("dead_lettered_total", "counter", "Messages moved to the dead-letter queue", |row| {
-        to_sample(row.stats.activity.dead_lettered)
-    }),
+    ("bbq_queue_dead_lettered_total", |row| to_sample(row.stats.activity.dead_lettered)),
 ];
 
 #[expect(
@@ -368,22 +359,18 @@ impl QueueMetrics {
         let MetricsSnapshot { queues: snapshot, topics, backlogs, schedules } =
             self.snapshot.borrow().clone();
         let mut text = String::new();
-        for (metric, kind, help, value) in METRICS {
+        for (metric, value) in METRICS {
             let values = snapshot.iter().filter_map(|row| Some((row, value(row)?)));
-            write_metric(&mut text, metric, kind, help, values);
+            write_metric(&mut text, metric, values);
         }
         let head_times = self.head_times();
         let ages = snapshot.iter().filter_map(|row| Some((row, self.age(row, &head_times)?)));
-        let help = "Age of the oldest message that waits for a consumer or a retry";
-        write_metric(&mut text, "oldest_message_age_seconds", "gauge", help, ages);
+        write_metric(&mut text, "bbq_queue_oldest_message_age_seconds", ages);
         write_removal_metrics(&mut text, &snapshot, &topics);
         write_disk_share_metrics(&mut text, &backlogs);
-        let schedules = [
-            ("bbq_schedules", "Cron schedules", schedules.0),
-            ("bbq_schedules_blocked", "Schedules whose latest time could not publish", schedules.1),
-        ];
-        for (metric, help, value) in schedules {
-            let _ = writeln!(text, "# HELP {metric} {help}\n# TYPE {metric} gauge\n{metric} {value}");
+        for (metric, value) in [("bbq_schedules", schedules.0), ("bbq_schedules_blocked", schedules.1)] {
+            write_header(&mut text, metric);
+            let _ = writeln!(text, "{metric} {value}");
         }
         text
     }
@@ -448,23 +435,23 @@ impl QueueMetrics {
     }
 }
 
-fn write_metric<'a>(
-    text: &mut String,
-    metric: &str,
-    kind: &str,
-    help: &str,
-    values: impl Iterator<Item = (&'a QueueRow, f64)>,
-) {
-    // Writing to a `String` cannot fail.
-    let _ = writeln!(text, "# HELP bbq_queue_{metric} {help}\n# TYPE bbq_queue_{metric} {kind}");
+fn write_header(text: &mut String, metric: &str) {
+    if let Some(spec) = metric_specs::find(metric) {
+        // Writing to a `String` cannot fail.
+        let _ = writeln!(text, "# HELP {metric} {}\n# TYPE {metric} {}", spec.help, spec.kind.as_str());
+    }
+}
+
+fn write_metric<'a>(text: &mut String, metric: &str, values: impl Iterator<Item = (&'a QueueRow, f64)>) {
+    write_header(text, metric);
     for (row, value) in values {
-        let _ = writeln!(text, "bbq_queue_{metric}{{queue=\"{}\"}} {value}", row.stats.name);
+        let _ = writeln!(text, "{metric}{{queue=\"{}\"}} {value}", row.stats.name);
     }
 }
 
 fn write_removal_metrics(text: &mut String, queues: &[QueueRow], topics: &[(TopicName, u64)]) {
     let metric = "bbq_queue_dropped_total";
-    let _ = writeln!(text, "# HELP {metric} Messages removed without an ack\n# TYPE {metric} counter");
+    write_header(text, metric);
     for QueueRow { stats: StatsRow { name, activity, .. }, .. } in queues {
         for reason in RemovalReason::ALL {
             let (label, count) = (reason.label(), activity.dropped.count(reason));
@@ -472,19 +459,15 @@ fn write_removal_metrics(text: &mut String, queues: &[QueueRow], topics: &[(Topi
         }
     }
     let metric = "bbq_topic_dropped_total";
-    let _ = writeln!(text, "# HELP {metric} Messages that matched no binding\n# TYPE {metric} counter");
+    write_header(text, metric);
     for (topic, count) in topics {
         let _ = writeln!(text, "{metric}{{topic=\"{topic}\",reason=\"{UNROUTABLE}\"}} {count}");
     }
 }
 
 fn write_disk_share_metrics(text: &mut String, backlogs: &[(PublisherName, u64, u64)]) {
-    let metrics = [
-        ("bbq_token_disk_bytes", "Disk space of the messages that a token name has published"),
-        ("bbq_token_disk_share_bytes", "Disk space at which a token name's publishes are refused"),
-    ];
-    for (index, (metric, help)) in metrics.into_iter().enumerate() {
-        let _ = writeln!(text, "# HELP {metric} {help}\n# TYPE {metric} gauge");
+    for (index, metric) in ["bbq_token_disk_bytes", "bbq_token_disk_share_bytes"].into_iter().enumerate() {
+        write_header(text, metric);
         for (token, held, share) in backlogs {
             // An identity provider may put any character into a name.
             let token = token.as_str().replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");

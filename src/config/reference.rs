@@ -9,6 +9,7 @@ use std::path::Path;
 use toml::{Table, Value};
 
 use super::Config;
+use crate::docgen::{check_or_update, root, rust_files};
 
 const BEGIN: &str = "<!-- settings:begin -->\n";
 const END: &str = "<!-- settings:end -->";
@@ -24,13 +25,7 @@ struct Field {
 
 /// The text of all Rust files below `directory`.
 fn read_sources(directory: &Path) -> String {
-    let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-    let read = |path: &Path| match path.extension() {
-        Some(extension) if extension == "rs" => fs::read_to_string(path).unwrap(),
-        _ if path.is_dir() => read_sources(path),
-        _ => String::new(),
-    };
-    paths.map(|path| read(&path)).collect()
+    rust_files(directory).iter().map(|path| fs::read_to_string(path).unwrap()).collect()
 }
 
 /// The fields of the section `struct_name` that are settings. `None` if that type is not a section.
@@ -94,7 +89,7 @@ fn key_count(table: &Table) -> usize {
 
 #[test]
 fn the_settings_page_is_current_and_short() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = root();
     let sources = read_sources(&root.join("src")) + &read_sources(&root.join("crates/store/src"));
     let (mut rows, defaults) = (Vec::new(), Table::try_from(Config::default()).unwrap());
     write_rows(&mut rows, &sources, "", fields_of(&sources, "Config").unwrap(), &defaults);
@@ -102,12 +97,9 @@ fn the_settings_page_is_current_and_short() {
     let mut table = "| key | unit | default | meaning |\n|---|---|---|---|\n".to_owned();
     rows.iter().for_each(|row| writeln!(table, "{row}").unwrap());
 
-    let path = root.join("docs/settings.md");
-    let page = fs::read_to_string(&path).unwrap();
+    let path = "docs/settings.md";
+    let page = fs::read_to_string(root.join(path)).unwrap();
     let (before, rest) = page.split_once(BEGIN).expect("the start marker is missing");
-    let (documented, after) = rest.split_once(END).expect("the end marker is missing");
-    if std::env::var_os("UPDATE_DOCS").is_some() {
-        return fs::write(&path, [before, BEGIN, &table, END, after].concat()).unwrap();
-    }
-    assert!(documented == table, "docs/settings.md is stale; run `UPDATE_DOCS=1 cargo test --lib config::`");
+    let (_, after) = rest.split_once(END).expect("the end marker is missing");
+    check_or_update(path, &[before, BEGIN, &table, END, after].concat());
 }

@@ -1,11 +1,5 @@
 //! Per-call metrics. The layer also notifies observers, which provide tracing and the audit log.
 //!
-//! | metric | labels |
-//! |---|---|
-//! | `bbq_calls_total` | method, transport, code |
-//! | `bbq_calls_in_flight` | method, transport |
-//! | `bbq_call_duration_seconds` | method, transport |
-//!
 //! A stream is in flight until its body ends. The recorder must be installed before [`layer`] is called.
 //!
 //! Invariants: label values come from fixed lists, so callers cannot create new time series. Every unknown
@@ -32,7 +26,7 @@ use crate::body;
 pub const DURATION_METRIC: &str = "bbq_call_duration_seconds";
 
 const OTHER: &str = "other";
-const TRANSPORTS: [&str; 5] = ["h3", "h2", "h2c", "web", OTHER];
+const TRANSPORTS: [&str; 7] = ["h3", "h2", "h2c", "web", "sqs", "node", OTHER];
 
 /// Called with the method and request when a call starts. It may return a callback for the call's outcome.
 pub type CallObserver = Arc<dyn Fn(&'static str, &mut Request<Body>) -> Option<OnEnd> + Send + Sync>;
@@ -56,9 +50,6 @@ pub struct Metrics<S> {
 /// Creates the layer. Each of `known_paths` gets its own `method` label.
 #[must_use]
 pub fn layer(known_paths: &[&'static str]) -> MetricsLayer {
-    ::metrics::describe_counter!("bbq_calls_total", "Completed calls, by status code");
-    ::metrics::describe_gauge!("bbq_calls_in_flight", "Calls in flight, including streams");
-    ::metrics::describe_histogram!(DURATION_METRIC, ::metrics::Unit::Seconds, "Duration of calls");
     let known = known_paths.iter().map(|&path| (path, SeriesByTransport::new(path))).collect();
     MetricsLayer {
         methods: Arc::new(SeriesByMethod { known, other: SeriesByTransport::new(OTHER) }),

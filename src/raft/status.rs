@@ -61,7 +61,7 @@ pub(super) fn record_metrics(raft: &RaftNode) {
         ("bbq_cluster_has_leader", raft.leader().is_some().into()),
         ("bbq_cluster_nodes", raft.config().nodes.len() as u64),
         ("bbq_cluster_unreachable_nodes", unreachable),
-        ("bbq_cluster_entries_behind", max_lag),
+        ("bbq_cluster_entries_behind", raft.term_if_leader().map_or(0, |_| max_lag)),
     ];
     for (name, value) in gauges {
         metrics::gauge!(name).set(value as f64);

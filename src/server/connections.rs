@@ -56,8 +56,6 @@ pub(super) fn fit_to_descriptor_limit(config: &Config) -> Result<H2Settings, des
 
 /// Returns an observer that records the listeners' connections and streams as gauges.
 pub(super) fn observer() -> Arc<dyn TransportObserver> {
-    metrics::describe_gauge!("bbq_connections", "Open connections, by transport");
-    metrics::describe_gauge!("bbq_streams", "Calls in flight, by transport");
     Arc::new(MetricsObserver::default())
 }
 

@@ -29,9 +29,6 @@ pub(super) fn report_budget(config: &Config) {
              the server under load; raise the limit, or lower `memory` (128MiB at least)"
         );
     }
-    metrics::describe_gauge!("bbq_memory_budget_bytes", "The memory that the server may use");
-    metrics::describe_gauge!("bbq_memory_used_bytes", "The resident heap and stacks of the server");
-    metrics::describe_gauge!("bbq_memory_low", "1 while publishes are refused for lack of memory");
     #[expect(clippy::cast_precision_loss, reason = "a gauge")]
     metrics::gauge!("bbq_memory_budget_bytes").set(config.budget.total() as f64);
 }

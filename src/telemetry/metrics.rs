@@ -7,6 +7,8 @@ use std::time::Duration;
 pub use metrics_exporter_prometheus::PrometheusHandle;
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder};
 
+use crate::metric_specs::{self, Kind};
+
 /// The buckets for durations. They range from a response served from memory to the longest long poll.
 const SECONDS_BUCKETS: [f64; 16] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 20.0,
@@ -39,7 +41,13 @@ pub struct MetricsError(#[from] BuildError);
 /// Installs the global recorder. Call it first: metric handles created earlier record nothing.
 pub fn install() -> Result<PrometheusHandle, MetricsError> {
     let handle = builder()?.install_recorder()?;
-    metrics::describe_gauge!("bbq_build_info", "Always 1; the label gives the version");
+    for spec in metric_specs::all() {
+        match spec.kind {
+            Kind::Counter => metrics::describe_counter!(spec.name, spec.help),
+            Kind::Gauge => metrics::describe_gauge!(spec.name, spec.help),
+            Kind::Histogram => metrics::describe_histogram!(spec.name, spec.help),
+        }
+    }
     metrics::gauge!("bbq_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     // An alert on the increase needs a sample from before the first finding.
     metrics::counter!("bbq_damage_found_total").increment(0);

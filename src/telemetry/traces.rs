@@ -108,7 +108,6 @@ pub fn start(settings: &TraceSettings) -> Result<Option<(Spans, Exporter)>, Expo
     }
     let mut collector = builder.build()?;
     collector.set_resource(&resource());
-    metrics::describe_counter!("bbq_spans_dropped_total", "Spans that could not be exported");
     let dropped = metrics::counter!("bbq_spans_dropped_total");
     let (buffer, receiver) = mpsc::channel(settings.buffer_spans);
     let shutdown = CancellationToken::new();

@@ -1,9 +1,11 @@
 //! The Prometheus rules and the Grafana dashboard in `deploy/`: alerts fire, and panels have data.
+//! Scrapes match the table in `src/metric_specs.rs`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use bbq::metric_specs::{self, Kind};
 use bbq_client::proto::QueueSettings;
 use bbq_client::{Message, Nack};
 use serde_json::Value;
@@ -19,6 +21,29 @@ const DASHBOARD: &str = "deploy/grafana/dashboard.json";
 fn metrics(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| word.starts_with("bbq_")).collect()
+}
+
+/// Asserts that every sample of a scrape has the type, help text and labels that the table gives its metric.
+fn assert_matches_specs(scrape: &str) {
+    assert!(scrape.contains("bbq_build_info"), "{scrape}");
+    let (comments, samples): (Vec<&str>, Vec<&str>) =
+        scrape.lines().filter(|line| !line.is_empty()).partition(|line| line.starts_with('#'));
+    for sample in samples {
+        let (name, rest) = sample.split_once(['{', ' ']).unwrap();
+        let (stem, suffix) = name.rsplit_once('_').unwrap();
+        let histogram = metric_specs::find(stem).filter(|spec| spec.kind == Kind::Histogram);
+        let spec = metric_specs::find(name).or(histogram);
+        let spec = spec.unwrap_or_else(|| panic!("add {name} to src/metric_specs.rs"));
+        for (keyword, value) in [("TYPE", spec.kind.as_str()), ("HELP", spec.help)] {
+            let line = format!("# {keyword} {} {value}", spec.name);
+            assert!(comments.contains(&line.as_str()), "missing: {line}");
+        }
+        let pairs = rest.split("\",").filter_map(|pair| pair.split_once('='));
+        let labels: Vec<_> = pairs.map(|(label, _)| label).collect();
+        let expected: Vec<_> =
+            spec.labels.iter().copied().chain((suffix == "bucket").then_some("le")).collect();
+        assert_eq!(labels, expected, "{sample}");
+    }
 }
 
 async fn promtool(args: &[&str], directory: &Path) {
@@ -56,11 +81,11 @@ async fn each_alert_has_a_passing_promtool_test() {
     promtool(&["test", "rules", "rules_test.yaml"], &directory).await;
 }
 
-/// Checks the leader, because a follower exports the same metrics except those of queues.
+/// Looks for the metrics on the leader, because a follower does not export those of queues.
 #[tokio::test(flavor = "multi_thread")]
-async fn every_metric_in_alerts_and_panels_is_exported() {
+async fn every_metric_in_alerts_and_panels_is_exported_as_documented() {
     let server = Server::start_with(&["--set", "store.checkpoint_interval_ms=100"]).await;
-    let _follower = Setup::new().args(&["--join", &server.join_token().await]).start().await;
+    let follower = Setup::new().args(&["--join", &server.join_token().await]).start().await;
     let client = server.client().await;
     let settings = QueueSettings {
         max_messages: 100,
@@ -90,6 +115,9 @@ async fn every_metric_in_alerts_and_panels_is_exported() {
         missing.is_empty().then_some(())
     })
     .await;
+    for node in [&server, &follower] {
+        assert_matches_specs(&node.get("/metrics").await.1);
+    }
 }
 
 /// `z` is beyond `broker.queues_in_metrics`, so only the total and the log show its removals.
@@ -124,6 +152,7 @@ async fn each_removal_without_an_ack_is_counted_and_logged_once() {
         expected.iter().all(|wanted| text.lines().any(|line| line == *wanted)).then_some(text)
     })
     .await;
+    assert_matches_specs(&text);
     assert!(!text.contains("queue=\"z\""));
     for advice in ["dead_letter_expired", "discard_dead_letters", "no binding of the topic matched"] {
         server.process.stderr.contains(advice).await;
