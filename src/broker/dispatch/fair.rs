@@ -3,7 +3,8 @@
 //! The backlogs of the keys take turns, one message each. Most keyed messages join a backlog when they are
 //! published. The others, such as retries, delayed and redriven messages, join it when a pass reaches them.
 //! A pass therefore *looks ahead* in a queue with keys: it goes on after the consumers' credit is used up, so
-//! that it finds the keys behind a long run of one key.
+//! that it finds the keys behind a long run of one key. It stops at a message without a key, which has no
+//! backlog to join.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 

@@ -718,15 +718,23 @@ impl Model {
     }
 
     /// The backlogs that are owed a turn. A suspect waits for a consumer that holds no other, and a circuit
-    /// breaker that prefers untried messages overrides the turns.
+    /// breaker that prefers untried messages overrides the turns. A delayed or retried message joins its
+    /// backlog only after the earlier messages without a key.
     pub fn waiting_backlogs(&self, now: u64) -> BTreeSet<Backlog> {
         if self.settings.ordering != Ordering::Unordered
             || self.circuit.as_ref().is_some_and(Circuit::prefers_untried)
         {
             return BTreeSet::new();
         }
+        let keyless: Vec<_> = self.deliverable(now).filter(|(_, it)| it.fairness_key.is_none()).collect();
+        let is_behind_keyless = |entry: &Entry| {
+            let is_earlier = |it: &Entry| it.priority == entry.priority && it.ready.0 <= entry.ready.1;
+            entry.fairness_key.is_some()
+                && !entry.is_in_backlog
+                && keyless.iter().any(|(_, it)| is_earlier(it))
+        };
         self.deliverable(now)
-            .filter(|(_, it)| !it.is_suspect())
+            .filter(|(_, it)| !it.is_suspect() && !is_behind_keyless(it))
             .filter_map(|(_, it)| self.backlog_of(it))
             .collect()
     }

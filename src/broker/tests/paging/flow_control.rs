@@ -103,6 +103,16 @@ async fn delayed_messages_take_turns_too() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_delayed_key_waits_for_earlier_messages_without_a_key_but_not_for_another_keys_backlog() {
+    let test = Paging::new(THRESHOLD);
+    let queue =
+        test.rig.create(QueueSettings { delay: Duration::seconds(5), ..QueueSettings::default() }).await;
+    test.publish_keys(&queue, [&[1; 250][..], &[0; 3], &[1; 250], &[2]].concat()).await;
+    advance(6000).await;
+    assert!(test.receive_keys(&queue, 10).await.contains(&2));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_key_at_its_limit_holds_up_no_other_and_a_late_extension_cannot_exceed_it() {
     let test = Paging::new(THRESHOLD);
     let max_in_flight_per_key = NonZeroU32::new(2);
