@@ -89,7 +89,7 @@ func (MessageState) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{0}
 }
 
-// What prevents a message from being delivered.
+// The reason why a message is not being delivered.
 type BlockedReason int32
 
 const (
@@ -430,7 +430,7 @@ func (x *GetServerResponse) GetGrants() []*Grant {
 	return nil
 }
 
-// The limits configured in the server's `[limits]` section.
+// The server's limits on requests.
 type ServerLimits struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The maximum size of a message body, in bytes.
@@ -2706,7 +2706,7 @@ func (x *ExplainDeliveryRequest) GetAttributes() map[string]string {
 
 type ExplainDeliveryResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What prevents delivery.
+	// The reason why delivery is blocked.
 	BlockedReason BlockedReason `protobuf:"varint,1,opt,name=blocked_reason,json=blockedReason,proto3,enum=bbq.v1.BlockedReason" json:"blocked_reason,omitempty"`
 	// A human-readable description with the relevant names, counts and times, and the last failure of a
 	// waiting message.

@@ -187,7 +187,7 @@ func (Durability) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{2}
 }
 
-// What happens to a publish that would exceed `max_messages` or `max_bytes`.
+// The policy for a publish that would exceed `max_messages` or `max_bytes`.
 type Overflow int32
 
 const (
@@ -517,16 +517,18 @@ type QueueSettings struct {
 	MaxAttempts *uint32 `protobuf:"varint,5,opt,name=max_attempts,json=maxAttempts,proto3,oneof" json:"max_attempts,omitempty"`
 	// The delay between attempts. Default: 1 s, doubling up to 1 h.
 	RetryBackoff *RetryBackoff `protobuf:"bytes,6,opt,name=retry_backoff,json=retryBackoff,proto3" json:"retry_backoff,omitempty"`
-	// The queue that receives dead letters. Must be in the same namespace. Empty means `NAME.dead`, which the
-	// server creates when it is first needed, and which the grants for this queue cover.
+	// The queue that receives dead letters. Must be in the same namespace, and the caller needs the PUBLISH or
+	// MANAGE permission on it. Empty means `NAME.dead`, which the server creates when it is first needed, and
+	// which the grants for this queue cover.
 	DeadLetterQueue string `protobuf:"bytes,7,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
-	// The time from the publish until a message expires. Default: no limit.
+	// The time from the publish until a message expires, including any time that the server is down. It does
+	// not cut a lease short. Default: no limit.
 	TimeToLive *durationpb.Duration `protobuf:"bytes,8,opt,name=time_to_live,json=timeToLive,proto3" json:"time_to_live,omitempty"`
 	// The maximum number of messages in the queue. 0 means no limit.
 	MaxMessages uint64 `protobuf:"varint,9,opt,name=max_messages,json=maxMessages,proto3" json:"max_messages,omitempty"`
 	// The maximum total size of the messages in the queue, in bytes. 0 means no limit.
 	MaxBytes uint64 `protobuf:"varint,10,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
-	// What happens to a publish that exceeds one of these two limits. Default: REJECT.
+	// The policy for a publish that would exceed `max_messages` or `max_bytes`. Default: REJECT.
 	Overflow Overflow `protobuf:"varint,11,opt,name=overflow,proto3,enum=bbq.v1.Overflow" json:"overflow,omitempty"`
 	// How long deduplication IDs are remembered: at most 24 h. Default: deduplication is disabled.
 	DeduplicationWindow *durationpb.Duration `protobuf:"bytes,12,opt,name=deduplication_window,json=deduplicationWindow,proto3" json:"deduplication_window,omitempty"`

@@ -33,7 +33,7 @@ type PublishRequest struct {
 	Target isPublishRequest_Target `protobuf_oneof:"target"`
 	// Dot-separated words that binding patterns are matched against: at most 255 bytes. For topics only.
 	RoutingKey string `protobuf:"bytes,3,opt,name=routing_key,json=routingKey,proto3" json:"routing_key,omitempty"`
-	// 1 to 10,000 messages (`limits.batch_items`).
+	// 1 to 10,000 messages (`limits.batch_items`). The whole request must fit in `ServerLimits.request_bytes`.
 	Messages []*Message `protobuf:"bytes,4,rep,name=messages,proto3" json:"messages,omitempty"`
 	// Makes the publish idempotent: a random ID of at most 64 bytes that the producer generates at startup. A
 	// request with the same `producer_id` and `request_sequence` as an earlier one stores nothing and returns
@@ -151,7 +151,8 @@ type PublishRequest_Queue struct {
 }
 
 type PublishRequest_Topic struct {
-	// The topic name. Each bound queue receives a copy of the messages that match its binding.
+	// The topic name. Each bound queue receives a copy of the messages that match its binding. One request
+	// may create at most 20,000 copies (`broker.routed_messages`).
 	Topic string `protobuf:"bytes,2,opt,name=topic,proto3,oneof"`
 }
 
@@ -331,8 +332,8 @@ type SubscribeRequest struct {
 	// The maximum number of unsettled messages on this stream: at most 10,000 (`limits.in_flight_messages`). 0
 	// means 100.
 	MaxInFlight uint32 `protobuf:"varint,2,opt,name=max_in_flight,json=maxInFlight,proto3" json:"max_in_flight,omitempty"`
-	// The maximum size of the unsettled messages on this stream, in bytes: at most 256 MiB
-	// (`limits.in_flight_bytes`). 0 means 16 MiB. A single message is always allowed, whatever its size.
+	// The maximum size of the unsettled messages on this stream, in bytes: at most 256 MiB. 0 means 16 MiB. A
+	// single message is always allowed, whatever its size.
 	MaxInFlightBytes uint64 `protobuf:"varint,3,opt,name=max_in_flight_bytes,json=maxInFlightBytes,proto3" json:"max_in_flight_bytes,omitempty"`
 	// The duration of each lease: 1 s to 12 h. Unset means the queue's `lease_duration`.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,4,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
@@ -764,8 +765,8 @@ type NackRequest struct {
 	// If true, the messages are dead-lettered instead of retried. At most one of `dead_letter`, `unstarted` and
 	// `snooze` may be set.
 	DeadLetter bool `protobuf:"varint,4,opt,name=dead_letter,json=deadLetter,proto3" json:"dead_letter,omitempty"`
-	// Why the attempt failed; cut to 1 KiB. It is shown as the message's last failure, and stored with a dead
-	// letter. Ignored with `unstarted` and `snooze`.
+	// Why the attempt failed; cut to 1 KiB, or shorter while memory or disk space is low. It is shown as the
+	// message's last failure, and stored with a dead letter. Ignored with `unstarted` and `snooze`.
 	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
 	// If true, the consumer has not started to process the messages: they are ready immediately and the attempt
 	// is not counted.
@@ -1020,7 +1021,9 @@ type TransactRequest struct {
 	Publishes []*PublishRequest `protobuf:"bytes,2,rep,name=publishes,proto3" json:"publishes,omitempty"`
 	// Makes the transaction idempotent: at most 256 bytes; empty disables this. The same request with the same
 	// ID returns the original result for an hour, or less if the caller uses very many IDs. A different request
-	// fails with TRANSACTION_ID_REUSED. IDs are scoped to the token name, so they survive token rotation.
+	// fails with TRANSACTION_ID_REUSED. IDs are scoped to the token name, so they survive token rotation. With
+	// an ID, the messages may go to at most 1,000 queues; each switch of queue between consecutive messages
+	// counts, and so does each duplicate.
 	TransactionId string `protobuf:"bytes,3,opt,name=transaction_id,json=transactionId,proto3" json:"transaction_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

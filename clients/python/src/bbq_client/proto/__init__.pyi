@@ -90,7 +90,9 @@ class Delivery(_Message):
     published_at: Timestamp
     """When the server first accepted the message. Dead-lettering and redrive do not change it."""
     lease_expires_at: Timestamp
-    """When the lease expires unless it is extended, on the server's clock. Unset in AT_MOST_ONCE queues."""
+    """When the lease expires unless it is extended, on the server's clock. While a stream with a session
+    holds 256 KiB or more, the server renews leases that were never extended, for as long as those bytes would
+    take at 128 kbit/s. Unset in AT_MOST_ONCE queues."""
     message: Message
     """The message as published."""
     lease_remaining: Duration
@@ -159,7 +161,7 @@ class Durability(IntEnum):
     """Confirmed after the write. Survives a crash of the server process, but not a power loss."""
 
 class Overflow(IntEnum):
-    """What happens to a publish that would exceed `max_messages` or `max_bytes`."""
+    """The policy for a publish that would exceed `max_messages` or `max_bytes`."""
     UNSPECIFIED = 0
     """Selects the default, REJECT."""
     REJECT = 1
@@ -255,16 +257,18 @@ class QueueSettings(_Message):
     retry_backoff: RetryBackoff
     """The delay between attempts. Default: 1 s, doubling up to 1 h."""
     dead_letter_queue: str
-    """The queue that receives dead letters. Must be in the same namespace. Empty means `NAME.dead`, which the
-    server creates when it is first needed, and which the grants for this queue cover."""
+    """The queue that receives dead letters. Must be in the same namespace, and the caller needs the PUBLISH
+    or MANAGE permission on it. Empty means `NAME.dead`, which the server creates when it is first needed, and
+    which the grants for this queue cover."""
     time_to_live: Duration
-    """The time from the publish until a message expires. Default: no limit."""
+    """The time from the publish until a message expires, including any time that the server is down. It does
+    not cut a lease short. Default: no limit."""
     max_messages: int
     """The maximum number of messages in the queue. 0 means no limit."""
     max_bytes: int
     """The maximum total size of the messages in the queue, in bytes. 0 means no limit."""
     overflow: int
-    """What happens to a publish that exceeds one of these two limits. Default: REJECT."""
+    """The policy for a publish that would exceed `max_messages` or `max_bytes`. Default: REJECT."""
     deduplication_window: Duration
     """How long deduplication IDs are remembered: at most 24 h. Default: deduplication is disabled."""
     single_active_consumer: bool
@@ -403,7 +407,7 @@ class MessageState(IntEnum):
     """Waiting to be moved to the dead-letter queue."""
 
 class BlockedReason(IntEnum):
-    """What prevents a message from being delivered."""
+    """The reason why a message is not being delivered."""
     UNSPECIFIED = 0
     """Nothing: the message will be delivered soon."""
     EMPTY = 1
@@ -489,7 +493,7 @@ class GetServerResponse(_Message):
     ) -> None: ...
 
 class ServerLimits(_Message):
-    """The limits configured in the server's `[limits]` section."""
+    """The server's limits on requests."""
     message_bytes: int
     """The maximum size of a message body, in bytes."""
     request_bytes: int
@@ -1054,7 +1058,7 @@ class ExplainDeliveryRequest(_Request[ExplainDeliveryResponse]):
 
 class ExplainDeliveryResponse(_Message):
     blocked_reason: int
-    """What prevents delivery."""
+    """The reason why delivery is blocked."""
     explanation: str
     """A human-readable description with the relevant names, counts and times, and the last failure of a
     waiting message."""
@@ -1890,11 +1894,13 @@ class PublishRequest(_Request[PublishResponse]):
     queue: str
     """The queue name."""
     topic: str
-    """The topic name. Each bound queue receives a copy of the messages that match its binding."""
+    """The topic name. Each bound queue receives a copy of the messages that match its binding. One request
+    may create at most 20,000 copies (`broker.routed_messages`)."""
     routing_key: str
     """Dot-separated words that binding patterns are matched against: at most 255 bytes. For topics only."""
     messages: RepeatedCompositeFieldContainer[Message]
-    """1 to 10,000 messages (`limits.batch_items`)."""
+    """1 to 10,000 messages (`limits.batch_items`). The whole request must fit in
+    `ServerLimits.request_bytes`."""
     producer_id: str
     """Makes the publish idempotent: a random ID of at most 64 bytes that the producer generates at startup. A
     request with the same `producer_id` and `request_sequence` as an earlier one stores nothing and returns
@@ -1965,8 +1971,8 @@ class SubscribeRequest(_StreamRequest[SubscribeResponse]):
     """The maximum number of unsettled messages on this stream: at most 10,000 (`limits.in_flight_messages`).
     0 means 100."""
     max_in_flight_bytes: int
-    """The maximum size of the unsettled messages on this stream, in bytes: at most 256 MiB
-    (`limits.in_flight_bytes`). 0 means 16 MiB. A single message is always allowed, whatever its size."""
+    """The maximum size of the unsettled messages on this stream, in bytes: at most 256 MiB. 0 means 16 MiB. A
+    single message is always allowed, whatever its size."""
     lease_duration: Duration
     """The duration of each lease: 1 s to 12 h. Unset means the queue's `lease_duration`."""
     consumer_name: str
@@ -2088,8 +2094,8 @@ class NackRequest(_Request[NackResponse]):
     """If true, the messages are dead-lettered instead of retried. At most one of `dead_letter`, `unstarted`
     and `snooze` may be set."""
     reason: str
-    """Why the attempt failed; cut to 1 KiB. It is shown as the message's last failure, and stored with a dead
-    letter. Ignored with `unstarted` and `snooze`."""
+    """Why the attempt failed; cut to 1 KiB, or shorter while memory or disk space is low. It is shown as the
+    message's last failure, and stored with a dead letter. Ignored with `unstarted` and `snooze`."""
     unstarted: bool
     """If true, the consumer has not started to process the messages: they are ready immediately and the
     attempt is not counted."""
@@ -2153,7 +2159,8 @@ class TransactRequest(_Request[TransactResponse]):
     """Makes the transaction idempotent: at most 256 bytes; empty disables this. The same request with the
     same ID returns the original result for an hour, or less if the caller uses very many IDs. A different
     request fails with TRANSACTION_ID_REUSED. IDs are scoped to the token name, so they survive token
-    rotation."""
+    rotation. With an ID, the messages may go to at most 1,000 queues; each switch of queue between
+    consecutive messages counts, and so does each duplicate."""
     def __init__(
         self,
         *,

@@ -179,7 +179,8 @@ type AdminServiceClient interface {
 	ListTopics(context.Context, *v1.ListTopicsRequest) (*v1.ListTopicsResponse, error)
 	// Deletes a topic and its bindings.
 	DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error)
-	// Binds a queue to a topic.
+	// Binds a queue to a topic. Needs the MANAGE permission on both. A topic has at most 10,000 bindings, of 4
+	// MiB in total.
 	CreateBinding(context.Context, *v1.CreateBindingRequest) (*v1.CreateBindingResponse, error)
 	// Deletes a binding. Fails with NOT_FOUND (BINDING_NOT_FOUND) unless an identical one exists.
 	DeleteBinding(context.Context, *v1.DeleteBindingRequest) (*v1.DeleteBindingResponse, error)
@@ -838,7 +839,8 @@ type AdminServiceHandler interface {
 	ListTopics(context.Context, *v1.ListTopicsRequest) (*v1.ListTopicsResponse, error)
 	// Deletes a topic and its bindings.
 	DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error)
-	// Binds a queue to a topic.
+	// Binds a queue to a topic. Needs the MANAGE permission on both. A topic has at most 10,000 bindings, of 4
+	// MiB in total.
 	CreateBinding(context.Context, *v1.CreateBindingRequest) (*v1.CreateBindingResponse, error)
 	// Deletes a binding. Fails with NOT_FOUND (BINDING_NOT_FOUND) unless an identical one exists.
 	DeleteBinding(context.Context, *v1.DeleteBindingRequest) (*v1.DeleteBindingResponse, error)

@@ -55,7 +55,8 @@ type QueueServiceClient interface {
 	// `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a quota or the disk is full.
 	Publish(context.Context, *v1.PublishRequest) (*v1.PublishResponse, error)
 	// Streams leased messages. Without a `session`, the stream owns the leases: when it ends, its unsettled
-	// messages are ready at once and the attempt counts. With one, the leases outlive the stream.
+	// messages are ready at once and the attempt counts, unless the server ended the stream. With a session,
+	// the leases outlive the stream.
 	Subscribe(context.Context, *v1.SubscribeRequest) (*connect.ServerStreamForClient[v1.SubscribeResponse], error)
 	// Long-polls for messages. Their leases are not tied to the connection; they last until they are settled or
 	// expire.
@@ -68,7 +69,8 @@ type QueueServiceClient interface {
 	// expired still counts, unless the message was leased again or dead-lettered.
 	Extend(context.Context, *v1.ExtendRequest) (*v1.ExtendResponse, error)
 	// Acks and publishes atomically across the queues and topics of one namespace. Fails with ABORTED
-	// (STALE_RECEIPT) if any receipt is no longer valid.
+	// (STALE_RECEIPT) if any receipt is no longer valid. If it has acks and a queue, a quota or the disk is
+	// full, the error has a `RetryInfo`: wait and retry instead of nacking.
 	Transact(context.Context, *v1.TransactRequest) (*v1.TransactResponse, error)
 }
 
@@ -207,7 +209,8 @@ type QueueServiceHandler interface {
 	// `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a quota or the disk is full.
 	Publish(context.Context, *v1.PublishRequest) (*v1.PublishResponse, error)
 	// Streams leased messages. Without a `session`, the stream owns the leases: when it ends, its unsettled
-	// messages are ready at once and the attempt counts. With one, the leases outlive the stream.
+	// messages are ready at once and the attempt counts, unless the server ended the stream. With a session,
+	// the leases outlive the stream.
 	Subscribe(context.Context, *v1.SubscribeRequest, *connect.ServerStream[v1.SubscribeResponse]) error
 	// Long-polls for messages. Their leases are not tied to the connection; they last until they are settled or
 	// expire.
@@ -220,7 +223,8 @@ type QueueServiceHandler interface {
 	// expired still counts, unless the message was leased again or dead-lettered.
 	Extend(context.Context, *v1.ExtendRequest) (*v1.ExtendResponse, error)
 	// Acks and publishes atomically across the queues and topics of one namespace. Fails with ABORTED
-	// (STALE_RECEIPT) if any receipt is no longer valid.
+	// (STALE_RECEIPT) if any receipt is no longer valid. If it has acks and a queue, a quota or the disk is
+	// full, the error has a `RetryInfo`: wait and retry instead of nacking.
 	Transact(context.Context, *v1.TransactRequest) (*v1.TransactResponse, error)
 }
 

@@ -72,7 +72,7 @@ export const GetServerResponseSchema: GenMessage<GetServerResponse> = /*@__PURE_
   messageDesc(file_bbq_v1_admin_service, 1);
 
 /**
- * The limits configured in the server's `[limits]` section.
+ * The server's limits on requests.
  *
  * @generated from message bbq.v1.ServerLimits
  */
@@ -1314,7 +1314,7 @@ export const ExplainDeliveryRequestSchema: GenMessage<ExplainDeliveryRequest> = 
  */
 export type ExplainDeliveryResponse = Message<"bbq.v1.ExplainDeliveryResponse"> & {
   /**
-   * What prevents delivery.
+   * The reason why delivery is blocked.
    *
    * @generated from field: bbq.v1.BlockedReason blocked_reason = 1;
    */
@@ -2918,7 +2918,7 @@ export const MessageStateSchema: GenEnum<MessageState> = /*@__PURE__*/
   enumDesc(file_bbq_v1_admin_service, 0);
 
 /**
- * What prevents a message from being delivered.
+ * The reason why a message is not being delivered.
  *
  * @generated from enum bbq.v1.BlockedReason
  */
@@ -3150,7 +3150,7 @@ export const PermissionSchema: GenEnum<Permission> = /*@__PURE__*/
 /**
  * The control plane: queues, topics, tokens, inspection and backups.
  *
- * Errors carry a `google.rpc.ErrorInfo` whose reasons are listed in docs/protocol.md.
+ * Errors carry a `google.rpc.ErrorInfo` whose reasons are listed in docs/errors.md.
  *
  * @generated from service bbq.v1.AdminService
  */
@@ -3365,7 +3365,8 @@ export const AdminService: GenService<{
     output: typeof DeleteTopicResponseSchema;
   },
   /**
-   * Binds a queue to a topic.
+   * Binds a queue to a topic. Needs the MANAGE permission on both. A topic has at most 10,000 bindings, of 4
+   * MiB in total.
    *
    * @generated from rpc bbq.v1.AdminService.CreateBinding
    */

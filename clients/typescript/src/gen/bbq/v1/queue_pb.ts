@@ -179,15 +179,17 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
   retryBackoff?: RetryBackoff | undefined;
 
   /**
-   * The queue that receives dead letters. Must be in the same namespace. Empty means `NAME.dead`, which the
-   * server creates when it is first needed, and which the grants for this queue cover.
+   * The queue that receives dead letters. Must be in the same namespace, and the caller needs the PUBLISH or
+   * MANAGE permission on it. Empty means `NAME.dead`, which the server creates when it is first needed, and
+   * which the grants for this queue cover.
    *
    * @generated from field: string dead_letter_queue = 7;
    */
   deadLetterQueue: string;
 
   /**
-   * The time from the publish until a message expires. Default: no limit.
+   * The time from the publish until a message expires, including any time that the server is down. It does
+   * not cut a lease short. Default: no limit.
    *
    * @generated from field: google.protobuf.Duration time_to_live = 8;
    */
@@ -208,7 +210,7 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
   maxBytes: bigint;
 
   /**
-   * What happens to a publish that exceeds one of these two limits. Default: REJECT.
+   * The policy for a publish that would exceed `max_messages` or `max_bytes`. Default: REJECT.
    *
    * @generated from field: bbq.v1.Overflow overflow = 11;
    */
@@ -559,7 +561,7 @@ export const DurabilitySchema: GenEnum<Durability> = /*@__PURE__*/
   enumDesc(file_bbq_v1_queue, 2);
 
 /**
- * What happens to a publish that would exceed `max_messages` or `max_bytes`.
+ * The policy for a publish that would exceed `max_messages` or `max_bytes`.
  *
  * @generated from enum bbq.v1.Overflow
  */

@@ -35,7 +35,8 @@ export type PublishRequest = Message<"bbq.v1.PublishRequest"> & {
     case: "queue";
   } | {
     /**
-     * The topic name. Each bound queue receives a copy of the messages that match its binding.
+     * The topic name. Each bound queue receives a copy of the messages that match its binding. One request
+     * may create at most 20,000 copies (`broker.routed_messages`).
      *
      * @generated from field: string topic = 2;
      */
@@ -51,7 +52,7 @@ export type PublishRequest = Message<"bbq.v1.PublishRequest"> & {
   routingKey: string;
 
   /**
-   * 1 to 10,000 messages (`limits.batch_items`).
+   * 1 to 10,000 messages (`limits.batch_items`). The whole request must fit in `ServerLimits.request_bytes`.
    *
    * @generated from field: repeated bbq.v1.Message messages = 4;
    */
@@ -195,8 +196,8 @@ export type SubscribeRequest = Message<"bbq.v1.SubscribeRequest"> & {
   maxInFlight: number;
 
   /**
-   * The maximum size of the unsettled messages on this stream, in bytes: at most 256 MiB
-   * (`limits.in_flight_bytes`). 0 means 16 MiB. A single message is always allowed, whatever its size.
+   * The maximum size of the unsettled messages on this stream, in bytes: at most 256 MiB. 0 means 16 MiB. A
+   * single message is always allowed, whatever its size.
    *
    * @generated from field: uint64 max_in_flight_bytes = 3;
    */
@@ -453,8 +454,8 @@ export type NackRequest = Message<"bbq.v1.NackRequest"> & {
   deadLetter: boolean;
 
   /**
-   * Why the attempt failed; cut to 1 KiB. It is shown as the message's last failure, and stored with a dead
-   * letter. Ignored with `unstarted` and `snooze`.
+   * Why the attempt failed; cut to 1 KiB, or shorter while memory or disk space is low. It is shown as the
+   * message's last failure, and stored with a dead letter. Ignored with `unstarted` and `snooze`.
    *
    * @generated from field: string reason = 5;
    */
@@ -579,7 +580,9 @@ export type TransactRequest = Message<"bbq.v1.TransactRequest"> & {
   /**
    * Makes the transaction idempotent: at most 256 bytes; empty disables this. The same request with the same
    * ID returns the original result for an hour, or less if the caller uses very many IDs. A different request
-   * fails with TRANSACTION_ID_REUSED. IDs are scoped to the token name, so they survive token rotation.
+   * fails with TRANSACTION_ID_REUSED. IDs are scoped to the token name, so they survive token rotation. With
+   * an ID, the messages may go to at most 1,000 queues; each switch of queue between consecutive messages
+   * counts, and so does each duplicate.
    *
    * @generated from field: string transaction_id = 3;
    */
@@ -615,7 +618,7 @@ export const TransactResponseSchema: GenMessage<TransactResponse> = /*@__PURE__*
 /**
  * The data plane, for producers and consumers.
  *
- * Errors carry a `google.rpc.ErrorInfo` whose reasons are listed in docs/protocol.md. Any call that names a
+ * Errors carry a `google.rpc.ErrorInfo` whose reasons are listed in docs/errors.md. Any call that names a
  * queue can fail with NOT_FOUND (QUEUE_NOT_FOUND) or PERMISSION_DENIED (PERMISSION_MISSING).
  *
  * @generated from service bbq.v1.QueueService
@@ -634,7 +637,8 @@ export const QueueService: GenService<{
   },
   /**
    * Streams leased messages. Without a `session`, the stream owns the leases: when it ends, its unsettled
-   * messages are ready at once and the attempt counts. With one, the leases outlive the stream.
+   * messages are ready at once and the attempt counts, unless the server ended the stream. With a session,
+   * the leases outlive the stream.
    *
    * @generated from rpc bbq.v1.QueueService.Subscribe
    */
@@ -687,7 +691,8 @@ export const QueueService: GenService<{
   },
   /**
    * Acks and publishes atomically across the queues and topics of one namespace. Fails with ABORTED
-   * (STALE_RECEIPT) if any receipt is no longer valid.
+   * (STALE_RECEIPT) if any receipt is no longer valid. If it has acks and a queue, a quota or the disk is
+   * full, the error has a `RetryInfo`: wait and retry instead of nacking.
    *
    * @generated from rpc bbq.v1.QueueService.Transact
    */
