@@ -54,6 +54,10 @@ use crate::raft::replica::RecoveryError;
 /// upgrade, a leader may use the new feature only once [`ClusterConfig::feature_version`] has reached the
 /// raised version.
 pub const FEATURE_VERSION: u32 = 8;
+const _: () = assert!(
+    FEATURE_VERSION == 8 && bbq_store::FORMAT == 6,
+    "raise both: a standalone server of an earlier release recognizes newer data only by its FORMAT file"
+);
 /// The feature version that added rate limits, fairness keys, circuit breakers and schedules.
 pub const FLOW_CONTROL_VERSION: u32 = 7;
 /// The feature version that added labels, and tokens with an access key for SQS.

@@ -189,6 +189,17 @@ fn read_format(root: &Path) -> Result<Option<u64>, OpenError> {
     bytes.parse().ok().filter(|bytes: &u64| bytes.is_power_of_two()).map(Some).ok_or_else(malformed)
 }
 
+/// Checks only that no other version has written the data directory. Blocking.
+///
+/// # Errors
+/// [`OpenError::UnsupportedFormat`]. A missing or damaged `FORMAT` is left for [`open`](crate::open) to report.
+pub fn check_format_version(root: &Path) -> Result<(), OpenError> {
+    match read_format(root) {
+        Err(error @ OpenError::UnsupportedFormat { .. }) => Err(error),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
 const CHECKSUM_LABEL: &str = " crc32 ";
 
 /// The contents of `FORMAT`: the fields, and their CRC-32 in hexadecimal.

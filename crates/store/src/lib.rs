@@ -37,7 +37,7 @@ pub use backup::{
     Backup, BackupInfo, BackupRequest, PinGuard, RestoreError, backup_cluster_id, install_snapshot, restore,
     restore_keeping_tokens, restore_with_env, stage_snapshot, verify,
 };
-pub use directory::{DirectoryLock, has_data, lock_directory, set_aside};
+pub use directory::{DirectoryLock, check_format_version, has_data, lock_directory, set_aside};
 pub use encoding::entry::{EntryBuilder, is_config as is_config_entry};
 pub use error::{OpenError, ReadError, is_media_error};
 pub use event::{Compacted, DiskCheck, NotifyOn, StoreEvent};
@@ -56,6 +56,7 @@ pub use state::recovery::{DeduplicationEntry, Recovered, Snapshot};
 pub use store::open_with_disk;
 pub use store::{
     Lookup, Opened, Pressure, Store, has_cluster_config, has_journal, init_directory, open, open_with_env,
+    read_cluster_config,
 };
 
 /// The only data directory format that this build reads and writes.

@@ -22,7 +22,7 @@ use crate::error::Context;
 use crate::{BadCopy, MirroredFile, OpenError};
 
 const VOTE_FILE: &str = "vote";
-const CONFIG_FILE: &str = "config";
+pub(crate) const CONFIG_FILE: &str = "config";
 
 /// Whether `path` is the mark, or a copy of the vote or of the cluster configuration.
 pub(crate) fn is_raft_state_file(path: &Path) -> bool {
