@@ -161,6 +161,10 @@ impl Restore {
             print_stderr(format_args!(
                 "warning: tokens that were revoked after the backup are valid again; review `bbq token list`"
             ));
+        } else {
+            print_stderr(format_args!(
+                "warning: no tokens were restored, so all clients need new ones; --keep-tokens restores them"
+            ));
         }
         let path = data_dir.display();
         let text = format!(

@@ -216,6 +216,7 @@ async fn assert_restored_schedules_miss_times(server: &Server, flags: &[&str]) {
     let (file, data) = (directory.path().join("backup.bbq"), directory.path().join("restored"));
     let (file_text, data_text) = (file.to_str().unwrap(), data.to_str().unwrap());
     server.run(&["backup", file_text]).await.ok();
+    #[expect(clippy::disallowed_methods, reason = "schedules follow the wall clock")]
     let now = || Timestamp::from(SystemTime::now()).seconds;
     // At least two times lie between the backup and `cutoff`. All will be later than `missed_after`.
     let cutoff = now() + 2;

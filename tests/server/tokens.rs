@@ -96,7 +96,8 @@ async fn a_restore_brings_back_a_revoked_token_only_if_asked_to_and_says_so() {
     let holds = |text: &str| bytes.windows(text.len()).any(|window| window == text.as_bytes());
     assert!(holds("leaked") && !holds(&secret[17..]), "a backup holds the token, but not its secret");
 
-    Cli::new(&["restore", text(&file), "--data-dir", text(&plain)]).run().await.ok();
+    let output = Cli::new(&["restore", text(&file), "--data-dir", text(&plain)]).run().await;
+    assert!(output.stderr.contains("no tokens were restored"), "{output:?}");
     Cli::new(&["check", text(&plain)]).run().await.ok();
     let restored = Setup::at(&plain).start().await;
     assert_eq!(names(&restored).await, ["admin"]);
