@@ -68,7 +68,7 @@ DEBUG_BINARY = $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/debug/bbq)
 WITH_BINARY = $(if $(BINARY),BBQ_BINARY=$(abspath $(BINARY)))
 LONG_TEST = $(WITH_BINARY) cargo test --locked --workspace $(if $(BINARY),,--release) --test suite -- --nocapture
 
-.PHONY: help check demo crash-test reference test-release test test-full test-clients test-network packages acceptance test-deploy test-sqs generate released lint soak powerloss cluster-test sim hostile fuzz instructions bench bench-network bench-idle bench-peers bench-applications bench-flow-control bench-sqs pictures build release sbom checksums fmt tools clean
+.PHONY: help check demo crash-test reference test-release test test-full test-clients test-network packages packages-server acceptance test-deploy test-sqs generate released lint soak powerloss cluster-test sim hostile fuzz instructions bench bench-network bench-idle bench-peers bench-applications bench-flow-control bench-sqs pictures build release sbom checksums fmt tools clean
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/make \1	\2/p' Makefile | expand -t 18
@@ -106,10 +106,13 @@ test-network: ## Every client on a bad network, with the time goals; SCENARIOS=m
 	@$(NOTED) BBQ_ACCEPTANCE=1 BBQ_NETWORK=$(SCENARIOS) $(if $(RTT),BBQ_NETWORK_RTT_MS=$(RTT)) \
 		$(WITH_BINARY) cargo test --locked --workspace --test suite -- --nocapture clients::network::
 
-packages: $(if $(BINARY),,build) ## Build the packages of the clients and of the server in target/packages
+packages: packages-server ## Build the packages of the clients and of the server in target/packages
 	@export BBQ_CLIENTS_TARGET=$(CURDIR)/target/clients; for package in clients/*/package; do \
 	client=$$(dirname $$package); out=target/packages/$$(basename $$client); rm -rf $$out; \
 	tools/step "package: $$(basename $$client)" bash -c "$$client/conformance/prepare && $$package $$out" || exit 1; done
+
+packages-server: $(if $(BINARY),,build) ## Build only the server's Debian package, tarball and wheel; needs Python, objdump and dpkg-deb
+	$(STEP) 'Python tools' env BBQ_CLIENTS_TARGET=$(CURDIR)/target/clients clients/python/conformance/prepare
 	@rm -rf target/packages/server
 	$(STEP) 'package: server' tools/package-server $(RELEASE_BINARY) target/packages/server
 
@@ -131,7 +134,7 @@ test-sqs: ## Run real SQS clients, such as Celery, Spring and OpenTofu; SQS='cel
 	$(if $(BINARY),,$(STEP) 'build' cargo build --locked --bin bbq)
 	@$(NOTED) BBQ_ACCEPTANCE=1 tests/sqs/run $(DEBUG_BINARY) $(SQS)
 
-test-release: ## Install and start the server's packages, and run the demo and the guides; needs PostgreSQL and dpkg
+test-release: ## Install and start the server's packages, and run the demo, the guides and an upgrade from BBQ_PREVIOUS_BINARY; needs PostgreSQL and dpkg
 	$(if $(BINARY),,$(STEP) 'build' cargo build --locked --bin bbq)
 	@$(NOTED) tests/release/run $(DEBUG_BINARY)
 
@@ -225,7 +228,7 @@ sbom: ## Write the software bill of materials to target/packages/bbq.cdx.json
 checksums: sbom ## Write target/packages/SHA256SUMS for all files there
 	@cd target/packages; find * -type f ! -name SHA256SUMS -exec $(SHA256SUM) {} + | LC_ALL=C sort -k 2 >SHA256SUMS
 
-released: $(BUF) ## Record the API and a data directory of `make release`, which later versions must stay compatible with
+released: $(BUF) ## Record the API and data directories of `make release`, which later versions must stay compatible with
 	$(BUF) build proto --exclude-source-info -o proto/released.binpb
 	BBQ_BINARY=$(abspath $(or $(BINARY),target/packages/bbq)) target/clients/python/venv/bin/python -B tests/release/test_stored.py
 

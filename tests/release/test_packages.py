@@ -26,3 +26,13 @@ def test_a_package_installs_and_serves(shell, packages, kind):
     shell.serve(serve)
     bbq = serve.split()[0]
     assert shell.run(f"{bbq} queue create q; {bbq} publish q hello; {bbq} subscribe q --count 1").endswith("hello\n")
+
+
+def test_the_debian_package_keeps_its_settings_private_and_a_purge_disables_the_unit(shell, packages):
+    shell.run(f"packages={packages}\n{INSTALL['debian']}")
+    assert (shell.directory / "root/etc/default/bbq").stat().st_mode & 0o077 == 0
+    link = shell.directory / "root/etc/systemd/system/multi-user.target.wants/bbq.service"
+    link.parent.mkdir(parents=True)
+    link.symlink_to("/lib/systemd/system/bbq.service")
+    shell.run("dpkg --root=$PWD/root --log=/dev/null --force-not-root,script-chrootless,bad-path --purge bbq")
+    assert not link.is_symlink()
