@@ -14,7 +14,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 BBQ, HERE = Path(sys.argv[1]).resolve(), Path(__file__).resolve().parent
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 # These variables could lead the shop to another server.
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("BBQ_")}
 

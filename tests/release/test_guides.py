@@ -50,6 +50,7 @@ def postgres(shell):
 def test_the_outbox_publishes_each_commit_once_wherever_its_relay_dies(shell, postgres):
     table, insert, relay = blocks("outbox.md")
     shell.serve()
+    shell.run("bbq queue create orders --deduplication-window 5m --max-messages 100")
     postgres(f"{table} BEGIN; {insert} ROLLBACK; BEGIN; {insert} COMMIT;")
     postgres("INSERT INTO outbox (body) SELECT generate_series(1, 500);")
     (shell.directory / "relay.py").write_text(relay)
@@ -57,8 +58,10 @@ def test_the_outbox_publishes_each_commit_once_wherever_its_relay_dies(shell, po
         patch = f"publish = Client.publish_all; Client.publish_all = lambda *arguments: {dying}"
         shell.run(f"python -c 'import os; from bbq_client import Client; {patch}; import relay' || [ $? = 9 ]")
         assert shell.json("bbq queue show orders")[0]["ready"] == published
+    relay_with_narrow_token = "BBQ_TOKEN=$(bbq token create relay --grant publish:orders) exec python relay.py"
     for _ in range(2):
-        shell.start("exec python relay.py")
+        shell.start(relay_with_narrow_token, until="waiting:")
+    shell.run("bbq queue update orders --max-messages 1000")
     eventually(lambda: postgres("SELECT count(*) FROM outbox") == "0")
     bodies = [job["body"] for job in shell.json("bbq peek orders --count 1000")]
     assert sorted(bodies) == sorted(['{"order": 7}', *map(str, range(1, 501))])
