@@ -184,15 +184,8 @@ async fn run_example(language: &Language, script: &str, args: &[&Path], example:
 async fn every_job_completes_exactly_once() {
     let jobs = super::Scale::chosen().jobs;
     let envoy = std::env::var_os("BBQ_CLIENTS_ENVOY").map(PathBuf::from);
-    let run_language = |language: &'static Language| {
-        let envoy = envoy.as_deref();
-        async move {
-            if language.prepare().await.is_ok() {
-                super::work::run(language, jobs, envoy).await;
-            }
-        }
-    };
-    join_all(super::chosen().into_iter().map(run_language)).await;
+    let run_language = |language| super::work::run(language, jobs, envoy.as_deref());
+    join_all(super::prepared().await.into_iter().map(run_language)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

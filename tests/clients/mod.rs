@@ -140,10 +140,10 @@ pub fn chosen() -> Vec<&'static Language> {
     LANGUAGES.iter().filter(|language| names.is_empty() || names.contains(&language.name)).collect()
 }
 
-/// The chosen languages whose toolchain is there, prepared.
+/// The prepared languages for a test that starts many workers. `make test` takes only the first two.
 pub async fn prepared() -> Vec<&'static Language> {
     let mut languages = Vec::new();
-    for language in chosen() {
+    for language in chosen().into_iter().take(scaled(2, usize::MAX)) {
         if language.prepare().await.is_ok() {
             languages.push(language);
         }
@@ -227,6 +227,8 @@ pub fn script_command(script: &Path) -> Command {
         command.env_remove(variable);
     }
     command.current_dir(target()).env("BBQ_CLIENTS_TARGET", target());
+    // Maven ends before the optimising compiler pays off.
+    command.env("MAVEN_OPTS", std::env::var("MAVEN_OPTS").unwrap_or_default() + " -XX:TieredStopAtLevel=1");
     command.env("BBQ_BINARY", crate::support::bbq().as_std().get_program());
     command
 }
