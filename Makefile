@@ -66,7 +66,7 @@ BINARY ?=
 RELEASE_BINARY = $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/bbq)
 DEBUG_BINARY = $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/debug/bbq)
 WITH_BINARY = $(if $(BINARY),BBQ_BINARY=$(abspath $(BINARY)))
-LONG_TEST = $(WITH_BINARY) cargo test --locked --workspace $(if $(BINARY),,--release) --test suite -- --nocapture
+LONG_TEST = BBQ_ACCEPTANCE=1 $(WITH_BINARY) cargo test --locked --workspace $(if $(BINARY),,--release) --test suite -- --nocapture
 
 .PHONY: help check demo crash-test reference test-release test test-full test-clients test-network packages packages-server acceptance test-deploy test-sqs generate released lint soak powerloss cluster-test sim hostile fuzz instructions bench bench-network bench-idle bench-peers bench-applications bench-flow-control bench-sqs pictures build release sbom checksums fmt tools clean
 

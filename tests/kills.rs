@@ -68,7 +68,7 @@ async fn run(seed: u64, rounds: u64, tally: &mut Tally) {
         let tasks = rig::start_admins(&rig.workload, &server.profile(), &mut rng);
         let mut clients = Clients::new(directory.path(), server.profile_path(), &mut processes);
         if round == 0 {
-            rig.until_acked().await;
+            rig::until_acked(&rig.workload).await;
         }
         let until = tokio::time::Instant::now() + Duration::from_millis(rng.random_range(50..1500));
         while tokio::time::Instant::now() < until {

@@ -119,14 +119,6 @@ impl Rig {
         self.workload.over(Remote::new(profile, Transport::Http2, 0))
     }
 
-    /// Waits for the first ack. On a busy machine, every later round may end without one.
-    pub async fn until_acked(&self) {
-        let is_ack = |event: &Event| {
-            matches!(event, Event::Settled { verdict: Verdict::Ack, outcome: Outcome::Ok, .. })
-        };
-        eventually("an ack", async || (self.workload.history.count(is_ack) > 0).then_some(())).await;
-    }
-
     /// Compares the state hashes of the last run with those of earlier runs.
     pub fn compare(&mut self, log: &str) {
         self.compactions += log.matches("the state files were compacted").count();
@@ -180,4 +172,11 @@ impl Rig {
         tally.add("hashes compared", self.hashes.compared);
         eprintln!("so far: {tally}");
     }
+}
+
+/// Waits for the first ack. On a busy machine, every later round may end without one.
+pub async fn until_acked(workload: &Workload) {
+    let is_ack =
+        |event: &Event| matches!(event, Event::Settled { verdict: Verdict::Ack, outcome: Outcome::Ok, .. });
+    eventually("an ack", async || (workload.history.count(is_ack) > 0).then_some(())).await;
 }

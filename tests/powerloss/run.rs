@@ -141,7 +141,7 @@ impl Run {
     /// A round in which the power cut comes only after messages were acked.
     async fn round_under_load(&mut self) {
         let (mounted, mut server, tasks) = self.under_load().await;
-        self.rig.until_acked().await;
+        rig::until_acked(&self.rig.workload).await;
         tokio::time::sleep(Duration::from_millis(self.rng.random_range(1000..2000))).await;
         mounted.cut();
         self.after_cut(mounted, &mut server.process, tasks).await;

@@ -135,10 +135,10 @@ fn a_truncated_replica_has_the_state_of_the_remaining_entries() {
 #[test]
 fn raft_keeps_acknowledged_entries_under_faults() {
     let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
-    let rounds = rounds() / 8;
+    let rounds = (rounds() / 8).max(1);
     for size in [3, 5] {
         let mut sum = raft_cluster::Stats::default();
-        for seed in first..first + rounds.max(1) {
+        for seed in first..first + rounds {
             let _hint = ReplayHint(seed);
             let stats = raft_cluster::run(seed, size, RaftBugs::default())
                 .unwrap_or_else(|reason| panic!("seed {seed}, {size} nodes: {reason}"));

@@ -130,6 +130,8 @@ async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
     let register = Register::start(&machines.client(), readers, &mut tasks).await;
     let probe = Probe::start(machines.client(), &mut tasks).await;
 
+    rig::until_acked(&load).await;
+
     // A full run has each fault at least once.
     let mut faults = ClusterFault::possible_on(&machines);
     if let Ok(only) = std::env::var("BBQ_CLUSTER_FAULTS") {
