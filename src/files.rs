@@ -61,7 +61,7 @@ pub enum UntrustedFile {
     Planted { path: PathBuf, owner: u32 },
     #[error(
         "{0} is writable by other users; verify its contents, then run `chmod go-w {0}`",
-        .path.display()
+        shell_quote(.path)
     )]
     Writable { path: PathBuf },
 }
@@ -147,7 +147,7 @@ pub fn warn_if_readable(path: &Path) {
     {
         tracing::warn!(
             "{0} holds a secret, and other users can read it; run `chmod 600 {0}`",
-            path.display()
+            shell_quote(path)
         );
     }
 }
@@ -165,14 +165,14 @@ pub fn restrict_to_owner(path: &Path) -> anyhow::Result<()> {
     if mode & GROUP_AND_OTHER_BITS == 0 {
         return Ok(());
     }
-    let shown_path = path.display();
+    let shown_path = shell_quote(path);
     let result = fs::set_permissions(path, Permissions::from_mode(mode & !GROUP_AND_OTHER_BITS));
     result.with_context(|| {
         format!("other users can access {shown_path}, which holds secrets; run `chmod 600 {shown_path}`")
     })?;
     let read_or_written = if mode & (GROUP_WRITE_BIT | OTHERS_WRITE_BIT) == 0 { "read" } else { "written" };
     tracing::warn!(
-        file = %shown_path,
+        file = %path.display(),
         mode = format!("{mode:o}"),
         "other users could have {read_or_written} this file, so its mode was restricted; if you do not \
          trust them, review `bbq token list` and replace the tokens"
@@ -188,6 +188,14 @@ pub fn restrict_new_stdout() {
     {
         _ = file.set_permissions(Permissions::from_mode(PRIVATE_MODE));
     }
+}
+
+/// Formats `path` for a command that the user is to paste into a shell.
+#[must_use]
+pub fn shell_quote(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    // Only a NUL byte cannot be quoted, and no file has one in its name.
+    shlex::try_quote(&text).unwrap_or_default().into_owned()
 }
 
 fn regular_file(path: &Path) -> Option<Inode> {

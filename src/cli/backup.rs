@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::GlobalArgs;
 use super::connection::{cancel_on_signal, with_client};
 use super::output::{Output, byte_progress_bar, print_stderr};
+use super::ownership::OwnershipGuard;
 use super::record::{count_with_noun, format_time};
 use crate::config::{AvailableMemory, Memory};
 use crate::files::{self, Content, Origin, PRIVATE_MODE, PartialFile};
@@ -133,6 +134,7 @@ impl Restore {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         files::verify(&self.data_dir, Origin::Explicit, Content::Secret)?;
         let is_from_cluster = self.check_for_cluster()?;
+        let _ownership = OwnershipGuard::new(&self.data_dir);
         let Self { file, data_dir, keep_tokens, .. } = self;
         let (from, to) = (file.clone(), data_dir.clone());
         let restored = tokio::task::spawn_blocking(move || {
@@ -166,13 +168,13 @@ impl Restore {
                 "warning: no tokens were restored, so all clients need new ones; --keep-tokens restores them"
             ));
         }
-        let path = data_dir.display();
+        let path = files::shell_quote(&data_dir);
         let text = format!(
             "{path} holds the state at entry {}; `bbq serve --data-dir {path}` serves it",
             restored.applied.index
         );
         let mut json = backup_json(&file, restored);
-        json["data_dir"] = path.to_string().into();
+        json["data_dir"] = data_dir.display().to_string().into();
         Output::new(global).print_result(text, &json)
     }
 }
@@ -197,6 +199,7 @@ pub(super) struct Check {
 
 impl Check {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        let _ownership = OwnershipGuard::new(&self.data_dir);
         let path = self.data_dir.clone();
         let checked = tokio::task::spawn_blocking(move || {
             let bar = byte_progress_bar();

@@ -17,8 +17,9 @@ use super::GlobalArgs;
 use super::argument::duration;
 use super::connection::with_client;
 use super::output::{Column, Output, print_stderr};
+use super::ownership::OwnershipGuard;
 use super::record::{format_timestamp, json_object};
-use crate::server;
+use crate::{files, server};
 
 /// How often `status --wait` polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -151,7 +152,7 @@ async fn invite(client: &bbq_client::Client, output: &mut Output) -> Result<()> 
         ("node", node.into()),
         ("expires_at", format_timestamp(expires_at).into()),
     ]);
-    crate::files::restrict_new_stdout();
+    files::restrict_new_stdout();
     output.print_result(command, &json.into())
 }
 
@@ -177,6 +178,7 @@ fn print_status(status: &proto::GetClusterResponse, output: &mut Output) -> Resu
 }
 
 async fn force_new(data_dir: PathBuf, output: &mut Output) -> Result<()> {
+    let _ownership = OwnershipGuard::new(&data_dir);
     let directory = data_dir.clone();
     let forced =
         tokio::task::spawn_blocking(move || server::force_new_cluster(&directory, &StoreOptions::default()));
@@ -204,7 +206,8 @@ async fn force_new(data_dir: PathBuf, output: &mut Output) -> Result<()> {
     ));
     let text = format!(
         "node {node} is now the only node, with the log up to index {last_index}; start it: \
-         bbq serve --data-dir {path}{flags}"
+         bbq serve --data-dir {}{flags}",
+        files::shell_quote(&data_dir)
     );
     output.print_result(text, &json!({"node": node, "last_index": last_index, "data_dir": path.to_string()}))
 }
@@ -272,6 +275,11 @@ fn describe_problem(node: &proto::ClusterNode) -> Option<String> {
 
 /// Describes the first thing that `--wait` is still waiting for. Every node needs entry `required_index`.
 fn pending_condition(status: &proto::GetClusterResponse, required_index: u64) -> Option<String> {
+    if status.nodes.is_empty() {
+        return Some(
+            "more voters: this server is standalone, and `bbq cluster invite` starts a cluster".to_owned(),
+        );
+    }
     let problem = status.nodes.iter().find_map(|node| {
         let catching_up = node.catching_up || node.match_index < required_index;
         describe_problem(&proto::ClusterNode { catching_up, ..node.clone() })

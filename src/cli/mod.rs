@@ -21,6 +21,7 @@ mod layout;
 mod live;
 mod message;
 mod output;
+mod ownership;
 mod publish;
 mod queue;
 mod record;

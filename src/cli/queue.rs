@@ -225,7 +225,7 @@ async fn create_queues_from_file(client: &Client, file: &Path, output: &mut Outp
     for name in &names {
         warn_if_default_name(client, name).await;
     }
-    let file = file.display();
+    let file = crate::files::shell_quote(file);
     for (count, noun) in [(topics.len(), "topic"), (schedules.len(), "schedule")] {
         if count > 0 {
             let skipped = count_with_noun(count, noun);

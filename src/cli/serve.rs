@@ -126,7 +126,11 @@ fn banner(addresses: &Addresses, data_dir: &Path) -> String {
     }
     // Client commands find the default profile without a flag.
     let is_default_directory = data_dir == Path::new("bbq-data");
-    let flag = if is_default_directory { String::new() } else { format!("--profile {} ", profile.display()) };
+    let flag = if is_default_directory {
+        String::new()
+    } else {
+        format!("--profile {} ", files::shell_quote(&profile))
+    };
     let commands = ["queue create jobs", "publish jobs hello", "subscribe jobs --count 1", "web"];
     for command in commands.iter().take(if web.is_some() { 4 } else { 3 }) {
         let _ = writeln!(text, "  bbq {flag}{command}");

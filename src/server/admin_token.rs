@@ -81,7 +81,7 @@ impl AdminTokenIssuer {
                 "the admin profile is missing, and is not recreated while an admin token exists: restore a \
                  copy, or write a profile with a token from `bbq token create`. If every admin token is \
                  lost, run `bbq token recover {}`",
-                self.config.data_dir.display()
+                files::shell_quote(&self.config.data_dir)
             );
         }
         Ok(())
