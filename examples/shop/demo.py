@@ -3,6 +3,7 @@
 import itertools
 import json
 import os
+import shlex
 import signal
 import socket
 import subprocess
@@ -63,7 +64,7 @@ with ExitStack() as cleanup:
     bbq("apply", "-f", HERE / "queues.toml")
     port = free_port()
     print(f"the page:        {bbq('web', '--no-open')} (logs in once, within a minute)")
-    print(f"a new login:     {BBQ} --profile {directory}/bbq-data/client.toml web")
+    print(f"a new login:     {shlex.quote(str(BBQ))} --profile {shlex.quote(str(directory))}/bbq-data/client.toml web")
     print(f"place an order:  curl -d you http://127.0.0.1:{port}/orders")
     print(f"kill the leader: kill -9 {nodes[1].pid}")
     print("Ctrl+C stops everything.\n", flush=True)

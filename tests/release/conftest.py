@@ -25,6 +25,12 @@ def eventually(check):
     return result
 
 
+def report_skipped(what):
+    """Adds a line to the list that `make` prints at the end."""
+    with open(os.environ.get("BBQ_NOTICES", os.devnull), "a") as notices:
+        print(what, file=notices)
+
+
 class Shell(ExitStack):
     """Runs commands in one directory, with `bbq` and this Python on the PATH. Kills them at its end."""
 

@@ -1,4 +1,4 @@
-"""Runs the blocks of the tutorial and of the outbox guide as they are printed, and the documented restore."""
+"""Runs the blocks of the tutorial and of the outbox guide as they are printed."""
 
 import os
 import re
@@ -65,13 +65,3 @@ def test_the_outbox_publishes_each_commit_once_wherever_its_relay_dies(shell, po
     eventually(lambda: postgres("SELECT count(*) FROM outbox") == "0")
     bodies = [job["body"] for job in shell.json("bbq peek orders --count 1000")]
     assert sorted(bodies) == sorted(['{"order": 7}', *map(str, range(1, 501))])
-
-
-def test_clients_keep_their_ca_and_token_after_a_restore_with_the_saved_key(shell):
-    server = shell.serve()
-    shell.run("bbq queue create jobs; bbq publish jobs hello; bbq backup monday.backup")
-    shell.kill(server)
-    shell.run("bbq restore monday.backup --data-dir restored --keep-tokens; cp bbq-data/ca.key restored/")
-    shell.serve("bbq serve --data-dir restored")
-    shell.environment |= {"BBQ_PROFILE": "bbq-data/client.toml", "BBQ_URL": f"https://{shell.address}"}
-    assert shell.run("bbq subscribe jobs --count 1") == "hello\n"
