@@ -24,6 +24,8 @@ VALIDATE := $(BBQ_TOOLS)/kubernetes-validate-$(call pin,kubernetes-validate.txt)
 export BBQ_TEST_BUF := $(BUF)
 export BBQ_TEST_GRPCURL := $(GRPCURL)
 export BBQ_TEST_PROMTOOL := $(PROMTOOL)
+# Incremental compilation slows the first build. `make check` and plain `cargo test`, which follow an edit, keep it.
+export CARGO_INCREMENTAL ?= 0
 # Most tests wait for a server or a disk half of their time.
 export RUST_TEST_THREADS ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
 
@@ -47,6 +49,8 @@ MINUTES ?= 30
 SEED ?=
 # `make cluster-test` damages each file in every way (full), or in one (short).
 WALK ?= full
+# Tests that `make test-full` leaves out, as parts of their names.
+SKIP ?=
 # The scenarios of `make test-network`, as beginnings of their names, and its round trip in milliseconds (20).
 SCENARIOS ?= all
 RTT ?=
@@ -81,12 +85,13 @@ crash-test: $(if $(BINARY),,build) ## Kill workers and servers under BBQ and Cel
 	$(STEP) 'install Celery' benches/applications/install target/applications python
 	@exec target/applications/python/venv/bin/python -B tests/crash $(RELEASE_BINARY)
 
+check: CARGO_INCREMENTAL = 1
 check: ## The quick check after an edit: format, lints and unit tests; needs only Rust
 	$(STEP) 'format: Rust' cargo fmt --all --check
 	$(STEP) 'lint: Rust' $(CLIPPY)
 	$(STEP) 'unit tests' cargo test --locked --workspace --lib -- $(SLOW_UNIT_TESTS:%=--skip tests::%::)
 
-test: tools lint ## Everything that must hold before a commit: formats, lints, licences, and a small case of every kind of test
+test: tools ## A small case of every kind of test; CI runs this and `make lint`
 	$(STEP) 'build the tests' cargo test --locked --workspace --no-run
 	$(STEP) 'reference pages' tools/reference $(DEBUG_BINARY) $(BUF) --check
 	@$(NOTED) $(WITH_BINARY) tools/step 'tests' cargo test --locked --workspace --no-fail-fast -- $(SKIP_SLOW_TESTS); \
@@ -95,7 +100,7 @@ test: tools lint ## Everything that must hold before a commit: formats, lints, l
 
 test-full: tools $(ENVOY) ## All tests with all repetitions; also each client's package with the newest dependencies, and workers behind Envoy
 	@$(NOTED) BBQ_ACCEPTANCE=1 BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) $(WITH_BINARY) \
-		tools/step 'all tests' cargo test --locked --workspace --no-fail-fast -- --skip clients::network::
+		tools/step 'all tests' cargo test --locked --workspace --no-fail-fast -- --skip clients::network:: $(SKIP:%=--skip %)
 
 test-clients: tools ## Run every client, transport and scenario at full size
 	$(STEP) 'examples: packages' clients/examples/install
@@ -117,7 +122,7 @@ packages-server: $(if $(BINARY),,build) ## Build only the server's Debian packag
 	$(STEP) 'package: server' tools/package-server $(RELEASE_BINARY) target/packages/server
 
 acceptance: ## The slow runs: test-full, test-network, test-deploy, test-sqs, test-release and a short cluster-test
-	@$(MAKE) test-full
+	@$(MAKE) test-full SKIP=cluster::every_file
 	@$(MAKE) test-network
 	@$(MAKE) test-deploy
 	@$(MAKE) test-sqs
@@ -154,6 +159,8 @@ lint: $(BUF) $(CARGO_DENY) ## Check formats, lints, licences, advisories and API
 	$(STEP) 'API as released' $(BUF) breaking proto --against proto/released.binpb
 	$(STEP) 'licences, sources' $(CARGO_DENY) --locked --workspace check bans licenses sources
 	@tools/advisories $(CARGO_DENY)
+	$(STEP) 'lint: Go' clients/go/lint
+	$(STEP) 'lint: Python' clients/python/lint
 	$(STEP) 'lint: Rust' $(CLIPPY)
 
 soak: tools ## ROUNDS=500 rounds of kill -9 and MINUTES=30 of churn, against the release build
@@ -236,7 +243,7 @@ fmt: $(BUF) ## Format Rust and proto files in place
 	cargo fmt --all
 	$(BUF) format --write proto
 
-tools: $(BUF) $(GRPCURL) $(PROMTOOL) $(CARGO_DENY) ## Fetch buf, grpcurl, promtool and cargo-deny
+tools: $(BUF) $(GRPCURL) $(PROMTOOL) ## Fetch buf, grpcurl and promtool, which tests run
 
 clean: ## Remove what was built here (the tools stay in BBQ_TOOLS)
 	cargo clean

@@ -12,8 +12,8 @@ use tokio::process::Command;
 
 use super::collector::Collector;
 use super::{Language, matrix, root, runner};
-use crate::support::Server;
 use crate::support::notices::report_skipped;
+use crate::support::{Server, scaled};
 
 /// The timeout for one example, package build or run of buf.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -190,12 +190,14 @@ async fn every_job_completes_exactly_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_documented_workers_work() {
-    for language in super::chosen() {
-        if language.prepare().await.is_ok() {
-            super::work::run_page(language, &root().join("docs/workers.md")).await;
-        }
-        if language.name == "python" && language.prepare().await.is_ok() {
+    for language in super::prepared().await {
+        super::work::run_page(language, &root().join("docs/workers.md")).await;
+        if language.name == "python" {
             super::work::run_page(language, &root().join("README.md")).await;
+        }
+        // The blocks of the Rust client's page are documentation tests.
+        if language.name != "rust" {
+            super::work::run_readme(language).await;
         }
     }
 }
@@ -206,7 +208,8 @@ async fn the_unit_tests_of_each_client_pass() {
         if !language.has_own_tests() || language.prepare().await.is_err() {
             continue;
         }
-        let (code, printed) = language.script("unit", &[], None, STEP_TIMEOUT).await;
+        let args = scaled(vec![Path::new("--quick")], Vec::new());
+        let (code, printed) = language.script("unit", &args, None, STEP_TIMEOUT).await;
         assert_eq!(code, Some(0), "{}: {printed}", language.name);
     }
 }

@@ -201,13 +201,8 @@ pub async fn run(language: &Language, jobs: usize, envoy: Option<&Path>) {
 pub async fn run_page(language: &Language, page: &Path) {
     let marker = format!("<!-- test:worker {} -->\n```", language.name);
     let program = runner::blocks(page, &marker).remove(0);
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("worker");
-    std::fs::write(&file, program).unwrap();
     let server = Server::start().await;
-    let mut command = language.command("example");
-    command.arg(&file).env("BBQ_PROFILE", server.profile_path());
-    let mut worker = Process::spawn(command);
+    let (mut worker, _source) = spawn_program(language, &program, &server);
     let client = server.client().await;
     eventually("a worker waits for jobs", async || {
         let queue = client.get_queue("resize").await.ok()?;
@@ -237,4 +232,34 @@ pub async fn run_page(language: &Language, page: &Path) {
         }
         server.until_counts("resize", 1, 0).await;
     }
+}
+
+/// Gives one job to each worker of a client's README, and stops the worker.
+pub async fn run_readme(language: &Language) {
+    for program in runner::blocks(&language.directory().join("README.md"), "<!-- test:worker -->\n```") {
+        let call = program.to_lowercase().find(".work(").expect("the program is a worker");
+        let queue = program[call..].split('"').nth(1).expect("the call names a queue");
+        let server = Server::start().await;
+        server.run(&["queue", "create", queue]).await.ok();
+        server.run(&["publish", queue, r#"{"id": 7}"#]).await.ok();
+        let (mut worker, _source) = spawn_program(language, &program, &server);
+        eventually("the job is settled", async || {
+            server.run(&["peek", queue, "--json"]).await.json().is_empty().then_some(())
+        })
+        .await;
+        worker.signal(Signal::TERM);
+        assert_eq!(worker.wait().await.code(), Some(0), "{}: {worker:?}", language.name);
+        let queues = server.run(&["queue", "list"]).await.ok();
+        assert!(!queues.contains(".dead"), "{}: the job failed: {worker:?}", language.name);
+    }
+}
+
+/// Builds and starts a program. The returned directory holds its source.
+fn spawn_program(language: &Language, program: &str, server: &Server) -> (Process, tempfile::TempDir) {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("worker");
+    std::fs::write(&file, program).unwrap();
+    let mut command = language.command("example");
+    command.arg(&file).env("BBQ_PROFILE", server.profile_path());
+    (Process::spawn(command), directory)
 }

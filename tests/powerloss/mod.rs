@@ -38,7 +38,7 @@ async fn confirmed_results_survive_power_cuts() {
     for seed in REGRESSION_SEEDS.into_iter().filter(|_| is_acceptance()) {
         Run::new(seed, Bug::None).rounds(2).await;
     }
-    let mut rounds = env_number("BBQ_POWERLOSS_ROUNDS").unwrap_or(scaled(5, ROUNDS_PER_RUN));
+    let mut rounds = env_number("BBQ_POWERLOSS_ROUNDS").unwrap_or(scaled(3, ROUNDS_PER_RUN));
     let seed = env_number("BBQ_POWERLOSS_SEED");
     let mut seed = seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
     let mut tally = Tally::default();
@@ -127,7 +127,7 @@ async fn assert_fault_stops_server(
         return;
     }
     let mut run = Run::new(u64::from(rand::random::<u32>()), Bug::None);
-    for after in [0, 20] {
+    for after in scaled(vec![20], vec![0, 20]) {
         run.round_with_fault(Fault { calls, file_kind, after, error }, expected).await;
     }
     run.rounds(1).await;

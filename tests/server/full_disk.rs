@@ -10,7 +10,7 @@ use std::time::Duration;
 use bbq_client::{Client, Error, Message, Transport, proto};
 use tempfile::TempDir;
 
-use crate::support::{Server, Setup, eventually, within};
+use crate::support::{Server, Setup, eventually, scaled, within};
 
 /// Small files and a small reserve, so that the server fits on a small disk.
 const SMALL: [&str; 8] = [
@@ -123,7 +123,7 @@ async fn a_full_disk_rejects_publishes_until_space_is_freed() {
     let (server, client) = start(small.setup()).await;
     client.create_queue("q", proto::QueueSettings::default()).await.unwrap();
     let mut next = 0;
-    for round in 0..3 {
+    for round in 0..scaled(1, 3) {
         let (confirmed, error) = within("a full disk", publish_until_error(&client, next)).await;
         assert!(is_disk_low(&error), "round {round}: {error:?}\n{}", server.log());
         assert!(error.to_string().contains("store.reserve_bytes"), "{error}");

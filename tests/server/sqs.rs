@@ -7,10 +7,10 @@ use tokio::process::Command;
 use crate::support::{Server, bbq};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn boto3_passes_the_cases_of_the_api_reference_in_both_protocols() {
+async fn boto3_sends_and_receives_in_both_protocols() {
     let mut run = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/sqs/run"));
-    // `make test-sqs` repeats all of them in the Query protocol.
-    run.env("SQS_REPEATED_TESTS", "Batches");
+    // `make test-sqs` runs all cases in both protocols.
+    run.env("SQS_TESTS", "test_messages").env("SQS_REPEATED_TESTS", "Batches");
     let output =
         run.arg(bbq().as_std().get_program()).arg("boto3").kill_on_drop(true).output().await.unwrap();
     let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));

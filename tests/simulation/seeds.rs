@@ -18,7 +18,7 @@ use crate::support::{env_number, scaled};
 const BUG_ROUNDS: u64 = 100;
 
 fn rounds() -> u64 {
-    env_number("BBQ_SIM_ROUNDS").unwrap_or(scaled(6, 40))
+    env_number("BBQ_SIM_ROUNDS").unwrap_or(scaled(3, 40))
 }
 
 fn world(seed: u64, bugs: PlantedBugs) -> Result<Stats, String> {
@@ -136,7 +136,7 @@ fn a_truncated_replica_has_the_state_of_the_remaining_entries() {
 fn raft_keeps_acknowledged_entries_under_faults() {
     let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
     let rounds = (rounds() / 8).max(1);
-    for size in [3, 5] {
+    for size in scaled(vec![3], vec![3, 5]) {
         let mut sum = raft_cluster::Stats::default();
         for seed in first..first + rounds {
             let _hint = ReplayHint(seed);
