@@ -98,13 +98,13 @@ test: tools ## A small case of every kind of test; CI runs this and `make lint`
 	tools/step 'stored data, tutorial' tests/release/run $(DEBUG_BINARY) --quick
 	@printf 'ok      all of make test       %7s\n' "$$(($$(date +%s) - $(STARTED)))s"
 
-test-full: tools $(ENVOY) ## All tests with all repetitions; also each client's package with the newest dependencies, and workers behind Envoy
+test-full: tools $(ENVOY) ## All tests but test-network, with all repetitions; also each client's package with the newest dependencies, and workers behind Envoy
 	@$(NOTED) BBQ_ACCEPTANCE=1 BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) $(WITH_BINARY) \
 		tools/step 'all tests' cargo test --locked --workspace --no-fail-fast -- --skip clients::network:: $(SKIP:%=--skip %)
 
 test-clients: tools ## Run every client, transport and scenario at full size
 	$(STEP) 'examples: packages' clients/examples/install
-	@$(NOTED) BBQ_CLIENTS=full BBQ_ACCEPTANCE=1 cargo test --locked --workspace --test suite -- --nocapture clients:: --skip clients::network::; \
+	@$(NOTED) BBQ_CLIENTS=full BBQ_ACCEPTANCE=1 $(WITH_BINARY) cargo test --locked --workspace --test suite -- --nocapture clients:: --skip clients::network::; \
 	tools/step 'C++: generated client' cargo test --locked --test other_languages
 
 test-network: ## Every client on a bad network, with the time goals; SCENARIOS=mtu,slow for some, RTT=100 ms; needs root

@@ -76,6 +76,15 @@ func TestMiddlewareSeesAndChangesTheHandlersRealEnd(t *testing.T) {
 	working.end(t)
 }
 
+func TestAMiddlewareThatSkipsTheHandlerAcks(t *testing.T) {
+	server := newServer()
+	skip := Middleware(func(context.Context, *Delivery, Handler) error { return nil })
+	working := begin(t, server.serve(t), func(context.Context, *Delivery) error { return Permanent("ran") }, skip)
+	server.deliver("a")
+	server.hasOnly(t, "ack a")
+	working.end(t)
+}
+
 func TestTheDefaultConsumerNameIsAlwaysValid(t *testing.T) {
 	name := formatConsumerName("\xff"+strings.Repeat("ä", 200), strings.Repeat("h", 255), 42)
 	if len(name) > 128 || strings.ToValidUTF8(name, "") != name || !strings.HasSuffix(name, "h:42") {

@@ -195,10 +195,7 @@ async fn the_documented_workers_work() {
         if language.name == "python" {
             super::work::run_page(language, &root().join("README.md")).await;
         }
-        // The blocks of the Rust client's page are documentation tests.
-        if language.name != "rust" {
-            super::work::run_readme(language).await;
-        }
+        super::work::run_readme(language).await;
     }
 }
 

@@ -234,7 +234,7 @@ pub async fn run_page(language: &Language, page: &Path) {
     }
 }
 
-/// Gives one job to each worker of a client's README, and stops the worker.
+/// Gives one job to each worker of a client's README, and stops the worker with Ctrl+C.
 pub async fn run_readme(language: &Language) {
     for program in runner::blocks(&language.directory().join("README.md"), "<!-- test:worker -->\n```") {
         let call = program.to_lowercase().find(".work(").expect("the program is a worker");
@@ -247,7 +247,7 @@ pub async fn run_readme(language: &Language) {
             server.run(&["peek", queue, "--json"]).await.json().is_empty().then_some(())
         })
         .await;
-        worker.signal(Signal::TERM);
+        worker.signal(Signal::INT);
         assert_eq!(worker.wait().await.code(), Some(0), "{}: {worker:?}", language.name);
         let queues = server.run(&["queue", "list"]).await.ok();
         assert!(!queues.contains(".dead"), "{}: the job failed: {worker:?}", language.name);

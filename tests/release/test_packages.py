@@ -34,5 +34,7 @@ def test_the_debian_package_keeps_its_settings_private_and_a_purge_disables_the_
     link = shell.directory / "root/etc/systemd/system/multi-user.target.wants/bbq.service"
     link.parent.mkdir(parents=True)
     link.symlink_to("/lib/systemd/system/bbq.service")
+    shell.run("mkdir -p root/var/lib/bbq; touch root/var/lib/bbq/FORMAT")
     shell.run("dpkg --root=$PWD/root --log=/dev/null --force-not-root,script-chrootless,bad-path --purge bbq")
+    assert (shell.directory / "root/var/lib/bbq/FORMAT").exists()
     assert not link.is_symlink()

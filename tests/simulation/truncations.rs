@@ -15,6 +15,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use super::disk::{Bug, Crash, CrashPoint, Image, Op, SimDisk};
 use super::incarnation::host;
 use super::scheduler::Scheduler;
+use crate::support::within;
 
 /// The disk operations involved in creating and removing segments.
 const RARE: [Op; 4] = [Op::Create, Op::Remove, Op::SyncDirectory, Op::SyncAll];
@@ -182,4 +183,31 @@ async fn mutate(
         // Let the other tasks run.
         tokio::task::yield_now().await;
     }
+}
+
+/// If another node has lost data unnoticed, this file is the only copy of confirmed messages.
+#[tokio::test(flavor = "multi_thread")]
+async fn truncated_entries_are_saved_in_a_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let Opened { mut journal, mut events, store: _store, .. } =
+        store::open(directory.path(), &StoreOptions::default()).unwrap();
+    let mut until = async |journal: &mut Journal, is_awaited: fn(&StoreEvent) -> bool| loop {
+        let event = within("an event", events.recv()).await.unwrap();
+        journal.handle(&event);
+        if is_awaited(&event) {
+            break;
+        }
+    };
+    for (index, body) in [(1, "remains"), (2, "replaced")] {
+        let mut entry = EntryBuilder::new(Timestamp(1));
+        entry.push(&Command::Publish(Publication::to(QueueId(0), vec![Content(body.into())])));
+        journal.append(LogId { term: 1, index }, entry, NotifyOn::Durable);
+    }
+    until(&mut journal, |event| matches!(event, StoreEvent::Durable { index: 2, .. })).await;
+    journal.truncate(LogId { term: 1, index: 1 });
+    until(&mut journal, |event| matches!(event, StoreEvent::Truncated { .. })).await;
+
+    let saved = std::fs::read(directory.path().join(format!("journal/truncated-{:020}-1.bin", 2))).unwrap();
+    let saved = String::from_utf8_lossy(&saved);
+    assert!(saved.contains("replaced") && !saved.contains("remains"), "{saved:?}");
 }

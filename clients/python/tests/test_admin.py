@@ -46,3 +46,15 @@ async def test_failures_are_merged_across_pages_and_only_listing_is_retried(netw
     groups = [proto.FailureGroup(id="b", retrying=2, examples=[proto.FailedMessage()])]
     (await called(network, 0, 4)).respond(3, proto.ListFailuresResponse(groups=groups))
     assert [(each.id, each.retrying, each.dead) for each in await listing] == [("b", 2, 2), ("a", 0, 3)]
+
+
+@simulated
+async def test_every_call_about_failures_sends_its_filter(network: Network) -> None:
+    client = await AsyncClient.connect(Profile(f"https://{ONE}"))
+    for index, verb in enumerate(("List", "Retry", "Delete")):
+        call = asyncio.create_task(getattr(client, f"{verb.lower()}_failures")("q", group_id="g", search="s"))
+        connection = await called(network, 0, index + 1)
+        connection.respond(index, getattr(proto, f"{verb}FailuresResponse")())
+        await call
+        request = getattr(proto, f"{verb}FailuresRequest").FromString(connection.requests[index][1])
+        assert request.filter == proto.FailureFilter(group_id="g", search="s")

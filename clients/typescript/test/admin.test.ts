@@ -62,3 +62,15 @@ test("failures are merged across pages, and only listing them is retried", async
   const groups = (await client.listFailures("q")).map((one) => `${one.id} ${one.retrying} ${one.dead}`);
   assert.deepEqual(groups, ["b 2 2", "a 0 3"]);
 });
+
+test("every call about failures sends its filter", async (context) => {
+  const sent: string[] = [];
+  type Request = { filter?: { groupId: string; search: string } | undefined };
+  const record = ({ filter }: Request) => (sent.push(`${filter?.groupId} ${filter?.search}`), {});
+  const admin = { listFailures: record, retryFailures: record, deleteFailures: record };
+  const client = await connect(context, await serve(context, { admin }));
+  for (const call of ["listFailures", "retryFailures", "deleteFailures"] as const) {
+    await client[call]("q", { groupId: "g", search: "s" });
+  }
+  assert.deepEqual(sent, ["g s", "g s", "g s"]);
+});

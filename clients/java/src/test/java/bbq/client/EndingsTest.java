@@ -62,6 +62,13 @@ class EndingsTest {
   }
 
   @Test
+  void aMiddlewareThatSkipsTheHandlerAcks() {
+    WorkOptions skipping = new WorkOptions().middleware((job, next) -> {});
+    Handler.Async failing = job -> CompletableFuture.failedFuture(new IOException());
+    assertEquals(Kind.ACKED, TestDelivery.of("x").run(failing, skipping).kind());
+  }
+
+  @Test
   void theFutureOfAMiddlewareIsAwaited() {
     WorkOptions options = new WorkOptions().middleware((job, next) -> CompletableFuture.runAsync(() -> {
       throw new Permanent("late");
