@@ -191,6 +191,8 @@ async fn truncated_entries_are_saved_in_a_file() {
     let directory = tempfile::tempdir().unwrap();
     let Opened { mut journal, mut events, store: _store, .. } =
         store::open(directory.path(), &StoreOptions::default()).unwrap();
+    // Only a Raft log saves them.
+    journal.reader().open_cluster_config().unwrap().0.write(b"config").unwrap();
     let mut until = async |journal: &mut Journal, is_awaited: fn(&StoreEvent) -> bool| loop {
         let event = within("an event", events.recv()).await.unwrap();
         journal.handle(&event);
