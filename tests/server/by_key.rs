@@ -8,7 +8,7 @@ use bbq_client::{Client, Delivery, Message, Nack, Subscription};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
-use crate::support::{Server, eventually, within};
+use crate::support::{Server, eventually, scaled, within};
 
 const QUEUE: &str = "q";
 const KEYS: usize = 7;
@@ -64,7 +64,7 @@ async fn each_key_keeps_its_order_while_consumers_die_and_the_server_is_killed()
         }
         // A killed server holds the messages of departed consumers for a grace period, so stop killing it
         // eventually.
-        if round % 4 == 3 && round < 100 {
+        if round % 4 == 3 && round < scaled(8, 100) {
             server.kill().await;
             server = server.restart().await;
         }
