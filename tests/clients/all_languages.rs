@@ -15,8 +15,9 @@ use super::{Language, matrix, root, runner};
 use crate::support::notices::report_skipped;
 use crate::support::{Server, scaled};
 
-/// The timeout for one example, package build or run of buf.
-const STEP_TIMEOUT: Duration = Duration::from_secs(600);
+/// The timeout for one example, package build or run of buf. It only catches a hang: on a busy machine, the
+/// Rust package's dependencies take over ten minutes to compile.
+const STEP_TIMEOUT: Duration = Duration::from_secs(1800);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_client_passes_every_scenario_over_every_transport() {
