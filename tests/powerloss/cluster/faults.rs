@@ -107,7 +107,7 @@ impl ClusterFault {
         matches!(self, Self::LeaderTransfer | Self::RollingRestart | Self::CaRotated)
     }
 
-    /// The fault's row in the table of docs/reliability.md.
+    /// The fault's row in the table that a run prints.
     pub fn row(self) -> &'static str {
         match self {
             Self::Killed => "a minority was killed",

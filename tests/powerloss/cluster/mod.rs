@@ -75,7 +75,7 @@ struct Pause {
 }
 
 impl Stats {
-    /// The table of docs/reliability.md.
+    /// The table of pauses that a run prints.
     fn table(&self) -> String {
         let mut table = "| what failed | times | 3 nodes: median | longest | 5 nodes: median | longest |\n\
                          |---|---:|---:|---:|---:|---:|\n"
