@@ -19,8 +19,8 @@ const (
 	// packetBytes fits every path that QUIC may use (RFC 9000, section 14). quic-go has no black hole
 	// detection: once it has raised the size, it hangs if the path's MTU shrinks.
 	packetBytes = 1200
-	// How long a connection may be quiet before it is pinged.
-	quicPingStandalone = 1500 * time.Millisecond
+	// How long a connection may be quiet before it is pinged. Only a ping reveals a restart to an idle worker.
+	quicPingStandalone = 800 * time.Millisecond
 	quicPingCluster    = 450 * time.Millisecond
 	// An answer is overdue after quicPatience or quicPatienceRoundTrips, whichever is longer.
 	quicPatience           = 700 * time.Millisecond
