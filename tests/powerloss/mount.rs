@@ -395,15 +395,17 @@ impl Filesystem for FuseDriver {
         self.0.sync(inode.0, reply);
     }
 
+    /// Offsets are inode numbers. Positions would skip entries when the reader deletes the earlier ones.
     fn readdir(&self, _: &Request, inode: INodeNo, _: FileHandle, from: u64, reply: ReplyDirectory) {
         let work = |disk: &mut Disk| {
-            let names = disk.directory(inode.0)?.visible.iter().skip(offset(from)?);
+            let names = disk.directory(inode.0)?.visible.iter().filter(|(_, node)| **node > from);
             let found = |(name, node): (&OsString, &u64)| Ok((name.clone(), attributes(disk, *node)?));
             names.map(found).collect::<Result<Vec<_>, Errno>>()
         };
-        self.0.with(reply, work, |mut reply, found| {
-            for (next, (name, attributes)) in (from + 1..).zip(found) {
-                if reply.add(attributes.ino, next, attributes.kind, name) {
+        self.0.with(reply, work, |mut reply, mut found| {
+            found.sort_by_key(|(_, attributes)| attributes.ino.0);
+            for (name, attributes) in found {
+                if reply.add(attributes.ino, attributes.ino.0, attributes.kind, name) {
                     break;
                 }
             }
