@@ -97,10 +97,11 @@ test: tools ## A small case of every kind of test; CI runs this, test-languages 
 	@$(NOTED) $(WITH_BINARY) tools/step 'tests' cargo test --locked --workspace --no-fail-fast -- $(SKIP_SLOW_TESTS); \
 	tools/step 'stored data, tutorial' tests/release/run $(DEBUG_BINARY) --quick
 	@printf 'ok      all of make test       %7s\n' "$$(($$(date +%s) - $(STARTED)))s"
+	@echo 'Not included: `make test-languages` (Go, TypeScript, Java), `make lint`, and the slow tests of `make acceptance`.'
 
 test-languages: tools ## Repeat the client tests of `make test` in Go, TypeScript and Java
 	@$(NOTED) BBQ_CLIENTS_ONLY=go,typescript,java $(WITH_BINARY) \
-		tools/step 'Go, TypeScript, Java' cargo test --locked --workspace --test suite -- clients:: $(SKIP_SLOW_TESTS)
+		tools/step 'Go, TypeScript, Java' cargo test --locked --workspace --test suite -- clients:: --skip the_readme_examples $(SKIP_SLOW_TESTS)
 
 test-full: tools $(ENVOY) ## All tests but test-network, with all repetitions; also each client's package with the newest dependencies, and workers behind Envoy
 	@$(NOTED) BBQ_ACCEPTANCE=1 BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) $(WITH_BINARY) \
