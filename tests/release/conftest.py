@@ -67,11 +67,14 @@ class Shell(ExitStack):
                 os.killpg(process.pid, how)
         return process.wait(TIMEOUT)
 
-    def serve(self, command="bbq serve"):
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            self.address = f"127.0.0.1:{listener.getsockname()[1]}"
-        flags = f"--listen {self.address} --operations-listen '' --set web.listen=off"
-        return self.start(f"exec {command} {flags}", until="next, in another terminal:")
+    def serve(self, command="bbq serve", listeners=()):
+        """Starts a server on `self.address`. Each setting in `listeners` gets an address in `self.addresses`."""
+        with ExitStack() as stack:
+            sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(1 + len(listeners))]
+            self.address, *others = (f"127.0.0.1:{listener.getsockname()[1]}" for listener in sockets)
+        self.addresses = {"operations_listen": "off", "web.listen": "off", **dict(zip(listeners, others))}
+        flags = " ".join(f"--set {name}={address}" for name, address in self.addresses.items())
+        return self.start(f"exec {command} --listen {self.address} {flags}", until="next, in another terminal:")
 
 
 @pytest.fixture

@@ -1,7 +1,6 @@
 """Checks promises of scaling.md, production.md, compatibility.md and tools.md in docs/."""
 
 import re
-import socket
 from contextlib import closing
 from dataclasses import replace
 from http.client import HTTPConnection
@@ -57,13 +56,10 @@ def test_the_old_cluster_can_take_a_namespace_back_after_the_new_one_has_resumed
 
 
 def test_the_published_counter_shows_a_message_that_reaches_a_paused_queue_after_the_backup(shell):
-    with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
-        address, operations = (f"127.0.0.1:{listener.getsockname()[1]}" for listener in (first, second))
-    flags = f"--listen {address} --operations-listen {operations} --set web.listen=off"
-    shell.start(f"exec bbq serve {flags} --set store.checkpoint_interval_ms=100", until="next, in another terminal:")
+    shell.serve("bbq serve --set store.checkpoint_interval_ms=100", ["operations_listen"])
 
     def counts(published):
-        with closing(HTTPConnection(operations, timeout=TIMEOUT)) as connection:
+        with closing(HTTPConnection(shell.addresses["operations_listen"], timeout=TIMEOUT)) as connection:
             connection.request("GET", "/metrics")
             return f'bbq_queue_published_total{{queue="shop/mails"}} {published}\n' in connection.getresponse().read().decode()
 

@@ -2,7 +2,6 @@
 
 import base64
 import json
-import socket
 import time
 from datetime import UTC, datetime, timedelta
 from urllib.request import ProxyHandler, Request, build_opener
@@ -101,12 +100,8 @@ def test_dead_letters_and_redrives_need_the_permission_to_publish_to_their_targe
 
 def test_listeners_without_tls_accept_tokens_when_client_certificates_are_required(shell):
     create_client_ca(shell)
-    listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
-    tls, plaintext, web = (f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners)
-    for listener in listeners:
-        listener.close()
-    flags = f"--listen {tls} --set plaintext.listen={plaintext} --set web.listen={web} --operations-listen off"
-    shell.start(f"exec bbq serve {flags} --set tls.client_ca=ca.pem --set tls.client_auth=required", until="next, in another terminal:")
+    shell.serve("bbq serve --set tls.client_ca=ca.pem --set tls.client_auth=required", ["plaintext.listen", "web.listen"])
+    plaintext, web = shell.addresses["plaintext.listen"], shell.addresses["web.listen"]
     token = Profile.load(shell.directory / "bbq-data/client.toml").token
     assert "`client_certificate`" in shell.run("! bbq queue create jobs 2>&1")
     shell.run(f"BBQ_URL=http://{plaintext} BBQ_TOKEN={token} bbq queue create jobs")
