@@ -235,14 +235,14 @@ pub fn script_command(script: &Path) -> Command {
     command.current_dir(target()).env("BBQ_CLIENTS_TARGET", target());
     // Maven ends before the optimising compiler pays off.
     command.env("MAVEN_OPTS", std::env::var("MAVEN_OPTS").unwrap_or_default() + " -XX:TieredStopAtLevel=1");
-    command.env("BBQ_BINARY", crate::support::bbq().as_std().get_program());
+    command.env("BBQ_BINARY", crate::support::bbq_path());
     command
 }
 
 /// The directory for the clients' downloads and build output.
 pub fn target() -> PathBuf {
-    // The binary under test is in TARGET/PROFILE.
-    let binary = Path::new(crate::support::command::BBQ);
+    // This build's binary is in TARGET/PROFILE.
+    let binary = Path::new(env!("CARGO_BIN_EXE_bbq"));
     let target = binary.ancestors().nth(2).expect("the binary is two levels below the target directory");
     let target = target.join("clients");
     std::fs::create_dir_all(&target).expect("the target directory can be written");

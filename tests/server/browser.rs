@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::sync::OnceCell;
 
-use crate::support::command::bbq;
+use crate::support::command::bbq_path;
 use crate::support::notices::report_skipped;
 use crate::support::{Server, is_acceptance};
 
@@ -46,7 +46,7 @@ async fn run(args: &[PathBuf]) {
     node.args(args)
         .env("BBQ_BROWSER", browser_directory())
         .env("BBQ_PAGE", address.unwrap())
-        .env("BBQ_BINARY", bbq().as_std().get_program())
+        .env("BBQ_BINARY", bbq_path())
         .env("BBQ_PROFILE", server.profile_path())
         .env("BBQ_TOKEN", server.profile().token.unwrap());
     let output = output(&mut node).await;

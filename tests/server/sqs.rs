@@ -4,15 +4,14 @@ use std::path::Path;
 
 use tokio::process::Command;
 
-use crate::support::{Server, bbq};
+use crate::support::{Server, bbq_path};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn boto3_sends_and_receives_in_both_protocols() {
     let mut run = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/sqs/run"));
     // `make test-sqs` runs all cases in both protocols.
     run.env("SQS_TESTS", "test_messages").env("SQS_REPEATED_TESTS", "Batches");
-    let output =
-        run.arg(bbq().as_std().get_program()).arg("boto3").kill_on_drop(true).output().await.unwrap();
+    let output = run.arg(bbq_path()).arg("boto3").kill_on_drop(true).output().await.unwrap();
     let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     assert!(output.status.success(), "{stdout}{stderr}");
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
-use crate::support::{Server, eventually, within};
+use crate::support::{Server, bbq, eventually, within};
 
 /// Opens a pseudo-terminal and returns its master and slave ends.
 fn terminal() -> (File, File) {
@@ -29,7 +29,7 @@ async fn keys_open_a_queue_and_delete_a_message() {
     server.run(&["publish", "letters", "one", "two"]).await.ok();
     let (mut master, slave) = terminal();
     let stdio = || Stdio::from(slave.try_clone().unwrap());
-    let mut watch = tokio::process::Command::new(env!("CARGO_BIN_EXE_bbq"))
+    let mut watch = bbq()
         .args(["queue", "watch", "--interval", "100ms", "--profile"])
         .arg(server.profile_path())
         .env("TERM", "xterm")

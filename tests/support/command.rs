@@ -7,8 +7,10 @@ use tokio::process::Command;
 
 use super::process::Process;
 
-/// The binary under test.
-pub const BBQ: &str = env!("CARGO_BIN_EXE_bbq");
+/// Returns the binary under test: `BBQ_BINARY`, as in `make test BINARY=...`, or else that of this build.
+pub fn bbq_path() -> PathBuf {
+    std::env::var_os("BBQ_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_bbq").into()).into()
+}
 
 /// A command line to run.
 pub struct Cli {
@@ -28,8 +30,7 @@ pub struct Output {
 
 /// Returns a `bbq` command without this process's `BBQ_*` variables.
 pub fn bbq() -> Command {
-    // `BBQ_BINARY` selects another build, as in `make powerloss BINARY=...`.
-    binary(Path::new(&std::env::var_os("BBQ_BINARY").unwrap_or(BBQ.into())))
+    binary(&bbq_path())
 }
 
 /// Returns a command for `path` without this process's `BBQ_*` variables.

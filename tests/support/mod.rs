@@ -23,7 +23,7 @@ pub mod server;
 pub mod state_hashes;
 pub mod waiting;
 
-pub use command::{Cli, Output, bbq};
+pub use command::{Cli, Output, bbq, bbq_path};
 pub use process::Process;
 pub use scale::{is_acceptance, scaled};
 pub use server::{Server, Setup};

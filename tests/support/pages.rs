@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 
-use super::command::{BBQ, Output, binary};
+use super::command::{Output, bbq_path, binary};
 use super::process::Process;
 use super::server::{Server, Setup};
 
@@ -98,7 +98,7 @@ impl DocShell {
 
     fn shell(&self, script: &str, tools: &[&str]) -> Process {
         let address = format!("localhost:{}", self.server.address.port());
-        let mut directories = vec![Path::new(BBQ).parent().expect("a program is in a directory").to_owned()];
+        let mut directories = vec![bbq_path().parent().expect("a program is in a directory").to_owned()];
         directories.extend(
             tools.iter().map(|name| tool(name).parent().expect("a tool is in a directory").to_owned()),
         );
