@@ -31,6 +31,8 @@ use crate::support::{Cli, Output, Server, Setup, eventually};
 
 /// The metric that counts the repairs which a process has begun.
 pub const REPAIRS: &str = "bbq_cluster_repairs_total";
+/// The gauge that is 0 until a scrub has found no damage.
+pub const LAST_SCRUB: &str = "bbq_last_scrub_timestamp_seconds";
 
 /// Running and stopped nodes. Dropping it kills them.
 pub struct Cluster {
@@ -289,7 +291,8 @@ impl Cluster {
     /// Polls the cluster's status until `check` returns `Some`. A snapshot download extends the timeout.
     pub async fn until_status<T>(&self, what: &str, check: impl Fn(&GetClusterResponse) -> Option<T>) -> T {
         let client = self.admin();
-        let progress = || self.indexes().map(|index| snapshot_progress(&self.node(index).process)).sum();
+        let progress =
+            || self.indexes().map(|index| snapshot_progress(&self.node(index).process)).sum::<usize>();
         while_progressing(what, progress, poll_until_some(async || check(&client.cluster().await.ok()?)))
             .await
     }

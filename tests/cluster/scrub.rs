@@ -1,11 +1,10 @@
 //! The scrub of a real server, the advice for a damaged node, and backups of a cluster.
 
 use super::ledger::Ledger;
-use super::{Cluster, files};
+use super::{Cluster, LAST_SCRUB, files};
 use crate::support::Cli;
 
 const DAMAGE_FOUND: &str = "bbq_damage_found_total";
-const LAST_SCRUB: &str = "bbq_last_scrub_timestamp_seconds";
 const SETTINGS: [&str; 3] =
     ["store.reserve_bytes=1048576", "store.segment_bytes=1048576", "store.checkpoint_interval_ms=100"];
 

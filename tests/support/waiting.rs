@@ -32,9 +32,9 @@ pub async fn poll_until_some<T>(mut poll: impl AsyncFnMut() -> Option<T>) -> T {
 
 /// Like [`within`], for work whose duration depends on the machine. Panics only if `progress` has not changed
 /// for a whole [`TIMEOUT`], or after ten of them.
-pub async fn while_progressing<T>(
+pub async fn while_progressing<T, P: PartialEq>(
     what: &str,
-    progress: impl Fn() -> usize,
+    progress: impl Fn() -> P,
     future: impl Future<Output = T>,
 ) -> T {
     let mut future = std::pin::pin!(future);

@@ -2,6 +2,7 @@
 //!
 //! While a fault leaves a majority intact, publishing must resume before the fault is undone.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use bbq_client::proto::QueueSettings;
@@ -17,8 +18,10 @@ use super::machines::{Lookups, Machines};
 use super::probe::Probe;
 use crate::cluster::files::{self, Damage};
 use crate::cluster::ledger::Ledger;
+use crate::cluster::{LAST_SCRUB, REPAIRS};
 use crate::powerloss::fault::{Call, Fault, FileKind};
 use crate::support::eventually;
+use crate::support::waiting::while_progressing;
 
 /// More than a leader caches of its log.
 const CATCH_UP_MEBIBYTES: usize = 80;
@@ -353,14 +356,33 @@ impl Round<'_> {
         );
         self.probe.until_confirmed().await;
         self.machines.restart(node).await;
-        // Damage that is found late must be found before the next fault.
         self.ledger.assert_holds_on(self.machines, node).await;
+        self.until_scrubbed().await;
+    }
+
+    /// Waits for the first scrub without a finding since the node's start.
+    ///
+    /// Only the scrub finds damage in a file that nothing reads, such as an old journal segment. A repair
+    /// that began during the next fault would take a second node out of the quorum.
+    async fn until_scrubbed(&self) {
+        let metric = async |name| self.machines.node(self.node).metric(name).await.unwrap_or(0.0);
+        let (repairs, bytes) = (metric(REPAIRS).await, Cell::new(0.0));
+        let scrubbed = async {
+            while metric(LAST_SCRUB).await <= 0.0 {
+                bytes.set(metric("bbq_scrub_bytes_total").await);
+                sleep(Duration::from_millis(200)).await;
+            }
+        };
+        while_progressing("a scrub finds no damage", || bytes.get(), scrubbed).await;
+        if metric(REPAIRS).await > repairs {
+            eprintln!("    repaired late");
+        }
     }
 
     async fn damage_a_body(&mut self) {
         let (client, leader) = (self.machines.admin(), self.machines.leader().await);
         let server = self.machines.node(leader);
-        let repairs = async || server.metric(crate::cluster::REPAIRS).await.unwrap_or(0.0);
+        let repairs = async || server.metric(REPAIRS).await.unwrap_or(0.0);
         let before = repairs().await;
         self.ledger.publish(&client, 1, 50).await;
         let (bodies, body) = (server.data().join("bodies"), self.ledger.newest_body());
@@ -396,6 +418,7 @@ impl Round<'_> {
         // Time for an election, which must not succeed.
         sleep(Duration::from_secs(2)).await;
         self.restart(&intact).await;
+        self.until_scrubbed().await;
     }
 
     async fn return_to_an_unknown_leader(&mut self) {
