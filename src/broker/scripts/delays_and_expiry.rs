@@ -250,6 +250,23 @@ fn a_message_does_not_expire_while_it_is_leased() {
 }
 
 #[test]
+fn an_ack_with_a_superseded_receipt_succeeds_once_the_message_has_expired() {
+    check(
+        "queue q by-key 1s ttl:1500ms
+         publish q a@k
+         lease q  -> a#1
+         advance 1s
+         lease q  -> a#2
+         ack a#1  -> superseded
+         advance 1s
+         lease q  -> none
+         depth q  -> 0 ready 0 leased 0 bytes
+         ack a#1
+         nack a#1 -> gone",
+    );
+}
+
+#[test]
 fn the_shorter_time_to_live_applies() {
     check(
         "queue q ttl:10s

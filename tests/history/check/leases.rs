@@ -92,6 +92,26 @@ impl ObservedLease {
     }
 }
 
+/// The first successful ack of a message, after which the message no longer exists.
+pub(super) struct ConfirmedAck {
+    pub(super) index: usize,
+    /// The client time of the response.
+    pub(super) at: u64,
+    /// The highest attempt for which an ack had been invoked by then.
+    pub(super) last_attempt: u32,
+    /// The message may have been gone already, for example expired. The ack then succeeded with a superseded
+    /// receipt too, while later attempts may still be in transit.
+    pub(super) may_have_vanished: bool,
+}
+
+impl ConfirmedAck {
+    /// Whether `lease`, whose call was opened at event `opened`, cannot have been granted before this ack.
+    fn rules_out(&self, lease: &ObservedLease, opened: usize) -> bool {
+        let began_afterwards = opened > self.index || lease.granted > self.at + CLOCK_SLACK;
+        lease.attempt > self.last_attempt && (began_afterwards || !self.may_have_vanished)
+    }
+}
+
 impl Checker {
     /// Checks a delivery against the message's other attempts. It may be recorded after a later attempt, but
     /// only if its call was opened before that one was recorded.
@@ -100,7 +120,7 @@ impl Checker {
         let Some(message) = self.messages.get(&(queue, sequence)) else { return };
         let opened = self.calls.get(new.call).index;
         let mut anomalies = Vec::new();
-        if message.attempt_limit.is_some_and(|last| attempt > last) {
+        if message.first_ack.as_ref().is_some_and(|ack| ack.rules_out(new, opened)) {
             anomalies.push(Anomaly::DeliveredAfterAck);
         }
         if message.observed.iter().any(|observed| observed.attempt == attempt) {

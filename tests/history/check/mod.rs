@@ -17,7 +17,7 @@ use bbq_types::DeadLetterLog;
 use calls::Calls;
 use completeness::Completeness;
 use features::Features;
-use leases::ObservedLease;
+use leases::{ConfirmedAck, ObservedLease};
 use ordering::Groups;
 use priorities::Priorities;
 use purges::Purges;
@@ -72,8 +72,7 @@ struct Message {
     acks: HashMap<u32, bool>,
     /// The attempts whose ack succeeded.
     acked: HashSet<u32>,
-    /// Set by the first successful ack: the highest attempt that can have been made.
-    attempt_limit: Option<u32>,
+    first_ack: Option<ConfirmedAck>,
     /// Attempts whose receipt was already superseded when their settlement was invoked.
     stale: HashSet<u32>,
 }
@@ -305,23 +304,24 @@ impl Checker {
     }
 
     fn settled(&mut self, index: usize, lease: Lease, verdict: Verdict, outcome: Outcome, when: u64) {
+        let may_have_vanished = self.may_vanish_without_ack(lease, index, when + CLOCK_SLACK);
         let message = self.message(lease);
         let stale = message.stale.contains(&lease.attempt);
         // Acking a removed message succeeds, so the ack of a later attempt excuses a stale one.
         let later_ack = message.acks.keys().any(|attempt| *attempt > lease.attempt);
         match (verdict, outcome) {
             (Verdict::Ack, Outcome::Ok) => {
-                let last = message.acks.keys().copied().max();
-                let first = message.acked.is_empty();
-                message.attempt_limit = message.attempt_limit.or(last);
+                let last_attempt = message.acks.keys().copied().fold(lease.attempt, u32::max);
                 message.acked.insert(lease.attempt);
-                self.update_lease(lease, |observed| observed.acked_by = Some(when));
-                if first {
+                if message.first_ack.is_none() {
+                    message.first_ack =
+                        Some(ConfirmedAck { index, at: when, last_attempt, may_have_vanished });
                     self.completeness.acked(lease.queue);
                 }
+                self.update_lease(lease, |observed| observed.acked_by = Some(when));
                 if self.is_known_dead_letter(lease) {
                     self.report(Anomaly::AckedDeadLetter, lease.queue, lease.sequence, index);
-                } else if stale && !later_ack && !self.may_vanish_without_ack(lease) {
+                } else if stale && !later_ack && !may_have_vanished {
                     self.report(Anomaly::StaleReceiptAccepted, lease.queue, lease.sequence, index);
                 }
             }
@@ -366,14 +366,15 @@ impl Checker {
             && later.count() < DeadLetterLog::RANGES_MAX
     }
 
-    /// Whether a message may be removed without an ack. An ack then succeeds with any receipt.
-    fn may_vanish_without_ack(&mut self, lease: Lease) -> bool {
+    /// Whether a message may be removed without an ack before event `before` and server time `by`. An ack
+    /// then succeeds with any receipt.
+    fn may_vanish_without_ack(&mut self, lease: Lease, before: usize, by: u64) -> bool {
         let queue = lease.queue;
         let id = self.message(lease).id;
         let sent = id.and_then(|id| self.sent.get(&(queue, id)));
         self.has_downstream_queue(queue)
             || self.models[queue].drop_oldest_at.is_some()
-            || self.purges.any(queue)
-            || sent.is_some_and(|sent| sent.options.expires.is_some())
+            || self.purges.any_between(queue, sent.map_or(0, |sent| sent.index), before)
+            || sent.and_then(|sent| sent.options.expires).is_some_and(|time| time <= by)
     }
 }

@@ -43,10 +43,6 @@ impl Purges {
         self.0.get(queue).map_or(&[], Vec::as_slice)
     }
 
-    pub(super) fn any(&self, queue: Queue) -> bool {
-        !self.for_queue(queue).is_empty()
-    }
-
     /// Whether a purge may have taken effect between the events `from` and `until`.
     pub(super) fn any_between(&self, queue: Queue, from: usize, until: usize) -> bool {
         self.for_queue(queue).iter().any(|purge| purge.may_be_between(from, until))
