@@ -5,9 +5,9 @@ use std::process::Output;
 use std::time::Duration;
 
 use tokio::process::Command;
-use tokio::sync::OnceCell;
 
 use crate::support::command::bbq_path;
+use crate::support::network::Network;
 use crate::support::notices::report_skipped;
 use crate::support::{Server, is_acceptance};
 
@@ -16,8 +16,20 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 /// The exit code of `prepare` if Chromium is unavailable.
 const MISSING: i32 = 77;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn the_web_page_passes_its_tests_in_a_browser() {
+    if !install_browser().await {
+        return;
+    }
+    // Chromium aborts its requests, also to loopback, whenever the host gains or loses an IP address
+    // (ERR_NETWORK_CHANGED). `make cluster-test` and container runtimes cause that.
+    match Network::probe() {
+        Ok(()) => Network::run(async |_: &Network| run_all().await).unwrap(),
+        Err(_) => run_all().await,
+    }
+}
+
+async fn run_all() {
     let suffixes: &[&str] =
         if is_acceptance() { &[".test.js"] } else { &["/queue.test.js", "/hostile.test.js"] };
     let is_test = |file: &PathBuf| suffixes.iter().any(|suffix| file.to_string_lossy().ends_with(suffix));
@@ -36,9 +48,6 @@ async fn the_web_page_passes_its_tests_in_a_browser() {
 
 /// Runs Node.js against an empty server with the web page enabled.
 async fn run(args: &[PathBuf]) {
-    if !can_run().await {
-        return;
-    }
     let server = Server::start_with(&["--set", "web.listen=127.0.0.1:0"]).await;
     let banner = server.process.stdout.contains("web page at http://").await;
     let address = banner.split("web page at ").nth(1).and_then(|after| after.split_whitespace().next());
@@ -53,21 +62,17 @@ async fn run(args: &[PathBuf]) {
     assert!(output.status.success(), "{}", combined_output(&output));
 }
 
-/// Installs the browser once. Reports the test as skipped if that is impossible.
-async fn can_run() -> bool {
-    static PREPARED: OnceCell<bool> = OnceCell::const_new();
-    let prepare = || async {
-        let prepared =
-            output(Command::new(tests().join("prepare")).env("BBQ_BROWSER", browser_directory())).await;
-        if prepared.status.code() == Some(MISSING) {
-            let reason = combined_output(&prepared).lines().last().unwrap_or_default().to_owned();
-            report_skipped(&format!("the web page in a browser: {reason}"));
-            return false;
-        }
-        assert!(prepared.status.success(), "{}", combined_output(&prepared));
-        true
-    };
-    *PREPARED.get_or_init(prepare).await
+/// Reports the test as skipped, and returns false, if Chromium cannot be installed.
+async fn install_browser() -> bool {
+    let prepared =
+        output(Command::new(tests().join("prepare")).env("BBQ_BROWSER", browser_directory())).await;
+    if prepared.status.code() == Some(MISSING) {
+        let reason = combined_output(&prepared).lines().last().unwrap_or_default().to_owned();
+        report_skipped(&format!("the web page in a browser: {reason}"));
+        return false;
+    }
+    assert!(prepared.status.success(), "{}", combined_output(&prepared));
+    true
 }
 
 fn tests() -> PathBuf {

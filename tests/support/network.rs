@@ -102,8 +102,13 @@ pub struct Network {
 impl Network {
     /// Whether this machine can make a network. If not, reports `what` as skipped.
     pub fn is_available(what: &str) -> bool {
-        let made = std::thread::spawn(|| Self::enter_new().map(drop)).join().unwrap();
-        made.inspect_err(|error| report_skipped(&format!("{what}: no network namespaces: {error}"))).is_ok()
+        let report = |error: &String| report_skipped(&format!("{what}: no network namespaces: {error}"));
+        Self::probe().inspect_err(report).is_ok()
+    }
+
+    /// Fails with the reason if this machine cannot make a network.
+    pub fn probe() -> Result<(), String> {
+        std::thread::spawn(|| Self::enter_new().map(drop)).join().unwrap()
     }
 
     /// Runs `test` on a new thread, with its own runtime and a new network. Blocks until it has ended, and
