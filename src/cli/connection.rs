@@ -74,28 +74,30 @@ fn pem_path(pem: &Option<Pem>) -> Option<&Path> {
     }
 }
 
-/// Returns a token that is cancelled on the first SIGINT or SIGTERM. A second signal exits immediately.
+/// Returns a token that is cancelled on the first SIGINT or SIGTERM. A further SIGINT exits immediately.
 pub(super) fn cancel_on_signal() -> Result<CancellationToken> {
     cancel_on_signals().map(|[stop]| stop)
 }
 
-/// Returns tokens that are cancelled one by one on each SIGINT or SIGTERM. One more signal exits immediately.
+/// Returns tokens that are cancelled one by one: the first on SIGINT or SIGTERM, the others on each further
+/// SIGINT. One more exits immediately. A repeated SIGTERM is the same request: a wrapper often forwards one
+/// that the whole process group got.
 pub(super) fn cancel_on_signals<const N: usize>() -> Result<[CancellationToken; N]> {
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot install a signal handler")?;
     let mut terminate = signal(SignalKind::terminate()).context("cannot install a signal handler")?;
     let tokens: [CancellationToken; N] = std::array::from_fn(|_| CancellationToken::new());
     let mut remaining = tokens.clone().into_iter();
     tokio::spawn(async move {
-        loop {
-            tokio::select! {
-                Some(()) = interrupt.recv() => {}
-                Some(()) = terminate.recv() => {}
-                else => return,
-            }
+        let mut received = tokio::select! {
+            received = interrupt.recv() => received,
+            received = terminate.recv() => received,
+        };
+        while received.is_some() {
             match remaining.next() {
                 Some(token) => token.cancel(),
                 None => std::process::exit(130),
             }
+            received = interrupt.recv().await;
         }
     });
     Ok(tokens)

@@ -48,7 +48,7 @@ from an at-most-once queue is never retried.
 A command is killed, with its children, if its lease is lost or could not be extended for a lease's length.
 
 On SIGTERM or Ctrl-C, no new commands start and running ones get --grace to finish. After that, or on a \
-second signal, they are killed and their messages return to the queue, which counts no attempt.
+further Ctrl-C, they are killed and their messages return to the queue, which counts no attempt.
 
 bbq sends commands only SIGKILL, and a killed one is never acked. Let a supervisor signal bbq alone \
 (systemd: KillMode=mixed): a command that traps its SIGTERM and exits with 0 is acked. After a `kill -9` of \

@@ -288,8 +288,8 @@ pub async fn run(
     readiness.set(Phase::Draining);
     tokio::select! {
         stopped = stop(&config, &cluster, (&drain, &tokens), broker_task) => stopped?,
-        () = signals.shutdown() => anyhow::bail!(
-            "a second signal interrupted the shutdown; no data is lost, the next start replays the journal"
+        () = signals.interrupt() => anyhow::bail!(
+            "Ctrl-C interrupted the shutdown; no data is lost, the next start replays the journal"
         ),
     }
     if let Some(exporter) = exporter {

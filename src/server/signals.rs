@@ -30,6 +30,12 @@ impl Signals {
         while self.next().await != SignalAction::Shutdown {}
     }
 
+    /// Waits for SIGINT, which cuts a shutdown short. A repeated SIGTERM does not: a wrapper often forwards
+    /// one that the whole process group got. Cancel safe.
+    pub(super) async fn interrupt(&mut self) {
+        self.interrupt.recv().await;
+    }
+
     /// Waits for the next signal. Cancel safe.
     pub(super) async fn next(&mut self) -> SignalAction {
         tokio::select! {

@@ -305,11 +305,15 @@ async fn next_attempt(server: &Server) -> Value {
 /// Child processes must not keep working on a message that is redelivered to another worker.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shutdown_kills_commands_with_their_children_and_counts_no_attempt() {
-    for (grace, signals, code) in [("10ms", &[Signal::INT][..], 0), ("1h", &[Signal::INT, Signal::TERM], 1)] {
-        let server = server_with(&["a"]).await;
-        let (mut worker, child) = hanging_worker(&server, &["--grace", grace]).await;
+    for (grace, signals, code) in [("10ms", &[Signal::INT][..], 0), ("1h", &[Signal::TERM, Signal::INT], 1)] {
+        let server = server_with(&["a", "b"]).await;
+        let (mut worker, child) = hanging_worker(&server, &["--grace", grace, "--max-in-flight", "2"]).await;
         test_kill_process(child).unwrap();
-        for signal in signals {
+        server.until_counts("q", 0, 2).await;
+        worker.signal(signals[0]);
+        for signal in &signals[1..] {
+            // The worker has seen the first signal once it returns the prefetched message.
+            server.until_counts("q", 1, 1).await;
             worker.signal(*signal);
         }
         assert_eq!(worker.wait().await.code(), Some(code));
@@ -330,6 +334,8 @@ async fn a_command_that_the_shutdown_terminates_counts_no_attempt() {
     worker.signal(Signal::TERM);
     // The worker has seen the signal once it returns the prefetched message.
     server.until_counts("q", 1, 1).await;
+    // A wrapper forwards the signal too, which must not end the grace period.
+    worker.signal(Signal::TERM);
     gate.open();
     assert_eq!(worker.wait().await.code(), Some(0));
     let again = server.run(&["receive", "q", "--max", "2", "--json"]).await.json();

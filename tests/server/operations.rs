@@ -49,6 +49,8 @@ async fn a_draining_server_is_alive_but_not_ready() {
     })
     .await;
     assert_eq!((status, body_text.as_str()), (503, "draining\n"));
+    // A wrapper forwards the signal too, which must not end the drain.
+    server.signal(Signal::TERM);
     assert_eq!(server.get("/healthz").await.0, 200);
     let last = within("the last status", watch.message()).await.unwrap().unwrap();
     assert_eq!(last.status(), ServingStatus::NotServing);

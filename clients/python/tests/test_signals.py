@@ -25,9 +25,10 @@ def default_handlers() -> Iterator[None]:
     signal.signal(SIGINT, before[1])
 
 
-def test_the_first_signal_stops_all_workers_and_the_second_interrupts() -> None:
+def test_the_first_signal_stops_all_workers_and_only_a_further_sigint_interrupts() -> None:
     first, second = mock.Mock(), mock.Mock()
     with stopped_by_signals(first), stopped_by_signals(second):
+        raise_signal(SIGTERM)
         raise_signal(SIGTERM)
         with pytest.raises(KeyboardInterrupt):
             raise_signal(SIGINT)

@@ -69,7 +69,7 @@ impl Client {
     ///
     /// The worker survives lost connections and server restarts. On SIGTERM or Ctrl-C, or when
     /// [`until`](Work::until) resolves, it stops receiving, requeues prefetched messages, and lets running
-    /// handlers finish. After 25 s or a second signal, it cancels the remaining handlers and requeues their
+    /// handlers finish. After 25 s or a further Ctrl-C, it cancels the remaining handlers and requeues their
     /// messages. None of this counts an attempt. Dropping the worker cancels the handlers immediately.
     /// At-most-once messages cannot be requeued: it handles them in those 25 s, and logs how many are left.
     pub fn work<F, T, E>(&self, queue: impl Into<String>, handler: F) -> Work
@@ -232,7 +232,10 @@ fn stop_once(future: impl Future<Output = ()> + Send + 'static) -> StopRequests 
     stream::once(future).chain(stream::pending()).boxed()
 }
 
-/// Yields for each SIGTERM or Ctrl-C. Installing the handlers disables their default action for the process.
+/// Yields for the first SIGTERM or Ctrl-C, and for each Ctrl-C after it. A repeated SIGTERM is the same
+/// request: a wrapper often forwards one that the whole process group got.
+///
+/// Installing the handlers disables their default action for the process.
 fn stop_on_signals() -> StopRequests {
     listen_for_signals().unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot install signal handlers; a signal will kill the process");
@@ -246,9 +249,12 @@ fn listen_for_signals() -> io::Result<StopRequests> {
 
     use tokio::signal::unix::{SignalKind, signal};
 
-    let mut signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut is_stopping = false;
     let requests = stream::poll_fn(move |cx| {
-        let received = signals.iter_mut().any(|signal| signal.poll_recv(cx).is_ready());
+        let received =
+            !is_stopping && terminate.poll_recv(cx).is_ready() || interrupt.poll_recv(cx).is_ready();
+        is_stopping |= received;
         if received { Poll::Ready(Some(())) } else { Poll::Pending }
     });
     Ok(requests.boxed())

@@ -83,7 +83,6 @@ export async function work(
   const stopListening = onStop(signal, () => subscription.drain());
   const finished = Promise.allSettled([jobs.run(subscription, concurrency)]);
   await subscription.waitUntilClosed();
-  stopListening();
   const end = performance.now() + graceMs;
   if (!(await waitUpTo(finished, graceMs))) {
     subscription.stop();
@@ -93,6 +92,7 @@ export async function work(
   await waitUpTo(jobs.settled(), end - performance.now());
   await subscription.close();
   subscription.discard();
+  stopListening();
   forgetAtExit(unfinished);
   if (subscription.error !== undefined) throw subscription.error;
 }
@@ -228,26 +228,28 @@ export class Jobs {
   }
 }
 
-/** The stop callbacks of the workers that SIGTERM and SIGINT control. */
+const SIGNALS = ["SIGTERM", "SIGINT"] as const;
+
+/** The stop callbacks of the workers that SIGTERM and SIGINT control, until those workers have ended. */
 const stopCallbacks = new Set<() => void>();
 const stopAll = () => {
-  // Removing the listeners lets a second signal end the process.
-  process.off("SIGTERM", stopAll).off("SIGINT", stopAll);
+  // This lets a further Ctrl+C end the process. A repeated SIGTERM is the same request: a wrapper such as npm
+  // forwards one that the whole process group may have got.
+  process.off("SIGINT", stopAll);
   for (const stop of stopCallbacks) stop();
-  stopCallbacks.clear();
 };
 
-/** Calls `stop` when `signal` aborts, or without one at SIGTERM or SIGINT. The result undoes this. */
+/** Calls `stop` when `signal` aborts, or without one at each SIGTERM or SIGINT. The result undoes this. */
 function onStop(signal: AbortSignal | undefined, stop: () => void): () => void {
   if (signal !== undefined) {
     if (signal.aborted) stop();
     signal.addEventListener("abort", stop);
     return () => signal.removeEventListener("abort", stop);
   }
-  if (stopCallbacks.size === 0) process.on("SIGTERM", stopAll).on("SIGINT", stopAll);
+  for (const name of SIGNALS) if (!process.listeners(name).includes(stopAll)) process.on(name, stopAll);
   stopCallbacks.add(stop);
   return () => {
     stopCallbacks.delete(stop);
-    if (stopCallbacks.size === 0) stopAll();
+    if (stopCallbacks.size === 0) for (const name of SIGNALS) process.off(name, stopAll);
   };
 }

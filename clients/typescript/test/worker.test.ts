@@ -362,7 +362,8 @@ test(
   async (context) => {
     const { opened, open } = gate();
     const started = gate();
-    const listeners = process.listenerCount("SIGTERM");
+    const listeners = () => [process.listenerCount("SIGTERM"), process.listenerCount("SIGINT")] as const;
+    const [terminate, interrupt] = listeners();
     const handler = async () => {
       started.open();
       await opened;
@@ -371,11 +372,13 @@ test(
     stream.deliver("begun", "waits");
     await started.opened;
     process.emit("SIGTERM");
-    assert.equal(process.listenerCount("SIGTERM"), listeners, "a second signal ends the process");
     const { request } = await streams.next();
     assert.deepEqual(request.receipts, ["begun"]);
+    assert.deepEqual(listeners(), [terminate + 1, interrupt], "only a further Ctrl+C ends the process");
+    process.emit("SIGTERM");
     open();
     await done;
+    assert.deepEqual(listeners(), [terminate, interrupt]);
     assert.deepEqual(settled, ["begun acked"]);
   },
 );

@@ -175,9 +175,12 @@ impl Run {
         Worker::spawn(self.language, self.transport, profile, &self.queue, concurrency)
     }
 
+    async fn stats(&self) -> Option<proto::QueueStats> {
+        self.admin().get_queue(&self.queue).await.ok()?.stats
+    }
+
     async fn until_stats(&self, what: &str, condition: impl Fn(&proto::QueueStats) -> bool) {
-        let holds =
-            async || self.admin().get_queue(&self.queue).await.ok()?.stats.filter(&condition).map(drop);
+        let holds = async || self.stats().await.filter(&condition).map(drop);
         eventually(&format!("{}: {what}", self.queue), holds).await;
     }
 

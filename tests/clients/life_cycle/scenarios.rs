@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use super::Run;
 use super::worker::Event;
 use crate::clients::tcp_only::TcpOnly;
-use crate::support::eventually;
+use crate::support::{Process, eventually};
 
 pub type Scenario = for<'a> fn(&'a Run) -> LocalBoxFuture<'a, ()>;
 
@@ -184,11 +184,22 @@ async fn a_shutdown_costs_no_attempt(run: &Run) {
     }
     worker.process.signal(Signal::TERM);
     // Further handlers can start until the worker has noticed the signal.
-    let status = eventually("the worker to exit", async || {
-        let output = worker.process.stdout.text();
+    let finish_all_but = async |process: &mut Process, kept: &str| {
+        let output = process.stdout.text();
         let started = output.lines().filter_map(|line| line.strip_prefix("start ")?.split_once(' '));
-        let instructions: String = started.map(|(sequence, _)| format!("{sequence} ok\n")).collect();
-        worker.process.try_write(instructions.as_bytes()).await;
+        let finished = started.filter(|(sequence, _)| *sequence != kept);
+        let instructions: String = finished.map(|(sequence, _)| format!("{sequence} ok\n")).collect();
+        process.try_write(instructions.as_bytes()).await;
+    };
+    eventually("the worker to hold only its first job", async || {
+        finish_all_but(&mut worker.process, &running[0].to_string()).await;
+        run.stats().await.filter(|stats| stats.leased <= 1)
+    })
+    .await;
+    // `timeout` and `npm start` forward a signal that the worker may also get from its process group.
+    worker.process.signal(Signal::TERM);
+    let status = eventually("the worker to exit", async || {
+        finish_all_but(&mut worker.process, "").await;
         worker.process.try_wait()
     })
     .await;

@@ -3,7 +3,8 @@
 Invariants:
 - Only the main thread can set signal handlers, so they are in place only while it runs a worker.
 - A handler of the application, or of a host such as uvicorn, still gets every signal. Only Python's default
-  reaction, which ends the process, is postponed to the second signal.
+  reaction, which ends the process, is held back: SIGINT has it once the workers are stopping, and SIGTERM never.
+  A repeated SIGTERM is the same request, because a wrapper often forwards one that the whole process group got.
 - An ignored signal stays ignored.
 - The previous handlers return when its last worker ends, and in a forked child, unless they were replaced.
 """
@@ -54,7 +55,7 @@ class _Handler:
             except BaseException as error:
                 _interrupt = error
                 raise
-        elif signal.getsignal(number) is self:
+        elif number == signal.SIGINT and signal.getsignal(number) is self:
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
 

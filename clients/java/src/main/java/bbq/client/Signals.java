@@ -14,7 +14,10 @@ import java.util.concurrent.TimeUnit;
  *
  * <p>A shutdown hook cannot do that: the JVM would exit with 143, and other hooks would close resources that
  * handlers still need. Signals are caught only while a worker runs on the main thread. Otherwise they belong
- * to a framework, and {@link Worker#onExit} applies. A second signal goes to the previous handler.
+ * to a framework, and {@link Worker#onExit} applies.
+ *
+ * <p>A further SIGINT goes to the previous handler. A repeated SIGTERM is the same request, because a wrapper
+ * often forwards one that the whole process group got.
  */
 final class Signals {
   private static final List<String> NAMES = List.of("TERM", "INT");
@@ -55,24 +58,24 @@ final class Signals {
   static synchronized void remove(Runnable stop) {
     WORKERS.remove(stop);
     if (isMainThread()) {
-      restoreHandlers();
+      NAMES.forEach(Signals::restoreHandler);
     }
     Signals.class.notifyAll();
   }
 
-  private static synchronized void restoreHandlers() {
+  private static synchronized void restoreHandler(String name) {
+    if (!PREVIOUS.containsKey(name)) {
+      return;
+    }
     try {
-      for (Map.Entry<String, Object> signal : PREVIOUS.entrySet()) {
-        Object replaced = handle(signal.getKey(), signal.getValue());
-        if (replaced != ours) {
-          // The application has installed its own handler since.
-          handle(signal.getKey(), replaced);
-        }
+      Object replaced = handle(name, PREVIOUS.remove(name));
+      if (replaced != ours) {
+        // The application has installed its own handler since.
+        handle(name, replaced);
       }
     } catch (ReflectiveOperationException impossible) {
       throw new IllegalStateException(impossible);
     }
-    PREVIOUS.clear();
   }
 
   /**
@@ -97,7 +100,7 @@ final class Signals {
   private static void stopAll() {
     Map<Runnable, Thread> stopping;
     synchronized (Signals.class) {
-      restoreHandlers();
+      restoreHandler("INT");
       stopping = Map.copyOf(WORKERS);
     }
     stopping.keySet().forEach(Runnable::run);
