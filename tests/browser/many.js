@@ -26,6 +26,7 @@ test("only the visible rows of many queues are rendered, and all can be found", 
     await row(page, name(1199), "0");
     await filter.fill("");
     await page.getByRole("button", { name: "ready" }).click();
+    await page.locator("[aria-sort=descending]").waitFor();
     await page.getByRole("table", { name: "1,200 queues" }).waitFor();
     assert.equal(await page.locator("tr[data-row] th").first().textContent(), name(1150));
     await page.locator(".frame").evaluate((frame) => frame.scrollTo(0, frame.scrollHeight));
