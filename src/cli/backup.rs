@@ -159,6 +159,11 @@ impl Restore {
         let restored = restored.await.context("the restore failed")??;
         if is_from_cluster {
             print_stderr(format_args!("warning: {SEPARATE_SYSTEM}"));
+        } else {
+            print_stderr(format_args!(
+                "warning: a backup has no CA; if the server generated its certificate, copy its ca.key into \
+                 the directory before the first start, or all clients need the new ca.pem"
+            ));
         }
         if keep_tokens {
             // The backup has no secrets, so the profile needs a new admin token.

@@ -188,7 +188,7 @@ impl Rejection {
                 let permissions =
                     any_of.iter().map(|permission| permission.as_str()).collect::<Vec<_>>().join(" or ");
                 format!(
-                    "token {name} lacks the permission {permissions} on any queue; use a token that has it"
+                    "token {name} lacks the permission {permissions} in all its grants; use a token that has it"
                 )
             }
             Self::OverQuota { name, resource, limit } => {

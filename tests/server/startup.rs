@@ -129,6 +129,21 @@ async fn a_lost_key_is_not_regenerated() {
     assert!(server.data().join("ca.pem").exists());
 }
 
+/// As after a restore whose first start has generated a new CA.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_advice_for_a_key_that_is_copied_back_late_keeps_its_ca() {
+    let (old, mut server) = (Server::start().await, Server::start().await);
+    server.stop().await;
+    std::fs::copy(old.data().join("ca.key"), server.data().join("ca.key")).unwrap();
+    assert_fails(&server.restart_setup().run().await, &["ca.key", "move ca.pem, server.pem and server.key"]);
+    for derived in ["ca.pem", "server.pem", "server.key"] {
+        std::fs::remove_file(server.data().join(derived)).unwrap();
+    }
+    let server = server.restart().await;
+    let roots = |server: &Server| std::fs::read(server.data().join("ca.pem")).unwrap();
+    assert_eq!(roots(&server), roots(&old));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn an_invalid_setting_is_reported_with_its_source() {
     let directory = tempfile::tempdir().unwrap();

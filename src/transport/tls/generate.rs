@@ -25,8 +25,9 @@ use crate::files::{self, PRIVATE_MODE};
 
 /// Tells the operator how to recover if a standalone server's `ca.key` is unusable.
 pub const AUTHORITY_ADVICE: &str = "that file holds the server's CA: restore your own copy of it (`bbq \
-    backup` has none), or move ca.key, ca.pem, server.pem and server.key away so that the next start \
-    generates a new CA (clients then need the new ca.pem)";
+    backup` has none), and move ca.pem, server.pem and server.key away, which the next start derives from \
+    it. If you have no copy, move ca.key away too, so that the next start generates a new CA (clients then \
+    need the new ca.pem)";
 
 /// How long before its expiry a certificate is renewed.
 const RENEW_BEFORE_SECS: u64 = VALIDITY_SECS / 3;
