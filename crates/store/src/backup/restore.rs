@@ -3,13 +3,14 @@
 //! The directory is built under a temporary name, fsynced and then renamed, so the target is either complete
 //! or untouched. A target that exists may be a mount point, which no rename can replace. It is filled from a
 //! subdirectory instead, `FORMAT` last. No server opens it before that, and a restore can be repeated.
+//! A restore locks its temporary directory, so that another does not remove it as a leftover.
 //!
 //! A restore leaves out the access tokens unless it is asked to keep them, because those that were revoked
 //! after the backup would be valid again.
 
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io::{self, BufReader};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -87,6 +88,11 @@ pub enum RestoreError {
         found: String,
     },
     #[error(
+        "another restore is writing to {}; wait for it, or restore into another directory",
+        .temporary.display()
+    )]
+    InProgress { temporary: PathBuf },
+    #[error(
         "the disk has {} MiB free, but {} MiB are needed; free some disk space",
         .free >> 20,
         .needed.div_ceil(1 << 20)
@@ -137,17 +143,19 @@ fn restore_for(
     options: &StoreOptions,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<BackupInfo, RestoreError> {
-    remove_moved_contents(directory)?;
-    ensure_empty(directory)?;
     let is_in_place = directory.is_dir();
     let temporary = if is_in_place { directory.join(RESTORING) } else { temporary_path(directory) };
     if temporary.is_dir() {
-        // Left over from an interrupted restore.
+        // Left over from an interrupted restore, unless it is locked.
+        let _lock = lock_temporary(&temporary)?;
+        remove_moved_contents(directory)?;
         fs::remove_dir_all(&temporary).context("remove", &temporary)?;
     }
+    ensure_empty(directory)?;
     // The name is predictable. Fail if somebody else has put a directory or a link there meanwhile.
     directory::create(&OsEnv, parent(&temporary))?;
     fs::DirBuilder::new().mode(0o700).create(&temporary).context("create directory", &temporary)?;
+    let _lock = lock_temporary(&temporary)?;
     let build_result = build_directory(purpose, file, &temporary, options, progress);
     let result = build_result.and_then(|info| {
         if is_in_place {
@@ -162,6 +170,25 @@ fn restore_for(
         let _ = fs::remove_dir_all(&temporary);
     }
     result
+}
+
+/// Locks the directory itself until the result is dropped. Its `LOCK` file would not do, because that is
+/// held only while the state is built.
+fn lock_temporary(path: &Path) -> Result<File, RestoreError> {
+    let in_progress = || RestoreError::InProgress { temporary: path.to_owned() };
+    let lock = File::open(path).context("open", path)?;
+    match lock.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => return Err(in_progress()),
+        Err(TryLockError::Error(error)) => Err(error).context("lock", path)?,
+    }
+    // Another restore may have replaced the directory since it was opened.
+    let locked = lock.metadata().context("stat", path)?.ino();
+    if fs::metadata(path).is_ok_and(|current| current.ino() == locked) {
+        Ok(lock)
+    } else {
+        Err(in_progress())
+    }
 }
 
 /// Moves a complete data directory's contents from `temporary` to `directory`.

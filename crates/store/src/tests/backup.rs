@@ -196,6 +196,24 @@ fn restore_rejects_a_non_empty_directory() {
 }
 
 #[test]
+fn a_restore_is_refused_while_another_writes_to_the_same_directory() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut harness = Harness::open(&directory.path().join("data"), 1);
+    harness.step();
+    let [file, new, empty] = ["backup", "new", "empty"].map(|name| directory.path().join(name));
+    read(begin(&mut harness), &file, || {});
+    fs::create_dir(&empty).unwrap();
+    for target in [new, empty] {
+        let overlap = |_, _| {
+            let second = restore(&file, &target, &options(), |_, _| {});
+            assert!(matches!(second, Err(RestoreError::InProgress { .. })), "{second:?}");
+        };
+        restore(&file, &target, &options(), overlap).unwrap();
+        assert_eq!(crate::open(&target, &options()).unwrap().snapshot.applied, harness.last);
+    }
+}
+
+#[test]
 fn restore_fills_a_new_volume_even_after_an_interrupted_attempt() {
     let directory = tempfile::tempdir().unwrap();
     let mut harness = Harness::open(&directory.path().join("data"), 1);
