@@ -130,10 +130,13 @@ impl Restore {
         Ok(true)
     }
 
-    /// Fails if any user could have planted the directory, and would get the backup's contents.
+    /// Switches to the owner of the data directory, or of the directory in which it will be created. Fails if
+    /// any user could have planted that directory, and would get the backup's contents.
     pub(super) fn drop_privileges(&self) -> Result<()> {
-        files::verify(&self.data_dir, Origin::Explicit, Content::Secret)?;
-        super::privileges::become_owner_of(&self.data_dir, Some(&self.file))
+        let existing = self.data_dir.ancestors().find(|path| path.symlink_metadata().is_ok());
+        let existing = existing.unwrap_or(Path::new("."));
+        files::verify(existing, Origin::Explicit, Content::Secret)?;
+        super::privileges::become_owner_of(existing, Some(&self.file))
     }
 
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {

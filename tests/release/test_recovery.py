@@ -27,10 +27,13 @@ def test_root_works_on_a_data_directory_as_its_owner(shell):
     shell.run("bbq queue create jobs; bbq publish jobs hello; bbq backup backup; bbq cluster invite")
     shell.kill(server)
     # As under systemd, only root may enter the parent directory.
-    shell.run(f"chmod 700 .; mkdir -m 1777 open; mkdir restored open/planted; chown -R {NOBODY}:{NOBODY} bbq-data restored open/*")
-    for command in ("check bbq-data", "cluster force-new bbq-data", "restore backup --keep-tokens --data-dir restored"):
-        assert shell.run(f"bbq {command} >&2; find bbq-data restored -user root -o -group root") == "", command
-    assert "belongs to another user" in shell.run("! bbq restore backup --data-dir open/planted 2>&1")
+    shell.run(f"chmod 700 .; mkdir -m 1777 open; mkdir restored service open/planted")
+    shell.run(f"chown -R {NOBODY}:{NOBODY} bbq-data restored service open/*")
+    restores = (f"restore backup --keep-tokens --data-dir {target}" for target in ("restored", "service/new"))
+    for command in ("check bbq-data", "cluster force-new bbq-data", *restores):
+        assert shell.run(f"bbq {command} >&2; find bbq-data restored service -user root -o -group root") == "", command
+    for target in ("open/planted", "open/planted/new"):
+        assert "belongs to another user" in shell.run(f"! bbq restore backup --data-dir {target} 2>&1")
 
     shell.run("mkdir outside; echo secret > outside/file")
     links = ("-s ../outside/file linked/spare", "-s ../outside/file linked/identity-0", "-s ../outside linked/state", "outside/file linked/LOCK")
