@@ -47,16 +47,30 @@ def postgres(shell):
         shell.kill(server, signal.SIGINT)
 
 
-def test_the_outbox_publishes_each_commit_once_wherever_its_relay_dies(shell, postgres):
+@pytest.fixture
+def insert(shell, postgres):
+    """Sets up the outbox guide's table and relay.py. Returns its INSERT statement."""
     table, insert, relay = blocks("outbox.md")
     shell.serve()
-    shell.run("bbq queue create orders --deduplication-window 5m --max-messages 100")
-    postgres(f"{table} BEGIN; {insert} ROLLBACK; BEGIN; {insert} COMMIT;")
-    postgres("INSERT INTO outbox (body) SELECT generate_series(1, 500);")
+    postgres(table)
     (shell.directory / "relay.py").write_text(relay)
-    for published, dying in [(0, "os._exit(9)"), (100, "(publish(*arguments), os._exit(9))")]:
-        patch = f"publish = Client.publish_all; Client.publish_all = lambda *arguments: {dying}"
-        shell.run(f"python -c 'import os; from bbq_client import Client; {patch}; import relay' || [ $? = 9 ]")
+    return insert
+
+
+def run_relay_until_it_dies(shell, dying):
+    patch = f"publish = Client.publish_all; Client.publish_all = lambda *arguments: {dying}"
+    shell.run(f"python -c 'import os; from bbq_client import Client; {patch}; import relay' || [ $? = 9 ]")
+
+
+AFTER_ITS_PUBLISH = "(publish(*arguments), os._exit(9))"
+
+
+def test_the_outbox_publishes_each_commit_once_wherever_its_relay_dies(shell, postgres, insert):
+    shell.run("bbq queue create orders --deduplication-window 5m --max-messages 100")
+    postgres(f"BEGIN; {insert} ROLLBACK; BEGIN; {insert} COMMIT;")
+    postgres("INSERT INTO outbox (body) SELECT generate_series(1, 500);")
+    for published, dying in [(0, "os._exit(9)"), (100, AFTER_ITS_PUBLISH)]:
+        run_relay_until_it_dies(shell, dying)
         assert shell.json("bbq queue show orders")[0]["ready"] == published
     relay_with_narrow_token = "BBQ_TOKEN=$(bbq token create relay --grant publish:orders) exec python relay.py"
     for _ in range(2):
@@ -65,3 +79,22 @@ def test_the_outbox_publishes_each_commit_once_wherever_its_relay_dies(shell, po
     eventually(lambda: postgres("SELECT count(*) FROM outbox") == "0")
     bodies = [job["body"] for job in shell.json("bbq peek orders --count 1000")]
     assert sorted(bodies) == sorted(['{"order": 7}', *map(str, range(1, 501))])
+
+
+def test_published_rows_leave_the_outbox_although_the_queue_is_full(shell, postgres, insert):
+    """Otherwise they would outlast their deduplication IDs, and be published again."""
+    shell.run("bbq queue create orders --deduplication-window 5m --max-messages 60")
+    postgres("INSERT INTO outbox (body) SELECT generate_series(1, 60);")
+    run_relay_until_it_dies(shell, AFTER_ITS_PUBLISH)
+    postgres("INSERT INTO outbox (body) SELECT generate_series(61, 110);")
+    shell.start("exec python relay.py", until="waiting:")
+    eventually(lambda: postgres("SELECT min(body::int), count(*) FROM outbox") == "61|50")
+
+
+def test_neither_a_batch_nor_a_row_that_can_never_fit_blocks_the_outbox(shell, postgres, insert):
+    shell.run("bbq queue create orders --deduplication-window 5m --max-bytes 50000")
+    postgres("INSERT INTO outbox (body) VALUES (repeat('x', 60000));")
+    postgres("INSERT INTO outbox (body) SELECT repeat('x', 20000) FROM generate_series(1, 5);")
+    shell.start("exec python relay.py", until="waiting:")
+    shell.run("bbq subscribe orders --count 5")
+    eventually(lambda: postgres("SELECT length(body) FROM outbox") == "60000")
