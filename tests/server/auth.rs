@@ -322,7 +322,7 @@ async fn the_cli_names_the_missing_permission() {
     let path = server.data().join("consumer.toml");
     server.profile_of(Some(&secret), Transport::Auto).save(&path).unwrap();
     let error = crate::support::Cli::new(&["publish", "q", "x"]).profile(&path).run().await.error_line();
-    assert!(error.contains("publish") && error.contains("any queue"), "{error}");
+    assert!(error.contains("lacks the permission publish in all its grants"), "{error}");
     server.profile_of(Some("wrong"), Transport::Auto).save(&path).unwrap();
     let error = crate::support::Cli::new(&["publish", "q", "x"]).profile(&path).run().await.error_line();
     assert!(error.contains("unknown, expired or revoked") && error.contains("bbq token create"), "{error}");
