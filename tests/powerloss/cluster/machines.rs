@@ -21,8 +21,7 @@ use crate::support::notices::report_skipped;
 /// How many nodes may join besides the initial ones.
 const SPARES: usize = 2;
 
-/// The fields are dropped in order. All servers must stop before any disk is unmounted, because
-/// `ip netns exec` gives each server a copy of every mount.
+/// The fields are dropped in order. A server must stop before its disk is unmounted.
 pub struct Machines {
     cluster: Cluster,
     /// Empty without isolation.
@@ -89,8 +88,10 @@ impl Site {
             Isolation::PerNodeWithNames => namespaces.host(index),
             Isolation::None | Isolation::PerNode => address.ip().to_string(),
         };
+        // `ip netns exec` would give the server a copy of every mount. Unmounting a FUSE disk, also that of
+        // another test process, would then wait until this server exits.
         setup
-            .wrapper(&["ip", "netns", "exec", &namespaces.name(index)])
+            .wrapper(&["nsenter", &format!("--net=/run/netns/{}", namespaces.name(index))])
             .listen(address)
             .operations_listen((address.ip(), address.port() + 1).into())
             .advertise(&format!("{host}:{}", address.port()))
