@@ -52,6 +52,7 @@ export async function open(path, check, { as = token, at = address, colorScheme 
     await page.goto(`${at}/${as ? await loginFragment(as) : ""}`);
     if (as) await page.getByRole("navigation", { name: "Main" }).waitFor();
     await page.evaluate((path) => (location.hash = path), path);
+    await viewOpened(page);
     await check(page);
     assert.deepEqual(problems, []);
   } catch (error) {
@@ -62,6 +63,13 @@ export async function open(path, check, { as = token, at = address, colorScheme 
     await page.close();
   }
 }
+
+/** Waits until a new view has taken the focus, in its third render. Input before that may miss its target. */
+export const viewOpened = (page) =>
+  page.evaluate(async () => {
+    // One more, because the event that requests the first render may still be queued.
+    for (let frame = 0; frame < 4; frame++) await new Promise((drawn) => requestAnimationFrame(drawn));
+  });
 
 /** Waits until the row with this header contains these cells. */
 export async function row(page, name, ...cells) {

@@ -2,7 +2,7 @@
 
 import test from "node:test";
 import assert from "node:assert/strict";
-import { button, open, row, waitForStatus } from "./browser.js";
+import { button, open, row, viewOpened, waitForStatus } from "./browser.js";
 import { bodies, call, createQueue, deadLetter, publish } from "./server.js";
 
 test("a queue and each of its messages explain why they are not delivered", async () => {
@@ -85,6 +85,7 @@ test("the keyboard suffices to find a queue, open a message and retry it", async
     await page.getByRole("table", { name: "1 queue", exact: true }).waitFor();
     await press("ArrowDown", "Enter");
     await page.getByRole("heading", { name: "typed-failed" }).waitFor();
+    await viewOpened(page);
     await row(page, "2", "timeout");
     await press("ArrowDown", "ArrowDown");
     await page.getByRole("heading", { name: "Message 2" }).waitFor();

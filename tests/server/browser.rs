@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::time::Duration;
 
+use futures_util::{StreamExt as _, stream};
 use tokio::process::Command;
 
 use crate::support::command::bbq_path;
@@ -30,20 +31,17 @@ async fn the_web_page_passes_its_tests_in_a_browser() {
 }
 
 async fn run_all() {
+    // `make pictures` takes the documentation's screenshots instead.
+    if let Some(directory) = std::env::var_os("BBQ_PICTURES") {
+        return run(&[tests().join("pictures.js"), directory.into()]).await;
+    }
     let suffixes: &[&str] =
         if is_acceptance() { &[".test.js"] } else { &["/queue.test.js", "/hostile.test.js"] };
     let is_test = |file: &PathBuf| suffixes.iter().any(|suffix| file.to_string_lossy().ends_with(suffix));
     let files = std::fs::read_dir(tests()).unwrap().map(|entry| entry.unwrap().path());
-    let node_flags = ["--test", "--test-concurrency=2"].map(PathBuf::from);
-    // `make pictures` takes the documentation's screenshots instead.
-    let args = match std::env::var_os("BBQ_PICTURES") {
-        Some(directory) => vec![tests().join("pictures.js"), directory.into()],
-        None => node_flags.into_iter().chain(files.filter(is_test)).collect(),
-    };
-    run(&args).await;
-    if is_acceptance() {
-        run(&["--test".into(), tests().join("many.js")]).await;
-    }
+    // Each file gets its own server, or the queues of one would show in the lists and filters of another.
+    let run_file = async |file| run(&["--test".into(), file]).await;
+    stream::iter(files.filter(is_test)).for_each_concurrent(2, run_file).await;
 }
 
 /// Runs Node.js against an empty server with the web page enabled.

@@ -1,4 +1,4 @@
-// More queues than the live report covers (1,000). Runs against a server of its own.
+// More queues than the live report covers (1,000).
 
 import test from "node:test";
 import assert from "node:assert/strict";
