@@ -32,6 +32,8 @@ struct Excess {
     sent: usize,
     acked: usize,
     peak: usize,
+    /// The events that invoked a publish while the queue may have been full.
+    overflows: BTreeSet<usize>,
 }
 
 impl Completeness {
@@ -40,11 +42,15 @@ impl Completeness {
     }
 
     /// Counts a publish. The peak of `sent - acked - bound` limits how many messages overflow can drop.
-    pub(super) fn sent(&mut self, queue: Queue, bound: Option<usize>) {
+    pub(super) fn sent(&mut self, index: usize, queue: Queue, bound: Option<usize>) {
         let Some(bound) = bound else { return };
         let excess = self.excess.entry(queue).or_default();
         excess.sent += 1;
-        excess.peak = excess.peak.max(excess.sent.saturating_sub(excess.acked + bound));
+        let above_bound = excess.sent.saturating_sub(excess.acked + bound);
+        excess.peak = excess.peak.max(above_bound);
+        if above_bound > 0 {
+            excess.overflows.insert(index);
+        }
     }
 
     pub(super) fn acked(&mut self, queue: Queue) {
@@ -102,7 +108,8 @@ impl Checker {
             let stored = message.confirmed.is_some() || !message.observed.is_empty();
             let acked = message.acks.values().any(|failed| !failed);
             let at_least_once = self.models[queue].mode == Mode::AtLeastOnce;
-            if stored && at_least_once && !acked && !self.may_be_gone(queue, sequence, message) {
+            let by = self.completeness.last_observed(queue) + CLOCK_SLACK;
+            if stored && at_least_once && !acked && !self.may_be_gone(queue, sequence, end, by) {
                 if self.models[queue].drop_oldest_at.is_some() {
                     dropped.entry(queue).or_default().push(sequence);
                 } else {
@@ -153,18 +160,24 @@ impl Checker {
         sent.is_some_and(|sent| self.calls.count_active(queue, sent.index, drain.started) > 0)
     }
 
-    /// Whether a message may have been moved, purged or expired. The caller accounts for overflow.
-    fn may_be_gone(&self, queue: Queue, sequence: u64, message: &Message) -> bool {
-        let Some(id) = message.id else { return false };
+    /// Whether a message may have been moved, purged or expired before event `before` and time `by`. A move
+    /// counts only if the message shows up in the other queue. Overflow is left to the caller.
+    pub(super) fn may_be_gone(&self, queue: Queue, sequence: u64, before: usize, by: u64) -> bool {
+        let Some(id) = self.messages[&(queue, sequence)].id else { return false };
         let moved = self.moved.contains_key(&(queue, id));
         let sent = self.sent.get(&(queue, id));
-        let purged = sent.is_some_and(|sent| self.may_be_purged(queue, sequence, sent.index, usize::MAX));
+        let purged = sent.is_some_and(|sent| self.may_be_purged(queue, sequence, sent.index, before));
         // With a dead-letter queue, an expired message must show up there.
         let expires =
             sent.and_then(|sent| sent.options.expires).filter(|_| !self.has_downstream_queue(queue));
-        moved
-            || purged
-            || expires.is_some_and(|time| time <= self.completeness.last_observed(queue) + CLOCK_SLACK)
+        moved || purged || expires.is_some_and(|time| time <= by)
+    }
+
+    /// Whether the queue may have overflowed between a message's publish and event `before`.
+    pub(super) fn may_be_dropped(&self, queue: Queue, sequence: u64, before: usize) -> bool {
+        let Some(excess) = self.completeness.excess.get(queue) else { return false };
+        let sent = self.messages[&(queue, sequence)].id.and_then(|id| self.sent.get(&(queue, id)));
+        sent.and_then(|sent| excess.overflows.range(sent.index..).next()).is_some_and(|index| *index < before)
     }
 
     fn check_atomicity(&mut self, end: usize, publishes: &[Publish], acks: &[Lease]) {

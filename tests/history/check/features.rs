@@ -51,7 +51,7 @@ impl Checker {
         let Some(limit) = model.reject_at.filter(|_| model.durability == Durability::Synced) else {
             return;
         };
-        if !self.may_vanish_without_ack(Lease { queue, sequence, attempt: 0 }, usize::MAX, u64::MAX) {
+        if !self.may_be_gone(queue, sequence, usize::MAX, u64::MAX) {
             let present = self.features.present.entry(queue).or_default();
             if present.insert(sequence) && u64::try_from(present.len()).is_ok_and(|count| count > limit) {
                 self.report(Anomaly::CapacityExceeded, queue, sequence, index);

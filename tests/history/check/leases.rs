@@ -92,27 +92,44 @@ impl ObservedLease {
     }
 }
 
-/// The first successful ack of a message, after which the message no longer exists.
-pub(super) struct ConfirmedAck {
+/// When a client learned that an operation had taken effect.
+#[derive(Clone, Copy)]
+pub(super) struct Response {
     pub(super) index: usize,
-    /// The client time of the response.
+    /// In client time.
     pub(super) at: u64,
-    /// The highest attempt for which an ack had been invoked by then.
-    pub(super) last_attempt: u32,
-    /// The message may have been gone already, for example expired. The ack then succeeded with a superseded
-    /// receipt too, while later attempts may still be in transit.
-    pub(super) may_have_vanished: bool,
 }
 
-impl ConfirmedAck {
-    /// Whether `lease`, whose call was opened at event `opened`, cannot have been granted before this ack.
-    fn rules_out(&self, lease: &ObservedLease, opened: usize) -> bool {
-        let began_afterwards = opened > self.index || lease.granted > self.at + CLOCK_SLACK;
-        lease.attempt > self.last_attempt && (began_afterwards || !self.may_have_vanished)
-    }
+/// The first successful ack of a message, after which the message no longer exists.
+pub(super) struct ConfirmedAck {
+    pub(super) response: Response,
+    /// The highest attempt for which an ack had been invoked by then.
+    pub(super) last_attempt: u32,
 }
 
 impl Checker {
+    /// Whether `observed` was certainly granted after `response`, as its call or its time shows.
+    pub(super) fn began_after(&self, observed: &ObservedLease, response: Response) -> bool {
+        self.calls.get(observed.call).index > response.index || observed.granted > response.at + CLOCK_SLACK
+    }
+
+    /// Whether the message of `lease` may have been removed before an ack, which then succeeds with any
+    /// receipt. That needs a cause that applies to this message. Its last lease must also have ended, because
+    /// only an ack removes a leased message. `new` is a lease that is not recorded yet.
+    pub(super) fn may_accept_any_receipt(
+        &self,
+        Lease { queue, sequence, .. }: Lease,
+        new: Option<&ObservedLease>,
+        ack: Response,
+    ) -> bool {
+        let by = ack.at + CLOCK_SLACK;
+        let has_cause = self.may_be_gone(queue, sequence, ack.index, by)
+            || self.may_be_dropped(queue, sequence, ack.index);
+        let leases = self.messages[&(queue, sequence)].observed.iter().chain(new);
+        let may_be_over = |last: &ObservedLease| self.may_have_ended((queue, sequence), last, ack.index, by);
+        has_cause && leases.max_by_key(|observed| observed.attempt).is_none_or(may_be_over)
+    }
+
     /// Checks a delivery against the message's other attempts. It may be recorded after a later attempt, but
     /// only if its call was opened before that one was recorded.
     pub(super) fn check_lease(&mut self, index: usize, lease: Lease, new: &ObservedLease, sent: usize) {
@@ -120,7 +137,11 @@ impl Checker {
         let Some(message) = self.messages.get(&(queue, sequence)) else { return };
         let opened = self.calls.get(new.call).index;
         let mut anomalies = Vec::new();
-        if message.first_ack.as_ref().is_some_and(|ack| ack.rules_out(new, opened)) {
+        if let Some(ack) = &message.first_ack
+            && attempt > ack.last_attempt
+            && (self.began_after(new, ack.response)
+                || !self.may_accept_any_receipt(lease, Some(new), ack.response))
+        {
             anomalies.push(Anomaly::DeliveredAfterAck);
         }
         if message.observed.iter().any(|observed| observed.attempt == attempt) {

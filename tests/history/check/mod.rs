@@ -17,7 +17,7 @@ use bbq_types::DeadLetterLog;
 use calls::Calls;
 use completeness::Completeness;
 use features::Features;
-use leases::{ConfirmedAck, ObservedLease};
+use leases::{ConfirmedAck, ObservedLease, Response};
 use ordering::Groups;
 use priorities::Priorities;
 use purges::Purges;
@@ -119,7 +119,7 @@ impl Checker {
             Event::Publishing { queue, id, content, options } => {
                 self.sent.insert((queue, *id), Sent { index, content: *content, options: *options });
                 if !self.failed_publishes.contains(id) {
-                    self.completeness.sent(queue, self.models[queue].drop_oldest_at);
+                    self.completeness.sent(index, queue, self.models[queue].drop_oldest_at);
                 }
             }
             Event::Atomic { publishes, acks } => {
@@ -304,7 +304,6 @@ impl Checker {
     }
 
     fn settled(&mut self, index: usize, lease: Lease, verdict: Verdict, outcome: Outcome, when: u64) {
-        let may_have_vanished = self.may_vanish_without_ack(lease, index, when + CLOCK_SLACK);
         let message = self.message(lease);
         let stale = message.stale.contains(&lease.attempt);
         // Acking a removed message succeeds, so the ack of a later attempt excuses a stale one.
@@ -313,15 +312,15 @@ impl Checker {
             (Verdict::Ack, Outcome::Ok) => {
                 let last_attempt = message.acks.keys().copied().fold(lease.attempt, u32::max);
                 message.acked.insert(lease.attempt);
+                let response = Response { index, at: when };
                 if message.first_ack.is_none() {
-                    message.first_ack =
-                        Some(ConfirmedAck { index, at: when, last_attempt, may_have_vanished });
+                    message.first_ack = Some(ConfirmedAck { response, last_attempt });
                     self.completeness.acked(lease.queue);
                 }
                 self.update_lease(lease, |observed| observed.acked_by = Some(when));
                 if self.is_known_dead_letter(lease) {
                     self.report(Anomaly::AckedDeadLetter, lease.queue, lease.sequence, index);
-                } else if stale && !later_ack && !may_have_vanished {
+                } else if stale && !later_ack && !self.may_accept_any_receipt(lease, None, response) {
                     self.report(Anomaly::StaleReceiptAccepted, lease.queue, lease.sequence, index);
                 }
             }
@@ -364,17 +363,5 @@ impl Checker {
         self.models.values().any(|model| model.dead_letters_of == Some(queue))
             && id.is_some_and(|id| self.moved.contains_key(&(queue, id)))
             && later.count() < DeadLetterLog::RANGES_MAX
-    }
-
-    /// Whether a message may be removed without an ack before event `before` and server time `by`. An ack
-    /// then succeeds with any receipt.
-    fn may_vanish_without_ack(&mut self, lease: Lease, before: usize, by: u64) -> bool {
-        let queue = lease.queue;
-        let id = self.message(lease).id;
-        let sent = id.and_then(|id| self.sent.get(&(queue, id)));
-        self.has_downstream_queue(queue)
-            || self.models[queue].drop_oldest_at.is_some()
-            || self.purges.any_between(queue, sent.map_or(0, |sent| sent.index), before)
-            || sent.and_then(|sent| sent.options.expires).is_some_and(|time| time <= by)
     }
 }

@@ -142,21 +142,15 @@ impl Checker {
         }
     }
 
-    /// Whether a message may have been removed without an ack before `when` was granted. If the queue has a
-    /// dead-letter queue, the message must show up there.
+    /// Whether a message may have been removed without an ack before `when` was granted.
     fn may_have_left(&self, queue: Queue, sequence: u64, when: &ObservedLease) -> bool {
         let Some(message) = self.messages.get(&(queue, sequence)) else { return false };
-        let sent = message.id.and_then(|id| Some((id, self.sent.get(&(queue, id))?)));
-        let Some((id, sent)) = sent else { return false };
-        let expired = sent.options.expires.is_some_and(|expires| expires <= when.granted + CLOCK_SLACK);
-        let gone =
-            if self.has_downstream_queue(queue) { self.moved.contains_key(&(queue, id)) } else { expired };
         let ended = |observed: &ObservedLease| {
             observed.granted <= when.granted
                 && self.may_have_ended((queue, sequence), observed, when.index, when.granted)
         };
         let last = message.observed.iter().max_by_key(|observed| observed.attempt);
-        (gone || self.may_be_purged(queue, sequence, sent.index, when.index)) && last.is_none_or(ended)
+        self.may_be_gone(queue, sequence, when.index, when.granted + CLOCK_SLACK) && last.is_none_or(ended)
     }
 
     fn held_by_same_call(&self, queue: Queue, before: u64, with: &ObservedLease) -> bool {

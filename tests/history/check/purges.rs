@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use super::super::{Lease, Queue};
-use super::leases::ObservedLease;
+use super::leases::{ObservedLease, Response};
 use super::{CLOCK_SLACK, Checker};
 
 #[derive(Default)]
@@ -50,6 +50,10 @@ impl Purges {
 }
 
 impl Purge {
+    fn response(&self) -> Option<Response> {
+        Some(Response { index: self.finished?, at: self.done_by? })
+    }
+
     fn may_be_between(&self, from: usize, until: usize) -> bool {
         self.started < until && self.finished.is_none_or(|finished| from < finished)
     }
@@ -66,7 +70,7 @@ impl Checker {
 
     /// Whether a message was certainly leased for the whole duration of `purge`.
     fn is_held_throughout(&self, queue: Queue, sequence: u64, purge: &Purge) -> bool {
-        let Some((finished, done_by)) = purge.finished.zip(purge.done_by) else { return false };
+        let Some(Response { index: finished, at: done_by }) = purge.response() else { return false };
         let Some(message) = self.messages.get(&(queue, sequence)) else { return false };
         message.observed.iter().any(|observed| {
             let later = |other: &ObservedLease| other.attempt > observed.attempt && other.index < finished;
@@ -80,7 +84,6 @@ impl Checker {
     /// not leased for the purge's whole duration.
     pub(super) fn survived_purge(&self, lease: Lease, new: &ObservedLease) -> bool {
         let Some(message) = self.messages.get(&(lease.queue, lease.sequence)) else { return false };
-        let opened = self.calls.get(new.call).index;
         let waited_since = if lease.attempt == 1 {
             message.confirmed
         } else {
@@ -88,13 +91,8 @@ impl Checker {
             before.and_then(|before| before.requeued)
         };
         self.purges.for_queue(lease.queue).iter().any(|purge| {
-            let after =
-                |finished: usize, done_by: u64| opened > finished || new.granted > done_by + CLOCK_SLACK;
             waited_since.is_some_and(|since| since < purge.started)
-                && purge
-                    .finished
-                    .zip(purge.done_by)
-                    .is_some_and(|(finished, done_by)| after(finished, done_by))
+                && purge.response().is_some_and(|response| self.began_after(new, response))
         })
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Each anomaly has a history that shows it, usually next to a similar one that is valid.
 
+mod late_acks;
 mod ordering;
 mod purges;
 
@@ -324,30 +325,6 @@ fn an_attempt_from_before_the_ack_may_be_seen_late() {
         (second.lease, second.call, second.until) = (lease(1, 2), CallId(2), MINUTE + 1);
     });
     late.acked(2).deliver_with(|first| (first.until, first.at) = (1, MINUTE)).assert_valid();
-}
-
-#[test]
-fn an_ack_of_an_expired_message_excuses_only_the_attempts_from_before_it() {
-    let acked_at = 3 * MINUTE;
-    let acked = |expires| {
-        let options = MessageOptions { expires: Some(expires), ..MessageOptions::default() };
-        let (lease, verdict) = (lease(1, 1), Verdict::Ack);
-        let held = scenario().publishing_with(JOBS, 1, options).confirmed(JOBS, 1).stream(1).delivered(1, 1);
-        let response = Event::Settled { lease, verdict, outcome: Outcome::Ok, at: acked_at };
-        held.stream(2).settling(1, verdict).event(response)
-    };
-    let second_attempt = |scenario: Scenario, call, granted| {
-        scenario.deliver_with(|second| {
-            (second.lease, second.call) = (lease(1, 2), CallId(call));
-            (second.until, second.at) = (granted + MINUTE, 4 * MINUTE);
-        })
-    };
-    second_attempt(acked(2 * MINUTE), 2, MINUTE).assert_valid();
-    // The message had not expired, so the ack must have failed.
-    second_attempt(acked(60 * MINUTE), 2, MINUTE).assert_only(Anomaly::DeliveredAfterAck);
-    // The lease began after the ack, as its time or its call shows.
-    second_attempt(acked(2 * MINUTE), 2, acked_at + 1000).assert_includes(Anomaly::DeliveredAfterAck);
-    second_attempt(acked(2 * MINUTE).stream(3), 3, MINUTE).assert_only(Anomaly::DeliveredAfterAck);
 }
 
 #[test]
