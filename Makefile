@@ -63,8 +63,6 @@ SQS ?=
 # Seconds for each target of `make fuzz`, and which of them; all without names.
 TIME ?= 60
 TARGETS ?=
-# --keep makes `make instructions` write the count instead of comparing it.
-KEEP ?=
 # A server to test, such as that of `make release`. The long runs then need no release build of their own.
 BINARY ?=
 RELEASE_BINARY = $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/bbq)
@@ -72,7 +70,7 @@ DEBUG_BINARY = $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/debug/bbq)
 WITH_BINARY = $(if $(BINARY),BBQ_BINARY=$(abspath $(BINARY)))
 LONG_TEST = BBQ_ACCEPTANCE=1 $(WITH_BINARY) cargo test --locked --workspace $(if $(BINARY),,--release) --test suite -- --nocapture
 
-.PHONY: help check demo crash-test reference test-release test test-languages test-full test-clients test-network packages packages-server acceptance test-deploy test-sqs generate released lint soak powerloss cluster-test sim hostile fuzz instructions bench bench-network bench-idle bench-peers bench-applications bench-flow-control bench-sqs pictures build release sbom checksums fmt tools clean
+.PHONY: help check demo crash-test reference test-release test test-languages test-full test-clients test-network packages packages-server acceptance test-deploy test-sqs generate released lint soak powerloss cluster-test sim hostile fuzz bench bench-network bench-idle bench-peers bench-applications bench-flow-control bench-sqs pictures build release sbom checksums fmt tools clean
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/make \1	\2/p' Makefile | expand -t 18
@@ -190,9 +188,6 @@ hostile: ## The attacks of tests/hostile/ ten times as long, against the release
 
 fuzz: ## Fuzz the parsers of untrusted input, TIME=60 seconds each; TARGETS='entries frames' for some
 	tools/fuzz $(TIME) $(TARGETS)
-
-instructions: ## Count the instructions of one publish, lease and ack (callgrind); KEEP=--keep keeps the new count
-	@tools/instructions "$$(cargo bench --locked --bench instructions --no-run --message-format json | sed -n '/"name":"instructions"/s/.*"executable":"\([^"]*\)".*/\1/p')" $(KEEP)
 
 bench: ## Measure the release build
 	cargo bench --locked --workspace

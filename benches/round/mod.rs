@@ -99,8 +99,7 @@ impl Harness {
         self.now = self.now.after(Duration(1));
     }
 
-    /// Publishes, leases and acks one batch. `tools/instructions` finds this function by its symbol name.
-    #[inline(never)]
+    /// Publishes, leases and acks one batch.
     pub fn round(&mut self, count: usize, body: &Bytes) {
         let first = self.publish(count, body);
         self.lease(first, count);
