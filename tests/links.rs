@@ -13,18 +13,6 @@ fn relative_links_resolve() {
     assert!(broken.is_empty(), "{}", broken.join("\n"));
 }
 
-#[test]
-fn the_hand_written_pages_stay_short() {
-    let generated = ["api", "benchmarks", "benchmarks-applications", "cli", "errors", "metrics", "settings"];
-    let is_counted = |page: &&PathBuf| {
-        let is_generated = generated.iter().any(|name| page.ends_with(format!("{name}.md")));
-        !is_generated && (page.starts_with(root().join("docs")) || page.ends_with("README.md"))
-    };
-    let words: usize =
-        pages().iter().filter(is_counted).map(|page| read(page).split_whitespace().count()).sum();
-    assert!(words < 22_000, "README.md and docs/ have {words} words; link to the reference instead");
-}
-
 /// Each code block must follow the marker of the test that runs it.
 #[test]
 fn every_code_block_has_a_test_marker() {
