@@ -3,7 +3,7 @@
 //!
 //! `make fuzz` runs them under libFuzzer. `tests/corpora.rs` runs them over the inputs found so far.
 
-use crate::{config, service, sqs, transport};
+use crate::{config, service};
 
 pub type FuzzTarget = fn(&[u8]);
 
@@ -12,10 +12,10 @@ pub const TARGETS: [(&str, FuzzTarget); 17] = [
     ("backup", bbq_store::fuzzing::backup),
     ("chunks", bbq_store::fuzzing::chunks),
     ("config", config::fuzzing::config),
-    ("control", transport::fuzzing::control),
+    ("control", bbq_transport::fuzzing::control),
     ("entries", bbq_store::fuzzing::entries),
-    ("frames", transport::fuzzing::frames),
-    ("headers", transport::fuzzing::headers),
+    ("frames", bbq_transport::fuzzing::frames),
+    ("headers", bbq_transport::fuzzing::headers),
     ("journal", bbq_store::fuzzing::journal),
     ("keys", bbq_store::fuzzing::keys),
     ("messages", service::fuzzing::messages),
@@ -23,9 +23,9 @@ pub const TARGETS: [(&str, FuzzTarget); 17] = [
     ("receipts", bbq_types::fuzzing::receipts),
     ("records", bbq_store::fuzzing::records),
     ("requests", service::fuzzing::requests),
-    ("sqs-json", sqs::fuzzing::json),
-    ("sqs-query", sqs::fuzzing::query),
-    ("sqs-signature", sqs::fuzzing::signature),
+    ("sqs-json", bbq_sqs::fuzzing::json),
+    ("sqs-query", bbq_sqs::fuzzing::query),
+    ("sqs-signature", bbq_sqs::fuzzing::signature),
 ];
 
 /// Looks up a target by its name.

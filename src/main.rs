@@ -6,7 +6,9 @@
 use std::io;
 use std::process::ExitCode;
 
-use bbq::cli::{Cli, DryRunFoundChanges, OutputClosed, print_stderr};
+use bbq::cli::Cli;
+use bbq_cli::DryRunFoundChanges;
+use bbq_cli::output::{OutputClosed, print_stderr};
 use clap::Parser as _;
 use tikv_jemallocator::Jemalloc;
 use tokio::runtime::{Builder, Runtime};

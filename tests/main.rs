@@ -11,7 +11,6 @@ mod cluster;
 mod corpora;
 mod hostile;
 mod kills;
-mod layers;
 mod links;
 mod migration_guide;
 mod powerloss;

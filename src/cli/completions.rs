@@ -3,10 +3,11 @@
 use std::io::Write as _;
 
 use anyhow::Result;
+use bbq_cli::output::OutputClosed;
 use clap::{Args, CommandFactory as _};
 use clap_complete::Shell;
 
-use super::{Cli, OutputClosed};
+use super::Cli;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -10,8 +10,8 @@ use std::{fs, io};
 
 use anyhow::{Context as _, Result};
 
-use super::output::print_stderr;
-use crate::files::shell_quote;
+use bbq_cli::output::print_stderr;
+use bbq_os::files::shell_quote;
 
 /// Does nothing unless this process is root's and `directory` belongs to another user.
 ///

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use clap::Args;
 
-use super::output::OutputClosed;
 use crate::config::{self, Override};
-use crate::files::{self, Content, Origin};
 use crate::server::{self, Addresses};
+use bbq_cli::output::OutputClosed;
+use bbq_os::files::{self, Content, Origin};
 
 #[derive(Debug, Args)]
 pub(super) struct Serve {

@@ -143,8 +143,6 @@ fn an_out_of_range_value_is_rejected_with_its_range() {
         ("bbq token create n --grant consume --ttl -1h", "it must not be negative"),
         ("bbq bench --messages -1", "give a whole number, 1 or more"),
         ("bbq bench --rate -1", "give a number greater than 0"),
-        ("bbq bench cancel --held 0", "give a whole number, 1 to 10000"),
-        ("bbq bench backlog --size -1", "give a whole number, 0 to 4194304"),
     ] {
         let error = parsed(line).expect_err(line);
         assert_eq!(error.kind(), ErrorKind::ValueValidation, "{line}: {error}");

@@ -16,8 +16,8 @@ use http::{HeaderName, HeaderValue, Request, Version};
 use hyper::client::conn::http2::SendRequest;
 use tonic::body::Body;
 
-use crate::disconnect::{Disconnect, DisconnectCause};
-use crate::transport::PeerInfo;
+use bbq_transport::PeerInfo;
+use bbq_types::{Disconnect, DisconnectCause};
 
 const STREAM_HEADER: HeaderName = HeaderName::from_static("bbq-stream");
 const DISCONNECT_HEADER: HeaderName = HeaderName::from_static("bbq-disconnect");
@@ -130,7 +130,7 @@ fn parse_report(report: &HeaderValue) -> Option<(u64, Disconnect)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transport::Transport;
+    use bbq_transport::Transport;
 
     #[test]
     fn a_report_concerns_only_the_stream_that_it_names() {

@@ -24,10 +24,10 @@ use tonic::body::Body;
 
 use super::disconnects::Reporter;
 use super::members::Members;
-use crate::body;
-use crate::raft::Node;
-use crate::service::status::{leader_lost, no_leader};
-use crate::transport::origin;
+use bbq_api::status::{leader_lost, no_leader};
+use bbq_raft::Node;
+use bbq_transport::body;
+use bbq_transport::origin;
 
 /// Response header with the leader's address. Empty if this node cannot reach a leader.
 const LEADER_HEADER: &str = "bbq-leader";

@@ -11,10 +11,11 @@ use std::sync::Arc;
 use super::query::{JoinReply, JoinRequest};
 use super::trust::MemberList;
 use super::{Cluster, JoinToken};
-use crate::broker::wall_clock;
-use crate::raft::{ClusterConfig, ConfChange, Invitation, InvitationChange, Node};
-use crate::service::{ClusterError, proto};
-use crate::transport::nodes::RemoteNode;
+use crate::service::ClusterError;
+use bbq_api::proto;
+use bbq_broker::wall_clock;
+use bbq_raft::{ClusterConfig, ConfChange, Invitation, InvitationChange, Node};
+use bbq_transport::nodes::RemoteNode;
 
 const JOIN_TOKEN_TTL_MS: u64 = 3_600_000;
 /// The maximum number of unused join tokens. It bounds the size of the configuration.

@@ -22,8 +22,8 @@ use super::membership::Membership;
 use super::open::NodeContext;
 use super::query::{JoinReply, JoinRequest, Query};
 use super::trust::MemberList;
-use crate::broker::wall_clock;
-use crate::transport::nodes::{Dialer, Resolver};
+use bbq_broker::wall_clock;
+use bbq_transport::nodes::{Dialer, Resolver};
 
 /// How long a node tries to find the leader.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);

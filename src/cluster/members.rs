@@ -29,9 +29,9 @@ use super::peer_log::{Attempt, PeerLog};
 use super::query::Query;
 use super::superseded;
 use super::trust::{MemberList, Trust};
-use crate::raft::{ClusterConfig, Node};
-use crate::transport::nodes::{Admission, Dialer, FramedConnection, RemoteNode, Resolver, Target};
-use crate::transport::tls::Authority;
+use bbq_raft::{ClusterConfig, Node};
+use bbq_transport::nodes::{Admission, Dialer, FramedConnection, RemoteNode, Resolver, Target};
+use bbq_transport::tls::Authority;
 
 /// The longest time between two rounds of asking the members for their lists.
 const ASK_INTERVAL: Duration = Duration::from_secs(5);

@@ -11,8 +11,8 @@ use anyhow::{Context as _, anyhow, bail};
 use bbq_store::{self as store, MirroredFile, OpenError, StoreOptions};
 use serde::{Deserialize, Serialize};
 
-use crate::raft;
-use crate::transport::nodes::{NodeKey, ResolvedNames};
+use bbq_raft as raft;
+use bbq_transport::nodes::{NodeKey, ResolvedNames};
 
 const FORMAT_VERSION: u32 = 2;
 

@@ -1,5 +1,5 @@
 //! Everything around Raft that a cluster needs: connections between nodes, joining, snapshots, and
-//! forwarding calls to the leader. Consensus itself is in [`raft`](crate::raft).
+//! forwarding calls to the leader. Consensus itself is in [`raft`](bbq_raft).
 //!
 //! [`Cluster`] supervises the local node and decides whether calls are handled here or forwarded. A
 //! standalone server also has a `Cluster`, with the id 0, so that it can form a cluster without a restart.
@@ -49,13 +49,13 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::broker::{ExitRole, Handle, Leadership, NodeHandle, Stopped, wall_clock};
-use crate::limits::MemoryPressure;
-use crate::middleware::auth::Authenticator;
-use crate::raft::{self, ClusterConfig, ClusterStatus, ConfChange, NodeCommand, ProposeError};
 use crate::service::ClusterError;
-use crate::transport::nodes::NodeHandler;
-use crate::transport::tls::GeneratedCertificate;
+use bbq_auth::Authenticator;
+use bbq_broker::{ExitRole, Handle, Leadership, NodeHandle, Stopped, wall_clock};
+use bbq_limits::MemoryPressure;
+use bbq_raft::{self as raft, ClusterConfig, ClusterStatus, ConfChange, NodeCommand, ProposeError};
+use bbq_transport::nodes::NodeHandler;
+use bbq_transport::tls::GeneratedCertificate;
 
 /// How long a configuration change may take.
 const CONF_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);

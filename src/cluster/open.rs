@@ -13,10 +13,10 @@ use bytes::Bytes;
 
 use super::membership::Membership;
 use super::peers::{PeerConnections, PeerTransport};
-use crate::broker::{NodeError, NodeHandle, NodeTask};
 use crate::config::Config;
-use crate::raft::{self, ClusterConfig, Mailbox, RaftOptions, ReplicationLimits};
-use crate::transport::tls::GeneratedFiles;
+use bbq_broker::{NodeError, NodeHandle, NodeTask};
+use bbq_raft::{self as raft, ClusterConfig, Mailbox, RaftOptions, ReplicationLimits};
+use bbq_transport::tls::GeneratedFiles;
 
 /// How long to wait for the previous node in this process to release the data directory's lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -75,7 +75,7 @@ pub(super) async fn open(
             Some(membership) => Some(raft_options(membership, initial_ca(&config.data_dir)?)),
             None => None,
         };
-        let settings = crate::broker::BrokerSettings {
+        let settings = bbq_broker::BrokerSettings {
             quotas: config.live_quotas.namespaces.clone(),
             ..config.broker.clone()
         };

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::membership::Membership;
 use super::repair::Cause;
-use crate::raft::{ClusterStatus, Node};
+use bbq_raft::{ClusterStatus, Node};
 
 /// How long a node counts as waiting for a repair after it last asked for a snapshot.
 const REPAIR_REQUEST_TTL: Duration = Duration::from_secs(10);

@@ -11,9 +11,9 @@ use std::time::{Duration, SystemTime};
 
 use tokio::time::Instant;
 
-use crate::raft::Node;
-use crate::telemetry::audit::{AuditEntry, AuditLog, Class};
-use crate::transport::nodes::RemoteNode;
+use bbq_raft::Node;
+use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
+use bbq_transport::nodes::RemoteNode;
 
 /// The minimum time between two equal warnings.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -161,7 +161,7 @@ impl PeerLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::audit::AuditSettings;
+    use bbq_telemetry::audit::AuditSettings;
 
     #[tokio::test(start_paused = true)]
     #[expect(clippy::disallowed_methods, reason = "the audit log's thread does not use the paused clock")]

@@ -21,9 +21,9 @@ use tokio::time::{sleep, timeout};
 
 use super::members::Members;
 use super::peer_log::PeerLog;
-use crate::raft::{Node, RaftMessage, ReplicationLimits, Transport};
-use crate::telemetry::audit::AuditLog;
-use crate::transport::nodes::{FramedConnection, RemoteNode, feed_frame, receive_frame};
+use bbq_raft::{Node, RaftMessage, ReplicationLimits, Transport};
+use bbq_telemetry::audit::AuditLog;
+use bbq_transport::nodes::{FramedConnection, RemoteNode, feed_frame, receive_frame};
 
 /// The capacity, in messages, of each outbound queue and of the inbox.
 const QUEUE_CAPACITY: usize = 256;

@@ -12,7 +12,7 @@ use prost::Message as _;
 
 use super::trust::MemberList;
 use super::{Cluster, invitations, snapshot};
-use crate::transport::nodes::{Admission, FramedConnection, NodeHandler, NodeKey, RemoteNode};
+use bbq_transport::nodes::{Admission, FramedConnection, NodeHandler, NodeKey, RemoteNode};
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Query {

@@ -1,7 +1,7 @@
 //! Repair: a member whose data does not verify, or that has none, gets its state from the other members.
 //!
 //! The node stops Raft and asks its peers for a snapshot. The leader first makes it a learner again (see
-//! [`ConfChange::Reset`](crate::raft::ConfChange::Reset)), and promotes it once it has caught up.
+//! [`ConfChange::Reset`](bbq_raft::ConfChange::Reset)), and promotes it once it has caught up.
 //!
 //! Invariants:
 //! - No file is moved or deleted before that entry is committed. Until then, the damaged files may hold the
@@ -23,7 +23,7 @@ use super::membership::Membership;
 use super::open::{self, NodeContext, StartedNode};
 use super::peers::PeerConnections;
 use super::snapshot::{self, FetchError, RETRY_DELAY, Snapshot, SnapshotRequest};
-use crate::raft::{ClusterConfig, FEATURE_VERSION, RaftError};
+use bbq_raft::{ClusterConfig, FEATURE_VERSION, RaftError};
 
 /// The directory that keeps the files of the latest repair.
 const DAMAGED_DIRECTORY: &str = "damaged";

@@ -9,9 +9,9 @@ use rustls::pki_types::UnixTime;
 use tokio::task::spawn_blocking;
 
 use super::Cluster;
-use crate::raft::{ClusterConfig, ConfChange};
 use crate::service::{ClusterError, RotationStep};
-use crate::transport::tls::{Authority, GeneratedCertificate, IdentityError};
+use bbq_raft::{ClusterConfig, ConfChange};
+use bbq_transport::tls::{Authority, GeneratedCertificate, IdentityError};
 
 /// Makes `certificate` follow the authority in `config`, unless that is a standalone server's.
 pub fn follow_authority(certificate: &GeneratedCertificate, config: &ClusterConfig) {

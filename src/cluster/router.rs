@@ -26,13 +26,13 @@ use tower_service::Service;
 use super::disconnects::ForwardedStreams;
 use super::forward::{Forwarder, retry_elsewhere_response};
 use super::{Cause, Cluster};
-use crate::body::{Guarded, guard_until_end};
-use crate::limits::MemoryPressure;
 use crate::middleware::consumers::{self, ConsumersLayer};
-use crate::middleware::identity::Identity;
-use crate::middleware::rejection::{Rejection, SharedLimit};
-use crate::service::status::no_leader;
-use crate::transport::{ConnectionSlot, PeerInfo, Transport, origin};
+use bbq_api::rejection::{Rejection, SharedLimit};
+use bbq_api::status::no_leader;
+use bbq_auth::identity::Identity;
+use bbq_limits::MemoryPressure;
+use bbq_transport::body::{Guarded, guard_until_end};
+use bbq_transport::{ConnectionSlot, PeerInfo, Transport, origin};
 
 /// How long a call waits for a leader. Elections take about a second.
 const LEADER_WAIT: Duration = Duration::from_secs(2);

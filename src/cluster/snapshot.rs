@@ -26,9 +26,9 @@ use super::open::{self, NodeContext};
 use super::peers::PeerConnections;
 use super::repair::{self, Startup};
 use super::{Cluster, Leadership, NodeCommand};
-use crate::raft::{self, ConfChange, SyncState};
 use crate::service;
-use crate::transport::nodes::{FramedConnection, RemoteNode};
+use bbq_raft::{self as raft, ConfChange, SyncState};
+use bbq_transport::nodes::{FramedConnection, RemoteNode};
 
 /// The temporary file in the data directory that receives the download.
 const DOWNLOAD_FILE: &str = "install.backup";

@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 
 use super::Cluster;
 use super::peer_log::fingerprint;
-use crate::transport::tls::Authority;
+use bbq_transport::tls::Authority;
 
 /// The file that keeps a superseded directory from being served again.
 const MARKER_FILE: &str = "superseded";

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::membership::Membership;
-use crate::raft::Node;
+use bbq_raft::Node;
 
 /// The members of a committed configuration.
 #[derive(Clone, PartialEq, Eq, prost::Message)]

@@ -7,16 +7,16 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use figment::error::Kind;
+use bbq_os::toml_file;
 use figment::providers::{Format as _, Serialized, Toml};
 use figment::util::nest;
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
 
 use super::{AvailableMemory, Config, InvalidSetting, Tls};
-use crate::files::{self, Content, Origin, UntrustedFile};
-use crate::middleware::jwt::JwtSettings;
-use crate::telemetry::audit;
+use bbq_auth::jwt::JwtSettings;
+use bbq_os::files::{self, Content, Origin, UntrustedFile};
+use bbq_telemetry::audit;
 
 /// The default configuration file. It is optional.
 const DEFAULT_FILE: &str = "bbq.toml";
@@ -145,14 +145,6 @@ impl ConfigSources {
     }
 }
 
-/// Reads any TOML file, with the same error messages as the configuration. Blocks.
-pub fn read_toml<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
-    let result = fs::read_to_string(path);
-    let text = result.map_err(|error| ConfigError::Read { path: path.to_owned(), error })?;
-    let source = ConfigSource { name: path.display().to_string(), data: Figment::from(Toml::string(&text)) };
-    source.data.extract().map_err(|error| describe_error(&source, &error))
-}
-
 fn read_config_file(file: Option<&Path>) -> Result<Option<(String, String)>, ConfigError> {
     let path = file.unwrap_or(Path::new(DEFAULT_FILE));
     files::verify(
@@ -209,43 +201,10 @@ pub(super) fn merge_sources(
 }
 
 fn describe_error(source: &ConfigSource, error: &figment::Error) -> ConfigError {
-    let path = error.path.join(".");
-    let reason = match &error.kind {
-        Kind::UnknownField(field, valid_keys) => {
-            let key = match error.path.last() {
-                Some(last) if last == field => path,
-                Some(_) => format!("{path}.{field}"),
-                None => field.clone(),
-            };
-            unknown_key_message(&key, field, valid_keys)
-        }
-        Kind::Message(text) if path.is_empty() => flatten_to_one_line(text),
-        Kind::Message(text) => match source.data.find_value(&path).ok().as_ref().and_then(Value::as_str) {
-            Some(value) => format!("{path} is {value:?}: {}", flatten_to_one_line(text)),
-            None => format!("{path}: {}", flatten_to_one_line(text)),
-        },
-        kind => format!("{path}: {}", flatten_to_one_line(&kind.to_string())),
-    };
-    ConfigError::Source { origin: source.name.clone(), reason }
-}
-
-fn unknown_key_message(key: &str, field: &str, valid_keys: &[&str]) -> String {
-    let nearest =
-        valid_keys.iter().map(|valid_key| (strsim::damerau_levenshtein(field, valid_key), valid_key)).min();
-    match nearest {
-        Some((distance, nearest)) if distance <= 3 && distance < field.len() => {
-            let section = key.strip_suffix(field).unwrap_or_default();
-            format!("unknown key `{key}`; did you mean `{section}{nearest}`?")
-        }
-        Some(_) | None => format!("unknown key `{key}`; the valid keys are {}", valid_keys.join(", ")),
+    ConfigError::Source {
+        origin: source.name.clone(),
+        reason: toml_file::describe_error(&source.data, error),
     }
-}
-
-/// Flattens a TOML parse error to one line, dropping its source excerpt.
-fn flatten_to_one_line(text: &str) -> String {
-    let is_excerpt = |line: &&str| line.contains(" | ") || line.trim_end().ends_with('|');
-    let lines = text.lines().filter(|line| !is_excerpt(line)).map(str::trim).filter(|line| !line.is_empty());
-    lines.collect::<Vec<_>>().join(": ")
 }
 
 const PREFIX: &str = "BBQ_";

@@ -21,20 +21,20 @@ use std::str::FromStr;
 
 use bbq_store::StoreOptions;
 use bbq_types::{DEFAULT_QUOTA_KEY, MemoryBudget, NamespaceQuotas, QueueName, Reloadable, TokenQuotas};
-pub use load::{ConfigError, ConfigSources, Override, from_overrides, load, read_toml};
+pub use load::{ConfigError, ConfigSources, Override, from_overrides, load};
 pub use memory::{AvailableMemory, Memory};
 use serde::{Deserialize, Serialize};
 
-use crate::broker;
-use crate::middleware::jwt::JwtSettings;
 use crate::service::RequestLimits;
-use crate::telemetry::{audit, logs, traces};
-use crate::transport::h2::H2Settings;
-use crate::transport::h3::H3Settings;
-use crate::transport::http1::Http1Settings;
-use crate::transport::origin::Proxy;
-use crate::transport::quic::QuicSettings;
-use crate::transport::tls::ClientAuth;
+use bbq_auth::jwt::JwtSettings;
+use bbq_broker as broker;
+use bbq_telemetry::{audit, logs, traces};
+use bbq_transport::h2::H2Settings;
+use bbq_transport::h3::H3Settings;
+use bbq_transport::http1::Http1Settings;
+use bbq_transport::origin::Proxy;
+use bbq_transport::quic::QuicSettings;
+use bbq_transport::tls::ClientAuth;
 
 /// The complete server configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

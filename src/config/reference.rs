@@ -4,12 +4,11 @@
 
 use std::fmt::Write as _;
 use std::fs;
-use std::path::Path;
 
 use toml::{Table, Value};
 
 use super::Config;
-use crate::docgen::{check_or_update, root, rust_files};
+use crate::docgen::{check_or_update, root, server_files};
 
 const BEGIN: &str = "<!-- settings:begin -->\n";
 const END: &str = "<!-- settings:end -->";
@@ -21,11 +20,6 @@ struct Field {
     name: String,
     type_name: String,
     doc: String,
-}
-
-/// The text of all Rust files below `directory`.
-fn read_sources(directory: &Path) -> String {
-    rust_files(directory).iter().map(|path| fs::read_to_string(path).unwrap()).collect()
 }
 
 /// The fields of the section `struct_name` that are settings. `None` if that type is not a section.
@@ -90,7 +84,7 @@ fn key_count(table: &Table) -> usize {
 #[test]
 fn the_settings_page_is_current_and_short() {
     let root = root();
-    let sources = read_sources(&root.join("src")) + &read_sources(&root.join("crates/store/src"));
+    let sources: String = server_files().iter().map(|path| fs::read_to_string(path).unwrap()).collect();
     let (mut rows, defaults) = (Vec::new(), Table::try_from(Config::default()).unwrap());
     write_rows(&mut rows, &sources, "", fields_of(&sources, "Config").unwrap(), &defaults);
     assert!((key_count(&defaults)..=SETTINGS_MAX).contains(&rows.len()), "{} settings", rows.len());

@@ -6,56 +6,17 @@
 //! Invariants: a response has exactly one status, even if the abort races with its end.
 
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
+use bbq_auth::AbortSignal;
 use http::{HeaderMap, Response};
 use http_body::{Body as _, Frame};
 use pin_project_lite::pin_project;
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::body::Body;
 
-use super::rejection::Rejection;
-use crate::body;
-
-/// A cancellation token with a reason. Clones share their state.
-#[derive(Clone, Debug, Default)]
-pub struct AbortSignal {
-    cancelled: CancellationToken,
-    reason: Arc<OnceLock<Rejection>>,
-}
-
-impl PartialEq for AbortSignal {
-    fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.reason, &other.reason)
-    }
-}
-
-impl Eq for AbortSignal {}
-
-impl AbortSignal {
-    /// Aborts every call that uses this signal. The first reason wins.
-    pub fn abort(&self, reason: Rejection) {
-        // Store the reason before waking the calls that read it.
-        let _ = self.reason.set(reason);
-        self.cancelled.cancel();
-    }
-
-    /// Returns a token that is cancelled on abort.
-    #[must_use]
-    pub fn token(&self) -> CancellationToken {
-        self.cancelled.clone()
-    }
-
-    /// Whether any call holds a clone of this signal.
-    pub(super) fn is_in_use(&self) -> bool {
-        Arc::strong_count(&self.reason) > 1
-    }
-
-    pub(super) fn reason(&self) -> &Rejection {
-        self.reason.get().unwrap_or(&Rejection::BadToken)
-    }
-}
+use bbq_api::rejection::Rejection;
+use bbq_transport::body;
 
 pin_project! {
     /// A response future that an optional [`AbortSignal`] can abort.
@@ -70,7 +31,7 @@ pin_project! {
 
 impl<F> Abortable<F> {
     pub fn new(inner: F, signal: Option<AbortSignal>) -> Self {
-        let cancelled = signal.as_ref().map(|signal| Box::pin(signal.cancelled.clone().cancelled_owned()));
+        let cancelled = signal.as_ref().map(|signal| Box::pin(signal.token().cancelled_owned()));
         Self { signal, cancelled, inner: Some(inner) }
     }
 }

@@ -8,20 +8,18 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::SystemTime;
 
-use bbq_types::{CertificateNames, Owner, SignedBy};
+use bbq_auth::{Authenticator, Credentials};
+use bbq_types::Owner;
 use futures_util::future::{BoxFuture, Either};
 use http::header::AUTHORIZATION;
-use http::{HeaderMap, Request, Response};
+use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service, ServiceExt as _};
 
-use super::identity::Identity;
-use super::jwt::JwtVerifier;
 use super::peer::Peer;
-use super::rejection::{MaybeRejected, Rejection};
-use super::tokens::TokenTable;
+use bbq_api::rejection::MaybeRejected;
+use bbq_auth::identity::Identity;
 
 /// Rejects calls without valid credentials.
 #[derive(Clone)]
@@ -99,95 +97,16 @@ where
     }
 }
 
-/// Resolves credentials to an [`Identity`]. This is synchronous, except for the first use of each JWT.
-pub struct Authenticator {
-    /// The tokens that this server issued.
-    pub table: Arc<TokenTable>,
-    /// The verifier for an external issuer's JWTs, if one is configured.
-    pub jwts: Option<JwtVerifier>,
-    /// The wall clock.
-    pub clock: fn() -> SystemTime,
-}
-
-/// The result of the synchronous part of authentication.
-pub enum Credentials {
-    /// The credentials are valid, and belong to this identity.
-    Verified(Arc<Identity>),
-    /// A JWT that is not cached, and must be passed to [`Authenticator::verify`].
-    UnverifiedJwt(String),
-}
-
-impl Authenticator {
-    /// Identifies the caller from the verified signature, the headers or the verified client certificate.
-    pub fn identify_caller(
-        &self,
-        headers: &HeaderMap,
-        signed_by: Option<&SignedBy>,
-        certificate: Option<&CertificateNames>,
-    ) -> Result<Credentials, Rejection> {
-        if let Some(signed_by) = signed_by {
-            let identity = self.table.authenticate_signer(signed_by, (self.clock)());
-            return identity.map(Credentials::Verified).ok_or(Rejection::BadToken);
-        }
-        if headers.contains_key(AUTHORIZATION) {
-            return self.identify_bearer(bearer_token(headers).ok_or(Rejection::NoToken)?);
-        }
-        let names = certificate.ok_or(Rejection::NoToken)?;
-        let identity = self.table.authenticate_certificate(names, (self.clock)());
-        identity.map(Credentials::Verified).ok_or_else(|| Rejection::UnknownCertificate(names.clone()))
-    }
-
-    /// Identifies the caller from a secret or a JWT.
-    pub fn identify_bearer(&self, token: &str) -> Result<Credentials, Rejection> {
-        let now = (self.clock)();
-        // JWTs contain dots, and secrets never do.
-        match self.jwts.as_ref().filter(|_| token.contains('.')) {
-            Some(jwts) => Ok(jwts
-                .cached_identity(token, now)
-                .map_or_else(|| Credentials::UnverifiedJwt(token.to_owned()), Credentials::Verified)),
-            None => self.table.authenticate(token, now).map(Credentials::Verified).ok_or(Rejection::BadToken),
-        }
-    }
-
-    /// Completes authentication. The number of calls that wait for JWT verification is limited per client,
-    /// and this call counts against `owner`, which identifies the peer by its address.
-    pub async fn verify(&self, credentials: Credentials, owner: &Owner) -> Result<Arc<Identity>, Rejection> {
-        match credentials {
-            Credentials::Verified(identity) => Ok(identity),
-            Credentials::UnverifiedJwt(jwt) => {
-                self.jwts.as_ref().ok_or(Rejection::BadToken)?.verify(&jwt, owner, self.clock).await
-            }
-        }
-    }
-
-    /// Aborts the streams of expired tokens. Must be called periodically.
-    pub fn abort_expired(&self) {
-        self.table.abort_expired((self.clock)());
-        if let Some(jwts) = &self.jwts {
-            jwts.abort_expired((self.clock)());
-        }
-    }
-}
-
-/// Extracts the token if there is exactly one `authorization` header. The scheme is case-insensitive.
-fn bearer_token(headers: &HeaderMap) -> Option<&str> {
-    let mut values = headers.get_all(AUTHORIZATION).iter();
-    let (Some(value), None) = (values.next(), values.next()) else { return None };
-    let (scheme, token) = value.to_str().ok()?.split_once(' ')?;
-    let token = token.trim();
-    (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then_some(token)
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::SystemTime;
 
     use tonic::Code;
 
-    use super::super::identity::{Grant, Permission, QueuePattern};
     use super::super::testing::{call, ok, read, responding};
-    use super::super::tokens::TokenTable;
     use super::*;
+    use bbq_auth::identity::{Grant, Permission, QueuePattern};
+    use bbq_auth::tokens::TokenTable;
 
     /// In `authorization`, the word `secret` is replaced with a valid secret.
     async fn outcome(path: &str, authorization: &[&str]) -> Code {

@@ -10,8 +10,8 @@ use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::identity::Identity;
-use super::rejection::{MaybeRejected, Rejection};
+use bbq_api::rejection::{MaybeRejected, Rejection};
+use bbq_auth::identity::Identity;
 
 /// Enforces each caller's fair share of connections.
 #[derive(Clone, Debug)]
@@ -71,9 +71,9 @@ where
 mod tests {
     use tower::ServiceExt as _;
 
-    use super::super::identity::Permission::{Admin, Publish};
     use super::super::testing::{bearer, call, ok, responding};
     use super::*;
+    use bbq_auth::identity::Permission::{Admin, Publish};
 
     #[tokio::test]
     async fn only_an_admin_may_exceed_the_connection_limit() {

@@ -12,10 +12,10 @@ use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::identity::Identity;
-use super::rejection::{MaybeRejected, Rejection};
-use crate::body::Guarded;
-use crate::limits::{FairSemaphore, MemoryPressure, Permit};
+use bbq_api::rejection::{MaybeRejected, Rejection};
+use bbq_auth::identity::Identity;
+use bbq_limits::{FairSemaphore, MemoryPressure, Permit};
+use bbq_transport::body::Guarded;
 
 const CONSUMER_PATHS: [&str; 2] = ["/bbq.v1.QueueService/Subscribe", "/bbq.v1.QueueService/Receive"];
 
@@ -97,9 +97,9 @@ mod tests {
     use tonic::Status;
     use tower::ServiceExt as _;
 
-    use super::super::identity::Permission::Consume;
     use super::super::testing::{bearer, call, endless, responding};
     use super::*;
+    use bbq_auth::identity::Permission::Consume;
 
     #[tokio::test]
     async fn low_memory_refuses_only_further_consumers_of_a_caller_that_has_many() {

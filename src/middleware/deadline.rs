@@ -15,7 +15,7 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 
 use super::abort::abortable_body;
-use super::rejection::{MaybeRejected, Rejection};
+use bbq_api::rejection::{MaybeRejected, Rejection};
 
 const TIMEOUT_HEADER: &str = "grpc-timeout";
 

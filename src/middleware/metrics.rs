@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 use tower::{Layer, Service};
 
 use super::peer::Peer;
-use crate::body;
+use bbq_transport::body;
 
 /// The name of the call duration histogram, for configuring its buckets.
 pub const DURATION_METRIC: &str = "bbq_call_duration_seconds";
@@ -270,7 +270,7 @@ impl CallOutcome {
     /// The code's name in the gRPC specification.
     #[must_use]
     pub fn name(self) -> &'static str {
-        crate::reason::code_name(self.0)
+        bbq_api::reason::code_name(self.0)
     }
 }
 
@@ -279,9 +279,9 @@ mod tests {
     use metrics_exporter_prometheus::PrometheusBuilder;
     use tower::ServiceExt as _;
 
-    use super::super::rejection::Rejection;
     use super::super::testing::{call, endless, ok, peer_at, read, responding};
     use super::*;
+    use bbq_api::rejection::Rejection;
 
     const KNOWN: &str = "/bbq.v1.QueueService/Ack";
 

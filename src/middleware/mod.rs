@@ -4,7 +4,7 @@
 //! [`connection`], [`permission`], [`quota`], [`unauthenticated_calls`], [`shed`], [`consumers`] and
 //! [`upload`]. The layers know nothing about queues or transports.
 //!
-//! Invariants: a layer rejects a call by responding with a [`rejection::Rejection`], never with a service
+//! Invariants: a layer rejects a call by responding with a [`Rejection`](bbq_api::rejection::Rejection), never with a service
 //! error. Per-call state (a permit, a gauge, a timer) moves into the response body, so it covers whole
 //! streams.
 
@@ -13,16 +13,12 @@ pub mod auth;
 pub mod connection;
 pub mod consumers;
 pub mod deadline;
-pub mod identity;
-pub mod jwt;
 pub mod metrics;
 pub mod peer;
 pub mod permission;
 pub mod quota;
-pub mod rejection;
 pub mod revocation;
 pub mod shed;
-pub mod tokens;
 pub mod unauthenticated_calls;
 pub mod upload;
 
@@ -38,10 +34,10 @@ mod tests {
     use tonic::body::Body;
     use tower::{ServiceBuilder, ServiceExt as _};
 
-    use super::identity::{Grant, Permission, QueuePattern};
     use super::testing::{call, ok, read, responding};
-    use super::tokens::TokenTable;
     use super::{auth, deadline, metrics, peer, permission, shed, unauthenticated_calls, upload};
+    use bbq_auth::identity::{Grant, Permission, QueuePattern};
+    use bbq_auth::tokens::TokenTable;
 
     #[tokio::test]
     async fn the_layers_compose() {
@@ -54,7 +50,7 @@ mod tests {
             .layer(metrics::layer(&["/a/B"]))
             .layer(deadline::layer())
             .layer(auth::layer(
-                Arc::new(auth::Authenticator { table, jwts: None, clock: || SystemTime::UNIX_EPOCH }),
+                Arc::new(bbq_auth::Authenticator { table, jwts: None, clock: || SystemTime::UNIX_EPOCH }),
                 &[],
             ))
             .layer(permission::layer(&[("/a/B", &[Permission::Publish])]))

@@ -14,7 +14,7 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 use tracing::Span;
 
-use crate::body;
+use bbq_transport::body;
 
 /// The remote end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,8 +12,8 @@ use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::identity::{Identity, Permission};
-use super::rejection::{MaybeRejected, Rejection};
+use bbq_api::rejection::{MaybeRejected, Rejection};
+use bbq_auth::identity::{Identity, Permission};
 
 /// An RPC path and its permissions, any one of which suffices. An empty list allows every caller.
 pub type RequiredPermissions = (&'static str, &'static [Permission]);
@@ -79,9 +79,9 @@ mod tests {
     use tonic::{Code, Status};
     use tower::ServiceExt as _;
 
-    use super::super::identity::Permission::{Admin, Consume, Manage, Publish};
     use super::super::testing::{bearer, call, ok, responding};
     use super::*;
+    use bbq_auth::identity::Permission::{Admin, Consume, Manage, Publish};
 
     #[tokio::test]
     async fn a_caller_without_the_permission_on_any_queue_is_rejected() {

@@ -11,10 +11,10 @@ use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::identity::Identity;
-use super::rejection::{MaybeRejected, Rejection};
-use crate::body::Guarded;
-use crate::limits::{FairSemaphore, Permit};
+use bbq_api::rejection::{MaybeRejected, Rejection};
+use bbq_auth::identity::Identity;
+use bbq_limits::{FairSemaphore, Permit};
+use bbq_transport::body::Guarded;
 
 /// Rejects calls that exceed the caller's quota.
 #[derive(Clone, Debug)]
@@ -97,9 +97,9 @@ mod tests {
     use bbq_types::TokenQuota;
     use tower::ServiceExt as _;
 
-    use super::super::identity::Permission::{Admin, Consume};
     use super::super::testing::{bearer, call, endless, responding};
     use super::*;
+    use bbq_auth::identity::Permission::{Admin, Consume};
 
     #[tokio::test]
     async fn each_name_has_its_own_quota_of_calls_and_of_streams() {

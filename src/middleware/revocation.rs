@@ -11,7 +11,7 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 
 use super::abort::Abortable;
-use super::identity::Identity;
+use bbq_auth::identity::Identity;
 
 /// Aborts long-lived calls whose token is no longer valid.
 #[derive(Clone, Debug)]
@@ -65,9 +65,9 @@ mod tests {
     use tonic::Code;
     use tower::ServiceExt as _;
 
-    use super::super::identity::Permission::Consume;
     use super::super::testing::{bearer, call, endless, ok, read, responding};
     use super::*;
+    use bbq_auth::identity::Permission::Consume;
 
     #[tokio::test]
     async fn revocation_aborts_a_stream_but_not_a_short_call() {

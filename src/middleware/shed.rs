@@ -14,10 +14,10 @@ use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::identity::Identity;
-use super::rejection::{MaybeRejected, Rejection, SharedLimit};
-use crate::body::Guarded;
-use crate::limits::{FairSemaphore, Permit};
+use bbq_api::rejection::{MaybeRejected, Rejection, SharedLimit};
+use bbq_auth::identity::Identity;
+use bbq_limits::{FairSemaphore, Permit};
+use bbq_transport::body::Guarded;
 
 /// Limits the calls in flight across all services and connections.
 #[derive(Clone, Debug)]
@@ -104,9 +104,9 @@ mod tests {
     use tonic::{Code, Status};
     use tower::ServiceExt as _;
 
-    use super::super::identity::Permission::{self, Admin, Publish};
     use super::super::testing::{bearer, call, endless, ok, read, responding};
     use super::*;
+    use bbq_auth::identity::Permission::{self, Admin, Publish};
 
     fn request(path: &str, name: &str, permission: Permission) -> Request<Body> {
         call(path).extension(bearer(name, permission)).body(Body::empty()).unwrap()

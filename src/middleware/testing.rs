@@ -14,8 +14,8 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Service, service_fn};
 
-use super::identity::{Grant, Identity, Permission, QueuePattern};
 use super::peer::Peer;
+use bbq_auth::identity::{Grant, Identity, Permission, QueuePattern};
 
 pub(super) fn call(path: &str) -> http::request::Builder {
     Request::post(format!("http://test{path}"))

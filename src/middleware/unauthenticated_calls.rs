@@ -16,12 +16,13 @@ use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::abort::{AbortSignal, Abortable};
-use super::identity::Identity;
+use super::abort::Abortable;
 use super::peer::Peer;
-use super::rejection::{MaybeRejected, Rejection, SharedLimit};
-use crate::body::{ResetSignal, guard_until_end};
-use crate::limits::{Slot, Slots};
+use bbq_api::rejection::{MaybeRejected, Rejection, SharedLimit};
+use bbq_auth::AbortSignal;
+use bbq_auth::identity::Identity;
+use bbq_limits::{Slot, Slots};
+use bbq_transport::body::{ResetSignal, guard_until_end};
 
 /// Limits the unauthenticated calls in flight.
 #[derive(Clone, Debug)]
@@ -115,9 +116,9 @@ mod tests {
     use tonic::Code;
     use tower::ServiceExt as _;
 
-    use super::super::identity::Permission;
     use super::super::testing::{bearer, call, endless, peer_at, read, responding};
     use super::*;
+    use bbq_auth::identity::Permission;
 
     fn is_full(layer: &UnauthenticatedCallsLayer) -> bool {
         let call = EvictableCall { owner: Owner::UnixSocket, signal: AbortSignal::default() };

@@ -29,12 +29,12 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::identity::Identity;
 use super::peer::Peer;
-use super::rejection::{Rejection, SharedLimit};
-use crate::body::{self, FramePoll};
-pub use crate::limits::MemoryPressure;
-use crate::limits::{FairSemaphore, Permit, ReceiveWindow, ShareExhausted, UNREAD_UPLOADS_MAX};
+use bbq_api::rejection::{Rejection, SharedLimit};
+use bbq_auth::identity::Identity;
+pub use bbq_limits::MemoryPressure;
+use bbq_limits::{FairSemaphore, Permit, ReceiveWindow, ShareExhausted, UNREAD_UPLOADS_MAX};
+use bbq_transport::body::{self, FramePoll};
 
 const PUBLISH_PATH: &str = "/bbq.v1.QueueService/Publish";
 const TRANSACT_PATH: &str = "/bbq.v1.QueueService/Transact";
@@ -344,9 +344,9 @@ mod tests {
     use tonic::{Code, Status};
     use tower::{ServiceExt as _, service_fn};
 
-    use super::super::identity::Permission::Publish;
     use super::super::testing::{bearer, call, read};
     use super::*;
+    use bbq_auth::identity::Permission::Publish;
 
     const MIB: usize = 1 << 20;
     const ACK_PATH: &str = "/bbq.v1.QueueService/Ack";

@@ -23,10 +23,10 @@ use super::first_start::{PROFILE_FILE, https_url, save_profile, update_profile_a
 use super::tokens::{TokenWriter, now};
 use crate::cluster::{Cluster, Route};
 use crate::config::Config;
-use crate::files;
-use crate::middleware::identity::{Grant, Permission, QueuePattern};
-use crate::middleware::tokens::TokenTable;
-use crate::telemetry::audit::{AuditEntry, AuditLog, Class};
+use bbq_auth::identity::{Grant, Permission, QueuePattern};
+use bbq_auth::tokens::TokenTable;
+use bbq_os::files;
+use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
 
 /// The empty file that asks the server for a new admin token.
 const REQUEST_FILE: &str = "admin-token.request";

@@ -6,8 +6,8 @@
 
 use std::path::Path;
 
-use crate::broker::Stopped;
 use crate::cluster::{self, Membership};
+use bbq_broker::Stopped;
 
 /// Whose data directory it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,11 +12,11 @@ use tonic::body::Body;
 
 use super::methods::{BACKUP, CHANGES, READS};
 use super::tokens::now;
-use crate::middleware::identity::Identity;
 use crate::middleware::metrics::{CallObserver, CallOutcome};
 use crate::middleware::peer::Peer;
 use crate::service::{AuditContext, AuditFields};
-use crate::telemetry::audit::{AuditEntry, AuditLog, Class};
+use bbq_auth::identity::Identity;
+use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
 
 /// Who made a call and what it acted on. Requests carry this extension if the audit log is enabled.
 struct AuditTrail {

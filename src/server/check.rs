@@ -11,8 +11,8 @@ use prost::Message as _;
 use super::advice::DirectoryOwner;
 use super::first_start::PROFILE_FILE;
 use crate::cluster::{IDENTITY_ADVICE, Membership};
-use crate::raft::ClusterConfig;
-use crate::transport::tls::{AUTHORITY_ADVICE, GeneratedFiles, IdentityError};
+use bbq_raft::ClusterConfig;
+use bbq_transport::tls::{AUTHORITY_ADVICE, GeneratedFiles, IdentityError};
 
 const DERIVED_ADVICE: &str = "start the server, which writes that file again from its CA";
 const PROFILE_ADVICE: &str = "correct it, or delete it and get a new one with `bbq token recover`";

@@ -6,8 +6,8 @@
 use std::sync::{Arc, OnceLock};
 
 use crate::config::Config;
-use crate::transport::h2::H2Settings;
-use crate::transport::{Transport, TransportObserver, descriptors};
+use bbq_transport::h2::H2Settings;
+use bbq_transport::{Transport, TransportObserver, descriptors};
 
 /// The number of HTTP/2 connections below which the descriptor limit deserves a warning.
 const CONNECTIONS_EXPECTED: usize = 8192;

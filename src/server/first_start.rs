@@ -9,8 +9,8 @@ use bbq_client::{Pem, Profile};
 
 use crate::cluster::{self, NodeContext};
 use crate::config::{Config, Tls};
-use crate::files::{self, Content, Origin};
-use crate::transport::tls::{
+use bbq_os::files::{self, Content, Origin};
+use bbq_transport::tls::{
     CertificateFiles, ClientAuthConfig, GeneratedCertificate, GeneratedFiles, IdentityError, ServerIdentity,
 };
 

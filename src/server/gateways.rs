@@ -11,15 +11,15 @@ use tokio::task::JoinSet;
 use super::first_start;
 use crate::cluster::Router;
 use crate::config::Config;
-use crate::middleware::auth::Authenticator;
 use crate::middleware::upload::MemoryPressure;
-use crate::sqs::{Buffers, GrpcService, Sqs};
-use crate::telemetry::operations::Readiness;
-use crate::transport::gateway::{self, Gateway};
-use crate::transport::h2::H2Settings;
-use crate::transport::tls::ServerIdentity;
-use crate::transport::{Drain, TransportObserver};
-use crate::web::{IssueCodes, Logins, OriginGuard, Web};
+use bbq_auth::Authenticator;
+use bbq_sqs::{Buffers, GrpcService, Sqs};
+use bbq_telemetry::operations::Readiness;
+use bbq_transport::gateway::{self, Gateway};
+use bbq_transport::h2::H2Settings;
+use bbq_transport::tls::ServerIdentity;
+use bbq_transport::{Drain, TransportObserver};
+use bbq_web::{IssueCodes, Logins, OriginGuard, Web};
 
 /// The state that both listeners share.
 pub(super) struct Gateways<'a> {

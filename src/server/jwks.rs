@@ -12,9 +12,9 @@ use tokio::time::{sleep, timeout};
 use ureq::Agent;
 use ureq::tls::{Certificate, TlsConfig};
 
-use crate::files::{self, Content, Origin};
-use crate::middleware::auth::Authenticator;
-use crate::middleware::jwt::{JwtSettings, KeyRequests, KeySet, is_safe_url};
+use bbq_auth::Authenticator;
+use bbq_auth::jwt::{JwtSettings, KeyRequests, KeySet, is_safe_url};
+use bbq_os::files::{self, Content, Origin};
 
 /// The minimum time between fetches. A key file is reread at this interval.
 const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(3);

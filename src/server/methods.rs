@@ -2,8 +2,8 @@
 //!
 //! Tests compare the tables with the protobuf descriptors, so a new RPC cannot be left out.
 
-use crate::middleware::identity::Permission;
 use crate::middleware::permission::RequiredPermissions;
+use bbq_auth::identity::Permission;
 
 /// No particular permission is required.
 const NONE: &[Permission] = &[];
@@ -104,7 +104,7 @@ mod tests {
     use prost_types::FileDescriptorSet;
 
     use super::{ADMIN, CHANGES, MANAGE, METHODS, READS, STREAMING};
-    use crate::service::proto;
+    use bbq_api::proto;
 
     #[test]
     fn administrative_calls_are_audited_unless_they_reveal_no_message_and_no_token() {

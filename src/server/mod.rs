@@ -36,7 +36,6 @@ use signals::{SignalAction, Signals};
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
-use crate::broker::{self, QueueMetrics};
 pub(crate) use crate::cluster::is_damage;
 use crate::cluster::{
     self, BuildStack, Cause, Cluster, ClusterAdmin, Hooks, Membership, NodeContext, PeerConnections, Route,
@@ -44,21 +43,22 @@ use crate::cluster::{
 };
 pub use crate::cluster::{ForcedCluster, force_new_cluster};
 use crate::config::{Config, ConfigSources, PlaintextAddress};
-use crate::files;
-use crate::middleware::auth::Authenticator;
 use crate::middleware::metrics::CallObserver;
-use crate::middleware::tokens::TokenTable;
 use crate::middleware::upload::{MemoryPressure, UploadLayer};
 use crate::service::{self, ClusterServer, Services};
-use crate::telemetry;
-use crate::telemetry::operations::{
+use bbq_auth::Authenticator;
+use bbq_auth::tokens::TokenTable;
+use bbq_broker::{self as broker, QueueMetrics};
+use bbq_os::files;
+use bbq_telemetry as telemetry;
+use bbq_telemetry::operations::{
     MetricsSources, OperationsListener, Phase, Readiness, router as operations_router,
 };
-use crate::transport::h2::{self, PlainListener};
-use crate::transport::socket::bind_tcp;
-use crate::transport::tls::GeneratedCertificate;
-use crate::transport::{Drain, ListenerEnv, WindowPool, h3, http1, quic};
-use crate::web::{IssueCodes, Logins};
+use bbq_transport::h2::{self, PlainListener};
+use bbq_transport::socket::bind_tcp;
+use bbq_transport::tls::GeneratedCertificate;
+use bbq_transport::{Drain, ListenerEnv, WindowPool, h3, http1, quic};
+use bbq_web::{IssueCodes, Logins};
 
 /// The task that runs the broker.
 type BrokerTask = JoinHandle<anyhow::Result<()>>;

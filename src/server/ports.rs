@@ -7,8 +7,8 @@ use std::net::{SocketAddr, TcpListener};
 
 use crate::cluster::{FIRST_NODE_ID, Membership};
 use crate::config::{Config, Listen};
-use crate::transport::socket::bind_tcp;
-use crate::transport::{BindError, BoundPair, bind_pair};
+use bbq_transport::socket::bind_tcp;
+use bbq_transport::{BindError, BoundPair, bind_pair};
 
 /// The distance between the port blocks of two nodes.
 const PORT_BLOCK_STRIDE: u16 = 10;

@@ -24,9 +24,9 @@ use crate::config::Config;
 use crate::middleware::metrics::CallObserver;
 use crate::middleware::upload::UploadLayer;
 use crate::middleware::{deadline, metrics, peer, unauthenticated_calls};
-use crate::service::proto;
-use crate::telemetry::operations::{Phase, Readiness};
-use crate::transport::ConnectionSlot;
+use bbq_api::proto;
+use bbq_telemetry::operations::{Phase, Readiness};
+use bbq_transport::ConnectionSlot;
 
 const HEALTH_PREFIX: &str = "/grpc.health.v1.Health/";
 

@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use super::renewal::{FileStamp, POLL_INTERVAL, file_stamp};
 use crate::config::{Config, ConfigSources, LiveQuotas, Quotas};
-use crate::telemetry::audit::{AuditEntry, AuditLog, Class};
+use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
 
 /// How long a changed file must stay as it is. A file that is being written in place is empty for a moment,
 /// and an empty file would lift all quotas.

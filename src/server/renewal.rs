@@ -16,8 +16,8 @@ use tokio::time::{sleep, timeout};
 use super::first_start::verify_tls_files;
 use crate::cluster::follow_authority;
 use crate::config::Tls;
-use crate::raft::ClusterConfig;
-use crate::transport::tls::{GeneratedCertificate, IdentityError, ServerIdentity};
+use bbq_raft::ClusterConfig;
+use bbq_transport::tls::{GeneratedCertificate, IdentityError, ServerIdentity};
 
 /// How often the configured files are polled for changes.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -9,8 +9,8 @@
 use std::fs;
 use std::path::Path;
 
-use crate::files;
-use crate::transport::quic::ResetKey;
+use bbq_os::files;
+use bbq_transport::quic::ResetKey;
 
 /// The file, which holds the key's 32 bytes and nothing else.
 const FILE: &str = "quic.key";

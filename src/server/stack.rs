@@ -20,18 +20,19 @@ use super::methods::{METHODS, STREAMING};
 use super::tokens::IdentityPrincipal;
 use crate::cluster::{self, Stack};
 use crate::config::Config;
-use crate::middleware::auth::Authenticator;
-use crate::middleware::identity::Identity;
 use crate::middleware::metrics::CallObserver;
 use crate::middleware::peer::Peer;
 use crate::middleware::{
     auth, connection, consumers, deadline, metrics, peer, permission, quota, revocation, shed,
     unauthenticated_calls, upload,
 };
-use crate::service::{Caller, ClusterServer, NAMESPACE_HEADER, Services, attach_guards, status};
-use crate::telemetry::audit::AuditLog;
-use crate::telemetry::traces::Spans;
-use crate::transport::PeerInfo;
+use crate::service::{Caller, ClusterServer, NAMESPACE_HEADER, Services, attach_guards};
+use bbq_api::status;
+use bbq_auth::Authenticator;
+use bbq_auth::identity::Identity;
+use bbq_telemetry::audit::AuditLog;
+use bbq_telemetry::traces::Spans;
+use bbq_transport::PeerInfo;
 
 /// The services that bypass the authentication layer. The KEDA scaler authenticates a token in the request.
 const PUBLIC_PREFIXES: [&str; 1] = ["/externalscaler.ExternalScaler/"];

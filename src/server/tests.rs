@@ -13,14 +13,15 @@ use tonic::body::Body;
 use tower::ServiceExt as _;
 
 use super::{stack, tokens};
-use crate::broker::{self, Handle};
 use crate::cluster::{Cluster, ClusterAdmin, Hooks, NodeContext, PeerConnections, Stack};
 use crate::config::Config;
-use crate::middleware::identity::{Grant, Permission, QueuePattern};
-use crate::middleware::tokens::TokenTable;
-use crate::service::{ClusterServer, Services, proto};
-use crate::transport::tls::GeneratedCertificate;
-use crate::transport::{PeerInfo, Transport};
+use crate::service::{ClusterServer, Services};
+use bbq_api::proto;
+use bbq_auth::identity::{Grant, Permission, QueuePattern};
+use bbq_auth::tokens::TokenTable;
+use bbq_broker::{self as broker, Handle};
+use bbq_transport::tls::GeneratedCertificate;
+use bbq_transport::{PeerInfo, Transport};
 
 struct Rig {
     stack: Stack,

@@ -10,16 +10,16 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::jwks;
-use crate::broker::{BrokerError, Handle, wall_clock};
 use crate::cluster::Cluster;
 use crate::config::Config;
-use crate::middleware::auth::Authenticator;
-use crate::middleware::identity::{self, Grant, Identity, QueuePattern};
-use crate::middleware::jwt::JwtVerifier;
-use crate::middleware::tokens::{CreateError, Plan, RevokeError, RotateError, Secret, Token, TokenTable};
 use crate::service::{
     NewToken, Principal, TokenError, TokenGrant, TokenKind, TokenRecord, TokenReply, TokenStore,
 };
+use bbq_auth::Authenticator;
+use bbq_auth::identity::{self, Grant, Identity, QueuePattern};
+use bbq_auth::jwt::JwtVerifier;
+use bbq_auth::tokens::{CreateError, Plan, RevokeError, RotateError, Secret, Token, TokenTable};
+use bbq_broker::{BrokerError, Handle, wall_clock};
 
 /// Implements the service's token store, and enforces `auth.token_ttl_max_ms`.
 pub(super) struct TableTokenStore {

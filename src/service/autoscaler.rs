@@ -19,7 +19,7 @@ use super::caller::VIEW_PERMISSIONS;
 use super::response::ResponseStream;
 use super::status::{self, InvalidField};
 use super::{Services, validate};
-use crate::broker::{IfMissing, Waiting};
+use bbq_broker::{IfMissing, Waiting};
 
 mod wire {
     #![allow(clippy::all, clippy::pedantic, reason = "generated code")]

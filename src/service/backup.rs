@@ -11,8 +11,8 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::{AuditContext, Services, proto};
-use crate::broker::{Backup, BrokerError, wall_clock};
-use crate::reason::Reason;
+use bbq_api::reason::Reason;
+use bbq_broker::{Backup, BrokerError, wall_clock};
 
 /// How long the client may read nothing before the backup is aborted.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);

@@ -18,8 +18,8 @@ use tonic::{Request, Status};
 
 use super::audit::AuditContext;
 use super::{Services, status};
-use crate::broker::{BrokerError, IfMissing, Precondition, Routed};
-use crate::disconnect::DisconnectCause;
+use bbq_broker::{BrokerError, IfMissing, Precondition, Routed};
+use bbq_types::DisconnectCause;
 
 /// The caller of an RPC. Every authenticated request has one in its extensions.
 #[derive(Clone)]

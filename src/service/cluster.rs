@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 use super::caller::Caller;
 use super::proto;
 use super::proto::cluster_service_server::{ClusterService, ClusterServiceServer};
-use crate::reason::Reason;
+use bbq_api::reason::Reason;
 
 /// The reason a cluster operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

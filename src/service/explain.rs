@@ -11,7 +11,7 @@ use super::caller::{Caller, Permission};
 use super::selection::Filter;
 use super::status::InvalidField;
 use super::{Services, proto, validate};
-use crate::broker::{
+use bbq_broker::{
     BlockedReason, ClockView, DelayCause, ExplainTarget, NamedBinding, PageRequest, QueueView,
     RouteExplanation, UnroutableTopic, dead_letter_attribute,
 };

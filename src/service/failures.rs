@@ -18,7 +18,7 @@ use super::caller::{Caller, Permission};
 use super::selection::to_selected_message;
 use super::status::InvalidField;
 use super::{Services, audit, proto, validate, wire};
-use crate::broker::{MessageMove, MessageState, PageRequest, PeekedMessage};
+use bbq_broker::{MessageMove, MessageState, PageRequest, PeekedMessage};
 
 /// The most messages that one call scans, and their greatest size.
 const SCAN_MESSAGES_MAX: usize = 50_000;

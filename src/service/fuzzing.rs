@@ -21,12 +21,12 @@ use tonic::{Code, Status, Streaming};
 use tower_service::Service as _;
 
 use super::proto::{self, PublishRequest};
-use super::validate::BoundedCodec;
 use super::{
     Caller, NewToken, Principal, RequestLimits, Services, TokenError, TokenGrant, TokenRecord, TokenReply,
     TokenStore,
 };
-use crate::broker::fuzzing::{ConfiguredBounds, listen};
+use bbq_api::codec::BoundedCodec;
+use bbq_broker::fuzzing::{ConfiguredBounds, listen};
 
 /// The fuzzed RPCs. The first byte of an input indexes this list, so appending keeps the corpus valid.
 const CALLS: [&str; 41] = [
@@ -215,7 +215,7 @@ async fn call_service(services: Services, call: &str, request: &[u8]) -> Code {
         peer: "peer".to_owned(),
         transport: "h3",
         stream_ends_at: None,
-        disconnect: crate::disconnect::DisconnectCause::default(),
+        disconnect: bbq_types::DisconnectCause::default(),
         audit: super::AuditContext::default(),
     };
     let request = http::Request::post(format!("http://test/bbq.v1.{call}"))

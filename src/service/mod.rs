@@ -18,14 +18,12 @@ pub(crate) mod fuzzing;
 mod overview;
 mod queue_service;
 mod queue_settings;
-mod reader;
 mod redrive;
 mod response;
 mod schedules;
 mod selection;
 mod sending;
 mod settings;
-pub mod status;
 mod tokens;
 mod topics;
 mod transact;
@@ -33,35 +31,25 @@ mod validate;
 mod watch;
 mod wire;
 
-/// The code generated from `proto/`.
-#[allow(clippy::all, clippy::pedantic, reason = "generated code")]
-pub mod proto {
-    tonic::include_proto!("bbq.v1");
-
-    /// The encoded descriptor set of all services, for reflection.
-    pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/bbq.bin"));
-}
-
 use std::sync::Arc;
 
 pub use audit::{AuditContext, AuditFields};
 pub use backup::backup_chunks;
+use bbq_api::{proto, status};
 use bbq_types::FairShare;
 pub use caller::{Caller, NAMESPACE_HEADER, Principal, TokenGrant};
 pub use cluster::{ClusterControl, ClusterError, ClusterReply, ClusterServer, RotationStep};
 use proto::admin_service_server::AdminServiceServer;
 use proto::queue_service_server::QueueServiceServer;
-pub use reader::ResponseReader;
 pub use response::attach_guards;
 pub use settings::RequestLimits;
 pub use tokens::{NewToken, TokenError, TokenKind, TokenRecord, TokenReply, TokenStore};
 use tonic::{Request, Response, Status};
-pub use validate::ATTRIBUTE_BYTES_MAX;
 
 use self::response::with_body;
-use crate::body;
-use crate::broker::Handle;
-use crate::limits::{FairSemaphore, Permit};
+use bbq_broker::Handle;
+use bbq_limits::{FairSemaphore, Permit};
+use bbq_transport::body;
 
 /// The maximum number of calls in progress that read topics or messages, across all callers.
 const READS_MAX: u64 = 32;

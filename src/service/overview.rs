@@ -7,7 +7,7 @@ use super::caller::{Caller, Permission, VIEW_PERMISSIONS};
 use super::status::InvalidField;
 use super::validate::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
 use super::{Services, proto, validate, wire};
-use crate::broker::{ConsumerPosition, ConsumerView, HISTORY_INTERVAL, HistoryPoint, PageRequest};
+use bbq_broker::{ConsumerPosition, ConsumerView, HISTORY_INTERVAL, HistoryPoint, PageRequest};
 
 /// The number of consumers fetched per broker request.
 const LIST_BATCH_SIZE: usize = 1000;

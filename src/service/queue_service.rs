@@ -31,12 +31,12 @@ use super::proto::{
 use super::response::{Heartbeats, keep_leases_at_end, with_body};
 use super::status::InvalidField;
 use super::{RequestLimits, Services, proto, sending, status, validate, wire};
-use crate::broker::{
+use bbq_broker::{
     ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Delivery, Disconnect, FailedReceipt, Part,
     PartResult, RESPONSE_BYTES_MAX, Settlement, Submission, Subscription, SubscriptionEvent, Target,
     TopicResult,
 };
-use crate::disconnect::DisconnectCause;
+use bbq_types::DisconnectCause;
 
 #[tonic::async_trait]
 impl QueueService for Services {

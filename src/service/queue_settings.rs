@@ -13,7 +13,7 @@ use bbq_types::{
 use super::status::InvalidField;
 use super::validate::{duration, queue_name};
 use super::{proto, validate, wire};
-use crate::broker::{CircuitView, ClockView, QueueView};
+use bbq_broker::{CircuitView, ClockView, QueueView};
 
 /// Converts one setting to and from its protobuf field. An unset field selects the default.
 trait ProtoField: Sized {

@@ -21,7 +21,7 @@ use super::caller::{Caller, Permission};
 use super::response::ResponseStream;
 use super::status::InvalidField;
 use super::{Services, audit, proto, status, validate};
-use crate::broker::{
+use bbq_broker::{
     BrokerError, MessageMove, MessageState, MoveResult, Page, PageRequest, PeekedMessage, QueueView,
     dead_letter_source,
 };

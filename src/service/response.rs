@@ -18,8 +18,8 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::body;
-use crate::broker::LeaseGuard;
+use bbq_broker::LeaseGuard;
+use bbq_transport::body;
 
 /// The response type of a server-streaming RPC.
 pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;

@@ -11,7 +11,7 @@ use tonic::Status;
 use super::status::InvalidField;
 use super::validate::{PAGE_BYTES_MAX, PAGE_SIZE_MAX};
 use super::{Services, proto, validate, wire};
-use crate::broker::{MessageState, Page, PageRequest, PeekedMessage, SelectedMessage, attribute};
+use bbq_broker::{MessageState, Page, PageRequest, PeekedMessage, SelectedMessage, attribute};
 
 /// The maximum number of pages that one call scans without finding a match.
 const SCAN_PAGES_MAX: usize = 10;

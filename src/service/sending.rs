@@ -20,8 +20,8 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::proto::{Delivery, SubscribeResponse};
-use crate::body::{self, FramePoll};
-use crate::broker::UnsentCounters;
+use bbq_broker::UnsentCounters;
+use bbq_transport::body::{self, FramePoll};
 
 /// The size of the pieces that a transport gets.
 const CHUNK_BYTES: usize = 32 << 10;

@@ -96,7 +96,7 @@ impl Default for RequestLimits {
     fn default() -> Self {
         Self {
             message_bytes: 4 << 20,
-            request_bytes: 16 << 20,
+            request_bytes: bbq_api::REQUEST_BYTES_DEFAULT,
             upload_bytes: 512 << 20,
             upload_idle_ms: 30_000,
             handshake_timeout_ms: 10_000,

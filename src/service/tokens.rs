@@ -14,7 +14,7 @@ use super::status::InvalidField;
 use super::validate::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
 use super::wire::timestamp;
 use super::{Services, proto, validate};
-use crate::reason::Reason;
+use bbq_api::reason::Reason;
 
 /// A token, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use super::caller::{Caller, Permission};
 use super::status::InvalidField;
 use super::validate::{PAGE_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
 use super::{Services, audit, proto, validate, wire};
-use crate::broker::{ClockView, NamedBinding, PageRequest, TopicView};
+use bbq_broker::{ClockView, NamedBinding, PageRequest, TopicView};
 
 /// The number of topics fetched per broker request while listing.
 const LIST_BATCH_SIZE: usize = 100;

@@ -14,7 +14,7 @@ use super::caller::{Caller, Permission};
 use super::proto::{AckRequest, PublishRequest, TransactRequest, TransactResponse};
 use super::status::InvalidField;
 use super::{Services, queue_service, status, validate};
-use crate::broker::{BrokerError, Part, Receipts, Submission, Target};
+use bbq_broker::{BrokerError, Part, Receipts, Submission, Target};
 
 /// The maximum length of a transaction ID, in bytes.
 const TRANSACTION_ID_BYTES_MAX: usize = 256;

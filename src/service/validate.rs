@@ -1,35 +1,24 @@
-//! Decodes and validates requests.
-//!
-//! Validation has two stages. [`BoundedCodec`] counts a request's fields before prost allocates them, because
-//! an empty item in `messages` or `receipts` takes two bytes on the wire and ten times as much in memory. The
-//! handlers then check each field with the functions in this file.
+//! Validates the fields of requests, after [`bbq_api::codec`] has bounded their number.
 //!
 //! Invariants: a value that passes is valid for the broker and the engine, which do not check it again.
 
-use std::any::type_name;
 use std::collections::HashMap;
 use std::time::Duration as StdDuration;
 
-use bbq_http3::codec::SizedCodec;
+use bbq_api::ATTRIBUTE_BYTES_MAX;
+use bbq_api::codec::{SMALL_REQUEST_FIELDS_MAX, count_fields};
 use bbq_types::{
     Attributes, Content, DELAY_MAX, DeduplicationId, Duration, Envelope, FairnessKey, LEASE_MAX, LEASE_MIN,
     OrderingKey, PackedAttributes, Priority, QueueName, RETRY_DELAY_MAX, Receipt, ReceiptFailure, RoutingKey,
     Sequence, SmallList, TopicName,
 };
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use prost::Message;
-use tokio::runtime::{Handle, RuntimeFlavor};
-use tonic::Status;
-use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
-use super::proto::{
-    AckRequest, ExtendRequest, NackRequest, PublishRequest, SubscribeRequest, TransactRequest,
-};
 use super::settings::RequestLimits;
-use super::status;
 use super::status::InvalidField;
-use crate::broker::PageRequest;
+use bbq_broker::PageRequest;
 
 /// The maximum number of items in a page.
 pub(super) const PAGE_SIZE_MAX: u32 = 1000;
@@ -40,8 +29,6 @@ pub(super) const PAGE_BYTES_MAX: usize = (4 << 20) - (64 << 10);
 
 /// The maximum number of attributes in a message.
 const ATTRIBUTES_MAX: usize = 64;
-/// The maximum total size of a message's attribute keys and values.
-pub const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of attributes in a binding or filter.
 const MATCH_ATTRIBUTES_MAX: usize = 16;
 /// The maximum total size of the attribute keys and values in a binding or filter.
@@ -396,153 +383,6 @@ pub(super) fn retry_delay(
     Ok(delay)
 }
 
-/// The maximum number of fields in a batch request: the highest allowed `limits.batch_items` (100,000),
-/// plus 1,000 for the request's other fields.
-const FIELDS_MAX: usize = 101_000;
-/// The maximum number of fields in any other request, including nested fields.
-const SMALL_REQUEST_FIELDS_MAX: usize = 10_000;
-
-/// The request size, in bytes, at which decoding switches to `block_in_place`. Decoding such a request takes
-/// long enough to delay other tasks on the same worker thread.
-const BLOCKING_DECODE_BYTES: usize = 1 << 20;
-
-/// A prost codec that rejects requests with too many fields. `build.rs` installs it in the server stubs.
-pub struct BoundedCodec<T, U>(SizedCodec<T, U>);
-
-/// See [`BoundedCodec`].
-pub struct BoundedDecoder<D>(D);
-
-impl<T, U> Default for BoundedCodec<T, U> {
-    fn default() -> Self {
-        Self(SizedCodec::default())
-    }
-}
-
-impl<T, U> Codec for BoundedCodec<T, U>
-where
-    T: Message + Send + 'static,
-    U: Message + Default + Send + 'static,
-{
-    type Encode = T;
-    type Decode = U;
-    type Encoder = <SizedCodec<T, U> as Codec>::Encoder;
-    type Decoder = BoundedDecoder<<SizedCodec<T, U> as Codec>::Decoder>;
-
-    fn encoder(&mut self) -> Self::Encoder {
-        self.0.encoder()
-    }
-
-    fn decoder(&mut self) -> Self::Decoder {
-        BoundedDecoder(self.0.decoder())
-    }
-}
-
-impl<D: Decoder<Error = Status>> Decoder for BoundedDecoder<D> {
-    type Item = D::Item;
-    type Error = Status;
-
-    fn decode(&mut self, request: &mut DecodeBuf<'_>) -> Result<Option<D::Item>, Status> {
-        if request.remaining() >= BLOCKING_DECODE_BYTES && is_multi_threaded() {
-            return tokio::task::block_in_place(|| self.check_field_count_and_decode(request));
-        }
-        self.check_field_count_and_decode(request)
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        self.0.buffer_settings()
-    }
-}
-
-impl<D: Decoder<Error = Status>> BoundedDecoder<D> {
-    fn check_field_count_and_decode(
-        &mut self,
-        request: &mut DecodeBuf<'_>,
-    ) -> Result<Option<D::Item>, Status> {
-        let FieldLimit { max, nested } = FieldLimit::of::<D::Item>();
-        if count_fields(request.chunk(), nested, max) > max {
-            return Err(status::too_many_fields(max));
-        }
-        self.0.decode(request)
-    }
-}
-
-/// The maximum number of fields in a request.
-struct FieldLimit {
-    max: usize,
-    /// Whether fields one level down count too. False for a publish, whose messages stay encoded.
-    nested: bool,
-}
-
-impl FieldLimit {
-    fn of<T>() -> Self {
-        let flat_batch_requests = [
-            type_name::<PublishRequest>(),
-            type_name::<SubscribeRequest>(),
-            type_name::<AckRequest>(),
-            type_name::<NackRequest>(),
-            type_name::<ExtendRequest>(),
-        ];
-        if flat_batch_requests.contains(&type_name::<T>()) {
-            return Self { max: FIELDS_MAX, nested: false };
-        }
-        let has_batches = type_name::<T>() == type_name::<TransactRequest>();
-        Self { max: if has_batches { FIELDS_MAX } else { SMALL_REQUEST_FIELDS_MAX }, nested: true }
-    }
-}
-
-/// Whether the current runtime is multi-threaded. `block_in_place` panics on a current-thread runtime.
-fn is_multi_threaded() -> bool {
-    Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread)
-}
-
-/// Counts the fields of a protobuf message, and those one level down if `nested` is set.
-///
-/// Stops once the count exceeds `max`, or at malformed input, which prost rejects later.
-fn count_fields(mut message: &[u8], nested: bool, max: usize) -> usize {
-    let mut count = 0;
-    while count <= max
-        && let Some(tag) = read_varint(&mut message)
-    {
-        count += 1;
-        let payload_length = match tag & 7 {
-            0 => read_varint(&mut message).map(|_| 0),
-            1 => Some(8),
-            2 => read_varint(&mut message),
-            // Group markers have no payload. The fields between them are counted individually.
-            3 | 4 => Some(0),
-            5 => Some(4),
-            _ => None,
-        };
-        let payload = payload_length.and_then(|length| usize::try_from(length).ok());
-        let Some((payload, rest)) = payload.and_then(|length| message.split_at_checked(length)) else {
-            break;
-        };
-        if nested && tag & 7 == 2 {
-            count += count_fields(payload, false, max);
-        }
-        message = rest;
-    }
-    count
-}
-
-fn read_varint(input: &mut &[u8]) -> Option<u64> {
-    // Fast path: most varints are one byte, and a request can have a million of them.
-    if let [byte @ ..0x80, rest @ ..] = *input {
-        *input = rest;
-        return Some(u64::from(*byte));
-    }
-    let mut value = 0;
-    for shift in (0..64).step_by(7) {
-        let (&byte, rest) = input.split_first()?;
-        *input = rest;
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            return Some(value);
-        }
-    }
-    None
-}
-
 #[cfg(test)]
 mod tests {
     use prost_types::FieldMask;
@@ -652,48 +492,5 @@ mod tests {
         twice.extend(twice.clone());
         let contents = messages(&[twice.into()], &RequestLimits::default(), None);
         assert!(contents.is_err(), "8 MiB passed a limit of 4 MiB");
-    }
-
-    fn count_fields(message: &[u8], nested: bool) -> usize {
-        super::count_fields(message, nested, FIELDS_MAX)
-    }
-
-    #[test]
-    fn fields_are_counted_at_both_levels() {
-        let receipts = |count| vec![String::new(); count];
-        let ack = |count| AckRequest { queue: "q".to_owned(), receipts: receipts(count) };
-        assert_eq!(count_fields(&ack(5).encode_to_vec(), false), 6);
-        let publish = PublishRequest { messages: vec![bytes::Bytes::new(); 7], ..PublishRequest::default() };
-        let acks = vec![ack(5), ack(0)];
-        let transact = TransactRequest { acks, publishes: vec![publish], ..TransactRequest::default() };
-        assert_eq!(count_fields(&transact.encode_to_vec(), false), 3);
-        assert_eq!(count_fields(&transact.encode_to_vec(), true), 3 + 6 + 1 + 7);
-    }
-
-    #[test]
-    fn only_requests_with_batches_may_have_many_fields() {
-        let is_within_limit = |request: &[u8]| {
-            let FieldLimit { max, nested } = FieldLimit::of::<UpdateQueueRequest>();
-            super::count_fields(request, nested, max) <= max
-        };
-        let update = |paths: usize| UpdateQueueRequest {
-            update_mask: Some(FieldMask { paths: vec![String::new(); paths] }),
-            ..UpdateQueueRequest::default()
-        };
-        assert!(is_within_limit(&update(14).encode_to_vec()));
-        assert!(
-            !is_within_limit(&update(SMALL_REQUEST_FIELDS_MAX).encode_to_vec()),
-            "nested fields count towards the limit"
-        );
-        assert_eq!(FieldLimit::of::<GetQueueRequest>().max, SMALL_REQUEST_FIELDS_MAX);
-        assert_eq!(FieldLimit::of::<AckRequest>().max, FIELDS_MAX);
-    }
-
-    #[test]
-    fn counting_stops_at_malformed_input() {
-        assert_eq!(count_fields(&[8, 1, 8, 1, 0xff], false), 2);
-        assert_eq!(count_fields(&[0x12, 200, 1, 2], false), 1);
-        assert_eq!(count_fields(&[0xff; 40], true), 0);
-        assert_eq!(count_fields(&[0x12, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1], false), 1);
     }
 }

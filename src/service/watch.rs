@@ -15,7 +15,7 @@ use tonic::Status;
 use super::caller::{Caller, NameRange, VIEW_PERMISSIONS};
 use super::status::InvalidField;
 use super::{Services, proto, validate, wire};
-use crate::broker::{Activity, BrokerError, ClockView, QueueMetrics, Stats, StatsRow, Watch};
+use bbq_broker::{Activity, BrokerError, ClockView, QueueMetrics, Stats, StatsRow, Watch};
 
 /// The shortest report interval that a request may ask for.
 const INTERVAL_MIN: Duration = Duration(100);
@@ -193,7 +193,7 @@ fn per_second(count: u64, elapsed: Duration) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::broker::Depth;
+    use bbq_broker::Depth;
 
     fn row(published: u64) -> StatsRow {
         StatsRow {

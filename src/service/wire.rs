@@ -6,7 +6,7 @@ use bbq_types::{CircuitState, DeliveryState, DeliveryStatus, Duration, LeaseOwne
 use prost_types::{Duration as WireDuration, Timestamp as WireTimestamp};
 
 use super::proto;
-use crate::broker::{
+use bbq_broker::{
     CircuitView, ClockView, Depth, LeaseView, MessageState, PeekedMessage, dead_letter_attribute,
 };
 

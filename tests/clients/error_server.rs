@@ -7,20 +7,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bbq::reason::{Reason, code_name};
-use bbq::service::proto::publish_request::Target;
-use bbq::service::proto::queue_service_server::{QueueService, QueueServiceServer};
-use bbq::service::proto::{
+use bbq_api::proto::publish_request::Target;
+use bbq_api::proto::queue_service_server::{QueueService, QueueServiceServer};
+use bbq_api::proto::{
     AckRequest, AckResponse, ExtendRequest, ExtendResponse, NackRequest, NackResponse, PublishRequest,
     PublishResponse, ReceiveRequest, ReceiveResponse, SubscribeRequest, SubscribeResponse, TransactRequest,
     TransactResponse,
 };
-use bbq::transport::h2::{self, H2Settings};
-use bbq::transport::h3::{self, H3Settings};
-use bbq::transport::quic::{self, QuicSettings};
-use bbq::transport::tls::{ServerIdentity, generate_if_absent};
-use bbq::transport::{ConnectionSlot, Drain, ListenerEnv, NoopObserver, bind_pair};
+use bbq_api::reason::{Reason, code_name};
 use bbq_client::Profile;
+use bbq_transport::h2::{self, H2Settings};
+use bbq_transport::h3::{self, H3Settings};
+use bbq_transport::quic::{self, QuicSettings};
+use bbq_transport::tls::{ServerIdentity, generate_if_absent};
+use bbq_transport::{ConnectionSlot, Drain, ListenerEnv, NoopObserver, bind_pair};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::task::JoinSet;

@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use bbq::raft::ClusterConfig;
+use bbq_raft::ClusterConfig;
 use bbq_store::MirroredFile;
 use prost::Message as _;
 

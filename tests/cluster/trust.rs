@@ -6,11 +6,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use bbq::cluster::{JoinToken, Membership};
-use bbq::raft::Node;
-use bbq::transport::nodes::{Dialer, FramedConnection, NodeKey, QUERY_BYTES_MAX, Resolver, Target};
 use bbq_client::proto::QueueSettings;
 use bbq_client::{Client, Error, Profile};
+use bbq_raft::Node;
 use bbq_store::{MirroredFile, StoreOptions};
+use bbq_transport::nodes::{Dialer, FramedConnection, NodeKey, QUERY_BYTES_MAX, Resolver, Target};
 use bytes::Bytes;
 use futures_util::{SinkExt as _, StreamExt as _};
 

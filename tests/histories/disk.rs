@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bbq_engine::{Effects, Engine};
 use bbq_store::inspect::inspect;
 use bbq_store::{
-    self, EntryBuilder, Journal, Lookup, NotifyOn, Opened, Snapshot, Store, StoreEvent, StoreOptions,
+    self as store, EntryBuilder, Journal, Lookup, NotifyOn, Opened, Snapshot, Store, StoreEvent, StoreOptions,
 };
 use bbq_types::{
     Change, Command, DirtyRecords, EngineRecord, PageEntry, PageId, QueueId, Sequence, StoredMessage,

@@ -5,7 +5,7 @@
 //! must have the same digest. A failing seed prints its script, which can be pasted into
 //! `src/broker/scripts`. Set `BBQ_HISTORIES=100000` to run more seeds.
 
-#[path = "../../src/broker/scripts/harness/mod.rs"]
+#[path = "../../crates/broker/src/scripts/harness/mod.rs"]
 mod harness;
 #[path = "../support/scale.rs"]
 mod scale;
@@ -20,7 +20,10 @@ mod rules;
 
 use std::sync::atomic::Ordering;
 
-use bbq::broker;
+use bbq_broker::{
+    self as broker, MessageSource, NewConsumer, PassInput, QueueConsumers, RemainingCapacity, UnsentCounters,
+    plan_pass,
+};
 use disk::{COVERAGE, Coverage, Disk};
 use harness::store::MemoryStore;
 use history::{History, Sizes};

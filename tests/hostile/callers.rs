@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use bbq::transport::h2::H2Settings;
 use bbq_client::proto::{self, Grant, Permission, QueueSettings};
+use bbq_transport::h2::H2Settings;
 use bbq_types::MemoryBudget;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;

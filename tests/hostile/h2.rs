@@ -190,7 +190,7 @@ async fn floods_of_small_frames_do_not_block_other_clients() {
 /// The number of connections to open: 10,000 in the long run, if the descriptor limit allows.
 fn connection_count() -> usize {
     const OTHER_FILES: usize = 500;
-    (1000 * scale()).min(bbq::transport::descriptors::raise_limit().saturating_sub(OTHER_FILES))
+    (1000 * scale()).min(bbq_transport::descriptors::raise_limit().saturating_sub(OTHER_FILES))
 }
 
 /// The connections stall before, during or right after the TLS handshake.

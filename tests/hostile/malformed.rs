@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bbq::service::proto::DESCRIPTORS;
+use bbq_api::proto::DESCRIPTORS;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures_util::StreamExt as _;
 use http::uri::PathAndQuery;

@@ -58,7 +58,7 @@ pub async fn attack<T>(name: &str, args: &[&str], attacker: impl AsyncFnOnce(&Se
 pub async fn attack_on<T>(setup: Setup, name: &str, attacker: impl AsyncFnOnce(&Server) -> T) {
     let _exclusive = EXCLUSIVE.lock().await;
     // The attacker opens more connections than the server keeps.
-    let _ = bbq::transport::descriptors::raise_limit();
+    let _ = bbq_transport::descriptors::raise_limit();
     let limit = MemoryLimit::new(MEMORY_MIB);
     let mut server = limit.apply(setup).start().await;
     let baseline = Probe::start(&server).await;

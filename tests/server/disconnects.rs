@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bbq::disconnect::Disconnect::{self, Closed, Silent};
 use bbq_client::{Client, PageRequest, Transport, proto};
+use bbq_types::Disconnect::{self, Closed, Silent};
 use futures_util::future::join_all;
 use rustix::process::Signal;
 use tokio::io::AsyncWriteExt as _;

@@ -30,7 +30,7 @@ async fn serve(provider: Arc<Provider>) -> String {
     let router = axum::Router::new()
         .route("/.well-known/openid-configuration", axum::routing::get(discovery))
         .route("/keys", axum::routing::get(keys));
-    tokio::spawn(bbq::transport::http1::serve(listener, router, Default::default()));
+    tokio::spawn(bbq_transport::http1::serve(listener, router, Default::default()));
     url
 }
 

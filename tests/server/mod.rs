@@ -50,5 +50,4 @@ mod transactions;
 mod truncated_requests;
 mod user_errors;
 mod validation;
-mod watch_terminal;
 mod web;

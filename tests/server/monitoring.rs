@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use bbq::metric_specs::{self, Kind};
+use bbq_api::metric_specs::{self, Kind};
 use bbq_client::proto::QueueSettings;
 use bbq_client::{Message, Nack};
 use serde_json::Value;

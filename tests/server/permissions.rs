@@ -94,7 +94,7 @@ async fn each_call_needs_the_permission_that_the_security_page_names() {
     }
 
     let mut rows: Vec<(&str, Vec<String>)> = Vec::new();
-    let descriptors = DescriptorPool::decode(bbq::service::proto::DESCRIPTORS).unwrap();
+    let descriptors = DescriptorPool::decode(bbq_api::proto::DESCRIPTORS).unwrap();
     for method in descriptors.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
         for caller in &unknown_callers {
             assert_eq!(caller.try_call(&method).await, Code::Unauthenticated, "{}", method.name());

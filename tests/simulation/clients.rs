@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use bbq::broker::{BrokerError, ConsumerOptions, Credit, Handle};
+use bbq_broker::{BrokerError, ConsumerOptions, Credit, Handle};
 use rand::RngExt as _;
 
 use super::clocks::Clocks;

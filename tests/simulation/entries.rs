@@ -6,8 +6,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use bbq::raft::replica::Replica;
 use bbq_engine::{Effects, Engine, Outcome, Queue};
+use bbq_raft::replica::Replica;
 use bbq_store::{EntryBuilder, Lookup};
 use bbq_types::{
     Command, Consumer, Content, DeduplicationId, Duration, Envelope, LeaseCandidate, LeaseOwner,

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bbq::broker::{self, BrokerSettings};
+use bbq_broker::{self as broker, BrokerSettings};
 use bbq_store::env::Env;
 use bbq_store::{self as store, StoreOptions};
 

@@ -6,7 +6,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bbq::broker::{BrokerError, Delivery, Settlement};
+use bbq_broker::{BrokerError, Delivery, Settlement};
 use bbq_types::{QueueName, QueueSettings};
 use rand::RngExt as _;
 use tokio::time::Instant;

@@ -5,15 +5,15 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bbq::broker::{
+use bbq_broker::{
     BrokerError, Delivery, MessageMove, MessageState, NamedBinding, PageRequest, Part, PartResult, Patch,
     PeekedMessage, Settlement, Submission, Subscription, Target,
 };
 use bbq_client::{Message, proto};
 use bbq_types::{
-    self, Attributes, Content, DeduplicationId, Envelope, IdempotencyKey, OrderingKey, Priority, ProducerId,
-    ProducerName, ProducerRequest, QueueSettings, Receipt, Retry, RoutingKey, Sequence, SettingsField,
-    TransactionId, TransactionName,
+    self as types, Attributes, Content, DeduplicationId, Envelope, IdempotencyKey, OrderingKey, Priority,
+    ProducerId, ProducerName, ProducerRequest, QueueSettings, Receipt, Retry, RoutingKey, Sequence,
+    SettingsField, TransactionId, TransactionName,
 };
 use futures_util::StreamExt as _;
 use prost::Message as _;

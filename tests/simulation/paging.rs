@@ -1,6 +1,6 @@
 //! Draws how eagerly a simulated broker pages. With the defaults, the few messages of a run stay resident.
 
-use bbq::broker::BrokerSettings;
+use bbq_broker::BrokerSettings;
 use bbq_engine::TRACKED_BYTES;
 use rand::RngExt as _;
 use rand::rngs::SmallRng;

@@ -12,9 +12,9 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
-use bbq::raft::replica::Replica;
-use bbq::raft::{
-    self, ClusterConfig, ConfChange, FEATURE_VERSION, RaftError, RaftMessage, RaftNode, RaftOptions,
+use bbq_raft::replica::Replica;
+use bbq_raft::{
+    self as raft, ClusterConfig, ConfChange, FEATURE_VERSION, RaftError, RaftMessage, RaftNode, RaftOptions,
 };
 use bbq_store::{self as store, NotifyOn, Opened, StoreEvent, StoreOptions};
 use bbq_types::LogId;

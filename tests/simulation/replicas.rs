@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use bbq::raft::replica::Replica;
+use bbq_raft::replica::Replica;
 use bbq_store::{self as store, NotifyOn, Opened, StoreEvent, StoreOptions};
 use bbq_types::LogId;
 use rand::rngs::SmallRng;

@@ -4,9 +4,10 @@
 
 use std::time::Duration;
 
-use bbq::broker::{BrokerError, PageRequest, PeekedMessage, SelectedMessage, Settlement};
+use bbq_broker::{BrokerError, PageRequest, PeekedMessage, SelectedMessage, Settlement};
 use bbq_types::{
-    self, Content, DeduplicationId, Envelope, Ordering, Overflow, Priority, QueueSettings, Retry, Sequence,
+    self as types, Content, DeduplicationId, Envelope, Ordering, Overflow, Priority, QueueSettings, Retry,
+    Sequence,
 };
 use rand::RngExt as _;
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
-use bbq::broker::BrokerSettings;
+use bbq_broker::BrokerSettings;
 use bbq_store::{self as store, StoreOptions};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};

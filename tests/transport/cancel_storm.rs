@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-use bbq::transport::h3::H3Settings;
+use bbq_transport::h3::H3Settings;
 
 use crate::support::client::Raw;
 use crate::support::frames;

@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use bbq::transport::h2::H2Settings;
-use bbq::transport::h3::H3Settings;
+use bbq_transport::h2::H2Settings;
+use bbq_transport::h3::H3Settings;
 
 use crate::support::client::{Client, Raw, reset_code, response_frames};
 use crate::support::frames::{self, DATA};

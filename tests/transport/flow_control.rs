@@ -2,8 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-use bbq::transport::h2::H2Settings;
-use bbq::transport::quic::QuicSettings;
+use bbq_transport::h2::H2Settings;
+use bbq_transport::quic::QuicSettings;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use http::Request;

@@ -7,9 +7,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bbq::disconnect::Disconnect;
-use bbq::transport::h2::{self, H2Settings, PlainListener};
-use bbq::transport::{BindError, Drain, ListenerEnv};
+use bbq_transport::h2::{self, H2Settings, PlainListener};
+use bbq_transport::{BindError, Drain, ListenerEnv};
+use bbq_types::Disconnect;
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
 use http_body::Frame;

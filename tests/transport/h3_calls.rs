@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-use bbq::transport::quic::QuicSettings;
+use bbq_transport::quic::QuicSettings;
 use bytes::Buf as _;
 use http::Request;
 

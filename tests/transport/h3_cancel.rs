@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use bbq::disconnect::Disconnect;
-use bbq::transport::h3::H3Settings;
-use bbq::transport::quic::QuicSettings;
+use bbq_transport::h3::H3Settings;
+use bbq_transport::quic::QuicSettings;
+use bbq_types::Disconnect;
 
 use crate::support::client::Raw;
 use crate::support::frames;

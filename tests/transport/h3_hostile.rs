@@ -6,8 +6,8 @@ use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Waker};
 
-use bbq::transport::h3::H3Settings;
 use bbq_http3::{ControlStreams, FieldLimit};
+use bbq_transport::h3::H3Settings;
 use h3::quic::{Connection as _, RecvStream as _};
 
 use crate::support::client::{Client, Raw, reset_code, response_frames};

@@ -4,9 +4,9 @@
 
 use std::net::SocketAddr;
 
-use bbq::transport::quic::{self, QuicSettings};
-use bbq::transport::tls::generate_if_absent;
-use bbq::transport::{bind_pair, socket};
+use bbq_transport::quic::{self, QuicSettings};
+use bbq_transport::tls::generate_if_absent;
+use bbq_transport::{bind_pair, socket};
 use rcgen::{CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};

@@ -4,10 +4,10 @@
 
 use std::sync::Arc;
 
-use bbq::transport::h2::{self, H2Settings, PlainListener};
-use bbq::transport::h3::{self, H3Settings};
-use bbq::transport::quic::{self, QuicSettings};
-use bbq::transport::{Drain, ListenerEnv, NoopObserver};
+use bbq_transport::h2::{self, H2Settings, PlainListener};
+use bbq_transport::h3::{self, H3Settings};
+use bbq_transport::quic::{self, QuicSettings};
+use bbq_transport::{Drain, ListenerEnv, NoopObserver};
 use tonic::service::Routes;
 use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;

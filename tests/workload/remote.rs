@@ -130,7 +130,7 @@ impl Link for Remote {
     type Stream = Subscription;
 
     fn now(&self) -> u64 {
-        bbq::broker::wall_clock().0
+        bbq_broker::wall_clock().0
     }
 
     fn draw<T>(&self, draw: impl FnOnce(&mut SmallRng) -> T) -> T {

@@ -6,6 +6,7 @@
 mod auth;
 mod change;
 mod command;
+mod disconnect;
 mod fair_share;
 mod fanout;
 mod flow_control;
@@ -36,6 +37,7 @@ pub use change::{Change, DirtyRecords, EngineRecord};
 pub use command::{
     Command, LeaseCandidate, LeaseTerms, MessageRef, MoveEntry, MoveKind, MoveTarget, StreamEnd, TopicCommand,
 };
+pub use disconnect::{Disconnect, DisconnectCause};
 pub use fair_share::{
     DEFAULT_QUOTA_KEY, FairShare, NamespaceQuota, NamespaceQuotas, TokenQuota, TokenQuotas,
     remaining_queue_share, remaining_share,

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 
-use bbq::broker::{Delivery, Disconnect, Dropped, Settlement};
+use bbq_broker::{Delivery, Disconnect, Dropped, Settlement};
 use bbq_types::{
     CircuitState, DeliveryMode, Ordering, QueueName, QueueSettings, Receipt, ReceiptFailure, Retry,
     RetryBackoff,

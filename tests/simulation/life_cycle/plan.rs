@@ -3,7 +3,7 @@
 
 use std::num::NonZeroU32;
 
-use bbq::broker::{BrokerSettings, MissedPolicy};
+use bbq_broker::{BrokerSettings, MissedPolicy};
 use bbq_store::StoreOptions;
 use bbq_types::{
     CircuitBreaker, Content, DeliveryMode, Durability, Duration, Envelope, FairnessKey, Ordering, Overflow,

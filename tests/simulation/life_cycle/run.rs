@@ -10,9 +10,9 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bbq::broker::{
-    self, BrokerError, ConsumerOptions, Credit, Delivery, Disconnect, FailedReceipt, Handle, NamedBinding,
-    Part, PartResult, Patch, Settlement, Submission, SubscriptionEvent, Target,
+use bbq_broker::{
+    self as broker, BrokerError, ConsumerOptions, Credit, Delivery, Disconnect, FailedReceipt, Handle,
+    NamedBinding, Part, PartResult, Patch, Settlement, Submission, SubscriptionEvent, Target,
 };
 use bbq_types::{
     Attributes, Consumer, Content, DeduplicationId, Duration, Envelope, Ordering, OrderingKey,

@@ -4,7 +4,7 @@
 //! shows a problem. The model does not predict when a blocked schedule tries again; it takes that from the
 //! messages. A queue has at most one schedule. Times are in milliseconds since the start of the run.
 
-use bbq::broker::{Handle, MissedPolicy, RunMode, ScheduleSpec};
+use bbq_broker::{Handle, MissedPolicy, RunMode, ScheduleSpec};
 use bbq_types::{Content, Duration, ScheduleName, Sequence, StoredMessage};
 
 use super::books::{Amount, Books};

@@ -6,7 +6,7 @@
 
 use std::task::{Context, Poll};
 
-use bbq::broker::{BrokerError, Delivery, LeaseGuard, Subscription, SubscriptionEvent};
+use bbq_broker::{BrokerError, Delivery, LeaseGuard, Subscription, SubscriptionEvent};
 use bbq_types::{Duration, QueueSettings, Receipt, ReceiptFailure, Retry};
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;

@@ -14,13 +14,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bbq::transport::h2::H2Settings;
-use bbq::transport::h3::H3Settings;
-use bbq::transport::quic::{self, QuicSettings};
-use bbq::transport::tls::{
+use bbq_transport::h2::H2Settings;
+use bbq_transport::h3::H3Settings;
+use bbq_transport::quic::{self, QuicSettings};
+use bbq_transport::tls::{
     CertificateFiles, ClientAuth, ClientAuthConfig, ServerIdentity, generate_if_absent,
 };
-use bbq::transport::{Drain, ListenerEnv, Transport, TransportObserver, bind_pair, h2, h3};
+use bbq_transport::{Drain, ListenerEnv, Transport, TransportObserver, bind_pair, h2, h3};
 pub use probe::{Event, Events, Probe};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;

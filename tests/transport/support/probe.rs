@@ -24,9 +24,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bbq::disconnect::{Disconnect, DisconnectCause};
-use bbq::transport::{ConnectionSlot, PeerInfo};
+use bbq_transport::{ConnectionSlot, PeerInfo};
 use bbq_types::Owner;
+use bbq_types::{Disconnect, DisconnectCause};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;

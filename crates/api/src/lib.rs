@@ -1,0 +1,26 @@
+//! What clients and operators see of BBQ: the protobuf API, its errors, and the names of the metrics.
+//!
+//! The server implements this API. The SQS endpoint and the web page are adapters that call it.
+
+pub mod codec;
+pub mod metric_specs;
+mod reader;
+pub mod reason;
+pub mod rejection;
+pub mod status;
+
+/// The code generated from `proto/`.
+#[allow(clippy::all, clippy::pedantic, reason = "generated code")]
+pub mod proto {
+    tonic::include_proto!("bbq.v1");
+
+    /// The encoded descriptor set of all services, for reflection.
+    pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/bbq.bin"));
+}
+
+pub use reader::ResponseReader;
+
+/// The default of `limits.request_bytes`, the maximum size of a request.
+pub const REQUEST_BYTES_DEFAULT: usize = 16 << 20;
+/// The maximum total size of a message's attribute keys and values.
+pub const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;

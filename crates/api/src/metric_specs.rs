@@ -1,0 +1,250 @@
+//! The name, type, labels and help text of every Prometheus metric.
+//!
+//! The `# HELP` lines of `/metrics` and `docs/metrics.md` are generated from this table. Recording a sample
+//! does not consult it.
+//!
+//! Invariant: the table lists exactly the metrics that the server emits. A test compares it with the string
+//! literals in `src/`, so code must spell out a metric's whole name.
+
+/// A Prometheus metric type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Counter,
+    Gauge,
+    Histogram,
+}
+
+impl Kind {
+    /// The name in a `# TYPE` line.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Counter => "counter",
+            Self::Gauge => "gauge",
+            Self::Histogram => "histogram",
+        }
+    }
+}
+
+/// The properties of a metric.
+#[derive(Clone, Copy, Debug)]
+pub struct Spec {
+    pub name: &'static str,
+    pub kind: Kind,
+    /// The label names in the order of `/metrics`, without a histogram's `le`.
+    pub labels: &'static [&'static str],
+    /// One line that includes the unit.
+    pub help: &'static str,
+}
+
+/// A section of `docs/metrics.md`.
+#[derive(Clone, Copy, Debug)]
+pub struct Section {
+    pub title: &'static str,
+    pub introduction: &'static str,
+    pub metrics: &'static [Spec],
+}
+
+/// Every metric, in the order of the table.
+pub fn all() -> impl Iterator<Item = &'static Spec> {
+    SECTIONS.iter().flat_map(|section| section.metrics)
+}
+
+/// Looks a metric up by its whole name, in linear time.
+#[must_use]
+pub fn find(name: &str) -> Option<&'static Spec> {
+    all().find(|spec| spec.name == name)
+}
+
+macro_rules! sections {
+    ($($title:literal, $introduction:literal {
+        $($kind:ident $name:ident($($label:ident),*) $help:literal;)+
+    })+) => {
+        /// Every metric, grouped by subject.
+        pub const SECTIONS: &[Section] = &[$(Section {
+            title: $title,
+            introduction: $introduction,
+            metrics: &[$(Spec {
+                name: stringify!($name),
+                kind: Kind::$kind,
+                labels: &[$(stringify!($label)),*],
+                help: $help,
+            },)+],
+        },)+];
+    };
+}
+
+sections! {
+    "Queues and topics",
+    "Only the leader reports these, for the first `broker.queues_in_metrics` queues by name and as many \
+     topics. They are refreshed every `store.checkpoint_interval_ms`. Counters restart at 0 when the leader \
+     changes." {
+        Gauge bbq_queue_ready(queue) "Messages ready for delivery, even if the queue is paused or throttled.";
+        Gauge bbq_queue_delayed(queue) "Messages waiting for a delay, a retry backoff or a snooze to end.";
+        Gauge bbq_queue_blocked(queue) "Messages waiting behind an earlier one with the same ordering key.";
+        Gauge bbq_queue_leased(queue) "Messages leased to consumers.";
+        Gauge bbq_queue_dead(queue) "Messages waiting to be moved to the dead-letter queue.";
+        Gauge bbq_queue_bytes(queue) "Size of the messages in all states, in bytes.";
+        Gauge bbq_queue_consumers(queue) "Subscribe streams and waiting Receive calls.";
+        Gauge bbq_queue_oldest_message_age_seconds(queue)
+            "Age of the oldest message that is ready, blocked or waiting for a retry, in seconds; 0 if \
+             there is none. A delayed message counts from the end of its delay.";
+        Gauge bbq_queue_limit_used_ratio(queue)
+            "Used fraction of `max_messages` or `max_bytes`, whichever is higher. Absent without a limit, \
+             and with DROP_OLDEST.";
+        Gauge bbq_queue_is_dead_letter_queue(queue)
+            "1 if the server created the queue for dead letters, or another queue names it for them.";
+        Gauge bbq_queue_waiting_keys(queue)
+            "Fairness keys with a backlog. A key counts once for each priority.";
+        Gauge bbq_queue_rate_limit(queue) "The rate limit, in messages per second. Absent without one.";
+        Gauge bbq_queue_circuit_open(queue)
+            "1 while the circuit is open or half-open. Absent without a circuit breaker.";
+        Counter bbq_queue_circuit_openings_total(queue)
+            "Times that the circuit opened. Absent without a circuit breaker.";
+        Counter bbq_queue_published_total(queue)
+            "Messages stored, including those dead-lettered or redriven into the queue.";
+        Counter bbq_queue_delivered_total(queue) "Deliveries, including redeliveries.";
+        Counter bbq_queue_redelivered_total(queue) "Deliveries after a failed attempt or a consumer's crash.";
+        Counter bbq_queue_acked_total(queue) "Messages acked.";
+        Counter bbq_queue_failed_total(queue)
+            "Failed attempts, whether or not they count towards `max_attempts`.";
+        Counter bbq_queue_dead_lettered_total(queue)
+            "Messages moved from this queue to its dead-letter queue.";
+        Counter bbq_queue_dropped_total(queue, reason)
+            "Messages removed without an ack, purge or delete: `expired`, `overflow` (DROP_OLDEST) or \
+             `discarded` (`discard_dead_letters`).";
+        Counter bbq_topic_dropped_total(topic, reason)
+            "Messages that matched no binding. The reason is `unroutable`.";
+    }
+
+    "Totals",
+    "These cover all queues and topics. Only the leader counts, and a follower's gauges are 0 or absent, so \
+     sum them over a cluster." {
+        Gauge bbq_queues() "Queues, including dead-letter queues.";
+        Gauge bbq_consumers() "Subscribe streams and waiting Receive calls.";
+        Gauge bbq_messages_ready() "Messages ready for delivery, even if their queue is paused or throttled.";
+        Gauge bbq_messages_delayed() "Messages waiting for a delay, a retry backoff or a snooze to end.";
+        Gauge bbq_messages_blocked() "Messages waiting behind an earlier one with the same ordering key.";
+        Gauge bbq_messages_leased() "Messages leased to consumers.";
+        Gauge bbq_messages_dead() "Messages waiting to be moved to a dead-letter queue.";
+        Gauge bbq_messages_bytes() "Size of the messages in all states, in bytes.";
+        Counter bbq_messages_published_total()
+            "Messages stored by a publish or a schedule, once for each queue that they reach. Duplicates do \
+             not count.";
+        Counter bbq_messages_delivered_total() "Deliveries, including redeliveries.";
+        Counter bbq_messages_redelivered_total() "Deliveries after a failed attempt or a consumer's crash.";
+        Counter bbq_messages_settled_total(outcome)
+            "Receipts applied: `ack`, `nack`, `unstarted` (a prefetched message was returned) or `extend` \
+             (the message stays leased).";
+        Counter bbq_messages_dead_lettered_total() "Messages moved to a dead-letter queue.";
+        Counter bbq_messages_expired_total()
+            "Messages whose time to live ended, whether they were dropped or became dead letters.";
+        Counter bbq_messages_dropped_total(reason)
+            "Messages removed without an ack, purge or delete: `expired`, `overflow`, `discarded` or \
+             `unroutable`.";
+        Counter bbq_messages_redriven_total() "Messages moved by a redrive.";
+        Counter bbq_messages_deleted_total()
+            "Messages deleted selectively. Purging a whole queue does not count.";
+        Gauge bbq_schedules() "Cron schedules.";
+        Gauge bbq_schedules_blocked() "Schedules whose latest run could not publish.";
+        Counter bbq_schedule_times_total(outcome) "Scheduled runs: `fired` or `skipped`.";
+    }
+
+    "Calls and connections",
+    "`method` is the gRPC path, or `other` if it is unknown. `transport` is `h3`, `h2`, `h2c`, `web`, `sqs` \
+     or `node` (gRPC between nodes, not Raft)." {
+        Counter bbq_calls_total(method, transport, code) "Completed calls, by gRPC status code.";
+        Gauge bbq_calls_in_flight(method, transport) "Calls in flight, including streams.";
+        Histogram bbq_call_duration_seconds(method, transport)
+            "Duration of calls, in seconds. It includes the wait of a long poll and the whole life of a \
+             stream.";
+        Gauge bbq_connections(transport) "Open connections.";
+        Counter bbq_connections_total(transport) "Connections opened.";
+        Gauge bbq_streams(transport) "HTTP requests in flight, including streaming calls.";
+        Counter bbq_stalled_calls_reset_total()
+            "Calls reset because they read nothing while others waited for memory.";
+        Histogram bbq_broker_step_seconds()
+            "Duration of one iteration of the leader's event loop, in seconds. Other requests wait for it.";
+    }
+
+    "Memory",
+    "[Memory](memory.md) explains the budget and its shares." {
+        Gauge bbq_memory_budget_bytes() "Memory that the server may use, in bytes.";
+        Gauge bbq_memory_used_bytes() "Resident heap and stacks, in bytes; 0 without `/proc`.";
+        Gauge bbq_memory_low() "1 while publishes are refused for lack of memory.";
+        Gauge bbq_limit_used_ratio(setting)
+            "Highest fraction that a token name uses of its share of the memory for state; 1 after a \
+             refusal. The setting is `memory`. Leader only.";
+        Gauge bbq_memtable_bytes()
+            "Approximate memory of the memtables and their checkpoints, in bytes. Leader only.";
+    }
+
+    "Storage",
+    "[Operations](operations.md) says what to do about a full or damaged disk." {
+        Gauge bbq_disk_free_bytes() "Free space for the data directory, in bytes.";
+        Gauge bbq_disk_stalled() "1 while a disk write has made no progress for seconds.";
+        Gauge bbq_publishes_refused()
+            "1 while publishes are refused because the leader, or too many followers, lack disk space. \
+             Leader only.";
+        Gauge bbq_token_disk_bytes(token)
+            "Disk space charged to a token name for its backlog, in bytes. The leader reports the 100 \
+             largest.";
+        Gauge bbq_token_disk_share_bytes(token)
+            "Disk space at which that token name's publishes are refused, in bytes.";
+        Gauge bbq_journal_bytes()
+            "Journal that a restart would replay, in bytes. Leader only.";
+        Counter bbq_commits_total() "Batches written and fsynced to this node's journal.";
+        Histogram bbq_commit_bytes() "Size of a journal batch, in bytes.";
+        Histogram bbq_commit_seconds()
+            "Time to write and fsync a journal batch, in seconds. It excludes replication.";
+        Counter bbq_checkpoints_total() "Checkpoints completed.";
+        Histogram bbq_checkpoint_seconds()
+            "Duration of a checkpoint, including its wait for the journal, in seconds.";
+        Counter bbq_compactions_total() "Compactions of the state files.";
+        Counter bbq_damage_found_total()
+            "Times that data on disk failed verification after startup. The same damage can count more than \
+             once.";
+        Counter bbq_scrub_bytes_total() "Bytes read by the scrub.";
+        Gauge bbq_last_scrub_timestamp_seconds()
+            "Unix time at which a scrub last completed without finding damage; 0 if none has since startup.";
+        Gauge bbq_last_backup_timestamp_seconds()
+            "Unix time at which this node last finished sending a backup; 0 if it has not since startup.";
+    }
+
+    "Cluster",
+    "Each node of a [cluster](cluster.md) reports its own view." {
+        Gauge bbq_cluster_is_leader() "1 if this node is the leader.";
+        Gauge bbq_cluster_has_leader() "1 if this node knows a leader.";
+        Gauge bbq_cluster_nodes() "Members of the cluster, including those that do not vote.";
+        Gauge bbq_cluster_unreachable_nodes()
+            "Members that this node cannot reach. Always 0 while it follows a leader.";
+        Gauge bbq_cluster_entries_behind()
+            "Log entries that the slowest member lacks. Leader only.";
+        Counter bbq_cluster_elections_total() "Elections in which this node was a candidate.";
+        Counter bbq_cluster_refusals_total() "Connections and joins of other nodes that this node refused.";
+        Counter bbq_cluster_repairs_total() "Repairs of this node's data from a snapshot that were started.";
+        Gauge bbq_cluster_lost_data_directories()
+            "`lost-*` directories in the data directory. They keep confirmed entries that the cluster has \
+             lost.";
+    }
+
+    "Security and telemetry",
+    "[Security](security.md) covers certificates, JWTs, quotas and the audit log." {
+        Gauge bbq_build_info(version) "Always 1; the label gives the server's version.";
+        Gauge bbq_config_last_reload_successful()
+            "0 if the last reload of the configuration failed, so that the old quotas still apply; \
+             otherwise 1.";
+        Gauge bbq_certificate_expiry_timestamp_seconds()
+            "Unix time at which the server's certificate expires.";
+        Counter bbq_client_certificates_refused_total()
+            "Client certificates that failed verification in a TLS handshake.";
+        Counter bbq_jwt_key_fetches_failed_total() "Failed attempts to fetch the keys that verify JWTs.";
+        Counter bbq_audit_lines_lost_total(reason)
+            "Audit log lines lost: `write` (the write failed) or `slow` (the buffer was full).";
+        Counter bbq_audit_lines_suppressed_total()
+            "Audit log lines about refusals that exceeded their rate limit.";
+        Counter bbq_log_lines_lost_total(reason)
+            "Log lines lost: `slow` (the buffer was full) or `flood` (a statement exceeded its rate limit).";
+        Counter bbq_spans_dropped_total() "Spans dropped because the buffer was full or the export failed.";
+    }
+}

@@ -1,0 +1,335 @@
+//! The error reasons of the API, and the only code that builds a status with a `google.rpc.ErrorInfo`.
+//!
+//! The page `docs/errors.md` is generated from this file, and the clients' conformance tests
+//! iterate over [`Reason::ALL`].
+//!
+//! Invariants: a reason is always sent with the gRPC code listed here, and its name never changes.
+
+use std::collections::HashMap;
+use std::fmt::Display;
+use std::time::Duration;
+
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt as _};
+
+/// The `ErrorInfo.domain` of every reason.
+pub const DOMAIN: &str = "bbq.v1";
+
+/// The properties of a [`Reason`].
+#[derive(Clone, Copy, Debug)]
+pub struct Spec {
+    /// The value of `ErrorInfo.reason`.
+    pub name: &'static str,
+    pub code: Code,
+    /// The delay in `RetryInfo`, in milliseconds. `None` if the error has no `RetryInfo` by default.
+    pub retry_ms: Option<u64>,
+    /// The keys that `ErrorInfo.metadata` can have.
+    pub metadata: &'static [&'static str],
+    pub meaning: &'static str,
+    /// The recommended action for a client.
+    pub action: &'static str,
+}
+
+macro_rules! reasons {
+    ($($variant:ident = $name:literal, $code:ident, $retry_ms:expr, $metadata:expr,
+        $meaning:literal => $action:literal;)+) => {
+        /// The machine-readable cause of a failed call.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Reason {
+            $(#[doc = $meaning] $variant,)+
+        }
+
+        impl Reason {
+            /// Every reason, grouped by gRPC code.
+            pub const ALL: &[Self] = &[$(Self::$variant,)+];
+
+            #[must_use]
+            pub const fn spec(self) -> Spec {
+                match self {
+                    $(Self::$variant => Spec {
+                        name: $name,
+                        code: Code::$code,
+                        retry_ms: $retry_ms,
+                        metadata: &$metadata,
+                        meaning: $meaning,
+                        action: $action,
+                    },)+
+                }
+            }
+        }
+    };
+}
+
+// Variant = name, gRPC code, retry delay in milliseconds, metadata keys, meaning => what a client should do.
+reasons! {
+    InvalidField = "INVALID_FIELD", InvalidArgument, None, ["field"],
+        "A field is malformed or out of range." => "Fix the request.";
+    DelayTooLong = "DELAY_TOO_LONG", InvalidArgument, None, ["queue", "field"],
+        "The message would expire before its delay, or the queue's, ends." => "Shorten the delay.";
+    DelayNotSupported = "DELAY_NOT_SUPPORTED", InvalidArgument, None, ["queue", "field"],
+        "The message has a delay, but the queue is FIFO or BY_KEY." => "Remove the delay.";
+    SequenceReused = "SEQUENCE_REUSED", InvalidArgument, None, [],
+        "The producer used this `request_sequence` for a different request." => "Use a new sequence number.";
+    TransactionIdReused = "TRANSACTION_ID_REUSED", InvalidArgument, None, ["transaction_id"],
+        "A different transaction had this ID." => "Use a new ID.";
+    BadTimeout = "BAD_TIMEOUT", InvalidArgument, None, [],
+        "The `grpc-timeout` header is malformed." => "Fix the header.";
+    NamespaceMismatch = "NAMESPACE_MISMATCH", InvalidArgument, None, ["namespace"],
+        "The `bbq-namespace` header is not the namespace of the request." => "Fix the header.";
+    DeadlineExceeded = "DEADLINE_EXCEEDED", DeadlineExceeded, None, [],
+        "The call's deadline passed. It may have been applied." => "Retry only if the call is idempotent.";
+    QueueNotFound = "QUEUE_NOT_FOUND", NotFound, None, ["queue"],
+        "The queue does not exist." => "Create it, or fix the name.";
+    TopicNotFound = "TOPIC_NOT_FOUND", NotFound, None, ["topic"],
+        "The topic does not exist." => "Create it, or fix the name.";
+    ScheduleNotFound = "SCHEDULE_NOT_FOUND", NotFound, None, ["schedule"],
+        "The schedule does not exist." => "Create it, or fix the name.";
+    BindingNotFound = "BINDING_NOT_FOUND", NotFound, None, ["topic", "queue"],
+        "The topic has no such binding." => "List the topic's bindings.";
+    TokenNotFound = "TOKEN_NOT_FOUND", NotFound, None, ["token"],
+        "No token has this ID." => "List the tokens.";
+    NodeNotFound = "NODE_NOT_FOUND", NotFound, None, ["node"],
+        "No node has this ID." => "List the nodes with GetCluster.";
+    QueueExists = "QUEUE_EXISTS", AlreadyExists, None, ["queue"],
+        "The queue exists with different settings." => "Use UpdateQueue.";
+    ScheduleExists = "SCHEDULE_EXISTS", AlreadyExists, None, ["schedule"],
+        "The schedule exists with a different configuration." => "Use UpdateSchedule.";
+    PermissionMissing = "PERMISSION_MISSING", PermissionDenied, None, ["permission", "queue", "topic"],
+        "The token lacks the permission. If no queue or topic is given, it lacks it on all of them."
+            => "Use a token that has it.";
+    OriginNotAllowed = "ORIGIN_NOT_ALLOWED", PermissionDenied, None, [],
+        "A web request has an unknown `Host` or `Origin`." => "Add the name to `tls.names`.";
+    LimitExceeded = "LIMIT_EXCEEDED", ResourceExhausted, None, ["field"],
+        "A message is too large, or the request has too many items."
+        => "Send smaller messages, or fewer per request.";
+    RequestTooLarge = "REQUEST_TOO_LARGE", ResourceExhausted, None, [],
+        "The request has too many bytes or fields." => "Split the request.";
+    QueueFull = "QUEUE_FULL", ResourceExhausted, None, ["queue"],
+        "The queue has reached `max_messages` or `max_bytes`." => "Retry after consumers catch up.";
+    QuotaExceeded = "QUOTA_EXCEEDED", ResourceExhausted, None, ["namespace"],
+        "The namespace has reached its quota of queues, messages or bytes."
+            => "Free capacity, or raise the quota.";
+    DiskLow = "DISK_LOW", ResourceExhausted, None,
+        ["free_bytes", "needed_bytes", "caller", "held", "limit"],
+        "The disk is nearly full, or the caller has used its share of it. Consuming and deleting still work."
+        => "Retry after space is freed.";
+    TooManyDelayedMessages = "TOO_MANY_DELAYED_MESSAGES", ResourceExhausted, None, ["queue", "limit", "key"],
+        "The caller has used its share of delayed messages." => "Retry later, or raise `memory`.";
+    TooManyDeduplicationIds = "TOO_MANY_DEDUPLICATION_IDS", ResourceExhausted, None,
+        ["queue", "limit", "key"],
+        "The caller has used its share of deduplication IDs." => "Retry later, or shorten the window.";
+    TooManyDeletedMessages = "TOO_MANY_DELETED_MESSAGES", ResourceExhausted, None, ["queue", "key"],
+        "The server cannot track more deletions of messages that are still in the backlog."
+        => "Consume or purge the queue.";
+    TooManyProducers = "TOO_MANY_PRODUCERS", ResourceExhausted, None, [],
+        "The caller has used its share of producer IDs." => "Reuse one `producer_id` per process.";
+    TooManyQueues = "TOO_MANY_QUEUES", ResourceExhausted, None, ["limit", "key"],
+        "The caller has used its share of queues." => "Delete some, or raise `memory`.";
+    TooManyTopics = "TOO_MANY_TOPICS", ResourceExhausted, None, ["limit", "key"],
+        "The caller has used its share of topics and bindings." => "Delete some, or raise `memory`.";
+    TooManySchedules = "TOO_MANY_SCHEDULES", ResourceExhausted, None, ["limit", "key"],
+        "The caller has used its share of schedules." => "Delete some, or raise `memory`.";
+    TooManyBindings = "TOO_MANY_BINDINGS", ResourceExhausted, None, ["topic"],
+        "The topic has reached its limit of bindings." => "Delete some.";
+    TooManyTokens = "TOO_MANY_TOKENS", ResourceExhausted, None, [],
+        "The server has reached its limit of tokens." => "Revoke some.";
+    TooManyCalls = "TOO_MANY_CALLS", ResourceExhausted, Some(200), ["key", "caller", "held", "limit"],
+        "The caller has used its share or quota of concurrent calls." => "Retry after the delay.";
+    TooManyConnections = "TOO_MANY_CONNECTIONS", ResourceExhausted, Some(200),
+        ["key", "caller", "held", "limit"],
+        "The caller has used its share of connections." => "Retry with fewer connections.";
+    TooManyUploads = "TOO_MANY_UPLOADS", ResourceExhausted, Some(200), ["key", "caller", "held", "limit"],
+        "The caller has used its share of request bytes in flight." => "Retry after the delay.";
+    MemoryLow = "MEMORY_LOW", ResourceExhausted, Some(500), ["used_bytes", "limit"],
+        "The server uses nearly all of its memory. Consuming still works." => "Retry after the delay.";
+    TooManyReads = "TOO_MANY_READS", ResourceExhausted, Some(500), ["caller"],
+        "The caller has too many concurrent calls that read topics or messages." => "Retry after the delay.";
+    PriorityNotSupported = "PRIORITY_NOT_SUPPORTED", FailedPrecondition, None, ["queue"],
+        "The message has a priority, but the queue is FIFO or BY_KEY." => "Remove the priority.";
+    OrderingKeyNotSupported = "ORDERING_KEY_NOT_SUPPORTED", FailedPrecondition, None, ["queue"],
+        "The message has an ordering key, but the queue is not BY_KEY." => "Remove the key.";
+    FairnessKeyNotSupported = "FAIRNESS_KEY_NOT_SUPPORTED", FailedPrecondition, None, ["queue"],
+        "The message has a fairness key, but the queue is FIFO or BY_KEY." => "Remove the key.";
+    UpgradeRequired = "UPGRADE_REQUIRED", FailedPrecondition, None, [],
+        "A node of the cluster is too old for this feature." => "Upgrade every node.";
+    DeduplicationDisabled = "DEDUPLICATION_DISABLED", FailedPrecondition, None, ["queue"],
+        "The message has a `deduplication_id`, but the queue has no deduplication window."
+        => "Set `deduplication_window`.";
+    SequenceTooOld = "SEQUENCE_TOO_OLD", FailedPrecondition, None, [],
+        "`request_sequence` is below the producer's `first_unconfirmed_sequence`."
+            => "Use a new sequence number.";
+    QueueNotEmpty = "QUEUE_NOT_EMPTY", FailedPrecondition, None, ["queue", "field"],
+        "The setting can change only while the queue is empty." => "Drain or purge the queue first.";
+    QueueInUse = "QUEUE_IN_USE", FailedPrecondition, None, ["queue", "used_by"],
+        "The queue to delete is another queue's dead-letter queue." => "Update the other queue first.";
+    QueueBound = "QUEUE_BOUND", FailedPrecondition, None, ["queue", "topic", "pattern"],
+        "The queue to delete is bound to a topic." => "Delete the binding first.";
+    DeadLetterCycle = "DEAD_LETTER_CYCLE", FailedPrecondition, None, [],
+        "The dead-letter queues would form a cycle." => "Choose another dead-letter queue.";
+    LastAdminToken = "LAST_ADMIN_TOKEN", FailedPrecondition, None, ["token"],
+        "This is the last ADMIN token that never expires." => "Create another one first.";
+    BackupRunning = "BACKUP_RUNNING", FailedPrecondition, None, [],
+        "Another backup is in progress." => "Retry after it ends.";
+    ClusterNotReady = "CLUSTER_NOT_READY", FailedPrecondition, None, [],
+        "The cluster's state does not allow this change." => "Follow the error message.";
+    StaleReceipt = "STALE_RECEIPT", Aborted, None, ["queue", "receipt", "failure"],
+        "A receipt in the transaction is no longer valid. Nothing was applied."
+            => "Discard the result of that work.";
+    LabelChanged = "LABEL_CHANGED", Aborted, None, [],
+        "A label does not have its value in `expected_labels`. Nothing was applied."
+            => "Read the queue, and decide again.";
+    SessionTaken = "SESSION_TAKEN", Aborted, None, [],
+        "A newer stream took over this session." => "Stop using this stream.";
+    UploadStalled = "UPLOAD_STALLED", Aborted, None, [],
+        "No request data arrived for `limits.upload_idle_ms`." => "Send the request again.";
+    MethodNotFound = "METHOD_NOT_FOUND", Unimplemented, None, [],
+        "The web listener has no such RPC, or it is client-streaming." => "Fix the path.";
+    OutcomeUnknown = "OUTCOME_UNKNOWN", Internal, None, [],
+        "The server no longer knows whether this publish was stored. The retry stored nothing."
+            => "Publish again if a duplicate is acceptable.";
+    Internal = "INTERNAL", Internal, None, [],
+        "A bug in the server." => "Report it.";
+    Draining = "DRAINING", Unavailable, Some(500), [],
+        "The server is shutting down. Nothing was applied." => "Retry, on another node if there is one.";
+    NoLeader = "NO_LEADER", Unavailable, Some(20), [],
+        "This node cannot reach a leader. Nothing was applied." => "Retry, on another node if there is one.";
+    LeaderChanged = "LEADER_CHANGED", Unavailable, Some(20), [],
+        "The leader changed or was lost during the call. It may have been applied."
+            => "Retry if the call is idempotent.";
+    ClusterBusy = "CLUSTER_BUSY", Unavailable, Some(500), [],
+        "Another cluster change is in progress, or this one did not complete." => "Retry after the delay.";
+    StoreBehind = "STORE_BEHIND", Unavailable, Some(500), [],
+        "Checkpoints are not keeping up with writes." => "Retry after the delay.";
+    StoreFailed = "STORE_FAILED", Unavailable, Some(500), [],
+        "The disk failed and the server is exiting. The call may have been applied."
+            => "Retry if the call is idempotent.";
+    StoreReadFailed = "STORE_READ_FAILED", Unavailable, Some(500), [],
+        "A message could not be read from disk." => "Retry, and check the server log.";
+    BackupFailed = "BACKUP_FAILED", Unavailable, Some(500), [],
+        "The backup could not be created or read." => "Start a new backup.";
+    BackupStalled = "BACKUP_STALLED", Unavailable, Some(500), [],
+        "The client stopped reading the backup for 60 s." => "Start a new backup.";
+    TokenNotStored = "TOKEN_NOT_STORED", Unavailable, Some(500), [],
+        "The token change could not be written or replicated." => "List the tokens, then retry.";
+    TokenExpired = "TOKEN_EXPIRED", Unavailable, Some(200), [],
+        "The token expired during the call. A session keeps its leases." => "Retry with a new token.";
+    JwtKeysUnavailable = "JWT_KEYS_UNAVAILABLE", Unavailable, Some(200), [],
+        "The JWT's key is unknown, and the issuer cannot be reached." => "Retry after the delay.";
+    MaxConnectionAge = "MAX_CONNECTION_AGE", Unavailable, None, [],
+        "The stream's connection reached `limits.connection_age_ms`, or its certificate expired."
+            => "Subscribe again on a new connection.";
+    NoToken = "NO_TOKEN", Unauthenticated, None, [],
+        "The call has neither a single bearer token nor a client certificate that matches a token."
+            => "Send a token.";
+    BadToken = "BAD_TOKEN", Unauthenticated, None, [],
+        "The token or JWT is invalid, expired or revoked." => "Use a valid token.";
+    TokenRevoked = "TOKEN_REVOKED", Unauthenticated, None, [],
+        "The token was valid when the call began, and has been revoked." => "Use another token.";
+    NoIdentity = "NO_IDENTITY", Unauthenticated, None, [],
+        "The call bypassed authentication, which is a bug in the server." => "Report it.";
+}
+
+impl Reason {
+    /// Starts building an error with this reason.
+    pub fn error(self, message: impl Into<String>) -> ApiError {
+        ApiError { reason: self, message: message.into(), metadata: HashMap::new(), violation: None }
+    }
+
+    /// Builds a status without metadata.
+    pub fn status(self, message: impl Into<String>) -> Status {
+        self.error(message).into()
+    }
+
+    /// Reads the reason from a status's details.
+    #[must_use]
+    pub fn from_status(status: &Status) -> Option<Self> {
+        let info = status.get_details_error_info()?;
+        Self::ALL.iter().copied().find(|reason| reason.spec().name == info.reason)
+    }
+}
+
+/// A builder for a [`Status`] with `google.rpc` details.
+#[derive(Debug)]
+#[must_use]
+pub struct ApiError {
+    reason: Reason,
+    message: String,
+    metadata: HashMap<String, String>,
+    /// The field and description for `BadRequest`.
+    violation: Option<(String, String)>,
+}
+
+impl ApiError {
+    /// Adds an entry to `ErrorInfo.metadata`. The key must be listed in the reason's [`Spec`].
+    pub fn with(mut self, key: &str, value: impl Display) -> Self {
+        debug_assert!(self.reason.spec().metadata.contains(&key), "{:?} does not list {key}", self.reason);
+        self.metadata.insert(key.to_owned(), value.to_string());
+        self
+    }
+
+    /// Adds a `BadRequest` detail for one field.
+    pub fn violation(self, field: impl Into<String>, description: impl Into<String>) -> Self {
+        Self { violation: Some((field.into(), description.into())), ..self }
+    }
+}
+
+impl From<ApiError> for Status {
+    fn from(error: ApiError) -> Self {
+        let spec = error.reason.spec();
+        let mut details = ErrorDetails::with_error_info(spec.name, DOMAIN, error.metadata);
+        if let Some(ms) = spec.retry_ms {
+            details.set_retry_info(Some(Duration::from_millis(ms)));
+        }
+        if let Some((field, description)) = error.violation {
+            details.add_bad_request_violation(field, description);
+        }
+        Status::with_error_details(spec.code, error.message, details)
+    }
+}
+
+/// Adds `RetryInfo` to an error that is worth retrying only for some calls.
+#[must_use]
+pub fn with_retry_delay(status: &Status, delay: Duration) -> Status {
+    let mut details = status.get_error_details();
+    details.set_retry_info(Some(delay));
+    Status::with_error_details(status.code(), status.message(), details)
+}
+
+/// The name of a status code in the gRPC specification.
+#[must_use]
+pub fn code_name(code: Code) -> &'static str {
+    match code {
+        Code::Ok => "OK",
+        Code::Cancelled => "CANCELLED",
+        Code::Unknown => "UNKNOWN",
+        Code::InvalidArgument => "INVALID_ARGUMENT",
+        Code::DeadlineExceeded => "DEADLINE_EXCEEDED",
+        Code::NotFound => "NOT_FOUND",
+        Code::AlreadyExists => "ALREADY_EXISTS",
+        Code::PermissionDenied => "PERMISSION_DENIED",
+        Code::ResourceExhausted => "RESOURCE_EXHAUSTED",
+        Code::FailedPrecondition => "FAILED_PRECONDITION",
+        Code::Aborted => "ABORTED",
+        Code::OutOfRange => "OUT_OF_RANGE",
+        Code::Unimplemented => "UNIMPLEMENTED",
+        Code::Internal => "INTERNAL",
+        Code::Unavailable => "UNAVAILABLE",
+        Code::DataLoss => "DATA_LOSS",
+        Code::Unauthenticated => "UNAUTHENTICATED",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_status_has_the_code_and_retry_delay_of_its_reason() {
+        for &reason in Reason::ALL {
+            let (spec, status) = (reason.spec(), reason.status("text"));
+            assert_eq!((Reason::from_status(&status), status.code()), (Some(reason), spec.code));
+            let delay = status.get_details_retry_info().and_then(|info| info.retry_delay);
+            assert_eq!(delay, spec.retry_ms.map(Duration::from_millis), "{reason:?}");
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! The in-memory token entries and their secrets.
+//!
+//! A secret has the form `bbq_<id>_<random>`: 12 hexadecimal digits that identify the token, and 256 random
+//! bits as 43 characters of URL-safe base64. Only the SHA-256 of the whole string is stored. With that much
+//! entropy, a slow password hash would add no security and would slow down every call.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bbq_types::CertificatePattern;
+use sha2::{Digest as _, Sha256};
+use subtle::ConstantTimeEq as _;
+
+use super::Token;
+use crate::identity::Identity;
+
+pub(super) type TokensById = BTreeMap<String, Arc<TokenEntry>>;
+
+#[derive(Clone, Debug)]
+pub(super) struct TokenEntry {
+    /// The token as it is in the replicated state.
+    pub(super) token: Token,
+    pub(super) hash: Option<SecretHash>,
+    pub(super) identity: Arc<Identity>,
+    /// The last use in seconds since the Unix epoch; 0 if the token has not been used since startup.
+    last_use: Arc<AtomicU64>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct TokenLookup {
+    pub(super) by_id: TokensById,
+    /// The tokens for each pattern, newest first.
+    pub(super) by_certificate: HashMap<CertificatePattern, Vec<Arc<TokenEntry>>>,
+}
+
+impl TokenEntry {
+    pub(super) fn new(token: Token, hash: Option<SecretHash>) -> Self {
+        let identity = Arc::new(Identity::new(token.id.clone(), token.name.clone(), token.grants.clone()));
+        Self { token, hash, identity, last_use: Arc::default() }
+    }
+
+    /// Replaces the token's metadata but keeps its identity, which open streams watch for revocation.
+    pub(super) fn with_token(&self, token: Token) -> Arc<Self> {
+        Arc::new(Self { token, ..self.clone() })
+    }
+
+    pub(super) fn is_valid(&self, now: SystemTime) -> bool {
+        self.token.expires_at.is_none_or(|expires_at| now < expires_at)
+    }
+
+    /// Whether this is a valid admin token with a secret. A token for client certificates does not count,
+    /// because there may be no client with a matching certificate.
+    pub(super) fn is_usable_admin(&self, now: SystemTime) -> bool {
+        self.identity.is_admin()
+            && self.hash.is_some()
+            && self.token.access_key.is_none()
+            && self.is_valid(now)
+    }
+
+    pub(super) fn record_use(&self, now: SystemTime) -> Arc<Identity> {
+        self.last_use.store(now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(), Ordering::Relaxed);
+        Arc::clone(&self.identity)
+    }
+
+    /// Returns the token with an up-to-date `last_used_at`, even if that time has not been saved yet.
+    pub(super) fn token_with_last_use(&self) -> Token {
+        let seconds = self.last_use.load(Ordering::Relaxed);
+        let unsaved = (seconds > 0).then(|| UNIX_EPOCH + Duration::from_secs(seconds));
+        Token { last_used_at: self.token.last_used_at.max(unsaved), ..self.token.clone() }
+    }
+}
+
+impl TokenLookup {
+    pub(super) fn new(by_id: TokensById) -> Self {
+        let mut by_certificate: HashMap<_, Vec<_>> = HashMap::new();
+        for entry in by_id.values() {
+            if let Some(pattern) = &entry.token.certificate {
+                by_certificate.entry(pattern.clone()).or_default().push(Arc::clone(entry));
+            }
+        }
+        by_certificate
+            .values_mut()
+            .for_each(|entries| entries.sort_by_key(|entry| Reverse(entry.token.created_at)));
+        Self { by_id, by_certificate }
+    }
+}
+
+const PREFIX: &str = "bbq_";
+pub(super) const ID_CHARACTERS: usize = 12;
+const RANDOM_CHARACTERS: usize = 43;
+
+/// The SHA-256 of a whole secret.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct SecretHash(pub(super) [u8; 32]);
+
+impl SecretHash {
+    pub(super) fn of(secret: &str) -> Self {
+        Self(Sha256::digest(secret.as_bytes()).into())
+    }
+
+    /// Compares in constant time.
+    pub(super) fn verify(&self, secret: &str) -> bool {
+        self.0.ct_eq(&Self::of(secret).0).into()
+    }
+
+    pub(super) fn to_hexadecimal(&self) -> String {
+        hex::encode(self.0)
+    }
+
+    pub(super) fn from_hexadecimal(text: &str) -> Option<Self> {
+        hex::FromHex::from_hex(text).ok().map(Self)
+    }
+}
+
+/// Extracts the token ID from a well-formed secret.
+pub fn token_id_of(secret: &str) -> Option<&str> {
+    let (id, random) = secret.strip_prefix(PREFIX)?.split_once('_')?;
+    (is_id(id) && random.len() == RANDOM_CHARACTERS).then_some(id)
+}
+
+pub(super) fn is_id(id: &str) -> bool {
+    id.len() == ID_CHARACTERS && id.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b))
+}
+
+/// Generates an unused ID and a secret for it.
+pub(super) fn generate(is_taken: impl Fn(&str) -> bool) -> (String, String) {
+    loop {
+        let id = hex::encode(rand::random::<[u8; ID_CHARACTERS / 2]>());
+        if !is_taken(&id) {
+            let random = URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
+            let secret = format!("{PREFIX}{id}_{random}");
+            return (id, secret);
+        }
+    }
+}

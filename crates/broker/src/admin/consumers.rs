@@ -1,0 +1,69 @@
+//! Lists the connected consumers, with what they hold.
+
+use std::sync::Arc;
+
+use bbq_types::{Consumer, Credit, LeaseOwnerId, QueueName, QueueOrigin, Sequence, Timestamp};
+
+use crate::error::BrokerError;
+use crate::state::State;
+
+/// The most held messages that a view names.
+const SEQUENCES_MAX: usize = 10;
+
+/// A consumer's place in the listing.
+pub type ConsumerPosition = (QueueName, LeaseOwnerId);
+
+/// A Subscribe stream or a waiting Receive call.
+#[derive(Clone, Debug)]
+pub struct ConsumerView {
+    pub position: ConsumerPosition,
+    /// Who created the consumer's queue.
+    pub origin: QueueOrigin,
+    pub identity: Arc<Consumer>,
+    pub connected_at: Timestamp,
+    pub is_receive: bool,
+    /// The number of messages that it has asked to hold.
+    pub max_in_flight: u32,
+    pub held: Credit,
+    /// The first messages that it holds.
+    pub sequences: Vec<Sequence>,
+}
+
+/// Up to `count` consumers after `after`, of one queue or of all.
+pub(crate) fn list(
+    state: &State,
+    queue: Option<&QueueName>,
+    after: Option<&ConsumerPosition>,
+    count: usize,
+) -> Result<Vec<ConsumerView>, BrokerError> {
+    let (engine, consumers) = (state.engine(), state.consumers());
+    let mut queues = match queue {
+        Some(name) => vec![state.queue_by_name(name)?.record()],
+        None => consumers.queues().filter_map(|id| Some(engine.queue(id)?.record())).collect(),
+    };
+    queues.retain(|record| after.is_none_or(|(name, _)| record.name >= *name));
+    queues.sort_unstable_by_key(|record| &record.name);
+    let views = queues.into_iter().flat_map(|record| {
+        let mut ids = consumers.ids_of_queue(record.id);
+        ids.retain(|id| after.is_none_or(|(name, last)| (&record.name, id) > (name, last)));
+        ids.sort_unstable();
+        ids.into_iter().filter_map(move |id| {
+            let (identity, connected_at, is_receive) = consumers.describe(id)?;
+            let (max_in_flight, held) = consumers.ring(record.id)?.load(id)?;
+            let leases = engine.stream_leases(record.id, id).take(SEQUENCES_MAX);
+            let sequences = leases.map(|(lease_ref, _)| lease_ref.sequence).collect();
+            let (position, origin) = ((record.name.clone(), id), record.origin);
+            Some(ConsumerView {
+                position,
+                origin,
+                identity,
+                connected_at,
+                is_receive,
+                max_in_flight,
+                held,
+                sequences,
+            })
+        })
+    });
+    Ok(views.take(count).collect())
+}

@@ -1,0 +1,438 @@
+//! Read-only inspection of a queue's messages and leases.
+//!
+//! A peek has two phases. The broker task collects the matches that are in memory into a [`PeekJob`]; a
+//! blocking thread then reads the rest from disk and sends the response. Both phases are bounded, so a page
+//! may be short, or even empty, without being the last one.
+//!
+//! The engine holds the delivery state of *tracked* messages (leased, requeued, delayed or dead) in memory,
+//! unless they are *paged*; see `page_search`. All other messages are *untracked*, and are found by scanning
+//! the store.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use bbq_engine::{OldestWaiting, Queue};
+use bbq_store::{Lookup, ReadError, Reader, Store};
+use bbq_types::{
+    DeliveryState, DeliveryStatus, Duration, QueueId, QueueName, Sequence, StoredMessage, SubQueue,
+    SubQueueId, Timestamp,
+};
+
+use super::page_search::{PageSearch, Wanted};
+use crate::batch::{Outgoing, prepare_response};
+use crate::error::BrokerError;
+use crate::state::State;
+use crate::types::{LeaseView, MessageState, Page, PageRequest, PeekedMessage, Reply, Waiting};
+
+/// The maximum number of messages that one peek scans. Without this limit, a filter with few matches could
+/// stall the broker.
+const SCAN_MAX: usize = 16_384;
+/// A sequence number greater than that of any message.
+const SEQUENCE_END: Sequence = Sequence(u64::MAX);
+
+/// A peek whose on-disk messages have not been read yet.
+pub(crate) struct PeekJob {
+    /// The matches so far. There may be more than one page needs.
+    hits: Vec<PeekHit>,
+    /// The ranges of untracked messages to read from disk, each as (sub-queue, start, exclusive end).
+    cold_ranges: Vec<(SubQueueId, Sequence, Sequence)>,
+    /// The messages within those ranges that were deleted, but are still stored.
+    deleted: BTreeSet<Sequence>,
+    /// Finds the paged matches, if the queue has any pages.
+    search: Option<PageSearch>,
+    /// The page size in messages.
+    count: usize,
+    /// The first sequence number that has not been scanned completely. The page must end before it.
+    scanned_until: Sequence,
+    queue: QueueId,
+    /// The page size in bytes.
+    bytes_max: usize,
+    /// The number of matches that are loaded whatever their size.
+    count_min: usize,
+    /// The queue's `delay`.
+    delay: Duration,
+    /// The first untracked message that `delay` holds back.
+    delay_barrier: Sequence,
+}
+
+/// One match of a peek. `message` is `None` until it has been read from disk.
+struct PeekHit {
+    sequence: Sequence,
+    sub_queue: SubQueue,
+    state: MessageState,
+    delivery_state: Option<DeliveryState>,
+    message: Option<StoredMessage>,
+}
+
+impl MessageState {
+    fn of_untracked(sequence: Sequence, delay_barrier: Sequence) -> Self {
+        if sequence < delay_barrier { Self::Ready } else { Self::Delayed }
+    }
+
+    /// The state of a tracked message.
+    fn of(delivery_state: &DeliveryState) -> Self {
+        match &delivery_state.status {
+            DeliveryStatus::Ready => Self::Ready,
+            DeliveryStatus::Delayed { .. } => Self::Delayed,
+            DeliveryStatus::Leased(_) => Self::Leased,
+            DeliveryStatus::Blocked | DeliveryStatus::Deleted => Self::Blocked,
+            DeliveryStatus::Dead { .. } => Self::Dead,
+        }
+    }
+}
+
+/// Plans a peek at the named queue. Its disk reads start once the current batch is committed.
+pub(crate) fn plan_for_queue(
+    state: &State,
+    name: &QueueName,
+    reply: Reply<Page<PeekedMessage, Sequence>>,
+    plan: impl FnOnce(&Store, &Queue) -> PeekJob,
+) -> Outgoing {
+    match state.queue_by_name(name) {
+        Ok(queue) => {
+            let job = plan(state.store(), queue);
+            Outgoing::Read(Box::new(move |reader| job.start(reader, reply)))
+        }
+        Err(error) => prepare_response(reply, Err(error)),
+    }
+}
+
+/// Plans one page of messages, optionally only those in `state`, with at most `bytes_max` of content.
+pub(crate) fn plan_page(
+    store: &Store,
+    queue: &Queue,
+    page_request: &PageRequest<Sequence>,
+    state: Option<MessageState>,
+    bytes_max: usize,
+) -> PeekJob {
+    let id = queue.record().id;
+    let Page { items: hits, next } = page_of_tracked(queue, page_request, |sequence, delivery_state| {
+        let is_blocked = delivery_state.is_ready() && queue.waits_for_key(sequence);
+        let actual = if is_blocked { MessageState::Blocked } else { MessageState::of(delivery_state) };
+        let is_match = state.is_none_or(|state| state == actual);
+        is_match.then(|| {
+            let message = lookup_in_memory(store, SubQueueId::new(id, delivery_state.sub_queue), sequence);
+            PeekHit {
+                sequence,
+                sub_queue: delivery_state.sub_queue,
+                state: actual,
+                delivery_state: Some(delivery_state.clone()),
+                message,
+            }
+        })
+    });
+    let scanned_until = next.unwrap_or(SEQUENCE_END);
+    let mut job = PeekJob { hits, scanned_until, ..PeekJob::new(queue, page_request.count, bytes_max) };
+    add_blocked(store, queue, page_request.from, state, &mut job);
+    add_paged(store, queue, Wanted::Range { from: page_request.from, state, count: job.count }, &mut job);
+    let untracked = match state {
+        None => page_request.from..SEQUENCE_END,
+        Some(MessageState::Ready) => page_request.from..job.delay_barrier,
+        Some(MessageState::Delayed) => page_request.from.max(job.delay_barrier)..SEQUENCE_END,
+        Some(MessageState::Leased | MessageState::Blocked | MessageState::Dead) => return job,
+    };
+    add_untracked(store, queue, untracked, &mut job);
+    job
+}
+
+/// Plans one page of the messages that have failed or died, and are not leased.
+pub(crate) fn plan_failed(
+    store: &Store,
+    queue: &Queue,
+    page_request: &PageRequest<Sequence>,
+    bytes_max: usize,
+) -> PeekJob {
+    let Page { items: hits, next } = page_of_tracked(queue, page_request, |sequence, state| {
+        (state.is_dead() || state.last_failure().is_some() && state.lease().is_none()).then(|| {
+            let message =
+                lookup_in_memory(store, SubQueueId::new(queue.record().id, state.sub_queue), sequence);
+            PeekHit { message, ..PeekHit::tracked(sequence, state.clone()) }
+        })
+    });
+    let scanned_until = next.unwrap_or(SEQUENCE_END);
+    let mut job = PeekJob { hits, scanned_until, ..PeekJob::new(queue, page_request.count, bytes_max) };
+    add_paged(store, queue, Wanted::Failed { from: page_request.from, count: job.count }, &mut job);
+    job
+}
+
+fn lookup_in_memory(store: &Store, sub_queue: SubQueueId, sequence: Sequence) -> Option<StoredMessage> {
+    match store.lookup(sub_queue, sequence) {
+        Lookup::Hot(message) => Some(message),
+        Lookup::Cold | Lookup::Gone => None,
+    }
+}
+
+/// Adds up to a page of blocked messages: those that a BY_KEY queue skipped because their key was busy.
+fn add_blocked(store: &Store, queue: &Queue, from: Sequence, state: Option<MessageState>, job: &mut PeekJob) {
+    let sub_queue = SubQueue::default();
+    let mut added = 0;
+    for (scanned, (sequence, _, is_head)) in queue.blocked_from(from).enumerate() {
+        if scanned == SCAN_MAX || added > job.count {
+            job.scanned_until = job.scanned_until.min(sequence);
+            return;
+        }
+        let actual = if is_head { MessageState::Ready } else { MessageState::Blocked };
+        if state.is_some_and(|state| state != actual) {
+            continue;
+        }
+        added += 1;
+        let message = lookup_in_memory(store, SubQueueId::new(job.queue, sub_queue), sequence);
+        job.hits.push(PeekHit { sequence, sub_queue, state: actual, delivery_state: None, message });
+    }
+}
+
+/// Adds the wanted messages whose pages are in memory, and the search of the other pages.
+fn add_paged(store: &Store, queue: &Queue, wanted: Wanted, job: &mut PeekJob) {
+    if queue.page_count() == 0 {
+        return;
+    }
+    let (search, found) = PageSearch::plan(store, queue, wanted, job.scanned_until);
+    job.search = Some(search);
+    for (sequence, state) in found {
+        let message = lookup_in_memory(store, SubQueueId::new(job.queue, state.sub_queue), sequence);
+        job.hits.push(PeekHit { message, ..PeekHit::tracked(sequence, state) });
+    }
+}
+
+/// Plans a read of a few messages, one of which has waited longest; see [`first_ready_at`].
+pub(crate) fn plan_oldest(store: &Store, queue: &Queue, among: Waiting) -> PeekJob {
+    // The oldest is the one with the lowest sequence, unless that one was published with a delay. At most two
+    // of the candidates were.
+    const CANDIDATES: usize = 3;
+    let mut job = PeekJob { count_min: CANDIDATES, ..PeekJob::new(queue, CANDIDATES, 1) };
+    add_untracked(store, queue, Sequence(0)..job.delay_barrier, &mut job);
+    add_blocked(store, queue, Sequence(0), None, &mut job);
+    let tracked = queue.oldest_waiting().filter(|oldest| among == Waiting::All || oldest.is_ready);
+    job.hits.extend(tracked.map(|OldestWaiting { sequence, sub_queue, is_ready }| PeekHit {
+        sequence,
+        sub_queue,
+        state: if is_ready { MessageState::Ready } else { MessageState::Delayed },
+        delivery_state: None,
+        message: lookup_in_memory(store, SubQueueId::new(queue.record().id, sub_queue), sequence),
+    }));
+    job
+}
+
+/// The delay that applies to a message in `sub_queue`, if its queue has `queue_delay`.
+pub(crate) fn delay_of(message: &StoredMessage, sub_queue: SubQueue, queue_delay: Duration) -> Duration {
+    let envelope = sub_queue.is_delayed().then(|| message.content.envelope()).flatten();
+    envelope.map_or(queue_delay, |envelope| envelope.delay.max(queue_delay))
+}
+
+/// The time from which the age of a message counts that has been ready: the end of its `delay` or, if it was
+/// ready before that, its publish time.
+pub(crate) fn first_ready_at(message: &StoredMessage, delay: Duration, now: Timestamp) -> Timestamp {
+    Some(message.published_at.after(delay)).filter(|&at| at <= now).unwrap_or(message.published_at)
+}
+
+/// Adds up to a page of the in-memory untracked messages in `range` per sub-queue, and the ranges to read
+/// from disk.
+fn add_untracked(store: &Store, queue: &Queue, range: Range<Sequence>, job: &mut PeekJob) {
+    for (priority, record) in queue.record().sub_queues.non_empty() {
+        let sub_queue = SubQueue::of(priority);
+        let (id, from) = (SubQueueId::new(job.queue, sub_queue), record.cursor.max(range.start));
+        let until = store.cold_end(id).min(range.end);
+        if from < until {
+            job.cold_ranges.push((id, from, until));
+            let mut deleted = queue.deleted_from(priority, from).take_while(|&sequence| sequence < until);
+            job.deleted.extend(deleted.by_ref().take(SCAN_MAX));
+            job.scanned_until = deleted.next().map_or(job.scanned_until, |next| job.scanned_until.min(next));
+        }
+        let mut hot = store.hot_from(id, from).take_while(|message| message.sequence < range.end);
+        let matches =
+            hot.by_ref().take(SCAN_MAX).filter(|message| !queue.is_deleted(priority, message.sequence));
+        let matches: Vec<_> = matches.take(job.count.saturating_add(1)).collect();
+        if matches.len() <= job.count
+            && let Some(next) = hot.next()
+        {
+            job.scanned_until = job.scanned_until.min(next.sequence);
+        }
+        let barrier = job.delay_barrier;
+        job.hits.extend(matches.into_iter().map(|message| PeekHit::untracked(sub_queue, message, barrier)));
+    }
+}
+
+/// Plans a read of the given messages. Those that no longer exist are left out.
+pub(crate) fn plan_find(store: &Store, queue: &Queue, sequences: &[Sequence], bytes_max: usize) -> PeekJob {
+    let id = queue.record().id;
+    let mut job = PeekJob::new(queue, sequences.len(), bytes_max);
+    for &sequence in sequences {
+        if let Some(delivery_state) = queue.delivery_state(sequence) {
+            job.hits.push(PeekHit::tracked(sequence, delivery_state.clone()));
+        } else if queue.is_blocked(sequence) {
+            let (sub_queue, state) = (SubQueue::default(), MessageState::Blocked);
+            job.hits.push(PeekHit { sequence, sub_queue, state, delivery_state: None, message: None });
+        } else {
+            // The message is in at most one sub-queue, but only the store knows which.
+            let sub_queues =
+                queue.record().sub_queues.non_empty().map(|(priority, _)| SubQueue::of(priority));
+            let sub_queues = sub_queues.filter(|&sub_queue| queue.is_untracked(sub_queue, sequence));
+            let state = MessageState::of_untracked(sequence, job.delay_barrier);
+            job.hits.extend(sub_queues.map(|sub_queue| PeekHit {
+                sequence,
+                sub_queue,
+                state,
+                delivery_state: None,
+                message: None,
+            }));
+        }
+    }
+    job.hits.retain_mut(|hit| match store.lookup(SubQueueId::new(id, hit.sub_queue), hit.sequence) {
+        Lookup::Hot(message) => {
+            hit.message = Some(message);
+            true
+        }
+        Lookup::Cold => true,
+        Lookup::Gone => false,
+    });
+    let mut absent = sequences.to_vec();
+    absent.retain(|&sequence| queue.delivery_state(sequence).is_none());
+    absent.sort_unstable();
+    job.count = job.hits.len() + absent.len();
+    add_paged(store, queue, Wanted::Listed(absent), &mut job);
+    job
+}
+
+impl PeekHit {
+    fn tracked(sequence: Sequence, delivery_state: DeliveryState) -> Self {
+        let (sub_queue, state) = (delivery_state.sub_queue, MessageState::of(&delivery_state));
+        Self { sequence, sub_queue, state, delivery_state: Some(delivery_state), message: None }
+    }
+
+    fn untracked(sub_queue: SubQueue, message: StoredMessage, delay_barrier: Sequence) -> Self {
+        let (sequence, state) =
+            (message.sequence, MessageState::of_untracked(message.sequence, delay_barrier));
+        Self { sequence, sub_queue, state, delivery_state: None, message: Some(message) }
+    }
+}
+
+/// Returns one page of a queue's leases.
+pub(crate) fn list_leases(queue: &Queue, page_request: &PageRequest<Sequence>) -> Page<LeaseView, Sequence> {
+    page_of_tracked(queue, page_request, |sequence, delivery_state| {
+        let lease = delivery_state.lease()?.clone();
+        Some(LeaseView { sequence, attempt: delivery_state.counted_attempts(), lease })
+    })
+}
+
+/// Maps tracked messages with `to_item` until the page is full or `SCAN_MAX` have been scanned.
+fn page_of_tracked<T>(
+    queue: &Queue,
+    page_request: &PageRequest<Sequence>,
+    mut to_item: impl FnMut(Sequence, &DeliveryState) -> Option<T>,
+) -> Page<T, Sequence> {
+    let mut items = Vec::new();
+    for (scanned, (&sequence, delivery_state)) in queue.tracked_from(page_request.from).enumerate() {
+        if items.len() == page_request.count || scanned == SCAN_MAX {
+            return Page { items, next: Some(sequence) };
+        }
+        items.extend(to_item(sequence, delivery_state));
+    }
+    Page { items, next: None }
+}
+
+impl PeekJob {
+    fn new(queue: &Queue, count: usize, bytes_max: usize) -> Self {
+        Self {
+            hits: Vec::new(),
+            cold_ranges: Vec::new(),
+            deleted: BTreeSet::new(),
+            search: None,
+            count,
+            scanned_until: SEQUENCE_END,
+            queue: queue.record().id,
+            bytes_max,
+            count_min: 1,
+            delay: queue.settings().delay,
+            delay_barrier: queue.delay_barrier().unwrap_or(SEQUENCE_END),
+        }
+    }
+
+    /// Reads the remaining messages on a blocking thread, which sends the response. Does not block.
+    fn start(mut self, reader: Reader, reply: Reply<Page<PeekedMessage, Sequence>>) {
+        // If the closure never runs, `reply` is dropped and the caller sees a stopped broker.
+        drop(reader.spawn_blocking(move |reader| {
+            let page = self.read_matches(reader).and_then(|next| load_page(reader, &mut self, next));
+            let page = page.map_err(|error| {
+                tracing::error!(%error, "cannot read messages for a peek");
+                BrokerError::ReadFailed
+            });
+            let _ = reply.send(page);
+        }));
+    }
+
+    /// Adds the matches that are on disk, and cuts all down to one page. Returns where the next page starts.
+    fn read_matches(&mut self, reader: &Reader) -> Result<Option<Sequence>, ReadError> {
+        if let Some(mut search) = self.search.take() {
+            let found = search.read(reader)?;
+            self.hits.extend(found.into_iter().map(|(sequence, state)| PeekHit::tracked(sequence, state)));
+            self.scanned_until = self.scanned_until.min(search.until());
+        }
+        for (sub_queue, from, until) in std::mem::take(&mut self.cold_ranges) {
+            let messages =
+                reader.scan(sub_queue, (from, until), self.count.saturating_add(1), self.bytes_max)?;
+            let Some(last) = messages.last().map(|message| message.sequence) else { continue };
+            if last.next() < until {
+                self.scanned_until = self.scanned_until.min(last.next());
+            }
+            let messages = messages.into_iter().filter(|message| !self.deleted.contains(&message.sequence));
+            let to_hit = |message| PeekHit::untracked(sub_queue.sub_queue, message, self.delay_barrier);
+            self.hits.extend(messages.map(to_hit));
+        }
+        self.hits.sort_by_key(|hit| hit.sequence);
+        let end = self.hits.partition_point(|hit| hit.sequence < self.scanned_until).min(self.count);
+        let next = self.hits.get(end).map_or(self.scanned_until, |hit| hit.sequence.min(self.scanned_until));
+        self.hits.truncate(end);
+        Ok((next < SEQUENCE_END).then_some(next))
+    }
+
+    /// Loads the first matches together, as far as their sizes are known to fit the page. Loading them one by
+    /// one would read a chunk again for each of its messages.
+    fn preload(&mut self, reader: &Reader) -> Result<(), ReadError> {
+        let (mut unread, mut room) = (BTreeMap::<SubQueue, Vec<&mut PeekHit>>::new(), self.bytes_max as u64);
+        for hit in &mut self.hits {
+            let size = hit.message.as_ref().map(|message| message.content.size());
+            let size = size.or(hit.delivery_state.as_ref().map(|state| state.size));
+            let Some(rest) = size.and_then(|size| room.checked_sub(size.into())) else { break };
+            room = rest;
+            if hit.message.is_none() {
+                unread.entry(hit.sub_queue).or_default().push(hit);
+            }
+        }
+        for (sub_queue, hits) in unread {
+            let sequences: Vec<_> = hits.iter().map(|hit| hit.sequence).collect();
+            let messages = reader.get_many(SubQueueId::new(self.queue, sub_queue), &sequences)?;
+            hits.into_iter().zip(messages).for_each(|(hit, message)| hit.message = message);
+        }
+        Ok(())
+    }
+}
+
+/// Loads matches until the job's byte limit is reached, but at least `count_min` of them. Skips
+/// messages that were removed in the meantime.
+fn load_page(
+    reader: &Reader,
+    job: &mut PeekJob,
+    next: Option<Sequence>,
+) -> Result<Page<PeekedMessage, Sequence>, ReadError> {
+    job.preload(reader)?;
+    let (mut items, mut bytes) = (Vec::new(), 0);
+    for PeekHit { sequence, sub_queue, state, delivery_state, message } in &mut job.hits {
+        let message = match message.take() {
+            Some(message) => Some(message),
+            None => reader.get_many(SubQueueId::new(job.queue, *sub_queue), &[*sequence])?.pop().flatten(),
+        };
+        let Some(message) = message else { continue };
+        bytes += message.content.0.len();
+        if bytes > job.bytes_max && items.len() >= job.count_min {
+            return Ok(Page { items, next: Some(*sequence) });
+        }
+        items.push(PeekedMessage {
+            sub_queue: *sub_queue,
+            delay: delay_of(&message, *sub_queue, job.delay),
+            message,
+            state: *state,
+            delivery_state: delivery_state.take(),
+        });
+    }
+    Ok(Page { items, next })
+}

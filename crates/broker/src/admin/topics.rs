@@ -1,0 +1,152 @@
+//! Administrative requests for topics and their bindings.
+//!
+//! A binding routes a topic's matching messages to one queue; see `publish::route`. A topic and all of its
+//! bindings count towards the fair share of the caller that created the topic.
+
+use bbq_engine::{Outcome, Topic, TopicOutcome, binding_bytes_max, topic_bytes};
+use bbq_types::{BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, Command, QueueOrigin, TopicCommand, TopicName};
+
+use crate::batch::Batch;
+use crate::error::BrokerError;
+use crate::limits::CallerName;
+use crate::state::State;
+use crate::types::{NamedBinding, Page, PageRequest, TopicView};
+
+/// The size limit of a page of topics. The page ends once the bindings of its topics reach this many bytes.
+const PAGE_BYTES_MAX: usize = 1 << 20;
+
+/// Creates a topic, or returns the existing one.
+pub(crate) fn create(
+    state: &mut State,
+    batch: &mut Batch,
+    caller: &CallerName,
+    topic: TopicName,
+) -> Result<TopicView, BrokerError> {
+    if state.engine().topic(&topic).is_none() {
+        state.check_disk_space()?;
+        state.usage().check_new_topic_or_binding(state.engine(), &topic, caller, topic_bytes(&topic))?;
+    }
+    state.apply(batch, Command::Topic(TopicCommand::Create(topic.clone())));
+    refresh_usage(state, &topic, caller);
+    let view = state.engine().topic(&topic).map(|existing| topic_view(state, &topic, existing));
+    view.ok_or(BrokerError::NoTopic(topic))
+}
+
+pub(crate) fn delete(
+    state: &mut State,
+    batch: &mut Batch,
+    caller: &CallerName,
+    topic: &TopicName,
+) -> Result<(), BrokerError> {
+    let result = change_topic(state, batch, TopicCommand::Delete(topic.clone()), topic, None);
+    state.removals_mut().remove_topic(topic);
+    refresh_usage(state, topic, caller);
+    result
+}
+
+/// Adds a binding. Succeeds without a change if the topic already has it.
+pub(crate) fn bind(
+    state: &mut State,
+    batch: &mut Batch,
+    caller: &CallerName,
+    topic: &TopicName,
+    binding: NamedBinding,
+) -> Result<(), BrokerError> {
+    let result = resolve_binding(state, topic, &binding).and_then(|resolved| {
+        state.check_disk_space()?;
+        let existing = state.engine().topic(topic);
+        if !existing.is_some_and(|existing| existing.has_binding(&resolved)) {
+            state.usage().check_new_topic_or_binding(
+                state.engine(),
+                topic,
+                caller,
+                binding_bytes_max(&resolved),
+            )?;
+            if existing.is_some_and(|existing| existing.bytes() + resolved.bytes() > BINDINGS_BYTES_MAX) {
+                return Err(BrokerError::TooManyBindings { topic: topic.clone(), limit: BINDINGS_MAX });
+            }
+        }
+        change_topic(state, batch, TopicCommand::Bind(topic.clone(), resolved), topic, Some(binding))
+    });
+    refresh_usage(state, topic, caller);
+    result
+}
+
+pub(crate) fn unbind(
+    state: &mut State,
+    batch: &mut Batch,
+    caller: &CallerName,
+    topic: &TopicName,
+    binding: NamedBinding,
+) -> Result<(), BrokerError> {
+    let result = resolve_binding(state, topic, &binding).and_then(|resolved| {
+        change_topic(state, batch, TopicCommand::Unbind(topic.clone(), resolved), topic, Some(binding))
+    });
+    refresh_usage(state, topic, caller);
+    result
+}
+
+fn refresh_usage(state: &mut State, topic: &TopicName, caller: &CallerName) {
+    let (engine, usage) = state.engine_and_usage();
+    usage.refresh_topic(engine, topic, caller);
+}
+
+/// Resolves a binding's queue name to an id. If neither the topic nor the queue exists, reports the topic.
+fn resolve_binding(state: &State, topic: &TopicName, binding: &NamedBinding) -> Result<Binding, BrokerError> {
+    let NamedBinding { queue, pattern, attributes } = binding;
+    if state.engine().topic(topic).is_none() {
+        return Err(BrokerError::NoTopic(topic.clone()));
+    }
+    let target = state.engine().queue_by_name(queue).ok_or_else(|| BrokerError::NoQueue(queue.clone()))?;
+    let queue = target.record().id;
+    Ok(Binding { queue, pattern: pattern.clone(), attributes: attributes.clone() })
+}
+
+fn change_topic(
+    state: &mut State,
+    batch: &mut Batch,
+    command: TopicCommand,
+    topic: &TopicName,
+    binding: Option<NamedBinding>,
+) -> Result<(), BrokerError> {
+    let Outcome::Topic(outcome) = state.apply(batch, Command::Topic(command)) else {
+        unreachable!("a topic command must have a topic outcome")
+    };
+    let topic = topic.clone();
+    match (outcome, binding) {
+        (TopicOutcome::Done | TopicOutcome::Unchanged, _) => Ok(()),
+        (TopicOutcome::NoQueue, Some(binding)) => Err(BrokerError::NoQueue(binding.queue)),
+        (TopicOutcome::NoBinding, Some(binding)) => {
+            let NamedBinding { queue, pattern, attributes } = binding;
+            Err(BrokerError::NoBinding { topic, queue, pattern, attributes })
+        }
+        (TopicOutcome::Full, _) => Err(BrokerError::TooManyBindings { topic, limit: BINDINGS_MAX }),
+        (TopicOutcome::NoTopic | TopicOutcome::NoQueue | TopicOutcome::NoBinding, _) => {
+            Err(BrokerError::NoTopic(topic))
+        }
+    }
+}
+
+pub(crate) fn list(state: &State, page_request: &PageRequest<String>) -> Page<TopicView, TopicName> {
+    let mut topics = state.engine().topics_from(&page_request.from).peekable();
+    let (mut items, mut bytes) = (Vec::new(), 0);
+    while items.len() < page_request.count
+        && let Some((name, topic)) = topics.next_if(|_| bytes < PAGE_BYTES_MAX)
+    {
+        bytes += topic.bytes();
+        items.push(topic_view(state, name, topic));
+    }
+    Page { items, next: topics.next().map(|(name, _)| name.clone()) }
+}
+
+fn topic_view(state: &State, name: &TopicName, topic: &Topic) -> TopicView {
+    let bindings = topic.bindings().filter_map(|binding| named_binding(state, binding)).collect();
+    TopicView { name: name.clone(), created_at: topic.created_at(), bindings }
+}
+
+fn named_binding(state: &State, binding: &Binding) -> Option<(NamedBinding, QueueOrigin)> {
+    let Binding { queue, pattern, attributes } = binding;
+    let record = state.engine().queue(*queue)?.record();
+    let (queue, pattern, attributes) = (record.name.clone(), pattern.clone(), attributes.clone());
+    Some((NamedBinding { queue, pattern, attributes }, record.origin))
+}

@@ -1,0 +1,515 @@
+//! The broker's decision core. Given inputs and the time, it fills a [`Batch`] with commands and responses.
+//!
+//! It owns the [`State`] and one component per feature, and routes each request or event to its component.
+//!
+//! Invariant: nothing here or in the components waits, reads a clock or touches the disk. Reads are listed in
+//! the batch, started by the task, and come back as [`BrokerEvent`]s.
+
+use std::sync::Arc;
+
+use bbq_engine::PriorResult;
+use bbq_types::{ClockOffset, Command, Duration, Timestamp};
+
+use super::admin::explain::{explain, explain_route, unroutable_topics};
+use super::admin::{peek, tokens, topics};
+use super::batch::{Batch, CHUNK_MESSAGES, Stage, prepare_response};
+use super::dispatch::streams::{self, Streams};
+use super::dispatch::unsent::UnsentShares;
+use super::dispatch::{Dispatcher, transit};
+use super::error::{BrokerError, Stopped};
+use super::events::BrokerEvent;
+use super::inbox::{Request, SharedInbox};
+use super::maintenance::dead_letters::{DeadLetters, ensure_default};
+use super::maintenance::expiry::Expiry;
+use super::maintenance::{Backups, Purges};
+use super::overflow::Trimmer;
+use super::paging::{Call, Operation, OperationRead, PageFaults, Pager};
+use super::publish::Publisher;
+use super::settings::BrokerSettings;
+use super::state::State;
+use super::types::PublishCall;
+use super::{admin, cron, dispatch, leases};
+use crate::limits::{CallerName, Permit};
+use bbq_raft::PeerDiskSpace;
+use bbq_raft::replica::Replica;
+
+/// The maximum number of expired deduplication records that one entry prunes.
+const PRUNE_MAX: u32 = 10_000;
+/// The maximum number of calls that one step resumes after a page fault.
+const RESUMED_CALLS_MAX: usize = 32;
+
+pub(crate) struct Coordinator {
+    state: State,
+    publisher: Publisher,
+    trimmer: Trimmer,
+    streams: Streams,
+    dispatcher: Dispatcher,
+    pager: Pager,
+    faults: PageFaults,
+    expiry: Expiry,
+    dead_letters: DeadLetters,
+    purges: Purges,
+    backups: Backups,
+}
+
+impl Coordinator {
+    pub(crate) fn new(replica: Replica, settings: BrokerSettings, unsent_shares: Arc<UnsentShares>) -> Self {
+        Self {
+            streams: Streams::new(unsent_shares),
+            state: State::new(replica, settings),
+            publisher: Publisher::default(),
+            trimmer: Trimmer::default(),
+            dispatcher: Dispatcher::default(),
+            pager: Pager::default(),
+            faults: PageFaults::default(),
+            expiry: Expiry::default(),
+            dead_letters: DeadLetters::default(),
+            purges: Purges::default(),
+            backups: Backups::default(),
+        }
+    }
+
+    pub(crate) fn state(&self) -> &State {
+        &self.state
+    }
+
+    pub(crate) fn replica_mut(&mut self) -> &mut Replica {
+        self.state.replica_mut()
+    }
+
+    pub(crate) fn set_peer_disk_space(&mut self, peer_disk_space: PeerDiskSpace, quorum_free: Option<u64>) {
+        self.state.set_peer_disk_space(peer_disk_space, quorum_free);
+    }
+
+    pub(crate) fn set_feature_version(&mut self, version: u32) {
+        self.state.set_feature_version(version);
+    }
+
+    /// Sets the cluster id that backups record.
+    pub(crate) fn set_cluster_id(&mut self, cluster_id: u64) {
+        self.backups.set_cluster_id(cluster_id);
+    }
+
+    /// Starts a new epoch, which ends the streams of earlier epochs. Must be called before any request is
+    /// handled.
+    pub(crate) fn start_epoch(&mut self, batch: &mut Batch) {
+        let grace = Duration(self.state.settings().session_grace_ms);
+        self.state.apply(batch, Command::StartEpoch { limit: CHUNK_MESSAGES, grace });
+        self.state.build_derived_state();
+        self.pager.start(&self.state);
+        cron::start(&mut self.state);
+    }
+
+    /// Fails every consumer with `error`, and gives up the replica.
+    pub(crate) fn shut_down(mut self, error: &BrokerError) -> Replica {
+        self.state.consumers_mut().close_all(error);
+        self.state.into_replica()
+    }
+
+    /// Appends a `SetClock` command if the wall clock's offset has changed. After a restart, the broker needs
+    /// that offset to measure the downtime.
+    pub(crate) fn sync_clock_offset(&mut self, batch: &mut Batch, offset: ClockOffset) {
+        let logged_offset = self.state.engine().record().clock_offset;
+        if logged_offset != offset {
+            let by_ms = offset.0.saturating_sub(logged_offset.0);
+            tracing::info!(by_ms, "the wall clock was adjusted; leases and TTLs are not affected");
+            self.state.apply(batch, Command::SetClock { offset });
+        }
+    }
+
+    /// When [`fire_timers`](Self::fire_timers) next has work to do.
+    pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
+        let Self { state, expiry, pager, .. } = self;
+        let deadlines = [
+            leases::next_deadline(state),
+            expiry.next_expiry(state),
+            streams::next_deadline(state),
+            self.streams.next_admission(),
+            pager.next_deadline(state),
+            state.schedule().next_deadline(),
+            cron::next_deadline(state),
+        ];
+        deadlines.into_iter().flatten().min()
+    }
+
+    /// Ends the leases, delays, grace periods and TTLs that are due. Stops early once `has_waiters` returns
+    /// `true`, which means that a caller is waiting for this step of the event loop to end.
+    pub(crate) fn fire_timers(&mut self, batch: &mut Batch, has_waiters: &dyn Fn() -> bool) {
+        let state = &mut self.state;
+        // First deal with deliveries that have not arrived: a lease timeout would count them as attempts.
+        if self.streams.withdraw_unsent(state, batch)
+            && transit::renew_leases(state, batch)
+            && streams::detach_stalled(state, batch)
+        {
+            leases::fire_timers(state, batch, has_waiters);
+        }
+        self.streams.admit_waiters(state, batch.now);
+        streams::release_old_sessions(state, batch);
+        self.pager.fire_timers(state, batch);
+        self.expiry.expire_due(state, batch);
+        state.schedule_mut().fire_timers(batch.now);
+        cron::fire_due(state, batch);
+    }
+
+    /// Whether the inbox has a request, or a publish that may be admitted.
+    pub(crate) fn has_admissible_calls(&self, inbox: &SharedInbox) -> bool {
+        inbox.has_next(|caller| self.publisher.admits(&self.state, caller))
+    }
+
+    /// Takes the next publish that may go into `batch`.
+    pub(crate) fn next_publish(
+        &mut self,
+        inbox: &SharedInbox,
+        batch: &Batch,
+    ) -> Option<(CallerName, PublishCall)> {
+        self.publisher.admit_next(inbox, &self.state, batch)
+    }
+
+    pub(crate) fn on_publish(&mut self, batch: &mut Batch, caller: &CallerName, call: PublishCall) {
+        if let Some(call) = self.faults.admit(&self.state, caller, Call::Publish(call)) {
+            self.run_call(batch, call);
+        }
+    }
+
+    /// Handles a request. Its response goes into this batch, or into a later one if the request has to wait.
+    pub(crate) fn on_request(&mut self, batch: &mut Batch, permit: Permit<CallerName>, request: Request) {
+        let caller = permit.owner().clone();
+        if let Some(call) = self.faults.admit(&self.state, &caller, Call::Request(permit, request)) {
+            self.run_call(batch, call);
+        }
+    }
+
+    /// Whether [`resume_faulted_calls`](Self::resume_faulted_calls) has work.
+    pub(crate) fn has_faulted_calls(&self) -> bool {
+        self.faults.has_work()
+    }
+
+    /// Runs the calls whose messages have been paged in, and starts the next read for the others. It runs one
+    /// call even if the entry is full, so that a busy inbox cannot starve them.
+    pub(crate) fn resume_faulted_calls(&mut self, batch: &mut Batch) {
+        for _ in 0..RESUMED_CALLS_MAX {
+            let Some(call) = self.faults.next_call(&mut self.state, batch) else { return };
+            self.run_call(batch, call);
+            if !batch.has_budget() || batch.bytes() >= self.state.settings().entry_bytes {
+                return;
+            }
+        }
+    }
+
+    /// Runs a call that names no paged message.
+    fn run_call(&mut self, batch: &mut Batch, call: Call) {
+        match call {
+            Call::Request(permit, request) => self.run_request(batch, permit.owner(), request),
+            Call::Publish(call) => {
+                let caller = call.permit.owner().clone();
+                self.publisher.submit(&mut self.state, batch, &caller, call);
+            }
+        }
+    }
+
+    fn run_request(&mut self, batch: &mut Batch, caller: &CallerName, request: Request) {
+        let state = &mut self.state;
+        let response = match request {
+            Request::Conditional(preconditions, request) => match state.check_preconditions(&preconditions) {
+                Ok(()) => return self.run_request(batch, caller, *request),
+                Err(error) => return request.reject(batch, error),
+            },
+            // The consumer has gone, and its `Disconnected` event may already have been handled.
+            Request::Subscribe { reply, .. } if reply.is_closed() => return,
+            Request::Receive { reply, .. } if reply.is_closed() => return,
+            Request::Subscribe { queue, lease_owner, options, reply } => prepare_response(
+                reply,
+                self.streams.open(state, batch, &queue, caller, lease_owner, &options),
+            ),
+            Request::Receive { queue, lease_owner, options, reply } => {
+                match self.streams.start_receive(
+                    state,
+                    batch.now,
+                    &queue,
+                    caller,
+                    lease_owner,
+                    &options,
+                    reply,
+                ) {
+                    Some(rejection) => rejection,
+                    None => return,
+                }
+            }
+            Request::ReceiveTimeout(lease_owner) => {
+                return self.dispatcher.on_receive_timeout(state, lease_owner);
+            }
+            Request::Settle { queue, receipts, settlement, reply } => {
+                prepare_response(reply, leases::settle(state, batch, &queue, &receipts, settlement))
+            }
+            Request::Create { queue, new, mode, reply } => {
+                prepare_response(reply, admin::create(state, batch, caller, queue, new, mode))
+            }
+            Request::CheckAccessKeys { reply } => prepare_response(reply, state.check_labels_supported()),
+            Request::EnsureDeadLetterQueue { queue, reply } => {
+                prepare_response(reply, ensure_default(state, batch, &queue))
+            }
+            Request::Update { queue, patch, mode, reply } => {
+                prepare_response(reply, admin::update(state, batch, queue, &patch, mode))
+            }
+            Request::Delete { queue, reply } => prepare_response(reply, admin::delete(state, batch, queue)),
+            Request::Purge { queue, reply } => return self.purges.purge(state, batch, queue, reply),
+            Request::Show { queue, reply } => {
+                prepare_response(reply, state.queue_by_name(&queue).map(|queue| state.queue_view(queue)))
+            }
+            Request::List { page_request, prefix, reply } => {
+                prepare_response(reply, Ok(admin::list(state, &page_request, &prefix)))
+            }
+            Request::MoveMessages { queue, messages, reply } => {
+                prepare_response(reply, admin::move_messages(state, batch, &queue, messages))
+            }
+            Request::DeleteMessages { queue, messages, reply } => {
+                prepare_response(reply, admin::delete_messages(state, batch, &queue, messages))
+            }
+            Request::PromoteMessages { queue, sequences, reply } => {
+                prepare_response(reply, admin::promote_messages(state, batch, &queue, sequences))
+            }
+            Request::Explain { queue, message, reply } => {
+                prepare_response(reply, explain(state, batch.now, &queue, message))
+            }
+            Request::ExplainRoute { topic, key, attributes, reply } => {
+                prepare_response(reply, explain_route(state, &topic, &key, attributes))
+            }
+            Request::UnroutableTopics { queue, reply } => {
+                prepare_response(reply, unroutable_topics(state, &queue))
+            }
+            Request::Consumers { queue, after, count, reply } => {
+                prepare_response(reply, admin::consumers::list(state, queue.as_ref(), after.as_ref(), count))
+            }
+            Request::History { queues, reply } => {
+                let (engine, usage) = state.engine_and_usage();
+                prepare_response(reply, Ok(usage.history(engine, batch.now, queues.as_deref())))
+            }
+            Request::PeekFailed { queue, page_request, bytes, reply } => {
+                peek::plan_for_queue(state, &queue, reply, |store, queue| {
+                    peek::plan_failed(store, queue, &page_request, bytes)
+                })
+            }
+            Request::PutSchedule { name, spec, replaces, mode, reply } => prepare_response(
+                reply,
+                cron::put(state, batch, caller, (name, spec), replaces.as_ref(), mode),
+            ),
+            Request::ShowSchedule { name, reply } => prepare_response(reply, cron::show(state, &name)),
+            Request::ListSchedules { page_request, queue, reply } => {
+                prepare_response(reply, Ok(cron::list(state, &page_request, queue.as_ref())))
+            }
+            Request::DeleteSchedule { name, queue, reply } => {
+                prepare_response(reply, cron::delete(state, batch, name, &queue))
+            }
+            Request::Leases { queue, page_request, reply } => prepare_response(
+                reply,
+                state.queue_by_name(&queue).map(|queue| peek::list_leases(queue, &page_request)),
+            ),
+            Request::Peek { queue, page_request, filter, bytes, reply } => {
+                peek::plan_for_queue(state, &queue, reply, |store, queue| {
+                    peek::plan_page(store, queue, &page_request, filter, bytes)
+                })
+            }
+            Request::Find { queue, sequences, bytes, reply } => {
+                peek::plan_for_queue(state, &queue, reply, |store, queue| {
+                    peek::plan_find(store, queue, &sequences, bytes)
+                })
+            }
+            Request::Oldest { queue, among, reply } => {
+                peek::plan_for_queue(state, &queue, reply, |store, queue| {
+                    peek::plan_oldest(store, queue, among)
+                })
+            }
+            Request::CreateTopic { topic, reply } => {
+                prepare_response(reply, topics::create(state, batch, caller, topic))
+            }
+            Request::DeleteTopic { topic, reply } => {
+                prepare_response(reply, topics::delete(state, batch, caller, &topic))
+            }
+            Request::Bind { topic, binding, reply } => {
+                prepare_response(reply, topics::bind(state, batch, caller, &topic, binding))
+            }
+            Request::Unbind { topic, binding, reply } => {
+                prepare_response(reply, topics::unbind(state, batch, caller, &topic, binding))
+            }
+            Request::ListTopics { page_request, reply } => {
+                prepare_response(reply, Ok(topics::list(state, &page_request)))
+            }
+            Request::ChangeTokens { changes, reply } => tokens::change(state, batch, changes, reply),
+            Request::StartBackup { reply } if self.streams.is_draining() => {
+                prepare_response(reply, Err(BrokerError::Draining))
+            }
+            Request::StartBackup { reply } => {
+                let created_at = state.engine().record().clock_offset.wall(batch.now);
+                let bytes = state.usage().total_depth().bytes;
+                prepare_response(reply, self.backups.start(&mut state.replica_mut().store, created_at, bytes))
+            }
+            Request::IsRepeat { id, reply } => {
+                let prior = state.engine().prior_result(&id, batch.now);
+                prepare_response(
+                    reply,
+                    Ok(matches!(prior, Some(PriorResult::Completed(_) | PriorResult::OutcomeUnknown))),
+                )
+            }
+            Request::StartWatch { reply } if self.streams.is_draining() => {
+                prepare_response(reply, Err(BrokerError::Draining))
+            }
+            Request::StartWatch { reply } => prepare_response(reply, Ok(batch.now)),
+        };
+        batch.send_after_commit(response);
+    }
+
+    /// Handles an event. Returns whether it asks the broker to stop.
+    pub(crate) fn on_event(&mut self, batch: &mut Batch, event: BrokerEvent) -> Result<bool, Stopped> {
+        let state = &mut self.state;
+        match event {
+            BrokerEvent::Disconnected(lease_owner, disconnect) => {
+                self.streams.on_disconnect(state, batch, lease_owner, disconnect);
+            }
+            BrokerEvent::Sent(lease_owner) => {
+                if let Some(queue) = state.consumers_mut().on_sent(lease_owner) {
+                    state.schedule_mut().schedule_dispatch(queue);
+                }
+            }
+            BrokerEvent::ReadAhead(read) => dispatch::on_read_ahead_finished(state, read)?,
+            BrokerEvent::ExpiryRead(read) => self.expiry.on_expiry_read(state, batch, read)?,
+            BrokerEvent::DeadLettersRead(read) => self.dead_letters.on_read(state, batch, read)?,
+            BrokerEvent::SizesRead(read) => self.trimmer.on_sizes_read(state, read)?,
+            BrokerEvent::PagesRead(read) => self.pager.on_read(state, batch, read)?,
+            BrokerEvent::OperationPagesRead(read) => self.on_operation_read(batch, read)?,
+            BrokerEvent::Drain(done) => self.streams.drain(state, batch, done),
+            BrokerEvent::Stop => return Ok(true),
+        }
+        Ok(false)
+    }
+
+    fn on_operation_read(&mut self, batch: &mut Batch, read: OperationRead) -> Result<(), Stopped> {
+        let (state, operation, queue) = (&mut self.state, read.operation, read.queue);
+        let pages = read.into_pages(state)?;
+        match operation {
+            Operation::Fault => self.faults.on_read(state, batch, &pages),
+            Operation::Purge => self.purges.on_pages_read(pages),
+            Operation::Expiry => self.expiry.on_pages_read(state, batch, queue, &pages),
+            Operation::Trim => self.trimmer.on_page_read(state, batch, queue, &pages),
+        }
+        Ok(())
+    }
+
+    /// Runs one chunk of the pending purges and lease releases. Runs further chunks only if the entry was
+    /// empty and no caller is waiting.
+    pub(crate) fn run_chunked_work(&mut self, batch: &mut Batch, has_waiters: &dyn Fn() -> bool) {
+        let was_empty = batch.is_empty();
+        let mut is_first_chunk = true;
+        while (is_first_chunk || was_empty && batch.has_budget() && !has_waiters()) && self.has_chunked_work()
+        {
+            is_first_chunk = false;
+            let state = &mut self.state;
+            if self.streams.release_next_chunk(state, batch) || self.purges.run_chunk(state, batch) {
+                continue;
+            }
+            if state.engine().has_old_streams() {
+                state.apply(batch, Command::ReleaseOldStreams { limit: CHUNK_MESSAGES, sessions: false });
+            } else {
+                self.streams.notify_drained(batch);
+            }
+        }
+    }
+
+    /// Whether chunked work can run now. It pauses while checkpoints lag, so that requests can still write.
+    pub(crate) fn has_chunked_work(&self) -> bool {
+        let Self { state, streams, purges, .. } = self;
+        !state.store().is_checkpoint_lagging()
+            && (!streams.is_idle() || purges.has_work() || state.engine().has_old_streams())
+    }
+
+    /// Whether the next step is likely to take milliseconds.
+    pub(crate) fn has_long_work(&self) -> bool {
+        self.publisher.has_large_publish() || self.has_chunked_work()
+    }
+
+    /// The last stages of an entry: moves dead letters, trims overfull queues, leases ready messages, and
+    /// pages out those that are left waiting.
+    pub(crate) fn deliver(&mut self, batch: &mut Batch) {
+        batch.begin_stage(Stage::DeadLetters);
+        self.dead_letters.move_dead_letters(&mut self.state, batch);
+        self.trim(batch);
+        batch.begin_stage(Stage::Deliveries);
+        self.dispatcher.dispatch(&mut self.state, &mut self.expiry, batch);
+        self.pager.run(&mut self.state, batch);
+        if !self.pager.is_behind(&self.state) {
+            self.publisher.on_pager_caught_up();
+        }
+    }
+
+    /// Drops the excess of DROP_OLDEST queues, and responds to the publishes that caused it.
+    pub(crate) fn trim(&mut self, batch: &mut Batch) {
+        batch.begin_stage(Stage::DeadLetters);
+        self.trimmer.trim(&mut self.state, batch);
+        self.publisher.release_responses(&self.state, batch);
+    }
+
+    /// Whether [`deliver`](Self::deliver) or [`update_totals`](Self::update_totals) has work left.
+    pub(crate) fn has_background_work(&self) -> bool {
+        let state = &self.state;
+        state.usage().is_refreshing_totals()
+            || state.usage().is_recounting_quotas()
+            || dispatch::has_work(state)
+            || self.pager.has_work(state)
+            || state.schedule().pending_dead_lettering_count() > 0 && state.check_disk_space().is_ok()
+    }
+
+    /// Starts the periodic work that shares the checkpoint timer.
+    pub(crate) fn on_checkpoint_tick(&mut self) {
+        let (_, usage) = self.state.engine_and_usage();
+        usage.start_totals_refresh();
+        self.state.schedule_mut().on_tick();
+        self.pager.on_checkpoint_tick(&mut self.state);
+        self.state.retry_dead_letters_awaiting_memory();
+        self.state.retry_dead_letters_awaiting_disk_share();
+    }
+
+    /// Takes a step towards enforcing the quotas, if they were reloaded.
+    pub(crate) fn follow_quota_reload(&mut self) {
+        let (engine, usage) = self.state.engine_and_usage();
+        if usage.follow_quota_reload(engine) {
+            self.state.retry_stalled_dead_letters();
+        }
+    }
+
+    /// Continues refreshing the totals across all queues. Returns whether new totals are available.
+    pub(crate) fn update_totals(&mut self) -> bool {
+        let (engine, usage) = self.state.engine_and_usage();
+        usage.refresh_totals(engine)
+    }
+
+    /// Removes deduplication records whose retention has ended.
+    pub(crate) fn prune(&mut self, batch: &mut Batch) {
+        if self.state.engine().needs_pruning(batch.now) {
+            self.state.apply(batch, Command::Prune { limit: PRUNE_MAX });
+        }
+    }
+
+    /// Asks the store to start a checkpoint in the background, if one is possible now.
+    pub(crate) fn begin_checkpoint(&mut self) {
+        if self.state.replica_mut().begin_checkpoint() {
+            self.publisher.on_checkpoint_started();
+        }
+    }
+
+    pub(crate) fn on_checkpoint_done(&mut self) {
+        self.publisher.on_checkpoint_done();
+        self.state.schedule_mut().on_checkpoint_done();
+    }
+
+    pub(crate) fn is_draining(&self) -> bool {
+        self.streams.is_draining()
+    }
+
+    /// Whether no call, trim, release or purge is waiting for a later entry.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.publisher.is_idle()
+            && self.state.pending_drops().is_empty()
+            && self.streams.is_idle()
+            && self.purges.is_empty()
+            && self.faults.is_empty()
+    }
+}

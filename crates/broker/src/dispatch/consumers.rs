@@ -1,0 +1,583 @@
+//! The registry of connected consumers (Subscribe streams and pending Receive calls) and of the deliveries
+//! that are in flight to them.
+//!
+//! A consumer's *credit* is how many messages and bytes it may hold at once. To *settle* a delivery is to ack
+//! or nack it.
+//!
+//! Invariants:
+//! - A queue has a [`QueueConsumers`] entry if and only if it has at least one consumer.
+//! - A delivery that never left the server does not count as an attempt (see [`UnsentBatches`]).
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::sync::Arc;
+
+use bbq_engine::{EndedLease, LeaseEnd, RestoredLease};
+use bbq_types::{
+    Consumer, Duration, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, QueueId, Receipt, ReceiptFailure,
+    Sequence, SessionId, Timestamp,
+};
+use tokio::sync::mpsc;
+
+use super::delivery::{Delivery, DeliveryBatch, SendState, StreamEvent, split_into_responses};
+use super::read_ahead::{ReadAhead, Readers};
+use super::ring::{ConsumerRing, NewConsumer};
+use super::transit;
+use super::unsent::UnsentCounters;
+use crate::batch::{Batch, Outgoing, prepare_response};
+use crate::error::BrokerError;
+use crate::limits::CallerName;
+use crate::types::Reply;
+
+pub(super) struct ConnectedConsumer {
+    pub(super) queue: QueueId,
+    pub(super) caller: CallerName,
+    pub(super) lease_duration: Option<Duration>,
+    pub(super) identity: Arc<Consumer>,
+    pub(super) connected_at: Timestamp,
+    pub(super) unsent: Arc<UnsentCounters>,
+    pub(super) channel: DeliveryChannel,
+}
+
+/// Where a consumer's deliveries are sent. A stream's channel can be unbounded because credit bounds it.
+pub(super) enum DeliveryChannel {
+    Stream(mpsc::UnboundedSender<StreamEvent>),
+    Receive { reply: Reply<DeliveryBatch> },
+}
+
+/// The consumers of one queue, and the dispatch state that they share.
+#[derive(Default)]
+pub struct QueueConsumers {
+    /// The name of the caller that opened the first consumer. The queue's leases count towards that caller's
+    /// fair share, unless they are already attributed to another caller.
+    pub(super) caller: CallerName,
+    pub ring: ConsumerRing,
+    pub(super) read_ahead: ReadAhead,
+    /// How many of the consumers are Subscribe streams.
+    pub(super) stream_count: usize,
+    /// Receive calls whose wait has ended, each with the value of `ReadAhead::reads_started` at that moment.
+    pub(super) timed_out_receives: Vec<(LeaseOwnerId, u64)>,
+}
+
+/// All connected consumers.
+#[derive(Default)]
+pub(crate) struct Consumers {
+    by_id: HashMap<LeaseOwnerId, ConnectedConsumer>,
+    by_queue: HashMap<QueueId, QueueConsumers>,
+    /// The current stream of each session.
+    sessions: HashMap<(QueueId, SessionId), LeaseOwnerId>,
+    pub(super) readers: Readers,
+    pub(super) unsent_batches: UnsentBatches,
+    pub(super) transit_timers: StreamTimers,
+    /// No later than the first deadline of each session's stream that holds prefetched messages.
+    pub(super) prefetch_timers: StreamTimers,
+}
+
+impl DeliveryChannel {
+    /// This channel's contribution to `QueueConsumers::stream_count`.
+    fn stream_count(&self) -> usize {
+        match self {
+            Self::Stream(_) => 1,
+            Self::Receive { .. } => 0,
+        }
+    }
+}
+
+impl Consumers {
+    /// Whether the read-ahead buffer of `queue` has used half of its part of `limit`.
+    pub(crate) fn is_read_ahead_half_full(&self, queue: QueueId, limit: usize) -> bool {
+        self.by_queue.get(&queue).is_some_and(|it| self.readers.is_half_full(&it.read_ahead, limit))
+    }
+
+    pub(super) fn register(&mut self, id: LeaseOwnerId, slot: NewConsumer, consumer: ConnectedConsumer) {
+        let queue_consumers = self.by_queue.entry(consumer.queue).or_insert_with(|| QueueConsumers {
+            caller: Arc::clone(&consumer.caller),
+            ring: ConsumerRing::default(),
+            read_ahead: self.readers.new_buffer(),
+            stream_count: 0,
+            timed_out_receives: Vec::new(),
+        });
+        queue_consumers.ring.join(id, slot, Arc::clone(&consumer.unsent));
+        queue_consumers.stream_count += consumer.channel.stream_count();
+        if let Some(session) = consumer.identity.session {
+            self.sessions.insert((consumer.queue, session), id);
+        }
+        self.by_id.insert(id, consumer);
+    }
+
+    /// Unregisters a consumer. Its leases are not affected.
+    pub(super) fn unregister(&mut self, id: LeaseOwnerId) -> Option<ConnectedConsumer> {
+        let consumer = self.by_id.remove(&id)?;
+        if let Some(session) = consumer.identity.session {
+            self.sessions.remove(&(consumer.queue, session));
+            self.transit_timers.clear(id);
+            self.prefetch_timers.clear(id);
+        }
+        if let Some(queue_consumers) = self.by_queue.get_mut(&consumer.queue) {
+            queue_consumers.ring.leave(id);
+            queue_consumers.stream_count -= consumer.channel.stream_count();
+            if queue_consumers.ring.is_empty() {
+                self.by_queue.remove(&consumer.queue);
+                self.readers.remove(consumer.queue);
+            }
+        }
+        Some(consumer)
+    }
+
+    /// The terms for a consumer's next leases. `default_duration` applies unless the consumer chose its own
+    /// duration.
+    pub(super) fn lease_terms(&self, id: LeaseOwnerId, default_duration: Duration) -> Option<LeaseTerms> {
+        let consumer = self.by_id.get(&id)?;
+        let lease_owner = match consumer.channel {
+            DeliveryChannel::Stream(_) => LeaseOwner::Stream(id),
+            DeliveryChannel::Receive { .. } => LeaseOwner::Receive(id),
+        };
+        let duration = consumer.lease_duration.unwrap_or(default_duration);
+        Some(LeaseTerms { lease_owner, duration, consumer: Arc::clone(&consumer.identity) })
+    }
+
+    pub(crate) fn is_connected(&self, id: LeaseOwnerId) -> bool {
+        self.consumer(id).is_some()
+    }
+
+    pub(super) fn consumer(&self, id: LeaseOwnerId) -> Option<&ConnectedConsumer> {
+        self.by_id.get(&id)
+    }
+
+    /// The connected stream of a session, if any.
+    pub(super) fn stream_of_session(&self, queue: QueueId, session: SessionId) -> Option<LeaseOwnerId> {
+        self.sessions.get(&(queue, session)).copied()
+    }
+
+    pub(super) fn of_queue(&self, queue: QueueId) -> Option<&QueueConsumers> {
+        self.by_queue.get(&queue)
+    }
+
+    pub(super) fn of_queue_mut(&mut self, queue: QueueId) -> Option<&mut QueueConsumers> {
+        self.by_queue.get_mut(&queue)
+    }
+
+    pub(crate) fn ids_of_queue(&self, queue: QueueId) -> Vec<LeaseOwnerId> {
+        self.by_queue
+            .get(&queue)
+            .map(|queue_consumers| queue_consumers.ring.consumer_ids().collect())
+            .unwrap_or_default()
+    }
+
+    /// The queues that have consumers, in no particular order.
+    pub(crate) fn queues(&self) -> impl Iterator<Item = QueueId> {
+        self.by_queue.keys().copied()
+    }
+
+    /// Who a consumer is, when it connected, and whether it is a Receive call.
+    pub(crate) fn describe(&self, id: LeaseOwnerId) -> Option<(Arc<Consumer>, Timestamp, bool)> {
+        let ConnectedConsumer { identity, connected_at, channel, .. } = self.by_id.get(&id)?;
+        Some((Arc::clone(identity), *connected_at, matches!(channel, DeliveryChannel::Receive { .. })))
+    }
+
+    pub(super) fn ids(&self) -> Vec<LeaseOwnerId> {
+        self.by_id.keys().copied().collect()
+    }
+
+    /// The number of consumers of a queue.
+    pub(crate) fn count(&self, queue: QueueId) -> u64 {
+        self.ring(queue).map_or(0, |ring| ring.len() as u64)
+    }
+
+    /// See [`QueueConsumers::caller`].
+    pub(crate) fn caller_of(&self, queue: QueueId) -> Option<&CallerName> {
+        self.of_queue(queue).map(|queue_consumers| &queue_consumers.caller)
+    }
+
+    pub(crate) fn ring(&self, queue: QueueId) -> Option<&ConsumerRing> {
+        self.of_queue(queue).map(|queue_consumers| &queue_consumers.ring)
+    }
+
+    /// The queue of a stream that has a session, and the size of all messages that it holds.
+    pub(super) fn held_bytes(&self, id: LeaseOwnerId) -> Option<(QueueId, u64)> {
+        let consumer = self.by_id.get(&id).filter(|consumer| consumer.identity.session.is_some())?;
+        Some((consumer.queue, self.ring(consumer.queue)?.held_bytes(id)?))
+    }
+
+    /// Adds deliveries for a consumer to the batch. This completes a Receive call, even with no deliveries.
+    pub(super) fn deliver(&mut self, batch: &mut Batch, id: LeaseOwnerId, deliveries: Vec<Delivery>) {
+        if let Some(deadline) = deliveries.first().and_then(|delivery| delivery.lease_expires_at)
+            && let Some((queue, held_bytes)) = self.held_bytes(id)
+        {
+            if held_bytes >= transit::HELD_BYTES_MIN {
+                self.transit_timers.set(id, deadline);
+            }
+            if self.ring(queue).is_some_and(|ring| ring.holds_prefetched(id)) {
+                self.prefetch_timers.set(id, deadline);
+            }
+        }
+        let Some(ConnectedConsumer { channel, unsent, .. }) = self.by_id.get_mut(&id) else { return };
+        match channel {
+            DeliveryChannel::Stream(stream) => {
+                for deliveries in self.unsent_batches.split_and_track(id, unsent, deliveries) {
+                    batch.send_after_commit(Outgoing::ToStream(
+                        stream.clone(),
+                        StreamEvent::DeliveryBatch(deliveries),
+                    ));
+                }
+            }
+            DeliveryChannel::Receive { .. } => {
+                let deliveries = self.unsent_batches.track_batch(id, unsent, deliveries);
+                if let Some(DeliveryChannel::Receive { reply }) =
+                    self.unregister(id).map(|consumer| consumer.channel)
+                {
+                    batch.send_after_commit(prepare_response(reply, Ok(deliveries)));
+                }
+            }
+        }
+    }
+
+    /// Charges the credit of restored leases. Calls `reschedule` for each queue in which that may have ended
+    /// a consumer's probation.
+    pub(crate) fn on_leases_restored(
+        &mut self,
+        restored: &[RestoredLease],
+        mut reschedule: impl FnMut(QueueId),
+    ) {
+        for lease in restored {
+            if let Some(queue_consumers) = self.by_queue.get_mut(&lease.queue) {
+                queue_consumers.ring.on_lease_restored(lease);
+                reschedule(lease.queue);
+            }
+        }
+    }
+
+    /// Returns the credit of ended leases, and notifies each stream of the leases that it did not end itself.
+    /// Calls `reschedule` for each queue in which a consumer may have regained credit.
+    pub(crate) fn on_leases_ended(
+        &mut self,
+        batch: &mut Batch,
+        ended: &[EndedLease],
+        mut reschedule: impl FnMut(QueueId),
+    ) {
+        let mut lost: BTreeMap<LeaseOwnerId, Vec<_>> = BTreeMap::new();
+        for lease @ &EndedLease { receipt, lease_owner, mut end, .. } in ended {
+            let Some(queue_consumers) = self.by_queue.get_mut(&receipt.queue) else { continue };
+            if end == LeaseEnd::Released && self.by_id.contains_key(&lease_owner) {
+                // See `streams::detach_stalled`.
+                end = LeaseEnd::Expired;
+            }
+            queue_consumers.ring.on_lease_ended(&EndedLease { end, ..*lease }, batch.now);
+            reschedule(receipt.queue);
+            let failure = match end {
+                LeaseEnd::Expired => ReceiptFailure::Expired,
+                LeaseEnd::TimedOut => ReceiptFailure::TimedOut,
+                LeaseEnd::Revoked => ReceiptFailure::Superseded,
+                LeaseEnd::Deleted => ReceiptFailure::Gone,
+                LeaseEnd::Settled | LeaseEnd::Unstarted | LeaseEnd::Released => continue,
+            };
+            lost.entry(lease_owner).or_default().push((receipt, failure));
+        }
+        for (lease_owner, receipts) in lost {
+            self.notify_lost(batch, lease_owner, receipts);
+        }
+    }
+
+    /// Tells a connected stream that it has lost these leases.
+    fn notify_lost(&self, batch: &mut Batch, id: LeaseOwnerId, lost: Vec<(Receipt, ReceiptFailure)>) {
+        if let Some(DeliveryChannel::Stream(stream)) = self.by_id.get(&id).map(|consumer| &consumer.channel) {
+            batch.send_after_commit(Outgoing::ToStream(stream.clone(), StreamEvent::Lost(lost)));
+        }
+    }
+
+    /// Handles an ack. Returns `true` if the ack arrived after its lease had expired, and therefore ended
+    /// the consumer's probation (see [`ring`](super::ring)).
+    pub(crate) fn on_ack(&mut self, queue: QueueId, sequence: Sequence) -> bool {
+        self.by_queue.get_mut(&queue).is_some_and(|queue_consumers| queue_consumers.ring.on_ack(sequence))
+    }
+
+    /// Puts a consumer back into the rotation after it has sent some deliveries, and returns its queue.
+    pub(crate) fn on_sent(&mut self, id: LeaseOwnerId) -> Option<QueueId> {
+        let queue = self.by_id.get(&id)?.queue;
+        self.by_queue.get_mut(&queue)?.ring.readmit(id);
+        Some(queue)
+    }
+
+    /// Ends a consumer's stream or call with `error`. Does not release the consumer's leases.
+    pub(crate) fn close(&mut self, batch: &mut Batch, id: LeaseOwnerId, error: BrokerError) {
+        self.unsent_batches.withdraw_all(id);
+        match self.unregister(id).map(|consumer| consumer.channel) {
+            Some(DeliveryChannel::Stream(stream)) => {
+                batch.send_after_commit(Outgoing::ToStream(stream, StreamEvent::End(error)));
+            }
+            Some(DeliveryChannel::Receive { reply }) => {
+                batch.send_after_commit(prepare_response(reply, Err(error)));
+            }
+            None => {}
+        }
+    }
+
+    /// Fails every consumer with `error` immediately, bypassing the outbox. Called when the broker stops.
+    pub(crate) fn close_all(&mut self, error: &BrokerError) {
+        for (_, consumer) in self.by_id.drain() {
+            // A send fails only if the consumer has already disconnected.
+            match consumer.channel {
+                DeliveryChannel::Stream(channel) => _ = channel.send(StreamEvent::End(error.clone())),
+                DeliveryChannel::Receive { reply } => _ = reply.send(Err(error.clone())),
+            }
+        }
+        self.by_queue.clear();
+        self.sessions.clear();
+        (self.transit_timers, self.prefetch_timers) = Default::default();
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
+    /// Borrows the read-ahead state of all queues together with the queues' own.
+    pub(super) fn readers_and_queues(&mut self) -> (&mut Readers, &mut HashMap<QueueId, QueueConsumers>) {
+        (&mut self.readers, &mut self.by_queue)
+    }
+}
+
+/// When each stream's leases must next be examined.
+#[derive(Debug, Default)]
+pub(super) struct StreamTimers {
+    by_stream: HashMap<LeaseOwnerId, Timestamp>,
+    by_time: BTreeSet<(Timestamp, LeaseOwnerId)>,
+}
+
+impl StreamTimers {
+    /// Sets a stream's timer to `at`, unless it is already earlier.
+    pub(super) fn set(&mut self, stream: LeaseOwnerId, at: Timestamp) {
+        if self.by_stream.get(&stream).is_none_or(|&current| at < current) {
+            self.clear(stream);
+            self.by_stream.insert(stream, at);
+            self.by_time.insert((at, stream));
+        }
+    }
+
+    pub(super) fn clear(&mut self, stream: LeaseOwnerId) {
+        if let Some(at) = self.by_stream.remove(&stream) {
+            self.by_time.remove(&(at, stream));
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Timestamp> {
+        self.by_time.first().map(|&(at, _)| at)
+    }
+
+    pub(super) fn pop_due(&mut self, now: Timestamp) -> Option<LeaseOwnerId> {
+        let &(_, stream) = self.by_time.first().filter(|&&(at, _)| at <= now)?;
+        self.clear(stream);
+        Some(stream)
+    }
+}
+
+/// The minimum number of entries at which `UnsentBatches` sweeps out idle streams.
+const STREAMS_SWEEP_MIN: usize = 1024;
+
+/// The delivery batches that may not have been sent yet, by consumer.
+///
+/// An unsent batch is withdrawn when its leases expire or its consumer disconnects, so that its deliveries do
+/// not count as attempts. A stream sends its batches in order, so one timer per stream suffices. A Receive
+/// call is treated as a stream with one batch.
+#[derive(Debug, Default)]
+pub(super) struct UnsentBatches {
+    streams: HashMap<LeaseOwnerId, StreamBatches>,
+    /// One timer per connected stream, set no later than the lease deadline of its first unsent batch.
+    timers: BTreeSet<(Timestamp, LeaseOwnerId)>,
+    /// Disconnected streams that still have batches to withdraw.
+    disconnected: VecDeque<LeaseOwnerId>,
+    /// The length of `streams` at which idle streams are swept out.
+    sweep_at: usize,
+}
+
+/// One stream's batches that may not have been sent yet.
+#[derive(Debug)]
+struct StreamBatches {
+    queue: QueueId,
+    /// The batches in send order, each with its withdrawal deadline. Deadlines never decrease.
+    batches: VecDeque<(Timestamp, Arc<SendState>)>,
+    /// The stream's timer in `UnsentBatches::timers`; `None` once it has disconnected.
+    timer: Option<Timestamp>,
+}
+
+/// Deliveries that were withdrawn before being sent, and must be requeued.
+pub(super) struct WithdrawnDeliveries {
+    pub(super) queue: QueueId,
+    pub(super) lease_refs: Vec<LeaseRef>,
+    /// Set if the stream has disconnected and these were its last unsent deliveries.
+    pub(super) disconnected: Option<LeaseOwnerId>,
+}
+
+impl UnsentBatches {
+    /// Splits deliveries into batches of one response each, and tracks them.
+    pub(super) fn split_and_track(
+        &mut self,
+        lease_owner: LeaseOwnerId,
+        unsent: &Arc<UnsentCounters>,
+        deliveries: Vec<Delivery>,
+    ) -> impl Iterator<Item = DeliveryBatch> {
+        split_into_responses(deliveries)
+            .map(move |deliveries| self.track_batch(lease_owner, unsent, deliveries))
+    }
+
+    /// Wraps deliveries in a single batch, and tracks it.
+    pub(super) fn track_batch(
+        &mut self,
+        lease_owner: LeaseOwnerId,
+        unsent: &Arc<UnsentCounters>,
+        deliveries: Vec<Delivery>,
+    ) -> DeliveryBatch {
+        let first = deliveries.first().map(|delivery| (delivery.receipt.queue, delivery.lease_expires_at));
+        let batch = DeliveryBatch::new(deliveries, Arc::clone(unsent));
+        if let (Some((queue, Some(deadline))), Some(send_state)) = (first, batch.send_state()) {
+            self.add(lease_owner, queue, deadline, Arc::clone(send_state));
+        }
+        batch
+    }
+
+    fn add(
+        &mut self,
+        lease_owner: LeaseOwnerId,
+        queue: QueueId,
+        deadline: Timestamp,
+        send_state: Arc<SendState>,
+    ) {
+        self.sweep_idle();
+        let Self { streams, timers, .. } = self;
+        let stream = streams.entry(lease_owner).or_insert_with(|| StreamBatches {
+            queue,
+            batches: VecDeque::new(),
+            timer: None,
+        });
+        if stream.timer.is_none_or(|at| deadline < at) {
+            if let Some(at) = stream.timer.replace(deadline) {
+                timers.remove(&(at, lease_owner));
+            }
+            timers.insert((deadline, lease_owner));
+        }
+        while stream.batches.pop_front_if(|(_, first)| !first.is_waiting()).is_some() {}
+        // If the lease duration was shortened, withdraw earlier batches together with this one.
+        for (earlier, _) in stream.batches.iter_mut().rev().take_while(|(earlier, _)| *earlier > deadline) {
+            *earlier = deadline;
+        }
+        stream.batches.push_back((deadline, send_state));
+    }
+
+    /// Sweeps out streams that have sent everything. A sweep is needed because no event reports that a
+    /// Receive call has completed.
+    fn sweep_idle(&mut self) {
+        if self.streams.len() < self.sweep_at.max(STREAMS_SWEEP_MIN) {
+            return;
+        }
+        let timers = &mut self.timers;
+        self.streams.retain(|&lease_owner, StreamBatches { batches, timer, .. }| {
+            let Some(at) = *timer else { return true };
+            let has_unsent = batches.back().is_some_and(|(_, last)| last.is_waiting());
+            has_unsent || !timers.remove(&(at, lease_owner))
+        });
+        self.sweep_at = 2 * self.streams.len();
+    }
+
+    /// Marks a stream as disconnected. Returns whether it has unsent batches, which must be withdrawn before
+    /// its other leases are released.
+    pub(super) fn on_disconnect(&mut self, lease_owner: LeaseOwnerId) -> bool {
+        let Some(stream) = self.streams.get_mut(&lease_owner) else { return false };
+        if let Some(at) = stream.timer.take() {
+            self.timers.remove(&(at, lease_owner));
+        }
+        let has_unsent = stream.batches.back().is_some_and(|(_, last)| last.is_waiting());
+        if has_unsent {
+            self.disconnected.push_back(lease_owner);
+        } else {
+            self.streams.remove(&lease_owner);
+        }
+        has_unsent
+    }
+
+    /// Withdraws all unsent batches of a stream that the server is closing.
+    pub(super) fn withdraw_all(&mut self, lease_owner: LeaseOwnerId) {
+        let Some(stream) = self.streams.remove(&lease_owner) else { return };
+        if let Some(at) = stream.timer {
+            self.timers.remove(&(at, lease_owner));
+        }
+        for (_, send_state) in stream.batches {
+            send_state.withdraw();
+        }
+    }
+
+    /// When `withdraw` next has work to do.
+    pub(super) fn next_deadline(&self) -> Option<Timestamp> {
+        if self.disconnected.is_empty() {
+            self.timers.first().map(|&(at, _)| at)
+        } else {
+            Some(Timestamp::default())
+        }
+    }
+
+    /// Withdraws about `limit` overdue deliveries of one stream. Returns `None` if no stream is overdue.
+    pub(super) fn withdraw(
+        &mut self,
+        now: Timestamp,
+        limit: u32,
+        is_ordered: impl Fn(QueueId) -> bool,
+    ) -> Option<WithdrawnDeliveries> {
+        let disconnected = self.disconnected.front().copied();
+        let first_overdue =
+            || self.timers.first().filter(|&&(at, _)| at <= now).map(|&(_, lease_owner)| lease_owner);
+        let lease_owner = disconnected.or_else(first_overdue)?;
+        let Some(stream) = self.streams.get_mut(&lease_owner) else {
+            debug_assert!(false, "a stream with a timer must have an entry");
+            return None;
+        };
+        let (queue, limit) = (stream.queue, usize::try_from(limit).unwrap_or(usize::MAX));
+        // In an ordered queue, requeuing a message also revokes later leases. Withdraw all unsent batches
+        // there, newest first.
+        let withdraw_all = disconnected.is_some() || is_ordered(queue);
+        let lease_refs =
+            if withdraw_all { stream.withdraw_newest(limit) } else { stream.withdraw_expired(now, limit) };
+        let next_deadline = stream.batches.front().map(|&(at, _)| at);
+        if let Some(at) = stream.timer {
+            self.timers.remove(&(at, lease_owner));
+            self.timers.extend(next_deadline.map(|at| (at, lease_owner)));
+            stream.timer = next_deadline;
+        }
+        if next_deadline.is_none() {
+            self.streams.remove(&lease_owner);
+        }
+        let disconnected = disconnected.filter(|_| next_deadline.is_none());
+        if disconnected.is_some() {
+            self.disconnected.pop_front();
+        }
+        Some(WithdrawnDeliveries { queue, lease_refs, disconnected })
+    }
+}
+
+impl StreamBatches {
+    /// Withdraws unsent batches, newest first. If fewer than `limit` messages are returned, none remain.
+    fn withdraw_newest(&mut self, limit: usize) -> Vec<LeaseRef> {
+        let mut lease_refs = Vec::new();
+        while lease_refs.len() < limit
+            && let Some((_, send_state)) = self.batches.pop_back()
+        {
+            if !send_state.withdraw() {
+                // Batches are sent in order, so the earlier ones were sent too.
+                self.batches.clear();
+                break;
+            }
+            lease_refs.extend_from_slice(&send_state.lease_refs);
+        }
+        lease_refs
+    }
+
+    /// Withdraws unsent batches whose leases have expired, oldest first.
+    fn withdraw_expired(&mut self, now: Timestamp, limit: usize) -> Vec<LeaseRef> {
+        let mut lease_refs = Vec::new();
+        while lease_refs.len() < limit
+            && let Some((_, send_state)) =
+                self.batches.pop_front_if(|(at, send_state)| *at <= now || !send_state.is_waiting())
+        {
+            if send_state.withdraw() {
+                lease_refs.extend_from_slice(&send_state.lease_refs);
+            }
+        }
+        lease_refs
+    }
+}

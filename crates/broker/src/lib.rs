@@ -1,0 +1,94 @@
+//! The broker: a single task that owns the engine and the store, and turns calls into log entries.
+//!
+//! Calls enter through a [`Handle`] (`inbox`). The `task` passes them to the `coordinator`, which decides
+//! without I/O and fills a `batch` by applying commands to the `state`. The task appends the batch as one log
+//! entry and fills the next one while the first is being committed, which amounts to group commit. The
+//! features are in `publish`, `dispatch`, `leases`, `paging`, `cron`, `admin` and `maintenance`. In a cluster,
+//! `node` runs a broker whenever this node is the leader.
+//!
+//! Invariants:
+//! - No response or delivery is sent before its entry is committed. The one exception is the response to a
+//!   publish to a BUFFERED queue on a standalone node, which waits only for `write(2)`.
+//! - The task does not block on the disk, except in a cluster to replay the log after a truncation.
+//!
+//! Terms: a message is *tracked* while the engine has a delivery state for it (leased, requeued,
+//! delayed or dead); *untracked* messages are only counted. A *hot* message is in the memtable, a *cold* one
+//! only on disk. An *epoch* is the lifetime of one broker: it changes with every restart or election. A
+//! *sub-queue* holds the messages of one queue that have the same priority, and its *cursor* is the position
+//! from which all messages are untracked. A *caller* is a client, identified by the name of its access token.
+//! Its *fair share* of a limit is at most as much as remains free. A *step* is one iteration of the task's
+//! event loop, and fills at most one log entry.
+
+mod admin;
+mod batch;
+mod clock;
+mod coordinator;
+mod cron;
+mod disk_share;
+mod dispatch;
+mod error;
+mod events;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+mod gauges;
+mod history;
+mod inbox;
+mod leases;
+mod limits;
+mod maintenance;
+mod node;
+mod overflow;
+mod paging;
+mod publish;
+mod removals;
+mod schedule;
+mod settings;
+mod state;
+mod state_share;
+mod stats;
+mod status;
+mod task;
+mod types;
+mod usage;
+
+pub use admin::consumers::{ConsumerPosition, ConsumerView};
+pub use admin::explain::{BlockedReason, DelayCause, ExplainTarget, RouteExplanation, UnroutableTopic};
+pub use bbq_engine::Depth;
+pub use bbq_store::Backup;
+pub use bbq_types::Credit;
+pub use clock::{ClockView, WallClock, wall as wall_clock};
+pub use cron::{CronSchedule, MissedPolicy, NamedSchedule, ScheduleSpec, Timetable, TimetableError};
+pub use dispatch::consumers::QueueConsumers;
+pub use dispatch::delivery::{
+    DELIVERY_OVERHEAD, Delivery, LeaseGuard, RESPONSE_BYTES_MAX, SendPermit, Subscription, SubscriptionEvent,
+};
+pub use dispatch::ring::{ConsumerRing, NewConsumer};
+pub use dispatch::unsent::UnsentCounters;
+pub use dispatch::{MessageSource, PassInput, PassPlan, plan_pass};
+pub use error::{BrokerError, Stopped};
+pub use history::{HISTORY_INTERVAL, HistoryPoint, StatsHistory};
+pub use inbox::Handle;
+pub use maintenance::dead_letters::{
+    attribute_value as attribute, dead_letter_attribute, dead_letter_source,
+};
+pub use maintenance::stalled::StallReason;
+pub use node::{ExitRole, Leadership, NodeError, NodeHandle, NodeTask};
+pub use removals::Dropped;
+pub use settings::BrokerSettings;
+pub use state_share::StateExhausted;
+pub use stats::{QueueMetrics, Stats, StatsRow, Watch};
+pub use task::{Broker, refresh_oldest_message_times, start, start_with_clock};
+pub use types::{
+    CircuitView, ConsumerOptions, Disconnect, FailedReceipt, IfMissing, LeaseView, MessageMove, MessageState,
+    MoveResult, NamedBinding, NewQueue, Page, PageRequest, Part, PartResult, Patch, PeekedMessage,
+    Precondition, QueueView, Receipts, Routed, RunMode, SelectedMessage, Settlement, Submission, Target,
+    TopicResult, TopicView, UpdatedQueue, Waiting,
+};
+pub use usage::{Activity, RemainingCapacity};
+
+pub use bbq_raft::replica::RecoveryError;
+
+#[cfg(test)]
+mod scripts;
+#[cfg(test)]
+mod tests;

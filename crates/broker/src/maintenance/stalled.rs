@@ -1,0 +1,117 @@
+//! The queues whose dead letters cannot move, and why.
+//!
+//! Invariant: a stalled queue is retried whenever its stall reason may be gone: after any queue was created,
+//! updated or deleted, and after a message left the full dead-letter queue that it waits for. One that
+//! waits for memory or for a share of the disk is retried periodically.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bbq_types::{LimitUnit, QueueId, QueueName};
+
+use crate::error::BrokerError;
+
+/// Why a queue's dead letters stay in it. The names are those of its dead-letter queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StallReason {
+    /// The queue that `dead_letter_queue` names does not exist.
+    Missing(QueueName),
+    /// A user has created a queue called `NAME.dead`, or has named it as another queue's dead-letter queue.
+    NameTaken(QueueName),
+    /// A quota or a fair share does not allow the server to create `NAME.dead`.
+    NotCreated(QueueName, Box<BrokerError>),
+    /// The dead-letter queue has reached this limit.
+    Full(QueueName, LimitUnit),
+    /// The queue is a `NAME.dead` itself, and gets no dead-letter queue by default.
+    NoDefault,
+    /// A move needs disk space.
+    DiskLow,
+    /// The publishers of the queue's messages are far above their share of the disk.
+    DiskShare,
+}
+
+impl StallReason {
+    /// The cause, as a clause.
+    #[must_use]
+    pub fn cause(&self) -> String {
+        match self {
+            Self::Missing(target) => format!("the dead-letter queue {target} does not exist"),
+            Self::NameTaken(target) => format!(
+                "the name {target} is taken by a queue that was made by hand or that another queue names, \
+                 so other tokens may read it"
+            ),
+            Self::NotCreated(target, error) => format!("the server cannot create {target} ({error})"),
+            Self::Full(target, unit) => {
+                format!("the dead-letter queue {target} is full ({})", unit.setting())
+            }
+            Self::NoDefault => "a default dead-letter queue has no dead-letter queue of its own".to_owned(),
+            Self::DiskLow => "the server's disk is nearly full".to_owned(),
+            Self::DiskShare => "their publishers have used up their share of the disk".to_owned(),
+        }
+    }
+
+    /// The remedy for the dead letters of `queue`, as a sentence.
+    #[must_use]
+    pub fn remedy(&self, queue: &QueueName) -> String {
+        let set_target = format!("bbq queue update {queue} --dead-letter-queue");
+        match self {
+            Self::Missing(target) => format!("Create it: `bbq queue create {target}`."),
+            Self::NameTaken(target) => format!(
+                "To use that queue, name it: `{set_target} {target}`. Otherwise name another queue that \
+                 you may publish to: `{set_target} NAME`. Or have the name freed."
+            ),
+            Self::NotCreated(..) => {
+                format!("Make room for one more queue, or name an existing one: `{set_target} NAME`.")
+            }
+            Self::Full(target, _) => format!("Redrive, consume or purge {target}, or raise its limit."),
+            Self::NoDefault => format!("Name one: `{set_target} NAME`. Or redrive or delete the messages."),
+            Self::DiskLow | Self::DiskShare => "Consume or purge messages, or free disk space.".to_owned(),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct StalledQueues {
+    stall_reasons: BTreeMap<QueueId, StallReason>,
+    /// For each full dead-letter queue, the queues that wait for room in it.
+    awaiting_room: BTreeMap<QueueId, BTreeSet<QueueId>>,
+}
+
+impl StalledQueues {
+    pub(crate) fn stall_reason(&self, queue: QueueId) -> Option<&StallReason> {
+        self.stall_reasons.get(&queue)
+    }
+
+    pub(crate) fn insert(&mut self, queue: QueueId, stall_reason: StallReason) {
+        self.stall_reasons.insert(queue, stall_reason);
+    }
+
+    pub(crate) fn remove(&mut self, queue: QueueId) {
+        self.stall_reasons.remove(&queue);
+    }
+
+    pub(crate) fn await_room(&mut self, queue: QueueId, target: QueueId) {
+        self.awaiting_room.entry(target).or_default().insert(queue);
+    }
+
+    /// Takes the queues that wait for room in `target`.
+    pub(crate) fn take_awaiting_room(&mut self, target: QueueId) -> BTreeSet<QueueId> {
+        self.awaiting_room.remove(&target).unwrap_or_default()
+    }
+
+    /// The queues whose default dead-letter queue could not be created for lack of memory.
+    pub(crate) fn awaiting_memory(&self) -> impl Iterator<Item = QueueId> {
+        self.stall_reasons.iter().filter_map(|(&queue, reason)| {
+            let StallReason::NotCreated(_, error) = reason else { return None };
+            matches!(**error, BrokerError::TooManyQueues(_)).then_some(queue)
+        })
+    }
+
+    pub(crate) fn awaiting_disk_share(&self) -> impl Iterator<Item = QueueId> {
+        let stalled = self.stall_reasons.iter();
+        stalled.filter_map(|(&queue, reason)| (*reason == StallReason::DiskShare).then_some(queue))
+    }
+
+    pub(crate) fn queues(&self) -> impl Iterator<Item = QueueId> {
+        self.stall_reasons.keys().copied()
+    }
+}

@@ -1,0 +1,139 @@
+//! Wall clocks that are set late, set back, or wrong when the server starts.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bbq_types::{Timestamp, WallTime};
+
+use super::*;
+
+const HOUR_MS: u64 = 3_600_000;
+/// Some day in 2026.
+const TODAY_MS: u64 = 1_780_000_000_000;
+/// An upper bound on the duration of a test.
+const MINUTES_MS: u64 = 600_000;
+
+/// A wall clock that the test can set, and that keeps running in between.
+#[derive(Clone)]
+struct TestClock(Arc<AtomicU64>, tokio::time::Instant);
+
+impl TestClock {
+    fn to(ms: u64) -> Self {
+        Self(Arc::new(AtomicU64::new(ms)), tokio::time::Instant::now())
+    }
+
+    /// Returns once a running broker's next reading must see the new time. Within its resolution of 100 µs,
+    /// the engine's clock repeats its last reading without looking at the wall clock.
+    async fn set(&self, ms: u64) {
+        self.0.store(ms, Ordering::Relaxed);
+        tokio::time::sleep(std::time::Duration::from_micros(crate::clock::RESOLUTION_US)).await;
+    }
+
+    fn start(&self, path: &Path) -> Rig {
+        let Self(set, started) = self.clone();
+        let elapsed = move || u64::try_from(started.elapsed().as_micros()).unwrap();
+        let wall = Box::new(move || set.load(Ordering::Relaxed) * 1000 + elapsed());
+        let opened = Rig::store(path, &StoreOptions::default());
+        let (handle, broker) = start_with_clock(wall, opened, BrokerSettings::default()).unwrap();
+        Rig { handle, task: tokio::spawn(broker.run()) }
+    }
+}
+
+impl Rig {
+    async fn create_for_an_hour(&self) -> QueueName {
+        self.create(QueueSettings { time_to_live: Duration(HOUR_MS), ..QueueSettings::default() }).await
+    }
+
+    /// Receives and requeues the first message, checks that its times are close to `now_ms`, and returns its
+    /// body.
+    async fn first(&self, queue: &QueueName, now_ms: u64) -> Option<String> {
+        let taken = self.receive(queue, 1).await;
+        let delivery = taken.first()?;
+        let to_wall = |at: Timestamp| self.handle.clock().wall(at);
+        let near = |at: WallTime| at.0.abs_diff(now_ms) < MINUTES_MS;
+        let ends = to_wall(delivery.lease_expires_at.unwrap());
+        assert!(near(to_wall(delivery.message.published_at)) && near(ends), "{delivery:?}");
+        assert_eq!(self.settle(queue, delivery.receipt, nack(Retry::After(Duration(0)))).await, None);
+        Some(summary(delivery).0)
+    }
+}
+
+#[tokio::test]
+async fn messages_survive_a_clock_step_while_the_server_runs() {
+    let dir = tempfile::tempdir().unwrap();
+    let clock = TestClock::to(5000);
+    let rig = clock.start(dir.path());
+    let queue = rig.create_for_an_hour().await;
+    rig.publish(&queue, &["a"]).await;
+    clock.set(TODAY_MS).await;
+    assert_eq!(rig.first(&queue, TODAY_MS).await.as_deref(), Some("a"));
+    rig.stop().await;
+
+    let rig = clock.start(dir.path());
+    assert_eq!(rig.first(&queue, TODAY_MS).await.as_deref(), Some("a"), "a clock step is not downtime");
+    rig.stop().await;
+
+    clock.set(TODAY_MS + 2 * HOUR_MS).await;
+    let rig = clock.start(dir.path());
+    assert_eq!(rig.first(&queue, TODAY_MS).await, None, "two hours of real downtime expire the message");
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn messages_survive_the_clock_being_set_while_the_server_is_down() {
+    let dir = tempfile::tempdir().unwrap();
+    let clock = TestClock::to(5000);
+    let rig = clock.start(dir.path());
+    let queue = rig.create_for_an_hour().await;
+    rig.publish(&queue, &["a"]).await;
+    rig.stop().await;
+    clock.set(TODAY_MS).await;
+    let rig = clock.start(dir.path());
+    assert_eq!(rig.first(&queue, TODAY_MS).await.as_deref(), Some("a"));
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn data_written_with_a_far_future_clock_reports_correct_times_and_still_expires() {
+    let dir = tempfile::tempdir().unwrap();
+    let clock = TestClock::to(TODAY_MS + 100_000 * HOUR_MS);
+    let rig = clock.start(dir.path());
+    let queue = rig.create_for_an_hour().await;
+    rig.publish(&queue, &["a"]).await;
+    rig.stop().await;
+
+    clock.set(TODAY_MS).await;
+    let rig = clock.start(dir.path());
+    assert_eq!(rig.first(&queue, TODAY_MS).await.as_deref(), Some("a"));
+    rig.stop().await;
+
+    clock.set(TODAY_MS + 2 * HOUR_MS).await;
+    let rig = clock.start(dir.path());
+    assert_eq!(rig.first(&queue, TODAY_MS).await, None);
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn a_schedule_waits_out_a_small_step_back_and_follows_a_large_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let ahead = |hours: u64| TODAY_MS + hours * HOUR_MS;
+    let clock = TestClock::to(ahead(2000));
+    let mut rig = clock.start(dir.path());
+    let queue = rig.create(QueueSettings::default()).await;
+    let name: bbq_types::ScheduleName = "hourly".parse().unwrap();
+    let created =
+        rig.handle.put_schedule(name.clone(), schedule_spec("@hourly", &queue), None, RunMode::Real);
+    created.await.unwrap();
+    for (hours, restarts, expected) in
+        [(1998, false, 2000), (1998, true, 2000), (1000, false, 1000), (0, true, 0)]
+    {
+        if restarts {
+            rig.stop().await;
+            clock.set(ahead(hours)).await;
+            rig = clock.start(dir.path());
+        }
+        clock.set(ahead(hours)).await;
+        let next_run = rig.handle.schedule(name.clone()).await.unwrap().next_run.unwrap().0;
+        assert!((ahead(expected)..ahead(expected + 2)).contains(&next_run), "at {hours} h: {next_run}");
+    }
+    rig.stop().await;
+}

@@ -1,0 +1,176 @@
+//! The server under test: either the server that the client profile points to, or a child process with a
+//! temporary data directory.
+//!
+//! The server's process id, metrics and data directory are available only if it is such a child process.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use bbq_client::{Client, Profile, Transport, proto};
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::process::{Child, Command};
+
+use super::super::GlobalArgs;
+use super::{BenchDurability, TargetArgs};
+use crate::connection::load_profile;
+
+pub struct BenchServer {
+    profile: Profile,
+    spawned: Option<SpawnedServer>,
+    durability: BenchDurability,
+}
+
+/// A spawned server. It is killed on drop.
+struct SpawnedServer {
+    program: PathBuf,
+    child: Child,
+    directory: TempDir,
+    operations_address: String,
+    /// The `key=value` settings that it was started with.
+    settings: Vec<String>,
+}
+
+impl BenchServer {
+    /// Finds the server, or with `--spawn` runs `program` with these `key=value` settings.
+    pub async fn open(
+        program: &Path,
+        target_args: &TargetArgs,
+        global: &GlobalArgs,
+        settings: Vec<String>,
+    ) -> Result<Self> {
+        let (spawned, mut profile) = if target_args.spawn {
+            let spawned = SpawnedServer::start(
+                program.to_owned(),
+                tempfile::tempdir().context("cannot create a temporary data directory")?,
+                settings,
+            )
+            .await?;
+            let profile = Profile::load(spawned.profile_path())?;
+            (Some(spawned), profile)
+        } else {
+            (None, load_profile(global.profile.as_deref())?)
+        };
+        // Pin the transport: a silent fallback to HTTP/2 would make the results misleading.
+        if global.http2 {
+            profile.transport = Transport::Http2;
+        } else if profile.transport == Transport::Auto && profile.url.starts_with("https:") {
+            profile.transport = Transport::Http3;
+        }
+        Ok(Self { profile, spawned, durability: target_args.durability })
+    }
+
+    /// Opens a new connection.
+    pub async fn connect(&self) -> Result<Client> {
+        Ok(Client::connect_within(Duration::ZERO, self.profile.clone()).await?)
+    }
+
+    /// Creates the benchmark's queue. Fails if it exists and is not empty.
+    pub async fn create_queue(&self, client: &Client, queue: &str) -> Result<()> {
+        let durability = match self.durability {
+            BenchDurability::Synced => proto::Durability::Synced,
+            BenchDurability::Buffered => proto::Durability::Buffered,
+        };
+        let settings = proto::QueueSettings { durability: durability.into(), ..Default::default() };
+        let created = client.create_queue(queue, settings).await?;
+        let stats = created.stats.unwrap_or_default();
+        if stats.ready + stats.leased > 0 {
+            bail!(
+                "queue {queue} is not empty; purge it (`bbq queue purge {queue}`) or specify another queue \
+                 with --queue"
+            );
+        }
+        Ok(())
+    }
+
+    /// The process id of a spawned server.
+    pub fn pid(&self) -> Option<u32> {
+        self.spawned.as_ref().and_then(|spawned| spawned.child.id())
+    }
+
+    /// The address of a spawned server's metrics endpoint.
+    pub fn operations_address(&self) -> Option<&str> {
+        self.spawned.as_ref().map(|spawned| spawned.operations_address.as_str())
+    }
+
+    /// The data directory of a spawned server.
+    pub fn data_dir(&self) -> Option<PathBuf> {
+        self.spawned.as_ref().map(SpawnedServer::data_dir)
+    }
+
+    /// Stops a spawned server with `signal` and starts it again on the same data directory.
+    pub async fn restart(&mut self, signal: Signal) -> Result<()> {
+        let Some(mut spawned) = self.spawned.take() else {
+            bail!("only a spawned server can be restarted; use --spawn");
+        };
+        spawned.stop(signal).await?;
+        let spawned = SpawnedServer::start(spawned.program, spawned.directory, spawned.settings).await?;
+        self.profile.url = Profile::load(spawned.profile_path())?.url;
+        self.spawned = Some(spawned);
+        Ok(())
+    }
+
+    /// Shuts a spawned server down gracefully.
+    pub async fn shut_down(mut self) -> Result<()> {
+        match &mut self.spawned {
+            Some(spawned) => spawned.stop(Signal::TERM).await,
+            None => Ok(()),
+        }
+    }
+}
+
+impl SpawnedServer {
+    async fn start(program: PathBuf, directory: TempDir, settings: Vec<String>) -> Result<Self> {
+        let mut child = Command::new(&program)
+            .args([
+                "serve",
+                "--listen",
+                "127.0.0.1:0",
+                "--operations-listen",
+                "127.0.0.1:0",
+                "--log-level",
+                "warn",
+            ])
+            .arg("--data-dir")
+            .arg(directory.path().join("data"))
+            .args(settings.iter().map(|setting| format!("--set={setting}")))
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .with_context(|| format!("cannot start {}", program.display()))?;
+        let stdout = child.stdout.take().context("cannot read the server's standard output")?;
+        let mut lines = BufReader::new(stdout).lines();
+        let mut operations_address = None;
+        while let Some(line) = lines.next_line().await? {
+            if let Some((_, rest)) = line.split_once("operations at http://") {
+                operations_address = rest.split_whitespace().next().map(str::to_owned);
+            }
+            if line.starts_with("next,") {
+                break;
+            }
+        }
+        let operations_address = operations_address.context("the server did not start")?;
+        Ok(Self { program, child, directory, operations_address, settings })
+    }
+
+    fn data_dir(&self) -> PathBuf {
+        self.directory.path().join("data")
+    }
+
+    fn profile_path(&self) -> PathBuf {
+        self.data_dir().join("client.toml")
+    }
+
+    async fn stop(&mut self, signal: Signal) -> Result<()> {
+        let id = self.child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
+        if let Some(id) = id {
+            kill_process(id, signal).context("cannot signal the server")?;
+        }
+        self.child.wait().await?;
+        Ok(())
+    }
+}

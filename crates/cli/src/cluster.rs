@@ -1,0 +1,381 @@
+//! `bbq cluster invite|status|transfer-leader|remove|rotate-ca`: the calls of `ClusterService`.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use bbq_client::proto::{self, NodeRole};
+use clap::Subcommand;
+use futures_util::future::LocalBoxFuture;
+use indicatif::HumanBytes;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::GlobalArgs;
+use super::argument::duration;
+use super::connection::with_client;
+use super::output::{Column, Output, print_stderr};
+use super::record::{format_timestamp, json_object};
+use bbq_os::files::restrict_new_stdout;
+
+/// How often `status --wait` polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the cluster must stay healthy before `--wait` returns. One check is not enough, because a node
+/// that was just killed can still look reachable.
+const HEALTHY_DURATION_MIN: Duration = Duration::from_secs(1);
+/// How long a node must be unreachable before `--wait` suggests removing it.
+const REMOVAL_HINT_DELAY: Duration = Duration::from_secs(10);
+/// The deadline of a status call. It is short because there is no response without a leader, and the user
+/// should learn that quickly.
+const STATUS_DEADLINE: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Subcommand)]
+pub enum ClusterCall {
+    /// Print the command with which a new node joins; its join token is valid once, for an hour
+    Invite,
+    /// Show the nodes, and how many failures the cluster tolerates
+    Status {
+        /// Wait until all nodes are healthy and have what is committed now, and one of them may fail
+        #[arg(long)]
+        wait: bool,
+        /// Stop waiting after this time [default: never]
+        #[arg(long, value_name = "DURATION", requires = "wait", value_parser = duration)]
+        timeout: Option<Duration>,
+    },
+    /// Transfer leadership to another node
+    TransferLeader {
+        /// The node's id, as shown by `status` [default: chosen by the leader]
+        node: Option<u64>,
+    },
+    /// Remove a node from the cluster permanently, or revoke its unused join token
+    Remove {
+        /// The node's id, as shown by `status`
+        node: u64,
+    },
+    /// Replace the certificate authority, and print the new root certificate for the clients
+    RotateCa {
+        /// Drop the old authority, once all clients trust the new root
+        #[arg(long)]
+        finish: bool,
+    },
+}
+
+impl ClusterCall {
+    /// Runs the command.
+    pub fn run(self, global: &GlobalArgs) -> LocalBoxFuture<'_, Result<()>> {
+        Box::pin(self.call(global))
+    }
+
+    async fn call(self, global: &GlobalArgs) -> Result<()> {
+        let mut output = Output::new(global);
+        with_client(global, async |client| match self {
+            Self::Invite => invite(&client, &mut output).await,
+            Self::Status { wait: false, .. } => {
+                print_status(&client.with_deadline(STATUS_DEADLINE).cluster().await?, &mut output)
+            }
+            Self::Status { wait: true, timeout } => {
+                let until_healthy = wait_until_healthy(&client);
+                let status = match timeout {
+                    None => until_healthy.await?,
+                    Some(limit) => tokio::time::timeout(limit, until_healthy).await.context(
+                        "the cluster is not ready after --timeout; `bbq cluster status` shows which \
+                         node is missing",
+                    )??,
+                };
+                print_status(&status, &mut output)
+            }
+            Self::TransferLeader { node } => {
+                client.transfer_leader(node.unwrap_or_default()).await?;
+                let status = client.cluster().await?;
+                let leader = status.nodes.iter().find(|node| node.role() == NodeRole::Leader);
+                let leader = leader.map_or(0, |node| node.id);
+                output.print_result(format_args!("node {leader} is the leader"), &json!({"leader": leader}))
+            }
+            Self::Remove { node } => {
+                remove(&client, node).await?;
+                output.print_result(
+                    format_args!("node {node} was removed from the cluster"),
+                    &json!({"removed": node}),
+                )
+            }
+            Self::RotateCa { finish: false } => {
+                if client.cluster().await?.ca_rotation_in_progress {
+                    print_stderr(
+                        "warning: this continues an earlier rotation; if a node was removed or a key leaked \
+                         since it began, finish it and rotate again",
+                    );
+                }
+                let ca = client.begin_ca_rotation().await?;
+                print_stderr(
+                    "give this root certificate to every client as its `ca`, then run \
+                     `bbq cluster rotate-ca --finish`; until then, the old root works too:",
+                );
+                output.print_result(ca.trim_end(), &json!({"ca": ca}))
+            }
+            Self::RotateCa { finish: true } => {
+                client.finish_ca_rotation().await?;
+                output.print_result(
+                    "the old CA was dropped; clients must trust the new root",
+                    &json!({"finished": true}),
+                )
+            }
+        })
+        .await
+    }
+}
+
+/// Removes a node. If the call entered through that very node, the removal cuts off its own response.
+/// The call is then repeated through another node.
+async fn remove(client: &bbq_client::Client, node: u64) -> Result<(), bbq_client::Error> {
+    use bbq_client::Error::{NotFound, Unavailable};
+
+    match client.remove_node(node).await {
+        Err(error @ Unavailable(_)) if !error.is_unprocessed() => match client.remove_node(node).await {
+            Err(NotFound(_)) => Ok(()),
+            repeated => repeated,
+        },
+        result => result,
+    }
+}
+
+async fn invite(client: &bbq_client::Client, output: &mut Output) -> Result<()> {
+    let proto::InviteNodeResponse { join_token, expires_at, node } = client.invite_node().await?;
+    print_stderr(format_args!(
+        "run this on the new node within an hour; the join token lets one node join and read all data, so \
+         keep it secret (`bbq cluster remove {node}` revokes it):"
+    ));
+    let command = format!("bbq serve --data-dir {} --join {join_token}", suggest_data_dir(node));
+    let json = json_object([
+        ("join_token", join_token.into()),
+        ("node", node.into()),
+        ("expires_at", format_timestamp(expires_at).into()),
+    ]);
+    restrict_new_stdout();
+    output.print_result(command, &json.into())
+}
+
+fn print_status(status: &proto::GetClusterResponse, output: &mut Output) -> Result<()> {
+    let rows =
+        status.nodes.iter().map(|node| (table_cells(node), node_json(node).into())).collect::<Vec<_>>();
+    let columns =
+        ["NODE", "ADDRESS", "ROLE", "VERSION", "REACHABLE", "MATCH INDEX", "DISK FREE"].map(Column::Text);
+    output.print_table(columns, &rows, "this server is standalone; `bbq cluster invite` starts a cluster")?;
+    if !rows.is_empty() {
+        status.nodes.iter().filter_map(describe_problem).for_each(print_stderr);
+        print_stderr(describe_tolerance(status));
+    } else if status.disk_stalled {
+        print_stderr("its disk is stalled: writes do not complete, so nothing can be published");
+    }
+    if status.ca_rotation_in_progress {
+        print_stderr(
+            "a rotation of the CA is in progress; once all clients trust the new root, run `bbq cluster \
+             rotate-ca --finish`",
+        );
+    }
+    Ok(())
+}
+
+/// Suggests an unused data directory name for a new node. The obvious name may be taken, because a removed
+/// node may have left its directory on this machine.
+fn suggest_data_dir(node: u64) -> String {
+    let base_name = format!("node-{node}");
+    let mut names =
+        std::iter::once(base_name.clone()).chain((2..100).map(|suffix| format!("{base_name}-{suffix}")));
+    names.find(|name| !Path::new(name).exists()).unwrap_or(base_name)
+}
+
+/// Waits until all nodes are healthy and have the entries that were committed at the start, and the cluster
+/// tolerates a failure. Prints what it is waiting for.
+async fn wait_until_healthy(client: &bbq_client::Client) -> Result<proto::GetClusterResponse> {
+    let (mut reported_condition, mut unchanged_since, mut is_hint_shown) = (None, Instant::now(), false);
+    let mut required_index = None;
+    loop {
+        let (status, pending) = match client.with_deadline(STATUS_DEADLINE).cluster().await {
+            Ok(status) => {
+                let pending = pending_condition(&status, *required_index.get_or_insert(status.commit_index));
+                (status, pending)
+            }
+            // An election may be in progress. Only `--timeout` ends the wait.
+            Err(error @ (bbq_client::Error::Unavailable(_) | bbq_client::Error::DeadlineExceeded(_))) => {
+                (proto::GetClusterResponse::default(), Some(format!("a leader: {error}")))
+            }
+            Err(error) => return Err(error.into()),
+        };
+        if pending != reported_condition {
+            (reported_condition, unchanged_since, is_hint_shown) = (pending, Instant::now(), false);
+            if let Some(pending) = &reported_condition {
+                print_stderr(format_args!("waiting for {pending}"));
+            }
+        }
+        if reported_condition.is_none() && unchanged_since.elapsed() >= HEALTHY_DURATION_MIN {
+            return Ok(status);
+        }
+        if let Some(node) = status.nodes.iter().find(|node| !node.reachable)
+            && unchanged_since.elapsed() >= REMOVAL_HINT_DELAY
+            && !is_hint_shown
+        {
+            is_hint_shown = true;
+            print_stderr(format_args!(
+                "if node {id} is permanently lost: bbq cluster remove {id}",
+                id = node.id
+            ));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Says why the cluster cannot count on a node; `None` if the node is healthy.
+fn describe_problem(node: &proto::ClusterNode) -> Option<String> {
+    let problems = [
+        (!node.reachable, "it is unreachable"),
+        (node.disk_stalled, "its disk is stalled"),
+        (node.disk_low, "its disk is nearly full"),
+        (node.catching_up, "it is catching up"),
+    ];
+    let (_, problem) = problems.into_iter().find(|(applies, _)| *applies)?;
+    Some(format!("node {} ({}): {problem}", node.id, node.address))
+}
+
+/// Describes the first thing that `--wait` is still waiting for. Every node needs entry `required_index`.
+fn pending_condition(status: &proto::GetClusterResponse, required_index: u64) -> Option<String> {
+    if status.nodes.is_empty() {
+        return Some(
+            "more voters: this server is standalone, and `bbq cluster invite` starts a cluster".to_owned(),
+        );
+    }
+    let problem = status.nodes.iter().find_map(|node| {
+        let catching_up = node.catching_up || node.match_index < required_index;
+        describe_problem(&proto::ClusterNode { catching_up, ..node.clone() })
+    });
+    if problem.is_some() {
+        return problem;
+    }
+    // One node of an even number remains a learner, to keep the number of voters odd.
+    let learners = status.nodes.iter().filter(|node| node.role() == NodeRole::Learner).count();
+    match learners.saturating_sub(usize::from(status.nodes.len().is_multiple_of(2))) {
+        0 => {}
+        1 => return Some("a learner to become a voter".to_owned()),
+        promotions => return Some(format!("{promotions} learners to become voters")),
+    }
+    (failure_tolerance(status).0 == 0).then(|| "more voters".to_owned())
+}
+
+fn role_name(node: &proto::ClusterNode) -> &'static str {
+    match node.role() {
+        NodeRole::Leader => "leader",
+        NodeRole::Follower => "follower",
+        NodeRole::Learner => "learner",
+        NodeRole::Unspecified => "unknown",
+    }
+}
+
+fn table_cells(node: &proto::ClusterNode) -> [String; 7] {
+    let reachable = if node.reachable { "yes" } else { "no" };
+    [
+        node.id.to_string(),
+        node.address.clone(),
+        role_name(node).to_owned(),
+        if node.version.is_empty() { "unknown".to_owned() } else { node.version.clone() },
+        reachable.to_owned(),
+        node.match_index.to_string(),
+        match (node.disk_free_bytes, node.disk_low) {
+            (free, _) if node.disk_stalled => format!("{}, stalled", HumanBytes(free)),
+            (free, true) => format!("{}, nearly full", HumanBytes(free)),
+            (0, false) => "unknown".to_owned(),
+            (free, false) => HumanBytes(free).to_string(),
+        },
+    ]
+}
+
+fn node_json(node: &proto::ClusterNode) -> serde_json::Map<String, serde_json::Value> {
+    json_object([
+        ("node", node.id.into()),
+        ("address", node.address.clone().into()),
+        ("role", role_name(node).into()),
+        ("version", node.version.clone().into()),
+        ("reachable", node.reachable.into()),
+        ("match_index", node.match_index.into()),
+        ("catching_up", node.catching_up.into()),
+        ("disk_free_bytes", node.disk_free_bytes.into()),
+        ("disk_low", node.disk_low.into()),
+        ("disk_stalled", node.disk_stalled.into()),
+    ])
+}
+
+/// Returns three counts: the further failures that the cluster tolerates, all voters, and healthy voters.
+fn failure_tolerance(status: &proto::GetClusterResponse) -> (usize, usize, usize) {
+    let voters =
+        status.nodes.iter().filter(|node| [NodeRole::Leader, NodeRole::Follower].contains(&node.role()));
+    let (total, healthy) =
+        (voters.clone().count(), voters.filter(|node| describe_problem(node).is_none()).count());
+    (healthy.saturating_sub(total / 2 + 1), total, healthy)
+}
+
+/// Describes how many node failures the cluster tolerates.
+fn describe_tolerance(status: &proto::GetClusterResponse) -> String {
+    let (tolerance, total, healthy) = failure_tolerance(status);
+    let learners = status.nodes.len() - total;
+    match (tolerance, total) {
+        (0, 1) if learners == 1 => {
+            "1 voter and 1 learner: add a third node so that the cluster survives a failure".to_owned()
+        }
+        (0, 1) => "1 voter: add two more nodes so that the cluster survives a failure".to_owned(),
+        (0, _) => {
+            format!("{healthy} of {total} voters are healthy: the cluster cannot survive another failure")
+        }
+        (1, _) => "the cluster survives the failure of 1 node".to_owned(),
+        (tolerance, _) => format!("the cluster survives the failure of {tolerance} nodes"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A healthy cluster in which entry 50 is committed, and node 1 leads.
+    fn cluster(voters: u64, learners: u64) -> proto::GetClusterResponse {
+        let node = |id| {
+            let role = match id {
+                1 => NodeRole::Leader,
+                id if id <= voters => NodeRole::Follower,
+                _ => NodeRole::Learner,
+            };
+            let address = "a".to_owned();
+            proto::ClusterNode {
+                id,
+                address,
+                role: role.into(),
+                reachable: true,
+                match_index: 50,
+                ..Default::default()
+            }
+        };
+        let nodes = (1..=voters + learners).map(node).collect();
+        proto::GetClusterResponse { nodes, commit_index: 50, ..Default::default() }
+    }
+
+    #[test]
+    fn wait_requires_every_entry_that_was_committed_at_its_start() {
+        let mut status = cluster(3, 0);
+        status.nodes[2].match_index = 49;
+        assert_eq!(pending_condition(&status, 50).unwrap(), "node 3 (a): it is catching up");
+        assert_eq!(pending_condition(&status, 49), None, "later entries need not have arrived");
+    }
+
+    #[test]
+    fn wait_lasts_until_every_due_promotion_has_happened() {
+        assert_eq!(pending_condition(&cluster(4, 1), 50).unwrap(), "a learner to become a voter");
+        assert_eq!(pending_condition(&cluster(3, 2), 50).unwrap(), "2 learners to become voters");
+        assert_eq!(pending_condition(&cluster(3, 1), 50), None);
+    }
+
+    #[test]
+    fn a_node_that_lags_or_has_a_stalled_disk_cannot_replace_a_failed_one() {
+        let mut status = cluster(5, 0);
+        assert_eq!(failure_tolerance(&status).0, 2);
+        status.nodes[1].catching_up = true;
+        assert_eq!(failure_tolerance(&status).0, 1);
+        status.nodes[2].disk_stalled = true;
+        assert_eq!(failure_tolerance(&status).0, 0);
+    }
+}

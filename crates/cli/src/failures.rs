@@ -1,0 +1,242 @@
+//! `bbq failures QUEUE`: shows a queue's failed messages grouped by error, and retries or deletes them.
+//!
+//! A failed message waits for a retry in the queue, or is a dead letter in its dead-letter queue. The same
+//! filter selects what is shown and what is changed, so a listing previews `--retry` and `--delete`.
+
+use anyhow::{Result, anyhow};
+use bbq_client::{Client, Error, FailureFilter, PageRequest, Retried, proto};
+use clap::builder::NonEmptyStringValueParser;
+use clap::{ArgGroup, Args};
+use serde_json::{Value, json};
+
+use super::GlobalArgs;
+use super::connection::with_client;
+use super::inspect::{failure_json, failure_origin, preview};
+use super::output::{
+    Column::{self, Number, Text},
+    Output, confirm_on_terminal, escape, escape_lines, is_interactive, print_stderr,
+};
+use super::record::{bytes_json, count_with_noun, format_timestamp, json_object};
+
+const COLUMNS: [Column; 5] =
+    [Text("GROUP"), Number("RETRYING"), Number("DEAD"), Text("LAST FAILED"), Text("ERROR")];
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("filter").multiple(true))]
+pub struct Failures {
+    /// The queue in which the messages failed
+    queue: String,
+    /// Only messages whose error, body or fairness key contains this text, ignoring case
+    #[arg(long, value_name = "TEXT", group = "filter", value_parser = NonEmptyStringValueParser::new())]
+    search: Option<String>,
+    /// Only this group; shows its latest messages, each with its worker and stack trace
+    #[arg(long, value_name = "ID", group = "filter", value_parser = NonEmptyStringValueParser::new())]
+    group: Option<String>,
+    /// Retry the messages now: end their backoff, or move them back from the dead-letter queue
+    #[arg(long, conflicts_with = "delete")]
+    retry: bool,
+    /// Delete the messages that --group or --search selects; on a terminal, ask first
+    #[arg(long, requires = "filter")]
+    delete: bool,
+    /// Do not ask
+    #[arg(short, long)]
+    yes: bool,
+}
+
+impl Failures {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        let mut output = Output::new(global);
+        with_client(global, async |client| {
+            self.warn_of_hidden_dead_letters(&client).await;
+            if self.retry {
+                self.retry(&client, &mut output).await
+            } else if self.delete {
+                self.delete(&client, &mut output).await
+            } else {
+                self.list(&client, &mut output).await
+            }
+        })
+        .await
+    }
+
+    /// The server leaves out the dead letters in a queue that the token may not manage.
+    async fn warn_of_hidden_dead_letters(&self, client: &Client) {
+        let settings = client.get_queue(&self.queue).await.ok().and_then(|queue| queue.settings);
+        if let Some(name) = settings.map(|it| it.dead_letter_queue).filter(|name| !name.is_empty())
+            && let Err(Error::PermissionDenied(_)) = peek_first(client, &name).await
+        {
+            print_stderr(format_args!(
+                "warning: the dead letters are left out: your token may not manage {name}"
+            ));
+        }
+    }
+
+    fn filter(&self) -> FailureFilter {
+        FailureFilter {
+            group_id: self.group.clone().unwrap_or_default(),
+            search: self.search.clone().unwrap_or_default(),
+        }
+    }
+
+    async fn list(&self, client: &Client, output: &mut Output) -> Result<()> {
+        let queue = &self.queue;
+        let groups = client.failures(queue, self.filter()).await?.groups;
+        if let (Some(_), [group]) = (&self.group, groups.as_slice()) {
+            return output.print_result(group_text(group), &group_json(group));
+        }
+        let rows: Vec<_> = groups.iter().map(|group| (table_cells(group), group_json(group))).collect();
+        let empty_hint = if let Some(source) = self.dead_letter_source(client, &groups).await {
+            format!("{queue} holds the dead letters of {source}; `bbq failures {source}` groups them")
+        } else if self.filter() == FailureFilter::default() {
+            format!("{queue} has no failed messages")
+        } else {
+            format!("no failed message of {queue} matches; `bbq failures {queue}` shows all")
+        };
+        output.print_table(COLUMNS, &rows, &empty_hint)?;
+        if !rows.is_empty() && !output.is_json() {
+            print_stderr("--group ID shows a group's messages; add --retry or --delete to act on them");
+        }
+        Ok(())
+    }
+
+    /// The queue whose dead letters this one holds, if that explains why `groups` is empty.
+    async fn dead_letter_source(&self, client: &Client, groups: &[proto::FailureGroup]) -> Option<String> {
+        if !groups.is_empty() {
+            return None;
+        }
+        Some(peek_first(client, &self.queue).await.ok()??.dead_letter?.source_queue)
+    }
+
+    async fn retry(&self, client: &Client, output: &mut Output) -> Result<()> {
+        let retried = client.retry_failures(&self.queue, self.filter()).await;
+        let Retried { promoted, redriven } = retried.map_err(|error| self.interrupted(error))?;
+        let text = format!(
+            "{} retried: {promoted} waiting for a retry, {}",
+            count_with_noun(promoted + redriven, "message"),
+            count_with_noun(redriven, "dead letter")
+        );
+        output.print_result(text, &json!({"queue": self.queue, "promoted": promoted, "redriven": redriven}))
+    }
+
+    async fn delete(&self, client: &Client, output: &mut Output) -> Result<()> {
+        if !self.yes && is_interactive() {
+            let groups = client.failures(&self.queue, self.filter()).await?.groups;
+            let count: u64 = groups.iter().map(|group| group.retrying + group.dead).sum();
+            let messages = count_with_noun(count, "failed message");
+            confirm_on_terminal(format_args!("delete {messages} of {}?", self.queue))?;
+        }
+        let deleted = client.delete_failures(&self.queue, self.filter()).await;
+        let deleted = deleted.map_err(|error| self.interrupted(error))?;
+        let json = json!({"queue": self.queue, "deleted": deleted});
+        output.print_result(format_args!("{} deleted", count_with_noun(deleted, "message")), &json)
+    }
+
+    /// Adds a hint to an error that can end a retry or a deletion halfway.
+    fn interrupted(&self, error: Error) -> anyhow::Error {
+        if error.is_retryable() {
+            anyhow!("{error}; `bbq failures {}` shows the messages that are left", self.queue)
+        } else {
+            error.into()
+        }
+    }
+}
+
+async fn peek_first(client: &Client, queue: &str) -> Result<Option<proto::PeekedMessage>, Error> {
+    let first = PageRequest { size: 1, ..PageRequest::default() };
+    Ok(client.peek(queue, proto::MessageState::Unspecified, first).await?.items.pop())
+}
+
+fn table_cells(group: &proto::FailureGroup) -> [String; 5] {
+    let last_failure = group.examples.first().and_then(|example| example.failure.as_ref());
+    [
+        group.id.clone(),
+        group.retrying.to_string(),
+        group.dead.to_string(),
+        last_failure.and_then(|failure| format_timestamp(failure.failed_at)).unwrap_or_default(),
+        group.summary.clone(),
+    ]
+}
+
+fn group_text(group: &proto::FailureGroup) -> String {
+    let proto::FailureGroup { id, summary, retrying, dead, examples } = group;
+    let mut heading = format!("group {id}: {}\n{retrying} retrying, {dead} dead", escape(summary));
+    if (examples.len() as u64) < retrying + dead {
+        heading += &format!("; the latest {} follow", examples.len());
+    }
+    std::iter::once(heading).chain(examples.iter().map(example_text)).collect::<Vec<_>>().join("\n\n")
+}
+
+fn example_text(example: &proto::FailedMessage) -> String {
+    let state = match format_timestamp(example.retry_at) {
+        _ if example.dead => "a dead letter".to_owned(),
+        Some(at) => format!("retries at {at}"),
+        None => "is due for a retry".to_owned(),
+    };
+    let failure = example.failure.clone().unwrap_or_default();
+    format!(
+        "message {} of {}: {state}, after {}\n  body: {}\n  failed ({}):\n    {}",
+        example.sequence,
+        example.queue,
+        count_with_noun(example.attempts, "attempt"),
+        preview(whole_characters(&example.body_prefix)),
+        failure_origin(&failure),
+        escape_lines(&failure.error)
+    )
+}
+
+/// Removes the part of a UTF-8 character in which a prefix of a text may end.
+fn whole_characters(prefix: &[u8]) -> &[u8] {
+    match std::str::from_utf8(prefix) {
+        Err(error) if error.error_len().is_none() => &prefix[..error.valid_up_to()],
+        Ok(_) | Err(_) => prefix,
+    }
+}
+
+fn group_json(group: &proto::FailureGroup) -> Value {
+    let example = |example: &proto::FailedMessage| {
+        json_object([
+            ("queue", example.queue.as_str().into()),
+            ("sequence", example.sequence.into()),
+            ("dead", example.dead.into()),
+            ("attempts", example.attempts.into()),
+            ("failure", example.failure.as_ref().map(failure_json).into()),
+            ("retry_at", format_timestamp(example.retry_at).into()),
+            bytes_json(["body_prefix", "body_prefix_base64"], &example.body_prefix),
+        ])
+    };
+    let examples: Vec<_> = group.examples.iter().map(example).collect();
+    json!({
+        "id": group.id, "summary": group.summary, "retrying": group.retrying, "dead": group.dead,
+        "examples": examples,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_example_shows_its_whole_error_escaped_and_a_body_that_was_cut_inside_a_character() {
+        let example = proto::FailedMessage {
+            queue: "jobs.dead".into(),
+            sequence: 7,
+            dead: true,
+            attempts: 3,
+            failure: Some(proto::Failure {
+                error: "boom\u{1b}\nat send".into(),
+                consumer_name: "mailer".into(),
+                failed_at: Some(prost_types::Timestamp { seconds: 0, nanos: 0 }),
+                ..Default::default()
+            }),
+            retry_at: None,
+            body_prefix: b"gr\xc3".to_vec().into(),
+        };
+        let expected = "\
+message 7 of jobs.dead: a dead letter, after 3 attempts
+  body: gr
+  failed (mailer, 1970-01-01T00:00:00.000Z):
+    boom\\u{1b}
+    at send";
+        assert_eq!(example_text(&example), expected);
+    }
+}

@@ -1,0 +1,389 @@
+//! `bbq peek`, `bbq leases` and `bbq workers`: list a queue's messages, leases and consumers.
+//!
+//! All are read-only, and follow page tokens until they have the requested number of rows.
+
+use anyhow::Result;
+use bbq_client::{Client, Error, Message, Page, PageRequest, proto};
+use clap::{Args, ValueEnum};
+use indicatif::HumanBytes;
+use serde_json::{Value, json};
+
+use super::GlobalArgs;
+use super::argument::{attribute, integer};
+use super::connection::with_client;
+use super::layout::ellipsize;
+use super::output::{
+    Column::{self, Number, Text},
+    Output, escape, escape_lines, print_stderr,
+};
+use super::record::{self, format_timestamp, json_object};
+
+/// The server's largest page size.
+const PAGE_MAX: u32 = 1000;
+/// The width of the body column.
+const PREVIEW_CHARACTERS: usize = 60;
+
+const PEEK_COLUMNS: [Column; 11] = [
+    Number("SEQUENCE"),
+    Text("STATE"),
+    Number("ATTEMPTS"),
+    Text("PUBLISHED"),
+    Text("READY AT"),
+    Text("KEY"),
+    Number("PRIORITY"),
+    Text("DIED IN"),
+    Text("WHY DEAD"),
+    Text("LAST FAILURE"),
+    Text("BODY"),
+];
+const LEASE_COLUMNS: [Column; 8] = [
+    Number("SEQUENCE"),
+    Number("ATTEMPT"),
+    Text("CONSUMER"),
+    Text("PEER"),
+    Text("TRANSPORT"),
+    Text("KIND"),
+    Text("SINCE"),
+    Text("EXPIRES"),
+];
+const WORKER_COLUMNS: [Column; 10] = [
+    Text("QUEUE"),
+    Text("CONSUMER"),
+    Number("LEASED"),
+    Number("MAX"),
+    Number("SIZE"),
+    Text("PEER"),
+    Text("TRANSPORT"),
+    Text("KIND"),
+    Text("SINCE"),
+    Text("MESSAGES"),
+];
+
+#[derive(Debug, Args)]
+pub struct Peek {
+    /// The queue
+    queue: String,
+    /// Only messages in this state
+    #[arg(long, value_enum)]
+    state: Option<StateFlag>,
+    /// Only messages with this attribute; may be repeated
+    #[arg(long = "attr", value_name = "KEY=VALUE", value_parser = attribute)]
+    attributes: Vec<(String, String)>,
+    /// The maximum number of messages to show
+    #[arg(long, value_name = "COUNT", default_value_t = 10,
+        value_parser = integer::<u32>(1..=u32::MAX.into()),
+        allow_negative_numbers = true)]
+    count: u32,
+    /// Instead of the table, show the last failure of each message in full, with its stack trace
+    #[arg(long)]
+    failures: bool,
+    /// Continue from the page token that an earlier peek printed
+    #[arg(long, value_name = "TOKEN", default_value = "", hide_default_value = true)]
+    page_token: String,
+}
+
+#[derive(Debug, Args)]
+pub struct Leases {
+    /// The queue
+    queue: String,
+}
+
+#[derive(Debug, Args)]
+pub struct Workers {
+    /// The queue [default: all queues]
+    queue: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum StateFlag {
+    Ready,
+    Delayed,
+    Leased,
+    Blocked,
+    Dead,
+}
+
+impl Peek {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        let filter = message_filter(self.state, self.attributes);
+        with_client(global, async |client| {
+            let fetch_page = async |page| client.peek_matching(&self.queue, filter.clone(), page).await;
+            let Page { items, next_page_token } =
+                collect_pages(self.count, self.page_token, fetch_page).await?;
+            let rows = items.iter().map(peeked_row).collect::<Vec<_>>();
+            let mut output = Output::new(global);
+            if self.failures && !items.is_empty() {
+                for (peeked, (_, json)) in items.iter().zip(&rows) {
+                    output.print_result(failure_details(peeked), json)?;
+                }
+            } else {
+                output.print_table(PEEK_COLUMNS, &rows, "no such messages")?;
+            }
+            if !next_page_token.is_empty() {
+                print_stderr(format_args!(
+                    "there may be more: continue with --page-token {next_page_token} or raise --count"
+                ));
+            }
+            Ok(())
+        })
+        .await
+    }
+}
+
+pub(super) fn message_filter(
+    state: Option<StateFlag>,
+    attributes: Vec<(String, String)>,
+) -> proto::MessageFilter {
+    let state = match state {
+        None => proto::MessageState::Unspecified,
+        Some(StateFlag::Ready) => proto::MessageState::Ready,
+        Some(StateFlag::Delayed) => proto::MessageState::Delayed,
+        Some(StateFlag::Leased) => proto::MessageState::Leased,
+        Some(StateFlag::Blocked) => proto::MessageState::Blocked,
+        Some(StateFlag::Dead) => proto::MessageState::Dead,
+    };
+    proto::MessageFilter { state: state.into(), attributes: attributes.into_iter().collect() }
+}
+
+impl Leases {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        with_client(global, async |client: Client| {
+            let fetch_page = async |page| client.leases(&self.queue, page).await;
+            let leases = collect_pages(u32::MAX, String::new(), fetch_page).await?.items;
+            let rows = leases.iter().map(lease_row).collect::<Vec<_>>();
+            Output::new(global).print_table(LEASE_COLUMNS, &rows, "no messages are leased")
+        })
+        .await
+    }
+}
+
+impl Workers {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        with_client(global, async |client: Client| {
+            let consumers = client.all_consumers(self.queue.as_deref().unwrap_or_default()).await?;
+            let rows = consumers.iter().map(worker_row).collect::<Vec<_>>();
+            Output::new(global).print_table(WORKER_COLUMNS, &rows, "no workers are connected")
+        })
+        .await
+    }
+}
+
+/// Fetches pages until it has `count` items. Returns them with the token of the next page, if any.
+async fn collect_pages<T>(
+    count: u32,
+    mut token: String,
+    fetch_page: impl AsyncFn(PageRequest) -> Result<Page<T>, Error>,
+) -> Result<Page<T>, Error> {
+    let mut items = Vec::new();
+    loop {
+        let remaining = count.saturating_sub(u32::try_from(items.len()).unwrap_or(u32::MAX));
+        let page = fetch_page(PageRequest { size: remaining.min(PAGE_MAX), token }).await?;
+        items.extend(page.items);
+        token = page.next_page_token;
+        let is_enough = u32::try_from(items.len()).map_or(true, |collected| collected >= count);
+        if token.is_empty() || is_enough {
+            return Ok(Page { items, next_page_token: token });
+        }
+    }
+}
+
+fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 11], Value) {
+    let message = Message::from(peeked.message.clone().unwrap_or_default());
+    let published = format_timestamp(peeked.published_at);
+    let ready_at = format_timestamp(peeked.ready_at);
+    let dead_letter = peeked.dead_letter.as_ref();
+    let mut json = json_object([
+        ("sequence", peeked.sequence.into()),
+        ("state", record::state_name(peeked).into()),
+        ("attempt", peeked.attempt.into()),
+        ("published_at", published.clone().into()),
+        ("ready_at", ready_at.clone().into()),
+        ("dead_letter", dead_letter.map(dead_letter_json).into()),
+        ("last_failure", peeked.last_failure.as_ref().map(failure_json).into()),
+    ]);
+    json.append(&mut record::message_json(&message));
+    let cells = [
+        peeked.sequence.to_string(),
+        record::state_text(peeked),
+        peeked.attempt.to_string(),
+        published.unwrap_or_default(),
+        ready_at.unwrap_or_default(),
+        preview(record::message_key(&message).as_bytes()),
+        if message.priority == 0 { String::new() } else { message.priority.to_string() },
+        dead_letter.map(|dead_letter| dead_letter.source_queue.clone()).unwrap_or_default(),
+        message.attributes.get("bbq-dead-letter-reason").map(|reason| summary(reason)).unwrap_or_default(),
+        peeked.last_failure.as_ref().map(failure_text).unwrap_or_default(),
+        preview(&message.body),
+    ];
+    (cells, json.into())
+}
+
+fn dead_letter_json(dead_letter: &proto::DeadLetter) -> Value {
+    let proto::DeadLetter { source_queue, source_sequence, reason, attempts } = dead_letter;
+    json!({
+        "source_queue": source_queue, "source_sequence": source_sequence, "reason": reason,
+        "attempts": attempts,
+    })
+}
+
+pub(super) fn failure_json(failure: &proto::Failure) -> Value {
+    let fields = json_object([
+        ("error", failure.error.clone().into()),
+        ("consumer_name", failure.consumer_name.clone().into()),
+        ("peer", failure.peer.clone().into()),
+        ("failed_at", format_timestamp(failure.failed_at).into()),
+    ]);
+    fields.into()
+}
+
+/// Formats a failure for a table, as `FIRST LINE (CONSUMER, TIME)`.
+fn failure_text(failure: &proto::Failure) -> String {
+    format!("{} ({})", summary(&failure.error), failure_origin(failure))
+}
+
+/// Formats a message's whole last failure, below a heading.
+fn failure_details(peeked: &proto::PeekedMessage) -> String {
+    let proto::PeekedMessage { sequence, last_failure, .. } = peeked;
+    let Some(failure) = last_failure else { return format!("message {sequence} has not failed") };
+    format!("message {sequence} ({}):\n  {}", failure_origin(failure), escape_lines(&failure.error))
+}
+
+/// `CONSUMER, TIME`. A consumer without a name is shown by its address.
+pub(super) fn failure_origin(failure: &proto::Failure) -> String {
+    let consumer = if failure.consumer_name.is_empty() { &failure.peer } else { &failure.consumer_name };
+    format!("{}, {}", escape(consumer), format_timestamp(failure.failed_at).unwrap_or_default())
+}
+
+/// The first line of a failure's reason. A stack trace may follow it.
+fn summary(reason: &str) -> String {
+    preview(reason.lines().next().unwrap_or_default().as_bytes())
+}
+
+/// Returns the start of a body as one escaped line.
+pub(super) fn preview(body: &[u8]) -> String {
+    let Ok(text) = std::str::from_utf8(body) else { return format!("({} bytes)", body.len()) };
+    let escaped = escape(text);
+    if escaped.chars().count() <= PREVIEW_CHARACTERS {
+        return escaped;
+    }
+    let end = escaped.char_indices().nth(PREVIEW_CHARACTERS - 1).map_or(0, |(end, _)| end);
+    ellipsize(&escaped, end)
+}
+
+fn lease_row(lease: &proto::Lease) -> ([String; 8], Value) {
+    let kind = if lease.via_receive { "receive" } else { "stream" };
+    let since = format_timestamp(lease.leased_at);
+    let expires = format_timestamp(lease.expires_at);
+    let json = json_object([
+        ("sequence", lease.sequence.into()),
+        ("attempt", lease.attempt.into()),
+        ("consumer_name", lease.consumer_name.clone().into()),
+        ("peer", lease.peer.clone().into()),
+        ("transport", lease.transport.clone().into()),
+        ("kind", kind.into()),
+        ("leased_at", since.clone().into()),
+        ("expires_at", expires.clone().into()),
+    ]);
+    let cells = [
+        lease.sequence.to_string(),
+        lease.attempt.to_string(),
+        lease.consumer_name.clone(),
+        lease.peer.clone(),
+        lease.transport.clone(),
+        kind.to_owned(),
+        since.unwrap_or_default(),
+        expires.unwrap_or_default(),
+    ];
+    (cells, json.into())
+}
+
+fn worker_row(consumer: &proto::Consumer) -> ([String; 10], Value) {
+    let kind = if consumer.via_receive { "receive" } else { "stream" };
+    let since = format_timestamp(consumer.connected_at);
+    let json = json_object([
+        ("queue", consumer.queue.clone().into()),
+        ("consumer_name", consumer.consumer_name.clone().into()),
+        ("peer", consumer.peer.clone().into()),
+        ("transport", consumer.transport.clone().into()),
+        ("kind", kind.into()),
+        ("connected_at", since.clone().into()),
+        ("max_in_flight", consumer.max_in_flight.into()),
+        ("leased", consumer.leased.into()),
+        ("leased_bytes", consumer.leased_bytes.into()),
+        ("sequences", consumer.sequences.clone().into()),
+    ]);
+    // The server lists only the first messages.
+    let has_more = (consumer.sequences.len() as u64) < u64::from(consumer.leased);
+    let sequences = consumer.sequences.iter().map(u64::to_string).chain(has_more.then(|| "…".to_owned()));
+    let cells = [
+        consumer.queue.clone(),
+        consumer.consumer_name.clone(),
+        consumer.leased.to_string(),
+        consumer.max_in_flight.to_string(),
+        HumanBytes(consumer.leased_bytes).to_string(),
+        consumer.peer.clone(),
+        consumer.transport.clone(),
+        kind.to_owned(),
+        since.unwrap_or_default(),
+        sequences.collect::<Vec<_>>().join(" "),
+    ];
+    (cells, json.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_preview_is_one_short_line() {
+        assert_eq!(preview(b"a\nb"), "a\\nb");
+        assert_eq!(preview(&[0xff, 0xfe]), "(2 bytes)");
+        let long = "ä".repeat(61);
+        assert_eq!(preview(long.as_bytes()), format!("{}…", "ä".repeat(59)));
+        let fits = "ä".repeat(60);
+        assert_eq!(preview(fits.as_bytes()), fits);
+    }
+
+    #[test]
+    fn a_peeked_message_has_the_same_values_in_text_and_json() {
+        let (cells, json) = peeked_row(&proto::PeekedMessage {
+            sequence: 7,
+            state: proto::MessageState::Leased.into(),
+            attempt: 2,
+            published_at: None,
+            message: Some(Message::new("hello").ordering_key("k").priority(3).into()),
+            last_failure: Some(proto::Failure {
+                error: "no\troute\n  at send".into(),
+                consumer_name: "mailer".into(),
+                peer: "10.0.0.1:5".into(),
+                failed_at: Some(prost_types::Timestamp { seconds: 0, nanos: 0 }),
+            }),
+            ..Default::default()
+        });
+        let failure = "no\\troute (mailer, 1970-01-01T00:00:00.000Z)";
+        assert_eq!(cells, ["7", "leased", "2", "", "", "k", "3", "", "", failure, "hello"]);
+        let expected = json!({
+            "sequence": 7, "state": "leased", "attempt": 2, "body": "hello",
+            "ordering_key": "k", "priority": 3,
+            "last_failure": {
+                "error": "no\troute\n  at send", "consumer_name": "mailer", "peer": "10.0.0.1:5",
+                "failed_at": "1970-01-01T00:00:00.000Z",
+            },
+        });
+        assert_eq!(json, expected);
+    }
+
+    #[tokio::test]
+    async fn pages_are_joined_up_to_the_count() {
+        let pages = async |page: PageRequest| {
+            let first = page.token.parse::<u32>().unwrap_or(0);
+            let items = (first..first + page.size.min(3)).collect::<Vec<_>>();
+            let next = first + page.size.min(3);
+            Ok(Page { next_page_token: if next < 20 { next.to_string() } else { String::new() }, items })
+        };
+        let seven = collect_pages(7, String::new(), pages).await.unwrap();
+        assert_eq!((seven.items, seven.next_page_token.as_str()), ((0..7).collect(), "7"));
+        let rest = collect_pages(u32::MAX, seven.next_page_token, pages).await.unwrap();
+        assert_eq!((rest.items, rest.next_page_token.as_str()), ((7..22).collect(), ""));
+    }
+}

@@ -1,0 +1,141 @@
+//! The client commands of the `bbq` command line, with one file per family of commands.
+//!
+//! They are ordinary clients built on `bbq-client`. Results go to standard output, as one JSON object per line
+//! with `--json`. Hints, warnings and errors go to standard error. The commands that work on a data directory
+//! are in the server's crate.
+
+mod apply;
+pub mod argument;
+mod backup;
+pub mod bench;
+mod cluster;
+mod connection;
+mod declaration;
+mod exec;
+mod failures;
+mod field;
+mod inspect;
+mod layout;
+mod message;
+pub mod output;
+mod publish;
+mod queue;
+pub mod record;
+mod redrive;
+mod schedule;
+mod server_info;
+mod settings;
+mod settle;
+mod subscribe;
+mod token;
+mod topic;
+mod watch;
+mod web;
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+pub use apply::DryRunFoundChanges;
+pub use backup::backup_json;
+use clap::{Args, Subcommand};
+pub use cluster::ClusterCall;
+use futures_util::future::LocalBoxFuture;
+pub use token::TokenCall;
+
+/// The options of every client command.
+#[derive(Clone, Debug, Args)]
+pub struct GlobalArgs {
+    /// Print one JSON object per line
+    #[arg(long, global = true, help_heading = "Client options")]
+    pub json: bool,
+    /// The file with the server's address and credentials [default: $BBQ_PROFILE, else none if $BBQ_URL is
+    /// set, else ./bbq-data/client.toml]. Without this flag, $BBQ_URL, $BBQ_CA_FILE and $BBQ_TOKEN replace
+    /// the file's values
+    #[arg(long, value_name = "FILE", global = true, help_heading = "Client options")]
+    pub profile: Option<PathBuf>,
+    /// Use HTTP/2 instead of HTTP/3
+    #[arg(long, global = true, help_heading = "Client options")]
+    pub http2: bool,
+}
+
+/// The commands that only call a server.
+#[derive(Debug, Subcommand)]
+pub enum ClientCommand {
+    /// Create, show, list, change, pause, delete and purge queues
+    #[command(subcommand)]
+    Queue(queue::QueueCommand),
+    /// Create, list, delete, bind and unbind topics
+    #[command(subcommand)]
+    Topic(topic::TopicCommand),
+    /// Publish a message at the times of a cron expression
+    #[command(subcommand)]
+    Schedule(schedule::ScheduleCommand),
+    /// Publish messages to a queue or a topic
+    Publish(publish::Publish),
+    /// Consume messages continuously, and ack them
+    Subscribe(subscribe::Subscribe),
+    /// Fetch messages once, and leave them leased
+    Receive(settle::Receive),
+    /// Ack messages by receipt
+    Ack(settle::Ack),
+    /// Nack messages by receipt, so that they are redelivered
+    Nack(settle::Nack),
+    /// Extend leases by receipt
+    Extend(settle::Extend),
+    /// Show messages without consuming them
+    Peek(inspect::Peek),
+    /// Show which consumer has which message, and until when
+    Leases(inspect::Leases),
+    /// Show the connected consumers, idle ones too, and what they hold
+    Workers(inspect::Workers),
+    /// Show a queue's failed messages grouped by error, and retry or delete them
+    Failures(failures::Failures),
+    /// Explain why a message or a whole queue is not being delivered, or where a topic routes a message
+    Explain(message::Explain),
+    /// Delete single messages, or promote delayed ones
+    #[command(subcommand)]
+    Message(message::MessageCommand),
+    /// Move dead-lettered messages back to their source queues
+    Redrive(redrive::Redrive),
+    /// Show the server's version and limits, and your token's permissions
+    Server(server_info::ServerInfoArgs),
+    /// Open the server's web page, logged in with your token
+    Web(web::WebArgs),
+    /// Create and update queues, topics, bindings and schedules from a file
+    Apply(apply::Apply),
+    /// Back up a running server into a file
+    Backup(backup::BackupArgs),
+    /// Measure a server's throughput and latency
+    Bench(bench::Bench),
+}
+
+impl ClientCommand {
+    /// Runs the command. The runtime must be multi-threaded, because printing can block a thread.
+    ///
+    /// This is not an `async fn`, because rustc would then compile every command in the calling crate.
+    pub fn run(self, global: &GlobalArgs) -> LocalBoxFuture<'_, Result<()>> {
+        match self {
+            Self::Queue(command) => Box::pin(command.run(global)),
+            Self::Topic(command) => Box::pin(command.run(global)),
+            Self::Schedule(command) => Box::pin(command.run(global)),
+            Self::Publish(command) => Box::pin(command.run(global)),
+            Self::Subscribe(command) => Box::pin(command.run(global)),
+            Self::Receive(command) => Box::pin(command.run(global)),
+            Self::Ack(command) => Box::pin(command.run(global)),
+            Self::Nack(command) => Box::pin(command.run(global)),
+            Self::Extend(command) => Box::pin(command.run(global)),
+            Self::Peek(command) => Box::pin(command.run(global)),
+            Self::Leases(command) => Box::pin(command.run(global)),
+            Self::Workers(command) => Box::pin(command.run(global)),
+            Self::Failures(command) => Box::pin(command.run(global)),
+            Self::Explain(command) => Box::pin(command.run(global)),
+            Self::Message(command) => Box::pin(command.run(global)),
+            Self::Redrive(command) => Box::pin(command.run(global)),
+            Self::Server(command) => Box::pin(command.run(global)),
+            Self::Web(command) => Box::pin(command.run(global)),
+            Self::Apply(command) => Box::pin(command.run(global)),
+            Self::Backup(command) => Box::pin(command.run(global)),
+            Self::Bench(command) => Box::pin(command.run(global)),
+        }
+    }
+}

@@ -1,0 +1,507 @@
+//! `bbq publish`: publishes arguments, standard input or the lines of a file to a queue or a topic.
+//!
+//! By default, all bodies are published in one atomic call. With `--count` or `--lines`, they are published
+//! in batches, and each batch is a separate call.
+//!
+//! Invariant: only confirmed messages are reported as published. The first failure ends the command, and the
+//! error says how many were published before it.
+
+use std::ffi::OsString;
+use std::fmt;
+use std::io::{self, IsTerminal as _};
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail};
+use bbq_client::{Client, Message, Published, proto};
+use bytes::Bytes;
+use clap::Args;
+use clap::error::ErrorKind;
+use indicatif::{ProgressBar, ProgressState, ProgressStyle};
+use serde_json::{Value, json};
+use tokio::fs::File;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use super::GlobalArgs;
+use super::argument::{attribute, duration, integer};
+use super::connection::with_client;
+use super::output::Output;
+use super::record::{count_with_noun, count_with_verb, json_object};
+
+/// The maximum size of a body that is read from a file or standard input. No server accepts a larger message,
+/// and the limit keeps input without line breaks from filling the memory.
+const BODY_BYTES_MAX: u64 = 256 << 20;
+/// The maximum number of pending confirmations. It equals the publisher's default limit.
+const UNCONFIRMED_MAX: usize = 10_000;
+
+#[derive(Debug, Args)]
+#[command(override_usage = "bbq publish [OPTIONS] <QUEUE> [BODY]...\n       \
+                      bbq publish [OPTIONS] --topic <TOPIC> [BODY]...")]
+pub struct Publish {
+    /// The queue; omit it with --topic
+    #[arg(required_unless_present = "topic", value_name = "QUEUE")]
+    queue: Option<OsString>,
+    /// Publish to a topic, which copies each message to the queues whose bindings match
+    #[arg(long)]
+    topic: Option<String>,
+    /// The routing key that bindings match against: words separated by dots
+    #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true, requires = "topic")]
+    routing_key: String,
+    /// The message bodies [default: all of standard input as one message]
+    #[arg(value_name = "BODY")]
+    bodies: Vec<OsString>,
+    /// Publish each line of a file as a message; - for standard input
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["bodies", "count"])]
+    lines: Option<PathBuf>,
+    /// Publish the bodies this many times
+    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = integer::<u64>(1..=u64::MAX),
+        allow_negative_numbers = true)]
+    count: u64,
+    #[command(flatten)]
+    properties: MessageProperties,
+}
+
+/// The properties of every published message.
+#[derive(Debug, Args)]
+struct MessageProperties {
+    /// An attribute of each message; may be repeated
+    #[arg(long = "attr", value_name = "KEY=VALUE", value_parser = attribute)]
+    attributes: Vec<(String, String)>,
+    /// The ordering key; a by-key queue delivers messages with the same key in order
+    #[arg(long, visible_alias = "key", value_name = "KEY", default_value = "", hide_default_value = true)]
+    ordering_key: String,
+    /// The fairness key, such as a tenant; in an unordered queue, the keys with waiting messages take turns
+    #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true)]
+    fairness_key: String,
+    /// The priority, 0 to 9; higher priorities are delivered first
+    #[arg(long, default_value_t = 0, value_parser = integer::<u32>(0..=9), allow_negative_numbers = true)]
+    priority: u32,
+    /// How long each message waits before it can be delivered
+    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
+    delay: Option<Duration>,
+    /// How long each message may wait for a consumer
+    #[arg(long, visible_alias = "ttl", value_name = "DURATION", value_parser = duration,
+        allow_hyphen_values = true)]
+    time_to_live: Option<Duration>,
+    /// An id that is stored only once per deduplication window; requires a single message
+    #[arg(
+        long,
+        visible_alias = "dedup-id",
+        value_name = "ID",
+        default_value = "",
+        hide_default_value = true,
+        conflicts_with = "lines"
+    )]
+    deduplication_id: String,
+}
+
+impl MessageProperties {
+    fn build_message(&self, body: Bytes) -> Message {
+        Message {
+            body,
+            attributes: self.attributes.iter().cloned().collect(),
+            ordering_key: self.ordering_key.clone(),
+            fairness_key: self.fairness_key.clone(),
+            priority: self.priority,
+            delay: self.delay,
+            time_to_live: self.time_to_live,
+            deduplication_id: self.deduplication_id.clone(),
+        }
+    }
+}
+
+impl Publish {
+    pub(super) async fn run(mut self, global: &GlobalArgs) -> Result<()> {
+        self.reject_shared_deduplication_id()?;
+        if let Some(topic) = self.topic.take() {
+            return self.publish_to_topic(topic, global).await;
+        }
+        if let Some(path) = self.lines.take() {
+            return with_client(global, async |client| self.publish_lines(client, &path, global).await).await;
+        }
+        let bodies =
+            if self.bodies.is_empty() { vec![read_standard_input().await?] } else { self.take_bodies() };
+        with_client(global, async |client| match self.count {
+            1 => self.publish_atomically(client, &bodies, global).await,
+            _ => self.publish_repeatedly(client, &bodies, global).await,
+        })
+        .await
+    }
+
+    /// Fails if `--deduplication-id` would apply to several messages. The server would confirm all of them,
+    /// but store only the first.
+    fn reject_shared_deduplication_id(&self) -> Result<()> {
+        let body_in_queue_position = usize::from(self.topic.is_some() && self.queue.is_some());
+        if self.properties.deduplication_id.is_empty()
+            || self.count == 1 && self.bodies.len() + body_in_queue_position <= 1
+        {
+            return Ok(());
+        }
+        let conflict = if self.count == 1 { "several bodies" } else { "'--count <COUNT>'" };
+        let message = format!(
+            "the argument '--deduplication-id <ID>' cannot be used with {conflict}: only the first message \
+             would be stored; publish each with its own id"
+        );
+        Err(usage_error(ErrorKind::ArgumentConflict, message).into())
+    }
+
+    /// With `--topic`, the first positional argument is a body instead of a queue.
+    async fn publish_to_topic(mut self, topic: String, global: &GlobalArgs) -> Result<()> {
+        self.bodies.splice(0..0, self.queue.take());
+        if self.lines.is_some() && !self.bodies.is_empty() {
+            let message = "the argument '--lines <FILE>' cannot be used with '[BODY]...'";
+            return Err(usage_error(ErrorKind::ArgumentConflict, message).into());
+        }
+        let target = TopicTarget { topic, routing_key: std::mem::take(&mut self.routing_key) };
+        if let Some(path) = self.lines.take() {
+            let mut reader = open_input(&path).await?;
+            let next =
+                async || Ok(read_line(&mut reader).await?.map(|body| self.properties.build_message(body)));
+            return with_client(global, async |client| target.publish_batched(client, next, global).await)
+                .await;
+        }
+        let bodies =
+            if self.bodies.is_empty() { vec![read_standard_input().await?] } else { self.take_bodies() };
+        let messages = bodies.into_iter().map(|body| self.properties.build_message(body)).collect::<Vec<_>>();
+        with_client(global, async |client| match self.count {
+            1 => target.publish_atomically(client, messages, global).await,
+            count => {
+                let mut pending = (0..count).flat_map(|_| messages.iter().cloned());
+                target.publish_batched(client, async || Ok(pending.next()), global).await
+            }
+        })
+        .await
+    }
+
+    /// The queue's name. clap requires it unless `--topic` is given.
+    fn queue_name(&self) -> String {
+        self.queue.as_ref().map(|queue| queue.to_string_lossy().into_owned()).unwrap_or_default()
+    }
+
+    fn take_bodies(&mut self) -> Vec<Bytes> {
+        self.bodies.drain(..).map(|body| body.into_vec().into()).collect()
+    }
+
+    /// Publishes all bodies in one atomic call.
+    async fn publish_atomically(&self, client: Client, bodies: &[Bytes], global: &GlobalArgs) -> Result<()> {
+        let messages = bodies.iter().map(|body| self.properties.build_message(body.clone())).collect();
+        let mut output = Output::new(global);
+        let queue = self.queue_name();
+        for Published { sequence, duplicate } in client.publish_all(&queue, messages).await? {
+            let note = if duplicate { " (a duplicate)" } else { "" };
+            let json = json!({"queue": queue, "sequence": sequence, "duplicate": duplicate});
+            output.print_result(format_args!("{sequence}{note}"), &json)?;
+        }
+        Ok(())
+    }
+
+    async fn publish_repeatedly(&self, client: Client, bodies: &[Bytes], global: &GlobalArgs) -> Result<()> {
+        let total = self.count.saturating_mul(u64::try_from(bodies.len()).unwrap_or(u64::MAX));
+        let mut pending = (0..self.count).flat_map(|_| bodies).cloned();
+        let next = async || Ok(pending.next());
+        self.publish_batched(client, next, ProgressBar::new(total), global).await
+    }
+
+    async fn publish_lines(&self, client: Client, path: &Path, global: &GlobalArgs) -> Result<()> {
+        let mut reader = open_input(path).await?;
+        let next = async || read_line(&mut reader).await;
+        self.publish_batched(client, next, ProgressBar::no_length(), global).await
+    }
+
+    /// Publishes bodies through a batching publisher until `next` returns `None`.
+    async fn publish_batched(
+        &self,
+        client: Client,
+        mut next: impl AsyncFnMut() -> Result<Option<Bytes>>,
+        progress: ProgressBar,
+        global: &GlobalArgs,
+    ) -> Result<()> {
+        let started = Instant::now();
+        progress.set_style(progress_style(&progress));
+        let publisher = client.publisher(self.queue_name());
+        let (confirmations, mut unconfirmed) = mpsc::channel(UNCONFIRMED_MAX);
+        let send = async move {
+            while let Some(body) = next().await? {
+                let confirmation = publisher.publish(self.properties.build_message(body)).await;
+                if confirmations.send(confirmation).await.is_err() {
+                    break;
+                }
+            }
+            Ok::<(), anyhow::Error>(())
+        };
+        let mut tally = PublishTally::default();
+        let confirm = async {
+            while let Some(confirmation) = unconfirmed.recv().await {
+                tally.add(confirmation.await)?;
+                progress.set_position(tally.published);
+            }
+            Ok::<(), anyhow::Error>(())
+        };
+        let outcome = send_and_confirm(send, confirm).await;
+        progress.finish_and_clear();
+        outcome.map_err(|error| {
+            anyhow!("{error:#}; {} published before this error", count_with_verb(tally.published, "message"))
+        })?;
+        tally.print(&self.queue_name(), started.elapsed(), global)
+    }
+}
+
+/// Builds an error in clap's style, with the usage of `bbq publish`.
+fn usage_error(kind: ErrorKind, message: impl fmt::Display) -> clap::Error {
+    let publish = Publish::augment_args(clap::Command::new("bbq publish"));
+    GlobalArgs::augment_args(publish).error(kind, message)
+}
+
+/// Runs `send`, which publishes messages, together with `confirm`, which awaits their confirmations. If
+/// `send` ends first, even with an error, `confirm` still runs to its end. If `confirm` fails, this function
+/// returns immediately.
+async fn send_and_confirm(
+    send: impl Future<Output = Result<()>>,
+    confirm: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    tokio::pin!(send, confirm);
+    tokio::select! {
+        biased;
+        confirm_result = &mut confirm => confirm_result,
+        send_result = &mut send => confirm.await.and(send_result),
+    }
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct PublishTally {
+    published: u64,
+    duplicates: u64,
+    first_sequence: Option<u64>,
+    last_sequence: Option<u64>,
+}
+
+impl PublishTally {
+    fn add(&mut self, published: Result<Published, bbq_client::Error>) -> Result<()> {
+        let Published { sequence, duplicate } =
+            published.with_context(|| format!("message {}", self.published + 1))?;
+        self.published += 1;
+        self.duplicates += u64::from(duplicate);
+        self.first_sequence = self.first_sequence.min(Some(sequence)).or(Some(sequence));
+        self.last_sequence = self.last_sequence.max(Some(sequence));
+        Ok(())
+    }
+
+    fn print(&self, queue: &str, elapsed: Duration, global: &GlobalArgs) -> Result<()> {
+        let seconds = elapsed.as_secs_f64();
+        let json = json_object([
+            ("queue", queue.into()),
+            ("published", self.published.into()),
+            ("duplicates", self.duplicates.into()),
+            ("first_sequence", self.first_sequence.into()),
+            ("last_sequence", self.last_sequence.into()),
+            ("seconds", seconds.into()),
+        ]);
+        let text = self.text(queue, seconds);
+        Output::new(global).print_result(text, &json.into())
+    }
+
+    fn text(&self, queue: &str, seconds: f64) -> String {
+        let published = count_with_noun(self.published, "message");
+        let text = format!("{published} published to {queue} in {seconds:.1} s");
+        match self.duplicates {
+            0 => text,
+            duplicates => {
+                let stored = self.published.saturating_sub(duplicates);
+                format!("{text}: {stored} stored, {}", count_with_noun(duplicates, "duplicate"))
+            }
+        }
+    }
+}
+
+fn progress_style(progress: &ProgressBar) -> ProgressStyle {
+    let template = match progress.length() {
+        Some(_) => "{wide_bar} {human_pos} of {human_len} messages, {rate}, {eta} to go",
+        None => "{spinner} {human_pos} messages, {rate}",
+    };
+    let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
+    style.with_key("rate", |state: &ProgressState, line: &mut dyn fmt::Write| {
+        // A failure to draw the progress bar must not stop the publishing.
+        let _ = line.write_str(&format_rate(state.per_sec()));
+    })
+}
+
+/// Formats messages per second, with one decimal below 10.
+fn format_rate(per_second: f64) -> String {
+    if per_second < 10.0 { format!("{per_second:.1}/s") } else { format!("{per_second:.0}/s") }
+}
+
+/// Opens a file, or standard input for `-`.
+async fn open_input(path: &Path) -> Result<BufReader<Box<dyn AsyncRead + Send + Unpin>>> {
+    let source: Box<dyn AsyncRead + Send + Unpin> = if path == Path::new("-") {
+        Box::new(tokio::io::stdin())
+    } else {
+        let file = File::open(path).await;
+        Box::new(file.with_context(|| format!("cannot read {}", path.display()))?)
+    };
+    Ok(BufReader::new(source))
+}
+
+async fn read_standard_input() -> Result<Bytes> {
+    if io::stdin().is_terminal() {
+        let message = "nothing to publish: pass BODY or --lines, or pipe a message to standard input";
+        return Err(usage_error(ErrorKind::MissingRequiredArgument, message).into());
+    }
+    let mut body = Vec::new();
+    let mut input = tokio::io::stdin().take(BODY_BYTES_MAX + 1);
+    input.read_to_end(&mut body).await.context("cannot read standard input")?;
+    if u64::try_from(body.len()).is_ok_and(|length| length > BODY_BYTES_MAX) {
+        bail!("standard input is longer than {BODY_BYTES_MAX} bytes, which is too large for one message");
+    }
+    Ok(body.into())
+}
+
+/// Reads the next line without its `\n`, which the last line may lack. Returns `None` at the end of input.
+async fn read_line(reader: &mut (impl AsyncBufRead + Unpin)) -> Result<Option<Bytes>> {
+    let mut line = Vec::new();
+    let mut limited = reader.take(BODY_BYTES_MAX + 1);
+    let bytes_read = limited.read_until(b'\n', &mut line).await.context("cannot read the next line")?;
+    if bytes_read == 0 {
+        return Ok(None);
+    }
+    if line.last() == Some(&b'\n') {
+        line.pop();
+    } else if u64::try_from(line.len()).is_ok_and(|length| length > BODY_BYTES_MAX) {
+        bail!("a line is longer than {BODY_BYTES_MAX} bytes, which is too large for one message");
+    }
+    Ok(Some(line.into()))
+}
+
+/// The maximum number of messages in a batch for a topic.
+const TOPIC_BATCH_MESSAGES: usize = 500;
+/// The total body size at which a batch for a topic is sent, even if it has fewer messages.
+const TOPIC_BATCH_BYTES: usize = 1 << 20;
+
+/// The destination of `bbq publish --topic`.
+pub(super) struct TopicTarget {
+    pub(super) topic: String,
+    pub(super) routing_key: String,
+}
+
+impl TopicTarget {
+    /// Publishes all messages in one atomic call, and prints the queues that received each.
+    pub(super) async fn publish_atomically(
+        &self,
+        client: Client,
+        messages: Vec<Message>,
+        global: &GlobalArgs,
+    ) -> Result<()> {
+        let mut output = Output::new(global);
+        for routed in client.publish_all_to_topic(&self.topic, &self.routing_key, messages).await? {
+            let destinations: Vec<_> =
+                routed.iter().map(|copy| format!("{} {}", copy.queue, copy.sequence)).collect();
+            let text = if destinations.is_empty() {
+                "no binding matched".to_owned()
+            } else {
+                destinations.join(", ")
+            };
+            let json = json_object([
+                ("topic", self.topic.as_str().into()),
+                ("routing_key", self.routing_key.as_str().into()),
+                ("routed", routed.iter().map(routed_json).collect::<Vec<_>>().into()),
+            ]);
+            output.print_result(text, &json.into())?;
+        }
+        Ok(())
+    }
+
+    /// Publishes messages in batches until `next` returns `None`, and prints the totals.
+    pub(super) async fn publish_batched(
+        &self,
+        client: Client,
+        mut next: impl AsyncFnMut() -> Result<Option<Message>>,
+        global: &GlobalArgs,
+    ) -> Result<()> {
+        let started = Instant::now();
+        let (mut published, mut stored, mut unroutable) = (0_u64, 0_u64, 0_u64);
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        loop {
+            let message = next().await?;
+            let is_end_of_input = message.is_none();
+            if let Some(message) = message {
+                bytes += message.body.len();
+                batch.push(message);
+            }
+            if is_end_of_input || batch.len() >= TOPIC_BATCH_MESSAGES || bytes >= TOPIC_BATCH_BYTES {
+                let messages = std::mem::take(&mut batch);
+                bytes = 0;
+                let routed = client.publish_all_to_topic(&self.topic, &self.routing_key, messages).await;
+                for routed in routed.with_context(|| {
+                    format!("{} published before this error", count_with_verb(published, "message"))
+                })? {
+                    published += 1;
+                    stored += u64::try_from(routed.len()).unwrap_or(u64::MAX);
+                    unroutable += u64::from(routed.is_empty());
+                }
+            }
+            if is_end_of_input {
+                break;
+            }
+        }
+        let seconds = started.elapsed().as_secs_f64();
+        let json = json!({
+            "topic": self.topic, "published": published, "stored": stored, "unroutable": unroutable,
+            "seconds": seconds,
+        });
+        let text = format!(
+            "{} published to {} in {seconds:.1} s: {stored} stored, {unroutable} unroutable",
+            count_with_noun(published, "message"),
+            self.topic
+        );
+        Output::new(global).print_result(text, &json)
+    }
+}
+
+fn routed_json(routed: &proto::RoutedMessage) -> Value {
+    json!({"queue": routed.queue, "sequence": routed.sequence})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn each_line_is_a_message() {
+        for (text, expected) in [
+            ("", vec![]),
+            ("a\nb\n", vec!["a", "b"]),
+            ("a\n\nb", vec!["a", "", "b"]),
+            ("\n", vec![""]),
+            ("a\r\n", vec!["a\r"]),
+        ] {
+            let mut reader = text.as_bytes();
+            let mut lines = Vec::new();
+            while let Some(line) = read_line(&mut reader).await.unwrap() {
+                lines.push(String::from_utf8(line.to_vec()).unwrap());
+            }
+            assert_eq!(lines, expected, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn the_tally_names_the_message_that_failed() {
+        let mut tally = PublishTally::default();
+        for sequence in [5, 6, 4] {
+            tally.add(Ok(Published { sequence, duplicate: sequence == 4 })).unwrap();
+        }
+        assert_eq!(
+            tally,
+            PublishTally { published: 3, duplicates: 1, first_sequence: Some(4), last_sequence: Some(6) }
+        );
+        assert_eq!(tally.text("q", 0.04), "3 messages published to q in 0.0 s: 2 stored, 1 duplicate");
+        let error = tally.add(Err(bbq_client::Error::Profile("no".into()))).unwrap_err();
+        assert_eq!(format!("{error:#}"), "message 4: no");
+    }
+
+    #[test]
+    fn a_rate_has_a_decimal_only_below_ten() {
+        assert_eq!([0.0, 3.26, 1055.3235].map(format_rate), ["0.0/s", "3.3/s", "1055/s"]);
+    }
+}

@@ -1,0 +1,440 @@
+//! `bbq queue create|show|list|watch|update|pause|resume|delete|purge`.
+//!
+//! The settings flags are in [`super::settings`], and `watch` is in [`super::watch`].
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, bail};
+use bbq_client::{Client, Error, proto};
+use bbq_types::{QueueName, SettingsField};
+use clap::{ArgGroup, Args, Subcommand};
+use indicatif::HumanBytes;
+use serde_json::{Value, json};
+
+use super::GlobalArgs;
+use super::argument::attribute;
+use super::connection::with_client;
+use super::declaration::{Declaration, DeclaredQueue};
+use super::output::{
+    Column::{self, Number, Text},
+    Output, confirm_on_terminal, is_interactive, print_stderr,
+};
+use super::record::{
+    circuit_state_name, count_with_noun, empty_list_hint, field_line, format_timestamp, json_object,
+    queue_state,
+};
+use super::settings::{
+    SettingsArgs, check_complete, flag_names, has_parts, merge_parts, settings_json, split_into_flags,
+};
+
+/// The columns of `list`. BLOCKED, DEAD, WAITING KEYS, STATE and DESCRIPTION appear only if some queue has a
+/// value.
+const COLUMNS: [Column; 11] = [
+    Text("NAME"),
+    Number("READY"),
+    Number("DELAYED"),
+    Number("LEASED"),
+    Number("BLOCKED"),
+    Number("DEAD"),
+    Number("WAITING KEYS"),
+    Number("CONSUMERS"),
+    Number("SIZE"),
+    Text("STATE"),
+    Text("DESCRIPTION"),
+];
+/// The fields shown before a queue's other settings: its identity and its counts.
+const LEADING_FIELDS: [&str; 15] = [
+    "name",
+    "description",
+    "paused",
+    "circuit_state",
+    "circuit_opened_at",
+    "ready",
+    "delayed",
+    "leased",
+    "blocked",
+    "dead",
+    "waiting_keys",
+    "bytes",
+    "consumers",
+    "oldest_published_at",
+    "created_at",
+];
+
+#[derive(Debug, Subcommand)]
+pub enum QueueCommand {
+    /// Create a queue; nothing happens if it exists with the same settings
+    Create(CreateQueueArgs),
+    /// Show a queue's settings and message counts
+    Show {
+        /// The queue
+        name: String,
+    },
+    /// List queues with their message counts
+    List {
+        /// Only queues whose name starts with this prefix
+        #[arg(default_value = "", hide_default_value = true)]
+        prefix: String,
+    },
+    /// Show message counts and rates continuously
+    Watch(super::watch::WatchArgs),
+    /// Change the given settings and labels of a queue
+    Update(UpdateQueueArgs),
+    /// Stop delivery; the queue still accepts messages
+    Pause {
+        /// The queue
+        name: String,
+    },
+    /// Resume delivery
+    Resume {
+        /// The queue
+        name: String,
+    },
+    /// Delete a queue and all its messages; on a terminal, ask first if it is not empty
+    Delete {
+        /// The queue
+        name: String,
+        /// Do not ask
+        #[arg(short, long)]
+        yes: bool,
+    },
+    /// Delete all messages that are not leased
+    Purge {
+        /// The queue
+        name: String,
+    },
+}
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("what").required(true))]
+pub struct CreateQueueArgs {
+    /// The queue's name: 1 to 128 letters, digits, '.', '_' and '-', optionally NAMESPACE/NAME
+    #[arg(group = "what")]
+    name: Option<String>,
+    /// Create only the queues of a `bbq apply` file; fails if a queue exists with different settings
+    #[arg(long, value_name = "FILE", group = "what", conflicts_with = "SettingsArgs")]
+    from: Option<PathBuf>,
+    /// Set a label, which is free text for people and tools; may be repeated
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = attribute, conflicts_with = "from")]
+    labels: Vec<(String, String)>,
+    #[command(flatten)]
+    settings: SettingsArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct UpdateQueueArgs {
+    /// The queue
+    name: String,
+    /// Set a label, which is free text for people and tools; may be repeated
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = attribute)]
+    labels: Vec<(String, String)>,
+    /// Remove a label; may be repeated
+    #[arg(long = "remove-label", value_name = "KEY")]
+    remove_labels: Vec<String>,
+    #[command(flatten)]
+    settings: SettingsArgs,
+}
+
+impl QueueCommand {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        if let Self::Watch(watch) = self {
+            return watch.run(global).await;
+        }
+        let mut output = Output::new(global);
+        with_client(global, async |client| match self {
+            Self::Create(CreateQueueArgs { from: Some(file), .. }) => {
+                create_queues_from_file(&client, &file, &mut output).await
+            }
+            Self::Create(CreateQueueArgs { name, settings, labels, from: None }) => {
+                let name = name.unwrap_or_default();
+                let request = proto::CreateQueueRequest {
+                    name: name.clone(),
+                    settings: Some(settings.into_complete()?),
+                    labels: labels.into_iter().collect(),
+                    validate_only: false,
+                };
+                let queue = client.create_queue_from(request).await?;
+                warn_if_default_name(&client, &name).await;
+                output.print_result(format_args!("queue {name} is ready"), &queue_json(&queue))
+            }
+            Self::Show { name } => {
+                let queue = client.get_queue(&name).await?;
+                output.print_result(queue_text(&queue), &queue_json(&queue))?;
+                super::redrive::warn_if_dead_letters_wait(&queue);
+                warn_if_circuit_is_not_closed(&queue);
+                Ok(())
+            }
+            Self::List { prefix } => {
+                let queues = client.all_queues(&prefix).await?;
+                let rows =
+                    queues.iter().map(|queue| (table_cells(queue), queue_json(queue))).collect::<Vec<_>>();
+                output.print_table(COLUMNS, &rows, &empty_list_hint(&prefix, "queue"))
+            }
+            Self::Watch(_) => Ok(()),
+            Self::Update(args) => update(&client, args, &mut output).await,
+            Self::Pause { name } => {
+                let settings = proto::QueueSettings { paused: true, ..Default::default() };
+                let queue = client.update_queue(&name, settings, vec!["paused".to_owned()]).await?;
+                output.print_result(format_args!("queue {name} is paused"), &queue_json(&queue))
+            }
+            Self::Resume { name } => {
+                let settings = proto::QueueSettings::default();
+                let queue = client.update_queue(&name, settings, vec!["paused".to_owned()]).await?;
+                output.print_result(format_args!("queue {name} was resumed"), &queue_json(&queue))
+            }
+            Self::Delete { name, yes } => {
+                if !yes && is_interactive() {
+                    confirm_deletion(&client, &name).await?;
+                }
+                client.delete_queue(&name).await?;
+                output.print_result(format_args!("queue {name} was deleted"), &json!({"deleted": name}))
+            }
+            Self::Purge { name } => {
+                let purged = client.purge_queue(&name).await?;
+                let json = json!({"queue": name, "purged": purged});
+                output.print_result(
+                    format_args!("{} removed from {name}", count_with_noun(purged, "message")),
+                    &json,
+                )
+            }
+        })
+        .await
+    }
+}
+
+/// Asks before a queue that holds messages is deleted.
+async fn confirm_deletion(client: &Client, name: &str) -> Result<()> {
+    let stats = client.get_queue(name).await?.stats.unwrap_or_default();
+    let messages = stats.ready + stats.delayed + stats.leased + stats.blocked + stats.dead;
+    if messages == 0 {
+        return Ok(());
+    }
+    confirm_on_terminal(format_args!(
+        "queue {name} holds {}; delete it?",
+        count_with_noun(messages, "message")
+    ))
+}
+
+async fn create_queues_from_file(client: &Client, file: &Path, output: &mut Output) -> Result<()> {
+    let Declaration { queues, topics, schedules } = Declaration::read(file)?;
+    let names: Vec<_> = queues.iter().map(|queue| queue.name.clone()).collect();
+    for DeclaredQueue { name, settings, .. } in queues {
+        let queue = client.create_queue(&name, settings).await?;
+        output.print_result(format_args!("queue {name} is ready"), &queue_json(&queue))?;
+    }
+    for name in &names {
+        warn_if_default_name(client, name).await;
+    }
+    let file = bbq_os::files::shell_quote(file);
+    for (count, noun) in [(topics.len(), "topic"), (schedules.len(), "schedule")] {
+        if count > 0 {
+            let skipped = count_with_noun(count, noun);
+            print_stderr(format_args!(
+                "{skipped} of {file} skipped; `bbq apply -f {file}` creates {noun}s too"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn warn_if_circuit_is_not_closed(queue: &proto::Queue) {
+    let state = match queue.stats.unwrap_or_default().circuit_state() {
+        proto::CircuitState::Unspecified | proto::CircuitState::Closed => return,
+        proto::CircuitState::Open => "is open, so only probes are delivered",
+        proto::CircuitState::TimedOut => "has timed out, so failures use attempts again",
+    };
+    let name = &queue.name;
+    print_stderr(format_args!("the circuit of {name} {state}; `bbq failures {name}` shows the errors"));
+}
+
+/// Warns about creating a queue called `NAME.dead`, unless `NAME` names it as its dead-letter queue.
+pub(super) async fn warn_if_default_name(client: &Client, name: &str) {
+    let Ok(name) = name.parse::<QueueName>() else { return };
+    let Some(source) = name.without_dead_letter_suffix() else { return };
+    let settings = client.get_queue(source).await.ok().and_then(|queue| queue.settings);
+    if settings.is_none_or(|settings| settings.dead_letter_queue != name.as_str()) {
+        print_stderr(format_args!(
+            "warning: a queue made by hand gets the dead letters of {source} only if {source} names it: \
+             `bbq queue update {source} --dead-letter-queue {name}`. Without such a queue, the server \
+             creates {name} when it is first needed"
+        ));
+    }
+}
+
+async fn update(client: &Client, args: UpdateQueueArgs, output: &mut Output) -> Result<()> {
+    let UpdateQueueArgs { name, labels, remove_labels, settings } = args;
+    let mask = settings.given_field_names();
+    if mask.is_empty() && labels.is_empty() && remove_labels.is_empty() {
+        bail!("nothing to change; specify a setting, such as --max-attempts 5 (`bbq queue update --help`)");
+    }
+    let mut settings = proto::QueueSettings::try_from(settings)?;
+    if has_parts(&settings) {
+        let current = match client.get_queue(&name).await {
+            // The update itself creates a default dead-letter queue, and fails for any other name.
+            Err(Error::NotFound(_)) => None,
+            queue => queue?.settings,
+        };
+        let exists = current.is_some();
+        merge_parts(&mut settings, &current.unwrap_or_default());
+        if exists {
+            check_complete(&settings)?;
+        }
+    }
+    let request = proto::UpdateQueueRequest {
+        name: name.clone(),
+        settings: Some(settings),
+        update_mask: Some(prost_types::FieldMask { paths: mask }),
+        labels: labels.into_iter().collect(),
+        remove_labels,
+        ..Default::default()
+    };
+    let queue = client.update_queue_from(request).await?;
+    output.print_result(format_args!("queue {name} was updated"), &queue_json(&queue))
+}
+
+fn queue_json(queue: &proto::Queue) -> Value {
+    let stats = queue.stats.unwrap_or_default();
+    json_object([
+        ("name", queue.name.clone().into()),
+        ("created_at", format_timestamp(queue.created_at).into()),
+        ("settings", queue.settings.as_ref().map(settings_json).into()),
+        ("labels", if queue.labels.is_empty() { Value::Null } else { json!(queue.labels) }),
+        ("ready", stats.ready.into()),
+        ("delayed", stats.delayed.into()),
+        ("leased", stats.leased.into()),
+        ("dead", if stats.dead == 0 { Value::Null } else { stats.dead.into() }),
+        ("blocked", if stats.blocked == 0 { Value::Null } else { stats.blocked.into() }),
+        ("waiting_keys", if stats.waiting_keys == 0 { Value::Null } else { stats.waiting_keys.into() }),
+        ("circuit_state", circuit_state_name(&stats).into()),
+        ("circuit_opened_at", format_timestamp(stats.circuit_opened_at).into()),
+        ("bytes", stats.bytes.into()),
+        ("consumers", stats.consumers.into()),
+        ("oldest_published_at", format_timestamp(stats.oldest_published_at).into()),
+    ])
+    .into()
+}
+
+fn table_cells(queue: &proto::Queue) -> [String; 11] {
+    let stats = queue.stats.unwrap_or_default();
+    let [ready, delayed, leased, consumers] =
+        [stats.ready, stats.delayed, stats.leased, stats.consumers].map(|count| count.to_string());
+    let [blocked, dead, keys] = [stats.blocked, stats.dead, stats.waiting_keys]
+        .map(|count| if count == 0 { String::new() } else { count.to_string() });
+    let proto::QueueSettings { paused, description, .. } = queue.settings.clone().unwrap_or_default();
+    let state = queue_state(&stats, paused);
+    let size = HumanBytes(stats.bytes).to_string();
+    [queue.name.clone(), ready, delayed, leased, blocked, dead, keys, consumers, size, state, description]
+}
+
+/// Formats the fields of `queue_json` one per line, with settings under the names of their flags.
+fn queue_text(queue: &proto::Queue) -> String {
+    let Value::Object(mut fields) = queue_json(queue) else { return queue.name.clone() };
+    if let Some(Value::Object(settings)) = fields.remove("settings") {
+        fields.extend(settings.into_iter().flat_map(split_into_flags));
+    }
+    let mut lines = Vec::new();
+    for key in LEADING_FIELDS.into_iter().chain(setting_names()) {
+        lines.extend(fields.remove(key).map(|value| field_line(key, &value)));
+    }
+    if let Some(Value::Object(labels)) = fields.remove("labels") {
+        let line = |(key, value): (&String, &Value)| format!("{}={}", key.escape_debug(), value);
+        lines.extend(labels.iter().map(|label| field_line("label", &line(label).into())));
+    }
+    lines.join("\n")
+}
+
+/// The display names of all settings, with those that have parts split into their flags.
+fn setting_names() -> impl Iterator<Item = &'static str> {
+    SettingsField::ALL.iter().flat_map(|field| flag_names(field.name()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unset_settings_are_omitted() {
+        let queue = proto::Queue {
+            name: "jobs".into(),
+            settings: Some(proto::QueueSettings {
+                delivery: proto::DeliveryMode::AtMostOnce.into(),
+                lease_duration: Some(prost_types::Duration { seconds: 90, nanos: 0 }),
+                max_attempts: Some(3),
+                ..Default::default()
+            }),
+            created_at: None,
+            labels: Default::default(),
+            stats: Some(proto::QueueStats { ready: 7, bytes: 2048, ..Default::default() }),
+        };
+        let expected = json!({
+            "name": "jobs", "ready": 7, "delayed": 0, "leased": 0, "bytes": 2048, "consumers": 0,
+            "settings": {"delivery": "at-most-once", "lease_duration": "1m 30s", "max_attempts": 3},
+        });
+        assert_eq!(queue_json(&queue), expected);
+        assert_eq!(table_cells(&queue), ["jobs", "7", "0", "0", "", "", "", "0", "2.00 KiB", "", ""]);
+        let text = queue_text(&queue);
+        assert!(text.contains("delivery                at-most-once"), "{text}");
+        assert!(text.contains("ready                   7"), "{text}");
+        assert!(text.starts_with("name                    jobs\nready "), "{text}");
+    }
+    #[test]
+    fn every_field_is_shown_in_order_under_its_flag_name() {
+        let duration = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
+        let settings = proto::QueueSettings {
+            ordering: 1,
+            delivery: 1,
+            durability: 1,
+            lease_duration: duration(30),
+            max_attempts: Some(3),
+            retry_backoff: Some(proto::RetryBackoff {
+                initial: duration(1),
+                multiplier: 2.0,
+                max: duration(60),
+            }),
+            dead_letter_queue: "dead".into(),
+            time_to_live: duration(60),
+            max_messages: 1,
+            max_bytes: 1,
+            overflow: 1,
+            deduplication_window: duration(60),
+            single_active_consumer: true,
+            paused: true,
+            description: "work".into(),
+            processing_timeout: duration(60),
+            delay: duration(1),
+            discard_dead_letters: true,
+            dead_letter_expired: true,
+            rate_limit: Some(proto::RateLimit { messages: 10, period: duration(90), burst: 3 }),
+            max_in_flight_per_key: 2,
+            circuit_breaker: Some(proto::CircuitBreaker {
+                failures: 5,
+                max_probe_interval: duration(1),
+                max_open: duration(60),
+            }),
+        };
+        let at = Some(prost_types::Timestamp { seconds: 1, nanos: 0 });
+        let stats = proto::QueueStats {
+            dead: 1,
+            blocked: 1,
+            waiting_keys: 4,
+            circuit_state: proto::CircuitState::Open.into(),
+            circuit_opened_at: at,
+            oldest_published_at: at,
+            ..Default::default()
+        };
+        let queue = proto::Queue {
+            labels: Default::default(),
+            name: "jobs".into(),
+            settings: Some(settings),
+            created_at: at,
+            stats: Some(stats),
+        };
+        let text = queue_text(&queue);
+        let names: Vec<_> = text.lines().filter_map(|line| line.split_whitespace().next()).collect();
+        let settings = setting_names().filter(|name| !LEADING_FIELDS.contains(name));
+        assert_eq!(names, LEADING_FIELDS.into_iter().chain(settings).collect::<Vec<_>>());
+        assert!(text.contains("retry_initial           1s\nretry_multiplier        2.0\n"), "{text}");
+        assert!(text.contains("rate                    10/1m30s\nburst                   3\n"), "{text}");
+        assert_eq!(table_cells(&queue)[4..], ["1", "1", "4", "0", "0 B", "paused, circuit open", "work"]);
+    }
+}

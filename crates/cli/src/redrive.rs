@@ -1,0 +1,297 @@
+//! `bbq redrive QUEUE`: moves dead letters back to their source queues.
+//!
+//! The server skips messages that it cannot move. This command then samples the remaining ones, and prints
+//! why they were skipped and what to do about it. One call covers one dead-letter queue, so the command also
+//! looks for dead letters of the queue in its other one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context as _, Result};
+use bbq_client::{Client, Error, PageRequest, proto};
+use bbq_types::QueueName;
+use clap::Args;
+use indicatif::{ProgressBar, ProgressStyle};
+
+use super::GlobalArgs;
+use super::argument::integer;
+use super::connection::with_client;
+use super::output::{Output, print_stderr};
+use super::record::{count_with_noun, count_with_verb, json_object};
+
+/// The attribute that names a dead letter's source queue.
+const SOURCE_ATTRIBUTE: &str = "bbq-dead-letter-queue";
+/// How many remaining messages are sampled to explain why they were not moved.
+const SAMPLE_SIZE: u32 = 1000;
+
+#[derive(Debug, Args)]
+pub struct Redrive {
+    /// The queue whose dead letters to move back, or a dead-letter queue
+    queue: String,
+    /// The sequence numbers of the messages in the dead-letter queue [default: all]
+    #[arg(value_name = "MESSAGE", value_parser = integer::<u64>(1..=u64::MAX))]
+    messages: Vec<u64>,
+    /// The maximum number of messages to move [default: all]
+    #[arg(long, value_name = "COUNT", value_parser = integer::<u64>(1..=u64::MAX),
+        allow_negative_numbers = true)]
+    count: Option<u64>,
+    /// Only messages that came from this queue
+    #[arg(long, value_name = "QUEUE", default_value = "", hide_default_value = true)]
+    source: String,
+    /// The destination [default: each message's source queue]
+    #[arg(long, value_name = "QUEUE", default_value = "", hide_default_value = true)]
+    target: String,
+}
+
+/// The messages still in the dead-letter queue.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct RemainingMessages {
+    ready: u64,
+    /// The number of messages that are leased, delayed, or waiting for an earlier message with the same
+    /// ordering key.
+    not_ready_count: u64,
+    /// The sampled messages by source queue; `None` for those published directly to this queue.
+    by_source: BTreeMap<Option<String>, SourceSample>,
+}
+
+/// The sampled messages that came from one source queue.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct SourceSample {
+    count: u64,
+    /// Whether the source queue has been deleted.
+    is_source_deleted: bool,
+}
+
+impl Redrive {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        with_client(global, async |client| {
+            let (moved, scanned) = self.redrive_and_report(&client, global).await?;
+            let queue = client.get_queue(&self.queue).await?;
+            warn_if_dead_letters_wait(&queue);
+            let is_complete = self.count.is_some_and(|count| moved >= count)
+                || !self.messages.is_empty() && moved >= self.messages.len() as u64;
+            if is_complete || !self.source.is_empty() && self.source != self.queue {
+                return Ok(());
+            }
+            // Sequence numbers refer to one queue, and the name of a dead-letter queue means its contents.
+            let means_all_dead_letters = self.messages.is_empty() && scanned != self.queue;
+            for other in dead_letter_queues(&queue) {
+                if other == scanned
+                    || other == self.target
+                    || !self.may_have_dead_letters_in(&client, &other).await?
+                {
+                    continue;
+                }
+                let rest = Self {
+                    queue: other,
+                    messages: Vec::new(),
+                    count: self.count.map(|count| count.saturating_sub(moved)),
+                    source: self.queue.clone(),
+                    target: self.target.clone(),
+                };
+                if means_all_dead_letters {
+                    rest.redrive_and_report(&client, global).await?;
+                } else {
+                    rest.suggest();
+                }
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Whether a sample of `other` has dead letters of `self.queue`, or is too small to rule them out.
+    async fn may_have_dead_letters_in(&self, client: &Client, other: &str) -> Result<bool> {
+        let page_request = PageRequest { size: SAMPLE_SIZE, token: String::new() };
+        let page = match client.peek(other, proto::MessageState::Unspecified, page_request).await {
+            Err(Error::NotFound(_) | Error::PermissionDenied(_)) => return Ok(false),
+            page => page?,
+        };
+        let mut messages = page.items.iter().filter_map(|peeked| peeked.message.as_ref());
+        Ok(!page.next_page_token.is_empty()
+            || messages.any(|message| message.attributes.get(SOURCE_ATTRIBUTE) == Some(&self.queue)))
+    }
+
+    /// Prints the command for this redrive instead of running it.
+    fn suggest(&self) {
+        let Self { queue, source, target, .. } = self;
+        let target = if target.is_empty() { String::new() } else { format!(" --target {target}") };
+        print_stderr(format_args!(
+            "the dead letters of {source} in {queue} were left there; \
+             `bbq redrive {queue} --source {source}{target}` moves them"
+        ));
+    }
+
+    /// Like [`Self::redrive`], and prints what was moved and what remains in that dead-letter queue.
+    async fn redrive_and_report(&self, client: &Client, global: &GlobalArgs) -> Result<(u64, String)> {
+        let (moved, dead_letter_queue) = self.redrive(client).await?;
+        let queue = if dead_letter_queue.is_empty() { &self.queue } else { &dead_letter_queue };
+        // Explain the remaining messages only if the user wanted them moved too.
+        let remaining = match self.count {
+            Some(count) if moved >= count => None,
+            None if !self.messages.is_empty() => None,
+            _ if dead_letter_queue.is_empty() => Some(RemainingMessages::default()),
+            Some(_) | None => Some(self.inspect_remaining(client, queue).await?),
+        };
+        let left = remaining.as_ref().map(RemainingMessages::total);
+        let json =
+            json_object([("queue", queue.as_str().into()), ("moved", moved.into()), ("left", left.into())]);
+        let text = match dead_letter_queue.as_str() {
+            "" => format!("0 messages moved: {queue} has no dead-letter queue yet"),
+            _ => format!("{} moved out of {queue}", count_with_noun(moved, "message")),
+        };
+        Output::new(global).print_result(text, &json.into())?;
+        super::message::warn_if_incomplete(queue, &self.messages, moved);
+        let reasons = remaining.map(|remaining| remaining.reasons(&self.source, &self.target));
+        reasons.iter().flatten().for_each(print_stderr);
+        if *queue != self.queue {
+            warn_if_dead_letters_wait(&client.get_queue(queue).await?);
+        }
+        Ok((moved, dead_letter_queue))
+    }
+
+    /// Returns the number of moved messages, and the queue that they were moved out of.
+    async fn redrive(&self, client: &Client) -> Result<(u64, String)> {
+        let request = proto::RedriveMessagesRequest {
+            queue: self.queue.clone(),
+            max_messages: self.count.unwrap_or_default(),
+            source_queue: self.source.clone(),
+            target_queue: self.target.clone(),
+            sequences: self.messages.clone(),
+        };
+        let mut updates = client.redrive(request).await?;
+        // Drawn on standard error, if that is a terminal.
+        let bar = ProgressBar::no_length().with_style(ProgressStyle::default_bar());
+        let (mut moved, mut dead_letter_queue) = (0, String::new());
+        while let Some(progress) = updates.next().await.with_context(|| describe_moved_count(moved))? {
+            moved = progress.moved;
+            bar.set_length(progress.moved.saturating_add(progress.remaining));
+            bar.set_position(progress.moved);
+            dead_letter_queue = progress.dead_letter_queue;
+        }
+        bar.finish_and_clear();
+        Ok((moved, dead_letter_queue))
+    }
+
+    async fn inspect_remaining(&self, client: &Client, queue: &str) -> Result<RemainingMessages> {
+        let stats = client.get_queue(queue).await?.stats.unwrap_or_default();
+        let not_ready_count = stats.leased + stats.delayed + stats.blocked;
+        let mut remaining =
+            RemainingMessages { ready: stats.ready, not_ready_count, by_source: BTreeMap::new() };
+        if remaining.ready == 0 {
+            return Ok(remaining);
+        }
+        let page = PageRequest { size: SAMPLE_SIZE, token: String::new() };
+        for peeked in client.peek(queue, proto::MessageState::Ready, page).await?.items {
+            let source = peeked.message.and_then(|mut message| message.attributes.remove(SOURCE_ATTRIBUTE));
+            remaining.by_source.entry(source).or_default().count += 1;
+        }
+        if queue != self.queue {
+            // Only the dead letters of `self.queue` were asked for.
+            remaining.by_source.retain(|source, _| source.as_ref() == Some(&self.queue));
+            remaining.ready = remaining.by_source.values().map(|sample| sample.count).sum();
+        }
+        for (source, sample) in &mut remaining.by_source {
+            if let Some(source) = source {
+                // Only NOT_FOUND proves that the queue is gone. Another error may just mean that the token
+                // lacks permission.
+                sample.is_source_deleted = matches!(client.get_queue(source).await, Err(Error::NotFound(_)));
+            }
+        }
+        Ok(remaining)
+    }
+}
+
+impl RemainingMessages {
+    fn total(&self) -> u64 {
+        self.ready + self.not_ready_count
+    }
+    /// Returns a heading and one line per reason, or nothing if the queue is empty.
+    fn reasons(&self, source_filter: &str, target: &str) -> Vec<String> {
+        if self.total() == 0 {
+            return Vec::new();
+        }
+        let sampled: u64 = self.by_source.values().map(|sample| sample.count).sum();
+        let sample_note =
+            if sampled < self.ready { format!("; of the first {sampled}") } else { String::new() };
+        let mut lines =
+            vec![format!("{} left there{sample_note}:", count_with_verb(self.total(), "message"))];
+        if self.not_ready_count > 0 {
+            lines.push(format!(
+                "  {} leased or delayed; redrive again when they are ready",
+                self.not_ready_count
+            ));
+        }
+        for (source, SourceSample { count, is_source_deleted }) in &self.by_source {
+            let reason = match source {
+                None if source_filter.is_empty() && target.is_empty() => {
+                    "published there directly; --target QUEUE moves them".to_owned()
+                }
+                None => "published there directly".to_owned(),
+                Some(source) if !source_filter.is_empty() && source != source_filter => {
+                    format!("from {source}, excluded by --source {source_filter}")
+                }
+                Some(source) if *is_source_deleted && target.is_empty() => {
+                    format!(
+                        "from {source}, which is gone; --target QUEUE moves them elsewhere, or \
+                         create it again"
+                    )
+                }
+                Some(source) => {
+                    format!("from {source}, arrived or requeued during the redrive; redrive again")
+                }
+            };
+            lines.push(format!("  {count} {reason}"));
+        }
+        lines
+    }
+}
+
+/// The dead-letter queue that `queue` names and its default one, whether they exist or not.
+fn dead_letter_queues(queue: &proto::Queue) -> BTreeSet<String> {
+    let named = queue.settings.as_ref().map(|settings| settings.dead_letter_queue.clone());
+    let default = queue.name.parse::<QueueName>().ok().and_then(|name| name.default_dead_letter_queue());
+    named.into_iter().filter(|name| !name.is_empty()).chain(default.map(|name| name.to_string())).collect()
+}
+
+/// Mentions the dead letters of `queue` that have not reached its dead-letter queue.
+pub(super) fn warn_if_dead_letters_wait(queue: &proto::Queue) {
+    let (name, dead) = (&queue.name, queue.stats.unwrap_or_default().dead);
+    if dead > 0 {
+        let dead = count_with_noun(dead, "dead letter");
+        print_stderr(format!("{name} still holds {dead}; `bbq explain {name}` says why, and what to do"));
+    }
+}
+
+/// Says how many messages were moved before the failure.
+fn describe_moved_count(moved: u64) -> String {
+    format!("{} moved", count_with_verb(moved, "message"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remaining_messages_are_listed_with_a_reason_and_a_remedy() {
+        let sample = |count, is_source_deleted| SourceSample { count, is_source_deleted };
+        let by_source = [
+            (None, sample(1, false)),
+            (Some("gone".to_owned()), sample(2, true)),
+            (Some("jobs".to_owned()), sample(3, false)),
+        ];
+        let remaining = RemainingMessages { ready: 6, not_ready_count: 4, by_source: by_source.into() };
+        let expected = [
+            "10 messages were left there:",
+            "  4 leased or delayed; redrive again when they are ready",
+            "  1 published there directly; --target QUEUE moves them",
+            "  2 from gone, which is gone; --target QUEUE moves them elsewhere, or create it again",
+            "  3 from jobs, arrived or requeued during the redrive; redrive again",
+        ];
+        assert_eq!(remaining.reasons("", ""), expected);
+        let mistyped = remaining.reasons("jbos", "");
+        assert_eq!(mistyped[4], "  3 from jobs, excluded by --source jbos");
+        let more = RemainingMessages { ready: 9, ..remaining };
+        assert_eq!(more.reasons("", "")[0], "13 messages were left there; of the first 6:");
+        assert_eq!(RemainingMessages::default().reasons("", ""), [""; 0]);
+    }
+}

@@ -1,0 +1,325 @@
+//! `bbq subscribe`: consumes messages, and prints each or runs a command for it.
+//!
+//! Messages normally come from a Subscribe stream, which prefetches them. In two cases, the command polls
+//! with Receive instead. The first is printing with `--count`, where a stream would lease more messages than
+//! are needed. The second is `--exec` on an at-most-once queue, where prefetched messages would be lost at
+//! exit. `--no-ack` and queues with a single active consumer work only with a stream.
+//!
+//! Invariants: a message is settled (acked or nacked) only after it was printed or its `--exec` command has
+//! exited. `bbq subscribe` exits only after all settlements have completed.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use bbq_client::proto::{self, DeliveryMode};
+use bbq_client::{Client, Delivery, Error, Nack, Subscription};
+use clap::Args;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use super::GlobalArgs;
+use super::argument::{command, duration, integer};
+use super::connection::{cancel_on_signal, cancel_on_signals, with_client};
+use super::exec::{CommandRunner, EXEC_HELP, SettlementTracker};
+use super::output::{Output, print_stderr};
+use super::record::{self, count_with_verb};
+
+/// The long-poll time of one Receive call.
+const LONG_POLL_WAIT: Duration = Duration::from_secs(20);
+/// The server's limit on messages per Receive call.
+const RECEIVE_MAX: u64 = 1000;
+/// The delay before retrying after a lost connection.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The server's limit on `max_in_flight`.
+const IN_FLIGHT_MAX: u64 = 10_000;
+
+#[derive(Debug, Args)]
+pub struct Subscribe {
+    /// The queue
+    queue: String,
+    /// Exit after this many messages
+    ///
+    /// If the process is killed earlier, its messages may stay leased until their leases expire. Without
+    /// --count, they are requeued a few seconds after the server notices the disconnect.
+    #[arg(long, value_name = "COUNT", value_parser = integer::<u64>(1..=u64::MAX),
+        allow_negative_numbers = true)]
+    count: Option<u64>,
+    /// Do not ack: messages stay leased until the command exits, and then return to the queue
+    #[arg(long, conflicts_with = "exec")]
+    no_ack: bool,
+    /// Run a command for each message, with the body on standard input; exit code 0 acks, 65 dead-letters,
+    /// others nack
+    #[arg(long, value_name = "COMMAND", value_parser = command, long_help = EXEC_HELP)]
+    exec: Option<String>,
+    /// With --exec, how many commands run at once
+    #[arg(long, value_name = "COUNT", requires = "exec", default_value_t = 1,
+        value_parser = integer::<u32>(1..=1000), allow_negative_numbers = true)]
+    parallel: u32,
+    /// With --exec, how long running commands may continue after SIGTERM or Ctrl-C
+    #[arg(long, value_name = "DURATION", requires = "exec", default_value = "25s", value_parser = duration,
+        allow_hyphen_values = true)]
+    grace: Duration,
+    /// With --exec, exit code 75 brings the message back after this time, without counting the attempt
+    #[arg(long, value_name = "DURATION", requires = "exec", value_parser = duration,
+        allow_hyphen_values = true)]
+    snooze: Option<Duration>,
+    /// The maximum number of messages leased at once [default: 100; with --exec, the value of --parallel]
+    #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(1..=u32::MAX.into()),
+        allow_negative_numbers = true)]
+    max_in_flight: Option<u32>,
+    /// How long each lease lasts, 1s to 12h; extended as long as needed [default: the queue's setting]
+    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
+    lease_duration: Option<Duration>,
+    /// The consumer name that `bbq leases` shows [default: bbq@HOST:PID]
+    #[arg(long, value_name = "CONSUMER", default_value = "", hide_default_value = true)]
+    name: String,
+}
+
+enum DeliverySource {
+    Stream(Subscription),
+    Poller(Poller),
+}
+
+struct Poller {
+    client: Client,
+    queue: String,
+    lease_duration: Option<Duration>,
+    /// The maximum number of messages per call.
+    batch_size: u64,
+    buffered_deliveries: VecDeque<Delivery>,
+}
+
+impl Subscribe {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        with_client(global, async |client| {
+            let client = client.with_consumer_name(&self.name);
+            let mut output = Output::new(global);
+            let Some(command) = &self.exec else {
+                let stop = cancel_on_signal()?;
+                return self.print_messages(self.open_source(client).await?, &stop, &mut output).await;
+            };
+            let [stop, kill] = cancel_on_signals()?;
+            let runner = CommandRunner::new(command, self.count, self.snooze, stop.clone(), output);
+            tokio::spawn(async move {
+                stop.cancelled().await;
+                print_stderr("stopping: no new commands start; interrupt again to kill the running ones");
+            });
+            // Dropping the future kills the commands, and closing the client then returns their messages.
+            let result = kill.run_until_cancelled(self.run_commands(client, runner)).await;
+            result.unwrap_or_else(|| bail!("interrupted a second time, so the running commands were killed"))
+        })
+        .await
+    }
+
+    /// Runs commands until `--count` is reached or a signal arrives.
+    async fn run_commands(&self, client: Client, runner: Arc<CommandRunner>) -> Result<()> {
+        let shutdown = runner.stop_fetching.clone().cancelled_owned();
+        let work_result = if self.fetch_settings(&client).await?.delivery() == DeliveryMode::AtMostOnce {
+            self.run_commands_at_most_once(client, &runner, shutdown).await
+        } else {
+            let handler = {
+                let runner = Arc::clone(&runner);
+                move |delivery| runner.start(delivery)
+            };
+            let mut work = client.work(&self.queue, handler).concurrency(self.parallel).grace(self.grace);
+            work = work.max_in_flight(self.max_in_flight.unwrap_or(self.parallel)).until(shutdown);
+            if let Some(lease_duration) = self.lease_duration {
+                work = work.lease_duration(lease_duration);
+            }
+            work.await
+        };
+        let finish_result = runner.finish().await;
+        work_result?;
+        finish_result
+    }
+
+    /// Runs commands for an at-most-once queue. A fetched message cannot be returned to such a queue, so the
+    /// next message is fetched only when fewer than `--parallel` commands are running.
+    async fn run_commands_at_most_once(
+        &self,
+        client: Client,
+        runner: &Arc<CommandRunner>,
+        shutdown: impl Future<Output = ()>,
+    ) -> Result<(), Error> {
+        let mut poller = Poller {
+            client,
+            queue: self.queue.clone(),
+            lease_duration: None,
+            batch_size: 1,
+            buffered_deliveries: VecDeque::new(),
+        };
+        let parallel = usize::try_from(self.parallel).unwrap_or(1);
+        let mut running = JoinSet::new();
+        tokio::pin!(shutdown);
+        let result = 'fetching: loop {
+            // Keep this future alive when a command finishes: dropping it could lose a fetched message.
+            let next = poller.next(1);
+            tokio::pin!(next);
+            let delivery = loop {
+                tokio::select! {
+                    biased;
+                    () = &mut shutdown => break 'fetching Ok(()),
+                    Some(_) = running.join_next() => {}
+                    delivery = &mut next, if running.len() < parallel => break delivery,
+                }
+            };
+            match delivery {
+                Ok(delivery) => running.spawn(runner.start(delivery)),
+                Err(error) => break Err(error),
+            };
+        };
+        let all_commands_exited = async { while running.join_next().await.is_some() {} };
+        let _ = tokio::time::timeout(self.grace, all_commands_exited).await;
+        result
+    }
+
+    async fn fetch_settings(&self, client: &Client) -> Result<proto::QueueSettings> {
+        Ok(client.get_queue(&self.queue).await?.settings.unwrap_or_default())
+    }
+
+    async fn open_source(&self, client: Client) -> Result<DeliverySource> {
+        if self.should_poll(&client).await? {
+            let batch_size = self.max_in_flight.map_or(RECEIVE_MAX, u64::from).clamp(1, RECEIVE_MAX);
+            let (queue, lease_duration) = (self.queue.clone(), self.lease_duration);
+            return Ok(DeliverySource::Poller(Poller {
+                client,
+                queue,
+                lease_duration,
+                batch_size,
+                buffered_deliveries: VecDeque::new(),
+            }));
+        }
+        // With --no-ack, every message stays in flight, so the in-flight limit must be as large as --count.
+        let in_flight_limit_for_count =
+            self.count.and_then(|count| u32::try_from(count.min(IN_FLIGHT_MAX)).ok());
+        let mut builder = client.subscribe(&self.queue);
+        if let Some(in_flight) = self.max_in_flight.or(in_flight_limit_for_count) {
+            builder = builder.max_in_flight(in_flight);
+        }
+        if let Some(lease_duration) = self.lease_duration {
+            builder = builder.lease_duration(lease_duration);
+        }
+        Ok(DeliverySource::Stream(builder.start().await?))
+    }
+
+    /// Whether to poll with Receive instead of streaming; see the module documentation.
+    async fn should_poll(&self, client: &Client) -> Result<bool> {
+        if self.count.is_none() && !self.no_ack {
+            return Ok(false);
+        }
+        let settings = self.fetch_settings(client).await?;
+        let is_at_most_once = settings.delivery() == DeliveryMode::AtMostOnce;
+        if is_at_most_once && self.no_ack {
+            bail!(
+                "queue {0} delivers at most once, so --no-ack cannot keep its messages; inspect them with \
+                 `bbq peek {0}`, or omit --no-ack",
+                self.queue
+            );
+        }
+        Ok(is_at_most_once || self.count.is_some() && !self.no_ack && !settings.single_active_consumer)
+    }
+
+    /// Prints messages until `--count` is reached or `stop` is cancelled, then waits for the settlements.
+    async fn print_messages(
+        &self,
+        mut source: DeliverySource,
+        stop: &CancellationToken,
+        output: &mut Output,
+    ) -> Result<()> {
+        let tracker = SettlementTracker::start();
+        let mut unacked = Vec::new();
+        let mut remaining = self.count;
+        let mut result = Ok(());
+        while remaining != Some(0) && result.is_ok() {
+            result = tokio::select! {
+                biased;
+                () = stop.cancelled() => break,
+                delivery = source.next(remaining) => match delivery {
+                    Ok(delivery) => self.print_and_ack(delivery, &tracker, &mut unacked, output),
+                    Err(error) => Err(error.into()),
+                },
+            };
+            remaining = remaining.map(|remaining| remaining - 1);
+        }
+        source.requeue_buffered(&tracker);
+        let failed_count = tracker.finish().await;
+        if let DeliverySource::Stream(subscription) = source {
+            // Closing also requeues the messages that --no-ack left leased.
+            drop(unacked);
+            subscription.close().await;
+        }
+        result?;
+        match (failed_count, self.count) {
+            (0, _) | (_, None) => Ok(()),
+            (failed_count, Some(_)) => {
+                bail!("{} not settled and will be redelivered", count_with_verb(failed_count, "message"))
+            }
+        }
+    }
+
+    fn print_and_ack(
+        &self,
+        delivery: Delivery,
+        tracker: &SettlementTracker,
+        unacked: &mut Vec<Delivery>,
+        output: &mut Output,
+    ) -> Result<()> {
+        let printed = output.print_message(delivery.body(), || record::delivery_json(&delivery));
+        if let Err(error) = printed {
+            // A closed output is not the message's fault.
+            tracker.track(delivery.nack_with(Nack::unstarted()));
+            return Err(error);
+        }
+        if !self.no_ack {
+            tracker.track(delivery.ack());
+        } else if !delivery.receipt().is_empty() {
+            unacked.push(delivery);
+        }
+        Ok(())
+    }
+}
+
+impl DeliverySource {
+    /// Returns the next delivery, fetching at most `remaining`. If the future is dropped during a poll, the
+    /// fetched messages stay leased until they expire.
+    async fn next(&mut self, remaining: Option<u64>) -> Result<Delivery, Error> {
+        match self {
+            Self::Stream(subscription) => match subscription.next().await {
+                Some(delivery) => delivery,
+                None => std::future::pending().await,
+            },
+            Self::Poller(poller) => poller.next(remaining.unwrap_or(u64::MAX)).await,
+        }
+    }
+
+    /// Nacks polled messages that were never printed. A stream needs no such step, because closing it
+    /// requeues its messages.
+    fn requeue_buffered(&mut self, tracker: &SettlementTracker) {
+        if let Self::Poller(poller) = self {
+            for delivery in poller.buffered_deliveries.drain(..) {
+                tracker.track(delivery.nack_with(Nack::unstarted()));
+            }
+        }
+    }
+}
+
+impl Poller {
+    async fn next(&mut self, remaining: u64) -> Result<Delivery, Error> {
+        loop {
+            if let Some(delivery) = self.buffered_deliveries.pop_front() {
+                return Ok(delivery);
+            }
+            let max = u32::try_from(remaining.min(self.batch_size)).unwrap_or(1);
+            match self.client.receive(&self.queue, max, LONG_POLL_WAIT, self.lease_duration).await {
+                Ok(deliveries) => self.buffered_deliveries.extend(deliveries),
+                Err(error @ (Error::Unavailable(_) | Error::Connect { .. } | Error::DeadlineExceeded(_))) => {
+                    tracing::warn!(%error, "trying again");
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}

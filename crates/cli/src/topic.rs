@@ -1,0 +1,169 @@
+//! `bbq topic create|list|delete|bind|unbind`.
+//!
+//! A topic stores nothing. It copies each published message to the queues whose bindings match.
+
+use anyhow::Result;
+use bbq_client::proto;
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use super::GlobalArgs;
+use super::argument::attribute;
+use super::connection::with_client;
+use super::output::{Column, Output};
+use super::record::{empty_list_hint, format_timestamp, json_object};
+
+#[derive(Debug, Subcommand)]
+pub enum TopicCommand {
+    /// Create a topic; succeeds if it already exists
+    Create {
+        /// The topic's name: 1 to 128 letters, digits, '.', '_' and '-', optionally NAMESPACE/NAME
+        name: String,
+    },
+    /// List topics and their bindings
+    List {
+        /// Only topics whose name starts with this prefix
+        #[arg(default_value = "", hide_default_value = true)]
+        prefix: String,
+    },
+    /// Delete a topic and its bindings
+    Delete {
+        /// The topic
+        name: String,
+    },
+    /// Bind a queue to a topic
+    Bind(BindingArgs),
+    /// Delete the binding with exactly this queue, pattern and attributes
+    Unbind(BindingArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct BindingArgs {
+    /// The topic
+    topic: String,
+    /// The queue, in the same namespace
+    queue: String,
+    /// The routing key pattern: words separated by dots, where * matches one word and # any number of words
+    /// [default: match every routing key]
+    #[arg(long, value_name = "PATTERN", default_value = "", hide_default_value = true)]
+    pattern: String,
+    /// An attribute that a message must have; may be repeated
+    #[arg(long = "attr", value_name = "KEY=VALUE", value_parser = attribute)]
+    attributes: Vec<(String, String)>,
+}
+
+impl TopicCommand {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        let mut output = Output::new(global);
+        with_client(global, async |client| match self {
+            Self::Create { name } => {
+                let topic = client.create_topic(&name).await?;
+                output.print_result(format_args!("topic {name} is ready"), &topic_json(&topic))
+            }
+            Self::List { prefix } => {
+                let mut topics = client.all_topics().await?;
+                topics.retain(|topic| topic.name.starts_with(&prefix));
+                let rows: Vec<_> = topics.iter().flat_map(topic_rows).collect();
+                let columns = ["TOPIC", "QUEUE", "PATTERN", "ATTRIBUTES"].map(Column::Text);
+                output.print_table(columns, &rows, &empty_list_hint(&prefix, "topic"))
+            }
+            Self::Delete { name } => {
+                client.delete_topic(&name).await?;
+                output.print_result(format_args!("topic {name} was deleted"), &json!({"deleted": name}))
+            }
+            Self::Bind(binding) => {
+                let (topic, queue, binding_proto) = binding.into_parts();
+                client.create_binding(&topic, binding_proto.clone()).await?;
+                output.print_result(
+                    format_args!("queue {queue} is bound to {topic}"),
+                    &binding_json(&topic, &binding_proto),
+                )
+            }
+            Self::Unbind(binding) => {
+                let (topic, queue, binding_proto) = binding.into_parts();
+                client.delete_binding(&topic, binding_proto.clone()).await?;
+                let json = json!({"unbound": binding_json(&topic, &binding_proto)});
+                output.print_result(format_args!("queue {queue} is unbound from {topic}"), &json)
+            }
+        })
+        .await
+    }
+}
+
+impl BindingArgs {
+    fn into_parts(self) -> (String, String, proto::Binding) {
+        let Self { topic, queue, pattern, attributes } = self;
+        let attributes = attributes.into_iter().collect();
+        (topic, queue.clone(), proto::Binding { queue, pattern, attributes })
+    }
+}
+
+fn attributes_json(binding: &proto::Binding) -> Value {
+    if binding.attributes.is_empty() { Value::Null } else { json!(binding.attributes) }
+}
+
+fn binding_json(topic: &str, binding: &proto::Binding) -> Value {
+    let proto::Binding { queue, pattern, .. } = binding;
+    json_object([
+        ("topic", topic.into()),
+        ("queue", queue.as_str().into()),
+        ("pattern", pattern.as_str().into()),
+        ("attributes", attributes_json(binding)),
+    ])
+    .into()
+}
+
+fn topic_json(topic: &proto::Topic) -> Value {
+    let binding = |binding: &proto::Binding| {
+        json_object([
+            ("queue", binding.queue.as_str().into()),
+            ("pattern", binding.pattern.as_str().into()),
+            ("attributes", attributes_json(binding)),
+        ])
+    };
+    let bindings: Vec<_> = topic.bindings.iter().map(binding).collect();
+    json_object([
+        ("name", topic.name.as_str().into()),
+        ("created_at", format_timestamp(topic.created_at).into()),
+        ("bindings", json!(bindings)),
+    ])
+    .into()
+}
+
+/// Returns one row per binding, or a single row for a topic without bindings.
+fn topic_rows(topic: &proto::Topic) -> Vec<([String; 4], Value)> {
+    let name = &topic.name;
+    if topic.bindings.is_empty() {
+        return vec![([name.clone(), String::new(), String::new(), String::new()], json!({"topic": name}))];
+    }
+    let row = |binding: &proto::Binding| {
+        let proto::Binding { queue, pattern, attributes } = binding;
+        let mut pairs: Vec<_> = attributes.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        pairs.sort();
+        ([name.clone(), queue.clone(), pattern.clone(), pairs.join(" ")], binding_json(name, binding))
+    };
+    topic.bindings.iter().map(row).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_topic_has_one_row_per_binding_and_at_least_one() {
+        let binding = proto::Binding {
+            queue: "q".into(),
+            pattern: "a.#".into(),
+            attributes: [("k".to_owned(), "v".to_owned()), ("b".to_owned(), "w".to_owned())].into(),
+        };
+        let topic = proto::Topic { name: "t".into(), bindings: vec![binding], created_at: None };
+        let [(cells, json)] = topic_rows(&topic).try_into().unwrap();
+        assert_eq!(cells, ["t", "q", "a.#", "b=w k=v"]);
+        assert_eq!(
+            json,
+            json!({"topic": "t", "queue": "q", "pattern": "a.#", "attributes": {"k": "v", "b": "w"}})
+        );
+        let [(cells, json)] = topic_rows(&proto::Topic { bindings: Vec::new(), ..topic }).try_into().unwrap();
+        assert_eq!((cells[0].as_str(), json), ("t", json!({"topic": "t"})));
+    }
+}

@@ -1,0 +1,23 @@
+//! Limits on resources that several callers share.
+//!
+//! Usage is charged to an *owner*, usually a caller as identified by its token name. Every limit follows the
+//! rule of [`bbq_types::FairShare`]: an owner may not hold more of a resource than is
+//! still free. A single owner can therefore use at most half of a limit.
+//!
+//! - `semaphore` applies the rule to requests and bytes in flight.
+//! - `slots` applies the rule to connections and unauthenticated calls, which can be evicted.
+//! - `windows` applies the rule to the flow-control windows of connections.
+//! - `pressure` compares the memory that the process really uses with its budget.
+
+mod pressure;
+mod semaphore;
+mod slots;
+mod windows;
+
+pub use pressure::{MemoryLow, MemoryPressure};
+pub use semaphore::Closed;
+pub use semaphore::{FairSemaphore, Permit, ShareExhausted};
+pub use slots::{Slot, Slots};
+pub use windows::{
+    ReceiveWindow, RequestMeter, SendWindow, UNREAD_UPLOADS_MAX, WindowBounds, WindowOwner, WindowPool,
+};

@@ -1,0 +1,4 @@
+//! What the server and the command line need from the operating system.
+
+pub mod files;
+pub mod toml_file;

@@ -1,0 +1,63 @@
+//! Reads TOML files that people write, with errors that name the key and suggest a correction.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Result, anyhow};
+use figment::Figment;
+use figment::error::Kind;
+use figment::providers::{Format as _, Toml};
+use figment::value::Value;
+
+/// Reads and parses the file at `path`. Blocks.
+///
+/// # Errors
+/// If the file cannot be read, is not TOML, or does not match `T`.
+pub fn read_toml<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T> {
+    let name = path.display();
+    let text =
+        fs::read_to_string(path).map_err(|error| anyhow!("cannot read the configuration {name}: {error}"))?;
+    let data = Figment::from(Toml::string(&text));
+    data.extract().map_err(|error| anyhow!("{name}: {}", describe_error(&data, &error)))
+}
+
+/// Describes in one line why `data` could not be extracted. Names the key, and suggests one if it is unknown.
+#[must_use]
+pub fn describe_error(data: &Figment, error: &figment::Error) -> String {
+    let path = error.path.join(".");
+    match &error.kind {
+        Kind::UnknownField(field, valid_keys) => {
+            let key = match error.path.last() {
+                Some(last) if last == field => path,
+                Some(_) => format!("{path}.{field}"),
+                None => field.clone(),
+            };
+            unknown_key_message(&key, field, valid_keys)
+        }
+        Kind::Message(text) if path.is_empty() => flatten_to_one_line(text),
+        Kind::Message(text) => match data.find_value(&path).ok().as_ref().and_then(Value::as_str) {
+            Some(value) => format!("{path} is {value:?}: {}", flatten_to_one_line(text)),
+            None => format!("{path}: {}", flatten_to_one_line(text)),
+        },
+        kind => format!("{path}: {}", flatten_to_one_line(&kind.to_string())),
+    }
+}
+
+fn unknown_key_message(key: &str, field: &str, valid_keys: &[&str]) -> String {
+    let nearest =
+        valid_keys.iter().map(|valid_key| (strsim::damerau_levenshtein(field, valid_key), valid_key)).min();
+    match nearest {
+        Some((distance, nearest)) if distance <= 3 && distance < field.len() => {
+            let section = key.strip_suffix(field).unwrap_or_default();
+            format!("unknown key `{key}`; did you mean `{section}{nearest}`?")
+        }
+        Some(_) | None => format!("unknown key `{key}`; the valid keys are {}", valid_keys.join(", ")),
+    }
+}
+
+/// Flattens a TOML parse error to one line, dropping its source excerpt.
+fn flatten_to_one_line(text: &str) -> String {
+    let is_excerpt = |line: &&str| line.contains(" | ") || line.trim_end().ends_with('|');
+    let lines = text.lines().filter(|line| !is_excerpt(line)).map(str::trim).filter(|line| !line.is_empty());
+    lines.collect::<Vec<_>>().join(": ")
+}

@@ -1,0 +1,762 @@
+//! One Raft node: feeds ticks and messages to raft-rs, and applies its `Ready` output to the replica.
+//!
+//! It is deterministic: the same calls in the same order give the same results. The simulation needs this.
+//!
+//! Invariants:
+//! - The term and vote are durable before any message that depends on them is sent (figure 2).
+//! - A follower acknowledges entries only once they are durable in its journal.
+//! - Once it has started, no call waits for the disk.
+
+use std::sync::Arc;
+
+use bbq_store::{DiskSpace, EntryBuilder, NotifyOn, Vote};
+use bbq_types::LogId;
+use raft::eraftpb::{Entry, Message, MessageType};
+use raft::{Config, RawNode, SnapshotStatus, StateRole};
+use tokio::sync::Notify;
+
+use super::abstention::{Abstention, PROBE_TICKS};
+use super::config_store::ConfigStore;
+use super::election::{self, ELECTION_TICKS, ELECTION_TICKS_MAX, ElectionTimeout};
+use super::flow::{INFLIGHT_APPENDS_MAX, ReplicationLimits, SendWindows, send_appends};
+use super::log::{self, Log};
+use super::logger;
+use super::message::{NodeReport, Probe, RaftMessage, Version};
+use super::peers::{PeerTracker, SyncState, UNREACHABLE_TICKS, UNREACHABLE_TICKS_NOT_LEADER};
+use super::pending::{ApplyQueue, OutgoingMessages};
+use super::state_writer::StateWriter;
+use super::voters::{RecentCommits, promotable_learners};
+use super::worker::Spawner;
+use super::{ClusterConfig, ConfChange, DiskHealth, Node, ProposeError, RaftError, RaftOptions};
+use crate::replica::Replica;
+
+/// The interval between the leader's heartbeats.
+const HEARTBEAT_TICKS: usize = 1;
+/// The size limit of one append message.
+const APPEND_BYTES_MAX: u64 = 256 << 10;
+
+/// A member of a Raft cluster.
+///
+/// The node does not own its [`Replica`], because the leader's broker applies commands to it directly (see
+/// [`RaftNode::next_log_id`]). Every call must pass the same replica.
+pub struct RaftNode {
+    raft: RawNode<Log>,
+    state_writer: StateWriter,
+    /// Notified when a background read or write has finished.
+    wake: Arc<Notify>,
+    recent_commits: RecentCommits,
+    config_store: ConfigStore,
+    peers: PeerTracker,
+    /// Set while this node's journal may have lost its tail.
+    abstention: Option<Abstention>,
+    /// Probes and their responses that wait for `take_messages`.
+    probes: Vec<RaftMessage>,
+    /// The commit index that the journal had recorded before this start.
+    recorded_commit_index: u64,
+    /// Whether a tick has passed since the commit index was last recorded.
+    has_ticked: bool,
+    /// An error that was detected in `step`. The next call to `advance` returns it.
+    fatal_error: Option<RaftError>,
+    report: NodeReport,
+    election: ElectionTimeout,
+    /// The lowest term that this node campaigns for.
+    min_term: u64,
+    apply_queue: ApplyQueue,
+    outgoing: OutgoingMessages,
+    send_windows: SendWindows,
+    /// The id of the latest ReadIndex request.
+    last_read_id: u64,
+    /// The id of the latest ReadIndex request that a quorum confirmed.
+    confirmed_read_id: u64,
+}
+
+impl RaftNode {
+    /// Starts a node on a freshly recovered replica. `checkpoint_index` is the last index in its checkpoint.
+    ///
+    /// # Errors
+    /// If the stored vote or configuration cannot be read, or the cluster's feature version is too new.
+    pub fn new(
+        options: RaftOptions,
+        replica: &mut Replica,
+        checkpoint_index: u64,
+    ) -> Result<Self, RaftError> {
+        let RaftOptions { id, initial_config, seed, feature_version } = options;
+        let reader = replica.journal.reader();
+        let vote_file = reader.open_vote_file().map_err(RaftError::Disk)?;
+        let (config_store, config_file) = ConfigStore::open(&reader, initial_config, feature_version)?;
+        // The checkpoint and the stored configuration reflect only committed entries. A configuration that
+        // came with a snapshot may be ahead of the log, hence the `min`.
+        let commit_index = checkpoint_index.max(config_store.config.index.min(replica.last_id().index));
+        replica.journal.commit(commit_index);
+        let spawner = Spawner { threads: replica.store.threads(), wake: Arc::default() };
+        let conf_state = config_store.config.conf_state();
+        let limits = ReplicationLimits::new(replica.store.options().budget);
+        let log =
+            Log::open(&spawner, &replica.journal, vote_file.latest(), commit_index, conf_state, limits)?;
+        let config = Config {
+            id,
+            applied: commit_index,
+            election_tick: ELECTION_TICKS,
+            // A range of one value disables raft-rs's own randomization; see `ElectionTimeout`.
+            min_election_tick: ELECTION_TICKS_MAX,
+            max_election_tick: ELECTION_TICKS_MAX + 1,
+            heartbeat_tick: HEARTBEAT_TICKS,
+            max_size_per_msg: APPEND_BYTES_MAX,
+            max_inflight_msgs: INFLIGHT_APPENDS_MAX,
+            pre_vote: true,
+            check_quorum: true,
+            ..Config::default()
+        };
+        let (doubtful_tail, last) = (replica.journal.doubtful_tail(), replica.last_id());
+        let lost_entries = doubtful_tail.filter(|floor| *floor > last);
+        let mut node = Self {
+            raft: RawNode::new(&config, log, &logger::to_tracing())?,
+            state_writer: StateWriter::start(&spawner, vote_file, config_file)?,
+            wake: spawner.wake,
+            recent_commits: RecentCommits::default(),
+            config_store,
+            peers: PeerTracker::new(),
+            abstention: doubtful_tail.map(|floor| Abstention::new(floor, seed)),
+            probes: Vec::new(),
+            has_ticked: false,
+            // After a loss, entries from before a truncation may have reappeared.
+            recorded_commit_index: if lost_entries.is_some() {
+                0
+            } else {
+                replica.journal.recorded_commit_index()
+            },
+            fatal_error: None,
+            report: NodeReport { feature_version, version: Version::current(), ..NodeReport::default() },
+            election: ElectionTimeout::new(seed),
+            min_term: 0,
+            apply_queue: ApplyQueue::default(),
+            outgoing: OutgoingMessages::default(),
+            send_windows: SendWindows::new(limits),
+            last_read_id: 0,
+            confirmed_read_id: 0,
+        };
+        if node.config().voters == [id] {
+            if let Some(floor) = lost_entries {
+                return Err(RaftError::LostEntries { acknowledged: floor.index, last: last.index });
+            }
+            // The only voter need not wait for an election timeout.
+            node.raft.campaign()?;
+        }
+        Ok(node)
+    }
+
+    /// Advances the node's logical clock by one tick (100 ms in production). A leader also finishes joint
+    /// consensus and promotes learners.
+    pub fn tick(&mut self) {
+        self.peers.tick();
+        self.has_ticked = true;
+        self.recent_commits.record(self.commit_index());
+        // The time that its own disk takes does not count towards a node's election timeout.
+        let waits_for_disk = self.is_disk_stalled(self.id()) || self.state_writer.is_saving_vote();
+        if !waits_for_disk || self.term_if_leader().is_some() {
+            self.election.tick(&mut self.raft);
+        }
+        if self.term_if_leader().is_some() && !waits_for_disk {
+            let change = if self.config().is_joint() { Some(Vec::new()) } else { promotable_learners(self) };
+            // A rejected proposal is retried on the next tick.
+            _ = change.map(|change| self.propose(&ConfChange::Members(change)));
+        }
+        let probe = match &self.abstention {
+            Some(abstention) => Some(Probe { nonce: abstention.nonce(), ..Probe::default() }),
+            // A response that nobody has asked for only shows that this node is up. Without it, a node that
+            // does not campaign would be reported as unreachable.
+            None => self.leader().is_none().then(|| Probe { is_response: true, ..Probe::default() }),
+        };
+        if let Some(probe) = probe.filter(|_| self.peers.ticks() % PROBE_TICKS == 1) {
+            let peers = self.config().nodes.iter().map(|node| node.id).filter(|node| *node != self.id());
+            let probes: Vec<_> = peers.map(|to| self.probe(to, probe)).collect();
+            self.probes.extend(probes);
+        }
+    }
+
+    /// Sets the lowest term that this node campaigns for: Unix time in milliseconds. See `raise_term`.
+    pub fn set_min_term(&mut self, term: u64) {
+        self.min_term = term;
+    }
+
+    fn probe(&self, to: u64, probe: Probe) -> RaftMessage {
+        let header = Message { to, from: self.id(), term: self.raft.raft.term, ..Message::default() };
+        RaftMessage::probe(header, probe, self.report)
+    }
+
+    /// Answers a peer's probe, or takes note of the response to this node's.
+    fn on_probe(&mut self, Message { from, term, .. }: Message, probe: Probe) {
+        let own_last = self.last_id();
+        if !probe.is_response {
+            self.peers.on_probe(from);
+            let match_index = self.progress(from).map(|(matched, _)| matched);
+            let response = Probe {
+                is_response: true,
+                last_term: own_last.term,
+                last_index: own_last.index,
+                match_index,
+                ..probe
+            };
+            return self.probes.push(self.probe(from, response));
+        }
+        let Some(abstention) = self.abstention.as_mut().filter(|own| own.nonce() == probe.nonce) else {
+            return;
+        };
+        let last = LogId { term: probe.last_term, index: probe.last_index };
+        abstention.on_peer_log(from, last);
+        match probe.match_index.filter(|_| term >= self.raft.raft.term) {
+            // This leader would never send the lost entries again.
+            Some(acknowledged) if acknowledged > own_last.index => {
+                self.fatal_error = Some(RaftError::LostEntries { acknowledged, last: own_last.index });
+            }
+            Some(_) => abstention.on_leader_log(term, last),
+            None => {}
+        }
+    }
+
+    fn last_id(&self) -> LogId {
+        let log = &self.raft.raft.raft_log;
+        LogId { term: log.last_term(), index: log.last_index() }
+    }
+
+    /// Whether this node may help to elect a candidate, possibly itself, whose log ends at `candidate`.
+    fn may_elect(&self, candidate: LogId) -> bool {
+        let ClusterConfig { voters, voters_outgoing, .. } = self.config();
+        let other_voters = voters.iter().chain(voters_outgoing).copied().filter(|voter| *voter != self.id());
+        self.abstention.as_ref().is_none_or(|abstention| abstention.allows(candidate, other_voters))
+    }
+
+    /// Ends the abstention once this node has every committed entry that it may have lost.
+    fn end_abstention_if_caught_up(&mut self, replica: &mut Replica) {
+        let Some(abstention) = &self.abstention else { return };
+        let log = &self.raft.raft.raft_log;
+        let has_target = abstention.target().is_some_and(|LogId { term, index }| {
+            replica.journal.durable_index() >= index
+                && (log.committed >= index || log.match_term(index, term))
+        });
+        if has_target || self.next_log_id(replica).is_some() {
+            tracing::info!("this node has all committed entries, and takes part in elections again");
+            self.abstention = None;
+            replica.journal.clear_doubt();
+        }
+    }
+
+    /// Whether `node`, which may be this node, abstains from elections because of a doubtful journal.
+    #[must_use]
+    pub fn is_abstaining(&self, node: u64) -> bool {
+        if node == self.id() { self.abstention.is_some() } else { self.peers.is_abstaining(node) }
+    }
+
+    /// Handles a message from another node. Call [`RaftNode::advance`] afterwards.
+    pub fn step(&mut self, RaftMessage { message, report, probe, .. }: RaftMessage) {
+        if self.fatal_error.is_some() {
+            return;
+        }
+        if let Some(probe) = probe {
+            self.peers.on_message(message.from, report);
+            return self.on_probe(message, probe);
+        }
+        let log = &self.raft.raft.raft_log;
+        if let Some(error) = self.detect_data_loss(&message) {
+            self.fatal_error = Some(error);
+            return;
+        }
+        if self.must_shed(&message) {
+            self.peers.on_message(message.from, report);
+            return self.answer_without_disk(message);
+        }
+        let mut append = None;
+        match message.get_msg_type() {
+            MessageType::MsgUnreachable => return self.on_disconnect(message.from),
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
+                if !self.may_elect(LogId { term: message.log_term, index: message.index }) =>
+            {
+                return;
+            }
+            MessageType::MsgTimeoutNow if !self.may_elect(self.last_id()) => return,
+            // No honest follower acknowledges entries that this leader does not have.
+            MessageType::MsgAppendResponse
+                if message.term == self.raft.raft.term && message.index > log.last_index() =>
+            {
+                return;
+            }
+            MessageType::MsgSnapshot => {
+                let snapshot = message.get_snapshot().get_metadata();
+                if snapshot.index > log.committed && !log.match_term(snapshot.index, snapshot.term) {
+                    // The message carries no snapshot data, so raft-rs must not restore from it. The node
+                    // downloads the snapshot separately.
+                    return self.peers.on_snapshot();
+                }
+            }
+            MessageType::MsgAppend => append = Some((message.index, message.log_term, message.commit)),
+            MessageType::MsgHeartbeat if message.commit == log.last_index() => self.peers.on_heartbeat(),
+            _ => {}
+        }
+        self.peers.on_message(message.from, report);
+        let term = self.raft.raft.term;
+        // raft-rs rejects responses from nodes that are not members, which is harmless.
+        _ = self.raft.step(message);
+        if self.raft.raft.state == StateRole::Candidate && self.raft.raft.term != term {
+            metrics::counter!("bbq_cluster_elections_total").increment(1);
+            election::raise_term(&mut self.raft, self.min_term);
+        }
+        let log = &self.raft.raft.raft_log;
+        if let Some((_, _, leader_commit)) = append.filter(|&(index, term, _)| log.match_term(index, term)) {
+            self.peers.on_append(leader_commit.saturating_sub(log.last_index()));
+        }
+    }
+
+    /// Whether `message` must be kept from raft-rs, because it would add to the work that waits for the disk.
+    /// That bounds a follower's memory, and keeps a node with a stalled disk out of elections.
+    fn must_shed(&self, message: &Message) -> bool {
+        let raft = &self.raft.raft;
+        let is_stalled = self.is_disk_stalled(raft.id) && raft.state != StateRole::Leader;
+        match message.get_msg_type() {
+            MessageType::MsgUnreachable => false,
+            // The node must learn of a new leader, to forward calls to it.
+            MessageType::MsgHeartbeat => {
+                let is_news =
+                    message.term > raft.term || message.term == raft.term && message.from != raft.leader_id;
+                is_stalled && !is_news
+            }
+            MessageType::MsgAppend => is_stalled || self.raft.store().is_full(),
+            _ => is_stalled,
+        }
+    }
+
+    /// Answers a heartbeat that was shed, so that the leader receives this node's report. Raft recovers from
+    /// the loss of any other message.
+    fn answer_without_disk(&mut self, mut message: Message) {
+        if message.get_msg_type() == MessageType::MsgHeartbeat {
+            // A later term deposes the leader, which is pointless unless it is durable.
+            let term = if self.state_writer.is_saving_vote() { message.term } else { self.raft.raft.term };
+            let mut response = Message { from: self.id(), to: message.from, term, ..Message::default() };
+            // The context confirms a read, which only the leader of the latest term may serve.
+            if message.term == self.raft.raft.term {
+                response.context = message.take_context();
+            }
+            response.set_msg_type(MessageType::MsgHeartbeatResponse);
+            self.outgoing.push_sendable(vec![response]);
+        }
+    }
+
+    /// Checks a leader's message for proof that this node or the leader has lost committed entries. Raft
+    /// assumes that this cannot happen, so raft-rs would panic or diverge.
+    fn detect_data_loss(&self, message: &Message) -> Option<RaftError> {
+        let raft = &self.raft.raft;
+        let (log, last) = (&raft.raft_log, raft.raft_log.last_index());
+        if message.term < raft.term {
+            return None;
+        }
+        let commit_index = log.committed.max(self.recorded_commit_index).min(last);
+        let conflict = |LogId { term: leader_term, index }| {
+            // Ask raft-rs, not the journal, which may still hold an overwritten entry at this index.
+            let term = log.term(index).ok().filter(|term| *term > 0 && *term != leader_term)?;
+            Some(RaftError::ConflictingCommit { committed: LogId { term, index }, last })
+        };
+        match message.get_msg_type() {
+            // A heartbeat's commit index never exceeds what the follower has acknowledged.
+            MessageType::MsgHeartbeat if message.commit > last => {
+                Some(RaftError::LostEntries { acknowledged: message.commit, last })
+            }
+            MessageType::MsgAppend => {
+                let previous = LogId { term: message.log_term, index: message.index };
+                let ids = [previous].into_iter().chain(message.entries.iter().map(log::entry_id));
+                ids.take_while(|id| id.index <= commit_index).find_map(conflict)
+            }
+            MessageType::MsgSnapshot => {
+                let snapshot = message.get_snapshot().get_metadata();
+                let purged = LogId { term: snapshot.term, index: snapshot.index };
+                match self.abstention.as_ref().map(Abstention::floor) {
+                    _ if purged.index <= commit_index => conflict(purged),
+                    // Installing the snapshot would end the abstention without restoring the lost entries.
+                    Some(floor) if floor > purged.max(self.last_id()) => {
+                        Some(RaftError::LostEntries { acknowledged: floor.index, last })
+                    }
+                    _ => None,
+                }
+            }
+            _ => None,
+        }
+    }
+
+    /// Handles a closed connection. If the peer was the leader, the election timeout is shortened. A leader
+    /// that is still alive reconnects, and its next heartbeat resets the timeout.
+    fn on_disconnect(&mut self, node: u64) {
+        self.peers.on_disconnect(node);
+        self.raft.report_unreachable(node);
+        if self.raft.raft.leader_id == node && self.raft.raft.state == StateRole::Follower {
+            self.election.on_leader_lost(&mut self.raft);
+        }
+    }
+
+    /// How far this node is behind the leader.
+    #[must_use]
+    pub fn sync_state(&self) -> SyncState {
+        if self.term_if_leader().is_some() { SyncState::CaughtUp } else { self.peers.sync_state() }
+    }
+
+    /// The id of the next entry, if this node is the leader and ready to append.
+    ///
+    /// The caller applies the entry's commands to the replica and then calls [`RaftNode::append`], without
+    /// ticking or stepping the node in between.
+    #[must_use]
+    pub fn next_log_id(&self, replica: &Replica) -> Option<LogId> {
+        let raft = &self.raft.raft;
+        let index = raft.raft_log.last_index();
+        let is_leader = raft.state == StateRole::Leader && raft.lead_transferee.is_none();
+        // A new leader does not know the commit index until it has committed an entry of its term (§8).
+        let can_append = is_leader && raft.commit_to_current_term() && self.is_up_to_date(replica);
+        can_append.then_some(LogId { term: raft.term, index: index + 1 })
+    }
+
+    /// Whether the replica has applied the whole log.
+    #[must_use]
+    pub fn is_up_to_date(&self, replica: &Replica) -> bool {
+        replica.is_ready()
+            && self.apply_queue.is_drained()
+            && replica.last_id().index == self.raft.raft.raft_log.last_index()
+    }
+
+    /// This node's id.
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        self.raft.raft.id
+    }
+
+    /// The current term, if this node is the leader.
+    #[must_use]
+    pub fn term_if_leader(&self) -> Option<u64> {
+        let raft = &self.raft.raft;
+        (raft.state == StateRole::Leader).then_some(raft.term)
+    }
+
+    /// Appends an entry whose commands are already applied. `id` comes from [`RaftNode::next_log_id`].
+    ///
+    /// # Errors
+    /// If this node is not the leader, or the state hash file cannot be written.
+    pub fn append(
+        &mut self,
+        replica: &mut Replica,
+        id: LogId,
+        mut entry: EntryBuilder,
+        notify_on: NotifyOn,
+    ) -> Result<(), RaftError> {
+        entry.shrink_to_fit();
+        let payload = entry.into_payload();
+        self.propose_entry(Entry { data: payload.clone(), ..Entry::default() })?;
+        self.apply_queue.push_proposed(id);
+        replica.append(id, payload, notify_on).map_err(|error| RaftError::Entry { id, error })
+    }
+
+    /// Proposes a configuration change, which takes effect when the returned entry is committed.
+    ///
+    /// # Errors
+    /// If this node is not the leader, is transferring leadership, or has a membership change in progress.
+    pub fn propose(&mut self, change: &ConfChange) -> Result<LogId, ProposeError> {
+        let raft = &self.raft.raft;
+        if raft.state != StateRole::Leader || raft.lead_transferee.is_some() {
+            return Err(ProposeError::NotLeader);
+        }
+        // raft-rs would replace such a proposal with an empty entry.
+        let must_wait = match change {
+            ConfChange::Members(changes) if changes.is_empty() => raft.has_pending_conf(),
+            ConfChange::Members(_) | ConfChange::Reset(_) | ConfChange::Join(_) => {
+                raft.has_pending_conf() || self.config().is_joint()
+            }
+            _ => false,
+        };
+        if must_wait {
+            return Err(ProposeError::Pending);
+        }
+        if change.is_outdated(self.config()) {
+            return Err(ProposeError::Outdated);
+        }
+        let id = LogId { term: raft.term, index: raft.raft_log.last_index() + 1 };
+        self.propose_entry(log::to_raft_entry(id, &change.encode_payload(&self.config_store.config)))
+            .map_err(|_| ProposeError::Pending)?;
+        Ok(id)
+    }
+
+    /// Like `RawNode::propose`, but for an already encoded entry of either type.
+    fn propose_entry(&mut self, entry: Entry) -> raft::Result<()> {
+        let mut proposal = Message::default();
+        proposal.set_msg_type(MessageType::MsgPropose);
+        proposal.from = self.id();
+        proposal.entries = vec![entry].into();
+        self.raft.step(proposal)
+    }
+
+    /// The committed cluster configuration.
+    #[must_use]
+    pub fn config(&self) -> &ClusterConfig {
+        &self.config_store.config
+    }
+
+    /// The match index of `node` and whether it is reachable; `None` unless this node is the leader.
+    #[must_use]
+    pub fn progress(&self, node: u64) -> Option<(u64, bool)> {
+        let progress = self.raft.raft.prs().get(node).filter(|_| self.term_if_leader().is_some())?;
+        Some((progress.matched, self.is_reachable(node)))
+    }
+
+    /// Whether `node` has sent a message recently. Followers do not talk to each other, so the result is
+    /// meaningful only on the leader or during an election.
+    #[must_use]
+    pub fn is_reachable(&self, node: u64) -> bool {
+        let ticks =
+            if self.term_if_leader().is_some() { UNREACHABLE_TICKS } else { UNREACHABLE_TICKS_NOT_LEADER };
+        node == self.id() || self.peers.had_contact_within(node, ticks)
+    }
+
+    /// Updates the disk status that this node attaches to its messages.
+    pub fn set_disk_status(&mut self, disk_space: DiskSpace, disk_free: u64, disk_health: DiskHealth) {
+        let disk_low = matches!(disk_space, DiskSpace::Low { .. });
+        self.report = NodeReport { disk_low, disk_free, disk_health, ..self.report };
+    }
+
+    /// Whether `node` last reported a stalled disk.
+    #[must_use]
+    pub fn is_disk_stalled(&self, node: u64) -> bool {
+        self.peer_report(node).is_some_and(|report| report.disk_health == DiskHealth::Stalled)
+    }
+
+    /// Whether this leader knows that `node` lacks entries that were committed about a second ago.
+    #[must_use]
+    pub fn is_catching_up(&self, node: u64) -> bool {
+        let is_behind = |(matched, _): (u64, bool)| matched == 0 || matched < self.recent_commits.oldest();
+        node != self.id() && self.progress(node).is_some_and(is_behind)
+    }
+
+    /// Notified when [`RaftNode::advance`] should be called, because a read or a write has finished.
+    pub(super) fn wake(&self) -> Arc<Notify> {
+        Arc::clone(&self.wake)
+    }
+
+    /// See [`StateWriter::progress`].
+    pub(super) fn state_write_progress(&self) -> Option<u64> {
+        self.state_writer.progress()
+    }
+
+    /// Whether [`RaftNode::advance`] has left entries that the next call can apply.
+    pub(super) fn has_entries_to_apply(&self, replica: &Replica) -> bool {
+        self.state_writer.is_idle() && self.apply_queue.can_apply_to(replica)
+    }
+
+    /// The latest report of `node`, which may be this node.
+    #[must_use]
+    pub fn peer_report(&self, node: u64) -> Option<NodeReport> {
+        if node == self.id() { Some(self.report) } else { self.peers.report(node) }
+    }
+
+    /// The feature version that all members support, if it is higher than the cluster's current one.
+    #[must_use]
+    pub fn next_feature_version(&self) -> Option<u32> {
+        let supported_version =
+            |node: &Node| self.peer_report(node.id).map_or(0, |report| report.feature_version);
+        let config = self.config();
+        config.nodes.iter().map(supported_version).min().filter(|version| *version > config.feature_version)
+    }
+
+    /// Asks a quorum to confirm that this node is still the leader (ReadIndex, §8), and returns a read id.
+    ///
+    /// Read the state before this call. Send the result only when [`RaftNode::confirmed_read_id`] has reached
+    /// the returned id, and all entries that the read saw are committed. A request can get lost, but the
+    /// confirmation of a later request also confirms all earlier ones.
+    pub fn read_index(&mut self) -> u64 {
+        self.last_read_id += 1;
+        self.raft.read_index(self.last_read_id.to_be_bytes().to_vec());
+        self.last_read_id
+    }
+
+    /// The highest read id that a quorum has confirmed.
+    #[must_use]
+    pub fn confirmed_read_id(&self) -> u64 {
+        self.confirmed_read_id
+    }
+
+    /// Processes everything that raft-rs has pending: persists the vote, applies and appends entries, and
+    /// queues messages for [`RaftNode::take_messages`].
+    ///
+    /// # Errors
+    /// Any error is fatal.
+    pub fn advance(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
+        self.fatal_error.take().map_or(Ok(()), Err)?;
+        self.state_writer.collect()?;
+        self.send_windows.adjust(&mut self.raft.raft, self.peers.ticks());
+        if self.raft.store().collect_reads()? {
+            self.send_old_entries();
+        }
+        self.handle_readies(replica)?;
+        if self.state_writer.is_idle() {
+            self.apply_queue.apply_to(replica)?;
+            for ready_number in self.outgoing.release(replica.journal.durable_index()) {
+                self.raft.on_persist_ready(ready_number);
+            }
+            self.handle_readies(replica)?;
+        }
+        // Use raft-rs's applied index, not its commit index: a committed configuration change must be stored
+        // before a checkpoint may cover its entry.
+        let applied_index = self.raft.raft.raft_log.applied;
+        if self.state_writer.is_idle() {
+            replica.journal.commit(applied_index);
+        }
+        if std::mem::take(&mut self.has_ticked) {
+            replica.journal.record_commit_index();
+        }
+        self.end_abstention_if_caught_up(replica);
+        // A leader is about to send its uncommitted entries, and has only a few.
+        let evictable_index = if self.term_if_leader().is_some() { self.commit_index() } else { u64::MAX };
+        self.raft.mut_store().evict(replica.journal.durable_index(), evictable_index, applied_index);
+        self.raft.store().release_reads(|| self.next_indexes().into_iter().map(|(_, next)| next).collect());
+        Ok(())
+    }
+
+    /// Each follower of this leader, with the index of the next entry to send to it.
+    fn next_indexes(&self) -> Vec<(u64, u64)> {
+        let raft = &self.raft.raft;
+        let next_indexes = raft.prs().iter().map(|(node, progress)| (*node, progress.next_idx));
+        let is_follower = |(node, _): &(u64, u64)| raft.state == StateRole::Leader && *node != raft.id;
+        let mut followers: Vec<_> = next_indexes.filter(is_follower).collect();
+        followers.sort_unstable();
+        followers
+    }
+
+    /// Sends followers the entries that have been read from the journal, and starts reading the next ones.
+    fn send_old_entries(&mut self) {
+        for (node, _) in self.next_indexes() {
+            send_appends(&mut self.raft.raft, node, |raft, next_index| raft.store().is_uncached(next_index));
+        }
+    }
+
+    fn handle_readies(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
+        while self.raft.has_ready() {
+            self.handle_ready(replica)?;
+        }
+        Ok(())
+    }
+
+    /// Handles one `Ready`. Its entries are persisted asynchronously; `advance` reports the completion.
+    fn handle_ready(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
+        let mut ready = self.raft.ready();
+        let committed_entries = ready.take_committed_entries();
+        if let Some(state) = ready.hs() {
+            self.state_writer.save_vote(Vote { term: state.term, node: state.vote });
+        }
+        let messages = ready.take_messages();
+        let snapshots = messages.iter().filter(|message| message.get_msg_type() == MessageType::MsgSnapshot);
+        let snapshot_recipients: Vec<u64> = snapshots.map(|message| message.to).collect();
+        self.outgoing.push_sendable(messages);
+        for read_state in ready.take_read_states() {
+            let read_id = read_state.request_ctx.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
+            self.confirmed_read_id = self.confirmed_read_id.max(read_id);
+        }
+        let entries = ready.take_entries();
+        let last_index = entries.last().map_or(0, |entry| entry.index);
+        self.raft.mut_store().append(&entries);
+        let unapplied = self.apply_queue.filter_unapplied(entries);
+        if let Some(first) = unapplied.first() {
+            self.outgoing.discard_from(first.index);
+            if first.index <= replica.last_id().index {
+                // The entry conflicts with this node's log: delete it and all that follow (§5.3).
+                replica.truncate(self.raft.store().log_id(first.index - 1)?);
+            }
+        }
+        self.apply_queue.enqueue(unapplied);
+        self.outgoing.hold_until_durable(ready.number(), last_index, ready.take_persisted_messages());
+        self.raft.advance_append_async(ready);
+        if self.config_store.apply(&committed_entries, &mut self.raft)? {
+            self.state_writer.save_config(&self.config_store.config);
+        }
+        self.raft.advance_apply();
+        for node in snapshot_recipients {
+            // A `MsgSnapshot` carries no snapshot data. Reporting a failure makes raft-rs resend the message
+            // until the follower has downloaded a snapshot.
+            self.raft.report_snapshot(node, SnapshotStatus::Failure);
+        }
+        Ok(())
+    }
+
+    /// Whether `node` last reported a nearly full disk.
+    #[must_use]
+    pub fn is_disk_low(&self, node: u64) -> bool {
+        self.peer_report(node).is_some_and(|report| report.disk_low)
+    }
+
+    /// Whether a majority of the voters is reachable and has disk space.
+    #[must_use]
+    pub fn quorum_has_disk_space(&self) -> bool {
+        let voters = &self.config_store.config.voters;
+        let can_store = |node: &&u64| self.is_reachable(**node) && !self.is_disk_low(**node);
+        voters.iter().filter(can_store).count() > voters.len() / 2
+    }
+
+    /// Takes the messages that are ready to send.
+    ///
+    /// A node exits if its disk fills up. Entries for a node with a nearly full disk are therefore dropped,
+    /// as long as the other nodes can form a quorum. So are entries for a node with a stalled disk.
+    pub fn take_messages(&mut self) -> Vec<RaftMessage> {
+        let report = self.report;
+        let sendable = self.outgoing.take(|message| self.state_writer.may_send(message));
+        let mut messages: Vec<_> = sendable.map(|message| RaftMessage::new(message, report)).collect();
+        let must_not_store =
+            |node| self.is_disk_stalled(node) || self.is_disk_low(node) && self.quorum_has_disk_space();
+        for message in
+            messages.extract_if(.., |it| it.has_entries() && must_not_store(it.to())).collect::<Vec<_>>()
+        {
+            // Otherwise the leader would go on as if the entries had been sent, and read ever more of them.
+            self.raft.report_unreachable(message.to());
+        }
+        let mut messages = self.send_windows.pass(&self.raft.raft, messages, self.peers.ticks());
+        self.send_windows.adjust(&mut self.raft.raft, self.peers.ticks());
+        // Requests for a term that `raise_term` has skipped would only cost the voters a write.
+        messages.retain(|it| !it.is_vote_request() || it.message.term >= self.raft.raft.term);
+        if self.abstention.is_some() && !self.may_elect(self.last_id()) {
+            // The election timer keeps running, because it also makes the node forget a silent leader.
+            messages.retain(|message| !message.is_vote_request());
+        }
+        messages.append(&mut self.probes);
+        messages
+    }
+
+    /// The commit index, as far as this node knows.
+    #[must_use]
+    pub fn commit_index(&self) -> u64 {
+        self.raft.raft.raft_log.committed
+    }
+
+    /// The id of the entry at `index`; `None` if there is no such entry.
+    #[must_use]
+    pub fn log_id(&self, index: u64) -> Option<LogId> {
+        self.raft.store().log_id(index).ok()
+    }
+
+    /// The index of the last entry in the log.
+    #[must_use]
+    pub fn last_index(&self) -> u64 {
+        self.raft.raft.raft_log.last_index()
+    }
+
+    /// The leader's id, if known.
+    #[must_use]
+    pub fn leader(&self) -> Option<u64> {
+        Some(self.raft.raft.leader_id).filter(|&leader| leader != 0)
+    }
+
+    /// Starts transferring leadership to node `to` (Ongaro's dissertation, section 3.10).
+    pub fn transfer_leader(&mut self, to: u64) {
+        if !self.is_disk_stalled(to) {
+            self.raft.transfer_leader(to);
+        }
+    }
+
+    pub(super) fn is_transferring(&self) -> bool {
+        self.raft.raft.lead_transferee.is_some()
+    }
+
+    /// Stops leading without a successor. The other nodes hold an election.
+    pub(super) fn step_down(&mut self) {
+        let term = self.raft.raft.term;
+        self.raft.raft.become_follower(term, raft::INVALID_ID);
+    }
+}

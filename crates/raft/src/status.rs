@@ -1,0 +1,117 @@
+//! A node's view of the cluster, for `bbq cluster status` and the `bbq_cluster_*` metrics.
+//!
+//! Only the leader knows every member's progress. A follower reports the configuration and its own log.
+
+use crate::replica::Replica;
+use crate::{ClusterConfig, DiskHealth, NodeReport, RaftNode};
+
+/// The cluster as one node sees it.
+#[derive(Clone, Debug)]
+pub struct ClusterStatus {
+    /// The committed configuration; `ClusterConfig::default()` on a standalone server.
+    pub config: ClusterConfig,
+    pub leader: Option<u64>,
+    /// The index of this node's last entry.
+    pub last_index: u64,
+    pub commit_index: u64,
+    /// Whether this node's disk is stalled.
+    pub is_disk_stalled: bool,
+    /// The status of every member. Empty on a follower that has a leader: followers do not talk to each
+    /// other.
+    pub nodes: Vec<NodeStatus>,
+}
+
+/// This node's view of another node.
+#[derive(Clone, Copy, Debug)]
+pub struct NodeStatus {
+    pub id: u64,
+    /// The highest index known to be replicated on the node; 0 unless this node is the leader.
+    pub match_index: u64,
+    /// Whether the node has sent a message recently.
+    pub is_reachable: bool,
+    /// Whether the node lacks entries that were committed about a second ago; false unless this node is the
+    /// leader.
+    pub is_catching_up: bool,
+    /// Whether the node stays out of elections, because it may have lost the end of its journal.
+    pub is_abstaining: bool,
+    /// The node's latest report.
+    pub report: NodeReport,
+}
+
+impl ClusterStatus {
+    /// The status of the member with id `node`, if known.
+    #[must_use]
+    pub fn node(&self, node: u64) -> Option<&NodeStatus> {
+        self.nodes.iter().find(|status| status.id == node)
+    }
+}
+
+/// Updates the `bbq_cluster_*` gauges.
+pub(super) fn record_metrics(raft: &RaftNode) {
+    let last_index = raft.last_index();
+    let (unreachable, max_lag) = node_statuses(raft).fold((0, 0), |(unreachable, max_lag), node| {
+        (
+            unreachable + u64::from(!node.is_reachable),
+            last_index.saturating_sub(node.match_index).max(max_lag),
+        )
+    });
+    metrics::counter!("bbq_cluster_elections_total").increment(0);
+    let gauges = [
+        ("bbq_cluster_is_leader", raft.term_if_leader().is_some().into()),
+        ("bbq_cluster_has_leader", raft.leader().is_some().into()),
+        ("bbq_cluster_nodes", raft.config().nodes.len() as u64),
+        ("bbq_cluster_unreachable_nodes", unreachable),
+        ("bbq_cluster_entries_behind", raft.term_if_leader().map_or(0, |_| max_lag)),
+    ];
+    for (name, value) in gauges {
+        metrics::gauge!(name).set(value as f64);
+    }
+}
+
+/// Updates the gauges for a member that does not run Raft.
+pub fn record_absence() {
+    for name in ["bbq_cluster_is_leader", "bbq_cluster_has_leader"] {
+        metrics::gauge!(name).set(0.0);
+    }
+}
+
+pub(super) fn cluster_status(replica: &Replica, raft: Option<&RaftNode>, disk: DiskHealth) -> ClusterStatus {
+    let is_disk_stalled = disk == DiskHealth::Stalled;
+    let last_index = replica.last_id().index;
+    let Some(raft) = raft else {
+        let commit_index = replica.journal.commit_index();
+        return ClusterStatus {
+            config: ClusterConfig::default(),
+            leader: None,
+            last_index,
+            commit_index,
+            is_disk_stalled,
+            nodes: Vec::new(),
+        };
+    };
+    let (config, nodes) = (raft.config().clone(), node_statuses(raft).collect());
+    ClusterStatus {
+        leader: raft.leader(),
+        last_index,
+        commit_index: raft.commit_index(),
+        is_disk_stalled,
+        nodes,
+        config,
+    }
+}
+
+fn node_statuses(raft: &RaftNode) -> impl Iterator<Item = NodeStatus> {
+    let is_follower = raft.leader().is_some() && raft.term_if_leader().is_none();
+    let nodes = raft.config().nodes.iter().map(|node| node.id).filter(move |_| !is_follower);
+    nodes.map(|node| {
+        let (match_index, is_reachable) = raft.progress(node).unwrap_or_else(|| (0, raft.is_reachable(node)));
+        NodeStatus {
+            id: node,
+            match_index,
+            is_reachable,
+            is_catching_up: raft.is_catching_up(node),
+            is_abstaining: raft.is_abstaining(node),
+            report: raft.peer_report(node).unwrap_or_default(),
+        }
+    })
+}

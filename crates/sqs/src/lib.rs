@@ -1,0 +1,294 @@
+//! An endpoint that speaks the API of Amazon SQS, in its JSON and Query protocols.
+//!
+//! It verifies a request's signature, and translates the action into calls of the gRPC API. Those pass through
+//! the regular router and middleware, so they meet the same grants, limits, metrics and audit log as any other
+//! call. `docs/sqs.md` has the mapping and the differences.
+//!
+//! Invariants:
+//! - No action is parsed before its signature has been verified.
+//! - All durable state is in queues, their labels and their messages, so any node can serve any request.
+//! - Dropping a request drops the gRPC call behind it.
+
+mod attributes;
+mod batch;
+mod body;
+mod error;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+mod input;
+mod message;
+mod move_tasks;
+mod output;
+mod policy;
+mod queue_config;
+mod queues;
+mod receive;
+mod rpc;
+mod send;
+mod signature;
+
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bbq_types::{Owner, SignedBy};
+use futures_util::future::BoxFuture;
+use http::header::{AUTHORIZATION, HOST};
+use http::request::Parts;
+use http::{Extensions, HeaderMap, Method, Request, Response};
+use http_body_util::Full;
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+use tonic::body::Body;
+use tower::util::BoxCloneSyncService;
+use tower_service::Service;
+
+pub use self::body::Buffers;
+use self::body::Sender;
+use self::error::{Error, ErrorKind};
+use self::input::{Input, Protocol};
+use self::queue_config::ConfigCache;
+use self::signature::Signature;
+use bbq_auth::Authenticator;
+use bbq_auth::identity::Identity;
+use bbq_auth::tokens::SigningKey;
+use bbq_limits::Permit;
+use bbq_telemetry::operations::Readiness;
+use bbq_transport::{ConnectionSlot, Drain, PeerInfo};
+
+/// How long a request waits for a key that this node does not know yet. A follower learns of a new token
+/// shortly after its creator does, and clients do not retry a failed authentication.
+const NEW_KEY_WAIT: Duration = Duration::from_millis(500);
+const NEW_KEY_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The service that handles gRPC calls on this node, or forwards them to the leader.
+pub type GrpcService = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+
+/// The HTTP service of the SQS listener. Cheap to clone.
+#[derive(Clone)]
+pub struct Sqs(Arc<Endpoint>);
+
+struct Endpoint {
+    grpc: GrpcService,
+    authenticator: Arc<Authenticator>,
+    buffers: Buffers,
+    drain: Drain,
+    readiness: Readiness,
+    /// `http` or `https`.
+    scheme: &'static str,
+    configs: ConfigCache,
+}
+
+/// An authenticated request, with what its action needs to make calls and to build URLs.
+struct Call {
+    endpoint: Arc<Endpoint>,
+    identity: Arc<Identity>,
+    /// The key's namespace followed by `/`; empty for the default namespace.
+    prefix: String,
+    /// The region that the client has signed for. It only appears in ARNs.
+    region: String,
+    headers: HeaderMap,
+    /// The extensions of each gRPC call: the peer, its connection and the signer.
+    extensions: Extensions,
+    /// The memory that is reserved for a large response.
+    response_permit: Mutex<Option<Permit<Sender>>>,
+}
+
+impl Sqs {
+    /// `scheme` is that of the listener, and appears in queue URLs.
+    #[must_use]
+    pub fn new(
+        grpc: GrpcService,
+        authenticator: Arc<Authenticator>,
+        buffers: Buffers,
+        drain: Drain,
+        readiness: Readiness,
+        scheme: &'static str,
+    ) -> Self {
+        Self(Arc::new(Endpoint {
+            grpc,
+            authenticator,
+            buffers,
+            drain,
+            readiness,
+            scheme,
+            configs: ConfigCache::default(),
+        }))
+    }
+}
+
+impl Service<Request<Body>> for Sqs {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let endpoint = Arc::clone(&self.0);
+        Box::pin(async move {
+            let protocol = Protocol::of(request.headers());
+            let response = endpoint.handle(protocol, request).await;
+            Ok(response.unwrap_or_else(|error| output::error_response(protocol, &error)))
+        })
+    }
+}
+
+impl Endpoint {
+    async fn handle(
+        self: Arc<Self>,
+        protocol: Protocol,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Error> {
+        // For load balancers. A signed request is for a queue of that name.
+        let is_signed = request.headers().contains_key(AUTHORIZATION) || request.uri().query().is_some();
+        if request.uri().path() == "/readyz" && !is_signed {
+            return Ok(self.readiness.response().map(|text| Body::new(Full::from(text))));
+        }
+        // Boxed, so that a long poll does not keep the memory of this stage.
+        let (call, input, _request_permit) = Box::pin(self.admit(protocol, request)).await?;
+        let Some((action, input)) = input else { return Ok(output::unknown_operation()) };
+        let result = call.perform(&action, input)?.await?;
+        Ok(output::response(protocol, &action, result, call.replace_response_permit(None)))
+    }
+
+    /// Authenticates and reads a request. A GET may have no action.
+    async fn admit(
+        self: Arc<Self>,
+        protocol: Protocol,
+        request: Request<Body>,
+    ) -> Result<(Call, Option<(String, Input)>, Option<Permit<Sender>>), Error> {
+        let (mut head, mut body) = request.into_parts();
+        let (signature, key) = match self.find_key(&head).await {
+            Ok(found) => found,
+            Err(error) => {
+                body::discard(&head.headers, &mut body).await;
+                return Err(self.refuse(&head, error).await);
+            }
+        };
+        let (slot, token) = (head.extensions.get::<Arc<ConnectionSlot>>(), key.identity.owner.clone());
+        let sender = if slot.is_none_or(|slot| slot.is_authenticated()) {
+            Sender::Verified(token)
+        } else {
+            let address = head.extensions.get::<PeerInfo>().and_then(|peer| peer.address);
+            Sender::Claimed { token, address: Owner::from_address(address) }
+        };
+        let (bytes, permit) = self.buffers.read(&sender, &head.headers, body).await?;
+        if let Err(error) = signature.verify(key.secret.expose(), &head, &bytes) {
+            drop((bytes, permit));
+            return Err(self.refuse(&head, error).await);
+        }
+        slot.into_iter().for_each(|slot| slot.authenticate(&key.identity.owner));
+        let input = match Input::read(protocol, &head, bytes) {
+            Err(error) if error.kind == ErrorKind::MissingAction && head.method == Method::GET => None,
+            input => Some(input?),
+        };
+        head.extensions.insert(SignedBy(key.identity.token_id.as_str().into()));
+        let call = Call {
+            endpoint: self,
+            identity: key.identity,
+            prefix: if key.namespace.is_empty() { key.namespace } else { key.namespace + "/" },
+            region: signature.region,
+            headers: head.headers,
+            extensions: head.extensions,
+            response_permit: Mutex::default(),
+        };
+        Ok((call, input, permit))
+    }
+
+    async fn find_key(&self, head: &Parts) -> Result<(Signature, SigningKey), Error> {
+        let Authenticator { table, clock, .. } = &*self.authenticator;
+        let signature = Signature::parse(head, clock())?;
+        let (id, started) = (&signature.access_key_id, Instant::now());
+        while table.lacks_token_of(id) && started.elapsed() < NEW_KEY_WAIT {
+            sleep(NEW_KEY_POLL_INTERVAL).await;
+        }
+        let key = table.signing_key(id, clock()).ok_or_else(Error::unknown_key)?;
+        Ok((signature, key))
+    }
+
+    /// Reports a failed authentication, and returns the error for the client.
+    ///
+    /// A call without credentials gets the failure into the metrics and the audit log. It also finds out
+    /// whether this node is cut off or under repair, in which case it may lack a valid key.
+    async fn refuse(&self, head: &Parts, error: Error) -> Error {
+        let mut extensions = Extensions::new();
+        head.extensions.get::<PeerInfo>().cloned().map(|peer| extensions.insert(peer));
+        match rpc::call_without_credentials(self.grpc.clone(), extensions).await {
+            Some(unavailable) if error.kind == ErrorKind::InvalidClientTokenId => unavailable,
+            Some(_) | None => error,
+        }
+    }
+}
+
+impl Call {
+    /// Parses the input of `action`, and returns the future of its result.
+    fn perform(&self, action: &str, input: Input) -> Result<BoxFuture<'_, Result<Value, Error>>, Error> {
+        Ok(match action {
+            "SendMessage" => Box::pin(self.send_message(input.parse()?)),
+            "SendMessageBatch" => Box::pin(self.send_message_batch(input.parse()?)),
+            "ReceiveMessage" => Box::pin(self.receive_message(input.parse()?)),
+            "DeleteMessage" => Box::pin(self.delete_message(input.parse()?)),
+            "DeleteMessageBatch" => Box::pin(self.delete_message_batch(input.parse()?)),
+            "ChangeMessageVisibility" => Box::pin(self.change_message_visibility(input.parse()?)),
+            "ChangeMessageVisibilityBatch" => Box::pin(self.change_message_visibility_batch(input.parse()?)),
+            "CreateQueue" => Box::pin(self.create_queue(input.parse()?)),
+            "DeleteQueue" => Box::pin(self.delete_queue(input.parse()?)),
+            "PurgeQueue" => Box::pin(self.purge_queue(input.parse()?)),
+            "GetQueueUrl" => Box::pin(self.get_queue_url(input.parse()?)),
+            "GetQueueAttributes" => Box::pin(self.get_queue_attributes(input.parse()?)),
+            "SetQueueAttributes" => Box::pin(self.set_queue_attributes(input.parse()?)),
+            "ListQueues" => Box::pin(self.list_queues(input.parse()?)),
+            "ListDeadLetterSourceQueues" => Box::pin(self.list_dead_letter_source_queues(input.parse()?)),
+            "TagQueue" => Box::pin(self.tag_queue(input.parse()?)),
+            "UntagQueue" => Box::pin(self.untag_queue(input.parse()?)),
+            "ListQueueTags" => Box::pin(self.list_queue_tags(input.parse()?)),
+            "AddPermission" => Box::pin(self.add_permission(input.parse()?)),
+            "RemovePermission" => Box::pin(self.remove_permission(input.parse()?)),
+            "StartMessageMoveTask" => Box::pin(self.start_message_move_task(input.parse()?)),
+            "CancelMessageMoveTask" => Box::pin(self.cancel_message_move_task(input.parse()?)),
+            "ListMessageMoveTasks" => Box::pin(self.list_message_move_tasks(input.parse()?)),
+            _ => return Err(Error::invalid_action(action)),
+        })
+    }
+
+    fn replace_response_permit(&self, permit: Option<Permit<Sender>>) -> Option<Permit<Sender>> {
+        std::mem::replace(&mut *self.response_permit.lock().unwrap_or_else(PoisonError::into_inner), permit)
+    }
+
+    fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name)?.to_str().ok()
+    }
+
+    /// The URL of a queue, as this client reaches it. A proxy that ends TLS says so in `x-forwarded-proto`.
+    fn queue_url(&self, name: &queue_config::Name) -> String {
+        let is_https = self.header("x-forwarded-proto").is_some_and(|scheme| scheme.starts_with("https"));
+        let scheme = if is_https { "https" } else { self.endpoint.scheme };
+        let host = self.header(HOST.as_str()).unwrap_or("localhost");
+        format!("{scheme}://{host}/{}/{}", queue_config::ACCOUNT, name.short())
+    }
+
+    /// The wall clock, in milliseconds since the Unix epoch.
+    fn now_ms(&self) -> u64 {
+        let since_epoch = (self.endpoint.authenticator.clock)().duration_since(std::time::UNIX_EPOCH);
+        u64::try_from(since_epoch.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// A copy for work that outlives the request. It does not keep the client's connection slot.
+    fn detached(&self) -> Self {
+        let mut extensions = self.extensions.clone();
+        extensions.remove::<Arc<ConnectionSlot>>();
+        Self {
+            endpoint: Arc::clone(&self.endpoint),
+            identity: Arc::clone(&self.identity),
+            prefix: self.prefix.clone(),
+            region: self.region.clone(),
+            headers: HeaderMap::new(),
+            extensions,
+            response_permit: Mutex::default(),
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! One gRPC call over HTTP/2. Its task races the response against the client's reset.
+//!
+//! Invariants:
+//! - When the client resets the stream or the connection ends, the handler's future and the response body are
+//!   dropped immediately.
+//! - An incomplete request body fails with ABORTED, whatever code the client reset it with.
+//! - A panic before the response becomes an INTERNAL status.
+//! - The next frame of a response is polled only when flow control has let the previous one through.
+//! - A response that is complete before its request is followed by `RST_STREAM` with `NO_ERROR` (RFC 9113
+//!   §8.1). Some versions of curl then drop the response, so a request with a `content-length`, which gRPC
+//!   libraries do not send, first gets some time to finish.
+
+use std::future::poll_fn;
+use std::panic::AssertUnwindSafe;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use h2::server::SendResponse;
+use h2::{Reason, RecvStream, SendStream};
+use http::header::{ALT_SVC, CONTENT_LENGTH};
+use http::{HeaderValue, Request, Response};
+use http_body::Frame;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::body::Body;
+use tower_service::Service;
+
+use crate::body::{self, FramePoll, ResetSignal};
+use crate::early_cancels::EarlyCancelLimiter;
+use crate::observer::{OpenStreamGuard, TransportObserver};
+use crate::peer::PeerInfo;
+use crate::slots::ConnectionSlot;
+use crate::{BoxError, grpc};
+use bbq_limits::{ReceiveWindow, RequestMeter};
+
+/// How long the rest of a request is read and discarded after its response.
+const LINGER_TIME: Duration = Duration::from_secs(3);
+
+/// The state that the calls of one connection share.
+pub(super) struct CallContext {
+    pub(super) peer: PeerInfo,
+    pub(super) slot: Arc<ConnectionSlot>,
+    pub(super) window: Arc<ReceiveWindow>,
+    pub(super) send_buffer_bytes: usize,
+    pub(super) alt_svc: Option<HeaderValue>,
+    pub(super) observer: Arc<dyn TransportObserver>,
+    pub(super) early_cancels: EarlyCancelLimiter,
+    /// Cancelled when the client exceeds its rate of early cancels.
+    pub(super) cancel_rate_exceeded: CancellationToken,
+}
+
+/// Serves one call. Ends promptly when the client or the connection is gone.
+pub(super) async fn run<S>(
+    context: Arc<CallContext>,
+    service: S,
+    request: Request<RecvStream>,
+    mut respond: SendResponse<Bytes>,
+) where
+    S: Service<Request<Body>, Response = Response<Body>, Error: Into<BoxError>>,
+{
+    let opened_at = Instant::now();
+    let _stream_guard = OpenStreamGuard::open(&context.observer, context.peer.transport);
+    let (on_unread, unread) = request.headers().contains_key(CONTENT_LENGTH).then(oneshot::channel).unzip();
+    let mut request = request.map(|stream| {
+        Body::new(RequestBody { stream: Some(stream), meter: context.window.meter(), on_unread })
+    });
+    context.peer.insert_into(request.extensions_mut());
+    context.slot.insert_into(request.extensions_mut());
+    request.extensions_mut().insert(Arc::clone(&context.window));
+    // Boxed, so that a stream does not keep the memory of this large future.
+    let response = AssertUnwindSafe(Box::pin(grpc::call(service, request))).catch_unwind();
+    let response = tokio::select! {
+        biased;
+        result = response => {
+            result.unwrap_or_else(|_panic| Status::internal("the handler panicked").into_http())
+        }
+        _ = poll_fn(|cx| respond.poll_reset(cx)) => {
+            if context.early_cancels.record(opened_at, Instant::now()).is_err() {
+                context.cancel_rate_exceeded.cancel();
+            }
+            return;
+        }
+    };
+    let (mut head, body) = response.into_parts();
+    if let Some(alt_svc) = &context.alt_svc {
+        head.headers.insert(ALT_SVC, alt_svc.clone());
+    }
+    let reset_signal = head.extensions.remove::<ResetSignal>();
+    let is_complete = http_body::Body::is_end_stream(&body);
+    // Only a refusal lingers. Unread data would block the connection's window during a longer response.
+    let unread = unread.filter(|_| is_complete);
+    if let Ok(stream) = respond.send_response(Response::from_parts(head, ()), is_complete)
+        && !is_complete
+    {
+        // Dropping an unfinished stream resets it.
+        let write = pin!(write_body(stream, body, context.send_buffer_bytes));
+        ResetSignal::race(reset_signal, write).await;
+    }
+    if let Some(unread) = unread {
+        _ = Box::pin(timeout(LINGER_TIME, discard(unread))).await;
+    }
+}
+
+/// Reads a request to its end, if the handler has left a part of it unread.
+async fn discard(unread: oneshot::Receiver<RecvStream>) {
+    let Ok(mut stream) = unread.await else { return };
+    while let Some(Ok(data)) = stream.data().await {
+        _ = stream.flow_control().release_capacity(data.len());
+    }
+}
+
+/// Sends `body` to its end. Returns `None` if the stream is reset first.
+async fn write_body(mut stream: SendStream<Bytes>, mut body: Body, buffer_bytes: usize) -> Option<()> {
+    loop {
+        let next = poll_fn(|cx| match stream.poll_reset(cx) {
+            Poll::Ready(_) => Poll::Ready(None),
+            Poll::Pending => body::poll(&mut body, cx).map(Some),
+        });
+        let mut data = match next.await?.map(|frame| frame.map(Frame::into_data)) {
+            Some(Ok(Ok(data))) => data,
+            Some(Ok(Err(frame))) => return stream.send_trailers(frame.into_trailers().ok()?).ok(),
+            Some(Err(_)) => {
+                stream.send_reset(Reason::INTERNAL_ERROR);
+                return None;
+            }
+            None => return stream.send_data(Bytes::new(), true).ok(),
+        };
+        while !data.is_empty() {
+            stream.reserve_capacity(data.len().min(buffer_bytes));
+            while stream.capacity() == 0 {
+                poll_fn(|cx| stream.poll_capacity(cx)).await?.ok()?;
+            }
+            let piece = data.split_to(stream.capacity().min(data.len()));
+            stream.send_data(piece, false).ok()?;
+        }
+    }
+}
+
+/// The body for the handler. It returns flow-control credit as it is read, and skips trailers.
+struct RequestBody {
+    /// `None` only during the drop.
+    stream: Option<RecvStream>,
+    meter: RequestMeter,
+    /// Takes the stream if the body is dropped before its end.
+    on_unread: Option<oneshot::Sender<RecvStream>>,
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        let unread = self.stream.take().filter(|stream| !stream.is_end_stream());
+        if let Some((on_unread, stream)) = self.on_unread.take().zip(unread) {
+            _ = on_unread.send(stream);
+        }
+    }
+}
+
+impl http_body::Body for RequestBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> FramePoll {
+        let Self { stream: Some(stream), meter, .. } = self.get_mut() else { return Poll::Ready(None) };
+        Poll::Ready(ready!(stream.poll_data(cx)).map(|data| {
+            // tonic would treat CANCELLED as a clean end of the body.
+            let data =
+                data.map_err(|error| Status::aborted(format!("the request body is incomplete: {error}")))?;
+            // First, so that credit which the window gives up is not announced again.
+            meter.record(&data);
+            _ = stream.flow_control().release_capacity(data.len());
+            Ok(Frame::data(data))
+        }))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.stream.as_ref().is_none_or(RecvStream::is_end_stream)
+    }
+}

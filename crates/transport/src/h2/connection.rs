@@ -1,0 +1,332 @@
+//! One HTTP/2 connection: spawns a task per call, pings the peer, and shuts down gracefully.
+//!
+//! It uses h2 directly, because hyper cannot resize a connection's window.
+//!
+//! Invariants:
+//! - When [`ListenerContext::run`] returns, every call task of the connection has ended.
+//! - A stranger has at most [`STRANGER_CALLS_MAX`] calls. Further ones wait for it to authenticate.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use bbq_http3::gather::gather_writes;
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::task::AtomicWaker;
+use h2::{Ping, PingPong, Reason};
+use http::{HeaderValue, Request, Response};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::Status;
+use tonic::body::Body;
+use tower::service_fn;
+use tower_service::Service;
+
+use super::H2Settings;
+use super::call::{self, CallContext};
+use crate::early_cancels::EarlyCancelLimiter;
+use crate::observer::OpenConnectionGuard;
+use crate::peer::PeerInfo;
+use crate::slots::ConnectionSlot;
+use crate::strangers::{ReadGate, StrangerSocket};
+use crate::tcp_liveness::{Progress, WatchedSocket};
+use crate::{BoxError, ListenerEnv};
+use bbq_limits::{ReceiveWindow, WindowBounds};
+use bbq_types::Disconnect;
+
+/// `SETTINGS_MAX_HEADER_LIST_SIZE` (RFC 9113 §6.5.2); the same limit as for HTTP/3.
+const HEADER_LIST_MAX: u32 = 16 * 1024;
+
+/// The receive window that every connection starts with (RFC 9113 §6.9.2).
+const BASE_WINDOW: u64 = 65_535;
+
+/// The most that h2 charges for a small DATA frame that has not been read yet, in bytes.
+const DATA_FRAME_COST: usize = 256;
+
+/// The number of concurrent calls of a stranger.
+const STRANGER_CALLS_MAX: usize = 32;
+/// How long a further call waits before it is refused. The first calls may be waiting for a JWT's key.
+const STRANGER_CALL_WAIT: Duration = Duration::from_secs(3);
+
+/// The stream limit for a connection from another node.
+const NODE_STREAMS_MAX: u32 = 1 << 17;
+
+/// How long to wait for call tasks to end after their connection has closed.
+const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The state that all connections of a listener share.
+#[derive(Clone)]
+pub(super) struct ListenerContext<S> {
+    pub(super) service: S,
+    pub(super) settings: Arc<H2Settings>,
+    pub(super) alt_svc: Option<HeaderValue>,
+    pub(super) env: ListenerEnv,
+}
+
+impl<S> ListenerContext<S> {
+    pub(super) fn handshake_timeout(&self) -> Duration {
+        Duration::from_millis(self.settings.handshake_timeout_ms)
+    }
+
+    /// Raises the limits for a connection from another node, which forwards the calls of many clients.
+    pub(super) fn with_node_limits(self) -> Self {
+        let settings = H2Settings {
+            streams_max: NODE_STREAMS_MAX,
+            early_cancels_burst: u32::MAX,
+            early_cancels_per_second: u32::MAX,
+            ..(*self.settings).clone()
+        };
+        Self { settings: Arc::new(settings), alt_svc: None, ..self }
+    }
+
+    /// Replaces the service with one that fails every call, for a plaintext client on the TLS port.
+    pub(super) fn rejecting_plaintext(
+        self,
+    ) -> ListenerContext<
+        impl Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send>
+        + Clone
+        + Send
+        + 'static,
+    > {
+        let service = service_fn(async |_: Request<Body>| {
+            let status =
+                Status::failed_precondition("this port requires TLS; use a URL that begins with https://");
+            Ok(status.into_http())
+        });
+        ListenerContext { service, settings: self.settings, alt_svc: None, env: self.env }
+    }
+}
+
+impl<S> ListenerContext<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
+    S::Future: Send,
+    S::Error: Into<BoxError>,
+{
+    /// Serves a connection until it closes, is evicted, or has drained. It is drained at shutdown, at its
+    /// maximum age, and at the deadline for strangers.
+    pub(super) async fn run<IO>(self, io: IO, peer: PeerInfo, slot: ConnectionSlot)
+    where
+        IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let Self { service, settings, alt_svc, env } = self;
+        let _connection_guard = OpenConnectionGuard::open(&env.observer, peer.transport);
+        let (gate, pending_window) = (ReadGate::default(), Arc::<PendingWindow>::default());
+        let io = WatchedSocket::new(io, peer.clone());
+        let progress = io.progress();
+        let handshake = Box::pin(timeout(
+            Duration::from_millis(settings.handshake_timeout_ms),
+            builder(&settings).handshake(StrangerSocket::new(io, slot.owner(), gate.clone())),
+        ));
+        let Some(Ok(Ok(mut h2))) = slot.eviction_token().run_until_cancelled_owned(handshake).await else {
+            return tracing::debug!("HTTP/2 handshake failed");
+        };
+        let Some(ping_pong) = h2.ping_pong() else { return };
+        let context = Arc::new(CallContext {
+            window: pending_window.attach(&slot, &settings, &env),
+            peer,
+            slot: Arc::new(slot),
+            send_buffer_bytes: settings.send_buffer_bytes,
+            alt_svc,
+            observer: Arc::clone(&env.observer),
+            early_cancels: EarlyCancelLimiter::new(
+                settings.early_cancels_burst,
+                settings.early_cancels_per_second,
+                Instant::now(),
+            ),
+            cancel_rate_exceeded: CancellationToken::new(),
+        });
+        let calls = TaskTracker::new();
+        let mut connection = Box::new(ServerConnection {
+            h2,
+            service,
+            context: Arc::clone(&context),
+            calls: calls.clone(),
+            gate,
+            pending_window,
+            stranger_calls: Arc::new(Semaphore::new(STRANGER_CALLS_MAX)),
+            is_refusing: false,
+        });
+        let CallContext { peer, slot, cancel_rate_exceeded, .. } = &*context;
+        let result = tokio::select! {
+            biased;
+            () = cancel_rate_exceeded.cancelled() => {
+                tracing::debug!("closing an HTTP/2 connection: calls are cancelled too fast");
+                Err(Disconnect::Server)
+            }
+            () = slot.evicted() => {
+                peer.record_disconnect(Disconnect::Server);
+                connection.dismiss_stranger();
+                Ok(())
+            }
+            result = connection.serve(&settings, &env) => result,
+            () = until_silent(ping_pong, progress, &settings) => Err(Disconnect::Silent),
+        };
+        if let Err(disconnect) = result {
+            peer.record_disconnect(disconnect);
+        }
+        // This resets every stream, which ends the calls.
+        drop(connection);
+        calls.close();
+        if timeout(TASK_EXIT_TIMEOUT, calls.wait()).await.is_err() {
+            tracing::warn!(
+                calls = calls.len(),
+                "calls are still running after their connection closed; a handler is blocking"
+            );
+        }
+    }
+}
+
+/// Configures h2 from `settings`.
+///
+/// The frame size stays at the default 16 KiB. Larger frames would be faster, but h2 buffers several of them
+/// for the headers of a request that is not yet authenticated.
+fn builder(settings: &H2Settings) -> h2::server::Builder {
+    let streams_max = usize::try_from(settings.streams_max).unwrap_or(usize::MAX);
+    let mut builder = h2::server::Builder::new();
+    builder
+        .initial_window_size(settings.stream_window_bytes)
+        .max_concurrent_streams(settings.streams_max)
+        // A busy server may read a small frame or two for each stream before any call runs, or each call's
+        // HEADERS and RST_STREAM together. h2 must not mistake either for an attack.
+        .data_frame_budget(streams_max.saturating_mul(4 * DATA_FRAME_COST))
+        .max_pending_accept_reset_streams(streams_max)
+        .max_send_buffer_size(settings.send_buffer_bytes)
+        .max_header_list_size(HEADER_LIST_MAX);
+    builder
+}
+
+/// Pings the connection whenever it is idle, and resolves when the peer is silent.
+async fn until_silent(mut ping_pong: PingPong, progress: Progress, settings: &H2Settings) {
+    loop {
+        progress.absent_for(Duration::from_millis(settings.keep_alive_ms.max(1))).await;
+        tokio::select! {
+            biased;
+            // A ping fails only when the connection ends, which is reported elsewhere.
+            _ = ping_pong.ping(Ping::opaque()) => {}
+            () = progress.absent_for(Duration::from_millis(settings.keep_alive_timeout_ms)) => return,
+        }
+    }
+}
+
+/// Carries a new size of the receive window from a call to the task that owns the connection.
+#[derive(Default)]
+struct PendingWindow {
+    /// 0 if there is no new size.
+    bytes: AtomicU32,
+    connection_task: AtomicWaker,
+}
+
+impl PendingWindow {
+    /// Creates the window whose sizes arrive here.
+    fn attach(
+        self: &Arc<Self>,
+        slot: &ConnectionSlot,
+        settings: &H2Settings,
+        env: &ListenerEnv,
+    ) -> Arc<ReceiveWindow> {
+        let pending = Arc::clone(self);
+        let resize = Box::new(move |bytes: u64| {
+            let bytes = i32::try_from(bytes).unwrap_or(i32::MAX).unsigned_abs();
+            pending.bytes.store(bytes, Ordering::Release);
+            pending.connection_task.wake();
+        });
+        let bounds = WindowBounds { base: BASE_WINDOW, max: settings.connection_window_bytes.into() };
+        ReceiveWindow::new(&env.windows, slot.owner(), bounds, settings.stream_window_bytes.into(), resize)
+    }
+}
+
+struct ServerConnection<IO, S> {
+    h2: h2::server::Connection<IO, Bytes>,
+    service: S,
+    context: Arc<CallContext>,
+    calls: TaskTracker,
+    gate: ReadGate,
+    pending_window: Arc<PendingWindow>,
+    stranger_calls: Arc<Semaphore>,
+    /// Whether the last call was refused. If so, the next one does not wait.
+    is_refusing: bool,
+}
+
+/// A stranger has too many calls.
+struct Refused;
+
+impl<IO, S> ServerConnection<IO, S>
+where
+    IO: AsyncRead + AsyncWrite + Unpin,
+    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
+    S::Future: Send,
+    S::Error: Into<BoxError>,
+{
+    /// Serves calls until the connection ends. Fails if a drain times out.
+    async fn serve(&mut self, settings: &H2Settings, env: &ListenerEnv) -> Result<(), Disconnect> {
+        let context = Arc::clone(&self.context);
+        tokio::select! {
+            biased;
+            () = env.drain.begun_or(context.peer.expires_at) => {}
+            () = context.slot.overdue(Duration::from_millis(settings.authentication_timeout_ms)) => {}
+            () = gather_writes(self.accept_all()) => return Ok(()),
+        }
+        // Sends GOAWAY (RFC 9113 §6.8); calls in flight may finish.
+        self.h2.graceful_shutdown();
+        let drained = timeout(Duration::from_millis(settings.drain_ms), self.accept_all()).await;
+        drained.map_err(|_| Disconnect::Server)
+    }
+
+    /// Drives the connection and spawns a task for each call, until the connection ends.
+    async fn accept_all(&mut self) {
+        loop {
+            let accepted = poll_fn(|cx| {
+                self.pending_window.connection_task.register(cx.waker());
+                match self.pending_window.bytes.swap(0, Ordering::Acquire) {
+                    0 => {}
+                    bytes => self.h2.set_target_window_size(bytes),
+                }
+                let polled = self.h2.poll_accept(cx);
+                if polled.is_pending() {
+                    self.gate.open();
+                }
+                polled
+            });
+            let (request, mut respond) = match accepted.await {
+                Some(Ok(call)) => call,
+                Some(Err(error)) => return tracing::debug!(%error, "HTTP/2 connection failed"),
+                None => return,
+            };
+            let admission =
+                if self.context.slot.is_authenticated() { Ok(None) } else { Box::pin(self.admit()).await };
+            self.is_refusing = admission.is_err();
+            let Ok(permit) = admission else {
+                respond.send_reset(Reason::REFUSED_STREAM);
+                continue;
+            };
+            let call = call::run(Arc::clone(&self.context), self.service.clone(), request, respond);
+            self.calls.spawn(call.map(move |()| drop(permit)));
+        }
+    }
+
+    /// Waits until a stranger may make another call. Nothing is read from it meanwhile.
+    async fn admit(&mut self) -> Result<Option<OwnedSemaphorePermit>, Refused> {
+        let wait = if self.is_refusing { Duration::ZERO } else { STRANGER_CALL_WAIT };
+        tokio::select! {
+            biased;
+            permit = Arc::clone(&self.stranger_calls).acquire_owned() => Ok(permit.ok()),
+            () = self.context.slot.authenticated() => Ok(None),
+            () = sleep(wait) => Err(Refused),
+        }
+    }
+
+    /// Tells an evicted stranger, if the socket has room, that a call in transit was not processed.
+    fn dismiss_stranger(&mut self) {
+        if !self.context.slot.is_authenticated() {
+            self.h2.abrupt_shutdown(Reason::NO_ERROR);
+            poll_fn(|cx| self.h2.poll_closed(cx)).now_or_never();
+        }
+    }
+}

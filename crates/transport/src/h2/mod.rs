@@ -1,0 +1,409 @@
+//! The HTTP/2 listeners (RFC 9113): TCP with TLS, or plaintext on loopback and Unix sockets.
+//!
+//! Invariants:
+//! - At most `connections_max` connections are open, handshakes included. At the limit, a new connection
+//!   evicts an unauthenticated one.
+//! - A new connection holds one of `handshakes_max` slots until its first bytes are complete, and then one of
+//!   `strangers_max` until it authenticates. Silent peers therefore cannot evict a client that has spoken.
+//! - PING detects a vanished peer within `keep_alive_ms + keep_alive_timeout_ms` of its last progress.
+//! - A plaintext client on the TLS port never reaches the service. Each of its calls fails with an error that
+//!   says that TLS is required.
+//! - The serve futures return only after all their connections have ended.
+
+mod call;
+mod connection;
+mod plain;
+mod stream;
+
+use std::future::Future;
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
+
+use bbq_types::{MemoryBudget, Owner, cap};
+use connection::ListenerContext;
+use futures_util::future::BoxFuture;
+use http::{HeaderValue, Request, Response};
+pub use plain::PlainListener;
+use rustls::pki_types::CertificateDer;
+use serde::{Deserialize, Serialize};
+use stream::{WithPreface, is_preface_start, read_preface};
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::StartHandshake;
+use tokio_rustls::server::TlsStream;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tonic::body::Body;
+use tower_service::Service;
+
+use crate::nodes::{self, Admission, Inbound, NodeHandler};
+use crate::peer::{PeerInfo, Transport};
+use crate::slots::{self, ConnectionSlot, ConnectionSlots};
+use crate::socket::accept_with_retry;
+use crate::strangers::{self, StrangerSlots};
+use crate::tls::ServerIdentity;
+use crate::{BoxError, ListenerEnv, tcp_liveness};
+use bbq_limits::WindowPool;
+
+/// The longest ClientHello. With post-quantum key shares, one takes 2 KiB.
+const CLIENT_HELLO_BYTES_MAX: usize = 16 << 10;
+
+/// Limits and timeouts of HTTP/2 connections.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct H2Settings {
+    /// The maximum number of open connections per listener. The clients that share a token name may hold at
+    /// most as many connections as remain free. Each connection costs memory and a file descriptor. The
+    /// server lowers this limit at startup if it has too few descriptors.
+    #[serde(skip)]
+    pub connections_max: usize,
+    /// The maximum number of connections whose ClientHello or plaintext preface has not arrived, capped at
+    /// half of `connections_max`.
+    #[serde(skip)]
+    pub handshakes_max: usize,
+    /// The maximum number of connections that are past that stage, but have not authenticated.
+    #[serde(skip)]
+    pub strangers_max: usize,
+    /// How long a connection may stay without an authenticated call before it is drained.
+    #[serde(skip)]
+    pub authentication_timeout_ms: u64,
+    /// How long TLS and the HTTP/2 preface may take. Raising it lets stalled handshakes hold their slot
+    /// longer.
+    #[serde(skip)]
+    pub handshake_timeout_ms: u64,
+    /// How often an idle connection is pinged. Raising it delays the detection of a silent client.
+    pub keep_alive_ms: u64,
+    /// How long to wait for a ping's reply while no data moves. After that, a stream without a session loses
+    /// its messages, and a session keeps them until their leases expire. Raising it delays the former.
+    pub keep_alive_timeout_ms: u64,
+    /// The receive window of a stream. Each stream may use this much memory.
+    #[serde(skip)]
+    pub stream_window_bytes: u32,
+    /// The size up to which traffic grows the receive window of a connection.
+    #[serde(skip)]
+    pub connection_window_bytes: u32,
+    /// The maximum number of concurrent calls per connection. Each call costs a task and its buffers.
+    #[serde(skip)]
+    pub streams_max: u32,
+    /// How many calls a client may cancel in a burst, each within a second of its start, before the client is
+    /// disconnected. Raising the limit lets a client waste more of the server's work.
+    #[serde(skip)]
+    pub early_cancels_burst: u32,
+    /// The rate at which `early_cancels_burst` refills.
+    #[serde(skip)]
+    pub early_cancels_per_second: u32,
+    /// The send buffer of a stream. Each stream may use this much memory.
+    #[serde(skip)]
+    pub send_buffer_bytes: usize,
+    /// How long calls in flight may take to finish when the server drains. Raising it delays the exit.
+    #[serde(skip)]
+    pub drain_ms: u64,
+}
+
+impl Default for H2Settings {
+    fn default() -> Self {
+        Self {
+            connections_max: 8192,
+            handshakes_max: 2048,
+            strangers_max: 512,
+            authentication_timeout_ms: 20_000,
+            handshake_timeout_ms: 10_000,
+            keep_alive_ms: 3_000,
+            keep_alive_timeout_ms: 7_000,
+            stream_window_bytes: 1 << 20,
+            connection_window_bytes: 16 << 20,
+            streams_max: 1024,
+            early_cancels_burst: 1024,
+            early_cancels_per_second: 256,
+            send_buffer_bytes: 1 << 20,
+            drain_ms: 10_000,
+        }
+    }
+}
+
+impl H2Settings {
+    /// Sizes the limits on memory for `budget`.
+    pub fn fit(&mut self, budget: MemoryBudget) {
+        self.connections_max = slots::connections_max(budget);
+        cap(&mut self.strangers_max, strangers::strangers_max(budget));
+        cap(&mut self.handshakes_max, 4 * strangers::strangers_max(budget));
+        cap(&mut self.stream_window_bytes, WindowPool::stream_window(budget));
+        cap(&mut self.send_buffer_bytes, WindowPool::stream_window(budget));
+    }
+}
+
+/// Serves `service` over TLS until the drain has ended every connection. With `alt_svc_port`, responses
+/// advertise HTTP/3 on that UDP port (RFC 7838). Connections from other nodes are accepted only if there is a
+/// `node_handler`. Must be called within a tokio runtime.
+///
+/// # Errors
+/// When the listener or the TLS configuration cannot be used; nothing is served then.
+pub fn serve_tls<S>(
+    listener: TcpListener,
+    (identity, node_handler): (&ServerIdentity, Option<Arc<dyn NodeHandler>>),
+    service: S,
+    settings: H2Settings,
+    alt_svc_port: Option<u16>,
+    env: ListenerEnv,
+) -> io::Result<impl Future<Output = ()> + Send + use<S>>
+where
+    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
+    S::Future: Send,
+    S::Error: Into<BoxError>,
+{
+    listener.set_nonblocking(true)?;
+    let listener = tokio::net::TcpListener::from_std(listener)?;
+    let clients = Arc::new(identity.tcp_config().map_err(io::Error::other)?);
+    let acceptor = Acceptor { clients, identity: identity.clone(), nodes: node_handler };
+    let identity = identity.clone();
+    let alt_svc = alt_svc_port.and_then(|port| HeaderValue::try_from(format!("h3=\":{port}\"")).ok());
+    let mut state = ListenerState::new(service, settings, alt_svc, env);
+    Ok(async move {
+        while let Some((stream, newcomer)) = state.accept_next(|| accept(&listener)).await {
+            let (acceptor, identity) = (acceptor.clone(), identity.clone());
+            state.spawn_connection(move |context| async move {
+                let address = newcomer.address;
+                // Boxed, so that the connection does not keep the memory of its handshake.
+                let negotiation = Box::pin(negotiate(acceptor, stream, &newcomer));
+                let negotiated = tokio::select! {
+                    negotiated = timeout(context.handshake_timeout(), negotiation) => negotiated,
+                    () = newcomer.slot.evicted() => return tracing::debug!(?address, "handshake evicted"),
+                    () = context.env.drain.begun() => return,
+                };
+                let slot = newcomer.slot;
+                match negotiated {
+                    Ok(Ok(Negotiated::Tls(tls, chain))) => {
+                        let expires_at = context.env.drain.connection_expiry();
+                        let mut peer = PeerInfo { expires_at, ..PeerInfo::new(address, Transport::H2) };
+                        let _certificate_watch = identity.watch_client_certificate(&chain, &mut peer, &slot);
+                        Box::pin(context.run(tls, peer, slot)).await;
+                    }
+                    Ok(Ok(Negotiated::NodeGrpc(tls, Admission { revoked, .. }))) => {
+                        let (peer, eviction) =
+                            (PeerInfo::new(address, Transport::Node), slot.eviction_token());
+                        let _membership_watch = AbortOnDropHandle::new(tokio::spawn(async move {
+                            revoked.await;
+                            eviction.cancel();
+                        }));
+                        // The node has proved a member's key, so no other connection may take its slot.
+                        if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
+                            Box::pin(context.with_node_limits().run(tls, peer, slot)).await;
+                        }
+                    }
+                    Ok(Ok(Negotiated::NodeFrames(serve_frames))) => {
+                        if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
+                            // Spawn this task outside the drain, so that it keeps running during shutdown:
+                            // the calls that are draining need Raft traffic in order to finish.
+                            tokio::spawn(async move {
+                                serve_frames.await;
+                                drop(slot);
+                            });
+                        }
+                    }
+                    Ok(Ok(Negotiated::Finished)) => {}
+                    Ok(Ok(Negotiated::Plain(tcp))) => {
+                        let expires_at = context.env.drain.connection_expiry();
+                        let peer = PeerInfo { expires_at, ..PeerInfo::new(address, Transport::H2c) };
+                        Box::pin(context.rejecting_plaintext().run(tcp, peer, slot)).await;
+                    }
+                    Ok(Err(error)) => tracing::debug!(%error, ?address, "TLS handshake failed"),
+                    Err(_) => tracing::debug!(?address, "TLS handshake timed out"),
+                }
+            });
+        }
+        drop(listener);
+        state.wait_for_connections().await;
+    })
+}
+
+/// Serves `service` without TLS until the drain has ended every connection.
+pub fn serve_plain<S>(
+    listener: PlainListener,
+    service: S,
+    settings: H2Settings,
+    env: ListenerEnv,
+) -> impl Future<Output = ()> + Send
+where
+    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
+    S::Future: Send,
+    S::Error: Into<BoxError>,
+{
+    let mut state = ListenerState::new(service, settings, None, env);
+    async move {
+        while let Some((stream, newcomer)) = state.accept_next(|| listener.accept()).await {
+            state.spawn_connection(move |context| async move {
+                let expires_at = context.env.drain.connection_expiry();
+                let peer = PeerInfo { expires_at, ..PeerInfo::new(newcomer.address, Transport::H2c) };
+                let preface_result = tokio::select! {
+                    result = timeout(context.handshake_timeout(), newcomer.read_preface(stream)) => result,
+                    () = newcomer.slot.evicted() => return,
+                    () = context.env.drain.begun() => return,
+                };
+                if let Ok(Ok(stream)) = preface_result {
+                    context.run(stream, peer, newcomer.slot).await;
+                }
+            });
+        }
+        drop(listener);
+        state.wait_for_connections().await;
+    }
+}
+
+async fn accept(listener: &tokio::net::TcpListener) -> io::Result<(TcpStream, Option<SocketAddr>)> {
+    listener.accept().await.map(|(tcp, address)| (tcp, Some(address)))
+}
+
+/// The kind of client that completed a handshake on the TLS port.
+enum Negotiated {
+    Tls(WithPreface<TlsStream<TcpStream>>, Vec<CertificateDer<'static>>),
+    /// A member of the cluster, with gRPC calls.
+    NodeGrpc(WithPreface<tokio_rustls::TlsStream<TcpStream>>, Admission),
+    /// A member of the cluster, with length-delimited frames. The future serves them.
+    NodeFrames(BoxFuture<'static, ()>),
+    /// A node that was refused, or whose query was answered.
+    Finished,
+    /// A client that sent the HTTP/2 preface without TLS.
+    Plain(WithPreface<TcpStream>),
+}
+
+/// The handshake settings for clients and for nodes.
+#[derive(Clone)]
+struct Acceptor {
+    clients: Arc<rustls::ServerConfig>,
+    identity: ServerIdentity,
+    nodes: Option<Arc<dyn NodeHandler>>,
+}
+
+async fn negotiate(acceptor: Acceptor, tcp: TcpStream, newcomer: &Newcomer) -> io::Result<Negotiated> {
+    tcp_liveness::configure(&tcp)?;
+    let mut first_byte = [0];
+    if tcp.peek(&mut first_byte).await? == 1 && is_preface_start(first_byte) {
+        return Ok(Negotiated::Plain(newcomer.read_preface(tcp).await?));
+    }
+    let hello = read_client_hello(tcp).await?;
+    newcomer.advance().await;
+    if let Some((handler, protocol)) = acceptor.nodes.zip(nodes::offered_protocol(&hello)) {
+        return Ok(match nodes::accept(handler, hello, protocol).await? {
+            Inbound::Calls(tls, admission) => Negotiated::NodeGrpc(read_preface(*tls).await?, admission),
+            Inbound::Frames(serve_frames) => Negotiated::NodeFrames(serve_frames),
+            Inbound::Finished => Negotiated::Finished,
+        });
+    }
+    if !acceptor.identity.has_certificate() {
+        return Err(io::Error::other("this node has no certificate yet"));
+    }
+    let tls = hello.into_stream(acceptor.clients).await?;
+    let chain = tls.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+    Ok(Negotiated::Tls(read_preface(tls).await?, chain))
+}
+
+/// Reads a ClientHello of at most [`CLIENT_HELLO_BYTES_MAX`]. rustls alone would buffer four times as much.
+async fn read_client_hello(mut tcp: TcpStream) -> io::Result<StartHandshake<TcpStream>> {
+    let mut acceptor = rustls::server::Acceptor::default();
+    let mut buffer = [0; 1024];
+    let mut total_bytes = 0;
+    while total_bytes < CLIENT_HELLO_BYTES_MAX {
+        let length = tcp.read(&mut buffer).await?;
+        if length == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        total_bytes += length;
+        let mut unread = &buffer[..length];
+        while !unread.is_empty() && acceptor.read_tls(&mut unread)? > 0 {}
+        match acceptor.accept() {
+            Ok(None) => {}
+            Ok(Some(accepted)) => return Ok(StartHandshake::from_parts(accepted, tcp)),
+            Err((error, mut alert)) => {
+                let mut reply = Vec::new();
+                alert.write_all(&mut reply)?;
+                _ = tcp.try_write(&reply);
+                return Err(io::Error::other(error));
+            }
+        }
+    }
+    Err(io::Error::other(format!("the ClientHello is longer than {CLIENT_HELLO_BYTES_MAX} bytes")))
+}
+
+/// The open connections of a listener, and their limits.
+struct ListenerState<S> {
+    context: ListenerContext<S>,
+    connections: TaskTracker,
+    slots: ConnectionSlots,
+    handshakes: StrangerSlots,
+    strangers: Arc<StrangerSlots>,
+}
+
+/// An accepted connection, before its handshake.
+struct Newcomer {
+    address: Option<SocketAddr>,
+    slot: ConnectionSlot,
+    strangers: Arc<StrangerSlots>,
+}
+
+impl Newcomer {
+    /// Waits for a slot among the strangers, once the connection's first bytes are complete.
+    async fn advance(&self) {
+        self.slot.advance_to(&self.strangers, self.address).await;
+    }
+
+    /// The handshake of a connection without TLS.
+    async fn read_preface<IO: AsyncRead + Unpin>(&self, io: IO) -> io::Result<WithPreface<IO>> {
+        let stream = read_preface(io).await?;
+        self.advance().await;
+        Ok(stream)
+    }
+}
+
+impl<S> ListenerState<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
+    S::Future: Send,
+    S::Error: Into<BoxError>,
+{
+    fn new(service: S, settings: H2Settings, alt_svc: Option<HeaderValue>, env: ListenerEnv) -> Self {
+        // Unfinished handshakes must not crowd out established connections.
+        let handshakes =
+            StrangerSlots::for_first_bytes(settings.handshakes_max.min(settings.connections_max.div_ceil(2)));
+        let strangers = Arc::new(StrangerSlots::new(settings.strangers_max));
+        let slots = ConnectionSlots::new(settings.connections_max);
+        let context = ListenerContext { service, settings: Arc::new(settings), alt_svc, env };
+        Self { context, connections: TaskTracker::new(), slots, handshakes, strangers }
+    }
+
+    /// Accepts the next connection that gets a slot; `None` once the drain has begun.
+    async fn accept_next<IO, F>(&mut self, accept: impl Fn() -> F) -> Option<(IO, Newcomer)>
+    where
+        F: Future<Output = io::Result<(IO, Option<SocketAddr>)>>,
+    {
+        let accepted = async {
+            loop {
+                let (stream, address) = accept_with_retry(&accept).await;
+                // A crowd waits in the kernel's backlog, where it evicts nobody.
+                self.strangers.queue_passed().await;
+                if let Some(slot) = self.slots.acquire_for_stranger(address, &self.handshakes).await {
+                    return (stream, Newcomer { address, slot, strangers: Arc::clone(&self.strangers) });
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.context.env.drain.begun() => None,
+            accepted = accepted => Some(accepted),
+        }
+    }
+
+    fn spawn_connection<F>(&self, serve: impl FnOnce(ListenerContext<S>) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let connection = serve(self.context.clone());
+        self.context.env.drain.spawn(self.connections.track_future(connection));
+    }
+
+    async fn wait_for_connections(self) {
+        self.connections.close();
+        self.connections.wait().await;
+    }
+}

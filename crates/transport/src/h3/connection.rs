@@ -1,0 +1,207 @@
+//! One HTTP/3 connection: spawns a task per request, and shuts down gracefully (RFC 9114 §5.2).
+//!
+//! Invariants:
+//! - The id in GOAWAY is above every stream that is processed. Streams at or above it are rejected.
+//! - A drain closes the connection only after its responses are acknowledged, or at the drain timeout.
+//! - Before [`serve`] returns, it waits for the connection's request tasks.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Poll, ready};
+use std::time::Duration;
+
+use bbq_http3::{ControlStreams, FrameReader, FrameWriter, close};
+use bytes::Bytes;
+use h3::error::Code;
+use h3::quic::StreamId;
+use http::{Request, Response};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tonic::body::Body;
+use tower_service::Service;
+
+use super::context::ConnectionContext;
+use super::{H3Settings, HEADER_BYTES_MAX, request};
+use crate::BoxError;
+use crate::drain::Drain;
+use crate::observer::OpenConnectionGuard;
+use crate::peer::Transport;
+
+/// How many more streams the first GOAWAY allows, to cover requests already in transit.
+const GRACE_STREAMS: u64 = 1 << 20;
+
+/// After each GOAWAY, the server waits for one round trip plus this margin. The value is QUIC's default
+/// `max_ack_delay`.
+const GRACE_MARGIN: Duration = Duration::from_millis(25);
+/// The longest wait after a GOAWAY, and the longest wait for the last responses to be acknowledged.
+const GRACE_MAX: Duration = Duration::from_secs(1);
+
+/// How long to wait for request tasks to end after their connection has closed.
+const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Serves a connection until it ends.
+pub(super) async fn serve<S>(
+    context: Arc<ConnectionContext>,
+    service: S,
+    settings: &H3Settings,
+    drain: &Drain,
+) where
+    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
+    S::Future: Send,
+    S::Error: Into<BoxError>,
+{
+    let _connection_guard = OpenConnectionGuard::open(&context.observer, Transport::H3);
+    let adapter = ControlStreams::new(&context.connection, &context.field_limit);
+    // Without a timeout, a client that grants no unidirectional streams would block `build` forever.
+    let setup_deadline = Instant::now() + Duration::from_millis(settings.handshake_timeout_ms);
+    let mut builder = h3::server::builder();
+    builder.max_field_section_size(HEADER_BYTES_MAX).send_grease(false);
+    let h3_connection = tokio::select! {
+        result = timeout_at(setup_deadline, Box::pin(builder.build(adapter))) => {
+            result.ok().and_then(Result::ok).map(Box::new)
+        }
+        () = context.slot.evicted() => None,
+    };
+    let Some(h3) = h3_connection else {
+        close(&context.connection, Code::H3_NO_ERROR, b"no control stream");
+        return;
+    };
+    let mut server =
+        ServerConnection { h3, goaway_id: None, context: Arc::clone(&context), service, next_stream_id: 0 };
+    let serve_and_drain = async {
+        tokio::select! {
+            biased;
+            () = drain.begun_or(context.peer.expires_at) => {}
+            () = context.slot.overdue(Duration::from_millis(settings.authentication_timeout_ms)) => {}
+            () = server.accept_all() => return,
+        }
+        // Boxed to keep the future of every connection small.
+        Box::pin(server.drain(Duration::from_millis(settings.drain_ms))).await;
+        context.record_end_by_server();
+    };
+    tokio::select! {
+        biased;
+        () = context.slot.evicted() => {
+            context.record_end_by_server();
+            let reason = b"evicted for another connection, or the client certificate is no longer trusted";
+            close(&context.connection, Code::H3_NO_ERROR, reason);
+        }
+        () = serve_and_drain => {}
+        never = context.flow_control.run() => match never {},
+    }
+    Box::pin(server.close()).await;
+}
+
+struct ServerConnection<S> {
+    h3: Box<h3::server::Connection<ControlStreams, Bytes>>,
+    /// The id in the last GOAWAY.
+    goaway_id: Option<StreamId>,
+    context: Arc<ConnectionContext>,
+    service: S,
+    /// The stream id after the last accepted request. Request stream ids step by 4 (RFC 9000 §2.1).
+    next_stream_id: u64,
+}
+
+impl<S> ServerConnection<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
+    S::Future: Send,
+    S::Error: Into<BoxError>,
+{
+    /// Spawns a task for each request, until the connection is lost, or the client has sent GOAWAY and all
+    /// calls have ended. Cancel safe.
+    async fn accept_all(&mut self) {
+        let Self { h3, goaway_id, context, service, next_stream_id } = self;
+        let context = &*context;
+        let calls = &context.calls;
+        let accept_requests = async move {
+            while let Ok((send, recv)) = context.connection.accept_bi().await {
+                let id = u64::from(send.id());
+                // Wrap the streams now, so that they are reset even if their task never runs.
+                let (mut writer, mut frame_reader) = (FrameWriter::new(send), FrameReader::new(recv));
+                if goaway_id.is_some_and(|goaway_id| id >= goaway_id.into_inner()) {
+                    writer.reset(Code::H3_REQUEST_REJECTED);
+                    frame_reader.stop(Code::H3_REQUEST_REJECTED);
+                    continue;
+                }
+                *next_stream_id = id + 4;
+                context.flow_control.record_stream(calls.len());
+                let permit = context.stream_permit();
+                let call = request::run(Arc::clone(context), service.clone(), writer, frame_reader, permit);
+                // Boxed, because spawning and ending a task copy its future several times.
+                calls.spawn(Box::pin(call));
+            }
+        };
+        let mut calls_finished = pin!(calls.wait());
+        // h3 never sees a request, so this is ready only on the client's GOAWAY or on an error.
+        let watch_control_stream = poll_fn(|cx| match ready!(h3.poll_accept_request_stream(cx)) {
+            Ok(_) => {
+                calls.close();
+                calls_finished.as_mut().poll(cx)
+            }
+            Err(_) => Poll::Ready(()),
+        });
+        tokio::select! {
+            biased;
+            () = accept_requests => {}
+            () = watch_control_stream => {}
+        }
+    }
+
+    /// Sends GOAWAY and rejects requests from `id` on. Returns `None` if the connection is lost.
+    async fn send_goaway(&mut self, id: u64) -> Option<()> {
+        self.h3.inner.shutdown(&mut self.goaway_id, id.try_into().ok()?).await.ok()
+    }
+
+    /// Sends a provisional GOAWAY, accepts requests in transit, sends the final GOAWAY, and waits up to
+    /// `drain_timeout` for the calls to finish.
+    async fn drain(&mut self, drain_timeout: Duration) {
+        let deadline = Instant::now() + drain_timeout;
+        let grace = (self.context.connection.rtt() + GRACE_MARGIN).min(GRACE_MAX).min(drain_timeout);
+        if self.next_stream_id > 0 {
+            if self.send_goaway(self.next_stream_id + 4 * GRACE_STREAMS).await.is_none() {
+                return;
+            }
+            tokio::select! {
+                () = sleep(grace) => {}
+                () = self.accept_all() => return,
+            }
+        }
+        if self.send_goaway(self.next_stream_id).await.is_none() {
+            return;
+        }
+        let calls = self.context.calls.clone();
+        calls.close();
+        // Wait at least `grace`, so that the GOAWAY arrives before the connection closes. Otherwise the
+        // client could not tell that a late request was not processed.
+        let calls_finished = async move { tokio::join!(calls.wait(), sleep(grace)) };
+        tokio::select! {
+            ((), ()) = calls_finished => {}
+            () = self.accept_all() => {}
+            () = sleep_until(deadline) => {}
+        }
+    }
+
+    /// Closes the connection, which aborts any remaining calls. If no calls remain, this first waits for the
+    /// last responses to be acknowledged.
+    async fn close(self) {
+        let Self { h3, context, .. } = self;
+        let calls = &context.calls;
+        calls.close();
+        if context.connection.close_reason().is_none() {
+            if calls.is_empty() {
+                let acknowledged = context.unacknowledged.wait(Instant::now() + GRACE_MAX);
+                context.slot.eviction_token().run_until_cancelled_owned(acknowledged).await;
+            }
+            close(&context.connection, Code::H3_NO_ERROR, b"bye");
+        }
+        // Every call ends with its connection, unless its handler is blocking the thread.
+        if timeout_at(Instant::now() + TASK_EXIT_TIMEOUT, calls.wait()).await.is_err() {
+            tracing::warn!(
+                calls = calls.len(),
+                "calls are still running after their connection closed; a handler is blocking"
+            );
+        }
+        drop(h3);
+    }
+}

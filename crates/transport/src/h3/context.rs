@@ -1,0 +1,149 @@
+//! The state that the request tasks of one HTTP/3 connection share.
+//!
+//! That state includes the most recently finished response streams. Closing a QUIC connection discards data
+//! that is not yet acknowledged (RFC 9000 §10.2), so a graceful close first waits for those streams.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bbq_http3::{FieldLimit, close};
+use bbq_types::Owner;
+use h3::error::Code;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::flow_control::FlowControl;
+use super::{H3Server, Liveness};
+use crate::early_cancels::EarlyCancelLimiter;
+use crate::observer::{OpenStreamGuard, TransportObserver};
+use crate::peer::{PeerInfo, Transport};
+use crate::quic::STRANGER_STREAMS;
+use crate::slots::ConnectionSlot;
+use bbq_limits::{FairSemaphore, Permit};
+use bbq_types::Disconnect;
+
+/// How many finished response streams are tracked.
+const UNACKNOWLEDGED_MAX: usize = 256;
+
+pub(super) struct ConnectionContext {
+    pub(super) connection: quinn::Connection,
+    pub(super) peer: PeerInfo,
+    /// The request tasks.
+    pub(super) calls: TaskTracker,
+    pub(super) slot: Arc<ConnectionSlot>,
+    pub(super) flow_control: FlowControl,
+    pub(super) field_limit: FieldLimit,
+    pub(super) header_timeout: Duration,
+    pub(super) early_cancels: EarlyCancelLimiter,
+    pub(super) unacknowledged: UnacknowledgedStreams,
+    pub(super) observer: Arc<dyn TransportObserver>,
+    stream_bytes: FairSemaphore<Owner>,
+    /// Cancelled once `peer` says why the connection ended.
+    end_recorded: CancellationToken,
+}
+
+impl ConnectionContext {
+    pub(super) fn new(
+        connection: quinn::Connection,
+        peer: PeerInfo,
+        slot: ConnectionSlot,
+        server: &H3Server,
+    ) -> Self {
+        let (slot, settings) = (Arc::new(slot), &server.settings);
+        Self {
+            flow_control: FlowControl::new(&connection, Arc::clone(&slot), &server.quic, &server.env.windows),
+            connection,
+            peer,
+            calls: TaskTracker::new(),
+            slot,
+            field_limit: FieldLimit::default(),
+            header_timeout: Duration::from_millis(settings.header_timeout_ms),
+            early_cancels: EarlyCancelLimiter::new(
+                settings.early_cancels_burst,
+                settings.early_cancels_per_second,
+                Instant::now(),
+            ),
+            unacknowledged: UnacknowledgedStreams::new(UNACKNOWLEDGED_MAX),
+            observer: Arc::clone(&server.env.observer),
+            stream_bytes: server.stream_bytes.clone(),
+            end_recorded: CancellationToken::new(),
+        }
+    }
+
+    /// Waits for the end of the connection and records its cause. Closes the connection of a dead client.
+    pub(super) async fn record_end(&self, liveness: &Liveness) {
+        let _notify_calls = self.end_recorded.drop_guard_ref();
+        self.peer.record_disconnect(liveness.until_lost(&self.connection, &self.calls).await);
+        if self.connection.close_reason().is_none() {
+            close(&self.connection, Code::H3_NO_ERROR, b"the client's port is unreachable");
+        }
+    }
+
+    /// Records that the server is about to close the connection, unless it has ended already.
+    pub(super) fn record_end_by_server(&self) {
+        if self.connection.close_reason().is_none() {
+            self.peer.record_disconnect(Disconnect::Server);
+        }
+    }
+
+    /// If the connection has ended, waits until the cause is recorded. A call must do so before it drops its
+    /// response.
+    pub(super) async fn wait_for_cause(&self) {
+        if self.connection.close_reason().is_some() {
+            // Boxed to keep the future of every call small.
+            Box::pin(self.end_recorded.cancelled()).await;
+        }
+    }
+
+    /// Records an early cancel, and closes the connection if the client has exceeded its rate.
+    pub(super) fn record_cancel(&self, opened_at: Instant) {
+        if self.early_cancels.record(opened_at, Instant::now()).is_err() {
+            self.record_end_by_server();
+            close(&self.connection, Code::H3_EXCESSIVE_LOAD, b"calls are cancelled too fast");
+        }
+    }
+
+    /// An empty permit for the memory of a new stream. `None` for the streams that even a stranger may have.
+    pub(super) fn stream_permit(&self) -> Option<Permit<Owner>> {
+        let owner = (self.calls.len() >= STRANGER_STREAMS as usize).then(|| self.slot.owner())?;
+        Some(self.stream_bytes.empty_permit(owner.get()?.clone()))
+    }
+
+    pub(super) fn open_stream_guard(&self) -> OpenStreamGuard {
+        OpenStreamGuard::open(&self.observer, Transport::H3)
+    }
+}
+
+/// The most recently finished response streams, which the client may not have acknowledged yet.
+pub(super) struct UnacknowledgedStreams {
+    capacity: usize,
+    streams: Mutex<VecDeque<quinn::SendStream>>,
+}
+
+impl UnacknowledgedStreams {
+    /// Tracks at most `capacity` streams. Older ones are assumed to be acknowledged, or abandoned by the
+    /// client.
+    pub(super) const fn new(capacity: usize) -> Self {
+        Self { capacity, streams: Mutex::new(VecDeque::new()) }
+    }
+
+    pub(super) fn push(&self, stream: quinn::SendStream) {
+        let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
+        if streams.len() >= self.capacity {
+            streams.pop_front();
+        }
+        streams.push_back(stream);
+    }
+
+    /// Waits until every stream is acknowledged, stopped or lost, or until `deadline`.
+    pub(super) async fn wait(&self, deadline: Instant) {
+        let streams = std::mem::take(&mut *self.streams.lock().unwrap_or_else(PoisonError::into_inner));
+        for stream in streams {
+            if timeout_at(deadline, stream.stopped()).await.is_err() {
+                return;
+            }
+        }
+    }
+}

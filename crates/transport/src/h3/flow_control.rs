@@ -1,0 +1,99 @@
+//! The windows and the stream limit of one QUIC connection, which grow with its traffic.
+//!
+//! Invariant: a stranger keeps the small limits that its connection started with.
+
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use quinn::VarInt;
+use tokio::time::Instant;
+
+use crate::quic::{QuicSettings, STRANGER_STREAMS, quinn_stream_limit};
+use crate::slots::ConnectionSlot;
+use bbq_limits::{ReceiveWindow, SendWindow, WindowPool};
+
+/// The factor by which the stream limit grows. It is not granted at once, because quinn allocates for every
+/// stream that the peer may open.
+const STREAM_GROWTH: u32 = 4;
+/// The limit grows if the peer opens half as many streams within this time.
+const BUSY_TIME: Duration = Duration::from_secs(1);
+
+pub(super) struct FlowControl {
+    connection: quinn::Connection,
+    slot: Arc<ConnectionSlot>,
+    pub(super) receive: Arc<ReceiveWindow>,
+    pub(super) send: SendWindow,
+    streams_max: u32,
+    streams: Mutex<StreamLimit>,
+}
+
+struct StreamLimit {
+    /// How many concurrent calls the peer can make.
+    calls: u32,
+    /// How many streams it has opened since `period_start`.
+    opened: u32,
+    period_start: Instant,
+}
+
+impl FlowControl {
+    /// The caller must also run [`Self::run`].
+    pub(super) fn new(
+        connection: &quinn::Connection,
+        slot: Arc<ConnectionSlot>,
+        settings: &QuicSettings,
+        pool: &WindowPool,
+    ) -> Self {
+        let (receiver, sender) = (connection.clone(), connection.clone());
+        let receive = ReceiveWindow::new(
+            pool,
+            slot.owner(),
+            settings.window_bounds(settings.connection_window_bytes),
+            settings.stream_window_bytes.into(),
+            Box::new(move |bytes| {
+                receiver.set_receive_window(VarInt::from_u64(bytes).unwrap_or(VarInt::MAX));
+            }),
+        );
+        let send = SendWindow::new(
+            pool,
+            slot.owner(),
+            settings.window_bounds(settings.send_window_bytes),
+            Box::new(move |bytes| sender.set_send_window(bytes)),
+        );
+        let streams_max = settings.streams_max;
+        let streams =
+            StreamLimit { calls: streams_max.min(STRANGER_STREAMS), opened: 0, period_start: Instant::now() };
+        Self { connection: connection.clone(), slot, receive, send, streams_max, streams: streams.into() }
+    }
+
+    /// Raises the limits when the connection authenticates, and then maintains the send window.
+    pub(super) async fn run(&self) -> Infallible {
+        self.slot.authenticated().await;
+        self.receive.announce();
+        self.grow(&mut self.streams.lock().unwrap_or_else(PoisonError::into_inner));
+        self.send.follow_demand(|| self.connection.stats().udp_tx.bytes).await
+    }
+
+    /// Records that the peer has opened a stream while `calls` others are in flight.
+    pub(super) fn record_stream(&self, calls: usize) {
+        let mut limit = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
+        if limit.calls == self.streams_max || !self.slot.is_authenticated() {
+            return;
+        }
+        limit.opened += 1;
+        // A finished call keeps its stream for another round trip, so the rate of calls counts too.
+        let is_period_over = limit.opened >= limit.calls / 2;
+        let is_busy = is_period_over && limit.period_start.elapsed() < BUSY_TIME;
+        if is_period_over {
+            (limit.opened, limit.period_start) = (0, Instant::now());
+        }
+        if is_busy || calls >= limit.calls as usize / 2 {
+            self.grow(&mut limit);
+        }
+    }
+
+    fn grow(&self, limit: &mut StreamLimit) {
+        limit.calls = limit.calls.saturating_mul(STREAM_GROWTH).min(self.streams_max);
+        self.connection.set_max_concurrent_bi_streams(quinn_stream_limit(limit.calls));
+    }
+}

@@ -1,0 +1,90 @@
+//! The address, the transport and the client certificate of a connection.
+//!
+//! Every request has a [`PeerInfo`] in its extensions. If the peer has an address, the request also has
+//! tonic's `TcpConnectInfo`, so that `Request::remote_addr` works.
+
+use std::net::SocketAddr;
+
+use bbq_types::CertificateNames;
+use tokio::time::Instant;
+use tonic::transport::server::TcpConnectInfo;
+
+use bbq_types::{Disconnect, DisconnectCause};
+
+/// The protocol that a call arrived on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Transport {
+    /// HTTP/3 over QUIC.
+    H3,
+    /// HTTP/2 over TCP and TLS.
+    H2,
+    /// HTTP/2 without TLS, on loopback or a unix socket.
+    H2c,
+    /// HTTP/1.1 from a browser.
+    Web,
+    /// HTTP/1.1 to the SQS endpoint.
+    Sqs,
+    /// HTTP/2 from another node of the cluster, which either forwards a client's call or makes its own.
+    Node,
+}
+
+impl Transport {
+    /// The name used in metrics and logs.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::H3 => "h3",
+            Self::H2 => "h2",
+            Self::H2c => "h2c",
+            Self::Web => "web",
+            Self::Sqs => "sqs",
+            Self::Node => "node",
+        }
+    }
+}
+
+/// The peer of a call, in the extensions of its request. Cheap to clone.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerInfo {
+    /// The peer's address when the connection was made; `None` on a unix socket.
+    pub address: Option<SocketAddr>,
+    pub transport: Transport,
+    /// The peer's verified certificate, if it presented one.
+    pub certificate: Option<CertificateNames>,
+    /// When the server will drain the connection, at its maximum age or its certificate's expiry. Streaming
+    /// calls should end by then; unary calls may finish.
+    pub expires_at: Option<Instant>,
+    /// Why the connection, or for a forwarded call the call itself, has ended.
+    pub disconnect: DisconnectCause,
+}
+
+impl PeerInfo {
+    /// A peer without a certificate, whose connection does not expire.
+    #[must_use]
+    pub fn new(address: Option<SocketAddr>, transport: Transport) -> Self {
+        Self {
+            address,
+            transport,
+            certificate: None,
+            expires_at: None,
+            disconnect: DisconnectCause::default(),
+        }
+    }
+
+    /// Records why the connection ends. Must be called before its calls are dropped.
+    pub(super) fn record_disconnect(&self, disconnect: Disconnect) {
+        // However the connection to a forwarding node is lost, that node's clients had no part in it.
+        self.disconnect.record(if self.transport == Transport::Node {
+            Disconnect::Server
+        } else {
+            disconnect
+        });
+    }
+
+    pub(super) fn insert_into(&self, extensions: &mut http::Extensions) {
+        if self.address.is_some() {
+            extensions.insert(TcpConnectInfo { local_addr: None, remote_addr: self.address });
+        }
+        extensions.insert(self.clone());
+    }
+}

@@ -1,0 +1,192 @@
+//! Listening sockets: binds UDP and TCP to the same port number, and accepts connections.
+//!
+//! HTTP/3 and HTTP/2 share a port number so that one URL reaches both. A bind error names the address, the
+//! cause and the remedy.
+
+use std::future::Future;
+use std::io;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::time::Duration;
+
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::time::sleep;
+
+/// When any port will do (port 0), how many TCP ports are tried to find one that is also free on UDP.
+const PORT_ATTEMPTS_MAX: usize = 64;
+
+/// The `listen` backlog.
+const TCP_BACKLOG: i32 = 1024;
+
+/// A listener could not be set up. `protocol` is `UDP` or `TCP`, and `address` is the requested address.
+#[derive(Debug, thiserror::Error)]
+pub enum BindError {
+    /// Another process, or another listener of this one, has the port.
+    #[error(
+        "{protocol} {address} is in use: another server may be running there; stop it, or choose another \
+         address"
+    )]
+    InUse { protocol: &'static str, address: SocketAddr },
+    #[error("{protocol} {address} is not an address of this machine; use a local address or 0.0.0.0")]
+    NotLocal { protocol: &'static str, address: SocketAddr },
+    /// The process lacks the privilege for this port.
+    #[error("{protocol} {address} cannot be bound: ports below 1024 require privileges; use a higher port")]
+    NotPermitted { protocol: &'static str, address: SocketAddr },
+    #[error("{protocol} {address} cannot be bound: {source}")]
+    Io { protocol: &'static str, address: SocketAddr, source: io::Error },
+    /// No port number was free on both UDP and TCP.
+    #[error(
+        "no port on {address} was free for both UDP and TCP in {PORT_ATTEMPTS_MAX} tries; specify a port"
+    )]
+    NoFreePort { address: SocketAddr },
+    /// HTTP/2 without TLS was requested on an address that other hosts can reach.
+    #[error("{address} is not a loopback address: HTTP/2 without TLS requires loopback or a Unix socket")]
+    NotLoopback { address: SocketAddr },
+    #[error("unix socket {path} cannot be bound: {source}")]
+    Unix { path: std::path::PathBuf, source: io::Error },
+    #[error("QUIC cannot use this TLS configuration: {0}")]
+    Tls(String),
+}
+
+impl BindError {
+    pub(super) fn new(protocol: &'static str, address: SocketAddr, source: io::Error) -> Self {
+        match source.kind() {
+            io::ErrorKind::AddrInUse => Self::InUse { protocol, address },
+            io::ErrorKind::AddrNotAvailable => Self::NotLocal { protocol, address },
+            io::ErrorKind::PermissionDenied => Self::NotPermitted { protocol, address },
+            _ => Self::Io { protocol, address, source },
+        }
+    }
+}
+
+/// A UDP and a TCP socket on the same port number, both non-blocking.
+#[derive(Debug)]
+pub struct BoundPair {
+    /// The socket to pass to [`quic::endpoint`](crate::quic::endpoint).
+    pub udp: UdpSocket,
+    /// The listener to pass to [`h2::serve_tls`](crate::h2::serve_tls).
+    pub tcp: TcpListener,
+}
+
+impl BoundPair {
+    /// The local address of both sockets.
+    ///
+    /// # Errors
+    /// If `getsockname` fails.
+    pub fn address(&self) -> io::Result<SocketAddr> {
+        self.tcp.local_addr()
+    }
+}
+
+/// Binds UDP and TCP to the same address; port 0 means any port that is free on both.
+///
+/// # Errors
+/// See [`BindError`]: it names the protocol whose port is taken.
+pub fn bind_pair(address: SocketAddr) -> Result<BoundPair, BindError> {
+    if address.port() != 0 {
+        return Ok(BoundPair { udp: bind_udp(address)?, tcp: bind_tcp(address)? });
+    }
+    for _ in 0..PORT_ATTEMPTS_MAX {
+        let tcp = bind_tcp(address)?;
+        let bound_address = tcp.local_addr().map_err(|error| BindError::new("TCP", address, error))?;
+        match bind_udp(bound_address) {
+            Ok(udp) => return Ok(BoundPair { udp, tcp }),
+            Err(BindError::InUse { .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Err(BindError::NoFreePort { address })
+}
+
+/// Binds a non-blocking TCP listener.
+pub fn bind_tcp(address: SocketAddr) -> Result<TcpListener, BindError> {
+    let listen = || {
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+        if address.is_ipv6() {
+            socket.set_only_v6(false)?;
+        }
+        // A restarted server must not wait for its old connections' TIME_WAIT.
+        socket.set_reuse_address(true)?;
+        socket.set_nonblocking(true)?;
+        socket.bind(&address.into())?;
+        socket.listen(TCP_BACKLOG)?;
+        Ok(socket.into())
+    };
+    listen().map_err(|error| BindError::new("TCP", address, error))
+}
+
+/// Binds a non-blocking UDP socket; its buffers are set by
+/// [`quic::endpoint`](crate::quic::endpoint).
+pub fn bind_udp(address: SocketAddr) -> Result<UdpSocket, BindError> {
+    let bind = || {
+        let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
+        if address.is_ipv6() {
+            socket.set_only_v6(false)?;
+        }
+        socket.set_nonblocking(true)?;
+        socket.bind(&address.into())?;
+        Ok(socket.into())
+    };
+    bind().map_err(|error| BindError::new("UDP", address, error))
+}
+
+/// The delay before `accept` is retried after a resource error.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Accepts the next connection. An error neither ends the listener nor causes a busy loop. This function is
+/// cancel safe if the `accept` future is.
+pub(super) async fn accept_with_retry<T, F>(accept: impl Fn() -> F) -> T
+where
+    F: Future<Output = io::Result<T>>,
+{
+    let mut failures = 0_u64;
+    loop {
+        match accept().await {
+            Ok(connection) => return connection,
+            Err(error) if is_connection_error(&error) => {}
+            Err(error) => {
+                // Probably out of file descriptors or memory. Pending connections stay in the backlog
+                // meanwhile.
+                if failures == 0 {
+                    tracing::warn!(%error, "cannot accept connections; retrying every 100 ms");
+                }
+                failures += 1;
+                sleep(ACCEPT_RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+/// Whether the error concerns only one connection, and not the listener.
+fn is_connection_error(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset | io::ErrorKind::Interrupted
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn accept_backs_off_after_resource_errors() {
+        let tries = AtomicU32::new(0);
+        let started_at = Instant::now();
+        let errors = [rustix::io::Errno::MFILE, rustix::io::Errno::NFILE, rustix::io::Errno::CONNABORTED];
+        let accepted = accept_with_retry(|| {
+            let attempt = tries.fetch_add(1, Ordering::Relaxed);
+            let error = errors.get(usize::try_from(attempt).unwrap());
+            std::future::ready(error.map_or(Ok(attempt), |error| Err(io::Error::from(*error))))
+        });
+        assert_eq!(accepted.await, 3);
+        assert_eq!(
+            started_at.elapsed(),
+            2 * ACCEPT_RETRY_DELAY,
+            "an aborted connection is no reason to wait"
+        );
+    }
+}

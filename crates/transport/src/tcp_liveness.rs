@@ -1,0 +1,196 @@
+//! Records how a TCP connection ends, before its calls are dropped.
+//!
+//! h2 and hyper report an error only after the calls have been cancelled, and not at all while a write is
+//! stalled. So the cause is taken from the socket ([`WatchedSocket`]) and from pings that time out.
+//!
+//! Invariant: a ping does not time out while the connection makes [`Progress`]. On a slow link, the ping and
+//! its reply wait behind the data.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep_until};
+
+use super::peer::PeerInfo;
+use bbq_types::Disconnect;
+
+/// How many unsent bytes the kernel accepts (`TCP_NOTSENT_LOWAT`). By default it takes megabytes, and every
+/// ping and small response waits behind them.
+const UNSENT_BYTES_MAX: u32 = 64 << 10;
+
+/// Sets the options that keep small frames from waiting: no Nagle delay, and a short send queue.
+pub(super) fn configure(tcp: &TcpStream) -> io::Result<()> {
+    // Only some sandboxes lack the option, and it matters only on slow links.
+    _ = SockRef::from(tcp).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+    tcp.set_nodelay(true)
+}
+
+/// When the peer last sent bytes, or made room for more of ours. Clones share the time.
+#[derive(Clone, Debug)]
+pub(super) struct Progress {
+    opened_at: Instant,
+    after_ms: Arc<AtomicU64>,
+}
+
+impl Progress {
+    fn new() -> Self {
+        Self { opened_at: Instant::now(), after_ms: Arc::default() }
+    }
+
+    fn record(&self) {
+        let after_ms = u64::try_from(self.opened_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.after_ms.store(after_ms, Ordering::Relaxed);
+    }
+
+    /// Resolves when there has been no progress for `time`, counted from now at the earliest.
+    pub(super) async fn absent_for(&self, time: Duration) {
+        let mut deadline = Instant::now() + time;
+        while Instant::now() < deadline {
+            sleep_until(deadline).await;
+            deadline = self.opened_at + Duration::from_millis(self.after_ms.load(Ordering::Relaxed)) + time;
+        }
+    }
+}
+
+/// Records progress, and a disconnect at EOF or on an I/O error.
+pub(super) struct WatchedSocket<IO> {
+    io: IO,
+    peer: PeerInfo,
+    progress: Progress,
+    /// Whether the last write or flush had to wait. One that needs no wait says nothing about the peer.
+    was_blocked: bool,
+}
+
+impl<IO> WatchedSocket<IO> {
+    pub(super) fn new(io: IO, peer: PeerInfo) -> Self {
+        Self { io, peer, progress: Progress::new(), was_blocked: false }
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        self.progress.clone()
+    }
+
+    fn record_write<T>(&mut self, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if std::mem::replace(&mut self.was_blocked, polled.is_pending()) && polled.is_ready() {
+            self.progress.record();
+        }
+        self.record_error(polled)
+    }
+
+    fn record_error<T>(&self, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if let Poll::Ready(Err(error)) = &polled {
+            self.peer.record_disconnect(match error.kind() {
+                // When TCP times out, it reports the last ICMP error, if there was one, instead of ETIMEDOUT.
+                io::ErrorKind::TimedOut
+                | io::ErrorKind::HostUnreachable
+                | io::ErrorKind::NetworkUnreachable => Disconnect::Silent,
+                _ => Disconnect::Closed,
+            });
+        }
+        polled
+    }
+}
+
+impl<IO: AsyncRead + Unpin> AsyncRead for WatchedSocket<IO> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let space = buffer.remaining();
+        let polled = Pin::new(&mut self.io).poll_read(cx, buffer);
+        if buffer.remaining() < space {
+            self.progress.record();
+        } else if matches!(polled, Poll::Ready(Ok(()))) && space > 0 {
+            self.peer.record_disconnect(Disconnect::Closed);
+        }
+        self.record_error(polled)
+    }
+}
+
+impl<IO: AsyncWrite + Unpin> AsyncWrite for WatchedSocket<IO> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let polled = Pin::new(&mut self.io).poll_write(cx, bytes);
+        self.record_write(polled)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let polled = Pin::new(&mut self.io).poll_write_vectored(cx, bytes);
+        self.record_write(polled)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let polled = Pin::new(&mut self.io).poll_flush(cx);
+        self.record_write(polled)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::super::peer::Transport;
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_ping_times_out_only_after_the_peer_has_stopped_reading_and_writing() {
+        let (timeout, step) = (Duration::from_secs(7), Duration::from_secs(5));
+        let (near, mut far) = tokio::io::duplex(1);
+        let mut socket = WatchedSocket::new(near, PeerInfo::new(None, Transport::H2));
+        let progress = socket.progress();
+        let started_at = Instant::now();
+        let server = async {
+            socket.read_exact(&mut [0; 3]).await.unwrap();
+            socket.write_all(&[0; 100]).await.unwrap();
+        };
+        let client = async {
+            for round in 0..6 {
+                tokio::time::sleep(step).await;
+                if round < 3 { far.write_u8(0).await.unwrap() } else { _ = far.read_u8().await.unwrap() }
+            }
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            () = progress.absent_for(timeout) => {}
+            _ = async { tokio::join!(server, client) } => {}
+        }
+        assert_eq!(started_at.elapsed(), 6 * step + timeout);
+    }
+
+    #[test]
+    fn only_a_timeout_is_silence_and_a_lost_node_is_never_the_fault_of_its_clients() {
+        for (transport, kind, expected) in [
+            (Transport::Web, io::ErrorKind::TimedOut, Disconnect::Silent),
+            (Transport::H2, io::ErrorKind::HostUnreachable, Disconnect::Silent),
+            (Transport::H2, io::ErrorKind::ConnectionReset, Disconnect::Closed),
+            (Transport::Node, io::ErrorKind::TimedOut, Disconnect::Server),
+            (Transport::Node, io::ErrorKind::ConnectionReset, Disconnect::Server),
+        ] {
+            let peer = PeerInfo::new(None, transport);
+            let socket = WatchedSocket::new((), peer.clone());
+            assert!(socket.record_error::<()>(Poll::Ready(Err(kind.into()))).is_ready());
+            // The server's reaction to a broken connection does not change the cause.
+            peer.record_disconnect(Disconnect::Server);
+            assert_eq!(peer.disconnect.get(), expected, "{transport:?}, {kind}");
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! Verifies client certificates, against CAs and revocation lists that can be reloaded at run time.
+//!
+//! Invariant: a connection does not outlive its certificate. The connection is shut down gracefully when the
+//! certificate expires, and closed at once when a reload revokes the certificate.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::client::danger::HandshakeSignatureValid;
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{IdentityError, pem, provider, x509};
+use crate::peer::PeerInfo;
+
+/// Whether clients must present a certificate.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ClientAuth {
+    /// The server does not request a certificate.
+    Off,
+    /// The server requests a certificate. A client that has none needs a token.
+    #[default]
+    Optional,
+    /// The handshake fails if the client has no certificate.
+    Required,
+}
+
+/// The files and the mode for verifying client certificates.
+#[derive(Clone, Debug)]
+pub struct ClientAuthConfig {
+    /// The PEM file with the trusted CA certificates.
+    pub ca: PathBuf,
+    /// The PEM file with the certificate revocation lists (CRLs) of those CAs.
+    pub crl: Option<PathBuf>,
+    pub auth: ClientAuth,
+}
+
+/// A client certificate verifier that can be reloaded.
+#[derive(Debug)]
+pub(super) struct ReloadingClientVerifier {
+    config: ClientAuthConfig,
+    current: watch::Sender<TrustStore>,
+}
+
+#[derive(Debug)]
+struct TrustStore {
+    contents: (Vec<CertificateDer<'static>>, Vec<CertificateRevocationListDer<'static>>),
+    verifier: Arc<dyn ClientCertVerifier>,
+}
+
+impl TrustStore {
+    fn read(config: &ClientAuthConfig) -> Result<Self, IdentityError> {
+        let ca_certificates = pem::read_certificates(&config.ca)?;
+        let mut crls = config.crl.as_deref().map(pem::read_revocation_lists).transpose()?.unwrap_or_default();
+        // The verifier uses the first revocation list that it finds for a CA, so the newest must come first.
+        crls.sort_by_cached_key(|crl| x509::crl_issued_at(crl));
+        crls.reverse();
+        for name in ca_certificates
+            .iter()
+            .filter(|_| config.crl.is_some())
+            .filter_map(|ca| x509::subject_without_crl(ca, &crls))
+        {
+            tracing::warn!(
+                ca = name,
+                "tls.client_crl has no revocation list for this CA, so revocation is not checked for it"
+            );
+        }
+        let verifier = WebPkiClientVerifier::builder_with_provider(
+            pem::build_root_store(&config.ca, &ca_certificates)?,
+            provider(),
+        )
+        .with_crls(crls.clone())
+        // A CA need not have a revocation list.
+        .allow_unknown_revocation_status()
+        .build()
+        .map_err(|error| IdentityError::unusable(config.crl.as_ref().unwrap_or(&config.ca), &error))?;
+        Ok(Self { contents: (ca_certificates, crls), verifier })
+    }
+}
+
+impl ReloadingClientVerifier {
+    pub(super) fn load(config: ClientAuthConfig) -> Result<Self, IdentityError> {
+        let current = watch::Sender::new(TrustStore::read(&config)?);
+        Ok(Self { config, current })
+    }
+
+    pub(super) fn reload(&self) -> Result<(), IdentityError> {
+        let reloaded = TrustStore::read(&self.config)?;
+        // Replace the trust store only if the files have changed, because each replacement costs a signature
+        // check per connection.
+        if reloaded.contents != self.current.borrow().contents {
+            self.current.send_replace(reloaded);
+        }
+        Ok(())
+    }
+
+    /// Records the names and expiry of a verified chain in `peer`. Until the returned handle is dropped, a
+    /// task verifies the chain again after every reload, and cancels `evict` if the verification fails.
+    /// Returns `None` for an empty chain.
+    pub(super) fn watch_certificate(
+        &self,
+        chain: &[CertificateDer<'static>],
+        peer: &mut PeerInfo,
+        evict: CancellationToken,
+    ) -> Option<AbortOnDropHandle<()>> {
+        let (leaf, intermediates) = chain.split_first()?;
+        peer.certificate = Some(x509::client_names(leaf));
+        // `notAfter` is inclusive, hence the extra second.
+        let seconds_until_expiry = |certificate: &CertificateDer<'_>| {
+            x509::expires_at(certificate)?.saturating_add(1).checked_sub(UnixTime::now().as_secs())
+        };
+        // Ignore intermediates that have already expired: they cannot have been part of the verified path.
+        let remaining = chain.iter().filter_map(seconds_until_expiry).min();
+        let expiry =
+            remaining.and_then(|remaining| Instant::now().checked_add(Duration::from_secs(remaining)));
+        peer.expires_at = peer.expires_at.into_iter().chain(expiry).min();
+
+        let (leaf, intermediates, address, mut trust_updates) =
+            (leaf.clone(), intermediates.to_vec(), peer.address, self.current.subscribe());
+        Some(AbortOnDropHandle::new(tokio::spawn(async move {
+            // `wait_for` also checks the current value, which covers a reload during the handshake.
+            let rejects_certificate = |trust_store: &TrustStore| {
+                trust_store.verifier.verify_client_cert(&leaf, &intermediates, UnixTime::now()).is_err()
+            };
+            if trust_updates.wait_for(rejects_certificate).await.is_ok() {
+                tracing::info!(?address, "closing a connection: its client certificate is no longer trusted");
+                evict.cancel();
+            }
+        })))
+    }
+
+    fn verifier(&self) -> Arc<dyn ClientCertVerifier> {
+        Arc::clone(&self.current.borrow().verifier)
+    }
+}
+
+impl ClientCertVerifier for ReloadingClientVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        self.config.auth == ClientAuth::Required
+    }
+
+    /// Returns no CA names as hints for the client, because the trusted CAs can change. Without hints, a
+    /// client presents whichever certificate it has.
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        let verified = self.verifier().verify_client_cert(leaf, intermediates, now);
+        verified.inspect_err(|_| metrics::counter!("bbq_client_certificates_refused_total").increment(1))
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verifier().verify_tls12_signature(message, leaf, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verifier().verify_tls13_signature(message, leaf, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.verifier().supported_verify_schemes()
+    }
+}

@@ -1,0 +1,143 @@
+//! Converts gRPC responses to the Connect protocol: messages, stream envelopes and errors.
+//!
+//! An envelope is one byte of flags, a 4-byte big-endian length, and JSON. Recent large envelopes are cached,
+//! because all browser tabs that watch the same queues receive identical `WatchStats` reports.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, PoisonError};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use bytes::Bytes;
+use http::header::CONTENT_TYPE;
+use http::{HeaderValue, Response, StatusCode};
+use http_body_util::Full;
+use prost::Message as _;
+use prost_reflect::MessageDescriptor;
+use serde_json::{Value, json};
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+use super::schema::{PREFIX_LEN, Schema, protobuf_to_json};
+
+const END_OF_STREAM_FLAG: u8 = 2;
+/// The maximum number of cached envelopes.
+const CACHE_ENTRIES_MAX: usize = 8;
+/// Envelopes are cached only for protobuf messages whose size in bytes is in this range.
+const CACHEABLE_SIZES: std::ops::Range<usize> = 4 << 10..1 << 20;
+
+/// Builds envelopes, and caches the most recent large ones.
+#[derive(Default)]
+pub(super) struct EnvelopeCache {
+    /// The message type, the protobuf bytes and the envelope, newest first.
+    cache: Mutex<VecDeque<(MessageDescriptor, Bytes, Bytes)>>,
+}
+
+impl EnvelopeCache {
+    /// Returns the envelope for a message, or `None` if the message cannot be decoded.
+    pub(super) fn get_or_build(&self, descriptor: &MessageDescriptor, bytes: Bytes) -> Option<Bytes> {
+        if !CACHEABLE_SIZES.contains(&bytes.len()) {
+            return protobuf_to_json(descriptor.clone(), &bytes, PREFIX_LEN)
+                .map(|json| finish_envelope(0, json));
+        }
+        let is_match = |(cached_descriptor, cached_bytes, _): &&(_, Bytes, _)| {
+            cached_descriptor == descriptor && *cached_bytes == bytes
+        };
+        let lock_cache = || self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached_envelope = lock_cache().iter().find(is_match).map(|(.., envelope)| envelope.clone());
+        if cached_envelope.is_some() {
+            return cached_envelope;
+        }
+        let envelope = finish_envelope(0, protobuf_to_json(descriptor.clone(), &bytes, PREFIX_LEN)?);
+        let mut cache = lock_cache();
+        cache.truncate(CACHE_ENTRIES_MAX - 1);
+        cache.push_front((descriptor.clone(), bytes, envelope.clone()));
+        Some(envelope)
+    }
+}
+
+/// Builds the end-of-stream envelope.
+pub(super) fn end_of_stream_envelope(json: &serde_json::Value) -> Bytes {
+    let mut envelope = vec![0; PREFIX_LEN];
+    envelope.extend_from_slice(json.to_string().as_bytes());
+    finish_envelope(END_OF_STREAM_FLAG, envelope)
+}
+
+/// Fills in the prefix that was reserved at the start of `envelope`.
+fn finish_envelope(flags: u8, mut envelope: Vec<u8>) -> Bytes {
+    let length = u32::try_from(envelope.len() - PREFIX_LEN).unwrap_or(u32::MAX);
+    envelope[0] = flags;
+    envelope[1..PREFIX_LEN].copy_from_slice(&length.to_be_bytes());
+    envelope.into()
+}
+
+/// Builds the response for a failed unary call.
+pub(super) fn error_response(status: &Status, schema: &Schema) -> Response<Body> {
+    let text = error_json(status, schema).to_string();
+    let mut response = Response::new(Body::new(Full::new(Bytes::from(text))));
+    *response.status_mut() = connect_code(status.code()).1;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+}
+
+/// Converts a status to a Connect error. Each detail is included as base64 and as JSON.
+pub(super) fn error_json(status: &Status, schema: &Schema) -> Value {
+    let details = tonic_types::pb::Status::decode(status.details()).unwrap_or_default().details;
+    let details = details.iter().map(|detail| {
+        let name = detail.type_url.rsplit('/').next().unwrap_or_default();
+        let value = STANDARD_NO_PAD.encode(&detail.value);
+        json!({ "type": name, "value": value, "debug": schema.error_detail_to_json(name, &detail.value) })
+    });
+    let details: Vec<_> = details.collect();
+    json!({ "code": connect_code(status.code()).0, "message": status.message(), "details": details })
+}
+
+/// The Connect name and the HTTP status of a gRPC code.
+fn connect_code(code: Code) -> (&'static str, StatusCode) {
+    match code {
+        Code::Ok | Code::Unknown => ("unknown", StatusCode::INTERNAL_SERVER_ERROR),
+        Code::Cancelled => ("canceled", StatusCode::REQUEST_TIMEOUT),
+        Code::InvalidArgument => ("invalid_argument", StatusCode::BAD_REQUEST),
+        Code::DeadlineExceeded => ("deadline_exceeded", StatusCode::GATEWAY_TIMEOUT),
+        Code::NotFound => ("not_found", StatusCode::NOT_FOUND),
+        Code::AlreadyExists => ("already_exists", StatusCode::CONFLICT),
+        Code::PermissionDenied => ("permission_denied", StatusCode::FORBIDDEN),
+        Code::ResourceExhausted => ("resource_exhausted", StatusCode::TOO_MANY_REQUESTS),
+        Code::FailedPrecondition => ("failed_precondition", StatusCode::BAD_REQUEST),
+        Code::Aborted => ("aborted", StatusCode::CONFLICT),
+        Code::OutOfRange => ("out_of_range", StatusCode::BAD_REQUEST),
+        Code::Unimplemented => ("unimplemented", StatusCode::NOT_IMPLEMENTED),
+        Code::Internal => ("internal", StatusCode::INTERNAL_SERVER_ERROR),
+        Code::Unavailable => ("unavailable", StatusCode::SERVICE_UNAVAILABLE),
+        Code::DataLoss => ("data_loss", StatusCode::INTERNAL_SERVER_ERROR),
+        Code::Unauthenticated => ("unauthenticated", StatusCode::UNAUTHORIZED),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::super::schema::Schema;
+    use super::*;
+    use bbq_api::proto;
+
+    #[test]
+    fn the_same_report_is_translated_once() {
+        let schema = Schema::new().unwrap();
+        let report = schema.method("/bbq.v1.AdminService/WatchStats").unwrap().output();
+        let queue = |name: &str| proto::QueueReport { queue: name.to_owned(), ..Default::default() };
+        let bytes = |name: &str| {
+            let queues = vec![queue(name); 1000];
+            Bytes::from(proto::WatchStatsResponse { queues, ..Default::default() }.encode_to_vec())
+        };
+        let envelopes = EnvelopeCache::default();
+        let first = envelopes.get_or_build(&report, bytes("a")).unwrap();
+        assert_eq!(envelopes.get_or_build(&report, bytes("a")).unwrap().as_ptr(), first.as_ptr());
+        assert_ne!(envelopes.get_or_build(&report, bytes("b")).unwrap(), first);
+        for n in 0..100 {
+            envelopes.get_or_build(&report, bytes(&n.to_string())).unwrap();
+        }
+        assert_eq!(envelopes.cache.lock().unwrap().len(), CACHE_ENTRIES_MAX);
+    }
+}

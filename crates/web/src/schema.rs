@@ -1,0 +1,80 @@
+//! Converts any API message between protobuf and its canonical JSON form, using the descriptors.
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use prost::Message as _;
+use prost_reflect::{
+    DescriptorError, DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions,
+};
+use serde_json::Value;
+use tonic::Status;
+
+use bbq_api::proto;
+use bbq_api::status::InvalidField;
+
+/// The size of gRPC's message prefix: the compression flag and the length.
+pub(super) const PREFIX_LEN: usize = 5;
+
+/// The descriptors of the services and of the error details.
+pub(super) struct Schema {
+    services: [DescriptorPool; 2],
+    details: DescriptorPool,
+}
+
+impl Schema {
+    pub(super) fn new() -> Result<Self, DescriptorError> {
+        Ok(Self {
+            services: [
+                DescriptorPool::decode(proto::DESCRIPTORS)?,
+                DescriptorPool::decode(tonic_health::pb::FILE_DESCRIPTOR_SET)?,
+            ],
+            details: DescriptorPool::decode(tonic_types::pb::FILE_DESCRIPTOR_SET)?,
+        })
+    }
+
+    /// Looks up a path such as `/bbq.v1.AdminService/ListQueues`.
+    pub(super) fn method(&self, path: &str) -> Option<MethodDescriptor> {
+        let (service, method) = path.strip_prefix('/')?.split_once('/')?;
+        let service = self.services.iter().find_map(|pool| pool.get_service_by_name(service))?;
+        service.methods().find(|candidate| candidate.name() == method)
+    }
+
+    /// Converts an error detail to JSON, if its type is known.
+    pub(super) fn error_detail_to_json(&self, name: &str, bytes: &[u8]) -> Option<Value> {
+        let message = DynamicMessage::decode(self.details.get_message_by_name(name)?, bytes).ok()?;
+        serde_json::to_value(&message).ok()
+    }
+}
+
+/// Converts a JSON request to a length-prefixed gRPC message.
+pub(super) fn json_to_grpc_message(descriptor: MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
+    let name = descriptor.full_name().to_owned();
+    let invalid = |error: serde_json::Error| {
+        let problem = format!("not valid JSON for {name}: {error}");
+        Status::from(InvalidField::new("request", problem))
+    };
+    let mut json = serde_json::Deserializer::from_slice(json);
+    let message = DynamicMessage::deserialize(descriptor, &mut json).map_err(invalid)?;
+    json.end().map_err(invalid)?;
+    let length = message.encoded_len();
+    let mut grpc_message = BytesMut::with_capacity(PREFIX_LEN + length);
+    grpc_message.put_u8(0);
+    grpc_message.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+    grpc_message.put_slice(&message.encode_to_vec());
+    Ok(grpc_message.freeze())
+}
+
+/// Converts a response to JSON. The result starts with `prefix_len` zero bytes that the caller fills in.
+///
+/// Returns `None` if `bytes` does not match the descriptor, as can happen if the leader runs another version.
+pub(super) fn protobuf_to_json(
+    descriptor: MessageDescriptor,
+    bytes: &[u8],
+    prefix_len: usize,
+) -> Option<Vec<u8>> {
+    let message = DynamicMessage::decode(descriptor, bytes).ok()?;
+    let mut json = vec![0; prefix_len];
+    message
+        .serialize_with_options(&mut serde_json::Serializer::new(&mut json), &SerializeOptions::new())
+        .ok()?;
+    Some(json)
+}

@@ -1,0 +1,115 @@
+//! `bbq restore`: creates a data directory from a backup.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail};
+use bbq_cli::output::{Output, byte_progress_bar, print_stderr};
+use bbq_cli::{GlobalArgs, backup_json};
+use bbq_os::files::{self, Content, Origin};
+use bbq_store::{StoreOptions, backup_cluster_id, restore, restore_keeping_tokens};
+use clap::Args;
+
+use crate::config::{AvailableMemory, Memory};
+use crate::server::{self, DirectoryOwner};
+
+const SEPARATE_SYSTEM: &str = "the restored server is a separate system that delivers the backup's messages \
+    again. While the old cluster lives, it must not use a node's address or the cluster's certificates";
+
+#[derive(Debug, Args)]
+pub(super) struct Restore {
+    /// A file created by `bbq backup`
+    file: PathBuf,
+    /// The data directory to create; it must be new or empty
+    #[arg(long, value_name = "DIRECTORY")]
+    data_dir: PathBuf,
+    /// Keep the backup's tokens; those that were revoked after the backup become valid again
+    #[arg(long)]
+    keep_tokens: bool,
+    /// Restore a cluster's backup as a new, separate system; a damaged node needs no backup
+    #[arg(long)]
+    force_new_cluster: bool,
+}
+
+impl Restore {
+    /// Keeps an operator from replacing a node by a server that serves old data on its own. Returns whether
+    /// the backup is a cluster's.
+    fn check_for_cluster(&self) -> Result<bool> {
+        let owner = DirectoryOwner::of(&self.data_dir);
+        if matches!(owner, DirectoryOwner::Member | DirectoryOwner::UnknownMember) {
+            bail!(
+                "{} is the data directory of a cluster node, so nothing was restored; {}",
+                self.data_dir.display(),
+                owner.damage_advice()
+            );
+        }
+        let Some(cluster_id) = backup_cluster_id(&self.file)? else { return Ok(false) };
+        if !self.force_new_cluster {
+            bail!(
+                "{} is a backup of cluster {cluster_id:x}, and was not restored. A damaged node needs no \
+                 backup: start it, and it restores itself from its peers. If the whole cluster is lost, or \
+                 you want a copy, pass --force-new-cluster; {SEPARATE_SYSTEM}",
+                self.file.display()
+            );
+        }
+        Ok(true)
+    }
+
+    /// Switches to the owner of the data directory, or of the directory in which it will be created. Fails if
+    /// any user could have planted that directory, and would get the backup's contents.
+    pub(super) fn drop_privileges(&self) -> Result<()> {
+        let existing = self.data_dir.ancestors().find(|path| path.symlink_metadata().is_ok());
+        let existing = existing.unwrap_or(Path::new("."));
+        files::verify(existing, Origin::Explicit, Content::Secret)?;
+        super::privileges::become_owner_of(existing, Some(&self.file))
+    }
+
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        let is_from_cluster = self.check_for_cluster()?;
+        let Self { file, data_dir, keep_tokens, .. } = self;
+        let (from, to) = (file.clone(), data_dir.clone());
+        let restored = tokio::task::spawn_blocking(move || {
+            let bar = byte_progress_bar();
+            let progress = |read, total| {
+                bar.set_length(total);
+                bar.set_position(read);
+            };
+            let mut options = StoreOptions::default();
+            options.fit(Memory::Auto.budget(AvailableMemory::detect()));
+            let restored = if keep_tokens {
+                restore_keeping_tokens(&from, &to, &options, progress)
+            } else {
+                restore(&from, &to, &options, progress)
+            };
+            bar.finish_and_clear();
+            restored
+        });
+        let restored = restored.await.context("the restore failed")??;
+        if is_from_cluster {
+            print_stderr(format_args!("warning: {SEPARATE_SYSTEM}"));
+        } else {
+            print_stderr(format_args!(
+                "warning: a backup has no CA; if the server generated its certificate, copy its ca.key into \
+                 the directory before the first start, or all clients need the new ca.pem"
+            ));
+        }
+        if keep_tokens {
+            // The backup has no secrets, so the profile needs a new admin token.
+            server::request_admin_token(&data_dir)?;
+            print_stderr(format_args!(
+                "warning: tokens that were revoked after the backup are valid again; review `bbq token list`"
+            ));
+        } else {
+            print_stderr(format_args!(
+                "warning: no tokens were restored, so all clients need new ones; --keep-tokens restores them"
+            ));
+        }
+        let path = files::shell_quote(&data_dir);
+        let text = format!(
+            "{path} holds the state at entry {}; `bbq serve --data-dir {path}` serves it",
+            restored.applied.index
+        );
+        let mut json = backup_json(&file, restored);
+        json["data_dir"] = data_dir.display().to_string().into();
+        Output::new(global).print_result(text, &json)
+    }
+}
