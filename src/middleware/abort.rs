@@ -58,15 +58,15 @@ where
         };
         ready!(cancelled.as_mut().poll(context));
         this.inner.set(None);
-        Poll::Ready(Ok(signal.reason().response()))
+        Poll::Ready(Ok(signal.reason().unwrap_or(&Rejection::BadToken).response()))
     }
 }
 
 fn abort_on_signal(inner: Body, signal: AbortSignal) -> Body {
-    let AbortSignal { cancelled, reason } = signal;
+    let cancelled = signal.token();
     abortable_body(
         inner,
-        move || reason.get().map(Rejection::trailers),
+        move || signal.reason().map(Rejection::trailers),
         move || cancelled.clone().cancelled_owned(),
     )
 }

@@ -140,7 +140,7 @@ impl Identity {
     /// Whether the streams were aborted because the token expired.
     #[must_use]
     pub fn has_expired(&self) -> bool {
-        matches!(self.abort_signal.reason(), Rejection::TokenExpired { .. })
+        matches!(self.abort_signal.reason(), Some(Rejection::TokenExpired { .. }))
     }
 
     /// Whether the identity has `permission` on `queue`.

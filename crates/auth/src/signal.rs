@@ -39,9 +39,9 @@ impl AbortSignal {
         Arc::strong_count(&self.reason) > 1
     }
 
-    /// The reason for the abort. It is meaningful only once the token is cancelled.
+    /// The reason for the abort, or `None` before it.
     #[must_use]
-    pub fn reason(&self) -> &Rejection {
-        self.reason.get().unwrap_or(&Rejection::BadToken)
+    pub fn reason(&self) -> Option<&Rejection> {
+        self.reason.get()
     }
 }
