@@ -128,7 +128,7 @@ impl Identity {
     }
 
     /// Aborts the identity's streams with UNAUTHENTICATED.
-    pub(super) fn revoke(&self) {
+    pub fn revoke(&self) {
         self.abort_signal.abort(Rejection::TokenRevoked { name: self.name.clone() });
     }
 

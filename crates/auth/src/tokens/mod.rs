@@ -412,11 +412,11 @@ pub enum RotateError {
     Create(#[from] CreateError),
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "test-util"))]
 impl TokenTable {
     /// Makes a plan take effect without a log.
-    pub(super) fn commit<T>(&self, plan: Plan<T>) -> T {
-        let mut rows = self.rows.lock().unwrap().clone();
+    pub fn commit<T>(&self, plan: Plan<T>) -> T {
+        let mut rows = self.rows.lock().unwrap_or_else(PoisonError::into_inner).clone();
         plan.changes.into_iter().for_each(|change| rows.apply(change));
         let (_sender, committed) = watch::channel(rows);
         self.update(&committed);
