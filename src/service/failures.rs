@@ -12,12 +12,11 @@ use std::collections::HashMap;
 use bbq_types::{DeliveryStatus, QueueName, REASON_TIME_TO_LIVE, Sequence};
 use prost::Message as _;
 use tonic::{Code, Status};
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::caller::{Caller, Permission};
 use super::selection::to_selected_message;
 use super::status::InvalidField;
-use super::{Services, audit, proto, validate, wire};
+use super::{Services, audit, digest, proto, validate, wire};
 use bbq_broker::{MessageMove, MessageState, PageRequest, PeekedMessage};
 
 /// The most messages that one call scans, and their greatest size.
@@ -198,7 +197,7 @@ fn parse_page_token(token: &str) -> Option<(Place, Sequence, Sequence)> {
 }
 
 fn group_id(summary: &str) -> String {
-    format!("{:016x}", xxh3_64(summary.as_bytes()))
+    format!("{:016x}", digest::of_id(&[summary]) >> 64)
 }
 
 /// The first line of an error, with `*` for each word that has a digit or is a mail address. Status codes

@@ -11,6 +11,7 @@ mod autoscaler;
 mod backup;
 mod caller;
 mod cluster;
+mod digest;
 mod explain;
 mod failures;
 #[cfg(feature = "fuzzing")]

@@ -3,8 +3,8 @@
 //! Each handler validates the request, authorizes the caller, and makes one broker call. `Transact` builds on
 //! the publish helpers and is in `transact.rs`.
 //!
-//! Invariants: a message is stored and delivered in the encoding in which it was received. It is decoded only
-//! once, for validation.
+//! Invariants: a message is decoded once, for validation, and stored in a canonical encoding. Deliveries copy
+//! those bytes.
 
 use std::future::Future as _;
 use std::pin::Pin;
@@ -13,12 +13,11 @@ use std::task::{Context, Poll, ready};
 
 use bbq_types::{
     Consumer, Duration, IdempotencyKey, LEASE_MAX, LEASE_MIN, ProducerName, ProducerRequest, RETRY_DELAY_MAX,
-    Receipt, ReceiptFailure as Failure, Retry, SessionId, UNCONFIRMED_REQUESTS_MAX,
+    Receipt, ReceiptFailure as Failure, Retry, SessionId, UNCONFIRMED_REQUESTS_MAX, split_u128,
 };
 use futures_util::{Stream, stream};
 use tokio::time::{Sleep, sleep_until};
 use tonic::{Request, Response, Status};
-use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use super::caller::{Caller, Permission, Principal};
 use super::proto::publish_request::Target as WireTarget;
@@ -30,7 +29,7 @@ use super::proto::{
 };
 use super::response::{Heartbeats, keep_leases_at_end, with_body};
 use super::status::InvalidField;
-use super::{RequestLimits, Services, proto, sending, status, validate, wire};
+use super::{RequestLimits, Services, digest, proto, sending, status, validate, wire};
 use bbq_broker::{
     ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Delivery, Disconnect, FailedReceipt, Part,
     PartResult, RESPONSE_BYTES_MAX, Settlement, Submission, Subscription, SubscriptionEvent, Target,
@@ -103,13 +102,10 @@ impl Services {
         // Only a topic can fail because of a queue that the caller did not name.
         let is_topic = matches!(target, Target::Topic(..));
         let parse = |limits: &RequestLimits| {
-            let mut hasher = producer_request.is_some().then(|| request_hasher(&request));
-            let part = parse_messages(target.clone(), &request, limits, hasher.as_mut())?;
-            let id = producer_request.clone().zip(hasher).map(|(producer_request, hasher)| {
-                IdempotencyKey::Producer(ProducerRequest {
-                    request_hash: hasher.digest(),
-                    ..producer_request
-                })
+            let part = parse_messages(target.clone(), &request, limits)?;
+            let id = producer_request.clone().map(|producer_request| {
+                let request_hash = digest::checksum_of_publish(&part);
+                IdempotencyKey::Producer(ProducerRequest { request_hash, ..producer_request })
             });
             Ok::<_, InvalidField>((part, id))
         };
@@ -166,35 +162,13 @@ pub(super) fn parse_messages(
     target: Target,
     request: &PublishRequest,
     limits: &RequestLimits,
-    hasher: Option<&mut Xxh3>,
 ) -> Result<Part, InvalidField> {
-    let (messages, attributes) = validate::messages(&request.messages, limits, hasher)?;
+    let (messages, attributes) = validate::messages(&request.messages, limits)?;
     let attributes = match target {
         Target::Queue(_) => Vec::new(),
         Target::Topic(..) => attributes,
     };
     Ok(Part { target, messages, attributes })
-}
-
-/// Starts the request hash with the publish's target.
-///
-/// The hash is stored on disk. Changing it would reject retries across an upgrade with `SEQUENCE_REUSED`.
-fn request_hasher(request: &PublishRequest) -> Xxh3 {
-    let mut hasher = Xxh3::new();
-    hash_target(&mut hasher, request);
-    hasher
-}
-
-pub(super) fn hash_target(hasher: &mut Xxh3, request: &PublishRequest) {
-    let (kind, name) = match &request.target {
-        Some(WireTarget::Queue(queue)) => (1, queue.as_str()),
-        Some(WireTarget::Topic(topic)) => (2, topic.as_str()),
-        None => (0, ""),
-    };
-    for text in [name, &request.routing_key] {
-        hasher.update(text.as_bytes());
-        hasher.update(&[0, kind]);
-    }
 }
 
 /// Builds the response for `count` published messages.
@@ -227,10 +201,12 @@ fn topic_result(caller: &Caller, result: TopicResult) -> proto::PublishResult {
 
 /// The maximum length of a producer ID, in bytes.
 const PRODUCER_ID_BYTES_MAX: usize = 64;
+/// The highest `request_sequence`. The engine needs the number after it, to record that it was evicted.
+const REQUEST_SEQUENCE_MAX: u64 = u64::MAX - 1;
 
 /// Validates the idempotency fields of a publish. Returns `None` if there is no `producer_id`.
 ///
-/// The request hash is left at 0, because it is computed while the messages are validated.
+/// The request hash is left at 0, because it is computed from the validated messages.
 fn parse_producer_request(
     caller: &Caller,
     request: &PublishRequest,
@@ -251,6 +227,10 @@ fn parse_producer_request(
     if request_sequence == 0 {
         return Err(InvalidField::new("request_sequence", "must be at least 1 with a producer_id"));
     }
+    if request_sequence > REQUEST_SEQUENCE_MAX {
+        let problem = format!("must be at most {REQUEST_SEQUENCE_MAX}; start at 1 with a new producer_id");
+        return Err(InvalidField::new("request_sequence", problem));
+    }
     if first_unconfirmed > request_sequence {
         let problem =
             format!("must be at most request_sequence ({request_sequence}), got {first_unconfirmed}");
@@ -266,7 +246,7 @@ fn parse_producer_request(
         return Err(InvalidField::new("request_sequence", problem));
     }
     let owner = Arc::from(caller.principal.name());
-    let producer = ProducerName { owner, id: xxh3_128(id.as_bytes()).into() };
+    let producer = ProducerName { owner, id: digest::of_id(&[id]).into() };
     Ok(Some(ProducerRequest {
         producer,
         request_sequence,
@@ -480,9 +460,7 @@ fn session_id(caller: &Caller, id: &str) -> Result<Option<SessionId>, InvalidFie
         return Ok(None);
     }
     validate::max_len("session", id, SESSION_ID_BYTES_MAX)?;
-    let hash = xxh3_128(&[caller.principal.name().as_bytes(), b"\0", id.as_bytes()].concat());
-    let low_64_bits = |bits: u128| u64::try_from(bits & u128::from(u64::MAX)).unwrap_or(0);
-    Ok(Some(SessionId([low_64_bits(hash >> 64), low_64_bits(hash)])))
+    Ok(Some(SessionId(split_u128(digest::of_id(&[caller.principal.name(), id])))))
 }
 
 impl Stream for Deliveries {
@@ -613,9 +591,8 @@ mod tests {
     }
 
     fn digest(request: &PublishRequest) -> u64 {
-        let mut hasher = request_hasher(request);
-        validate::messages(&request.messages, &RequestLimits::default(), Some(&mut hasher)).unwrap();
-        hasher.digest()
+        let part = parse_messages(parse_target(request).unwrap(), request, &RequestLimits::default());
+        digest::checksum_of_publish(&part.unwrap())
     }
 
     #[test]
@@ -651,9 +628,14 @@ mod tests {
             request(message(&plain, 0..19)),
             PublishRequest { target: Some(WireTarget::Topic("q".to_owned())), ..original() },
             PublishRequest { target: Some(WireTarget::Queue("p".to_owned())), ..original() },
-            PublishRequest { routing_key: "k".to_owned(), ..original() },
             PublishRequest { messages: vec![message(&plain, 0..20).into(); 2], ..original() },
         ];
         others.iter().for_each(|other| assert_ne!(digest(other), original_hash, "{other:?}"));
+        let to_topic = |key: &str| PublishRequest {
+            target: Some(WireTarget::Topic("t".to_owned())),
+            routing_key: key.to_owned(),
+            ..original()
+        };
+        assert_ne!(digest(&to_topic("k")), digest(&to_topic("")));
     }
 }

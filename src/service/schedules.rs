@@ -190,7 +190,7 @@ impl Services {
             return Err(InvalidField::over_limit("spec.message", problem));
         }
         let (mut contents, _) =
-            validate::messages(&[message.encode_to_vec().into()], &self.limits, None).map_err(|invalid| {
+            validate::messages(&[message.encode_to_vec().into()], &self.limits).map_err(|invalid| {
                 InvalidField { field: invalid.field.replace("messages[0]", "spec.message"), ..invalid }
             })?;
         contents.pop().ok_or_else(|| InvalidField::new("spec.message", "is missing"))

@@ -5,15 +5,13 @@
 
 use std::sync::Arc;
 
-use bbq_types::{IdempotencyKey, SmallList, TransactionId, TransactionName};
-use prost::Message as _;
+use bbq_types::{IdempotencyKey, SmallList, TransactionId, TransactionName, split_u128};
 use tonic::Status;
-use xxhash_rust::xxh3::Xxh3;
 
 use super::caller::{Caller, Permission};
 use super::proto::{AckRequest, PublishRequest, TransactRequest, TransactResponse};
 use super::status::InvalidField;
-use super::{Services, queue_service, status, validate};
+use super::{Services, digest, queue_service, status, validate};
 use bbq_broker::{BrokerError, Part, Receipts, Submission, Target};
 
 /// The maximum length of a transaction ID, in bytes.
@@ -28,15 +26,13 @@ impl Services {
         let TransactRequest { acks, publishes, transaction_id } = request;
         self.check_transaction_limits(&acks, &publishes, &transaction_id)?;
         let mut namespace = TransactionNamespace(None);
-        let mut hasher = Xxh3::new();
         let mut validated_acks = Vec::with_capacity(acks.len());
         for (index, ack) in acks.iter().enumerate() {
-            hasher.update(&ack.encode_to_vec());
             validated_acks.push(self.validate_ack(caller, index, ack, &mut namespace)?);
         }
         let mut parts = SmallList::with_capacity(publishes.len());
         for (index, publish) in publishes.iter().enumerate() {
-            parts.push(self.validate_publish(caller, index, publish, &mut namespace, &mut hasher)?);
+            parts.push(self.validate_publish(caller, index, publish, &mut namespace)?);
         }
         let id = (!transaction_id.is_empty()).then(|| {
             let name = TransactionName {
@@ -46,7 +42,7 @@ impl Services {
             };
             IdempotencyKey::Transaction(TransactionId {
                 name: Arc::new(name),
-                request_hash: split_hash(hasher.digest128()),
+                request_hash: split_u128(digest::of_transaction(&acks, &parts)),
             })
         });
         // The messages were copied. Consuming `publishes` frees the request's buffer before the wait.
@@ -104,7 +100,6 @@ impl Services {
         index: usize,
         publish: &PublishRequest,
         namespace: &mut TransactionNamespace,
-        hasher: &mut Xxh3,
     ) -> Result<Part, Status> {
         let prefix_field = |invalid: InvalidField| invalid.within(&format!("publishes[{index}]"));
         queue_service::reject_producer_fields(publish).map_err(prefix_field)?;
@@ -115,11 +110,7 @@ impl Services {
         };
         namespace.require_same(target_namespace, name, &format!("publishes[{index}].{kind}"))?;
         self.authorize_publish(caller, &target)?;
-        queue_service::hash_target(hasher, publish);
-        let part = queue_service::parse_messages(target, publish, &self.limits, Some(hasher))
-            .map_err(prefix_field)?;
-        hasher.update(&[0]);
-        Ok(part)
+        Ok(queue_service::parse_messages(target, publish, &self.limits).map_err(prefix_field)?)
     }
 }
 
@@ -143,10 +134,6 @@ impl TransactionNamespace {
         );
         Err(InvalidField::new(field, problem))
     }
-}
-
-fn split_hash(hash: u128) -> [u64; 2] {
-    bbq_types::DeduplicationId::from(hash).0
 }
 
 /// Converts a broker error, adding the text of a stale receipt and `RetryInfo` where appropriate.

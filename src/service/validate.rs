@@ -3,7 +3,6 @@
 //! Invariants: a value that passes is valid for the broker and the engine, which do not check it again.
 
 use std::collections::HashMap;
-use std::time::Duration as StdDuration;
 
 use bbq_api::ATTRIBUTE_BYTES_MAX;
 use bbq_api::codec::{SMALL_REQUEST_FIELDS_MAX, count_fields};
@@ -13,11 +12,11 @@ use bbq_types::{
     Sequence, SmallList, TopicName,
 };
 use bytes::Bytes;
-use prost::Message;
-use xxhash_rust::xxh3::{Xxh3, xxh3_128};
+use prost::Message as _;
 
 use super::settings::RequestLimits;
 use super::status::InvalidField;
+use super::{digest, proto};
 use bbq_broker::PageRequest;
 
 /// The maximum number of items in a page.
@@ -38,27 +37,8 @@ const OVERHEAD_BYTES_MAX: usize = 4 << 10;
 const ORDERING_KEY_MAX: usize = 256;
 const DEDUPLICATION_ID_MAX: usize = 256;
 const CONSUMER_NAME_MAX: usize = 128;
-
-/// Mirrors `bbq.v1.Message`. Decoding borrows the body instead of copying it.
-#[derive(Clone, PartialEq, prost::Message)]
-struct DecodedMessage {
-    #[prost(bytes = "bytes", tag = "1")]
-    body: Bytes,
-    #[prost(btree_map = "string, string", tag = "2")]
-    attributes: Attributes,
-    #[prost(string, tag = "3")]
-    ordering_key: String,
-    #[prost(uint32, tag = "4")]
-    priority: u32,
-    #[prost(message, optional, tag = "5")]
-    delay: Option<prost_types::Duration>,
-    #[prost(message, optional, tag = "6")]
-    time_to_live: Option<prost_types::Duration>,
-    #[prost(string, tag = "7")]
-    deduplication_id: String,
-    #[prost(string, tag = "8")]
-    fairness_key: String,
-}
+/// The longest `google.protobuf.Duration`: 10,000 years.
+const DURATION_MAX: Duration = Duration::seconds(315_576_000_000);
 
 pub(super) fn queue_name(field: &str, name: &str) -> Result<QueueName, InvalidField> {
     name.parse().map_err(|error: bbq_types::NameError| InvalidField::new(field, error.to_string()))
@@ -66,11 +46,11 @@ pub(super) fn queue_name(field: &str, name: &str) -> Result<QueueName, InvalidFi
 
 /// Validates encoded messages, and returns their stored form and their attributes.
 ///
-/// Also feeds the messages to `hasher`, which identifies the request for idempotent retries.
+/// The stored form is a new, canonical encoding of the known fields. Protobuf libraries disagree about groups,
+/// overlong varints and odd map entries, and a message that a consumer cannot parse would block its queue.
 pub(super) fn messages(
     messages: &[Bytes],
     limits: &RequestLimits,
-    mut hasher: Option<&mut Xxh3>,
 ) -> Result<(Vec<Content>, Vec<PackedAttributes>), InvalidField> {
     item_count("messages", messages.len(), limits.batch_items)?;
     let (mut contents, mut attributes) = (Vec::with_capacity(messages.len()), Vec::new());
@@ -88,13 +68,10 @@ pub(super) fn messages(
         let mut sizes = SmallList::<usize>::new();
         for encoded in run {
             let index = contents.len() + sizes.len();
-            let mut decoded = decode_message(index, encoded, limits)?;
-            if let Some(hasher) = &mut hasher {
-                hash_message(hasher, encoded, &mut decoded);
-            }
+            let decoded = decode_message(index, encoded, limits)?;
             let start = buffer.len();
             parse_envelope(index, &decoded)?.encode(&mut buffer);
-            buffer.extend_from_slice(encoded);
+            decoded.encode_raw(&mut buffer);
             sizes.push(buffer.len() - start);
             attributes.push(PackedAttributes::from(&decoded.attributes));
         }
@@ -106,32 +83,18 @@ pub(super) fn messages(
     Ok((contents, attributes))
 }
 
-/// Hashes a message independently of the order in which its attributes were encoded.
-fn hash_message(hasher: &mut Xxh3, encoded: &Bytes, decoded: &mut DecodedMessage) {
-    if decoded.attributes.len() < 2 {
-        // There is only one possible order, so a retry has the same encoding.
-        hasher.update(encoded);
-        hasher.update(&(encoded.len() as u64).to_be_bytes());
-        return;
-    }
-    let body = std::mem::take(&mut decoded.body);
-    hasher.update(&body);
-    hasher.update(&(body.len() as u64).to_be_bytes());
-    hasher.update(&decoded.encode_length_delimited_to_vec());
-}
-
 fn decode_message(
     index: usize,
     encoded: &Bytes,
     limits: &RequestLimits,
-) -> Result<DecodedMessage, InvalidField> {
+) -> Result<proto::Message, InvalidField> {
     // Decoding a map of short attributes takes twenty times their size. A field has at least two bytes.
     let max = SMALL_REQUEST_FIELDS_MAX;
     if encoded.len() > 2 * max && count_fields(encoded, false, max) > max {
         let problem = format!("has more than {max} fields; send fewer attributes, and each field once");
         return Err(InvalidField::over_limit(format!("messages[{index}]"), problem));
     }
-    let decoded = DecodedMessage::decode(encoded.clone()).map_err(|error| {
+    let decoded = proto::Message::decode(encoded.clone()).map_err(|error| {
         InvalidField::new(format!("messages[{index}]"), format!("not a valid Message: {error}"))
     })?;
     let (size, limit) = (decoded.body.len(), limits.message_bytes);
@@ -139,7 +102,7 @@ fn decode_message(
         let problem = format!("the body is {size} bytes, the limit is {limit} (limits.message_bytes)");
         return Err(InvalidField::over_limit(format!("messages[{index}].body"), problem));
     }
-    // The message is stored as received, including duplicate or unknown fields, so limit its total size too.
+    // Duplicate and unknown fields are not stored, but they are decoded, so they count here.
     let (size, limit) = (encoded.len(), limits.message_bytes + ATTRIBUTE_BYTES_MAX + OVERHEAD_BYTES_MAX);
     if size > limit {
         let problem =
@@ -151,8 +114,8 @@ fn decode_message(
     Ok(decoded)
 }
 
-fn parse_envelope(index: usize, decoded: &DecodedMessage) -> Result<Envelope, InvalidField> {
-    let DecodedMessage {
+fn parse_envelope(index: usize, decoded: &proto::Message) -> Result<Envelope, InvalidField> {
+    let proto::Message {
         ordering_key, priority, delay, time_to_live, deduplication_id, fairness_key, ..
     } = decoded;
     if ordering_key.is_empty()
@@ -206,7 +169,7 @@ fn parse_delay(field: &str, delay: Option<prost_types::Duration>) -> Result<Dura
 /// Checks the length of a client-chosen ID and hashes it. Returns `None` if it is empty.
 fn hash_id(field: &str, text: &str, limit: usize) -> Result<Option<u128>, InvalidField> {
     max_len(field, text, limit)?;
-    Ok((!text.is_empty()).then(|| xxh3_128(text.as_bytes())))
+    Ok((!text.is_empty()).then(|| digest::of_id(&[text])))
 }
 
 pub(super) fn max_len(field: &str, text: &str, limit: usize) -> Result<(), InvalidField> {
@@ -298,11 +261,21 @@ pub(super) fn bounded<T: Copy + PartialOrd + Default + std::fmt::Display>(
 }
 
 /// Converts a non-negative duration, rounding up to whole milliseconds.
-pub(super) fn duration(field: &str, duration: prost_types::Duration) -> Result<Duration, InvalidField> {
-    let duration =
-        StdDuration::try_from(duration).map_err(|_| InvalidField::new(field, "must not be negative"))?;
-    let ms = duration.as_nanos().div_ceil(1_000_000);
-    u64::try_from(ms).map(Duration).map_err(|_| InvalidField::new(field, "the duration is too long"))
+///
+/// It must be within the ranges that `google.protobuf.Duration` defines. Durations are sent back in messages
+/// and settings, and protobuf libraries refuse to convert any other to JSON or to a native type.
+pub(super) fn duration(field: &str, wire: prost_types::Duration) -> Result<Duration, InvalidField> {
+    let (Ok(seconds), Ok(nanos)) = (u64::try_from(wire.seconds), u64::try_from(wire.nanos)) else {
+        return Err(InvalidField::new(field, "must not be negative"));
+    };
+    if nanos >= 1_000_000_000 {
+        return Err(InvalidField::new(field, format!("nanos must be at most 999999999, got {nanos}")));
+    }
+    let duration = Duration(seconds.saturating_mul(1000).saturating_add(nanos.div_ceil(1_000_000)));
+    if duration > DURATION_MAX {
+        return Err(InvalidField::new(field, "the duration is too long; the limit is 10,000 years"));
+    }
+    Ok(duration)
 }
 
 /// Converts a duration that must be in `range`. Unset selects `default`.
@@ -387,26 +360,76 @@ pub(super) fn retry_delay(
 mod tests {
     use prost_types::FieldMask;
 
-    use super::super::proto;
     use super::super::proto::{GetQueueRequest, UpdateQueueRequest};
     use super::*;
 
-    fn encoded(message: &DecodedMessage) -> Vec<Bytes> {
+    fn encoded(message: &proto::Message) -> Vec<Bytes> {
         vec![message.encode_to_vec().into()]
     }
 
-    fn check(message: &DecodedMessage) -> Result<Option<Envelope>, InvalidField> {
+    fn check(message: &proto::Message) -> Result<Option<Envelope>, InvalidField> {
         let limits = RequestLimits { message_bytes: 8, ..RequestLimits::default() };
-        messages(&encoded(message), &limits, None).map(|(contents, _)| contents[0].envelope())
+        messages(&encoded(message), &limits).map(|(contents, _)| contents[0].envelope())
+    }
+
+    fn stored(encoded: &[u8]) -> Result<Bytes, InvalidField> {
+        let (contents, _) = messages(&[Bytes::copy_from_slice(encoded)], &RequestLimits::default())?;
+        Ok(contents[0].message())
     }
 
     #[test]
-    fn unknown_fields_are_preserved() {
-        let mut bytes =
-            DecodedMessage { body: "12345678".into(), ..DecodedMessage::default() }.encode_to_vec();
-        bytes.extend([0xfa, 0x7f, 0x01, b'x']);
-        let (contents, _) = messages(&[bytes.clone().into()], &RequestLimits::default(), None).unwrap();
-        assert_eq!(contents, [Content(bytes.into())]);
+    fn a_message_is_stored_in_its_canonical_encoding() {
+        let nested_groups = [[0x7b; 100], [0x7c; 100]].concat();
+        let cases: [(&str, &[u8], &[u8]); 14] = [
+            ("nested groups", &nested_groups, b""),
+            ("a group", b"\x0a\x01x\x7b\x08\x01\x7c", b"\x0a\x01x"),
+            ("an unknown field", b"\x0a\x01x\xfa\x7f\x01y", b"\x0a\x01x"),
+            ("an overlong tag", b"\x8a\x80\x80\x80\x80\x00\x01x", b"\x0a\x01x"),
+            ("an overlong length", b"\x0a\x81\x80\x80\x80\x80\x00x", b"\x0a\x01x"),
+            ("an overlong value", b"\x20\x81\x80\x80\x00", b"\x20\x01"),
+            ("a uint32 of 33 bits", b"\x20\x81\x80\x80\x80\x10", b"\x20\x01"),
+            ("a repeated field", b"\x0a\x01x\x0a\x01y", b"\x0a\x01y"),
+            ("fields out of order", b"\x20\x01\x0a\x01x", b"\x0a\x01x\x20\x01"),
+            ("a value before its key", b"\x12\x06\x12\x01v\x0a\x01k", b"\x12\x06\x0a\x01k\x12\x01v"),
+            ("a third field in a map entry", b"\x12\x05\x0a\x01k\x18\x01", b"\x12\x03\x0a\x01k"),
+            ("a group in a map entry", b"\x12\x05\x0a\x01k\x7b\x7c", b"\x12\x03\x0a\x01k"),
+            ("a replaced reserved key", b"\x12\x09\x0a\x04bbq-\x0a\x01k", b"\x12\x03\x0a\x01k"),
+            ("a group in a duration", b"\x2a\x04\x08\x01\x7b\x7c", b"\x2a\x02\x08\x01"),
+        ];
+        for (what, sent, canonical) in cases {
+            assert_eq!(stored(sent).as_deref(), Ok(canonical), "{what}");
+        }
+    }
+
+    #[test]
+    fn a_message_without_a_canonical_encoding_is_rejected() {
+        let cases: [(&str, &[u8]); 10] = [
+            ("field number 0", b"\x02\x00"),
+            ("field number 2^29", b"\x80\x80\x80\x80\x10\x00"),
+            ("a wrong wire type", b"\x08\x01"),
+            ("wire type 6", b"\x7e"),
+            ("an open group", b"\x7b"),
+            ("the end of another group", b"\x7b\x74"),
+            ("invalid UTF-8", b"\x1a\x01\xff"),
+            ("a surrogate in a map key", b"\x12\x05\x0a\x03\xed\xa0\x80"),
+            ("a map entry without a key", b"\x12\x00"),
+            ("a delay of 10^9 nanos", b"\x2a\x06\x10\x80\x94\xeb\xdc\x03"),
+        ];
+        for (what, sent) in cases {
+            assert!(stored(sent).is_err(), "{what}");
+        }
+    }
+
+    #[test]
+    fn a_duration_must_be_one_that_protobuf_defines() {
+        let convert = |seconds, nanos| duration("wait", prost_types::Duration { seconds, nanos }).ok();
+        assert_eq!(convert(1, 999_999_999), Some(Duration(2000)));
+        assert_eq!(convert(315_576_000_000, 0), Some(DURATION_MAX));
+        for (seconds, nanos) in
+            [(i64::MIN, 0), (0, i32::MIN), (1, -1), (0, 1_000_000_000), (315_576_000_000, 1), (i64::MAX, 1)]
+        {
+            assert_eq!(convert(seconds, nanos), None, "{seconds} s and {nanos} ns");
+        }
     }
 
     #[test]
@@ -420,45 +443,45 @@ mod tests {
     #[test]
     fn an_invalid_message_is_reported_with_its_index_and_field() {
         let error =
-            check(&DecodedMessage { body: "123456789".into(), ..DecodedMessage::default() }).unwrap_err();
+            check(&proto::Message { body: "123456789".into(), ..proto::Message::default() }).unwrap_err();
         assert_eq!(error.field, "messages[0].body");
         assert!(error.over_limit && error.problem.contains("limits.message_bytes"), "{error:?}");
         let reserved = [("bbq-x".to_owned(), String::new())].into();
         let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
         for (bad, field) in [
-            (DecodedMessage { attributes: reserved, ..DecodedMessage::default() }, "attributes"),
-            (DecodedMessage { ordering_key: "k".repeat(257), ..DecodedMessage::default() }, "ordering_key"),
-            (DecodedMessage { priority: 10, ..DecodedMessage::default() }, "priority"),
-            (DecodedMessage { delay: seconds(-1), ..DecodedMessage::default() }, "delay"),
-            (DecodedMessage { delay: seconds(30 * 86_400 + 1), ..DecodedMessage::default() }, "delay"),
-            (DecodedMessage { time_to_live: seconds(0), ..DecodedMessage::default() }, "time_to_live"),
-            (DecodedMessage { time_to_live: seconds(-1), ..DecodedMessage::default() }, "time_to_live"),
+            (proto::Message { attributes: reserved, ..proto::Message::default() }, "attributes"),
+            (proto::Message { ordering_key: "k".repeat(257), ..proto::Message::default() }, "ordering_key"),
+            (proto::Message { priority: 10, ..proto::Message::default() }, "priority"),
+            (proto::Message { delay: seconds(-1), ..proto::Message::default() }, "delay"),
+            (proto::Message { delay: seconds(30 * 86_400 + 1), ..proto::Message::default() }, "delay"),
+            (proto::Message { time_to_live: seconds(0), ..proto::Message::default() }, "time_to_live"),
+            (proto::Message { time_to_live: seconds(-1), ..proto::Message::default() }, "time_to_live"),
             (
-                DecodedMessage { time_to_live: seconds(9), delay: seconds(9), ..DecodedMessage::default() },
+                proto::Message { time_to_live: seconds(9), delay: seconds(9), ..proto::Message::default() },
                 "delay",
             ),
             (
-                DecodedMessage { deduplication_id: "d".repeat(257), ..DecodedMessage::default() },
+                proto::Message { deduplication_id: "d".repeat(257), ..proto::Message::default() },
                 "deduplication_id",
             ),
         ] {
             assert_eq!(check(&bad).unwrap_err().field, format!("messages[0].{field}"));
         }
-        assert!(messages(&[Bytes::from_static(b"\xff")], &RequestLimits::default(), None).is_err());
-        assert!(messages(&[], &RequestLimits::default(), None).is_err());
+        assert!(messages(&[Bytes::from_static(b"\xff")], &RequestLimits::default()).is_err());
+        assert!(messages(&[], &RequestLimits::default()).is_err());
     }
 
     #[test]
     fn a_delay_is_rounded_up_and_zero_needs_no_envelope() {
         let delayed = |seconds, nanos| {
             let delay = Some(prost_types::Duration { seconds, nanos });
-            check(&DecodedMessage { delay, ..DecodedMessage::default() })
+            check(&proto::Message { delay, ..proto::Message::default() })
                 .unwrap()
                 .map(|envelope| envelope.delay)
         };
         assert_eq!(delayed(30 * 86_400, 0), Some(DELAY_MAX));
         assert_eq!(delayed(0, 1), Some(Duration(1)));
-        assert_eq!(delayed(0, 0), None);
+        assert_eq!(delayed(0, 0));
     }
 
     #[test]
@@ -474,13 +497,13 @@ mod tests {
     #[test]
     fn a_small_stored_message_does_not_keep_the_request_buffer_alive() {
         let message: Bytes =
-            DecodedMessage { body: "12345678".into(), ..DecodedMessage::default() }.encode_to_vec().into();
+            proto::Message { body: "12345678".into(), ..proto::Message::default() }.encode_to_vec().into();
         let request = proto::PublishRequest { messages: vec![message], ..Default::default() };
         let mut wire = bytes::BytesMut::with_capacity(8192);
         request.encode(&mut wire).unwrap();
         let buffer = wire.as_ptr_range().start..wire.as_ptr_range().start.wrapping_add(8192);
         let decoded = proto::PublishRequest::decode(&mut wire).unwrap();
-        let (contents, _) = messages(&decoded.messages, &RequestLimits::default(), None).unwrap();
+        let (contents, _) = messages(&decoded.messages, &RequestLimits::default()).unwrap();
         assert!(!buffer.contains(&contents[0].0.as_ptr()), "a 10-byte message keeps an 8 KiB buffer alive");
     }
 
@@ -488,9 +511,9 @@ mod tests {
     #[test]
     fn the_size_limit_covers_the_whole_encoded_message() {
         let mut twice =
-            DecodedMessage { body: vec![1; 4 << 20].into(), ..DecodedMessage::default() }.encode_to_vec();
+            proto::Message { body: vec![1; 4 << 20].into(), ..proto::Message::default() }.encode_to_vec();
         twice.extend(twice.clone());
-        let contents = messages(&[twice.into()], &RequestLimits::default(), None);
+        let contents = messages(&[twice.into()], &RequestLimits::default());
         assert!(contents.is_err(), "8 MiB passed a limit of 4 MiB");
     }
 }

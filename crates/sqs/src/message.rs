@@ -11,9 +11,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bbq_types::Attributes;
 use md5::{Digest as _, Md5};
+use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use xxhash_rust::xxh3::xxh3_128;
 
 use super::error::{Error, echo};
 use super::input::Text;
@@ -71,21 +71,26 @@ pub(super) fn md5_hex(bytes: &[u8]) -> String {
     hex::encode(Md5::digest(bytes))
 }
 
-/// A new value for [`ID_KEY`]. It ends with a checksum of the body; see [`is_id_of`].
+/// The first 128 bits of the SHA-256 of `bytes`.
+fn hash(bytes: &[u8]) -> u128 {
+    digest(&SHA256, bytes).as_ref().iter().take(16).fold(0, |bits, &byte| bits << 8 | u128::from(byte))
+}
+
+/// A new value for [`ID_KEY`]. It ends with 48 bits of the hash of the body; see [`is_id_of`].
 pub(super) fn new_id(body: &[u8]) -> String {
-    uuid(rand::random::<u128>() << 32 | u128::from(crc32fast::hash(body)))
+    uuid(rand::random::<u128>() << 48 | hash(body) >> 80)
 }
 
 /// Whether `id` was made for `body`. A worker that copies attributes to other messages also copies the ID, and
 /// consumers that deduplicate by it would drop them.
 pub(super) fn is_id_of(id: &str, body: &[u8]) -> bool {
-    id.ends_with(&format!("{:08x}", crc32fast::hash(body)))
+    id.ends_with(&format!("{:012x}", hash(body) >> 80))
 }
 
 /// The `MessageId` of a message without [`ID_KEY`]: one from BBQ's own API, or one of a FIFO queue. A duplicate
 /// gets the sequence of the original, and thereby its ID. `salt` tells apart queues that reuse a name.
 pub(super) fn derived_id(queue: &str, sequence: u64, salt: &str) -> String {
-    uuid(xxh3_128(format!("{queue} {sequence} {salt}").as_bytes()))
+    uuid(hash(format!("{queue} {sequence} {salt}").as_bytes()))
 }
 
 /// `String`, `Number` or `Binary`, without a custom suffix.

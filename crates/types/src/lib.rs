@@ -54,7 +54,9 @@ pub use lease::{
 };
 pub use ledger::{Backlogs, Charge, Ledger, PublisherName, Run, Runs, disk_cost};
 pub use memory::{MemoryBudget, cap};
-pub use message::{Content, DELAY_MAX, DeduplicationId, Envelope, FairnessKey, OrderingKey, StoredMessage};
+pub use message::{
+    Content, DELAY_MAX, DeduplicationId, Envelope, FairnessKey, OrderingKey, StoredMessage, split_u128,
+};
 pub use name::{NameError, QueueName, ScheduleName};
 pub use page::{
     EntrySet, Lane, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn, PageKind, PageRecord,

@@ -138,7 +138,8 @@ fn read_u64(input: &mut &[u8]) -> Option<u64> {
 }
 
 /// Returns the high and the low 64 bits.
-pub(super) fn split_u128(hash: u128) -> [u64; 2] {
+#[must_use]
+pub fn split_u128(hash: u128) -> [u64; 2] {
     let low = u64::try_from(hash & u128::from(u64::MAX)).unwrap_or_default();
     let high = u64::try_from(hash >> 64).unwrap_or_default();
     [high, low]

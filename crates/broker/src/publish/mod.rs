@@ -163,7 +163,8 @@ impl Publisher {
         if paging::pageable_bytes(state) > pageable_before && paging::is_over_ceiling(state) {
             self.awaiting_pager.insert(caller.clone());
         }
-        let results = part_results(state, &fanouts, published, &call.targets);
+        let results = part_results(state, &fanouts, published, &call.targets)
+            .expect("the fan-outs were just derived from these targets");
         record_unroutable(state, batch, &call.targets, &results);
         let durability = required_durability(state, &call, &fanouts);
         let queues = fanouts.iter().map(|fanout| fanout.queue);
@@ -195,8 +196,11 @@ fn respond_if_repeated(state: &State, batch: &mut Batch, call: PublishCall) -> O
     let (result, durability) = match prior {
         PriorResult::Completed(stored) => {
             let (fanouts, published) = stored.unpack();
-            let results = part_results(state, &fanouts, published, &call.targets);
-            (Ok(results), required_durability(state, &call, &fanouts))
+            match part_results(state, &fanouts, published, &call.targets) {
+                Some(results) => (Ok(results), required_durability(state, &call, &fanouts)),
+                // The hashes are equal, but the requests are not.
+                None => (Err(idempotency_error(id, &PriorResult::IdReused)), Durability::Synced),
+            }
         }
         other => (Err(idempotency_error(id, &other)), Durability::Synced),
     };
@@ -515,26 +519,27 @@ fn required_durability(state: &State, call: &PublishCall, fanouts: &[Fanout]) ->
 }
 
 /// Builds the result of each part. A fan-out is a range of messages that goes to one queue; the fan-outs of
-/// one part are adjacent in `fanouts`.
+/// one part are adjacent in `fanouts`. Returns `None` if the fan-outs do not fit `targets`.
 fn part_results(
     state: &State,
     fanouts: &[Fanout],
     published: impl IntoIterator<Item = Published>,
     targets: &[TargetRange],
-) -> SmallList<PartResult> {
+) -> Option<SmallList<PartResult>> {
     let mut stored = fanouts.iter().zip(published).peekable();
     let result = |TargetRange { target, from, count, .. }: &TargetRange| {
         let mut part_fanouts =
             std::iter::from_fn(|| stored.next_if(|(fanout, _)| (*from..from + count).contains(&fanout.from)));
         match target {
             Target::Queue(_) => {
-                let (_, published) = part_fanouts.next().expect("a part addressed to a queue has one result");
-                PartResult::Queue(published)
+                let (fanout, published) = part_fanouts.next()?;
+                (fanout.from == *from && fanout.count == *count).then_some(PartResult::Queue(published))
             }
-            Target::Topic(..) => PartResult::Topic(topic_results(state, part_fanouts, *from, *count)),
+            Target::Topic(..) => Some(PartResult::Topic(topic_results(state, part_fanouts, *from, *count))),
         }
     };
-    targets.iter().map(result).collect()
+    let results = targets.iter().map(result).collect::<Option<_>>()?;
+    stored.next().is_none().then_some(results)
 }
 
 /// For each of a topic part's `count` messages, lists the queues that stored or deduplicated it.

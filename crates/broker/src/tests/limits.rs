@@ -1,6 +1,9 @@
 //! Queue limits on every way in, and the limit on tracked messages.
 
-use bbq_types::{Attributes, Ordering, PackedAttributes, RoutingKey, SettingsField, TopicName};
+use bbq_types::{
+    Attributes, IdempotencyKey, Ordering, PackedAttributes, RoutingKey, SettingsField, TopicName,
+    TransactionId, TransactionName,
+};
 
 use super::*;
 
@@ -295,5 +298,26 @@ async fn a_throttled_queue_resumes_when_another_caller_frees_capacity() {
     }
     assert_eq!(next(&mut stream, 3).await.len(), 3);
     assert_eq!(rig.depth(&second).await.leased, 6);
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn a_transaction_with_the_id_and_hash_of_another_but_other_parts_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = Rig::open(dir.path());
+    let queue = rig.create(QueueSettings::default()).await;
+    let transact = async |part_sizes: &[usize]| {
+        let name = TransactionName { namespace: String::new(), owner: "a".to_owned(), id: "t".to_owned() };
+        let id = Some(IdempotencyKey::Transaction(TransactionId { name: name.into(), request_hash: [0; 2] }));
+        let parts = part_sizes.iter().map(|&size| plain(Target::Queue(queue.clone()), size)).collect();
+        rig.handle.submit(Submission { id, acks: Vec::new(), parts }).await
+    };
+    let original = transact(&[2]).await.unwrap();
+    for part_sizes in [&[2, 1][..], &[1, 1], &[1], &[3], &[]] {
+        let refused = Err(BrokerError::TransactionIdReused("t".to_owned()));
+        assert_eq!(transact(part_sizes).await, refused, "{part_sizes:?}");
+    }
+    assert_eq!(transact(&[2]).await, Ok(original));
+    assert_eq!(rig.depth(&queue).await.ready, 2);
     rig.stop().await;
 }
