@@ -11,6 +11,8 @@
 //! row                 | index in TREES u8 | key | 0, or 1 and the value |      with varint length prefixes
 //! ```
 //!
+//! A piece ends with a row, unless it would then be too large for sled. The next piece continues that row.
+//!
 //! Invariant: there is no redo log outside [`commit`], because opening the database applies a log that has a
 //! marker, and discards any other.
 
@@ -19,6 +21,7 @@ use sled::transaction::TransactionError;
 use super::checksums::Checksums;
 use super::{BYTES_PER_FLUSH, REMOVALS_PER_FLUSH, StateDb};
 use crate::ReadError;
+use crate::encoding::chunk::VALUE_BYTES_MAX;
 use crate::encoding::{Input, Malformed, put_bytes, read_flag};
 use crate::env::tree::{self, TransactionResult, TransactionalTree};
 
@@ -117,8 +120,10 @@ fn write_log<'a>(state: &StateDb, rows: impl Iterator<Item = Row<'a>>) -> Result
         encode_row(&mut piece, row);
         let is_last = rows.peek().is_none();
         if piece.len() >= PIECE_BYTES || is_last {
-            state.meta.insert(piece_key(pieces), &piece[..])?;
-            pieces += 1;
+            for value in piece.chunks(VALUE_BYTES_MAX) {
+                state.meta.insert(piece_key(pieces), value)?;
+                pieces += 1;
+            }
             unflushed_bytes += piece.len();
             piece.clear();
         }
@@ -136,12 +141,18 @@ fn apply_log(state: &StateDb, mut next: u64, end: u64) -> Result<(), ReadError> 
         // Each transaction starts new write buffers in sled.
         state.flush()?;
         let (first, mut batch, mut row_count) = (next, Vec::new(), 0);
-        while next < end && row_count < BATCH_ROWS && batch.len() < BATCH_BYTES {
+        // The length of the part of `batch` whose rows are complete and counted.
+        let mut counted = 0;
+        while next < end && row_count < BATCH_ROWS && counted < BATCH_BYTES {
             let piece = state.meta.get(piece_key(next))?;
             let piece = piece.ok_or(Malformed("a piece is missing")).map_err(damaged)?;
-            row_count += decode_rows(&piece).map_err(damaged)?.len();
             batch.extend_from_slice(&piece);
             next += 1;
+            // This fails if the next piece continues a row. Damage is reported when the whole batch is decoded.
+            if let Ok(rows) = decode_rows(&batch[counted..]) {
+                row_count += rows.len();
+                counted = batch.len();
+            }
         }
         transact(state, &decode_rows(&batch).map_err(damaged)?, &Checksums::default(), |[meta, ..]| {
             (first..next).try_for_each(|piece| meta.remove(piece_key(piece)).map(drop))?;
@@ -300,6 +311,24 @@ mod tests {
             assert_eq!(state.topics.len(), 10);
         });
         assert_eq!(rows, ROWS);
+    }
+
+    #[test]
+    fn rows_of_the_largest_size_are_logged_in_pieces_that_sled_may_hold() {
+        let directory = tempfile::tempdir().unwrap();
+        let state = open(directory.path());
+        let value = vec![7; VALUE_BYTES_MAX];
+        // More than one transaction's worth, so that a batch must not end between the pieces of a row.
+        let keys: Vec<_> = (0..2 * BATCH_BYTES / VALUE_BYTES_MAX).map(usize::to_be_bytes).collect();
+        let rows = keys.iter().map(|key| Row { tree: 1, key, value: Some(&value) });
+        let pieces = write_log(&state, rows).unwrap();
+        for piece in 0..pieces {
+            assert!(state.meta.get(piece_key(piece)).unwrap().unwrap().len() <= VALUE_BYTES_MAX);
+        }
+        apply_log(&state, 0, pieces).unwrap();
+        for key in keys {
+            assert_eq!(state.topics.get(key).unwrap().as_deref(), Some(&value[..]));
+        }
     }
 
     #[test]
