@@ -15,6 +15,9 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 /// The `ErrorInfo.domain` of every reason.
 pub const DOMAIN: &str = "bbq.v1";
 
+/// The maximum size of each text in an error. Errors quote requests, and clients limit the size of trailers.
+const TEXT_BYTES_MAX: usize = 1024;
+
 /// The properties of a [`Reason`].
 #[derive(Clone, Copy, Debug)]
 pub struct Spec {
@@ -232,7 +235,12 @@ reasons! {
 impl Reason {
     /// Starts building an error with this reason.
     pub fn error(self, message: impl Into<String>) -> ApiError {
-        ApiError { reason: self, message: message.into(), metadata: HashMap::new(), violation: None }
+        ApiError {
+            reason: self,
+            message: shortened(message.into()),
+            metadata: HashMap::new(),
+            violation: None,
+        }
     }
 
     /// Builds a status without metadata.
@@ -263,14 +271,26 @@ impl ApiError {
     /// Adds an entry to `ErrorInfo.metadata`. The key must be listed in the reason's [`Spec`].
     pub fn with(mut self, key: &str, value: impl Display) -> Self {
         debug_assert!(self.reason.spec().metadata.contains(&key), "{:?} does not list {key}", self.reason);
-        self.metadata.insert(key.to_owned(), value.to_string());
+        self.metadata.insert(key.to_owned(), shortened(value.to_string()));
         self
     }
 
     /// Adds a `BadRequest` detail for one field.
     pub fn violation(self, field: impl Into<String>, description: impl Into<String>) -> Self {
-        Self { violation: Some((field.into(), description.into())), ..self }
+        Self { violation: Some((shortened(field.into()), shortened(description.into()))), ..self }
     }
+}
+
+/// Cuts the middle out of a long text. The start names the problem, and the end the remedy.
+fn shortened(text: String) -> String {
+    const GAP: &str = " ... ";
+    if text.len() <= TEXT_BYTES_MAX {
+        return text;
+    }
+    let kept = (TEXT_BYTES_MAX - GAP.len()) / 2;
+    let start = &text[..text.floor_char_boundary(kept)];
+    let end = &text[text.ceil_char_boundary(text.len() - kept)..];
+    [start, GAP, end].concat()
 }
 
 impl From<ApiError> for Status {
@@ -331,5 +351,15 @@ mod tests {
             let delay = status.get_details_retry_info().and_then(|info| info.retry_delay);
             assert_eq!(delay, spec.retry_ms.map(Duration::from_millis), "{reason:?}");
         }
+    }
+
+    #[test]
+    fn an_error_quotes_only_the_start_and_the_end_of_a_long_text() {
+        let long = format!("problem {} remedy", "€".repeat(100_000));
+        let error = Reason::InvalidField.error(&long).with("field", &long).violation(&long, &long);
+        let status = Status::from(error);
+        assert!(status.message().starts_with("problem €") && status.message().ends_with("€ remedy"));
+        assert!(status.message().len() <= TEXT_BYTES_MAX);
+        assert!(status.details().len() < 5 * TEXT_BYTES_MAX, "{} bytes", status.details().len());
     }
 }
