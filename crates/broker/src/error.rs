@@ -216,6 +216,12 @@ pub enum BrokerError {
     TooManyDeduplicationIds { queue: QueueName, share: StateExhausted },
     #[error("your fair share has no room for this queue: {0}; delete unused queues, or raise `memory`")]
     TooManyQueues(StateExhausted),
+    #[error(
+        "this server has created {} queues, and the id of a deleted queue is never reused; use an existing \
+         queue, or another server",
+        u32::MAX
+    )]
+    QueueIdsExhausted,
     /// The fair share is that of the caller that created the topic.
     #[error(
         "the fair share of the topic's creator has no room for more topics and bindings: {0}; delete unused \

@@ -83,6 +83,7 @@ impl From<BrokerError> for Status {
                 over_share(Reason::TooManyDeduplicationIds).with("queue", queue).with("limit", share.limit)
             }
             BrokerError::TooManyQueues(share) => over_share(Reason::TooManyQueues).with("limit", share.limit),
+            BrokerError::QueueIdsExhausted => with_reason(Reason::TooManyQueues),
             BrokerError::TooManyTopics(share) => over_share(Reason::TooManyTopics).with("limit", share.limit),
             BrokerError::TooManyTokens { .. } => with_reason(Reason::TooManyTokens),
             BrokerError::NoTopic(topic) => with_reason(Reason::TopicNotFound).with("topic", topic),

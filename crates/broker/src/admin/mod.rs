@@ -106,12 +106,15 @@ pub(crate) fn charge_new_queue(
     usage.add_queue(engine, id, caller);
 }
 
-/// Checks that the disk and the namespace's quota have room for a queue.
+/// Checks that there is an id for a queue, and room on the disk and in the namespace's quota.
 pub(crate) fn check_new_queue(
     state: &State,
     name: &QueueName,
     quota_namespace: Option<&str>,
 ) -> Result<(), BrokerError> {
+    if state.engine().record().next_queue == QueueId(u32::MAX) {
+        return Err(BrokerError::QueueIdsExhausted);
+    }
     state.check_disk_space()?;
     state.usage().check_quota(&NamespaceChange::new_queue(name, quota_namespace))
 }
