@@ -1,7 +1,8 @@
 //! Compiles `proto/` into the server stubs, and into the descriptor set for reflection.
 //!
-//! The server stores and delivers messages without re-encoding them, so its stubs declare the fields in
-//! `OPAQUE` as `bytes`. That is wire-compatible, because an embedded message is encoded like a bytes field.
+//! The server decodes published messages one at a time and delivers them without decoding, so its stubs declare
+//! the fields in `OPAQUE` as `bytes`. That is wire-compatible, because an embedded message is encoded like a
+//! bytes field.
 
 use std::path::PathBuf;
 use std::{env, fs};
@@ -18,7 +19,7 @@ const FILES: [&str; 5] = [
     "bbq/v1/cluster_service.proto",
 ];
 
-/// (message, field) pairs that the server passes through without rebuilding them.
+/// (message, field) pairs that the server keeps encoded.
 const OPAQUE: [(&str, &str); 3] =
     [("PublishRequest", "messages"), ("Delivery", "message"), ("PeekedMessage", "message")];
 
@@ -27,12 +28,18 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?);
     let descriptors = protox::compile(FILES, ["../../proto"])?;
     fs::write(out.join("bbq.bin"), descriptors.encode_to_vec())?;
+    let mut stubs = opaque(descriptors);
+    let mut config = tonic_prost_build::Config::new();
+    config.enable_type_names();
     tonic_prost_build::configure()
         .build_client(false)
         .codec_path("crate::codec::BoundedCodec")
         .bytes(".bbq.v1")
         .btree_map(".bbq.v1.Message.attributes")
-        .compile_fds(opaque(descriptors))?;
+        .compile_fds_with_config(stubs.clone(), config)?;
+    // `bounds.rs` walks requests by these descriptors, and has no use for the comments.
+    stubs.file.iter_mut().for_each(|file| file.source_code_info = None);
+    fs::write(out.join("stubs.bin"), stubs.encode_to_vec())?;
     Ok(())
 }
 

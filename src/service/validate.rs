@@ -1,11 +1,11 @@
-//! Validates the fields of requests, after [`bbq_api::codec`] has bounded their number.
+//! Validates the fields of requests, after [`bounds`] has limited their number and size.
 //!
 //! Invariants: a value that passes is valid for the broker and the engine, which do not check it again.
 
 use std::collections::HashMap;
 
 use bbq_api::ATTRIBUTE_BYTES_MAX;
-use bbq_api::codec::{SMALL_REQUEST_FIELDS_MAX, count_fields};
+use bbq_api::bounds::{self, FIELDS_MAX, STRING_BYTES_MAX, Unbounded};
 use bbq_types::{
     Attributes, Content, DELAY_MAX, DeduplicationId, Duration, Envelope, FairnessKey, LEASE_MAX, LEASE_MIN,
     OrderingKey, PackedAttributes, Priority, QueueName, RETRY_DELAY_MAX, Receipt, ReceiptFailure, RoutingKey,
@@ -88,12 +88,22 @@ fn decode_message(
     encoded: &Bytes,
     limits: &RequestLimits,
 ) -> Result<proto::Message, InvalidField> {
-    // Decoding a map of short attributes takes twenty times their size. A field has at least two bytes.
-    let max = SMALL_REQUEST_FIELDS_MAX;
-    if encoded.len() > 2 * max && count_fields(encoded, false, max) > max {
-        let problem = format!("has more than {max} fields; send fewer attributes, and each field once");
-        return Err(InvalidField::over_limit(format!("messages[{index}]"), problem));
-    }
+    bounds::check::<proto::Message>(encoded).map_err(|unbounded| {
+        let field = format!("messages[{index}]");
+        match unbounded {
+            Unbounded::TooManyFields => {
+                let problem = format!("has more than {FIELDS_MAX} fields; send fewer attributes, and each field once");
+                InvalidField::over_limit(field, problem)
+            }
+            Unbounded::LongString { bytes, .. } => {
+                let problem = format!(
+                    "has a string of {bytes} bytes, and none may exceed {STRING_BYTES_MAX}; move data into the body"
+                );
+                InvalidField::over_limit(field, problem)
+            }
+            Unbounded::Malformed => InvalidField::new(field, "not a valid Message"),
+        }
+    })?;
     let decoded = proto::Message::decode(encoded.clone()).map_err(|error| {
         InvalidField::new(format!("messages[{index}]"), format!("not a valid Message: {error}"))
     })?;

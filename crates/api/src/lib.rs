@@ -2,6 +2,7 @@
 //!
 //! The server implements this API. The SQS endpoint and the web page are adapters that call it.
 
+pub mod bounds;
 pub mod codec;
 pub mod metric_specs;
 mod reader;
