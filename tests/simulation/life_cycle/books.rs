@@ -11,7 +11,7 @@ use bbq_broker::{
 };
 use bbq_types::{Content, Ordering, Overflow, QueueSettings, Sequence, Timestamp};
 
-use super::model::{Entry, Model};
+use super::model::{Entry, Lane, Model};
 use super::plan::{DELAY_MAX_MS, Job, QueuePlan, decode};
 use super::{Log, START_MS};
 use crate::simulation::paging;
@@ -97,6 +97,7 @@ impl Books {
         let entry = queue.append(job, content, envelope.priority.number(), now);
         entry.ready = (ready_at, if ready_at > now { ready_at + slack } else { now });
         entry.is_in_backlog = entry.fairness_key.is_some() && ready_at == now;
+        entry.lane = if envelope.delay.0 > 0 { Lane::Requeued } else { Lane::New };
         entry.expires = entry.expires.into_iter().chain(envelope.time_to_live.map(|it| now + it.0)).min();
         log.note("published", format_args!("{name} {sequence}: {job:?}, {envelope:?}"));
     }
@@ -185,7 +186,10 @@ impl Books {
         let (name, now) = (self.queue.name.clone(), log.now);
         log.note("promoted", format_args!("{name} {sequence}"));
         let promoted = handle.promote_messages(name.clone(), vec![Sequence(sequence)]).await.unwrap();
-        let ready = &mut self.queue.entries.get_mut(&sequence).unwrap().ready;
+        let Entry { ready, lane, .. } = self.queue.entries.get_mut(&sequence).unwrap();
+        if promoted > 0 && *lane == Lane::New {
+            *lane = Lane::Requeued;
+        }
         let expected = u64::from(now < ready.0)..=u64::from(now < ready.1);
         assert!(expected.contains(&promoted), "{promoted} of {name} {sequence} promoted, ready at {ready:?}");
         *ready = (ready.0.min(now), ready.1.min(now));

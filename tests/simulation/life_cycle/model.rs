@@ -82,6 +82,17 @@ struct Lapsed {
 }
 
 /// A message in the queue.
+/// The lists in which ready messages wait until they are delivered or join the backlog of their key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lane {
+    /// Never delivered, and held back by the queue's delay at most.
+    New,
+    /// Given back, promoted, or published with a delay of its own.
+    Requeued,
+    /// Failed or snoozed.
+    Retry,
+}
+
 #[derive(Clone, Debug)]
 pub struct Entry {
     pub job: Job,
@@ -93,6 +104,7 @@ pub struct Entry {
     pub fairness_key: Option<u64>,
     /// It has been in the backlog of its fairness key since it was published.
     pub is_in_backlog: bool,
+    pub lane: Lane,
     /// The earliest and the latest time at which it becomes ready.
     pub ready: (u64, u64),
     pub expires: Option<u64>,
@@ -128,6 +140,7 @@ impl Entry {
             group: None,
             fairness_key: None,
             is_in_backlog: false,
+            lane: Lane::New,
             ready: (0, 0),
             expires: None,
             waits_since: 0,
@@ -444,6 +457,12 @@ impl Model {
             End::Crash | End::CrashAlone if was_suspect => backoff(settings, entry.attempts),
             _ => (0, 0),
         };
+        entry.lane = match end {
+            End::Nack(Retry::After(_) | Retry::Snooze(_) | Retry::Backoff) | End::Expired | End::TimedOut => {
+                Lane::Retry
+            }
+            _ => Lane::Requeued,
+        };
         let lateness = if longest > 0 { self.lateness } else { 0 };
         (entry.waits_since, entry.ready) = (now, (now + shortest, now + longest + lateness));
         match end {
@@ -719,16 +738,19 @@ impl Model {
 
     /// The backlogs that are owed a turn. A suspect waits for a consumer that holds no other, and a circuit
     /// breaker that prefers untried messages overrides the turns. A delayed or retried message joins its
-    /// backlog only after the earlier messages without a key.
+    /// backlog only after the earlier messages without a key in its own lane. Suspects have a lane of their own.
     pub fn waiting_backlogs(&self, now: u64) -> BTreeSet<Backlog> {
         if self.settings.ordering != Ordering::Unordered
             || self.circuit.as_ref().is_some_and(Circuit::prefers_untried)
         {
             return BTreeSet::new();
         }
-        let keyless: Vec<_> = self.deliverable(now).filter(|(_, it)| it.fairness_key.is_none()).collect();
+        let is_keyless = |it: &Entry| it.fairness_key.is_none() && !it.is_suspect();
+        let keyless: Vec<_> = self.deliverable(now).filter(|(_, it)| is_keyless(it)).collect();
         let is_behind_keyless = |entry: &Entry| {
-            let is_earlier = |it: &Entry| it.priority == entry.priority && it.ready.0 <= entry.ready.1;
+            let is_earlier = |it: &Entry| {
+                it.priority == entry.priority && it.lane == entry.lane && it.ready.0 <= entry.ready.1
+            };
             entry.fairness_key.is_some()
                 && !entry.is_in_backlog
                 && keyless.iter().any(|(_, it)| is_earlier(it))
