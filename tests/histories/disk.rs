@@ -138,8 +138,7 @@ impl Disk {
             bindings,
             transactions,
             producers,
-            tokens,
-            schedules,
+            opaque_rows,
             deduplication_ids,
         } = snapshot;
         COVERAGE.restored_pages.fetch_add(pages.len() as u64, Ordering::Relaxed);
@@ -148,8 +147,7 @@ impl Disk {
             .with_topics(topics, bindings)
             .with_transactions(transactions)
             .with_producers(producers)
-            .with_tokens(tokens)
-            .with_schedules(schedules);
+            .with_opaque_rows(opaque_rows);
         for (queue, sequence, id, at) in deduplication_ids {
             engine.restore_deduplication_id(queue, sequence, at, id);
         }

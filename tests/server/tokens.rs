@@ -129,7 +129,7 @@ async fn a_token_that_the_checkpoint_lacks_is_damage() {
     assert!(server.stop().await.success());
     let data = server.data();
     let state = sled::Config::new().path(data.join("state")).segment_size(8 << 20).open().unwrap();
-    assert!(state.open_tree("tokens").unwrap().remove(id).unwrap().is_some());
+    assert!(state.open_tree("opaque_rows").unwrap().remove(format!("\0{id}").as_bytes()).unwrap().is_some());
     state.flush().unwrap();
     drop(state);
     // sled releases its lock in the background.

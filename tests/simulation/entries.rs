@@ -203,7 +203,8 @@ fn command(engine: &Engine, id: LogId, scheduler: &Scheduler) -> Command {
     match draw(100) {
         0..2 => {
             let row = (draw(3) > 0).then(|| draw(1000).to_string().into());
-            Command::ChangeTokens(vec![bbq_types::TokenChange { id: draw(4).to_string(), row }])
+            let key = bbq_types::RowKey::token(draw(4).to_string());
+            Command::ChangeRows(vec![bbq_types::RowChange { key, value: row }])
         }
         2..45 => {
             let message = |_| {

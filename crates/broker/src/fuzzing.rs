@@ -60,7 +60,7 @@ pub fn listen(bounds: ConfiguredBounds) -> (Handle, Listener) {
         next_lease_owner: AtomicU64::new(0),
         stop_reason: Arc::new(OnceLock::new()),
         clock: ClockView::default(),
-        tokens: tokio::sync::watch::channel(bbq_types::TokenRows::default()).1,
+        tokens: tokio::sync::watch::channel(bbq_types::RowTable::default()).1,
     });
     (handle, Listener { inbox, bounds, request_count: 0, names: Vec::new() })
 }

@@ -14,8 +14,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use bbq_store::{Backup, ReadError};
 use bbq_types::{
     Content, FairShare, IdempotencyKey, LeaseOwnerId, PackedAttributes, Published, QueueId, QueueName,
-    QueueSettings, Receipt, ReceiptFailure, RoutingKey, ScheduleName, Sequence, SmallList, Timestamp,
-    TokenChange, TokenRows, TopicName,
+    QueueSettings, Receipt, ReceiptFailure, RoutingKey, RowChange, RowTable, ScheduleName, Sequence,
+    SmallList, Timestamp, TopicName,
 };
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
@@ -70,7 +70,7 @@ pub(super) struct HandleState {
     /// Why the broker stopped, once it has.
     pub(super) stop_reason: Arc<OnceLock<BrokerError>>,
     pub(super) clock: ClockView,
-    pub(super) tokens: watch::Receiver<TokenRows>,
+    pub(super) tokens: watch::Receiver<RowTable>,
 }
 
 impl Drop for HandleState {
@@ -216,7 +216,7 @@ requests! {
     DeleteSchedule => pub fn delete_schedule(name: ScheduleName, queue: QueueName) -> ();
 
     /// Writes and deletes access tokens atomically. When it returns, [`tokens`](Self::tokens) has the change.
-    ChangeTokens => pub fn change_tokens(changes: Vec<TokenChange>) -> ();
+    ChangeTokens => pub fn change_tokens(changes: Vec<RowChange>) -> ();
     /// Fails while a node of the cluster could not read a token with an access key.
     CheckAccessKeys => pub fn check_access_keys_supported() -> ();
 
@@ -269,7 +269,7 @@ impl Handle {
 
     /// The committed access tokens.
     #[must_use]
-    pub fn tokens(&self) -> &watch::Receiver<TokenRows> {
+    pub fn tokens(&self) -> &watch::Receiver<RowTable> {
         &self.shared.tokens
     }
 

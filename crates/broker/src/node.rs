@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bbq_store::Opened;
-use bbq_types::TokenRows;
+use bbq_types::RowTable;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -56,7 +56,7 @@ pub struct NodeHandle {
     /// Whether the node's disk has stopped completing writes.
     pub is_disk_stalled: watch::Receiver<bool>,
     /// The committed access tokens.
-    pub tokens: watch::Receiver<TokenRows>,
+    pub tokens: watch::Receiver<RowTable>,
 }
 
 impl NodeTask {

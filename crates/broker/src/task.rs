@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bbq_store::{NotifyOn, Opened, StoreEvent};
-use bbq_types::FairShare;
+use bbq_types::{FairShare, RowKind};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
@@ -95,7 +95,7 @@ impl Broker {
         let stop_reason = Arc::new(OnceLock::new());
         let (stats, watch) = StatsPublisher::new(Arc::clone(&stop_reason));
         // A leader starts a broker only once its whole log is committed.
-        replica.committed_tokens().send_replace(replica.engine.tokens().clone());
+        replica.committed_tokens().send_replace(replica.engine.rows(RowKind::Token).clone());
         let unsent_shares = UnsentShares::new(settings.unsent_bytes_max);
         let handle = Handle::new(HandleState {
             unsent_shares: Arc::clone(&unsent_shares),

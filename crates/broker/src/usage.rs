@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bbq_engine::{
     BLOCKED_BYTES, DEDUPLICATION_ID_BYTES, Deduplicated, Depth, Effects, Engine, Footprint,
-    PAGE_RECORD_BYTES, Queue, TOMBSTONE_BYTES, TRACKED_BYTES, Topic, queue_bytes, schedule_bytes,
+    PAGE_RECORD_BYTES, Queue, TOMBSTONE_BYTES, TRACKED_BYTES, Topic, queue_bytes,
 };
 use bbq_types::{
-    Change, LimitExceeded, PAGE_ENTRIES_MAX, QueueId, ScheduleName, Timestamp, TopicName,
+    Change, LimitExceeded, PAGE_ENTRIES_MAX, QueueId, RowKind, ScheduleName, Timestamp, TopicName,
     remaining_queue_share,
 };
 
@@ -174,7 +174,8 @@ impl Usage {
 
     /// Recounts a schedule, which is charged to `owner` unless already charged to someone.
     pub(crate) fn refresh_schedule(&mut self, engine: &Engine, name: &ScheduleName, owner: &CallerName) {
-        let bytes = engine.schedule(name).map_or(0, |row| schedule_bytes(name, row));
+        let row = engine.rows(RowKind::Schedule).get(name.as_str());
+        let bytes = row.map_or(0, |row| RowKind::Schedule.memory_bytes(name.as_str(), row));
         self.callers.schedules.set(name.clone(), bytes, || owner.clone());
     }
 

@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use bbq_types::{Change, Labels, QueueId, QueueName, QueueOrigin, QueueRecord, QueueSettings, Timestamp};
+use bbq_types::{Change, QueueId, QueueName, QueueOrigin, QueueRecord, QueueSettings, RowKey, Timestamp};
 
 use super::outcome::{Created, Effects, Outcome, Updated};
 use super::{Engine, Queue};
@@ -61,14 +61,6 @@ impl Engine {
         let Some(queue) = self.queues.get_mut(&id) else { return Outcome::NoQueue };
         queue.set_quota_namespace(namespace);
         self.dirty_queues.insert(id);
-        self.recount(id);
-        Outcome::Updated(Updated::Done)
-    }
-
-    pub(super) fn set_labels(&mut self, id: QueueId, labels: Labels) -> Outcome {
-        let Some(queue) = self.queues.get_mut(&id) else { return Outcome::NoQueue };
-        queue.set_labels(labels);
-        self.dirty_labels.insert(id);
         self.recount(id);
         Outcome::Updated(Updated::Done)
     }
@@ -169,7 +161,7 @@ impl Engine {
         self.update_dead_letter_index(id, queue.settings().dead_letter_queue.clone(), None);
         self.dirty_queues.remove(&id);
         if !queue.record().labels.is_empty() {
-            self.dirty_labels.insert(id);
+            self.opaque_rows.mark_dirty(RowKey::labels(id));
         }
         self.backlogs.remove_ledger(&queue.record().ledger);
         self.footprint = self.footprint.minus(queue.counted_footprint);

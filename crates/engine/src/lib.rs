@@ -18,6 +18,7 @@ mod catalog;
 mod index;
 mod leases;
 mod memory;
+mod opaque_rows;
 mod outcome;
 mod paging;
 mod producers;
@@ -26,9 +27,7 @@ mod queue;
 mod removal;
 mod requeue;
 mod routing;
-mod schedules;
 mod sessions;
-mod tokens;
 mod topic;
 mod transactions;
 
@@ -50,6 +49,7 @@ pub use memory::{
     SHORT_TEXT_BYTES, StateMemory, TOMBSTONE_BYTES, TRACKED_BYTES, binding_bytes_max, queue_bytes,
     topic_bytes,
 };
+use opaque_rows::OpaqueRows;
 pub use outcome::{
     Created, Effects, EndedLease, GrantedLease, LeaseEnd, Outcome, PriorResult, PublishError, RestoredLease,
     Resumed, StaleAck, TopicOutcome, Updated,
@@ -57,9 +57,6 @@ pub use outcome::{
 use producers::Producers;
 pub use publish::{Deduplicated, Removals};
 pub use queue::{Backlog, Depth, Eligibility, OldestWaiting, PagedTotals, Queue, Throttle, ThrottleCause};
-use schedules::Schedules;
-pub use schedules::schedule_bytes;
-use tokens::Tokens;
 use topic::Topics;
 pub use topic::{COMPARISONS_MAX, RouteBudget, RouteError, Topic};
 use transactions::Transactions;
@@ -80,12 +77,9 @@ pub struct Engine {
     topics: Topics,
     transactions: Transactions,
     producers: Producers,
-    tokens: Tokens,
-    schedules: Schedules,
+    opaque_rows: OpaqueRows,
     /// The queues whose record changed since the last [`Self::take_dirty`].
     dirty_queues: BTreeSet<QueueId>,
-    /// Likewise for labels, including those of deleted queues.
-    dirty_labels: BTreeSet<QueueId>,
     /// The number of deduplication ids in all queues.
     deduplication_id_count: usize,
     /// When the oldest deduplication id of each queue expires.
@@ -213,11 +207,10 @@ impl Engine {
     #[must_use]
     pub fn dirty_count(&self) -> usize {
         self.dirty_queues.len()
-            + self.dirty_labels.len()
             + self.topics.dirty_count()
             + self.transactions.dirty_count()
             + self.producers.dirty_count()
-            + self.schedules.dirty_count()
+            + self.opaque_rows.dirty_count()
     }
 
     /// Takes the records that changed since the last call.
@@ -225,15 +218,10 @@ impl Engine {
         let dirty_ids = std::mem::take(&mut self.dirty_queues);
         let queues = dirty_ids.iter().filter_map(|id| self.queues.get(id));
         let mut dirty: DirtyRecords = queues.map(|queue| queue.record().clone()).collect();
-        for id in std::mem::take(&mut self.dirty_labels) {
-            let labels = self.queues.get(&id).map(|queue| queue.record().labels.clone());
-            dirty.labels.insert(id, labels.unwrap_or_default());
-        }
         self.topics.take_dirty(&mut dirty);
         self.transactions.take_dirty(&mut dirty);
         self.producers.take_dirty(&mut dirty);
-        self.tokens.take_dirty(&mut dirty);
-        self.schedules.take_dirty(&mut dirty);
+        self.take_dirty_rows(&mut dirty);
         dirty
     }
 
@@ -246,8 +234,7 @@ impl Engine {
         self.topics.hash(hasher);
         self.transactions.hash(hasher);
         self.producers.hash(hasher);
-        self.tokens.hash(hasher);
-        self.schedules.hash(hasher);
+        self.opaque_rows.hash(hasher);
     }
 
     /// Applies `command` at time `now` and appends its side effects to `effects`.
@@ -276,7 +263,6 @@ impl Engine {
             Command::CreateQueue { name, settings } => self.create_queue(name, settings, now),
             Command::CreateDeadLetterQueue { queue } => self.create_dead_letter_queue(queue, now),
             Command::SetQuotaNamespace { queue, namespace } => self.set_quota_namespace(queue, namespace),
-            Command::SetLabels { queue, labels } => self.set_labels(queue, labels),
             Command::DeleteQueue { queue } => self.delete_queue(queue, effects),
             Command::PurgeQueue { queue } => self.purge(queue, effects),
             Command::PurgeUntracked { queue } => self.purge_untracked(queue, effects),
@@ -321,8 +307,7 @@ impl Engine {
             Command::UpdateQueue { queue, settings } => self.update_queue(queue, settings, effects),
             Command::Move { queue, kind, messages } => self.move_messages(queue, kind, messages, effects),
             Command::Topic(command) => self.change_topic(command, now),
-            Command::ChangeTokens(changes) => self.tokens.change(changes),
-            Command::ChangeSchedule { name, row } => self.schedules.change(name, row),
+            Command::ChangeRows(changes) => self.change_rows(changes),
         }
     }
 

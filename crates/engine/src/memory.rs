@@ -106,8 +106,8 @@ pub struct StateMemory {
     pub topics: u64,
     /// The results of producers' requests and of transactions, retained for retries.
     pub retained_results: u64,
-    pub tokens: u64,
-    pub schedules: u64,
+    /// Access tokens and schedules.
+    pub opaque_rows: u64,
     /// The streams and calls that hold leases.
     pub lease_owners: u64,
 }
@@ -115,12 +115,7 @@ pub struct StateMemory {
 impl StateMemory {
     #[must_use]
     pub fn total(self) -> u64 {
-        self.queues.total()
-            + self.topics
-            + self.retained_results
-            + self.tokens
-            + self.schedules
-            + self.lease_owners
+        self.queues.total() + self.topics + self.retained_results + self.opaque_rows + self.lease_owners
     }
 }
 
@@ -206,8 +201,7 @@ impl Engine {
             queues: self.footprint,
             topics: self.topics.memory_bytes(),
             retained_results: self.producers.bytes() + self.transactions.bytes(),
-            tokens: self.tokens.memory_bytes(),
-            schedules: self.schedules.memory_bytes(),
+            opaque_rows: self.opaque_rows.memory_bytes(),
             lease_owners: self.lease_owners.len() as u64 * LEASE_OWNER_BYTES,
         }
     }

@@ -32,8 +32,7 @@ pub enum Outcome {
         binding: Binding,
     },
     Topic(TopicOutcome),
-    TokensChanged,
-    ScheduleChanged,
+    RowsChanged,
     /// The publication was applied. One result per fan-out (a range of messages for one queue).
     Published(SmallList<Published>),
     PublishFailed(PublishError),

@@ -17,7 +17,7 @@ use bbq_store::{
     EntryBuilder, Journal, MemoryUse, NotifyOn, OpenError, Pressure, Recovered, Replay, ReplayEntry,
     Snapshot, Store, StoreEvent, drop_in_background,
 };
-use bbq_types::{Change, LogId, MemoryBudget, Timestamp, TokenRows};
+use bbq_types::{Change, LogId, MemoryBudget, RowKind, RowTable, Timestamp};
 use bytes::Bytes;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;
@@ -106,8 +106,7 @@ fn restore_engine(snapshot: Snapshot) -> Engine {
             .with_topics(snapshot.topics, snapshot.bindings)
             .with_transactions(snapshot.transactions)
             .with_producers(snapshot.producers)
-            .with_tokens(snapshot.tokens)
-            .with_schedules(snapshot.schedules);
+            .with_opaque_rows(drain_and_free(snapshot.opaque_rows));
     for (queue, sequence, id, at) in drain_and_free(snapshot.deduplication_ids) {
         engine.restore_deduplication_id(queue, sequence, at, id);
     }
@@ -138,7 +137,7 @@ impl Replica {
         let hash_log = hash_log_path.map(HashLog::open).transpose().map_err(hash_log_error)?;
         let last_entry_time = engine.record().now;
         let mut replica = Self {
-            committed_tokens: CommittedTokens::new(engine.tokens().clone()),
+            committed_tokens: CommittedTokens::new(engine.rows(RowKind::Token).clone()),
             engine,
             journal,
             store,
@@ -348,7 +347,7 @@ impl Replica {
     /// The channel with the committed access tokens. A leader sends to it after the commit of each change,
     /// and a follower calls [`Self::publish_committed_tokens`].
     #[must_use]
-    pub fn committed_tokens(&self) -> &watch::Sender<TokenRows> {
+    pub fn committed_tokens(&self) -> &watch::Sender<RowTable> {
         self.committed_tokens.sender()
     }
 
@@ -356,7 +355,7 @@ impl Replica {
     pub fn publish_committed_tokens(&mut self) {
         if self.is_ready() {
             let (last_index, commit_index) = (self.last_id().index, self.journal.commit_index());
-            self.committed_tokens.observe(self.engine.tokens(), last_index, commit_index);
+            self.committed_tokens.observe(self.engine.rows(RowKind::Token), last_index, commit_index);
         }
     }
 

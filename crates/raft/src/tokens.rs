@@ -5,30 +5,30 @@
 //!
 //! Invariant: only committed rows are published.
 
-use bbq_types::TokenRows;
+use bbq_types::RowTable;
 use tokio::sync::watch;
 
 pub(crate) struct CommittedTokens {
-    sender: watch::Sender<TokenRows>,
+    sender: watch::Sender<RowTable>,
     /// The engine's rows at the last call of [`Self::observe`].
-    observed: TokenRows,
+    observed: RowTable,
     /// The index that must be committed before `observed` is published; `None` once it has been.
     publish_at: Option<u64>,
 }
 
 impl CommittedTokens {
     /// Starts with the rows of a checkpoint, which holds only committed changes.
-    pub(super) fn new(rows: TokenRows) -> Self {
+    pub(super) fn new(rows: RowTable) -> Self {
         Self { sender: watch::Sender::new(rows.clone()), observed: rows, publish_at: None }
     }
 
-    pub(super) fn sender(&self) -> &watch::Sender<TokenRows> {
+    pub(super) fn sender(&self) -> &watch::Sender<RowTable> {
         &self.sender
     }
 
     /// Notes that the engine holds `rows` after entry `last_index`, and publishes them once that entry is
     /// committed. Costs one pointer comparison if nothing has changed.
-    pub(super) fn observe(&mut self, rows: &TokenRows, last_index: u64, commit_index: u64) {
+    pub(super) fn observe(&mut self, rows: &RowTable, last_index: u64, commit_index: u64) {
         if !rows.is_clone_of(&self.observed) {
             (self.observed, self.publish_at) = (rows.clone(), Some(last_index));
         }

@@ -10,7 +10,7 @@ use crate::backup::fuzzing::RepairLevel;
 use crate::encoding::bitmap::Bitmap;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey, PageKey};
-use crate::encoding::{chunk, entry, page, page_bodies, producer, schedule, token, topic, transaction};
+use crate::encoding::{chunk, entry, opaque_row, page, page_bodies, producer, topic, transaction};
 use crate::state::deduplication;
 use crate::{backup, journal};
 
@@ -63,8 +63,8 @@ pub fn records(bytes: &[u8]) {
                 assert_eq!(rows::decode_queue(key, &reencoded), Ok(record));
             }
         }
-        3 => _ = (deduplication::decode(key, value), crate::encoding::labels::decode(key, value)),
-        4 => _ = (topic::decode_topic(key, value), token::decode(key, value), schedule::decode(key, value)),
+        3 => _ = deduplication::decode(key, value),
+        4 => _ = (topic::decode_topic(key, value), opaque_row::decode(key, value)),
         5 => {
             if let Ok((binding_key, binding)) = topic::decode_binding(key, value) {
                 let reencoded = topic::encode_binding(&binding);

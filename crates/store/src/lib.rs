@@ -59,8 +59,9 @@ pub use store::{
     read_cluster_config,
 };
 
-/// The only data directory format that this build reads and writes.
-pub const FORMAT: u32 = 6;
+/// The only format of data directories and backups that this build reads and writes. Raise it with every change
+/// to a byte layout, including a change to a type with a derived codec, such as `Command` or `QueueSettings`.
+pub const FORMAT: u32 = 7;
 
 #[cfg(test)]
 mod tests;

@@ -10,10 +10,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::{
     Binding, BindingKey, ClockOffset, Content, DeduplicationId, DeliveryState, Epoch, PageEntry, PageId,
-    PageRecord, Producer, ProducerName, QueueId, QueueRecord, ScheduleName, Sequence, SubQueue, Timestamp,
+    PageRecord, Producer, ProducerName, QueueId, QueueRecord, RowKey, Sequence, SubQueue, Timestamp,
     TopicName, Transaction,
 };
 
@@ -70,7 +71,7 @@ impl Change {
 }
 
 /// The engine's persistent state that belongs to no queue.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct EngineRecord {
     /// The id of the next queue to be created.
     pub next_queue: QueueId,
@@ -99,26 +100,20 @@ pub struct DirtyRecords {
     /// Keyed by commit order.
     pub transactions: BTreeMap<u64, Option<Transaction>>,
     pub producers: BTreeMap<ProducerName, Option<Producer>>,
-    /// The row of each access token, by id.
-    pub tokens: BTreeMap<String, Option<Bytes>>,
-    /// The row of each cron schedule.
-    pub schedules: BTreeMap<ScheduleName, Option<Bytes>>,
-    /// The labels of the queues whose labels changed. They are empty for a deleted queue.
-    pub labels: BTreeMap<QueueId, crate::Labels>,
+    /// The values of opaque rows.
+    pub opaque_rows: BTreeMap<RowKey, Option<Bytes>>,
 }
 
 impl DirtyRecords {
     /// Adds `later`, whose records replace those with the same key.
     pub fn merge(&mut self, later: Self) {
-        let Self { queues, topics, bindings, transactions, producers, tokens, schedules, labels } = later;
+        let Self { queues, topics, bindings, transactions, producers, opaque_rows } = later;
         self.queues.extend(queues);
         self.topics.extend(topics);
         self.bindings.extend(bindings);
         self.transactions.extend(transactions);
         self.producers.extend(producers);
-        self.tokens.extend(tokens);
-        self.schedules.extend(schedules);
-        self.labels.extend(labels);
+        self.opaque_rows.extend(opaque_rows);
     }
 }
 

@@ -9,24 +9,25 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::{
     Binding, ClockOffset, Consumer, Content, Duration, FairnessKey, LeaseOwner, LeaseOwnerId, LeaseRef,
-    OrderingKey, PageIn, Priority, Publication, QueueId, QueueName, QueueSettings, Retry, ScheduleName,
-    Sequence, TokenChange, TopicName,
+    OrderingKey, PageIn, Priority, Publication, QueueId, QueueName, QueueSettings, Retry, RowChange,
+    Sequence, TopicName,
 };
 
 /// The owner and duration of the leases that a command grants to one consumer.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseTerms {
     pub lease_owner: LeaseOwner,
     pub duration: Duration,
+    #[serde(with = "crate::codec::shared")]
     pub consumer: Arc<Consumer>,
 }
 
 /// A message that the dispatcher selected to be leased or blocked.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseCandidate {
     pub sequence: Sequence,
     /// In bytes.
@@ -42,7 +43,7 @@ pub struct LeaseCandidate {
 }
 
 /// Identifies a message to remove. The engine does not know the size and priority of an untracked message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MessageRef {
     pub sequence: Sequence,
     /// In bytes.
@@ -51,7 +52,7 @@ pub struct MessageRef {
 }
 
 /// Who ended a stream. It decides whether the consumer is held responsible for the messages that it held.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StreamEnd {
     /// The consumer cancelled the stream, lost its connection or fell silent.
     Consumer,
@@ -60,7 +61,7 @@ pub enum StreamEnd {
 }
 
 /// Which messages a [`Command::Move`] may take.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MoveKind {
     /// Messages that are waiting to be dead-lettered.
     Dead,
@@ -71,7 +72,7 @@ pub enum MoveKind {
 }
 
 /// One message of a [`Command::Move`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveEntry {
     pub sequence: Sequence,
     /// In bytes.
@@ -85,13 +86,13 @@ pub struct MoveEntry {
 }
 
 /// The destination of a moved message, and the content to store there.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveTarget {
     pub queue: QueueId,
     pub content: Content,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TopicCommand {
     Create(TopicName),
     /// Deletes the topic and its bindings.
@@ -101,7 +102,9 @@ pub enum TopicCommand {
 }
 
 /// An input of the state machine.
-#[derive(Clone, Debug, PartialEq, Eq)]
+///
+/// The order of the variants and of their fields is the layout in the journal; see `docs/format.md`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Begins a new epoch after a restart or a leader change, and releases the leases of the old epoch's
     /// streams. Leases from `Receive` calls and sessions are kept.
@@ -137,12 +140,8 @@ pub enum Command {
     /// created.
     SetQuotaNamespace {
         queue: QueueId,
+        #[serde(with = "crate::codec::shared")]
         namespace: Arc<str>,
-    },
-    /// Replaces all labels of a queue.
-    SetLabels {
-        queue: QueueId,
-        labels: crate::Labels,
     },
     /// Deletes a queue with all its messages.
     DeleteQueue {
@@ -220,6 +219,7 @@ pub enum Command {
         lease_refs: Vec<LeaseRef>,
         retry: Retry,
         /// The consumer's reason, which is recorded as the messages' last failure. May be empty.
+        #[serde(with = "crate::codec::shared")]
         reason: Arc<str>,
     },
     /// Sets the deadline of leases to `duration` from now.
@@ -247,17 +247,11 @@ pub enum Command {
         limit: u32,
     },
     Topic(TopicCommand),
-    /// Writes and deletes access tokens atomically.
-    ChangeTokens(Vec<TokenChange>),
-    /// Writes the row of a cron schedule, of at most 32 KiB. `None` deletes the schedule.
-    ChangeSchedule {
-        name: ScheduleName,
-        row: Option<Bytes>,
-    },
+    /// Writes and deletes opaque rows atomically: access tokens, schedules and labels.
+    ChangeRows(Vec<RowChange>),
     /// Sets the memory for the retained results of producers and transactions. Which results are evicted must
     /// be the same on every node, so the leader's budget travels in the log.
     LimitRetainedResults {
-        /// Less than `u64::MAX`.
         bytes: u64,
     },
     /// Records that the wall clock was adjusted.

@@ -4,6 +4,7 @@
 //! The engine retains this result so that it can answer a retried request. [`PublishResult`] is the
 //! run-length encoded form that it keeps in memory.
 
+use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use super::{Content, QueueId, Sequence};
@@ -12,7 +13,7 @@ use super::{Content, QueueId, Sequence};
 pub type SmallList<T> = SmallVec<[T; 1]>;
 
 /// A range of a publication's messages that goes to one queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Fanout {
     pub queue: QueueId,
     /// The index of the first message in [`Publication::messages`](crate::Publication::messages).
@@ -21,7 +22,7 @@ pub struct Fanout {
 }
 
 /// The sequences that a queue assigned to one [`Fanout`].
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Published {
     /// The sequence of the first stored message. The other stored messages follow consecutively.
     pub first: Sequence,

@@ -5,12 +5,14 @@
 
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
+
 use super::{Attempt, Duration, Sequence, Timestamp};
 
 const NANOS_PER_MILLI: u128 = 1_000_000;
 
 /// A limit on the rate of deliveries, enforced by the generic cell rate algorithm (ITU-T I.371, annex A).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RateLimit {
     /// The deliveries per `period`: 1 to [`Self::MESSAGES_MAX`].
     pub messages: u32,
@@ -22,7 +24,7 @@ pub struct RateLimit {
 
 /// When the next delivery would be due if all were evenly spaced, in nanoseconds of the engine's clock. The
 /// algorithm calls this the theoretical arrival time.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ArrivalTime(pub u64);
 
 impl ArrivalTime {
@@ -103,7 +105,7 @@ impl fmt::Display for RateLimit {
 }
 
 /// The settings of a circuit breaker.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct CircuitBreaker {
     /// The number of different messages that must fail in a row: 1 to [`Self::FAILURES_MAX`].
     pub failures: u32,
@@ -147,7 +149,7 @@ pub enum CircuitState {
 /// because a job may not need the service that is down. So new messages must succeed more often than they fail,
 /// by the breaker's `failures`. Then a message that fails again is taken to be bad: its failure counts, and does
 /// not open the circuit. That ends when a retry succeeds, which shows that failing is not the messages' fault.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Circuit {
     /// The number of different messages that have failed since the last ack. Zero while the circuit is open.
     pub failures: u32,
@@ -162,7 +164,7 @@ pub struct Circuit {
 }
 
 /// The part of a [`Circuit`] that exists from its opening to the next ack.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct OpenCircuit {
     pub opened_at: Timestamp,
     /// The message that was last leased as a probe.

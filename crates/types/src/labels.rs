@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 /// The labels of a queue, ordered by key. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Labels(Option<Arc<BTreeMap<String, String>>>);
@@ -78,6 +80,21 @@ impl Labels {
         self.iter().map(|(key, value)| key.len() + value.len() + Self::OVERHEAD_BYTES).sum()
     }
 
+    /// The value of the queue's [row](crate::RowKind::Labels): the keys and values as a postcard map. `None` if
+    /// there are no labels, because such a queue has no row.
+    #[must_use]
+    pub fn to_row(&self) -> Option<Bytes> {
+        let labels = self.0.as_deref()?;
+        Some(postcard::to_allocvec(labels).expect("a map of strings can be encoded").into())
+    }
+
+    /// The inverse of [`Self::to_row`]. `None` if the row is malformed or exceeds a limit.
+    #[must_use]
+    pub fn from_row(row: &[u8]) -> Option<Self> {
+        let (labels, rest) = postcard::take_from_bytes(row).ok()?;
+        if rest.is_empty() { Self::new(labels).ok() } else { None }
+    }
+
     /// Returns the labels after `change`.
     ///
     /// # Errors
@@ -127,5 +144,24 @@ mod tests {
             |count: usize| Labels::new((0..count).map(|n| (n.to_string(), String::new())).collect());
         assert!(numbered(128).is_ok());
         assert_eq!(numbered(129), Err(LabelError::TooMany(129)));
+    }
+
+    #[test]
+    fn a_row_matches_golden_bytes_and_round_trips() {
+        let labels = Labels::new(map(&[("a", "xy"), ("b", "")])).unwrap();
+        let golden = [2, 1, b'a', 2, b'x', b'y', 1, b'b', 0];
+        assert_eq!(labels.to_row().unwrap(), golden[..]);
+        assert_eq!(Labels::from_row(&golden), Some(labels));
+        assert_eq!(Labels::default().to_row(), None);
+        assert_eq!(Labels::from_row(&[1, 0, 0]), None, "an empty key");
+        assert_eq!(Labels::from_row(&[1, 1, b'a', 0, 0]), None, "a trailing byte");
+    }
+
+    #[test]
+    fn the_largest_labels_fit_into_a_row() {
+        let key = "k".repeat(Labels::KEY_BYTES_MAX);
+        let value = "v".repeat(Labels::BYTES_MAX - key.len() - Labels::OVERHEAD_BYTES);
+        let row = Labels::new([(key, value)].into()).unwrap().to_row().unwrap();
+        assert!(row.len() <= 32 << 10);
     }
 }

@@ -7,6 +7,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::{
     Attempt, Duration, Epoch, FairnessKey, LeaseOwnerId, OrderingKey, QueueId, Sequence, SessionId, SubQueue,
     Timestamp,
@@ -20,7 +22,7 @@ pub struct Credit {
 }
 
 /// Describes the consumer of a lease. Shared by all leases of one call.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Consumer {
     /// The consumer's name, chosen by the client. May be empty.
     pub name: String,
@@ -32,7 +34,7 @@ pub struct Consumer {
 }
 
 /// The stream or call that a lease is bound to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum LeaseOwner {
     /// A `Subscribe` stream. The lease ends at its deadline or, without a session, when the stream closes.
     Stream(LeaseOwnerId),
@@ -50,7 +52,7 @@ impl LeaseOwner {
 }
 
 /// A consumer's exclusive, time-limited hold on one message.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Lease {
     pub lease_owner: LeaseOwner,
     /// The epoch (the counter of restarts and leader changes) in which `lease_owner` was created. After a
@@ -60,6 +62,8 @@ pub struct Lease {
     pub deadline: Timestamp,
     /// The duration that was originally granted. Extending the lease does not change it.
     pub duration: Duration,
+    /// Encoded by [`StateList`](crate::StateList).
+    #[serde(skip)]
     pub consumer: Arc<Consumer>,
     pub on_expiry: OnExpiry,
     /// The key whose `max_in_flight_per_key` the lease counts towards. Only set in an unordered queue.
@@ -67,7 +71,7 @@ pub struct Lease {
 }
 
 /// The consequence of a lease reaching its deadline. It changes when the stream of a session ends.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum OnExpiry {
     /// The consumer let the lease run out, so the attempt counts.
     #[default]
@@ -81,17 +85,20 @@ pub enum OnExpiry {
 }
 
 /// A failed attempt.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Failure {
     /// The consumer's reason, or how the lease ended. At most 1 KiB.
+    #[serde(with = "crate::codec::shared")]
     pub error: Arc<str>,
+    /// Encoded by [`StateList`](crate::StateList).
+    #[serde(skip)]
     pub consumer: Arc<Consumer>,
     pub at: Timestamp,
 }
 
 /// A lease that ended without a word from its consumer. Until the message is leased again, the consumer can
 /// take the lease back, which undoes what its end has cost the message.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LapsedLease {
     pub lease: Lease,
     /// Whether the end of the lease was counted as an attempt.
@@ -101,7 +108,7 @@ pub struct LapsedLease {
 }
 
 /// How the earlier attempts on a message ended.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct History {
     /// How many consumers have crashed while they held the message, since a consumer last nacked it.
     pub crashes: u8,
@@ -123,14 +130,16 @@ impl History {
     }
 }
 
-/// The state of a tracked message.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+/// The state of a tracked message. Encode it through a [`StateList`](crate::StateList), which adds its
+/// consumers.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct DeliveryState {
     /// The latest attempt; 0 if it was never leased.
     pub attempt: Attempt,
     /// How many attempts do not count towards `max_attempts`, for example because they were snoozed.
     pub uncounted: u32,
     /// `None` for most messages, which succeed at their first attempt.
+    #[serde(with = "crate::codec::optional_shared")]
     pub history: Option<Arc<History>>,
     /// The epoch of the latest attempt. Part of the receipt.
     pub epoch: Epoch,
@@ -145,7 +154,7 @@ pub struct DeliveryState {
 }
 
 /// Where a tracked message is in its life cycle.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum DeliveryStatus {
     /// Available for delivery.
     Ready,
@@ -163,6 +172,7 @@ pub enum DeliveryStatus {
     /// Waiting to be moved to the dead-letter queue.
     Dead {
         /// Why the message is dead-lettered. At most 1 KiB.
+        #[serde(with = "crate::codec::shared")]
         reason: Arc<str>,
     },
 }
@@ -321,7 +331,7 @@ fn parse_canonical_hex(text: &str) -> Option<u64> {
 }
 
 /// A [`Receipt`] without the queue id, for commands that already name the queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseRef {
     pub sequence: Sequence,
     pub attempt: Attempt,

@@ -15,6 +15,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::{Sequence, SmallList, SubQueue};
 
 /// The disk space that a message is assumed to take besides its content: its framing in a chunk, its part of
@@ -94,7 +96,7 @@ impl Backlogs {
 
 /// The publishers of one queue's messages. Those published with a delay have runs of their own, because they
 /// stay while their neighbours leave.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Ledger {
     pub undelayed: Runs,
     pub delayed: Runs,
@@ -119,7 +121,7 @@ impl Ledger {
 }
 
 /// One publisher's part of a [`Run`].
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Charge {
     pub publisher: PublisherName,
     /// See [`disk_cost`].
@@ -127,10 +129,11 @@ pub struct Charge {
 }
 
 /// The messages from the sequence `first` up to the next run.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Run {
     pub first: Sequence,
     /// One for each publisher.
+    #[serde(with = "crate::codec::small_list")]
     pub charges: SmallList<Charge>,
 }
 
@@ -184,7 +187,7 @@ impl Run {
 }
 
 /// Runs in sequence order. The methods that change them keep [`Backlogs`] up to date.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Runs(Vec<Run>);
 
 /// The inverse of [`Runs::iter`].

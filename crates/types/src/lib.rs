@@ -5,6 +5,7 @@
 
 mod auth;
 mod change;
+mod codec;
 mod command;
 mod disconnect;
 mod fair_share;
@@ -19,6 +20,7 @@ mod ledger;
 mod memory;
 mod message;
 mod name;
+mod opaque_row;
 mod page;
 mod publication;
 mod queue;
@@ -26,8 +28,8 @@ mod reloadable;
 mod retry;
 mod sequence_set;
 mod settings;
+mod state_list;
 mod time;
-mod token;
 mod topic;
 
 pub use auth::{
@@ -58,6 +60,7 @@ pub use message::{
     Content, DELAY_MAX, DeduplicationId, Envelope, FairnessKey, OrderingKey, StoredMessage, split_u128,
 };
 pub use name::{NameError, QueueName, ScheduleName};
+pub use opaque_row::{InvalidRow, RowChange, RowKey, RowKind, RowTable};
 pub use page::{
     EntrySet, Lane, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn, PageKind, PageRecord,
     PageSummary, Position, ReadyClass,
@@ -80,8 +83,8 @@ pub use settings::{
     DEDUPLICATION_MAX, DESCRIPTION_MAX, DeliveryMode, Durability, Excess, LEASE_MAX, LEASE_MIN,
     LimitExceeded, LimitUnit, Limits, Ordering, Overflow, QueueSettings, SettingsError, SettingsField,
 };
+pub use state_list::StateList;
 pub use time::{ClockOffset, Duration, Timestamp, WallTime};
-pub use token::{TokenChange, TokenRows};
 pub use topic::{
     Attributes, BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, BindingKey, PackedAttributes, PatternWord,
     RoutingError, RoutingKey, RoutingPattern, TopicName,

@@ -11,6 +11,7 @@
 use std::num::NonZeroU64;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::{Duration, Priority, Sequence, Timestamp};
 
@@ -26,11 +27,11 @@ pub struct DeduplicationId(pub [u64; 2]);
 
 /// A 128-bit hash of a message's ordering key. A collision is harmless: the messages of both keys are then
 /// ordered as if they had the same key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OrderingKey(pub [u64; 2]);
 
 /// A 64-bit hash of a message's fairness key. Two keys that collide share their turns and their limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FairnessKey(pub NonZeroU64);
 
 impl FairnessKey {
@@ -158,8 +159,8 @@ impl From<u128> for OrderingKey {
 }
 
 /// A message as stored: an optional [`Envelope`], then the protobuf bytes that the service validated.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Content(pub Bytes);
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Content(#[serde(with = "crate::codec::byte_string")] pub Bytes);
 
 /// A message in a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]

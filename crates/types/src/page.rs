@@ -11,6 +11,8 @@
 
 use std::ops::Range;
 
+use serde::{Deserialize, Serialize};
+
 use super::{DeliveryState, DeliveryStatus, FairnessKey, Priority, QueueId, Sequence, SubQueue, Timestamp};
 
 /// The maximum number of entries in a page.
@@ -20,11 +22,11 @@ pub const PAGE_ENTRIES_MAX: usize = 512;
 pub const PAGE_BYTES_MAX: usize = 32 << 10;
 
 /// Identifies a page among those of all queues. Never reused.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PageId(pub u64);
 
 /// The classes of ready messages within one priority. They take turns in delivery.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ReadyClass {
     /// Tracked or blocked messages in neither of the next two classes: first those that a stream gave back,
     /// then those that were published with a delay, by due time. In a `FIFO` queue, every tracked message
@@ -61,7 +63,7 @@ pub struct Lane {
 }
 
 /// A message's place in its [`Lane`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Position {
     /// When a retry became ready, or a message that was published with a delay. Zero for all others.
     pub ready_at: Timestamp,
@@ -139,7 +141,7 @@ impl PageEntry {
 }
 
 /// A set of indexes into a page, as a bitmap: index `i` is bit `i % 64` of word `i / 64`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct EntrySet(pub [u64; PAGE_ENTRIES_MAX / 64]);
 
 impl EntrySet {
@@ -182,7 +184,7 @@ impl EntrySet {
 }
 
 /// The facts about a page's live entries that the engine needs, and cannot derive without a read.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PageSummary {
     /// The entries before this index are ready, whatever their stored status.
     pub ready_end: u16,
@@ -225,8 +227,10 @@ impl PageSummary {
 }
 
 /// The replicated state of a page. It exists while the page has live entries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PageRecord {
+    /// Stored in the key of the record.
+    #[serde(skip)]
     pub id: PageId,
     /// The sub-queue of all entries, which gives their priority.
     pub sub_queue: SubQueue,
@@ -330,11 +334,12 @@ impl PageRecord {
 
 /// The argument of [`Command::PageIn`](crate::Command::PageIn). Built by [`PageRecord::page_in`] or
 /// [`PageRecord::all_due`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PageIn {
     pub queue: QueueId,
     pub page: PageId,
     /// The entries to make resident, as stored, by ascending index. Those that are not live are skipped.
+    #[serde(with = "crate::codec::page_entries")]
     pub entries: Vec<(u16, PageEntry)>,
     /// The summary of the entries that remain.
     pub summary: PageSummary,

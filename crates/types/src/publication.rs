@@ -7,6 +7,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::message::split_u128;
 use super::{
     Content, Duration, Fanout, LeaseRef, PublishResult, Published, PublisherName, QueueId, SmallList,
@@ -14,7 +16,7 @@ use super::{
 };
 
 /// Identifies a publication across retries.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IdempotencyKey {
     /// A numbered request of an idempotent producer.
     Producer(ProducerRequest),
@@ -23,15 +25,17 @@ pub enum IdempotencyKey {
 }
 
 /// An atomic set of acks and new messages. Queue publishes, topic publishes and transactions all use it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Publication {
     /// The idempotency key. Set if the caller may retry the publication.
     pub id: Option<IdempotencyKey>,
     /// The messages to ack, by queue.
     pub acks: Vec<(QueueId, Vec<LeaseRef>)>,
+    #[serde(deserialize_with = "crate::codec::contents_in_shared_buffers")]
     pub messages: Vec<Content>,
     /// The messages that each queue receives. Routing happens before the command is logged, because the
     /// engine cannot read message attributes.
+    #[serde(with = "crate::codec::small_list")]
     pub fanouts: SmallList<Fanout>,
     /// Whose share of the disk the messages count towards.
     pub publisher: PublisherName,
@@ -111,19 +115,20 @@ pub const PRODUCER_BYTES: u64 = 180;
 const REQUEST_BYTES: u64 = 72;
 
 /// A 128-bit hash of the random id that a producer chose.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ProducerId(pub [u64; 2]);
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ProducerName {
     /// The name of the caller's access token, which stays the same when the token is rotated.
+    #[serde(with = "crate::codec::shared")]
     pub owner: Arc<str>,
     /// Unique per `owner`.
     pub id: ProducerId,
 }
 
 /// Identifies one publish request of an idempotent producer.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProducerRequest {
     pub producer: ProducerName,
     /// The producer's number for this request, starting at 1. A retry reuses the sequence of the original
@@ -136,7 +141,7 @@ pub struct ProducerRequest {
 }
 
 /// A request that was applied, retained to answer retries.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct CompletedRequest {
     pub request_sequence: u64,
     pub request_hash: u64,
@@ -144,7 +149,7 @@ pub struct CompletedRequest {
 }
 
 /// The retained state of an idempotent producer.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Producer {
     /// The time of the producer's last request, with a resolution of one second.
     pub last_seen: Timestamp,
@@ -181,7 +186,7 @@ pub const TRANSACTION_ENTRIES_MAX: usize = 1_000;
 const TRANSACTION_BYTES: u64 = 360;
 
 /// The identity of a transaction. Ids are scoped to a namespace and a caller.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct TransactionName {
     pub namespace: String,
     /// The name of the caller's access token, which stays the same when the token is rotated.
@@ -191,15 +196,16 @@ pub struct TransactionName {
 }
 
 /// Identifies a transaction across retries.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct TransactionId {
+    #[serde(with = "crate::codec::shared")]
     pub name: Arc<TransactionName>,
     /// A hash of the request, which detects a different request that reuses the id.
     pub request_hash: [u64; 2],
 }
 
 /// A committed transaction, retained to answer retries.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Transaction {
     pub id: TransactionId,
     pub committed_at: Timestamp,

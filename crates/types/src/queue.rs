@@ -9,6 +9,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::{
     ArrivalTime, Circuit, Labels, Ledger, QueueId, QueueName, QueueSettings, Sequence, SequenceSet, Timestamp,
 };
@@ -111,7 +113,7 @@ impl From<QueueId> for SubQueueId {
 }
 
 /// The position, number and total size of a sub-queue's untracked messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SubQueueRecord {
     /// The sequence at which the untracked messages start. Messages at or after the cursor are untracked.
     /// Those before it are either tracked or removed. Because of gaps, the first untracked message can have a
@@ -122,7 +124,7 @@ pub struct SubQueueRecord {
 }
 
 /// The record of each priority. Delayed sub-queues need none, because they have no untracked messages.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SubQueues {
     /// One record per priority, boxed to keep [`QueueRecord`] small.
     sub_queues: Box<[SubQueueRecord; Priority::COUNT]>,
@@ -222,8 +224,10 @@ impl SubQueues {
 }
 
 /// The persistent state of a queue, excluding its messages.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct QueueRecord {
+    /// Stored as the key of the record.
+    #[serde(skip)]
     pub id: QueueId,
     pub name: QueueName,
     pub settings: QueueSettings,
@@ -242,16 +246,20 @@ pub struct QueueRecord {
     /// without being processed.
     pub forgotten_ids: SequenceSet,
     /// The untracked messages that the queue's `delay` holds back, in sequence order.
+    #[serde(with = "crate::codec::delayed_runs")]
     pub delayed_runs: VecDeque<DelayedRun>,
     /// The publishers of the messages.
     pub ledger: Ledger,
     /// The namespace whose quota the queue counts towards, unless its own namespace has a quota by name. Set
     /// if its namespace was first used under a grant that does not name it, such as `shop*`.
+    #[serde(with = "crate::codec::optional_shared")]
     pub quota_namespace: Option<Arc<str>>,
     /// The state of the rate limit. Zero without one.
     pub arrival_time: ArrivalTime,
     /// The state of the circuit breaker. The default without one.
     pub circuit: Circuit,
+    /// Stored in a row of their own, because with them the record could exceed the store's limit on a value.
+    #[serde(skip)]
     pub labels: Labels,
 }
 
@@ -267,7 +275,7 @@ pub struct DelayedRun {
 }
 
 /// Who created a queue. It never changes, and decides which grants cover the queue.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum QueueOrigin {
     /// A caller of `CreateQueue`.
     #[default]
@@ -281,7 +289,7 @@ pub enum QueueOrigin {
 /// gone normally succeeds, because it may be a retry. For these messages it must fail.
 ///
 /// The log holds at most [`Self::RANGES_MAX`] ranges of consecutive sequences, and forgets the lowest first.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct DeadLetterLog(SequenceSet);
 
 impl DeadLetterLog {

@@ -3,6 +3,8 @@
 //! Delays are computed with integers and a hash instead of floats and random numbers, so that every replica
 //! computes the same ones.
 
+use serde::{Deserialize, Serialize};
+
 use super::{DELAY_MAX, Duration};
 
 /// The longest delay before another attempt.
@@ -18,7 +20,7 @@ pub const REASON_NACK: &str = "nack";
 pub const REASON_TIME_TO_LIVE: &str = "time_to_live";
 
 /// A consumer's choice for a message that it nacks.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Retry {
     /// Retry after the queue's backoff.
     #[default]
@@ -34,7 +36,7 @@ pub enum Retry {
 }
 
 /// The delay before the next attempt after a failed one: exponential, with jitter.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RetryBackoff {
     /// The shortest delay, and the base of the first: 1 ms to `RETRY_DELAY_MAX`.
     pub initial: Duration,

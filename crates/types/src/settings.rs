@@ -1,16 +1,18 @@
 //! Queue settings, including size limits.
 //!
-//! [`each_setting`] is the single table of settings. Macros derive [`QueueSettings`], the store's encoding
-//! and the protobuf conversion from it. A new setting needs a row there, a field in `queue.proto` and a
-//! command-line flag.
+//! [`each_setting`] is the single table of settings. Macros derive [`QueueSettings`] and the protobuf
+//! conversion from it. A new setting needs a row there, a field in `queue.proto`, a command-line flag and a
+//! new `bbq_store::FORMAT`, because the store encodes the settings in the order of the table.
 
 use std::fmt;
 use std::num::NonZeroU32;
 
+use serde::{Deserialize, Serialize};
+
 use super::{CircuitBreaker, Duration, QueueName, RateLimit, RetryBackoff, Timestamp};
 
 /// The delivery order that a queue promises.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Ordering {
     /// No guarantee, though usually close to publish order.
     #[default]
@@ -23,7 +25,7 @@ pub enum Ordering {
 }
 
 /// How often a message may be delivered.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum DeliveryMode {
     /// Redelivered until it is acked.
     #[default]
@@ -33,7 +35,7 @@ pub enum DeliveryMode {
 }
 
 /// The failures that a confirmed publish survives.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Durability {
     /// Confirmed after fsync: survives a power cut.
     #[default]
@@ -115,7 +117,7 @@ macro_rules! each_setting {
 macro_rules! settings {
     ($($(#[$doc:meta])* $number:literal $name:ident $field:ident: $type:ty = $default:expr $(, $fixed:ident)?;)+) => {
         /// The settings of a queue.
-        #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+        #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
         pub struct QueueSettings {
             $($(#[$doc])* pub $name: $type,)+
         }
@@ -307,7 +309,7 @@ impl QueueSettings {
 }
 
 /// The policy for messages that would exceed a limit.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Overflow {
     /// Reject a publish, and let dead letters wait.
     #[default]

@@ -9,6 +9,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::{NameError, QueueId, QueueName};
 
 /// The attributes of a message, or those that a binding requires.
@@ -91,7 +93,7 @@ pub enum RoutingError {
 }
 
 /// Routes a topic's messages to a queue if their key matches `pattern` and they have all `attributes`.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Binding {
     pub queue: QueueId,
     pub pattern: RoutingPattern,

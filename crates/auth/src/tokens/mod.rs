@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, SystemTime};
 
 pub use access_key::{AccessKey, SigningKey};
-use bbq_types::{CertificateNames, CertificatePattern, SignedBy, TokenChange, TokenRows};
+use bbq_types::{CertificateNames, CertificatePattern, RowChange, RowTable, SignedBy};
 pub use entry::token_id_of;
 use entry::{SecretHash, TokenEntry, TokenLookup, TokensById};
 use tokio::sync::{OwnedMutexGuard, watch};
@@ -75,7 +75,7 @@ impl fmt::Debug for Secret {
 #[must_use]
 pub struct Plan<T> {
     /// The rows to write, atomically.
-    pub changes: Vec<TokenChange>,
+    pub changes: Vec<RowChange>,
     /// The response to the caller after the commit.
     pub result: T,
 }
@@ -84,7 +84,7 @@ pub struct Plan<T> {
 #[derive(Debug, Default)]
 pub struct TokenTable {
     /// The rows that `tokens` was built from. The lock serializes updates without blocking lookups.
-    rows: Mutex<TokenRows>,
+    rows: Mutex<RowTable>,
     tokens: RwLock<TokenLookup>,
     change_lock: Arc<tokio::sync::Mutex<()>>,
 }
@@ -94,7 +94,7 @@ impl TokenTable {
     ///
     /// Does nothing if the channel is closed, because its node has stopped, and the table may already hold
     /// the newer rows of the node that replaced it.
-    pub fn update(&self, committed: &watch::Receiver<TokenRows>) {
+    pub fn update(&self, committed: &watch::Receiver<RowTable>) {
         let mut old_rows = self.rows.lock().unwrap_or_else(PoisonError::into_inner);
         // Read the rows under the lock, so that a slow caller cannot install older ones over newer ones.
         let rows = committed.borrow().clone();
@@ -125,7 +125,7 @@ impl TokenTable {
     }
 
     /// Keeps the table up to date until the channel closes.
-    pub async fn follow(&self, mut committed: watch::Receiver<TokenRows>) {
+    pub async fn follow(&self, mut committed: watch::Receiver<RowTable>) {
         self.update(&committed);
         while committed.changed().await.is_ok() {
             self.update(&committed);

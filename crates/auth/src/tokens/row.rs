@@ -14,7 +14,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use bbq_types::{CertificatePattern, TokenChange};
+use bbq_types::{CertificatePattern, RowChange, RowKey};
 use serde::{Deserialize, Serialize};
 
 use super::entry::{SecretHash, is_id};
@@ -44,7 +44,7 @@ struct TokenRow {
 }
 
 /// The change that writes the row of `token`.
-pub(super) fn put(token: &Token, hash: Option<&SecretHash>) -> TokenChange {
+pub(super) fn put(token: &Token, hash: Option<&SecretHash>) -> RowChange {
     let Token {
         id,
         name,
@@ -68,12 +68,12 @@ pub(super) fn put(token: &Token, hash: Option<&SecretHash>) -> TokenChange {
         access_key,
     };
     let row = serde_json::to_vec(&row).expect("strings and numbers can be serialized");
-    TokenChange { id, row: Some(row.into()) }
+    RowChange { key: RowKey::token(id), value: Some(row.into()) }
 }
 
 /// The change that deletes the row of token `id`.
-pub(super) fn delete(id: &str) -> TokenChange {
-    TokenChange { id: id.to_owned(), row: None }
+pub(super) fn delete(id: &str) -> RowChange {
+    RowChange { key: RowKey::token(id), value: None }
 }
 
 /// Returns `None` if the row is malformed.

@@ -45,11 +45,11 @@ impl Fixture {
         self.table.plan_revoke(id, now).map(|plan| self.table.commit(plan))
     }
 
-    fn rows(&self) -> TokenRows {
+    fn rows(&self) -> RowTable {
         self.table.rows.lock().unwrap().clone()
     }
 
-    fn set_rows(&self, rows: TokenRows) {
+    fn set_rows(&self, rows: RowTable) {
         let (_sender, committed) = watch::channel(rows);
         self.table.update(&committed);
     }
@@ -280,7 +280,7 @@ fn a_row_matches_golden_bytes_and_holds_no_secret() {
         replaced_by: Some("ba9876543210".into()),
     };
     let hash = SecretHash::of("abc");
-    let row = row::put(&token, Some(&hash)).row.unwrap();
+    let row = row::put(&token, Some(&hash)).value.unwrap();
     let golden = concat!(
         r#"{"name":"shop","sha256":"ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad","#,
         r#""created_at_ms":5000,"expires_at_ms":9000,"#,
@@ -300,7 +300,7 @@ fn the_largest_row_is_below_the_sled_value_limit() {
     let table = TokenTable::default();
     let plan = table.plan_create_for_certificate(pattern.parse().unwrap(), &name, grants, hour, at(1 << 37));
     let token = Token { last_used_at: Some(at(1 << 37)), ..plan.unwrap().result };
-    assert!(row::put(&token, None).row.unwrap().len() <= 32 << 10);
+    assert!(row::put(&token, None).value.unwrap().len() <= 32 << 10);
 }
 
 #[test]
@@ -314,7 +314,7 @@ fn a_malformed_row_refuses_only_its_own_token() {
         fixture.set_rows(good.clone());
         assert!(fixture.table.authenticate(secret.expose(), at(6)).is_some());
         let mut rows = good.clone();
-        rows.apply(TokenChange { id: token.id.clone(), row: Some(bad.into()) });
+        rows.apply(RowChange { key: bbq_types::RowKey::token(token.id.clone()), value: Some(bad.into()) });
         fixture.set_rows(rows);
         assert_eq!(fixture.table.authenticate(secret.expose(), at(6)), None);
         assert!(fixture.table.authenticate(other_secret.expose(), at(6)).is_some());
@@ -330,7 +330,7 @@ fn a_full_table_evicts_expired_tokens_and_no_others() {
     let mut rows = fixture.rows();
     for number in 2..TOKENS_MAX {
         let row = rows.get(&lasting.id).cloned();
-        rows.apply(TokenChange { id: format!("{number:012x}"), row });
+        rows.apply(RowChange { key: bbq_types::RowKey::token(format!("{number:012x}")), value: row });
     }
     fixture.set_rows(rows);
     assert!(matches!(fixture.create("new", grants(), None, at(59)), Err(CreateError::TooMany)));
@@ -344,7 +344,7 @@ fn an_access_key_signs_until_it_expires_and_is_nothing_else() {
     let plan = table
         .plan_create_access_key("shop", "a", grants.clone(), Some(Duration::from_secs(10)), at(0))
         .unwrap();
-    let row = String::from_utf8(plan.changes[0].row.as_ref().unwrap().to_vec()).unwrap();
+    let row = String::from_utf8(plan.changes[0].value.as_ref().unwrap().to_vec()).unwrap();
     let (token, key_id) = table.commit(plan);
     let (key_id, signed_by) = (key_id.expose(), SignedBy(token.id.as_str().into()));
     let key = table.signing_key(key_id, at(9)).unwrap();

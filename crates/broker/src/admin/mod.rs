@@ -17,7 +17,7 @@ use bbq_engine::{Created, Depth, Outcome, Queue, Updated, queue_bytes};
 use bbq_store::Pressure;
 use bbq_types::{
     Attributes, Command, DeliveryState, Labels, MessageRef, MoveEntry, MoveKind, MoveTarget, QueueId,
-    QueueName, QueueRecord, QueueSettings, Sequence, SettingsField, SubQueue,
+    QueueName, QueueRecord, QueueSettings, RowChange, RowKey, Sequence, SettingsField, SubQueue,
 };
 
 use super::batch::Batch;
@@ -75,7 +75,7 @@ pub(crate) fn create(
             state.retry_stalled_dead_letters();
             let id = state.queue_id(&name)?;
             if !record.labels.is_empty() {
-                state.apply(batch, Command::SetLabels { queue: id, labels: record.labels });
+                set_labels(state, batch, id, &record.labels);
             }
             charge_new_queue(state, batch, id, caller, quota_namespace);
             state.queue_by_name(&name).map(|queue| state.queue_view(queue))
@@ -89,6 +89,12 @@ fn check_supported(state: &State, settings: &QueueSettings, labels: &Labels) -> 
         state.check_flow_control_supported()?;
     }
     if labels.is_empty() { Ok(()) } else { state.check_labels_supported() }
+}
+
+/// Replaces all labels of a queue.
+fn set_labels(state: &mut State, batch: &mut Batch, id: QueueId, labels: &Labels) {
+    let change = RowChange { key: RowKey::labels(id), value: labels.to_row() };
+    state.apply(batch, Command::ChangeRows(vec![change]));
 }
 
 /// Counts a queue that was just created towards the fair share of `caller`, and towards its quota.
@@ -159,7 +165,7 @@ pub(crate) fn update(
     }
     state.apply(batch, Command::UpdateQueue { queue: id, settings });
     if has_new_labels {
-        state.apply(batch, Command::SetLabels { queue: id, labels: updated.labels });
+        set_labels(state, batch, id, &updated.labels);
     }
     let (engine, usage) = state.engine_and_usage();
     usage.refresh_queue(engine, id, &creator);

@@ -4,7 +4,7 @@
 //! replace a leaked token. The number of tokens is bounded, so they cannot fill the reserve. For the same
 //! reason they may take a quarter of the memory for state, however much of it other things use.
 
-use bbq_types::{Command, TokenChange};
+use bbq_types::{Command, RowChange, RowKind};
 
 use crate::batch::{Batch, Outgoing, prepare_response};
 use crate::error::BrokerError;
@@ -15,16 +15,18 @@ use crate::types::Reply;
 pub(crate) fn change(
     state: &mut State,
     batch: &mut Batch,
-    changes: Vec<TokenChange>,
+    changes: Vec<RowChange>,
     reply: Reply<()>,
 ) -> Outgoing {
-    let (engine, limit) = (state.engine(), state.settings().state_bytes / 4);
-    let is_new = |change: &TokenChange| change.row.is_some() && engine.tokens().get(&change.id).is_none();
-    if engine.memory().tokens >= limit && changes.iter().all(is_new) {
+    let limit = state.settings().state_bytes / 4;
+    let tokens = state.engine().rows(RowKind::Token);
+    let is_new = |change: &RowChange| change.value.is_some() && tokens.get(&change.key.name).is_none();
+    if state.engine().rows_memory_bytes(RowKind::Token) >= limit && changes.iter().all(is_new) {
         return prepare_response(reply, Err(BrokerError::TooManyTokens { limit }));
     }
-    state.apply(batch, Command::ChangeTokens(changes));
-    let (committed, rows) = (state.replica().committed_tokens().clone(), state.engine().tokens().clone());
+    state.apply(batch, Command::ChangeRows(changes));
+    let committed = state.replica().committed_tokens().clone();
+    let rows = state.engine().rows(RowKind::Token).clone();
     Outgoing::Response(Box::new(move || {
         committed.send_replace(rows);
         _ = reply.send(Ok(()));

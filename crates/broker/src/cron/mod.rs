@@ -12,9 +12,12 @@ mod timetable;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bbq_engine::schedule_bytes;
 use bbq_store::Pressure;
-use bbq_types::{Attributes, Command, Content, Duration, QueueName, ScheduleName, Timestamp, WallTime};
+use bbq_types::{
+    Attributes, Command, Content, Duration, QueueName, RowChange, RowKey, RowKind, ScheduleName, Timestamp,
+    WallTime,
+};
+use bytes::Bytes;
 use prost::Message as _;
 
 pub use self::row::{CronSchedule, MissedPolicy, ScheduleSpec};
@@ -110,10 +113,9 @@ pub(crate) fn start(state: &mut State) {
     }
     // The clock may have been corrected while no leader ran.
     state.cron_mut().latest = WallTime(u64::MAX);
-    let rows: Vec<_> =
-        state.engine().schedules_from("").map(|(name, row)| (name.clone(), row.clone())).collect();
-    for (name, row) in rows {
-        let Some(schedule) = CronSchedule::decode(&row) else {
+    let rows = state.engine().rows(RowKind::Schedule).clone();
+    for (name, row) in rows.iter() {
+        let Some((name, schedule)) = name.parse::<ScheduleName>().ok().zip(CronSchedule::decode(row)) else {
             tracing::error!(schedule = %name, "cannot decode a schedule, so it does not fire; create it again");
             continue;
         };
@@ -131,8 +133,17 @@ fn wall_now(state: &State, batch: &Batch) -> WallTime {
     state.engine().record().clock_offset.wall(batch.now)
 }
 
+fn stored_row<'a>(state: &'a State, name: &ScheduleName) -> Option<&'a Bytes> {
+    state.engine().rows(RowKind::Schedule).get(name.as_str())
+}
+
+/// Logs a schedule's new row. `None` deletes the schedule.
+fn write_row(state: &mut State, batch: &mut Batch, name: &ScheduleName, value: Option<Bytes>) {
+    state.apply(batch, Command::ChangeRows(vec![RowChange { key: RowKey::schedule(name), value }]));
+}
+
 fn find(state: &State, name: &ScheduleName) -> Option<CronSchedule> {
-    CronSchedule::decode(state.engine().schedule(name)?)
+    CronSchedule::decode(stored_row(state, name)?)
 }
 
 /// Logs a schedule, and has it looked at again at `visit_at`.
@@ -144,8 +155,8 @@ fn save(
     visit_at: Option<WallTime>,
 ) {
     let row = schedule.encode();
-    if state.engine().schedule(name) != Some(&row) {
-        state.apply(batch, Command::ChangeSchedule { name: name.clone(), row: Some(row) });
+    if stored_row(state, name) != Some(&row) {
+        write_row(state, batch, name, Some(row));
         let (engine, usage) = state.engine_and_usage();
         usage.refresh_schedule(engine, name, &schedule.owner);
     }
@@ -360,8 +371,9 @@ pub(crate) fn put(
             problem,
         },
     };
-    let old_bytes = state.engine().schedule(&name).map_or(0, |row| schedule_bytes(&name, row));
-    let growth = schedule_bytes(&name, &schedule.encode()).saturating_sub(old_bytes);
+    let memory_bytes = |row: &Bytes| RowKind::Schedule.memory_bytes(name.as_str(), row);
+    let old_bytes = stored_row(state, &name).map_or(0, memory_bytes);
+    let growth = memory_bytes(&schedule.encode()).saturating_sub(old_bytes);
     state.usage().check_standing(state.engine(), caller, growth).map_err(BrokerError::TooManySchedules)?;
     if mode == RunMode::Dry {
         return Ok(schedule);
@@ -384,7 +396,7 @@ pub(crate) fn delete(
     let Some(schedule) = find(state, &name).filter(|schedule| schedule.spec.queue == *queue) else {
         return Err(BrokerError::NoSchedule(name));
     };
-    state.apply(batch, Command::ChangeSchedule { name: name.clone(), row: None });
+    write_row(state, batch, &name, None);
     state.cron_mut().remove(&name);
     let (engine, usage) = state.engine_and_usage();
     usage.refresh_schedule(engine, &name, &schedule.owner);

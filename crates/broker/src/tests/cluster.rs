@@ -180,7 +180,7 @@ async fn a_token_change_that_a_new_leader_overwrites_is_never_published() {
     let mut cluster = Cluster::new(3);
     let (old, handle) = cluster.leader().await;
     let change = |id: &str, row: Option<&'static str>| {
-        vec![bbq_types::TokenChange { id: id.to_owned(), row: row.map(Bytes::from) }]
+        vec![bbq_types::RowChange { key: bbq_types::RowKey::token(id), value: row.map(Bytes::from) }]
     };
     handle.change_tokens(change("kept", Some("row"))).await.unwrap();
     let mut tokens = handle.tokens().clone();
@@ -202,7 +202,7 @@ async fn a_token_change_that_a_new_leader_overwrites_is_never_published() {
     assert!(handle.tokens().borrow().get("kept").is_some(), "a new leader starts with all committed tokens");
     handle.change_tokens(change("new", Some("row"))).await.unwrap();
     cluster.senders.lock().unwrap()[index] = inbox;
-    let has_caught_up = |rows: &bbq_types::TokenRows| {
+    let has_caught_up = |rows: &bbq_types::RowTable| {
         assert!(rows.get("kept").is_some(), "an overwritten revocation took effect");
         rows.get("new").is_some()
     };

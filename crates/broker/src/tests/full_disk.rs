@@ -99,7 +99,7 @@ async fn below_the_reserve_only_calls_that_free_space_succeed() {
     disk.set_free_bytes(0);
     rig.wait_for_disk(&queue, true).await;
     for row in [Some(Bytes::from_static(b"row")), None] {
-        let change = bbq_types::TokenChange { id: "a".into(), row: row.clone() };
+        let change = bbq_types::RowChange { key: bbq_types::RowKey::token("a"), value: row.clone() };
         rig.handle.change_tokens(vec![change]).await.unwrap();
         assert_eq!(rig.handle.tokens().borrow().get("a"), row.as_ref(), "an admin can replace a token");
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! item      layout
-//! header  | magic "BBQBACK\0" | version u32 = 5 | created at u64 (ms) | term u64 | index u64 |
+//! header  | magic "BBQBACK\0" | FORMAT u32 | created at u64 (ms) | term u64 | index u64 |
 //!         | cluster id u64 | crc u32 |
 //! block   | length u32 | crc u32 | block number u32 | kind u8 | payload |
 //! kind 1  | tree name | key | value | key | value | ...      each with a varint length prefix
@@ -19,12 +19,10 @@ use std::io::{self, Read};
 use bbq_types::{LogId, WallTime};
 use xxhash_rust::xxh3::Xxh3;
 
+use crate::FORMAT;
 use crate::encoding::{Input, Malformed, put_bytes, to_u64, to_usize};
 
 const MAGIC: [u8; 8] = *b"BBQBACK\0";
-/// The only file version that this build reads and writes. The file holds rows as they are stored, so it must
-/// rise whenever their encoding changes.
-pub(super) const VERSION: u32 = 5;
 pub(super) const HEADER_BYTES: usize = 48;
 /// The size of a block without its payload.
 pub(super) const BLOCK_HEADER_BYTES: usize = 13;
@@ -67,7 +65,7 @@ pub(super) struct BlockBuilder {
 pub(super) enum DecodeError {
     /// The magic number is missing.
     NotABackup,
-    UnsupportedVersion(u32),
+    UnsupportedFormat(u32),
     /// The file is truncated or corrupt.
     Damaged {
         offset: u64,
@@ -278,7 +276,7 @@ fn checksum(block: &[u8]) -> u32 {
 fn encode_header(header: BackupHeader) -> [u8; HEADER_BYTES] {
     let mut bytes = [0; HEADER_BYTES];
     bytes[..8].copy_from_slice(&MAGIC);
-    bytes[8..12].copy_from_slice(&VERSION.to_be_bytes());
+    bytes[8..12].copy_from_slice(&FORMAT.to_be_bytes());
     let numbers = [header.created_at.0, header.applied.term, header.applied.index, header.cluster_id];
     bytes[12..44].copy_from_slice(&numbers.map(u64::to_be_bytes).concat());
     let crc = crc32fast::hash(&bytes[..44]);
@@ -295,9 +293,9 @@ fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<BackupHeader, DecodeError
     let applied = LogId { term: read_u64()?, index: read_u64()? };
     let header = BackupHeader { created_at, applied, cluster_id: read_u64()? };
     // Another version may have another layout, unless the checksum shows that only the version is damaged.
-    match (version == VERSION, bytes[44..] == encode_header(header)[44..]) {
+    match (version == FORMAT, bytes[44..] == encode_header(header)[44..]) {
         (true, true) => Ok(header),
-        (false, false) => Err(DecodeError::UnsupportedVersion(version)),
+        (false, false) => Err(DecodeError::UnsupportedFormat(version)),
         _ => Err(DecodeError::Damaged { offset: 0, reason: "header checksum mismatch" }),
     }
 }
@@ -340,7 +338,7 @@ mod tests {
     fn file_matches_golden_bytes_and_round_trips() {
         let (file, _) = sample();
         let header = [
-            b"BBQBACK\0\0\0\0\x05".to_vec(),
+            b"BBQBACK\0\0\0\0\x07".to_vec(),
             vec![0, 0, 0, 0, 0, 0, 1, 2],
             vec![0, 0, 0, 0, 0, 0, 0, 1],
             vec![0, 0, 0, 0, 0, 0, 3, 4],
@@ -360,7 +358,7 @@ mod tests {
     }
 
     /// The checksum of the whole sample.
-    const GOLDEN_CRC: &str = "d8bced26";
+    const GOLDEN_CRC: &str = "333210cf";
 
     #[test]
     fn truncation_is_reported_with_its_offset() {
@@ -412,12 +410,12 @@ mod tests {
 
     #[test]
     fn unsupported_version_is_reported() {
-        for other in [VERSION - 1, VERSION + 1].map(|version| u8::try_from(version).unwrap()) {
+        for other in [FORMAT - 1, FORMAT + 1].map(|version| u8::try_from(version).unwrap()) {
             let mut file = encode_header(HEADER);
             file[11] = other;
             let crc = crc32fast::hash(&file[..44]);
             file[44..].copy_from_slice(&crc.to_be_bytes());
-            assert!(matches!(read(&file), Err(DecodeError::UnsupportedVersion(v)) if v == u32::from(other)));
+            assert!(matches!(read(&file), Err(DecodeError::UnsupportedFormat(v)) if v == u32::from(other)));
         }
         assert!(matches!(
             read(b"PK\x03\x04 and so on, and so on, and so on, and so on"),

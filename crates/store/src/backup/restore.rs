@@ -14,11 +14,12 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bbq_types::{Epoch, LogId, WallTime};
+use bbq_types::{Epoch, LogId, RowKind, WallTime};
 use sled::transaction::TransactionError;
 
-use super::file::{Block, DecodeError, Decoder, VERSION};
+use super::file::{Block, DecodeError, Decoder};
 use crate::directory::{self, Directory};
+use crate::encoding::opaque_row;
 use crate::encoding::rows::{self, ChunkKey, PageKey};
 use crate::env::tree;
 use crate::env::{Disk, Env, OsEnv};
@@ -26,7 +27,7 @@ use crate::error::Context as _;
 use crate::state::blob_writer::BlobWriter;
 use crate::state::checksums::Checksums;
 use crate::state::{BYTES_PER_FLUSH, StateDb};
-use crate::{OpenError, ReadError, StoreOptions, blobs, journal};
+use crate::{FORMAT, OpenError, ReadError, StoreOptions, blobs, journal};
 
 /// A restore advances the epoch (the counter of restarts and leader changes) by this much. Lease receipts
 /// contain the epoch, so the receipts that the original server issued after the backup are not valid on the
@@ -68,11 +69,11 @@ pub enum RestoreError {
     #[error("{} is not a bbq backup; pass a file written by `bbq backup`", .file.display())]
     NotABackup { file: PathBuf },
     #[error(
-        "{} has backup version {found}, but this build supports only version {VERSION}; use the \
+        "{} is a backup in format {found}, but this build supports only format {FORMAT}; use the \
             version of bbq that wrote it",
         .file.display()
     )]
-    UnsupportedVersion { file: PathBuf, found: u32 },
+    UnsupportedFormat { file: PathBuf, found: u32 },
     #[error(
         "{} is damaged at byte {offset}: {reason}. Nothing was restored; use another backup",
         .file.display()
@@ -291,7 +292,7 @@ fn restore_error(path: &Path, error: DecodeError) -> RestoreError {
     let file = path.to_owned();
     match error {
         DecodeError::NotABackup => RestoreError::NotABackup { file },
-        DecodeError::UnsupportedVersion(found) => RestoreError::UnsupportedVersion { file, found },
+        DecodeError::UnsupportedFormat(found) => RestoreError::UnsupportedFormat { file, found },
         DecodeError::Damaged { offset, reason } => {
             RestoreError::Damaged { file, offset, reason: reason.to_owned() }
         }
@@ -339,12 +340,13 @@ fn load_backup(
     let mut writer = BlobWriter::new(state, options);
     let mut unflushed_bytes = 0;
     let mut left_out = Checksums::default();
-    let info = read_blocks(file, progress, |block| {
-        if purpose == Purpose::Restore && block.tree == "tokens" {
-            for (key, value) in &block.rows {
-                left_out.record_row_change(&block.tree, key, Some(value), None);
+    let info = read_blocks(file, progress, |mut block| {
+        if purpose == Purpose::Restore && block.tree == "opaque_rows" {
+            let is_token =
+                |key: &[u8]| opaque_row::decode_key(key).is_ok_and(|key| key.kind == RowKind::Token);
+            for (key, value) in block.rows.extract_if(.., |(key, _)| is_token(key)) {
+                left_out.record_row_change(&block.tree, &key, Some(&value), None);
             }
-            return Ok(());
         }
         unflushed_bytes += insert_block(state, &mut writer, block).map_err(write_error)?;
         if unflushed_bytes >= BYTES_PER_FLUSH {
@@ -391,10 +393,7 @@ pub(super) fn insert_block(
 ) -> Result<usize, ReadError> {
     let named_tree = state.trees()?.into_iter().find(|(name, _)| *name == block.tree);
     let Some((_, tree)) = named_tree else {
-        return Err(ReadError::State(format!(
-            "unknown tree {:?}; a newer version wrote this backup",
-            block.tree
-        )));
+        return Err(ReadError::State(format!("the backup has an unknown tree {:?}", block.tree)));
     };
     let mut written_bytes = 0;
     for (key, value) in block.rows {

@@ -16,7 +16,7 @@ use super::{CheckpointError, page_bodies};
 use crate::encoding::chunk::{self, ChunkBuilder};
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey, PageKey};
-use crate::encoding::{bitmap, page, producer, to_u64, topic, transaction};
+use crate::encoding::{bitmap, opaque_row, page, producer, to_u64, topic, transaction};
 use crate::env::tree::{TransactionResult, TransactionalTree};
 use crate::memtable::{Delta, Memtable, PageChanges, SequenceRange, SubQueueChanges};
 use crate::state::blob_writer::BlobWriter;
@@ -39,9 +39,7 @@ pub(super) struct Plan {
     pub(super) bindings: RowWrites,
     pub(super) transactions: RowWrites,
     pub(super) producers: RowWrites,
-    pub(super) tokens: RowWrites,
-    pub(super) schedules: RowWrites,
-    pub(super) labels: RowWrites,
+    pub(super) opaque_rows: RowWrites,
     /// Chunks before the cursor that have no live message left.
     pub(super) dead_chunks: Vec<ChunkInfo>,
     /// Chunks whose only live messages are paged ones, and few enough for `ChunkCompactor`.
@@ -59,8 +57,7 @@ pub(super) struct Plan {
 impl Plan {
     /// Starts a plan with the rows that come straight from `dirty`.
     pub(super) fn new(state: &StateDb, dirty: &DirtyRecords) -> Result<Self, ReadError> {
-        let DirtyRecords { queues, topics, bindings, transactions, producers, tokens, schedules, labels } =
-            dirty;
+        let DirtyRecords { queues, topics, bindings, transactions, producers, opaque_rows } = dirty;
         let queue_row =
             |record: &QueueRecord| (rows::queue_key(record.id).to_vec(), Some(rows::encode_queue(record)));
         Ok(Self {
@@ -78,17 +75,9 @@ impl Plan {
                 .map(|(key, value)| (transaction::key(*key), value.as_ref().map(transaction::encode)))
                 .collect(),
             producers: producer_writes(state, producers)?,
-            tokens: tokens
+            opaque_rows: opaque_rows
                 .iter()
-                .map(|(id, row)| (id.as_bytes().to_vec(), row.as_deref().map(<[u8]>::to_vec)))
-                .collect(),
-            schedules: schedules
-                .iter()
-                .map(|(name, row)| (name.as_str().as_bytes().to_vec(), row.as_deref().map(<[u8]>::to_vec)))
-                .collect(),
-            labels: labels
-                .iter()
-                .map(|(&id, labels)| (rows::queue_key(id).to_vec(), crate::encoding::labels::encode(labels)))
+                .map(|(key, value)| (opaque_row::key(key), value.as_deref().map(<[u8]>::to_vec)))
                 .collect(),
             ..Self::default()
         })
@@ -158,14 +147,12 @@ pub(super) fn commit(
         &plan.bindings,
         &plan.transactions,
         &plan.producers,
-        &plan.tokens,
+        &plan.opaque_rows,
         &plan.records,
         &plan.page_records,
         &plan.paged,
         &plan.paged_in,
         &plan.queues,
-        &plan.schedules,
-        &plan.labels,
     ];
     Ok(commit::commit(state, &Writes { rows, checksums: &plan.checksums, others: &others }, rows_max)?)
 }

@@ -1,32 +1,24 @@
 //! The byte formats of journal entries and state database rows, and the primitives that they share.
 //!
-//! Fixed-width numbers are big-endian and varints are unsigned LEB128. Strings, byte strings and lists have a
-//! varint length or count prefix. Decoders accept any input without panicking and return `Malformed` for
-//! invalid data.
+//! Commands and records have [`derived`] codecs. Keys, chunks, bitmaps and the framing of files are written by
+//! hand with the primitives here: fixed-width numbers are big-endian, varints are unsigned LEB128, and strings
+//! and byte strings have a varint length prefix. Decoders accept any input without panicking and return
+//! `Malformed` for invalid data.
 
 pub(crate) mod bitmap;
 pub(crate) mod chunk;
+mod derived;
 pub(crate) mod entry;
-mod flow_control;
-pub(crate) mod labels;
-mod ledger;
+pub(crate) mod opaque_row;
 pub(crate) mod page;
 pub(crate) mod page_bodies;
 pub(crate) mod producer;
 pub(crate) mod record;
 pub(crate) mod rows;
-pub(crate) mod schedule;
-pub(crate) mod settings;
-pub(crate) mod token;
 pub(crate) mod topic;
 pub(crate) mod transaction;
 
 use std::ops::Range;
-
-use bbq_types::{
-    Attempt, Consumer, Epoch, Fanout, LeaseOwner, LeaseOwnerId, LeaseRef, Priority, PublishResult, Published,
-    QueueId, Sequence, SessionId,
-};
 
 /// A decoding error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -136,20 +128,15 @@ impl<'a> Input<'a> {
         Err(Malformed("a varint is too long"))
     }
 
-    pub(crate) fn varint_u32(&mut self) -> Result<u32, Malformed> {
-        u32::try_from(self.varint()?).map_err(|_| Malformed("a number is too large"))
-    }
-
     /// Consumes a length-prefixed byte string and returns its range in the input.
     pub(crate) fn byte_string(&mut self) -> Result<Range<usize>, Malformed> {
         let count = self.varint()?;
         self.range(count)
     }
 
-    /// Consumes a length-prefixed byte string and returns a reader over it.
-    pub(crate) fn nested(&mut self) -> Result<Input<'a>, Malformed> {
-        let range = self.byte_string()?;
-        Ok(Input::new(&self.bytes[range]))
+    /// Consumes the rest of the input.
+    pub(crate) fn into_rest(self) -> &'a [u8] {
+        &self.bytes[self.position..]
     }
 
     pub(crate) fn text(&mut self) -> Result<&'a str, Malformed> {
@@ -157,57 +144,9 @@ impl<'a> Input<'a> {
         std::str::from_utf8(&self.bytes[range]).map_err(|_| Malformed("invalid UTF-8"))
     }
 
-    /// Reads a list's item count. Fails if that many items of `min_size` bytes cannot fit in the remaining
-    /// input, which bounds allocations.
-    pub(crate) fn count(&mut self, min_size: usize) -> Result<usize, Malformed> {
-        let count = to_usize(self.varint()?);
-        if count > self.remaining() / min_size.max(1) {
-            return Err(Malformed("a count exceeds the remaining data"));
-        }
-        Ok(count)
-    }
-
     pub(crate) fn finish(self) -> Result<(), Malformed> {
         if self.is_empty() { Ok(()) } else { Err(Malformed("unexpected trailing data")) }
     }
-}
-
-/// Decodes a counted list whose items take at least `min_size` bytes each.
-pub(crate) fn read_list<T, L: FromIterator<T>>(
-    input: &mut Input<'_>,
-    min_size: usize,
-    mut read_item: impl FnMut(&mut Input<'_>) -> Result<T, Malformed>,
-) -> Result<L, Malformed> {
-    let count = input.count(min_size)?;
-    (0..count).map(|_| read_item(input)).collect()
-}
-
-pub(crate) fn read_lease_refs(input: &mut Input<'_>) -> Result<Vec<LeaseRef>, Malformed> {
-    read_list(input, 3, |input| {
-        Ok(LeaseRef {
-            sequence: Sequence(input.varint()?),
-            attempt: Attempt(input.varint_u32()?),
-            epoch: Epoch(input.varint_u32()?),
-        })
-    })
-}
-
-/// Encodes a list of lease references, each as three varints: sequence, attempt and epoch.
-pub(crate) fn put_lease_refs(out: &mut Vec<u8>, lease_refs: &[LeaseRef]) {
-    put_varint(out, to_u64(lease_refs.len()));
-    for LeaseRef { sequence, attempt, epoch } in lease_refs {
-        put_varint(out, sequence.0);
-        put_varint(out, u64::from(attempt.0));
-        put_varint(out, u64::from(epoch.0));
-    }
-}
-
-pub(crate) fn read_queue_id(input: &mut Input<'_>) -> Result<QueueId, Malformed> {
-    input.varint_u32().map(QueueId)
-}
-
-pub(crate) fn read_priority(input: &mut Input<'_>) -> Result<Priority, Malformed> {
-    Priority::new(u32::from(input.u8()?)).ok_or(Malformed("a priority is greater than 9"))
 }
 
 pub(crate) fn read_flag(input: &mut Input<'_>) -> Result<bool, Malformed> {
@@ -216,99 +155,6 @@ pub(crate) fn read_flag(input: &mut Input<'_>) -> Result<bool, Malformed> {
         1 => Ok(true),
         _ => Err(Malformed("a flag is neither 0 nor 1")),
     }
-}
-
-pub(crate) fn read_queue_name(input: &mut Input<'_>) -> Result<bbq_types::QueueName, Malformed> {
-    input.text()?.parse().map_err(|_| Malformed("invalid queue name"))
-}
-
-/// Encodes a lease owner: 1 for a stream or 2 for a Receive call, then its id as a varint.
-pub(crate) fn put_lease_owner(out: &mut Vec<u8>, lease_owner: LeaseOwner) {
-    out.push(lease_owner_kind(lease_owner));
-    put_varint(out, lease_owner.id().0);
-}
-
-pub(crate) fn lease_owner_kind(lease_owner: LeaseOwner) -> u8 {
-    match lease_owner {
-        LeaseOwner::Stream(_) => 1,
-        LeaseOwner::Receive(_) => 2,
-    }
-}
-
-pub(crate) fn read_lease_owner(input: &mut Input<'_>) -> Result<LeaseOwner, Malformed> {
-    let kind = input.u8()?;
-    read_lease_owner_of_kind(kind, input)
-}
-
-/// Decodes a lease owner whose kind byte has already been read.
-pub(crate) fn read_lease_owner_of_kind(kind: u8, input: &mut Input<'_>) -> Result<LeaseOwner, Malformed> {
-    Ok(match kind {
-        1 => LeaseOwner::Stream(LeaseOwnerId(input.varint()?)),
-        2 => LeaseOwner::Receive(LeaseOwnerId(input.varint()?)),
-        _ => return Err(Malformed("unknown kind of lease owner")),
-    })
-}
-
-/// Encodes a consumer as three strings: name, peer and transport. A session id is appended to the transport
-/// as a space and 32 hex digits.
-pub(crate) fn put_consumer(out: &mut Vec<u8>, consumer: &Consumer) {
-    let Consumer { name, peer, transport, session } = consumer;
-    for text in [name, peer] {
-        put_bytes(out, text.as_bytes());
-    }
-    match session {
-        None => put_bytes(out, transport.as_bytes()),
-        Some(SessionId([a, b])) => put_bytes(out, format!("{transport} {a:016x}{b:016x}").as_bytes()),
-    }
-}
-
-pub(crate) fn read_consumer(input: &mut Input<'_>) -> Result<Consumer, Malformed> {
-    let (name, peer) = (input.text()?.to_owned(), input.text()?.to_owned());
-    let text = input.text()?;
-    let Some((transport, session)) = text.split_once(' ') else {
-        return Ok(Consumer { name, peer, transport: text.to_owned(), session: None });
-    };
-    let parse_hex = |digits: Option<&str>| digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());
-    let halves = parse_hex(session.get(..16)).zip(parse_hex(session.get(16..)));
-    let (a, b) = halves.ok_or(Malformed("a session id is not 32 hex digits"))?;
-    Ok(Consumer { name, peer, transport: transport.to_owned(), session: Some(SessionId([a, b])) })
-}
-
-/// Encodes the result of a publish, which is retained to answer retries. All numbers are varints.
-///
-/// ```text
-/// item        a list of
-/// result      | queue | index of its first message | message count | first sequence | duplicates |
-/// duplicates  | message index | sequence of the existing message |
-/// ```
-pub(crate) fn put_publish_result(out: &mut Vec<u8>, result: &PublishResult) {
-    let (fanouts, published) = result.unpack();
-    put_varint(out, to_u64(fanouts.len()));
-    for (Fanout { queue, from, count }, Published { first, duplicates }) in fanouts.iter().zip(published) {
-        let numbers =
-            [u64::from(queue.0), u64::from(*from), u64::from(*count), first.0, to_u64(duplicates.len())];
-        numbers.into_iter().for_each(|number| put_varint(out, number));
-        for (index, sequence) in duplicates {
-            put_varint(out, u64::from(index));
-            put_varint(out, sequence.0);
-        }
-    }
-}
-
-pub(crate) fn read_publish_result(input: &mut Input<'_>) -> Result<PublishResult, Malformed> {
-    let (mut fanouts, mut published) = (Vec::new(), Vec::new());
-    for _ in 0..input.count(5)? {
-        let (queue, from, count) = (QueueId(input.varint_u32()?), input.varint_u32()?, input.varint_u32()?);
-        fanouts.push(Fanout { queue, from, count });
-        let first = Sequence(input.varint()?);
-        let duplicate_count = input.count(2)?;
-        let read_duplicate = |_| Ok((input.varint_u32()?, Sequence(input.varint()?)));
-        published.push(Published {
-            first,
-            duplicates: (0..duplicate_count).map(read_duplicate).collect::<Result<_, _>>()?,
-        });
-    }
-    Ok(PublishResult::new(&fanouts, &published))
 }
 
 #[cfg(test)]

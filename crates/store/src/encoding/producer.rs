@@ -4,17 +4,15 @@
 //!
 //! ```text
 //! key     | owner | producer id: two u64 | page u16 |
-//! value   | up to 16 KiB of the encoded producer |
+//! value   | up to 16 KiB of the derived encoding of the Producer |
 //! ```
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bbq_types::{CompletedRequest, Producer, ProducerId, ProducerName, ProducerRequest, Timestamp};
+use bbq_types::{Producer, ProducerId, ProducerName};
 
-use super::{Input, Malformed, put_bytes, put_publish_result, put_varint, read_publish_result, to_u64};
+use super::{Input, Malformed, derived, put_bytes};
 
-const VERSION: u8 = 1;
 /// The size of a page, which is well below the 32 KiB limit on values in sled.
 pub(crate) const PAGE_BYTES: usize = 16 << 10;
 
@@ -37,47 +35,16 @@ pub(crate) fn key(name: &ProducerName, page: u16) -> Vec<u8> {
     key
 }
 
-/// Encodes a producer. Numbers without a width are varints.
-///
-/// ```text
-/// | version u8 = 1 | last seen u64 | first unconfirmed sequence | evicted before | request count |
-/// | request sequence | request hash u64 | result (see `put_publish_result`) |     for each request
-/// ```
-pub(crate) fn encode(
-    Producer { last_seen, first_unconfirmed_sequence, evicted_before, requests }: &Producer,
-) -> Vec<u8> {
-    let mut out = vec![VERSION];
-    out.extend_from_slice(&last_seen.0.to_be_bytes());
-    for number in [*first_unconfirmed_sequence, *evicted_before, to_u64(requests.len())] {
-        put_varint(&mut out, number);
-    }
-    for CompletedRequest { request_sequence, request_hash, result } in requests {
-        put_varint(&mut out, *request_sequence);
-        out.extend_from_slice(&request_hash.to_be_bytes());
-        put_publish_result(&mut out, result);
-    }
-    out
+pub(crate) fn encode(producer: &Producer) -> Vec<u8> {
+    derived::encode(producer)
 }
 
 fn decode(bytes: &[u8]) -> Result<Producer, Malformed> {
-    let mut input = Input::new(bytes);
-    input.version(VERSION)?;
-    let (last_seen, first_unconfirmed_sequence, evicted_before) =
-        (Timestamp(input.u64()?), input.varint()?, input.varint()?);
-    let mut requests = VecDeque::new();
-    for _ in 0..input.count(10)? {
-        let (request_sequence, request_hash) = (input.varint()?, input.u64()?);
-        if requests.back().is_some_and(|last: &CompletedRequest| last.request_sequence >= request_sequence) {
-            return Err(Malformed("the requests are out of order"));
-        }
-        requests.push_back(CompletedRequest {
-            request_sequence,
-            request_hash,
-            result: read_publish_result(&mut input)?,
-        });
+    let producer: Producer = derived::decode(bytes)?;
+    if !producer.requests.iter().is_sorted_by(|a, b| a.request_sequence < b.request_sequence) {
+        return Err(Malformed("the requests are out of order"));
     }
-    input.finish()?;
-    Ok(Producer { last_seen, first_unconfirmed_sequence, evicted_before, requests })
+    Ok(producer)
 }
 
 pub(crate) fn decode_page(key: &[u8], value: &[u8]) -> Result<ProducerPage, Malformed> {
@@ -103,33 +70,9 @@ pub(crate) fn join_pages(pages: Vec<ProducerPage>) -> Result<Vec<(ProducerName, 
     encoded.into_iter().map(|(name, _, bytes)| Ok((name, decode(&bytes)?))).collect()
 }
 
-/// Encodes a request's identity within a journal entry.
-///
-/// ```text
-/// | owner | producer id: two u64 | request sequence | first unconfirmed sequence | request hash u64 |
-/// ```
-pub(crate) fn put_request(out: &mut Vec<u8>, producer_request: &ProducerRequest) {
-    let ProducerRequest { producer, request_sequence, first_unconfirmed_sequence, request_hash } =
-        producer_request;
-    put_name(out, producer);
-    put_varint(out, *request_sequence);
-    put_varint(out, *first_unconfirmed_sequence);
-    out.extend_from_slice(&request_hash.to_be_bytes());
-}
-
-pub(crate) fn read_request(input: &mut Input<'_>) -> Result<ProducerRequest, Malformed> {
-    let producer = read_name(input)?;
-    Ok(ProducerRequest {
-        producer,
-        request_sequence: input.varint()?,
-        first_unconfirmed_sequence: input.varint()?,
-        request_hash: input.u64()?,
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use bbq_types::{Fanout, PublishResult, Published, QueueId, Sequence};
+    use bbq_types::{CompletedRequest, Fanout, PublishResult, Published, QueueId, Sequence, Timestamp};
 
     use super::*;
 
@@ -160,11 +103,18 @@ mod tests {
         let row = (key(&name(), 0), encode(&producer(1)));
         let id = [0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2];
         assert_eq!(row.0, [&[2, b'm', b'e'][..], &id, &[0, 0]].concat());
-        let request = [5, 0, 0, 0, 0, 0, 0, 0, 9, 1, 0xac, 2, 0, 2, 5, 1, 1, 7];
-        assert_eq!(row.1, [&[1, 0, 0, 0, 0, 0, 0, 0, 3, 4, 0xac, 2, 1][..], &request].concat());
+        let request = [5, 9, 1, 0xac, 2, 0, 2, 5, 1, 1, 7];
+        assert_eq!(row.1, [&[3, 4, 0xac, 2, 1][..], &request].concat());
         assert_eq!(join_pages(vec![decode_page(&row.0, &row.1).unwrap()]), Ok(vec![(name(), producer(1))]));
         (0..row.1.len()).for_each(|cut| assert!(decode(&row.1[..cut]).is_err()));
         (0..row.0.len()).for_each(|cut| assert!(decode_page(&row.0[..cut], &row.1).is_err()));
+    }
+
+    #[test]
+    fn requests_that_are_out_of_order_are_rejected() {
+        let mut producer = producer(2);
+        producer.requests.swap(0, 1);
+        assert_eq!(decode(&encode(&producer)), Err(Malformed("the requests are out of order")));
     }
 
     #[test]

@@ -2,15 +2,9 @@
 //!
 //! Keys are big-endian, so that sled's byte order is numeric order. Each layout is documented at its encoder.
 
-use bbq_types::{
-    ArrivalTime, Circuit, ClockOffset, DelayedRun, EngineRecord, Epoch, Ledger, LogId, PageId, Priority,
-    QueueId, QueueOrigin, QueueRecord, Sequence, SubQueue, SubQueueId, SubQueueRecord, SubQueues, Timestamp,
-};
+use bbq_types::{EngineRecord, LogId, PageId, QueueId, QueueRecord, Sequence, SubQueue, SubQueueId};
 
-use super::flow_control::{put_circuit, read_circuit};
-use super::ledger::{put_ledger, read_ledger};
-use super::{Input, Malformed, put_bytes, put_varint, settings};
-use crate::encoding;
+use super::{Input, Malformed, derived};
 
 /// Identifies a chunk by its sub-queue and its first sequence. The key of `chunks`, `records` and `sweeps`.
 ///
@@ -159,204 +153,29 @@ pub(crate) fn end_key(sub_queue: SubQueueId) -> [u8; 5] {
     key
 }
 
-const STATE_VERSION: u8 = 1;
-const QUEUE_VERSION: u8 = 3;
-// In a queue row, these bytes appear where a priority would, and announce an optional field.
-const LEDGER_TAG: u8 = 240;
-const QUOTA_NAMESPACE_TAG: u8 = 241;
-const ARRIVAL_TIME_TAG: u8 = 242;
-const CIRCUIT_TAG: u8 = 243;
-const DELAYED_RUNS_TAG: u8 = 253;
-const FORGOTTEN_IDS_TAG: u8 = 254;
-const MESSAGE_TTL_TAG: u8 = 255;
-
 /// The `meta` key of the row that identifies the checkpoint.
 pub(crate) const STATE_KEY: &[u8] = b"state";
 
 /// The `meta` key of the u64 index of the last configuration entry that the checkpoint covers, if any.
 pub(crate) const CONFIG_INDEX_KEY: &[u8] = b"config";
 
-/// Encodes the `state` row of `meta`.
-///
-/// ```text
-/// | version u8 = 1 | term u64 | index u64 | next queue u32 | epoch u32 | now u64 | clock offset i64 |
-/// | end of the session grace period u64 | memory for retained results u64, or all ones if not set |
-/// | next page id u64 |
-/// ```
+/// Encodes the `state` row of `meta`: the derived encodings of both arguments.
 pub(crate) fn encode_state(applied: LogId, engine: EngineRecord) -> Vec<u8> {
-    let EngineRecord { next_queue, epoch, now, clock_offset, sessions_until, retained_bytes_max, next_page } =
-        engine;
-    let mut out = vec![STATE_VERSION];
-    out.extend_from_slice(&applied.term.to_be_bytes());
-    out.extend_from_slice(&applied.index.to_be_bytes());
-    out.extend_from_slice(&next_queue.0.to_be_bytes());
-    out.extend_from_slice(&epoch.0.to_be_bytes());
-    out.extend_from_slice(&now.0.to_be_bytes());
-    out.extend_from_slice(&clock_offset.0.to_be_bytes());
-    out.extend_from_slice(&sessions_until.0.to_be_bytes());
-    out.extend_from_slice(&retained_bytes_max.unwrap_or(u64::MAX).to_be_bytes());
-    out.extend_from_slice(&next_page.0.to_be_bytes());
-    out
+    derived::encode(&(applied, engine))
 }
 
 pub(crate) fn decode_state(value: &[u8]) -> Result<(LogId, EngineRecord), Malformed> {
-    let mut input = Input::new(value);
-    input.version(STATE_VERSION)?;
-    let applied = LogId { term: input.u64()?, index: input.u64()? };
-    let (next_queue, epoch) = (QueueId(input.u32()?), Epoch(input.u32()?));
-    let now = Timestamp(input.u64()?);
-    let clock_offset = ClockOffset(input.u64()?.cast_signed());
-    let sessions_until = Timestamp(input.u64()?);
-    let retained_bytes_max = Some(input.u64()?).filter(|&bytes| bytes < u64::MAX);
-    let engine = EngineRecord {
-        next_queue,
-        epoch,
-        now,
-        clock_offset,
-        sessions_until,
-        retained_bytes_max,
-        next_page: PageId(input.u64()?),
-    };
-    input.finish()?;
-    Ok((applied, engine))
+    derived::decode(value)
 }
 
-/// Encodes a row of `queues`, which holds all of a record but its labels. Numbers without a width are varints.
-///
-/// ```text
-/// | version u8 = 3 | name | settings | created at | next sequence | deduplication start | high-water mark |
-/// | origin u8 |                                   0 if a user created the queue, 1 if the server did
-/// | list of: gap before the range, length |       the ranges of the dead-letter log
-/// | priority u8 | cursor | messages | bytes |     for each sub-queue ever used, lowest priority first
-/// | 240 u8 | ledger |                             only if the queue has messages; see `ledger`
-/// | 241 u8 | quota namespace |                    only if it has one
-/// | 242 u8 | arrival time |                       only with a rate limit; in nanoseconds
-/// | 243 u8 | circuit |                            only with a circuit breaker; see `flow_control`
-/// | 253 u8 | list of: first sequence, publish time, messages |    only if `delay` holds back messages;
-/// |                                               sequence and time are relative to the previous run
-/// | 254 u8 | list of: gap before the range, length |      only if deduplication ids were forgotten
-/// | 255 u8 | message TTL end |                    only if a message had its own time to live
-/// ```
+/// Encodes a row of `queues`: the derived encoding of the record, which leaves out its id and its labels.
 pub(crate) fn encode_queue(record: &QueueRecord) -> Vec<u8> {
-    let QueueRecord { id: _, name, settings: queue_settings, created_at, next_sequence, sub_queues, .. } =
-        record;
-    let mut out = vec![QUEUE_VERSION];
-    put_bytes(&mut out, name.as_str().as_bytes());
-    settings::put_settings(&mut out, queue_settings);
-    for number in [created_at.0, next_sequence.0, record.deduplication_start.0, sub_queues.high_water_mark.0]
-    {
-        put_varint(&mut out, number);
-    }
-    out.push(u8::from(record.origin == QueueOrigin::Server));
-    put_ranges(&mut out, record.dead_letter_log.ranges());
-    let used = sub_queues.descending().rev().filter(|(_, sub_queue)| *sub_queue != SubQueueRecord::default());
-    for (priority, SubQueueRecord { cursor, messages, bytes }) in used {
-        out.push(priority.number());
-        for number in [cursor.0, messages, bytes] {
-            put_varint(&mut out, number);
-        }
-    }
-    if record.ledger != Ledger::default() {
-        out.push(LEDGER_TAG);
-        put_ledger(&mut out, &record.ledger);
-    }
-    if let Some(namespace) = &record.quota_namespace {
-        out.push(QUOTA_NAMESPACE_TAG);
-        put_bytes(&mut out, namespace.as_bytes());
-    }
-    if record.arrival_time != ArrivalTime::default() {
-        out.push(ARRIVAL_TIME_TAG);
-        put_varint(&mut out, record.arrival_time.0);
-    }
-    if record.circuit != Circuit::default() {
-        out.push(CIRCUIT_TAG);
-        put_circuit(&mut out, &record.circuit);
-    }
-    if !record.delayed_runs.is_empty() {
-        out.push(DELAYED_RUNS_TAG);
-        put_varint(&mut out, encoding::to_u64(record.delayed_runs.len()));
-        let (mut first, mut published_at) = (0, 0);
-        for run in &record.delayed_runs {
-            for number in [run.first.0 - first, run.published_at.0 - published_at, run.messages] {
-                put_varint(&mut out, number);
-            }
-            (first, published_at) = (run.first.0, run.published_at.0);
-        }
-    }
-    if record.forgotten_ids.ranges().len() > 0 {
-        out.push(FORGOTTEN_IDS_TAG);
-        put_ranges(&mut out, record.forgotten_ids.ranges());
-    }
-    if record.message_ttl_end > Sequence(0) {
-        out.push(MESSAGE_TTL_TAG);
-        put_varint(&mut out, record.message_ttl_end.0);
-    }
-    out
-}
-
-fn put_ranges(out: &mut Vec<u8>, ranges: impl ExactSizeIterator<Item = (Sequence, Sequence)>) {
-    put_varint(out, encoding::to_u64(ranges.len()));
-    let mut previous_end = 0;
-    for (start, end) in ranges {
-        put_varint(out, start.0.wrapping_sub(previous_end));
-        put_varint(out, end.0.wrapping_sub(start.0));
-        previous_end = end.0;
-    }
-}
-
-fn read_ranges<L: FromIterator<(Sequence, Sequence)>>(input: &mut Input<'_>) -> Result<L, Malformed> {
-    let mut end = 0_u64;
-    encoding::read_list(input, 2, |input| {
-        let start = end.wrapping_add(input.varint()?);
-        end = start.wrapping_add(input.varint()?);
-        Ok((Sequence(start), Sequence(end)))
-    })
-}
-
-/// Decodes the sub-queues and the optional fields at the end of a queue row into `record`.
-fn read_tagged_fields(input: &mut Input<'_>, record: &mut QueueRecord) -> Result<(), Malformed> {
-    while !input.is_empty() {
-        match input.u8()? {
-            LEDGER_TAG => record.ledger = read_ledger(input)?,
-            QUOTA_NAMESPACE_TAG => record.quota_namespace = Some(input.text()?.into()),
-            ARRIVAL_TIME_TAG => record.arrival_time = ArrivalTime(input.varint()?),
-            CIRCUIT_TAG => record.circuit = read_circuit(input)?,
-            DELAYED_RUNS_TAG => {
-                let (mut first, mut published_at) = (0_u64, 0_u64);
-                record.delayed_runs = encoding::read_list(input, 3, |input| {
-                    first = first.saturating_add(input.varint()?);
-                    published_at = published_at.saturating_add(input.varint()?);
-                    let (first, published_at) = (Sequence(first), Timestamp(published_at));
-                    Ok(DelayedRun { first, published_at, messages: input.varint()? })
-                })?;
-            }
-            FORGOTTEN_IDS_TAG => record.forgotten_ids = read_ranges(input)?,
-            MESSAGE_TTL_TAG => record.message_ttl_end = Sequence(input.varint()?),
-            tag => {
-                let priority = Priority::new(tag.into()).ok_or(Malformed("a priority is greater than 9"))?;
-                let cursor = Sequence(input.varint()?);
-                *record.sub_queues.get_mut(priority) =
-                    SubQueueRecord { cursor, messages: input.varint()?, bytes: input.varint()? };
-            }
-        }
-    }
-    Ok(())
+    derived::encode(record)
 }
 
 pub(crate) fn decode_queue(key: &[u8], value: &[u8]) -> Result<QueueRecord, Malformed> {
     let id = QueueId(Input::new(key).u32()?);
-    let mut input = Input::new(value);
-    input.version(QUEUE_VERSION)?;
-    let name = encoding::read_queue_name(&mut input)?;
-    let settings = settings::read_settings(&mut input)?;
-    let mut record = QueueRecord::new(id, name, settings, Timestamp(input.varint()?));
-    record.next_sequence = Sequence(input.varint()?);
-    record.deduplication_start = Sequence(input.varint()?);
-    record.sub_queues = SubQueues::new(Sequence(input.varint()?));
-    record.origin = if encoding::read_flag(&mut input)? { QueueOrigin::Server } else { QueueOrigin::User };
-    record.dead_letter_log = read_ranges(&mut input)?;
-    read_tagged_fields(&mut input, &mut record)?;
-    Ok(record)
+    Ok(QueueRecord { id, ..derived::decode(value)? })
 }
 
 /// Encodes a row of `sweeps`: the exclusive end of the swept range, as a u64.
@@ -373,9 +192,14 @@ pub(crate) fn decode_sweep_end(value: &[u8]) -> Result<Sequence, Malformed> {
 
 #[cfg(test)]
 mod tests {
-    use bbq_types::{Charge, Duration, PublisherName, QueueSettings, Run};
+    use bbq_types::{
+        ArrivalTime, Charge, Circuit, ClockOffset, DeadLetterLog, DelayedRun, Epoch, Labels, Ledger,
+        OpenCircuit, Priority, PublisherName, QueueOrigin, QueueSettings, Run, SubQueueRecord, SubQueues,
+        Timestamp,
+    };
 
     use super::*;
+    use crate::encoding::chunk::VALUE_BYTES_MAX;
 
     fn key(queue: u32, first: u64) -> ChunkKey {
         ChunkKey::new(QueueId(queue), Sequence(first))
@@ -419,11 +243,7 @@ mod tests {
             next_page: PageId(9),
         };
         let bytes = encode_state(applied, engine);
-        let golden = [1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 2, 3];
-        assert_eq!(bytes[..17], golden);
-        assert_eq!(bytes[17..33], [0, 0, 0, 4, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6]);
-        assert_eq!(bytes[33..49], [255, 255, 255, 255, 255, 255, 255, 254, 0, 0, 0, 0, 0, 0, 0, 7]);
-        assert_eq!(bytes[49..], [0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 9]);
+        assert_eq!(bytes, [1, 0x83, 4, 4, 9, 5, 6, 3, 7, 1, 8]);
         assert_eq!(decode_state(&bytes), Ok((applied, engine)));
         (0..bytes.len()).for_each(|cut| assert!(decode_state(&bytes[..cut]).is_err()));
     }
@@ -434,10 +254,15 @@ mod tests {
         *sub_queues.get_mut(Priority::default()) =
             SubQueueRecord { cursor: Sequence(2), messages: 1, bytes: 4 };
         *sub_queues.get_mut(Priority::MAX) = SubQueueRecord { cursor: Sequence(8), messages: 0, bytes: 0 };
+        let charge = |(name, bytes)| Charge { publisher: PublisherName::new(name).unwrap(), bytes };
+        let run =
+            Run { first: Sequence(3), charges: [("x", 300), ("y", 64)].into_iter().map(charge).collect() };
+        let open =
+            OpenCircuit { opened_at: Timestamp(15), probe: Some(Sequence(16)), next_probe_at: Timestamp(17) };
         let record = QueueRecord {
             id: QueueId(7),
             name: "a/b".parse().unwrap(),
-            settings: QueueSettings { lease_duration: Duration(300), ..QueueSettings::default() },
+            settings: QueueSettings::default(),
             created_at: Timestamp(1),
             sub_queues,
             next_sequence: Sequence(3),
@@ -445,57 +270,60 @@ mod tests {
             message_ttl_end: Sequence(300),
             dead_letter_log: [(Sequence(1), Sequence(2))].into_iter().collect(),
             origin: QueueOrigin::Server,
-            forgotten_ids: Default::default(),
-            delayed_runs: Default::default(),
-            ledger: Ledger::default(),
-            quota_namespace: None,
-            labels: bbq_types::Labels::default(),
-            arrival_time: Default::default(),
-            circuit: Default::default(),
+            forgotten_ids: [(Sequence(1), Sequence(3)), (Sequence(7), Sequence(8))].into_iter().collect(),
+            delayed_runs: [
+                DelayedRun { first: Sequence(3), published_at: Timestamp(100), messages: 2 },
+                DelayedRun { first: Sequence(5), published_at: Timestamp(110), messages: 1 },
+            ]
+            .into(),
+            ledger: Ledger { undelayed: [run].into_iter().collect(), ..Ledger::default() },
+            quota_namespace: Some("n".into()),
+            arrival_time: ArrivalTime(10),
+            circuit: Circuit {
+                failures: 11,
+                first_failure_at: Timestamp(12),
+                successes: 13,
+                closed_at: Timestamp(14),
+                open: Some(open),
+            },
+            labels: Labels::default(),
         };
+        let golden: [&[u8]; 11] = [
+            b"\x03a/b",
+            &derived::encode(&record.settings), // see the golden bytes of `CreateQueue`
+            &[1, 2, 1, 4],                      // created at, priority 0
+            &[1, 0, 0].repeat(8),               // priorities 1 to 8
+            &[8, 0, 0, 6],                      // priority 9, high-water mark
+            &[3, 5, 0xac, 2, 1, 1, 1, 1],       // up to the origin
+            &[2, 1, 2, 4, 1],                   // forgotten ids
+            &[2, 3, 100, 2, 2, 10, 1],          // delayed runs
+            &[1, 3, 2, 1, b'x', 0xac, 2, 1, b'y', 64, 0], // ledger
+            &[1, 1, b'n', 10],                  // quota namespace, arrival time
+            &[11, 12, 13, 14, 1, 15, 1, 16, 17], // circuit
+        ];
         let bytes = encode_queue(&record);
-        assert_eq!(bytes[..17], [3, 3, b'a', b'/', b'b', 3, 4, 0xac, 2, 1, 3, 5, 6, 1, 1, 1, 1]);
-        assert_eq!(bytes[17..], [0, 2, 1, 4, 9, 8, 0, 0, 255, 0xac, 2]);
-        let without_ttl = QueueRecord { message_ttl_end: Sequence(0), ..record.clone() };
-        assert_eq!(encode_queue(&without_ttl), bytes[..25], "the TTL field is omitted when unused");
-        assert_eq!(decode_queue(&[0, 0, 0, 7], &bytes[..25]), Ok(without_ttl));
-        assert_eq!(decode_queue(&[0, 0, 0, 7], &bytes), Ok(record.clone()));
-        (0..bytes.len())
-            .for_each(|cut| assert!(decode_queue(&[0, 0, 0, 7], &bytes[..cut]) != Ok(record.clone())));
+        assert_eq!(bytes, golden.concat());
+        assert_eq!(decode_queue(&[0, 0, 0, 7], &bytes), Ok(record));
+        (0..bytes.len()).for_each(|cut| assert!(decode_queue(&[0, 0, 0, 7], &bytes[..cut]).is_err()));
     }
 
+    /// The three lists are full, with a million messages between their items, after 2^50 earlier messages.
     #[test]
-    fn delayed_runs_and_forgotten_ids_match_golden_bytes_and_round_trip() {
-        let empty =
-            QueueRecord::new(QueueId(7), "a".parse().unwrap(), QueueSettings::default(), Timestamp(1));
-        let run = |first, at, messages| DelayedRun {
-            first: Sequence(first),
-            published_at: Timestamp(at),
-            messages,
+    fn the_row_of_an_old_and_busy_queue_fits_into_a_value() {
+        let numbers = || (0..DeadLetterLog::RANGES_MAX as u64).map(|index| (1 << 50) + index * 2_000_000);
+        let ranges = || numbers().map(|start| (Sequence(start), Sequence(start + 1_000_000)));
+        let run = |number| DelayedRun {
+            first: Sequence(number),
+            published_at: Timestamp(number),
+            messages: 1_000_000,
         };
         let record = QueueRecord {
-            delayed_runs: [run(3, 100, 2), run(5, 110, 1)].into(),
-            forgotten_ids: [(Sequence(1), Sequence(3))].into_iter().collect(),
-            ..empty.clone()
+            dead_letter_log: ranges().collect(),
+            forgotten_ids: ranges().collect(),
+            delayed_runs: numbers().map(run).collect(),
+            ..QueueRecord::new(QueueId(7), "a".parse().unwrap(), QueueSettings::default(), Timestamp(1))
         };
-        let bytes = encode_queue(&record);
-        assert_eq!(bytes[encode_queue(&empty).len()..], [253, 2, 3, 100, 2, 2, 10, 1, 254, 1, 1, 2]);
-        assert_eq!(decode_queue(&[0, 0, 0, 7], &bytes), Ok(record));
-    }
-
-    #[test]
-    fn a_ledger_and_a_quota_namespace_match_golden_bytes_and_round_trip() {
-        let empty =
-            QueueRecord::new(QueueId(7), "a".parse().unwrap(), QueueSettings::default(), Timestamp(1));
-        let charge = |(name, bytes)| Charge { publisher: PublisherName::new(name).unwrap(), bytes };
-        let run =
-            Run { first: Sequence(3), charges: [("x", 300), ("y", 64)].into_iter().map(charge).collect() };
-        let ledger = Ledger { undelayed: [run].into_iter().collect(), ..Ledger::default() };
-        let record = QueueRecord { ledger, quota_namespace: Some("n".into()), ..empty.clone() };
-        let bytes = encode_queue(&record);
-        let golden = [240, 1, 3, 2, 1, b'x', 0xac, 2, 1, b'y', 64, 0, 241, 1, b'n'];
-        assert_eq!(bytes[encode_queue(&empty).len()..], golden);
-        assert_eq!(decode_queue(&[0, 0, 0, 7], &bytes), Ok(record));
+        assert!(encode_queue(&record).len() <= VALUE_BYTES_MAX);
     }
 
     #[test]

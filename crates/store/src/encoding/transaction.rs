@@ -2,58 +2,31 @@
 //!
 //! ```text
 //! key     | serial number u64 |
-//! value   | version u8 = 1 | id (see `put_id`) | committed at u64 | result (see `put_publish_result`) |
+//! value   Transaction, in its derived encoding
 //! ```
 
-use std::sync::Arc;
+use bbq_types::Transaction;
 
-use bbq_types::{Timestamp, Transaction, TransactionId, TransactionName};
-
-use super::{Input, Malformed, put_bytes, put_publish_result, read_publish_result};
-
-const VERSION: u8 = 1;
+use super::{Input, Malformed, derived};
 
 pub(crate) fn key(serial_number: u64) -> Vec<u8> {
     serial_number.to_be_bytes().to_vec()
 }
 
-pub(crate) fn encode(Transaction { id, committed_at, result }: &Transaction) -> Vec<u8> {
-    let mut out = vec![VERSION];
-    put_id(&mut out, id);
-    out.extend_from_slice(&committed_at.0.to_be_bytes());
-    put_publish_result(&mut out, result);
-    out
+pub(crate) fn encode(transaction: &Transaction) -> Vec<u8> {
+    derived::encode(transaction)
 }
 
 pub(crate) fn decode(key: &[u8], value: &[u8]) -> Result<(u64, Transaction), Malformed> {
     let mut input = Input::new(key);
     let serial_number = input.u64()?;
     input.finish()?;
-    let mut input = Input::new(value);
-    input.version(VERSION)?;
-    let (id, committed_at) = (read_id(&mut input)?, Timestamp(input.u64()?));
-    let result = read_publish_result(&mut input)?;
-    input.finish()?;
-    Ok((serial_number, Transaction { id, committed_at, result }))
-}
-
-/// Encodes a transaction id: namespace, owner and id as strings, then the request hash (two u64).
-pub(crate) fn put_id(out: &mut Vec<u8>, TransactionId { name, request_hash }: &TransactionId) {
-    for text in [&name.namespace, &name.owner, &name.id] {
-        put_bytes(out, text.as_bytes());
-    }
-    request_hash.iter().for_each(|half| out.extend_from_slice(&half.to_be_bytes()));
-}
-
-pub(crate) fn read_id(input: &mut Input<'_>) -> Result<TransactionId, Malformed> {
-    let mut read_string = || input.text().map(str::to_owned);
-    let name = TransactionName { namespace: read_string()?, owner: read_string()?, id: read_string()? };
-    Ok(TransactionId { name: Arc::new(name), request_hash: [input.u64()?, input.u64()?] })
+    Ok((serial_number, derived::decode(value)?))
 }
 
 #[cfg(test)]
 mod tests {
-    use bbq_types::{Fanout, Published, QueueId, Sequence};
+    use bbq_types::{Fanout, Published, QueueId, Sequence, Timestamp, TransactionId, TransactionName};
 
     use super::*;
 
@@ -67,13 +40,12 @@ mod tests {
         let fanouts = [Fanout { queue: QueueId(300), from: 4, count: 5 }];
         let published = [Published { first: Sequence(6), duplicates: vec![(1, Sequence(7))] }];
         let new_transaction = |id| Transaction::new(id, Timestamp(3), &fanouts, &published);
-        let numbers = [0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3];
-        let rest = [&numbers[..], &[1, 0xac, 2, 4, 5, 6, 1, 1, 7]].concat();
+        let rest = [1, 2, 3, 1, 0xac, 2, 4, 5, 6, 1, 1, 7];
 
         let transaction = new_transaction(id("ns", "me", "x"));
         let (encoded_key, value) = (key(258), encode(&transaction));
         assert_eq!(encoded_key, [0, 0, 0, 0, 0, 0, 1, 2]);
-        assert_eq!(value, [&[1, 2, b'n', b's', 2, b'm', b'e', 1, b'x'][..], &rest].concat());
+        assert_eq!(value, [&[2, b'n', b's', 2, b'm', b'e', 1, b'x'][..], &rest].concat());
         assert_eq!(decode(&encoded_key, &value), Ok((258, transaction)));
         (0..value.len()).for_each(|cut| assert!(decode(&encoded_key, &value[..cut]).is_err()));
         (0..encoded_key.len()).for_each(|cut| assert!(decode(&encoded_key[..cut], &value).is_err()));

@@ -39,7 +39,7 @@ pub struct ReplayEntry {
     /// The engine time at which the commands apply.
     pub now: Timestamp,
     pub commands: Vec<Command>,
-    /// Whether it changes the cluster's members or feature version instead.
+    /// Whether it changes the cluster's configuration instead.
     pub is_config: bool,
 }
 

@@ -5,11 +5,9 @@
 //!
 //! ```text
 //! key                value   meaning
-//! "sum"              u64     checksum of queues, topics, bindings, transactions, producers, tokens,
-//!                            schedules and labels
+//! "sum"              u64     checksum of queues, topics, bindings, transactions, producers and opaque_rows
 //! "sum", queue u32   u64     checksum of the queue's rows in records, page_records, paged and paged_in;
 //!                            omitted if 0
-//! "ids"              empty   marks the per-queue "ids" checksums as valid
 //! "ids", queue u32   u64     checksum of the queue's live rows in the tree ids; omitted if 0
 //! ```
 //!
@@ -38,8 +36,7 @@ const IDS_TREE: &str = "ids";
 /// Either checksums or deltas to add to them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Checksums {
-    /// The checksum of the trees `queues`, `topics`, `bindings`, `transactions`, `producers`, `tokens`,
-    /// `schedules` and `labels`.
+    /// The checksum of the trees `queues`, `topics`, `bindings`, `transactions`, `producers` and `opaque_rows`.
     metadata: u64,
     records: BTreeMap<QueueId, u64>,
     ids: BTreeMap<QueueId, u64>,
@@ -135,9 +132,7 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -
         ("bindings", bindings),
         ("transactions", transactions),
         ("producers", producers),
-        ("tokens", &state.tokens),
-        ("schedules", &state.schedules),
-        ("labels", &state.labels),
+        ("opaque_rows", &state.opaque_rows),
     ];
     for (name, tree) in trees {
         for row in tree {
@@ -165,18 +160,13 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -
     computed.ids.retain(|_, sum| *sum != 0);
     let Some(stored) = state.meta.get(SUM_KEY)? else { return initialize(state, &computed) };
     if decode_checksum(&stored) != computed.metadata {
-        return Err(mismatch_error(
-            "queues, topics, bindings, transactions, producers, tokens, schedules and labels",
-        ));
+        return Err(mismatch_error("queues, topics, bindings, transactions, producers and opaque_rows"));
     }
     compare_per_queue(
         "records, page_records, paged and paged_in",
         &load_per_queue(state, SUM_KEY, SUM_KEYS_END)?,
         &computed.records,
     )?;
-    if state.meta.get(IDS_KEY)?.is_none() {
-        return initialize_ids(state, &computed);
-    }
     compare_per_queue(IDS_TREE, &load_per_queue(state, IDS_KEY, IDS_KEYS_END)?, &computed.ids)
 }
 
@@ -211,20 +201,13 @@ fn load_per_queue(state: &StateDb, prefix: &[u8], end: &[u8]) -> Result<BTreeMap
 
 /// Writes all checksum rows. `SUM_KEY` goes last, because it marks the others as valid.
 fn initialize(state: &StateDb, checksums: &Checksums) -> Result<(), ReadError> {
-    initialize_ids(state, checksums)?;
+    write_per_queue(state, (IDS_KEY, IDS_KEYS_END), &checksums.ids)?;
     write_per_queue(state, (SUM_KEY, SUM_KEYS_END), &checksums.records)?;
     state.meta.insert(SUM_KEY, &checksums.metadata.to_be_bytes())?;
     Ok(())
 }
 
-/// Writes the checksum rows for `ids`. `IDS_KEY` goes last, because it marks the others as valid.
-fn initialize_ids(state: &StateDb, checksums: &Checksums) -> Result<(), ReadError> {
-    write_per_queue(state, (IDS_KEY, IDS_KEYS_END), &checksums.ids)?;
-    state.meta.insert(IDS_KEY, &[])?;
-    Ok(())
-}
-
-/// Writes per-queue checksums. Also removes stale ones, because the marker row would declare them valid too.
+/// Writes per-queue checksums. Also removes stale ones, because `SUM_KEY` would declare them valid too.
 fn write_per_queue(
     state: &StateDb,
     (prefix, end): (&[u8], &[u8]),

@@ -27,20 +27,18 @@ use crate::env::tree::{self, TransactionResult, TransactionalTree};
 
 /// The trees that a checkpoint writes rows to. `queues` follows those of its messages, because deleting a
 /// queue's row also deletes the checksums of its other rows. The redo log refers to a tree by its index.
-const TREES: [&str; 13] = [
+const TREES: [&str; 11] = [
     "sweeps",
     "topics",
     "bindings",
     "transactions",
     "producers",
-    "tokens",
+    "opaque_rows",
     "records",
     "page_records",
     "paged",
     "paged_in",
     "queues",
-    "schedules",
-    "labels",
 ];
 const MARKER_KEY: &[u8] = b"redo";
 /// The exclusive upper bound of the keys that start with `MARKER_KEY`.
@@ -184,14 +182,12 @@ fn transact(
         &state.bindings,
         &state.transactions,
         &state.producers,
-        &state.tokens,
+        &state.opaque_rows,
         &state.records,
         &state.page_records,
         &state.paged,
         &state.paged_in,
         &state.queues,
-        &state.schedules,
-        &state.labels,
     ];
     let result = tree::transaction(trees, |[meta, chunks, parts, trees @ ..]| {
         let mut checksums = deltas.clone();
@@ -290,9 +286,7 @@ mod tests {
         rows.iter().for_each(|&row| encode_row(&mut piece, row));
         assert_eq!(piece, b"\x06\x01k\x01\x02vw\x0a\x01q\x00");
         assert_eq!(decode_rows(&piece), Ok(rows.to_vec()));
-        assert_eq!(decode_rows(b"\x0b\x01q\x00"), Ok(vec![Row { tree: 11, key: b"q", value: None }]));
-        assert_eq!(decode_rows(b"\x0c\x01q\x00"), Ok(vec![Row { tree: 12, key: b"q", value: None }]));
-        assert!(decode_rows(b"\x0d\x01q\x00").is_err());
+        assert!(decode_rows(b"\x0b\x01q\x00").is_err());
     }
 
     #[test]

@@ -14,12 +14,9 @@
 //! paged                       encoding::bitmap
 //! topics, bindings            encoding::topic
 //! transactions, producers     encoding::transaction, encoding::producer
-//! tokens, schedules, labels   encoding::token, encoding::schedule, encoding::labels
+//! opaque_rows                 encoding::opaque_row
 //! ids                         state::deduplication
 //! ```
-//!
-//! The server encodes the values of `tokens` in `src/middleware/tokens/row.rs`, and those of `schedules` in
-//! `src/broker/cron/row.rs`.
 //!
 //! Invariant: there is one writer at a time (the checkpoint thread while the store is open). Readers are
 //! concurrent.
@@ -85,9 +82,7 @@ pub(crate) struct StateDb {
     pub(crate) bindings: Tree,
     pub(crate) transactions: Tree,
     pub(crate) producers: Tree,
-    pub(crate) tokens: Tree,
-    pub(crate) schedules: Tree,
-    pub(crate) labels: Tree,
+    pub(crate) opaque_rows: Tree,
     pub(crate) ids: Tree,
     pub(crate) blobs: BlobFiles,
     pub(crate) threads: Arc<dyn Threads>,
@@ -201,9 +196,7 @@ impl StateDb {
             bindings: tree("bindings")?,
             transactions: tree("transactions")?,
             producers: tree("producers")?,
-            tokens: tree("tokens")?,
-            schedules: tree("schedules")?,
-            labels: tree("labels")?,
+            opaque_rows: tree("opaque_rows")?,
             ids: tree("ids")?,
             blobs,
             threads,
@@ -244,7 +237,7 @@ impl StateDb {
         Ok(trees)
     }
 
-    fn named_trees(&self) -> [(&'static str, &Tree); 19] {
+    fn named_trees(&self) -> [(&'static str, &Tree); 17] {
         [
             ("meta", &self.meta),
             ("queues", &self.queues),
@@ -261,9 +254,7 @@ impl StateDb {
             ("bindings", &self.bindings),
             ("transactions", &self.transactions),
             ("producers", &self.producers),
-            ("tokens", &self.tokens),
-            ("schedules", &self.schedules),
-            ("labels", &self.labels),
+            ("opaque_rows", &self.opaque_rows),
             ("ids", &self.ids),
         ]
     }

@@ -10,16 +10,17 @@ use std::ops::Bound;
 
 use bbq_types::{
     Binding, BindingKey, DeduplicationId, DeliveryState, EngineRecord, LogId, PageRecord, Producer,
-    ProducerName, QueueId, QueueRecord, ScheduleName, Sequence, SubQueue, SubQueueId, Timestamp, TokenRows,
-    TopicName, Transaction,
+    ProducerName, QueueId, QueueRecord, RowKey, Sequence, SubQueue, SubQueueId, Timestamp, TopicName,
+    Transaction,
 };
+use bytes::Bytes;
 
 use super::sweep::{Sweep, load_sweeps};
 use super::{REMOVALS_PER_FLUSH, StateDb, checksums, chunk_info, chunk_key, corrupt, deduplication};
 use crate::ReadError;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
-use crate::encoding::{Malformed, labels, page, producer, schedule, token, topic, transaction};
+use crate::encoding::{Malformed, opaque_row, page, producer, topic, transaction};
 use crate::env::tree::Tree;
 
 /// A deduplication id with its message's queue and sequence, and the time of publishing.
@@ -30,8 +31,8 @@ pub type DeduplicationEntry = (QueueId, Sequence, DeduplicationId, Timestamp);
 pub struct Snapshot {
     /// The last entry that it covers, or zero before the first checkpoint.
     pub applied: LogId,
-    /// The index of the last entry up to `applied` that changed the cluster configuration (members, feature
-    /// version, CA or invitations), or 0. A stored configuration older than this has lost a change.
+    /// The index of the last entry up to `applied` that changed the cluster configuration (members, CA
+    /// or invitations), or 0. A stored configuration older than this has lost a change.
     pub config_index: u64,
     pub engine: EngineRecord,
     /// All queues, by id.
@@ -47,9 +48,8 @@ pub struct Snapshot {
     pub transactions: Vec<(u64, Transaction)>,
     /// The producers whose request results are retained for retries.
     pub producers: Vec<(ProducerName, Producer)>,
-    pub tokens: TokenRows,
-    /// The row of each cron schedule.
-    pub schedules: Vec<(ScheduleName, bytes::Bytes)>,
+    /// Access tokens, schedules and labels. The records in `queues` do not have their labels yet.
+    pub opaque_rows: Vec<(RowKey, Bytes)>,
     /// The unexpired deduplication ids, ordered by queue and sequence.
     pub deduplication_ids: Vec<DeduplicationEntry>,
 }
@@ -74,14 +74,9 @@ pub(crate) fn recover(state: &StateDb) -> Result<(Recovered, Vec<Sweep>), ReadEr
 /// Loads and verifies the checkpoint, without touching chunks.
 pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
     let (applied, engine) = state.applied()?;
-    let mut queues = state.queue_records()?;
+    let queues = state.queue_records()?;
     let ids = deduplication::load(state, &queues)?;
     checksums::verify(state, &queues, &ids.checksums)?;
-    for (id, labels) in decode_rows(&state.labels, "labels", labels::decode)? {
-        if let Ok(index) = queues.binary_search_by_key(&id, |queue| queue.id) {
-            queues[index].labels = labels;
-        }
-    }
     // A sweep removes the rows of a deleted queue later.
     let exists = |id: QueueId| queues.binary_search_by_key(&id, |queue| queue.id).is_ok();
     let mut tracked = Vec::new();
@@ -109,7 +104,6 @@ pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
     let transactions = decode_rows(&state.transactions, "transactions", transaction::decode)?;
     let producers = producer::join_pages(decode_rows(&state.producers, "producers", producer::decode_page)?)
         .map_err(|malformed| ReadError::Damaged(format!("producers: {malformed}")))?;
-    let tokens = decode_rows(&state.tokens, "tokens", token::decode)?.into_iter().collect();
     Ok(Snapshot {
         applied,
         config_index: state.config_index()?,
@@ -121,8 +115,7 @@ pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
         bindings,
         transactions,
         producers,
-        tokens,
-        schedules: decode_rows(&state.schedules, "schedules", schedule::decode)?,
+        opaque_rows: decode_rows(&state.opaque_rows, "opaque_rows", opaque_row::decode)?,
         deduplication_ids: ids,
     })
 }

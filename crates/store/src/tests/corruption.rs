@@ -348,10 +348,7 @@ fn expired_and_orphaned_ids_are_not_checksummed() {
     for dead in [key(5), key(31), key(99)] {
         state.ids.insert(dead, &[7; 24]).unwrap();
     }
-    for known in ["ids".into(), [b"ids", &queue.0.to_be_bytes()[..]].concat()] {
-        assert!(state.meta.contains_key(&known).unwrap());
-        state.meta.remove(&known).unwrap();
-    }
+    assert!(state.meta.remove([b"ids", &queue.0.to_be_bytes()[..]].concat()).unwrap().is_some());
     // Stale checksums of a nonexistent queue must not become valid when the checksums are rebuilt.
     state.meta.remove("sum").unwrap();
     for kind in [b"sum", b"ids"] {

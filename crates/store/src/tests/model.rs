@@ -131,7 +131,6 @@ impl Model {
             | Command::UpdateQueue { .. }
             | Command::Move { .. }
             | Command::SetQuotaNamespace { .. }
-            | Command::SetLabels { .. }
             | Command::Drop { .. }
             | Command::DeleteMessages { .. }
             | Command::Promote { .. }
@@ -139,8 +138,7 @@ impl Model {
             | Command::Prune { .. }
             | Command::LimitRetainedResults { .. }
             | Command::SetClock { .. }
-            | Command::ChangeTokens(_)
-            | Command::ChangeSchedule { .. }
+            | Command::ChangeRows(_)
             | Command::Topic(_) => {}
         }
         Vec::new()

@@ -339,8 +339,7 @@ impl<S: ScriptStore> Script<S> {
             | Outcome::Paged { .. }
             | Outcome::Pruned
             | Outcome::ClockSet
-            | Outcome::ScheduleChanged
-            | Outcome::TokensChanged => optional("ok"),
+            | Outcome::RowsChanged => optional("ok"),
             Outcome::Dropped { messages } => optional(format!("{messages} gone")),
             Outcome::Created(Created::Existed(_)) => required("exists"),
             Outcome::Created(Created::Conflict) => required("conflict"),

@@ -162,14 +162,13 @@ impl MemoryStore {
 
     fn restored_with(&self, tracked: BTreeMap<(QueueId, Sequence), DeliveryState>) -> Engine {
         let tracked = tracked.into_iter().map(|((id, sequence), state)| (id, sequence, state));
-        let DirtyRecords { queues, topics, bindings, transactions, producers, tokens, schedules, labels: _ } =
+        let DirtyRecords { queues, topics, bindings, transactions, producers, opaque_rows } =
             self.rows.clone();
         let mut engine = Engine::restore(self.record, queues.into_values(), tracked)
             .with_topics(existing(topics), existing(bindings))
             .with_transactions(existing(transactions))
             .with_producers(existing(producers))
-            .with_tokens(existing(tokens).collect())
-            .with_schedules(existing(schedules));
+            .with_opaque_rows(existing(opaque_rows));
         for (&(queue, sequence), &(id, at)) in &self.deduplication_ids {
             if self.rows.queues[&queue].deduplication_start <= sequence {
                 engine.restore_deduplication_id(queue, sequence, at, id);

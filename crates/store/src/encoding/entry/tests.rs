@@ -1,291 +1,313 @@
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use bbq_types::{
-    Attempt, Consumer, Content, Durability, Epoch, Fanout, IdempotencyKey, LeaseCandidate, LeaseOwner,
-    LeaseRef, MoveEntry, MoveKind, MoveTarget, OrderingKey, Priority, ProducerId, ProducerName,
-    ProducerRequest, Publication, QueueSettings, SessionId, TopicCommand, TransactionId, TransactionName,
+    Attempt, Binding, CircuitBreaker, ClockOffset, Consumer, DeliveryMode, DeliveryState, DeliveryStatus,
+    Durability, Duration, Epoch, FairnessKey, Fanout, IdempotencyKey, LeaseCandidate, LeaseOwner,
+    LeaseOwnerId, LeaseRef, LeaseTerms, MessageRef, MoveEntry, MoveKind, MoveTarget, Ordering, OrderingKey,
+    Overflow, PageEntry, PageId, PageIn, PageSummary, Priority, ProducerId, ProducerName, ProducerRequest,
+    Publication, PublisherName, QueueId, QueueSettings, RateLimit, Retry, RetryBackoff, RowKey, Sequence,
+    SessionId, StreamEnd, SubQueue, TopicCommand, TransactionId, TransactionName,
 };
 
 use super::*;
 
-fn candidate(
-    sequence: u64,
-    terms: Option<u32>,
-    priority: Priority,
-    key: Option<OrderingKey>,
-) -> LeaseCandidate {
-    LeaseCandidate {
-        sequence: Sequence(sequence),
-        size: 2,
-        terms_index: terms,
-        priority,
-        key,
-        fairness_key: None,
-    }
+const QUEUE: QueueId = QueueId(7);
+
+/// A command and its encoding.
+type Golden = (Command, Vec<u8>);
+
+fn content(bytes: &'static [u8]) -> Content {
+    Content(Bytes::from_static(bytes))
 }
 
-fn moved(sequence: u64, priority: Priority, key: Option<OrderingKey>, to: Option<MoveTarget>) -> MoveEntry {
-    let size = u32::try_from(sequence).unwrap() + 1;
-    MoveEntry { sequence: Sequence(sequence), size, priority, key, target: to }
+/// Encoded as `1, 8, 2, 3`.
+fn lease_refs() -> Vec<LeaseRef> {
+    vec![LeaseRef { sequence: Sequence(8), attempt: Attempt(2), epoch: Epoch(3) }]
 }
 
-fn lease_ref(sequence: u64) -> LeaseRef {
-    LeaseRef { sequence: Sequence(sequence), attempt: Attempt(2), epoch: Epoch(3) }
-}
-
-/// At least one command of most kinds. The session test below covers the rest.
-fn commands() -> Vec<Command> {
-    let queue = QueueId(7);
+fn queue_commands() -> Vec<Golden> {
+    let queue = QUEUE;
     let settings = QueueSettings {
+        ordering: Ordering::ByKey,
+        delivery: DeliveryMode::AtMostOnce,
         durability: Durability::Buffered,
-        lease_duration: Duration(300),
-        ..QueueSettings::default()
+        lease_duration: Duration(4),
+        max_attempts: 5,
+        retry_backoff: Some(RetryBackoff {
+            initial: Duration(60),
+            multiplier_thousandths: 61,
+            max: Duration(62),
+        }),
+        dead_letter_queue: Some("d".parse().unwrap()),
+        time_to_live: Duration(8),
+        max_messages: 9,
+        max_bytes: 10,
+        overflow: Overflow::DropOldest,
+        deduplication_window: Duration(12),
+        single_active_consumer: true,
+        paused: false,
+        description: "hi".into(),
+        processing_timeout: Duration(16),
+        delay: Duration(17),
+        discard_dead_letters: false,
+        dead_letter_expired: true,
+        rate_limit: Some(RateLimit { messages: 20, period: Duration(21), burst: 22 }),
+        max_in_flight_per_key: 23.try_into().ok(),
+        circuit_breaker: Some(CircuitBreaker {
+            failures: 24,
+            max_probe_interval: Duration(25),
+            max_open: Duration(26),
+        }),
     };
-    let arrival = MoveTarget { queue: QueueId(8), content: Content(Bytes::from_static(b"yo")) };
-    let consumer = Consumer { name: "n".into(), peer: "p".into(), transport: "h3".into(), session: None };
+    let encoded_settings: &[u8] = &[
+        2, 1, 1, 4, 5, 1, 60, 61, 62, 1, 1, b'd', 8, 9, 10, 1, 12, 1, 0, 2, b'h', b'i', 16, 17, 0, 1, 1, 20,
+        21, 22, 1, 23, 1, 24, 25, 26,
+    ];
     vec![
-        Command::StartEpoch { limit: 9, grace: Duration(0) },
-        Command::CreateQueue { name: "a/b".parse().unwrap(), settings: settings.clone() },
-        Command::DeleteQueue { queue },
-        Command::PurgeQueue { queue },
-        Command::Publish(Publication::to(
-            queue,
-            vec![Content(Bytes::from_static(b"hi")), Content(Bytes::new())],
-        )),
-        Command::Lease {
-            queue,
-            terms: vec![LeaseTerms {
-                lease_owner: LeaseOwner::Receive(LeaseOwnerId(9)),
-                duration: Duration(1000),
-                consumer: Arc::new(consumer),
-            }],
-            candidates: vec![candidate(300, Some(0), Priority::default(), None)],
-        },
-        Command::Ack { queue, lease_refs: vec![lease_ref(1), lease_ref(2)] },
-        Command::Nack {
-            queue,
-            lease_refs: vec![lease_ref(u64::MAX)],
-            retry: Retry::After(Duration(300)),
-            reason: "no".into(),
-        },
-        Command::Nack { queue, lease_refs: vec![lease_ref(1)], retry: Retry::Unstarted, reason: "".into() },
-        Command::Extend { queue, lease_refs: vec![lease_ref(4)], duration: Duration(5) },
-        Command::Release { queue, lease_owner: LeaseOwnerId(6), ended_by: StreamEnd::Consumer, limit: 7 },
-        Command::ReleaseOldStreams { limit: 3, sessions: false },
-        Command::PurgeUntracked { queue },
-        Command::PurgeTracked { queue, from: Sequence(2), until: Sequence(9), limit: 5 },
-        Command::FireTimers { limit: 100 },
-        Command::Drop {
-            queue,
-            candidates: vec![MessageRef { sequence: Sequence(300), size: 2, priority: Priority::MAX }],
-        },
-        Command::Expire {
-            queue,
-            candidates: vec![MessageRef { sequence: Sequence(300), size: 2, priority: Priority::MAX }],
-        },
-        Command::DeleteMessages {
-            queue,
-            candidates: vec![MessageRef { sequence: Sequence(300), size: 2, priority: Priority::MAX }],
-        },
-        Command::Promote { queue, sequences: vec![Sequence(1), Sequence(300)] },
-        Command::Prune { limit: 101 },
-        Command::SetClock { offset: ClockOffset(-2) },
-        Command::Lease {
-            queue,
-            terms: Vec::new(),
-            candidates: vec![candidate(3, Some(1), Priority::MAX, None)],
-        },
-        Command::Lease {
-            queue,
-            terms: Vec::new(),
-            candidates: vec![
-                candidate(3, Some(1), Priority::default(), Some(OrderingKey([4, 5]))),
-                candidate(4, None, Priority::default(), Some(OrderingKey([6, 7]))),
-                candidate(5, Some(0), Priority::MAX, None),
-            ],
-        },
-        Command::UpdateQueue { queue, settings },
-        Command::Move {
-            queue,
-            kind: MoveKind::Ready,
-            messages: vec![
-                moved(1, Priority::MAX, None, None),
-                moved(2, Priority::default(), None, Some(arrival.clone())),
-            ],
-        },
-        Command::Move {
-            queue,
-            kind: MoveKind::Ready,
-            messages: vec![
-                moved(1, Priority::default(), Some(OrderingKey([1, 2])), None),
-                moved(2, Priority::default(), None, Some(arrival.clone())),
-            ],
-        },
-        Command::Move {
-            queue,
-            kind: MoveKind::Selected,
-            messages: vec![moved(2, Priority::default(), None, Some(arrival))],
-        },
-        Command::Topic(TopicCommand::Create("a/t".parse().unwrap())),
-        Command::Topic(TopicCommand::Delete("t".parse().unwrap())),
-        Command::Topic(TopicCommand::Bind("t".parse().unwrap(), binding())),
-        Command::Topic(TopicCommand::Unbind("t".parse().unwrap(), binding())),
-        Command::Publish(Publication {
-            id: Some(IdempotencyKey::Transaction(transaction())),
-            acks: vec![(queue, vec![lease_ref(1)])],
-            messages: vec![Content(Bytes::from_static(b"hi")), Content(Bytes::new())],
-            fanouts: [Fanout { queue, from: 0, count: 2 }, Fanout { queue: QueueId(8), from: 1, count: 1 }]
-                .into_iter()
-                .collect(),
-            publisher: bbq_types::PublisherName::new("me").unwrap(),
-            new_backlogs_max: None,
-        }),
-        Command::Publish(Publication {
-            id: Some(IdempotencyKey::Producer(call())),
-            ..Publication::default()
-        }),
+        (
+            Command::CreateQueue { name: "a/b".parse().unwrap(), settings: settings.clone() },
+            [b"\x03\x03a/b", encoded_settings].concat(),
+        ),
+        (Command::UpdateQueue { queue, settings }, [&[29, 7], encoded_settings].concat()),
+        (Command::CreateDeadLetterQueue { queue }, vec![4, 7]),
+        (Command::SetQuotaNamespace { queue, namespace: "a".into() }, vec![5, 7, 1, b'a']),
+        (Command::DeleteQueue { queue }, vec![6, 7]),
+        (Command::PurgeQueue { queue }, vec![7, 7]),
+        (Command::PurgeUntracked { queue }, vec![8, 7]),
+        (
+            Command::PurgeTracked { queue, from: Sequence(2), until: Sequence(9), limit: 5 },
+            vec![9, 7, 2, 9, 5],
+        ),
     ]
 }
 
-fn call() -> ProducerRequest {
-    let producer = ProducerName { owner: "me".into(), id: ProducerId([1, 2]) };
-    ProducerRequest { producer, request_sequence: 300, first_unconfirmed_sequence: 4, request_hash: 9 }
+fn publish_commands() -> Vec<Golden> {
+    let name = TransactionName { namespace: "n".into(), owner: "o".into(), id: "x".into() };
+    let transaction = Publication {
+        id: Some(IdempotencyKey::Transaction(TransactionId { name: name.into(), request_hash: [4, 5] })),
+        acks: vec![(QUEUE, lease_refs())],
+        messages: vec![content(b"hi")],
+        fanouts: [7, 8]
+            .map(|queue| Fanout { queue: QueueId(queue), from: 0, count: 1 })
+            .into_iter()
+            .collect(),
+        publisher: PublisherName::new("p").unwrap(),
+        new_backlogs_max: Some(6),
+    };
+    let producer = ProducerName { owner: "o".into(), id: ProducerId([1, 2]) };
+    let request =
+        ProducerRequest { producer, request_sequence: 300, first_unconfirmed_sequence: 4, request_hash: 9 };
+    vec![
+        (
+            Command::Publish(Publication::to(QUEUE, vec![content(b"hi"), content(b"")])),
+            vec![10, 0, 0, 2, 2, b'h', b'i', 0, 1, 7, 0, 2, 0, 0],
+        ),
+        (
+            Command::Publish(transaction),
+            [
+                &[10, 1, 1, 1, b'n', 1, b'o', 1, b'x', 4, 5][..],
+                &[1, 7, 1, 8, 2, 3],
+                &[1, 2, b'h', b'i'],
+                &[2, 7, 0, 1, 8, 0, 1],
+                &[1, b'p', 1, 6],
+            ]
+            .concat(),
+        ),
+        (
+            Command::Publish(Publication {
+                id: Some(IdempotencyKey::Producer(request)),
+                ..Publication::default()
+            }),
+            vec![10, 1, 0, 1, b'o', 1, 2, 0xac, 2, 4, 9, 0, 0, 0, 0, 0],
+        ),
+    ]
 }
 
-fn transaction() -> TransactionId {
-    let name = TransactionName { namespace: "n".into(), owner: "me".into(), id: "x".into() };
-    TransactionId { name: name.into(), request_hash: [1, 2] }
+fn lease_commands() -> Vec<Golden> {
+    let queue = QUEUE;
+    let lease_owner = LeaseOwnerId(6);
+    let session = Some(SessionId([4, 5]));
+    let consumer = Arc::new(Consumer { name: "n".into(), peer: "p".into(), transport: "t".into(), session });
+    let stream = LeaseTerms { lease_owner: LeaseOwner::Stream(lease_owner), duration: Duration(3), consumer };
+    let receive = LeaseTerms {
+        lease_owner: LeaseOwner::Receive(lease_owner),
+        duration: Duration(3),
+        consumer: Arc::default(),
+    };
+    let plain = LeaseCandidate {
+        sequence: Sequence(300),
+        size: 2,
+        terms_index: Some(0),
+        priority: Priority::MAX,
+        key: None,
+        fairness_key: None,
+    };
+    let blocked = LeaseCandidate {
+        terms_index: None,
+        key: Some(OrderingKey([4, 5])),
+        fairness_key: Some(FairnessKey::MIN),
+        ..plain
+    };
+    let nack = |retry, encoded: &[u8]| {
+        let command = Command::Nack { queue, lease_refs: lease_refs(), retry, reason: "no".into() };
+        (command, [&[18, 7, 1, 8, 2, 3], encoded, b"\x02no"].concat())
+    };
+    vec![
+        (
+            Command::Lease { queue, terms: vec![receive], candidates: vec![plain, blocked] },
+            [
+                &[16, 7, 1, 1, 6, 3, 0, 0, 0, 0, 2][..],
+                &[0xac, 2, 2, 1, 0, 9, 0, 0],
+                &[0xac, 2, 2, 0, 9, 1, 4, 5, 1, 1],
+            ]
+            .concat(),
+        ),
+        (
+            Command::Resume { queue, terms: stream, lease_refs: lease_refs() },
+            vec![2, 7, 0, 6, 3, 1, b'n', 1, b'p', 1, b't', 1, 4, 5, 1, 8, 2, 3],
+        ),
+        (Command::Ack { queue, lease_refs: lease_refs() }, vec![17, 7, 1, 8, 2, 3]),
+        nack(Retry::Backoff, &[0]),
+        nack(Retry::After(Duration(9)), &[1, 9]),
+        nack(Retry::Never, &[2]),
+        nack(Retry::Unstarted, &[3]),
+        nack(Retry::Snooze(Duration(9)), &[4, 9]),
+        (
+            Command::Extend { queue, lease_refs: lease_refs(), duration: Duration(5) },
+            vec![19, 7, 1, 8, 2, 3, 5],
+        ),
+        (
+            Command::Release { queue, lease_owner, ended_by: StreamEnd::Server, limit: 4 },
+            vec![20, 7, 6, 1, 4],
+        ),
+        (
+            Command::Detach {
+                queue,
+                lease_owner,
+                ended_by: StreamEnd::Consumer,
+                wait: Duration(3),
+                limit: 4,
+            },
+            vec![21, 7, 6, 0, 3, 4],
+        ),
+    ]
 }
 
-fn binding() -> bbq_types::Binding {
-    bbq_types::Binding {
-        queue: QueueId(7),
-        pattern: "a.#".parse().unwrap(),
-        attributes: [("k".to_owned(), "v".to_owned())].into(),
-    }
+fn page_in(index: u16) -> Command {
+    let state = DeliveryState::unleased(3, SubQueue::default(), DeliveryStatus::Ready);
+    let entries = vec![(index, PageEntry { sequence: Sequence(5), state })];
+    Command::PageIn(PageIn { queue: QUEUE, page: PageId(6), entries, summary: PageSummary::default() })
+}
+
+fn message_commands() -> Vec<Golden> {
+    let queue = QUEUE;
+    let candidates = || vec![MessageRef { sequence: Sequence(300), size: 2, priority: Priority::MAX }];
+    let moved = MoveEntry {
+        sequence: Sequence(3),
+        size: 2,
+        priority: Priority::MAX,
+        key: Some(OrderingKey([4, 5])),
+        target: Some(MoveTarget { queue: QueueId(8), content: content(b"yo") }),
+    };
+    vec![
+        (Command::Drop { queue, candidates: candidates() }, vec![11, 7, 1, 0xac, 2, 2, 9]),
+        (Command::DeleteMessages { queue, candidates: candidates() }, vec![12, 7, 1, 0xac, 2, 2, 9]),
+        (Command::Promote { queue, sequences: vec![Sequence(1), Sequence(300)] }, vec![13, 7, 2, 1, 0xac, 2]),
+        (Command::Expire { queue, candidates: candidates() }, vec![14, 7, 1, 0xac, 2, 2, 9]),
+        (Command::PageOut { queue, sequences: vec![Sequence(2)] }, vec![27, 7, 1, 2]),
+        (
+            page_in(511),
+            [&[28, 7, 6, 0, 0, 1, 0xff, 3, 5][..], &[0, 0, 0, 0, 3, 0, 0, 0, 0], &[0; 10]].concat(),
+        ),
+        (Command::Move { queue, kind: MoveKind::Dead, messages: Vec::new() }, vec![30, 7, 0, 0]),
+        (Command::Move { queue, kind: MoveKind::Ready, messages: Vec::new() }, vec![30, 7, 1, 0]),
+        (
+            Command::Move { queue, kind: MoveKind::Selected, messages: vec![moved] },
+            vec![30, 7, 2, 1, 3, 2, 9, 1, 4, 5, 1, 8, 2, b'y', b'o'],
+        ),
+    ]
+}
+
+fn other_commands() -> Vec<Golden> {
+    let topic = || "t".parse().unwrap();
+    let attributes = [("k".to_owned(), "v".to_owned())].into();
+    let binding = Binding { queue: QUEUE, pattern: "#".parse().unwrap(), attributes };
+    let rows = vec![
+        RowChange { key: RowKey::token("a"), value: Some("row".into()) },
+        RowChange { key: RowKey::labels(QUEUE), value: None },
+    ];
+    vec![
+        (Command::StartEpoch { limit: 9, grace: Duration(5) }, vec![0, 9, 5]),
+        (Command::ReleaseOldStreams { limit: 3, sessions: true }, vec![1, 3, 1]),
+        (Command::Prune { limit: 101 }, vec![15, 101]),
+        (Command::Topic(TopicCommand::Create(topic())), vec![22, 0, 1, b't']),
+        (Command::Topic(TopicCommand::Delete(topic())), vec![22, 1, 1, b't']),
+        (
+            Command::Topic(TopicCommand::Bind(topic(), binding.clone())),
+            vec![22, 2, 1, b't', 7, 1, b'#', 1, 1, b'k', 1, b'v'],
+        ),
+        (
+            Command::Topic(TopicCommand::Unbind(topic(), binding)),
+            vec![22, 3, 1, b't', 7, 1, b'#', 1, 1, b'k', 1, b'v'],
+        ),
+        (Command::ChangeRows(rows), vec![23, 2, 0, 1, b'a', 1, 3, b'r', b'o', b'w', 2, 1, b'7', 0]),
+        (Command::LimitRetainedResults { bytes: 300 }, vec![24, 0xac, 2]),
+        (Command::SetClock { offset: ClockOffset(-2) }, vec![25, 3]),
+        (Command::FireTimers { limit: 100 }, vec![26, 100]),
+    ]
+}
+
+fn golden_commands() -> Vec<Golden> {
+    [queue_commands(), publish_commands(), lease_commands(), message_commands(), other_commands()].concat()
+}
+
+fn commands() -> Vec<Command> {
+    golden_commands().into_iter().map(|(command, _)| command).collect()
 }
 
 fn encode(now: u64, commands: &[Command]) -> Bytes {
     let mut entry = EntryBuilder::new(Timestamp(now));
     commands.iter().for_each(|command| entry.push(command));
-    Bytes::from(entry.into_record()).slice(RECORD_HEADER_BYTES..)
-}
-
-#[test]
-fn the_limit_on_retained_results_matches_golden_bytes_and_round_trips() {
-    let commands = vec![Command::LimitRetainedResults { bytes: 300 }];
-    let bytes = encode(1, &commands);
-    assert_eq!(bytes[9..], [40, 0xac, 2]);
-    assert_eq!(decode(&bytes), Ok((Timestamp(1), commands)));
+    entry.into_payload()
 }
 
 #[test]
 fn commands_match_golden_bytes_and_round_trip() {
-    let bytes = encode(0x0102, &commands());
-    let golden: [&[u8]; 39] = [
-        &[1, 0, 0, 0, 0, 0, 0, 1, 2],
-        &[11, 9, 0],
-        &[20, 3, b'a', b'/', b'b', 5, 3, 1, 4, 0xac, 2],
-        &[22, 7],
-        &[23, 7],
-        &[1, 0, 0, 1, 7, 0, 2, 0, 2, 2, b'h', b'i', 0],
-        &[2, 7, 1, 2, 9, 0xe8, 7, 1, b'n', 1, b'p', 2, b'h', b'3', 1, 0xac, 2, 2, 1, 0],
-        &[3, 7, 2, 1, 2, 3, 2, 2, 3],
-        &[4, 7, 1, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1, 2, 3, 1, 0xac, 2, 2, b'n', b'o'],
-        &[4, 7, 1, 1, 2, 3, 3, 0],
-        &[5, 7, 1, 4, 2, 3, 5],
-        &[6, 7, 6, 1, 7],
-        &[12, 3, 0],
-        &[24, 7],
-        &[25, 7, 2, 9, 5],
-        &[13, 100],
-        &[9, 7, 1, 0xac, 2, 2, 9],
-        &[10, 7, 1, 0xac, 2, 2, 9],
-        &[16, 7, 1, 0xac, 2, 2, 9],
-        &[17, 7, 2, 1, 0xac, 2],
-        &[14, 101],
-        &[15, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xfe],
-        &[2, 7, 0, 1, 3, 2, 2, 9],
-        &[
-            2, 7, 0, 3, 3, 2, 2, 16, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 5, 4, 2, 0, 16, 0, 0, 0, 0,
-            0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0, 7, 5, 2, 1, 9,
-        ],
-        &[21, 7, 5, 3, 1, 4, 0xac, 2],
-        &[8, 7, 1, 2, 1, 2, 9, 0, 2, 3, 0, 1, 8, 2, b'y', b'o'],
-        &[
-            8, 7, 1, 2, 1, 2, 16, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 2, 3, 0, 1, 8, 2, b'y',
-            b'o',
-        ],
-        &[8, 7, 2, 1, 2, 3, 0, 1, 8, 2, b'y', b'o'],
-        &[30, 3, b'a', b'/', b't'],
-        &[31, 1, b't'],
-        &[32, 1, b't', 7, 3, b'a', b'.', b'#', 1, 1, b'k', 1, b'v'],
-        &[33, 1, b't', 7, 3, b'a', b'.', b'#', 1, 1, b'k', 1, b'v'],
-        &[1, 2, 1, b'n', 2, b'm', b'e', 1, b'x', 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2],
-        &[1, 7, 1, 1, 2, 3],
-        &[2, 7, 0, 2, 8, 1, 1, 2, b'm', b'e'],
-        &[2, 2, b'h', b'i', 0],
-        &[1, 1, 2, b'm', b'e', 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2],
-        &[0xac, 2, 4, 0, 0, 0, 0, 0, 0, 0, 9],
-        &[0, 0, 0, 0],
-    ];
-    assert_eq!(bytes, golden.concat());
-    assert_eq!(decode(&bytes), Ok((Timestamp(0x0102), commands())));
+    let mut golden_entry = vec![1, 0, 0, 0, 0, 0, 0, 1, 2];
+    for (command, golden) in golden_commands() {
+        assert_eq!(derived::encode(&command), golden, "{command:?}");
+        golden_entry.extend(golden);
+    }
+    let entry = encode(0x0102, &commands());
+    assert_eq!(entry, golden_entry);
+    assert_eq!(decode(&entry), Ok((Timestamp(0x0102), commands())));
 }
 
 #[test]
-fn a_quota_namespace_matches_golden_bytes_and_round_trips() {
-    let commands = vec![Command::SetQuotaNamespace { queue: QueueId(7), namespace: "a".into() }];
-    let bytes = encode(1, &commands);
-    assert_eq!(bytes[9..], [50, 7, 1, b'a']);
-    assert_eq!(decode(&bytes), Ok((Timestamp(1), commands)));
+fn every_variant_of_command_has_golden_bytes() {
+    let tags: BTreeSet<u8> = golden_commands().iter().map(|(_, golden)| golden[0]).collect();
+    for tag in 0..0x80 {
+        // Only a variant that exists goes on to look for its fields.
+        let exists = derived::decode::<Command>(&[tag]) == Err(Malformed("unexpected end of data"));
+        assert_eq!(tags.contains(&tag), exists, "variant {tag}");
+    }
 }
 
 #[test]
-fn labels_match_golden_bytes_and_round_trip() {
-    let labels = bbq_types::Labels::new([("a".into(), "b".into())].into()).unwrap();
-    let commands = vec![Command::SetLabels { queue: QueueId(7), labels }];
-    let bytes = encode(1, &commands);
-    assert_eq!(bytes[9..], [51, 7, 1, 1, b'a', 1, b'b']);
-    assert_eq!(decode(&bytes), Ok((Timestamp(1), commands)));
+fn a_truncated_command_is_rejected() {
+    for command in commands() {
+        let entry = encode(1, std::slice::from_ref(&command));
+        assert!((10..entry.len()).all(|cut| decode(&entry.slice(..cut)).is_err()), "{command:?}");
+    }
 }
 
 #[test]
-fn session_commands_match_golden_bytes_and_round_trip() {
-    let (queue, lease_owner) = (QueueId(7), LeaseOwnerId(6));
-    let session = Some(SessionId([1, 2]));
-    let consumer = Consumer { transport: "h2".into(), session, ..Consumer::default() };
-    let terms = LeaseTerms {
-        lease_owner: LeaseOwner::Stream(lease_owner),
-        duration: Duration(3),
-        consumer: consumer.into(),
-    };
-    let commands = [
-        Command::StartEpoch { limit: 9, grace: Duration(5) },
-        Command::ReleaseOldStreams { limit: 3, sessions: true },
-        Command::Release { queue, lease_owner, ended_by: StreamEnd::Server, limit: 1 },
-        Command::Detach { queue, lease_owner, ended_by: StreamEnd::Consumer, wait: Duration(300), limit: 2 },
-        Command::Nack {
-            queue,
-            lease_refs: vec![lease_ref(1)],
-            retry: Retry::Snooze(Duration(9)),
-            reason: "".into(),
-        },
-        Command::Resume { queue, terms, lease_refs: vec![lease_ref(8)] },
-    ];
-    let bytes = encode(1, &commands);
-    let golden: [&[u8]; 10] = [
-        &[1, 0, 0, 0, 0, 0, 0, 0, 1],
-        &[11, 9, 5],
-        &[12, 3, 1],
-        &[6, 7, 6, 0, 1],
-        &[18, 7, 6, 1, 0xac, 2, 2],
-        &[4, 7, 1, 1, 2, 3, 4, 9, 0],
-        &[7, 7, 1, 6, 3, 0, 0, 35],
-        b"h2 0000000000000001",
-        b"0000000000000002",
-        &[1, 8, 2, 3],
-    ];
-    assert_eq!(bytes, golden.concat());
-    assert_eq!(decode(&bytes), Ok((Timestamp(1), commands.to_vec())));
+fn an_index_beyond_a_page_and_an_invalid_row_are_rejected() {
+    let labels = RowChange { key: RowKey::labels(QUEUE), value: Some("not labels".into()) };
+    for command in [page_in(513), Command::ChangeRows(vec![labels])] {
+        assert!(decode(&encode(1, &[command])).is_err());
+    }
 }
 
 #[test]
@@ -298,11 +320,20 @@ fn builder_reports_its_length_and_emptiness() {
 }
 
 #[test]
-fn contents_do_not_keep_the_entry_in_memory() {
-    let bytes = encode(1, &commands()[4..5]);
-    let (_, decoded) = decode(&bytes).unwrap();
-    let Command::Publish(Publication { messages, .. }) = &decoded[0] else { panic!("{decoded:?}") };
-    assert!(!messages.is_empty() && bytes.is_unique());
+fn commands_do_not_keep_the_entry_in_memory() {
+    let entry = encode(1, &commands());
+    let (_, decoded) = decode(&entry).unwrap();
+    assert!(!decoded.is_empty() && entry.is_unique());
+}
+
+#[test]
+fn only_small_neighbouring_contents_share_a_buffer() {
+    let sizes = [100, 100, Content::SHARED_BUFFER_BYTES_MAX];
+    let messages = sizes.map(|size| Content(vec![7; size].into())).to_vec();
+    let (_, decoded) = decode(&encode(1, &[Command::Publish(Publication::to(QUEUE, messages))])).unwrap();
+    let [Command::Publish(Publication { messages, .. })] = &decoded[..] else { panic!("{decoded:?}") };
+    let has_own_buffer: Vec<_> = messages.iter().map(|Content(bytes)| bytes.is_unique()).collect();
+    assert_eq!(has_own_buffer, [false, false, true]);
 }
 
 #[test]
@@ -324,24 +355,4 @@ fn no_input_makes_decoding_panic() {
         let entry = [&[1, 0, 0, 0, 0, 0, 0, 0, 0, bytes[0] % 34][..], &bytes[1..]].concat();
         _ = decode(&entry.into());
     }
-}
-
-#[test]
-fn creating_a_dead_letter_queue_matches_golden_bytes_and_round_trips() {
-    let commands = [Command::CreateDeadLetterQueue { queue: QueueId(7) }];
-    let bytes = encode(1, &commands);
-    assert_eq!(bytes[9..], [29, 7]);
-    assert_eq!(read_command(&mut Input::new(&bytes[9..]), &bytes), Ok(commands[0].clone()));
-}
-
-#[test]
-fn paging_commands_match_golden_bytes_and_round_trip() {
-    let (queue, page, summary) = (QueueId(7), bbq_types::PageId(6), bbq_types::PageSummary::default());
-    let commands = [
-        Command::PageOut { queue, sequences: vec![Sequence(300), Sequence(2)] },
-        Command::PageIn(bbq_types::PageIn { queue, page, entries: Vec::new(), summary }),
-    ];
-    let bytes = encode(1, &commands);
-    assert_eq!(bytes[9..], [&[26, 7, 2, 0xac, 2, 2, 27, 7, 6][..], &[0; 13]].concat());
-    assert_eq!(decode(&bytes), Ok((Timestamp(1), commands.to_vec())));
 }

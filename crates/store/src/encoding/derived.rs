@@ -1,0 +1,95 @@
+//! Encodes and decodes the types that derive `Serialize` and `Deserialize`, in the postcard wire format
+//! (<https://postcard.jamesmunns.com/wire-format>).
+//!
+//! The format has no field names or numbers: the order of fields and variants is the layout. Changing such a
+//! type therefore fails a golden-bytes test, and needs a new [`crate::FORMAT`].
+
+use postcard::ser_flavors::Flavor;
+use serde::{Deserialize, Serialize};
+
+use super::Malformed;
+
+/// Lets postcard write to the end of an existing buffer.
+struct Append<'a>(&'a mut Vec<u8>);
+
+impl Flavor for Append<'_> {
+    type Output = ();
+
+    #[inline]
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.0.push(byte);
+        Ok(())
+    }
+
+    #[inline]
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<()> {
+        Ok(())
+    }
+}
+
+/// Appends the encoding of `value` to `out`.
+pub(super) fn append(out: &mut Vec<u8>, value: &impl Serialize) {
+    postcard::serialize_with_flavor(value, Append(out)).expect("every list knows its length");
+}
+
+pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
+    let mut out = Vec::new();
+    append(&mut out, value);
+    out
+}
+
+/// Decodes a value that takes all of `bytes`.
+pub(super) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Malformed> {
+    match decode_prefix(bytes)? {
+        (value, []) => Ok(value),
+        _ => Err(Malformed("unexpected trailing data")),
+    }
+}
+
+/// Decodes a value at the start of `bytes`, and returns it with the bytes after it.
+pub(super) fn decode_prefix<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<(T, &'a [u8]), Malformed> {
+    postcard::take_from_bytes(bytes).map_err(|error| match error {
+        postcard::Error::DeserializeUnexpectedEnd => Malformed("unexpected end of data"),
+        postcard::Error::DeserializeBadVarint => Malformed("a number is too large"),
+        postcard::Error::DeserializeBadUtf8 => Malformed("invalid UTF-8"),
+        postcard::Error::DeserializeBadBool | postcard::Error::DeserializeBadOption => {
+            Malformed("a flag is neither 0 nor 1")
+        }
+        _ => Malformed("an unknown variant, or an invalid name or number"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use bbq_types::{Priority, PublisherName, QueueName, RoutingPattern, Sequence, SubQueue, TopicName};
+
+    use super::*;
+
+    #[test]
+    fn trailing_bytes_are_rejected() {
+        assert_eq!(decode(&[7]), Ok(Sequence(7)));
+        assert_eq!(decode::<Sequence>(&[7, 0]), Err(Malformed("unexpected trailing data")));
+    }
+
+    #[test]
+    fn a_list_that_claims_more_items_than_the_input_has_is_rejected() {
+        let count = encode(&(u64::MAX >> 8));
+        assert_eq!(decode::<Vec<Sequence>>(&count), Err(Malformed("unexpected end of data")));
+    }
+
+    #[test]
+    fn newtypes_are_validated() {
+        assert_eq!(decode(&[9]), Ok(Priority::MAX));
+        assert!(decode::<Priority>(&[10]).is_err());
+        assert!(decode::<SubQueue>(&[10]).is_err());
+        assert!(decode::<QueueName>(&encode(&"a b")).is_err());
+        assert!(decode::<TopicName>(&encode(&"")).is_err());
+        assert!(decode::<RoutingPattern>(&encode(&"a*")).is_err());
+        assert!(decode::<PublisherName>(&encode(&"x".repeat(PublisherName::BYTES_MAX + 1))).is_err());
+    }
+}

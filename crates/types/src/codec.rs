@@ -1,0 +1,244 @@
+//! The parts of the encoding of commands and records that serde cannot derive.
+//!
+//! The store encodes them with postcard, whose layout follows from the order of fields and variants;
+//! `docs/format.md` has the rules. This file has the exceptions: newtypes that must be validated, values that
+//! have a more compact form, and adapters for `#[serde(with)]`.
+//!
+//! Invariant: decoding is safe on any input. It does not panic, and allocates in proportion to the input.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::{
+    Content, DelayedRun, Fanout, PageEntry, Priority, PublishResult, Published, PublisherName, QueueName,
+    RoutingPattern, Sequence, SequenceSet, SmallList, StateList, SubQueue, Timestamp, TopicName,
+};
+
+/// Encodes each newtype as the value that its getter returns, and decodes it through its constructor.
+macro_rules! validated {
+    ($($type:ident as $raw:ty: $getter:ident, $constructor:expr;)+) => {$(
+        impl Serialize for $type {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                self.$getter().serialize(serializer)
+            }
+        }
+
+        impl<'de> Deserialize<'de> for $type {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                let construct: fn($raw) -> Option<Self> = $constructor;
+                construct(<$raw>::deserialize(deserializer)?)
+                    .ok_or_else(|| D::Error::custom(concat!("invalid ", stringify!($type))))
+            }
+        }
+    )+};
+}
+
+validated! {
+    Priority as u8: number, |number| Priority::new(number.into());
+    SubQueue as u8: number, SubQueue::new;
+    QueueName as &str: as_str, |text| text.parse().ok();
+    TopicName as &str: as_str, |text| text.parse().ok();
+    RoutingPattern as &str: as_str, |text| text.parse().ok();
+    PublisherName as &str: as_str, |text| PublisherName::new(text);
+}
+
+/// A list of ranges, each as the gap before it and its length. Small numbers keep a queue's record within the
+/// store's limit on a value.
+impl Serialize for SequenceSet {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut previous_end = 0;
+        serializer.collect_seq(self.ranges().map(|(start, end)| {
+            let gap = start.0.wrapping_sub(previous_end);
+            previous_end = end.0;
+            (gap, end.0.wrapping_sub(start.0))
+        }))
+    }
+}
+
+impl<'de> Deserialize<'de> for SequenceSet {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut end = 0_u64;
+        let ranges = Vec::<(u64, u64)>::deserialize(deserializer)?.into_iter().map(|(gap, length)| {
+            let start = end.wrapping_add(gap);
+            end = start.wrapping_add(length);
+            (Sequence(start), Sequence(end))
+        });
+        Ok(ranges.collect())
+    }
+}
+
+/// A list of fan-outs, each with its result. The run-length encoded form stays in memory, because a few
+/// damaged bytes of it could stand for billions of rows.
+impl Serialize for PublishResult {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (fanouts, published) = self.unpack();
+        serializer.collect_seq(fanouts.iter().zip(&published))
+    }
+}
+
+impl<'de> Deserialize<'de> for PublishResult {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let pairs = Vec::<(Fanout, Published)>::deserialize(deserializer)?;
+        let (fanouts, published): (Vec<_>, Vec<_>) = pairs.into_iter().unzip();
+        Ok(Self::new(&fanouts, &published))
+    }
+}
+
+/// A list of: first sequence, publish time, messages. The first two are relative to the previous run, for the
+/// same reason as in a [`SequenceSet`].
+pub(crate) mod delayed_runs {
+    use super::*;
+
+    pub(crate) fn serialize<S: Serializer>(runs: &VecDeque<DelayedRun>, out: S) -> Result<S::Ok, S::Error> {
+        let mut previous = DelayedRun { first: Sequence(0), published_at: Timestamp(0), messages: 0 };
+        out.collect_seq(runs.iter().map(|run| {
+            let gap = run.first.0.wrapping_sub(previous.first.0);
+            let elapsed = run.published_at.0.wrapping_sub(previous.published_at.0);
+            previous = *run;
+            (gap, elapsed, run.messages)
+        }))
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<VecDeque<DelayedRun>, D::Error> {
+        let mut first = Sequence(0);
+        let mut published_at = Timestamp(0);
+        let runs = Vec::<(u64, u64, u64)>::deserialize(input)?.into_iter().map(|(gap, elapsed, messages)| {
+            first.0 = first.0.saturating_add(gap);
+            published_at.0 = published_at.0.saturating_add(elapsed);
+            DelayedRun { first, published_at, messages }
+        });
+        Ok(runs.collect())
+    }
+}
+
+/// A [`StateList`] whose keys are an index into the page and a sequence.
+pub(crate) mod page_entries {
+    use super::*;
+
+    pub(crate) fn serialize<S: Serializer>(entries: &[(u16, PageEntry)], out: S) -> Result<S::Ok, S::Error> {
+        let states = entries.iter().map(|(index, entry)| ((*index, entry.sequence), &entry.state));
+        StateList::from_iter(states).serialize(out)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        input: D,
+    ) -> Result<Vec<(u16, PageEntry)>, D::Error> {
+        let states = StateList::<(u16, Sequence)>::deserialize(input)?.into_states();
+        let states = states.ok_or_else(|| D::Error::custom("invalid reference to a consumer"))?;
+        Ok(states
+            .into_iter()
+            .map(|((index, sequence), state)| (index, PageEntry { sequence, state }))
+            .collect())
+    }
+}
+
+/// Decodes a list of contents, and copies them out of the input as the leader did out of the request:
+/// neighbours share a buffer. As slices of the input, a single message that stays in the memtable would keep a
+/// whole log entry in memory.
+pub(crate) fn contents_in_shared_buffers<'de, D: Deserializer<'de>>(
+    input: D,
+) -> Result<Vec<Content>, D::Error> {
+    let slices = Vec::<&[u8]>::deserialize(input)?;
+    let mut contents = Vec::with_capacity(slices.len());
+    let mut remaining = &slices[..];
+    while let [first, others @ ..] = remaining {
+        let mut bytes = first.len();
+        let fits = |slice: &&&[u8]| {
+            bytes += slice.len();
+            bytes <= Content::SHARED_BUFFER_BYTES_MAX
+        };
+        let (neighbours, rest) = remaining.split_at(1 + others.iter().take_while(fits).count());
+        let mut buffer = Bytes::from(neighbours.concat());
+        contents.extend(neighbours.iter().map(|slice| Content(buffer.split_to(slice.len()))));
+        remaining = rest;
+    }
+    Ok(contents)
+}
+
+/// A length and the bytes, which are copied in one piece. Decoded bytes do not refer to the input.
+pub(crate) mod byte_string {
+    use super::*;
+
+    pub(crate) fn serialize<S: Serializer>(bytes: &[u8], out: S) -> Result<S::Ok, S::Error> {
+        out.serialize_bytes(bytes)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Bytes, D::Error> {
+        <&[u8]>::deserialize(input).map(Bytes::copy_from_slice)
+    }
+}
+
+/// An optional [`byte_string`].
+pub(crate) mod optional_byte_string {
+    use super::*;
+
+    #[derive(Serialize, Deserialize)]
+    struct ByteString(#[serde(with = "byte_string")] Bytes);
+
+    pub(crate) fn serialize<S: Serializer>(bytes: &Option<Bytes>, out: S) -> Result<S::Ok, S::Error> {
+        bytes.clone().map(ByteString).serialize(out)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Bytes>, D::Error> {
+        Ok(Option::deserialize(input)?.map(|ByteString(bytes)| bytes))
+    }
+}
+
+/// An `Arc`, as the value in it.
+pub(crate) mod shared {
+    use super::*;
+
+    pub(crate) fn serialize<T: Serialize + ?Sized, S: Serializer>(
+        value: &Arc<T>,
+        out: S,
+    ) -> Result<S::Ok, S::Error> {
+        T::serialize(value, out)
+    }
+
+    pub(crate) fn deserialize<'de, T: ?Sized, D: Deserializer<'de>>(input: D) -> Result<Arc<T>, D::Error>
+    where
+        Box<T>: Deserialize<'de>,
+    {
+        Box::deserialize(input).map(Arc::from)
+    }
+}
+
+/// An optional [`shared`] value.
+pub(crate) mod optional_shared {
+    use super::*;
+
+    pub(crate) fn serialize<T: Serialize + ?Sized, S: Serializer>(
+        value: &Option<Arc<T>>,
+        out: S,
+    ) -> Result<S::Ok, S::Error> {
+        value.as_deref().serialize(out)
+    }
+
+    pub(crate) fn deserialize<'de, T: ?Sized, D: Deserializer<'de>>(
+        input: D,
+    ) -> Result<Option<Arc<T>>, D::Error>
+    where
+        Box<T>: Deserialize<'de>,
+    {
+        Ok(Option::<Box<T>>::deserialize(input)?.map(Arc::from))
+    }
+}
+
+/// A [`SmallList`], like any other list.
+pub(crate) mod small_list {
+    use super::*;
+
+    pub(crate) fn serialize<T: Serialize, S: Serializer>(list: &[T], out: S) -> Result<S::Ok, S::Error> {
+        list.serialize(out)
+    }
+
+    pub(crate) fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+        input: D,
+    ) -> Result<SmallList<T>, D::Error> {
+        Ok(Vec::deserialize(input)?.into_iter().collect())
+    }
+}

@@ -1,0 +1,135 @@
+//! Opaque rows: the small pieces of replicated state that need no command of their own, such as access tokens.
+//!
+//! A row is a kind, a name and a value of at most 32 KiB. The log, checkpoints, recovery, `bbq check` and
+//! backups carry rows without knowing their kinds. The feature that owns a kind defines its values.
+//!
+//! To add a kind, append it to [`RowKind`], complete the `match`es in this file, and raise `bbq_store::FORMAT`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{Labels, QueueId, ScheduleName};
+
+/// What a row describes. The position of a variant is its number on disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum RowKind {
+    /// An access token, named by its id. The authentication layer defines the value.
+    Token,
+    /// A cron schedule, named by its [`ScheduleName`]. The broker defines the value.
+    Schedule,
+    /// The labels of a queue, named by the queue's id in decimal. [`Labels::to_row`] defines the value. The row
+    /// is deleted with its queue.
+    Labels,
+}
+
+/// Identifies a row.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct RowKey {
+    pub kind: RowKind,
+    /// Unique within the kind.
+    pub name: String,
+}
+
+/// Writes or deletes one row.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RowChange {
+    pub key: RowKey,
+    /// The new value, of at most 32 KiB. `None` deletes the row.
+    #[serde(with = "crate::codec::optional_byte_string")]
+    pub value: Option<Bytes>,
+}
+
+/// A row's name or value is not one that its kind can have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InvalidRow;
+
+impl RowKind {
+    /// The memory that a row takes, in bytes, including what its feature derives from it.
+    #[must_use]
+    pub fn memory_bytes(self, name: &str, value: &[u8]) -> u64 {
+        let bytes = match self {
+            // The server also keeps a token parsed and indexed.
+            Self::Token => 512 + 3 * value.len(),
+            // The leader also keeps an index of the schedules.
+            Self::Schedule => 512 + name.len() + value.len(),
+            // Labels count as a part of their queue.
+            Self::Labels => 0,
+        };
+        bytes as u64
+    }
+}
+
+impl RowKey {
+    #[must_use]
+    pub fn token(id: impl Into<String>) -> Self {
+        Self { kind: RowKind::Token, name: id.into() }
+    }
+
+    #[must_use]
+    pub fn schedule(name: &ScheduleName) -> Self {
+        Self { kind: RowKind::Schedule, name: name.to_string() }
+    }
+
+    #[must_use]
+    pub fn labels(queue: QueueId) -> Self {
+        Self { kind: RowKind::Labels, name: queue.0.to_string() }
+    }
+
+    /// The inverse of [`Self::labels`]. `None` for any other key.
+    #[must_use]
+    pub fn labelled_queue(&self) -> Option<QueueId> {
+        if self.kind != RowKind::Labels {
+            return None;
+        }
+        self.name.parse().ok().map(QueueId)
+    }
+
+    /// Checks a row that comes from a disk or a peer, as far as this crate knows its kind.
+    ///
+    /// # Errors
+    /// If the name or `value` is invalid.
+    pub fn validate(&self, value: Option<&[u8]>) -> Result<(), InvalidRow> {
+        let is_valid = match self.kind {
+            RowKind::Token => true,
+            RowKind::Schedule => self.name.parse::<ScheduleName>().is_ok(),
+            RowKind::Labels => {
+                self.labelled_queue().is_some() && value.is_none_or(|row| Labels::from_row(row).is_some())
+            }
+        };
+        if is_valid { Ok(()) } else { Err(InvalidRow) }
+    }
+}
+
+/// The rows of one kind, by name. Copy-on-write: a clone is cheap, and later changes do not affect it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct RowTable(Arc<BTreeMap<String, Bytes>>);
+
+impl RowTable {
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&Bytes> {
+        self.0.get(name)
+    }
+
+    /// All rows, in name order.
+    pub fn iter(&self) -> impl Iterator<Item = (&String, &Bytes)> {
+        self.0.iter()
+    }
+
+    /// Writes or deletes a row, which must be of this table's kind.
+    pub fn apply(&mut self, RowChange { key, value }: RowChange) {
+        let rows = Arc::make_mut(&mut self.0);
+        match value {
+            Some(value) => rows.insert(key.name, value),
+            None => rows.remove(&key.name),
+        };
+    }
+
+    /// Whether one is a clone of the other, and neither has changed since. Takes constant time.
+    #[must_use]
+    pub fn is_clone_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
