@@ -14,8 +14,6 @@ use serde::{Deserialize, Serialize};
 use bbq_raft as raft;
 use bbq_transport::nodes::{NodeKey, ResolvedNames};
 
-const FORMAT_VERSION: u32 = 2;
-
 /// The advice for when both copies of the identity are damaged.
 pub const IDENTITY_ADVICE: &str = "no other node has this node's key, so remove the node \
                                    (`bbq cluster remove`) and let it join again with an empty data directory";
@@ -24,7 +22,6 @@ pub const IDENTITY_ADVICE: &str = "no other node has this node's key, so remove 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Membership {
-    version: u32,
     /// The cluster id.
     pub cluster: u64,
     /// This node's id.
@@ -54,7 +51,6 @@ impl Membership {
     #[must_use]
     pub fn new(cluster: u64, node: u64, address: String, listen: SocketAddr) -> Self {
         let mut membership = Self {
-            version: FORMAT_VERSION,
             cluster,
             node,
             address,
@@ -104,17 +100,13 @@ impl Membership {
     /// Reads the identity without changing its files; `None` if there is none. Blocks.
     ///
     /// # Errors
-    /// If neither copy is valid, or the identity has an unknown version.
+    /// If neither copy is valid, or the identity cannot be decoded.
     pub fn load(directory: &Path) -> anyhow::Result<Option<Self>> {
         let path = Self::path(directory);
         let Some(json) = MirroredFile::inspect(&path).map_err(with_advice)?.value else { return Ok(None) };
-        let membership = serde_json::from_slice::<Self>(&json).ok();
-        let membership = membership.filter(|membership| membership.version == FORMAT_VERSION);
+        let membership = serde_json::from_slice(&json);
         membership.map(Some).with_context(|| {
-            format!(
-                "{} is not in format version {FORMAT_VERSION}; use the bbq version that wrote it",
-                path.display()
-            )
+            format!("cannot decode {}; use the version of bbq that wrote it", path.display())
         })
     }
 

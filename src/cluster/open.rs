@@ -15,7 +15,7 @@ use super::membership::Membership;
 use super::peers::{PeerConnections, PeerTransport};
 use crate::config::Config;
 use bbq_broker::{NodeError, NodeHandle, NodeTask};
-use bbq_raft::{self as raft, ClusterConfig, Mailbox, RaftOptions, ReplicationLimits};
+use bbq_raft::{ClusterConfig, Mailbox, RaftOptions, ReplicationLimits};
 use bbq_transport::tls::GeneratedFiles;
 
 /// How long to wait for the previous node in this process to release the data directory's lock.
@@ -51,12 +51,7 @@ impl NodeContext {
 /// This node's [`RaftOptions`]. `ca` becomes the cluster's authority if the node is creating the cluster.
 pub(super) fn raft_options(membership: &Membership, ca: Bytes) -> RaftOptions {
     let config = ClusterConfig::new(membership.cluster, vec![membership.as_node()]);
-    RaftOptions {
-        id: membership.node,
-        initial_config: ClusterConfig { ca, ..config },
-        seed: rand::random(),
-        feature_version: raft::FEATURE_VERSION,
-    }
+    RaftOptions { id: membership.node, initial_config: ClusterConfig { ca, ..config }, seed: rand::random() }
 }
 
 /// Opens the store and recovers the node. Without a `membership`, the node is standalone.

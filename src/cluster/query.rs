@@ -1,4 +1,4 @@
-//! The queries that a node answers for any key (`bbq-query/1`), and the entry point of all inbound
+//! The queries that a node answers for any key (`bbq-query`), and the entry point of all inbound
 //! connections from other nodes.
 //!
 //! A [`Query`] asks either for the members, and gets a [`MemberList`], or to join, and gets a [`JoinReply`].

@@ -15,7 +15,6 @@ use std::{fmt, fs, io};
 
 use anyhow::{Context as _, bail};
 use bbq_store::{self as store, DirectoryLock, StoreOptions};
-use prost::Message as _;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
@@ -23,7 +22,6 @@ use super::membership::Membership;
 use super::open::{self, NodeContext, StartedNode};
 use super::peers::PeerConnections;
 use super::snapshot::{self, FetchError, RETRY_DELAY, Snapshot, SnapshotRequest};
-use bbq_raft::{ClusterConfig, FEATURE_VERSION, RaftError};
 
 /// The directory that keeps the files of the latest repair.
 const DAMAGED_DIRECTORY: &str = "damaged";
@@ -87,7 +85,8 @@ impl fmt::Display for Repair {
 /// If the directory cannot be opened, or is damaged and has no peers to repair it.
 pub async fn start(context: &NodeContext, peers: &Arc<PeerConnections>) -> anyhow::Result<Startup> {
     let root = &context.config.data_dir;
-    check_version(root)?;
+    // Data of another format would look damaged, and a repair would replace it.
+    store::check_format_version(root)?;
     super::superseded::check(root)?;
     let membership = peers.members.open().await?;
     let has_peers = membership.as_ref().is_some_and(|membership| membership.peers().next().is_some());
@@ -117,18 +116,6 @@ pub async fn start(context: &NodeContext, peers: &Arc<PeerConnections>) -> anyho
         }
         Err(error) => Err(error),
     }
-}
-
-/// Refuses the data of a newer version before any of it is decoded. It would look damaged, and a repair would
-/// replace it with a snapshot that this binary cannot read either. Blocks.
-fn check_version(root: &Path) -> anyhow::Result<()> {
-    store::check_format_version(root)?;
-    let config = store::read_cluster_config(root).and_then(|bytes| ClusterConfig::decode(bytes).ok());
-    let required = config.map_or(0, |config| config.feature_version);
-    if required > FEATURE_VERSION {
-        bail!(RaftError::UnsupportedVersion { required, supported: FEATURE_VERSION });
-    }
-    Ok(())
 }
 
 impl Repair {

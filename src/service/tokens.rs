@@ -165,7 +165,6 @@ impl Services {
             (Some(pattern), None) => TokenKind::Certificate(pattern),
             (None, Some(proto::SqsAccess { namespace })) => {
                 check_sqs_access(&namespace, &grants)?;
-                self.broker.check_access_keys_supported().await?;
                 TokenKind::Sqs { namespace }
             }
             (Some(_), Some(_)) => {

@@ -4,10 +4,6 @@
 
 use std::path::PathBuf;
 
-use bbq_raft::ClusterConfig;
-use bbq_store::MirroredFile;
-use prost::Message as _;
-
 use super::ledger::Ledger;
 use super::{Cluster, REPAIRS, files};
 use crate::support::eventually;
@@ -83,22 +79,13 @@ async fn a_downgraded_node_exits_instead_of_repairing_data_that_it_cannot_read()
     let mut cluster = Cluster::start(3).await;
     cluster.stop(2).await;
     let data = cluster.data(2);
-    let (mut file, stored) = MirroredFile::open(&data.join("journal/config")).unwrap();
-    let mut config = ClusterConfig::decode(stored.unwrap()).unwrap();
-    config.feature_version += 1;
-    file.write(&config.encode_to_vec()).unwrap();
-    std::fs::write(data.join("state/conf"), "of a newer version").unwrap();
-    let assert_refused = async |reason: &str| {
-        let before = files::list(&data);
-        let error = cluster.node(2).restart_setup().run().await.stderr;
-        assert!(error.contains(reason), "{error}");
-        assert_eq!(files::list(&data), before);
-    };
-    assert_refused("upgrade this node").await;
-
     std::fs::write(data.join("FORMAT"), "bbq format 99\n").unwrap();
+    std::fs::write(data.join("state/conf"), "of a newer version").unwrap();
     std::fs::rename(data.join("journal"), data.join("wal")).unwrap();
-    assert_refused("format 99").await;
+    let before = files::list(&data);
+    let error = cluster.node(2).restart_setup().run().await.stderr;
+    assert!(error.contains("format 99"), "{error}");
+    assert_eq!(files::list(&data), before);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -19,7 +19,7 @@ const SETTINGS: [&str; 3] =
     ["store.segment_bytes=65536", "store.checkpoint_interval_ms=200", "store.journal_keep_bytes=0"];
 
 /// Follows the documented upgrade procedure; the application must see no error. `BBQ_CLUSTER_NEXT` names a
-/// binary with a higher feature version. Without it, the nodes are only restarted.
+/// newer binary with the same format. Without it, the nodes are only restarted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_upgrade_is_invisible_to_clients() {
     let mut cluster = Cluster::start_with(3, &SETTINGS).await;

@@ -13,9 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
 use bbq_raft::replica::Replica;
-use bbq_raft::{
-    self as raft, ClusterConfig, ConfChange, FEATURE_VERSION, RaftError, RaftMessage, RaftNode, RaftOptions,
-};
+use bbq_raft::{self as raft, ClusterConfig, ConfChange, RaftError, RaftMessage, RaftNode, RaftOptions};
 use bbq_store::{self as store, NotifyOn, Opened, StoreEvent, StoreOptions};
 use bbq_types::LogId;
 use rand::rngs::SmallRng;
@@ -519,7 +517,6 @@ impl Node {
             id: node_id,
             initial_config: world.initial_configs[position(node_id)].clone(),
             seed: world.rng.next_u64(),
-            feature_version: FEATURE_VERSION,
         };
         let raft = RaftNode::new(options, &mut replica, checkpoint)?;
         Ok(Self {

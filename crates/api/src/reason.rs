@@ -153,8 +153,6 @@ reasons! {
         "The message has an ordering key, but the queue is not BY_KEY." => "Remove the key.";
     FairnessKeyNotSupported = "FAIRNESS_KEY_NOT_SUPPORTED", FailedPrecondition, None, ["queue"],
         "The message has a fairness key, but the queue is FIFO or BY_KEY." => "Remove the key.";
-    UpgradeRequired = "UPGRADE_REQUIRED", FailedPrecondition, None, [],
-        "A node of the cluster is too old for this feature." => "Upgrade every node.";
     DeduplicationDisabled = "DEDUPLICATION_DISABLED", FailedPrecondition, None, ["queue"],
         "The message has a `deduplication_id`, but the queue has no deduplication window."
         => "Set `deduplication_window`.";

@@ -81,10 +81,6 @@ impl Coordinator {
         self.state.set_peer_disk_space(peer_disk_space, quorum_free);
     }
 
-    pub(crate) fn set_feature_version(&mut self, version: u32) {
-        self.state.set_feature_version(version);
-    }
-
     /// Sets the cluster id that backups record.
     pub(crate) fn set_cluster_id(&mut self, cluster_id: u64) {
         self.backups.set_cluster_id(cluster_id);
@@ -244,7 +240,6 @@ impl Coordinator {
             Request::Create { queue, new, mode, reply } => {
                 prepare_response(reply, admin::create(state, batch, caller, queue, new, mode))
             }
-            Request::CheckAccessKeys { reply } => prepare_response(reply, state.check_labels_supported()),
             Request::EnsureDeadLetterQueue { queue, reply } => {
                 prepare_response(reply, ensure_default(state, batch, &queue))
             }

@@ -200,11 +200,6 @@ pub enum BrokerError {
     ScheduleExists(bbq_types::ScheduleName),
     #[error("your fair share has no room for more schedules: {0}; delete some, or raise `memory`")]
     TooManySchedules(StateExhausted),
-    #[error(
-        "a node of the cluster is too old for {0}; \
-         upgrade every node first (`bbq cluster status` shows their versions)"
-    )]
-    UpgradeRequired(&'static str),
     #[error(transparent)]
     Labels(bbq_types::LabelError),
     #[error("queue {0} exists, but its label {1:?} differs; change it with `bbq queue update {0} --label`")]

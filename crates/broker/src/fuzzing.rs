@@ -145,7 +145,6 @@ impl Listener {
                 assert!((1..=self.bounds.items).contains(&receipts.len()));
                 check_settlement(&receipts, &kind);
             }
-            Request::CheckAccessKeys { .. } => {}
             Request::Create { queue, new: super::NewQueue { settings, .. }, .. } => {
                 self.check_settings(&queue, &settings);
                 assert_eq!(settings.check(), Ok(()));

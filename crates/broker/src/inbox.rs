@@ -217,8 +217,6 @@ requests! {
 
     /// Writes and deletes access tokens atomically. When it returns, [`tokens`](Self::tokens) has the change.
     ChangeTokens => pub fn change_tokens(changes: Vec<RowChange>) -> ();
-    /// Fails while a node of the cluster could not read a token with an access key.
-    CheckAccessKeys => pub fn check_access_keys_supported() -> ();
 
     // Used by the hand-written methods below.
     Subscribe => fn open_stream(

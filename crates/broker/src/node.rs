@@ -226,7 +226,7 @@ impl From<RaftError> for Stopped {
             error if error.is_damage() => Self::Damaged(message),
             RaftError::ConflictingCommit { .. } => Self::Diverged(message),
             RaftError::Entry { .. } => Self::BadEntry(message),
-            RaftError::UnsupportedVersion { .. } | RaftError::Library(_) => Self::Cluster(message),
+            RaftError::Library(_) => Self::Cluster(message),
             _ => Self::Store(message),
         }
     }

@@ -27,8 +27,8 @@ use super::state_share::{StateExhausted, StateShare};
 use super::types::{IfMissing, Precondition, QueueView};
 use super::usage::{Activity, RemainingCapacity, Usage};
 use crate::limits::CallerName;
+use bbq_raft::PeerDiskSpace;
 use bbq_raft::replica::Replica;
-use bbq_raft::{FEATURE_VERSION, FLOW_CONTROL_VERSION, LABELS_VERSION, PeerDiskSpace};
 
 /// The state that the [`Coordinator`](super::coordinator::Coordinator)'s components share.
 pub(crate) struct State {
@@ -42,8 +42,6 @@ pub(crate) struct State {
     pins: Pins,
     stalled: StalledQueues,
     cron: CronIndex,
-    /// The feature version that every node supports.
-    feature_version: u32,
     peer_disk_space: PeerDiskSpace,
     /// The free bytes that a majority of the voters has. `None` on a standalone server, or while unknown.
     quorum_disk_free: Option<u64>,
@@ -62,7 +60,6 @@ impl State {
             pins: Pins::default(),
             stalled: StalledQueues::default(),
             cron: CronIndex::default(),
-            feature_version: FEATURE_VERSION,
             peer_disk_space: PeerDiskSpace::NoAlternative,
             quorum_disk_free: None,
         }
@@ -126,24 +123,6 @@ impl State {
         let Some(queue) = self.replica.engine.queue(id) else { return };
         self.usage.activity_mut(id).circuit_openings += u64::from(circuit == CircuitState::Open);
         self.removals.record_circuit_change(now, &queue.record().name, circuit);
-    }
-
-    /// Fails while a node of the cluster could not apply the commands for flow control and schedules.
-    pub(crate) fn check_flow_control_supported(&self) -> Result<(), BrokerError> {
-        self.check_version(FLOW_CONTROL_VERSION, "rate limits, fairness keys, circuit breakers and schedules")
-    }
-
-    /// Fails while a node of the cluster could not apply labels, or read a token with an access key.
-    pub(crate) fn check_labels_supported(&self) -> Result<(), BrokerError> {
-        self.check_version(LABELS_VERSION, "labels and SQS keys")
-    }
-
-    fn check_version(&self, version: u32, features: &'static str) -> Result<(), BrokerError> {
-        if self.feature_version >= version { Ok(()) } else { Err(BrokerError::UpgradeRequired(features)) }
-    }
-
-    pub(crate) fn set_feature_version(&mut self, version: u32) {
-        self.feature_version = version;
     }
 
     pub(crate) fn cron(&self) -> &CronIndex {

@@ -64,7 +64,6 @@ impl From<BrokerError> for Status {
             BrokerError::TooManySchedules(share) => {
                 over_share(Reason::TooManySchedules).with("limit", share.limit)
             }
-            BrokerError::UpgradeRequired(_) => with_reason(Reason::UpgradeRequired),
             BrokerError::Labels(LabelError::Unexpected(_)) => with_reason(Reason::LabelChanged),
             BrokerError::Labels(_) => return InvalidField::new("labels", message).into(),
             BrokerError::DelayNotSupported(queue) => {

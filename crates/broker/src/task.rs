@@ -320,7 +320,6 @@ impl Broker {
     fn fill_batch(&mut self, batch: &mut Batch) -> Result<(), Stopped> {
         let should_yield = || has_waiters(&self.inbox, &self.outbox, &self.driver);
         self.coordinator.sync_clock_offset(batch, self.clock.view().offset());
-        self.coordinator.set_feature_version(self.driver.feature_version());
         if !self.is_stopping {
             self.coordinator.fire_timers(batch, &should_yield);
         }

@@ -196,8 +196,8 @@ async fn plan_schedules(
     }
     for queue in queues {
         let existing = match client.all_schedules(queue).await {
-            // A file without schedules also works on an older server, and for a token that may only read.
-            Err(Error::Unimplemented(_) | Error::PermissionDenied(_)) => Vec::new(),
+            // A file without schedules also works for a token that may only read.
+            Err(Error::PermissionDenied(_)) => Vec::new(),
             listed => listed.with_context(|| format!("the schedules of queue {queue}"))?,
         };
         for schedule in existing.into_iter().filter(|schedule| !declared.contains_key(&schedule.name)) {

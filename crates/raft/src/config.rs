@@ -1,4 +1,4 @@
-//! The replicated cluster configuration: members, feature version, certificate authority and invitations.
+//! The replicated cluster configuration: members, certificate authority and invitations.
 //!
 //! A [`ConfChange`] is a log entry whose first byte is a tag. It takes effect when the entry is committed,
 //! as in raft-rs and etcd. (In §6 of the Raft paper, it takes effect when it is appended.) Each node stores
@@ -12,8 +12,6 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeV2, ConfSt
 
 use super::log::MEMBERS_TAG;
 
-/// First byte of an entry that raises the feature version.
-const FEATURE_VERSION_TAG: u8 = 4;
 /// First byte of an entry that replaces the certificate authority.
 const CA_TAG: u8 = 5;
 /// First byte of an entry that holds an [`InvitationChange`].
@@ -46,9 +44,6 @@ pub struct ClusterConfig {
     /// Outgoing voters that become learners when joint consensus ends.
     #[prost(uint64, repeated, tag = "8")]
     pub learners_next: Vec<u64>,
-    /// The [`FEATURE_VERSION`](super::FEATURE_VERSION) that all members support.
-    #[prost(uint32, tag = "10")]
-    pub feature_version: u32,
     /// The certificate authority that clients trust, with its private key, as PEM. Must not be logged.
     #[prost(bytes = "bytes", tag = "14")]
     pub ca: Bytes,
@@ -151,8 +146,6 @@ pub enum ConfChange {
     Join(Node),
     /// Creates or deletes invitations.
     Invitations(InvitationChange),
-    /// Raises the feature version.
-    FeatureVersion(u32),
     /// Replaces [`ClusterConfig::ca`].
     Ca(Bytes),
 }
@@ -163,14 +156,7 @@ impl ClusterConfig {
     pub fn new(cluster_id: u64, nodes: Vec<Node>) -> Self {
         let voters: Vec<u64> = nodes.iter().map(|node| node.id).collect();
         let next_node_id = voters.iter().max().map_or(1, |last| last + 1);
-        Self {
-            cluster_id,
-            nodes,
-            next_node_id,
-            voters,
-            feature_version: super::FEATURE_VERSION,
-            ..Self::default()
-        }
+        Self { cluster_id, nodes, next_node_id, voters, ..Self::default() }
     }
 
     /// Whether the cluster is in joint consensus.
@@ -229,13 +215,11 @@ impl ConfChange {
     ///
     /// ```text
     /// | 2 u8 | WireConfChange as protobuf, or nothing to end joint consensus |
-    /// | 4 u8 | feature version u32, big-endian |
     /// | 5 u8 | the certificate authority as PEM |
     /// | 6 u8 | InvitationChange as protobuf |
     /// ```
     pub(super) fn encode_payload(&self, config: &ClusterConfig) -> Bytes {
         let (tag, bytes) = match self {
-            Self::FeatureVersion(version) => (FEATURE_VERSION_TAG, version.to_be_bytes().to_vec()),
             Self::Members(changes) if changes.is_empty() => (MEMBERS_TAG, Vec::new()),
             Self::Members(changes) => (MEMBERS_TAG, encode_members(config, changes, 0)),
             Self::Ca(ca) => (CA_TAG, ca.to_vec()),
@@ -312,12 +296,4 @@ pub(super) fn decode_ca(payload: &Bytes) -> Option<Bytes> {
 /// The change of the invitations, if `payload` is such an entry.
 pub(super) fn decode_invitations(payload: &Bytes) -> Option<InvitationChange> {
     InvitationChange::decode(payload.strip_prefix(&[INVITATIONS_TAG])?).ok()
-}
-
-/// The new feature version, if `payload` is such an entry.
-pub(super) fn decode_feature_version(payload: &Bytes) -> Option<u32> {
-    match payload[..] {
-        [FEATURE_VERSION_TAG, a, b, c, d] => Some(u32::from_be_bytes([a, b, c, d])),
-        _ => None,
-    }
 }

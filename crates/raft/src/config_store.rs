@@ -12,14 +12,12 @@ use prost::Message as _;
 use raft::RawNode;
 use raft::eraftpb::{Entry, EntryType};
 
-use super::config::{decode_ca, decode_feature_version, decode_invitations, decode_members};
+use super::config::{decode_ca, decode_invitations, decode_members};
 use super::log::Log;
 use super::{ClusterConfig, Node, RaftError};
 
 pub(super) struct ConfigStore {
     pub(super) config: ClusterConfig,
-    /// The feature version of this binary.
-    supported_version: u32,
 }
 
 impl ConfigStore {
@@ -27,7 +25,6 @@ impl ConfigStore {
     pub(super) fn open(
         reader: &JournalReader,
         initial: ClusterConfig,
-        supported_version: u32,
     ) -> Result<(Self, ClusterConfigFile), RaftError> {
         let (mut file, stored) = reader.open_cluster_config().map_err(RaftError::Disk)?;
         let is_new = stored.is_none();
@@ -37,17 +34,11 @@ impl ConfigStore {
                 decoded.map_err(|error| RaftError::Disk(io::Error::new(io::ErrorKind::InvalidData, error)))?
             }
         };
-        let store = Self { config, supported_version };
-        store.check_version(store.config.feature_version)?;
+        let store = Self { config };
         if is_new {
             file.write(&store.config.encode_to_vec()).map_err(RaftError::Disk)?;
         }
         Ok((store, file))
-    }
-
-    fn check_version(&self, required: u32) -> Result<(), RaftError> {
-        let supported = self.supported_version;
-        if required > supported { Err(RaftError::UnsupportedVersion { required, supported }) } else { Ok(()) }
     }
 
     /// Applies the configuration changes among `committed`. The other entries were applied on append.
@@ -62,9 +53,6 @@ impl ConfigStore {
                 if let Err(error) = self.apply_members(entry, raft) {
                     tracing::error!(entry = entry.index, %error, "skipping an invalid membership change");
                 }
-            } else if let Some(version) = decode_feature_version(&entry.data) {
-                self.check_version(version)?;
-                self.config.feature_version = version;
             } else if let Some(change) = decode_invitations(&entry.data) {
                 self.config.apply_invitations(change);
             } else if let Some(ca) = decode_ca(&entry.data) {
@@ -100,21 +88,15 @@ pub fn force_new_cluster(journal: &mut Journal, cluster_id: u64, node: Node) -> 
     let missing = || io::Error::new(io::ErrorKind::NotFound, "the cluster configuration is missing");
     let old_config = ClusterConfig::decode(stored.ok_or_else(missing)?).map_err(io::Error::other)?;
     let last_index = journal.last_id().index;
-    let mut config = ClusterConfig {
-        index: last_index,
-        feature_version: old_config.feature_version,
-        ca: old_config.ca,
-        ..ClusterConfig::new(cluster_id, vec![node])
-    };
+    let mut config =
+        ClusterConfig { index: last_index, ca: old_config.ca, ..ClusterConfig::new(cluster_id, vec![node]) };
     config.next_node_id = config.next_node_id.max(old_config.next_node_id);
     // Purged entries were committed, so the stored configuration already includes them.
     let first_index = (old_config.index + 1).max(journal.first_index());
     if first_index <= last_index {
         for record in reader.read(first_index, last_index + 1)? {
             let (_, payload) = record.map_err(io::Error::other)?;
-            if let Some(version) = decode_feature_version(&payload) {
-                config.feature_version = version;
-            } else if let Some(ca) = decode_ca(&payload) {
+            if let Some(ca) = decode_ca(&payload) {
                 config.ca = ca;
             }
         }

@@ -243,8 +243,8 @@ impl RaftDriver {
         }
     }
 
-    /// Checks for a stalled disk, and ticks Raft. A leader also raises the feature version, and gives
-    /// up leadership if its disk is stalled or nearly full.
+    /// Checks for a stalled disk, and ticks Raft. A leader also gives up leadership if its disk is stalled or
+    /// nearly full.
     pub fn on_tick(&mut self, replica: &Replica) {
         self.stall_detector.tick(self.disk_progress(replica));
         let disk_health = self.stall_detector.health();
@@ -267,9 +267,6 @@ impl RaftDriver {
         }
         if is_stalled {
             return hand_over(node, replica.journal.durable_index(), self.stall_detector.stalled_ticks());
-        }
-        if let Some(version) = node.next_feature_version() {
-            _ = node.propose(&ConfChange::FeatureVersion(version));
         }
         if node.is_disk_low(node.id())
             && let Some(to) = best_transferee(node).filter(|to| !node.is_disk_low(*to))
@@ -386,11 +383,6 @@ impl RaftDriver {
     /// 0 on a standalone server.
     pub fn cluster_id(&self) -> u64 {
         self.node.as_ref().map_or(0, |node| node.config().cluster_id)
-    }
-
-    /// The feature version that every node supports.
-    pub fn feature_version(&self) -> u32 {
-        self.node.as_ref().map_or(super::FEATURE_VERSION, |node| node.config().feature_version)
     }
 
     /// Whether another node votes, and so has the data that this node would need for a repair.

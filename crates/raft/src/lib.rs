@@ -48,20 +48,10 @@ pub use voters::PeerDiskSpace;
 
 use crate::replica::RecoveryError;
 
-/// The newest version of the log entry format that this binary can apply.
-///
-/// Raise it when adding a command, setting or field that older binaries cannot decode. During a rolling
-/// upgrade, a leader may use the new feature only once [`ClusterConfig::feature_version`] has reached the
-/// raised version.
-pub const FEATURE_VERSION: u32 = 8;
 const _: () = assert!(
-    FEATURE_VERSION == 8 && bbq_store::FORMAT == 6,
-    "raise both: a standalone server of an earlier release recognizes newer data only by its FORMAT file"
+    bbq_store::FORMAT == 7,
+    "nodes exchange entries and snapshots in the store's format: raise the version in the nodes' ALPN names too"
 );
-/// The feature version that added rate limits, fairness keys, circuit breakers and schedules.
-pub const FLOW_CONTROL_VERSION: u32 = 7;
-/// The feature version that added labels, and tokens with an access key for SQS.
-pub const LABELS_VERSION: u32 = 8;
 
 /// The parameters of a [`RaftNode`].
 #[derive(Clone, Debug)]
@@ -72,8 +62,6 @@ pub struct RaftOptions {
     pub initial_config: ClusterConfig,
     /// Seeds the randomized election timeout. The seed must differ between nodes.
     pub seed: u64,
-    /// The feature version that this node supports: [`FEATURE_VERSION`], except in tests.
-    pub feature_version: u32,
 }
 
 /// An error after which the [`RaftNode`] must not be used again.
@@ -88,12 +76,6 @@ pub enum RaftError {
     /// An entry could not be applied, usually because a newer binary wrote it.
     #[error("cannot apply the leader's entry {id}: {error}; check the versions in `bbq cluster status`")]
     Entry { id: LogId, error: io::Error },
-    /// The cluster's feature version is newer than this binary's.
-    #[error(
-        "the cluster uses feature version {required}, but this binary supports only up to {supported}; \
-         upgrade this node"
-    )]
-    UnsupportedVersion { required: u32, supported: u32 },
     /// A standalone node could not append an entry.
     #[error(transparent)]
     Append(io::Error),
@@ -125,11 +107,7 @@ impl RaftError {
             Self::Disk(error) => error.kind() == io::ErrorKind::InvalidData,
             Self::Recovery(error) => error.is_damage(),
             Self::Unreadable(_) | Self::LostEntries { .. } | Self::StaleConfig { .. } => true,
-            Self::Entry { .. }
-            | Self::UnsupportedVersion { .. }
-            | Self::Append(_)
-            | Self::ConflictingCommit { .. }
-            | Self::Library(_) => false,
+            Self::Entry { .. } | Self::Append(_) | Self::ConflictingCommit { .. } | Self::Library(_) => false,
         }
     }
 }

@@ -62,7 +62,7 @@ mod tests {
     use tracing::subscriber::NoSubscriber;
 
     use crate::replica::Replica;
-    use crate::{ClusterConfig, FEATURE_VERSION, Node, RaftNode, RaftOptions};
+    use crate::{ClusterConfig, Node, RaftNode, RaftOptions};
 
     /// The log output, up to `level`, while the only node of a cluster elects itself.
     fn election_log(level: tracing::Level) -> String {
@@ -72,7 +72,7 @@ mod tests {
         let (mut replica, _) =
             Replica::recover(journal, store, (snapshot, replay), &mut events, None).unwrap();
         let initial_config = ClusterConfig::new(7, vec![Node { id: 1, ..Node::default() }]);
-        let options = RaftOptions { id: 1, initial_config, seed: 0, feature_version: FEATURE_VERSION };
+        let options = RaftOptions { id: 1, initial_config, seed: 0 };
 
         // With a single dispatcher, `tracing` would let another test's thread disable the call site for all.
         let _second_dispatcher = Dispatch::new(NoSubscriber::default());

@@ -49,8 +49,6 @@ impl std::fmt::Display for Version {
 /// The sender's status, attached to every message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeReport {
-    /// The [`FEATURE_VERSION`](super::FEATURE_VERSION) of the sender's binary.
-    pub feature_version: u32,
     /// Whether the sender's disk is nearly full.
     pub disk_low: bool,
     /// Free bytes on the sender's disk.
@@ -124,8 +122,6 @@ struct WireMessage {
     leader_time: u64,
     #[prost(message, optional, tag = "30")]
     probe: Option<Probe>,
-    #[prost(uint32, tag = "16")]
-    feature_version: u32,
     #[prost(bool, tag = "17")]
     disk_low: bool,
     #[prost(uint64, tag = "18")]
@@ -292,7 +288,6 @@ impl RaftMessage {
             priority,
             leader_time: self.leader_time.0,
             probe: self.probe,
-            feature_version: self.report.feature_version,
             disk_low: self.report.disk_low,
             disk_free: self.report.disk_free,
             disk_health: self.report.disk_health as u32,
@@ -322,7 +317,6 @@ impl RaftMessage {
             metadata.set_conf_state(ConfState::from((voters, learners)));
         }
         let report = NodeReport {
-            feature_version: wire.feature_version,
             disk_low: wire.disk_low,
             disk_free: wire.disk_free,
             disk_health: match wire.disk_health {
@@ -396,7 +390,6 @@ mod tests {
         message.entries = vec![members, commands].into();
         message.context = Bytes::from_static(b"why");
         let report = NodeReport {
-            feature_version: 3,
             disk_low: true,
             disk_free: 9,
             disk_health: DiskHealth::Stalled,
@@ -412,7 +405,6 @@ mod tests {
         (metadata.term, metadata.index) = (5, 6);
         metadata.set_conf_state(ConfState::from((vec![1, 2], vec![3])));
         let report = NodeReport {
-            feature_version: 3,
             disk_low: true,
             disk_free: 9,
             disk_health: DiskHealth::Stalled,

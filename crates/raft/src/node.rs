@@ -27,7 +27,7 @@ use super::pending::{ApplyQueue, OutgoingMessages};
 use super::state_writer::StateWriter;
 use super::voters::{RecentCommits, promotable_learners};
 use super::worker::Spawner;
-use super::{ClusterConfig, ConfChange, DiskHealth, Node, ProposeError, RaftError, RaftOptions};
+use super::{ClusterConfig, ConfChange, DiskHealth, ProposeError, RaftError, RaftOptions};
 use crate::replica::Replica;
 
 /// The interval between the leader's heartbeats.
@@ -74,16 +74,16 @@ impl RaftNode {
     /// Starts a node on a freshly recovered replica. `checkpoint_index` is the last index in its checkpoint.
     ///
     /// # Errors
-    /// If the stored vote or configuration cannot be read, or the cluster's feature version is too new.
+    /// If the stored vote or configuration cannot be read.
     pub fn new(
         options: RaftOptions,
         replica: &mut Replica,
         checkpoint_index: u64,
     ) -> Result<Self, RaftError> {
-        let RaftOptions { id, initial_config, seed, feature_version } = options;
+        let RaftOptions { id, initial_config, seed } = options;
         let reader = replica.journal.reader();
         let vote_file = reader.open_vote_file().map_err(RaftError::Disk)?;
-        let (config_store, config_file) = ConfigStore::open(&reader, initial_config, feature_version)?;
+        let (config_store, config_file) = ConfigStore::open(&reader, initial_config)?;
         // The checkpoint and the stored configuration reflect only committed entries. A configuration that
         // came with a snapshot may be ahead of the log, hence the `min`.
         let commit_index = checkpoint_index.max(config_store.config.index.min(replica.last_id().index));
@@ -126,7 +126,7 @@ impl RaftNode {
                 replica.journal.recorded_commit_index()
             },
             fatal_error: None,
-            report: NodeReport { feature_version, version: Version::current(), ..NodeReport::default() },
+            report: NodeReport { version: Version::current(), ..NodeReport::default() },
             election: ElectionTimeout::new(seed),
             min_term: 0,
             apply_queue: ApplyQueue::default(),
@@ -547,15 +547,6 @@ impl RaftNode {
     #[must_use]
     pub fn peer_report(&self, node: u64) -> Option<NodeReport> {
         if node == self.id() { Some(self.report) } else { self.peers.report(node) }
-    }
-
-    /// The feature version that all members support, if it is higher than the cluster's current one.
-    #[must_use]
-    pub fn next_feature_version(&self) -> Option<u32> {
-        let supported_version =
-            |node: &Node| self.peer_report(node.id).map_or(0, |report| report.feature_version);
-        let config = self.config();
-        config.nodes.iter().map(supported_version).min().filter(|version| *version > config.feature_version)
     }
 
     /// Asks a quorum to confirm that this node is still the leader (ReadIndex, §8), and returns a read id.

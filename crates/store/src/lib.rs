@@ -56,7 +56,6 @@ pub use state::recovery::{DeduplicationEntry, Recovered, Snapshot};
 pub use store::open_with_disk;
 pub use store::{
     Lookup, Opened, Pressure, Store, has_cluster_config, has_journal, init_directory, open, open_with_env,
-    read_cluster_config,
 };
 
 /// The only format of data directories and backups that this build reads and writes. Raise it with every change

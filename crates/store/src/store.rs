@@ -552,12 +552,6 @@ pub fn has_cluster_config(path: &Path) -> bool {
     journal::raft_state::has_cluster_config(&OsEnv, &path.join("journal")).unwrap_or(false)
 }
 
-/// The encoded cluster configuration in a data directory, if it has an intact one. Changes nothing. Blocking.
-#[must_use]
-pub fn read_cluster_config(path: &Path) -> Option<bytes::Bytes> {
-    crate::MirroredFile::inspect(&path.join("journal").join(journal::raft_state::CONFIG_FILE)).ok()?.value
-}
-
 /// Like [`open`], but in a custom environment.
 pub fn open_with_env(env: &Env, options: &StoreOptions) -> Result<Opened, OpenError> {
     options.validate()?;

@@ -10,7 +10,7 @@
 //! its `sha256` is that of the access key ID. The store's checksums cover the row, so it has none of its own.
 //!
 //! An unknown field makes a row invalid, because it might restrict the token. A new field therefore needs a
-//! new feature version.
+//! new `bbq_store::FORMAT`.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

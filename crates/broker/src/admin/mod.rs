@@ -42,7 +42,6 @@ pub(crate) fn create(
     NewQueue { settings, labels, grant_prefix }: NewQueue,
     mode: RunMode,
 ) -> Result<QueueView, BrokerError> {
-    check_supported(state, &settings, &labels)?;
     let quota_namespace = quota_namespace_for(state.engine(), &name, grant_prefix);
     match state.engine().check_create(&name, &settings) {
         Some(Created::New(_) | Created::Existed(_)) => {
@@ -81,14 +80,6 @@ pub(crate) fn create(
             state.queue_by_name(&name).map(|queue| state.queue_view(queue))
         }
     }
-}
-
-/// Checks that every node of the cluster can apply these settings and labels.
-fn check_supported(state: &State, settings: &QueueSettings, labels: &Labels) -> Result<(), BrokerError> {
-    if settings.has_flow_control() {
-        state.check_flow_control_supported()?;
-    }
-    if labels.is_empty() { Ok(()) } else { state.check_labels_supported() }
 }
 
 /// Replaces all labels of a queue.
@@ -149,7 +140,6 @@ pub(crate) fn update(
     settings.check().map_err(BrokerError::Settings)?;
     let labels = queue.record().labels.changed(&patch.labels).map_err(BrokerError::Labels)?;
     let has_new_labels = labels != queue.record().labels;
-    check_supported(state, &settings, &labels)?;
     match state.engine().check_update(queue, &settings) {
         None | Some(Updated::Done) => {}
         Some(Updated::NotEmpty(field)) => return Err(BrokerError::NotEmpty(name, field)),

@@ -338,7 +338,6 @@ pub(crate) fn put(
     replaces: Option<&ScheduleSpec>,
     mode: RunMode,
 ) -> Result<CronSchedule, BrokerError> {
-    state.check_flow_control_supported()?;
     let mut old = find(state, &name);
     match (old.as_ref().map(|old| &old.spec), replaces) {
         (Some(current), _) if *current == spec => return show(state, &name),

@@ -251,7 +251,7 @@ fn publish(
     }
     let messages = std::mem::take(&mut call.messages);
     let publication = Publication {
-        new_backlogs_max: new_backlogs_max(state, &messages, &fanouts)?,
+        new_backlogs_max: new_backlogs_max(state, &messages, &fanouts),
         id: call.id.clone(),
         acks,
         messages,
@@ -299,7 +299,7 @@ pub(super) fn publish_for(
     ) {
         return Err(BrokerError::Full(name.clone(), exceeded));
     }
-    publication.new_backlogs_max = new_backlogs_max(state, &publication.messages, &publication.fanouts)?;
+    publication.new_backlogs_max = new_backlogs_max(state, &publication.messages, &publication.fanouts);
     check_limits(state, batch, caller, &publication)?;
     match state.apply_for_publisher(batch, caller, Command::Publish(publication)) {
         Outcome::Published(_) => metrics::counter!("bbq_messages_published_total").increment(1),
@@ -309,22 +309,17 @@ pub(super) fn publish_for(
 }
 
 /// See [`Publication::new_backlogs_max`]. Without memory for backlogs, messages are stored like any others.
-fn new_backlogs_max(
-    state: &State,
-    messages: &[Content],
-    fanouts: &[Fanout],
-) -> Result<Option<u32>, BrokerError> {
+fn new_backlogs_max(state: &State, messages: &[Content], fanouts: &[Fanout]) -> Option<u32> {
     if messages.iter().all(|message| message.fairness_key().is_none()) {
-        return Ok(None);
+        return None;
     }
-    state.check_flow_control_supported()?;
     let room = |&Fanout { queue, .. }: &Fanout| {
         state
             .usage()
             .has_room_for_pages(state.engine(), queue)
             .then(|| state.remaining_capacity(queue).backlogs())
     };
-    Ok(fanouts.iter().map(room).min().flatten().map(|room| u32::try_from(room).unwrap_or(u32::MAX)))
+    fanouts.iter().map(room).min().flatten().map(|room| u32::try_from(room).unwrap_or(u32::MAX))
 }
 
 /// Resolves the call's targets to queues. Fails if routing exceeds the budget of one call.

@@ -6,8 +6,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::*;
 use bbq_raft::{
-    self as raft, ClusterConfig, ClusterStatus, DiskHealth, FEATURE_VERSION, Mailbox, NodeCommand, RaftError,
-    RaftMessage, RaftOptions, SyncState, Transport,
+    self as raft, ClusterConfig, ClusterStatus, DiskHealth, Mailbox, NodeCommand, RaftMessage, RaftOptions,
+    SyncState, Transport,
 };
 
 type Senders = Arc<Mutex<Vec<Option<mpsc::Sender<RaftMessage>>>>>;
@@ -35,8 +35,6 @@ struct Cluster {
     directory: tempfile::TempDir,
     members: Vec<Option<Member>>,
     disks: Vec<FaultyDisk>,
-    /// The feature version of nodes that are started from now on.
-    feature_version: u32,
 }
 
 fn node(id: u64) -> raft::Node {
@@ -45,42 +43,28 @@ fn node(id: u64) -> raft::Node {
 
 impl Cluster {
     fn new(size: u64) -> Self {
-        Self::of_version(size, FEATURE_VERSION)
-    }
-
-    fn of_version(size: u64, feature_version: u32) -> Self {
         let senders = Arc::new(Mutex::new(vec![None; usize::try_from(size).unwrap()]));
         let directory = tempfile::tempdir().unwrap();
         let disks = (0..=size).map(|_| FaultyDisk::default()).collect();
-        let mut cluster = Self { senders, directory, members: Vec::new(), disks, feature_version };
+        let mut cluster = Self { senders, directory, members: Vec::new(), disks };
         for id in 1..=size {
             cluster.members.push(None);
             let config = ClusterConfig::new(7, (1..=size).map(node).collect());
-            cluster.start(id, Some(ClusterConfig { feature_version, ..config }));
+            cluster.start(id, Some(config));
         }
         cluster
     }
 
     fn start(&mut self, id: u64, config: Option<ClusterConfig>) {
-        self.try_start(id, config).unwrap();
-    }
-
-    fn try_start(&mut self, id: u64, config: Option<ClusterConfig>) -> Result<(), NodeError> {
         let index = usize::try_from(id).unwrap() - 1;
         let path = self.directory.path().join(id.to_string());
         let opened = Rig::store_on(&self.disks[index], &path, &StoreOptions::default());
         let (sender, inbound) = mpsc::channel(1000);
         self.senders.lock().unwrap()[index] = Some(sender);
         let mailbox = Mailbox { transport: Arc::new(Network(Arc::clone(&self.senders))), inbound };
-        let options = config.map(|config| RaftOptions {
-            id,
-            initial_config: config,
-            seed: id,
-            feature_version: self.feature_version,
-        });
-        let (started, handle) = NodeTask::start(opened, BrokerSettings::default(), options, mailbox)?;
+        let options = config.map(|config| RaftOptions { id, initial_config: config, seed: id });
+        let (started, handle) = NodeTask::start(opened, BrokerSettings::default(), options, mailbox).unwrap();
         self.members[index] = Some(Member { node: handle, task: tokio::spawn(started.run()) });
-        Ok(())
     }
 
     /// Waits for a leader, and returns its id and its handle.
@@ -96,10 +80,6 @@ impl Cluster {
             tokio::time::sleep(StdDuration::from_millis(10)).await;
         }
         panic!("no leader was elected")
-    }
-
-    fn config(&self, id: u64) -> tokio::sync::watch::Receiver<ClusterConfig> {
-        self.members[usize::try_from(id).unwrap() - 1].as_ref().unwrap().node.config.clone()
     }
 
     async fn status(&self, id: u64) -> ClusterStatus {
@@ -246,12 +226,7 @@ async fn a_standalone_node_becomes_a_cluster_without_interruption() {
     let queue: QueueName = "jobs".parse().unwrap();
     handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
     let mut stream = handle.subscribe(queue.clone(), consumer_options(10)).await.unwrap();
-    let options = RaftOptions {
-        id: 1,
-        initial_config: ClusterConfig::new(7, vec![node(1)]),
-        seed: 1,
-        feature_version: FEATURE_VERSION,
-    };
+    let options = RaftOptions { id: 1, initial_config: ClusterConfig::new(7, vec![node(1)]), seed: 1 };
     let (reply, bootstrapped) = oneshot::channel();
     cluster.members[0]
         .as_ref()
@@ -271,72 +246,6 @@ async fn a_standalone_node_becomes_a_cluster_without_interruption() {
     cluster.start(1, Some(ClusterConfig::new(7, vec![node(1)])));
     let (_, handle) = cluster.leader().await;
     assert_eq!(handle.show(queue).await.unwrap().depth.messages(), 1);
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn flow_control_and_schedules_are_refused_while_a_node_is_too_old_for_them() {
-    let mut cluster = Cluster::of_version(3, raft::FLOW_CONTROL_VERSION - 1);
-    let (_, handle) = cluster.leader().await;
-    let queue: QueueName = "jobs".parse().unwrap();
-    let circuit_breaker = Some(bbq_types::CircuitBreaker::new(3));
-    let created = handle.create(queue.clone(), QueueSettings { circuit_breaker, ..Default::default() }).await;
-    assert!(matches!(created, Err(BrokerError::UpgradeRequired(_))));
-
-    handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
-    let envelope = Envelope { fairness_key: Some(1_u128.into()), ..Envelope::default() };
-    let published = handle.publish(queue.clone(), vec![Content::new(&envelope, b"x")]).await;
-    assert!(matches!(published, Err(BrokerError::UpgradeRequired(_))));
-
-    let spec = schedule_spec("@daily", &queue);
-    let scheduled = handle.put_schedule("daily".parse().unwrap(), spec, None, RunMode::Real).await;
-    assert!(matches!(scheduled, Err(BrokerError::UpgradeRequired(_))));
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn labels_are_refused_while_a_node_is_too_old_for_them() {
-    let mut cluster = Cluster::of_version(3, raft::LABELS_VERSION - 1);
-    let (_, handle) = cluster.leader().await;
-    let queue: QueueName = "jobs".parse().unwrap();
-    handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
-    let mut patch = Patch::new(Vec::new(), QueueSettings::default());
-    patch.labels.set.insert("team".to_owned(), "mail".to_owned());
-    assert!(matches!(handle.update(queue, patch).await, Err(BrokerError::UpgradeRequired(_))));
-    assert!(matches!(handle.check_access_keys_supported().await, Err(BrokerError::UpgradeRequired(_))));
-    cluster.stop().await;
-}
-
-/// During a rolling upgrade, every node must be able to apply the leader's entries.
-#[tokio::test(flavor = "multi_thread")]
-async fn the_feature_version_rises_only_once_all_nodes_support_it() {
-    let mut cluster = Cluster::new(3);
-    cluster.feature_version = FEATURE_VERSION + 1;
-    for id in [1, 2, 3] {
-        let (leader, _) = cluster.leader().await;
-        assert_eq!(
-            cluster.config(leader).borrow().feature_version,
-            FEATURE_VERSION,
-            "node {id} is not updated yet"
-        );
-        cluster.kill(id).await;
-        cluster.start(id, Some(ClusterConfig::default()));
-        cluster.wait_until_caught_up().await;
-    }
-    let mut config = cluster.config(1);
-    config.wait_for(|config| config.feature_version == FEATURE_VERSION + 1).await.unwrap();
-
-    cluster.kill(1).await;
-    cluster.feature_version = FEATURE_VERSION;
-    let rejected = cluster.try_start(1, Some(ClusterConfig::default())).unwrap_err();
-    assert!(
-        matches!(
-            rejected,
-            NodeError::Raft(RaftError::UnsupportedVersion { required, supported: FEATURE_VERSION })
-                if required == FEATURE_VERSION + 1
-        ),
-        "{rejected}"
-    );
     cluster.stop().await;
 }
 

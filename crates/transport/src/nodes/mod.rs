@@ -3,9 +3,9 @@
 //!
 //! | ALPN | open to | carries |
 //! |---|---|---|
-//! | `bbq-peer/2` | members | frames: Raft messages or a snapshot |
-//! | `bbq-call/2` | members | HTTP/2: forwarded calls |
-//! | `bbq-query/1` | any key | one small frame and its reply: a join, or a request for the member list |
+//! | `bbq-peer/3` | members | frames: Raft messages or a snapshot |
+//! | `bbq-call/3` | members | HTTP/2: forwarded calls |
+//! | `bbq-query/3` | any key | one small frame and its reply: a join, or a request for the member list |
 //!
 //! A frame is a big-endian `u32` length and that many bytes. On the first two protocols, the accepting node
 //! first sends one byte: 1 if the peer's key belongs to a member, and 0 before it closes the connection.
@@ -38,9 +38,17 @@ use tokio_rustls::{StartHandshake, TlsConnector, TlsStream};
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 use tonic::body::Body;
 
-const ALPN_FRAMES: &[u8] = b"bbq-peer/2";
-const ALPN_GRPC: &[u8] = b"bbq-call/2";
-const ALPN_QUERY: &[u8] = b"bbq-query/1";
+/// Appends the version of the protocol between nodes. Nodes of different versions refuse to connect, so raise it
+/// with every incompatible change to what they exchange, which includes the store's entries and snapshots.
+macro_rules! alpn {
+    ($name:literal) => {
+        concat!($name, "/3").as_bytes()
+    };
+}
+
+const ALPN_FRAMES: &[u8] = alpn!("bbq-peer");
+const ALPN_GRPC: &[u8] = alpn!("bbq-call");
+const ALPN_QUERY: &[u8] = alpn!("bbq-query");
 
 /// The default TLS server name. Only the key identifies a node.
 const SERVER_NAME: &str = "localhost";
@@ -104,6 +112,18 @@ pub(super) enum Inbound {
     Calls(Box<TlsStream<TcpStream>>, Admission),
     /// A peer that was refused, or whose query was answered.
     Finished,
+}
+
+/// Names the cause and the remedy if a handshake has failed because the server does not know `protocol`.
+fn explain_mismatch(error: io::Error, address: SocketAddr, protocol: &[u8]) -> io::Error {
+    let refusal = rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol);
+    if error.get_ref().and_then(|cause| cause.downcast_ref()) != Some(&refusal) {
+        return error;
+    }
+    let protocol = String::from_utf8_lossy(protocol);
+    io::Error::other(format!(
+        "the server at {address} does not speak {protocol}; run the same version of bbq on every node"
+    ))
 }
 
 /// The node protocol that a client offers, if any.
@@ -290,7 +310,9 @@ impl Dialer {
             TlsConnector::from(Arc::new(self.key.client_config(protocol).map_err(io::Error::other)?));
         let name = self.server_name.clone().unwrap_or_else(|| SERVER_NAME.to_owned());
         let name = ServerName::try_from(name).map_err(io::Error::other)?;
-        let mut stream = TlsStream::Client(connector.connect(name, tcp).await?);
+        let connected = connector.connect(name, tcp).await;
+        let mut stream =
+            TlsStream::Client(connected.map_err(|error| explain_mismatch(error, address, protocol))?);
         if key::peer_key(stream.get_ref().1)? != expected_key {
             return Err(io::Error::other(format!(
                 "the server at {address} has another key than this member"
@@ -315,4 +337,27 @@ fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
     socket.set_tcp_user_timeout(Some(PEER_TIMEOUT))?;
     let keepalive = socket2::TcpKeepalive::new().with_time(PEER_TIMEOUT).with_interval(PEER_TIMEOUT / 2);
     socket.set_tcp_keepalive(&keepalive)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+    use tokio_rustls::TlsAcceptor;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn dialing_a_node_of_another_version_names_the_cause() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let key = NodeKey::generate();
+        let acceptor = TlsAcceptor::from(Arc::new(key.server_config(b"bbq-peer/0").unwrap()));
+        let accept = async { acceptor.accept(listener.accept().await.unwrap().0).await };
+        let dialer = Dialer::new(NodeKey::generate(), Resolver::default());
+        let public_key = key.public_key();
+
+        let (_, dialed) = tokio::join!(accept, dialer.handshake(address, &public_key, ALPN_FRAMES));
+        let error = dialed.unwrap_err().to_string();
+        assert!(error.contains("run the same version of bbq on every node"), "{error}");
+    }
 }
