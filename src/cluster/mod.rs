@@ -43,7 +43,7 @@ pub use peers::PeerConnections;
 use repair::Repair;
 pub use repair::{Cause, Startup, start};
 pub use rotation::follow_authority;
-pub use router::{Route, Router, Stack, claim_connection};
+pub use router::{Route, Router, Stack};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;

@@ -26,8 +26,7 @@ use tower_service::Service;
 use super::disconnects::ForwardedStreams;
 use super::forward::{Forwarder, retry_elsewhere_response};
 use super::{Cause, Cluster};
-use crate::middleware::consumers::{self, ConsumersLayer};
-use bbq_api::rejection::{Rejection, SharedLimit};
+use crate::middleware::admission::{Consumers, claim_connection};
 use bbq_api::status::no_leader;
 use bbq_auth::identity::Identity;
 use bbq_limits::MemoryPressure;
@@ -39,9 +38,6 @@ const LEADER_WAIT: Duration = Duration::from_secs(2);
 /// How long a call waits for a leader on a node that has just lost leadership. Such a node is probably cut
 /// off from the others, so its clients should try another node soon.
 const LEADER_WAIT_AFTER_STEP_DOWN: Duration = Duration::from_millis(300);
-
-/// The number of connections to each listener that a caller may have however low memory is.
-const CONNECTIONS_GUARANTEED: u64 = 8;
 
 /// The path prefix of health and reflection.
 const PUBLIC_PREFIX: &str = "/grpc.";
@@ -79,7 +75,7 @@ pub struct Router {
     nodes_header: watch::Receiver<Option<HeaderValue>>,
     forwarded_streams: ForwardedStreams,
     /// Counts the consumers that this node forwards, each of which may fill a flow-control window here.
-    forwarded_consumers: ConsumersLayer,
+    forwarded_consumers: Consumers,
     pressure: MemoryPressure,
     public: Arc<Stack>,
     cluster: Arc<Cluster>,
@@ -91,7 +87,7 @@ impl Router {
             route: cluster.route(),
             nodes_header: cluster.nodes_header.subscribe(),
             forwarded_streams: ForwardedStreams::default(),
-            forwarded_consumers: consumers::layer(pressure.clone()),
+            forwarded_consumers: Consumers::new(pressure.clone()),
             pressure,
             public: Arc::new(public),
             cluster,
@@ -114,7 +110,6 @@ impl Router {
         let mut request = Request::from_parts(head, body);
         if let Some(identity) = &identity
             && let Err(rejection) = claim_connection(&mut request, identity, &self.pressure)
-            && !identity.is_admin()
         {
             return rejection.response();
         }
@@ -153,38 +148,6 @@ impl Router {
             }
         }
     }
-}
-
-/// Counts the request's connection against `identity`'s fair share of connections. The connection then cannot
-/// be evicted while the caller's token is valid.
-///
-/// # Errors
-/// If memory is low and the caller has several connections. Also if it already holds its share, in which case
-/// an admin's connection counts as authenticated nevertheless.
-pub fn claim_connection(
-    request: &mut Request<Body>,
-    identity: &Identity,
-    pressure: &MemoryPressure,
-) -> Result<(), Rejection> {
-    // The extension is present only until the connection is pinned.
-    let Some(slot) = request.extensions_mut().remove::<Arc<ConnectionSlot>>() else { return Ok(()) };
-    if let Err(low) = pressure.check()
-        && slot.other_pins_of(&identity.owner) >= CONNECTIONS_GUARANTEED
-    {
-        return Err(Rejection::NoMemoryForMore {
-            resource: "connections",
-            owner: identity.owner.clone(),
-            low,
-        });
-    }
-    if identity.is_admin() {
-        slot.authenticate(&identity.owner);
-    }
-    slot.pin(&identity.owner, identity.abort_signal.token()).map_err(|usage| Rejection::ShareExceeded {
-        limit: SharedLimit::CONNECTIONS,
-        owner: identity.owner.clone(),
-        usage,
-    })
 }
 
 /// Authenticates the connection of `slot` if the leader accepts its call, which proves a valid token. This

@@ -1,25 +1,19 @@
 //! The tower layers that every call passes through before it reaches a service.
 //!
 //! The order, outermost first, is [`peer`], [`metrics`], [`deadline`], [`auth`], [`revocation`],
-//! [`connection`], [`permission`], [`quota`], [`unauthenticated_calls`], [`shed`], [`consumers`] and
-//! [`upload`]. The layers know nothing about queues or transports.
+//! [`admission`] and [`upload`].
 //!
 //! Invariants: a layer rejects a call by responding with a [`Rejection`](bbq_api::rejection::Rejection), never with a service
 //! error. Per-call state (a permit, a gauge, a timer) moves into the response body, so it covers whole
 //! streams.
 
 pub mod abort;
+pub mod admission;
 pub mod auth;
-pub mod connection;
-pub mod consumers;
 pub mod deadline;
 pub mod metrics;
 pub mod peer;
-pub mod permission;
-pub mod quota;
 pub mod revocation;
-pub mod shed;
-pub mod unauthenticated_calls;
 pub mod upload;
 
 #[cfg(test)]
@@ -34,8 +28,9 @@ mod tests {
     use tonic::body::Body;
     use tower::{ServiceBuilder, ServiceExt as _};
 
-    use super::testing::{call, ok, read, responding};
-    use super::{auth, deadline, metrics, peer, permission, shed, unauthenticated_calls, upload};
+    use super::admission::AdmissionSettings;
+    use super::testing::{call, generous_admission, ok, read, responding};
+    use super::{admission, auth, deadline, metrics, peer, upload};
     use bbq_auth::identity::{Grant, Permission, QueuePattern};
     use bbq_auth::tokens::TokenTable;
 
@@ -53,9 +48,10 @@ mod tests {
                 Arc::new(bbq_auth::Authenticator { table, jwts: None, clock: || SystemTime::UNIX_EPOCH }),
                 &[],
             ))
-            .layer(permission::layer(&[("/a/B", &[Permission::Publish])]))
-            .layer(unauthenticated_calls::layer(10))
-            .layer(shed::layer(10, 0))
+            .layer(admission::layer(AdmissionSettings {
+                permissions: &[("/a/B", &[Permission::Publish])],
+                ..generous_admission()
+            }))
             .layer(upload::layer(
                 upload::UploadLimits { total_bytes: 10, request_bytes: 1, idle: Duration::from_secs(1) },
                 upload::MemoryPressure::new(bbq_types::MemoryBudget::MIN),

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bbq_types::Owner;
+use bbq_types::{MemoryBudget, Owner, Reloadable, TokenQuotas};
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
 use http_body::Frame;
@@ -14,8 +14,10 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Service, service_fn};
 
+use super::admission::AdmissionSettings;
 use super::peer::Peer;
 use bbq_auth::identity::{Grant, Identity, Permission, QueuePattern};
+use bbq_limits::MemoryPressure;
 
 pub(super) fn call(path: &str) -> http::request::Builder {
     Request::post(format!("http://test{path}"))
@@ -34,6 +36,20 @@ pub(super) fn peer_at(address: &str, transport: &'static str) -> Peer {
 pub(super) fn bearer(name: &str, permission: Permission) -> Arc<Identity> {
     let grant = Grant { permission, queues: QueuePattern::All };
     Arc::new(Identity::new("1".into(), name.into(), vec![grant]))
+}
+
+/// Settings under which a test's calls are all admitted.
+pub(super) fn generous_admission() -> AdmissionSettings {
+    AdmissionSettings {
+        permissions: &[],
+        streaming_paths: &[],
+        quotas: Reloadable::new(TokenQuotas::default()),
+        calls: 1000,
+        calls_guaranteed: 0,
+        admin_calls: 1000,
+        unauthenticated_calls: 1000,
+        pressure: MemoryPressure::new(MemoryBudget::MIN),
+    }
 }
 
 /// A service that responds with the result of `respond`.

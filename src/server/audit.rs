@@ -45,13 +45,14 @@ pub(super) fn observer(log: Arc<AuditLog>) -> CallObserver {
 }
 
 /// Records who makes an authenticated request.
-pub(super) fn record_identity(request: &Request<Body>) {
+pub(super) fn record_identity(request: Request<Body>) -> Request<Body> {
     let extensions = request.extensions();
     if let Some((trail, identity)) =
         extensions.get::<Arc<AuditTrail>>().zip(extensions.get::<Arc<Identity>>())
     {
         _ = trail.identity.set(Arc::clone(identity));
     }
+    request
 }
 
 /// Records that a request has passed all layers, and returns the context that its handler reports to.

@@ -2,7 +2,7 @@
 //!
 //! Tests compare the tables with the protobuf descriptors, so a new RPC cannot be left out.
 
-use crate::middleware::permission::RequiredPermissions;
+use crate::middleware::admission::RequiredPermissions;
 use bbq_auth::identity::Permission;
 
 /// No particular permission is required.

@@ -18,12 +18,13 @@ use tower::util::BoxCloneSyncService;
 use tower::{Layer as _, ServiceBuilder, ServiceExt as _, service_fn};
 
 use super::methods::METHODS;
-use super::stack::peer_of;
+use super::stack::{admission_settings, peer_of};
 use crate::cluster::Stack;
 use crate::config::Config;
+use crate::middleware::admission::AdmissionSettings;
 use crate::middleware::metrics::CallObserver;
 use crate::middleware::upload::UploadLayer;
-use crate::middleware::{deadline, metrics, peer, unauthenticated_calls};
+use crate::middleware::{admission, deadline, metrics, peer};
 use bbq_api::proto;
 use bbq_telemetry::operations::{Phase, Readiness};
 use bbq_transport::ConnectionSlot;
@@ -47,9 +48,13 @@ pub(super) fn build(
     let health = HealthServer::new(NodeHealth(readiness.subscribe()));
     let health = Routes::new(health.max_decoding_message_size(REQUEST_BYTES_MAX)).prepare();
     // Separate limits, so that reflection cannot evict a health check.
-    let calls_max = config.limits.unauthenticated_calls;
-    let health = unauthenticated_calls::layer(calls_max).layer(health);
-    let reflection = unauthenticated_calls::layer(calls_max.div_ceil(REFLECTION_COST)).layer(reflection()?);
+    let for_health = admission_settings(config, uploads.pressure().clone());
+    let for_reflection = AdmissionSettings {
+        unauthenticated_calls: for_health.unauthenticated_calls.div_ceil(REFLECTION_COST),
+        ..for_health.clone()
+    };
+    let health = admission::layer(for_health).layer(health);
+    let reflection = admission::layer(for_reflection).layer(reflection()?);
     let stack = ServiceBuilder::new()
         .layer(peer::layer(peer_of))
         .layer(metrics::layer(&METHODS.map(|(path, _)| path)).with_observers(observers))

@@ -1,7 +1,7 @@
 //! Builds the leader's tower stack, which every call but health and reflection passes through.
 //!
-//! The middleware, the transport and the services do not depend on each other. This file supplies the
-//! adapters between their types, and the observers that feed tracing and the audit log.
+//! The middleware and the services do not depend on each other. This file supplies the adapters between their
+//! types and the transport's, and the observers that feed tracing and the audit log.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,14 +18,12 @@ use tower::{ServiceBuilder, ServiceExt as _};
 use super::audit;
 use super::methods::{METHODS, STREAMING};
 use super::tokens::IdentityPrincipal;
-use crate::cluster::{self, Stack};
+use crate::cluster::Stack;
 use crate::config::Config;
+use crate::middleware::admission::AdmissionSettings;
 use crate::middleware::metrics::CallObserver;
 use crate::middleware::peer::Peer;
-use crate::middleware::{
-    auth, connection, consumers, deadline, metrics, peer, permission, quota, revocation, shed,
-    unauthenticated_calls, upload,
-};
+use crate::middleware::{admission, auth, deadline, metrics, peer, revocation, upload};
 use crate::service::{Caller, ClusterServer, NAMESPACE_HEADER, Services, attach_guards};
 use bbq_api::status;
 use bbq_auth::Authenticator;
@@ -36,9 +34,6 @@ use bbq_transport::PeerInfo;
 
 /// The services that bypass the authentication layer. The KEDA scaler authenticates a token in the request.
 const PUBLIC_PREFIXES: [&str; 1] = ["/externalscaler.ExternalScaler/"];
-
-/// The path prefix of `AdminService`. Capacity is reserved for admins' calls to this service.
-const ADMIN_SERVICE_PREFIX: &str = "/bbq.v1.AdminService/";
 
 /// The number of concurrent calls that each caller is guaranteed under any load.
 const CALLS_GUARANTEED: u64 = 16;
@@ -51,13 +46,7 @@ pub(super) fn build(
     observers: Vec<CallObserver>,
     uploads: upload::UploadLayer,
 ) -> Stack {
-    let limits = &config.limits;
-    let request_bytes = limits.request_bytes;
-    let pressure = uploads.pressure().clone();
-    let claim_connection = move |request: &mut Request<Body>, identity: &Identity| {
-        audit::record_identity(request);
-        cluster::claim_connection(request, identity, &pressure)
-    };
+    let request_bytes = config.limits.request_bytes;
     let stack = ServiceBuilder::new()
         // First, so that all other layers have the peer and the span.
         .layer(peer::layer(peer_of))
@@ -69,23 +58,30 @@ pub(super) fn build(
         .layer(auth::layer(authenticator, &PUBLIC_PREFIXES))
         // Outside the layers that hold permits, so that aborting a stream releases them.
         .layer(revocation::layer(&STREAMING))
-        .layer(connection::layer(claim_connection))
+        // Before admission, so that the audit line of a rejected call names its caller.
+        .map_request(audit::record_identity)
         // Before the request body is read.
-        .layer(permission::layer(&METHODS))
-        // These limits are per token name, so they need the identity.
-        .layer(quota::layer(config.live_quotas.tokens.clone(), &STREAMING))
-        .layer(unauthenticated_calls::layer(limits.unauthenticated_calls))
-        .layer(
-            shed::layer(limits.calls, CALLS_GUARANTEED)
-                .with_admin_reserve(ADMIN_SERVICE_PREFIX, limits.admin_calls),
-        )
-        .layer(consumers::layer(uploads.pressure().clone()))
+        .layer(admission::layer(admission_settings(config, uploads.pressure().clone())))
         .layer(uploads)
         .map_response(attach_guards)
         .map_request(attach_caller)
         .map_response(move |response| translate_oversize(response, request_bytes))
         .service(build_routes(services, cluster));
     BoxCloneSyncService::new(stack.map_err(|never: Infallible| never))
+}
+
+/// Returns the rules and limits by which calls are admitted.
+pub(super) fn admission_settings(config: &Config, pressure: upload::MemoryPressure) -> AdmissionSettings {
+    AdmissionSettings {
+        permissions: &METHODS,
+        streaming_paths: &STREAMING,
+        quotas: config.live_quotas.tokens.clone(),
+        calls: config.limits.calls,
+        calls_guaranteed: CALLS_GUARANTEED,
+        admin_calls: config.limits.admin_calls,
+        unauthenticated_calls: config.limits.unauthenticated_calls,
+        pressure,
+    }
 }
 
 /// Returns the layer that limits the requests in memory. It outlives the stacks, because the requests to a

@@ -58,7 +58,7 @@ use std::sync::Arc;
 pub use drain::Drain;
 pub use observer::{NoopObserver, TransportObserver};
 pub use peer::{PeerInfo, Transport};
-pub use slots::{ConnectionSlot, WatchGuard};
+pub use slots::{ConnectionSlot, ConnectionSlots, WatchGuard};
 pub use socket::{BindError, BoundPair, bind_pair};
 
 pub use bbq_limits::WindowPool;

@@ -38,7 +38,7 @@ pub(super) fn connections_max(budget: MemoryBudget) -> usize {
 
 /// The slots for a listener's connections.
 #[derive(Clone)]
-pub(super) struct ConnectionSlots {
+pub struct ConnectionSlots {
     slots: Slots<Owner, CancellationToken>,
     free_permits: Arc<Semaphore>,
 }
@@ -74,7 +74,8 @@ struct PinState {
 
 impl ConnectionSlots {
     /// Creates `capacity` slots.
-    pub(super) fn new(capacity: usize) -> Self {
+    #[must_use]
+    pub fn new(capacity: usize) -> Self {
         let capacity = capacity.clamp(1, Semaphore::MAX_PERMITS);
         let slots = Slots::new(u64::try_from(capacity).unwrap_or(u64::MAX), MIN_PER_OWNER);
         Self { slots, free_permits: Arc::new(Semaphore::new(capacity)) }
@@ -82,7 +83,7 @@ impl ConnectionSlots {
 
     /// Acquires a slot for a connection from `address`, waiting for an evicted connection to close if
     /// necessary. Returns `None` if all slots are pinned. Cancel safe, but an eviction is not undone.
-    pub(super) async fn acquire(&self, address: Option<SocketAddr>) -> Option<ConnectionSlot> {
+    pub async fn acquire(&self, address: Option<SocketAddr>) -> Option<ConnectionSlot> {
         self.acquire_with(address, CancellationToken::new()).await
     }
 
