@@ -10,7 +10,7 @@
 use std::convert::Infallible;
 use std::future::Future;
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::TcpListener;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::ready;
@@ -34,14 +34,14 @@ use tonic::body::Body;
 use tower::ServiceExt as _;
 use tower_service::Service;
 
+use super::accept::{self, Accepted, ConnectionLimits};
 use super::drain::Drain;
 use super::h2::H2Settings;
 use super::observer::{OpenConnectionGuard, OpenStreamGuard, TransportObserver};
 use super::peer::{PeerInfo, Transport};
-use super::slots::{ConnectionSlot, ConnectionSlots};
-use super::socket::accept_with_retry;
+use super::slots::ConnectionSlot;
 use super::strangers::StrangerSlots;
-use super::tcp_liveness::{self, WatchedSocket};
+use super::tcp_liveness::WatchedSocket;
 use super::tls::ServerIdentity;
 use crate::body;
 use bbq_types::Disconnect;
@@ -85,8 +85,8 @@ struct GatewayContext<S> {
     observer: Arc<dyn TransportObserver>,
 }
 
-/// Serves `service` until the drain begins; open connections then finish their calls. Uses TLS if `identity`
-/// is given, and the limits and timeouts of the HTTP/2 `settings`. Must be called within a tokio runtime.
+/// Serves `service` until the drain has ended every connection. Uses TLS if `identity` is given, and the
+/// limits and timeouts of the HTTP/2 `settings`. Must be called within a tokio runtime.
 ///
 /// # Errors
 /// When the listener or the TLS configuration can't be used; nothing is served then.
@@ -109,36 +109,21 @@ where
         }
         None => None,
     };
-    let slots = ConnectionSlots::new(settings.connections_max);
-    let strangers = StrangerSlots::new(settings.handshakes_max.min(settings.connections_max.div_ceil(2)));
-    let context = Arc::new(GatewayContext { gateway, service, tls, settings, drain, observer });
-    Ok(async move {
-        loop {
-            let accepted = async {
-                loop {
-                    let (tcp, address) = accept_with_retry(|| listener.accept()).await;
-                    let slot = match gateway {
-                        Gateway::Web => slots.acquire(Some(address)).await,
-                        Gateway::Sqs => slots.acquire_for_stranger(Some(address), &strangers).await,
-                    };
-                    if let Some(slot) = slot {
-                        return (tcp, address, slot);
-                    }
-                }
-            };
-            let (tcp, address, slot) = tokio::select! {
-                biased;
-                () = context.drain.begun() => return,
-                accepted = accepted => accepted,
-            };
-            let task_context = Arc::clone(&context);
-            context.drain.spawn(async move {
-                if let Err(error) = task_context.handshake_and_serve(tcp, address, slot).await {
-                    tracing::debug!(%error, %address, "HTTP/1.1 connection failed");
-                }
-            });
+    let limits = ConnectionLimits {
+        first_stage: (gateway == Gateway::Sqs).then(|| StrangerSlots::new(settings.first_stage_max())),
+        ..ConnectionLimits::new(settings.connections_max)
+    };
+    let context =
+        Arc::new(GatewayContext { gateway, service, tls, settings, drain: drain.clone(), observer });
+    Ok(accept::run(listener, limits, drain, move |accepted| {
+        let context = Arc::clone(&context);
+        async move {
+            let address = accepted.address;
+            if let Err(error) = context.handshake_and_serve(accepted).await {
+                tracing::debug!(%error, ?address, "HTTP/1.1 connection failed");
+            }
         }
-    })
+    }))
 }
 
 impl<S> GatewayContext<S>
@@ -146,14 +131,10 @@ where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + Sync + 'static,
     S::Future: Send,
 {
-    async fn handshake_and_serve(
-        &self,
-        tcp: TcpStream,
-        address: SocketAddr,
-        slot: ConnectionSlot,
-    ) -> io::Result<()> {
+    async fn handshake_and_serve(&self, accepted: Accepted<TcpStream>) -> io::Result<()> {
+        let Accepted { stream: tcp, address, slot } = accepted;
         self.set_keepalive(&tcp)?;
-        let mut peer = PeerInfo::new(Some(address), self.gateway.transport());
+        let mut peer = PeerInfo::new(address, self.gateway.transport());
         let Some((tls, identity)) = &self.tls else { return self.run(tcp, peer, slot).await };
         let handshake_timeout = Duration::from_millis(self.settings.handshake_timeout_ms);
         let stream = tokio::select! {
@@ -170,7 +151,6 @@ where
 
     /// Detects a vanished peer with TCP keepalive, because HTTP/1.1 has no pings.
     fn set_keepalive(&self, tcp: &TcpStream) -> io::Result<()> {
-        tcp_liveness::configure(tcp)?;
         let interval = Duration::from_millis(self.settings.keep_alive_ms.max(1000));
         let probe_timeout = Duration::from_millis(self.settings.keep_alive_timeout_ms.max(1000));
         let socket = socket2::SockRef::from(tcp);

@@ -17,13 +17,11 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tower_service::Service;
 
-use crate::slots::ConnectionSlots;
-use crate::socket::accept_with_retry;
-use crate::{BoxError, tcp_liveness};
+use crate::accept::{self, Accepted, ConnectionLimits};
+use crate::{BoxError, Drain};
 
 /// The largest request line and headers. Monitoring systems send a few hundred bytes.
 const REQUEST_HEAD_BYTES_MAX: usize = 16 * 1024;
@@ -48,7 +46,7 @@ impl Default for Http1Settings {
     }
 }
 
-/// Serves `service`. Dropping the future closes the listener and every connection.
+/// Serves `service`. The listener takes no part in the server's drain, and closes when the future is dropped.
 pub async fn serve<S, B>(listener: TcpListener, service: S, settings: Http1Settings)
 where
     S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Clone + Send + 'static,
@@ -57,22 +55,18 @@ where
     B::Data: Send,
     B::Error: Into<BoxError>,
 {
-    let slots = ConnectionSlots::new(settings.connections_max);
-    let mut connections = JoinSet::new();
-    loop {
-        let (tcp, address) = accept_with_retry(|| listener.accept()).await;
-        let Some(slot) = slots.acquire(Some(address)).await else { continue };
-        // Fails only if the peer has already disconnected, which the first read reports.
-        _ = tcp_liveness::configure(&tcp);
-        while connections.try_join_next().is_some() {}
-        let (service, settings) = (service.clone(), settings.clone());
-        connections.spawn(async move {
+    let limits = ConnectionLimits::new(settings.connections_max);
+    let serve_connection = move |Accepted { stream, slot, .. }| {
+        let service = service.clone();
+        let settings = settings.clone();
+        async move {
             tokio::select! {
-                () = serve_one_connection(tcp, service, &settings) => {}
+                () = serve_one_connection(stream, service, &settings) => {}
                 () = slot.evicted() => tracing::debug!("operations connection evicted: too many connections"),
             }
-        });
-    }
+        }
+    };
+    accept::run(listener, limits, Drain::new(), serve_connection).await;
 }
 
 async fn serve_one_connection<IO, S, B>(io: IO, service: S, settings: &Http1Settings)

@@ -11,7 +11,8 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`socket`] | binding UDP and TCP to one port number; accepting |
+//! | [`socket`] | binding UDP and TCP to one port number |
+//! | `accept` | the accept loop of all TCP and Unix listeners |
 //! | [`tls`] | certificates: generating, loading, reloading, verifying clients |
 //! | [`quic`] | quinn's configuration |
 //! | `icmp` | the UDP socket, which also reports that a client's port is closed |
@@ -30,6 +31,7 @@
 //! | `strangers` | limits on connections that have not authenticated |
 //! | [`observer`] | connection and stream counts, for metrics |
 
+mod accept;
 pub mod body;
 pub mod descriptors;
 pub mod drain;

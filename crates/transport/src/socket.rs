@@ -1,15 +1,12 @@
-//! Listening sockets: binds UDP and TCP to the same port number, and accepts connections.
+//! Listening sockets: binds UDP and TCP to the same port number.
 //!
 //! HTTP/3 and HTTP/2 share a port number so that one URL reaches both. A bind error names the address, the
 //! cause and the remedy.
 
-use std::future::Future;
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
-use std::time::Duration;
 
 use socket2::{Domain, Protocol, Socket, Type};
-use tokio::time::sleep;
 
 /// When any port will do (port 0), how many TCP ports are tried to find one that is also free on UDP.
 const PORT_ATTEMPTS_MAX: usize = 64;
@@ -127,66 +124,4 @@ pub fn bind_udp(address: SocketAddr) -> Result<UdpSocket, BindError> {
         Ok(socket.into())
     };
     bind().map_err(|error| BindError::new("UDP", address, error))
-}
-
-/// The delay before `accept` is retried after a resource error.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// Accepts the next connection. An error neither ends the listener nor causes a busy loop. This function is
-/// cancel safe if the `accept` future is.
-pub(super) async fn accept_with_retry<T, F>(accept: impl Fn() -> F) -> T
-where
-    F: Future<Output = io::Result<T>>,
-{
-    let mut failures = 0_u64;
-    loop {
-        match accept().await {
-            Ok(connection) => return connection,
-            Err(error) if is_connection_error(&error) => {}
-            Err(error) => {
-                // Probably out of file descriptors or memory. Pending connections stay in the backlog
-                // meanwhile.
-                if failures == 0 {
-                    tracing::warn!(%error, "cannot accept connections; retrying every 100 ms");
-                }
-                failures += 1;
-                sleep(ACCEPT_RETRY_DELAY).await;
-            }
-        }
-    }
-}
-
-/// Whether the error concerns only one connection, and not the listener.
-fn is_connection_error(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset | io::ErrorKind::Interrupted
-    )
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::atomic::{AtomicU32, Ordering};
-
-    use tokio::time::Instant;
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn accept_backs_off_after_resource_errors() {
-        let tries = AtomicU32::new(0);
-        let started_at = Instant::now();
-        let errors = [rustix::io::Errno::MFILE, rustix::io::Errno::NFILE, rustix::io::Errno::CONNABORTED];
-        let accepted = accept_with_retry(|| {
-            let attempt = tries.fetch_add(1, Ordering::Relaxed);
-            let error = errors.get(usize::try_from(attempt).unwrap());
-            std::future::ready(error.map_or(Ok(attempt), |error| Err(io::Error::from(*error))))
-        });
-        assert_eq!(accepted.await, 3);
-        assert_eq!(
-            started_at.elapsed(),
-            2 * ACCEPT_RETRY_DELAY,
-            "an aborted connection is no reason to wait"
-        );
-    }
 }

@@ -34,17 +34,17 @@ use tokio::time::timeout;
 use tokio_rustls::StartHandshake;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
 use tower_service::Service;
 
+use crate::accept::{self, Accepted, ConnectionLimits, Listener};
 use crate::nodes::{self, Admission, Inbound, NodeHandler};
 use crate::peer::{PeerInfo, Transport};
 use crate::slots::{self, ConnectionSlot, ConnectionSlots};
-use crate::socket::accept_with_retry;
 use crate::strangers::{self, StrangerSlots};
 use crate::tls::ServerIdentity;
-use crate::{BoxError, ListenerEnv, tcp_liveness};
+use crate::{BoxError, ListenerEnv};
 use bbq_limits::WindowPool;
 
 /// The longest ClientHello. With post-quantum key shares, one takes 2 KiB.
@@ -132,6 +132,11 @@ impl H2Settings {
         cap(&mut self.stream_window_bytes, WindowPool::stream_window(budget));
         cap(&mut self.send_buffer_bytes, WindowPool::stream_window(budget));
     }
+
+    /// How many connections may be in the first stage of their handshake. They must not crowd out the others.
+    pub(super) fn first_stage_max(&self) -> usize {
+        self.handshakes_max.min(self.connections_max.div_ceil(2))
+    }
 }
 
 /// Serves `service` over TLS until the drain has ended every connection. With `alt_svc_port`, responses
@@ -157,65 +162,71 @@ where
     let listener = tokio::net::TcpListener::from_std(listener)?;
     let clients = Arc::new(identity.tcp_config().map_err(io::Error::other)?);
     let acceptor = Acceptor { clients, identity: identity.clone(), nodes: node_handler };
-    let identity = identity.clone();
     let alt_svc = alt_svc_port.and_then(|port| HeaderValue::try_from(format!("h3=\":{port}\"")).ok());
-    let mut state = ListenerState::new(service, settings, alt_svc, env);
-    Ok(async move {
-        while let Some((stream, newcomer)) = state.accept_next(|| accept(&listener)).await {
-            let (acceptor, identity) = (acceptor.clone(), identity.clone());
-            state.spawn_connection(move |context| async move {
-                let address = newcomer.address;
-                // Boxed, so that the connection does not keep the memory of its handshake.
-                let negotiation = Box::pin(negotiate(acceptor, stream, &newcomer));
-                let negotiated = tokio::select! {
-                    negotiated = timeout(context.handshake_timeout(), negotiation) => negotiated,
-                    () = newcomer.slot.evicted() => return tracing::debug!(?address, "handshake evicted"),
-                    () = context.env.drain.begun() => return,
-                };
-                let slot = newcomer.slot;
-                match negotiated {
-                    Ok(Ok(Negotiated::Tls(tls, chain))) => {
-                        let expires_at = context.env.drain.connection_expiry();
-                        let mut peer = PeerInfo { expires_at, ..PeerInfo::new(address, Transport::H2) };
-                        let _certificate_watch = identity.watch_client_certificate(&chain, &mut peer, &slot);
-                        Box::pin(context.run(tls, peer, slot)).await;
-                    }
-                    Ok(Ok(Negotiated::NodeGrpc(tls, Admission { revoked, .. }))) => {
-                        let (peer, eviction) =
-                            (PeerInfo::new(address, Transport::Node), slot.eviction_token());
-                        let _membership_watch = AbortOnDropHandle::new(tokio::spawn(async move {
-                            revoked.await;
-                            eviction.cancel();
-                        }));
-                        // The node has proved a member's key, so no other connection may take its slot.
-                        if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
-                            Box::pin(context.with_node_limits().run(tls, peer, slot)).await;
-                        }
-                    }
-                    Ok(Ok(Negotiated::NodeFrames(serve_frames))) => {
-                        if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
-                            // Spawn this task outside the drain, so that it keeps running during shutdown:
-                            // the calls that are draining need Raft traffic in order to finish.
-                            tokio::spawn(async move {
-                                serve_frames.await;
-                                drop(slot);
-                            });
-                        }
-                    }
-                    Ok(Ok(Negotiated::Finished)) => {}
-                    Ok(Ok(Negotiated::Plain(tcp))) => {
-                        let expires_at = context.env.drain.connection_expiry();
-                        let peer = PeerInfo { expires_at, ..PeerInfo::new(address, Transport::H2c) };
-                        Box::pin(context.rejecting_plaintext().run(tcp, peer, slot)).await;
-                    }
-                    Ok(Err(error)) => tracing::debug!(%error, ?address, "TLS handshake failed"),
-                    Err(_) => tracing::debug!(?address, "TLS handshake timed out"),
-                }
-            });
+    let context = ListenerContext { service, settings: Arc::new(settings), alt_svc, env };
+    Ok(accept_connections(listener, context, move |context, tcp, newcomer| {
+        serve_tls_connection(context, acceptor.clone(), tcp, newcomer)
+    }))
+}
+
+/// Finds out what kind of peer has connected to the TLS port, and serves it.
+async fn serve_tls_connection<S>(
+    context: ListenerContext<S>,
+    acceptor: Acceptor,
+    tcp: TcpStream,
+    newcomer: Newcomer,
+) where
+    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
+    S::Future: Send,
+    S::Error: Into<BoxError>,
+{
+    let identity = acceptor.identity.clone();
+    let address = newcomer.address;
+    // Boxed, so that the connection does not keep the memory of its handshake.
+    let negotiation = Box::pin(negotiate(acceptor, tcp, &newcomer));
+    let negotiated = tokio::select! {
+        negotiated = timeout(context.handshake_timeout(), negotiation) => negotiated,
+        () = newcomer.slot.evicted() => return tracing::debug!(?address, "handshake evicted"),
+        () = context.env.drain.begun() => return,
+    };
+    let slot = newcomer.slot;
+    match negotiated {
+        Ok(Ok(Negotiated::Tls(tls, chain))) => {
+            let expires_at = context.env.drain.connection_expiry();
+            let mut peer = PeerInfo { expires_at, ..PeerInfo::new(address, Transport::H2) };
+            let _certificate_watch = identity.watch_client_certificate(&chain, &mut peer, &slot);
+            Box::pin(context.run(tls, peer, slot)).await;
         }
-        drop(listener);
-        state.wait_for_connections().await;
-    })
+        Ok(Ok(Negotiated::NodeGrpc(tls, Admission { revoked, .. }))) => {
+            let (peer, eviction) = (PeerInfo::new(address, Transport::Node), slot.eviction_token());
+            let _membership_watch = AbortOnDropHandle::new(tokio::spawn(async move {
+                revoked.await;
+                eviction.cancel();
+            }));
+            // The node has proved a member's key, so no other connection may take its slot.
+            if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
+                Box::pin(context.with_node_limits().run(tls, peer, slot)).await;
+            }
+        }
+        Ok(Ok(Negotiated::NodeFrames(serve_frames))) => {
+            if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
+                // Spawn this task outside the drain, so that it keeps running during shutdown:
+                // the calls that are draining need Raft traffic in order to finish.
+                tokio::spawn(async move {
+                    serve_frames.await;
+                    drop(slot);
+                });
+            }
+        }
+        Ok(Ok(Negotiated::Finished)) => {}
+        Ok(Ok(Negotiated::Plain(tcp))) => {
+            let expires_at = context.env.drain.connection_expiry();
+            let peer = PeerInfo { expires_at, ..PeerInfo::new(address, Transport::H2c) };
+            Box::pin(context.rejecting_plaintext().run(tcp, peer, slot)).await;
+        }
+        Ok(Err(error)) => tracing::debug!(%error, ?address, "TLS handshake failed"),
+        Err(_) => tracing::debug!(?address, "TLS handshake timed out"),
+    }
 }
 
 /// Serves `service` without TLS until the drain has ended every connection.
@@ -230,29 +241,42 @@ where
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
-    let mut state = ListenerState::new(service, settings, None, env);
-    async move {
-        while let Some((stream, newcomer)) = state.accept_next(|| listener.accept()).await {
-            state.spawn_connection(move |context| async move {
-                let expires_at = context.env.drain.connection_expiry();
-                let peer = PeerInfo { expires_at, ..PeerInfo::new(newcomer.address, Transport::H2c) };
-                let preface_result = tokio::select! {
-                    result = timeout(context.handshake_timeout(), newcomer.read_preface(stream)) => result,
-                    () = newcomer.slot.evicted() => return,
-                    () = context.env.drain.begun() => return,
-                };
-                if let Ok(Ok(stream)) = preface_result {
-                    context.run(stream, peer, newcomer.slot).await;
-                }
-            });
+    let context = ListenerContext { service, settings: Arc::new(settings), alt_svc: None, env };
+    accept_connections(listener, context, |context, stream, newcomer| async move {
+        let expires_at = context.env.drain.connection_expiry();
+        let peer = PeerInfo { expires_at, ..PeerInfo::new(newcomer.address, Transport::H2c) };
+        let preface_result = tokio::select! {
+            result = timeout(context.handshake_timeout(), newcomer.read_preface(stream)) => result,
+            () = newcomer.slot.evicted() => return,
+            () = context.env.drain.begun() => return,
+        };
+        if let Ok(Ok(stream)) = preface_result {
+            context.run(stream, peer, newcomer.slot).await;
         }
-        drop(listener);
-        state.wait_for_connections().await;
-    }
+    })
 }
 
-async fn accept(listener: &tokio::net::TcpListener) -> io::Result<(TcpStream, Option<SocketAddr>)> {
-    listener.accept().await.map(|(tcp, address)| (tcp, Some(address)))
+/// Runs the accept loop with the two stages of an HTTP/2 handshake, and calls `serve` for each connection.
+async fn accept_connections<L, S, F>(
+    listener: L,
+    context: ListenerContext<S>,
+    serve: impl Fn(ListenerContext<S>, L::Stream, Newcomer) -> F,
+) where
+    L: Listener,
+    S: Clone,
+    F: Future<Output = ()> + Send + 'static,
+{
+    let strangers = Arc::new(StrangerSlots::new(context.settings.strangers_max));
+    let limits = ConnectionLimits {
+        slots: ConnectionSlots::new(context.settings.connections_max),
+        first_stage: Some(StrangerSlots::for_first_bytes(context.settings.first_stage_max())),
+        second_stage: Some(Arc::clone(&strangers)),
+    };
+    let drain = context.env.drain.clone();
+    let serve_connection = move |Accepted { stream, address, slot }| {
+        serve(context.clone(), stream, Newcomer { address, slot, strangers: Arc::clone(&strangers) })
+    };
+    accept::run(listener, limits, drain, serve_connection).await;
 }
 
 /// The kind of client that completed a handshake on the TLS port.
@@ -277,7 +301,6 @@ struct Acceptor {
 }
 
 async fn negotiate(acceptor: Acceptor, tcp: TcpStream, newcomer: &Newcomer) -> io::Result<Negotiated> {
-    tcp_liveness::configure(&tcp)?;
     let mut first_byte = [0];
     if tcp.peek(&mut first_byte).await? == 1 && is_preface_start(first_byte) {
         return Ok(Negotiated::Plain(newcomer.read_preface(tcp).await?));
@@ -326,15 +349,6 @@ async fn read_client_hello(mut tcp: TcpStream) -> io::Result<StartHandshake<TcpS
     Err(io::Error::other(format!("the ClientHello is longer than {CLIENT_HELLO_BYTES_MAX} bytes")))
 }
 
-/// The open connections of a listener, and their limits.
-struct ListenerState<S> {
-    context: ListenerContext<S>,
-    connections: TaskTracker,
-    slots: ConnectionSlots,
-    handshakes: StrangerSlots,
-    strangers: Arc<StrangerSlots>,
-}
-
 /// An accepted connection, before its handshake.
 struct Newcomer {
     address: Option<SocketAddr>,
@@ -353,57 +367,5 @@ impl Newcomer {
         let stream = read_preface(io).await?;
         self.advance().await;
         Ok(stream)
-    }
-}
-
-impl<S> ListenerState<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
-    S::Future: Send,
-    S::Error: Into<BoxError>,
-{
-    fn new(service: S, settings: H2Settings, alt_svc: Option<HeaderValue>, env: ListenerEnv) -> Self {
-        // Unfinished handshakes must not crowd out established connections.
-        let handshakes =
-            StrangerSlots::for_first_bytes(settings.handshakes_max.min(settings.connections_max.div_ceil(2)));
-        let strangers = Arc::new(StrangerSlots::new(settings.strangers_max));
-        let slots = ConnectionSlots::new(settings.connections_max);
-        let context = ListenerContext { service, settings: Arc::new(settings), alt_svc, env };
-        Self { context, connections: TaskTracker::new(), slots, handshakes, strangers }
-    }
-
-    /// Accepts the next connection that gets a slot; `None` once the drain has begun.
-    async fn accept_next<IO, F>(&mut self, accept: impl Fn() -> F) -> Option<(IO, Newcomer)>
-    where
-        F: Future<Output = io::Result<(IO, Option<SocketAddr>)>>,
-    {
-        let accepted = async {
-            loop {
-                let (stream, address) = accept_with_retry(&accept).await;
-                // A crowd waits in the kernel's backlog, where it evicts nobody.
-                self.strangers.queue_passed().await;
-                if let Some(slot) = self.slots.acquire_for_stranger(address, &self.handshakes).await {
-                    return (stream, Newcomer { address, slot, strangers: Arc::clone(&self.strangers) });
-                }
-            }
-        };
-        tokio::select! {
-            biased;
-            () = self.context.env.drain.begun() => None,
-            accepted = accepted => Some(accepted),
-        }
-    }
-
-    fn spawn_connection<F>(&self, serve: impl FnOnce(ListenerContext<S>) -> F)
-    where
-        F: Future<Output = ()> + Send + 'static,
-    {
-        let connection = serve(self.context.clone());
-        self.context.env.drain.spawn(self.connections.track_future(connection));
-    }
-
-    async fn wait_for_connections(self) {
-        self.connections.close();
-        self.connections.wait().await;
     }
 }

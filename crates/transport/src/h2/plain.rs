@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::either::Either;
 
+use crate::accept::Listener;
 use crate::socket::{BindError, bind_tcp};
-use crate::tcp_liveness;
 
 /// A listener for HTTP/2 without TLS.
 #[derive(Debug)]
@@ -83,15 +83,16 @@ impl PlainListener {
             SocketKind::Unix { .. } => None,
         }
     }
+}
 
-    /// The next connection and its address. Cancel safe.
-    pub(super) async fn accept(&self) -> io::Result<(PlainStream, Option<SocketAddr>)> {
+impl Listener for PlainListener {
+    type Stream = Either<TcpStream, UnixStream>;
+
+    async fn next_connection(&self) -> io::Result<(Self::Stream, Option<SocketAddr>)> {
         match &self.0 {
             SocketKind::Tcp(listener) => {
-                let (stream, address) = listener.accept().await?;
-                // Fails only if the peer has already disconnected, which the first read reports.
-                let _ = tcp_liveness::configure(&stream);
-                Ok((Either::Left(stream), Some(address)))
+                let (stream, address) = listener.next_connection().await?;
+                Ok((Either::Left(stream), address))
             }
             SocketKind::Unix { listener, .. } => {
                 let (stream, _) = listener.accept().await?;
@@ -109,6 +110,3 @@ impl Drop for PlainListener {
         }
     }
 }
-
-/// A connection without TLS.
-pub(super) type PlainStream = Either<TcpStream, UnixStream>;
