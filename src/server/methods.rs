@@ -20,13 +20,15 @@ macro_rules! methods {
 }
 
 /// Every RPC, with its required permissions.
-pub(super) const METHODS: [RequiredPermissions; 53] = methods! {
+pub(super) const METHODS: [RequiredPermissions; 54] = methods! {
     "bbq.v1.QueueService":
         PUBLISH { "Publish" }
         CONSUME { "Subscribe" "Receive" "Ack" "Nack" "Extend" }
         PUBLISH_OR_CONSUME { "Transact" };
     "bbq.v1.AdminService":
-        NONE { "GetServer" "GetQueue" "ListQueues" "ListTopics" "WatchStats" "GetStatsHistory" }
+        NONE {
+            "GetServer" "GetQueue" "ListQueues" "ListTopics" "WatchStats" "GetStatsHistory" "CreateWebLogin"
+        }
         MANAGE {
             "CreateQueue" "UpdateQueue" "DeleteQueue" "PurgeQueue" "PeekMessages" "ListLeases"
             "ExplainDelivery" "DeleteMessages" "PromoteMessages" "RedriveMessages"
@@ -90,11 +92,12 @@ pub(super) const STREAMING: [&str; 5] = [
     BACKUP,
 ];
 
-/// The RPCs that a session of the web page cannot make: those for admins, which can create credentials or
-/// copy all data. The exception is the one that the page needs.
+/// The RPCs that a session of the web page cannot make. `CreateWebLogin` would let it renew itself. Those for
+/// admins can create credentials or copy all data, except for the one that the page needs.
 pub(super) fn forbidden_to_web_sessions() -> Vec<&'static str> {
-    let is_forbidden =
-        |(path, required): &RequiredPermissions| *required == ADMIN && !path.ends_with("/GetCluster");
+    let is_forbidden = |(path, required): &RequiredPermissions| {
+        path.ends_with("/CreateWebLogin") || (*required == ADMIN && !path.ends_with("/GetCluster"))
+    };
     METHODS.into_iter().filter(is_forbidden).map(|(path, _)| path).collect()
 }
 

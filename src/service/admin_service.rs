@@ -391,6 +391,16 @@ impl AdminService for Services {
         Ok(Response::new(proto::RevokeTokenResponse {}))
     }
 
+    /// Only names the caller. Codes belong to the web listener of the node that received the call, so that
+    /// node fills in the other fields (`IssueCodes`).
+    async fn create_web_login(
+        &self,
+        request: Request<proto::CreateWebLoginRequest>,
+    ) -> Result<Response<proto::CreateWebLoginResponse>, Status> {
+        let token_name = Caller::from_request(&request)?.principal.name().to_owned();
+        Ok(Response::new(proto::CreateWebLoginResponse { token_name, ..Default::default() }))
+    }
+
     async fn update_queue(
         &self,
         request: Request<proto::UpdateQueueRequest>,

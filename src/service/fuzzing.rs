@@ -29,7 +29,7 @@ use bbq_api::codec::BoundedCodec;
 use bbq_broker::fuzzing::{ConfiguredBounds, listen};
 
 /// The fuzzed RPCs. The first byte of an input indexes this list, so appending keeps the corpus valid.
-const CALLS: [&str; 41] = [
+const CALLS: [&str; 42] = [
     "QueueService/Publish",
     "QueueService/Ack",
     "QueueService/Nack",
@@ -71,6 +71,7 @@ const CALLS: [&str; 41] = [
     "AdminService/UpdateSchedule",
     "AdminService/DeleteSchedule",
     "AdminService/GetStatsHistory",
+    "AdminService/CreateWebLogin",
 ];
 
 /// The prefix of the names on which the test caller has no permission.
@@ -143,8 +144,8 @@ pub fn requests(bytes: &[u8]) {
     assert_eq!(tokens.violations.load(Ordering::Relaxed), 0, "{call}: an invalid token was stored");
     let token_calls = tokens.calls.load(Ordering::Relaxed);
     match (listener.request_count, token_calls) {
-        // GetServer uses neither the broker nor the token store.
-        (0, 0) if call == "AdminService/GetServer" => {
+        // These calls use neither the broker nor the token store.
+        (0, 0) if ["AdminService/GetServer", "AdminService/CreateWebLogin"].contains(&call) => {
             assert!(matches!(code, Code::Ok | Code::Internal), "{code:?}");
         }
         // tonic answers INTERNAL if the bytes do not decode as a request.

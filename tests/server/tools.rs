@@ -97,7 +97,10 @@ fn check_section(transport: &str, heading: &str, printed: &str) {
     };
     match heading {
         "Health" => assert_eq!(first("status"), "SERVING"),
-        "The server" => assert_eq!(first("grants")[0]["permission"], "PERMISSION_ADMIN"),
+        "The server" => {
+            assert_eq!(first("grants")[0]["permission"], "PERMISSION_ADMIN");
+            assert!(first("code").as_str().is_some_and(|code| code.starts_with("bbqc_")), "{printed}");
+        }
         "Queues" => {
             let settings = responses[4]["queue"]["settings"].clone();
             assert_eq!(settings["leaseDuration"], "60s", "{responses:?}");

@@ -310,7 +310,8 @@ async fn a_login_code_works_once_and_its_session_cannot_create_credentials() {
     for method in ["AdminService/CreateToken", "AdminService/RotateToken", "ClusterService/InviteNode"] {
         assert_eq!(page.post_as(&session, &format!("/bbq.v1.{method}")).await.0, 403, "{method}");
     }
-    assert_eq!(page.post_as(&session, bbq_client::WebLogin::PATH).await.0, 501, "it cannot renew itself");
+    let renewal = page.post_as(&session, "/bbq.v1.AdminService/CreateWebLogin").await;
+    assert_eq!(renewal.0, 403, "it cannot renew itself");
     let elsewhere =
         Client::connect_lazily(&page.server.profile_of(Some(&session), Transport::Http2)).unwrap();
     assert!(elsewhere.get_server().await.is_err() && elsewhere.create_web_login().await.is_err());

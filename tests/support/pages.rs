@@ -92,7 +92,8 @@ pub fn tool(name: &str) -> PathBuf {
 impl DocShell {
     pub async fn start() -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let server = Setup::at(&directory.path().join("bbq-data")).start().await;
+        let setup = Setup::at(&directory.path().join("bbq-data"));
+        let server = setup.args(&["--set", "web.listen=127.0.0.1:0"]).start().await;
         Self { directory, server }
     }
 

@@ -18,39 +18,7 @@ pub struct Responses<T> {
     is_heartbeat: fn(&T) -> bool,
 }
 
-/// The address of a server's web page, and a code that logs in to it. Only `bbq web` needs it, so the call is
-/// not part of the `bbq.v1` API.
-#[doc(hidden)]
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct WebLogin {
-    #[prost(string, tag = "1")]
-    pub url: String,
-    /// Valid once, for a minute. Empty for a caller that has only a client certificate.
-    #[prost(string, tag = "2")]
-    pub code: String,
-    /// Whether `url` is a loopback address of another machine than the caller's.
-    #[prost(bool, tag = "3")]
-    pub needs_tunnel: bool,
-}
-
-impl WebLogin {
-    /// The path of the call, whose request is an empty message.
-    pub const PATH: &str = "/bbq.web.LoginService/CreateWebLogin";
-}
-
 impl Client {
-    /// Asks the node that this client is connected to for a [`WebLogin`].
-    #[doc(hidden)]
-    pub async fn create_web_login(&self) -> Result<WebLogin, Error> {
-        let attempt = |request| {
-            // The channel is always ready.
-            let mut grpc = tonic::client::Grpc::new(self.rpc.channel.clone());
-            let path = http::uri::PathAndQuery::from_static(WebLogin::PATH);
-            async move { grpc.unary(request, path, tonic_prost::ProstCodec::<(), WebLogin>::default()).await }
-        };
-        self.rpc.call_with_retries(crate::retry::RetryPolicy::Idempotent, (), attempt).await
-    }
-
     /// Creates a queue. Succeeds if it already exists with the same settings.
     ///
     /// # Errors
@@ -105,6 +73,14 @@ impl Client {
     /// Those of any call.
     pub async fn get_server(&self) -> Result<proto::GetServerResponse, Error> {
         call!(self.rpc, admin_service, get_server, proto::GetServerRequest {}).await
+    }
+
+    /// The address of the web page of the node that this client is connected to, and a code that logs in to it.
+    ///
+    /// # Errors
+    /// If that node has no web page, and those of any call.
+    pub async fn create_web_login(&self) -> Result<proto::CreateWebLoginResponse, Error> {
+        call!(self.rpc, admin_service, create_web_login, proto::CreateWebLoginRequest {}).await
     }
 
     /// A queue's settings and statistics.

@@ -66,7 +66,7 @@ pub mod testing;
 mod unsent;
 mod work;
 
-pub use admin::{Page, PageRequest, Responses, WebLogin};
+pub use admin::{Page, PageRequest, Responses};
 pub use client::{Client, DEADLINE};
 pub use connection::Protocol;
 pub use delivery::Delivery;

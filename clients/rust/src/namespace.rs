@@ -56,9 +56,7 @@ named_by!(topic: CreateBindingRequest, DeleteBindingRequest);
 named_by!(prefix: ListQueuesRequest);
 unnamed!(GetServerRequest, ListTopicsRequest, CreateTokenRequest, ListTokensRequest, RotateTokenRequest);
 unnamed!(RevokeTokenRequest, GetClusterRequest, InviteNodeRequest, TransferLeaderRequest, RemoveNodeRequest);
-unnamed!(RotateCaRequest);
-
-impl Named for () {}
+unnamed!(RotateCaRequest, CreateWebLoginRequest);
 
 impl Named for proto::WatchStatsRequest {
     fn name(&self) -> &str {

@@ -184,7 +184,8 @@ reasons! {
     UploadStalled = "UPLOAD_STALLED", Aborted, None, [],
         "No request data arrived for `limits.upload_idle_ms`." => "Send the request again.";
     MethodNotFound = "METHOD_NOT_FOUND", Unimplemented, None, [],
-        "The web listener has no such RPC, or it is client-streaming." => "Fix the path.";
+        "The web listener has no such RPC, or it is client-streaming. From CreateWebLogin: the node has no web page."
+        => "Fix the path, or set `web.listen`.";
     OutcomeUnknown = "OUTCOME_UNKNOWN", Internal, None, [],
         "The server no longer knows whether this publish was stored. The retry stored nothing."
             => "Publish again if a duplicate is acceptable.";

@@ -11,7 +11,8 @@ use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Result, ensure};
-use bbq_client::{ProfileSource, WebLogin};
+use bbq_client::ProfileSource;
+use bbq_client::proto::CreateWebLoginResponse;
 use clap::Args;
 use tokio::process::Command;
 
@@ -36,8 +37,8 @@ impl WebArgs {
         with_client(global, async |client| self.show(global, client.create_web_login().await?).await).await
     }
 
-    async fn show(&self, global: &GlobalArgs, login: WebLogin) -> Result<()> {
-        let WebLogin { url, code, needs_tunnel } = login;
+    async fn show(&self, global: &GlobalArgs, login: CreateWebLoginResponse) -> Result<()> {
+        let CreateWebLoginResponse { url, code, needs_tunnel, .. } = login;
         let address = if code.is_empty() { url } else { format!("{url}/#code={code}") };
         // The address goes into HTML.
         let is_plain = address.chars().all(|it| it.is_ascii_alphanumeric() || ":/.-_[]#=%".contains(it));

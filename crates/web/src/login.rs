@@ -19,13 +19,11 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use bbq_client::WebLogin;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::{BoxFuture, Either};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
-use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderValue, Request, Response, Uri};
+use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
 use http_body_util::{BodyStream, StreamBody};
 use prost::Message as _;
@@ -39,11 +37,12 @@ use tower::ServiceExt as _;
 use tower_service::Service;
 
 use bbq_api::ResponseReader;
-use bbq_api::proto;
+use bbq_api::proto::CreateWebLoginResponse;
 use bbq_api::reason::Reason;
 use bbq_api::status::leader_lost;
 use bbq_auth::tokens::token_id_of;
 use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
+use bbq_transport::{PeerInfo, Transport};
 
 const CODE_LIFETIME: Duration = Duration::from_secs(60);
 const SESSION_LIFETIME: Duration = Duration::from_secs(3600);
@@ -53,8 +52,7 @@ const LOGINS_MAX: usize = 128;
 const CODE_PREFIX: &str = "bbqc_";
 const SESSION_PREFIX: &str = "bbqs_";
 
-/// The call that authenticates the request for a code. Both requests are empty messages.
-const GET_SERVER: &str = "/bbq.v1.AdminService/GetServer";
+const CREATE_WEB_LOGIN: &str = "/bbq.v1.AdminService/CreateWebLogin";
 
 /// The codes and sessions of one web listener.
 pub struct Logins {
@@ -194,15 +192,19 @@ impl Logins {
         if let Some(path) = self.forbidden.iter().find(|path| **path == request.uri().path()) {
             let call = path.rsplit('/').next().unwrap_or_default();
             self.record(Class::Denied, call, Some(login.credentials()), peer);
-            let problem = format!("a session of the web page cannot call {call}; use an admin token");
+            let problem = format!("a session of the web page cannot call {call}; use the command line");
             return Err(Reason::PermissionMissing.error(problem).with("permission", "admin").into());
         }
         request.headers_mut().insert(AUTHORIZATION, login.authorization.clone());
         Ok(Some(Session { expires_at: login.expires_at, ended: login.ended.clone() }))
     }
 
-    /// Answers a request for a code. The leader authenticates it through `grpc_service`.
-    async fn issue<S>(&self, grpc_service: S, mut request: Request<Body>) -> Result<WebLogin, Status>
+    /// Completes a `CreateWebLogin` call, once the leader has accepted it through `grpc_service`.
+    async fn issue<S>(
+        &self,
+        grpc_service: S,
+        request: Request<Body>,
+    ) -> Result<CreateWebLoginResponse, Status>
     where
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
     {
@@ -210,15 +212,12 @@ impl Logins {
         // A copy, because the original may keep a large buffer of the connection alive.
         let authorization = request.headers().get(AUTHORIZATION).map(HeaderValue::as_bytes);
         let authorization = authorization.and_then(|bytes| HeaderValue::from_bytes(bytes).ok());
-        let mut uri = std::mem::take(request.uri_mut()).into_parts();
-        uri.path_and_query = Some(PathAndQuery::from_static(GET_SERVER));
-        *request.uri_mut() = Uri::from_parts(uri).unwrap_or_default();
         let response = grpc_service.oneshot(request).await.unwrap_or_else(|never| match never {});
         let mut response = ResponseReader::new(response)?;
-        let server = response.next().await?.and_then(|bytes| proto::GetServerResponse::decode(bytes).ok());
+        let accepted = response.next().await?.and_then(|bytes| CreateWebLoginResponse::decode(bytes).ok());
         response.next().await?;
         let token_name =
-            server.ok_or_else(|| leader_lost("cannot decode the response".to_owned()))?.token_name;
+            accepted.ok_or_else(|| leader_lost("cannot decode the response".to_owned()))?.token_name;
         let Some(address) = self.address else {
             return Err(Reason::MethodNotFound.status("this server has no web page; set web.listen"));
         };
@@ -226,12 +225,13 @@ impl Logins {
         let code = authorization.map(|authorization| {
             let credentials = Credentials { token_name: &token_name, authorization: &authorization };
             self.record(Class::Read, "CreateWebLogin", Some(credentials), peer);
-            self.create_code(token_name, authorization)
+            self.create_code(token_name.clone(), authorization)
         });
-        Ok(WebLogin {
+        Ok(CreateWebLoginResponse {
             url: page_url(address, host.as_deref()),
             code: code.unwrap_or_default(),
             needs_tunnel: address.ip().is_loopback() && peer.is_some_and(|peer| !is_local(peer.ip())),
+            token_name,
         })
     }
 
@@ -295,7 +295,8 @@ fn page_url(address: SocketAddr, host: Option<&str>) -> String {
     }
 }
 
-/// Answers requests for a login code on the node that receives them, and passes all other calls on.
+/// Adds this node's address and login code to the leader's response to `CreateWebLogin`. Passes all other
+/// calls on unchanged.
 #[derive(Clone)]
 pub struct IssueCodes<S> {
     inner: S,
@@ -322,7 +323,7 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        if request.uri().path() != WebLogin::PATH {
+        if request.uri().path() != CREATE_WEB_LOGIN || is_forwarded(&request) {
             return Either::Left(self.inner.call(request));
         }
         let Self { inner, logins } = self.clone();
@@ -335,7 +336,12 @@ where
     }
 }
 
-fn grpc_response(login: &WebLogin) -> Response<Body> {
+/// Whether another node received the call, and will issue the code.
+fn is_forwarded(request: &Request<Body>) -> bool {
+    request.extensions().get::<PeerInfo>().is_some_and(|peer| peer.transport == Transport::Node)
+}
+
+fn grpc_response(login: &CreateWebLoginResponse) -> Response<Body> {
     let message = login.encode_to_vec();
     let length = u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes();
     let data = Bytes::from([&[0][..], &length, &message].concat());

@@ -5631,6 +5631,116 @@ func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
 	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{84}
 }
 
+type CreateWebLoginRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CreateWebLoginRequest) Reset() {
+	*x = CreateWebLoginRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreateWebLoginRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreateWebLoginRequest) ProtoMessage() {}
+
+func (x *CreateWebLoginRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreateWebLoginRequest.ProtoReflect.Descriptor instead.
+func (*CreateWebLoginRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{85}
+}
+
+type CreateWebLoginResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The address of the page, such as `http://127.0.0.1:6791`. To log in, open `<url>/#code=<code>`.
+	Url string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
+	// The login code. It works once, within a minute, and only on this node. Empty if the caller has only a
+	// client certificate, which cannot log in to the page.
+	Code string `protobuf:"bytes,2,opt,name=code,proto3" json:"code,omitempty"`
+	// If true, `url` is a loopback address of another machine than the caller's. Forward its port before you
+	// open it, because any local program could be listening there.
+	NeedsTunnel bool `protobuf:"varint,3,opt,name=needs_tunnel,json=needsTunnel,proto3" json:"needs_tunnel,omitempty"`
+	// The name of the caller's token. The session has that token's grants, and ends when it does.
+	TokenName     string `protobuf:"bytes,4,opt,name=token_name,json=tokenName,proto3" json:"token_name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CreateWebLoginResponse) Reset() {
+	*x = CreateWebLoginResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreateWebLoginResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreateWebLoginResponse) ProtoMessage() {}
+
+func (x *CreateWebLoginResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreateWebLoginResponse.ProtoReflect.Descriptor instead.
+func (*CreateWebLoginResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{86}
+}
+
+func (x *CreateWebLoginResponse) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *CreateWebLoginResponse) GetCode() string {
+	if x != nil {
+		return x.Code
+	}
+	return ""
+}
+
+func (x *CreateWebLoginResponse) GetNeedsTunnel() bool {
+	if x != nil {
+		return x.NeedsTunnel
+	}
+	return false
+}
+
+func (x *CreateWebLoginResponse) GetTokenName() string {
+	if x != nil {
+		return x.TokenName
+	}
+	return ""
+}
+
 type BackupRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -5639,7 +5749,7 @@ type BackupRequest struct {
 
 func (x *BackupRequest) Reset() {
 	*x = BackupRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5651,7 +5761,7 @@ func (x *BackupRequest) String() string {
 func (*BackupRequest) ProtoMessage() {}
 
 func (x *BackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5664,7 +5774,7 @@ func (x *BackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupRequest.ProtoReflect.Descriptor instead.
 func (*BackupRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{85}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{87}
 }
 
 type BackupResponse struct {
@@ -5679,7 +5789,7 @@ type BackupResponse struct {
 
 func (x *BackupResponse) Reset() {
 	*x = BackupResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5691,7 +5801,7 @@ func (x *BackupResponse) String() string {
 func (*BackupResponse) ProtoMessage() {}
 
 func (x *BackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5704,7 +5814,7 @@ func (x *BackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupResponse.ProtoReflect.Descriptor instead.
 func (*BackupResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{86}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *BackupResponse) GetData() []byte {
@@ -6119,7 +6229,14 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\raccess_key_id\x18\x03 \x01(\tR\vaccessKeyId\"$\n" +
 	"\x12RevokeTokenRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x15\n" +
-	"\x13RevokeTokenResponse\"\x0f\n" +
+	"\x13RevokeTokenResponse\"\x17\n" +
+	"\x15CreateWebLoginRequest\"\x80\x01\n" +
+	"\x16CreateWebLoginResponse\x12\x10\n" +
+	"\x03url\x18\x01 \x01(\tR\x03url\x12\x12\n" +
+	"\x04code\x18\x02 \x01(\tR\x04code\x12!\n" +
+	"\fneeds_tunnel\x18\x03 \x01(\bR\vneedsTunnel\x12\x1d\n" +
+	"\n" +
+	"token_name\x18\x04 \x01(\tR\ttokenName\"\x0f\n" +
 	"\rBackupRequest\"E\n" +
 	"\x0eBackupResponse\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12\x1f\n" +
@@ -6163,7 +6280,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x12PERMISSION_PUBLISH\x10\x01\x12\x16\n" +
 	"\x12PERMISSION_CONSUME\x10\x02\x12\x15\n" +
 	"\x11PERMISSION_MANAGE\x10\x03\x12\x14\n" +
-	"\x10PERMISSION_ADMIN\x10\x042\xe8\x14\n" +
+	"\x10PERMISSION_ADMIN\x10\x042\xbe\x15\n" +
 	"\fAdminService\x12E\n" +
 	"\tGetServer\x12\x18.bbq.v1.GetServerRequest\x1a\x19.bbq.v1.GetServerResponse\"\x03\x90\x02\x01\x12K\n" +
 	"\vCreateQueue\x12\x1a.bbq.v1.CreateQueueRequest\x1a\x1b.bbq.v1.CreateQueueResponse\"\x03\x90\x02\x02\x12B\n" +
@@ -6203,7 +6320,8 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
 	"ListTokens\x12\x19.bbq.v1.ListTokensRequest\x1a\x1a.bbq.v1.ListTokensResponse\"\x03\x90\x02\x01\x12F\n" +
 	"\vRotateToken\x12\x1a.bbq.v1.RotateTokenRequest\x1a\x1b.bbq.v1.RotateTokenResponse\x12F\n" +
-	"\vRevokeToken\x12\x1a.bbq.v1.RevokeTokenRequest\x1a\x1b.bbq.v1.RevokeTokenResponse\x12>\n" +
+	"\vRevokeToken\x12\x1a.bbq.v1.RevokeTokenRequest\x1a\x1b.bbq.v1.RevokeTokenResponse\x12T\n" +
+	"\x0eCreateWebLogin\x12\x1d.bbq.v1.CreateWebLoginRequest\x1a\x1e.bbq.v1.CreateWebLoginResponse\"\x03\x90\x02\x02\x12>\n" +
 	"\x06Backup\x12\x15.bbq.v1.BackupRequest\x1a\x16.bbq.v1.BackupResponse\"\x03\x90\x02\x010\x01BC\n" +
 	"\x06bbq.v1B\x11AdminServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
 
@@ -6220,7 +6338,7 @@ func file_bbq_v1_admin_service_proto_rawDescGZIP() []byte {
 }
 
 var file_bbq_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 94)
+var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 96)
 var file_bbq_v1_admin_service_proto_goTypes = []any{
 	(MessageState)(0),               // 0: bbq.v1.MessageState
 	(BlockedReason)(0),              // 1: bbq.v1.BlockedReason
@@ -6311,105 +6429,107 @@ var file_bbq_v1_admin_service_proto_goTypes = []any{
 	(*RotateTokenResponse)(nil),     // 86: bbq.v1.RotateTokenResponse
 	(*RevokeTokenRequest)(nil),      // 87: bbq.v1.RevokeTokenRequest
 	(*RevokeTokenResponse)(nil),     // 88: bbq.v1.RevokeTokenResponse
-	(*BackupRequest)(nil),           // 89: bbq.v1.BackupRequest
-	(*BackupResponse)(nil),          // 90: bbq.v1.BackupResponse
-	nil,                             // 91: bbq.v1.CreateQueueRequest.LabelsEntry
-	nil,                             // 92: bbq.v1.UpdateQueueRequest.LabelsEntry
-	nil,                             // 93: bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
-	nil,                             // 94: bbq.v1.PeekMessagesRequest.AttributesEntry
-	nil,                             // 95: bbq.v1.ExplainDeliveryRequest.AttributesEntry
-	nil,                             // 96: bbq.v1.MessageFilter.AttributesEntry
-	nil,                             // 97: bbq.v1.Binding.AttributesEntry
-	(*QueueSettings)(nil),           // 98: bbq.v1.QueueSettings
-	(*Queue)(nil),                   // 99: bbq.v1.Queue
-	(*fieldmaskpb.FieldMask)(nil),   // 100: google.protobuf.FieldMask
-	(*timestamppb.Timestamp)(nil),   // 101: google.protobuf.Timestamp
-	(*Message)(nil),                 // 102: bbq.v1.Message
-	(*durationpb.Duration)(nil),     // 103: google.protobuf.Duration
-	(*QueueStats)(nil),              // 104: bbq.v1.QueueStats
+	(*CreateWebLoginRequest)(nil),   // 89: bbq.v1.CreateWebLoginRequest
+	(*CreateWebLoginResponse)(nil),  // 90: bbq.v1.CreateWebLoginResponse
+	(*BackupRequest)(nil),           // 91: bbq.v1.BackupRequest
+	(*BackupResponse)(nil),          // 92: bbq.v1.BackupResponse
+	nil,                             // 93: bbq.v1.CreateQueueRequest.LabelsEntry
+	nil,                             // 94: bbq.v1.UpdateQueueRequest.LabelsEntry
+	nil,                             // 95: bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
+	nil,                             // 96: bbq.v1.PeekMessagesRequest.AttributesEntry
+	nil,                             // 97: bbq.v1.ExplainDeliveryRequest.AttributesEntry
+	nil,                             // 98: bbq.v1.MessageFilter.AttributesEntry
+	nil,                             // 99: bbq.v1.Binding.AttributesEntry
+	(*QueueSettings)(nil),           // 100: bbq.v1.QueueSettings
+	(*Queue)(nil),                   // 101: bbq.v1.Queue
+	(*fieldmaskpb.FieldMask)(nil),   // 102: google.protobuf.FieldMask
+	(*timestamppb.Timestamp)(nil),   // 103: google.protobuf.Timestamp
+	(*Message)(nil),                 // 104: bbq.v1.Message
+	(*durationpb.Duration)(nil),     // 105: google.protobuf.Duration
+	(*QueueStats)(nil),              // 106: bbq.v1.QueueStats
 }
 var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	6,   // 0: bbq.v1.GetServerResponse.limits:type_name -> bbq.v1.ServerLimits
 	78,  // 1: bbq.v1.GetServerResponse.grants:type_name -> bbq.v1.Grant
-	98,  // 2: bbq.v1.CreateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
-	91,  // 3: bbq.v1.CreateQueueRequest.labels:type_name -> bbq.v1.CreateQueueRequest.LabelsEntry
-	99,  // 4: bbq.v1.CreateQueueResponse.queue:type_name -> bbq.v1.Queue
-	99,  // 5: bbq.v1.GetQueueResponse.queue:type_name -> bbq.v1.Queue
-	99,  // 6: bbq.v1.ListQueuesResponse.queues:type_name -> bbq.v1.Queue
-	98,  // 7: bbq.v1.UpdateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
-	100, // 8: bbq.v1.UpdateQueueRequest.update_mask:type_name -> google.protobuf.FieldMask
-	92,  // 9: bbq.v1.UpdateQueueRequest.labels:type_name -> bbq.v1.UpdateQueueRequest.LabelsEntry
-	93,  // 10: bbq.v1.UpdateQueueRequest.expected_labels:type_name -> bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
-	99,  // 11: bbq.v1.UpdateQueueResponse.queue:type_name -> bbq.v1.Queue
+	100, // 2: bbq.v1.CreateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
+	93,  // 3: bbq.v1.CreateQueueRequest.labels:type_name -> bbq.v1.CreateQueueRequest.LabelsEntry
+	101, // 4: bbq.v1.CreateQueueResponse.queue:type_name -> bbq.v1.Queue
+	101, // 5: bbq.v1.GetQueueResponse.queue:type_name -> bbq.v1.Queue
+	101, // 6: bbq.v1.ListQueuesResponse.queues:type_name -> bbq.v1.Queue
+	100, // 7: bbq.v1.UpdateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
+	102, // 8: bbq.v1.UpdateQueueRequest.update_mask:type_name -> google.protobuf.FieldMask
+	94,  // 9: bbq.v1.UpdateQueueRequest.labels:type_name -> bbq.v1.UpdateQueueRequest.LabelsEntry
+	95,  // 10: bbq.v1.UpdateQueueRequest.expected_labels:type_name -> bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
+	101, // 11: bbq.v1.UpdateQueueResponse.queue:type_name -> bbq.v1.Queue
 	0,   // 12: bbq.v1.PeekMessagesRequest.state:type_name -> bbq.v1.MessageState
-	94,  // 13: bbq.v1.PeekMessagesRequest.attributes:type_name -> bbq.v1.PeekMessagesRequest.AttributesEntry
+	96,  // 13: bbq.v1.PeekMessagesRequest.attributes:type_name -> bbq.v1.PeekMessagesRequest.AttributesEntry
 	21,  // 14: bbq.v1.PeekMessagesResponse.messages:type_name -> bbq.v1.PeekedMessage
 	0,   // 15: bbq.v1.PeekedMessage.state:type_name -> bbq.v1.MessageState
-	101, // 16: bbq.v1.PeekedMessage.published_at:type_name -> google.protobuf.Timestamp
-	102, // 17: bbq.v1.PeekedMessage.message:type_name -> bbq.v1.Message
+	103, // 16: bbq.v1.PeekedMessage.published_at:type_name -> google.protobuf.Timestamp
+	104, // 17: bbq.v1.PeekedMessage.message:type_name -> bbq.v1.Message
 	23,  // 18: bbq.v1.PeekedMessage.last_failure:type_name -> bbq.v1.Failure
 	22,  // 19: bbq.v1.PeekedMessage.dead_letter:type_name -> bbq.v1.DeadLetter
-	101, // 20: bbq.v1.PeekedMessage.ready_at:type_name -> google.protobuf.Timestamp
-	101, // 21: bbq.v1.Failure.failed_at:type_name -> google.protobuf.Timestamp
+	103, // 20: bbq.v1.PeekedMessage.ready_at:type_name -> google.protobuf.Timestamp
+	103, // 21: bbq.v1.Failure.failed_at:type_name -> google.protobuf.Timestamp
 	26,  // 22: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
-	101, // 23: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
-	101, // 24: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
+	103, // 23: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
+	103, // 24: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
 	29,  // 25: bbq.v1.ListConsumersResponse.consumers:type_name -> bbq.v1.Consumer
-	101, // 26: bbq.v1.Consumer.connected_at:type_name -> google.protobuf.Timestamp
+	103, // 26: bbq.v1.Consumer.connected_at:type_name -> google.protobuf.Timestamp
 	30,  // 27: bbq.v1.ListFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
 	33,  // 28: bbq.v1.ListFailuresResponse.groups:type_name -> bbq.v1.FailureGroup
 	34,  // 29: bbq.v1.FailureGroup.examples:type_name -> bbq.v1.FailedMessage
 	23,  // 30: bbq.v1.FailedMessage.failure:type_name -> bbq.v1.Failure
-	101, // 31: bbq.v1.FailedMessage.retry_at:type_name -> google.protobuf.Timestamp
+	103, // 31: bbq.v1.FailedMessage.retry_at:type_name -> google.protobuf.Timestamp
 	30,  // 32: bbq.v1.RetryFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
 	30,  // 33: bbq.v1.DeleteFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
-	95,  // 34: bbq.v1.ExplainDeliveryRequest.attributes:type_name -> bbq.v1.ExplainDeliveryRequest.AttributesEntry
+	97,  // 34: bbq.v1.ExplainDeliveryRequest.attributes:type_name -> bbq.v1.ExplainDeliveryRequest.AttributesEntry
 	1,   // 35: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
 	0,   // 36: bbq.v1.MessageFilter.state:type_name -> bbq.v1.MessageState
-	96,  // 37: bbq.v1.MessageFilter.attributes:type_name -> bbq.v1.MessageFilter.AttributesEntry
+	98,  // 37: bbq.v1.MessageFilter.attributes:type_name -> bbq.v1.MessageFilter.AttributesEntry
 	41,  // 38: bbq.v1.DeleteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
 	41,  // 39: bbq.v1.PromoteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
 	49,  // 40: bbq.v1.Topic.bindings:type_name -> bbq.v1.Binding
-	101, // 41: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
-	97,  // 42: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
+	103, // 41: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
+	99,  // 42: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
 	48,  // 43: bbq.v1.CreateTopicResponse.topic:type_name -> bbq.v1.Topic
 	48,  // 44: bbq.v1.ListTopicsResponse.topics:type_name -> bbq.v1.Topic
 	49,  // 45: bbq.v1.CreateBindingRequest.binding:type_name -> bbq.v1.Binding
 	49,  // 46: bbq.v1.DeleteBindingRequest.binding:type_name -> bbq.v1.Binding
-	102, // 47: bbq.v1.ScheduleSpec.message:type_name -> bbq.v1.Message
+	104, // 47: bbq.v1.ScheduleSpec.message:type_name -> bbq.v1.Message
 	2,   // 48: bbq.v1.ScheduleSpec.missed:type_name -> bbq.v1.MissedPolicy
-	103, // 49: bbq.v1.ScheduleSpec.missed_after:type_name -> google.protobuf.Duration
+	105, // 49: bbq.v1.ScheduleSpec.missed_after:type_name -> google.protobuf.Duration
 	60,  // 50: bbq.v1.Schedule.spec:type_name -> bbq.v1.ScheduleSpec
-	101, // 51: bbq.v1.Schedule.created_at:type_name -> google.protobuf.Timestamp
-	101, // 52: bbq.v1.Schedule.next_runs:type_name -> google.protobuf.Timestamp
-	101, // 53: bbq.v1.Schedule.last_fired_at:type_name -> google.protobuf.Timestamp
-	101, // 54: bbq.v1.Schedule.last_skipped_at:type_name -> google.protobuf.Timestamp
+	103, // 51: bbq.v1.Schedule.created_at:type_name -> google.protobuf.Timestamp
+	103, // 52: bbq.v1.Schedule.next_runs:type_name -> google.protobuf.Timestamp
+	103, // 53: bbq.v1.Schedule.last_fired_at:type_name -> google.protobuf.Timestamp
+	103, // 54: bbq.v1.Schedule.last_skipped_at:type_name -> google.protobuf.Timestamp
 	60,  // 55: bbq.v1.CreateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
 	61,  // 56: bbq.v1.CreateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
 	61,  // 57: bbq.v1.GetScheduleResponse.schedule:type_name -> bbq.v1.Schedule
 	61,  // 58: bbq.v1.ListSchedulesResponse.schedules:type_name -> bbq.v1.Schedule
 	60,  // 59: bbq.v1.UpdateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
-	100, // 60: bbq.v1.UpdateScheduleRequest.update_mask:type_name -> google.protobuf.FieldMask
+	102, // 60: bbq.v1.UpdateScheduleRequest.update_mask:type_name -> google.protobuf.FieldMask
 	61,  // 61: bbq.v1.UpdateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
 	74,  // 62: bbq.v1.GetStatsHistoryResponse.intervals:type_name -> bbq.v1.StatsInterval
-	103, // 63: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
-	101, // 64: bbq.v1.StatsInterval.start:type_name -> google.protobuf.Timestamp
-	103, // 65: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
-	101, // 66: bbq.v1.WatchStatsResponse.at:type_name -> google.protobuf.Timestamp
+	105, // 63: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
+	103, // 64: bbq.v1.StatsInterval.start:type_name -> google.protobuf.Timestamp
+	105, // 65: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
+	103, // 66: bbq.v1.WatchStatsResponse.at:type_name -> google.protobuf.Timestamp
 	77,  // 67: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
-	104, // 68: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
+	106, // 68: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
 	3,   // 69: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
 	78,  // 70: bbq.v1.Token.grants:type_name -> bbq.v1.Grant
-	101, // 71: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
-	101, // 72: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
-	101, // 73: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
+	103, // 71: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
+	103, // 72: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
+	103, // 73: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
 	80,  // 74: bbq.v1.Token.sqs:type_name -> bbq.v1.SqsAccess
 	78,  // 75: bbq.v1.CreateTokenRequest.grants:type_name -> bbq.v1.Grant
-	103, // 76: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
+	105, // 76: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
 	80,  // 77: bbq.v1.CreateTokenRequest.sqs:type_name -> bbq.v1.SqsAccess
 	79,  // 78: bbq.v1.CreateTokenResponse.token:type_name -> bbq.v1.Token
 	79,  // 79: bbq.v1.ListTokensResponse.tokens:type_name -> bbq.v1.Token
-	103, // 80: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
+	105, // 80: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
 	79,  // 81: bbq.v1.RotateTokenResponse.token:type_name -> bbq.v1.Token
 	4,   // 82: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
 	7,   // 83: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
@@ -6444,43 +6564,45 @@ var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	83,  // 112: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
 	85,  // 113: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
 	87,  // 114: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
-	89,  // 115: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
-	5,   // 116: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
-	8,   // 117: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
-	10,  // 118: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
-	12,  // 119: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
-	14,  // 120: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
-	16,  // 121: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
-	18,  // 122: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
-	20,  // 123: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
-	25,  // 124: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
-	28,  // 125: bbq.v1.AdminService.ListConsumers:output_type -> bbq.v1.ListConsumersResponse
-	32,  // 126: bbq.v1.AdminService.ListFailures:output_type -> bbq.v1.ListFailuresResponse
-	36,  // 127: bbq.v1.AdminService.RetryFailures:output_type -> bbq.v1.RetryFailuresResponse
-	38,  // 128: bbq.v1.AdminService.DeleteFailures:output_type -> bbq.v1.DeleteFailuresResponse
-	40,  // 129: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
-	43,  // 130: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
-	45,  // 131: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
-	47,  // 132: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
-	51,  // 133: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
-	53,  // 134: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
-	55,  // 135: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
-	57,  // 136: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
-	59,  // 137: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
-	63,  // 138: bbq.v1.AdminService.CreateSchedule:output_type -> bbq.v1.CreateScheduleResponse
-	65,  // 139: bbq.v1.AdminService.GetSchedule:output_type -> bbq.v1.GetScheduleResponse
-	67,  // 140: bbq.v1.AdminService.ListSchedules:output_type -> bbq.v1.ListSchedulesResponse
-	69,  // 141: bbq.v1.AdminService.UpdateSchedule:output_type -> bbq.v1.UpdateScheduleResponse
-	71,  // 142: bbq.v1.AdminService.DeleteSchedule:output_type -> bbq.v1.DeleteScheduleResponse
-	73,  // 143: bbq.v1.AdminService.GetStatsHistory:output_type -> bbq.v1.GetStatsHistoryResponse
-	76,  // 144: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
-	82,  // 145: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
-	84,  // 146: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
-	86,  // 147: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
-	88,  // 148: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
-	90,  // 149: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
-	116, // [116:150] is the sub-list for method output_type
-	82,  // [82:116] is the sub-list for method input_type
+	89,  // 115: bbq.v1.AdminService.CreateWebLogin:input_type -> bbq.v1.CreateWebLoginRequest
+	91,  // 116: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
+	5,   // 117: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
+	8,   // 118: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
+	10,  // 119: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
+	12,  // 120: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
+	14,  // 121: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
+	16,  // 122: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
+	18,  // 123: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
+	20,  // 124: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
+	25,  // 125: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
+	28,  // 126: bbq.v1.AdminService.ListConsumers:output_type -> bbq.v1.ListConsumersResponse
+	32,  // 127: bbq.v1.AdminService.ListFailures:output_type -> bbq.v1.ListFailuresResponse
+	36,  // 128: bbq.v1.AdminService.RetryFailures:output_type -> bbq.v1.RetryFailuresResponse
+	38,  // 129: bbq.v1.AdminService.DeleteFailures:output_type -> bbq.v1.DeleteFailuresResponse
+	40,  // 130: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
+	43,  // 131: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
+	45,  // 132: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
+	47,  // 133: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
+	51,  // 134: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
+	53,  // 135: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
+	55,  // 136: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
+	57,  // 137: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
+	59,  // 138: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
+	63,  // 139: bbq.v1.AdminService.CreateSchedule:output_type -> bbq.v1.CreateScheduleResponse
+	65,  // 140: bbq.v1.AdminService.GetSchedule:output_type -> bbq.v1.GetScheduleResponse
+	67,  // 141: bbq.v1.AdminService.ListSchedules:output_type -> bbq.v1.ListSchedulesResponse
+	69,  // 142: bbq.v1.AdminService.UpdateSchedule:output_type -> bbq.v1.UpdateScheduleResponse
+	71,  // 143: bbq.v1.AdminService.DeleteSchedule:output_type -> bbq.v1.DeleteScheduleResponse
+	73,  // 144: bbq.v1.AdminService.GetStatsHistory:output_type -> bbq.v1.GetStatsHistoryResponse
+	76,  // 145: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
+	82,  // 146: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
+	84,  // 147: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
+	86,  // 148: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
+	88,  // 149: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
+	90,  // 150: bbq.v1.AdminService.CreateWebLogin:output_type -> bbq.v1.CreateWebLoginResponse
+	92,  // 151: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
+	117, // [117:152] is the sub-list for method output_type
+	82,  // [82:117] is the sub-list for method input_type
 	82,  // [82:82] is the sub-list for extension type_name
 	82,  // [82:82] is the sub-list for extension extendee
 	0,   // [0:82] is the sub-list for field type_name
@@ -6499,7 +6621,7 @@ func file_bbq_v1_admin_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_admin_service_proto_rawDesc), len(file_bbq_v1_admin_service_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   94,
+			NumMessages:   96,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

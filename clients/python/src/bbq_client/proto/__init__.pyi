@@ -1746,6 +1746,29 @@ class RevokeTokenRequest(_Request[RevokeTokenResponse]):
 class RevokeTokenResponse(_Message):
     def __init__(self) -> None: ...
 
+class CreateWebLoginRequest(_Request[CreateWebLoginResponse]):
+    def __init__(self) -> None: ...
+
+class CreateWebLoginResponse(_Message):
+    url: str
+    """The address of the page, such as `http://127.0.0.1:6791`. To log in, open `<url>/#code=<code>`."""
+    code: str
+    """The login code. It works once, within a minute, and only on this node. Empty if the caller has only a
+    client certificate, which cannot log in to the page."""
+    needs_tunnel: bool
+    """If true, `url` is a loopback address of another machine than the caller's. Forward its port before you
+    open it, because any local program could be listening there."""
+    token_name: str
+    """The name of the caller's token. The session has that token's grants, and ends when it does."""
+    def __init__(
+        self,
+        *,
+        url: str = ...,
+        code: str = ...,
+        needs_tunnel: bool = ...,
+        token_name: str = ...,
+    ) -> None: ...
+
 class BackupRequest(_StreamRequest[BackupResponse]):
     def __init__(self) -> None: ...
 

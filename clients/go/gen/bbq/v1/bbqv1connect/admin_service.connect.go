@@ -124,6 +124,9 @@ const (
 	// AdminServiceRevokeTokenProcedure is the fully-qualified name of the AdminService's RevokeToken
 	// RPC.
 	AdminServiceRevokeTokenProcedure = "/bbq.v1.AdminService/RevokeToken"
+	// AdminServiceCreateWebLoginProcedure is the fully-qualified name of the AdminService's
+	// CreateWebLogin RPC.
+	AdminServiceCreateWebLoginProcedure = "/bbq.v1.AdminService/CreateWebLogin"
 	// AdminServiceBackupProcedure is the fully-qualified name of the AdminService's Backup RPC.
 	AdminServiceBackupProcedure = "/bbq.v1.AdminService/Backup"
 )
@@ -210,6 +213,10 @@ type AdminServiceClient interface {
 	// Revokes a token and ends its open streams. Fails with FAILED_PRECONDITION (LAST_ADMIN_TOKEN) for the last
 	// ADMIN token that never expires.
 	RevokeToken(context.Context, *v1.RevokeTokenRequest) (*v1.RevokeTokenResponse, error)
+	// Returns the address of the web page of the node that receives the call, and a code that logs in to it.
+	// Every call creates a new code. Fails with UNIMPLEMENTED (METHOD_NOT_FOUND) if that node has no web page.
+	// A session of the page cannot make this call.
+	CreateWebLogin(context.Context, *v1.CreateWebLoginRequest) (*v1.CreateWebLoginResponse, error)
 	// Streams a consistent backup of the running server. The file is complete only if the stream ends with OK.
 	// Fails with FAILED_PRECONDITION (BACKUP_RUNNING) during another backup.
 	Backup(context.Context, *v1.BackupRequest) (*connect.ServerStreamForClient[v1.BackupResponse], error)
@@ -446,6 +453,13 @@ func NewAdminServiceClient(httpClient connect.HTTPClient, baseURL string, opts .
 			connect.WithSchema(adminServiceMethods.ByName("RevokeToken")),
 			connect.WithClientOptions(opts...),
 		),
+		createWebLogin: connect.NewClient[v1.CreateWebLoginRequest, v1.CreateWebLoginResponse](
+			httpClient,
+			baseURL+AdminServiceCreateWebLoginProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("CreateWebLogin")),
+			connect.WithIdempotency(connect.IdempotencyIdempotent),
+			connect.WithClientOptions(opts...),
+		),
 		backup: connect.NewClient[v1.BackupRequest, v1.BackupResponse](
 			httpClient,
 			baseURL+AdminServiceBackupProcedure,
@@ -491,6 +505,7 @@ type adminServiceClient struct {
 	listTokens      *connect.Client[v1.ListTokensRequest, v1.ListTokensResponse]
 	rotateToken     *connect.Client[v1.RotateTokenRequest, v1.RotateTokenResponse]
 	revokeToken     *connect.Client[v1.RevokeTokenRequest, v1.RevokeTokenResponse]
+	createWebLogin  *connect.Client[v1.CreateWebLoginRequest, v1.CreateWebLoginResponse]
 	backup          *connect.Client[v1.BackupRequest, v1.BackupResponse]
 }
 
@@ -783,6 +798,15 @@ func (c *adminServiceClient) RevokeToken(ctx context.Context, req *v1.RevokeToke
 	return nil, err
 }
 
+// CreateWebLogin calls bbq.v1.AdminService.CreateWebLogin.
+func (c *adminServiceClient) CreateWebLogin(ctx context.Context, req *v1.CreateWebLoginRequest) (*v1.CreateWebLoginResponse, error) {
+	response, err := c.createWebLogin.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
 // Backup calls bbq.v1.AdminService.Backup.
 func (c *adminServiceClient) Backup(ctx context.Context, req *v1.BackupRequest) (*connect.ServerStreamForClient[v1.BackupResponse], error) {
 	return c.backup.CallServerStream(ctx, connect.NewRequest(req))
@@ -870,6 +894,10 @@ type AdminServiceHandler interface {
 	// Revokes a token and ends its open streams. Fails with FAILED_PRECONDITION (LAST_ADMIN_TOKEN) for the last
 	// ADMIN token that never expires.
 	RevokeToken(context.Context, *v1.RevokeTokenRequest) (*v1.RevokeTokenResponse, error)
+	// Returns the address of the web page of the node that receives the call, and a code that logs in to it.
+	// Every call creates a new code. Fails with UNIMPLEMENTED (METHOD_NOT_FOUND) if that node has no web page.
+	// A session of the page cannot make this call.
+	CreateWebLogin(context.Context, *v1.CreateWebLoginRequest) (*v1.CreateWebLoginResponse, error)
 	// Streams a consistent backup of the running server. The file is complete only if the stream ends with OK.
 	// Fails with FAILED_PRECONDITION (BACKUP_RUNNING) during another backup.
 	Backup(context.Context, *v1.BackupRequest, *connect.ServerStream[v1.BackupResponse]) error
@@ -1102,6 +1130,13 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 		connect.WithSchema(adminServiceMethods.ByName("RevokeToken")),
 		connect.WithHandlerOptions(opts...),
 	)
+	adminServiceCreateWebLoginHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceCreateWebLoginProcedure,
+		svc.CreateWebLogin,
+		connect.WithSchema(adminServiceMethods.ByName("CreateWebLogin")),
+		connect.WithIdempotency(connect.IdempotencyIdempotent),
+		connect.WithHandlerOptions(opts...),
+	)
 	adminServiceBackupHandler := connect.NewServerStreamHandlerSimple(
 		AdminServiceBackupProcedure,
 		svc.Backup,
@@ -1177,6 +1212,8 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 			adminServiceRotateTokenHandler.ServeHTTP(w, r)
 		case AdminServiceRevokeTokenProcedure:
 			adminServiceRevokeTokenHandler.ServeHTTP(w, r)
+		case AdminServiceCreateWebLoginProcedure:
+			adminServiceCreateWebLoginHandler.ServeHTTP(w, r)
 		case AdminServiceBackupProcedure:
 			adminServiceBackupHandler.ServeHTTP(w, r)
 		default:
@@ -1318,6 +1355,10 @@ func (UnimplementedAdminServiceHandler) RotateToken(context.Context, *v1.RotateT
 
 func (UnimplementedAdminServiceHandler) RevokeToken(context.Context, *v1.RevokeTokenRequest) (*v1.RevokeTokenResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.RevokeToken is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) CreateWebLogin(context.Context, *v1.CreateWebLoginRequest) (*v1.CreateWebLoginResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.CreateWebLogin is not implemented"))
 }
 
 func (UnimplementedAdminServiceHandler) Backup(context.Context, *v1.BackupRequest, *connect.ServerStream[v1.BackupResponse]) error {

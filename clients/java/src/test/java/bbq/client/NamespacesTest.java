@@ -61,7 +61,7 @@ class NamespacesTest {
         })
         .map(method -> method.getName()).collect(Collectors.toSet());
     assertEquals(Set.of("Transact", "GetServer", "ListTopics", "CreateToken", "ListTokens", "RotateToken",
-        "RevokeToken", "Backup"), without);
+        "RevokeToken", "CreateWebLogin", "Backup"), without);
   }
 
   @Test
