@@ -6,20 +6,20 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bbq_api::local::LocalClient;
 use tokio::task::JoinSet;
 
 use super::first_start;
-use crate::cluster::Router;
 use crate::config::Config;
 use crate::middleware::upload::MemoryPressure;
 use bbq_auth::Authenticator;
-use bbq_sqs::{Buffers, GrpcService, Sqs};
+use bbq_sqs::{Buffers, Sqs};
 use bbq_telemetry::operations::Readiness;
 use bbq_transport::gateway::{self, Gateway};
 use bbq_transport::h2::H2Settings;
 use bbq_transport::tls::ServerIdentity;
 use bbq_transport::{Drain, TransportObserver};
-use bbq_web::{IssueCodes, Logins, OriginGuard, Web};
+use bbq_web::{Logins, OriginGuard, Web};
 
 /// The state that both listeners share.
 pub(super) struct Gateways<'a> {
@@ -35,13 +35,13 @@ impl Gateways<'_> {
     pub(super) fn start_web(
         &mut self,
         listener: TcpListener,
-        router: IssueCodes<Router>,
+        client: LocalClient,
         logins: Arc<Logins>,
     ) -> anyhow::Result<String> {
         let (address, config) = (listener.local_addr()?, self.config);
         let on_loopback = address.ip().is_loopback();
         let guard = OriginGuard::new(on_loopback, config.tls.names.clone());
-        let web = (Gateway::Web, Web::new(router, guard, logins, config.limits.request_bytes)?);
+        let web = (Gateway::Web, Web::new(client, guard, logins, config.limits.request_bytes)?);
         let settings = H2Settings { connections_max: config.web.connections_max, ..config.http2.clone() };
         let listener = (listener, (!on_loopback).then_some(self.identity));
         self.tasks.spawn(gateway::serve(
@@ -59,7 +59,7 @@ impl Gateways<'_> {
     pub(super) fn start_sqs(
         &mut self,
         listener: TcpListener,
-        router: IssueCodes<Router>,
+        client: LocalClient,
         authenticator: Arc<Authenticator>,
         pressure: MemoryPressure,
         readiness: Readiness,
@@ -77,8 +77,7 @@ impl Gateways<'_> {
         let scheme = if identity.is_some() { "https" } else { "http" };
         let idle = Duration::from_millis(config.limits.upload_idle_ms);
         let buffers = Buffers::new(config.sqs.buffer_bytes as u64, pressure, idle);
-        let sqs =
-            Sqs::new(GrpcService::new(router), authenticator, buffers, self.drain.clone(), readiness, scheme);
+        let sqs = Sqs::new(client, authenticator, buffers, self.drain.clone(), readiness, scheme);
         let (settings, drain, observer) =
             (config.http2.clone(), self.drain.clone(), Arc::clone(&self.observer));
         self.tasks.spawn(gateway::serve(

@@ -30,6 +30,7 @@ use admin_token::AdminTokenIssuer;
 pub use admin_token::request_admin_token;
 pub use advice::{DirectoryOwner, with_damage_advice};
 use anyhow::Context as _;
+use bbq_api::local::LocalClient;
 pub use check::check;
 use gateways::Gateways;
 use signals::{SignalAction, Signals};
@@ -243,12 +244,13 @@ pub async fn run(
     if let Some(listener) = bind_plaintext(&config)? {
         tasks.spawn(h2::serve_plain(listener, router.clone(), http2, env));
     }
+    let client = LocalClient::new(router);
     let mut gateways =
         Gateways { config: &config, identity: &identity, drain: &drain, observer, tasks: &mut tasks };
     let web =
-        web_listener.map(|listener| gateways.start_web(listener, router.clone(), logins)).transpose()?;
+        web_listener.map(|listener| gateways.start_web(listener, client.clone(), logins)).transpose()?;
     let start_sqs =
-        |listener| gateways.start_sqs(listener, router, authenticator, pressure, readiness.clone());
+        |listener| gateways.start_sqs(listener, client, authenticator, pressure, readiness.clone());
     let sqs = sqs_listener.map(start_sqs).transpose()?;
 
     tasks.spawn(track_readiness(route.clone(), cluster.is_disk_stalled(), readiness.clone()));

@@ -4,8 +4,8 @@
 
 pub mod bounds;
 pub mod codec;
+pub mod local;
 pub mod metric_specs;
-mod reader;
 pub mod reason;
 pub mod rejection;
 pub mod status;
@@ -18,8 +18,6 @@ pub mod proto {
     /// The encoded descriptor set of all services, for reflection.
     pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/bbq.bin"));
 }
-
-pub use reader::ResponseReader;
 
 /// The default of `limits.request_bytes`, the maximum size of a request.
 pub const REQUEST_BYTES_DEFAULT: usize = 16 << 20;

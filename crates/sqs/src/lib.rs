@@ -32,6 +32,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bbq_api::local::LocalClient;
 use bbq_types::{Owner, SignedBy};
 use futures_util::future::BoxFuture;
 use http::header::{AUTHORIZATION, HOST};
@@ -41,7 +42,6 @@ use http_body_util::Full;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use tonic::body::Body;
-use tower::util::BoxCloneSyncService;
 use tower_service::Service;
 
 pub use self::body::Buffers;
@@ -62,15 +62,12 @@ use bbq_transport::{ConnectionSlot, Drain, PeerInfo};
 const NEW_KEY_WAIT: Duration = Duration::from_millis(500);
 const NEW_KEY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The service that handles gRPC calls on this node, or forwards them to the leader.
-pub type GrpcService = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
-
 /// The HTTP service of the SQS listener. Cheap to clone.
 #[derive(Clone)]
 pub struct Sqs(Arc<Endpoint>);
 
 struct Endpoint {
-    grpc: GrpcService,
+    client: LocalClient,
     authenticator: Arc<Authenticator>,
     buffers: Buffers,
     drain: Drain,
@@ -99,7 +96,7 @@ impl Sqs {
     /// `scheme` is that of the listener, and appears in queue URLs.
     #[must_use]
     pub fn new(
-        grpc: GrpcService,
+        client: LocalClient,
         authenticator: Arc<Authenticator>,
         buffers: Buffers,
         drain: Drain,
@@ -107,7 +104,7 @@ impl Sqs {
         scheme: &'static str,
     ) -> Self {
         Self(Arc::new(Endpoint {
-            grpc,
+            client,
             authenticator,
             buffers,
             drain,
@@ -217,7 +214,7 @@ impl Endpoint {
     async fn refuse(&self, head: &Parts, error: Error) -> Error {
         let mut extensions = Extensions::new();
         head.extensions.get::<PeerInfo>().cloned().map(|peer| extensions.insert(peer));
-        match rpc::call_without_credentials(self.grpc.clone(), extensions).await {
+        match rpc::call_without_credentials(&self.client, extensions).await {
             Some(unavailable) if error.kind == ErrorKind::InvalidClientTokenId => unavailable,
             Some(_) | None => error,
         }

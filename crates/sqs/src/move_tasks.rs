@@ -20,6 +20,7 @@ use super::output::{object, uuid};
 use super::queue_config::{Name, QueueConfig, label};
 use super::queues::sends_dead_letters_to;
 use super::{Call, rpc};
+use bbq_api::local::decode;
 use bbq_api::proto;
 
 const LABEL: &str = "MessageMoveTasks";
@@ -237,7 +238,7 @@ impl Call {
             // To the API, a limit of 0 means no limit.
             if request.max_messages > 0 {
                 let mut reader = self.open(rpc::REDRIVE_MESSAGES, request).await?;
-                while let Some(progress) = rpc::next::<proto::RedriveMessagesResponse>(&mut reader).await? {
+                while let Some(progress) = reader.next(decode::<proto::RedriveMessagesResponse>).await? {
                     task.moved = moved_before + progress.moved;
                 }
             }

@@ -8,20 +8,19 @@
 use std::marker::PhantomData;
 use std::time::Duration;
 
-use bytes::{BufMut as _, Bytes};
-use http::header::{CONTENT_TYPE, TE};
-use http::{Extensions, HeaderValue, Method, Request, Uri, Version};
+use bytes::Bytes;
+use http::{Extensions, Request, Uri};
 use http_body_util::Full;
 use prost::Message;
 use tokio::time::{Instant, sleep};
 use tonic::body::Body;
-use tower::ServiceExt as _;
 
+use super::Call;
 use super::body::Sender;
 use super::error::{Error, ErrorKind};
-use super::{Call, GrpcService};
+use bbq_api::local::{LocalClient, ResponseReader, decode, encode};
+use bbq_api::proto;
 use bbq_api::reason::Reason;
-use bbq_api::{ResponseReader, proto};
 
 /// For how long a call is repeated while there is no leader. An election takes about a second.
 const RETRY_WINDOW: Duration = Duration::from_secs(5);
@@ -70,7 +69,7 @@ impl Call {
         rpc: Rpc<Q, R>,
         request: Q,
     ) -> Result<R, Error> {
-        read_unary(self.open(rpc, request).await?).await
+        Ok(self.open(rpc, request).await?.unary(decode).await?)
     }
 
     /// Makes a unary call whose response becomes that of the action, and can be large. If there is no memory
@@ -86,7 +85,7 @@ impl Call {
         let sender = Sender::Verified(self.identity.owner.clone());
         let reserved = self.endpoint.buffers.reserve(&sender, length).await?;
         self.replace_response_permit(reserved);
-        read_unary(reader).await
+        Ok(reader.unary(decode).await?)
     }
 
     /// Starts a call, and returns once its response has begun.
@@ -95,16 +94,17 @@ impl Call {
         rpc: Rpc<Q, R>,
         request: Q,
     ) -> Result<ResponseReader, Error> {
-        let (frame, started) = (frame(&request), Instant::now());
+        let encoded = encode(&request);
+        let started = Instant::now();
         drop(request);
         loop {
-            let mut request = grpc_request(rpc.path, frame.clone(), self.extensions.clone());
+            let mut request = grpc_request(rpc.path, encoded.clone(), self.extensions.clone());
             for name in ["traceparent", "tracestate"] {
                 self.headers.get(name).map(|value| request.headers_mut().insert(name, value.clone()));
             }
-            let error = match send(self.endpoint.grpc.clone(), request).await {
+            let error = match self.endpoint.client.call(request).await {
                 Ok(reader) => return Ok(reader),
-                Err(error) => error,
+                Err(status) => Error::from(status),
             };
             let may_repeat = match error.reason {
                 Some(Reason::NoLeader | Reason::Draining) => true,
@@ -120,50 +120,15 @@ impl Call {
 }
 
 /// Makes a call that must fail for lack of credentials. Returns the error if it did not reach the leader.
-pub(super) async fn call_without_credentials(grpc: GrpcService, extensions: Extensions) -> Option<Error> {
-    let request = grpc_request(GET_SERVER.path, frame(&proto::GetServerRequest {}), extensions);
-    send(grpc, request).await.err().filter(|error| error.kind == ErrorKind::ServiceUnavailable)
+pub(super) async fn call_without_credentials(client: &LocalClient, extensions: Extensions) -> Option<Error> {
+    let request = grpc_request(GET_SERVER.path, encode(&proto::GetServerRequest {}), extensions);
+    let error = Error::from(client.call(request).await.err()?);
+    (error.kind == ErrorKind::ServiceUnavailable).then_some(error)
 }
 
-async fn send(grpc: GrpcService, request: Request<Body>) -> Result<ResponseReader, Error> {
-    let response = grpc.oneshot(request).await.unwrap_or_else(|never| match never {});
-    Ok(ResponseReader::new(response)?)
-}
-
-/// Reads the next message of a response; `None` at its end.
-pub(super) async fn next<R: Message + Default>(reader: &mut ResponseReader) -> Result<Option<R>, Error> {
-    reader.next().await?.map(|bytes| R::decode(bytes).map_err(|_| undecodable())).transpose()
-}
-
-async fn read_unary<R: Message + Default>(mut reader: ResponseReader) -> Result<R, Error> {
-    let response = next(&mut reader).await?.ok_or_else(undecodable)?;
-    // The status follows the message. Reading it also makes the leases of a Receive final.
-    reader.next().await?;
-    Ok(response)
-}
-
-fn undecodable() -> Error {
-    ErrorKind::InternalFailure.with("cannot decode the leader's response; it may run a different version")
-}
-
-/// Encodes a gRPC message with its prefix.
-fn frame(message: &impl Message) -> Bytes {
-    let length = message.encoded_len();
-    let mut frame = Vec::with_capacity(5 + length);
-    frame.put_u8(0);
-    frame.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
-    // Encoding into a vector cannot fail.
-    _ = message.encode(&mut frame);
-    frame.into()
-}
-
-fn grpc_request(path: &'static str, frame: Bytes, extensions: Extensions) -> Request<Body> {
-    let mut request = Request::new(Body::new(Full::new(frame)));
-    *request.method_mut() = Method::POST;
+fn grpc_request(path: &'static str, encoded: Bytes, extensions: Extensions) -> Request<Body> {
+    let mut request = Request::new(Body::new(Full::new(encoded)));
     *request.uri_mut() = Uri::from_static(path);
-    *request.version_mut() = Version::HTTP_2;
     *request.extensions_mut() = extensions;
-    request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
     request
 }

@@ -9,24 +9,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::unfold;
-use http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, TE, USER_AGENT};
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version};
+use http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, USER_AGENT};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{Full, StreamBody};
 use prost_reflect::{DescriptorError, MessageDescriptor, MethodDescriptor};
 use serde_json::json;
 use tonic::Status;
 use tonic::body::Body;
-use tower::ServiceExt as _;
-use tower_service::Service;
 
 use super::response::{EnvelopeCache, end_of_stream_envelope, error_json, error_response};
 use super::schema;
 use super::schema::Schema;
 use super::upload::{ErrorSlot, Framing, json_to_grpc_body};
-use bbq_api::ResponseReader;
+use bbq_api::local::{LocalClient, ResponseReader};
 use bbq_api::reason::Reason;
-use bbq_api::status::{InvalidField, leader_lost};
+use bbq_api::status::InvalidField;
 
 const UNARY_CONTENT_TYPE: &str = "application/json";
 const STREAM_CONTENT_TYPE: &str = "application/connect+json";
@@ -39,6 +37,7 @@ const PUBLIC_REQUEST_BYTES: usize = 4 << 10;
 
 /// The state shared by all translated calls.
 pub(super) struct Translator {
+    client: LocalClient,
     pub(super) schema: Schema,
     envelopes: EnvelopeCache,
     request_bytes: usize,
@@ -46,15 +45,12 @@ pub(super) struct Translator {
 
 impl Translator {
     /// `request_bytes` limits the size of a JSON request.
-    pub(super) fn new(request_bytes: usize) -> Result<Self, DescriptorError> {
-        Ok(Self { schema: Schema::new()?, envelopes: EnvelopeCache::default(), request_bytes })
+    pub(super) fn new(client: LocalClient, request_bytes: usize) -> Result<Self, DescriptorError> {
+        Ok(Self { client, schema: Schema::new()?, envelopes: EnvelopeCache::default(), request_bytes })
     }
 
-    /// Translates `request`, sends it to `grpc_service`, and translates the response.
-    pub(super) async fn handle<S>(self: &Arc<Self>, grpc_service: S, request: Request<Body>) -> Response<Body>
-    where
-        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
-    {
+    /// Translates `request`, makes the call, and translates the response.
+    pub(super) async fn handle(self: &Arc<Self>, request: Request<Body>) -> Response<Body> {
         let Some(method) = self.schema.method(request.uri().path()) else {
             let message = format!("there is no method {:?}", request.uri().path());
             return error_response(&Reason::MethodNotFound.status(message), &self.schema);
@@ -75,10 +71,9 @@ impl Translator {
         let limit = if is_public { PUBLIC_REQUEST_BYTES } else { self.request_bytes };
         let reply = match to_grpc_request(request, (framing, &method), limit, &error_slot) {
             Ok(request) => {
-                let response = grpc_service.oneshot(request).await.unwrap_or_else(|never| match never {});
                 // Prefer the local conversion error. If the call was forwarded, the leader only reports that
                 // the upload was aborted.
-                ResponseReader::new(response).map_err(|status| error_slot.get().cloned().unwrap_or(status))
+                self.client.call(request).await.map_err(|status| error_slot.get().cloned().unwrap_or(status))
             }
             Err(status) => Err(status),
         };
@@ -118,8 +113,6 @@ fn to_grpc_request(
 ) -> Result<Request<Body>, Status> {
     let (mut head, body) = request.into_parts();
     let mut headers = HeaderMap::new();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    headers.insert(TE, HeaderValue::from_static("trailers"));
     for name in [AUTHORIZATION, USER_AGENT] {
         if let Some(value) = head.headers.remove(&name) {
             headers.insert(name, value);
@@ -129,7 +122,6 @@ fn to_grpc_request(
         headers.insert("grpc-timeout", to_grpc_timeout(value)?);
     }
     head.headers = headers;
-    head.version = Version::HTTP_2;
     Ok(Request::from_parts(
         head,
         json_to_grpc_body(body, (framing, method.input()), limit, Arc::clone(error_slot)),
@@ -152,18 +144,7 @@ async fn unary_json(
     reply: Result<ResponseReader, Status>,
     descriptor: MessageDescriptor,
 ) -> Result<Vec<u8>, Status> {
-    let mut reply = reply?;
-    let first = reply.next().await?;
-    let json = first
-        .and_then(|first| schema::protobuf_to_json(descriptor, &first, 0))
-        .ok_or_else(undecodable_response)?;
-    // The status follows the message and can still be an error.
-    reply.next().await?;
-    Ok(json)
-}
-
-fn undecodable_response() -> Status {
-    leader_lost("cannot decode the response; the leader may run a different version".to_owned())
+    reply?.unary(|bytes| schema::protobuf_to_json(descriptor, &bytes, 0)).await
 }
 
 /// Converts a streaming response to one envelope per message, followed by the end-of-stream envelope.
@@ -196,7 +177,6 @@ async fn next_envelope(
     envelopes: &EnvelopeCache,
 ) -> Result<Option<(Bytes, ResponseReader)>, Status> {
     let mut reply = reply?;
-    let Some(bytes) = reply.next().await? else { return Ok(None) };
-    let envelope = envelopes.get_or_build(descriptor, bytes).ok_or_else(undecodable_response)?;
-    Ok(Some((envelope, reply)))
+    let envelope = reply.next(|bytes| envelopes.get_or_build(descriptor, bytes)).await?;
+    Ok(envelope.map(|envelope| (envelope, reply)))
 }

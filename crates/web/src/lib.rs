@@ -20,6 +20,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bbq_api::local::LocalClient;
 use bytes::Bytes;
 use call::Translator;
 pub use guard::OriginGuard;
@@ -51,10 +52,7 @@ const SECURITY_HEADERS: [(HeaderName, &str); 6] = [
 
 /// The HTTP service of the web listener.
 #[derive(Clone)]
-pub struct Web<S> {
-    grpc_service: S,
-    shared: Arc<WebContext>,
-}
+pub struct Web(Arc<WebContext>);
 
 struct WebContext {
     guard: OriginGuard,
@@ -62,27 +60,23 @@ struct WebContext {
     translator: Arc<Translator>,
 }
 
-impl<S> Web<S> {
-    /// Forwards the requests that `guard` admits to `grpc_service`. `request_bytes` limits a request's size.
+impl Web {
+    /// Forwards the requests that `guard` admits to `client`. `request_bytes` limits a request's size.
     ///
     /// # Errors
     /// If the built-in protobuf descriptors cannot be decoded.
     pub fn new(
-        grpc_service: S,
+        client: LocalClient,
         guard: OriginGuard,
         logins: Arc<Logins>,
         request_bytes: usize,
     ) -> Result<Self, prost_reflect::DescriptorError> {
-        let translator = Arc::new(Translator::new(request_bytes)?);
-        Ok(Self { grpc_service, shared: Arc::new(WebContext { guard, logins, translator }) })
+        let translator = Arc::new(Translator::new(client, request_bytes)?);
+        Ok(Self(Arc::new(WebContext { guard, logins, translator })))
     }
 }
 
-impl<S> Service<Request<Body>> for Web<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
-    S::Future: Send,
-{
+impl Service<Request<Body>> for Web {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
@@ -92,9 +86,9 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let Self { grpc_service, shared } = self.clone();
+        let context = Arc::clone(&self.0);
         Box::pin(async move {
-            let mut response = shared.handle(grpc_service, request).await;
+            let mut response = context.handle(request).await;
             for (name, value) in SECURITY_HEADERS {
                 response.headers_mut().insert(name, HeaderValue::from_static(value));
             }
@@ -104,17 +98,14 @@ where
 }
 
 impl WebContext {
-    async fn handle<S>(&self, grpc_service: S, request: Request<Body>) -> Response<Body>
-    where
-        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
-    {
+    async fn handle(&self, request: Request<Body>) -> Response<Body> {
         if let Err(status) = self.guard.admit(&request) {
             return error_response(&status, &self.translator.schema);
         }
         match *request.method() {
             Method::GET | Method::HEAD => files::serve(&request),
             Method::POST => {
-                let response = self.post(grpc_service, request).await;
+                let response = self.post(request).await;
                 response.unwrap_or_else(|status| error_response(&status, &self.translator.schema))
             }
             _ => {
@@ -126,10 +117,7 @@ impl WebContext {
         }
     }
 
-    async fn post<S>(&self, grpc_service: S, mut request: Request<Body>) -> Result<Response<Body>, Status>
-    where
-        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
-    {
+    async fn post(&self, mut request: Request<Body>) -> Result<Response<Body>, Status> {
         match request.uri().path() {
             "/login" => Ok(json_response(&serde_json::json!({ "session": self.logins.redeem(&request)? }))),
             "/logout" => {
@@ -138,7 +126,7 @@ impl WebContext {
             }
             _ => {
                 let session = self.logins.resolve(&mut request)?;
-                let response = self.translator.handle(grpc_service, request).await;
+                let response = self.translator.handle(request).await;
                 Ok(match session {
                     Some(session) => response.map(|body| session.limit(body)),
                     None => response,

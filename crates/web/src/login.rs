@@ -19,27 +19,23 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::{BoxFuture, Either};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
 use http_body_util::{BodyStream, StreamBody};
-use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::transport::server::TcpConnectInfo;
-use tower::ServiceExt as _;
 use tower_service::Service;
 
-use bbq_api::ResponseReader;
+use bbq_api::local::{LocalClient, decode, encode};
 use bbq_api::proto::CreateWebLoginResponse;
 use bbq_api::reason::Reason;
-use bbq_api::status::leader_lost;
 use bbq_auth::tokens::token_id_of;
 use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
 use bbq_transport::{PeerInfo, Transport};
@@ -199,25 +195,17 @@ impl Logins {
         Ok(Some(Session { expires_at: login.expires_at, ended: login.ended.clone() }))
     }
 
-    /// Completes a `CreateWebLogin` call, once the leader has accepted it through `grpc_service`.
-    async fn issue<S>(
+    /// Completes a `CreateWebLogin` call, once the leader has accepted it.
+    async fn issue(
         &self,
-        grpc_service: S,
+        client: LocalClient,
         request: Request<Body>,
-    ) -> Result<CreateWebLoginResponse, Status>
-    where
-        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
-    {
+    ) -> Result<CreateWebLoginResponse, Status> {
         let (peer, host) = (peer_address(&request), request.uri().host().map(str::to_owned));
         // A copy, because the original may keep a large buffer of the connection alive.
         let authorization = request.headers().get(AUTHORIZATION).map(HeaderValue::as_bytes);
         let authorization = authorization.and_then(|bytes| HeaderValue::from_bytes(bytes).ok());
-        let response = grpc_service.oneshot(request).await.unwrap_or_else(|never| match never {});
-        let mut response = ResponseReader::new(response)?;
-        let accepted = response.next().await?.and_then(|bytes| CreateWebLoginResponse::decode(bytes).ok());
-        response.next().await?;
-        let token_name =
-            accepted.ok_or_else(|| leader_lost("cannot decode the response".to_owned()))?.token_name;
+        let CreateWebLoginResponse { token_name, .. } = client.call(request).await?.unary(decode).await?;
         let Some(address) = self.address else {
             return Err(Reason::MethodNotFound.status("this server has no web page; set web.listen"));
         };
@@ -311,7 +299,7 @@ impl<S> IssueCodes<S> {
 
 impl<S> Service<Request<Body>> for IssueCodes<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + Sync + 'static,
     S::Future: Send,
 {
     type Response = Response<Body>;
@@ -329,7 +317,7 @@ where
         let Self { inner, logins } = self.clone();
         Either::Right(Box::pin(async move {
             Ok(logins
-                .issue(inner, request)
+                .issue(LocalClient::new(inner), request)
                 .await
                 .map_or_else(Status::into_http, |login| grpc_response(&login)))
         }))
@@ -342,11 +330,8 @@ fn is_forwarded(request: &Request<Body>) -> bool {
 }
 
 fn grpc_response(login: &CreateWebLoginResponse) -> Response<Body> {
-    let message = login.encode_to_vec();
-    let length = u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes();
-    let data = Bytes::from([&[0][..], &length, &message].concat());
     let trailers = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
-    let frames = [Frame::data(data), Frame::trailers(trailers)].map(Ok::<_, Status>);
+    let frames = [Frame::data(encode(login)), Frame::trailers(trailers)].map(Ok::<_, Status>);
     let mut response = Response::new(Body::new(StreamBody::new(futures_util::stream::iter(frames))));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     response
@@ -354,6 +339,7 @@ fn grpc_response(login: &CreateWebLoginResponse) -> Response<Body> {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
     use http_body_util::BodyExt as _;
     use tokio::time::advance;
 

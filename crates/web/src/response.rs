@@ -8,6 +8,7 @@ use std::sync::{Mutex, PoisonError};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
+use bbq_api::local::PREFIX_LEN;
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
@@ -18,7 +19,7 @@ use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use super::schema::{PREFIX_LEN, Schema, protobuf_to_json};
+use super::schema::{Schema, protobuf_to_json};
 
 const END_OF_STREAM_FLAG: u8 = 2;
 /// The maximum number of cached envelopes.

@@ -1,7 +1,6 @@
 //! Converts any API message between protobuf and its canonical JSON form, using the descriptors.
 
-use bytes::{BufMut as _, Bytes, BytesMut};
-use prost::Message as _;
+use bytes::Bytes;
 use prost_reflect::{
     DescriptorError, DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions,
 };
@@ -10,9 +9,6 @@ use tonic::Status;
 
 use bbq_api::proto;
 use bbq_api::status::InvalidField;
-
-/// The size of gRPC's message prefix: the compression flag and the length.
-pub(super) const PREFIX_LEN: usize = 5;
 
 /// The descriptors of the services and of the error details.
 pub(super) struct Schema {
@@ -55,12 +51,7 @@ pub(super) fn json_to_grpc_message(descriptor: MessageDescriptor, json: &[u8]) -
     let mut json = serde_json::Deserializer::from_slice(json);
     let message = DynamicMessage::deserialize(descriptor, &mut json).map_err(invalid)?;
     json.end().map_err(invalid)?;
-    let length = message.encoded_len();
-    let mut grpc_message = BytesMut::with_capacity(PREFIX_LEN + length);
-    grpc_message.put_u8(0);
-    grpc_message.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
-    grpc_message.put_slice(&message.encode_to_vec());
-    Ok(grpc_message.freeze())
+    Ok(bbq_api::local::encode(&message))
 }
 
 /// Converts a response to JSON. The result starts with `prefix_len` zero bytes that the caller fills in.

@@ -6,6 +6,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use bbq_api::local::PREFIX_LEN;
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::try_unfold;
 use http_body::Frame;
@@ -15,7 +16,7 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::schema::{PREFIX_LEN, json_to_grpc_message};
+use super::schema::json_to_grpc_message;
 use bbq_api::reason::Reason;
 use bbq_api::status::{InvalidField, oversize, too_many_fields};
 
