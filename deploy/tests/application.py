@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from logging.handlers import BufferingHandler
 
 from bbq_client import Client
-from waiting import until
+from launcher import eventually
 
 RATE = 20
 # In seconds. Long enough that several jobs are in flight whenever a node stops.
@@ -45,7 +45,7 @@ class Application:
     def goes_on(self):
         """Waits until a message that is not published yet was handled."""
         later = len(self._waits) + 5
-        until("more jobs", lambda: self._raise_errors() or later in self._handled)
+        eventually("more jobs", lambda: self._raise_errors() or later in self._handled)
 
     def _raise_errors(self):
         for task in (self._producing, self._working):
@@ -56,7 +56,7 @@ class Application:
         self.goes_on()
         self._stopping.set()
         self._producing.result()
-        until("an empty queue", lambda: (stats := self._release.stats(self._queue)).ready + stats.leased + stats.delayed == 0)
+        eventually("an empty queue", lambda: (stats := self._release.stats(self._queue)).ready + stats.leased + stats.delayed == 0)
         confirmed, handled = Counter(range(len(self._waits))), Counter(self._handled)
         print(f"{self._queue}: {len(confirmed)} messages, the slowest publish took {max(self._waits):.1f} s")
         assert not confirmed - handled, "lost"

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import yaml
 from bbq_client import Client, Profile, proto
-from network import HOST, Relay, fetch, free_port
-from waiting import PATIENCE, until
+from launcher import HOST, TIMEOUT, eventually, free_port
+from network import Relay, fetch
 
 HELM = Path(__file__).parent.parent / "helm"
 # How many seconds a Service keeps routing new connections to a deleted pod.
@@ -56,7 +56,7 @@ class Pod:
         return text.replace("$(NODE)", self.name).replace("/etc/", f"{self._root}/etc/")
 
     def _run(self, container, command):
-        subprocess.run(map(self._here, command), cwd=self.directory, env=self._env(container), check=True, timeout=PATIENCE)
+        subprocess.run(map(self._here, command), cwd=self.directory, env=self._env(container), check=True, timeout=TIMEOUT)
 
     def start(self):
         self.ready_since = None
@@ -86,10 +86,10 @@ class Pod:
             time.sleep(readiness["periodSeconds"])
 
     def wait_until_ready(self, seconds=0):
-        until(f"{self.name} to be ready", lambda: (since := self.ready_since) and time.monotonic() - since >= seconds)
+        eventually(f"{self.name} to be ready", lambda: (since := self.ready_since) and time.monotonic() - since >= seconds)
         assert self._passes(self._container["livenessProbe"])
 
-    def stop(self, grace=PATIENCE):
+    def stop(self, grace=TIMEOUT):
         self.process.terminate()
         assert self.process.wait(grace) == 0
 
@@ -114,7 +114,7 @@ class Pod:
         self.directory.mkdir()
 
     def wait_until_logged(self, text):
-        until(f"{self.name} to log {text!r}", lambda: text in self.log.read_text())
+        eventually(f"{self.name} to log {text!r}", lambda: text in self.log.read_text())
 
 
 class Release:
@@ -152,8 +152,13 @@ class Release:
     def setup(self):
         pods = {pod.name: {"directory": str(pod.directory), "port": pod.port, **pod.ports} for pod in self.pods}
         (self._root / "pods.json").write_text(json.dumps(pods))
-        env = {"PATH": f"{self._root}/tools:{os.environ['PATH']}", "PODS": self._root / "pods.json", "PORT": str(self._tunnel_port)}
-        subprocess.run([HELM / "setup", "default", "bbq", self._root / "admin"], env=env, check=True, timeout=3 * PATIENCE)
+        env = {
+            "PATH": f"{self._root}/tools:{os.environ['PATH']}",
+            "PYTHONPATH": os.environ["PYTHONPATH"],
+            "PODS": self._root / "pods.json",
+            "PORT": str(self._tunnel_port),
+        }
+        subprocess.run([HELM / "setup", "default", "bbq", self._root / "admin"], env=env, check=True, timeout=3 * TIMEOUT)
         for pod in self.pods:
             pod.wait_until_ready()
 
@@ -162,7 +167,7 @@ class Release:
         urls = ",".join(f"https://{HOST}:{pod.port}" for pod in self.pods)
         profile = self._root / "direct.toml"
         profile.write_text(f'url = "{urls}"\nca = "{self.ca}"\ntoken = "{self.profile.token}"\n')
-        return subprocess.check_output(["bbq", "--profile", profile, *arguments], text=True, timeout=PATIENCE)
+        return subprocess.check_output(["bbq", "--profile", profile, *arguments], text=True, timeout=TIMEOUT)
 
     def wait_until_whole(self):
         self.bbq("cluster", "status", "--wait")

@@ -1,4 +1,4 @@
-"""These tests need bbq, helm and envoy on the PATH. deploy/check runs them."""
+"""These tests need bbq, helm and envoy on the PATH, and tests/python in PYTHONPATH. deploy/check runs them."""
 
 import os
 from contextlib import ExitStack

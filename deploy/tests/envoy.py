@@ -7,8 +7,8 @@ from pathlib import Path
 import grpc
 import yaml
 from bbq_client import Profile, proto
-from network import HOST, fetch, free_port
-from waiting import PATIENCE, until
+from launcher import HOST, TIMEOUT, eventually, free_port
+from network import fetch
 
 FILES = Path(__file__).parent.parent / "envoy"
 
@@ -26,7 +26,7 @@ def routes(listener):
 
 
 def _count(admin_port, name):
-    return int(fetch(admin_port, f"/stats?filter=^{name}$", timeout=PATIENCE).split()[-1])
+    return int(fetch(admin_port, f"/stats?filter=^{name}$", timeout=TIMEOUT).split()[-1])
 
 
 def _keep_only_defaults(listener, cluster):
@@ -47,7 +47,7 @@ def _start(config, admin_port, cleanup):
     flags = "--concurrency 1 --disable-hot-restart --drain-strategy immediate --log-level warning".split()
     process = cleanup.enter_context(subprocess.Popen(["envoy", *flags, "--config-yaml", config]))
     cleanup.callback(process.kill)
-    until("Envoy", lambda: process.poll() is not None or fetch(admin_port, "/ready"))
+    eventually("Envoy", lambda: process.poll() is not None or fetch(admin_port, "/ready"))
     assert process.poll() is None, "Envoy refused its configuration"
     return process
 
@@ -94,7 +94,7 @@ class Envoy:
         self.profile = Profile(f"http://{HOST}:{port}", token=release.profile.token)
         # Plain gRPC, because our client would hide failures by trying again.
         self._channel = cleanup.enter_context(grpc.insecure_channel(f"{HOST}:{port}", [("grpc.enable_retries", 0)]))
-        self._options = {"metadata": [("authorization", f"Bearer {self.profile.token}")], "timeout": PATIENCE}
+        self._options = {"metadata": [("authorization", f"Bearer {self.profile.token}")], "timeout": TIMEOUT}
 
     def _adjust(self, listener, cluster):
         """Lets a subclass change the configuration."""
@@ -136,7 +136,7 @@ class MutualEnvoy(Envoy):
         request = proto.PublishRequest(queue=queue, messages=[proto.Message(body=b"hello")]).SerializeToString()
         metadata = [("x-forwarded-client-cert", f"URI={forged}")] if forged else []
         with grpc.secure_channel(self.profile.url.removeprefix("http://"), credentials) as channel:
-            return channel.unary_unary("/bbq.v1.QueueService/Publish").future(request, PATIENCE, metadata).code().name
+            return channel.unary_unary("/bbq.v1.QueueService/Publish").future(request, TIMEOUT, metadata).code().name
 
 
 class RoutingEnvoy:

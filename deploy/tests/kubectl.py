@@ -10,8 +10,8 @@ import signal
 import sys
 from pathlib import Path
 
+from launcher import eventually
 from network import Relay, fetch
-from waiting import until
 
 DESCRIPTION = Path(os.environ["PODS"])
 PODS, SECRETS = json.loads(DESCRIPTION.read_text()), DESCRIPTION.parent / "secrets"
@@ -27,7 +27,7 @@ match sys.argv[1:]:
         os.chdir(PODS[pod]["directory"])
         os.execvp(command[0], command)
     case ["-n", "default", "wait", "--for=condition=Ready", _, pod]:
-        until(f"{pod} to be ready", lambda: fetch(PODS[pod.removeprefix("pod/")]["operations"], "/readyz") is not None)
+        eventually(f"{pod} to be ready", lambda: fetch(PODS[pod.removeprefix("pod/")]["operations"], "/readyz") is not None)
     case ["-n", "default", "port-forward", pod, ports]:
         Relay(lambda: [PODS[pod.removeprefix("pod/")]["port"]], int(ports.removesuffix(":6789")))
         print("Forwarding from", ports, flush=True)

@@ -1,24 +1,14 @@
-"""Ports on loopback, and a relay for TCP and UDP that stands for a Service or for a slow network."""
+"""An HTTP client for loopback, and a relay for TCP and UDP that stands for a Service or for a slow network."""
 
-import itertools
 import random
 import socket
 import threading
 import urllib.request
 from contextlib import suppress
 
-HOST = "127.0.0.1"
-# Below the ephemeral range, so that no outgoing connection takes the port of a restarting node.
-PORTS = itertools.count(random.randrange(10_000, 19_000))
+from launcher import HOST, free_port
+
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-
-
-def free_port():
-    for port in PORTS:
-        with suppress(OSError), socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
-            tcp.bind((HOST, port))
-            udp.bind((HOST, port))
-            return port
 
 
 def fetch(port, path, method="GET", timeout=5):

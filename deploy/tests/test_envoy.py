@@ -9,8 +9,8 @@ from bbq_client import Client
 from certificates import Authority
 from chart import Release
 from envoy import Envoy, MutualEnvoy
+from launcher import eventually
 from network import Relay
-from waiting import until
 
 SHIPPED = ["http2", "http3"]
 ALL = [*SHIPPED, "http2-defaults", "http3-defaults"]
@@ -72,7 +72,7 @@ def test_a_worker_keeps_its_job_when_the_server_drains(kind, one, cleanup):
     assert bystander.code() is grpc.StatusCode.UNAVAILABLE
     assert b"DRAINING" in dict(bystander.trailing_metadata())["grpc-status-details-bin"]
     pod.start()
-    until("the worker to subscribe again", lambda: one.stats().consumers == 1)
+    eventually("the worker to subscribe again", lambda: one.stats().consumers == 1)
     assert one.admin.extend("jobs", [job.receipt]) == []
     job.ack()
 
@@ -82,7 +82,7 @@ def test_an_application_goes_on_while_envoy_drains(kind, one, cleanup):
     envoy = Envoy(kind, one, cleanup)
     application = Application(one, envoy.profile, kind, cleanup)
     envoy.drain()
-    until("a connection to be closed", lambda: envoy.count("http.bbq.downstream_cx_destroy") > 0)
+    eventually("a connection to be closed", lambda: envoy.count("http.bbq.downstream_cx_destroy") > 0)
     assert envoy.count("http.bbq.downstream_cx_drain_close") > 0
     application.handled_each_message_once()
 
@@ -103,8 +103,8 @@ def test_a_publish_that_envoy_retries_is_stored_once_if_it_is_numbered(kind, num
     envoy.publish().result()
     network.answering.clear()
     publish = envoy.publish(**numbering)
-    until("the first try to be stored", lambda: one.stats().ready >= 2)
-    until("Envoy to retry", lambda: envoy.count("cluster.bbq.upstream_rq_retry") > 0)
+    eventually("the first try to be stored", lambda: one.stats().ready >= 2)
+    eventually("Envoy to retry", lambda: envoy.count("cluster.bbq.upstream_rq_retry") > 0)
     network.answering.set()
     publish.result()
     assert envoy.count("cluster.bbq.upstream_rq_retry_success") == 1
@@ -121,12 +121,12 @@ def test_a_dead_node_is_ejected_without_a_failed_call_and_gets_calls_again_later
         confirmed.append(envoy.publish(producer_id="p" * 32, request_sequence=call, first_unconfirmed_sequence=call).result())
         return envoy.node(pod, key)
 
-    until("a call to the node", lambda: after_a_publish("rq_success") != "0")
+    eventually("a call to the node", lambda: after_a_publish("rq_success") != "0")
     pod.kill()
-    until("its ejection", lambda: "failed_outlier_check" in after_a_publish("health_flags"))
+    eventually("its ejection", lambda: "failed_outlier_check" in after_a_publish("health_flags"))
     before = envoy.node(pod, "rq_success")
     pod.start()
-    until("its return", lambda: after_a_publish("rq_success") != before)
+    eventually("its return", lambda: after_a_publish("rq_success") != before)
     assert three.stats().ready == len(confirmed)
     assert "bbq-nodes" not in dict(envoy.publish().initial_metadata())
 
@@ -134,7 +134,7 @@ def test_a_dead_node_is_ejected_without_a_failed_call_and_gets_calls_again_later
 @pytest.mark.parametrize("kind", SHIPPED)
 def test_a_subscription_ends_when_its_node_hangs(kind, one, cleanup):
     stream = Envoy(kind, one, cleanup).subscribe()
-    until("the subscription", lambda: one.stats().consumers == 1)
+    eventually("the subscription", lambda: one.stats().consumers == 1)
     one.pods[0].process.send_signal(signal.SIGSTOP)
     with pytest.raises(grpc.RpcError):
         list(stream)

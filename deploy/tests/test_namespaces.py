@@ -19,8 +19,8 @@ from certificates import Authority
 from chart import Release
 from envoy import FILES, RoutingEnvoy, end_mutual_tls, routes
 from issuer import Issuer
-from network import HOST, fetch, free_port
-from waiting import PATIENCE, until
+from launcher import HOST, TIMEOUT, Server, eventually
+from network import fetch
 
 PAGE = (Path(__file__).parents[2] / "docs/scaling.md").read_text()
 QUEUES = {"default": "billing/invoices", "second": "shop/mails"}
@@ -74,13 +74,13 @@ class PlainClient:
         self._channel = cleanup.enter_context(grpc.insecure_channel(envoy.address, [("grpc.enable_retries", 0)]))
         self._token = [("authorization", f"Bearer {jwt}")]
 
-    def call(self, method, request, namespace, timeout=PATIENCE):
+    def call(self, method, request, namespace, timeout=TIMEOUT):
         """Returns a future."""
         metadata = self._token + ([] if namespace is None else [("bbq-namespace", namespace)])
         call = self._channel.unary_unary(f"/bbq.v1.{method}")
         return call.future(request.SerializeToString(), timeout, metadata, wait_for_ready=True)
 
-    def publish(self, queue, namespace, body=b"hello", timeout=PATIENCE):
+    def publish(self, queue, namespace, body=b"hello", timeout=TIMEOUT):
         request = proto.PublishRequest(queue=queue, messages=[proto.Message(body=body)])
         return self.call("QueueService/Publish", request, namespace, timeout)
 
@@ -111,7 +111,7 @@ class Traffic:
                     task.result()
             return look()
 
-        until(what, look_or_raise)
+        eventually(what, look_or_raise)
 
     def goes_on(self):
         """Waits until a message that is not published yet was handled."""
@@ -122,7 +122,7 @@ class Traffic:
         self.goes_on()
         self._stopping.set()
         for publisher in self._publishers:
-            publisher.result(PATIENCE)
+            publisher.result(TIMEOUT)
         self.until("an empty queue", lambda: stats(admin, self._queue).bytes == 0)
         confirmed, handled = Counter(self.confirmed), Counter(self.handled)
         assert not confirmed - handled, "lost"
@@ -131,7 +131,7 @@ class Traffic:
 
 def test_envoy_accepts_the_file_with_its_yaml_aliases(tmp_path):
     text = re.sub(r"/etc/bbq/\S+\.pem", str(Authority(tmp_path).file), (FILES / "namespaces.yaml").read_text())
-    subprocess.run(["envoy", "--mode", "validate", "--config-yaml", text], check=True, timeout=PATIENCE)
+    subprocess.run(["envoy", "--mode", "validate", "--config-yaml", text], check=True, timeout=TIMEOUT)
 
 
 def test_one_client_with_one_jwt_uses_namespaces_of_both_clusters(clusters, jwt, cleanup):
@@ -160,7 +160,7 @@ def test_the_loss_of_one_cluster_does_not_touch_the_other(lost, other, how, clus
     traffic[other].goes_on()
     if how == "killed":
         pod.kill()
-    until("Envoy to miss the cluster", lambda: envoy.count(f"cluster.{lost}.upstream_cx_connect_fail") > 0)
+    eventually("Envoy to miss the cluster", lambda: envoy.count(f"cluster.{lost}.upstream_cx_connect_fail") > 0)
     traffic[other].handled_each_message_once(clusters[other].admin)
     assert not pending.done()
 
@@ -168,7 +168,7 @@ def test_the_loss_of_one_cluster_does_not_touch_the_other(lost, other, how, clus
         pod.start()
     else:
         pod.process.send_signal(signal.SIGCONT)
-    pending.result(PATIENCE)
+    pending.result(TIMEOUT)
     assert clusters[lost].stats(waiting).ready == 1
     traffic[lost].handled_each_message_once(clusters[lost].admin)
 
@@ -178,15 +178,15 @@ def test_a_publish_to_a_lost_cluster_does_not_use_up_the_sequence_window_of_the_
     client = connect(envoy, jwt, cleanup)
     pod.kill()
     pending = threads.submit(client.publish, "shop/mails", "hello")
-    until("the publish to reach Envoy", lambda: envoy.count("cluster.second.upstream_cx_connect_fail") > 0)
+    eventually("the publish to reach Envoy", lambda: envoy.count("cluster.second.upstream_cx_connect_fail") > 0)
     # More calls than a producer may make beyond its oldest unconfirmed one. `publish_all` never shares a call.
     calls = [threads.submit(client.publish_all, "jobs", ["hello"]) for _ in range(10_001)]
     for call in calls:
-        call.result(PATIENCE)
+        call.result(TIMEOUT)
     assert clusters["default"].stats().ready == len(calls)
     # Closing the client would wait for the publish. It ends because the queue does not exist.
     pod.start()
-    pending.exception(PATIENCE)
+    pending.exception(TIMEOUT)
 
 
 @pytest.mark.parametrize("resource", ["streams", "window"])
@@ -212,7 +212,7 @@ def test_calls_to_a_frozen_cluster_do_not_fill_the_shared_connection(resource, c
     stuck = []
     while len(stuck) < count:
         stuck += [plain.publish("shop/mails", "shop", body, HOUR) for _ in range(min(count, 500))]
-        until("the calls to reach Envoy", lambda: envoy.count("http.bbq.downstream_rq_total") > len(stuck))
+        eventually("the calls to reach Envoy", lambda: envoy.count("http.bbq.downstream_rq_total") > len(stuck))
     # The calls take turns on the connection, so the others have sent all that they can after the first of these.
     for _ in range(2):
         plain.publish("jobs", None, bytes(4 << 20)).result()
@@ -223,9 +223,9 @@ def test_calls_to_a_frozen_cluster_do_not_fill_the_shared_connection(resource, c
 def test_envoy_answers_probes_itself_but_no_health_checks(clusters, cleanup):
     envoy, (pod,) = RoutingEnvoy(cleanup, **clusters), clusters["default"].pods
     check = cleanup.enter_context(grpc.insecure_channel(envoy.address)).unary_unary("/grpc.health.v1.Health/Check")
-    check(b"", PATIENCE, wait_for_ready=True)
+    check(b"", TIMEOUT, wait_for_ready=True)
     freeze(pod)
-    assert check.future(b"", PATIENCE, [("bbq-probe", "1")]).code() is grpc.StatusCode.UNKNOWN
+    assert check.future(b"", TIMEOUT, [("bbq-probe", "1")]).code() is grpc.StatusCode.UNKNOWN
     assert envoy.count("http.bbq.rq_direct_response") == 1
 
 
@@ -260,20 +260,19 @@ def test_one_certificate_has_its_permissions_in_both_clusters(tmp_path, cleanup)
 
 def serve_restored(directory, config, cleanup):
     """Starts a server on the data directory `second`. Returns what `RoutingEnvoy` needs, and `admin`."""
-    port, data = free_port(), directory / "second"
-    (directory / "bbq.toml").write_text(f'{config}operations_listen = "off"\nweb.listen = "off"\ntls.names = ["bbq"]\n')
-    server = cleanup.enter_context(subprocess.Popen(["bbq", "serve", "--data-dir", data, "--listen", f"{HOST}:{port}"], cwd=directory))
-    cleanup.callback(server.kill)
-    until("the admin's profile", (data / "client.toml").exists)
-    admin = cleanup.enter_context(Client.connect(data / "client.toml", wait=PATIENCE))
-    return SimpleNamespace(ca=data / "ca.pem", pods=[SimpleNamespace(port=port)], admin=admin)
+    data = directory / "second"
+    (directory / "bbq.toml").write_text(f'{config}tls.names = ["bbq"]\n')
+    server = cleanup.enter_context(Server("bbq", directory, arguments=["--data-dir", data]))
+    eventually("the admin's profile", (data / "client.toml").exists)
+    admin = cleanup.enter_context(Client.connect(data / "client.toml", wait=TIMEOUT))
+    return SimpleNamespace(ca=data / "ca.pem", pods=[server], admin=admin)
 
 
 def test_the_documented_move_loses_and_doubles_nothing(tmp_path, issuer, jwt, cleanup):
     pause, hold, copy, resume, delete = re.findall(r"<!-- test:deploy -->\n```\w+\n(.*?)```", PAGE, re.DOTALL)
 
     def run(commands):
-        subprocess.run(["sh", "-eu", "-c", commands], cwd=tmp_path, check=True, timeout=3 * PATIENCE)
+        subprocess.run(["sh", "-eu", "-c", commands], cwd=tmp_path, check=True, timeout=3 * TIMEOUT)
 
     old = Release(tmp_path / "old", 1, cleanup, issuer.config + PATIENT)
     url = f"https://{HOST}:{old.pods[0].port}"
@@ -283,7 +282,7 @@ def test_the_documented_move_loses_and_doubles_nothing(tmp_path, issuer, jwt, cl
     client.ensure_queue(queue, deduplication_window=HOUR, lease_duration=HOUR)
     client.create_binding("shop/orders", queue)
     client.publish(queue, "rejected")
-    (job,) = client.receive(queue, wait=PATIENCE)
+    (job,) = client.receive(queue, wait=60)
     client.nack(queue, [job.receipt], Nack(dead_letter=True, reason="no such address"))
     delayed = Message("delayed", delay=24 * HOUR, deduplication_id="reminder")
     sequence = client.publish(queue, delayed)
@@ -297,7 +296,7 @@ def test_the_documented_move_loses_and_doubles_nothing(tmp_path, issuer, jwt, cl
     first_response = client.call(numbered)
 
     envoy.restart(old, adjust=lambda listener, _: routes(listener).insert(0, *yaml.safe_load(hold)))
-    until("the subscription to end", lambda: old.stats(queue).consumers == 0)
+    eventually("the subscription to end", lambda: old.stats(queue).consumers == 0)
     billing.goes_on()
 
     run(copy)
@@ -326,7 +325,7 @@ def test_the_documented_queries_name_metrics_that_a_server_exports(tmp_path, cle
     names = set(re.findall(r"\bbbq_(?!grants|cluster_)\w+", PAGE))
 
     def missing():
-        return names - set(re.findall(r"^\w+", fetch(one.pods[0].ports["operations"], "/metrics", timeout=PATIENCE), re.MULTILINE))
+        return names - set(re.findall(r"^\w+", fetch(one.pods[0].ports["operations"], "/metrics", timeout=TIMEOUT), re.MULTILINE))
 
     # The metrics of queues appear with the next checkpoint.
-    until(f"the metrics {missing()}", lambda: not missing())
+    eventually(f"the metrics {missing()}", lambda: not missing())

@@ -9,23 +9,26 @@ import os
 import random
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
 import time
 from collections import Counter
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 
 import redis
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "python"))
+
+from launcher import HOST, Process, Server, clean_environment, free_port
 
 TITLES = {"bbq": "BBQ, defaults", "celery-defaults": "Celery and Redis, defaults", "celery-safest": "Celery and Redis, safest"}
 VICTIMS = ("worker-1", "worker-2", "server")
 SECONDS_BETWEEN_KILLS = 8
 # The time without faults at the end, in which the workers catch up. Celery looks for abandoned jobs every 100 s.
 RECOVERY_SECONDS = 135
-ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("BBQ_", "CELERY_"))}
+ENVIRONMENT = {name: value for name, value in clean_environment().items() if not name.startswith("CELERY_")}
 
 
 class System:
@@ -33,26 +36,26 @@ class System:
 
     def __init__(self, name, bbq, directory):
         self.name, self.bbq, self.directory, self.processes = name, bbq, directory, {}
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            self.port = listener.getsockname()[1]
-        if name == "bbq":
-            server = [bbq, "serve", f"--listen=127.0.0.1:{self.port}", "--operations-listen=", "--set=web.listen=off"]
-        else:
-            server = ["redis-server", "--bind", "127.0.0.1", "--port", str(self.port)]
-            server += ["--appendonly", "yes", "--appendfsync", "always"] if name == "celery-safest" else []
-        program = [sys.executable, Path(__file__).resolve().with_name("jobs.py"), name, str(self.port)]
-        self.commands = dict.fromkeys(VICTIMS, [*program, "work"]) | {"server": server, "producer": [*program, "produce"]}
+        self.port = free_port()
 
     def start(self, role):
-        with (self.directory / f"{role}.log").open("a") as log:
-            options = {"cwd": self.directory, "env": ENVIRONMENT, "start_new_session": True}
-            self.processes[role] = subprocess.Popen(self.commands[role], stdout=log, stderr=log, **options)
+        """Waits for nothing, so that a slow start of one system does not delay the kills of the others."""
+        if role == "server" and self.name == "bbq":
+            self.processes[role] = Server(self.bbq, self.directory, port=self.port).spawn()
+        else:
+            self.processes[role] = Process(self.command(role), self.directory / f"{role}.log", cwd=self.directory, env=ENVIRONMENT)
+
+    def command(self, role):
+        if role == "server":
+            durability = ["--appendonly", "yes", "--appendfsync", "always"] if self.name == "celery-safest" else []
+            return ["redis-server", "--bind", HOST, "--port", str(self.port), *durability]
+        program = [sys.executable, Path(__file__).resolve().with_name("jobs.py"), self.name, str(self.port)]
+        return [*program, "produce" if role == "producer" else "work"]
 
     def kill(self, *roles):
-        for process in filter(None, [self.processes.pop(role, None) for role in roles]):
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
+        for role in roles:
+            if process := self.processes.pop(role, None):
+                process.stop()
 
     def supervise(self):
         """Restarts whatever was killed or has exited, as systemd would."""
@@ -71,7 +74,7 @@ class System:
             command = [self.bbq, "peek", "jobs", "--json", "--count=100000"]
             lines = subprocess.check_output(command, cwd=self.directory, env=ENVIRONMENT).splitlines()
             return {json.loads(line)["body"] for line in lines}
-        server = redis.Redis("127.0.0.1", self.port)
+        server = redis.Redis(HOST, self.port)
         messages = [*map(json.loads, server.lrange("celery", 0, -1)), *(json.loads(it)[0] for it in server.hvals("unacked"))]
         return {message["headers"]["id"] for message in messages}
 
@@ -109,7 +112,7 @@ with ExitStack() as cleanup:
     for name in TITLES:
         directory = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="bbq-crash-"))
         systems.append(system := System(name, flags.bbq, Path(directory)))
-        cleanup.callback(system.kill, *system.commands)
+        cleanup.callback(system.kill, *VICTIMS, "producer")
         system.start("server")
     run_for(SECONDS_BETWEEN_KILLS, systems)
     for system in systems:

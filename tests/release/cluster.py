@@ -8,27 +8,29 @@ import signal
 import socket
 from contextlib import suppress
 
-from conftest import BINARY, TIMEOUT, eventually
+from conftest import BINARY
+from launcher import HOST, TIMEOUT, eventually
 
-NODES = {node: f"127.0.0.1:{61780 + node}" for node in (1, 2, 3)}
+# The port of each node.
+NODES = {node: 61780 + node for node in (1, 2, 3)}
 
 
 def try_lock_ports():
     """Listens on a fourth port, which unlike a lock file has the same scope as the nodes' ports."""
     with suppress(OSError):
-        return socket.create_server(("127.0.0.1", 61780))
+        return socket.create_server((HOST, 61780))
 
 
 class Cluster:
     def __init__(self, shell, flags=""):
         self._shell, self._flags, self._processes = shell, flags, {}
-        shell.enter_context(eventually(try_lock_ports))
-        urls = ",".join(f"https://{address}" for address in NODES.values())
+        shell.enter_context(eventually("another run to release the ports", try_lock_ports))
+        urls = ",".join(f"https://{HOST}:{port}" for port in NODES.values())
         shell.environment |= {"BBQ_PROFILE": "node-1/client.toml", "BBQ_URL": urls}
 
     def create(self, binary=BINARY):
         self.start(1, binary)
-        eventually((self._shell.directory / "node-1/client.toml").exists)
+        eventually("the admin's profile", (self._shell.directory / "node-1/client.toml").exists)
         for node in (2, 3):
             [invitation] = self._shell.json(f"'{binary}' cluster invite")
             self.start(node, binary, f"--join {invitation['join_token']}")
@@ -40,13 +42,12 @@ class Cluster:
         self.wait_until_healthy()
 
     def start(self, node, binary=BINARY, flags=""):
-        listeners = f"--listen {NODES[node]} --operations-listen '' --set web.listen=off"
-        command = f"exec '{binary}' serve --data-dir node-{node} {listeners} {self._flags} {flags}"
-        self._processes[node] = self._shell.start(command, until="bbq serves")
+        command = f"'{binary}' serve --data-dir node-{node} {self._flags} {flags}"
+        self._processes[node] = self._shell.serve(command, port=NODES[node])
 
     def stop(self, node, how=signal.SIGTERM):
         process = self._processes.pop(node)
-        assert self._shell.kill(process, how) == (0 if how == signal.SIGTERM else -how), process.output()
+        assert process.stop(how) == (0 if how == signal.SIGTERM else -how), process.output()
 
     def wait_until_healthy(self):
         self._shell.run(f"bbq cluster status --wait --timeout {TIMEOUT - 10}s")
@@ -57,7 +58,7 @@ class Cluster:
             self._shell.run(f"bbq cluster transfer-leader {node} || true")
             return any((it["node"], it["role"]) == (node, "leader") for it in self._shell.json("bbq cluster status"))
 
-        eventually(leads)
+        eventually(f"node {node} to lead", leads)
 
     def stop_and_check(self):
         for node in NODES:

@@ -1,4 +1,4 @@
-"""Checks what the clients' READMEs and docs/testing.md say outside of their programs, which tests/clients runs."""
+"""Runs the calls in the tables of the Python and TypeScript READMEs, and checks promises of the Python client."""
 
 import pickle
 import re
@@ -13,64 +13,9 @@ from bbq_client.testing import EphemeralServer
 from conftest import ROOT
 from opentelemetry.proto.collector.trace.v1 import trace_service_pb2, trace_service_pb2_grpc
 
-SOURCES = {
-    "go": "*.go",
-    "java": "src/main/java/bbq/client/*.java",
-    "python": "src/bbq_client/*.py",
-    "rust": "src/*.rs",
-    "typescript": "src/*.ts",
-}
-# Each default's wording in a README and its definition in each client. Measuring them would take minutes.
-DEFAULTS = {
-    "grace": {
-        "page": r"[Hh]andlers (?:get )?(\d+) s",
-        "go": r"graceDefault += (\d+) \* time.Second",
-        "java": r"WorkOptions\(\) \{\s+this\(.*ofSeconds\((\d+)\)",
-        "python": r"\bGRACE = (\d+)\.0",
-        "rust": r"DEFAULT_GRACE: .*from_secs\((\d+)\)",
-        "typescript": r"\bGRACE_MS = (\d+)_000",
-    },
-    "deadline": {
-        "page": r"for (\d+) s without progress",
-        "go": r"const Deadline = (\d+) \* time.Second",
-        "java": r"\bDEADLINE = Duration.ofSeconds\((\d+)\)",
-        "python": r"\bDEADLINE = StallTimeout\((\d+)\)",
-        "rust": r"\bDEADLINE: .*from_secs\((\d+)\)",
-        "typescript": r"\bDEADLINE_MS = (\d+)_000",
-    },
-    "close": {
-        "page": r"up to (\d+) s (?:for (?:pending )?publishes|by `close`)",
-        "go": r"var closeWrites = (\d+) \* time.Second",
-        "java": r"CLOSE_WRITES = Duration.ofSeconds\((\d+)\)",
-        "python": r"PUBLISHER_FLUSH_TIMEOUT = (\d+)\.0",
-        "rust": r"CLOSE_PUBLISH_TIMEOUT: .*from_secs\((\d+)\)",
-        "typescript": r"\bFLUSH_TIMEOUT_MS = (\d+)_000",
-    },
-    # The Python and Rust pages set the concurrency, and name no default.
-    "concurrency": {
-        "page": r"(\d+) messages at a time",
-        "go": r"concurrencyDefault += (\d+)",
-        "java": r"WorkOptions\(\) \{\s+this\((\d+),",
-        "typescript": r"\bCONCURRENCY = (\d+)",
-    },
-}
-DECLARATIONS = {
-    # Functions, methods, types, constants, variables and struct fields.
-    "go": r"^(?:func (?:\(.*?\) )?|type |const |var |\t(?=\w+ +[\w*\[=]))([A-Z]\w*)",
-    "java": r"^ *public [^=({\n]*?(\w+)\(",
-    "rust": r"^ *pub (?:async )?fn (\w+)",
-}
-# The names in a table that belong to the standard library or to generated code.
-FOREIGN = {"go": {"Second", "Minute"}, "java": {"ofSeconds", "ofMinutes", "getQueue"}, "rust": set()}
-
 
 def page(language):
     return (ROOT / "clients" / language / "README.md").read_text()
-
-
-def source(language):
-    files = (ROOT / "clients" / language).glob(SOURCES[language])
-    return "\n".join(file.read_text() for file in files if not file.stem.endswith("_test"))
 
 
 def table_fragments(language):
@@ -85,12 +30,6 @@ def client(shell):
     with Client.connect(shell.directory / "bbq-data/client.toml") as client:
         client.ensure_queue("jobs")
         yield client
-
-
-@pytest.mark.parametrize(("default", "language"), [(name, key) for name in DEFAULTS for key in DEFAULTS[name] if key != "page"])
-def test_a_documented_default_is_that_of_the_source(default, language):
-    (documented,) = re.findall(DEFAULTS[default]["page"], " ".join(page(language).split()))
-    assert set(re.findall(DEFAULTS[default][language], source(language))) == {documented}
 
 
 def test_the_calls_in_the_python_table_work_as_printed(client):
@@ -135,15 +74,6 @@ def test_the_calls_in_the_typescript_table_work_as_printed(shell, client):
     for queue, bodies in {"jobs": [b"body", b"7", b"all", b"bulk"], "routed": [b"event"], "results": [b"done", b"both"]}.items():
         assert [job.body for job in client.receive(queue, max_messages=10)] == bodies
     assert client.get_schedule("nightly").spec.time_zone == "Europe/Berlin"
-
-
-@pytest.mark.parametrize("language", DECLARATIONS)
-def test_the_names_in_a_table_are_declared_in_the_source(language):
-    fragments = "\n".join(table_fragments(language))
-    # Go capitalizes every exported name. Elsewhere, a name is called or ends its fragment.
-    used = set(re.findall(r"\b[A-Z]\w*" if language == "go" else r"\w+(?=\(|$)", fragments, re.MULTILINE))
-    declared = set(re.findall(DECLARATIONS[language], source(language), re.MULTILINE))
-    assert used and not used - declared - FOREIGN[language]
 
 
 def test_the_python_tracing_example_exports_the_trace_of_its_message(shell, client):

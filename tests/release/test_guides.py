@@ -9,7 +9,8 @@ from glob import glob
 from pathlib import Path
 
 import pytest
-from conftest import ROOT, eventually
+from conftest import ROOT
+from launcher import eventually
 
 
 def blocks(page):
@@ -22,8 +23,8 @@ def test_the_tutorial_ends_with_a_deployed_worker(shell):
     shell.run(publish)
     (shell.directory / "worker.py").write_text(program)
     worker = shell.start("exec python worker.py", until="sent to ada@example.org")
-    eventually(lambda: any(it["name"] == "mails.dead" and it["ready"] for it in shell.json("bbq queue list")))
-    assert shell.kill(worker, signal.SIGTERM) == 0
+    eventually("a dead letter", lambda: any(it["name"] == "mails.dead" and it["ready"] for it in shell.json("bbq queue list")))
+    assert worker.stop(signal.SIGTERM) == 0
     assert "not an address" in shell.run(retry)
     assert [job["body"] for job in shell.json("bbq peek mails")] == ["nobody"]
     shell.start(deploy.replace("localhost:6789", shell.address), until="sent to grace@example.org")
@@ -44,7 +45,7 @@ def postgres(shell):
         server = shell.start(f"exec {run_as} {programs}/postgres -D {directory} -k {directory} -h ''", until="ready to accept")
         shell.environment |= {"PGHOST": directory, "PGUSER": "postgres"}
         yield lambda sql: shell.run(f"{programs}/psql -XqAt -v ON_ERROR_STOP=1 <<'END'\n{sql}\nEND").strip()
-        shell.kill(server, signal.SIGINT)
+        server.stop(signal.SIGINT)
 
 
 @pytest.fixture
@@ -76,7 +77,7 @@ def test_the_outbox_publishes_each_commit_once_wherever_its_relay_dies(shell, po
     for _ in range(2):
         shell.start(relay_with_narrow_token, until="waiting:")
     shell.run("bbq queue update orders --max-messages 1000")
-    eventually(lambda: postgres("SELECT count(*) FROM outbox") == "0")
+    eventually("an empty outbox", lambda: postgres("SELECT count(*) FROM outbox") == "0")
     bodies = [job["body"] for job in shell.json("bbq peek orders --count 1000")]
     assert sorted(bodies) == sorted(['{"order": 7}', *map(str, range(1, 501))])
 
@@ -88,7 +89,7 @@ def test_published_rows_leave_the_outbox_although_the_queue_is_full(shell, postg
     run_relay_until_it_dies(shell, AFTER_ITS_PUBLISH)
     postgres("INSERT INTO outbox (body) SELECT generate_series(61, 110);")
     shell.start("exec python relay.py", until="waiting:")
-    eventually(lambda: postgres("SELECT min(body::int), count(*) FROM outbox") == "61|50")
+    eventually("the published rows to leave", lambda: postgres("SELECT min(body::int), count(*) FROM outbox") == "61|50")
 
 
 def test_neither_a_batch_nor_a_row_that_can_never_fit_blocks_the_outbox(shell, postgres, insert):
@@ -97,4 +98,4 @@ def test_neither_a_batch_nor_a_row_that_can_never_fit_blocks_the_outbox(shell, p
     postgres("INSERT INTO outbox (body) SELECT repeat('x', 20000) FROM generate_series(1, 5);")
     shell.start("exec python relay.py", until="waiting:")
     shell.run("bbq subscribe orders --count 5")
-    eventually(lambda: postgres("SELECT length(body) FROM outbox") == "60000")
+    eventually("only the oversized row to remain", lambda: postgres("SELECT length(body) FROM outbox") == "60000")

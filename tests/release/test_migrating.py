@@ -1,6 +1,6 @@
 """Behaviour that docs/migrating.md warns of, because other queues differ."""
 
-from conftest import eventually
+from launcher import eventually
 
 
 def test_drop_oldest_makes_no_dead_letters(shell):
@@ -11,4 +11,4 @@ def test_drop_oldest_makes_no_dead_letters(shell):
     # A later dead letter shows that the server has had its chance to move an earlier one.
     (job,) = shell.json("bbq receive jobs")
     shell.run(f"bbq nack jobs {job['receipt']} --dead-letter")
-    assert [letter["body"] for letter in eventually(lambda: shell.json("bbq peek dead"))] == ["rejected"]
+    assert [letter["body"] for letter in eventually("a dead letter", lambda: shell.json("bbq peek dead"))] == ["rejected"]

@@ -7,7 +7,8 @@ from http.client import HTTPConnection
 
 import pytest
 from bbq_client import Client, Nack, PermissionDenied, Profile, Unauthenticated, proto
-from conftest import ROOT, TIMEOUT, eventually
+from conftest import ROOT
+from launcher import TIMEOUT, eventually
 
 
 def connect(shell, directory="bbq-data", **overrides):
@@ -64,9 +65,9 @@ def test_the_published_counter_shows_a_message_that_reaches_a_paused_queue_after
             return f'bbq_queue_published_total{{queue="shop/mails"}} {published}\n' in connection.getresponse().read().decode()
 
     shell.run("bbq queue create shop/mails; bbq publish shop/mails one two; bbq queue pause shop/mails; bbq backup backup")
-    eventually(lambda: counts(2))
+    eventually("a count of 2", lambda: counts(2))
     shell.run("bbq publish shop/mails late")
-    eventually(lambda: counts(3))
+    eventually("a count of 3", lambda: counts(3))
 
 
 def test_ensure_queue_needs_manage_even_if_the_queue_exists(shell):

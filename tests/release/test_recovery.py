@@ -5,7 +5,7 @@ import signal
 import tempfile
 
 from cluster import Cluster
-from conftest import eventually, report_skipped
+from launcher import eventually
 
 NOBODY = 65534
 
@@ -13,7 +13,7 @@ NOBODY = 65534
 def test_clients_keep_their_ca_and_token_after_a_restore_with_the_saved_key(shell):
     server = shell.serve()
     shell.run("bbq queue create jobs; bbq publish jobs hello; bbq backup monday.backup")
-    shell.kill(server)
+    server.stop()
     printed = shell.run("""bbq restore monday.backup --data-dir "Ann's data" --keep-tokens; cp bbq-data/ca.key Ann*/""")
     shell.serve(printed.split("`")[1])
     shell.environment |= {"BBQ_PROFILE": "bbq-data/client.toml", "BBQ_URL": f"https://{shell.address}"}
@@ -21,11 +21,10 @@ def test_clients_keep_their_ca_and_token_after_a_restore_with_the_saved_key(shel
 
 
 def test_root_works_on_a_data_directory_as_its_owner(shell):
-    if os.geteuid() != 0:
-        return report_skipped("offline commands as root: this user is not root")
+    assert os.geteuid() == 0, "this test needs root, because it changes the owner of files"
     server = shell.serve()
     shell.run("bbq queue create jobs; bbq publish jobs hello; bbq backup backup; bbq cluster invite")
-    shell.kill(server)
+    server.stop()
     # As under systemd, only root may enter the parent directory.
     shell.run(f"chmod 700 .; mkdir -m 1777 open; mkdir restored service open/planted")
     shell.run(f"chown -R {NOBODY}:{NOBODY} bbq-data restored service open/*")
@@ -60,7 +59,7 @@ def test_messages_that_a_cluster_lost_are_rescued_from_the_node_that_kept_them(s
     def publish_with(nodes, body):
         for node in nodes:
             cluster.start(node)
-        eventually(lambda: "leader" in shell.run("bbq cluster status || true"))
+        eventually("a leader", lambda: "leader" in shell.run("bbq cluster status || true"))
         shell.run(f"bbq publish jobs {body}")
 
     for node in (3, 2, 1):
@@ -78,7 +77,7 @@ def test_messages_that_a_cluster_lost_are_rescued_from_the_node_that_kept_them(s
 
     rescue = shell.start("exec " + shell.run("bbq cluster force-new node-1/lost-*").split("start it: ")[1], until="bbq serves")
     shell.run("BBQ_URL=https://127.0.0.1:7789 bbq subscribe jobs --count 1 | bbq publish jobs --lines -")
-    assert shell.kill(rescue, signal.SIGTERM) == 0
+    assert rescue.stop(signal.SIGTERM) == 0
     shell.run("rm -r node-1/lost-*")
     cluster.make_leader(1)
     assert [job["body"] for job in shell.json("bbq peek jobs")] == ["later", "lost"]

@@ -8,12 +8,12 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 import grpc
 from bbq_client import Profile, proto
-from conftest import TIMEOUT, eventually
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from launcher import TIMEOUT, eventually
 
 
 def base64url(data):
@@ -54,9 +54,9 @@ def test_an_idle_stream_ends_when_the_key_of_its_jwt_is_withdrawn(shell):
     shell.serve("bbq serve --set jwt.issuer=login --set jwt.audience=bbq --set jwt.keys=keys.json")
     shell.run("bbq queue create jobs")
     shell.start(f"BBQ_TOKEN={jwt} exec bbq subscribe jobs")
-    eventually(lambda: shell.json("bbq workers jobs"))
+    eventually("the worker", lambda: shell.json("bbq workers jobs"))
     publish_new_key(shell)
-    eventually(lambda: not shell.json("bbq workers jobs"))
+    eventually("its stream to end", lambda: not shell.json("bbq workers jobs"))
 
 
 def test_a_rotation_leaves_no_old_key_in_use(shell):
@@ -82,7 +82,7 @@ def test_the_audit_log_continues_at_its_start_after_copytruncate(shell):
     shell.serve("bbq serve --set audit.file=audit.log")
     for queue in ("before", "after"):
         shell.run(f": > audit.log; bbq queue create {queue}")
-        eventually(lambda: log.read_text().endswith("\n"))
+        eventually("a line in the audit log", lambda: log.read_text().endswith("\n"))
         assert json.loads(log.read_text())["object"] == queue
 
 

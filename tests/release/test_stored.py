@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 from cluster import NODES, Cluster
-from conftest import Shell, eventually
+from conftest import Shell
+from launcher import eventually
 
 STORED = Path(__file__).with_name("stored")
 # It runs twice: one namespace ends up in a checkpoint, and the other only in the journal.
@@ -70,7 +71,7 @@ def test_the_state_of_a_release_is_complete(shell, archive, source):
     shell.environment |= {"BBQ_URL": f"https://{shell.address}", "BBQ_CA_FILE": "bbq-data/ca.pem", "BBQ_TOKEN_FILE": "token"}
     assert_complete(shell)
     assert_usable(shell)
-    assert shell.kill(server, signal.SIGTERM) == 0
+    assert server.stop(signal.SIGTERM) == 0
     shell.run("bbq check bbq-data")
 
 
@@ -89,7 +90,7 @@ def test_every_node_of_a_released_cluster_has_the_whole_state(shell, archive):
 
 def fill(shell, name):
     shell.run(f"n={name}\n{FILL}")
-    eventually(lambda: f"{name}/jobs.dead" in shell.run("bbq queue list"))
+    eventually("the dead-letter queue", lambda: f"{name}/jobs.dead" in shell.run("bbq queue list"))
 
 
 def store_standalone(shell, archive):
@@ -98,7 +99,7 @@ def store_standalone(shell, archive):
         shell.environment |= {"BBQ_PROFILE": "bbq-data/client.toml", "BBQ_URL": f"https://{shell.address}"}
         fill(shell, name)
         shell.run("bbq token create reader --grant admin >token")
-        shell.kill(server, ending)
+        server.stop(ending)
     # The backup comes from a copy, so that the directory stays as the kill left it.
     shell.run("cp -a bbq-data copy")
     shell.serve("bbq serve --data-dir copy")

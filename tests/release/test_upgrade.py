@@ -8,7 +8,8 @@ from types import SimpleNamespace
 
 from bbq_client import Client, Profile, proto
 from cluster import NODES, Cluster
-from conftest import BINARY, ROOT, TIMEOUT
+from conftest import BINARY, ROOT
+from launcher import TIMEOUT
 
 sys.path.append(str(ROOT / "deploy/tests"))
 from application import Application

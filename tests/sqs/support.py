@@ -1,37 +1,28 @@
-"""Starts servers with the SQS endpoint, for the tests in clients/. Uses only the standard library."""
+"""Servers with the SQS endpoint, for the tests in clients/. Uses only the standard library."""
 
 import json
 import os
 import re
 import shutil
-import signal
 import subprocess
+import sys
 import tempfile
-import time
 import unittest
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
-BINARY = os.environ["BBQ_BINARY"]
 ROOT = Path(__file__).resolve().parents[2]
-# How long anything may take before a test fails, in seconds. Tests never depend on it otherwise.
-TIMEOUT = 120
-READY_BANNER = "next, in another terminal:"
+sys.path.append(str(ROOT / "tests/python"))
 
+import launcher
+from launcher import HOST, TIMEOUT, Process, Server, eventually
 
-def eventually(what, check, timeout=TIMEOUT):
-    """Polls `check` until it returns a true value, and returns that."""
-    deadline = time.monotonic() + timeout
-    while not (result := check()):
-        if time.monotonic() > deadline:
-            raise AssertionError(f"timed out waiting for {what}")
-        time.sleep(0.05)
-    return result
+BINARY = os.environ["BBQ_BINARY"]
 
 
 def clean_environment():
     """This process's environment, without anything that configures BBQ, an AWS client or a proxy."""
-    kept = {k: v for k, v in os.environ.items() if not re.match(r"BBQ_|AWS_|.*_proxy$", k, re.IGNORECASE)}
+    kept = {name: value for name, value in launcher.clean_environment().items() if not name.upper().startswith("AWS_")}
     return kept | {"AWS_CONFIG_FILE": os.devnull, "AWS_SHARED_CREDENTIALS_FILE": os.devnull}
 
 
@@ -41,35 +32,19 @@ def doc_block(name):
     return re.search(rf"<!-- test:{re.escape(name)} -->\n```\w*\n(.*?)```", page, re.DOTALL).group(1)
 
 
-class Node:
-    """A server process. Node 0 has the documentation's ports, and each further one adds 10 to them."""
+class Node(Server):
+    """A running server. Node 0 has the documentation's ports, and each further one adds 10 to them."""
 
     def __init__(self, index=0, settings=(), join_token=None):
-        self.directory = Path(tempfile.mkdtemp(prefix="bbq-test-"))
-        self.data = self.directory / "bbq-data"
-        self.address = f"127.0.0.1:{6789 + 10 * index}"
-        self.operations = f"http://127.0.0.1:{6790 + 10 * index}"
-        self.port = 9324 + 10 * index
-        self.url = f"http://127.0.0.1:{self.port}"
-        self.log = self.directory / "log"
-        defaults = [f"sqs.listen=127.0.0.1:{self.port}", "web.listen=off", "store.segment_bytes=16777216"]
-        self.command = [BINARY, "serve", "--listen", self.address, "--data-dir", str(self.data)]
-        self.command += ["--operations-listen", self.operations.removeprefix("http://")]
-        self.command += [f"--set={setting}" for setting in [*defaults, *settings]]
+        directory = Path(tempfile.mkdtemp(prefix="bbq-test-"))
+        operations = f"{HOST}:{6790 + 10 * index}"
+        self.data = directory / "bbq-data"
+        self.operations = f"http://{operations}"
+        self.sqs_port = 9324 + 10 * index
+        self.url = f"http://{HOST}:{self.sqs_port}"
+        defaults = [f"sqs.listen={HOST}:{self.sqs_port}", f"operations_listen={operations}", "store.segment_bytes=16777216"]
+        super().__init__(BINARY, directory, port=6789 + 10 * index, settings=[*defaults, *settings])
         self.start(*(["--join", join_token] if join_token else []))
-
-    def start(self, *arguments):
-        """Starts the process and waits until it listens."""
-        with self.log.open("w") as log:
-            self.process = subprocess.Popen(
-                [*self.command, *arguments], stdout=log, stderr=log, cwd=self.directory, env=clean_environment()
-            )
-        eventually("the server", lambda: READY_BANNER in self.log.read_text() or self.process.poll() is not None)
-        assert self.process.poll() is None, self.log.read_text()
-
-    def stop(self, how=signal.SIGKILL):
-        self.process.send_signal(how)
-        return self.process.wait(TIMEOUT)
 
     def close(self):
         self.stop()
@@ -157,18 +132,11 @@ class ProgramTest(unittest.TestCase):
         self.environment["PATH"] = f"{self.work}/venv/bin:{os.environ['PATH']}"
 
     def start(self, *command):
-        """Starts a process group that ends with the test. `output()` returns what it has printed so far."""
-        log = self.enterContext(tempfile.NamedTemporaryFile())
-        options = {"cwd": self.directory, "env": self.environment, "start_new_session": True}
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, **options)
-        process.output = Path(log.name).read_text
-        self.addCleanup(self.kill, process)
+        """Starts a process group that ends with the test."""
+        log = Path(self.enterContext(tempfile.NamedTemporaryFile()).name)
+        process = Process(command, log, cwd=self.directory, env=self.environment)
+        self.addCleanup(process.stop)
         return process
-
-    def kill(self, process):
-        if process.returncode is None:
-            os.killpg(process.pid, signal.SIGKILL)
-            process.wait(TIMEOUT)
 
     def execute(self, *command, status=0, timeout=TIMEOUT):
         """Runs a command to its end, and returns its output."""
@@ -179,9 +147,3 @@ class ProgramTest(unittest.TestCase):
             self.fail(f"{command} timed out:\n{process.output()}")
         self.assertEqual(process.returncode, status, process.output())
         return process.output()
-
-    def wait_for_output(self, process, text):
-        try:
-            eventually(repr(text), lambda: text in process.output())
-        except AssertionError as error:
-            self.fail(f"{error}:\n{process.output()}")

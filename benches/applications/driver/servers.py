@@ -4,12 +4,15 @@ import contextlib
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 from pathlib import Path
 
 from processes import Process
+
+sys.path.append(str(Path(__file__).resolve().parents[3] / "tests/python"))
+
+from launcher import Server, free_port
 
 TUNED_REDIS = {"appendonly": "yes", "appendfsync": "always", "save": ""}
 TUNED_POSTGRES = {"shared_buffers": "512MB", "max_wal_size": "4GB"}
@@ -24,11 +27,6 @@ def find(server):
         sys.exit(f"{name} is not installed; `apt-get install --no-install-recommends {package}`")
     # initdb is beside the real postgres, but redis-server behaves by the name under which it is called.
     return Path(program).resolve() if server == "postgres" else Path(program)
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
 
 
 class Servers:
@@ -56,9 +54,7 @@ class Servers:
 
     @contextlib.contextmanager
     def bbq(self, program, _settings, port, directory):
-        command = [program, "serve", "--listen", f"127.0.0.1:{port}", "--operations-listen", "", "--set", "web.listen=off"]
-        with Process("server", command, directory) as server:
-            server.wait_for_log("next, ")
+        with Server(program, directory, port=port):
             yield str(directory / "bbq-data/client.toml")
 
     @contextlib.contextmanager

@@ -25,7 +25,7 @@ def raw_request(key, url, action, parameters):
 
 
 def send_raw(node, request):
-    connection = socket.create_connection(("127.0.0.1", node.port), TIMEOUT)
+    connection = socket.create_connection(("127.0.0.1", node.sqs_port), TIMEOUT)
     connection.sendall(request)
     return connection
 

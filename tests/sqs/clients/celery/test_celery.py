@@ -7,7 +7,8 @@ from pathlib import Path
 
 import boto3
 from proxy import round_robin
-from support import BINARY, READY_BANNER, ROOT, TIMEOUT, ProgramTest, doc_block, eventually
+from launcher import READY_BANNER
+from support import BINARY, ROOT, TIMEOUT, ProgramTest, doc_block, eventually
 
 
 class CeleryTest(ProgramTest):
@@ -55,12 +56,12 @@ class QuickStart(CeleryTest):
         self.environment["PATH"] = f"{self.directory}/bin:{self.environment['PATH']}"
 
         serve, export, install, work, call = doc_block("quick-start").splitlines()
-        self.wait_for_output(self.start("sh", "-c", serve), READY_BANNER)
+        self.start("sh", "-c", serve).wait_for_output(READY_BANNER)
         # `prepare` has installed the packages, so pip only confirms that they are the ones the command needs.
         self.execute("sh", "-ec", f"{export}\n{install} --no-index\nenv | grep ^AWS_ >variables")
         worker = self.start("sh", "-c", f"export $(cat variables); {work}")
         self.execute("sh", "-c", f"export $(cat variables); {call}")
-        self.wait_for_output(worker, "2 + 3 = 5")
+        worker.wait_for_output("2 + 3 = 5")
 
 
 class OneNode(CeleryTest):
@@ -71,7 +72,7 @@ class OneNode(CeleryTest):
     def test_the_documented_task_runs_and_is_deleted(self):
         worker = self.worker(app="tasks")
         self.execute("celery", "-A", "tasks", "call", "tasks.add", "--args=[2, 3]")
-        self.wait_for_output(worker, "2 + 3 = 5")
+        worker.wait_for_output("2 + 3 = 5")
         self.wait_until_empty()
 
     def test_a_worker_survives_restarts_of_the_server(self):
@@ -101,7 +102,7 @@ class OneNode(CeleryTest):
     def test_the_task_of_a_killed_worker_runs_on_another(self):
         self.environment["TEST_VISIBILITY"] = "5"
         self.call("send([7], hanging=7)")
-        self.kill(self.worker_that_hangs_in(7, [self.worker()]))
+        self.worker_that_hangs_in(7, [self.worker()]).stop()
         self.assertEqual(self.numbers(), [])
         self.worker()
         self.wait_until_empty()
@@ -118,14 +119,14 @@ class Tls(CeleryTest):
         self.environment["AWS_CA_BUNDLE"] = str(self.cluster.nodes[0].data / "ca.pem")
         worker = self.worker(app="tasks")
         self.execute("celery", "-A", "tasks", "call", "tasks.add", "--args=[2, 3]")
-        self.wait_for_output(worker, "2 + 3 = 5")
+        worker.wait_for_output("2 + 3 = 5")
 
 
 class ThreeNodes(CeleryTest):
     node_count = 3
 
     def test_no_task_is_lost_when_workers_and_the_leader_are_killed(self):
-        port = self.enterContext(round_robin([node.port for node in self.cluster.nodes]))
+        port = self.enterContext(round_robin([node.sqs_port for node in self.cluster.nodes]))
         self.environment |= {"TEST_BROKER": f"sqs://127.0.0.1:{port}", "TEST_VISIBILITY": "10"}
         options = ["--concurrency=2", "--prefetch-multiplier=10"]
         workers = [self.worker(*options) for _ in range(2)]
@@ -135,7 +136,7 @@ class ThreeNodes(CeleryTest):
         for turn, first in enumerate(range(0, 2000, 500)):
             code = f"import jobs; jobs.send(range({first}, {first + 500}), hanging={first + 100})"
             sender = self.start("python", "-c", code)
-            self.kill(self.worker_that_hangs_in(first + 100, workers))
+            self.worker_that_hangs_in(first + 100, workers).stop()
             workers.append(self.worker(*options))
             if leader := turn % 2 and self.cluster.leader():
                 leader.stop()

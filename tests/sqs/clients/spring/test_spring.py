@@ -11,7 +11,7 @@ class Spring(ProgramTest):
         classes = f"{self.work}/target/classes:{self.work}/target/dependency/*"
         application = self.start("java", "-XX:TieredStopAtLevel=1", "-cp", classes, "example.Application")
 
-        self.wait_for_output(application, "order hello 00ff0d0a80 7\n")
-        self.wait_for_output(application, "step e\n")
+        application.wait_for_output("order hello 00ff0d0a80 7\n")
+        application.wait_for_output("step e\n")
         steps = re.findall(r"^step (.*)", application.output(), re.MULTILINE)
         self.assertEqual(steps, ["a", "b", "c failed", "c", "d", "e"])

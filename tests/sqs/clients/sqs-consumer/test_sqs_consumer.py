@@ -15,7 +15,7 @@ class SqsConsumer(ProgramTest):
     def test_the_documented_consumer_handles_and_deletes_a_message(self):
         (self.directory / "example.mjs").write_text(doc_block("sqs-consumer"))
         self.execute("node", "scenarios.mjs", "send")
-        self.wait_for_output(self.start("node", "example.mjs"), "hello\n")
+        self.start("node", "example.mjs").wait_for_output("hello\n")
         self.execute("node", "scenarios.mjs", "drained")
 
     def test_heartbeats_hide_a_message_beyond_its_timeout(self):
