@@ -10,7 +10,6 @@ use bbq::cli::Cli;
 use bbq_cli::DryRunFoundChanges;
 use bbq_cli::output::{OutputClosed, print_stderr};
 use clap::Parser as _;
-use tikv_jemallocator::Jemalloc;
 use tokio::runtime::{Builder, Runtime};
 
 /// The size of the blocking pool, which serves store reads, backups, token writes and CLI file I/O.
@@ -20,9 +19,11 @@ use tokio::runtime::{Builder, Runtime};
 const BLOCKING_THREADS_MAX: usize = 16;
 
 /// The global allocator. jemalloc returns freed memory to the OS within seconds, whereas the system allocator
-/// keeps most of the memory that the process used at its peak.
+/// keeps most of the memory that the process used at its peak. On macOS, jemalloc lacks the background threads
+/// that do this.
+#[cfg(target_os = "linux")]
 #[global_allocator]
-static ALLOCATOR: Jemalloc = Jemalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
     let cli = Cli::parse();

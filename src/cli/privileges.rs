@@ -4,11 +4,12 @@
 //! command write where its owner may not. Asking for `sudo -u` instead would not do: systemd's dynamic user
 //! exists only while the server runs.
 
+use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::{fs, io};
 
 use anyhow::{Context as _, Result};
+use bbq_os::platform;
 
 use bbq_cli::output::print_stderr;
 use bbq_os::files::shell_quote;
@@ -28,30 +29,9 @@ pub(super) fn become_owner_of(directory: &Path, input: Option<&Path>) -> Result<
         std::path::absolute(directory).is_ok_and(|path| path.exists())
             && input.is_none_or(|input| input.is_file() && fs::File::open(input).is_ok())
     };
-    switch_user(uid, metadata.gid(), has_access).with_context(|| {
+    platform::switch_user(uid, metadata.gid(), has_access).with_context(|| {
         format!("run this command as user {uid}, who owns {path}; root cannot switch to it")
     })?;
     print_stderr(format_args!("running as user {uid}, who owns {path}; all files in it must be that user's"));
     Ok(())
-}
-
-/// Changes the user of this thread, and of those that it starts later. `has_access` runs as the new user.
-#[cfg(target_os = "linux")]
-fn switch_user(uid: u32, gid: u32, has_access: impl FnOnce() -> bool) -> io::Result<()> {
-    use rustix::thread::{self, CapabilitySet, CapabilitySets, Gid, Uid};
-
-    let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
-    thread::set_thread_groups(&[])?;
-    thread::set_thread_res_gid(gid, gid, gid)?;
-    // The real user stays root, so that the owner cannot trace or signal this process.
-    thread::set_thread_res_uid(None, uid, None)?;
-    let needed = if has_access() { CapabilitySet::empty() } else { CapabilitySet::DAC_READ_SEARCH };
-    let kept = thread::capabilities(None)?.permitted & needed;
-    let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() };
-    Ok(thread::set_capabilities(None, sets)?)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn switch_user(_: u32, _: u32, _: impl FnOnce() -> bool) -> io::Result<()> {
-    Err(io::ErrorKind::Unsupported.into())
 }

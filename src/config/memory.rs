@@ -1,11 +1,6 @@
 //! The `memory` setting, and the limits of the cgroup and the machine that its default follows.
-//!
-//! The cgroup's limit is the lowest one on the path from the process's cgroup to the root, in version 1 or 2
-//! of the hierarchy. That covers containers, which see their own cgroup as the root, and systemd units.
 
-use std::fs;
-use std::path::Path;
-
+use bbq_os::platform;
 use bbq_types::MemoryBudget;
 use bytesize::ByteSize;
 use serde::{Deserialize, Serialize};
@@ -91,10 +86,8 @@ impl AvailableMemory {
     /// Reads the limits of this process. Blocks.
     #[must_use]
     pub fn detect() -> Self {
-        let machine = machine_bytes().unwrap_or(UNKNOWN_MACHINE_BYTES);
-        let memberships = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        let cgroup = cgroup_limit(&memberships, Path::new("/sys/fs/cgroup"));
-        Self { cgroup: cgroup.filter(|&limit| limit < machine), machine }
+        let machine = platform::machine_memory().unwrap_or(UNKNOWN_MACHINE_BYTES);
+        Self { cgroup: platform::cgroup_memory_limit().filter(|&limit| limit < machine), machine }
     }
 
     /// The amount above which the kernel ends the process.
@@ -104,68 +97,9 @@ impl AvailableMemory {
     }
 }
 
-/// Uses `sysinfo(2)`, because systemd's `ProcSubset=pid` hides `/proc/meminfo`.
-#[cfg(target_os = "linux")]
-fn machine_bytes() -> Option<u64> {
-    let info = rustix::system::sysinfo();
-    u64::try_from(u128::from(info.totalram) * u128::from(info.mem_unit)).ok().filter(|&bytes| bytes > 0)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn machine_bytes() -> Option<u64> {
-    None
-}
-
-/// The lowest limit of the cgroups in `memberships`, the text of `/proc/self/cgroup`, and of their ancestors.
-fn cgroup_limit(memberships: &str, mount: &Path) -> Option<u64> {
-    let mut limits = Vec::new();
-    for line in memberships.lines() {
-        let Some((controllers, path)) = line.split_once(':').and_then(|(_, rest)| rest.split_once(':'))
-        else {
-            continue;
-        };
-        let (root, files) = if controllers.is_empty() {
-            // Above `memory.high` the process is throttled so hard that it is a limit too.
-            (mount.to_owned(), &["memory.max", "memory.high"][..])
-        } else if controllers.split(',').any(|controller| controller == "memory") {
-            (mount.join("memory"), &["memory.limit_in_bytes"][..])
-        } else {
-            continue;
-        };
-        for cgroup in Path::new(path.trim_start_matches('/')).ancestors() {
-            let texts = files.iter().filter_map(|file| fs::read_to_string(root.join(cgroup).join(file)).ok());
-            // Without a limit, the file says `max`.
-            limits.extend(texts.filter_map(|text| text.trim().parse::<u64>().ok()));
-        }
-    }
-    limits.into_iter().min()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn limit_with(memberships: &str, files: &[(&str, &str)]) -> Option<u64> {
-        let mount = tempfile::tempdir().unwrap();
-        for (path, text) in files {
-            let path = mount.path().join(path);
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(path, text).unwrap();
-        }
-        cgroup_limit(memberships, mount.path())
-    }
-
-    #[test]
-    fn the_lowest_limit_on_the_path_to_the_root_counts() {
-        assert_eq!(limit_with("0::/\n", &[("memory.max", "500\n"), ("memory.high", "max\n")]), Some(500));
-        let unit = [("a.slice/b.service/memory.max", "max\n"), ("a.slice/memory.max", "300\n")];
-        assert_eq!(limit_with("0::/a.slice/b.service\n", &unit), Some(300));
-        assert_eq!(limit_with("0::/a\n", &[("a/memory.max", "300"), ("a/memory.high", "200")]), Some(200));
-        assert_eq!(limit_with("0::/a\n", &[("a/memory.max", "max"), ("b/memory.max", "1")]), None);
-        // A container on version 1 sees the host's path, but its own cgroup is mounted as the root.
-        let container = [("memory/memory.limit_in_bytes", "700\n")];
-        assert_eq!(limit_with("3:cpu:/x\n4:memory:/docker/1f\n0::/\nnoise", &container), Some(700));
-    }
 
     #[test]
     fn auto_takes_the_cgroups_limit_or_half_of_the_machine() {

@@ -1,8 +1,8 @@
 //! Reports the memory budget at startup, and keeps measuring how much of it the process uses.
 
-use std::fs;
 use std::time::Duration;
 
+use bbq_os::platform;
 use tokio::time::MissedTickBehavior;
 
 use crate::config::{AvailableMemory, Config, Memory};
@@ -42,8 +42,8 @@ pub(super) async fn monitor(pressure: MemoryPressure) {
     let mut samples_until_warning = 0_u32;
     loop {
         ticks.tick().await;
-        // Without `/proc`, only the shares of the budget apply.
-        let used = anonymous_bytes().unwrap_or(0);
+        // Without a measurement, only the shares of the budget apply.
+        let used = platform::anonymous_memory().unwrap_or(0);
         pressure.record(used);
         let low = pressure.check().err();
         #[expect(clippy::cast_precision_loss, reason = "a gauge")]
@@ -60,12 +60,4 @@ pub(super) async fn monitor(pressure: MemoryPressure) {
             );
         }
     }
-}
-
-/// The resident memory that no file backs, and that the kernel therefore cannot reclaim.
-fn anonymous_bytes() -> Option<u64> {
-    let pages = fs::read_to_string("/proc/self/statm").ok()?;
-    let mut fields = pages.split(' ').skip(1).map(str::parse::<u64>);
-    let (resident, file_backed) = (fields.next()?.ok()?, fields.next()?.ok()?);
-    Some(resident.saturating_sub(file_backed) * rustix::param::page_size() as u64)
 }

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 use bbq_client::{Client, Message, PublisherOptions};
+use bbq_os::platform;
 use clap::{Args, ValueEnum};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -15,7 +16,7 @@ use tokio::time::Instant;
 
 use bbq_cli::GlobalArgs;
 use bbq_cli::argument::integer;
-use bbq_cli::bench::report::{Report, read_status_kib};
+use bbq_cli::bench::report::Report;
 use bbq_cli::bench::target::BenchServer;
 use bbq_cli::bench::{BenchDurability, TargetArgs};
 use bbq_cli::output::Output;
@@ -143,7 +144,7 @@ impl Backlog {
 
 #[expect(clippy::cast_precision_loss, reason = "approximate statistics")]
 fn rss_mib(target: &BenchServer) -> f64 {
-    let kib = target.pid().and_then(|pid| read_status_kib(&pid.to_string(), "VmRSS:"));
+    let kib = target.pid().and_then(|pid| platform::process_usage(pid).resident_kib);
     kib.unwrap_or_default() as f64 / 1024.0
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use bbq_client::{Client, Delivery, Message, Nack, PublisherOptions};
+use bbq_os::platform;
 use clap::Args;
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
@@ -17,7 +18,7 @@ use tokio::time::Instant;
 
 use bbq_cli::GlobalArgs;
 use bbq_cli::argument::{duration, integer};
-use bbq_cli::bench::report::{Report, latency_histogram, micros, read_status_kib};
+use bbq_cli::bench::report::{Report, latency_histogram, micros};
 use bbq_cli::bench::target::BenchServer;
 use bbq_cli::bench::{BenchDurability, TargetArgs};
 use bbq_cli::output::Output;
@@ -183,6 +184,6 @@ fn due_of(delivery: &Delivery) -> Result<Duration> {
 /// The most memory that the server has had resident since it started.
 #[expect(clippy::cast_precision_loss, reason = "approximate statistics")]
 fn peak_mib(target: &BenchServer) -> f64 {
-    let kib = target.pid().and_then(|pid| read_status_kib(&pid.to_string(), "VmHWM:"));
+    let kib = target.pid().and_then(|pid| platform::process_usage(pid).peak_resident_kib);
     kib.unwrap_or_default() as f64 / 1024.0
 }

@@ -20,7 +20,7 @@ use super::GlobalArgs;
 use super::connection::with_client;
 use super::output::{Output, print_stderr};
 use super::record::json_object;
-use bbq_os::files;
+use bbq_os::{files, platform};
 
 /// The name of the redirect file, which is created in the client profile's directory.
 const REDIRECT_FILE: &str = "web.html";
@@ -60,14 +60,15 @@ impl WebArgs {
             );
             return Ok(());
         }
-        let has_browser = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
         let source = ProfileSource::of(global.profile.as_deref());
         // Without a profile there is no private directory for the redirect file.
-        if let Some(path) =
-            source.path().filter(|_| !self.no_open && (has_browser || cfg!(target_os = "macos")))
+        if !self.no_open
+            && let Some(path) = source.path()
+            && let Some(program) = platform::browser_opener()
         {
             // Not fatal, because the address has been printed.
-            if let Err(error) = open_in_browser(&path.with_file_name(REDIRECT_FILE), &address).await {
+            if let Err(error) = open_in_browser(program, &path.with_file_name(REDIRECT_FILE), &address).await
+            {
                 print_stderr(format_args!("cannot open a browser: {error}"));
             }
         }
@@ -75,10 +76,9 @@ impl WebArgs {
     }
 }
 
-async fn open_in_browser(file: &Path, address: &str) -> io::Result<()> {
+async fn open_in_browser(program: &str, file: &Path, address: &str) -> io::Result<()> {
     let html = format!("<!doctype html><meta http-equiv=\"refresh\" content=\"0; url={address}\">");
     files::replace(file, html.as_bytes(), files::PRIVATE_MODE)?;
-    let program = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
     let mut command = Command::new(program);
     let status = command.arg(file).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     if status.await?.success() { Ok(()) } else { Err(io::Error::other(format!("{program} failed"))) }

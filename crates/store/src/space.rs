@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use rustix::fs::FallocateFlags;
+use bbq_os::platform;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, timeout};
 
@@ -315,14 +315,7 @@ fn remove_spare(spare: &Path) -> io::Result<()> {
 /// Creates or resizes the spare file. Without fallocate support it stays empty.
 fn create_spare(spare: &Path, bytes: u64) -> io::Result<()> {
     let file = File::options().write(true).create(true).truncate(true).open(spare)?;
-    let allocated = rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes);
-    match allocated {
-        Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => Ok(()),
-        Err(error) => {
-            _ = fs::remove_file(spare);
-            Err(error.into())
-        }
-    }
+    platform::allocate(&file, bytes).inspect_err(|_| _ = fs::remove_file(spare))
 }
 
 /// Whether the spare file has this size, or is empty for lack of fallocate support.

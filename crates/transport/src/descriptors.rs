@@ -3,6 +3,7 @@
 //! Each TCP connection uses a descriptor, and the store fails if it cannot open its next file. So clients
 //! must never be able to exhaust the limit: all connections plus [`RESERVED_DESCRIPTORS`] stay within it.
 
+use bbq_os::platform;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Descriptors reserved for the store, the listeners and the runtime. About 20 are normally open; a backup,
@@ -24,14 +25,13 @@ pub struct FdLimitTooLow {
     pub needed: usize,
 }
 
-/// Raises the soft `RLIMIT_NOFILE` to the hard limit, and returns the limit now in effect.
+/// Raises the soft `RLIMIT_NOFILE` as far as the system allows, and returns the limit now in effect.
 #[must_use]
 pub fn raise_limit() -> usize {
     let original = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: original.maximum, maximum: original.maximum };
+    let raised = Rlimit { current: platform::open_files_max(original), ..original };
     // Some systems report a hard limit that they do not grant. In that case, the old soft limit remains.
-    let granted =
-        if setrlimit(Resource::Nofile, raised).is_ok() { original.maximum } else { original.current };
+    let granted = if setrlimit(Resource::Nofile, raised).is_ok() { raised.current } else { original.current };
     granted.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
 }
 

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::task::ready;
 use std::time::Duration;
 
+use bbq_os::platform;
 use bytes::Bytes;
 use futures_util::future::FusedFuture as _;
 use futures_util::{FutureExt as _, TryFutureExt as _};
@@ -153,8 +154,8 @@ where
     fn set_keepalive(&self, tcp: &TcpStream) -> io::Result<()> {
         let interval = Duration::from_millis(self.settings.keep_alive_ms.max(1000));
         let probe_timeout = Duration::from_millis(self.settings.keep_alive_timeout_ms.max(1000));
+        platform::set_tcp_user_timeout(tcp, interval + probe_timeout)?;
         let socket = socket2::SockRef::from(tcp);
-        socket.set_tcp_user_timeout(Some(interval + probe_timeout))?;
         socket.set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(interval).with_interval(interval))
     }
 

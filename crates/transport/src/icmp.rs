@@ -1,4 +1,4 @@
-//! The server's UDP socket, which also reports ICMP "port unreachable" errors (`IP_RECVERR` in ip(7)).
+//! The server's UDP socket, which also reports ICMP "port unreachable" errors where the platform can.
 //!
 //! A killed QUIC client sends nothing, so its kernel's ICMP error is the only sign that it is dead and not
 //! just silent. This module only reports the errors, to the connections that ask. They are not authenticated,
@@ -13,17 +13,13 @@
 use std::collections::HashMap;
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::AsRawFd as _;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use nix::libc::ECONNREFUSED;
-use nix::sys::socket::{
-    ControlMessageOwned, MsgFlags, SockaddrIn, SockaddrIn6, SockaddrStorage, recvmsg, setsockopt, sockopt,
-};
+use bbq_os::platform;
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::io::Interest;
@@ -35,8 +31,6 @@ use tokio::time::{Sleep, sleep};
 const SEND_RETRIES: usize = 3;
 /// How long a connection waits when the send buffer is full.
 const SEND_PAUSE: Duration = Duration::from_millis(1);
-/// The space for the control messages of one error: the error itself, and the packet's addresses and class.
-const CONTROL_BYTES: usize = 512;
 /// The maximum number of queued errors that [`PortWatch::take_unreachable`] reads itself.
 const ERRORS_READ_MAX: usize = 1024;
 
@@ -102,15 +96,10 @@ pub(super) struct IcmpSocket {
 impl IcmpSocket {
     /// Must be called within a tokio runtime, and the caller must run [`Self::read_errors`].
     pub(super) fn new(socket: std::net::UdpSocket) -> io::Result<Self> {
-        // An IPv6 socket needs both options, because it also serves IPv4 peers.
-        let mut enabled = setsockopt(&socket, sockopt::Ipv4RecvErr, &true);
-        if socket.local_addr()?.is_ipv6() {
-            enabled = enabled.and(setsockopt(&socket, sockopt::Ipv6RecvErr, &true));
-        }
-        if let Err(error) = enabled {
+        if let Err(error) = platform::enable_icmp_errors(&socket) {
             tracing::warn!(
                 %error,
-                "cannot enable IP_RECVERR; the messages of a killed HTTP/3 worker will wait for their leases"
+                "cannot receive ICMP errors; the messages of a killed HTTP/3 worker will wait for their leases"
             );
         }
         Ok(Self {
@@ -129,31 +118,13 @@ impl IcmpSocket {
     /// Reads one error, and notifies its peer's watchers if it is "port unreachable". Other errors, such as
     /// "host unreachable", say nothing about the peer's process.
     fn read_error(&self) -> io::Result<()> {
-        let mut control = vec![0; CONTROL_BYTES];
         // Locked first, so that an error is always either queued or visible to its watchers.
         let watched = self.lock_watched();
-        let (fd, flags) = (self.io.as_raw_fd(), MsgFlags::MSG_ERRQUEUE);
         let mut quoted = ProbeToken::default();
-        let mut buffers = [IoSliceMut::new(&mut quoted)];
-        let message = recvmsg::<SockaddrStorage>(fd, &mut buffers, Some(&mut control), flags)?;
-        let error = message.cmsgs().into_iter().flatten().find_map(|control| match control {
-            ControlMessageOwned::Ipv4RecvErr(error, sender) => {
-                Some((error.ee_errno, sender.map(|sender| IpAddr::from(SockaddrIn::from(sender).ip()))))
-            }
-            ControlMessageOwned::Ipv6RecvErr(error, sender) => {
-                Some((error.ee_errno, sender.map(|sender| SockaddrIn6::from(sender).ip().to_canonical())))
-            }
-            _ => None,
-        });
-        let destination = message.address.and_then(|address| {
-            let v4 = address.as_sockaddr_in().map(|&v4| SocketAddr::from(v4));
-            v4.or_else(|| address.as_sockaddr_in6().map(|&v6| SocketAddr::from(v6)))
-        });
-        if let Some(((errno, sender), key)) = error.zip(destination.map(peer_key))
-            && i32::try_from(errno) == Ok(ECONNREFUSED)
-            && let Some(peer) = watched.get(&key)
-        {
-            let is_verified = quoted == peer.token && sender == Some(key.0);
+        let Some(error) = platform::read_icmp_error(&self.io, &mut quoted)? else { return Ok(()) };
+        let key = peer_key(error.destination);
+        if let Some(peer) = watched.get(&key) {
+            let is_verified = quoted == peer.token && error.reporter == Some(key.0);
             peer.verified_errors.send_modify(|count| *count += u64::from(is_verified));
         }
         Ok(())
@@ -297,7 +268,9 @@ impl UdpPoller for SendPoller {
     }
 }
 
+// Only Linux reports the errors.
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use std::future::poll_fn;
 

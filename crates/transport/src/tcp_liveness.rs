@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use socket2::SockRef;
+use bbq_os::platform;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until};
@@ -27,8 +27,7 @@ const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
 /// Sets the options that keep small frames from waiting: no Nagle delay, and a short send queue.
 pub(super) fn configure(tcp: &TcpStream) -> io::Result<()> {
-    // Only some sandboxes lack the option, and it matters only on slow links.
-    _ = SockRef::from(tcp).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+    platform::limit_unsent_bytes(tcp, UNSENT_BYTES_MAX);
     tcp.set_nodelay(true)
 }
 

@@ -1,12 +1,12 @@
 //! The results of a benchmark run as text and JSON, including its resource usage.
 //!
-//! CPU time, memory and bytes written come from `/proc`, and fsyncs from the server's metrics. The server's
+//! CPU time, memory and bytes written come from Linux, and fsyncs from the server's metrics. The server's
 //! usage is known only if the benchmark spawned it.
 
-use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use bbq_os::platform;
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -57,10 +57,12 @@ impl Report {
 
     #[expect(clippy::cast_precision_loss, reason = "approximate statistics")]
     pub fn add_usage(&mut self, usage: Usage, messages: f64) {
-        self.add("client_cpu_s", usage.client_cpu_s, "s");
-        if let Some(cpu) = usage.server_cpu_s {
+        if let Some(cpu) = usage.client_cpu_s {
+            self.add("client_cpu_s", cpu, "s");
+        }
+        if let Some((cpu, client_cpu)) = usage.server_cpu_s.zip(usage.client_cpu_s) {
             self.add("server_cpu_s", cpu, "s");
-            self.add("cpu_us_per_message", (cpu + usage.client_cpu_s) * 1e6 / messages, "us, both ends");
+            self.add("cpu_us_per_message", (cpu + client_cpu) * 1e6 / messages, "us, both ends");
         }
         if let Some(kib) = usage.server_peak_kib {
             self.add("server_peak_mib", kib as f64 / 1024.0, "MiB");
@@ -85,13 +87,10 @@ impl Report {
     }
 }
 
-/// The unit of the times in `/proc/PID/stat`: `USER_HZ`, which Linux fixes at 100.
-const TICKS_PER_SECOND: f64 = 100.0;
-
-/// The resources used so far.
+/// The resources used so far. `None` is unknown.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
-    pub client_cpu_s: f64,
+    pub client_cpu_s: Option<f64>,
     pub server_cpu_s: Option<f64>,
     pub server_peak_kib: Option<u64>,
     pub fsyncs: Option<f64>,
@@ -104,13 +103,13 @@ impl Usage {
             Some(address) => Some(scrape_metrics(address).await?),
             None => None,
         };
-        let server_pid = target.pid().map(|pid| pid.to_string());
+        let server = target.pid().map(platform::process_usage).unwrap_or_default();
         Ok(Self {
-            client_cpu_s: read_cpu_seconds("self").unwrap_or_default(),
-            server_cpu_s: server_pid.as_deref().and_then(read_cpu_seconds),
-            server_peak_kib: server_pid.as_deref().and_then(|pid| read_status_kib(pid, "VmHWM:")),
+            client_cpu_s: platform::process_usage(std::process::id()).cpu_seconds,
+            server_cpu_s: server.cpu_seconds,
+            server_peak_kib: server.peak_resident_kib,
             fsyncs: metrics.as_deref().and_then(|text| parse_metric(text, "bbq_commits_total")),
-            bytes_written: server_pid.as_deref().and_then(read_bytes_written),
+            bytes_written: server.bytes_written.map(|bytes| bytes as f64),
         })
     }
 
@@ -118,33 +117,13 @@ impl Usage {
     pub fn since(self, earlier: Self) -> Self {
         let difference = |now: Option<f64>, then: Option<f64>| Some(now? - then.unwrap_or_default());
         Self {
-            client_cpu_s: self.client_cpu_s - earlier.client_cpu_s,
+            client_cpu_s: difference(self.client_cpu_s, earlier.client_cpu_s),
             server_cpu_s: difference(self.server_cpu_s, earlier.server_cpu_s),
             server_peak_kib: self.server_peak_kib,
             fsyncs: difference(self.fsyncs, earlier.fsyncs),
             bytes_written: difference(self.bytes_written, earlier.bytes_written),
         }
     }
-}
-
-/// Reads the field `name` of `/proc/PID/status`, in KiB.
-pub fn read_status_kib(pid: &str, name: &str) -> Option<u64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix(name))?;
-    line.split_whitespace().next()?.parse().ok()
-}
-
-fn read_cpu_seconds(pid: &str) -> Option<f64> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name in parentheses may contain anything; fields 14 and 15 are user and system time.
-    let (_, fields) = stat.rsplit_once(") ")?;
-    let ticks = fields.split(' ').skip(11).take(2).map(|field| field.parse::<f64>().ok());
-    ticks.sum::<Option<f64>>().map(|ticks| ticks / TICKS_PER_SECOND)
-}
-
-fn read_bytes_written(pid: &str) -> Option<f64> {
-    let io = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
-    io.lines().find_map(|line| line.strip_prefix("write_bytes: "))?.parse().ok()
 }
 
 async fn scrape_metrics(address: &str) -> Result<String> {

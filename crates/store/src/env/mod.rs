@@ -11,7 +11,6 @@ use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions};
 use std::future::poll_fn;
 use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::num::NonZeroU64;
 use std::ops::Bound;
 use std::os::unix::fs::{FileExt, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
@@ -20,9 +19,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::thread::JoinHandle;
 
+use bbq_os::platform;
 #[cfg(any(test, feature = "test-util"))]
 pub use faulty::{FaultyDisk, Frozen, Operation};
-use rustix::fs::{Advice, FallocateFlags};
 
 /// A background task of the store.
 pub type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -206,7 +205,7 @@ impl Disk for OsEnv {
     fn prefetch(&self, file: &Path, from: u64, bytes: u64) {
         // The read that follows reports any error.
         if let Ok(file) = File::open(file) {
-            _ = rustix::fs::fadvise(&file, from, NonZeroU64::new(bytes), Advice::WillNeed);
+            platform::prefetch(&file, from, bytes);
         }
     }
 
@@ -268,12 +267,8 @@ impl DiskFile for File {
     }
 
     fn allocate(&self, bytes: u64) -> io::Result<()> {
-        match rustix::fs::fallocate(self, FallocateFlags::empty(), 0, bytes) {
-            Ok(()) => Ok(()),
-            // Without fallocate support, the file grows as it is written.
-            Err(rustix::io::Errno::OPNOTSUPP) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+        // Where no space can be reserved, the file grows as it is written.
+        platform::allocate(self, bytes)
     }
 }
 

@@ -16,7 +16,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use rustix::fs::Advice;
+use bbq_os::platform;
 use sled_log::SledLog;
 use small_files::SmallFiles;
 use tokio::sync::mpsc::UnboundedSender;
@@ -231,7 +231,7 @@ impl Pacer {
 /// read reports a missing file.
 pub(crate) fn evict(path: &Path) {
     if let Ok(file) = File::open(path) {
-        _ = rustix::fs::fadvise(&file, 0, None, Advice::DontNeed);
+        _ = platform::evict_cached_pages(&file, 0, 0);
     }
 }
 

@@ -13,11 +13,10 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek as _, SeekFrom};
-use std::num::NonZeroU64;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
-use rustix::fs::Advice;
+use bbq_os::platform;
 
 use super::{Pacer, ScrubError, evict};
 use crate::encoding::to_u64;
@@ -119,7 +118,7 @@ impl SledLog {
         offset: u64,
         pacer: &mut Pacer,
     ) -> Result<(), ScrubError> {
-        _ = rustix::fs::fadvise(&log.file, offset, NonZeroU64::new(log.segment_bytes), Advice::DontNeed);
+        _ = platform::evict_cached_pages(&log.file, offset, log.segment_bytes);
         let earlier = self.verified.get(&offset).copied();
         let position = match (log.read_header(offset)?, earlier) {
             (SegmentHeader::Valid { position, .. }, _) => position,

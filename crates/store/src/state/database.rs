@@ -15,7 +15,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use rustix::fs::{Advice, FlockOperation};
+use bbq_os::platform;
+use rustix::fs::FlockOperation;
 use sled::Db;
 
 use crate::directory::{self, Directory};
@@ -189,7 +190,7 @@ fn drop_page_cache(state_path: &Path) -> Result<(), OpenError> {
             let file = File::open(&path).context("open", &path)?;
             // `DontNeed` does not evict dirty pages.
             file.sync_all().context("fsync", &path)?;
-            rustix::fs::fadvise(&file, 0, None, Advice::DontNeed).context("drop the page cache of", &path)?;
+            platform::evict_cached_pages(&file, 0, 0).context("drop the page cache of", &path)?;
         }
     }
     Ok(())

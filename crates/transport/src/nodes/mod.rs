@@ -23,6 +23,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bbq_os::platform;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use futures_util::{SinkExt, StreamExt as _};
@@ -333,8 +334,8 @@ fn timed_out(limit: Duration) -> io::Error {
 /// Enables TCP keepalive and `TCP_USER_TIMEOUT` to detect a vanished peer, and disables Nagle's algorithm.
 fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
+    platform::set_tcp_user_timeout(stream, PEER_TIMEOUT)?;
     let socket = socket2::SockRef::from(stream);
-    socket.set_tcp_user_timeout(Some(PEER_TIMEOUT))?;
     let keepalive = socket2::TcpKeepalive::new().with_time(PEER_TIMEOUT).with_interval(PEER_TIMEOUT / 2);
     socket.set_tcp_keepalive(&keepalive)
 }
