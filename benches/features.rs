@@ -1,22 +1,18 @@
 //! Measures the memory per delayed message, blocked message and deduplication id, next to plain messages.
 //! Also measures how much thousands of stats watchers, or a backup, slow down a publisher.
 //!
-//! Usage: `cargo bench --bench features -- [messages] [watchers]`.
+//! Usage: `make bench-features ARGS='[messages] [watchers]'`.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark should panic on any unexpected error")]
 
-#[path = "load/mod.rs"]
 mod load;
-#[path = "../tests/support/mod.rs"]
-mod support;
-
 use std::time::Duration;
 
 use bbq_client::{Client, Message, proto};
+use bbq_harness::{Server, eventually, within};
 use load::{body, clients, create, for_each_concurrent, proc_file, rate, rss_kib, rss_mib};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
-use support::{Server, eventually, within};
 use tokio::time::Instant;
 
 /// Messages per Publish call.

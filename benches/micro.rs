@@ -1,10 +1,9 @@
-//! Microbenchmarks of the engine, the memtable and the chunk codec: `cargo bench --bench micro`.
+//! Microbenchmarks of the engine, the memtable and the chunk codec: `make bench-micro`.
 //!
 //! `bbq bench` measures the whole path through a server; docs/performance.md relates the two.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark should panic on any unexpected error")]
 
-#[path = "round/mod.rs"]
 mod round;
 
 use std::hint::black_box;

@@ -1,19 +1,15 @@
 //! Measures what many queues and many subscriptions cost in memory and in publish throughput.
 //!
-//! Throughput is compared with that of an otherwise empty server. Usage: `cargo bench --bench queues --
-//! [queues] [subscriptions]`.
+//! Throughput is compared with that of an otherwise empty server. Usage: `make bench-queues
+//! ARGS='[queues] [subscriptions]'`.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark should panic on any unexpected error")]
 
-#[path = "../tests/support/mod.rs"]
-mod support;
-
-#[path = "load/mod.rs"]
 mod load;
 
 use bbq_client::Subscription;
+use bbq_harness::{Server, within};
 use load::{body, clients, create, for_each_concurrent, name, rate, rss_mib};
-use support::{Server, within};
 use tokio::time::Instant;
 
 const SUBSCRIPTIONS_PER_CONNECTION: usize = 100;

@@ -1,19 +1,16 @@
 //! Measures the time from cancelling a stream with ten leases until another consumer has all ten messages.
 //!
 //! The target is one round trip plus one fsync. For comparison it also measures a read-only call, an fsync on
-//! the same file system, and a publish, which needs both. Usage: `cargo bench --bench requeue`.
+//! the same file system, and a publish, which needs both. Usage: `make bench-requeue`.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark should panic on any unexpected error")]
-
-#[path = "../tests/support/mod.rs"]
-mod support;
 
 use std::io::Write as _;
 use std::time::Duration;
 
 use bbq_client::{Client, Delivery, Subscription, Transport, proto};
+use bbq_harness::{Server, eventually, within};
 use hdrhistogram::Histogram;
-use support::{Server, eventually, within};
 use tokio::time::Instant;
 
 const QUEUE: &str = "jobs";

@@ -1,4 +1,4 @@
-//! Measures the store on this machine's disk: `cargo bench --bench store -- [directory] [messages]`.
+//! Measures the store on this machine's disk: `make bench-store ARGS='[directory] [messages]'`.
 //!
 //! The results depend far more on the disk than on the code, so compare ratios, not absolute values.
 

@@ -1,7 +1,7 @@
 //! Fuzz targets: one function for each parser of untrusted bytes.
 //! A parser must not panic, hang or grow without bound. Input that it accepts must be valid.
 //!
-//! `make fuzz` runs them under libFuzzer. `tests/corpora.rs` runs them over the inputs found so far.
+//! `make fuzz` runs them under libFuzzer. `tests/suite/server/corpora.rs` runs them over the inputs found so far.
 
 use crate::{config, service};
 

@@ -6,7 +6,7 @@ use bbq_client::{Client, Message, proto};
 use futures_util::stream::{self, StreamExt as _};
 use tokio::time::Instant;
 
-use crate::support::Server;
+use bbq_harness::Server;
 
 /// The number of concurrent calls.
 const CALLS: usize = 64;

@@ -7,8 +7,8 @@ use bbq_client::proto;
 
 use crate::bulk::{self, IdleConsumer, all};
 use crate::publisher::Publisher;
-use crate::support::raw::Raw;
-use crate::support::{Server, Setup};
+use bbq_harness::raw::Raw;
+use bbq_harness::{Server, Setup};
 
 /// The divisor for all sizes, from `BBQ_STALLS_SCALE`.
 #[derive(Clone, Copy)]

@@ -3,7 +3,7 @@
 //! A probe client publishes sequentially while each scenario (a row of the output) runs. The benchmark prints
 //! its median and slowest publish, and fails if any took longer than 100 ms.
 //!
-//! Usage: `cargo bench --bench stalls -- [--any-time] [ROW...]`. `--any-time` disables the limit.
+//! Usage: `make bench-stalls ARGS='[--any-time] [ROW...]'`. `--any-time` disables the limit.
 //!
 //! | variable | meaning |
 //! |---|---|
@@ -13,10 +13,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a benchmark should panic on any unexpected error")]
 
-#[path = "../../tests/support/mod.rs"]
-mod support;
-
-use support::bulk;
+use bbq_harness::bulk;
 
 mod publisher;
 

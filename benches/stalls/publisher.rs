@@ -10,7 +10,7 @@ use std::time::Duration;
 use bbq_client::{Client, Message, Profile, Transport, proto};
 use tokio::time::Instant;
 
-use crate::support::Server;
+use bbq_harness::Server;
 
 const QUEUE: &str = "probe";
 

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use crate::bulk::{all, fill, message, stats, until};
 use crate::fixture::{Fixture, Size, numbered};
 use crate::publisher::Measurements;
-use crate::support::raw::Raw;
+use bbq_harness::raw::Raw;
 
 pub struct Row {
     pub name: &'static str,

@@ -1,8 +1,8 @@
 //! Measures the queue's overhead by running `bbq bench` against the server and against a relay.
 //!
 //! The relay has the same transport and tonic services, but no queue, middleware or disk, so its throughput
-//! is the upper bound that the transport allows. Usage: `cargo bench --bench transport -- [arguments for bbq
-//! bench]`.
+//! is the upper bound that the transport allows. Usage: `make bench-transport ARGS='[arguments for bbq
+//! bench]'`.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark should panic on any unexpected error")]
 
@@ -11,7 +11,6 @@ mod relay;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-const BBQ: &str = env!("CARGO_BIN_EXE_bbq");
 /// Server and relay are measured alternately, this many times each.
 const ROUNDS: usize = 5;
 
@@ -46,7 +45,12 @@ impl Relay {
 
 /// Runs `bbq bench` and returns the end-to-end messages per second.
 fn bench(arguments: &[String], more: &[&str]) -> f64 {
-    let output = Command::new(BBQ).args(["bench", "--json"]).args(arguments).args(more).output().unwrap();
+    let output = Command::new(bbq_harness::bbq_path())
+        .args(["bench", "--json"])
+        .args(arguments)
+        .args(more)
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let figures: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     figures["end_to_end_per_s"].as_f64().unwrap()

@@ -1,4 +1,4 @@
-# Run by `make test`. Time begins at 0 here, so -200000 stands for a backup of days ago, or none.
+# Run by `make test-interop`. Time begins at 0 here, so -200000 stands for a backup of days ago, or none.
 rule_files: [rules.yaml]
 evaluation_interval: 1m
 tests:

@@ -275,7 +275,7 @@ mod tests {
         ] {
             assert_eq!(keys.key_for_variable(variable), Err(suggestion.to_owned()));
         }
-        let makefile_names = ["TOOLS", "NOTICES", "TEST_BUF", "CLIENTS", "CLIENTS_TARGET"];
+        let makefile_names = ["TOOLS", "TEST_BUF", "CLIENTS", "CLIENTS_TARGET"];
         let exec_handler_names =
             ["QUEUE", "SEQUENCE", "ATTEMPT", "PUBLISHED_AT", "ORDERING_KEY", "PRIORITY", "ATTR_A"];
         let kubernetes_names =

@@ -37,6 +37,6 @@ pub(crate) fn check_or_update(page: &str, expected: &str) {
     }
     assert!(
         fs::read_to_string(&path).unwrap() == expected,
-        "{page} is stale; run `UPDATE_DOCS=1 cargo test --workspace --lib page_is_current`"
+        "{page} is stale; run `UPDATE_DOCS=1 cargo test --lib page_is_current`"
     );
 }

@@ -1,6 +1,6 @@
 //! The clients of a simulated broker.
 //!
-//! Most of them run the shared workload (`tests/workload`). The others need the simulated clock or the
+//! Most of them run the shared workload (`tests/harness/src/workload`). The others need the simulated clock or the
 //! broker's handle: they check the server's time here, and lease expiry in `leases.rs`.
 
 use std::collections::BTreeSet;
@@ -13,9 +13,9 @@ use rand::RngExt as _;
 
 use super::clocks::Clocks;
 use super::scheduler::Scheduler;
-use crate::history::{Queue, RestoredMessage};
-use crate::workload::link::CallResult;
-use crate::workload::{self, Actor, Pace, Workload};
+use crate::support::history::{Queue, RestoredMessage};
+use crate::support::workload::link::CallResult;
+use crate::support::workload::{self, Actor, Pace, Workload};
 
 /// The number of clients that check when leases expire.
 const LEASE_CHECKERS: u32 = 3;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::time::Instant;
 
-use crate::history::CLOCK_SLACK;
+use crate::support::history::CLOCK_SLACK;
 
 /// The size of a wall clock jump.
 const JUMP_US: i64 = 3_600_000_000;

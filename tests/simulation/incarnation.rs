@@ -17,7 +17,7 @@ use super::clients::{Client, SharedState};
 use super::clocks::Clocks;
 use super::disk::{BODIES, JOURNAL, SimDisk};
 use super::scheduler::Scheduler;
-use crate::history::RestoredMessage;
+use crate::support::history::RestoredMessage;
 
 /// The simulated time limit. An incarnation that reaches it is stuck.
 const TIME_LIMIT_SECONDS: u64 = 600;

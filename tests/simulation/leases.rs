@@ -12,8 +12,8 @@ use rand::RngExt as _;
 use tokio::time::Instant;
 
 use super::clients::{Client, consumer_options};
-use crate::workload::link::Link as _;
-use crate::workload::queues::name;
+use crate::support::workload::link::Link as _;
+use crate::support::workload::queues::name;
 
 /// Slack for timers and the server's clock, which both round to milliseconds.
 const SLACK: Duration = Duration::from_millis(10);

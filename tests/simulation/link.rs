@@ -11,9 +11,9 @@ use bbq_broker::{
 };
 use bbq_client::{Message, proto};
 use bbq_types::{
-    self as types, Attributes, Content, DeduplicationId, Envelope, IdempotencyKey, OrderingKey, Priority,
-    ProducerId, ProducerName, ProducerRequest, QueueSettings, Receipt, Retry, RoutingKey, Sequence,
-    SettingsField, TransactionId, TransactionName,
+    Attributes, Content, DeduplicationId, Envelope, IdempotencyKey, OrderingKey, Priority, ProducerId,
+    ProducerName, ProducerRequest, QueueSettings, Receipt, Retry, RoutingKey, Sequence, SettingsField,
+    TransactionId, TransactionName,
 };
 use futures_util::StreamExt as _;
 use prost::Message as _;
@@ -21,18 +21,18 @@ use rand::RngExt as _;
 use rand::rngs::SmallRng;
 
 use super::clients::{Client, consumer_options};
-use crate::workload::link::{CallResult, Failure, LeaseInfo, Link, Received, Settle};
-use crate::workload::queues::name;
+use crate::support::workload::link::{CallResult, Failure, LeaseInfo, Link, Received, Settle};
+use crate::support::workload::queues::name;
 
-impl From<BrokerError> for Failure {
-    fn from(error: BrokerError) -> Self {
-        match error {
-            BrokerError::NoQueue(_)
-            | BrokerError::NoTopic(_)
-            | BrokerError::Full(..)
-            | BrokerError::Stale { .. } => Self::Refused(error.to_string()),
-            _ => Self::Unknown(error.to_string()),
-        }
+/// Whether a call that failed with `error` is known to have had no effect.
+#[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]
+fn failure(error: BrokerError) -> Failure {
+    match error {
+        BrokerError::NoQueue(_)
+        | BrokerError::NoTopic(_)
+        | BrokerError::Full(..)
+        | BrokerError::Stale { .. } => Failure::Refused(error.to_string()),
+        _ => Failure::Unknown(error.to_string()),
     }
 }
 
@@ -58,7 +58,7 @@ impl Client {
                     "a publish failed with Draining although no drain was started".to_owned(),
                 );
             }
-            if is_first { error.into() } else { Failure::Unknown(error.to_string()) }
+            if is_first { failure(error) } else { Failure::Unknown(error.to_string()) }
         })
     }
 
@@ -87,14 +87,17 @@ impl Client {
     }
 
     async fn is_accepted(&self, queue: &str, receipt: Receipt, settlement: Settlement) -> CallResult<bool> {
-        let rejected = self.call(self.handle.settle(name(queue), vec![Ok(receipt)], settlement)).await??;
+        let rejected = self
+            .call(self.handle.settle(name(queue), vec![Ok(receipt)], settlement))
+            .await?
+            .map_err(failure)?;
         self.trace(rejected.len() as u64);
         Ok(rejected.is_empty())
     }
 
     fn backup_failed(&self) -> Failure {
         self.shared.failed_backups.fetch_add(1, Ordering::Relaxed);
-        BrokerError::BackupFailed.into()
+        failure(BrokerError::BackupFailed)
     }
 }
 
@@ -114,37 +117,44 @@ impl Link for Client {
     async fn create(&self, queue: &str, settings: QueueSettings) -> CallResult<()> {
         match self.handle.create(name(queue), settings).await {
             Ok(_) | Err(BrokerError::SettingsConflict(..)) => Ok(()),
-            Err(error) => Err(error.into()),
+            Err(error) => Err(failure(error)),
         }
     }
 
     async fn delete(&self, queue: &str) -> CallResult<()> {
-        self.trace(self.call(self.handle.delete(name(queue))).await??);
+        self.trace(self.call(self.handle.delete(name(queue))).await?.map_err(failure)?);
         Ok(())
     }
 
     async fn purge(&self, queue: &str) -> CallResult<()> {
-        self.trace(self.call(self.handle.purge(name(queue))).await??);
+        self.trace(self.call(self.handle.purge(name(queue))).await?.map_err(failure)?);
         Ok(())
     }
 
     async fn set_paused(&self, queue: &str, paused: bool) -> CallResult<()> {
         let settings = QueueSettings { paused, ..QueueSettings::default() };
-        self.handle.update(name(queue), Patch::new(vec![SettingsField::Paused], settings)).await?;
+        self.handle
+            .update(name(queue), Patch::new(vec![SettingsField::Paused], settings))
+            .await
+            .map_err(failure)?;
         Ok(())
     }
 
     async fn depth(&self, queue: &str) -> CallResult<Option<u64>> {
         match self.handle.show(name(queue)).await {
             Err(BrokerError::NoQueue(_)) => Ok(None),
-            view => Ok(Some(view?.depth.messages())),
+            view => Ok(Some(view.map_err(failure)?.depth.messages())),
         }
     }
 
     async fn peek(&self, queue: &str) -> CallResult<Vec<(u64, Message)>> {
         let (mut found, mut next) = (Vec::new(), Some(Sequence(0)));
         while let Some(from) = next {
-            let page = self.handle.peek(name(queue), PageRequest { from, count: 50 }, None, 100_000).await?;
+            let page = self
+                .handle
+                .peek(name(queue), PageRequest { from, count: 50 }, None, 100_000)
+                .await
+                .map_err(failure)?;
             found.extend(page.items.iter().map(|it| (it.message.sequence.0, decode(&it.message.content))));
             next = page.next;
         }
@@ -152,23 +162,29 @@ impl Link for Client {
     }
 
     async fn bind(&self, topic: &str, queue: &str) -> CallResult<()> {
-        self.handle.create_topic(topic.parse().unwrap()).await?;
+        self.handle.create_topic(topic.parse().unwrap()).await.map_err(failure)?;
         let binding =
             NamedBinding { queue: name(queue), pattern: "#".parse().unwrap(), attributes: Attributes::new() };
-        Ok(self.handle.bind(topic.parse().unwrap(), binding).await?)
+        self.handle.bind(topic.parse().unwrap(), binding).await.map_err(failure)
     }
 
     async fn delete_topic(&self, topic: &str) -> CallResult<()> {
-        Ok(self.call(self.handle.delete_topic(topic.parse().unwrap())).await??)
+        self.call(self.handle.delete_topic(topic.parse().unwrap())).await?.map_err(failure)
     }
 
     async fn redrive(&self, from: &str, to: &str, max: u32) -> CallResult<()> {
         let window = PageRequest { from: Sequence(0), count: max as usize };
-        let page = self.handle.peek(name(from), window, Some(MessageState::Ready), 100_000).await?;
+        let page = self
+            .handle
+            .peek(name(from), window, Some(MessageState::Ready), 100_000)
+            .await
+            .map_err(failure)?;
         let moved =
             |PeekedMessage { message, sub_queue, .. }| MessageMove { message, sub_queue, to: name(to) };
         let messages = page.items.into_iter().map(moved).collect();
-        self.trace(self.call(self.handle.move_messages(name(from), messages)).await??.messages);
+        self.trace(
+            self.call(self.handle.move_messages(name(from), messages)).await?.map_err(failure)?.messages,
+        );
         Ok(())
     }
 
@@ -180,9 +196,9 @@ impl Link for Client {
             Err(BrokerError::BackupFailed) => return Err(self.backup_failed()),
             Err(error @ BrokerError::BackupRunning) if !may_run => {
                 self.report_violation("a finished backup blocks the next one".to_owned());
-                return Err(error.into());
+                return Err(failure(error));
             }
-            backup => backup?,
+            backup => backup.map_err(failure)?,
         };
         self.backup_may_run.store(false, Ordering::Relaxed);
         let mut bytes = Vec::new();
@@ -253,7 +269,7 @@ impl Link for Client {
     }
 
     async fn subscribe(&self, queue: &str, credit: u32, lease: u64) -> CallResult<Subscription> {
-        Ok(self.call(self.handle.subscribe(name(queue), consumer_options(credit, lease))).await??)
+        self.call(self.handle.subscribe(name(queue), consumer_options(credit, lease))).await?.map_err(failure)
     }
 
     async fn next(&self, stream: &mut Subscription) -> Option<Vec<Received<Receipt>>> {
@@ -268,8 +284,10 @@ impl Link for Client {
         lease: u64,
     ) -> CallResult<Vec<Received<Receipt>>> {
         let deadline = tokio::time::sleep(Duration::from_millis(wait));
-        let (received, handout) =
-            self.call(self.handle.receive(name(queue), consumer_options(max, lease), deadline)).await??;
+        let (received, handout) = self
+            .call(self.handle.receive(name(queue), consumer_options(max, lease), deadline))
+            .await?
+            .map_err(failure)?;
         handout.keep();
         Ok(self.received(received))
     }

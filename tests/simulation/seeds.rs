@@ -191,7 +191,7 @@ fn a_truncation_that_is_not_durable_is_caught() {
 
 #[test]
 fn a_seed_replays_exactly() {
-    for seed in 1..=10 {
+    for seed in 1..=scaled(1, 10) {
         let _hint = ReplayHint(seed);
         assert_eq!(world(seed, PlantedBugs::default()), world(seed, PlantedBugs::default()), "seed {seed}");
     }

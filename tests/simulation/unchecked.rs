@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use bbq_broker::{BrokerError, PageRequest, PeekedMessage, SelectedMessage, Settlement};
 use bbq_types::{
-    self as types, Content, DeduplicationId, Envelope, Ordering, Overflow, Priority, QueueSettings, Retry,
-    Sequence,
+    Content, DeduplicationId, Envelope, Ordering, Overflow, Priority, QueueSettings, Retry, Sequence,
 };
 use rand::RngExt as _;
 
 use super::clients::{Client, consumer_options};
-use crate::workload::Pace;
-use crate::workload::link::Link as _;
-use crate::workload::queues::{RETRIED, name, settings};
+use crate::support::workload::Pace;
+use crate::support::workload::link::Link as _;
+use crate::support::workload::queues::{RETRIED, name, settings};
 
 const UNCHECKED_QUEUES: [&str; 5] = ["mixed", "tried", "buried", "dropped", "remembered"];
 

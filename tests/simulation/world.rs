@@ -19,9 +19,9 @@ use super::faults::FaultPlan;
 use super::incarnation::{Incarnation, Phase, host};
 use super::paging;
 use super::scheduler::Scheduler;
-use crate::history::{Event, RestoredMessage, Violation};
+use crate::support::history::{Event, RestoredMessage, Violation};
 use crate::support::state_hashes::StateHashes;
-use crate::workload::{self, queues};
+use crate::support::workload::{self, queues};
 
 /// The last incarnation's step limit for delivering all remaining messages.
 const DRAIN_STEPS: u64 = 400_000;

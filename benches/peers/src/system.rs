@@ -56,7 +56,7 @@ impl System {
             Self::BbqHttp3 | Self::BbqHttp2 | Self::BbqPlain => {
                 let program = std::path::absolute(&settings.bbq)?;
                 let built = program.is_file().then_some(program);
-                built.with_context(|| format!("{} is not there; `make build`", settings.bbq.display()))
+                built.with_context(|| format!("{} is not there; `make release`", settings.bbq.display()))
             }
             Self::Redis | Self::RedisTls => program::find("redis-server", "", "redis-server"),
             Self::Rabbitmq => program::find(

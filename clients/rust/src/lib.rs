@@ -43,6 +43,8 @@ mod json;
 mod leases;
 mod message;
 mod namespace;
+#[cfg(not(feature = "opentelemetry"))]
+mod no_spans;
 mod panic;
 mod producer;
 mod profile;
@@ -59,8 +61,7 @@ mod settle;
 #[cfg(feature = "opentelemetry")]
 mod spans;
 #[cfg(not(feature = "opentelemetry"))]
-#[path = "spans/off.rs"]
-mod spans;
+use no_spans as spans;
 mod subscription;
 pub mod testing;
 mod unsent;

@@ -33,6 +33,8 @@ pub mod fuzzing;
 mod gauges;
 mod history;
 mod inbox;
+#[cfg(any(test, feature = "test-util"))]
+pub mod interpreter;
 mod leases;
 mod limits;
 mod maintenance;

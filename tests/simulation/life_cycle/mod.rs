@@ -23,8 +23,8 @@ use plan::{Kind, Plan};
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 
+use crate::support::workload::Tally;
 use crate::support::{env_number, scaled};
-use crate::workload::Tally;
 
 /// The server's clock at the start of a run, in milliseconds since the Unix epoch.
 const START_MS: u64 = 1_700_000_000_000;

@@ -13,8 +13,8 @@ use rand::RngExt as _;
 use rand::rngs::SmallRng;
 
 use super::workers::{Style, WorkerOptions};
-use crate::simulation::paging;
-use crate::workload::queues::name;
+use crate::paging;
+use crate::support::workload::queues::name;
 
 /// The longest delay of a queue or a message, in milliseconds. Every time to live is longer.
 pub const DELAY_MAX_MS: u64 = 2000;

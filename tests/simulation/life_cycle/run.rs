@@ -29,9 +29,9 @@ use super::plan::{DELAY_MAX_MS, Job, Kind, Plan, QueuePlan, draw_fairness_key, d
 use super::schedules::Schedule;
 use super::workers::{Action, Connection, Outcome, Source, Style, Worker, run_job};
 use super::{Log, START_MS};
-use crate::simulation::disk::{Crash, Image, SimDisk};
-use crate::simulation::incarnation::host;
-use crate::simulation::scheduler::Scheduler;
+use crate::disk::{Crash, Image, SimDisk};
+use crate::incarnation::host;
+use crate::scheduler::Scheduler;
 
 /// The longest run of a healthy job, except for the few that outlast their lease.
 const WORK_MS: u64 = 400;

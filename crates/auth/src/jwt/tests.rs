@@ -1,9 +1,6 @@
-#[path = "../../../../tests/support/issuer.rs"]
-mod issuer;
-
 use std::time::{Duration, UNIX_EPOCH};
 
-use issuer::JwtIssuer;
+use bbq_harness::issuer::JwtIssuer;
 use serde_json::{Value, json};
 
 use super::*;

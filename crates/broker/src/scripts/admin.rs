@@ -5,7 +5,7 @@ use std::str::FromStr;
 use bbq_engine::{Effects, Engine};
 use bbq_types::{Command, Duration, QueueName, QueueSettings, Timestamp};
 
-use super::harness::check;
+use crate::interpreter::check;
 
 #[test]
 fn creating_a_queue_is_idempotent() {

@@ -2,7 +2,7 @@
 //!
 //! `detach q s%x 0s` followed by `advance 0s` is a crash of session `x`.
 
-use super::harness::check;
+use crate::interpreter::check;
 
 /// Lines in which two consumers in a row lease `count` messages of `q` and crash. That makes them suspects.
 fn two_crashes(count: usize) -> String {

@@ -3,7 +3,7 @@
 //! A dispatch pass expires the messages that it reaches. The `expire` lines stand for the background scan,
 //! which `broker::tests::expiry` covers.
 
-use super::harness::check;
+use crate::interpreter::check;
 
 #[test]
 fn a_delayed_message_is_delivered_before_untracked_ones_once_due() {

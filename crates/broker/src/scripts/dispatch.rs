@@ -2,7 +2,7 @@
 //!
 //! The last two tests check the script interpreter itself.
 
-use super::harness::check;
+use crate::interpreter::check;
 
 #[test]
 fn messages_go_round_robin() {

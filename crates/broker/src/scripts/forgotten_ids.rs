@@ -1,6 +1,6 @@
 //! Deduplication ids that stop counting, because their messages were removed without being processed.
 
-use super::harness::check;
+use crate::interpreter::check;
 
 #[test]
 fn a_purge_forgets_all_ids_but_those_of_the_leased_messages() {

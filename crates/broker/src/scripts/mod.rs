@@ -1,6 +1,7 @@
 //! The behaviour of the engine and the dispatcher, written as scripts.
 //!
-//! [`harness`] defines the script language. `tests/histories` generates random scripts in the same language.
+//! [`crate::interpreter`] defines the script language. `tests/simulation/engine_model` generates random scripts
+//! in the same language.
 
 mod admin;
 mod crashes;
@@ -8,7 +9,6 @@ mod deadlines;
 mod delays_and_expiry;
 mod dispatch;
 mod forgotten_ids;
-mod harness;
 mod leases;
 mod ordering;
 mod publish;

@@ -2,7 +2,7 @@
 //!
 //! A rejected publish must change nothing, and a retried one must be stored only once.
 
-use super::harness::check;
+use crate::interpreter::check;
 
 #[test]
 fn a_full_queue_rejects_the_whole_publish() {

@@ -2,7 +2,7 @@
 //!
 //! A `restart` line restores the engine from the store, checks its digest, and starts a new epoch.
 
-use super::harness::check;
+use crate::interpreter::check;
 
 #[test]
 fn a_restart_releases_the_leases_of_streams() {

@@ -1,6 +1,6 @@
 //! Reattempts: backoff, snoozes, attempt limits, dead letters, taking turns, and session resume.
 
-use super::harness::check;
+use crate::interpreter::check;
 
 #[test]
 fn a_nack_can_set_the_retry_delay() {

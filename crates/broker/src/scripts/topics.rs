@@ -8,7 +8,7 @@ use bbq_types::{
     QueueSettings, Timestamp, TopicCommand,
 };
 
-use super::harness::{budget, check};
+use crate::interpreter::{budget, check};
 
 #[test]
 fn deleting_a_topic_deletes_its_bindings() {

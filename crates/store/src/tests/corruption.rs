@@ -15,7 +15,7 @@ use super::crash::copy;
 use super::lifecycle::{create, publish};
 use super::model::{Harness, Model, Queue, content, cursor, expected, options, random_below};
 use super::pages::settle;
-use super::scale::scaled;
+use super::scaled;
 use crate::check::{Report, check};
 use crate::directory::Directory;
 use crate::env::OsEnv;
@@ -225,14 +225,14 @@ fn a_flipped_bit_is_never_served() {
 
 #[test]
 fn a_flipped_bit_is_never_served_after_a_restart() {
-    flips(400, true, 40, "");
+    flips(400, true, scaled(2, 40), "");
 }
 
 /// With several segments in its log, sled takes the data after a corrupt spot for the remains of a reused
 /// segment and silently skips it.
 #[test]
 fn a_flipped_bit_in_the_middle_of_the_state_is_never_served() {
-    let tallies = flips(1600, false, 60, "state/db");
+    let tallies = flips(1600, false, scaled(4, 60), "state/db");
     assert!(tallies["state/db"]["refused"] > 0);
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::model::{Harness, expected, options};
-use super::scale::scaled;
+use super::scaled;
 use crate::directory::Directory;
 use crate::env::{FaultyDisk, Operation, OsEnv};
 use crate::state::{SharedStateDb, StateDb};

@@ -12,6 +12,11 @@ mod page_model;
 mod pages;
 mod removal;
 mod replicated;
-#[path = "../../../../tests/support/scale.rs"]
-mod scale;
 mod scrub;
+
+/// Returns `full` in `make test-full`, and otherwise `small`.
+///
+/// `bbq_harness::scaled` is the same, but depending on it would make these tests wait for the client's build.
+fn scaled<T>(small: T, full: T) -> T {
+    if std::env::var_os("BBQ_ACCEPTANCE").is_some() { full } else { small }
+}

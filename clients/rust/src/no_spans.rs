@@ -1,0 +1,67 @@
+//! No-op versions of everything in `spans.rs`, used without the `opentelemetry` feature.
+
+use std::{collections::HashMap, fmt::Display};
+
+use tonic::metadata::MetadataMap;
+
+use crate::{Error, proto};
+
+#[derive(Debug)]
+pub(crate) struct Span;
+
+#[derive(Debug)]
+pub(crate) struct MessageTrace;
+
+impl MessageTrace {
+    pub(crate) fn new(_: u64, _: &HashMap<String, String>) -> Self {
+        Self
+    }
+}
+
+impl Span {
+    pub(crate) fn instrument<F: Future>(&self, work: F) -> F {
+        work
+    }
+
+    pub(crate) fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
+        work()
+    }
+
+    pub(crate) fn record_deliveries<'a>(&self, _: impl ExactSizeIterator<Item = &'a MessageTrace>) {}
+
+    pub(crate) fn fail(&self, _: &str, _: &dyn Display) {}
+
+    pub(crate) fn finish(&self) {}
+
+    pub(crate) fn end<T>(&self, _: &Result<T, Error>) {}
+
+    pub(crate) fn end_publish(&self, _: Result<u64, &Error>) {}
+}
+
+pub(crate) fn start_send(_: &str, _: &mut [proto::Message], _: bool) -> Span {
+    Span
+}
+
+pub(crate) fn start_receive(_: &str) -> Span {
+    Span
+}
+
+pub(crate) fn start_settle_batch(_: &str, _: &str, _: usize) -> Span {
+    Span
+}
+
+pub(crate) fn record_receive(_: &str, _: &MessageTrace) {}
+
+pub(crate) fn start_process(_: &str, _: &MessageTrace) -> Span {
+    Span
+}
+
+pub(crate) fn start_settle(_: &str, _: &str, _: &MessageTrace) -> Span {
+    Span
+}
+
+pub(crate) fn context_of_message(_: &proto::Message) -> Span {
+    Span
+}
+
+pub(crate) fn inject_context(_: &mut MetadataMap) {}

@@ -1,0 +1,75 @@
+//! Runs the tests in `tests/browser/` against the web page in Chromium.
+
+use std::path::PathBuf;
+use std::process::Output;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use tokio::process::Command;
+
+use crate::namespaces::Network;
+use crate::support::command::bbq_path;
+use crate::support::{Server, is_acceptance};
+
+/// The timeout for installing Chromium, and for one run.
+const STEP_TIMEOUT: Duration = Duration::from_secs(600);
+
+#[tokio::test]
+async fn the_web_page_passes_its_tests_in_a_browser() {
+    install_browser().await;
+    // Chromium aborts its requests, also to loopback, whenever the host gains or loses an IP address
+    // (ERR_NETWORK_CHANGED). `make cluster-test` and container runtimes cause that.
+    Network::run(async |_: &Network| run_all().await).unwrap();
+}
+
+async fn run_all() {
+    // The documentation's screenshots are taken instead of the tests; see `pictures.js`.
+    if let Some(directory) = std::env::var_os("BBQ_PICTURES") {
+        return run(&[tests().join("pictures.js"), directory.into()]).await;
+    }
+    let suffixes: &[&str] =
+        if is_acceptance() { &[".test.js"] } else { &["/queue.test.js", "/hostile.test.js"] };
+    let is_test = |file: &PathBuf| suffixes.iter().any(|suffix| file.to_string_lossy().ends_with(suffix));
+    let files = std::fs::read_dir(tests()).unwrap().map(|entry| entry.unwrap().path());
+    // Each file gets its own server, or the queues of one would show in the lists and filters of another.
+    let run_file = async |file| run(&["--test".into(), file]).await;
+    stream::iter(files.filter(is_test)).for_each_concurrent(2, run_file).await;
+}
+
+/// Runs Node.js against an empty server with the web page enabled.
+async fn run(args: &[PathBuf]) {
+    let server = Server::start_with(&["--set", "web.listen=127.0.0.1:0"]).await;
+    let banner = server.process.stdout.contains("web page at http://").await;
+    let address = banner.split("web page at ").nth(1).and_then(|after| after.split_whitespace().next());
+    let mut node = Command::new("node");
+    node.args(args)
+        .env("BBQ_BROWSER", browser_directory())
+        .env("BBQ_PAGE", address.unwrap())
+        .env("BBQ_BINARY", bbq_path())
+        .env("BBQ_PROFILE", server.profile_path())
+        .env("BBQ_TOKEN", server.profile().token.unwrap());
+    let output = output(&mut node).await;
+    assert!(output.status.success(), "{}", combined_output(&output));
+}
+
+async fn install_browser() {
+    let prepared =
+        output(Command::new(tests().join("prepare")).env("BBQ_BROWSER", browser_directory())).await;
+    assert!(prepared.status.success(), "{}", combined_output(&prepared));
+}
+
+fn tests() -> PathBuf {
+    crate::support::root().join("tests/browser")
+}
+
+fn browser_directory() -> PathBuf {
+    crate::support::root().join("target/browser")
+}
+
+async fn output(command: &mut Command) -> Output {
+    tokio::time::timeout(STEP_TIMEOUT, command.kill_on_drop(true).output()).await.unwrap().unwrap()
+}
+
+fn combined_output(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
+}

@@ -1,0 +1,116 @@
+//! The KEDA external scaler. KEDA sends the token in the trigger's metadata, not in a header.
+
+use std::time::Duration;
+
+use bbq_client::proto::{Grant, Permission, QueueSettings};
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+use crate::support::pages::tool;
+use crate::support::{Server, eventually, within};
+
+/// Calls the scaler as KEDA does, and returns the responses or the error.
+async fn call_scaler(server: &Server, method: &str, request: &Value) -> Result<Vec<Value>, String> {
+    let mut command = Command::new(tool("grpcurl"));
+    command.arg("-cacert").arg(server.data().join("ca.pem"));
+    command.arg("-import-path").arg(crate::support::root().join("src/service"));
+    command.args(["-proto", "autoscaler.proto"]);
+    command.args(["-max-time", "3", "-d", &request.to_string(), &server.address.to_string()]);
+    command.arg(format!("externalscaler.ExternalScaler/{method}"));
+    let output = within("a response", command.output()).await.unwrap();
+    let responses: Vec<Value> =
+        serde_json::Deserializer::from_slice(&output.stdout).into_iter().map(Result::unwrap).collect();
+    if responses.is_empty() { Err(String::from_utf8(output.stderr).unwrap()) } else { Ok(responses) }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_scaler_counts_ready_and_leased_messages() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    client.create_queue("jobs", QueueSettings::default()).await.unwrap();
+    let grant =
+        |queues: &str| Grant { permission: Permission::Consume.into(), queue_pattern: queues.to_owned() };
+    let (token, secret) = client.create_token("scaler", vec![grant("jobs")], None).await.unwrap();
+    let trigger = |queue: &str, secret: &str| {
+        let metadata = json!({ "queue": queue, "tokenFromEnv": secret, "messagesPerWorker": "2" });
+        json!({ "name": "worker", "scalerMetadata": metadata })
+    };
+    let jobs = trigger("jobs", &secret);
+    let measure = json!({ "scaledObjectRef": jobs, "metricName": "messages" });
+    assert_eq!(
+        call_scaler(&server, "IsActive", &jobs).await.unwrap(),
+        [json!({})],
+        "an empty queue is inactive"
+    );
+    let spec = call_scaler(&server, "GetMetricSpec", &jobs).await.unwrap();
+    assert_eq!(
+        spec[0]["metricSpecs"],
+        json!([{ "metricName": "messages", "targetSize": "2", "targetSizeFloat": 2 }])
+    );
+
+    for n in 0..3 {
+        client.publish("jobs", n.to_string()).await.unwrap();
+    }
+    // A leased message still counts, so that its worker is not scaled away.
+    let held = client.receive("jobs", 1, Duration::from_secs(5), None).await.unwrap();
+    assert_eq!(call_scaler(&server, "IsActive", &jobs).await.unwrap(), [json!({ "result": true })]);
+    assert_eq!(call_scaler(&server, "StreamIsActive", &jobs).await.unwrap(), [json!({ "result": true })]);
+    let measured = call_scaler(&server, "GetMetrics", &measure).await.unwrap();
+    assert_eq!(measured[0]["metricValues"][0]["metricValue"], "3");
+    drop(held);
+
+    for (trigger, expected) in [
+        (trigger("other", &secret), "lacks the permission"),
+        (trigger("jobs", "bbq_no_such"), "has no valid token"),
+        (trigger("", &secret), "scalerMetadata.queue"),
+        (json!({}), "has no valid token"),
+    ] {
+        let error = call_scaler(&server, "IsActive", &trigger).await.unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+    client.revoke_token(&token.id).await.unwrap();
+    assert!(call_scaler(&server, "GetMetrics", &measure).await.unwrap_err().contains("has no valid token"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_paused_queue_asks_for_no_workers() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    client.create_queue("jobs", QueueSettings::default()).await.unwrap();
+    client.publish("jobs", "m").await.unwrap();
+    let secret = server.run(&["token", "create", "scaler", "--grant", "consume:jobs"]).await.ok();
+    let metadata = json!({ "queue": "jobs", "token": secret.trim(), "secondsPerWorker": "1" });
+    let is_positive = async |metric: &str| {
+        let request = json!({ "scaledObjectRef": { "scalerMetadata": metadata }, "metricName": metric });
+        let measured = call_scaler(&server, "GetMetrics", &request).await.unwrap();
+        // Protobuf's JSON omits a zero.
+        measured[0]["metricValues"][0].get("metricValue").is_some()
+    };
+    let age = "oldest-message-seconds";
+    eventually("the message is a second old", async || is_positive(age).await.then_some(())).await;
+
+    for (command, expected) in [("pause", false), ("resume", true)] {
+        server.run(&["queue", command, "jobs"]).await.ok();
+        for metric in ["messages", age] {
+            assert_eq!(is_positive(metric).await, expected, "{metric} after {command}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_scaler_follows_the_grants_for_a_default_dead_letter_queue() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    client.create_queue("jobs", QueueSettings::default()).await.unwrap();
+    client.publish("jobs", "m").await.unwrap();
+    let held = client.receive("jobs", 1, Duration::from_secs(30), None).await.unwrap();
+    client.nack("jobs", &[held[0].receipt()], &bbq_client::Nack::dead_letter("")).await.unwrap();
+    eventually("the queue exists", async || client.get_queue("jobs.dead").await.ok()).await;
+    let is_active = async |grant: &str| {
+        let secret = server.run(&["token", "create", "scaler", "--grant", grant]).await.ok();
+        let trigger = json!({ "scalerMetadata": { "queue": "jobs.dead", "token": secret.trim() } });
+        call_scaler(&server, "IsActive", &trigger).await
+    };
+    assert!(is_active("consume:jobs").await.is_ok());
+    assert!(is_active("consume:jobs.*").await.unwrap_err().contains("lacks the permission"));
+}

@@ -1,0 +1,29 @@
+//! Deterministic simulation: the real broker, engine, store and Raft code on one thread, with a simulated
+//! clock, disk and scheduler. Everything follows from a seed, so a failure replays exactly.
+//!
+//! The tests are in `seeds.rs`. They run four simulations: a whole broker (`world`), journal truncation,
+//! replica truncation, and a Raft cluster. `life_cycle` is a fifth, with its own tests.
+//! `engine_model` compares the engine with a reference model.
+
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+mod clients;
+mod clocks;
+mod disk;
+mod engine_model;
+mod entries;
+mod faults;
+mod incarnation;
+mod leases;
+mod life_cycle;
+mod link;
+mod paging;
+mod raft_cluster;
+mod replicas;
+mod scheduler;
+mod seeds;
+mod truncations;
+mod unchecked;
+mod world;
+
+use bbq_harness as support;

@@ -1,0 +1,10 @@
+//! Clusters of real server processes.
+
+mod certificates;
+mod damage;
+mod flow_control;
+mod membership;
+mod quotas;
+mod scrub;
+mod tokens;
+mod trust;

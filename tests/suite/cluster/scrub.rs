@@ -1,0 +1,78 @@
+//! The scrub of a real server, the advice for a damaged node, and backups of a cluster.
+
+use crate::support::Cli;
+use crate::support::cluster::ledger::Ledger;
+use crate::support::cluster::{Cluster, LAST_SCRUB, files};
+
+const DAMAGE_FOUND: &str = "bbq_damage_found_total";
+const SETTINGS: [&str; 3] =
+    ["store.reserve_bytes=1048576", "store.segment_bytes=1048576", "store.checkpoint_interval_ms=100"];
+
+/// Publishes, and flips a bit in a blob file of the node at `index`, which is left stopped.
+async fn stop_with_bad_body(cluster: &mut Cluster, index: usize) -> Ledger {
+    let mut ledger = Ledger::new(cluster).await;
+    ledger.publish(&cluster.client(), 1, 60).await;
+    ledger.until_checkpointed(cluster, index).await;
+    cluster.stop(index).await;
+    files::flip_content(&cluster.data(index).join("bodies"), ledger.newest_body()).unwrap();
+    ledger
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_finds_a_bad_body_that_nobody_reads_and_is_repaired() {
+    let mut cluster = Cluster::start_with(3, &SETTINGS).await;
+    let ledger = stop_with_bad_body(&mut cluster, 1).await;
+    let checked = Cli::new(&["check", cluster.data(1).to_str().unwrap()]).run().await;
+    let printed = format!("{}{}", checked.stdout, checked.stderr);
+    assert!(printed.contains(".bodies") && printed.contains("restores itself from its peers"), "{printed}");
+    assert!(!printed.contains("restore a backup"), "{printed}");
+
+    cluster.restart(1).await;
+    cluster.until_metric(1, DAMAGE_FOUND, |found| found == 1.0).await;
+    cluster.until_logged(1, "repaired this node").await;
+    ledger.assert_holds_on(&cluster, 1).await;
+    for index in [0, 2] {
+        cluster.until_metric(index, LAST_SCRUB, |time| time > 0.0).await;
+        assert_eq!(cluster.node(index).metric(DAMAGE_FOUND).await, Some(0.0));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standalone_server_reports_a_bad_body_and_keeps_serving() {
+    let mut cluster = Cluster::start_with(1, &SETTINGS).await;
+    let mut ledger = stop_with_bad_body(&mut cluster, 0).await;
+    cluster.restart(0).await;
+    cluster.until_metric(0, "bbq_scrub_bytes_total", |bytes| bytes > 0.0).await;
+    cluster.until_metric(0, DAMAGE_FOUND, |found| found > 0.0).await;
+    assert!(cluster.until_logged(0, "keeps running").await.contains(".bodies is damaged"));
+    assert_eq!(cluster.node(0).metric(LAST_SCRUB).await, Some(0.0));
+    let backup = cluster.scratch().join("backup");
+    let error = cluster.run(&["backup", backup.to_str().unwrap()]).await.error_line();
+    assert!(error.contains("backup failed"), "{error}");
+    ledger.publish(&cluster.client(), 1, 1).await;
+    cluster.stop(0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_clusters_backup_is_restored_only_on_request_and_never_over_a_member() {
+    let mut cluster = Cluster::start_with(2, &SETTINGS).await;
+    let (file, target) = (cluster.scratch().join("backup"), cluster.scratch().join("restored"));
+    let file = file.to_str().unwrap();
+    cluster.run(&["backup", file]).await.ok();
+    let restore = Cli::new(&["restore", file, "--data-dir", target.to_str().unwrap()]);
+    let error = restore.run().await.error_line();
+    assert!(error.contains("needs no backup") && error.contains("--force-new-cluster"), "{error}");
+    assert!(!target.exists());
+
+    cluster.stop(1).await;
+    let forced = |directory: &std::path::Path| {
+        Cli::new(&["restore", file, "--force-new-cluster", "--data-dir", directory.to_str().unwrap()])
+    };
+    let error = forced(&cluster.data(1)).run().await.error_line();
+    assert!(error.contains("restores itself from its peers"), "{error}");
+
+    let restored = forced(&target).run().await;
+    assert!(restored.stderr.contains("separate system"), "{restored:?}");
+    restored.ok();
+    Cli::new(&["check", target.to_str().unwrap()]).run().await.ok();
+}

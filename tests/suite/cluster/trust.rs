@@ -1,0 +1,251 @@
+//! Nodes trust each other by key: removed nodes, join tokens, members that joined unseen, and host names.
+
+use std::io::ErrorKind;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use bbq::cluster::{JoinToken, Membership};
+use bbq_client::proto::QueueSettings;
+use bbq_client::{Client, Error, Profile};
+use bbq_raft::Node;
+use bbq_store::{MirroredFile, StoreOptions};
+use bbq_transport::nodes::{Dialer, FramedConnection, NodeKey, QUERY_BYTES_MAX, Resolver, Target};
+use bytes::Bytes;
+use futures_util::{SinkExt as _, StreamExt as _};
+
+use crate::support::cluster::Cluster;
+use crate::support::ports::non_ephemeral_address;
+use crate::support::{Cli, Server, Setup, eventually, within};
+
+/// The first frame of a connection for Raft messages.
+const RAFT_HELLO: &[u8] = &[];
+/// The first two frames of a request for a snapshot.
+const SNAPSHOT_REQUEST: [&[u8]; 2] = [&[0x08, 1], &[]];
+
+/// A heartbeat of term 100 with a commit index of 16,383, which no node has.
+fn heartbeat(from: u64, to: u64) -> Vec<u8> {
+    let [from, to] = [from, to].map(|id| u8::try_from(id).unwrap());
+    vec![0x08, 8, 0x10, to, 0x18, from, 0x20, 100, 0x40, 0xff, 0x7f]
+}
+
+fn identity(directory: &Path) -> Membership {
+    Membership::load(directory).unwrap().expect("the node has an identity")
+}
+
+fn target(node: &Node) -> Target<'_> {
+    Target { address: &node.address, public_key: &node.public_key }
+}
+
+async fn send(dialer: &Dialer, to: &Node, frames: &[&[u8]]) -> FramedConnection {
+    let mut connection = eventually("a link", async || dialer.connect_framed(target(to)).await.ok()).await;
+    for frame in frames {
+        connection.send(Bytes::copy_from_slice(frame)).await.unwrap();
+    }
+    connection
+}
+
+async fn until_closed(mut connection: FramedConnection) {
+    within("the connection is closed", async { while let Some(Ok(_)) = connection.next().await {} }).await;
+}
+
+/// The `call` and `object` of each line in an audit log.
+fn audited(file: &Path) -> Vec<String> {
+    let text = std::fs::read_to_string(file).unwrap();
+    let lines = text.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+    let describe = |line: serde_json::Value| {
+        format!("{} {}", line["call"].as_str().unwrap(), line["object"].as_str().unwrap_or("-"))
+    };
+    lines.map(describe).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_node_loses_its_links_at_once_and_can_do_nothing_with_its_old_key() {
+    let scratch = tempfile::tempdir().unwrap();
+    let audit = scratch.path().join("audit.log");
+    let mut cluster = Cluster::start_with(3, &[&format!("audit.file={}", audit.display())]).await;
+    cluster.make_leader(0).await;
+    let old_identity = identity(&cluster.data(2));
+    let [leader, follower] = [0, 1].map(|index| identity(&cluster.data(index)).as_node());
+    let attacker = Dialer::new(old_identity.key.clone(), Resolver::default());
+
+    // Even a member cannot speak for another one.
+    until_closed(send(&attacker, &follower, &[RAFT_HELLO, &heartbeat(leader.id, follower.id)]).await).await;
+    cluster.until_logged(1, "node 3 sent a Raft message from or to another node").await;
+
+    let link = send(&attacker, &follower, &[RAFT_HELLO]).await;
+    let calls = attacker.connect_grpc(target(&leader), 1 << 20).await.unwrap();
+    let mut download = send(&attacker, &leader, &SNAPSHOT_REQUEST).await;
+    within("a member gets a snapshot", download.next()).await.unwrap().unwrap();
+    cluster.remove(2).await;
+    until_closed(link).await;
+    until_closed(download).await;
+    eventually("the connection for calls is closed", async || calls.is_closed().then_some(())).await;
+
+    // Without a connection, it can neither forge a heartbeat, get a snapshot, nor forward a call.
+    for member in [&leader, &follower] {
+        let refusal = attacker.connect_framed(target(member)).await.map(drop).unwrap_err();
+        assert_eq!(refusal.kind(), ErrorKind::PermissionDenied, "{refusal}");
+        let refusal = attacker.connect_grpc(target(member), 1 << 20).await.map(drop).unwrap_err();
+        assert_eq!(refusal.kind(), ErrorKind::PermissionDenied, "{refusal}");
+    }
+    cluster.until_logged(0, "refused a node: its key is not that of a member").await;
+    eventually("all of it is in the audit log", async || {
+        let lines = audited(&audit);
+        let expected = ["JoinCluster 3", "SendSnapshot 3", "RemoveNode 3", "RefuseNode -"];
+        expected.iter().all(|line| lines.iter().any(|it| it == line)).then_some(())
+    })
+    .await;
+
+    // The node itself exits. With its identity from before the removal, it learns of the removal again.
+    cluster.until_exited(2).await;
+    assert!(identity(&cluster.data(2)).is_removed);
+    old_identity.save(&cluster.data(2)).unwrap();
+    cluster.launch(2);
+    cluster.until_exited(2).await;
+    assert!(cluster.node(2).log().contains("removed from its cluster"), "{}", cluster.node(2).log());
+
+    cluster.client().create_queue("unharmed", QueueSettings::default()).await.unwrap();
+    for index in [0, 1] {
+        assert!(!cluster.node(index).log().contains("does not vote or serve"));
+        cluster.kill(index).await;
+    }
+    // It remembers that without being told.
+    let output = cluster.node(2).restart_setup().run().await;
+    assert!(
+        output.stderr.contains("removed from its cluster") && output.stdout.is_empty(),
+        "{}",
+        output.stderr
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stranger_can_send_only_a_small_query_and_cannot_pose_as_a_member() {
+    let server = Server::start().await;
+    let token: JoinToken = server.join_token().await.parse().unwrap();
+    let (member, stranger) = (&token.members[0], Dialer::new(NodeKey::generate(), Resolver::default()));
+    // A valid query for the members, padded with an unknown field.
+    let query = async |padding: usize| {
+        let mut query = vec![0x08];
+        prost::encoding::encode_varint(token.cluster, &mut query);
+        prost::encoding::bytes::encode(15, &vec![0_u8; padding], &mut query);
+        stranger.query(target(member), query.into(), Duration::from_secs(60)).await
+    };
+    let reply = query(0).await.unwrap();
+    assert!(reply.len() < member.address.len(), "the reply lists no members: {reply:?}");
+    query(QUERY_BYTES_MAX).await.unwrap_err();
+
+    let expected = Node { public_key: NodeKey::generate().public_key(), ..member.clone() };
+    let error = stranger.connect_framed(target(&expected)).await.map(drop).unwrap_err();
+    assert!(error.to_string().contains("has another key"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_join_token_admits_one_node_under_its_reserved_id_and_allows_nothing_else() {
+    let first = Server::start().await;
+    let client = first.client().await;
+    let (a, b) = tokio::join!(client.invite_node(), client.invite_node());
+    let mut invitations = [a.unwrap(), b.unwrap()];
+    invitations.sort_by_key(|invitation| invitation.node);
+    let [second, third] = invitations;
+    assert_eq!((second.node, third.node), (2, 3));
+
+    let secret = second.join_token.parse::<JoinToken>().unwrap().secret;
+    let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
+    for token in [second.join_token.clone(), hex] {
+        let holder = Client::connect_lazily(&Profile { token: Some(token), ..first.profile() }).unwrap();
+        assert!(matches!(holder.cluster().await, Err(Error::Unauthenticated(_))));
+    }
+    assert_eq!(client.all_tokens().await.unwrap().len(), 1, "only the admin's token");
+
+    let joining = |token: &str| Setup::new().args(&["--join", token]);
+    let node = joining(&third.join_token).start().await;
+    assert_eq!(identity(&node.data()).node, 3);
+    first.run(&["cluster", "remove", "2"]).await.ok();
+    for token in [&third.join_token, &second.join_token] {
+        let refusal = joining(token).run().await.stderr;
+        assert!(refusal.contains("already used, has expired or was revoked"), "{refusal}");
+    }
+    first.process.stderr.contains("refused a node: it cannot join").await;
+    let ids: Vec<_> = client.cluster().await.unwrap().nodes.iter().map(|node| node.id).collect();
+    assert_eq!(ids, [1, 3]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_join_that_crashed_before_the_reply_continues_with_the_same_token() {
+    let first = Server::start().await;
+    let token = first.join_token().await;
+    let setup = Setup::new();
+    let joining = setup.clone().args(&["--join", &token]);
+    joining.clone().start().await.kill().await;
+
+    // The directory as it was when the node sent its request.
+    let (data, mut pending) = (setup.data(), identity(&setup.data()));
+    (pending.members, pending.members_index) = (token.parse::<JoinToken>().unwrap().members, 0);
+    std::fs::remove_dir_all(&data).unwrap();
+    bbq_store::init_directory(&data, &StoreOptions::default()).unwrap();
+    pending.save(&data).unwrap();
+    let refusal = setup.clone().run().await.stderr;
+    assert!(refusal.contains("has not finished joining"), "{refusal}");
+    let mut node = joining.start().await;
+    assert_eq!(first.client().await.cluster().await.unwrap().nodes.len(), 2);
+    assert!(node.stop().await.success());
+
+    let copies = MirroredFile::copies(&Membership::path(&data));
+    for copy in &copies {
+        assert_eq!(std::fs::metadata(copy).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+    // One bad copy is only reported. Two are damage.
+    for (copy, is_intact) in copies.iter().zip([true, false]) {
+        std::fs::write(copy, "damaged").unwrap();
+        let output = Cli::new(&["check", data.to_str().unwrap()]).run().await;
+        let text = format!("{}{}", output.stdout, output.stderr);
+        assert!(text.contains("identity-0") && (output.code == Some(0)) == is_intact, "{text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_catches_up_with_a_leader_that_joined_while_it_was_away() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.stop(2).await;
+    let old_identity = identity(&cluster.data(2));
+    let (newcomer, _) = (cluster.join().await, cluster.join().await);
+    cluster.until_voter(newcomer).await;
+    cluster.make_leader(newcomer).await;
+    cluster.client().create_queue("a", QueueSettings::default()).await.unwrap();
+    cluster.restart(2).await;
+    cluster.until_caught_up(2).await;
+    eventually("it forwards calls", async || cluster.is_ready(2).await.then_some(())).await;
+    cluster.client_of(2).get_queue("a").await.unwrap();
+
+    // The same for a node that has also lost its data.
+    cluster.stop(2).await;
+    old_identity.save(&cluster.data(2)).unwrap();
+    std::fs::remove_dir_all(cluster.data(2).join("journal")).unwrap();
+    cluster.client().create_queue("b", QueueSettings::default()).await.unwrap();
+    cluster.restart(2).await;
+    cluster.until_voter(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_name_that_does_not_resolve_is_a_warning_and_its_last_known_address_serves_after_a_restart() {
+    let [first_address, second_address] = [non_ephemeral_address(), non_ephemeral_address()];
+    let first_name = format!("localhost:{}", first_address.port());
+    // The resolver rejects an empty label without asking a server.
+    let second_name = format!("no..such:{}", second_address.port());
+    let mut first = Setup::new().listen(first_address).advertise(&first_name).start().await;
+    let second = Setup::new().listen(second_address).advertise(&second_name);
+    let second = second.args(&["--join", &first.join_token().await]).start().await;
+    assert!(identity(&second.data()).resolved[&first_name].contains(&first_address));
+    first.process.stderr.contains(&format!("the name look-up of {second_name} failed")).await;
+    first.process.stderr.contains(&format!("cannot reach a node: cannot resolve {second_name}")).await;
+
+    assert!(first.stop().await.success());
+    let mut membership = identity(&first.data());
+    membership.resolved.insert(second_name, vec![second_address]);
+    membership.save(&first.data()).unwrap();
+    let first = first.restart().await;
+    first.process.stderr.contains("using its last known addresses").await;
+    eventually("the second node follows", async || (second.get("/readyz").await.0 == 200).then_some(()))
+        .await;
+}
