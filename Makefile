@@ -54,10 +54,12 @@ DEBUG_BINARY := $(abspath $(or $(BINARY),$(TARGET)/debug/bbq))
 RELEASE_BINARY := $(abspath $(or $(BINARY),$(TARGET)/release/bbq))
 PREPARE := env BBQ_CLIENTS_TARGET=$(CURDIR)/target/clients
 SCENARIOS_BINARY := $(abspath $(TARGET)/debug/bbq-scenarios)
-# With all these packages selected, dependencies get the features that they have in `cargo test`, whose build is reused.
+# The selected packages decide the features of the dependencies. INTEROP gives those of `cargo test`, whose build is
+# reused. With bbq-faults, fuser changes a few, and the client and the transport are compiled again.
 PACKAGES := --locked --workspace --exclude bbq-benches
-TEST := env BBQ_BINARY=$(DEBUG_BINARY) BBQ_TEST_SCENARIOS=$(SCENARIOS_BINARY) cargo test $(PACKAGES)
-# The long runs optimise the harness too, or it would take the CPU from the server. It reuses the server's release build.
+INTEROP := $(PACKAGES) --exclude bbq-faults
+TEST := env BBQ_BINARY=$(DEBUG_BINARY) BBQ_TEST_SCENARIOS=$(SCENARIOS_BINARY) cargo test
+# The long runs optimise the harness too, or it would take the CPU from the server. It does not link the server.
 LONG_RUN := BBQ_ACCEPTANCE=1 BBQ_BINARY=$(RELEASE_BINARY) cargo test --locked --release --package bbq-faults -- --nocapture
 
 .PHONY: help demo lint check-macos generate test-faults test-interop test-full test-network test-deploy test-sqs \
@@ -96,11 +98,11 @@ generate: $(BUF) $(DEBUG_BINARY) ## Format proto/, and generate the clients' cod
 # Tests that `cargo test` leaves out
 
 test-faults: $(DEBUG_BINARY) ## Short runs of power cuts, kills, full disks and hostile clients; needs root and /dev/fuse
-	$(STEP) 'faults' $(TEST) --test faults -- --skip ::slow:: $(ONLY)
+	$(STEP) 'faults' $(TEST) $(PACKAGES) --test faults -- --skip ::slow:: $(ONLY)
 
 test-interop: $(DEBUG_BINARY) $(SCENARIOS_BINARY) $(BUF) $(GRPCURL) $(PROMTOOL) ## The five clients, the web page and third-party tools; needs root, Go, Node.js, Python, Java and Maven
 	$(STEP) 'Debian packages' clients/examples/install
-	$(STEP) 'interop' $(TEST) --test interop -- --skip ::slow:: $(ONLY)
+	$(STEP) 'interop' $(TEST) $(INTEROP) --test interop -- --skip ::slow:: $(ONLY)
 ifeq ($(ONLY),)
 	$(STEP) 'SQS: boto3' env SQS_TESTS=test_messages SQS_REPEATED_TESTS=Batches tests/sqs/run $(DEBUG_BINARY) boto3
 	$(STEP) 'reference pages' tools/reference $(DEBUG_BINARY) $(BUF) --check
@@ -110,11 +112,11 @@ endif
 test-full: $(DEBUG_BINARY) $(SCENARIOS_BINARY) $(BUF) $(GRPCURL) $(PROMTOOL) $(ENVOY) ## `cargo test`, test-faults and test-interop at full size and with their slow tests; ONLY=clients:: for some
 	$(STEP) 'Debian packages' clients/examples/install
 	$(STEP) 'all tests' env BBQ_ACCEPTANCE=1 BBQ_CLIENTS=full BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) \
-		$(TEST) --no-fail-fast -- --skip clients::network:: $(ONLY)
+		$(TEST) $(PACKAGES) --no-fail-fast -- --skip clients::network:: $(ONLY)
 
 test-network: $(DEBUG_BINARY) ## Every client on a bad network, with the time goals; SCENARIOS=mtu,slow for some, RTT=100 ms; needs root
 	BBQ_ACCEPTANCE=1 BBQ_NETWORK=$(SCENARIOS) $(if $(RTT),BBQ_NETWORK_RTT_MS=$(RTT)) \
-		$(TEST) --test interop -- --nocapture clients::network::
+		$(TEST) $(INTEROP) --test interop -- --nocapture clients::network::
 
 test-deploy: $(DEBUG_BINARY) $(ENVOY) $(HELM) $(VALIDATE) ## Check deploy/: the chart, rolling restarts, Envoy, the systemd unit
 	$(STEP) 'Python client' $(PREPARE) clients/python/conformance/prepare
@@ -187,7 +189,7 @@ $(RELEASE_BINARY): FORCE
 endif
 
 $(SCENARIOS_BINARY): FORCE
-	$(STEP) 'build: interop' cargo build $(PACKAGES) --bin bbq-scenarios --test interop
+	$(STEP) 'build: interop' cargo build $(INTEROP) --bin bbq-scenarios --test interop
 
 $(BUF) $(GRPCURL) $(PROMTOOL) $(CARGO_DENY) $(ENVOY) $(HELM) $(VALIDATE):
 	$(STEP) 'tool: $(@F)' tools/install $(@F) $(@:/bin/$(@F)=)

@@ -1,7 +1,7 @@
 //! Damages each file of a stopped node, starts the cluster, and makes that node lead.
 //!
 //! The node must never give a wrong answer, no process may exit, and the node must lead within
-//! [`TIMEOUT`](crate::support::TIMEOUT), unaided. In the end, its directory must pass `bbq check`. The files
+//! [`TIMEOUT`](bbq_harness::TIMEOUT), unaided. In the end, its directory must pass `bbq check`. The files
 //! are found by listing the directory, so a new file is covered. Each case starts from a copy of the same
 //! stopped cluster.
 //!
@@ -10,14 +10,13 @@
 
 use std::path::{Path, PathBuf};
 
+use bbq_harness::cluster::files::{self, Damage};
+use bbq_harness::cluster::ledger::Ledger;
+use bbq_harness::cluster::{Cluster, REPAIRS};
+use bbq_harness::{Cli, env_number, scaled};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
-
-use crate::support::cluster::files::{self, Damage};
-use crate::support::cluster::ledger::Ledger;
-use crate::support::cluster::{Cluster, REPAIRS};
-use crate::support::{Cli, env_number, scaled};
 
 /// Small segments, a checkpoint only when a node stops, and a fast scrub.
 const SETTINGS: [&str; 4] = [

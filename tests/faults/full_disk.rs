@@ -8,9 +8,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use bbq_client::{Client, Error, Message, Transport, proto};
+use bbq_harness::{Server, Setup, eventually, scaled, within};
 use tempfile::TempDir;
-
-use crate::support::{Server, Setup, eventually, scaled, within};
 
 /// Small files and a small reserve, so that the server fits on a small disk.
 const SMALL: [&str; 8] = [

@@ -1,14 +1,14 @@
 //! A disk that hangs: the node says so, hands over its leadership, and recovers when the disk does.
 
 use bbq_client::proto::QueueSettings;
+use bbq_harness::cluster::Cluster;
+use bbq_harness::ports::non_ephemeral_address;
+use bbq_harness::{Server, Setup, eventually};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
 use crate::powerloss::disk::Disk;
 use crate::powerloss::mount::Mounted;
-use crate::support::cluster::Cluster;
-use crate::support::ports::non_ephemeral_address;
-use crate::support::{Server, Setup, eventually};
 
 /// A file system that can be frozen.
 struct Volume {

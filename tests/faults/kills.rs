@@ -11,6 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_client::{Profile, Transport};
+use bbq_harness::history::Event;
+use bbq_harness::workload::{self, Remote, Tally, Workload};
+use bbq_harness::{Process, env_number, is_acceptance, scaled};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::io::AsyncReadExt as _;
@@ -18,9 +21,6 @@ use tokio::process::Command;
 use tokio::task::JoinSet;
 
 use crate::rig::{self, Rig};
-use crate::support::history::Event;
-use crate::support::workload::{self, Remote, Tally, Workload};
-use crate::support::{Process, env_number, is_acceptance, scaled};
 
 /// Kills between two checks. Bounded because a run's history is kept in memory.
 const ROUNDS_PER_RUN: u64 = 10;

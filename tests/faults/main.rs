@@ -15,5 +15,3 @@ mod rig;
 mod rolling_restart;
 mod snapshots;
 mod soak;
-
-use bbq_harness as support;

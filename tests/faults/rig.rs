@@ -8,16 +8,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bbq_client::{Profile, Transport};
+use bbq_harness::history::{Event, Outcome, Verdict};
+use bbq_harness::ports::non_ephemeral_address;
+use bbq_harness::server::READY_BANNER;
+use bbq_harness::state_hashes::StateHashes;
+use bbq_harness::workload::{self, Actor, Remote, Tally, Workload};
+use bbq_harness::{Cli, Process, Server, Setup, eventually};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::task::JoinSet;
-
-use crate::support::history::{Event, Outcome, Verdict};
-use crate::support::ports::non_ephemeral_address;
-use crate::support::server::READY_BANNER;
-use crate::support::state_hashes::StateHashes;
-use crate::support::workload::{self, Actor, Remote, Tally, Workload};
-use crate::support::{Cli, Process, Server, Setup, eventually};
 
 /// Panic prefix: the server refuses to start on the data directory.
 pub const START_FAILED: &str = "the server does not start: ";

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use bbq_client::proto::QueueSettings;
 use bbq_client::{Client, Message};
+use bbq_harness::cluster::Cluster;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-
-use crate::support::cluster::Cluster;
 
 /// Clients that publish and consume as fast as they can.
 struct Load {

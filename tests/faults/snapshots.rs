@@ -4,9 +4,8 @@ use std::os::unix::fs::FileExt as _;
 
 use bbq_client::Client;
 use bbq_client::proto::QueueSettings;
-
-use crate::support::cluster::{Cluster, REPAIRS};
-use crate::support::eventually;
+use bbq_harness::cluster::{Cluster, REPAIRS};
+use bbq_harness::eventually;
 
 /// No journal is retained, so that even a short absence needs a snapshot.
 const SETTINGS: [&str; 3] =

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::process::Output;
 use std::time::Duration;
 
+use bbq_harness::command::bbq_path;
+use bbq_harness::{Server, is_acceptance};
 use futures_util::{StreamExt as _, stream};
 use tokio::process::Command;
 
 use crate::namespaces::Network;
-use crate::support::command::bbq_path;
-use crate::support::{Server, is_acceptance};
 
 /// The timeout for installing Chromium, and for one run.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -59,11 +59,11 @@ async fn install_browser() {
 }
 
 fn tests() -> PathBuf {
-    crate::support::root().join("tests/browser")
+    bbq_harness::root().join("tests/browser")
 }
 
 fn browser_directory() -> PathBuf {
-    crate::support::root().join("target/browser")
+    bbq_harness::root().join("target/browser")
 }
 
 async fn output(command: &mut Command) -> Output {

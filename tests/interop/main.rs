@@ -12,5 +12,3 @@ mod clients;
 mod namespaces;
 mod other_languages;
 mod tools;
-
-use bbq_harness as support;

@@ -5,8 +5,8 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use crate::support::pages::{DocShell, block, page, tool};
-use crate::support::root;
+use bbq_harness::pages::{DocShell, block, page, tool};
+use bbq_harness::root;
 
 const PAGE: &str = "docs/other-languages.md";
 

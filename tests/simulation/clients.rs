@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bbq_broker::{BrokerError, ConsumerOptions, Credit, Handle};
+use bbq_harness::history::{Queue, RestoredMessage};
+use bbq_harness::workload::link::CallResult;
+use bbq_harness::workload::{self, Actor, Pace, Workload};
 use rand::RngExt as _;
 
 use super::clocks::Clocks;
 use super::scheduler::Scheduler;
-use crate::support::history::{Queue, RestoredMessage};
-use crate::support::workload::link::CallResult;
-use crate::support::workload::{self, Actor, Pace, Workload};
 
 /// The number of clients that check when leases expire.
 const LEASE_CHECKERS: u32 = 3;

@@ -6,9 +6,8 @@
 
 use std::sync::{Arc, Mutex};
 
+use bbq_harness::history::CLOCK_SLACK;
 use tokio::time::Instant;
-
-use crate::support::history::CLOCK_SLACK;
 
 /// The size of a wall clock jump.
 const JUMP_US: i64 = 3_600_000_000;

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bbq_broker::{self as broker, BrokerSettings};
+use bbq_harness::history::RestoredMessage;
 use bbq_store::env::Env;
 use bbq_store::{self as store, StoreOptions};
 
@@ -17,7 +18,6 @@ use super::clients::{Client, SharedState};
 use super::clocks::Clocks;
 use super::disk::{BODIES, JOURNAL, SimDisk};
 use super::scheduler::Scheduler;
-use crate::support::history::RestoredMessage;
 
 /// The simulated time limit. An incarnation that reaches it is stuck.
 const TIME_LIMIT_SECONDS: u64 = 600;

@@ -7,13 +7,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bbq_broker::{BrokerError, Delivery, Settlement};
+use bbq_harness::workload::link::Link as _;
+use bbq_harness::workload::queues::name;
 use bbq_types::{QueueName, QueueSettings};
 use rand::RngExt as _;
 use tokio::time::Instant;
 
 use super::clients::{Client, consumer_options};
-use crate::support::workload::link::Link as _;
-use crate::support::workload::queues::name;
 
 /// Slack for timers and the server's clock, which both round to milliseconds.
 const SLACK: Duration = Duration::from_millis(10);

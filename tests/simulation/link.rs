@@ -10,6 +10,8 @@ use bbq_broker::{
     PeekedMessage, Settlement, Submission, Subscription, Target,
 };
 use bbq_client::{Message, proto};
+use bbq_harness::workload::link::{CallResult, Failure, LeaseInfo, Link, Received, Settle};
+use bbq_harness::workload::queues::name;
 use bbq_types::{
     Attributes, Content, DeduplicationId, Envelope, IdempotencyKey, OrderingKey, Priority, ProducerId,
     ProducerName, ProducerRequest, QueueSettings, Receipt, Retry, RoutingKey, Sequence, SettingsField,
@@ -21,8 +23,6 @@ use rand::RngExt as _;
 use rand::rngs::SmallRng;
 
 use super::clients::{Client, consumer_options};
-use crate::support::workload::link::{CallResult, Failure, LeaseInfo, Link, Received, Settle};
-use crate::support::workload::queues::name;
 
 /// Whether a call that failed with `error` is known to have had no effect.
 #[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]

@@ -25,5 +25,3 @@ mod seeds;
 mod truncations;
 mod unchecked;
 mod world;
-
-use bbq_harness as support;

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use bbq_harness::{env_number, scaled};
 use tokio::time::Instant;
 
 use super::disk::Bug;
@@ -12,7 +13,6 @@ use super::raft_cluster::{self, RaftBugs, RepairBug};
 use super::replicas;
 use super::truncations;
 use super::world::{PlantedBugs, Stats, World};
-use crate::support::{env_number, scaled};
 
 /// A planted bug must be caught within this many seeds.
 const BUG_ROUNDS: u64 = 100;

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
+use bbq_harness::within;
 use bbq_store::{self as store, EntryBuilder, Journal, NotifyOn, Opened, StoreEvent, StoreOptions};
 use bbq_types::{Command, Content, LogId, Publication, QueueId, Timestamp};
 use rand::rngs::SmallRng;
@@ -15,7 +16,6 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use super::disk::{Bug, Crash, CrashPoint, Image, Op, SimDisk};
 use super::incarnation::host;
 use super::scheduler::Scheduler;
-use crate::support::within;
 
 /// The disk operations involved in creating and removing segments.
 const RARE: [Op; 4] = [Op::Create, Op::Remove, Op::SyncDirectory, Op::SyncAll];

@@ -5,15 +5,15 @@
 use std::time::Duration;
 
 use bbq_broker::{BrokerError, PageRequest, PeekedMessage, SelectedMessage, Settlement};
+use bbq_harness::workload::Pace;
+use bbq_harness::workload::link::Link as _;
+use bbq_harness::workload::queues::{RETRIED, name, settings};
 use bbq_types::{
     Content, DeduplicationId, Envelope, Ordering, Overflow, Priority, QueueSettings, Retry, Sequence,
 };
 use rand::RngExt as _;
 
 use super::clients::{Client, consumer_options};
-use crate::support::workload::Pace;
-use crate::support::workload::link::Link as _;
-use crate::support::workload::queues::{RETRIED, name, settings};
 
 const UNCHECKED_QUEUES: [&str; 5] = ["mixed", "tried", "buried", "dropped", "remembered"];
 

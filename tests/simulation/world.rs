@@ -8,6 +8,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use bbq_broker::BrokerSettings;
+use bbq_harness::history::{Event, RestoredMessage, Violation};
+use bbq_harness::state_hashes::StateHashes;
+use bbq_harness::workload::{self, queues};
 use bbq_store::{self as store, StoreOptions};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -19,9 +22,6 @@ use super::faults::FaultPlan;
 use super::incarnation::{Incarnation, Phase, host};
 use super::paging;
 use super::scheduler::Scheduler;
-use crate::support::history::{Event, RestoredMessage, Violation};
-use crate::support::state_hashes::StateHashes;
-use crate::support::workload::{self, queues};
 
 /// The last incarnation's step limit for delivering all remaining messages.
 const DRAIN_STEPS: u64 = 400_000;

@@ -8,5 +8,3 @@ mod cli;
 mod cluster;
 mod docs;
 mod server;
-
-use bbq_harness as support;

@@ -5,6 +5,9 @@
 use std::time::Duration;
 
 use bbq_client::proto::{self, Grant, Permission, QueueSettings};
+use bbq_harness::raw::{self, Raw, expect_status};
+use bbq_harness::{Server, eventually, within};
+use bbq_harness::{frames, wire_h3};
 use bbq_transport::h2::H2Settings;
 use bbq_types::MemoryBudget;
 use futures_util::future::join_all;
@@ -14,18 +17,14 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::{attack, scale};
-use crate::support::raw::{self, Raw, expect_status};
-use crate::support::{Server, eventually, within};
-use crate::support::{frames, wire_h3};
 
 /// The arguments for the smallest limits.
 const SMALLEST: [&str; 2] = ["--set", "memory=128MiB"];
 
-/// How many calls one caller may have in flight under the smallest limits.
+/// How many calls one caller may have in flight under the smallest limits: half of all, which the
+/// server sizes at one for each 4 KiB of the connections' budget.
 fn calls_share() -> usize {
-    let mut limits = bbq::config::Config::default().limits;
-    limits.fit(MemoryBudget::MIN);
-    limits.calls.div_ceil(2)
+    usize::try_from(MemoryBudget::MIN.connections() / 4096).unwrap().div_ceil(2)
 }
 
 /// Creates a token with a single grant. Returns its id and its secret.

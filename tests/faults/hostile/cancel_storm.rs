@@ -3,11 +3,10 @@
 use std::fs;
 
 use bbq_client::proto;
-
-use crate::support::raw::Raw;
-use crate::support::server::Server;
-use crate::support::waiting::eventually;
-use crate::support::wire_h3;
+use bbq_harness::raw::Raw;
+use bbq_harness::server::Server;
+use bbq_harness::waiting::eventually;
+use bbq_harness::wire_h3;
 
 /// The calls after which the server should have reached its steady-state size.
 const WARM_UP_CALLS: usize = 10_000;

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use bbq_client::proto;
+use bbq_harness::bulk::{IdleConsumer, fill, message, stats, until};
+use bbq_harness::raw::Raw;
+use bbq_harness::{Server, within};
 use tokio::time::sleep;
 
 use super::{attack, rounds, scale, tenant};
-use crate::support::bulk::{IdleConsumer, fill, message, stats, until};
-use crate::support::raw::Raw;
-use crate::support::{Server, within};
 
 const LEASE: Duration = Duration::from_secs(1);
 

@@ -3,13 +3,13 @@
 //! The server must reserve enough descriptors for its store and for the operations listener.
 
 use bbq_client::{Message, Transport, proto::QueueSettings};
+use bbq_harness::resource_usage::ResourceUsage;
+use bbq_harness::{Server, Setup, eventually, within};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
 use super::h2::{self, PREFACE, SETTINGS, frame};
 use super::{attack_on, scale};
-use crate::support::resource_usage::ResourceUsage;
-use crate::support::{Server, Setup, eventually, within};
 
 /// The server's `ulimit -n`.
 const LIMIT: u64 = 200;

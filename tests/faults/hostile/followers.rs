@@ -2,11 +2,11 @@
 
 use bbq_client::proto::publish_request::Target;
 use bbq_client::proto::{self, QueueSettings};
+use bbq_harness::bulk::message;
+use bbq_harness::raw::{Raw, channel_at, endpoint};
+use bbq_harness::{Server, Setup, within};
 
 use super::tenant;
-use crate::support::bulk::message;
-use crate::support::raw::{Raw, channel_at, endpoint};
-use crate::support::{Server, Setup, within};
 
 fn publish(queue: &str, body: Vec<u8>) -> proto::PublishRequest {
     let target = Some(Target::Queue(queue.to_owned()));

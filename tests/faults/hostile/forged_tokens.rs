@@ -3,13 +3,13 @@
 //! A follower must not open a connection to the leader for each of them.
 
 use bbq_client::proto;
+use bbq_harness::issuer::JwtIssuer;
+use bbq_harness::raw::{Raw, channel, expect_status};
+use bbq_harness::{Setup, within};
 use futures_util::future::join_all;
 use serde_json::json;
 
 use super::attack;
-use crate::support::issuer::JwtIssuer;
-use crate::support::raw::{Raw, channel, expect_status};
-use crate::support::{Setup, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forged_jwts_cost_a_node_one_connection_to_the_leader() {

@@ -1,5 +1,7 @@
 //! Random bytes over UDP, TCP, TLS and QUIC streams. The server must keep serving other clients.
 
+use bbq_harness::wire_h3::Raw;
+use bbq_harness::{Server, within};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -7,8 +9,6 @@ use tokio::net::{TcpStream, UdpSocket};
 
 use super::h2::tls;
 use super::{attack, scale};
-use crate::support::wire_h3::Raw;
-use crate::support::{Server, within};
 
 fn bytes(rng: &mut SmallRng, longest: usize) -> Vec<u8> {
     let length = rng.random_range(1..=longest);

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_client::{Message, Transport, proto};
+use bbq_harness::{Server, eventually, within};
+use bbq_harness::{frames, wire_h3};
 use proto::QueueSettings;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
@@ -14,8 +16,6 @@ use tokio_rustls::client::TlsStream;
 use super::h2::{CONTINUATION, DATA, END_HEADERS, HEADERS, PING, connect, frame, goaway, hpack};
 use super::h3_streams::{PUBLISH, STALLED_CALLS, publish_to};
 use super::{attack, scale};
-use crate::support::{Server, eventually, within};
-use crate::support::{frames, wire_h3};
 
 const ACK: u8 = 1;
 const END_STREAM: u8 = 1;

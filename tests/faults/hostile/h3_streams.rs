@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use bbq_client::{Message, Transport, proto};
+use bbq_harness::frames::{self, HEADERS, head};
+use bbq_harness::wire_h3::{Raw, message as message_frame};
+use bbq_harness::{Server, eventually, within};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use proto::QueueSettings;
 
 use super::{attack, scale};
-use crate::support::frames::{self, HEADERS, head};
-use crate::support::wire_h3::{Raw, message as message_frame};
-use crate::support::{Server, eventually, within};
 
 const EXCESSIVE_LOAD: u64 = 0x107;
 const REQUEST_REJECTED: u64 = 0x10b;

@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
+use bbq_harness::wire_h3;
+use bbq_harness::{Server, within};
 use tokio::net::UdpSocket;
 
 use super::{attack, scale};
-use crate::support::wire_h3;
-use crate::support::{Server, within};
 
 /// The number of source addresses.
 const SOCKETS: usize = 50;

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use bbq_client::proto::{Binding, QueueSettings};
 use bbq_client::{Client, Message, Transport};
+use bbq_harness::cluster::Cluster;
+use bbq_harness::memory::MemoryLimit;
+use bbq_harness::{Server, Setup, within};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 
 use super::{EXCLUSIVE, MEMORY_MIB, scale};
-use crate::support::cluster::Cluster;
-use crate::support::memory::MemoryLimit;
-use crate::support::{Server, Setup, within};
 
 const QUEUE: &str = "jobs";
 const MB: usize = 1_000_000;

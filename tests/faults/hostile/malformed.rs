@@ -5,6 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bbq_api::proto::DESCRIPTORS;
+use bbq_harness::frames::{self, DATA, head};
+use bbq_harness::wire_h3::Raw;
+use bbq_harness::{Server, raw, within};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures_util::StreamExt as _;
 use http::uri::PathAndQuery;
@@ -16,9 +19,6 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use super::{attack, scale};
-use crate::support::frames::{self, DATA, head};
-use crate::support::wire_h3::Raw;
-use crate::support::{Server, raw, within};
 
 /// A codec that passes messages through as raw bytes.
 #[derive(Clone, Copy, Default)]

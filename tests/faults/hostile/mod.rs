@@ -26,13 +26,12 @@ mod strangers;
 use std::sync::LazyLock;
 
 use bbq_client::proto::{Grant, Permission, QueueSettings};
+use bbq_harness::memory::MemoryLimit;
+use bbq_harness::raw::Raw;
+use bbq_harness::resource_usage::ResourceUsage;
+use bbq_harness::{Server, Setup, eventually};
 use probe::Probe;
 use tokio::sync::Mutex;
-
-use crate::support::memory::MemoryLimit;
-use crate::support::raw::Raw;
-use crate::support::resource_usage::ResourceUsage;
-use crate::support::{Server, Setup, eventually};
 
 /// Serializes the attacks, which would otherwise distort each other's measurements.
 static EXCLUSIVE: LazyLock<Mutex<()>> = LazyLock::new(|| Mutex::new(()));

@@ -2,13 +2,13 @@
 //!
 //! No peer may hold a connection indefinitely, or lock out health checks and metrics scrapes.
 
+use bbq_harness::{Server, Setup, within};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::{attack, attack_on, scale};
-use crate::support::{Server, Setup, within};
 
 /// Short timeouts keep the test short.
 const SHORT_TIMEOUTS: [&str; 2] = ["--set", "limits.handshake_timeout_ms=1000"];

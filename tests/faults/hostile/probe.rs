@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use bbq_client::proto::{Grant, Permission, QueueSettings};
 use bbq_client::{Client, Message, Transport};
+use bbq_harness::bulk::BackgroundRuntime;
+use bbq_harness::{Server, eventually};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::support::bulk::BackgroundRuntime;
-use crate::support::{Server, eventually};
 
 /// The limit for any call of the probe.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,10 +2,10 @@
 
 use bbq_client::proto::publish_request::Target;
 use bbq_client::proto::{self, QueueSettings};
+use bbq_harness::Server;
+use bbq_harness::bulk::{all, message, stats};
 
 use super::{attack, tenant};
-use crate::support::Server;
-use crate::support::bulk::{all, message, stats};
 
 fn publish(queue: &str) -> proto::PublishRequest {
     let target = Some(Target::Queue(queue.to_owned()));

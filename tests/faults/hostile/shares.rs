@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use bbq_client::proto::publish_request::Target;
 use bbq_client::proto::{self, Binding, QueueSettings};
+use bbq_harness::bulk::{fill, message, stats};
+use bbq_harness::raw::{Raw, expect_status};
+use bbq_harness::{Server, within};
 use tokio::task::JoinSet;
 use tonic::Code;
 
 use super::{attack, scale, tenant};
-use crate::support::bulk::{fill, message, stats};
-use crate::support::raw::{Raw, expect_status};
-use crate::support::{Server, within};
 
 const HOUR: prost_types::Duration = prost_types::Duration { seconds: 3600, nanos: 0 };
 

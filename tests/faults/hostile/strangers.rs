@@ -7,6 +7,10 @@ use std::time::{Duration, Instant};
 
 use bbq_client::proto::{self, QueueSettings};
 use bbq_client::{Client, Message, Transport};
+use bbq_harness::memory::peak_mib;
+use bbq_harness::raw::{Raw, channel, channel_at};
+use bbq_harness::{Server, Setup, eventually, within};
+use bbq_harness::{frames, wire_h3};
 use bytes::BytesMut;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
@@ -27,10 +31,6 @@ use tonic_reflection::pb::v1::{ServerReflectionRequest, ServerReflectionResponse
 
 use super::h2::{self, END_HEADERS, HEADERS, frame, hpack};
 use super::{attack, scale};
-use crate::support::memory::peak_mib;
-use crate::support::raw::{Raw, channel, channel_at};
-use crate::support::{Server, Setup, eventually, within};
-use crate::support::{frames, wire_h3};
 
 /// How much an attack may raise the server's peak memory, in MiB. The probe's own traffic counts too.
 const GROWTH_MAX_MIB: u64 = 40;
@@ -205,7 +205,7 @@ async fn leader_and_follower(follower_args: &[&str]) -> (Server, Server) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_answers_health_and_reflection_itself() {
     let (mut leader, follower) = leader_and_follower(&[]).await;
-    let (address, endpoint) = (follower.address, crate::support::raw::endpoint(&leader, follower.address));
+    let (address, endpoint) = (follower.address, bbq_harness::raw::endpoint(&leader, follower.address));
     let connect = async || within("a connection", endpoint.connect()).await.unwrap();
     let unread_channel = endpoint.clone().initial_stream_window_size(1024).connect().await.unwrap();
     let mut unread = Vec::new();
@@ -368,7 +368,7 @@ mod slow {
         cheap_attack("unread reflection streams", &[], async |server: &Server| {
             let mut held = Vec::new();
             for _ in 0..10 * scale() {
-                let endpoint = crate::support::raw::endpoint(server, server.address);
+                let endpoint = bbq_harness::raw::endpoint(server, server.address);
                 let channel = endpoint.initial_stream_window_size(1024).connect().await.unwrap();
                 for _ in 0..30 {
                     held.push(reflect(channel.clone(), 20).await);

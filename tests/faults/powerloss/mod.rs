@@ -16,16 +16,15 @@ use std::os::unix::fs::FileExt as _;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
+use bbq_harness::process::has_panicked;
+use bbq_harness::workload::Tally;
+use bbq_harness::{Setup, env_number, is_acceptance, scaled};
 use disk::Disk;
 use fault::{Bug, Call, Fault, FileKind};
 use fuser::Errno;
 use futures_util::FutureExt as _;
 use mount::Mounted;
 use run::{ROUNDS_PER_RUN, Run, is_a_finding};
-
-use crate::support::process::has_panicked;
-use crate::support::workload::Tally;
-use crate::support::{Setup, env_number, is_acceptance, scaled};
 
 /// Seeds that once exposed a bug in the checker.
 const REGRESSION_SEEDS: [u64; 1] = [1031];

@@ -6,6 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bbq_client::{Pem, Profile, Transport, proto};
+use bbq_harness::history::{Event, VIOLATIONS};
+use bbq_harness::process::has_panicked;
+use bbq_harness::server::READY_BANNER;
+use bbq_harness::{Process, Server, TIMEOUT, within};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::Signal;
@@ -16,10 +20,6 @@ use crate::powerloss::disk::Disk;
 use crate::powerloss::fault::{Bug, Fault};
 use crate::powerloss::mount::Mounted;
 use crate::rig::{self, QUEUE_REAPPEARED, REPLAY_DIFFERS, Rig, START_FAILED, wait_until_ready};
-use crate::support::history::{Event, VIOLATIONS};
-use crate::support::process::has_panicked;
-use crate::support::server::READY_BANNER;
-use crate::support::{Process, Server, TIMEOUT, within};
 
 /// Power cuts between two history checks. Bounded because the history is kept in memory.
 pub const ROUNDS_PER_RUN: u64 = 10;

@@ -11,15 +11,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_client::{Client, Transport};
+use bbq_harness::resource_usage::ResourceUsage;
+use bbq_harness::workload::{self, Actor, Pace, Remote, Tally, Wave, Workload};
+use bbq_harness::{Server, Setup, TIMEOUT, env_number, eventually};
 use chart::Panel;
 use plateau::{Tolerance, Trend, trend};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::rig;
-use crate::support::resource_usage::ResourceUsage;
-use crate::support::workload::{self, Actor, Pace, Remote, Tally, Wave, Workload};
-use crate::support::{Server, Setup, TIMEOUT, env_number, eventually};
 
 /// The parameters of a run.
 struct Soak {

@@ -9,13 +9,13 @@ mod report;
 
 use std::time::Duration;
 
+use bbq_harness::command::binary;
+use bbq_harness::pages::tool;
+use bbq_harness::{Process, Server, env_number, eventually};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use crate::namespaces::{Direction, Network, ipv4};
-use crate::support::command::binary;
-use crate::support::pages::tool;
-use crate::support::{Process, Server, env_number, eventually};
 
 const ROUND_TRIPS_MS: [u32; 3] = [1, 20, 100];
 const LOSSES_PERCENT: [u32; 3] = [0, 1, 3];

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use bbq_harness::{Server, scaled};
 use futures_util::{StreamExt as _, stream};
 use tokio::process::Command;
 
 use super::collector::Collector;
 use super::{Language, matrix, root, runner};
-use crate::support::{Server, scaled};
 
 /// The timeout for one example, package build or run of buf. It only catches a hang: on a busy machine, the
 /// Rust package's dependencies take over ten minutes to compile.
@@ -75,7 +75,7 @@ async fn generated_code_is_up_to_date() {
         let regenerated = tempfile::tempdir().unwrap();
         let mut command = Command::new(root().join("clients/generate"));
         command.arg(language.name).arg(regenerated.path()).env("BBQ_CLIENTS_TARGET", super::target());
-        command.env("BBQ_TEST_BUF", crate::support::pages::tool("buf")).stdin(Stdio::null());
+        command.env("BBQ_TEST_BUF", bbq_harness::pages::tool("buf")).stdin(Stdio::null());
         let output = tokio::time::timeout(STEP_TIMEOUT, command.output()).await.unwrap().unwrap();
         assert!(output.status.success(), "{}: {}", language.name, String::from_utf8_lossy(&output.stderr));
         let files = files_below(regenerated.path());

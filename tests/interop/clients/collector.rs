@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use bbq_harness::within;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,
 };
@@ -14,8 +15,6 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status};
-
-use crate::support::within;
 
 pub struct Collector {
     pub address: SocketAddr,

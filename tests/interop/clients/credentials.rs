@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use bbq_client::proto::{Grant, Permission, QueueStats};
 use bbq_client::{Client, Profile};
+use bbq_harness::authority::{CertificateAuthority, HOUR};
+use bbq_harness::{Process, Server, Setup, eventually};
 use futures_util::future::join_all;
 
 use super::Language;
-use crate::support::authority::{CertificateAuthority, HOUR};
-use crate::support::{Process, Server, Setup, eventually};
 
 /// The longest pause between a client's retries.
 const STATE_DURATION: Duration = Duration::from_secs(2);

@@ -6,12 +6,12 @@
 use std::path::PathBuf;
 
 use bbq_client::{Pem, Profile};
+use bbq_harness::{Cli, Process, Server, Setup, bbq};
 use futures_util::future::join_all;
 use tempfile::TempDir;
 use tokio::process::Command;
 
 use super::Language;
-use crate::support::{Cli, Process, Server, Setup, bbq};
 
 /// Nothing listens on this port.
 const DEAD_URL: &str = "https://127.0.0.1:1";

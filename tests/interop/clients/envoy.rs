@@ -4,14 +4,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bbq_client::{Client, Profile, Transport, proto};
+use bbq_harness::Server;
+use bbq_harness::ports::non_ephemeral_address;
+use bbq_harness::process::Process;
+use bbq_harness::within;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::process::Command;
-
-use crate::support::Server;
-use crate::support::ports::non_ephemeral_address;
-use crate::support::process::Process;
-use crate::support::within;
 
 /// Envoy resets a stream that is idle this long. Its default is five minutes.
 const IDLE: Duration = Duration::from_secs(2);

@@ -23,10 +23,9 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use bbq_harness::{root, scaled};
 use tokio::process::Command;
 use tokio::sync::OnceCell;
-
-use crate::support::{root, scaled};
 
 /// The timeout for fetching and building a client on a busy machine.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(900);
@@ -218,7 +217,7 @@ pub fn script_command(script: &Path) -> Command {
     command.current_dir(target()).env("BBQ_CLIENTS_TARGET", target());
     // Maven ends before the optimising compiler pays off.
     command.env("MAVEN_OPTS", std::env::var("MAVEN_OPTS").unwrap_or_default() + " -XX:TieredStopAtLevel=1");
-    command.env("BBQ_BINARY", crate::support::bbq_path());
+    command.env("BBQ_BINARY", bbq_harness::bbq_path());
     command
 }
 

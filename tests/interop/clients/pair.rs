@@ -3,8 +3,7 @@
 use std::path::PathBuf;
 
 use bbq_client::Profile;
-
-use crate::support::{Server, Setup};
+use bbq_harness::{Server, Setup};
 
 pub struct Pair {
     leader: Server,

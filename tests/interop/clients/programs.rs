@@ -10,6 +10,8 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bbq_client::{PageRequest, proto};
+use bbq_harness::ports::non_ephemeral_address;
+use bbq_harness::{Process, Server, eventually, within};
 use futures_util::future::join_all;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -17,8 +19,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::{PREPARE_TIMEOUT, root, script_command};
-use crate::support::ports::non_ephemeral_address;
-use crate::support::{Process, Server, eventually, within};
 
 /// How many requests are in flight at once.
 const CUSTOMERS: usize = 8;

@@ -5,6 +5,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bbq_harness::Server;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -15,7 +16,6 @@ use super::error_server::ErrorServer;
 use super::pair::Pair;
 use super::tcp_only::TcpOnly;
 use super::{Language, SCENARIOS, Scale, reason_to_omit};
-use crate::support::Server;
 
 /// The timeout for one scenario.
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(300);

@@ -10,14 +10,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use bbq_client::{Client, Message, proto};
+use bbq_harness::process::Process;
+use bbq_harness::waiting::poll_until_some;
+use bbq_harness::{Server, TIMEOUT, eventually, within};
 use rustix::process::Signal;
 use tokio::time::Instant;
 
 use super::envoy::{Envoy, HEARTBEATS};
 use super::{Language, runner};
-use crate::support::process::Process;
-use crate::support::waiting::poll_until_some;
-use crate::support::{Server, TIMEOUT, eventually, within};
 
 /// Every job with a multiple of this number fails its first attempt.
 const FAILING: usize = 20;

@@ -16,10 +16,9 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use bbq_harness::Setup;
 use nix::mount::{MntFlags, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
-
-use crate::support::Setup;
 
 /// The port of every server.
 pub const PORT: u16 = 6789;

@@ -3,17 +3,16 @@
 use std::time::Duration;
 
 use bbq_client::proto::{Grant, Permission, QueueSettings};
+use bbq_harness::pages::tool;
+use bbq_harness::{Server, eventually, within};
 use serde_json::{Value, json};
 use tokio::process::Command;
-
-use crate::support::pages::tool;
-use crate::support::{Server, eventually, within};
 
 /// Calls the scaler as KEDA does, and returns the responses or the error.
 async fn call_scaler(server: &Server, method: &str, request: &Value) -> Result<Vec<Value>, String> {
     let mut command = Command::new(tool("grpcurl"));
     command.arg("-cacert").arg(server.data().join("ca.pem"));
-    command.arg("-import-path").arg(crate::support::root().join("src/service"));
+    command.arg("-import-path").arg(bbq_harness::root().join("src/service"));
     command.args(["-proto", "autoscaler.proto"]);
     command.args(["-max-time", "3", "-d", &request.to_string(), &server.address.to_string()]);
     command.arg(format!("externalscaler.ExternalScaler/{method}"));

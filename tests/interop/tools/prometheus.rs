@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use bbq_harness::Process;
+use bbq_harness::pages::{block, page, tool};
 use serde_json::Value;
 use tokio::process::Command;
-
-use crate::support::Process;
-use crate::support::pages::{block, page, tool};
 
 const RULES: &str = "deploy/prometheus/rules.yaml";
 const DASHBOARD: &str = "deploy/grafana/dashboard.json";
@@ -38,7 +37,7 @@ async fn each_alert_has_a_passing_promtool_test() {
     for alert in alerts {
         assert!(tests.contains(&format!("{{alertname=\"{alert}\"}}")), "no test makes {alert} fire");
     }
-    let directory = crate::support::root().join("deploy/prometheus");
+    let directory = bbq_harness::root().join("deploy/prometheus");
     let copy = tempfile::tempdir().unwrap();
     std::fs::write(copy.path().join("rules.yaml"), &rules).unwrap();
     let config = block(&page("docs/operations.md"), "prometheus", "yaml");

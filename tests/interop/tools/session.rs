@@ -1,10 +1,9 @@
 //! Runs the session in docs/tools.md verbatim, with `grpcurl` and with `buf curl`.
 
+use bbq_harness::Process;
+use bbq_harness::pages::{Block, DocShell, blocks, page, tool};
 use serde_json::Value;
 use tokio::process::Command;
-
-use crate::support::Process;
-use crate::support::pages::{Block, DocShell, blocks, page, tool};
 
 /// The methods that the session calls, `package.Service/Method`.
 fn calls() -> Vec<String> {
@@ -18,7 +17,7 @@ fn calls() -> Vec<String> {
 
 /// All methods that the proto files declare.
 fn methods() -> Vec<String> {
-    let directory = crate::support::root().join("proto/bbq/v1");
+    let directory = bbq_harness::root().join("proto/bbq/v1");
     let mut methods = Vec::new();
     for entry in std::fs::read_dir(directory).unwrap() {
         let text = std::fs::read_to_string(entry.unwrap().path()).unwrap();

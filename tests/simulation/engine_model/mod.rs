@@ -16,10 +16,9 @@ mod rules;
 use std::sync::atomic::Ordering;
 
 use bbq_broker::interpreter::store::MemoryStore;
+use bbq_harness::scaled;
 use disk::{COVERAGE, Coverage, Disk};
 use history::{History, Sizes};
-
-use crate::support::scaled;
 
 /// Small, because sizes do not change how the in-memory store works.
 const SIZES: Sizes = Sizes { bytes_max: 200, batch_max: 9 };

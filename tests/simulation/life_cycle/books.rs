@@ -9,13 +9,13 @@ use bbq_broker::{
     BrokerError, BrokerSettings, Handle, MessageMove, MessageState, PageRequest, PeekedMessage, QueueView,
     SelectedMessage,
 };
+use bbq_harness::workload::queues::name;
 use bbq_types::{Content, Ordering, Overflow, QueueSettings, Sequence, Timestamp};
 
 use super::model::{Entry, Lane, Model};
 use super::plan::{DELAY_MAX_MS, Job, QueuePlan, decode};
 use super::{Log, START_MS};
 use crate::paging;
-use crate::support::workload::queues::name;
 
 /// A queue's delay may end a thousandth late.
 const DELAY_SLACK_MS: u64 = DELAY_MAX_MS / 1000;

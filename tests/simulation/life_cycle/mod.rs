@@ -19,12 +19,11 @@ mod workers;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use bbq_harness::workload::Tally;
+use bbq_harness::{env_number, scaled};
 use plan::{Kind, Plan};
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
-
-use crate::support::workload::Tally;
-use crate::support::{env_number, scaled};
 
 /// The server's clock at the start of a run, in milliseconds since the Unix epoch.
 const START_MS: u64 = 1_700_000_000_000;

@@ -4,6 +4,7 @@
 use std::num::NonZeroU32;
 
 use bbq_broker::{BrokerSettings, MissedPolicy};
+use bbq_harness::workload::queues::name;
 use bbq_store::StoreOptions;
 use bbq_types::{
     CircuitBreaker, Content, DeliveryMode, Durability, Duration, Envelope, FairnessKey, Ordering, Overflow,
@@ -14,7 +15,6 @@ use rand::rngs::SmallRng;
 
 use super::workers::{Style, WorkerOptions};
 use crate::paging;
-use crate::support::workload::queues::name;
 
 /// The longest delay of a queue or a message, in milliseconds. Every time to live is longer.
 pub const DELAY_MAX_MS: u64 = 2000;

@@ -1,10 +1,9 @@
 //! `bbq apply` and `bbq queue create --from` create what a file declares, and are idempotent.
 
+use bbq_harness::Server;
+use bbq_harness::command::Cli;
 use serde_json::{Value, json};
 use tempfile::TempDir;
-
-use crate::support::Server;
-use crate::support::command::Cli;
 
 const FILE: &str = r#"
 [queues.jobs]

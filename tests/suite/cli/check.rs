@@ -6,11 +6,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use bbq_client::{Client, Message, proto};
+use bbq_harness::command::{Cli, Output};
+use bbq_harness::{Server, within};
 use proto::QueueSettings;
 use serde_json::Value;
-
-use crate::support::command::{Cli, Output};
-use crate::support::{Server, within};
 
 /// Incompressible bytes that occur nowhere else.
 fn pattern(length: usize) -> Vec<u8> {

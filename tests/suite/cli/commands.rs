@@ -1,13 +1,12 @@
 //! The CLI: what each command does, and the shape of its `--json` output.
 
 use bbq_client::Transport;
+use bbq_harness::command::Cli;
+use bbq_harness::process::Process;
+use bbq_harness::{Server, eventually, within};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt as _;
-
-use crate::support::command::Cli;
-use crate::support::process::Process;
-use crate::support::{Server, eventually, within};
 
 async fn server_with_queue() -> Server {
     let server = Server::start().await;
@@ -345,7 +344,7 @@ async fn a_token_is_created_listed_and_revoked() {
 async fn a_closed_stdout_ends_a_command_quietly() {
     let server = server_with_queue().await;
     server.run(&["publish", "q", "x", "--count", "100"]).await.ok();
-    let mut command = crate::support::bbq();
+    let mut command = bbq_harness::bbq();
     command.args(["--profile", server.profile_path().to_str().unwrap(), "subscribe", "q"]);
     command.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().unwrap();

@@ -3,12 +3,11 @@
 use std::fs::OpenOptions;
 use std::path::PathBuf;
 
+use bbq_harness::process::Process;
+use bbq_harness::{Server, eventually};
 use rustix::process::{Pid, Signal, test_kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-
-use crate::support::process::Process;
-use crate::support::{Server, eventually};
 
 /// Builds commands that announce their start and then block on a FIFO until the gate opens.
 struct Gate {
@@ -185,7 +184,7 @@ async fn parallel_needs_a_command_and_a_sensible_number() {
         &["--exec", "x", "--parallel", "0"],
         &["--exec", "x", "--parallel", "1001"],
     ] {
-        let output = crate::support::command::Cli::new(&[&["subscribe", "q"], args].concat()).run().await;
+        let output = bbq_harness::command::Cli::new(&[&["subscribe", "q"], args].concat()).run().await;
         assert_eq!(output.code, Some(2), "{output:?}");
         assert!(output.stderr.contains("--parallel") || output.stderr.contains("--exec"), "{output:?}");
     }
@@ -258,7 +257,7 @@ async fn a_command_finds_the_message_in_its_environment() {
         let line = server.run(&["subscribe", queue, "--exec", command, "--count", "1"]).await.ok();
         assert!(line.starts_with(prefix) && line.ends_with("Z\n"), "{line}");
     }
-    let help = crate::support::command::Cli::new(&["subscribe", "--help"]).run().await.ok();
+    let help = bbq_harness::command::Cli::new(&["subscribe", "--help"]).run().await.ok();
     for name in ["QUEUE", "SEQUENCE", "ATTEMPT", "PUBLISHED_AT", "ORDERING_KEY", "PRIORITY", "ATTR_<KEY>"] {
         assert!(help.contains(&format!("BBQ_{name}")), "{help}");
     }

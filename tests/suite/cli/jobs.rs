@@ -2,10 +2,9 @@
 
 use bbq_client::proto::ScheduleSpec;
 use bbq_client::{Client, Error, Profile, Transport};
+use bbq_harness::command::Output;
+use bbq_harness::{Cli, Server, eventually, within};
 use serde_json::{Value, json};
-
-use crate::support::command::Output;
-use crate::support::{Cli, Server, eventually, within};
 
 /// Runs a command line whose arguments contain no spaces.
 async fn run(server: &Server, line: &str) -> Output {

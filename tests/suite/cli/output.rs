@@ -1,8 +1,7 @@
 //! The CLI's human-readable output: tables, details and hints.
 
+use bbq_harness::Server;
 use serde_json::json;
-
-use crate::support::Server;
 
 async fn server_with_queue() -> Server {
     let server = Server::start().await;

@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use bbq_client::proto::{self, publish_request::Target};
 use bbq_client::{Error, Nack, Profile, ReceiptFailure, Transport};
+use bbq_harness::command::Cli;
+use bbq_harness::raw::{Raw, expect_status};
+use bbq_harness::{Server, eventually};
 use tonic::Code;
-
-use crate::support::command::Cli;
-use crate::support::raw::{Raw, expect_status};
-use crate::support::{Server, eventually};
 
 /// A server with a queue that holds one message.
 async fn server_with_message() -> Server {

@@ -5,9 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bbq_client::proto::QueueSettings;
 use bbq_client::{Client, Error, Message, Pem, Profile, Transport};
-
-use crate::support::cluster::{Cluster, files};
-use crate::support::{Cli, Server, Setup, eventually};
+use bbq_harness::cluster::{Cluster, files};
+use bbq_harness::{Cli, Server, Setup, eventually};
 
 const DERIVED_FILES: [&str; 3] = ["ca.pem", "server.pem", "server.key"];
 

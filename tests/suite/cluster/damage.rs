@@ -4,9 +4,9 @@
 
 use std::path::PathBuf;
 
-use crate::support::cluster::ledger::Ledger;
-use crate::support::cluster::{Cluster, REPAIRS, files};
-use crate::support::eventually;
+use bbq_harness::cluster::ledger::Ledger;
+use bbq_harness::cluster::{Cluster, REPAIRS, files};
+use bbq_harness::eventually;
 
 const LOST: &str = "bbq_cluster_lost_data_directories";
 
@@ -62,7 +62,7 @@ async fn a_node_with_a_damaged_configuration_leads_and_nobody_exits() {
         for path in &files::matching(&data.join("journal"), "config-*")[copies] {
             files::flip(path, 20);
         }
-        let checked = crate::support::Cli::new(&["check", data.to_str().unwrap()]).run().await;
+        let checked = bbq_harness::Cli::new(&["check", data.to_str().unwrap()]).run().await;
         assert!(format!("{}{}", checked.stdout, checked.stderr).contains("config-"), "{checked:?}");
         cluster.launch(index);
         ledger.assert_holds_on(&cluster, index).await;

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use bbq_client::proto::{CircuitState, QueueSettings, ScheduleSpec};
 use bbq_client::{Message, Nack};
-
-use crate::support::cluster::Cluster;
-use crate::support::eventually;
+use bbq_harness::cluster::Cluster;
+use bbq_harness::eventually;
 
 const WAIT: Duration = Duration::from_secs(20);
 

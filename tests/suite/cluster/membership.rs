@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use bbq_client::proto::QueueSettings;
 use bbq_client::{Client, Delivery};
+use bbq_harness::cluster::Cluster;
+use bbq_harness::waiting::eventually;
+use bbq_harness::{Server, Setup};
 use tokio_util::sync::CancellationToken;
-
-use crate::support::cluster::Cluster;
-use crate::support::waiting::eventually;
-use crate::support::{Server, Setup};
 
 /// No journal is retained, so that even a short absence needs a snapshot.
 const SETTINGS: [&str; 3] =

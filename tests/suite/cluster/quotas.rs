@@ -1,9 +1,8 @@
 //! Quotas and shares in a cluster: a later leader knows them too.
 
 use bbq_client::proto::QueueSettings;
-
-use crate::support::cluster::Cluster;
-use crate::support::eventually;
+use bbq_harness::cluster::Cluster;
+use bbq_harness::eventually;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_later_leader_has_the_reloaded_quotas_and_the_backlogs() {

@@ -1,8 +1,8 @@
 //! The scrub of a real server, the advice for a damaged node, and backups of a cluster.
 
-use crate::support::Cli;
-use crate::support::cluster::ledger::Ledger;
-use crate::support::cluster::{Cluster, LAST_SCRUB, files};
+use bbq_harness::Cli;
+use bbq_harness::cluster::ledger::Ledger;
+use bbq_harness::cluster::{Cluster, LAST_SCRUB, files};
 
 const DAMAGE_FOUND: &str = "bbq_damage_found_total";
 const SETTINGS: [&str; 3] =

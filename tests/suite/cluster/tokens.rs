@@ -2,9 +2,8 @@
 
 use bbq_client::proto::{Grant, Permission, QueueSettings};
 use bbq_client::{Client, Error, Profile};
-
-use crate::support::cluster::Cluster;
-use crate::support::{Cli, eventually, within};
+use bbq_harness::cluster::Cluster;
+use bbq_harness::{Cli, eventually, within};
 
 /// Creates a token that may use the queue `jobs`, and returns its id and secret.
 async fn create_token(admin: &Client) -> (String, String) {

@@ -8,15 +8,14 @@ use std::time::Duration;
 use bbq::cluster::{JoinToken, Membership};
 use bbq_client::proto::QueueSettings;
 use bbq_client::{Client, Error, Profile};
+use bbq_harness::cluster::Cluster;
+use bbq_harness::ports::non_ephemeral_address;
+use bbq_harness::{Cli, Server, Setup, eventually, within};
 use bbq_raft::Node;
 use bbq_store::{MirroredFile, StoreOptions};
 use bbq_transport::nodes::{Dialer, FramedConnection, NodeKey, QUERY_BYTES_MAX, Resolver, Target};
 use bytes::Bytes;
 use futures_util::{SinkExt as _, StreamExt as _};
-
-use crate::support::cluster::Cluster;
-use crate::support::ports::non_ephemeral_address;
-use crate::support::{Cli, Server, Setup, eventually, within};
 
 /// The first frame of a connection for Raft messages.
 const RAFT_HELLO: &[u8] = &[];

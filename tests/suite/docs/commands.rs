@@ -1,7 +1,7 @@
 //! Runs the commands in the documentation verbatim, except that the address is replaced by the test server's.
 
-use crate::support::Cli;
-use crate::support::pages::{DocShell, block, blocks, page};
+use bbq_harness::Cli;
+use bbq_harness::pages::{DocShell, block, blocks, page};
 
 /// Pages whose commands need only a server and run from top to bottom.
 const PAGES: [&str; 6] = ["queues", "flow-control", "schedules", "operations", "security", "performance"];

@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::support::root;
+use bbq_harness::root;
 
 #[test]
 fn relative_links_resolve() {

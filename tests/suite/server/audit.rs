@@ -3,11 +3,10 @@
 use std::collections::HashMap;
 
 use bbq_client::{Client, Transport, proto};
+use bbq_harness::raw::{Raw, channel, endpoint};
+use bbq_harness::{Server, Setup, eventually};
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
-
-use crate::support::raw::{Raw, channel, endpoint};
-use crate::support::{Server, Setup, eventually};
 
 /// A server with an audit log.
 struct Audited {

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use bbq_client::proto::{self, Grant, Permission, QueueSettings};
 use bbq_client::{Client, Error, Message, Nack, PageRequest, Transport};
-
-use crate::support::{Server, within};
+use bbq_harness::{Server, within};
 
 const TRANSPORTS: [Transport; 2] = [Transport::Http3, Transport::Http2];
 
@@ -28,7 +27,7 @@ async fn token(server: &Server, grants: Vec<Grant>) -> (String, String) {
 /// this waits for either the error or a registered consumer.
 async fn try_subscribe(admin: &Client, client: &Client, queue: &str) -> Result<(), Error> {
     let mut subscription = within("a subscription's headers", client.subscribe(queue).start()).await?;
-    let registered = crate::support::eventually("the subscription is accepted or rejected", async || {
+    let registered = bbq_harness::eventually("the subscription is accepted or rejected", async || {
         let stats = admin.get_queue(queue).await.ok()?.stats?;
         (stats.consumers > 0).then_some(())
     });
@@ -37,7 +36,7 @@ async fn try_subscribe(admin: &Client, client: &Client, queue: &str) -> Result<(
         () = registered => Ok(()),
     };
     subscription.close().await;
-    crate::support::eventually("the subscription has ended", async || {
+    bbq_harness::eventually("the subscription has ended", async || {
         let stats = admin.get_queue(queue).await.ok().and_then(|queue| queue.stats);
         stats.is_none_or(|stats| stats.consumers == 0).then_some(())
     })
@@ -47,14 +46,12 @@ async fn try_subscribe(admin: &Client, client: &Client, queue: &str) -> Result<(
 
 async fn try_watch(client: &Client, queue: &str) -> Result<(), Error> {
     let request = proto::WatchStatsRequest { queue: queue.to_owned(), ..Default::default() };
-    crate::support::within("a report", async { client.watch_stats(request).await?.next().await })
-        .await
-        .map(drop)
+    bbq_harness::within("a report", async { client.watch_stats(request).await?.next().await }).await.map(drop)
 }
 
 async fn try_redrive(client: &Client, queue: &str) -> Result<(), Error> {
     let request = proto::RedriveMessagesRequest { queue: queue.to_owned(), ..Default::default() };
-    crate::support::within("a redrive", async { client.redrive(request).await?.next().await }).await.map(drop)
+    bbq_harness::within("a redrive", async { client.redrive(request).await?.next().await }).await.map(drop)
 }
 
 fn mask() -> Vec<String> {
@@ -321,10 +318,10 @@ async fn the_cli_names_the_missing_permission() {
     let (_, secret) = token(&server, vec![grant(Permission::Consume, "q")]).await;
     let path = server.data().join("consumer.toml");
     server.profile_of(Some(&secret), Transport::Auto).save(&path).unwrap();
-    let error = crate::support::Cli::new(&["publish", "q", "x"]).profile(&path).run().await.error_line();
+    let error = bbq_harness::Cli::new(&["publish", "q", "x"]).profile(&path).run().await.error_line();
     assert!(error.contains("lacks the permission publish in all its grants"), "{error}");
     server.profile_of(Some("wrong"), Transport::Auto).save(&path).unwrap();
-    let error = crate::support::Cli::new(&["publish", "q", "x"]).profile(&path).run().await.error_line();
+    let error = bbq_harness::Cli::new(&["publish", "q", "x"]).profile(&path).run().await.error_line();
     assert!(error.contains("unknown, expired or revoked") && error.contains("bbq token create"), "{error}");
 }
 
@@ -361,7 +358,7 @@ async fn grants_for_a_queue_cover_its_dead_letter_queue_only_if_the_server_creat
     let server = Server::start().await;
     let admin = server.client().await;
     create_jobs_with_a_dead_letter(&admin).await;
-    crate::support::eventually("the queue exists", async || admin.get_queue("jobs.dead").await.ok()).await;
+    bbq_harness::eventually("the queue exists", async || admin.get_queue("jobs.dead").await.ok()).await;
     let expected = [
         // (pattern, covers the server's queue, covers a user's queue)
         ("jobs", true, false),
@@ -414,16 +411,16 @@ async fn only_grants_that_would_cover_a_default_dead_letter_queue_have_it_create
 #[tokio::test(flavor = "multi_thread")]
 async fn the_grants_for_a_dead_letter_queue_hold_through_a_follower() {
     let leader = Server::start().await;
-    let follower = crate::support::Setup::new().args(&["--join", &leader.join_token().await]).start().await;
+    let follower = bbq_harness::Setup::new().args(&["--join", &leader.join_token().await]).start().await;
     let admin = leader.client().await;
     create_jobs_with_a_dead_letter(&admin).await;
-    crate::support::eventually("the queue exists", async || admin.get_queue("jobs.dead").await.ok()).await;
+    bbq_harness::eventually("the queue exists", async || admin.get_queue("jobs.dead").await.ok()).await;
     for (pattern, is_covered) in [("jobs", true), ("jobs.*", false)] {
         let (_, secret) = token(&leader, vec![grant(Permission::Consume, pattern)]).await;
         let url = format!("https://{}", follower.address);
         let profile = bbq_client::Profile { url, ..leader.profile_of(Some(&secret), Transport::Http2) };
         let client = Client::connect(profile).await.unwrap();
-        let outcome = crate::support::eventually("the follower knows the token", async || {
+        let outcome = bbq_harness::eventually("the follower knows the token", async || {
             let outcome = client.get_queue("jobs.dead").await;
             matches!(outcome, Ok(_) | Err(Error::PermissionDenied(_))).then_some(outcome)
         });

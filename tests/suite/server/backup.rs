@@ -9,14 +9,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bbq_client::{Client, Error, Message, PageRequest, proto};
+use bbq_harness::command::Cli;
+use bbq_harness::{Server, Setup, eventually, within};
 use prost_types::Timestamp;
 use proto::{Permission, QueueSettings};
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::task::JoinHandle;
-
-use crate::support::command::Cli;
-use crate::support::{Server, Setup, eventually, within};
 
 /// Publishes to two queues and acks from one until `stop` is set. Returns the confirmed and the acked bodies.
 fn load(client: Client, stop: Arc<AtomicBool>) -> JoinHandle<(HashSet<String>, HashSet<String>)> {

@@ -5,10 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_client::{Client, Delivery, Message, Nack, Subscription};
+use bbq_harness::{Server, eventually, scaled, within};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
-
-use crate::support::{Server, eventually, scaled, within};
 
 const QUEUE: &str = "q";
 const KEYS: usize = 7;

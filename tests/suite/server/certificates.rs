@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use bbq_client::proto::admin_service_client::AdminServiceClient;
 use bbq_client::{Client, Error, Pem, Profile, Transport, proto};
+use bbq_harness::authority::{CertificateAuthority, HOUR};
+use bbq_harness::raw::{channel, expect_status};
+use bbq_harness::{Cli, Server, Setup, eventually, within};
 use tokio_util::sync::CancellationToken;
-
-use crate::support::authority::{CertificateAuthority, HOUR};
-use crate::support::raw::{channel, expect_status};
-use crate::support::{Cli, Server, Setup, eventually, within};
 
 const TRANSPORTS: [Transport; 2] = [Transport::Http3, Transport::Http2];
 const SENDER: &str = "spiffe://prod/ns/mail/sa/sender";

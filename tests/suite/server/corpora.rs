@@ -13,7 +13,7 @@ use rand::{RngExt as _, SeedableRng as _};
 const BYTES_MAX: u64 = 1 << 20;
 
 fn corpora() -> PathBuf {
-    crate::support::root().join("fuzz/corpus")
+    bbq_harness::root().join("fuzz/corpus")
 }
 
 fn files(directory: &Path) -> Vec<PathBuf> {
@@ -63,7 +63,7 @@ fn no_target_panics_on_mutations_of_its_corpus() {
     for (name, target) in TARGETS {
         let inputs: Vec<_> =
             files(&corpora().join(name)).iter().map(|file| fs::read(file).unwrap()).collect();
-        for round in 0..crate::support::scaled(200, 2000) {
+        for round in 0..bbq_harness::scaled(200, 2000) {
             let mut input = inputs[rng.random_range(0..inputs.len())].clone();
             for _ in 0..rng.random_range(1..4) {
                 mutate(&mut rng, &mut input);

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use bbq_client::{Client, Message, Nack, Profile, Transport, proto};
+use bbq_harness::raw::{Raw, expect_status};
+use bbq_harness::{Server, eventually, within};
 use serde_json::json;
 use tonic::Code;
-
-use crate::support::raw::{Raw, expect_status};
-use crate::support::{Server, eventually, within};
 
 /// Starts a server where `jobs` dead-letters to `dead` after two attempts.
 async fn server() -> Server {

@@ -6,6 +6,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bbq_client::{Transport, proto};
+use bbq_harness::wire_h3::{Raw, message};
+use bbq_harness::{Server, within};
 use bytes::{Buf as _, Bytes};
 use futures_util::StreamExt as _;
 use http::{HeaderMap, Request};
@@ -16,9 +18,6 @@ use proto::QueueSettings;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use tokio::net::TcpStream;
-
-use crate::support::wire_h3::{Raw, message};
-use crate::support::{Server, within};
 
 const DEADLINE_EXCEEDED: &str = "4";
 const OK: &str = "0";

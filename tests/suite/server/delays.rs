@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use bbq_client::proto::{self, publish_request::Target};
+use bbq_harness::raw::{Raw, expect_status};
+use bbq_harness::{Server, eventually, within};
 use serde_json::Value;
 use tonic::Code;
-
-use crate::support::raw::{Raw, expect_status};
-use crate::support::{Server, eventually, within};
 
 fn message(body: &'static str, seconds: i64) -> proto::Message {
     let delay = (seconds > 0).then_some(prost_types::Duration { seconds, nanos: 0 });

@@ -10,6 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_client::{Client, PageRequest, Transport, proto};
+use bbq_harness::ports::non_ephemeral_address;
+use bbq_harness::raw::{Raw, channel_at};
+use bbq_harness::relay::Relay;
+use bbq_harness::wire_h3;
+use bbq_harness::{Server, Setup, eventually, within};
 use bbq_types::Disconnect::{self, Closed, Silent};
 use futures_util::future::join_all;
 use rustix::process::Signal;
@@ -18,12 +23,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Endpoint;
-
-use crate::support::ports::non_ephemeral_address;
-use crate::support::raw::{Raw, channel_at};
-use crate::support::relay::Relay;
-use crate::support::wire_h3;
-use crate::support::{Server, Setup, eventually, within};
 
 const WAITS: [&str; 4] =
     ["--set", "broker.session_reconnect_ms=1000000", "--set", "broker.session_grace_ms=2000000"];
@@ -367,7 +366,7 @@ async fn without_a_session_every_end_requeues_and_counts() {
         let queue = format!("q{index}");
         let mut worker = cluster.worker(node, wire, &queue, "").await;
         worker.suffer(fault);
-        let again = cluster.client.receive(&queue, 1, crate::support::TIMEOUT, None).await.unwrap();
+        let again = cluster.client.receive(&queue, 1, bbq_harness::TIMEOUT, None).await.unwrap();
         assert_eq!(again.first().map(bbq_client::Delivery::attempt), Some(2), "{queue}: {wire:?}, {fault:?}");
     }))
     .await;
@@ -377,7 +376,7 @@ async fn without_a_session_every_end_requeues_and_counts() {
 /// old connection when it continues.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_that_is_stopped_on_three_nodes_keeps_its_job() {
-    let cluster = crate::support::cluster::Cluster::start(3).await;
+    let cluster = bbq_harness::cluster::Cluster::start(3).await;
     let (first, other) = (cluster.node(0), cluster.node(1));
     let (client, directory) = (first.client_over(Transport::Http2).await, tempfile::tempdir().unwrap());
     let runs = [("h3-first", first), ("h3-other", other), ("h2-first", first), ("h2-other", other)];
@@ -394,8 +393,7 @@ async fn a_worker_that_is_stopped_on_three_nodes_keeps_its_job() {
         );
         std::fs::write(&profile, text).unwrap();
         let job = format!("echo begun; until [ -e {done:?} ] || ! kill -0 $PPID; do sleep 0.2; done");
-        let worker =
-            crate::support::Cli::new(&["subscribe", queue, "--exec", &job]).profile(&profile).spawn();
+        let worker = bbq_harness::Cli::new(&["subscribe", queue, "--exec", &job]).profile(&profile).spawn();
         worker.stdout.contains("begun").await;
         worker.signal(Signal::STOP);
         assert_ended(&client, queue, Silent).await;

@@ -7,14 +7,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bbq_client::{Client, Error, Message, Pem, Profile, Transport, proto};
+use bbq_harness::wire_h3::Raw;
+use bbq_harness::{Server, Setup, eventually, within};
 use proto::queue_service_client::QueueServiceClient;
 use rustix::process::Signal;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig};
-
-use crate::support::wire_h3::Raw;
-use crate::support::{Server, Setup, eventually, within};
 
 const QUEUE: &str = "jobs";
 const TRANSPORTS: [Transport; 2] = [Transport::Http3, Transport::Http2];

@@ -3,11 +3,10 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use bbq_harness::Cli;
+use bbq_harness::command::bbq;
+use bbq_harness::process::Process;
 use rustix::process::Signal;
-
-use crate::support::Cli;
-use crate::support::command::bbq;
-use crate::support::process::Process;
 
 fn disk_usage(path: &Path) -> u64 {
     let children = std::fs::read_dir(path).into_iter().flatten().flatten();

@@ -5,10 +5,9 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;
 
 use bbq_client::{Pem, Profile};
-
-use crate::support::authority::{CertificateAuthority, HOUR};
-use crate::support::command::bbq;
-use crate::support::{Cli, Server, Setup};
+use bbq_harness::authority::{CertificateAuthority, HOUR};
+use bbq_harness::command::bbq;
+use bbq_harness::{Cli, Server, Setup};
 
 fn chmod(path: &Path, mode: u32) {
     fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();

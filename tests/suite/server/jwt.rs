@@ -4,13 +4,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bbq_client::proto;
+use bbq_harness::issuer::JwtIssuer;
+use bbq_harness::raw::{Raw, channel, expect_status};
+use bbq_harness::{Server, Setup, within};
 use futures_util::future::join_all;
 use serde_json::json;
 use tokio::time::Instant;
-
-use crate::support::issuer::JwtIssuer;
-use crate::support::raw::{Raw, channel, expect_status};
-use crate::support::{Server, Setup, within};
 
 #[derive(Default)]
 struct Provider {

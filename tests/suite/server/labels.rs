@@ -3,8 +3,7 @@
 use std::collections::HashMap;
 
 use bbq_client::{Client, proto};
-
-use crate::support::{Cli, Server, Setup};
+use bbq_harness::{Cli, Server, Setup};
 
 fn map(pairs: &[(&str, &str)]) -> HashMap<String, String> {
     pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect()

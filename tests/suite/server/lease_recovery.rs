@@ -4,10 +4,9 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bbq_client::{Client, Delivery, Subscription, proto};
+use bbq_harness::{Server, Setup, eventually, within};
 use bbq_store::inspect::inspect;
 use bbq_types::{DeliveryState, LeaseOwner, Sequence};
-
-use crate::support::{Server, Setup, eventually, within};
 
 const QUEUE: &str = "jobs";
 const HOUR: Duration = Duration::from_secs(3600);

@@ -1,11 +1,10 @@
 //! Queue limits with both overflow policies, and deduplication.
 
 use bbq_client::proto::{self, publish_request::Target};
+use bbq_harness::Server;
+use bbq_harness::raw::{Raw, expect_status};
 use serde_json::json;
 use tonic::Code;
-
-use crate::support::Server;
-use crate::support::raw::{Raw, expect_status};
 
 fn request(bodies: &[&'static str], id: &str) -> proto::PublishRequest {
     let message = |body: &&'static str| proto::Message {

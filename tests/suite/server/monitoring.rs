@@ -7,9 +7,8 @@ use std::time::Duration;
 use bbq_api::metric_specs::{self, Kind};
 use bbq_client::proto::QueueSettings;
 use bbq_client::{Message, Nack};
-
-use crate::support::pages::page;
-use crate::support::{Server, Setup, eventually};
+use bbq_harness::pages::page;
+use bbq_harness::{Server, Setup, eventually};
 
 const RULES: &str = "deploy/prometheus/rules.yaml";
 const DASHBOARD: &str = "deploy/grafana/dashboard.json";

@@ -1,10 +1,9 @@
 //! The `bbq-namespace` header, by which a proxy chooses the cluster, must agree with the request.
 
 use bbq_client::proto::{self, publish_request::Target};
+use bbq_harness::Server;
+use bbq_harness::raw::{Raw, assert_invalid_field, expect_status};
 use tonic::{Code, Request};
-
-use crate::support::Server;
-use crate::support::raw::{Raw, assert_invalid_field, expect_status};
 
 fn routed<T>(namespace: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);

@@ -5,12 +5,11 @@ use std::path::Path;
 
 use bbq_client::proto::QueueSettings;
 use bbq_client::{Pem, Profile, Transport};
+use bbq_harness::raw::channel;
+use bbq_harness::{Server, Setup, eventually, within};
 use rustix::process::Signal;
 use tonic_health::pb::health_client::HealthClient;
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus};
-
-use crate::support::raw::channel;
-use crate::support::{Server, Setup, eventually, within};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_serves_is_healthy_and_ready() {

@@ -6,10 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_client::{Client, Delivery, Nack, Subscription};
+use bbq_harness::{Server, eventually, within};
 use serde_json::json;
 use tokio::sync::Mutex;
-
-use crate::support::{Server, eventually, within};
 
 const QUEUE: &str = "q";
 

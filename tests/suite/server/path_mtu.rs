@@ -1,9 +1,8 @@
 //! QUIC path MTU: packets are large where the path allows it, and shrink when it no longer does.
 
 use bbq_client::{Client, Profile, Transport};
-
-use crate::support::relay::Relay;
-use crate::support::{Server, within};
+use bbq_harness::relay::Relay;
+use bbq_harness::{Server, within};
 
 const QUEUE: &str = "q";
 const BODY: usize = 64 * 1024;

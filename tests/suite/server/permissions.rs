@@ -1,6 +1,11 @@
 //! Every kind of caller tries every method in the descriptors. The results must match the table in
 //! docs/security.md.
 
+use bbq_harness::authority::{CertificateAuthority, HOUR};
+use bbq_harness::issuer::JwtIssuer;
+use bbq_harness::pages::page;
+use bbq_harness::raw::{channel, endpoint_with};
+use bbq_harness::{Server, within};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use prost::Message as _;
@@ -9,12 +14,6 @@ use serde_json::json;
 use tonic::transport::{Channel, ClientTlsConfig, Identity};
 use tonic::{Code, Status};
 use tower::ServiceExt as _;
-
-use crate::support::authority::{CertificateAuthority, HOUR};
-use crate::support::issuer::JwtIssuer;
-use crate::support::pages::page;
-use crate::support::raw::{channel, endpoint_with};
-use crate::support::{Server, within};
 
 /// All calls target the queue or topic `q`.
 const GRANTS: [&str; 5] = ["manage:other", "publish:q", "consume:q", "manage:q", "admin"];

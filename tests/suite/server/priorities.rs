@@ -1,9 +1,8 @@
 //! Message priorities.
 
 use bbq_client::Message;
+use bbq_harness::Server;
 use serde_json::json;
-
-use crate::support::Server;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn higher_priorities_are_delivered_first_across_a_kill() {

@@ -9,6 +9,8 @@ use std::time::Duration;
 use bbq_client::proto::publish_request::Target;
 use bbq_client::proto::{self, Binding, Durability, Grant, Permission, PublishRequest, QueueSettings};
 use bbq_client::{Client, PageRequest};
+use bbq_harness::raw::{self, Raw, assert_invalid_field, expect_status};
+use bbq_harness::{Server, Setup, eventually, within};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -16,9 +18,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Code;
-
-use crate::support::raw::{self, Raw, assert_invalid_field, expect_status};
-use crate::support::{Server, Setup, eventually, within};
 
 /// Builds request number `call` of a producer whose first unconfirmed request is `unconfirmed`.
 fn publish(producer: &str, call: u64, unconfirmed: u64, target: Target, body: &str) -> PublishRequest {

@@ -4,10 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use bbq_client::{Client, Error, Transport, proto};
+use bbq_harness::raw::{Raw, expect_status};
+use bbq_harness::{Server, within};
 use rustix::process::Signal;
-
-use crate::support::raw::{Raw, expect_status};
-use crate::support::{Server, within};
 
 #[track_caller]
 fn assert_over_quota<T: std::fmt::Debug>(outcome: Result<T, Error>, expected: &str) {

@@ -7,14 +7,13 @@ use std::any::Any;
 use std::net::{SocketAddr, UdpSocket};
 
 use bbq_client::{Client, Delivery, Subscription, Transport, proto};
+use bbq_harness::raw::{self, channel_at};
+use bbq_harness::wire_h3::Raw;
+use bbq_harness::{Process, Server, eventually, scaled, within};
 use rustix::process::Signal;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tonic::Streaming;
-
-use crate::support::raw::{self, channel_at};
-use crate::support::wire_h3::Raw;
-use crate::support::{Process, Server, eventually, scaled, within};
 
 const QUEUE: &str = "jobs";
 const HELD: u32 = 10;

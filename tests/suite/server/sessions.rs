@@ -2,11 +2,10 @@
 
 use bbq_client::proto::{Delivery, ReceiptFailureReason, SubscribeRequest, SubscribeResponse};
 use bbq_client::{Message, proto};
+use bbq_harness::raw::Raw;
+use bbq_harness::{Server, Setup, eventually, within};
 use prost_types::Duration;
 use tonic::{Code, Streaming};
-
-use crate::support::raw::Raw;
-use crate::support::{Server, Setup, eventually, within};
 
 const QUEUE: &str = "q";
 const LONG_RECONNECT: [&str; 2] = ["--set", "broker.session_reconnect_ms=3600000"];
@@ -307,7 +306,7 @@ async fn a_worker_keeps_its_messages_at_the_max_connection_age() {
     let mut worker = Worker::start(&server, in_session(&[])).await;
     let held = worker.take(1).await;
     let ended = within("the end of the stream", worker.stream.message()).await.unwrap_err();
-    let (code, reason, ..) = crate::support::raw::expect_status::<()>(Err(ended));
+    let (code, reason, ..) = bbq_harness::raw::expect_status::<()>(Err(ended));
     assert_eq!((code, reason.as_str()), (Code::Unavailable, "MAX_CONNECTION_AGE"));
     server.until_counts(QUEUE, 0, 1).await;
     let mut worker = Worker::start(&server, in_session(&[held[0].receipt.clone()])).await;

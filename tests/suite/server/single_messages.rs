@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use bbq_client::{Nack, proto};
+use bbq_harness::raw::Raw;
+use bbq_harness::{Server, eventually, within};
 use serde_json::{Value, json};
-
-use crate::support::raw::Raw;
-use crate::support::{Server, eventually, within};
 
 /// Returns the sequences in the queue.
 async fn sequences(server: &Server, queue: &str) -> Vec<Value> {
@@ -138,7 +137,7 @@ async fn lists_show_the_first_line_of_a_failure_and_details_show_all() {
         let reason = "KeyError: 'sku'\n  at price\u{1b}\n\tat order".to_owned();
         job.nack_with(bbq_client::Nack { dead_letter, reason, ..Default::default() }).await.unwrap();
     }
-    crate::support::eventually("the dead letter has moved", async || {
+    bbq_harness::eventually("the dead letter has moved", async || {
         client.get_queue("q.dead").await.ok()?.stats.filter(|stats| stats.ready == 1)
     })
     .await;

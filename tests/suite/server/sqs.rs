@@ -1,6 +1,6 @@
 //! The SQS endpoint. The tests with real clients are in `tests/sqs/`.
 
-use crate::support::Server;
+use bbq_harness::Server;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_endpoint_is_off_unless_it_has_an_address() {

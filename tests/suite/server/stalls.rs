@@ -6,11 +6,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use bbq_client::{Client, Delivery, Error, Message, proto};
+use bbq_harness::raw::Raw;
+use bbq_harness::{Server, Setup, within};
 use rustix::process::Signal;
 use tempfile::TempDir;
-
-use crate::support::raw::Raw;
-use crate::support::{Server, Setup, within};
 
 const LEASE: Duration = Duration::from_secs(2);
 const HOUR: i64 = 3600;
@@ -30,7 +29,7 @@ async fn queue(server: &Server) -> Client {
 
 /// Waits for the next message.
 async fn next(client: &Client) -> Delivery {
-    let taken = client.receive("q", 1, crate::support::TIMEOUT, Some(LEASE));
+    let taken = client.receive("q", 1, bbq_harness::TIMEOUT, Some(LEASE));
     within("a message", taken).await.unwrap().remove(0)
 }
 
@@ -93,7 +92,7 @@ impl FakeClock {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let library = directory.path().join("wall_clock.so");
-        let source = crate::support::root().join("tests/harness/c/wall_clock.c");
+        let source = bbq_harness::root().join("tests/harness/c/wall_clock.c");
         let built =
             Command::new("cc").args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).arg(source).output();
         assert!(built.as_ref().is_ok_and(|output| output.status.success()), "cc failed: {built:?}");

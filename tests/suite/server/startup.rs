@@ -3,10 +3,9 @@
 use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 
+use bbq_harness::ports::non_ephemeral_address;
+use bbq_harness::{Output, Server, Setup};
 use tempfile::TempDir;
-
-use crate::support::ports::non_ephemeral_address;
-use crate::support::{Output, Server, Setup};
 
 /// Asserts exit code 1, no banner, no panic, and one error line that contains all `fragments`.
 #[track_caller]

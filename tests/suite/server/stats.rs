@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use bbq_client::{Client, Error, Message, Profile, Transport, proto};
+use bbq_harness::raw::{Raw, assert_invalid_field};
+use bbq_harness::{Server, eventually, within};
 use proto::{Permission, QueueReport, QueueSettings, WatchStatsRequest, WatchStatsResponse};
 use rustix::process::Signal;
-
-use crate::support::raw::{Raw, assert_invalid_field};
-use crate::support::{Server, eventually, within};
 
 type Reports = bbq_client::Responses<WatchStatsResponse>;
 

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use bbq_harness::Server;
+use bbq_harness::waiting::eventually;
 use serde_json::{Value, json};
-
-use crate::support::Server;
-use crate::support::waiting::eventually;
 
 async fn show_queue(server: &Server, queue: &str) -> Value {
     server.run(&["queue", "show", queue, "--json"]).await.json().remove(0)

@@ -4,8 +4,7 @@ use std::path::Path;
 
 use bbq_client::proto::{Grant, Permission};
 use bbq_client::{Client, Error, Transport};
-
-use crate::support::{Cli, Server, Setup, eventually};
+use bbq_harness::{Cli, Server, Setup, eventually};
 
 /// Creates an admin token and returns its id and secret.
 async fn create_admin(server: &Server, name: &str) -> (String, String) {

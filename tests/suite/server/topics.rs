@@ -4,11 +4,10 @@ use std::collections::HashMap;
 
 use bbq_client::proto::{self, Binding, Grant, Permission, QueueSettings};
 use bbq_client::{Client, Error, Message, PageRequest, Transport};
+use bbq_harness::raw::{Raw, assert_invalid_field, expect_status};
+use bbq_harness::{Server, within};
 use serde_json::json;
 use tonic::Code;
-
-use crate::support::raw::{Raw, assert_invalid_field, expect_status};
-use crate::support::{Server, within};
 
 fn by_pattern(queue: &str, pattern: &str) -> Binding {
     Binding { queue: queue.to_owned(), pattern: pattern.to_owned(), attributes: HashMap::new() }

@@ -8,14 +8,13 @@ use std::time::Duration;
 use bbq_client::proto::publish_request::Target;
 use bbq_client::proto::{self, Binding, Grant, Permission, QueueSettings};
 use bbq_client::{Client, Error, Message, PageRequest, Profile, Transport};
+use bbq_harness::raw::{Raw, assert_invalid_field, expect_status};
+use bbq_harness::{Server, Setup, within};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::JoinSet;
 use tonic::Code;
 use tonic_types::StatusExt as _;
-
-use crate::support::raw::{Raw, assert_invalid_field, expect_status};
-use crate::support::{Server, Setup, within};
 
 fn ack(queue: &str, receipts: &[&str]) -> proto::AckRequest {
     let receipts = receipts.iter().map(|&receipt| receipt.to_owned()).collect();

@@ -4,14 +4,13 @@ use std::sync::Arc;
 
 use bbq_client::Client;
 use bbq_client::proto::{Message, PublishRequest, QueueSettings, publish_request::Target};
+use bbq_harness::{Server, within};
 use prost::Message as _;
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-
-use crate::support::{Server, within};
 
 const PUBLISH: &str = "/bbq.v1.QueueService/Publish";
 
@@ -42,7 +41,7 @@ async fn assert_nothing_published(client: &Client, label: &str) {
 
 /// Waits until the server has no open call, so that none can still publish.
 async fn until_no_calls(server: &Server) {
-    crate::support::eventually("no call is open", async || {
+    bbq_harness::eventually("no call is open", async || {
         let (_, metrics) = server.get("/metrics").await;
         let counts = metrics.lines().filter(|line| line.starts_with("bbq_streams{"));
         let mut counts = counts.map(|line| line.rsplit(' ').next());
@@ -79,9 +78,7 @@ async fn http3(server: &Server) -> (quinn::Endpoint, quinn::Connection, quinn::S
     let connection = within("a connection", connecting).await.unwrap();
     let mut control = connection.open_uni().await.unwrap();
     control
-        .write_all(
-            &[&[0][..], &crate::support::frames::frame(crate::support::frames::SETTINGS, &[])].concat(),
-        )
+        .write_all(&[&[0][..], &bbq_harness::frames::frame(bbq_harness::frames::SETTINGS, &[])].concat())
         .await
         .unwrap();
     (endpoint, connection, control)
@@ -96,14 +93,14 @@ async fn read_response(recv: &mut quinn::RecvStream) -> Result<Vec<u8>, quinn::R
 async fn a_truncated_http3_request_is_never_committed() {
     let (server, client, token) = server_with_queue().await;
     let complete = grpc_frame();
-    let head = crate::support::frames::call_with(PUBLISH, &[("authorization", &token)]);
+    let head = bbq_harness::frames::call_with(PUBLISH, &[("authorization", &token)]);
     let (_endpoint, connection, _control) = http3(&server).await;
     for cut in cuts(&complete) {
         // The stream ends inside a DATA frame.
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
         let partial = [
             &head[..],
-            &crate::support::frames::head(crate::support::frames::DATA, complete.len() as u64),
+            &bbq_harness::frames::head(bbq_harness::frames::DATA, complete.len() as u64),
             &complete[..cut],
         ]
         .concat();
@@ -114,7 +111,7 @@ async fn a_truncated_http3_request_is_never_committed() {
 
         // The DATA frame is complete, but its gRPC message is not.
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
-        send.write_all(&[&head[..], &crate::support::frames::data(&complete[..cut])].concat()).await.unwrap();
+        send.write_all(&[&head[..], &bbq_harness::frames::data(&complete[..cut])].concat()).await.unwrap();
         send.finish().unwrap();
         let _ = read_response(&mut recv).await;
         assert_nothing_published(&client, &format!("FIN within the message after {cut}")).await;
@@ -132,7 +129,7 @@ async fn a_truncated_http3_request_is_never_committed() {
         let (mut send, _recv) = connection.open_bi().await.unwrap();
         let partial = [
             &head[..],
-            &crate::support::frames::head(crate::support::frames::DATA, complete.len() as u64),
+            &bbq_harness::frames::head(bbq_harness::frames::DATA, complete.len() as u64),
             &complete[..cut],
         ]
         .concat();
@@ -145,7 +142,7 @@ async fn a_truncated_http3_request_is_never_committed() {
     assert_nothing_published(&client, "at the end").await;
     // Control: the complete request succeeds, so the failures above were due to the cut.
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
-    send.write_all(&[&head[..], &crate::support::frames::data(&complete)].concat()).await.unwrap();
+    send.write_all(&[&head[..], &bbq_harness::frames::data(&complete)].concat()).await.unwrap();
     send.finish().unwrap();
     read_response(&mut recv).await.unwrap();
     let stats = client.get_queue("q").await.unwrap().stats.unwrap();
@@ -242,7 +239,7 @@ async fn a_truncated_http2_request_is_never_committed() {
     // Control: the complete request succeeds, so the failures above were due to the cut.
     let mut stream = http2_connection(&server).await;
     stream.write_all(&[&call[..], &complete_data].concat()).await.unwrap();
-    let published = crate::support::eventually("the complete request is committed", async || {
+    let published = bbq_harness::eventually("the complete request is committed", async || {
         let stats = client.get_queue("q").await.unwrap().stats.unwrap();
         (stats.ready > 0).then_some(stats.ready)
     });

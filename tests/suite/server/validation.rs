@@ -1,11 +1,10 @@
 //! Request validation: an invalid field is rejected by name, and no field is silently ignored.
 
 use bbq_client::proto::{self, publish_request::Target};
+use bbq_harness::raw::{Raw, assert_invalid_field, expect_status};
+use bbq_harness::{Server, within};
 use prost_types::Duration;
 use tonic::Code;
-
-use crate::support::raw::{Raw, assert_invalid_field, expect_status};
-use crate::support::{Server, within};
 
 async fn server_with_queue() -> (Server, Raw) {
     let server = Server::start().await;
@@ -295,7 +294,7 @@ async fn every_call_rejects_an_invalid_name() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unknown_path_is_unimplemented() {
     let (server, _raw) = server_with_queue().await;
-    let channel = crate::support::raw::channel(&server).await;
+    let channel = bbq_harness::raw::channel(&server).await;
     let mut grpc = tonic::client::Grpc::new(channel);
     let codec = tonic_prost::ProstCodec::<proto::BackupRequest, proto::BackupRequest>::default();
     grpc.ready().await.unwrap();

@@ -2,6 +2,7 @@
 
 use bbq_client::proto::QueueSettings;
 use bbq_client::{Client, Transport};
+use bbq_harness::{Cli, Server, Setup, eventually, within};
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Bytes, Incoming};
@@ -9,8 +10,6 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
-
-use crate::support::{Cli, Server, Setup, eventually, within};
 
 /// A server and the address of its web listener.
 struct Page {

@@ -6,6 +6,11 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bbq_client::proto::QueueSettings;
+use bbq_harness::cluster::files::{self, Damage};
+use bbq_harness::cluster::ledger::Ledger;
+use bbq_harness::cluster::{LAST_SCRUB, REPAIRS};
+use bbq_harness::eventually;
+use bbq_harness::waiting::while_progressing;
 use fuser::Errno;
 use futures_util::future::try_join_all;
 use rand::RngExt as _;
@@ -17,11 +22,6 @@ use tokio::time::{Instant, sleep};
 use super::machines::{Lookups, Machines};
 use super::probe::Probe;
 use crate::powerloss::fault::{Call, Fault, FileKind};
-use crate::support::cluster::files::{self, Damage};
-use crate::support::cluster::ledger::Ledger;
-use crate::support::cluster::{LAST_SCRUB, REPAIRS};
-use crate::support::eventually;
-use crate::support::waiting::while_progressing;
 
 /// More than a leader caches of its log.
 const CATCH_UP_MEBIBYTES: usize = 80;

@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use bbq_client::Pem;
+use bbq_harness::Setup;
+use bbq_harness::cluster::{Cluster, files};
 use rand::rngs::StdRng;
 use rustix::process::Signal;
 
 use super::namespaces::Namespaces;
 use crate::powerloss::disk::Disk;
 use crate::powerloss::mount::Mounted;
-use crate::support::Setup;
-use crate::support::cluster::{Cluster, files};
 
 /// How many nodes may join besides the initial ones.
 const SPARES: usize = 2;
@@ -57,7 +57,7 @@ pub enum Lookups {
 impl Site {
     fn new(directory: &Path, namespaces: Option<Namespaces>, isolation: Isolation) -> Self {
         let library = directory.join("preload.so");
-        let support = crate::support::root().join("tests/harness/c");
+        let support = bbq_harness::root().join("tests/harness/c");
         let sources = ["wall_clock.c", "name_lookups.c"].map(|name| support.join(name));
         let mut cc = Command::new("cc");
         let built =
@@ -77,7 +77,7 @@ impl Site {
         let other = std::env::var_os("BBQ_CLUSTER_OTHER").filter(|_| index == 2).map(PathBuf::from);
         let setup = Setup::at(&root.join("data"))
             .binary(other)
-            .operations_listen(crate::support::ports::non_ephemeral_address())
+            .operations_listen(bbq_harness::ports::non_ephemeral_address())
             .env("LD_PRELOAD", self.library.to_str().expect("a path in UTF-8"))
             .env("WALL_CLOCK_OFFSET", root.with_extension("offset").to_str().expect("a path in UTF-8"))
             .env("NAME_LOOKUPS", root.with_extension("lookups").to_str().expect("a path in UTF-8"));

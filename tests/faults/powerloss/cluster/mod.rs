@@ -18,6 +18,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_client::proto::QueueSettings;
+use bbq_harness::cluster::files;
+use bbq_harness::cluster::ledger::Ledger;
+use bbq_harness::history::Event;
+use bbq_harness::workload::{self, Remote, Workload};
+use bbq_harness::{env_number, scaled};
 use faults::{ClusterFault, Round};
 use machines::{Isolation, Machines};
 use probe::Probe;
@@ -28,11 +33,6 @@ use register::Register;
 use tokio::time::{Instant, sleep};
 
 use crate::rig;
-use crate::support::cluster::files;
-use crate::support::cluster::ledger::Ledger;
-use crate::support::history::Event;
-use crate::support::workload::{self, Remote, Workload};
-use crate::support::{env_number, scaled};
 
 /// Faults between two history checks. Bounded because the history is kept in memory.
 const ROUNDS_PER_RUN: u64 = 25;

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use bbq_client::Client;
 use bbq_client::proto::QueueSettings;
+use bbq_harness::eventually;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-
-use crate::support::eventually;
 
 const QUEUE: &str = "probe";
 const INTERVAL: Duration = Duration::from_millis(20);

@@ -10,6 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bbq_client::{Client, Message, PageRequest, Profile, proto};
+use bbq_harness::cluster::Cluster;
+use bbq_harness::process::Process;
+use bbq_harness::{Server, eventually, scaled};
 use futures_util::future::{FutureExt as _, join_all};
 use futures_util::stream::{self, StreamExt as _};
 use rustix::process::Signal;
@@ -17,9 +20,6 @@ use rustix::process::Signal;
 use self::scenarios::{SCENARIOS, Scenario};
 use self::worker::{Event, Worker};
 use super::Language;
-use crate::support::cluster::Cluster;
-use crate::support::process::Process;
-use crate::support::{Server, eventually, scaled};
 
 static RUBY: Language = Language::new("examples/ruby", &["h2"]);
 

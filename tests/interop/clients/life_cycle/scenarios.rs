@@ -2,13 +2,13 @@
 //! nothing depends on how fast the machine is.
 
 use bbq_client::{Message, proto};
+use bbq_harness::{Process, eventually};
 use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use rustix::process::Signal;
 
 use super::Run;
 use super::worker::Event;
 use crate::clients::tcp_only::TcpOnly;
-use crate::support::{Process, eventually};
 
 pub type Scenario = for<'a> fn(&'a Run) -> LocalBoxFuture<'a, ()>;
 

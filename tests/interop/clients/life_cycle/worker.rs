@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
+use bbq_harness::process::Process;
+
 use crate::clients::Language;
-use crate::support::process::Process;
 
 /// A line that the worker printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,11 +3,11 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use bbq_harness::{eventually, within};
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
 
 use crate::namespaces::{Direction, Forger, Network, PORT, Shape, ipv4, ipv6};
-use crate::support::{eventually, within};
 
 #[test]
 fn the_link_delays_limits_drops_and_forges() {

@@ -16,13 +16,13 @@ mod scenarios;
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use bbq_harness::{env_number, is_acceptance};
 use futures_util::stream::{self, StreamExt as _};
 
 use self::run::Run;
 use self::scenarios::{QUICK, SCENARIOS, Scenario};
 use super::Language;
 use crate::namespaces::Network;
-use crate::support::{env_number, is_acceptance};
 
 /// How many scenarios run at the same time. They spend most of their time waiting.
 const CONCURRENCY: usize = 6;

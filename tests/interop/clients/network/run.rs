@@ -6,12 +6,12 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 
 use bbq_client::{Client, Message, PageRequest, Profile, Transport, proto};
+use bbq_harness::cluster::Cluster;
+use bbq_harness::{Process, eventually};
 use tokio::process::Command;
 
 use crate::clients::Language;
 use crate::namespaces::{Direction, Network, PORT};
-use crate::support::cluster::Cluster;
-use crate::support::{Process, eventually};
 
 /// The worker's queue.
 pub const JOBS: &str = "jobs";

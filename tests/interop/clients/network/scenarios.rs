@@ -4,6 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::time::Duration;
 
+use bbq_harness::eventually;
 use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use tokio::time::{Instant, sleep};
 
@@ -11,7 +12,6 @@ use super::run::{Run, Scripted};
 use crate::namespaces::Direction::{self, Down, Up};
 use crate::namespaces::Forger::{self, OffPath, OnPath};
 use crate::namespaces::{HOST_NAME, PORT, ipv4, ipv6};
-use crate::support::eventually;
 
 type Steps = for<'a> fn(Run<'a>) -> LocalBoxFuture<'a, Duration>;
 
