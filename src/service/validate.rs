@@ -491,7 +491,7 @@ mod tests {
         };
         assert_eq!(delayed(30 * 86_400, 0), Some(DELAY_MAX));
         assert_eq!(delayed(0, 1), Some(Duration(1)));
-        assert_eq!(delayed(0, 0));
+        assert_eq!(delayed(0, 0), None);
     }
 
     #[test]
