@@ -100,8 +100,9 @@ impl Membership {
     /// Reads the identity without changing its files; `None` if there is none. Blocks.
     ///
     /// # Errors
-    /// If neither copy is valid, or the identity cannot be decoded.
+    /// If the directory has another format, neither copy is valid, or the identity cannot be decoded.
     pub fn load(directory: &Path) -> anyhow::Result<Option<Self>> {
+        store::check_format_version(directory)?;
         let path = Self::path(directory);
         let Some(json) = MirroredFile::inspect(&path).map_err(with_advice)?.value else { return Ok(None) };
         let membership = serde_json::from_slice(&json);
