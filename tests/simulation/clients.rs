@@ -15,6 +15,7 @@ use bbq_harness::workload::{self, Actor, Pace, Workload};
 use rand::RngExt as _;
 
 use super::clocks::Clocks;
+use super::link::failure;
 use super::scheduler::Scheduler;
 
 /// The number of clients that check when leases expire.
@@ -118,7 +119,7 @@ impl Client {
     /// Consumes all remaining messages, then stops the broker.
     pub async fn drain(self, done: Arc<AtomicU64>) {
         let drained = async {
-            self.sync_clock().await?;
+            self.sync_clock().await.map_err(failure)?;
             self.start_lease_checkers();
             workload::drain(&self.uncancelled()).await?;
             if let Some(queue) = workload::find_resurrected_queue(&self.uncancelled()).await? {

@@ -26,7 +26,7 @@ use super::clients::{Client, consumer_options};
 
 /// Whether a call that failed with `error` is known to have had no effect.
 #[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]
-fn failure(error: BrokerError) -> Failure {
+pub fn failure(error: BrokerError) -> Failure {
     match error {
         BrokerError::NoQueue(_)
         | BrokerError::NoTopic(_)
