@@ -368,9 +368,6 @@ pub(super) fn retry_delay(
 
 #[cfg(test)]
 mod tests {
-    use prost_types::FieldMask;
-
-    use super::super::proto::{GetQueueRequest, UpdateQueueRequest};
     use super::*;
 
     fn encoded(message: &proto::Message) -> Vec<Bytes> {

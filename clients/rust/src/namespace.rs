@@ -87,6 +87,9 @@ impl Named for proto::TransactRequest {
 mod tests {
     use super::*;
 
+    /// The request of the tests that retry a call without a server.
+    impl Named for () {}
+
     fn header(message: impl Named) -> Option<String> {
         request(message).metadata().get(HEADER).map(|value| value.to_str().unwrap().to_owned())
     }
