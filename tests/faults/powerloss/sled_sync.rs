@@ -3,6 +3,9 @@
 //! sled reuses a segment as soon as the data that replaces it is written. If that data is not synced by then,
 //! a power cut destroys rows of an earlier checkpoint. The store's `fsync.c` prevents this.
 
+// Links `fsync.c`.
+use bbq_store as _;
+
 use crate::powerloss::disk::{Counters, Disk};
 use crate::powerloss::mount::Mounted;
 
