@@ -16,8 +16,8 @@ const HEADER: &str = "\
 The server exports these Prometheus metrics at `/metrics` on `operations_listen`. Many appear only after their
 first event. [Operations](operations.md) covers scraping, alerts and the dashboard.
 ";
-/// String literals that look like metric names: the prefix of tokens, a JWT claim, and log targets.
-const NOT_METRICS: [&str; 5] = ["bbq_", "bbq_grants", "bbq_auth", "bbq_transport", "bbq_web"];
+/// String literals that look like metric names: the prefix of tokens, a C library, a JWT claim, and log targets.
+const NOT_METRICS: [&str; 6] = ["bbq_", "bbq_fsync", "bbq_grants", "bbq_auth", "bbq_transport", "bbq_web"];
 
 #[test]
 fn the_metrics_page_is_current() {
