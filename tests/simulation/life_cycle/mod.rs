@@ -159,6 +159,12 @@ fn an_untried_head_on_disk_is_probed_before_a_retry() {
     assert!(Log::default().run(&plan_of(192), 192));
 }
 
+/// Few seeds keep several keys waiting for long enough to show whether they take turns.
+#[test]
+fn keys_with_long_backlogs_take_turns() {
+    assert!(Log::default().run(&plan_of(480), 480));
+}
+
 #[test]
 fn a_seed_replays_exactly() {
     for seed in 1..=2 {

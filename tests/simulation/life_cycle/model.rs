@@ -81,7 +81,6 @@ struct Lapsed {
     crashes: u32,
 }
 
-/// A message in the queue.
 /// The lists in which ready messages wait until they are delivered or join the backlog of their key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
@@ -93,6 +92,7 @@ pub enum Lane {
     Retry,
 }
 
+/// A message in the queue.
 #[derive(Clone, Debug)]
 pub struct Entry {
     pub job: Job,
