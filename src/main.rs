@@ -18,9 +18,9 @@ use tokio::runtime::{Builder, Runtime};
 /// disk. With tokio's default size, reading the backlogs of many queues could start up to 512 threads.
 const BLOCKING_THREADS_MAX: usize = 16;
 
-/// The global allocator. jemalloc returns freed memory to the OS within seconds, whereas the system allocator
-/// keeps most of the memory that the process used at its peak. On macOS, jemalloc lacks the background threads
-/// that do this.
+/// The global allocator. jemalloc returns freed memory to the OS within seconds, also while the server is idle.
+/// glibc's allocator and mimalloc keep most of the peak, so a server could go on refusing publishes for lack of
+/// memory. On macOS, jemalloc lacks the background threads that do this.
 #[cfg(target_os = "linux")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

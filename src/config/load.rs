@@ -7,8 +7,8 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use bbq_os::toml_file;
-use figment::providers::{Format as _, Serialized, Toml};
+use bbq_os::toml_file::{self, Toml};
+use figment::providers::{Format as _, Serialized};
 use figment::util::nest;
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};

@@ -11,7 +11,6 @@ use anyhow::{Context as _, Result};
 use bbq_client::{Client, Pem, Profile, ProfileSource, Transport};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
-use tracing_subscriber::filter::EnvFilter;
 
 use super::GlobalArgs;
 use bbq_os::files::{self, Content, Origin};
@@ -26,7 +25,7 @@ pub(super) async fn with_client(
     tracing_subscriber::fmt()
         .with_writer(io::stderr)
         .with_ansi(io::stderr().is_terminal())
-        .with_env_filter(EnvFilter::new("warn"))
+        .with_max_level(tracing::Level::WARN)
         .with_target(false)
         .try_init()
         .ok();

@@ -6,14 +6,28 @@ use std::path::Path;
 use anyhow::{Result, anyhow};
 use figment::Figment;
 use figment::error::Kind;
-use figment::providers::{Format as _, Toml};
+use figment::providers::Format;
 use figment::value::Value;
+use serde::de::DeserializeOwned;
+
+/// TOML as a source for figment. Its own `Toml` would compile a second version of the parser.
+pub struct Toml;
+
+impl Format for Toml {
+    type Error = toml::de::Error;
+
+    const NAME: &'static str = "TOML";
+
+    fn from_str<'de, T: DeserializeOwned>(text: &'de str) -> Result<T, Self::Error> {
+        toml::from_str(text)
+    }
+}
 
 /// Reads and parses the file at `path`. Blocks.
 ///
 /// # Errors
 /// If the file cannot be read, is not TOML, or does not match `T`.
-pub fn read_toml<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T> {
+pub fn read_toml<T: DeserializeOwned>(path: &Path) -> Result<T> {
     let name = path.display();
     let text =
         fs::read_to_string(path).map_err(|error| anyhow!("cannot read the configuration {name}: {error}"))?;

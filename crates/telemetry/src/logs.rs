@@ -19,8 +19,9 @@ use tokio::time::Instant;
 use tracing::callsite::Identifier;
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, Metadata, Subscriber};
-use tracing_subscriber::fmt::MakeWriter;
-use tracing_subscriber::{EnvFilter, fmt};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::{self, MakeWriter};
+use tracing_subscriber::layer::SubscriberExt as _;
 
 use super::lines::{FlushGuard, LineQueue, Priority, Sink};
 
@@ -66,7 +67,7 @@ const EXPOSED_LINES_PER_SECOND_MAX: u32 = 10;
 const LINES_LOST_METRIC: &str = "bbq_log_lines_lost_total";
 
 /// Libraries that log a warning when a client misbehaves.
-const NOISY_LIBRARIES: [&str; 4] = ["h2=error", "hyper=error", "quinn_proto=error", "rustls=error"];
+const NOISY_LIBRARIES: [&str; 4] = ["h2", "hyper", "quinn_proto", "rustls"];
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
@@ -82,24 +83,34 @@ impl LogSettings {
         self.filter().map(drop)
     }
 
-    fn filter(&self) -> Result<EnvFilter, LogsError> {
+    fn filter(&self) -> Result<Targets, LogsError> {
         let invalid_level = |reason: String| LogsError::Level { level: self.level.clone(), reason };
-        // `EnvFilter` would take a misspelled level for a module name, and silently log nothing.
-        let is_bare_word = |part: &&str| !part.contains(['=', '[']);
-        let is_level = |part: &str| LEVELS.iter().any(|level| level.eq_ignore_ascii_case(part));
-        let mut words = self.level.split(',').map(str::trim).filter(is_bare_word);
-        if let Some(word) = words.find(|word| !is_level(word)) {
-            return Err(invalid_level(format!("{word:?} is not a level")));
+        let mut filter = Targets::new();
+        for directive in self.level.split(',').map(str::trim) {
+            let (module, level) =
+                directive.split_once('=').map_or((None, directive), |(module, level)| (Some(module), level));
+            let is_level = LEVELS.iter().any(|known| known.eq_ignore_ascii_case(level));
+            let parsed = level.parse::<LevelFilter>().ok().filter(|_| is_level);
+            let level = parsed.ok_or_else(|| invalid_level(format!("{level:?} is not a level")))?;
+            filter = match module {
+                None => filter.with_default(level),
+                Some(module) if module.chars().all(|c| c.is_alphanumeric() || "_:".contains(c)) => {
+                    filter.with_target(module, level)
+                }
+                Some(module) => return Err(invalid_level(format!("{module:?} is not the path of a module"))),
+            };
         }
-        let filter = EnvFilter::try_new(&self.level).map_err(|error| invalid_level(error.to_string()))?;
         // Keep the library warnings when debugging.
-        if !matches!(filter.max_level_hint(), Some(LevelFilter::INFO | LevelFilter::WARN)) {
+        let most_verbose = filter.iter().map(|(_, level)| level).chain(filter.default_level()).max();
+        if !matches!(most_verbose, Some(LevelFilter::INFO | LevelFilter::WARN)) {
             return Ok(filter);
         }
-        let is_set_by_user = |directive: &str| self.level.contains(directive.trim_end_matches("error"));
-        let quiet_directives = NOISY_LIBRARIES.iter().filter(|directive| !is_set_by_user(directive));
-        let quiet_directives = quiet_directives.filter_map(|directive| directive.parse().ok());
-        Ok(quiet_directives.fold(filter, EnvFilter::add_directive))
+        for library in NOISY_LIBRARIES {
+            if filter.iter().all(|(module, _)| module != library) {
+                filter = filter.with_target(library, LevelFilter::ERROR);
+            }
+        }
+        Ok(filter)
     }
 
     fn resolved_format(&self) -> ResolvedFormat {
@@ -198,19 +209,21 @@ impl io::Write for LineWriter<'_> {
 }
 
 fn subscriber<W>(
-    filter: EnvFilter,
+    filter: Targets,
     resolved_format: ResolvedFormat,
     writer: W,
 ) -> Box<dyn Subscriber + Send + Sync>
 where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
 {
-    let builder = fmt().with_env_filter(filter).with_writer(writer);
+    let builder = fmt::fmt().with_max_level(LevelFilter::TRACE).with_writer(writer);
     match resolved_format {
-        ResolvedFormat::Human => Box::new(builder.with_ansi(io::stderr().is_terminal()).finish()),
-        ResolvedFormat::Json => {
-            Box::new(builder.json().flatten_event(true).with_span_list(false).with_ansi(false).finish())
+        ResolvedFormat::Human => {
+            Box::new(builder.with_ansi(io::stderr().is_terminal()).finish().with(filter))
         }
+        ResolvedFormat::Json => Box::new(
+            builder.json().flatten_event(true).with_span_list(false).with_ansi(false).finish().with(filter),
+        ),
     }
 }
 
@@ -226,10 +239,10 @@ mod tests {
 
     #[test]
     fn an_invalid_level_is_an_error() {
-        for good in ["info", "WARN", "off", "info,bbq::store=debug", "bbq=trace, warn", "[call]=debug"] {
+        for good in ["info", "WARN", "off", "info,bbq::server=debug", "bbq=trace, warn"] {
             at_level(good).check().expect(good);
         }
-        for bad in ["", "infoo", "info,bbq::store", "bbq=loud", "info,"] {
+        for bad in ["", "infoo", "info,bbq::store", "bbq=loud", "info,", "[call]=debug"] {
             let error = at_level(bad).check().expect_err(bad).to_string();
             assert!(error.starts_with("log.level"), "{error}");
         }

@@ -1,5 +1,5 @@
 //! The server exports the metrics that the Prometheus rules and the Grafana dashboard in `deploy/` use.
-//! Scrapes match the table in `src/metric_specs.rs`.
+//! Scrapes match the table in `crates/api/src/metric_specs.rs`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,7 +29,7 @@ fn assert_matches_specs(scrape: &str) {
         let (stem, suffix) = name.rsplit_once('_').unwrap();
         let histogram = metric_specs::find(stem).filter(|spec| spec.kind == Kind::Histogram);
         let spec = metric_specs::find(name).or(histogram);
-        let spec = spec.unwrap_or_else(|| panic!("add {name} to src/metric_specs.rs"));
+        let spec = spec.unwrap_or_else(|| panic!("add {name} to crates/api/src/metric_specs.rs"));
         for (keyword, value) in [("TYPE", spec.kind.as_str()), ("HELP", spec.help)] {
             let line = format!("# {keyword} {} {value}", spec.name);
             assert!(comments.contains(&line.as_str()), "missing: {line}");
