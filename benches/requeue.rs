@@ -60,9 +60,12 @@ async fn stats(client: &Client) -> proto::QueueStats {
 
 async fn requeue(transport: Transport) {
     let server = Server::start().await;
-    let (holding, waiting) = (server.client_over(transport).await, server.client_over(transport).await);
+    let holding = server.client_over(transport).await;
+    let waiting = server.client_over(transport).await;
     waiting.create_queue(QUEUE, proto::QueueSettings::default()).await.unwrap();
-    let (mut trips, mut publishes, mut requeues) = (Latencies::new(), Latencies::new(), Latencies::new());
+    let mut trips = Latencies::new();
+    let mut publishes = Latencies::new();
+    let mut requeues = Latencies::new();
     for round in 0..WARM_UP + ROUNDS {
         let started = Instant::now();
         stats(&holding).await;

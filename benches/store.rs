@@ -144,7 +144,8 @@ fn backlog(path: &Path, messages: u64, size: usize) {
     let options = StoreOptions::default();
     let Opened { journal, store, events, snapshot, .. } = open(path, &options).expect("it opens");
     let next = snapshot.queues.first().map_or(Sequence(1), |queue| queue.next_sequence);
-    let (begin, end) = (next, next.plus(messages));
+    let begin = next;
+    let end = next.plus(messages);
     let mut run =
         Run { journal, store, events, cursor: next, next, last: snapshot.applied, checkpoints: Vec::new() };
     let contents = vec![Content(Bytes::from(vec![7; size])); usize::try_from(BATCH).expect("a small number")];

@@ -28,7 +28,9 @@ impl Harness {
     pub fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let store = open(&directory.path().join("data"), &StoreOptions::default()).unwrap().store;
-        let (name, peer, transport) = ("bench".into(), "127.0.0.1:1".into(), "h3".into());
+        let name = "bench".into();
+        let peer = "127.0.0.1:1".into();
+        let transport = "h3".into();
         let consumer = Consumer { name, peer, transport, session: None };
         let mut harness = Self {
             engine: Engine::default(),

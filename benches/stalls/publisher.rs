@@ -40,7 +40,8 @@ impl Publisher {
         let profile = Profile { transport: Transport::Http2, ..server.profile() };
         let publishes = Arc::new(Mutex::new(Vec::new()));
         let stop = Arc::new(AtomicBool::new(false));
-        let (measured, stopped) = (Arc::clone(&publishes), Arc::clone(&stop));
+        let measured = Arc::clone(&publishes);
+        let stopped = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(publish(&profile, &measured, &stopped));

@@ -31,7 +31,8 @@ pub const ROWS: [Row; 9] = [
 ];
 
 async fn dead_connection(size: Size) -> Measurements {
-    let (fixture, count) = (Fixture::start().await, size.of(1_000_000));
+    let fixture = Fixture::start().await;
+    let count = size.of(1_000_000);
     let holder = fixture.create_held("held", count).await;
     let operation = async {
         drop(holder);
@@ -42,7 +43,8 @@ async fn dead_connection(size: Size) -> Measurements {
 }
 
 async fn purge(size: Size) -> Measurements {
-    let (fixture, count) = (Fixture::start().await, size.of(1_000_000));
+    let fixture = Fixture::start().await;
+    let count = size.of(1_000_000);
     drop(fixture.create_held("purged", count).await);
     until(&fixture.raw_client, "purged", |stats| stats.leased == 0).await;
     let operation = async {
@@ -55,7 +57,9 @@ async fn purge(size: Size) -> Measurements {
 }
 
 async fn create(size: Size) -> Measurements {
-    let (fixture, existing, more) = (Fixture::start().await, size.of(86_000), size.of(1000));
+    let fixture = Fixture::start().await;
+    let existing = size.of(86_000);
+    let more = size.of(1000);
     fixture.create_all(0..existing, &QueueSettings::default(), 64).await;
     let operation = async {
         fixture.create_all(existing..existing + more, &QueueSettings::default(), more).await;
@@ -65,7 +69,8 @@ async fn create(size: Size) -> Measurements {
 }
 
 async fn gauges(size: Size) -> Measurements {
-    let (fixture, existing) = (Fixture::start().await, size.of(86_000));
+    let fixture = Fixture::start().await;
+    let existing = size.of(86_000);
     fixture.create_all(0..existing, &QueueSettings::default(), 64).await;
     let operation = async {
         for _ in 0..10 {
@@ -79,7 +84,9 @@ async fn gauges(size: Size) -> Measurements {
 
 async fn watch(size: Size) -> Measurements {
     const GRANTS: usize = 100;
-    let (fixture, existing, streams) = (Fixture::start().await, size.of(20_000), size.of(200));
+    let fixture = Fixture::start().await;
+    let existing = size.of(20_000);
+    let streams = size.of(200);
     fixture.create_all(0..existing, &QueueSettings::default(), 64).await;
     let grant = |number| proto::Grant {
         permission: proto::Permission::Manage.into(),
@@ -111,12 +118,15 @@ async fn watch(size: Size) -> Measurements {
 }
 
 async fn topic(size: Size) -> Measurements {
-    let (fixture, existing, publishes) = (Fixture::start().await, size.of(10_000), size.of(200));
+    let fixture = Fixture::start().await;
+    let existing = size.of(10_000);
+    let publishes = size.of(200);
     fixture.create_all(0..existing, &QueueSettings::default(), 64).await;
     let topic = || "news".to_owned();
     fixture.raw_client.admin.clone().create_topic(proto::CreateTopicRequest { name: topic() }).await.unwrap();
     let bindings = (0..existing).map(async |number| {
-        let (queue, pattern) = (numbered(number), "#".to_owned());
+        let queue = numbered(number);
+        let pattern = "#".to_owned();
         let binding = Some(proto::Binding { queue, pattern, ..proto::Binding::default() });
         let request = proto::CreateBindingRequest { topic: topic(), binding };
         fixture.raw_client.admin.clone().create_binding(request).await.unwrap();
@@ -126,7 +136,8 @@ async fn topic(size: Size) -> Measurements {
     let operation = async {
         let calls = (0..publishes).map(async |_| {
             let target = Some(Target::Topic(topic()));
-            let (routing_key, messages) = (topic(), vec![message("x")]);
+            let routing_key = topic();
+            let messages = vec![message("x")];
             let request = proto::PublishRequest { target, routing_key, messages, ..Default::default() };
             if let Err(status) = fixture.raw_client.queues.clone().publish(request).await {
                 errors.borrow_mut().push(status.message().to_owned());
@@ -144,12 +155,14 @@ async fn topic(size: Size) -> Measurements {
 async fn dead_letters(size: Size) -> Measurements {
     const EACH: usize = 100;
     const TIMEOUT: Duration = Duration::from_secs(20);
-    let (fixture, existing) = (Fixture::start().await, size.of(2000));
+    let fixture = Fixture::start().await;
+    let existing = size.of(2000);
     let settings = QueueSettings { dead_letter_queue: "dead".to_owned(), ..QueueSettings::default() };
     fixture.create_all(0..existing, &settings, 64).await;
     let dead = Cell::new(0);
     let dead_lettering = (0..existing).map(async |number| {
-        let (queue, mut queues) = (numbered(number), fixture.raw_client.queues.clone());
+        let queue = numbered(number);
+        let mut queues = fixture.raw_client.queues.clone();
         fill(&fixture.raw_client, &queue, EACH, || message("x")).await;
         let max_messages = u32::try_from(EACH).unwrap();
         let request = proto::ReceiveRequest { queue: queue.clone(), max_messages, ..Default::default() };
@@ -172,14 +185,16 @@ async fn dead_letters(size: Size) -> Measurements {
             }
             sleep(Duration::from_millis(20)).await;
         };
-        let (of, took) = (dead.get(), started.elapsed().as_secs_f64());
+        let of = dead.get();
+        let took = started.elapsed().as_secs_f64();
         format!("{moved} of {of} dead letters on disk move out of {existing} queues, in {took:.1} s")
     };
     fixture.publisher.during(operation).await
 }
 
 async fn delays(size: Size) -> Measurements {
-    let (fixture, count) = (Fixture::start().await, size.of(900_000));
+    let fixture = Fixture::start().await;
+    let count = size.of(900_000);
     fixture.create("delayed", QueueSettings::default()).await;
     // Enough time to publish them at 17,000 messages per second.
     let filling = Duration::from_secs(5) + Duration::from_micros(60) * u32::try_from(count).unwrap();
@@ -200,7 +215,8 @@ async fn delays(size: Size) -> Measurements {
 async fn start(size: Size) -> Measurements {
     const QUEUES: usize = 8;
     // A limit, of which the server uses a few GiB: one token's leases may take a tenth of it.
-    let (fixture, each) = (Fixture::with_memory("24GiB").await, size.of(3_900_000 / QUEUES));
+    let fixture = Fixture::with_memory("24GiB").await;
+    let each = size.of(3_900_000 / QUEUES);
     let mut holders = Vec::new();
     for number in 0..QUEUES {
         holders.push(fixture.create_held(&numbered(number), each).await);

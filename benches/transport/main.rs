@@ -62,7 +62,8 @@ fn median(mut figures: Vec<f64>) -> f64 {
 }
 
 fn compare(name: &str, more: &[&str], arguments: &[String]) {
-    let (mut queue, mut transport) = (Vec::new(), Vec::new());
+    let mut queue = Vec::new();
+    let mut transport = Vec::new();
     for _ in 0..ROUNDS {
         queue.push(bench(arguments, &[more, &["--spawn"]].concat()));
         let directory = tempfile::tempdir().unwrap();
@@ -70,7 +71,8 @@ fn compare(name: &str, more: &[&str], arguments: &[String]) {
         let profile = directory.path().join("client.toml");
         transport.push(bench(arguments, &[more, &["--profile", profile.to_str().unwrap()]].concat()));
     }
-    let (queue, transport) = (median(queue), median(transport));
+    let queue = median(queue);
+    let transport = median(transport);
     println!("{name:<24} {queue:>12.0} {transport:>12.0} {:>6.0} %", 100.0 * queue / transport);
 }
 

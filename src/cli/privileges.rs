@@ -20,7 +20,8 @@ use bbq_os::files::shell_quote;
 /// data directory below one that only root may enter, and a backup is private.
 pub(super) fn become_owner_of(directory: &Path, input: Option<&Path>) -> Result<()> {
     let Ok(metadata) = fs::metadata(directory) else { return Ok(()) };
-    let (uid, path) = (metadata.uid(), shell_quote(directory));
+    let uid = metadata.uid();
+    let path = shell_quote(directory);
     if !rustix::process::geteuid().is_root() || !metadata.is_dir() || uid == 0 {
         return Ok(());
     }

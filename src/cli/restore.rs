@@ -66,7 +66,8 @@ impl Restore {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let is_from_cluster = self.check_for_cluster()?;
         let Self { file, data_dir, keep_tokens, .. } = self;
-        let (from, to) = (file.clone(), data_dir.clone());
+        let from = file.clone();
+        let to = data_dir.clone();
         let restored = tokio::task::spawn_blocking(move || {
             let bar = byte_progress_bar();
             let progress = |read, total| {

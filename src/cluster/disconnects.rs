@@ -134,7 +134,8 @@ mod tests {
 
     #[test]
     fn a_report_concerns_only_the_stream_that_it_names() {
-        let (streams, node) = (ForwardedStreams::default(), PeerInfo::new(None, Transport::Node));
+        let streams = ForwardedStreams::default();
+        let node = PeerInfo::new(None, Transport::Node);
         let request = |name: &str, value: &str| {
             Request::builder().header(name, value).extension(node.clone()).body(Body::empty()).unwrap()
         };

@@ -29,7 +29,8 @@ const INVALID_TOKEN: &str =
 /// Creates a join token, and deletes the invitations that have expired.
 pub(super) async fn create(cluster: &Cluster) -> Result<proto::InviteNodeResponse, ClusterError> {
     let _guard = cluster.join_lock.lock().await;
-    let (config, now) = (cluster.config(), wall_clock().0);
+    let config = cluster.config();
+    let now = wall_clock().0;
     let expired = config.invitations.iter().filter(|invitation| invitation.expires_at_ms <= now);
     let delete: Vec<_> = expired.map(|invitation| invitation.node).collect();
     if config.invitations.len() - delete.len() >= INVITATIONS_MAX {

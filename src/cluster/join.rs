@@ -70,7 +70,9 @@ pub async fn join(context: &NodeContext, join_token: &str) -> anyhow::Result<()>
     if let Some(interrupted) = existing {
         membership.key = interrupted.key;
     }
-    let (path, options, pending) = (directory.clone(), config.store.clone(), membership.clone());
+    let path = directory.clone();
+    let options = config.store.clone();
+    let pending = membership.clone();
     let prepared = spawn_blocking(move || {
         store::init_directory(&path, &options)?;
         let lock = store::lock_directory(&path)?;
@@ -89,7 +91,8 @@ pub async fn join(context: &NodeContext, join_token: &str) -> anyhow::Result<()>
         nodes.iter().filter_map(|it| Some((it.address.clone(), resolver.last_known(&it.address)?)));
     membership.resolved = resolved.collect();
     (membership.members, membership.members_index) = (nodes, index);
-    let (node, path) = (membership.node, directory.clone());
+    let node = membership.node;
+    let path = directory.clone();
     spawn_blocking(move || membership.save(&path)).await??;
     tracing::info!(node, "joined the cluster");
     Ok(())
@@ -101,12 +104,15 @@ async fn request_join(
     token: &JoinToken,
     resolver: &Resolver,
 ) -> anyhow::Result<MemberList> {
-    let (dialer, public_key) = (Dialer::new(own.key.clone(), resolver.clone()), own.key.public_key());
-    let (started, mut known) = (Instant::now(), MemberList { index: 0, nodes: token.members.clone() });
+    let dialer = Dialer::new(own.key.clone(), resolver.clone());
+    let public_key = own.key.public_key();
+    let started = Instant::now();
+    let mut known = MemberList { index: 0, nodes: token.members.clone() };
     loop {
         let mut failures = Vec::new();
         for member in known.nodes.clone() {
-            let (signature, address) = (token.sign(&public_key), own.address.clone());
+            let signature = token.sign(&public_key);
+            let address = own.address.clone();
             let request = JoinRequest { node: token.node, signature, address, clock_ms: wall_clock().0 };
             let query = Query { cluster: token.cluster, index: 0, join: Some(request) };
             let query = Bytes::from(query.encode_to_vec());

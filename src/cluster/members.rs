@@ -110,7 +110,8 @@ impl Members {
 
     /// Saves `membership` and makes it this node's identity. Must succeed at most once.
     pub(super) async fn adopt(self: &Arc<Self>, membership: Membership) -> anyhow::Result<()> {
-        let (stored, directory) = (membership.clone(), self.directory.clone());
+        let stored = membership.clone();
+        let directory = self.directory.clone();
         spawn_blocking(move || stored.save(&directory)).await??;
         self.resolver.restore(&membership.resolved);
         self.trust.send_replace(Some(Trust::new(membership)));
@@ -240,7 +241,8 @@ impl Members {
             self.ask_soon();
             return None;
         };
-        let (node, this) = (member.id, Arc::clone(self));
+        let node = member.id;
+        let this = Arc::clone(self);
         Some(Admission { node, revoked: Box::pin(async move { this.until_distrusted(&member).await }) })
     }
 

@@ -169,7 +169,8 @@ pub fn force_new_cluster(directory: &Path, options: &StoreOptions) -> anyhow::Re
         );
     }
     let mut opened = store::open(directory, options)?;
-    let (node, last_index) = (membership.node, opened.journal.last_id().index);
+    let node = membership.node;
+    let last_index = opened.journal.last_id().index;
     let cluster = super::new_cluster_id();
     // The new key makes this node and any returning old member reject each other's connections.
     let membership = Membership {

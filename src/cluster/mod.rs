@@ -246,9 +246,11 @@ impl Cluster {
 
     /// Runs the node until it stops, and returns what takes its place; `None` if the server is stopping.
     async fn run_node(self: &Arc<Self>, (node, handle): StartedNode) -> anyhow::Result<Option<Startup>> {
-        let (leadership, config) = (handle.leadership.clone(), handle.config.clone());
+        let leadership = handle.leadership.clone();
+        let config = handle.config.clone();
         let watchers = (handle.sync_state.clone(), leadership.clone());
-        let (table, tokens) = (Arc::clone(&self.authenticator.table), handle.tokens.clone());
+        let table = Arc::clone(&self.authenticator.table);
+        let tokens = handle.tokens.clone();
         let _token_task = AbortOnDropHandle::new(tokio::spawn(async move { table.follow(tokens).await }));
         let is_disk_stalled = handle.is_disk_stalled.clone();
         *self.lock_node() = Some(handle);
@@ -299,7 +301,8 @@ impl Cluster {
             }
             Stopped::Damaged(_) | Stopped::Store(_) | Stopped::Cluster(_) => return Err(stopped.into()),
         };
-        let (directory, recorded) = (self.data_dir(), repair.clone());
+        let directory = self.data_dir();
+        let recorded = repair.clone();
         // The repair needs the members after a restart too.
         self.peers.members.save().await.with_context(|| format!("{stopped}; cannot begin the repair"))?;
         let record = tokio::task::spawn_blocking(move || recorded.record(&directory));

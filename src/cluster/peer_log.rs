@@ -106,14 +106,16 @@ impl PeerLog {
 
     fn audit(&self, call: &str, node: u64, remote: &RemoteNode, detail: &str) {
         if let Some(audit) = &self.audit {
-            let (node, peer) = (node.to_string(), remote.address.to_string());
+            let node = node.to_string();
+            let peer = remote.address.to_string();
             audit.write(Class::Change, AuditEntry { object: Some(&node), ..entry(call, &peer, detail) });
         }
     }
 
     /// Records that a connection or a join of `remote` was refused.
     pub(super) fn refused(&self, remote: &RemoteNode, reason: &str) {
-        let (key, peer) = (fingerprint(&remote.public_key), remote.address.to_string());
+        let key = fingerprint(&remote.public_key);
+        let peer = remote.address.to_string();
         let detail = format!("key {key}: {reason}");
         metrics::counter!("bbq_cluster_refusals_total").increment(1);
         match self.state().refusals.check(&detail) {
@@ -167,7 +169,8 @@ mod tests {
     #[expect(clippy::disallowed_methods, reason = "the audit log's thread does not use the paused clock")]
     async fn a_flood_of_strangers_writes_few_lines_and_suppresses_no_other_warning() {
         let directory = tempfile::tempdir().unwrap();
-        let (file, started) = (directory.path().join("audit.log"), std::time::Instant::now());
+        let file = directory.path().join("audit.log");
+        let started = std::time::Instant::now();
         let (audit, guard) =
             AuditLog::open(&AuditSettings { file: Some(file.clone()) }, || SystemTime::UNIX_EPOCH)
                 .unwrap()

@@ -195,8 +195,9 @@ impl Repair {
                     .await
                 {
                     Ok(offer) => {
-                        let (repair, config, lock) =
-                            (self.clone(), Arc::clone(&context.config), Arc::clone(lock));
+                        let repair = self.clone();
+                        let config = Arc::clone(&context.config);
+                        let lock = Arc::clone(lock);
                         let moved =
                             spawn_blocking(move || repair.set_aside(&config.data_dir, &config.store, &lock));
                         moved.await?.context("cannot set the old data aside")?;

@@ -56,7 +56,8 @@ impl Cluster {
             self.commit_conf_change(&ConfChange::Ca(next.to_pem().into())).await?;
             self.hooks.certificate.follow_cluster(next.clone());
         }
-        let (certificate, authority) = (Arc::clone(&self.hooks.certificate), next.clone());
+        let certificate = Arc::clone(&self.hooks.certificate);
+        let authority = next.clone();
         let stored = spawn_blocking(move || {
             if is_standalone {
                 certificate.replace_authority(authority)?;

@@ -96,7 +96,8 @@ impl Router {
 
     /// The caller, as far as this node knows. This is not authorization: the leader checks the token again.
     async fn identify(&self, head: &Parts) -> Option<Arc<Identity>> {
-        let (authenticator, peer) = (&self.cluster.authenticator, head.extensions.get::<PeerInfo>()?);
+        let authenticator = &self.cluster.authenticator;
+        let peer = head.extensions.get::<PeerInfo>()?;
         let credentials = authenticator
             .identify_caller(&head.headers, head.extensions.get(), peer.certificate.as_ref())
             .ok()?;

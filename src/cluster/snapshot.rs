@@ -188,7 +188,9 @@ impl Offer {
         let mut options = tokio::fs::File::options();
         let created = options.write(true).create(true).truncate(true).mode(0o600).open(path).await;
         let mut file = created.context("cannot create the download file")?;
-        let (mut bytes, mut unsynced_bytes, mut logged_at) = (0, 0, Instant::now());
+        let mut bytes = 0;
+        let mut unsynced_bytes = 0;
+        let mut logged_at = Instant::now();
         loop {
             let interrupted = || FetchError::Remote(anyhow!("the download was interrupted"));
             let chunk = peers.members.while_trusted(&leader, next_frame(&mut leader_connection)).await;
@@ -211,7 +213,8 @@ impl Offer {
         }
         file.flush().await.context("cannot write the download file")?;
         tracing::info!(bytes, "unpacking the snapshot");
-        let (config, path) = (Arc::clone(&context.config), path.to_owned());
+        let config = Arc::clone(&context.config);
+        let path = path.to_owned();
         let staged = tokio::task::spawn_blocking(move || {
             store::stage_snapshot(&config.data_dir, &path, &config.store)
         });

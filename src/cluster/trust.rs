@@ -114,7 +114,8 @@ impl Trust {
         if self.removal_reports().len() * 2 > own.peers().count() {
             self.membership.is_removed = true;
         }
-        let (own, distrusted) = (&self.membership, self.distrusted());
+        let own = &self.membership;
+        let distrusted = self.distrusted();
         let credible = self.lists().filter(|(from, _)| !distrusted.contains(from));
         let newest =
             credible.max_by_key(|(_, list)| list.index).map_or(&own.members, |(_, list)| &list.nodes);

@@ -56,7 +56,8 @@ pub(super) fn check(config: &Config) -> Result<(), InvalidSetting> {
     }
     // Leave 1 KiB for the other fields of the request.
     let limits = &config.limits;
-    let (message_bytes, message_bytes_max) = (limits.message_bytes, limits.request_bytes - 1024);
+    let message_bytes = limits.message_bytes;
+    let message_bytes_max = limits.request_bytes - 1024;
     if message_bytes > message_bytes_max {
         let is_lowered = limits.request_bytes as u64 == RequestLimits::request_bytes_max(config.budget);
         let reason = format!(

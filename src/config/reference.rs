@@ -25,7 +25,9 @@ struct Field {
 /// The fields of the section `struct_name` that are settings. `None` if that type is not a section.
 fn fields_of(sources: &str, struct_name: &str) -> Option<Vec<Field>> {
     let (_, body) = sources.split_once(&format!("deny_unknown_fields)]\npub struct {struct_name} {{\n"))?;
-    let (mut fields, mut doc, mut is_skipped) = (Vec::new(), Vec::new(), false);
+    let mut fields = Vec::new();
+    let mut doc = Vec::new();
+    let mut is_skipped = false;
     for line in body.lines().take_while(|&line| line != "}").map(str::trim) {
         if let Some(text) = line.strip_prefix("/// ") {
             doc.push(text);
@@ -65,7 +67,8 @@ fn unit(Field { name, type_name, .. }: &Field) -> &'static str {
 /// Appends a row for each setting of `fields`, whose keys start with `prefix`.
 fn write_rows(rows: &mut Vec<String>, sources: &str, prefix: &str, fields: Vec<Field>, defaults: &Table) {
     for field in fields {
-        let (key, default) = (format!("{prefix}{}", field.name), defaults.get(&field.name));
+        let key = format!("{prefix}{}", field.name);
+        let default = defaults.get(&field.name);
         let section = fields_of(sources, field.type_name.rsplit("::").next().unwrap());
         if let (Some(fields), Some(Value::Table(defaults))) = (section, default) {
             write_rows(rows, sources, &format!("{key}."), fields, defaults);
@@ -85,7 +88,8 @@ fn key_count(table: &Table) -> usize {
 fn the_settings_page_is_current_and_short() {
     let root = root();
     let sources: String = server_files().iter().map(|path| fs::read_to_string(path).unwrap()).collect();
-    let (mut rows, defaults) = (Vec::new(), Table::try_from(Config::default()).unwrap());
+    let mut rows = Vec::new();
+    let defaults = Table::try_from(Config::default()).unwrap();
     write_rows(&mut rows, &sources, "", fields_of(&sources, "Config").unwrap(), &defaults);
     assert!((key_count(&defaults)..=SETTINGS_MAX).contains(&rows.len()), "{} settings", rows.len());
     let mut table = "| key | unit | default | meaning |\n|---|---|---|---|\n".to_owned();

@@ -139,7 +139,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_aborted_stream_sends_trailers_and_drops_its_body() {
-        let (signal, (alive, dropped)) = (AbortSignal::default(), oneshot::channel());
+        let signal = AbortSignal::default();
+        let (alive, dropped) = oneshot::channel();
         let response = Response::new(Body::new(DropDetectingBody { _alive: alive }));
         let response =
             Abortable::new(std::future::ready(Outcome::Ok(response)), Some(signal.clone())).await.unwrap();

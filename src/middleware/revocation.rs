@@ -80,7 +80,8 @@ mod tests {
             let request = call(path).extension(Arc::clone(&identity)).body(Body::empty()).unwrap();
             service.clone().oneshot(request)
         };
-        let (stream, short) = (send("/a/Stream").await.unwrap(), send("/a/Short").await.unwrap());
+        let stream = send("/a/Stream").await.unwrap();
+        let short = send("/a/Short").await.unwrap();
         identity.revoke();
         let status = read(stream).await.1.unwrap();
         assert_eq!(status.code(), Code::Unauthenticated);

@@ -131,7 +131,8 @@ where
         if request.body().is_end_stream() {
             return UploadFuture { call: self.inner.call(request), reservation: None };
         }
-        let (reservation, owner) = (Reservation::default(), request_owner(&request));
+        let reservation = Reservation::default();
+        let owner = request_owner(&request);
         let mut meter = Meter {
             pools: Arc::clone(&self.pools),
             kind: CallKind::of(request.uri().path()),
@@ -315,7 +316,8 @@ impl Meter {
             self.reservation.add(permit);
             return Ok(None);
         }
-        let (pools, owner) = (Arc::clone(pools), owner.clone());
+        let pools = Arc::clone(pools);
+        let owner = owner.clone();
         let has_room = self.window.as_ref().is_none_or(|window| window.has_room_for_uploads());
         let waiter = pools.waiters.try_acquire_capped(&self.connection, UNREAD_UPLOADS_MAX);
         let Some(waiter) = waiter.filter(|_| has_room) else {
@@ -415,7 +417,8 @@ mod tests {
     async fn a_request_over_the_callers_share_waits_while_its_acks_and_other_callers_go_on() {
         let rig = Rig::new();
         let publish = |name| rig.send(name, PUBLISH_PATH, message(5 * MIB));
-        let (mut first, mut second) = (publish("one"), publish("one"));
+        let mut first = publish("one");
+        let mut second = publish("one");
         assert!(first.is_admitted() && !second.is_admitted());
         assert!(publish("other").is_admitted());
         assert!(rig.send("one", ACK_PATH, message(1000)).is_admitted());

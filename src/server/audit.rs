@@ -89,7 +89,8 @@ impl AuditTrail {
     fn write(&self, class: Class, AuditFields { object, request, result }: AuditFields, outcome: &str) {
         let detail =
             request.into_iter().chain(result).reduce(|request, result| format!("{request}; {result}"));
-        let (identity, peer) = (self.identity.get(), self.peer.as_ref());
+        let identity = self.identity.get();
+        let peer = self.peer.as_ref();
         let entry = AuditEntry {
             token: identity.map(|identity| identity.name.as_str()),
             token_id: identity.map(|identity| identity.token_id.as_str()).filter(|id| !id.is_empty()),

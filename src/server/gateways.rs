@@ -38,7 +38,8 @@ impl Gateways<'_> {
         client: LocalClient,
         logins: Arc<Logins>,
     ) -> anyhow::Result<String> {
-        let (address, config) = (listener.local_addr()?, self.config);
+        let address = listener.local_addr()?;
+        let config = self.config;
         let on_loopback = address.ip().is_loopback();
         let guard = OriginGuard::new(on_loopback, config.tls.names.clone());
         let web = (Gateway::Web, Web::new(client, guard, logins, config.limits.request_bytes)?);
@@ -64,7 +65,8 @@ impl Gateways<'_> {
         pressure: MemoryPressure,
         readiness: Readiness,
     ) -> anyhow::Result<String> {
-        let (address, config) = (listener.local_addr()?, self.config);
+        let address = listener.local_addr()?;
+        let config = self.config;
         let on_loopback = address.ip().is_loopback();
         if config.sqs.plaintext && !on_loopback {
             tracing::warn!(
@@ -78,8 +80,9 @@ impl Gateways<'_> {
         let idle = Duration::from_millis(config.limits.upload_idle_ms);
         let buffers = Buffers::new(config.sqs.buffer_bytes as u64, pressure, idle);
         let sqs = Sqs::new(client, authenticator, buffers, self.drain.clone(), readiness, scheme);
-        let (settings, drain, observer) =
-            (config.http2.clone(), self.drain.clone(), Arc::clone(&self.observer));
+        let settings = config.http2.clone();
+        let drain = self.drain.clone();
+        let observer = Arc::clone(&self.observer);
         self.tasks.spawn(gateway::serve(
             (listener, identity),
             (Gateway::Sqs, sqs),

@@ -43,7 +43,8 @@ pub(super) async fn refresh_keys(
     authenticator: Arc<Authenticator>,
     mut requests: KeyRequests,
 ) {
-    let (mut waiting_calls, mut last_error) = (Vec::<tokio::sync::oneshot::Sender<()>>::new(), None);
+    let mut waiting_calls = Vec::<tokio::sync::oneshot::Sender<()>>::new();
+    let mut last_error = None;
     while let Some(jwts) = &authenticator.jwts {
         let settings_copy = settings.clone();
         match spawn_blocking(move || fetch(&settings_copy)).await.unwrap_or_else(|panic| Err(panic.into())) {

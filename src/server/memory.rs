@@ -16,7 +16,8 @@ const SAMPLES_PER_WARNING: u32 = 600;
 /// Logs the budget and where it comes from. Warns if the system allows less.
 pub(super) fn report_budget(config: &Config) {
     let available = AvailableMemory::detect();
-    let (budget_mib, limit_mib) = (config.budget.total() >> 20, available.limit() >> 20);
+    let budget_mib = config.budget.total() >> 20;
+    let limit_mib = available.limit() >> 20;
     let source = match (config.memory, available.cgroup) {
         (Memory::Fixed(_), _) => "the setting `memory`",
         (Memory::Auto, Some(_)) => "the cgroup's limit",
@@ -35,8 +36,8 @@ pub(super) fn report_budget(config: &Config) {
 
 /// Feeds measurements to `pressure` and to the metrics. Never returns. Cancel safe.
 pub(super) async fn monitor(pressure: MemoryPressure) {
-    let (used_gauge, low_gauge) =
-        (metrics::gauge!("bbq_memory_used_bytes"), metrics::gauge!("bbq_memory_low"));
+    let used_gauge = metrics::gauge!("bbq_memory_used_bytes");
+    let low_gauge = metrics::gauge!("bbq_memory_low");
     let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut samples_until_warning = 0_u32;

@@ -226,7 +226,8 @@ pub async fn run(
     let observer = connections::observer();
     let reset_key = reset_key::load_or_create(&config.data_dir);
     let endpoint = quic::endpoint(sockets.udp, &identity, &config.quic, &reset_key)?;
-    let (http3, http2) = (config.http3.clone(), config.http2.clone());
+    let http3 = config.http3.clone();
+    let http2 = config.http2.clone();
     let env = ListenerEnv {
         drain: drain.clone(),
         observer: observer.clone(),

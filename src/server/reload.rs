@@ -38,7 +38,8 @@ impl QuotaReloader {
     pub(super) fn new(config: &Config, sources: ConfigSources, audit: Option<Arc<AuditLog>>) -> Self {
         config.live_quotas.set(&config.quotas);
         record_outcome(Ok(()));
-        let (quotas, live) = (config.quotas.clone(), config.live_quotas.clone());
+        let quotas = config.quotas.clone();
+        let live = config.live_quotas.clone();
         Self { sources, started_with: other_settings(config), quotas, live, audit }
     }
 

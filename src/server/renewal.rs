@@ -42,7 +42,8 @@ pub(super) fn read_file_stamps(tls: &Tls) -> Vec<FileStamp> {
 pub(super) async fn watch_files(tls: Tls, mut previous_stamps: Vec<FileStamp>, identity: ServerIdentity) {
     loop {
         sleep(POLL_INTERVAL).await;
-        let (tls, identity) = (tls.clone(), identity.clone());
+        let tls = tls.clone();
+        let identity = identity.clone();
         let poll_task = spawn_blocking(move || {
             let current_stamps = read_file_stamps(&tls);
             // If this poll sees the new certificate before its new key, the reload fails. Replacing the key
@@ -59,7 +60,8 @@ pub(super) async fn watch_files(tls: Tls, mut previous_stamps: Vec<FileStamp>, i
 /// Keeps the generated certificate and its files intact, unexpired, and signed by the current CA. Never
 /// returns.
 pub(super) async fn maintain_generated(certificate: Arc<GeneratedCertificate>, identity: ServerIdentity) {
-    let (mut last_error, mut last_expiry) = (None, identity.expires_at());
+    let mut last_error = None;
+    let mut last_expiry = identity.expires_at();
     loop {
         _ = timeout(REFRESH_INTERVAL, certificate.until_authority_changes()).await;
         let error = refresh(&certificate).await.err().map(|error| error.to_string());

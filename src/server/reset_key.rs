@@ -41,7 +41,8 @@ mod tests {
     #[test]
     fn the_key_is_private_survives_a_restart_and_is_replaced_if_it_is_cut_short() {
         let directory = tempfile::tempdir().unwrap();
-        let (load, path) = (|| load_or_create(directory.path()).0, directory.path().join(FILE));
+        let load = || load_or_create(directory.path()).0;
+        let path = directory.path().join(FILE);
         let first = load();
         assert_eq!(load(), first);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);

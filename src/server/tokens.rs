@@ -48,7 +48,8 @@ impl TokenWriter {
     ) -> Result<T, E> {
         let lock = self.table.lock_changes().await;
         let Plan { changes, result } = plan(&self.table)?;
-        let (table, broker) = (Arc::clone(&self.table), self.broker.clone());
+        let table = Arc::clone(&self.table);
+        let broker = self.broker.clone();
         // A task of its own holds the lock. Otherwise a caller that gives up would let the next change be
         // planned against tokens that are about to change, and could bring back a revoked one.
         let committed = tokio::spawn(async move {

@@ -209,7 +209,8 @@ impl AdminService for Services {
         services.authorize(&caller, &[Permission::Manage], &queue)?;
         let page_request = validate::page_request(&request.page_token, request.page_size, PAGE_SIZE_DEFAULT)?;
         let list = async {
-            let (page, clock) = (services.broker.leases(queue, page_request).await?, self.broker.clock());
+            let page = services.broker.leases(queue, page_request).await?;
+            let clock = self.broker.clock();
             Ok(proto::ListLeasesResponse {
                 leases: page.items.into_iter().map(|item| wire::lease_to_proto(item, clock)).collect(),
                 next_page_token: wire::page_token(page.next),

@@ -134,7 +134,8 @@ impl Services {
         view: &QueueView,
         sequence: u64,
     ) -> Result<Option<Explanation>, Status> {
-        let (queue, reason) = (&view.record.name, proto::BlockedReason::DeadLettered);
+        let queue = &view.record.name;
+        let reason = proto::BlockedReason::DeadLettered;
         let Some(dead) = self.visible_dead_letter_queue(caller, view).await else { return Ok(None) };
         let name = &dead.record.name;
         let attributes = [("queue", queue.to_string()), ("sequence", sequence.to_string())];
@@ -159,7 +160,8 @@ impl Services {
         let attribute = |key| dead_letter_attribute(&found.content, key);
         let attempts =
             pluralize(attribute("attempts").and_then(|text| text.parse().ok()).unwrap_or(0), "attempt");
-        let (why, error) = (attribute("reason").unwrap_or_default(), attribute("error"));
+        let why = attribute("reason").unwrap_or_default();
+        let error = attribute("error");
         let error = error
             .filter(|error| *error != why)
             .map(|error| format!(" Its last error: {:?}.", first_line(&error)))
@@ -538,7 +540,8 @@ impl Subject<'_> {
             ),
             BlockedReason::Full { exceeded, reason } => {
                 let Explanation { explanation, advice, .. } = self.explain(reason);
-                let (unit, setting) = (exceeded.unit, exceeded.unit.setting());
+                let unit = exceeded.unit;
+                let setting = exceeded.unit.setting();
                 (
                     proto::BlockedReason::Full,
                     format!(
@@ -582,7 +585,9 @@ impl Subject<'_> {
     }
 
     fn explain_delay(&self, subject_text: &str, until: Timestamp, cause: DelayCause) -> Explanation {
-        let (queue, remaining, until) = (self.queue, self.remaining(until), self.format_time(until));
+        let queue = self.queue;
+        let remaining = self.remaining(until);
+        let until = self.format_time(until);
         let explanation = match cause {
             DelayCause::Own => format!("{subject_text} is delayed for another {remaining}, until {until}."),
             DelayCause::Queue(delay) => format!(

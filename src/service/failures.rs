@@ -88,7 +88,8 @@ impl Scan {
         caller.audit.set_object(queue.as_str());
         let end = dead.as_ref().map(|view| view.record.next_sequence).unwrap_or_default();
         let (place, from, dead_letters_end) = resumed.unwrap_or((Place::Queue, Sequence(0), end));
-        let (dead_letter_queue, search) = (dead.map(|view| view.record.name), search.to_ascii_lowercase());
+        let dead_letter_queue = dead.map(|view| view.record.name);
+        let search = search.to_ascii_lowercase();
         let position = Some((place, from));
         Ok(Self {
             services,
@@ -114,7 +115,8 @@ impl Scan {
     async fn step(&mut self) -> Result<Option<(Place, QueueName, Vec<Match>)>, Status> {
         let has_budget = self.messages < SCAN_MESSAGES_MAX && self.bytes < SCAN_BYTES_MAX;
         let Some((place, from)) = self.position.filter(|_| has_budget) else { return Ok(None) };
-        let (broker, request) = (&self.services.broker, PageRequest { from, count: STEP_MESSAGES_MAX });
+        let broker = &self.services.broker;
+        let request = PageRequest { from, count: STEP_MESSAGES_MAX };
         let (holder, mut page) = match (place, self.dead_letter_queue.clone()) {
             (Place::Queue, _) => {
                 (self.queue.clone(), broker.peek_failed(self.queue.clone(), request, STEP_BYTES_MAX).await?)
@@ -158,7 +160,8 @@ impl Scan {
                 wire.dead_letter.filter(is_ours).map(|it| (it.attempts, Some(it.reason)))?
             }
         };
-        let (mut failure, dead) = (wire.last_failure.unwrap_or_default(), reason.is_some());
+        let mut failure = wire.last_failure.unwrap_or_default();
+        let dead = reason.is_some();
         if let Some(reason) =
             reason.filter(|reason| reason == REASON_TIME_TO_LIVE || failure.error.is_empty())
         {
@@ -205,7 +208,8 @@ fn group_id(summary: &str) -> String {
 fn summarize(error: &str) -> String {
     let line = error.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
     let is_separator = |c: char| c.is_whitespace() || "\"'`()[]{}<>,;:=/#".contains(c);
-    let (mut summary, mut previous) = (String::new(), String::new());
+    let mut summary = String::new();
+    let mut previous = String::new();
     for piece in line.split_inclusive(is_separator) {
         let word = piece.trim_end_matches(is_separator);
         let follows_label =
@@ -266,9 +270,11 @@ impl Services {
         request: proto::RetryFailuresRequest,
     ) -> Result<proto::RetryFailuresResponse, Status> {
         let mut scan = Scan::start(self, caller, &request.queue, request.filter, &request.page_token).await?;
-        let (mut promoted, mut redriven) = (0, 0);
+        let mut promoted = 0;
+        let mut redriven = 0;
         while let Some((place, holder, matches)) = scan.step().await? {
-            let (broker, mut full) = (&scan.services.broker, None);
+            let broker = &scan.services.broker;
+            let mut full = None;
             let peeked = matches.into_iter().map(|found| found.peeked);
             if place == Place::Queue {
                 let delayed = peeked.filter(|peeked| peeked.state == MessageState::Delayed);

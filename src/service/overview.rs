@@ -69,7 +69,8 @@ impl Services {
         caller: &Caller,
         queue: &str,
     ) -> Result<proto::GetStatsHistoryResponse, Status> {
-        let (mut ids, mut incomplete) = (Some(Vec::new()), false);
+        let mut ids = Some(Vec::new());
+        let mut incomplete = false;
         if let Some(queue) = self.authorize_optional(caller, &VIEW_PERMISSIONS, queue)? {
             ids = Some(vec![self.broker.show(queue).await?.record.id]);
         } else if caller.queue_patterns().iter().any(|pattern| matches!(pattern.as_str(), "" | "*")) {
@@ -88,7 +89,8 @@ impl Services {
             }
             ids.sort_unstable();
         }
-        let (history, clock) = (self.broker.history(ids).await?, self.broker.clock());
+        let history = self.broker.history(ids).await?;
+        let clock = self.broker.clock();
         let to_proto = |HistoryPoint { start, published, acked, failed, depth }| proto::StatsInterval {
             start: Some(wire::timestamp(clock.wall(start))),
             published,

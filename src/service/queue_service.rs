@@ -468,7 +468,8 @@ impl Stream for Deliveries {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         if !self.lost.is_empty() {
-            let (deliveries, lost) = (Vec::new(), std::mem::take(&mut self.lost));
+            let deliveries = Vec::new();
+            let lost = std::mem::take(&mut self.lost);
             return Poll::Ready(Some(Ok(SubscribeResponse { deliveries, lost })));
         }
         if self.max_age_timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {

@@ -262,7 +262,8 @@ impl ProtoField for Option<CircuitBreaker> {
         let Some(proto::CircuitBreaker { failures, max_probe_interval, max_open }) = *value else {
             return Ok(None);
         };
-        let (max, default) = (CircuitBreaker::FAILURES_MAX, CircuitBreaker::new(failures));
+        let max = CircuitBreaker::FAILURES_MAX;
+        let default = CircuitBreaker::new(failures);
         if !(1..=max).contains(&failures) {
             let problem =
                 format!("must be 1 to {max}, got {failures}; for no breaker, leave circuit_breaker unset");

@@ -85,7 +85,8 @@ pin_project! {
 impl<S> Heartbeats<S> {
     /// An `interval_ms` of 0 disables heartbeats.
     pub(super) fn new(inner: S, interval_ms: u64) -> Self {
-        let (interval, last_sent_at) = (Duration::from_millis(interval_ms), Instant::now());
+        let interval = Duration::from_millis(interval_ms);
+        let last_sent_at = Instant::now();
         let timer = (interval_ms > 0).then(|| Box::pin(sleep_until(last_sent_at + interval)));
         Self { inner, interval, last_sent_at, timer }
     }

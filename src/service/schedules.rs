@@ -53,7 +53,8 @@ impl Services {
         request: proto::UpdateScheduleRequest,
     ) -> Result<proto::Schedule, Status> {
         let name = parse_name(caller, &request.name)?;
-        let (new, paths) = (request.spec.unwrap_or_default(), request.update_mask.unwrap_or_default().paths);
+        let new = request.spec.unwrap_or_default();
+        let paths = request.update_mask.unwrap_or_default().paths;
         for _ in 0..UPDATE_TRIES_MAX {
             let old = self.authorized_schedule(caller, &name).await?.spec;
             let spec = self.parse_spec(caller, &name, merge(spec_to_proto(&old), &new, &paths)?)?;
@@ -84,7 +85,8 @@ impl Services {
             "" => String::new(),
             token => format!("{}\0", validate::queue_name("page_token", token)?),
         });
-        let (mut schedules, mut bytes) = (Vec::<proto::Schedule>::new(), 0);
+        let mut schedules = Vec::<proto::Schedule>::new();
+        let mut bytes = 0;
         while let Some(first) = from {
             let page = self
                 .broker
@@ -259,7 +261,8 @@ fn spec_to_proto(spec: &ScheduleSpec) -> proto::ScheduleSpec {
 }
 
 fn to_proto(name: &ScheduleName, schedule: CronSchedule) -> proto::Schedule {
-    let (mut next_runs, mut next_runs_local) = (Vec::new(), Vec::new());
+    let mut next_runs = Vec::new();
+    let mut next_runs_local = Vec::new();
     if let Ok(timetable) = Timetable::parse(&schedule.spec.cron, &schedule.spec.time_zone) {
         let times = std::iter::successors(schedule.next_run, |&at| timetable.next_after(at)).take(3);
         (next_runs, next_runs_local) =

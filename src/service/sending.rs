@@ -37,7 +37,8 @@ const MESSAGE_FIELD: u32 = 6;
 pub(super) fn deliveries(
     responses: impl Stream<Item = Result<SubscribeResponse, Status>> + Send + Unpin + 'static,
 ) -> Body {
-    let (deliveries, message) = (Vec::new().into_iter(), Bytes::new());
+    let deliveries = Vec::new().into_iter();
+    let message = Bytes::new();
     Body::new(DeliveriesBody { responses: Some(responses), deliveries, message, remaining: 0, status: None })
 }
 
@@ -99,7 +100,8 @@ impl<S: Stream<Item = Result<SubscribeResponse, Status>> + Unpin> HttpBody for D
     type Error = Status;
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> FramePoll {
-        let (this, mut chunk) = (self.get_mut(), Vec::new());
+        let this = self.get_mut();
+        let mut chunk = Vec::new();
         while chunk.len() < CHUNK_BYTES {
             if this.remaining > 0 {
                 this.fill(&mut chunk);
@@ -213,7 +215,8 @@ mod tests {
             SubscribeResponse { deliveries: Vec::new(), lost: vec![ReceiptFailure::default()] },
         ];
         let items = responses.clone().map(Ok).into_iter().chain([Err(Status::aborted("the end"))]);
-        let (mut body, mut bytes) = (deliveries(futures_util::stream::iter(items)), Vec::new());
+        let mut body = deliveries(futures_util::stream::iter(items));
+        let mut bytes = Vec::new();
         let trailers = loop {
             match body.frame().await.unwrap().unwrap().into_data() {
                 Ok(chunk) => {

@@ -51,7 +51,8 @@ impl Services {
             validate::topic_name("page_token", &request.page_token)?;
         }
         let mut from = if request.page_token.is_empty() { String::new() } else { request.page_token + "\0" };
-        let (mut topics, mut bytes) = (Vec::<proto::Topic>::new(), 0);
+        let mut topics = Vec::<proto::Topic>::new();
+        let mut bytes = 0;
         loop {
             let page = self.broker.topics(PageRequest { from, count: LIST_BATCH_SIZE }).await?;
             for view in page.items.into_iter().filter(|view| caller.can_see_name(view.name.as_str())) {
@@ -87,7 +88,8 @@ impl Services {
         let queue = validate::queue_name("binding.queue", &queue)?;
         let pattern = pattern.parse::<RoutingPattern>();
         let pattern = pattern.map_err(|error| InvalidField::new("binding.pattern", error.to_string()))?;
-        let (shown_pattern, keys) = (pattern.to_string(), audit::attribute_keys(&attributes));
+        let shown_pattern = pattern.to_string();
+        let keys = audit::attribute_keys(&attributes);
         caller.audit.set_request(&[
             format!("queue {queue}"),
             audit::labelled("pattern", &shown_pattern),

@@ -68,7 +68,8 @@ impl Services {
         validate::max_len("transaction_id", id, TRANSACTION_ID_BYTES_MAX)?;
         let receipts: usize = acks.iter().map(|ack| ack.receipts.len()).sum();
         let messages: usize = publishes.iter().map(|publish| publish.messages.len()).sum();
-        let (items, limit) = (receipts + messages, self.limits.batch_items);
+        let items = receipts + messages;
+        let limit = self.limits.batch_items;
         if items > limit {
             let problem = format!(
                 "has {messages} messages and {receipts} receipts, {items} items in total; the limit is \

@@ -53,7 +53,8 @@ pub(super) fn messages(
     limits: &RequestLimits,
 ) -> Result<(Vec<Content>, Vec<PackedAttributes>), InvalidField> {
     item_count("messages", messages.len(), limits.batch_items)?;
-    let (mut contents, mut attributes) = (Vec::with_capacity(messages.len()), Vec::new());
+    let mut contents = Vec::with_capacity(messages.len());
+    let mut attributes = Vec::new();
     let mut rest = messages;
     // Each message is a slice of the request buffer and would keep that whole buffer alive, so copy runs
     // of consecutive messages into smaller buffers.
@@ -107,13 +108,15 @@ fn decode_message(
     let decoded = proto::Message::decode(encoded.clone()).map_err(|error| {
         InvalidField::new(format!("messages[{index}]"), format!("not a valid Message: {error}"))
     })?;
-    let (size, limit) = (decoded.body.len(), limits.message_bytes);
+    let size = decoded.body.len();
+    let limit = limits.message_bytes;
     if size > limit {
         let problem = format!("the body is {size} bytes, the limit is {limit} (limits.message_bytes)");
         return Err(InvalidField::over_limit(format!("messages[{index}].body"), problem));
     }
     // Duplicate and unknown fields are not stored, but they are decoded, so they count here.
-    let (size, limit) = (encoded.len(), limits.message_bytes + ATTRIBUTE_BYTES_MAX + OVERHEAD_BYTES_MAX);
+    let size = encoded.len();
+    let limit = limits.message_bytes + ATTRIBUTE_BYTES_MAX + OVERHEAD_BYTES_MAX;
     if size > limit {
         let problem =
             format!("the encoded message is {size} bytes, the limit is {limit}; send each field once");

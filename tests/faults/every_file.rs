@@ -109,7 +109,8 @@ impl Walk {
         let is_full = std::env::var("BBQ_CLUSTER_WALK").is_ok_and(|walk| walk == "full");
         let seed = env_number("BBQ_CLUSTER_SEED").unwrap_or_else(|| u64::from(rand::random::<u16>()));
         eprintln!("BBQ_CLUSTER_SEED={seed}");
-        let (mut rng, mut cases) = (StdRng::seed_from_u64(seed), 0);
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut cases = 0;
         let original = self.original(self.victim);
         let names = files::list(&original);
         for (turn, name) in (usize::try_from(seed).unwrap()..).zip(&names) {
@@ -135,7 +136,8 @@ impl Walk {
         let path = self.cluster.data(self.victim).join(name);
         let what = damage.apply(&path, self.older_version(name).as_deref(), rng);
         eprintln!("{} nodes, {}: {what}", self.size, name.display());
-        let (started, mut ledger) = (Instant::now(), self.ledger.clone());
+        let started = Instant::now();
+        let mut ledger = self.ledger.clone();
         self.launch_all();
         self.lead(&mut ledger).await;
         // The profile holds the admin's secret, of which the cluster has no copy. The node does not need it.

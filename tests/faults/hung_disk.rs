@@ -75,7 +75,8 @@ async fn a_leader_whose_disk_hangs_hands_over_says_why_and_forwards_calls() {
     let client = cluster.client_of(0);
     client.create_queue("jobs", QueueSettings::default()).await.unwrap();
 
-    let (frozen, frozen_at) = (volume.freeze(), Instant::now());
+    let frozen = volume.freeze();
+    let frozen_at = Instant::now();
     for _ in 0..10 {
         client.publish("jobs", "a").await.unwrap();
     }

@@ -29,7 +29,8 @@ const ROUNDS_PER_RUN: u64 = 10;
 async fn confirmed_operations_survive_repeated_kills() {
     let mut rounds = env_number("BBQ_SOAK_ROUNDS").unwrap_or(scaled(3, ROUNDS_PER_RUN));
     let mut seed = env_number("BBQ_SOAK_SEED").unwrap_or_else(|| u64::from(rand::random::<u32>()));
-    let (is_long, mut tally) = (rounds > ROUNDS_PER_RUN, Tally::default());
+    let is_long = rounds > ROUNDS_PER_RUN;
+    let mut tally = Tally::default();
     while rounds > 0 {
         let run_rounds = rounds.min(ROUNDS_PER_RUN);
         eprintln!("BBQ_SOAK_SEED={seed} BBQ_SOAK_ROUNDS={run_rounds}");
@@ -112,7 +113,8 @@ impl<'a> Clients<'a> {
     fn start(&mut self, transport: Transport) {
         *self.processes += 1;
         let over = if transport == Transport::Http3 { "h3" } else { "h2" };
-        let (directory, profile) = (self.directory.display(), self.profile.display());
+        let directory = self.directory.display();
+        let profile = self.profile.display();
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", "kills::client_process_main", "--nocapture"]);
         command.env(CLIENT_ENV, format!("{}\n{over}\n{directory}\n{profile}", self.processes));
@@ -146,7 +148,8 @@ async fn client_process_main() {
     let profile = Profile::load(params[3]).unwrap();
     let actor = workload.over(Remote::new(&profile, transport, number.into()));
     let mut tasks = JoinSet::from_iter(workload::clients(&actor));
-    let (mut discarded, mut stdin) = (Vec::new(), tokio::io::stdin());
+    let mut discarded = Vec::new();
+    let mut stdin = tokio::io::stdin();
     tokio::select! {
         ended = tasks.join_next() => panic!("a client task exited: {ended:?}"),
         _ = stdin.read_to_end(&mut discarded) => {}

@@ -153,7 +153,8 @@ impl Rig {
         let file = self.scratch.join("backup");
         std::fs::write(&file, bytes).unwrap();
         let data = self.scratch.join(format!("restored-{copy}"));
-        let (file, to) = (file.display().to_string(), data.display().to_string());
+        let file = file.display().to_string();
+        let to = data.display().to_string();
         Cli::new(&["restore", &file, "--data-dir", &to]).run().await.ok();
         let mut server = Setup::at(&data).start().await;
         let found = workload::find_all(&self.actor(&server.profile())).await.unwrap();

@@ -19,9 +19,11 @@ struct Load {
 impl Load {
     /// Starts a publisher on each node, and a consumer.
     fn start(cluster: &Cluster) -> Self {
-        let (mut tasks, results) = (JoinSet::new(), Arc::new(Mutex::new((Duration::ZERO, Vec::new()))));
+        let mut tasks = JoinSet::new();
+        let results = Arc::new(Mutex::new((Duration::ZERO, Vec::new())));
         for index in cluster.indexes() {
-            let (client, results) = (cluster.client_of(index), Arc::clone(&results));
+            let client = cluster.client_of(index);
+            let results = Arc::clone(&results);
             tasks.spawn(async move {
                 loop {
                     let started = Instant::now();
@@ -67,7 +69,8 @@ async fn elections(cluster: &Cluster) -> f64 {
 
 /// Restarts each node. Returns whether the only elections were one successful transfer per stopped leader.
 async fn restart_without_elections(cluster: &mut Cluster, load: &Load) -> bool {
-    let (mut before, mut transfers) = (elections(cluster).await, 0.0);
+    let mut before = elections(cluster).await;
+    let mut transfers = 0.0;
     for index in cluster.indexes() {
         // The restart resets the node's counter.
         before -= elections_of(cluster, index).await;

@@ -78,7 +78,8 @@ mod slow {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_leader_with_a_damaged_old_segment_names_it_and_is_repaired() {
         let mut cluster = Cluster::start_with(3, &SETTINGS).await;
-        let (leader, lagging) = (1, 2);
+        let leader = 1;
+        let lagging = 2;
         cluster.kill(leader).await;
         cluster.configure(leader, |setup| setup.args(&["--set", "store.journal_keep_bytes=1073741824"]));
         cluster.restart(leader).await;

@@ -158,7 +158,8 @@ impl Clocks {
 
     /// Checks the server's clock and its estimate of the wall clock.
     pub fn check_time(&self, at_ms: u64, wall_ms: u64) -> Result<(), String> {
-        let (expected, wall) = (self.server_ms(), self.wall_us() / 1000);
+        let expected = self.server_ms();
+        let wall = self.wall_us() / 1000;
         let detected = self.now(|state| state.time.true_us > state.detect_by_us);
         if detected && wall.abs_diff(wall_ms) > WALL_ERROR_MAX_MS + CLOCK_SLACK {
             return Err(format!("the server reports wall time {wall_ms}, expected {wall}"));

@@ -91,7 +91,8 @@ impl Entries {
 
     /// Checks that the state hash is the same as on every other replica after this entry.
     pub fn check(&mut self, replica: &Replica) -> Result<(), String> {
-        let (last, digest) = (replica.last_id(), digest(&replica.engine));
+        let last = replica.last_id();
+        let digest = digest(&replica.engine);
         if *self.digests.entry(last).or_insert(digest) == digest {
             Ok(())
         } else {
@@ -110,7 +111,8 @@ impl Entries {
         }
         for queue in replica.engine.queues() {
             let id = queue.record().id;
-            let (mut messages, mut cold) = (Vec::new(), Vec::new());
+            let mut messages = Vec::new();
+            let mut cold = Vec::new();
             let mut sequences: Vec<_> = queue.tracked().map(|(&at, _)| at).chain(untracked(queue)).collect();
             for page in queue.pages() {
                 let entries = read_page(replica, id, page.id)?;
@@ -190,7 +192,8 @@ fn command(engine: &Engine, id: LogId, scheduler: &Scheduler) -> Command {
         };
     }
     let queue = queues[scheduler.below(queues.len())];
-    let (queue_id, tracked) = (queue.record().id, queue.tracked());
+    let queue_id = queue.record().id;
+    let tracked = queue.tracked();
     let lease_refs = || {
         let leased = tracked.filter(|(_, delivery_state)| delivery_state.lease().is_some());
         let lease_ref = |(&sequence, delivery_state): (&Sequence, &bbq_types::DeliveryState)| LeaseRef {

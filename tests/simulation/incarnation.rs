@@ -76,7 +76,8 @@ impl Incarnation {
         let (handle, broker) = broker::start_with_clock(Box::new(move || wall.wall_us()), opened, settings)
             .map_err(|error| format!("cannot start the broker: {error}"))?;
         let stopped: Arc<Mutex<Option<String>>> = Arc::default();
-        let (ended, stop_reason) = (Arc::new(AtomicU64::new(0)), Arc::clone(&stopped));
+        let ended = Arc::new(AtomicU64::new(0));
+        let stop_reason = Arc::clone(&stopped);
         let running = Arc::clone(&ended);
         scheduler.spawn(async move {
             if let Err(stopped) = broker.run().await {

@@ -48,7 +48,8 @@ impl Client {
         self.handle.create(queue.clone(), QueueSettings::default()).await?;
         let count = self.draw(|rng| rng.random_range(1..5));
         self.handle.publish(queue.clone(), self.untracked_messages(count)).await?;
-        let (lease_ms, before) = (self.random_lease_ms(), Instant::now());
+        let lease_ms = self.random_lease_ms();
+        let before = Instant::now();
         let deadline = tokio::time::sleep(Duration::from_secs(1));
         let (deliveries, handout) =
             self.handle.receive(queue.clone(), consumer_options(count, lease_ms), deadline).await?;
@@ -78,7 +79,8 @@ impl Client {
 
     /// Extends the leases and returns their new expiry. That restores the ones that have expired.
     async fn extend_all(&self, queue: &QueueName, deliveries: &[Delivery]) -> Result<Expiry, BrokerError> {
-        let (longer, before) = (self.random_lease_ms(), Instant::now());
+        let longer = self.random_lease_ms();
+        let before = Instant::now();
         let receipts = deliveries.iter().map(|delivery| Ok(delivery.receipt)).collect();
         let settlement = Settlement::Extend(Some(bbq_types::Duration(longer)));
         let rejected = self.handle.settle(queue.clone(), receipts, settlement).await?;

@@ -76,7 +76,8 @@ impl Client {
 
     fn received(&self, deliveries: Vec<Delivery>) -> Vec<Received<Receipt>> {
         let received = |Delivery { receipt, lease_expires_at, message, .. }| {
-            let (sequence, attempt) = (message.sequence.0, receipt.attempt.0);
+            let sequence = message.sequence.0;
+            let attempt = receipt.attempt.0;
             self.trace(sequence << 8 | u64::from(attempt));
             self.clocks.record_reported(message.published_at.0);
             let lease =
@@ -148,7 +149,8 @@ impl Link for Client {
     }
 
     async fn peek(&self, queue: &str) -> CallResult<Vec<(u64, Message)>> {
-        let (mut found, mut next) = (Vec::new(), Some(Sequence(0)));
+        let mut found = Vec::new();
+        let mut next = Some(Sequence(0));
         while let Some(from) = next {
             let page = self
                 .handle

@@ -59,7 +59,8 @@ fn add(sum: &mut Stats, stats: &Stats) {
 fn confirmed_results_hold_in_every_schedule() {
     let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
     let rounds = rounds();
-    let (mut sum, started) = (Stats::default(), Instant::now());
+    let mut sum = Stats::default();
+    let started = Instant::now();
     for seed in first..first + rounds {
         let _hint = ReplayHint(seed);
         match world(seed, PlantedBugs::default()) {

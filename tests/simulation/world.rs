@@ -202,7 +202,8 @@ impl World {
             }
             1 => {
                 let kind = RARE[self.rng.random_range(0..RARE.len())];
-                let (count, more) = (self.rng.random_range(1..6), self.rng.random_range(0..6));
+                let count = self.rng.random_range(1..6);
+                let more = self.rng.random_range(0..6);
                 disk.crash_after(CrashPoint::Some(kind, count, more), self.crash);
                 steps = STEPS_MAX;
             }
@@ -279,7 +280,8 @@ impl World {
         incarnation: Incarnation,
         jumps: Vec<(u64, Jump)>,
     ) -> Result<Option<usize>, String> {
-        let (scheduler, disk) = (incarnation.scheduler.clone(), incarnation.disk.clone());
+        let scheduler = incarnation.scheduler.clone();
+        let disk = incarnation.disk.clone();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         let runtime = runtime.map_err(|error| error.to_string())?;
         let (result, clocks) = runtime.block_on(tokio::task::coop::unconstrained(async {
@@ -290,7 +292,8 @@ impl World {
         drop(runtime);
         (self.time, self.reported_ms) = (clocks.time, clocks.reported_ms);
         self.stats.jumps += clocks.jumped;
-        let ((steps, trace), (operations, changed)) = (scheduler.progress(), disk.progress());
+        let (steps, trace) = scheduler.progress();
+        let (operations, changed) = disk.progress();
         self.stats.steps += steps;
         self.stats.operations += operations;
         self.stats.incarnations += 1;

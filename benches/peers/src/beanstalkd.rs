@@ -120,7 +120,8 @@ impl peer::Producer for Producer {
         }
         // Responses arrive in request order, and the locks are granted in that order too.
         let answers = async {
-            let (mut reader, mut line) = (self.reader.lock().await, String::new());
+            let mut reader = self.reader.lock().await;
+            let mut line = String::new();
             for _ in &bodies {
                 line.clear();
                 reader.read_line(&mut line).await?;
@@ -200,7 +201,8 @@ impl Connection {
         let Some((id, bytes)) = answer.strip_prefix("RESERVED ").and_then(|rest| rest.split_once(' ')) else {
             bail!("beanstalkd answered a reserve with {answer:?}");
         };
-        let (id, bytes) = (id.parse()?, bytes.parse()?);
+        let id = id.parse()?;
+        let bytes = bytes.parse()?;
         Ok(Some(Job { id, body: self.bytes(bytes).await? }))
     }
 

@@ -85,7 +85,8 @@ fn colour(system: System) -> &'static str {
 
 /// The median p50 and p99, if the system kept up.
 fn latency(paced: &Outcome, rate: u32) -> Option<[f64; 2]> {
-    let (p50, p99) = (paced.spread(|run| run.timing.p50_us)?, paced.spread(|run| run.timing.p99_us)?);
+    let p50 = paced.spread(|run| run.timing.p50_us)?;
+    let p99 = paced.spread(|run| run.timing.p99_us)?;
     paced.keeps_up(rate).then_some([p50.median, p99.median])
 }
 

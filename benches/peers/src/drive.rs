@@ -167,7 +167,8 @@ mod tests {
     /// A producer that falls behind sends its overdue messages at once, but never more than the limit.
     #[tokio::test(start_paused = true)]
     async fn pace_catches_up() {
-        let (mut pace, began) = (Pace::new(Some(1000), 3, 4), Instant::now());
+        let mut pace = Pace::new(Some(1000), 3, 4);
+        let began = Instant::now();
         pace.due().await;
         assert_eq!(began.elapsed(), Duration::from_millis(3));
         assert_eq!(pace.take(256), 1);

@@ -110,7 +110,8 @@ fn user(name: &str) -> Result<(u32, u32)> {
     let users = std::fs::read_to_string("/etc/passwd").context("/etc/passwd can't be read")?;
     let fields = users.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     let mut fields = fields.with_context(|| format!("there is no user {name}"))?.split(':').skip(1);
-    let (uid, gid) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
+    let uid = fields.next().unwrap_or_default();
+    let gid = fields.next().unwrap_or_default();
     Ok((uid.parse()?, gid.parse()?))
 }
 

@@ -58,7 +58,8 @@ impl RabbitMq {
         let names = Process::start("epmd", command, directory, names_port).await?;
         let mut rabbit = Self { nodes: Vec::new(), names, uris: Vec::new() };
         for number in 1..=nodes.count() {
-            let (port, nodes_port) = (free_port()?, free_port()?);
+            let port = free_port()?;
+            let nodes_port = free_port()?;
             let own = directory.join(number.to_string());
             let mut command = node(program, directory, &own, number)?;
             command.env("ERL_EPMD_PORT", names_port.to_string());

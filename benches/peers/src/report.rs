@@ -88,8 +88,10 @@ fn failures(settings: &Settings, outcomes: &[Outcome]) -> String {
     let mut text = String::new();
     for outcome in outcomes {
         if let Some(error) = outcome.errors.last() {
-            let (name, case) = (outcome.system.name(), tables::title(settings, outcome));
-            let (measured, failed) = (outcome.runs.len(), outcome.errors.len());
+            let name = outcome.system.name();
+            let case = tables::title(settings, outcome);
+            let measured = outcome.runs.len();
+            let failed = outcome.errors.len();
             _ = writeln!(text, "- {name} ({case}): {measured} measured, {failed} failed: {error}");
         }
     }

@@ -43,10 +43,12 @@ impl Cancel {
     pub(super) async fn run(&self, global: &GlobalArgs, output: &mut Output) -> Result<()> {
         let target =
             BenchServer::open(&crate::server_binary()?, &self.target_args, global, Vec::new()).await?;
-        let (first_client, second_client) = (target.connect().await?, target.connect().await?);
+        let first_client = target.connect().await?;
+        let second_client = target.connect().await?;
         target.create_queue(&first_client, &self.queue).await?;
-        let (mut cancel_latencies, mut call_latencies, mut publish_latencies) =
-            (latency_histogram(), latency_histogram(), latency_histogram());
+        let mut cancel_latencies = latency_histogram();
+        let mut call_latencies = latency_histogram();
+        let mut publish_latencies = latency_histogram();
         for _ in 0..self.rounds {
             cancel_latencies
                 .saturating_record(micros(self.measure_round(&first_client, &second_client).await?));

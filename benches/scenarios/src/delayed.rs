@@ -110,7 +110,9 @@ impl Delayed {
     async fn fill(&self, client: &Client, origin: Instant) -> Result<u64> {
         let options = PublisherOptions { calls_in_flight: 4, ..PublisherOptions::default() };
         let publisher = client.publisher_with(QUEUE, options);
-        let (mut random, mut due, mut expected) = (SmallRng::seed_from_u64(1), self.start, 0);
+        let mut random = SmallRng::seed_from_u64(1);
+        let mut due = self.start;
+        let mut expected = 0;
         for number in 0..self.messages {
             if !self.retries || number.is_multiple_of(RETRY_BATCH) {
                 due = self.start + self.window.mul_f64(random.random());

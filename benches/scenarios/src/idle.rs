@@ -82,7 +82,8 @@ impl Idle {
     async fn measure(&self, target: &BenchServer, admin: &Client, leases: u32) -> Result<f64> {
         // MTU discovery and checkpoints go on for a while after the last change.
         sleep(self.duration / 3).await;
-        let (before, started) = (Usage::sample(target).await?, Instant::now());
+        let before = Usage::sample(target).await?;
+        let started = Instant::now();
         sleep(self.duration).await;
         let seconds = Usage::sample(target).await?.since(before).server_cpu_s;
         let share = seconds.context("cannot read the server's CPU time")? / started.elapsed().as_secs_f64();

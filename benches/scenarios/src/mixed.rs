@@ -52,7 +52,8 @@ impl Mixed {
             BenchServer::open(&crate::server_binary()?, &self.target_args, global, Vec::new()).await?;
         let client = target.connect().await?;
         target.create_queue(&client, &self.queue).await?;
-        let (started, confirmed) = (Instant::now(), Cell::new(0));
+        let started = Instant::now();
+        let confirmed = Cell::new(0);
         let latencies = tokio::select! {
             latencies = self.publish_small(&client) => latencies?,
             Err(error) = self.upload(&client, &confirmed) => return Err(error),
@@ -68,11 +69,14 @@ impl Mixed {
     }
 
     async fn publish_small(&self, client: &Client) -> Result<Histogram<u64>> {
-        let (mut ticks, mut calls) = (interval(SMALL_INTERVAL), JoinSet::new());
+        let mut ticks = interval(SMALL_INTERVAL);
+        let mut calls = JoinSet::new();
         let started = Instant::now();
         while started.elapsed() < self.duration {
             ticks.tick().await;
-            let (client, queue, sent_at) = (client.clone(), self.queue.clone(), Instant::now());
+            let client = client.clone();
+            let queue = self.queue.clone();
+            let sent_at = Instant::now();
             let message = Message::new(SMALL_BODY).time_to_live(TIME_TO_LIVE);
             calls.spawn(async move { client.publish(&queue, message).await.map(|_| sent_at.elapsed()) });
         }

@@ -49,7 +49,8 @@ impl Client {
         settings: proto::QueueSettings,
         validate_only: bool,
     ) -> Result<proto::Queue, Error> {
-        let (name, settings) = (name.to_owned(), Some(settings));
+        let name = name.to_owned();
+        let settings = Some(settings);
         self.create_queue_from(proto::CreateQueueRequest {
             name,
             settings,

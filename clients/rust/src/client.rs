@@ -136,7 +136,8 @@ impl Client {
             return self.consumer_name.to_string();
         }
         let program = std::env::args_os().next().map(PathBuf::from).unwrap_or_default();
-        let (program, host) = (program.file_name().unwrap_or_default(), hostname::get().unwrap_or_default());
+        let program = program.file_name().unwrap_or_default();
+        let host = hostname::get().unwrap_or_default();
         default_consumer_name(&program.to_string_lossy(), &host.to_string_lossy(), std::process::id())
     }
 
@@ -180,8 +181,8 @@ impl Client {
 
 /// `PROGRAM@HOST:PID`, with program and host cut so that it stays within the server's 128 bytes.
 fn default_consumer_name(program: &str, host: &str, pid: u32) -> String {
-    let (program, host) =
-        (&program[..program.floor_char_boundary(52)], &host[..host.floor_char_boundary(64)]);
+    let program = &program[..program.floor_char_boundary(52)];
+    let host = &host[..host.floor_char_boundary(64)];
     format!("{program}@{host}:{pid}")
 }
 

@@ -94,7 +94,8 @@ impl Client {
         message: proto::Message,
     ) -> Result<proto::PublishResult, Error> {
         let _unconfirmed = self.unconfirmed.token();
-        let (rpc, bytes) = (self.rpc.started_now(), framed_size(message.encoded_len()));
+        let rpc = self.rpc.started_now();
+        let bytes = framed_size(message.encoded_len());
         let outcome = match bytes < LARGE_REQUEST_BYTES {
             true => self.share(&rpc, &destination, message, bytes).await,
             false => Outcome::HandedBack(message),
@@ -161,9 +162,13 @@ impl Sender {
 
     /// Takes the next messages whose callers are still waiting, or else gives up the destination.
     fn next_call(&mut self) -> Option<(proto::PublishRequest, Vec<Caller>)> {
-        let (mut table, destination) = (self.client.coalescer.table(), self.destination.as_ref()?);
-        let (waiting, limits) = (table.by_destination.get_mut(destination)?, PublisherOptions::default());
-        let (mut messages, mut callers, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut table = self.client.coalescer.table();
+        let destination = self.destination.as_ref()?;
+        let waiting = table.by_destination.get_mut(destination)?;
+        let limits = PublisherOptions::default();
+        let mut messages = Vec::new();
+        let mut callers = Vec::new();
+        let mut bytes = 0;
         while messages.len() < limits.call_messages_max
             && let Some(next) = waiting.pop_front_if(|next| bytes + next.bytes <= limits.call_bytes_max)
         {
@@ -187,7 +192,9 @@ impl Sender {
         let mut callers: Vec<_> = callers.into_iter().enumerate().collect();
         // The call belongs to the trace of its first message.
         let Some(trace) = request.messages.first().map(spans::context_of_message) else { return };
-        let (started, mut pending, mut may_be_stored) = (Instant::now(), None, false);
+        let started = Instant::now();
+        let mut pending = None;
+        let mut may_be_stored = false;
         while let Some(rpc) = Rpc::earliest(callers.iter().map(|(_, caller)| &caller.rpc)) {
             let attempt = trace.instrument(async {
                 if pending.is_none() {

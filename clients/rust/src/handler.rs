@@ -86,7 +86,8 @@ impl Next {
         delivery: Delivery,
         shutdown: &CancellationToken,
     ) -> impl Future<Output = ()> + Send + 'static + use<> {
-        let (handle, source) = (Arc::clone(delivery.handle()), delivery.source().clone());
+        let handle = Arc::clone(delivery.handle());
+        let source = delivery.source().clone();
         let last_attempt = delivery.last_attempt();
         let shutdown = shutdown.clone();
         let span = spans::start_process(source.queue(), &handle.trace);

@@ -120,7 +120,8 @@ impl LeaseTracker {
 
     /// Buffers deliveries that just arrived, and tracks their leases.
     pub(crate) fn push(&self, deliveries: Vec<proto::Delivery>) {
-        let (mut table, now) = (self.table(), Instant::now());
+        let mut table = self.table();
+        let now = Instant::now();
         for delivery in deliveries {
             table.is_at_most_once = Some(delivery.receipt.is_empty());
             if table.is_stopped && !delivery.receipt.is_empty() {
@@ -302,7 +303,8 @@ impl LeaseTracker {
         let mut calls = FuturesUnordered::new();
         loop {
             let next_check = {
-                let (mut table, now) = (self.table(), Instant::now());
+                let mut table = self.table();
+                let now = Instant::now();
                 let has_dropped_a_handler = table.expire(now);
                 if has_dropped_a_handler {
                     // A retry of these calls would restore a lease that nobody works on.
@@ -327,7 +329,8 @@ impl LeaseTracker {
 
     /// Extends the leases up to `last_id`, which have these `receipts`.
     async fn extend(&self, receipts: Vec<String>, last_id: u64, duration: Duration) {
-        let (queue, sent_at) = (&self.source.queue, Instant::now());
+        let queue = &self.source.queue;
+        let sent_at = Instant::now();
         match self.source.client.rpc.with_deadline(duration).extend(queue, &receipts, Some(duration)).await {
             Ok(failed) => {
                 self.lose(&failed);

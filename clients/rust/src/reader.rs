@@ -78,7 +78,8 @@ impl Reader {
     pub(crate) async fn open(&mut self) -> Result<(), Error> {
         self.finish_previous().await;
         let request = proto::SubscribeRequest { receipts: self.leases.receipts(), ..self.request.clone() };
-        let (mut request, progress) = (crate::namespace::request(request), CallProgress::default());
+        let mut request = crate::namespace::request(request);
+        let progress = CallProgress::default();
         request.extensions_mut().insert(progress.clone());
         let rpc = &self.leases.source.client.rpc;
         self.requested_at = Instant::now();
@@ -141,8 +142,11 @@ impl Reader {
 
     /// Returns the first error that is not retryable.
     async fn read_and_reopen(&mut self) -> Error {
-        let (mut backoff, mut broken_at, mut warning) = (Backoff::new(), None, RateLimitedWarning::default());
-        let (draining, mut must_open) = (self.draining.clone(), self.stream.is_none());
+        let mut backoff = Backoff::new();
+        let mut broken_at = None;
+        let mut warning = RateLimitedWarning::default();
+        let draining = self.draining.clone();
+        let mut must_open = self.stream.is_none();
         loop {
             let error = tokio::select! {
                 biased;
@@ -207,7 +211,8 @@ impl Reader {
     /// still open, but the session should move to a better connection.
     async fn read(&mut self) -> Option<Error> {
         let mut resumed_at = Some(self.requested_at);
-        let (stream, channel) = (self.stream.as_mut()?, &self.leases.source.client.rpc.channel);
+        let stream = self.stream.as_mut()?;
+        let channel = &self.leases.source.client.rpc.channel;
         // Without a session, the leases would end with the stream.
         let may_move = !self.request.session.is_empty() && !self.request.closing;
         let superseded = stream.progress.superseded().filter(|_| may_move).unwrap_or_default();

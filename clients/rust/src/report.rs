@@ -199,7 +199,8 @@ mod tests {
              at ./src/handler.rs:50:25
    6: bbq_client::panic::catch
    7: shop::main";
-        let (messages, location) = (vec!["x".repeat(600)], Some("src/shop.rs:7:5".to_owned()));
+        let messages = vec!["x".repeat(600)];
+        let location = Some("src/shop.rs:7:5".to_owned());
         let report = Report { messages, location, backtrace: backtrace.to_owned() };
         let trace = "\n  at src/shop.rs:7:5\n  at shop::price (/shop/src/shop.rs:7:5)\n  at shop::order";
         assert_eq!(report.reason(), "x".repeat(512) + trace);

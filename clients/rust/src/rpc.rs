@@ -136,7 +136,8 @@ impl Rpc {
         let mut previous_error = None;
         loop {
             let mut request = namespace::request(message.clone());
-            let (started, progress) = (Instant::now(), CallProgress::default());
+            let started = Instant::now();
+            let progress = CallProgress::default();
             let transfer_time = transfer.map(Transfer::time_max).unwrap_or_default();
             request.set_timeout(deadline_at.saturating_duration_since(started) + transfer_time);
             spans::inject_context(request.metadata_mut());
@@ -244,8 +245,10 @@ impl Transfer {
         progress: &CallProgress,
         mut attempt: F,
     ) -> Option<F::Output> {
-        let (limit, mut moved_at) = (*deadline_at + self.time_max(), Instant::now());
-        let (mut frames, mut traffic) = (0, None);
+        let limit = *deadline_at + self.time_max();
+        let mut moved_at = Instant::now();
+        let mut frames = 0;
+        let mut traffic = None;
         while Instant::now() < *deadline_at {
             let check_at = (*deadline_at).min(Instant::now() + PROGRESS_INTERVAL);
             if let Ok(output) = timeout_at(check_at, &mut attempt).await {
@@ -279,7 +282,8 @@ mod tests {
 
     /// Returns the duration and the `grpc-timeout` of a call whose response moves for a while and then stops.
     async fn stalled_download(rpc: Rpc) -> (u64, String) {
-        let (started_at, timeout) = (Instant::now(), std::sync::Mutex::new(String::new()));
+        let started_at = Instant::now();
+        let timeout = std::sync::Mutex::new(String::new());
         let call = |request: Request<()>| {
             *timeout.lock().unwrap() =
                 request.metadata().get("grpc-timeout").unwrap().to_str().unwrap().into();

@@ -184,7 +184,8 @@ impl SettlerRegistry {
             return settler(commands, task.unsent.clone());
         }
         tasks.retain(|_, task| task.commands.strong_count() > 0);
-        let ((commands, inbox), unsent) = (mpsc::unbounded_channel(), Unsent::default());
+        let (commands, inbox) = mpsc::unbounded_channel();
+        let unsent = Unsent::default();
         tasks.insert(key, Task { commands: commands.downgrade(), unsent: unsent.clone() });
         let report = unsent.report_on_drop(format!(
             "unconfirmed acks and nacks for queue {queue}, whose messages may be redelivered"
@@ -226,7 +227,8 @@ impl Settler {
     ) {
         let span = spans::start_settle(disposition.name(), &self.queue, &handle.trace);
         handle.start_settling();
-        let (queued_at, _pending) = (Instant::now(), self.pending.token());
+        let queued_at = Instant::now();
+        let _pending = self.pending.token();
         let entry = QueuedSettlement { handle, span, queued_at, _pending, result_sender };
         self.unsent.add();
         // Fails only if the runtime is shutting down, which the `Settlement` then reports.

@@ -185,7 +185,8 @@ fn start_span(
             KeyValue::new("messaging.destination.name", destination.to_owned()),
         ])
     };
-    let (tracer, full_name) = (global::tracer("bbq_client"), || format!("{name} {destination}"));
+    let tracer = global::tracer("bbq_client");
+    let full_name = || format!("{name} {destination}");
     if HAS_PROVIDER.load(Ordering::Relaxed) {
         let builder = SpanBuilder::from_name(full_name())
             .with_kind(kind)

@@ -142,7 +142,8 @@ impl SubscribeBuilder {
         let Self { client, request, auto_extend } = self;
         let source = SourceQueue::new(client.clone(), &request.queue);
         let leases = Arc::new(LeaseTracker::new(source, &request, auto_extend));
-        let (draining, leave) = (CancellationToken::new(), client.closing.child_token());
+        let draining = CancellationToken::new();
+        let leave = client.closing.child_token();
         let reader = Reader::new(request, Arc::clone(&leases), draining.clone());
         let spawn_subscription = move |reader: Reader| {
             let drained = reader.drained.clone();
@@ -183,7 +184,8 @@ impl Subscription {
         // In this order, because the reader asks the server to keep every lease that is still tracked.
         self.leases.stop();
         self.draining.cancel();
-        let (leases, drained) = (Arc::clone(&self.leases), self.drained.clone());
+        let leases = Arc::clone(&self.leases);
+        let drained = self.drained.clone();
         async move {
             if leases.is_at_most_once().is_none() {
                 // A first message may be on its way, but a silent server must not hold up an idle worker.

@@ -183,7 +183,8 @@ impl Work {
         }
         // At-most-once messages cannot be requeued, so those that the server has sent are still handled.
         let all_finished = async {
-            let (mut drained, mut is_drained) = (std::pin::pin!(subscription.drain()), false);
+            let mut drained = std::pin::pin!(subscription.drain());
+            let mut is_drained = false;
             loop {
                 tokio::select! {
                     biased;
@@ -249,7 +250,8 @@ fn listen_for_signals() -> io::Result<StopRequests> {
 
     use tokio::signal::unix::{SignalKind, signal};
 
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let mut is_stopping = false;
     let requests = stream::poll_fn(move |cx| {
         let received =

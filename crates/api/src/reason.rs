@@ -345,7 +345,8 @@ mod tests {
     #[test]
     fn a_status_has_the_code_and_retry_delay_of_its_reason() {
         for &reason in Reason::ALL {
-            let (spec, status) = (reason.spec(), reason.status("text"));
+            let spec = reason.spec();
+            let status = reason.status("text");
             assert_eq!((Reason::from_status(&status), status.code()), (Some(reason), spec.code));
             let delay = status.get_details_retry_info().and_then(|info| info.retry_delay);
             assert_eq!(delay, spec.retry_ms.map(Duration::from_millis), "{reason:?}");

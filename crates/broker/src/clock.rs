@@ -59,7 +59,8 @@ impl Default for ClockView {
 
 impl ClockView {
     fn new(offset: ClockOffset) -> Self {
-        let (offset_ms, origin_us) = (AtomicI64::new(offset.0), AtomicU64::new(0));
+        let offset_ms = AtomicI64::new(offset.0);
+        let origin_us = AtomicU64::new(0);
         Self(Arc::new(SharedClock { offset_ms, origin: Instant::now(), origin_us }))
     }
 
@@ -119,7 +120,8 @@ impl Clock {
     #[must_use]
     pub fn starting_after(last: EngineRecord, wall: WallClock) -> Self {
         let view = ClockView::new(last.clock_offset);
-        let (wall_us, last_us) = (wall(), last.now.0.saturating_mul(1000));
+        let wall_us = wall();
+        let last_us = last.now.0.saturating_mul(1000);
         // If the wall clock was not yet set at the last entry, the difference spans decades. Ignore it.
         let is_new = last.now == Timestamp::default();
         let knows_downtime = is_new || last.clock_offset.wall(last.now) >= WallTime(EARLIEST_PLAUSIBLE_MS);
@@ -152,7 +154,8 @@ impl Clock {
         let read_at = Instant::now();
         let elapsed_us = micros(read_at.duration_since(self.last_read_at));
         if elapsed_us >= RESOLUTION_US {
-            let (expected, wall_us) = (self.last_us.saturating_add(elapsed_us), (self.wall)());
+            let expected = self.last_us.saturating_add(elapsed_us);
+            let wall_us = (self.wall)();
             self.last_us = match self.view.absorb_step(expected, wall_us) {
                 true => expected,
                 false => slewed_reading(self.last_us, elapsed_us, self.view.to_engine_us(wall_us)),
@@ -203,7 +206,8 @@ mod tests {
     const TODAY_MS: u64 = 56 * YEAR_MS;
 
     fn clock(now_ms: u64, offset_ms: i64, wall_ms: u64) -> Clock {
-        let (now, clock_offset) = (Timestamp(now_ms), ClockOffset(offset_ms));
+        let now = Timestamp(now_ms);
+        let clock_offset = ClockOffset(offset_ms);
         let last = EngineRecord { now, clock_offset, ..EngineRecord::default() };
         Clock::starting_after(last, Box::new(move || wall_ms * 1000))
     }
@@ -259,7 +263,8 @@ mod tests {
     /// A busy broker reads the clock far more often than every 10 ms.
     #[test]
     fn a_frequently_read_clock_still_converges_on_the_wall_clock() {
-        let (mut last, wall) = (10 * HOUR_US, 11 * HOUR_US);
+        let mut last = 10 * HOUR_US;
+        let wall = 11 * HOUR_US;
         for _ in 0..1000 {
             last = slewed_reading(last, RESOLUTION_US, wall);
         }

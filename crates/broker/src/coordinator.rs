@@ -378,7 +378,9 @@ impl Coordinator {
     }
 
     fn on_operation_read(&mut self, batch: &mut Batch, read: OperationRead) -> Result<(), Stopped> {
-        let (state, operation, queue) = (&mut self.state, read.operation, read.queue);
+        let state = &mut self.state;
+        let operation = read.operation;
+        let queue = read.queue;
         let pages = read.into_pages(state)?;
         match operation {
             Operation::Fault => self.faults.on_read(state, batch, &pages),

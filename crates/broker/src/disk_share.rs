@@ -73,7 +73,8 @@ impl DiskShares<'_> {
         if held.saturating_add(bytes) <= self.share(held, growth) {
             return Ok(());
         }
-        let (token, share) = (publisher.as_str().to_owned(), self.share(held, Growth::Publish));
+        let token = publisher.as_str().to_owned();
+        let share = self.share(held, Growth::Publish);
         Err(BrokerError::DiskShare { token, held, share })
     }
 

@@ -40,7 +40,8 @@ pub enum Stopped {
 impl Stopped {
     /// A page that has live entries is neither in memory nor on disk, or has lost entries.
     pub(crate) fn missing_page(queue: QueueId, page: PageId) -> Self {
-        let (queue, page) = (queue.0, page.0);
+        let queue = queue.0;
+        let page = page.0;
         Self::Damaged(
             format!("the state database is damaged: page {page} of queue {queue} is missing").into(),
         )

@@ -176,7 +176,8 @@ impl BackgroundReader {
         read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
         to_event: impl FnOnce(Result<T, Stopped>) -> BrokerEvent + Send + 'static,
     ) {
-        let (read, events) = (store.reader().spawn_blocking(read), self.events.clone());
+        let read = store.reader().spawn_blocking(read);
+        let events = self.events.clone();
         tokio::spawn(async move {
             let result = read.await.map_err(|error| Stopped::Store(error.into()));
             let result = result.and_then(|result| result.map_err(Stopped::from));
@@ -200,7 +201,8 @@ fn read_pages(
             if hot.is_some() {
                 return Ok(PageResult { entries: hot, bodies: Vec::new() });
             }
-            let (entries, mut bodies) = (reader.read_page(queue, page)?, Vec::new());
+            let entries = reader.read_page(queue, page)?;
+            let mut bodies = Vec::new();
             if let Some((entries, (from, to))) = entries.as_ref().zip(bodies_due)
                 && body_bytes < PAGE_BODIES_BYTES_MAX
             {

@@ -17,7 +17,8 @@ const SLOW_STEP_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// Sets the gauges for the totals across all queues.
 pub(crate) fn set_totals(state: &State) {
-    let (engine, store) = (state.engine(), state.store());
+    let engine = state.engine();
+    let store = state.store();
     set_queue_gauges(
         state.usage().total_depth(),
         engine.queue_count() as u64,

@@ -119,7 +119,8 @@ impl History {
         let current = self.current.iter().filter(|(id, _)| is_selected(id)).map(|(_, &counts)| counts);
         let mut by_number =
             HashMap::from([(self.current_number, current.fold(Counts::default(), Counts::plus))]);
-        let (last, mut history) = (interval_number(now), StatsHistory::default());
+        let last = interval_number(now);
+        let mut history = StatsHistory::default();
         let first = self.first.max((last + 1).saturating_sub(INTERVALS_MAX));
         for interval in self.past.iter().filter(|interval| interval.number >= first) {
             let selected =
@@ -168,7 +169,8 @@ mod tests {
 
     #[test]
     fn memory_is_bounded_and_the_total_stays_exact() {
-        let (mut history, now) = (History::starting_at(Timestamp(0)), Timestamp(400 * HISTORY_INTERVAL.0));
+        let mut history = History::starting_at(Timestamp(0));
+        let now = Timestamp(400 * HISTORY_INTERVAL.0);
         for at in (0..=now.0).step_by(10_000) {
             (1..=200)
                 .for_each(|queue| history.record(Timestamp(at), QueueId(queue.into()), published(queue)));

@@ -289,10 +289,12 @@ impl Handle {
     /// If a receipt is stale, a limit is exceeded, or the id was used for a different submission.
     pub async fn submit(&self, submission: Submission) -> Result<SmallList<PartResult>, BrokerError> {
         let Submission { id, acks, parts } = submission;
-        let (mut targets, mut messages) = (SmallList::new(), Vec::new());
+        let mut targets = SmallList::new();
+        let mut messages = Vec::new();
         for Part { target, messages: part, attributes } in parts {
             let to_u32 = |count: usize| u32::try_from(count).expect("a call has fewer than 2^32 messages");
-            let (from, count) = (to_u32(messages.len()), to_u32(part.len()));
+            let from = to_u32(messages.len());
+            let count = to_u32(part.len());
             targets.push(TargetRange { target, from, count, attributes });
             if messages.is_empty() {
                 messages = part;
@@ -374,7 +376,8 @@ impl Handle {
     pub async fn oldest(&self, queue: QueueName, among: Waiting) -> Result<Option<Timestamp>, BrokerError> {
         let key = (Arc::clone(&self.caller), queue.clone(), among);
         let read = async {
-            let (page, now) = (self.peek_oldest(queue, among).await?, self.clock().now());
+            let page = self.peek_oldest(queue, among).await?;
+            let now = self.clock().now();
             Ok(page.items.iter().map(|peeked| first_ready_at(&peeked.message, peeked.delay, now)).min())
         };
         if self.preconditions.is_empty() { self.shared.oldest_reads.run(key, read).await } else { read.await }
@@ -421,8 +424,10 @@ impl Handle {
     /// Waits until a response of `size` bytes fits into the memory for unsent responses. `None` if it still
     /// does not after ten seconds.
     pub async fn reserve_response(&self, size: u32) -> Option<SendPermit> {
-        let (shares, started) = (&self.shared.unsent_shares, tokio::time::Instant::now());
-        let (counters, since) = (shares.new_counters(&self.caller, LeaseOwnerId(0)), self.clock().now());
+        let shares = &self.shared.unsent_shares;
+        let started = tokio::time::Instant::now();
+        let counters = shares.new_counters(&self.caller, LeaseOwnerId(0));
+        let since = self.clock().now();
         while !counters.try_reserve(size, self.clock().now().since(since)) {
             if started.elapsed() >= RESERVE_TIMEOUT {
                 return None;

@@ -25,7 +25,8 @@ pub(crate) fn settle(
     settlement: Settlement,
 ) -> Result<Vec<FailedReceipt>, BrokerError> {
     let queue = state.queue_by_name(name)?;
-    let (id, default_duration) = (queue.record().id, queue.record().settings.lease_duration);
+    let id = queue.record().id;
+    let default_duration = queue.record().settings.lease_duration;
     let mut parsed = ParsedReceipts::new(id, receipts);
     let lease_refs = std::mem::take(&mut parsed.lease_refs);
     let is_ack = settlement == Settlement::Ack;
@@ -123,7 +124,9 @@ pub(crate) struct ParsedReceipts {
 
 impl ParsedReceipts {
     pub(crate) fn new(queue: QueueId, receipts: &[Result<Receipt, ReceiptFailure>]) -> Self {
-        let (mut lease_refs, mut indexes, mut failures) = (Vec::new(), Vec::new(), Vec::new());
+        let mut lease_refs = Vec::new();
+        let mut indexes = Vec::new();
+        let mut failures = Vec::new();
         for (index, receipt) in receipts.iter().enumerate() {
             match lease_ref(queue, receipt) {
                 Ok(lease_ref) => {

@@ -70,12 +70,14 @@ impl NodeTask {
         options: Option<RaftOptions>,
         mailbox: Mailbox,
     ) -> Result<(Self, NodeHandle), NodeError> {
-        let (checkpoint_index, required) = (opened.snapshot.applied.index, opened.snapshot.config_index);
+        let checkpoint_index = opened.snapshot.applied.index;
+        let required = opened.snapshot.config_index;
         let (mut replica, events) = recover(opened, &settings)?;
         let checkpoint_index = checkpoint_index.max(replica.checkpointed_index());
         let (commands, command_inbox) = mpsc::unbounded_channel();
         let publishers = StatePublishers::default();
-        let (config, sync_state) = (publishers.config.subscribe(), publishers.sync_state.subscribe());
+        let config = publishers.config.subscribe();
+        let sync_state = publishers.sync_state.subscribe();
         let is_disk_stalled = publishers.is_disk_stalled.subscribe();
         let (leadership, leadership_receiver) = watch::channel(Leadership::Unknown);
         let mut driver = RaftDriver::new(events, command_inbox, Some(mailbox), publishers);

@@ -44,7 +44,8 @@ pub(crate) struct Incoming {
 impl Incoming {
     /// Counts one more message, or returns the limit of `queue` that it would exceed.
     pub(crate) fn try_add(&mut self, queue: &Queue, size: u32) -> Result<(), LimitExceeded> {
-        let (Self { messages, bytes }, size) = (&*self, u64::from(size));
+        let Self { messages, bytes } = &*self;
+        let size = u64::from(size);
         let Some(exceeded) = queue.exceeded_limit(&Removals::default(), messages + 1, bytes + size) else {
             *self = Self { messages: messages + 1, bytes: bytes + size };
             return Ok(());
@@ -210,7 +211,8 @@ impl Trimmer {
     /// Chooses up to `amount` of ready messages, as far as the queue is still over its limits.
     fn choose(&self, state: &State, queue: &Queue, amount: Excess) -> DropSelection {
         let droppable = usize::try_from(droppable_count(queue).saturating_sub(1)).unwrap_or(usize::MAX);
-        let (excess, limit) = (amount.at_most(current_excess(queue)), droppable.min(TRIM_MAX));
+        let excess = amount.at_most(current_excess(queue));
+        let limit = droppable.min(TRIM_MAX);
         let mut selection = DropSelection { candidates: Vec::new(), excess, limit, read: None };
         for priority in queue.ready_priorities().rev() {
             let size = |sequence| queue.delivery_state(sequence).map_or(0, |state| state.size);
@@ -245,7 +247,8 @@ impl Trimmer {
             return;
         }
         let sub_queue = SubQueueId::new(queue.record().id, SubQueue::of(priority));
-        let (mut from, cold_end) = (record.cursor, state.store().cold_end(sub_queue));
+        let mut from = record.cursor;
+        let cold_end = state.store().cold_end(sub_queue);
         while from < cold_end && !selection.is_complete() {
             let Some((sequence, size)) = self.sizes.first_from(sub_queue, from) else {
                 let count = usize::try_from(selection.excess.messages).unwrap_or(SIZES_READ_MAX);

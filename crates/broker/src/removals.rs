@@ -101,11 +101,13 @@ impl RemovalLog {
         reason: RemovalReason,
         messages: u64,
     ) {
-        let (total, label) = (dropped.count_mut(reason), reason.label());
+        let total = dropped.count_mut(reason);
+        let label = reason.label();
         *total += messages;
         metrics::counter!(TOTAL_METRIC, "reason" => label).increment(messages);
         if self.warnings.allows(now, label, queue.as_str()) {
-            let (total, advice) = (*total, reason.advice());
+            let total = *total;
+            let advice = reason.advice();
             tracing::warn!(%queue, reason = label, messages, total, "messages were dropped: {advice}");
         }
     }
@@ -182,7 +184,8 @@ mod tests {
 
     #[test]
     fn a_warning_is_logged_once_per_interval_and_their_number_is_bounded() {
-        let (mut limiter, start) = (WarningLimiter::default(), Timestamp(5));
+        let mut limiter = WarningLimiter::default();
+        let start = Timestamp(5);
         assert!(limiter.allows(start, "expired", "a"));
         assert!(!limiter.allows(Timestamp(60_004), "expired", "a"));
         assert!(limiter.allows(start, "overflow", "a") && limiter.allows(start, "expired", "b"));

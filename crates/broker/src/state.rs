@@ -367,7 +367,8 @@ impl State {
     /// The token names' shares of the disk. If only the leader's disk is small, it does not count: another
     /// node takes over when it is low.
     pub(crate) fn disk_shares(&self) -> DiskShares<'_> {
-        let (store, reserve) = (self.store(), self.store().options().reserve_bytes);
+        let store = self.store();
+        let reserve = self.store().options().reserve_bytes;
         let quorum_headroom = self.quorum_disk_free.map(|free| free.saturating_sub(reserve));
         DiskShares {
             backlogs: self.engine().backlogs(),
@@ -409,7 +410,8 @@ impl State {
 
     pub(crate) fn queue_view(&self, queue: &Queue) -> QueueView {
         let id = queue.record().id;
-        let (consumers, activity) = (self.consumers.count(id), self.usage.activity(id));
+        let consumers = self.consumers.count(id);
+        let activity = self.usage.activity(id);
         QueueView {
             record: queue.record().clone(),
             depth: queue.depth(),

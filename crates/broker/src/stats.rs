@@ -204,11 +204,14 @@ pub(super) struct StatsPublisher {
 
 impl StatsPublisher {
     pub(super) fn new(stop_reason: Arc<OnceLock<BrokerError>>) -> (Self, Watch) {
-        let ((sender, snapshots), (end, ended)) = (watch::channel(Arc::default()), watch::channel(()));
-        let (requested, now) = (Arc::new(Notify::new()), Instant::now());
+        let (sender, snapshots) = watch::channel(Arc::default());
+        let (end, ended) = watch::channel(());
+        let requested = Arc::new(Notify::new());
+        let now = Instant::now();
         let watch =
             Watch { opened: Timestamp(0), snapshots, requested: Arc::clone(&requested), ended, stop_reason };
-        let (senders, snapshot) = (Some((sender, end)), Stats::default());
+        let senders = Some((sender, end));
+        let snapshot = Stats::default();
         (
             Self {
                 senders,
@@ -454,7 +457,8 @@ fn write_removal_metrics(text: &mut String, queues: &[QueueRow], topics: &[(Topi
     write_header(text, metric);
     for QueueRow { stats: StatsRow { name, activity, .. }, .. } in queues {
         for reason in RemovalReason::ALL {
-            let (label, count) = (reason.label(), activity.dropped.count(reason));
+            let label = reason.label();
+            let count = activity.dropped.count(reason);
             let _ = writeln!(text, "{metric}{{queue=\"{name}\",reason=\"{label}\"}} {count}");
         }
     }
@@ -518,7 +522,8 @@ fn head_fingerprint(queue: &Queue) -> Option<HeadFingerprint> {
 
 #[expect(clippy::cast_precision_loss, reason = "the ratio need not be exact")]
 fn limit_used_ratio(queue: &Queue) -> Option<f64> {
-    let (limits, depth) = (queue.settings().limits(), queue.depth());
+    let limits = queue.settings().limits();
+    let depth = queue.depth();
     if limits.overflow == Overflow::DropOldest {
         return None;
     }

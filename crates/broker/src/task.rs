@@ -149,8 +149,10 @@ impl Broker {
         };
         // Set this before the channels close, so that callers who find them closed can report the reason.
         let _ = self.stop_reason.set(error.clone());
-        let (is_deposed, is_checkpoint_hung) = (self.is_deposed(), self.is_checkpoint_hung());
-        let (replica, driver) = (self.coordinator.shut_down(&error), self.driver);
+        let is_deposed = self.is_deposed();
+        let is_checkpoint_hung = self.is_checkpoint_hung();
+        let replica = self.coordinator.shut_down(&error);
+        let driver = self.driver;
         if error == BrokerError::LeaderChanged {
             gauges::clear_leader_gauges();
             stats::clear_metrics(&self.queue_metrics);
@@ -254,7 +256,8 @@ impl Broker {
         let deadline = self.coordinator.next_deadline().filter(|_| !self.is_stopping);
         let until_deadline = deadline.map_or(Duration::MAX, |at| at.since(now).into());
         let has_pending_work = can_append && self.has_pending_work();
-        let (inbox, driver) = (&mut self.inbox, &mut self.driver);
+        let inbox = &mut self.inbox;
+        let driver = &mut self.driver;
         tokio::select! {
             biased;
             event = driver.next() => WakeReason::DriverEvent(event),

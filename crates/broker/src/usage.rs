@@ -117,7 +117,8 @@ impl Usage {
         consumer_of: impl Fn(QueueId) -> Option<&'a CallerName>,
     ) {
         // Consecutive changes often concern the same queue, whose counts then need only one refresh.
-        let (mut last_namespace_refresh, mut last_caller_refresh) = (None, None);
+        let mut last_namespace_refresh = None;
+        let mut last_caller_refresh = None;
         for change in &effects.changes {
             let id = change.queue();
             self.totals.mark_changed(id);
@@ -244,7 +245,8 @@ impl Usage {
         consumer: Option<&CallerName>,
     ) -> RemainingCapacity {
         let Some(queue) = engine.queue(id) else { return RemainingCapacity::default() };
-        let (share, own) = (self.share(engine), self.delivery_state_of(queue, consumer));
+        let share = self.share(engine);
+        let own = self.delivery_state_of(queue, consumer);
         let Footprint { tracked, blocked, .. } = queue.footprint();
         let tracked_messages = share.delivery_remaining(own, tracked + blocked).div_ceil(TRACKED_BYTES);
         // Blocked messages count twice here, so that they leave room for the leases that unblock them.
@@ -268,7 +270,8 @@ impl Usage {
         queue: &Queue,
         consumer: Option<&CallerName>,
     ) -> Result<u64, StateExhausted> {
-        let (share, own) = (self.share(engine), self.delivery_state_of(queue, consumer));
+        let share = self.share(engine);
+        let own = self.delivery_state_of(queue, consumer);
         let Footprint { tracked, blocked, .. } = queue.footprint();
         match share.delivery_remaining(own, tracked + blocked) {
             0 => Err(self.refuse(share.exhausted(own))),
@@ -285,9 +288,11 @@ impl Usage {
     ) -> Result<(), BrokerError> {
         let share = self.share(engine);
         // The amount that the call adds to the queues before the current one.
-        let (mut added_ids, mut added_pages) = (0, 0);
+        let mut added_ids = 0;
+        let mut added_pages = 0;
         for (queue, Deduplicated { new_ids, delays, messages, .. }) in publishes {
-            let (id, name) = (queue.record().id, || queue.record().name.clone());
+            let id = queue.record().id;
+            let name = || queue.record().name.clone();
             let Footprint { deduplication_ids, pages, .. } = queue.footprint();
             if !new_ids.is_empty() {
                 // The ids from before this node became leader count as the publisher's.
@@ -329,7 +334,8 @@ impl Usage {
         caller: &CallerName,
         bytes: u64,
     ) -> Result<(), StateExhausted> {
-        let (share, own) = (self.share(engine), self.callers.standing(caller));
+        let share = self.share(engine);
+        let own = self.callers.standing(caller);
         if bytes <= share.standing_remaining(own) { Ok(()) } else { Err(self.refuse(share.exhausted(own))) }
     }
 
@@ -465,7 +471,8 @@ impl DepthTotals {
             .unwrap_or_default();
         self.sum = self.sum.minus(old.depth).plus(new.depth);
         let growth = |old: u64, new: u64| u32::try_from(new.saturating_sub(old)).unwrap_or(u32::MAX);
-        let (before, after) = (old.depth.messages(), new.depth.messages());
+        let before = old.depth.messages();
+        let after = new.depth.messages();
         Counts {
             published: growth(old.published, published),
             acked: growth(old.acked, acked),

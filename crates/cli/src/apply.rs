@@ -230,7 +230,8 @@ fn schedule_step(
         Undeclared::List => declared.over(existing.clone()),
         Undeclared::Prune => pruned.clone(),
     };
-    let (changes, undeclared) = (spec_differences(existing, &spec), spec_differences(&spec, &pruned));
+    let changes = spec_differences(existing, &spec);
+    let undeclared = spec_differences(&spec, &pruned);
     let mask = changed_fields(existing, &spec);
     let operation =
         if changes.is_empty() { Operation::Nothing } else { Operation::UpdateSchedule { spec, mask } };
@@ -239,7 +240,8 @@ fn schedule_step(
 
 /// The settings of a schedule in which `current` differs from `desired`.
 fn spec_differences(current: &proto::ScheduleSpec, desired: &proto::ScheduleSpec) -> Vec<Change> {
-    let (current, desired) = (spec_json(current), spec_json(desired));
+    let current = spec_json(current);
+    let desired = spec_json(desired);
     let fields: BTreeSet<&String> = current.keys().chain(desired.keys()).collect();
     let changes = fields.into_iter().map(|field| change_of(field, &current, &desired));
     changes.filter(|(_, current, desired)| current != desired).collect()
@@ -351,13 +353,15 @@ fn differences(
     desired: &proto::QueueSettings,
     fields: &[String],
 ) -> Vec<Change> {
-    let (current, desired) = (settings_json(current), settings_json(desired));
+    let current = settings_json(current);
+    let desired = settings_json(desired);
     let changes = fields.iter().map(|field| change_of(field, &current, &desired));
     changes.filter(|(_, current, desired)| !satisfies(current, desired)).collect()
 }
 
 fn change_of(field: &str, current: &Map<String, Value>, desired: &Map<String, Value>) -> Change {
-    let (current, desired) = (current.get(field), desired.get(field));
+    let current = current.get(field);
+    let desired = desired.get(field);
     // The JSON form omits a boolean that is false.
     let unset =
         if current.or(desired).is_some_and(Value::is_boolean) { Value::Bool(false) } else { Value::Null };
@@ -560,7 +564,8 @@ fn split_change((field, current, desired): &Change) -> Vec<(String, String, Stri
         (Value::Object(current), Value::Null) => (current, &empty),
         _ => return whole(),
     };
-    let (before, after) = (&parts_as_flags(field, before.clone()), &parts_as_flags(field, after.clone()));
+    let before = &parts_as_flags(field, before.clone());
+    let after = &parts_as_flags(field, after.clone());
     // The step's name already shows the binding's queue.
     let is_redundant = |name: &&String| field == "binding" && name.as_str() == "queue";
     let names: BTreeSet<&String> =
@@ -645,7 +650,8 @@ mod tests {
     fn undeclared_backoff_fields_are_kept_and_changed_ones_are_shown() {
         let backoff = |initial, multiplier, max| {
             let seconds = |seconds| prost_types::Duration { seconds, nanos: 0 };
-            let (initial, max) = (Some(seconds(initial)), Option::map(max, seconds));
+            let initial = Some(seconds(initial));
+            let max = Option::map(max, seconds);
             let retry_backoff = Some(proto::RetryBackoff { initial, multiplier, max });
             proto::QueueSettings { retry_backoff, ..Default::default() }
         };

@@ -37,7 +37,8 @@ pub(super) fn rate(text: &str) -> Result<Switch<Rate>, String> {
         return Ok(Switch::Off);
     }
     let (count, period) = text.split_once('/').unwrap_or((text, ""));
-    let (count, period) = (count.trim(), period.trim());
+    let count = count.trim();
+    let period = period.trim();
     if count.parse::<u64>() == Ok(0) {
         return Err(
             "a rate of 0 would deliver nothing; give `none` for no limit, or pause the queue".to_owned()

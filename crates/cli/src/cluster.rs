@@ -187,7 +187,9 @@ fn suggest_data_dir(node: u64) -> String {
 /// Waits until all nodes are healthy and have the entries that were committed at the start, and the cluster
 /// tolerates a failure. Prints what it is waiting for.
 async fn wait_until_healthy(client: &bbq_client::Client) -> Result<proto::GetClusterResponse> {
-    let (mut reported_condition, mut unchanged_since, mut is_hint_shown) = (None, Instant::now(), false);
+    let mut reported_condition = None;
+    let mut unchanged_since = Instant::now();
+    let mut is_hint_shown = false;
     let mut required_index = None;
     loop {
         let (status, pending) = match client.with_deadline(STATUS_DEADLINE).cluster().await {
@@ -306,8 +308,8 @@ fn node_json(node: &proto::ClusterNode) -> serde_json::Map<String, serde_json::V
 fn failure_tolerance(status: &proto::GetClusterResponse) -> (usize, usize, usize) {
     let voters =
         status.nodes.iter().filter(|node| [NodeRole::Leader, NodeRole::Follower].contains(&node.role()));
-    let (total, healthy) =
-        (voters.clone().count(), voters.filter(|node| describe_problem(node).is_none()).count());
+    let total = voters.clone().count();
+    let healthy = voters.filter(|node| describe_problem(node).is_none()).count();
     (healthy.saturating_sub(total / 2 + 1), total, healthy)
 }
 

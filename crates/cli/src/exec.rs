@@ -79,7 +79,8 @@ impl Exit {
     /// The reason of a nack. Lists show only its first line, so that has the last line of standard error,
     /// where most programs put their error. The whole tail follows.
     fn reason(&self) -> String {
-        let (tail, ended) = (String::from_utf8_lossy(&self.stderr_tail), self.status);
+        let tail = String::from_utf8_lossy(&self.stderr_tail);
+        let ended = self.status;
         let tail = tail.trim();
         match tail.rsplit_once('\n') {
             None if tail.is_empty() => format!("the command ended with {ended}"),
@@ -139,7 +140,9 @@ async fn run_shell(command: &str, variables: Vec<(String, String)>, body: &[u8])
     };
     tokio::pin!(write_body);
     let mut stderr = child.stderr.take().context("cannot read the command's standard error")?;
-    let (mut buffer, mut stderr_tail, mut is_open) = (vec![0; PIPE_BYTES], Vec::new(), true);
+    let mut buffer = vec![0; PIPE_BYTES];
+    let mut stderr_tail = Vec::new();
+    let mut is_open = true;
     let status = loop {
         tokio::select! {
             biased;
@@ -224,7 +227,8 @@ impl CommandRunner {
         stop: CancellationToken,
         output: Output,
     ) -> Arc<Self> {
-        let (stop_fetching, tracker) = (stop.child_token(), Some(SettlementTracker::start()));
+        let stop_fetching = stop.child_token();
+        let tracker = Some(SettlementTracker::start());
         let results = ResultRecorder { output, snooze, stop, tracker, first_error: Ok(()) };
         Arc::new(Self {
             command: command.to_owned(),
@@ -283,8 +287,9 @@ impl ResultRecorder {
     fn settle(&mut self, delivery: Delivery, exit: Result<Exit>) -> Result<()> {
         // A message from an at-most-once queue has no receipt and cannot be redelivered.
         let is_redeliverable = !delivery.receipt().is_empty();
-        let (sequence, attempt, queue) =
-            (delivery.sequence(), delivery.attempt(), delivery.queue().to_owned());
+        let sequence = delivery.sequence();
+        let attempt = delivery.attempt();
+        let queue = delivery.queue().to_owned();
         let Some(tracker) = &self.tracker else { return Ok(()) };
         let exit = match exit {
             Ok(exit) => exit,
@@ -335,7 +340,8 @@ impl SettlementTracker {
         // The channel cannot grow without bound, because the server limits the deliveries in flight.
         let (settlements, mut inbox) = mpsc::unbounded_channel::<Settlement>();
         let task = tokio::spawn(async move {
-            let (mut failed, mut last_warning) = (0, String::new());
+            let mut failed = 0;
+            let mut last_warning = String::new();
             while let Some(settlement) = inbox.recv().await {
                 if let Err(error) = settlement.await {
                     let message = error.to_string();

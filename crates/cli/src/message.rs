@@ -88,7 +88,8 @@ impl Explain {
                 ("advice", advice.clone().into()),
             ]);
             // The text can contain consumer names, which are untrusted.
-            let (explanation, advice) = (escape_lines(&explanation), escape(&advice));
+            let explanation = escape_lines(&explanation);
+            let advice = escape(&advice);
             let text = if advice.is_empty() { explanation } else { format!("{explanation}\n{advice}") };
             Output::new(global).print_result(text, &json.into())
         })

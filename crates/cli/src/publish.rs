@@ -420,8 +420,11 @@ impl TopicTarget {
         global: &GlobalArgs,
     ) -> Result<()> {
         let started = Instant::now();
-        let (mut published, mut stored, mut unroutable) = (0_u64, 0_u64, 0_u64);
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut published = 0_u64;
+        let mut stored = 0_u64;
+        let mut unroutable = 0_u64;
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         loop {
             let message = next().await?;
             let is_end_of_input = message.is_none();

@@ -161,7 +161,8 @@ impl Redrive {
         let mut updates = client.redrive(request).await?;
         // Drawn on standard error, if that is a terminal.
         let bar = ProgressBar::no_length().with_style(ProgressStyle::default_bar());
-        let (mut moved, mut dead_letter_queue) = (0, String::new());
+        let mut moved = 0;
+        let mut dead_letter_queue = String::new();
         while let Some(progress) = updates.next().await.with_context(|| describe_moved_count(moved))? {
             moved = progress.moved;
             bar.set_length(progress.moved.saturating_add(progress.remaining));
@@ -255,7 +256,8 @@ fn dead_letter_queues(queue: &proto::Queue) -> BTreeSet<String> {
 
 /// Mentions the dead letters of `queue` that have not reached its dead-letter queue.
 pub(super) fn warn_if_dead_letters_wait(queue: &proto::Queue) {
-    let (name, dead) = (&queue.name, queue.stats.unwrap_or_default().dead);
+    let name = &queue.name;
+    let dead = queue.stats.unwrap_or_default().dead;
     if dead > 0 {
         let dead = count_with_noun(dead, "dead letter");
         print_stderr(format!("{name} still holds {dead}; `bbq explain {name}` says why, and what to do"));

@@ -246,7 +246,8 @@ impl TryFrom<SettingsArgs> for proto::QueueSettings {
     type Error = anyhow::Error;
 
     fn try_from(settings: SettingsArgs) -> Result<Self> {
-        let (rate_limit, circuit_breaker) = (settings.rate_limit()?, settings.breaker()?);
+        let rate_limit = settings.rate_limit()?;
+        let circuit_breaker = settings.breaker()?;
         let ordering = match settings.ordering {
             None => proto::Ordering::Unspecified,
             Some(OrderingFlag::Unordered) => proto::Ordering::Unordered,
@@ -408,7 +409,8 @@ pub(super) fn settings_json(settings: &proto::QueueSettings) -> Map<String, Valu
     let flag = |flag: bool| if flag { Value::Bool(true) } else { Value::Null };
     let text = |text: &str| if text.is_empty() { Value::Null } else { text.into() };
     let backoff = settings.retry_backoff.as_ref().map(|backoff| {
-        let (initial, max) = (format_proto_duration(backoff.initial), format_proto_duration(backoff.max));
+        let initial = format_proto_duration(backoff.initial);
+        let max = format_proto_duration(backoff.max);
         let multiplier = if backoff.multiplier == 0.0 { Value::Null } else { backoff.multiplier.into() };
         json_object([("initial", initial.into()), ("multiplier", multiplier), ("max", max.into())])
     });

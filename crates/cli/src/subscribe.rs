@@ -182,7 +182,8 @@ impl Subscribe {
     async fn open_source(&self, client: Client) -> Result<DeliverySource> {
         if self.should_poll(&client).await? {
             let batch_size = self.max_in_flight.map_or(RECEIVE_MAX, u64::from).clamp(1, RECEIVE_MAX);
-            let (queue, lease_duration) = (self.queue.clone(), self.lease_duration);
+            let queue = self.queue.clone();
+            let lease_duration = self.lease_duration;
             return Ok(DeliverySource::Poller(Poller {
                 client,
                 queue,

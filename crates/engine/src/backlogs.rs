@@ -63,7 +63,8 @@ impl Engine {
     pub(super) fn verify_backlogs(&self) {
         let mut backlogs = Backlogs::default();
         for queue in self.queues.values() {
-            let (ledger, depth) = (&queue.record().ledger, queue.depth());
+            let ledger = &queue.record().ledger;
+            let depth = queue.depth();
             let messages = depth.messages() + queue.deleted_count() as u64;
             assert_eq!(
                 ledger.charges().map(|charge| charge.bytes).sum::<u64>(),
@@ -89,7 +90,8 @@ impl Queue {
         let cost = |content: &Content| disk_cost(1, content.size().into());
         let delayed = sub_queues.iter().filter(|(_, sub_queue)| sub_queue.is_delayed());
         let delayed = delayed.filter_map(|&(index, _)| messages.get(usize::try_from(index).ok()?));
-        let (all, delayed) = (messages.iter().map(cost).sum::<u64>(), delayed.map(cost).sum::<u64>());
+        let all = messages.iter().map(cost).sum::<u64>();
+        let delayed = delayed.map(cost).sum::<u64>();
         let ledger = self.ledger_mut();
         ledger.undelayed.charge(first, publisher, all - delayed, backlogs);
         ledger.delayed.charge(first, publisher, delayed, backlogs);

@@ -137,7 +137,8 @@ impl Engine {
         if let Some(rejection) = self.check_update(queue, &settings) {
             return Outcome::Updated(rejection);
         }
-        let (old, new) = (queue.settings().dead_letter_queue.clone(), settings.dead_letter_queue.clone());
+        let old = queue.settings().dead_letter_queue.clone();
+        let new = settings.dead_letter_queue.clone();
         self.update_dead_letter_index(id, old, new);
         let now = self.record.now;
         self.queues.entry(id).and_modify(|queue| queue.set_settings(settings, now));

@@ -73,7 +73,8 @@ impl LeaseOwners {
     }
 
     pub(super) fn insert(&mut self, lease: &Lease, queue: QueueId, sequence: Sequence) {
-        let (kind, lease_owner) = (OwnerKind::of(lease), lease.lease_owner.id());
+        let kind = OwnerKind::of(lease);
+        let lease_owner = lease.lease_owner.id();
         let sequences = self.leases_of_kind_mut(kind).entry((lease.epoch, lease_owner, queue)).or_default();
         let is_new = sequences.is_empty();
         sequences.insert(sequence);
@@ -83,7 +84,8 @@ impl LeaseOwners {
     }
 
     pub(super) fn remove(&mut self, lease: &Lease, queue: QueueId, sequence: Sequence) {
-        let (kind, key) = (OwnerKind::of(lease), (lease.epoch, lease.lease_owner.id(), queue));
+        let kind = OwnerKind::of(lease);
+        let key = (lease.epoch, lease.lease_owner.id(), queue);
         let Entry::Occupied(mut sequences) = self.leases_of_kind_mut(kind).entry(key) else { return };
         if sequences.get().len() > 1 {
             sequences.get_mut().remove(&sequence);

@@ -32,12 +32,15 @@ impl Engine {
         candidates: &[LeaseCandidate],
         effects: &mut Effects,
     ) -> Outcome {
-        let (now, epoch) = (self.record.now, self.record.epoch);
+        let now = self.record.now;
+        let epoch = self.record.epoch;
         let Some(queue) = self.queues.get_mut(&id) else { return Outcome::NoQueue };
-        let (blocked_before, tracked_before) = (queue.blocked_count(), queue.tracked_count());
+        let blocked_before = queue.blocked_count();
+        let tracked_before = queue.tracked_count();
         let mut granted = Vec::with_capacity(candidates.len());
         let first_new_change = effects.changes.len();
-        let (mut turn, allowance) = (Turn::default(), queue.lease_allowance(now));
+        let mut turn = Turn::default();
+        let allowance = queue.lease_allowance(now);
         for &candidate in candidates {
             let sequence = candidate.sequence;
             let Some(index) = candidate.terms_index else {
@@ -142,7 +145,8 @@ impl Engine {
         effects: &mut Effects,
     ) -> Outcome {
         let now = self.record.now;
-        let (indexes, if_gone) = (0..lease_refs.len(), Err(ReceiptFailure::Gone));
+        let indexes = 0..lease_refs.len();
+        let if_gone = Err(ReceiptFailure::Gone);
         self.for_each_lease(id, lease_refs, indexes, if_gone, |engine, sequence| {
             engine.check_processing_time(id, sequence)?;
             engine.hold_lease(id, sequence, effects)?;
@@ -217,7 +221,8 @@ impl Engine {
             ..old
         };
         if epoch == self.record.epoch {
-            let (size, is_suspect) = (state.size, state.is_suspect());
+            let size = state.size;
+            let is_suspect = state.is_suspect();
             effects.restored_leases.push(RestoredLease {
                 queue: id,
                 sequence,
@@ -454,7 +459,9 @@ fn start_attempt(
     {
         return None;
     }
-    let (mut uncounted, mut history, mut backlog_key) = (0, History::default(), None);
+    let mut uncounted = 0;
+    let mut history = History::default();
+    let mut backlog_key = None;
     let (attempt, size, sub_queue) = if queue.is_next_untracked(candidate.priority, candidate.sequence) {
         if queue.is_held_back(candidate.sequence) {
             return None;
@@ -470,7 +477,8 @@ fn start_attempt(
         history = state.history.as_deref().cloned().unwrap_or_default();
         (Attempt(state.attempt.0.checked_add(1)?), state.size, state.sub_queue)
     };
-    let (epoch, status) = (lease.epoch, DeliveryStatus::Leased(lease));
+    let epoch = lease.epoch;
+    let status = DeliveryStatus::Leased(lease);
     if let Some(key) = backlog_key {
         queue.end_turn_of(sub_queue.priority(), key);
         turn.leased_from_backlog = true;

@@ -64,7 +64,8 @@ impl PageBuilder {
     /// `None` if the page is empty.
     fn record(&self, id: PageId) -> Option<PageRecord> {
         let Self { entries, encoded_bytes, .. } = self;
-        let (first, len) = (&entries.first()?.state, u16::try_from(entries.len()).ok()?);
+        let first = &entries.first()?.state;
+        let len = u16::try_from(entries.len()).ok()?;
         let ready_end = u16::try_from(entries.partition_point(|entry| entry.state.is_ready())).ok()?;
         let live = EntrySet::first(len);
         Some(PageRecord {
@@ -176,8 +177,10 @@ mod tests {
 
     /// An engine whose message `n` is delayed until 1000 - `n`.
     fn engine_with_delayed(messages: u64) -> Engine {
-        let (mut engine, effects) = (Engine::default(), &mut Effects::default());
-        let (name, settings) = ("q".parse().unwrap(), QueueSettings::default());
+        let mut engine = Engine::default();
+        let effects = &mut Effects::default();
+        let name = "q".parse().unwrap();
+        let settings = QueueSettings::default();
         engine.apply(Timestamp(0), Command::CreateQueue { name, settings }, effects);
         let content = |n| Content::new(&Envelope { delay: Duration(1000 - n), ..Envelope::default() }, b"m");
         engine.store_messages(

@@ -106,7 +106,8 @@ impl Producers {
             request;
         let owner_producers = self.owners.entry(Arc::clone(&name.owner)).or_default();
         let completed = CompletedRequest { request_sequence, request_hash, result };
-        let (mut added_bytes, mut removed_bytes) = (completed.bytes(), 0);
+        let mut added_bytes = completed.bytes();
+        let mut removed_bytes = 0;
         let is_new = !owner_producers.producers.contains_key(&name.id);
         let producer = owner_producers.producers.entry(name.id).or_insert_with(|| {
             added_bytes += PRODUCER_BYTES;
@@ -152,7 +153,8 @@ impl Producers {
     /// Evicts the owner's oldest requests until it is within its share. Stops early once it has evicted
     /// `EVICTIONS_MAX` requests and at least `added_bytes` bytes. Always keeps one request.
     fn evict(&mut self, owner: &Arc<str>, added_bytes: u64) {
-        let (mut evicted_count, mut freed_bytes) = (0, 0);
+        let mut evicted_count = 0;
+        let mut freed_bytes = 0;
         while self.shares.remaining_for(owner) == 0
             && (evicted_count < EVICTIONS_MAX || freed_bytes < added_bytes)
         {

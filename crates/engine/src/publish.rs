@@ -241,10 +241,12 @@ impl Queue {
         let (current, current_bytes) = self.depth_after(removed);
         let Excess { messages: excess_messages, bytes: excess_bytes } = self.excess(removed, messages, bytes);
         if excess_messages > 0 {
-            let (unit, limit) = (LimitUnit::Messages, limits.messages);
+            let unit = LimitUnit::Messages;
+            let limit = limits.messages;
             Some(LimitExceeded { unit, current, incoming: messages, limit })
         } else if excess_bytes > 0 {
-            let (unit, limit) = (LimitUnit::Bytes, limits.bytes);
+            let unit = LimitUnit::Bytes;
+            let limit = limits.bytes;
             Some(LimitExceeded { unit, current: current_bytes, incoming: bytes, limit })
         } else {
             None
@@ -419,7 +421,8 @@ impl Queue {
         let mut created = BTreeSet::<(_, FairnessKey)>::new();
         let state_of = |(index, content): (u32, &Content)| {
             let envelope = content.envelope().filter(|envelope| envelope.delay == Duration::default())?;
-            let (priority, key) = (envelope.priority, envelope.fairness_key?);
+            let priority = envelope.priority;
+            let key = envelope.fairness_key?;
             if !self.has_backlog(priority, key) && !created.contains(&(priority, key)) {
                 *new_backlogs = new_backlogs.checked_sub(1)?;
                 created.insert((priority, key));
@@ -493,7 +496,8 @@ impl Engine {
     }
 
     pub(super) fn prune(&mut self, limit: u32, effects: &mut Effects) -> Outcome {
-        let (now, mut budget) = (self.record.now, usize::try_from(limit).unwrap_or(usize::MAX));
+        let now = self.record.now;
+        let mut budget = usize::try_from(limit).unwrap_or(usize::MAX);
         self.transactions.prune(now, budget / RECORD_PRUNE_COST);
         self.producers.prune(now, budget / RECORD_PRUNE_COST);
         while budget > 0

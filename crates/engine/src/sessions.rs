@@ -97,7 +97,8 @@ impl Engine {
         limit: u32,
         effects: &mut Effects,
     ) -> u64 {
-        let ((epoch, lease_owner, id), limit) = (key, usize::try_from(limit).unwrap_or(usize::MAX));
+        let (epoch, lease_owner, id) = key;
+        let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let leased = || self.lease_owners.leased_sequences(epoch, lease_owner, id);
         if self.queues.get(&id).is_some_and(Queue::is_ordered) && leased().nth(limit).is_some() {
             // If there are more leases than `limit`, revoke the last ones, so that the messages that stay
@@ -121,7 +122,8 @@ impl Engine {
     /// An owner's messages in sequence order, each with whether its consumer may have started on it. Within
     /// an ordering group, that is only the first message.
     fn leases_of(&self, (epoch, lease_owner, id): OwnerKey) -> impl Iterator<Item = (Sequence, bool)> {
-        let (queue, mut seen_groups) = (self.queues.get(&id), BTreeSet::new());
+        let queue = self.queues.get(&id);
+        let mut seen_groups = BTreeSet::new();
         self.lease_owners.leased_sequences(epoch, lease_owner, id).map(move |sequence| {
             let group = queue.and_then(|queue| queue.ordering_group(sequence));
             (sequence, group.is_none_or(|group| seen_groups.insert(group)))
@@ -177,7 +179,8 @@ impl Engine {
         // In sequence order, because a lease in an ordering group is restored only after the one before it.
         let mut listed: Vec<_> = lease_refs.iter().copied().enumerate().collect();
         listed.sort_by_key(|(_, lease_ref)| lease_ref.sequence);
-        let (mut resumed, mut kept) = (Resumed::default(), BTreeSet::new());
+        let mut resumed = Resumed::default();
+        let mut kept = BTreeSet::new();
         for (index, lease_ref) in listed {
             let checked = self.check_lease_ref(id, lease_ref);
             if checked.is_ok() && !kept.insert(lease_ref.sequence) {
@@ -230,7 +233,8 @@ impl Engine {
         if old.consumer.session.is_none() || old.consumer.session != terms.consumer.session {
             return Err(ReceiptFailure::Invalid);
         }
-        let (now, size) = (self.record.now, state.size);
+        let now = self.record.now;
+        let size = state.size;
         let lease = Lease {
             granted_at: old.granted_at,
             fairness_key: old.fairness_key,

@@ -72,7 +72,8 @@ pub(super) struct Topics {
 
 impl Topic {
     fn new(name: &TopicName, created_at: Timestamp) -> Self {
-        let (bindings, hashes) = (BTreeMap::new(), BTreeSet::new());
+        let bindings = BTreeMap::new();
+        let hashes = BTreeSet::new();
         Self {
             created_at,
             bindings,

@@ -93,8 +93,10 @@ impl Transactions {
     /// Evicts the owner's oldest transactions until `transaction` fits. Stops early once it has evicted
     /// `EVICTIONS_MAX` of them and has freed at least as many bytes as `transaction` takes.
     fn evict(&mut self, transaction: &Transaction) {
-        let (owner, needed_bytes) = (&transaction.id.name.owner, transaction.bytes());
-        let (mut evicted_count, mut freed_bytes) = (0, 0);
+        let owner = &transaction.id.name.owner;
+        let needed_bytes = transaction.bytes();
+        let mut evicted_count = 0;
+        let mut freed_bytes = 0;
         while self.shares.remaining_for(owner) < needed_bytes
             && (evicted_count < EVICTIONS_MAX || freed_bytes < needed_bytes)
         {
@@ -119,7 +121,8 @@ impl Transactions {
     /// Removes a transaction and returns the memory that was charged for it.
     fn remove(&mut self, number: u64) -> u64 {
         let Some(transaction) = self.by_number.remove(&number) else { return 0 };
-        let (name, bytes) = (&transaction.id.name, transaction.bytes());
+        let name = &transaction.id.name;
+        let bytes = transaction.bytes();
         self.number_by_name.remove(name);
         self.shares.release(&name.owner, bytes);
         if let Some(numbers) = self.numbers_by_owner.get_mut(&name.owner) {
@@ -235,11 +238,13 @@ mod tests {
         }
 
         fn transact(&mut self, owner: &str, id: u64, copies: usize) -> Outcome {
-            let (namespace, owner) = ("n".to_owned(), owner.to_owned());
+            let namespace = "n".to_owned();
+            let owner = owner.to_owned();
             let name = TransactionName { namespace, owner, id: id.to_string() }.into();
             let id = TransactionId { name, request_hash: [0; 2] };
             let copies = SmallList::from_elem(Fanout { queue: QueueId(0), from: 0, count: 1 }, copies);
-            let (id, messages) = (Some(IdempotencyKey::Transaction(id)), vec![Content("x".into())]);
+            let id = Some(IdempotencyKey::Transaction(id));
+            let messages = vec![Content("x".into())];
             self.apply(Command::Publish(Publication {
                 id,
                 messages,

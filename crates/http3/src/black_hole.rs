@@ -207,8 +207,8 @@ mod tests {
 
     /// One direction of the path.
     fn delay_line() -> (Outbox, mpsc::UnboundedReceiver<Vec<u8>>) {
-        let ((entrance, mut in_transit), (arrivals, exit)) =
-            (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+        let (entrance, mut in_transit) = mpsc::unbounded_channel();
+        let (arrivals, exit) = mpsc::unbounded_channel();
         tokio::spawn(async move {
             while let Some((arrives_at, packet)) = in_transit.recv().await {
                 sleep_until(arrives_at).await;
@@ -239,7 +239,8 @@ mod tests {
             let socket = Socket { address, peer, mtu: Arc::clone(mtu), outbox, inbox: Mutex::new(inbox) };
             udp::endpoint_on(Arc::new(socket), quinn::EndpointConfig::default(), config).unwrap()
         };
-        let ((up, server_inbox), (down, client_inbox)) = (delay_line(), delay_line());
+        let (up, server_inbox) = delay_line();
+        let (down, client_inbox) = delay_line();
         let client = endpoint(client_address, server_address, up, client_inbox, None);
         let server = endpoint(server_address, client_address, down, server_inbox, Some(server_config));
         let connecting = client.connect_with(client_config, server_address, "localhost").unwrap();
@@ -249,7 +250,8 @@ mod tests {
 
     /// Returns how long it takes until the receiver has all `bytes`.
     async fn transfer([sender, receiver]: &[Connection; 2], bytes: usize) -> Duration {
-        let (started_at, mut stream) = (Instant::now(), sender.open_uni().await.unwrap());
+        let started_at = Instant::now();
+        let mut stream = sender.open_uni().await.unwrap();
         let send = async move { stream.write_all(&vec![0; bytes]).await.unwrap() };
         let receive = async { receiver.accept_uni().await.unwrap().read_to_end(bytes).await.unwrap().len() };
         assert_eq!(tokio::join!(send, receive).1, bytes);
@@ -324,7 +326,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_path_that_is_narrow_from_the_start_costs_under_two_seconds() {
         let duration = async |mtu| transfer(&connect(&Arc::new(AtomicUsize::new(mtu))).await, 1 << 20).await;
-        let (usual, narrow) = (duration(JUMBO).await, duration(NARROW[1]).await);
+        let usual = duration(JUMBO).await;
+        let narrow = duration(NARROW[1]).await;
         assert!(narrow < usual + COST_MAX, "{narrow:?}, not {usual:?}");
     }
 }

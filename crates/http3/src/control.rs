@@ -213,8 +213,8 @@ impl ControlGuard {
     /// Records the [`FieldLimit`] from a complete SETTINGS frame. Malformed settings are ignored here,
     /// because h3 closes the connection for them.
     fn parse_settings(&mut self) {
-        let (mut settings, mut varint) =
-            (Bytes::from(std::mem::take(&mut self.settings)), PartialVarint::default());
+        let mut settings = Bytes::from(std::mem::take(&mut self.settings));
+        let mut varint = PartialVarint::default();
         while let (Some(id), Some(value)) = (varint.take(&mut settings), varint.take(&mut settings)) {
             if id == MAX_FIELD_SECTION_SIZE {
                 _ = self.limit.0.set(value);

@@ -83,7 +83,8 @@ fn decode<const N: usize>(
     allowed: [&str; N],
     limit: u64,
 ) -> Result<([Option<Bytes>; N], HeaderMap), ReadError> {
-    let (mut pseudo, mut headers) = ([const { None }; N], HeaderMap::new());
+    let mut pseudo = [const { None }; N];
+    let mut headers = HeaderMap::new();
     qpack::decode(section, limit, |name, value| {
         let is_valid = match allowed.iter().position(|allowed| allowed.as_bytes() == name) {
             Some(index) => headers.is_empty() && pseudo[index].replace(value).is_none(),

@@ -37,7 +37,8 @@ pub(super) fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::with_capacity(encoded.len() * 8 / 5);
     let mut encoded = encoded.iter();
     // `window` holds the next `window_bits` bits of input, left-aligned.
-    let (mut window, mut window_bits) = (0_u64, 0);
+    let mut window = 0_u64;
+    let mut window_bits = 0;
     loop {
         while window_bits <= 56
             && let Some(&byte) = encoded.next()

@@ -35,7 +35,8 @@ pub(super) fn encode<'a>(
     fields: impl Iterator<Item = (&'a str, &'a [u8])>,
     limit: u64,
 ) -> Result<Vec<u8>, TooLarge> {
-    let (mut section, mut section_size) = (Vec::with_capacity(320), 0);
+    let mut section = Vec::with_capacity(320);
+    let mut section_size = 0;
     section.extend([0, 0]);
     for (name, value) in fields {
         section_size += (name.len() + value.len()) as u64 + FIELD_OVERHEAD;

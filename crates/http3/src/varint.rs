@@ -63,8 +63,8 @@ mod tests {
             put(value, &mut encoded);
             for split in 0..=encoded.len() {
                 let mut partial = PartialVarint::default();
-                let (mut front, mut back) =
-                    (Bytes::copy_from_slice(&encoded[..split]), Bytes::copy_from_slice(&encoded[split..]));
+                let mut front = Bytes::copy_from_slice(&encoded[..split]);
+                let mut back = Bytes::copy_from_slice(&encoded[split..]);
                 let decoded = partial.take(&mut front).or_else(|| partial.take(&mut back));
                 assert_eq!(decoded, Some(value));
                 assert!(!partial.is_partial());

@@ -42,7 +42,8 @@ impl MemoryPressure {
     /// # Errors
     /// If publishes must be refused.
     pub fn check(&self) -> Result<(), MemoryLow> {
-        let (used, budget) = (self.used.load(Ordering::Relaxed), self.budget.total());
+        let used = self.used.load(Ordering::Relaxed);
+        let budget = self.budget.total();
         if used > budget - budget / HEADROOM_DIVISOR { Err(MemoryLow { used, budget }) } else { Ok(()) }
     }
 }

@@ -140,7 +140,8 @@ impl<K: Eq + Hash + Clone, T> Occupants<K, T> {
     /// Finds the owner with the most occupants, and removes that owner's oldest occupant.
     fn evict_oldest(&mut self, newcomer: &K) -> Option<T> {
         let (owner, occupants) = self.largest_owner(newcomer)?;
-        let (owner, id) = (owner.clone(), *occupants.keys().next()?);
+        let owner = owner.clone();
+        let id = *occupants.keys().next()?;
         self.remove(&owner, id)
     }
 }
@@ -148,7 +149,8 @@ impl<K: Eq + Hash + Clone, T> Occupants<K, T> {
 impl<K: Eq + Hash + Clone, T> SlotTable<K, T> {
     /// Checks that `owner` may pin another slot. Returns the occupant that was evicted for it, if any.
     fn admit_pin(&mut self, owner: &K) -> Result<Option<T>, ShareExhausted> {
-        let (owner_pins, pinned_max) = (self.pinned.count_of(owner), self.limit - self.limit / 16);
+        let owner_pins = self.pinned.count_of(owner);
+        let pinned_max = self.limit - self.limit / 16;
         if remaining_share(pinned_max, self.pinned.count, owner_pins) > 0
             || (owner_pins < self.minimum && self.pinned.count < pinned_max)
         {
@@ -317,7 +319,8 @@ mod tests {
 
     #[test]
     fn a_new_owner_can_pin_its_minimum_in_a_full_table() {
-        let (slots, mut held) = (Slots::new(64, 2), HashMap::new());
+        let slots = Slots::new(64, 2);
+        let mut held = HashMap::new();
         for owner in 0..20 {
             while admit_and_pin(&slots, &mut held, owner) {}
             assert!(slot_counts(&slots).1 <= 60, "some slots stay unpinned");
@@ -332,7 +335,8 @@ mod tests {
 
     #[test]
     fn owners_below_the_minimum_do_not_evict_each_other() {
-        let (slots, mut held) = (Slots::new(16, 4), HashMap::new());
+        let slots = Slots::new(16, 4);
+        let mut held = HashMap::new();
         for owner in (0..30).chain(0..30) {
             while admit_and_pin(&slots, &mut held, owner) {}
         }

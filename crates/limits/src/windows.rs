@@ -292,7 +292,8 @@ impl SendWindow {
     pub async fn follow_demand(&self, transmitted: impl Fn() -> u64) -> Infallible {
         loop {
             self.grown.notified().await;
-            let (mut total, mut unsent_bytes) = (transmitted(), 0);
+            let mut total = transmitted();
+            let mut unsent_bytes = 0;
             loop {
                 sleep(PERIOD).await;
                 let previous = std::mem::replace(&mut total, transmitted());
@@ -392,7 +393,8 @@ mod tests {
             drop(begin_upload(window, 1 << 20));
         }
         let credit: u64 = greedy.iter().map(|(_, size)| size.load(Ordering::Relaxed) - BOUNDS.base).sum();
-        let (held, limit) = (lock(&pool.receive).held(), MemoryBudget::MIN.connections() / 8 * 3);
+        let held = lock(&pool.receive).held();
+        let limit = MemoryBudget::MIN.connections() / 8 * 3;
         assert!(credit == held && held <= limit.div_ceil(2), "{credit} of {limit}");
         for (name, has_room) in [("greedy", false), ("other", true)] {
             let (window, _) = receive_window(&pool, owner(name));
@@ -413,9 +415,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_send_window_holds_what_a_slow_link_has_not_sent_and_then_returns_to_the_pool() {
         const LINK_BYTES_PER_SECOND: u64 = 100 * KIB;
-        let (pool, (size, resize)) = (WindowPool::default(), transport());
+        let pool = WindowPool::default();
+        let (size, resize) = transport();
         let window = SendWindow::new(&pool, owner("shop"), BOUNDS, resize);
-        let (started, bytes) = (Instant::now(), 20 * LINK_BYTES_PER_SECOND);
+        let started = Instant::now();
+        let bytes = 20 * LINK_BYTES_PER_SECOND;
         let transmitted = || (started.elapsed().as_secs() * LINK_BYTES_PER_SECOND).min(bytes);
         drop(window.begin_write(bytes));
         let watch = async {

@@ -301,7 +301,8 @@ mod tests {
             let directory = Inode { owner: User { uid, gid: 0 }, mode };
             ME.check_owner(Path::new("file"), origin, owner, Some(directory)).is_ok()
         };
-        let (shared, closed) = ((0, 0o1777), (0, 0o755));
+        let shared = (0, 0o1777);
+        let closed = (0, 0o755);
         for origin in [Origin::Explicit, Origin::DefaultPath] {
             assert!(is_trusted(origin, ME.uid, shared));
             assert!(is_trusted(origin, 0, shared), "like a Kubernetes secret");

@@ -124,7 +124,8 @@ impl Log {
         let term_starts = journal.term_starts().map_err(read_error)?;
         let purged = term_starts.first().copied().unwrap_or_default();
         if !(purged.index..=last.index).contains(&committed) {
-            let (first, last) = (purged.index + 1, last.index);
+            let first = purged.index + 1;
+            let last = last.index;
             let reason = format!("it holds entries {first} to {last}, but must continue after {committed}");
             return Err(RaftError::Unreadable(io::Error::other(reason)));
         }
@@ -334,7 +335,8 @@ mod tests {
 
     impl Fixture {
         async fn new() -> Self {
-            let (directory, disk) = (tempfile::tempdir().unwrap(), FaultyDisk::default());
+            let directory = tempfile::tempdir().unwrap();
+            let disk = FaultyDisk::default();
             let options = StoreOptions { segment_bytes: 8 << 20, ..StoreOptions::default() };
             let mut opened =
                 bbq_store::open_with_disk(Arc::new(disk.clone()), directory.path(), &options).unwrap();
@@ -403,7 +405,8 @@ mod tests {
     async fn two_lagging_followers_cost_about_the_bytes_that_they_are_sent() {
         let fixture = Fixture::new().await;
         let read_before = fixture.disk.bytes_read();
-        let (mut next_indexes, mut sent) = ([1, 70], 0);
+        let mut next_indexes = [1, 70];
+        let mut sent = 0;
         while next_indexes.iter().any(|next| *next <= ENTRIES) {
             for next in next_indexes.iter_mut().filter(|next| **next <= ENTRIES) {
                 for entry in fixture.entries(*next).await.unwrap() {

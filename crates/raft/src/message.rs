@@ -268,7 +268,8 @@ impl RaftMessage {
         let snapshot = (self.message.get_msg_type() == MessageType::MsgSnapshot).then(|| {
             let metadata = self.message.get_snapshot().get_metadata();
             let conf_state = metadata.get_conf_state();
-            let (voters, learners) = (conf_state.voters.clone(), conf_state.learners.clone());
+            let voters = conf_state.voters.clone();
+            let learners = conf_state.learners.clone();
             WireSnapshot { term: metadata.term, index: metadata.index, voters, learners }
         });
         WireMessage {

@@ -107,7 +107,8 @@ impl RaftNode {
             check_quorum: true,
             ..Config::default()
         };
-        let (doubtful_tail, last) = (replica.journal.doubtful_tail(), replica.last_id());
+        let doubtful_tail = replica.journal.doubtful_tail();
+        let last = replica.last_id();
         let lost_entries = doubtful_tail.filter(|floor| *floor > last);
         let mut node = Self {
             raft: RawNode::new(&config, log, &logger::to_tracing())?,
@@ -344,7 +345,8 @@ impl RaftNode {
     /// assumes that this cannot happen, so raft-rs would panic or diverge.
     fn detect_data_loss(&self, message: &Message) -> Option<RaftError> {
         let raft = &self.raft.raft;
-        let (log, last) = (&raft.raft_log, raft.raft_log.last_index());
+        let log = &raft.raft_log;
+        let last = raft.raft_log.last_index();
         if message.term < raft.term {
             return None;
         }

@@ -165,7 +165,8 @@ impl Replica {
         id: LogId,
         events: &mut UnboundedReceiver<StoreEvent>,
     ) -> Result<(), RecoveryError> {
-        let (budget, state_bytes) = (self.store.options().budget, self.engine.memory_bytes());
+        let budget = self.store.options().budget;
+        let state_bytes = self.engine.memory_bytes();
         // This budget is not known to suffice before the replay has ended, so the previous one stays on
         // record.
         let memory_use = self.store.memory_use().map(|previous| MemoryUse { state_bytes, ..previous });
@@ -205,7 +206,8 @@ impl Replica {
     /// Warns once when the state outgrows its share, as it does on a follower with less memory than the
     /// leader.
     fn warn_if_over_budget(&mut self) {
-        let (budget, state_bytes) = (self.store.options().budget, self.engine.memory_bytes());
+        let budget = self.store.options().budget;
+        let state_bytes = self.engine.memory_bytes();
         if state_bytes <= budget.state() {
             self.is_over_budget = false;
         } else if state_bytes - budget.state() > budget.state() / 4
@@ -354,7 +356,8 @@ impl Replica {
     /// Publishes the engine's tokens if they have changed, and that change is now committed.
     pub fn publish_committed_tokens(&mut self) {
         if self.is_ready() {
-            let (last_index, commit_index) = (self.last_id().index, self.journal.commit_index());
+            let last_index = self.last_id().index;
+            let commit_index = self.journal.commit_index();
             self.committed_tokens.observe(self.engine.rows(RowKind::Token), last_index, commit_index);
         }
     }
@@ -390,7 +393,8 @@ impl Replica {
             "checkpoint in the middle of an entry"
         );
         self.warn_if_over_budget();
-        let (budget, state_bytes) = (self.store.options().budget, self.engine.memory_bytes());
+        let budget = self.store.options().budget;
+        let state_bytes = self.engine.memory_bytes();
         self.store.record_memory_use(MemoryUse { state_bytes, budget });
         self.start_checkpoint(self.last_id());
         true

@@ -89,7 +89,8 @@ pub(super) fn cluster_status(replica: &Replica, raft: Option<&RaftNode>, disk: D
             nodes: Vec::new(),
         };
     };
-    let (config, nodes) = (raft.config().clone(), node_statuses(raft).collect());
+    let config = raft.config().clone();
+    let nodes = node_statuses(raft).collect();
     ClusterStatus {
         leader: raft.leader(),
         last_index,

@@ -296,7 +296,8 @@ impl Call {
 
     /// All attributes of a queue.
     pub(super) fn describe(&self, queue: &proto::Queue) -> BTreeMap<&'static str, String> {
-        let (config, stats) = (QueueConfig::of(queue), queue.stats.unwrap_or_default());
+        let config = QueueConfig::of(queue);
+        let stats = queue.stats.unwrap_or_default();
         let settings = queue.settings.clone().unwrap_or_default();
         let stored = |name, default: &str| (name, label(queue, name).unwrap_or(default).to_owned());
         let created_at = queue.created_at.unwrap_or_default().seconds.to_string();

@@ -53,7 +53,8 @@ pub(super) fn take_ids<T>(
 
 /// Builds a batch's result from that of each entry.
 pub(super) fn result(ids: Vec<String>, results: impl IntoIterator<Item = Result<Value, Error>>) -> Value {
-    let (mut successful, mut failed) = (Vec::new(), Vec::new());
+    let mut successful = Vec::new();
+    let mut failed = Vec::new();
     for (id, result) in ids.into_iter().zip(results) {
         match result {
             Ok(mut fields) => {

@@ -127,7 +127,8 @@ fn too_many_fields() -> String {
 
 /// Counts the commas outside of strings, which bounds the number of items in all arrays and objects.
 fn json_separators(mut text: &[u8]) -> usize {
-    let (mut count, mut is_in_string) = (0, false);
+    let mut count = 0;
+    let mut is_in_string = false;
     while let Some(at) = memchr::memchr3(b'"', b'\\', if is_in_string { b'"' } else { b',' }, text) {
         is_in_string ^= text[at] == b'"';
         count += usize::from(text[at] == b',');

@@ -166,7 +166,8 @@ impl Endpoint {
                 return Err(self.refuse(&head, error).await);
             }
         };
-        let (slot, token) = (head.extensions.get::<Arc<ConnectionSlot>>(), key.identity.owner.clone());
+        let slot = head.extensions.get::<Arc<ConnectionSlot>>();
+        let token = key.identity.owner.clone();
         let sender = if slot.is_none_or(|slot| slot.is_authenticated()) {
             Sender::Verified(token)
         } else {
@@ -199,7 +200,8 @@ impl Endpoint {
     async fn find_key(&self, head: &Parts) -> Result<(Signature, SigningKey), Error> {
         let Authenticator { table, clock, .. } = &*self.authenticator;
         let signature = Signature::parse(head, clock())?;
-        let (id, started) = (&signature.access_key_id, Instant::now());
+        let id = &signature.access_key_id;
+        let started = Instant::now();
         while table.lacks_token_of(id) && started.elapsed() < NEW_KEY_WAIT {
             sleep(NEW_KEY_POLL_INTERVAL).await;
         }

@@ -193,7 +193,8 @@ impl MessageAttributes {
     }
 
     pub(super) fn into_stored(self) -> Attributes {
-        let (mut stored, mut types) = (Attributes::new(), serde_json::Map::new());
+        let mut stored = Attributes::new();
+        let mut types = serde_json::Map::new();
         for (name, Attribute { data_type, value }) in self.0 {
             if data_type != "String" {
                 types.insert(name.clone(), data_type.into());

@@ -152,7 +152,8 @@ impl Call {
             }
             destination = Some(target.name);
         }
-        let (stats, now) = (queue.stats.unwrap_or_default(), self.now_ms());
+        let stats = queue.stats.unwrap_or_default();
+        let now = self.now_ms();
         let task = Task {
             id: uuid(rand::random()),
             status: Status::Running,
@@ -167,7 +168,8 @@ impl Call {
         let result = json!({ "TaskHandle": self.task_handle(&source, &task) });
         // A task of its own records the move task and runs it. A client that hangs up in between would
         // otherwise leave a record that nobody works on.
-        let (call, (reply, recorded)) = (self.detached(), tokio::sync::oneshot::channel());
+        let call = self.detached();
+        let (reply, recorded) = tokio::sync::oneshot::channel();
         tokio::spawn(async move {
             let added = call.add_task(&source, &task).await;
             let is_added = added.is_ok();

@@ -68,8 +68,8 @@ pub(super) fn response(
 }
 
 pub(super) fn error_response(protocol: Protocol, Error { kind, message, .. }: &Error) -> Response<Body> {
-    let (request_id, fault) =
-        (uuid(rand::random()), if kind.is_sender_fault() { "Sender" } else { "Receiver" });
+    let request_id = uuid(rand::random());
+    let fault = if kind.is_sender_fault() { "Sender" } else { "Receiver" };
     let text = match protocol {
         Protocol::Json => {
             json!({ "__type": format!("com.amazonaws.sqs#{}", kind.shape()), "message": message }).to_string()

@@ -67,11 +67,12 @@ fn edit_statements(
 
 impl Call {
     pub(super) async fn add_permission(&self, input: PermissionInput) -> Result<Value, Error> {
-        let (name, label) = (self.name_from_url(input.queue_url)?, required("Label", input.label)?);
+        let name = self.name_from_url(input.queue_url)?;
+        let label = required("Label", input.label)?;
         let non_empty =
             |name, list: Option<Vec<_>>| list.filter(|it| !it.is_empty()).ok_or_else(|| Error::missing(name));
-        let (accounts, actions) =
-            (non_empty("AWSAccountIds", input.accounts)?, non_empty("Actions", input.actions)?);
+        let accounts = non_empty("AWSAccountIds", input.accounts)?;
+        let actions = non_empty("Actions", input.actions)?;
         if !is_identifier(&label) {
             let reason = "Must be 1 to 80 alphanumeric characters, hyphens or underscores.";
             return Err(Error::invalid_value("Label", &label, reason));
@@ -104,7 +105,8 @@ impl Call {
     }
 
     pub(super) async fn remove_permission(&self, input: PermissionInput) -> Result<Value, Error> {
-        let (name, label) = (self.name_from_url(input.queue_url)?, required("Label", input.label)?);
+        let name = self.name_from_url(input.queue_url)?;
+        let label = required("Label", input.label)?;
         let remove = |statements: &mut Vec<Value>| {
             let index = statements.iter().position(|statement| statement["Sid"] == label);
             statements

@@ -100,8 +100,8 @@ impl QueueConfig {
     pub(super) fn of(queue: &proto::Queue) -> Self {
         let settings = queue.settings.clone().unwrap_or_default();
         let number = |attribute| label(queue, attribute).and_then(|text| text.parse::<u32>().ok());
-        let (lease, deduplicates) =
-            (seconds(settings.lease_duration), settings.deduplication_window.is_some());
+        let lease = seconds(settings.lease_duration);
+        let deduplicates = settings.deduplication_window.is_some();
         Self {
             ordering: settings.ordering(),
             has_fifo_name: queue.name.ends_with(FIFO_SUFFIX),
@@ -139,7 +139,8 @@ impl ConfigCache {
     }
 
     fn entry(&self, key: CacheKey) -> Arc<OnceCell<QueueConfig>> {
-        let (mut entries, now) = (self.lock(), Instant::now());
+        let mut entries = self.lock();
+        let now = Instant::now();
         if let Some((_, cell)) = entries.get(&key).filter(|(read_at, _)| now < *read_at + CACHE_TIME) {
             return Arc::clone(cell);
         }
@@ -208,7 +209,8 @@ impl Call {
         attribute: &str,
         mut change: impl FnMut(&str) -> Result<String, Error> + Send,
     ) -> Result<(), Error> {
-        let (key, mut attempts) = (label_key(attribute), 0);
+        let key = label_key(attribute);
+        let mut attempts = 0;
         loop {
             let old = self.queue(name).await?.labels.remove(&key).unwrap_or_default();
             let new = change(&old)?;

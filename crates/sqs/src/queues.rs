@@ -96,7 +96,8 @@ impl Call {
     /// Succeeds for an existing queue that has the attributes and tags which the request names.
     pub(super) async fn create_queue(&self, input: QueueInput) -> Result<Value, Error> {
         let short = required("QueueName", input.queue_name)?;
-        let (attributes, tags) = (input.attributes.unwrap_or_default(), input.tags.unwrap_or_default());
+        let attributes = input.attributes.unwrap_or_default();
+        let tags = input.tags.unwrap_or_default();
         let is_fifo = attributes.get("FifoQueue").is_some_and(|Text(text)| text.eq_ignore_ascii_case("true"));
         check_new_name(&short, is_fifo)?;
         check_tags(&tags, &proto::Queue::default())?;
@@ -157,7 +158,8 @@ impl Call {
         let name = self.name_from_url(input.queue_url)?;
         let mut attributes = input.attributes.ok_or_else(|| Error::missing("Attribute.Name"))?;
         let queue = self.queue(&name).await?;
-        let (config, current) = (QueueConfig::of(&queue), self.describe(&queue));
+        let config = QueueConfig::of(&queue);
+        let current = self.describe(&queue);
         let is_fifo = config.is_fifo();
         // Writing back what was read changes nothing, also where an attribute only approximates a setting.
         let wanted = Changes::default().with(&attributes, is_fifo)?.values;
@@ -232,8 +234,8 @@ impl Call {
                 .and_then(|short| self.name(&short))
                 .ok_or_else(|| Error::invalid("Invalid NextToken value."))
         });
-        let (prefix, size) =
-            (input.queue_name_prefix.as_deref(), max_results.unwrap_or(PAGE_SIZE_MAX) as usize);
+        let prefix = input.queue_name_prefix.as_deref();
+        let size = max_results.unwrap_or(PAGE_SIZE_MAX) as usize;
         let mut names =
             self.find_names(prefix.unwrap_or_default(), after.transpose()?, size + 1, is_wanted).await?;
         let has_more = names.len() > size && max_results.is_some();

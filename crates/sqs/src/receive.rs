@@ -195,7 +195,8 @@ impl Call {
     }
 
     pub(super) async fn delete_message_batch(&self, input: BatchInput<ReceiptInput>) -> Result<Value, Error> {
-        let (name, mut entries) = (self.name_from_url(input.queue_url)?, input.entries.unwrap_or_default());
+        let name = self.name_from_url(input.queue_url)?;
+        let mut entries = input.entries.unwrap_or_default();
         let ids = batch::take_ids("DeleteMessageBatch", &mut entries, |entry| entry.id.take())?;
         let handles = entries.into_iter().map(|entry| entry.receipt_handle.unwrap_or_default()).collect();
         Ok(batch::result(ids, self.delete_all(&name, handles).await?))
@@ -229,7 +230,8 @@ impl Call {
         &self,
         input: BatchInput<ReceiptInput>,
     ) -> Result<Value, Error> {
-        let (name, mut entries) = (self.name_from_url(input.queue_url)?, input.entries.unwrap_or_default());
+        let name = self.name_from_url(input.queue_url)?;
+        let mut entries = input.entries.unwrap_or_default();
         let ids = batch::take_ids("ChangeMessageVisibilityBatch", &mut entries, |entry| entry.id.take())?;
         Ok(batch::result(ids, self.change_all(&name, entries).await?))
     }
@@ -277,7 +279,8 @@ impl Call {
         receipts: Vec<String>,
         timeout: u32,
     ) -> Result<HashMap<String, Failure>, Error> {
-        let (queue, time) = (name.full(), Some(duration(timeout)));
+        let queue = name.full();
+        let time = Some(duration(timeout));
         Ok(by_receipt(if timeout == 0 {
             let reason = "the visibility timeout was set to zero".to_owned();
             let request = proto::NackRequest { queue, receipts, delay: time, reason, ..Default::default() };

@@ -204,7 +204,8 @@ fn too_long(config: &QueueConfig, verdict: &str) -> Error {
 impl Call {
     pub(super) async fn send_message(&self, mut input: SendInput) -> Result<Value, Error> {
         let name = self.name_from_url(input.queue_url.take())?;
-        let (message, config) = (Outgoing::parse(input)?, self.config(&name).await?);
+        let message = Outgoing::parse(input)?;
+        let config = self.config(&name).await?;
         message.check_queue_type(&config)?;
         if message.bytes() > config.message_bytes_max as usize {
             return Err(too_long(&config, "are invalid"));
@@ -214,7 +215,8 @@ impl Call {
     }
 
     pub(super) async fn send_message_batch(&self, input: BatchInput<SendInput>) -> Result<Value, Error> {
-        let (name, mut entries) = (self.name_from_url(input.queue_url)?, input.entries.unwrap_or_default());
+        let name = self.name_from_url(input.queue_url)?;
+        let mut entries = input.entries.unwrap_or_default();
         let ids = batch::take_ids("SendMessageBatch", &mut entries, |entry| entry.id.take())?;
         let messages: Vec<_> = entries.into_iter().map(Outgoing::parse).collect();
         let bytes: usize = messages.iter().flatten().map(Outgoing::bytes).sum();
@@ -253,7 +255,8 @@ impl Call {
             return Ok(Vec::new());
         }
         let is_repeatable = messages.iter().all(|prepared| !prepared.message.deduplication_id.is_empty());
-        let (mut encoded, mut pending) = (Vec::<Bytes>::new(), Vec::new());
+        let mut encoded = Vec::<Bytes>::new();
+        let mut pending = Vec::new();
         for Prepared { mut message, result } in messages {
             encoded.push(message.encode_to_vec().into());
             pending.push((result, message.attributes.remove(ID_KEY), message.deduplication_id));

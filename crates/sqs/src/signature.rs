@@ -171,7 +171,9 @@ impl Signature {
     }
 
     fn canonical_request(&self, head: &Parts, body: &[u8]) -> Vec<u8> {
-        let (method, path, query) = (&head.method, canonical_path(head.uri.path()), self.canonical_query());
+        let method = &head.method;
+        let path = canonical_path(head.uri.path());
+        let query = self.canonical_query();
         let mut text = format!("{method}\n{path}\n{query}\n").into_bytes();
         for name in self.signed_headers.split(';') {
             text.extend_from_slice(name.as_bytes());

@@ -70,7 +70,8 @@ fn decode(bytes: &[u8]) -> Option<MirroredValue> {
     let (rest, _) =
         bytes.split_last_chunk().filter(|(rest, crc)| crc32fast::hash(rest) == u32::from_be_bytes(**crc))?;
     let mut input = Input::new(rest);
-    let (id, write_counter) = (input.u64().ok()?, input.u64().ok()?);
+    let id = input.u64().ok()?;
+    let write_counter = input.u64().ok()?;
     let value = Some(Bytes::copy_from_slice(&rest[HEADER_BYTES..]));
     Some(MirroredValue { value, bad_copy: None, id, write_counter })
 }

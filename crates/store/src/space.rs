@@ -80,7 +80,8 @@ impl SpaceTracker {
 
     /// The disk's status, given `pending` bytes of messages that a checkpoint still has to write.
     pub(crate) fn status(&self, pending: u64) -> DiskSpace {
-        let (free, needed) = (self.last_check.free, self.required_free());
+        let free = self.last_check.free;
+        let needed = self.required_free();
         if self.is_low {
             return DiskSpace::Low { free, needed };
         }

@@ -256,7 +256,8 @@ impl Store {
         let memtable = Arc::new(self.active.freeze());
         self.frozen = Some((memtable.clone(), Instant::now()));
         self.growth.freeze();
-        let (truncations, backup) = (self.progress.truncations_requested(), self.backup_request.take());
+        let truncations = self.progress.truncations_requested();
+        let backup = self.backup_request.take();
         let config_index = self.config_index.take();
         let memory_use = self.memory_use;
         let job =

@@ -62,7 +62,11 @@ impl<'a> AuditEntry<'a> {
     /// An entry without a caller, an object or a detail.
     #[must_use]
     pub fn new(time: SystemTime, call: &'a str, outcome: &'a str) -> Self {
-        let (token, token_id, certificate, object, detail) = (None, None, None, None, None);
+        let token = None;
+        let token_id = None;
+        let certificate = None;
+        let object = None;
+        let detail = None;
         Self { time, token, token_id, certificate, peer: "", call, object, detail, outcome }
     }
 }
@@ -213,7 +217,8 @@ mod tests {
     #[test]
     fn refused_calls_are_rate_limited_by_class_and_counted() {
         let directory = tempfile::tempdir().unwrap();
-        let (file, started) = (directory.path().join("audit.log"), tokio::time::Instant::now());
+        let file = directory.path().join("audit.log");
+        let started = tokio::time::Instant::now();
         let (log, guard) =
             AuditLog::open(&AuditSettings { file: Some(file.clone()) }, || SystemTime::UNIX_EPOCH)
                 .unwrap()

@@ -278,7 +278,8 @@ mod tests {
 
     #[test]
     fn only_statements_that_strangers_can_reach_are_rate_limited() {
-        let (lines, started) = (Lines::default(), Instant::now());
+        let lines = Lines::default();
+        let started = Instant::now();
         let (queue, guard) = LineQueue::start("test", lines.clone()).unwrap();
         let writer = QueueWriter { queue, rates: StatementRates::default() };
         let subscriber = subscriber(at_level("info").filter().unwrap(), ResolvedFormat::Json, writer);

@@ -157,7 +157,9 @@ impl CallSpan {
             attributes.push(KeyValue::new("error.type", code));
         }
         let id = RandomIdGenerator::default().new_span_id();
-        let (trace, flags, state) = (parent.trace_id(), parent.trace_flags(), parent.trace_state().clone());
+        let trace = parent.trace_id();
+        let flags = parent.trace_flags();
+        let state = parent.trace_state().clone();
         let span = SpanData {
             span_context: SpanContext::new(trace, id, flags, false, state),
             parent_span_id: parent.span_id(),

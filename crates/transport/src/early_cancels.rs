@@ -30,7 +30,8 @@ pub(super) struct RateExceeded;
 
 impl EarlyCancelLimiter {
     pub(super) fn new(burst: u32, per_second: u32, now: Instant) -> Self {
-        let (burst, per_second) = (f64::from(burst), f64::from(per_second));
+        let burst = f64::from(burst);
+        let per_second = f64::from(per_second);
         let bucket = Mutex::new(Bucket { tokens: burst, refilled_at: now });
         Self { burst, per_second, bucket }
     }

@@ -214,7 +214,8 @@ where
 /// Holds back all but the start of `request` until the connection authenticates. A follower reads a body
 /// without waiting for the leader's verdict on the token.
 fn pause_until_authenticated(request: Body, slot: &ConnectionSlot) -> Body {
-    let (mut read_bytes, mut authenticated) = (0, Box::pin(slot.authenticated().fuse()));
+    let mut read_bytes = 0;
+    let mut authenticated = Box::pin(slot.authenticated().fuse());
     body::wrap(request, move |request, context| {
         if read_bytes > STRANGER_BODY_BYTES && !authenticated.is_terminated() {
             ready!(authenticated.as_mut().poll(context));
@@ -253,8 +254,10 @@ mod tests {
             let text = format!("{} {}", peer.transport.as_str(), request.uri());
             Ok(Response::new(Body::new(http_body_util::Full::new(text.into()))))
         });
-        let (service, settings) = ((Gateway::Web, service), H2Settings::default());
-        let (drain, observer) = (Drain::new(), Arc::new(NoopObserver));
+        let service = (Gateway::Web, service);
+        let settings = H2Settings::default();
+        let drain = Drain::new();
+        let observer = Arc::new(NoopObserver);
         let server = serve((listener, Some(&identity)), service, settings, drain.clone(), observer).unwrap();
         let server = tokio::spawn(server);
 

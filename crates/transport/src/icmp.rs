@@ -134,7 +134,8 @@ impl IcmpSocket {
     pub(super) fn watch(self: &Arc<Self>, address: SocketAddr) -> PortWatch {
         let mut watched = self.lock_watched();
         let peer = watched.entry(peer_key(address)).or_insert_with(WatchedPeer::new);
-        let (token, errors) = (peer.token, peer.verified_errors.subscribe());
+        let token = peer.token;
+        let errors = peer.verified_errors.subscribe();
         let verified_seen = *errors.borrow();
         PortWatch { socket: Arc::clone(self), address, token, errors, verified_seen }
     }
@@ -185,7 +186,8 @@ impl PortWatch {
 
 impl Drop for PortWatch {
     fn drop(&mut self) {
-        let (mut watched, key) = (self.socket.lock_watched(), peer_key(self.address));
+        let mut watched = self.socket.lock_watched();
+        let key = peer_key(self.address);
         // Unsubscribe under the lock. Otherwise the last two watchers could each leave the entry to the
         // other.
         self.errors = watch::channel(0).1;
@@ -315,7 +317,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_error_that_quotes_no_probe_is_unverified() {
-        let (socket, closed) = (server("127.0.0.1:0").unwrap(), closed_port("127.0.0.1").unwrap());
+        let socket = server("127.0.0.1:0").unwrap();
+        let closed = closed_port("127.0.0.1").unwrap();
         let reader = tokio::spawn(Arc::clone(&socket).read_errors());
         let mut watch = socket.watch(closed.local_addr().unwrap());
         socket.send_probe(&Probe { token: ProbeToken::default(), ..watch.probe(None) });
@@ -327,10 +330,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_pending_error_costs_other_peers_no_packet() {
-        let (socket, closed) = (server("127.0.0.1:0").unwrap(), closed_port("127.0.0.1").unwrap());
+        let socket = server("127.0.0.1:0").unwrap();
+        let closed = closed_port("127.0.0.1").unwrap();
         let live = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let (dead_peer, live_peer) =
-            (socket.watch(closed.local_addr().unwrap()), socket.watch(live.local_addr().unwrap()));
+        let dead_peer = socket.watch(closed.local_addr().unwrap());
+        let live_peer = socket.watch(live.local_addr().unwrap());
         let mut buffer = [0; 16];
         socket.send_probe(&dead_peer.probe(None));
         socket.send_probe(&live_peer.probe(None));

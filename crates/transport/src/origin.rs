@@ -122,7 +122,8 @@ pub fn set_origin_header<B>(request: &mut Request<B>) {
 
 fn origin_from_node(headers: &HeaderMap, node: &PeerInfo) -> Option<PeerInfo> {
     let mut parts = headers.get(ORIGIN_HEADER)?.to_str().ok()?.split(';');
-    let (address, remaining) = (parts.next()?.parse().ok(), parts.next()?.parse().ok());
+    let address = parts.next()?.parse().ok();
+    let remaining = parts.next()?.parse().ok();
     let expires_at =
         remaining.and_then(|remaining| Instant::now().checked_add(Duration::from_millis(remaining)));
     Some(PeerInfo {
@@ -151,7 +152,9 @@ fn certificate_from_proxy(headers: &HeaderMap) -> Option<CertificateNames> {
 /// Splits at `separator` outside quotes. Returns `None` unless every pair of quotes encloses a whole value,
 /// because a client could otherwise hide the proxy's element inside an open quote.
 fn split_outside_quotes(text: &str, separator: u8) -> Option<Vec<&str>> {
-    let (mut parts, mut part_start, mut is_quoted) = (Vec::new(), 0, false);
+    let mut parts = Vec::new();
+    let mut part_start = 0;
+    let mut is_quoted = false;
     let mut bytes = text.bytes().enumerate();
     while let Some((index, byte)) = bytes.next() {
         match byte {

@@ -310,7 +310,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_stranger_without_a_watch_becomes_overdue() {
-        let (slots, strangers) = (ConnectionSlots::new(8), StrangerSlots::new(8));
+        let slots = ConnectionSlots::new(8);
+        let strangers = StrangerSlots::new(8);
         let timeout = Duration::from_secs(20);
         let is_overdue = async |slot: &ConnectionSlot| {
             tokio::time::timeout(2 * timeout, slot.overdue(timeout)).await.is_ok()

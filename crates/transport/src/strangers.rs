@@ -266,7 +266,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_flood_evicts_neither_a_quick_client_nor_one_from_another_address() {
         let slots = StrangerSlots::new(8);
-        let (quick, slow) = (Duration::from_millis(GRACE_MIN_MS - 10), Duration::from_secs(60));
+        let quick = Duration::from_millis(GRACE_MIN_MS - 10);
+        let slow = Duration::from_secs(60);
         let visits = (0..400).map(|number| match number {
             100 => visit(&slots, 1, quick),
             200 => visit(&slots, 2, slow),
@@ -279,7 +280,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stranger_is_read_in_pieces_and_only_while_it_reads() {
         let (near, mut far) = tokio::io::duplex(8 * READ_BYTES_MAX);
-        let (owner, gate) = (WindowOwner::default(), ReadGate::default());
+        let owner = WindowOwner::default();
+        let gate = ReadGate::default();
         let mut socket = StrangerSocket::new(near, Arc::clone(&owner), gate.clone());
         far.write_all(&[0; 8 * READ_BYTES_MAX]).await.unwrap();
         let read = |socket: &mut StrangerSocket<_>| {

@@ -152,7 +152,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_ping_times_out_only_after_the_peer_has_stopped_reading_and_writing() {
-        let (timeout, step) = (Duration::from_secs(7), Duration::from_secs(5));
+        let timeout = Duration::from_secs(7);
+        let step = Duration::from_secs(5);
         let (near, mut far) = tokio::io::duplex(1);
         let mut socket = WatchedSocket::new(near, PeerInfo::new(None, Transport::H2));
         let progress = socket.progress();

@@ -55,7 +55,8 @@ mod tests {
     #[test]
     fn a_call_has_its_own_first_cause_or_else_that_of_its_connection() {
         let connection = DisconnectCause::default();
-        let (first, second) = (connection.for_call(), connection.for_call());
+        let first = connection.for_call();
+        let second = connection.for_call();
         first.record(Disconnect::Silent);
         first.record(Disconnect::Closed);
         assert_eq!([first.get(), second.get()], [Disconnect::Silent, Disconnect::Closed]);

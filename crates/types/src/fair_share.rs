@@ -179,7 +179,8 @@ mod tests {
 
     #[test]
     fn one_queue_leaves_a_sixteenth_of_its_owners_share() {
-        let (limit, mut queues) = (3200, [0_u64; 3]);
+        let limit = 3200;
+        let mut queues = [0_u64; 3];
         for queue in 0..3 {
             while remaining_queue_share(
                 remaining_share(limit, queues.iter().sum(), queues.iter().sum()),

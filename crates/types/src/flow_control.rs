@@ -271,7 +271,8 @@ mod tests {
 
     /// The times of the deliveries to a consumer that asks at each of `times`, and takes all that it may.
     fn deliveries(limit: RateLimit, times: impl Iterator<Item = u64>) -> Vec<u64> {
-        let (mut arrival, mut delivered) = (ArrivalTime::default(), Vec::new());
+        let mut arrival = ArrivalTime::default();
+        let mut delivered = Vec::new();
         for time in times {
             let now = Timestamp(START + time);
             let count = limit.allowance(arrival, now);
@@ -307,8 +308,8 @@ mod tests {
 
     #[test]
     fn a_raised_limit_does_not_wait_for_the_old_one() {
-        let (hourly, now) =
-            (RateLimit { period: Duration::seconds(3600), ..per_second(1, 1) }, Timestamp(START));
+        let hourly = RateLimit { period: Duration::seconds(3600), ..per_second(1, 1) };
+        let now = Timestamp(START);
         let arrival = per_second(10, 1).adopt(hourly.after(ArrivalTime::default(), now, 1), now);
         assert_eq!(per_second(10, 1).next_allowed_at(arrival), Timestamp(START + 100));
     }
@@ -324,7 +325,8 @@ mod tests {
     impl Rig {
         fn start(&mut self, message: u64) -> EndedAttempt {
             self.now += 1;
-            let (sequence, started_at) = (Sequence(message), Timestamp(self.now));
+            let sequence = Sequence(message);
+            let started_at = Timestamp(self.now);
             let attempt = Attempt(1 + u32::from(self.failed_at.contains_key(&message)));
             self.circuit.on_lease(CircuitBreaker::new(3), sequence, attempt, started_at);
             EndedAttempt { sequence, started_at, previous_failure_at: self.failed_at.get(&message).copied() }
@@ -397,8 +399,10 @@ mod tests {
 
     #[test]
     fn an_attempt_that_spans_a_change_of_the_circuit_neither_closes_it_nor_counts() {
-        let (mut rig, breaker) = (Rig::default(), CircuitBreaker::new(3));
-        let (succeeds, fails) = (rig.start(8), rig.start(9));
+        let mut rig = Rig::default();
+        let breaker = CircuitBreaker::new(3);
+        let succeeds = rig.start(8);
+        let fails = rig.start(9);
         rig.fail([1, 2, 3]);
         rig.circuit.on_ack(breaker, succeeds, Timestamp(rig.now));
         assert_eq!(rig.state(), CircuitState::Open);

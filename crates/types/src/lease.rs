@@ -181,7 +181,8 @@ impl DeliveryState {
     /// The state of a message that was never leased.
     #[must_use]
     pub fn unleased(size: u32, sub_queue: SubQueue, status: DeliveryStatus) -> Self {
-        let (attempt, epoch) = (Attempt(0), Epoch(0));
+        let attempt = Attempt(0);
+        let epoch = Epoch(0);
         Self {
             attempt,
             uncounted: 0,

@@ -302,7 +302,9 @@ impl PageRecord {
         now: Timestamp,
         mut select: impl FnMut(&PageEntry) -> bool,
     ) -> PageIn {
-        let (mut live, mut ready_end, mut selected) = (self.live, self.summary.ready_end, Vec::new());
+        let mut live = self.live;
+        let mut ready_end = self.summary.ready_end;
+        let mut selected = Vec::new();
         for (index, entry) in (0..self.len).zip(entries) {
             if entry.due() <= now {
                 ready_end = ready_end.max(index + 1);

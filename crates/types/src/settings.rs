@@ -373,17 +373,20 @@ pub struct LimitExceeded {
 impl fmt::Display for LimitExceeded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { unit, current, incoming, limit } = *self;
-        let (setting, format_amount) = (unit.setting(), |amount| unit.format(amount));
+        let setting = unit.setting();
+        let format_amount = |amount| unit.format(amount);
         if incoming > limit {
-            let (incoming, limit) = (format_amount(incoming), format_amount(limit));
+            let incoming = format_amount(incoming);
+            let limit = format_amount(limit);
             return write!(
                 f,
                 "the publish has {incoming}, more than the queue's limit of {limit} ({setting}); \
                  publish less data per call, or raise the limit"
             );
         }
-        let (current, incoming, limit) =
-            (format_amount(current), format_amount(incoming), format_amount(limit));
+        let current = format_amount(current);
+        let incoming = format_amount(incoming);
+        let limit = format_amount(limit);
         write!(f, "it holds {current}, the publish adds {incoming}, and the limit is {limit} ({setting}); ")?;
         f.write_str("consume or purge messages, raise the limit, or set overflow to DROP_OLDEST")
     }

@@ -154,7 +154,8 @@ fn stream_envelopes(
     translator: Arc<Translator>,
 ) -> Body {
     let envelopes = unfold(Some(reply), move |reply| {
-        let (descriptor, translator) = (descriptor.clone(), Arc::clone(&translator));
+        let descriptor = descriptor.clone();
+        let translator = Arc::clone(&translator);
         async move {
             let (envelope, rest) = match next_envelope(reply?, &descriptor, &translator.envelopes).await {
                 Ok(Some((envelope, reply))) => (envelope, Some(Ok(reply))),

@@ -142,7 +142,8 @@ impl Logins {
                 logins.remove(oldest);
             }
         }
-        let (code, expires_at) = (generate(CODE_PREFIX), Instant::now() + CODE_LIFETIME);
+        let code = generate(CODE_PREFIX);
+        let expires_at = Instant::now() + CODE_LIFETIME;
         let ended = CancellationToken::new();
         logins.push(Login { code: hash(&code), session: None, token_name, authorization, expires_at, ended });
         code
@@ -150,7 +151,8 @@ impl Logins {
 
     /// Exchanges the request's bearer code for the secret of a session. Fails with `BAD_TOKEN`.
     pub(super) fn redeem<B>(&self, request: &Request<B>) -> Result<String, Status> {
-        let (code, peer) = (bearer_hash(request, CODE_PREFIX), peer_address(request));
+        let code = bearer_hash(request, CODE_PREFIX);
+        let peer = peer_address(request);
         let mut logins = self.current();
         let Some(index) = logins.iter().position(|login| Some(login.code) == code) else {
             self.record(Class::Unauthenticated, "WebLogin", None, peer);
@@ -163,7 +165,8 @@ impl Logins {
                 "the login code was used before, so its session has been ended; run `bbq web` again";
             return Err(Reason::BadToken.status(problem));
         }
-        let (login, secret) = (&mut logins[index], generate(SESSION_PREFIX));
+        let login = &mut logins[index];
+        let secret = generate(SESSION_PREFIX);
         (login.session, login.expires_at) = (Some(hash(&secret)), Instant::now() + SESSION_LIFETIME);
         self.record(Class::Read, "WebLogin", Some(login.credentials()), peer);
         Ok(secret)
@@ -180,7 +183,8 @@ impl Logins {
     /// `BAD_TOKEN` if the session has ended, and with `PERMISSION_MISSING` for a forbidden call.
     pub(super) fn resolve<B>(&self, request: &mut Request<B>) -> Result<Option<Session>, Status> {
         let Some(session) = bearer_hash(request, SESSION_PREFIX) else { return Ok(None) };
-        let (logins, peer) = (self.current(), peer_address(request));
+        let logins = self.current();
+        let peer = peer_address(request);
         let Some(login) = logins.iter().find(|login| login.session == Some(session)) else {
             self.record(Class::Unauthenticated, "WebLogin", None, peer);
             return Err(Reason::BadToken.status("the session has ended; run `bbq web` again"));
@@ -201,7 +205,8 @@ impl Logins {
         client: LocalClient,
         request: Request<Body>,
     ) -> Result<CreateWebLoginResponse, Status> {
-        let (peer, host) = (peer_address(&request), request.uri().host().map(str::to_owned));
+        let peer = peer_address(&request);
+        let host = request.uri().host().map(str::to_owned);
         // A copy, because the original may keep a large buffer of the connection alive.
         let authorization = request.headers().get(AUTHORIZATION).map(HeaderValue::as_bytes);
         let authorization = authorization.and_then(|bytes| HeaderValue::from_bytes(bytes).ok());
@@ -237,8 +242,8 @@ impl Logins {
             Class::Denied | Class::RefusedNode => "PERMISSION_DENIED",
         };
         let peer = peer.map_or_else(|| "unix".to_owned(), |peer| peer.to_string());
-        let (token, token_id) =
-            (credentials.map(|it| it.token_name), credentials.and_then(Credentials::token_id));
+        let token = credentials.map(|it| it.token_name);
+        let token_id = credentials.and_then(Credentials::token_id);
         audit.write(
             class,
             AuditEntry { token, token_id, peer: &peer, ..AuditEntry::new(audit.now(), call, outcome) },

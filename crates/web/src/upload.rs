@@ -41,7 +41,8 @@ struct BufferedBytes(usize);
 impl BufferedBytes {
     /// Raises the part to `len`, unless all parts would then exceed one and a half requests of `limit` bytes.
     fn grow_to(&mut self, len: usize, limit: usize) -> Result<(), Status> {
-        let (added, total_max) = (len - std::mem::replace(&mut self.0, len), limit + limit / 2);
+        let added = len - std::mem::replace(&mut self.0, len);
+        let total_max = limit + limit / 2;
         if BUFFERED_BYTES.fetch_add(added, Ordering::Relaxed) + added <= total_max {
             return Ok(());
         }
@@ -152,7 +153,9 @@ impl JsonBodyReader {
 
 /// Estimates the number of values by counting commas and opening brackets outside strings.
 fn estimate_value_count(json: &[u8]) -> usize {
-    let (mut count, mut in_string, mut bytes) = (0, false, json.iter());
+    let mut count = 0;
+    let mut in_string = false;
+    let mut bytes = json.iter();
     while let Some(byte) = bytes.next() {
         match byte {
             b'\\' => _ = bytes.next(),

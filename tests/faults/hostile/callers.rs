@@ -197,7 +197,8 @@ mod slow {
                 idle.push(wire_h3::Raw::connect(server).await);
             }
             // Authenticated connections stay, up to the caller's fair share.
-            let (mut kept, mut refused) = (Vec::new(), 0);
+            let mut kept = Vec::new();
+            let mut refused = 0;
             for _ in 0..half + 20 {
                 let mut raw = Raw::with_token(server, &secret).await;
                 match raw.admin.list_queues(proto::ListQueuesRequest::default()).await {

@@ -63,7 +63,8 @@ async fn one_queue_never_takes_all_tracked_messages() {
         let holder = IdleConsumer::start(server, &secret, "greedy", 20_000);
         until(&raw_client, "greedy", |stats| stats.leased >= 15_000).await;
         // Wait until the number of leases stops changing.
-        let (mut leased, mut stable_polls) = (0, 0);
+        let mut leased = 0;
+        let mut stable_polls = 0;
         while stable_polls < 10 {
             let now = stats(&raw_client, "greedy").await.leased;
             stable_polls = if now == leased { stable_polls + 1 } else { 0 };

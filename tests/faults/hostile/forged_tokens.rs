@@ -22,7 +22,8 @@ async fn forged_jwts_cost_a_node_one_connection_to_the_leader() {
     ];
     attack("forged JWTs", &args, async |leader| {
         let follower = Setup::new().args(&args).args(&["--join", &leader.join_token().await]).start().await;
-        let (channel, forger) = (channel(&follower).await, JwtIssuer::new("1"));
+        let channel = channel(&follower).await;
+        let forger = JwtIssuer::new("1");
         let call = async |number| {
             let mut admin = Raw::over(&channel, &forger.sign(&json!({ "number": number }))).admin;
             expect_status(within("a rejection", admin.get_server(proto::GetServerRequest {})).await)

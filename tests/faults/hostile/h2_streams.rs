@@ -91,7 +91,8 @@ mod slow {
             // So few fit into memory, and no call is reset.
             publish(3).await;
             let request = proto::SubscribeRequest { queue: "large".to_owned(), ..Default::default() };
-            let (block, body) = (call(server, "/bbq.v1.QueueService/Subscribe"), wire_h3::message(&request));
+            let block = call(server, "/bbq.v1.QueueService/Subscribe");
+            let body = wire_h3::message(&request);
             let each = 16 * scale();
             let subscribe: Vec<u8> = streams(each)
                 .flat_map(|stream| {
@@ -99,7 +100,8 @@ mod slow {
                         .concat()
                 })
                 .collect();
-            let (mut responsive, mut silent) = (Vec::new(), Vec::new());
+            let mut responsive = Vec::new();
+            let mut silent = Vec::new();
             for _ in 0..2 {
                 let peer = PingResponder::connect(server).await;
                 peer.send(&subscribe).await;
@@ -135,7 +137,8 @@ mod slow {
     async fn slow_http_2_headers_time_out_but_slow_uploads_succeed() {
         attack("writers of one byte a second, HTTP/2", &SHORT_KEEP_ALIVE, async |server: &Server| {
             server.client().await.create_queue("slow", QueueSettings::default()).await.unwrap();
-            let (block, body) = (call(server, PUBLISH), publish_to("slow"));
+            let block = call(server, PUBLISH);
+            let body = publish_to("slow");
             // An unfinished header block blocks its whole connection, so the peer can't ack PINGs.
             let mut headers = Vec::new();
             for _ in 0..20 * scale() {

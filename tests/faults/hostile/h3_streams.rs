@@ -162,7 +162,8 @@ mod slow {
             server.client().await.create_queue("slow", QueueSettings::default()).await.unwrap();
             let whole = [publish(server), frames::data(&publish_to("slow"))].concat();
             let raw = Raw::connect(server).await;
-            let (mut headers, mut uploads) = (Vec::new(), Vec::new());
+            let mut headers = Vec::new();
+            let mut uploads = Vec::new();
             for n in 0..200 * scale().min(5) {
                 let (mut send, recv) = within("a stream", raw.connection.open_bi()).await.unwrap();
                 let sent = if n % 2 == 0 { 20 } else { whole.len() - 10 };
@@ -196,7 +197,8 @@ mod slow {
         let args = ["--set", "limits.handshake_timeout_ms=120000"];
         attack("unfinished headers with a token", &args, async |server: &Server| {
             let unfinished = [head(HEADERS, 16_000), vec![0; 15_999]].concat();
-            let (mut connections, mut held) = (Vec::new(), Vec::new());
+            let mut connections = Vec::new();
+            let mut held = Vec::new();
             for _ in 0..scale() {
                 let mut resets = FuturesUnordered::new();
                 // A rejected stream counts against the stream limit until it is dropped, so stop at the first.

@@ -87,7 +87,8 @@ mod slow {
             }
             // Give the server time to retransmit.
             tokio::time::sleep(Duration::from_secs(2)).await;
-            let (mut sent_total, mut received_total) = (0, 0);
+            let mut sent_total = 0;
+            let mut received_total = 0;
             for (socket, sent, received) in &mut sockets {
                 *received += drain(socket);
                 assert!(*received <= *sent * AMPLIFICATION_MAX, "{received} bytes for {sent}");

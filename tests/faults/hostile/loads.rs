@@ -75,7 +75,8 @@ async fn load_and_crash(name: &str, limit: &MemoryLimit, calls: usize, batch: &[
 
 async fn large_calls_fit(megabytes: usize) {
     let _exclusive = EXCLUSIVE.lock().await;
-    let (limit, body) = (MemoryLimit::new(MEMORY_MIB), incompressible(MB));
+    let limit = MemoryLimit::new(MEMORY_MIB);
+    let body = incompressible(MB);
     let calls = 72 / megabytes * scale();
     let batch = vec![Message::new(body.clone()); megabytes];
     let mut server = load_and_crash(&format!("{megabytes} MB a call"), &limit, calls, &batch).await;
@@ -158,7 +159,8 @@ mod slow {
         let mut cluster = Cluster::start_from(vec![setup(0)], &[]).await;
         cluster.client().create_queue(QUEUE, QueueSettings::default()).await.unwrap();
         let producers = [(); 4].map(|()| cluster.client());
-        let (calls, batch) = (2 * scale(), vec![Message::new(incompressible(MB)); 12]);
+        let calls = 2 * scale();
+        let batch = vec![Message::new(incompressible(MB)); 12];
         publish(&producers, calls, &batch).await;
         let join = async {
             for index in 1..3 {

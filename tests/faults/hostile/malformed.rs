@@ -196,7 +196,8 @@ async fn message_bombs_are_rejected_before_decoding() {
     attack("message bombs", &[], async |server: &Server| {
         let caller = Caller::connect(server).await;
         let set = FileDescriptorSet::decode(DESCRIPTORS).unwrap();
-        let (messages, calls) = (messages(&set), calls(&set));
+        let messages = messages(&set);
+        let calls = calls(&set);
         let field = |call: &str, name: &str| {
             let (_, request) = calls.iter().find(|(path, _)| path.ends_with(call)).unwrap();
             let field = messages[request].field.iter().find(|field| field.name() == name).unwrap();
@@ -224,7 +225,8 @@ async fn message_bombs_are_rejected_before_decoding() {
                 ("/bbq.v1.QueueService/Publish", &large),
             ];
             let tasks = bombs.map(|(path, body)| {
-                let (caller, body) = (caller.clone(), Bytes::from(body.clone()));
+                let caller = caller.clone();
+                let body = Bytes::from(body.clone());
                 tokio::spawn(async move { (path, caller.call_without_deadline(path, body).await) })
             });
             for bomb in tasks {
@@ -282,7 +284,8 @@ mod slow {
             let caller = Caller::connect(server).await;
             let set = FileDescriptorSet::decode(DESCRIPTORS).unwrap();
             let messages = messages(&set);
-            let (mut seen, mut fields) = (BTreeSet::new(), 0);
+            let mut seen = BTreeSet::new();
+            let mut fields = 0;
             let mut bodies = Vec::new();
             for (path, request) in calls(&set) {
                 for nested in nested_messages(&messages, &request) {

@@ -47,12 +47,14 @@ impl Probe {
         let grants = [Permission::Publish, Permission::Consume].map(grant);
         let (_, token) = admin.create_token("honest", grants.into(), None).await.unwrap();
         let runtime = BackgroundRuntime::start();
-        let (stop, rounds) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let stop = Arc::new(AtomicBool::new(false));
+        let rounds = Arc::new(AtomicU64::new(0));
         let mut clients = Vec::new();
         for (queue, transport) in [("over-h3", Transport::Http3), ("over-h2", Transport::Http2)] {
             admin.create_queue(queue, QueueSettings::default()).await.unwrap();
             let profile = server.profile_of(Some(&token), transport);
-            let (stop, rounds) = (Arc::clone(&stop), Arc::clone(&rounds));
+            let stop = Arc::clone(&stop);
+            let rounds = Arc::clone(&rounds);
             clients.push(runtime.spawn(async move {
                 let mut latencies = Vec::new();
                 let connect = || Client::connect(profile.clone());

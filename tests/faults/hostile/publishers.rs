@@ -32,7 +32,8 @@ async fn other_callers_cannot_evict_a_transaction_id() {
         // Alternate the queues, because consecutive messages for one queue share one record.
         let publishes: Vec<_> = (0..PUBLISHES).map(|n| publish(["greedy", "greedy-2"][n % 2])).collect();
         let transactions = (0..TRANSACTIONS).map(async |number| {
-            let (publishes, transaction_id) = (publishes.clone(), number.to_string());
+            let publishes = publishes.clone();
+            let transaction_id = number.to_string();
             let request = proto::TransactRequest { publishes, transaction_id, ..Default::default() };
             greedy.queues.clone().transact(request).await.unwrap();
         });

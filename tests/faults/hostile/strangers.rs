@@ -76,7 +76,8 @@ impl LossyQuic {
     async fn connect(server: &Server) -> Self {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         socket.connect(server.address).await.unwrap();
-        let (mut transport, mut cubic) = (quinn::TransportConfig::default(), CubicConfig::default());
+        let mut transport = quinn::TransportConfig::default();
+        let mut cubic = CubicConfig::default();
         cubic.initial_window(64 << 20);
         transport.congestion_controller_factory(Arc::new(cubic)).send_window(64 << 20);
         let config = wire_h3::client_config(&server.profile(), transport);
@@ -136,7 +137,8 @@ impl LossyQuic {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quic_streams_with_gaps_cost_little() {
     cheap_attack("streams without their first byte", &[], async |server: &Server| {
-        let (large, mut held) = (vec![0; 1 << 20], Vec::new());
+        let large = vec![0; 1 << 20];
+        let mut held = Vec::new();
         for number in 0..60 * scale() {
             let mut client = LossyQuic::connect(server).await;
             let (piece, rounds) = if number % 4 == 0 { (&large[..1], 400) } else { (&large[..], 1) };
@@ -205,7 +207,8 @@ async fn leader_and_follower(follower_args: &[&str]) -> (Server, Server) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_answers_health_and_reflection_itself() {
     let (mut leader, follower) = leader_and_follower(&[]).await;
-    let (address, endpoint) = (follower.address, bbq_harness::raw::endpoint(&leader, follower.address));
+    let address = follower.address;
+    let endpoint = bbq_harness::raw::endpoint(&leader, follower.address);
     let connect = async || within("a connection", endpoint.connect()).await.unwrap();
     let unread_channel = endpoint.clone().initial_stream_window_size(1024).connect().await.unwrap();
     let mut unread = Vec::new();

@@ -153,7 +153,8 @@ fn the_page_cache_can_hold_data_that_is_not_on_disk() {
     file.write_all_at(&[1; 12_288], 0).unwrap();
     file.sync_data().unwrap();
     file.write_all_at(&[2; 8192], 0).unwrap();
-    let (file_kind, error) = (FileKind::State, Errno::EIO);
+    let file_kind = FileKind::State;
+    let error = Errno::EIO;
     mounted.disk().faults.push(Fault { calls: &[Call::Sync], file_kind, after: 0, error });
     file.sync_data().unwrap_err();
     mounted.disk().faults.clear();

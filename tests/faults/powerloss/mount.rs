@@ -435,7 +435,8 @@ impl Filesystem for FuseDriver {
     ) {
         let work = |disk: &mut Disk| {
             let size = disk.file(inode.0)?.bytes().len();
-            let (from, until) = (offset(at)?, offset(at.saturating_add(length))?);
+            let from = offset(at)?;
+            let until = offset(at.saturating_add(length))?;
             match mode {
                 0 if until > size => disk.resize(inode.0, until),
                 0 | KEEP_SIZE => Ok(()),

@@ -96,7 +96,8 @@ impl Soak {
     }
 
     async fn start(&self, server: &Server) -> (Vec<Actor<Remote>>, JoinSet<()>) {
-        let (mut actors, mut tasks) = (Vec::new(), Vec::new());
+        let mut actors = Vec::new();
+        let mut tasks = Vec::new();
         for (number, transport) in
             (0..self.workloads).zip([Transport::Http3, Transport::Http2].into_iter().cycle())
         {

@@ -55,7 +55,8 @@ impl CertificateAuthority {
         if name.contains("://") {
             params.subject_alt_names = vec![SanType::URI(name.try_into().unwrap())];
         }
-        let (key, serial) = (KeyPair::generate().unwrap(), rand::random::<u64>());
+        let key = KeyPair::generate().unwrap();
+        let serial = rand::random::<u64>();
         (params.serial_number, params.not_after) =
             (Some(serial.into()), OffsetDateTime::now_utc() + validity);
         self.write(file, &(params.signed_by(&key, &self.issuer).unwrap().pem() + &key.serialize_pem()));

@@ -97,7 +97,8 @@ impl IdleConsumer {
     pub fn start(server: &Server, token: &str, queue: &str, count: usize) -> Self {
         let runtime = BackgroundRuntime::start();
         let endpoint = endpoint(server, server.address);
-        let (token, queue) = (token.to_owned(), queue.to_owned());
+        let token = token.to_owned();
+        let queue = queue.to_owned();
         runtime.spawn(async move {
             let raw = Raw::over(&endpoint.connect().await.expect("a connection"), &token);
             let streams = (0..count).step_by(PER_STREAM).map(async |first| {

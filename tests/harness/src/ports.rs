@@ -62,6 +62,7 @@ impl Allocator {
 
 #[test]
 fn an_unbound_port_is_not_given_to_another_process() {
-    let (mut ours, mut theirs) = (Allocator::new(), Allocator::new());
+    let mut ours = Allocator::new();
+    let mut theirs = Allocator::new();
     assert_ne!(ours.allocate(), theirs.allocate());
 }

@@ -157,7 +157,8 @@ impl Captured {
 
     /// Like [`Self::contains`], but waits as long as `progress` changes.
     pub async fn contains_after(&self, text: &str, progress: impl Fn() -> usize) -> String {
-        let (mut output, what) = (self.output.clone(), format!("{text:?} of {}", self.label));
+        let mut output = self.output.clone();
+        let what = format!("{text:?} of {}", self.label);
         drop(while_progressing(&what, progress, output.wait_for(|output| output.contains(text))).await);
         self.contains(text).await
     }

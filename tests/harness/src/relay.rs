@@ -76,8 +76,10 @@ impl Drop for Relay {
 }
 
 async fn forward(front: UdpSocket, mut back: UdpSocket, path: Arc<Path>) {
-    let (mut client, mut old_ports) = (None, Vec::new());
-    let (mut up, mut down) = (vec![0; 65_536], vec![0; 65_536]);
+    let mut client = None;
+    let mut old_ports = Vec::new();
+    let mut up = vec![0; 65_536];
+    let mut down = vec![0; 65_536];
     loop {
         tokio::select! {
             () = path.rebind.notified() => {

@@ -210,7 +210,8 @@ impl Setup {
             word.and_then(|word| word.parse().ok())
                 .unwrap_or_else(|| panic!("no address after {after:?}: {banner}"))
         };
-        let (calls, operations) = (address("https://"), address("http://"));
+        let calls = address("https://");
+        let operations = address("http://");
         Server { process, address: calls, operations, setup: self }
     }
 

@@ -106,7 +106,8 @@ async fn measure(network: &Network, link: Link, contender: Contender, length: Du
     eventually("the client's first packet", async || (delivered() > before).then_some(())).await;
     // Connecting and slow start are left out.
     sleep(length / 4).await;
-    let (before, started) = (delivered(), Instant::now());
+    let before = delivered();
+    let started = Instant::now();
     sleep(length * 3 / 4).await;
     let megabits = f64::from(u32::try_from(delivered() - before).unwrap()) * 8e-6;
     let mbit_per_second = megabits / started.elapsed().as_secs_f64();
@@ -114,7 +115,8 @@ async fn measure(network: &Network, link: Link, contender: Contender, length: Du
 }
 
 fn spawn_client(server: &Server, contender: Contender, uploads: u32, length: Duration) -> Process {
-    let (uploads, length) = (uploads.to_string(), format!("{}ms", length.as_millis()));
+    let uploads = uploads.to_string();
+    let length = format!("{}ms", length.as_millis());
     let mut client = binary(&tool("scenarios"));
     client.args(["mixed", "--json", "--uploads", &uploads, "--duration", &length]);
     client.arg("--profile").arg(server.profile_path()).args(contender.tcp.map(|_| "--http2"));

@@ -37,7 +37,8 @@ pub fn table(rows: &[Row]) -> String {
         for (contender, figures) in CONTENDERS.iter().zip(figures) {
             let Figures { mbit_per_second, alone, beside_uploads } = *figures;
             let cells = [number(mbit_per_second), range(alone), range(beside_uploads)].join(" | ");
-            let (round_trip, loss) = (link.round_trip_ms, link.loss_percent);
+            let round_trip = link.round_trip_ms;
+            let loss = link.loss_percent;
             _ = writeln!(table, "| {round_trip} ms | {loss} % | {} | {cells} |", contender.name);
         }
     }
@@ -113,7 +114,8 @@ impl Svg {
         self.text((PANELS[0] + length + 5.0, y + 4.0), SMALL, &number(figures.mbit_per_second));
         for (left, latency) in [(PANELS[1], figures.alone), (PANELS[2], figures.beside_uploads)] {
             let x_of = |ms: f64| left + ms.log10().clamp(0.0, 4.5) * AXIS / 4.0;
-            let (p50, p99) = (x_of(latency.p50_ms), x_of(latency.p99_ms));
+            let p50 = x_of(latency.p50_ms);
+            let p99 = x_of(latency.p99_ms);
             self.rectangle((p50, y - 1.5), (p99 - p50, 3.0), colour);
             _ = writeln!(self.0, "<circle cx=\"{p50:.1}\" cy=\"{y}\" r=\"4.5\" fill=\"{colour}\"/>");
         }

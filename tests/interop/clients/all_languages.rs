@@ -81,7 +81,8 @@ async fn generated_code_is_up_to_date() {
         let files = files_below(regenerated.path());
         assert!(!files.is_empty(), "{}: nothing was generated", language.name);
         for file in &files {
-            let (fresh, committed) = (regenerated.path().join(file), language.directory().join(file));
+            let fresh = regenerated.path().join(file);
+            let committed = language.directory().join(file);
             let same = std::fs::read(&committed).ok() == Some(std::fs::read(fresh).unwrap());
             assert!(same, "{} is out of date: run `make generate`", committed.display());
         }

@@ -107,10 +107,12 @@ async fn create_token(admin: &Client) -> (String, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_worker_waits_for_a_token_that_is_renewed_late() {
-    let (subjects, server) = (subjects().await, Server::start().await);
+    let subjects = subjects().await;
+    let server = Server::start().await;
     let admin = server.client().await;
     let run = async |subject: &Subject| {
-        let (path, (id, secret)) = (file(&server, &subject.queue), create_token(&admin).await);
+        let path = file(&server, &subject.queue);
+        let (id, secret) = create_token(&admin).await;
         std::fs::write(&path, secret).unwrap();
         let profile = Profile { token: None, token_file: Some(path.clone()), ..server.profile() };
         let mut worker = Worker::spawn(&server, subject, &profile).await;
@@ -134,7 +136,8 @@ async fn every_worker_waits_for_a_token_that_is_renewed_late() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_worker_waits_for_a_certificate_that_is_renewed_late() {
-    let (subjects, ca) = (subjects().await, CertificateAuthority::new("ours"));
+    let subjects = subjects().await;
+    let ca = CertificateAuthority::new("ours");
     let trust = [ca.set("tls.client_ca", "ca.pem"), ca.set("tls.client_crl", "crl.pem")];
     let server = Setup::new().args(&[&trust[0], &trust[1]]).start().await;
     server.run(&["token", "create", "worker", "--for", "worker.example.com", "--grant", "admin"]).await.ok();
@@ -164,7 +167,8 @@ async fn every_worker_waits_for_a_certificate_that_is_renewed_late() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_worker_ends_if_its_token_was_never_accepted_or_cannot_be_renewed() {
-    let (languages, server) = (super::prepared().await, Server::start().await);
+    let languages = super::prepared().await;
+    let server = Server::start().await;
     let admin = server.client().await;
     let wrong = file(&server, "wrong");
     std::fs::write(&wrong, "wrong").unwrap();

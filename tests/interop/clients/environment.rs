@@ -73,7 +73,8 @@ impl Servers {
         use Expected::{Failure, Local, Remote};
 
         let Self { local, remote, .. } = self;
-        let (remote_url, remote_ca) = (("BBQ_URL", url(remote)), ("BBQ_CA_FILE", ca(remote)));
+        let remote_url = ("BBQ_URL", url(remote));
+        let remote_ca = ("BBQ_CA_FILE", ca(remote));
         let remote_token = ("BBQ_TOKEN", token(remote));
         let token_file = ("BBQ_TOKEN_FILE", self.file("token", &(token(remote) + "\n")));
         let moved = self.profile("moved.toml", &Profile { url: DEAD_URL.into(), ..remote.profile() });
@@ -87,7 +88,8 @@ impl Servers {
         let padded = all.clone().map(|(name, value)| (name, format!(" {value}\n")));
         let empty = ["BBQ_PROFILE", "BBQ_URL", "BBQ_CA_FILE", "BBQ_TOKEN", "BBQ_TOKEN_FILE"];
         let two_urls = ("BBQ_URL", format!("{},{DEAD_URL}", url(remote)));
-        let (local_url, invalid_url) = (("BBQ_URL", url(local)), ("BBQ_URL", "ftp://127.0.0.1:1".to_owned()));
+        let local_url = ("BBQ_URL", url(local));
+        let invalid_url = ("BBQ_URL", "ftp://127.0.0.1:1".to_owned());
         let missing_ca = ("BBQ_CA_FILE", "/no/such/ca.pem".to_owned());
         vec![
             ("empty-is-unset", empty.map(|name| (name, String::new())).into(), Local),
@@ -140,7 +142,8 @@ impl Servers {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_client_reads_the_environment_alike() {
-    let (languages, servers) = (super::prepared().await, Servers::start().await);
+    let languages = super::prepared().await;
+    let servers = Servers::start().await;
     let cases = servers.cases();
     let check_language = async |language: &&Language| {
         for (name, variables, expected) in cases.clone() {

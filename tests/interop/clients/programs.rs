@@ -50,7 +50,8 @@ async fn check(language: &str, directory: &str, args: &[&str]) {
     let prepared = tokio::time::timeout(PREPARE_TIMEOUT, prepare.output()).await.unwrap().unwrap();
     assert!(prepared.status.success(), "prepare: {}", String::from_utf8_lossy(&prepared.stderr));
 
-    let (server, address) = (Server::start().await, non_ephemeral_address());
+    let server = Server::start().await;
+    let address = non_ephemeral_address();
     server.run(&["queue", "create", "orders"]).await.ok();
     let mut command = script_command(&directory.join("run"));
     command
@@ -92,7 +93,8 @@ impl Drop for Group {
 
 /// Places orders, sends SIGTERM in between, and returns the ids that were answered with 202.
 async fn order_until_stopped(program: &Process, address: SocketAddr) -> BTreeSet<u64> {
-    let (next_id, is_stopping) = (AtomicU64::new(1), AtomicBool::new(false));
+    let next_id = AtomicU64::new(1);
+    let is_stopping = AtomicBool::new(false);
     let customer = async |_| {
         let mut accepted = Vec::new();
         loop {
@@ -132,7 +134,9 @@ async fn request(address: SocketAddr, line: &str, body: &str) -> Option<u16> {
 }
 
 async fn stored_orders(server: &Server) -> BTreeSet<u64> {
-    let (client, mut ids, mut token) = (server.client().await, BTreeSet::new(), String::new());
+    let client = server.client().await;
+    let mut ids = BTreeSet::new();
+    let mut token = String::new();
     loop {
         let page = PageRequest { size: 1000, token };
         let page = client.peek("orders", proto::MessageState::Unspecified, page).await.unwrap();

@@ -37,7 +37,8 @@ pub async fn run_all(language: &'static Language, transport: &'static str, scale
     let server = Arc::new(RwLock::new(Some(Server::start().await)));
     let slots = Arc::new(Semaphore::new(CONCURRENCY));
     let run = |(scenario, exclusive): (&'static str, bool)| {
-        let (server, slots) = (Arc::clone(&server), Arc::clone(&slots));
+        let server = Arc::clone(&server);
+        let slots = Arc::clone(&slots);
         async move {
             let slot = slots
                 .acquire_many(if exclusive { 3 } else { 1 })
@@ -100,13 +101,16 @@ async fn serve_runner(child: &mut Child, server: &Shared) -> Result<(), String> 
     let mut stdin = child.stdin.take().expect("the stream is piped");
     let stdout: ChildStdout = child.stdout.take().expect("the stream is piped");
     let mut lines = BufReader::new(stdout).lines();
-    let (mut error_server, mut proxy, mut pair) = (None, None, None);
+    let mut error_server = None;
+    let mut proxy = None;
+    let mut pair = None;
     while let Some(line) = lines.next_line().await.map_err(|error| error.to_string())? {
         let message: Value = serde_json::from_str(&line).map_err(|_| format!("not JSON: {line}"))?;
         match (message["ask"].as_str(), message["result"].as_str()) {
             (Some("errors"), None) => {
                 let error_server = error_server.insert(ErrorServer::start());
-                let (profile, cases) = (error_server.profile_path(), error_server.cases());
+                let profile = error_server.profile_path();
+                let cases = error_server.cases();
                 let done = json!({"done": "errors", "profile": profile, "cases": cases});
                 reply(&mut stdin, &done).await?;
             }

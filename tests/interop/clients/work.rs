@@ -149,10 +149,13 @@ pub async fn run(language: &Language, jobs: usize, envoy: Option<&Path>) {
     let all = (jobs - 1) as u64;
     // The result counts at which the server restarts.
     let restarts = [all / 5, all * 3 / 5];
-    let (mut restarted, mut replaced) = (0, 0);
+    let mut restarted = 0;
+    let mut replaced = 0;
     let results = format!("{QUEUE}-results");
     let dead_letters = format!("{QUEUE}-dead");
-    let (mut done, mut dead, mut since) = (0, 0, Instant::now());
+    let mut done = 0;
+    let mut dead = 0;
+    let mut since = Instant::now();
     while done + dead < jobs as u64 {
         workers.replace_crashed().await;
         let now = (ready(&client, &results).await, ready(&client, &dead_letters).await);

@@ -232,7 +232,8 @@ static LINK_PROGRAM: LazyLock<Result<PathBuf, String>> = LazyLock::new(|| {
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR"));
     std::fs::create_dir_all(directory).unwrap();
     // Renamed afterwards, because another test process may be running the program.
-    let (program, new) = (directory.join("link"), directory.join(format!("link-{}", std::process::id())));
+    let program = directory.join("link");
+    let new = directory.join(format!("link-{}", std::process::id()));
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/namespaces/link.c");
     execute(Command::new("cc").args(["-O2", source, "-o"]).arg(&new))?;
     std::fs::rename(new, &program).unwrap();

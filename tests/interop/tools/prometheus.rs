@@ -31,7 +31,8 @@ fn expressions(dashboard: &Value) -> Vec<&str> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_alert_has_a_passing_promtool_test() {
-    let (rules, tests) = (page(RULES), page("deploy/prometheus/rules_test.yaml"));
+    let rules = page(RULES);
+    let tests = page("deploy/prometheus/rules_test.yaml");
     let alerts: Vec<_> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
     assert!(alerts.len() > 10);
     for alert in alerts {
@@ -54,7 +55,8 @@ async fn the_dashboard_is_well_formed() {
         assert!(!dashboard[key].is_null(), "{key}");
     }
     let panels = dashboard["panels"].as_array().unwrap();
-    let (mut ids, mut cells) = (BTreeSet::new(), BTreeSet::new());
+    let mut ids = BTreeSet::new();
+    let mut cells = BTreeSet::new();
     for panel in panels {
         let title = panel["title"].as_str().unwrap();
         assert!(ids.insert(panel["id"].as_u64().unwrap()), "{title}: duplicate id");

@@ -80,7 +80,8 @@ impl State {
                 // Recovery persists the rows that it finds before it reads them, so they count as durable.
                 let kept = self.rng.random_range(self.flushed..=self.log.len());
                 let rows = self.rows_after(kept);
-                let (names, durable_names) = (self.names.clone(), self.durable_names.clone());
+                let names = self.names.clone();
+                let durable_names = self.durable_names.clone();
                 let named: BTreeSet<_> = names.values().chain(durable_names.values()).collect();
                 let mut inodes = self.inodes.clone();
                 inodes.retain(|inode, _| named.contains(inode));
@@ -95,7 +96,8 @@ impl State {
                     self.names.keys().chain(self.durable_names.keys()).cloned().collect();
                 let mut image = Image { rows, ..Image::default() };
                 for (number, path) in (1..).zip(paths) {
-                    let (cached, durable) = (self.names.get(&path), self.durable_names.get(&path));
+                    let cached = self.names.get(&path);
+                    let durable = self.durable_names.get(&path);
                     let chosen = if self.rng.random_bool(0.5) { cached } else { durable };
                     if let Some(inode) = chosen {
                         let contents = self.inodes[inode].torn(&mut self.rng, keeps);

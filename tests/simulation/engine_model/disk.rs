@@ -287,7 +287,9 @@ impl Disk {
         let bytes = self.rng.random_range(1..50_000);
         let count = self.rng.random_range(1..10);
         let store = self.store();
-        let (mut found, mut from, until) = (Vec::new(), record.cursor, store.cold_end(sub_queue));
+        let mut found = Vec::new();
+        let mut from = record.cursor;
+        let until = store.cold_end(sub_queue);
         while record.messages > 0 && from < until {
             let read = store.reader().scan(sub_queue, (from, until), count, bytes).expect("it can be read");
             let sizes = store.reader().scan_sizes(sub_queue, (from, until), count).expect("they can be read");
@@ -427,7 +429,8 @@ fn copy(from: &Path, to: &Path) -> io::Result<bool> {
     let mut same = true;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let (source, target) = (entry.path(), to.join(entry.file_name()));
+        let source = entry.path();
+        let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
             same &= copy(&source, &target)?;
         } else {
@@ -448,7 +451,8 @@ fn is_same(from: &Path, to: &Path) -> io::Result<bool> {
         return Ok(false);
     }
     for name in names(from)? {
-        let (source, target) = (from.join(&name), to.join(&name));
+        let source = from.join(&name);
+        let target = to.join(&name);
         let same =
             if source.is_dir() { is_same(&source, &target)? } else { fs::read(source)? == fs::read(target)? };
         if !same {

@@ -162,7 +162,8 @@ impl<S: ScriptStore> History<S> {
                 hit
             });
             self.line(line.expect("the roll is below the sum").1);
-            let (engine, store) = (&self.script.engine, self.script.store.messages());
+            let engine = &self.script.engine;
+            let store = self.script.store.messages();
             let resident = store.paged().next().map(|_| store.restored_without_pages());
             compare(&self.model, resident.as_ref().unwrap_or(engine), self.start);
             compare_turns(&self.model, engine);
@@ -174,12 +175,14 @@ impl<S: ScriptStore> History<S> {
         match line {
             Line::Publish => self.publish(),
             Line::Lease => {
-                let (queue, owner) = (self.name(), self.choose(&["s", "t", "s%x", "t%x", "u%y"]));
+                let queue = self.name();
+                let owner = self.choose(&["s", "t", "s%x", "t%x", "u%y"]);
                 self.lease(&queue, Kind::Stream, owner);
             }
             Line::Receive => {
                 self.streams += 1;
-                let (queue, owner) = (self.name(), format!("r{}", self.streams));
+                let queue = self.name();
+                let owner = format!("r{}", self.streams);
                 self.lease(&queue, Kind::Receive, &owner);
             }
             Line::Grant => self.grant(),
@@ -204,8 +207,9 @@ impl<S: ScriptStore> History<S> {
             }
             Line::Release => self.release(),
             Line::Detach => {
-                let (queue, owner, ms) =
-                    (self.name(), self.choose(&SESSIONS), self.choose(&[0, 1000, 60_000]));
+                let queue = self.name();
+                let owner = self.choose(&SESSIONS);
+                let ms = self.choose(&[0, 1000, 60_000]);
                 let by_consumer = self.rng.random_ratio(3, 4);
                 let expected = self.model.detach(&queue, owner, ms, by_consumer);
                 let uncounted = if by_consumer { "" } else { " uncounted" };
@@ -323,7 +327,8 @@ impl<S: ScriptStore> History<S> {
         let name = self.choose(&["q1", "q2", "q3"]);
         let limited = self.rng.random_ratio(1, 3);
         let (fifo, by_key) = self.choose(&[(true, false), (false, true), (false, false)]);
-        let (dead, at_most_once) = (self.dead(), self.rng.random_ratio(1, 5));
+        let dead = self.dead();
+        let at_most_once = self.rng.random_ratio(1, 5);
         let settings = Settings {
             at_most_once,
             buffered: self.rng.random_ratio(1, 5),
@@ -422,7 +427,8 @@ impl<S: ScriptStore> History<S> {
     }
 
     fn redrive(&mut self) {
-        let (queue, count) = (self.name(), self.batch());
+        let queue = self.name();
+        let count = self.batch();
         let of = self.rng.random_bool(0.5).then(|| self.choose(&["q1", "q2", "q3"]));
         let expected = self.model.redrive(&queue, count, of);
         let of = of.map_or(String::new(), |of| format!(" of {of}"));
@@ -430,8 +436,9 @@ impl<S: ScriptStore> History<S> {
     }
 
     fn backoff(&mut self) -> Option<(u64, u64, u64)> {
-        let (initial, growth, max) =
-            (self.choose(&[1, 500, 1000]), self.choose(&[1, 2, 3]), self.choose(&[1000, 4000]));
+        let initial = self.choose(&[1, 500, 1000]);
+        let growth = self.choose(&[1, 2, 3]);
+        let max = self.choose(&[1000, 4000]);
         self.rng.random_ratio(1, 4).then_some((initial, growth, max))
     }
 
@@ -476,7 +483,8 @@ impl<S: ScriptStore> History<S> {
     }
 
     fn lease(&mut self, queue: &str, kind: Kind, owner: &str) {
-        let (count, ms) = (self.batch(), self.rng.random_bool(0.5).then(|| self.lease_ms()));
+        let count = self.batch();
+        let ms = self.rng.random_bool(0.5).then(|| self.lease_ms());
         let expected = self.model.lease(queue, count, ms, owner, kind);
         let verb = if kind == Kind::Stream { "lease" } else { "receive" };
         let ms = ms.map_or(String::new(), |ms| format!(" {}", time(ms)));
@@ -485,7 +493,8 @@ impl<S: ScriptStore> History<S> {
 
     /// A `Lease` command with candidates that may be out of date.
     fn grant(&mut self) {
-        let (queue, owner) = (self.name(), self.choose(&["s", "t"]));
+        let queue = self.name();
+        let owner = self.choose(&["s", "t"]);
         let index = self.model.last(&queue).expect("it was made");
         let end = self.model.queues[index].messages.len() + 2;
         let ready = self.model.queues[index].ready();
@@ -523,7 +532,8 @@ impl<S: ScriptStore> History<S> {
         }
         self.streams += 1;
         let name = format!("j{}", self.streams);
-        let (messages, bytes) = (self.rng.random_range(1..5), self.rng.random_range(1..150));
+        let messages = self.rng.random_range(1..5);
+        let bytes = self.rng.random_range(1..150);
         self.model.join(&queue, &name, messages, bytes);
         self.run_line(&format!("join {queue} {name} {messages} messages {bytes} bytes"), "ok");
     }
@@ -550,7 +560,8 @@ impl<S: ScriptStore> History<S> {
         };
         let index = self.rng.random_range(0..stream.unsent.len());
         let (message, _) = stream.unsent.remove(index);
-        let (queue, name) = (self.model.queues[stream.queue].name.clone(), stream.name.clone());
+        let queue = self.model.queues[stream.queue].name.clone();
+        let name = stream.name.clone();
         self.run_line(&format!("sent {queue} {name} {message}"), "ok");
     }
 
@@ -558,7 +569,8 @@ impl<S: ScriptStore> History<S> {
         let streams = self.model.streams.iter().map(|stream| stream.name.as_str());
         let receive = format!("r{}", self.streams);
         let names: Vec<_> = ["s", "t", &receive].into_iter().chain(streams).map(str::to_owned).collect();
-        let (queue, owner) = (self.name(), names[self.rng.random_range(0..names.len())].clone());
+        let queue = self.name();
+        let owner = names[self.rng.random_range(0..names.len())].clone();
         let counted = self.rng.random_bool(0.5);
         let expected = self.model.release(&queue, &owner, counted);
         let uncounted = if counted { "" } else { " uncounted" };
@@ -567,7 +579,8 @@ impl<S: ScriptStore> History<S> {
 
     /// Lets several consumers of one queue crash in a row, which makes suspects.
     fn crashes(&mut self) {
-        let (queue, owner) = (self.name(), self.choose(&SESSIONS));
+        let queue = self.name();
+        let owner = self.choose(&SESSIONS);
         for _ in 0..self.rng.random_range(1..=3) {
             self.lease(&queue, Kind::Stream, owner);
             let expected = self.model.detach(&queue, owner, 0, true);
@@ -578,7 +591,8 @@ impl<S: ScriptStore> History<S> {
     }
 
     fn resume(&mut self) {
-        let (name, owner) = (self.name(), self.choose(&SESSIONS));
+        let name = self.name();
+        let owner = self.choose(&SESSIONS);
         let queue = self.model.last(&name).expect("it was made");
         let lease_refs: Vec<_> =
             (0..self.rng.random_range(0..=6)).filter_map(|_| self.receipt(queue)).collect();
@@ -682,8 +696,9 @@ pub(super) fn words(new_messages: &[NewMessage]) -> String {
     let time_to_live =
         |time_to_live: Option<u64>| time_to_live.map_or(String::new(), |ms| format!("^{}", time(ms)));
     let word = |one: &NewMessage| {
-        let (priority, delay, time_to_live) =
-            (priority(one.priority), delay(one.delay), time_to_live(one.time_to_live));
+        let priority = priority(one.priority);
+        let delay = delay(one.delay);
+        let time_to_live = time_to_live(one.time_to_live);
         let NewMessage { label, size, .. } = one;
         format!(" {label}:{size}{priority}{}{delay}{time_to_live}{}", key(&one.key), id(&one.id))
     };

@@ -162,7 +162,9 @@ impl Model {
             Err("gone") if action == Action::Ack => return Ok(()),
             checked => checked?,
         };
-        let (now, epoch, state) = (self.now, self.epoch, &mut self.queues[queue]);
+        let now = self.now;
+        let epoch = self.epoch;
+        let state = &mut self.queues[queue];
         if !matches!(action, Action::Ack | Action::Nack(Retry::Unstarted)) {
             state.check_processing_time(index, now)?;
         }
@@ -201,7 +203,8 @@ impl Model {
 
     /// Ends a message's lease, if it has one, and returns how many leases ended, including revoked ones.
     fn requeue(&mut self, queue: usize, index: usize, cause: Cause) -> u64 {
-        let (now, settings) = (self.now, self.queues[queue].settings.clone());
+        let now = self.now;
+        let settings = self.queues[queue].settings.clone();
         let message = &mut self.queues[queue].messages[index];
         let Some(lease) = message.lease().cloned() else { return 0 };
         let was_counted = match cause {
@@ -338,7 +341,8 @@ impl Model {
         }
         let mut order: Vec<_> = (0..lease_refs.len()).collect();
         order.sort_by_key(|&position| lease_refs[position].sequence);
-        let (mut results, mut seen) = (vec![Ok(()); lease_refs.len()], BTreeSet::new());
+        let mut results = vec![Ok(()); lease_refs.len()];
+        let mut seen = BTreeSet::new();
         for position in order {
             results[position] = self.check_receipt(queue, lease_refs[position]).and_then(|index| {
                 if seen.insert(index) { self.transfer(queue, index, owner) } else { Ok(()) }

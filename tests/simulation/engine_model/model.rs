@@ -203,8 +203,13 @@ pub struct PlannedPublish {
 
 impl Message {
     pub fn new(label: String, size: u64, published_at: u64, source: Option<String>) -> Self {
-        let (attempts, skipped) = (Vec::new(), Vec::new());
-        let (priority, key, scheduled, time_to_live, state) = (0, None, false, None, State::Untracked);
+        let attempts = Vec::new();
+        let skipped = Vec::new();
+        let priority = 0;
+        let key = None;
+        let scheduled = false;
+        let time_to_live = None;
+        let state = State::Untracked;
         let uncounted = 0;
         Self {
             label,
@@ -271,7 +276,8 @@ impl Queue {
         };
         let mut ready: Vec<_> = (0..self.messages.len()).filter(is_ready).collect();
         ready.sort_by_key(|&index| {
-            let (message, class) = (&self.messages[index], self.class(index));
+            let message = &self.messages[index];
+            let class = self.class(index);
             let turn = self.class_order().iter().position(|&other| other == class);
             (
                 std::cmp::Reverse(message.priority),
@@ -377,7 +383,8 @@ impl Model {
 
     /// The messages that a publish would store, or `None` if the queue would exceed a limit.
     pub fn plan_publish(&self, index: usize, new_messages: &[NewMessage]) -> Option<PlannedPublish> {
-        let (now, queue) = (self.now, &self.queues[index]);
+        let now = self.now;
+        let queue = &self.queues[index];
         let mut planned = PlannedPublish { duplicates: Vec::new(), new: Vec::new(), ids: queue.ids.clone() };
         for NewMessage { label, size, priority, key, delay, time_to_live, id } in new_messages {
             let known = |(other, _, published_at): &&(String, usize, u64)| {
@@ -398,11 +405,13 @@ impl Model {
                 State::Untracked
             };
             let message = Message::new(label.clone(), *size, now, None);
-            let (key, time_to_live) = (key.clone(), *time_to_live);
+            let key = key.clone();
+            let time_to_live = *time_to_live;
             planned.new.push(Message { priority, key, state, scheduled: waits, time_to_live, ..message });
         }
         let existing = || queue.messages.iter().filter(|message| message.exists()).chain(&planned.new);
-        let (count, bytes) = (existing().count() as u64, existing().map(|message| message.size).sum::<u64>());
+        let count = existing().count() as u64;
+        let bytes = existing().map(|message| message.size).sum::<u64>();
         let over = |held: u64, max: u64| max > 0 && held > max;
         let Settings { messages_max, bytes_max, drop_oldest, .. } = queue.settings;
         let full =
@@ -441,9 +450,12 @@ impl Model {
         if queue.settings.by_key {
             return list(&queue.lease_by_key(count, &terms));
         }
-        let (mut receipts, mut has_suspect, mut refused_priority) = (Vec::new(), false, None);
+        let mut receipts = Vec::new();
+        let mut has_suspect = false;
+        let mut refused_priority = None;
         for next in queue.candidates() {
-            let (is_suspect, priority) = (queue.messages[next].is_suspect(), queue.messages[next].priority);
+            let is_suspect = queue.messages[next].is_suspect();
+            let priority = queue.messages[next].priority;
             if is_suspect && refused_priority == Some(priority) {
                 continue;
             }
@@ -645,7 +657,8 @@ impl Model {
                 .expect("a known label");
             // Classes take turns, and a suspect may be overtaken. `grant` checks key order.
             let may_be_overtaken = |other: usize| {
-                let (class, own_class) = (self.queues[index].class(other), self.queues[index].class(first));
+                let class = self.queues[index].class(other);
+                let own_class = self.queues[index].class(first);
                 class == ReadyClass::Suspect
                     || (class != own_class && messages[other].priority == messages[first].priority)
             };

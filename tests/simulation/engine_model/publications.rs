@@ -126,7 +126,8 @@ impl<S: ScriptStore> History<S> {
     /// Creates or deletes a topic or a binding.
     pub(super) fn topic(&mut self) {
         let topic = self.choose(&["t1", "t2"]);
-        let (queue, pattern) = (self.name(), self.pattern());
+        let queue = self.name();
+        let pattern = self.pattern();
         let attributes = self.attributes(1);
         let of = format!("{topic} {queue} {pattern}{}", pair_words(&attributes));
         let (line, expected) = match self.rng.random_range(0..12) {
@@ -216,7 +217,8 @@ impl Model {
         if parts.publishes.iter().any(|(queue, _)| trial.alive(queue).is_none()) {
             return "no-queue".to_owned();
         }
-        let (mut stored, mut known) = (Vec::new(), Vec::new());
+        let mut stored = Vec::new();
+        let mut known = Vec::new();
         for (queue, new_messages) in &parts.publishes {
             let index = trial.alive(queue).expect("checked above");
             let suffixed =
@@ -264,7 +266,8 @@ impl<S: ScriptStore> History<S> {
             }
         }
         for _ in 0..self.rng.random_range(1..=2) {
-            let (queue, new_messages) = (self.name(), self.messages());
+            let queue = self.name();
+            let new_messages = self.messages();
             text.push_str(&format!(" publish {queue}{}", words(&new_messages)));
             parts.publishes.push((queue, new_messages));
         }

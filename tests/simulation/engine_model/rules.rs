@@ -73,7 +73,8 @@ impl Model {
     pub fn expire(&mut self, queue: &str) -> String {
         self.ended_leases.clear();
         let Some(index) = self.alive(queue) else { return "no-queue".to_owned() };
-        let (queue, mut expired) = (&self.queues[index], Vec::new());
+        let queue = &self.queues[index];
+        let mut expired = Vec::new();
         let mut ready = queue.ready();
         ready.extend((0..queue.messages.len()).filter(|&it| queue.is_held_back(it)));
         for (priority, is_new) in (0..10).rev().flat_map(|priority| [(priority, false), (priority, true)]) {
@@ -175,7 +176,9 @@ impl Model {
         let source = self.queues[from].name.clone();
         let message = &mut self.queues[from].messages[index];
         message.state = State::Gone;
-        let (label, size, priority) = (format!("{}'", message.label), message.size, message.priority);
+        let label = format!("{}'", message.label);
+        let size = message.size;
+        let priority = message.priority;
         let key = message.key.clone();
         let priority = if self.queues[to].is_ordered() { 0 } else { priority };
         let arrived = Message { priority, key, ..Message::new(label.clone(), size, self.now, Some(source)) };

@@ -77,8 +77,10 @@ impl Books {
 
     /// Enters a message that was stored under `sequence` at `now`.
     pub fn publish(&mut self, job: Job, content: &Content, sequence: u64, now: u64, log: &mut Log) {
-        let (queue, envelope) = (&mut self.queue, content.envelope().unwrap_or_default());
-        let (name, window) = (queue.name.clone(), queue.settings.deduplication_window.0);
+        let queue = &mut self.queue;
+        let envelope = content.envelope().unwrap_or_default();
+        let name = queue.name.clone();
+        let window = queue.settings.deduplication_window.0;
         let id = envelope.deduplication.map(|id| id.0[1]).filter(|_| window > 0);
         let original = id.and_then(|id| queue.deduplication_ids.get(&id).copied());
         if sequence < queue.next_sequence {
@@ -111,7 +113,8 @@ impl Books {
     /// Asks the server which of the `failed` messages have survived their last attempt; see
     /// [`Model::survivors`]. A survivor may have expired at once, and be a dead letter for that reason.
     pub async fn find_survivors(&mut self, handle: &Handle, failed: Vec<u64>) {
-        let (name, max_attempts) = (self.queue.name.clone(), self.queue.settings.max_attempts);
+        let name = self.queue.name.clone();
+        let max_attempts = self.queue.settings.max_attempts;
         self.queue.survivors.clear();
         for sequence in failed {
             if !self.queue.may_be_spared(sequence) {
@@ -167,7 +170,8 @@ impl Books {
     }
 
     pub async fn delete(&mut self, handle: &Handle, sequence: u64, log: &mut Log) {
-        let (name, queue) = (self.queue.name.clone(), &mut self.queue);
+        let name = self.queue.name.clone();
+        let queue = &mut self.queue;
         log.note("deleted", format_args!("{name} {sequence}"));
         let found = handle.find(name.clone(), vec![Sequence(sequence)], 1 << 20).await.unwrap().items;
         let [PeekedMessage { message, sub_queue, .. }] = &found[..] else {
@@ -183,7 +187,8 @@ impl Books {
     }
 
     pub async fn promote(&mut self, handle: &Handle, sequence: u64, log: &mut Log) {
-        let (name, now) = (self.queue.name.clone(), log.now);
+        let name = self.queue.name.clone();
+        let now = log.now;
         log.note("promoted", format_args!("{name} {sequence}"));
         let promoted = handle.promote_messages(name.clone(), vec![Sequence(sequence)]).await.unwrap();
         let Entry { ready, lane, .. } = self.queue.entries.get_mut(&sequence).unwrap();
@@ -200,7 +205,8 @@ impl Books {
         if self.dead_letters.entries.is_empty() {
             return;
         }
-        let (dead_letters, name) = (peek(handle, &self.dead_letters).await, self.queue.name.clone());
+        let dead_letters = peek(handle, &self.dead_letters).await;
+        let name = self.queue.name.clone();
         let moves = dead_letters.values().map(|PeekedMessage { message, sub_queue, .. }| MessageMove {
             message: message.clone(),
             sub_queue: *sub_queue,
@@ -274,7 +280,8 @@ impl Books {
             Err(BrokerError::NoQueue(name)) => panic!("{name} is missing, and with it {departed:?}"),
             view => view.unwrap(),
         };
-        let (name, arrived) = (target.name.clone(), view.record.next_sequence.0 - target.next_sequence);
+        let name = target.name.clone();
+        let arrived = view.record.next_sequence.0 - target.next_sequence;
         assert_eq!(arrived, departed.len() as u64, "the dead letters that {name} got of {departed:?}");
         let stored = peek(handle, target).await;
         let new = target.next_sequence..view.record.next_sequence.0;
@@ -326,9 +333,12 @@ impl Model {
         delivered: &BTreeSet<u64>,
         log: &mut Log,
     ) -> BTreeMap<u64, Entry> {
-        let (name, now, depth) = (self.name.clone(), log.now, view.depth);
+        let name = self.name.clone();
+        let now = log.now;
+        let depth = view.depth;
         assert_eq!(view.record.next_sequence.0, self.next_sequence, "the next sequence of {name}");
-        let (mut departed, mut dropped) = (BTreeMap::new(), Vec::new());
+        let mut departed = BTreeMap::new();
+        let mut dropped = Vec::new();
         let dead = self.entries.values().filter(|entry| entry.is_dead).count() as u64;
         let amount = Amount { messages: depth.messages(), bytes: depth.bytes };
         if amount != self.amount() || depth.dead != dead {
@@ -437,7 +447,8 @@ fn dead_letter_number(content: &Content, what: &str) -> u64 {
 
 /// All messages of a queue, by sequence.
 async fn peek(handle: &Handle, queue: &Model) -> BTreeMap<u64, PeekedMessage> {
-    let (mut found, mut next) = (BTreeMap::new(), Some(Sequence(0)));
+    let mut found = BTreeMap::new();
+    let mut next = Some(Sequence(0));
     while let Some(from) = next {
         let page = handle.peek(queue.name.clone(), PageRequest { from, count: 1000 }, None, 1 << 20).await;
         let page = page.unwrap();

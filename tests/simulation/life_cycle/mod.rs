@@ -189,8 +189,10 @@ fn healthy_jobs_rarely_die_beside_killers() {
             assert!(log.run(&Plan::with_killers(percent, 60_000), seed));
         }
         let count = |what| log.tally.count(what);
-        let (healthy, died) = (count("healthy jobs"), count(Kind::Healthy.death()));
-        let (killers, crashes) = (count("other jobs"), count("workers replaced"));
+        let healthy = count("healthy jobs");
+        let died = count(Kind::Healthy.death());
+        let killers = count("other jobs");
+        let crashes = count("workers replaced");
         println!(
             "{percent} % killers: {died} of {healthy} healthy jobs died; {killers} killers, {crashes} crashes"
         );

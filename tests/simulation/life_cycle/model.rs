@@ -421,7 +421,9 @@ impl Model {
         let is_excused = end.may_be_outage() && self.is_excused(sequence, &lease, log);
         let entry = self.entries.get_mut(&sequence).expect("the message is in the queue");
         (entry.lease, entry.last_end, entry.is_in_backlog) = (None, Some(end), false);
-        let (settings, now, was_suspect) = (&self.settings, log.now, entry.is_suspect());
+        let settings = &self.settings;
+        let now = log.now;
+        let was_suspect = entry.is_suspect();
         let (what, is_counted) = match end {
             End::Nack(Retry::Backoff | Retry::After(_) | Retry::Never) => ("failed", true),
             End::Expired => ("lease expired", true),
@@ -474,12 +476,14 @@ impl Model {
         }
         let max_attempts = if settings.max_attempts == 0 { u32::MAX } else { settings.max_attempts };
         entry.is_dead = end == End::Nack(Retry::Never) || entry.attempts >= max_attempts;
-        let (name, Entry { attempts, ready, is_dead, kills, .. }) = (&self.name, &*entry);
+        let name = &self.name;
+        let Entry { attempts, ready, is_dead, kills, .. } = &*entry;
         log.note(what, format_args!("{name} {sequence}: {attempts} attempts, {ready:?}, dead: {is_dead}"));
         let kills_max = max_attempts.saturating_add(2);
         assert!(*kills < kills_max || *is_dead, "{name} {sequence} has survived {kills} crashes of its own");
 
-        let (is_dead, death) = (entry.is_dead, entry.job.kind.death());
+        let is_dead = entry.is_dead;
+        let death = entry.job.kind.death();
         let ran_out = matches!(end, End::Expired | End::TimedOut);
         let revokes = lease.holder.is_stream && end != End::Revoked && (ran_out || !is_dead);
         let later = self.peers(sequence).map(|(other, _)| other).filter(|&other| revokes && other > sequence);
@@ -549,7 +553,8 @@ impl Model {
 
     /// Applies an ack, nack or extension, and compares the server's `answer` with the rules.
     pub fn settle(&mut self, receipt: Receipt, settlement: &Settlement, answer: Answer, log: &mut Log) {
-        let (sequence, now) = (receipt.sequence.0, log.now);
+        let sequence = receipt.sequence.0;
+        let now = log.now;
         if self.has_pages && self.entries.get(&sequence).is_some_and(Entry::is_waiting) {
             log.count("late calls beside pages");
         }
@@ -659,13 +664,16 @@ impl Model {
 
     fn new_lease(&self, holder: &Holder, granted: u64, now: u64) -> Lease {
         let deadline = self.timeout(granted).min(now + holder.lease_duration);
-        let (holder, epoch) = (*holder, self.epoch);
+        let holder = *holder;
+        let epoch = self.epoch;
         Lease { holder, epoch, granted, deadline, at_deadline: End::Expired, has_killed: false }
     }
 
     /// Checks a delivery, and returns the message.
     pub fn deliver(&mut self, holder: &Holder, delivery: &Delivery, log: &mut Log) -> Entry {
-        let (sequence, now, settings) = (delivery.message.sequence.0, log.now, &self.settings);
+        let sequence = delivery.message.sequence.0;
+        let now = log.now;
+        let settings = &self.settings;
         let which = format!("{} {sequence}", self.name);
         log.note("delivered", format_args!("{which} to {}, attempt {}", holder.id, delivery.attempt));
         let Some(entry) = self.entries.get(&sequence).filter(|entry| !entry.is_dead).cloned() else {
@@ -715,7 +723,8 @@ impl Model {
 
     /// Checks that the limit per key, the rate limit and the circuit breaker allow a delivery, and enters it.
     fn check_flow_control(&mut self, sequence: u64, which: &str, log: &mut Log) {
-        let (entry, now) = (&self.entries[&sequence], log.now);
+        let entry = &self.entries[&sequence];
+        let now = log.now;
         assert!(!self.key_limit()(entry), "{which} exceeds the limit of key {:?}", entry.fairness_key);
         if let Some(rate) = &mut self.rate {
             rate.deliver(which, log);
@@ -789,7 +798,8 @@ impl Model {
     /// Checks that no ordering group has two holders, and that no message waits while one of the connected
     /// `consumers` could take it and flow control allows that.
     pub fn check_consumers(&self, consumers: &[Holder], log: &mut Log) {
-        let (name, now) = (&self.name, log.now);
+        let name = &self.name;
+        let now = log.now;
         for (sequence, lease) in self.leases() {
             let mut peers = self.peers(sequence);
             let rival = peers.find(|(_, peer)| peer.lease.is_some() && !peer.is_held_by(&lease.holder));

@@ -184,7 +184,8 @@ impl Plan {
     }
 
     pub fn draw_kind(&self, rng: &mut SmallRng) -> Kind {
-        let (drawn, mut sum) = (rng.random_range(0..100), 0);
+        let drawn = rng.random_range(0..100);
+        let mut sum = 0;
         let is_drawn = |(_, share): &&(Kind, u32)| {
             sum += share;
             drawn < sum

@@ -159,7 +159,8 @@ impl Run<'_> {
         scheduler.spawn(async move { broker.run().await.unwrap() });
         let busy = Cell::new((started, 0));
         let is_busy = || {
-            let ((since, steps), now) = (busy.get(), Instant::now());
+            let (since, steps) = busy.get();
+            let now = Instant::now();
             busy.set((now, if since == now { steps + 1 } else { 0 }));
             steps > BUSY_STEPS_MAX
         };
@@ -190,7 +191,8 @@ impl Run<'_> {
                 handle.create(named.clone(), dead_letter_settings.clone()).await.unwrap();
             }
             handle.create(name.clone(), settings.clone()).await.unwrap();
-            let (queue, pattern) = (name.clone(), "#".parse().unwrap());
+            let queue = name.clone();
+            let pattern = "#".parse().unwrap();
             handle
                 .bind(topic(), NamedBinding { queue, pattern, attributes: Attributes::new() })
                 .await
@@ -347,7 +349,8 @@ impl Run<'_> {
             let sequences: BTreeSet<_> = own.clone().map(|(.., it)| it.message.sequence.0).collect();
             let leased = books.audit(handle, &sequences, self.log).await;
             let model = &mut books.queue;
-            let (waiting, mut served) = (model.waiting_backlogs(now), BTreeSet::new());
+            let waiting = model.waiting_backlogs(now);
+            let mut served = BTreeSet::new();
             for (index, holder, delivery) in own {
                 let entry = model.deliver(holder, delivery, self.log);
                 served.extend(model.backlog_of(&entry));
@@ -412,10 +415,12 @@ impl Run<'_> {
     }
 
     fn start_tasks(&mut self) {
-        let (now, is_calm) = (self.log.now, self.calm.is_some());
+        let now = self.log.now;
+        let is_calm = self.calm.is_some();
         let has_long_jobs = !is_calm && self.plan.fault_gap.is_some();
         for worker in &mut self.workers {
-            let (settings, rng) = (&self.books[worker.options.queue].queue.settings, &mut self.rng);
+            let settings = &self.books[worker.options.queue].queue.settings;
+            let rng = &mut self.rng;
             let has_outage = now < self.outages[worker.options.queue];
             worker.start_tasks(|kind| {
                 let kind = if has_outage { Kind::Poison } else { kind };
@@ -426,7 +431,8 @@ impl Run<'_> {
     }
 
     async fn act(&mut self, handle: &Handle, index: usize, action: Action) {
-        let (now, worker) = (self.log.now, &mut self.workers[index]);
+        let now = self.log.now;
+        let worker = &mut self.workers[index];
         match action {
             Action::Connect => self.connect(handle, index).await,
             Action::Extend => {
@@ -484,7 +490,8 @@ impl Run<'_> {
         }
         let model = &mut books.queue;
         for (receipt, answer) in answers(receipts, &failures) {
-            let (name, sequence) = (&model.name, receipt.sequence);
+            let name = &model.name;
+            let sequence = receipt.sequence;
             self.log.note(
                 "calls",
                 format_args!("{name} {sequence}: {settlement:?} by worker {index}: {answer:?}"),
@@ -498,7 +505,8 @@ impl Run<'_> {
 
     /// Describes a worker's next stream or call, for the model and for the server.
     fn consumer(&mut self, index: usize) -> (Holder, ConsumerOptions) {
-        let (id, worker) = (self.new_id(), &self.workers[index]);
+        let id = self.new_id();
+        let worker = &self.workers[index];
         let holder = worker.holder(id, &self.books[worker.options.queue].queue.settings, self.log.now);
         let session = holder.session.map(|session| SessionId([0, session]));
         let options = ConsumerOptions {
@@ -531,7 +539,8 @@ impl Run<'_> {
             }
             Source::Stream(stream)
         } else {
-            let (handle, timeout) = (handle.clone(), sleep(self.rng.random_range(1..10_000)));
+            let handle = handle.clone();
+            let timeout = sleep(self.rng.random_range(1..10_000));
             Source::Receive(async move { handle.receive(name, options, timeout).await }.boxed_local())
         };
         worker.connection = Some(Connection { holder, source });
@@ -597,7 +606,8 @@ impl Run<'_> {
             Some((queue, 1 | 2)) => return self.change_one_message(handle, queue).await,
             _ => {}
         }
-        let (now, index) = (self.log.now, self.rng.random_range(0..self.workers.len()));
+        let now = self.log.now;
+        let index = self.rng.random_range(0..self.workers.len());
         let worker = &mut self.workers[index];
         let queue = worker.options.queue;
         let settings = &self.books[queue].queue.settings;
@@ -668,7 +678,8 @@ impl Run<'_> {
     async fn update_flow_control(&mut self, handle: &Handle, queue: usize) {
         let fields =
             [SettingsField::RateLimit, SettingsField::MaxInFlightPerKey, SettingsField::CircuitBreaker];
-        let (model, field) = (&mut self.books[queue].queue, pick(&mut self.rng, &fields));
+        let model = &mut self.books[queue].queue;
+        let field = pick(&mut self.rng, &fields);
         let mut settings = model.settings.clone();
         draw_setting(&mut self.rng, model.name.as_str(), field, &mut settings);
         let QueueSettings { rate_limit, max_in_flight_per_key, circuit_breaker, .. } = settings;
@@ -701,7 +712,8 @@ impl Run<'_> {
         if self.plan.fault_gap.is_none() {
             return (job, job.content(&Envelope::default(), 0));
         }
-        let (settings, rng) = (queue.map(|queue| &self.books[queue].queue.settings), &mut self.rng);
+        let settings = queue.map(|queue| &self.books[queue].queue.settings);
+        let rng = &mut self.rng;
         let has_ordering = |ordering| settings.is_none_or(|settings| settings.ordering == ordering);
         let has_window = settings.is_none_or(|settings| settings.deduplication_window > Duration(0));
         let is_unordered = has_ordering(Ordering::Unordered);

@@ -114,7 +114,8 @@ impl Schedule {
         delivered: &[&StoredMessage],
         log: &mut Log,
     ) {
-        let (name, now) = (self.name.clone(), log.now);
+        let name = self.name.clone();
+        let now = log.now;
         if self.checked_at.is_some_and(|at| at == now || self.next.is_none_or(|next| now < next)) {
             // A message that fires early is noticed by its sequence.
             self.blocked_at =

@@ -118,7 +118,8 @@ impl Worker {
 
     /// Describes the worker's next stream or call.
     pub fn holder(&self, id: u64, settings: &QueueSettings, now: u64) -> Holder {
-        let (WorkerOptions { style, credit, .. }, concurrency) = (self.options, self.declared_concurrency());
+        let WorkerOptions { style, credit, .. } = self.options;
+        let concurrency = self.declared_concurrency();
         Holder {
             id,
             is_stream: style != Style::Poller,

@@ -102,7 +102,8 @@ async fn an_intact_directory_passes_after_a_kill_and_after_a_stop() {
     let server = server.restart().await;
     let client = server.client().await;
     assert_eq!(client.get_queue("ordered").await.unwrap().stats.unwrap().ready, 201);
-    let (file, empty) = (server.data().join("FORMAT"), tempfile::tempdir().unwrap());
+    let file = server.data().join("FORMAT");
+    let empty = tempfile::tempdir().unwrap();
     for (path, expected) in [
         (Path::new("/nowhere"), "does not exist"),
         (&file, "is not a directory"),
@@ -148,7 +149,8 @@ async fn a_damaged_body_is_reported_and_never_delivered() {
     // replay the journal.
     let mut server = server.restart().await;
     assert!(server.stop().await.success());
-    let (file, damaged) = (server.data().join("bodies/00000000000000000001.bodies"), 1);
+    let file = server.data().join("bodies/00000000000000000001.bodies");
+    let damaged = 1;
     let bytes = fs::read(&file).unwrap();
     let first = mark(damaged);
     let position = (0..bytes.len())

@@ -313,7 +313,8 @@ async fn a_token_is_created_listed_and_revoked() {
     let grants = ["--grant", "publish:q", "--grant", "consume:team/*", "--ttl", "1h"];
     let create = [&["token", "create", "worker", "--json"], grants.as_slice()].concat();
     let created = server.run(&create).await.json().remove(0);
-    let (id, secret) = (created["id"].as_str().unwrap(), created["secret"].as_str().unwrap());
+    let id = created["id"].as_str().unwrap();
+    let secret = created["secret"].as_str().unwrap();
     assert_eq!(
         (&created["name"], &created["grants"]),
         (&json!("worker"), &json!(["publish:q", "consume:team/*"]))
@@ -384,7 +385,8 @@ async fn a_long_queue_list_is_paginated() {
     within("1,100 queues", creating.join_all()).await.into_iter().for_each(|created| drop(created.unwrap()));
     let listed = server.run(&["queue", "list", "--json"]).await.json();
     assert_eq!(listed.iter().map(|queue| queue["name"].as_str().unwrap()).collect::<Vec<_>>(), names);
-    let (mut token, mut pages) = (String::new(), Vec::new());
+    let mut token = String::new();
+    let mut pages = Vec::new();
     loop {
         let page = client.list_queues("many/q0", bbq_client::PageRequest { size: 400, token }).await.unwrap();
         pages.push(page.items.len());

@@ -246,7 +246,8 @@ async fn failures_warns_of_dead_letters_that_the_token_may_not_see() {
     }
     assert!(!run(&server, "failures q").await.stderr.contains("warning"));
     let token = json(&server, "token create narrow --grant manage:q").await["secret"].take();
-    let (directory, token) = (tempfile::tempdir().unwrap(), token.as_str().map(Into::into));
+    let directory = tempfile::tempdir().unwrap();
+    let token = token.as_str().map(Into::into);
     let profile = directory.path().join("narrow.toml");
     Profile { token, ..server.profile() }.save(&profile).unwrap();
     let stderr = Cli::new(&["failures", "q"]).profile(&profile).run().await.stderr;

@@ -43,7 +43,8 @@ async fn a_rotation_fails_no_call_and_reaches_a_node_that_was_down() {
     // The load's profile names a file, which the operator replaces between the two steps.
     let ca_file = cluster.scratch().join("ca.pem");
     fs::write(&ca_file, &old).unwrap();
-    let (is_done, published) = (AtomicBool::new(false), tokio::sync::watch::Sender::new(0_usize));
+    let is_done = AtomicBool::new(false);
+    let published = tokio::sync::watch::Sender::new(0_usize);
     let load = async {
         while !is_done.load(Ordering::Relaxed) {
             let count = *published.borrow();
@@ -132,7 +133,8 @@ async fn a_standalone_server_rotates_its_ca_across_a_restart_and_audits_it() {
 async fn a_member_with_damaged_small_files_starts_and_keeps_the_ca() {
     let mut cluster = Cluster::start(1).await;
     cluster.invite().await;
-    let (data, ca) = (cluster.data(0), fs::read_to_string(cluster.data(0).join("ca.pem")).unwrap());
+    let data = cluster.data(0);
+    let ca = fs::read_to_string(cluster.data(0).join("ca.pem")).unwrap();
     cluster.stop(0).await;
     files::flip(&data.join("ca.pem"), 300);
     files::cut(&data.join("server.pem"), 100);
@@ -149,7 +151,8 @@ async fn a_restored_backup_with_a_members_certificate_does_not_serve_but_force_n
     let new = cluster.run(&["cluster", "rotate-ca"]).await.ok();
     let key = || fs::read_to_string(cluster.data(0).join("ca.key"));
     eventually("the first node has deleted ca.key", async || key().err()).await;
-    let (backup, restored) = (cluster.scratch().join("backup"), Setup::new());
+    let backup = cluster.scratch().join("backup");
+    let restored = Setup::new();
     cluster.run(&["backup", backup.to_str().unwrap()]).await.ok();
     assert!(files::find(cluster.scratch(), b"PRIVATE KEY").is_none(), "the backup holds a key");
     cluster.until_caught_up(1).await;

@@ -187,7 +187,8 @@ async fn two_damaged_nodes_of_three_wait_and_delete_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_directory_is_an_older_copy_is_repaired() {
     let (mut cluster, mut ledger) = cluster_with_data().await;
-    let (client, older) = (cluster.client(), cluster.scratch().join("older"));
+    let client = cluster.client();
+    let older = cluster.scratch().join("older");
     cluster.stop(1).await;
     files::copy(&cluster.data(1), &older);
     cluster.restart(1).await;

@@ -45,7 +45,8 @@ async fn every_time_of_every_schedule_fires_once_while_leaders_are_killed() {
     }
     let fired = async || Some(client.get_schedule(&names[SCHEDULES - 1]).await.ok()?.fired);
     for _ in 0..2 {
-        let (leader, before) = (cluster.leader().await, eventually("a leader", fired).await);
+        let leader = cluster.leader().await;
+        let before = eventually("a leader", fired).await;
         cluster.kill(leader).await;
         eventually("further times", async || fired().await.filter(|&now| now >= before + 2)).await;
         cluster.restart(leader).await;

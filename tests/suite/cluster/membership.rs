@@ -23,14 +23,16 @@ async fn a_rolling_upgrade_is_invisible_to_clients() {
     let mut cluster = Cluster::start_with(3, &SETTINGS).await;
     let client = cluster.client();
     client.create_queue("q", QueueSettings::default()).await.unwrap();
-    let (done, stop) = (Arc::new(Mutex::new(BTreeSet::new())), CancellationToken::new());
+    let done = Arc::new(Mutex::new(BTreeSet::new()));
+    let stop = CancellationToken::new();
     let seen = Arc::clone(&done);
     let worker = client.work("q", move |job: Delivery| {
         seen.lock().unwrap().insert(job.sequence());
         async { Ok::<(), std::io::Error>(()) }
     });
     let worker = tokio::spawn(worker.until(stop.clone().cancelled_owned()).into_future());
-    let (publisher, stopped) = (client.clone(), stop.clone());
+    let publisher = client.clone();
+    let stopped = stop.clone();
     let publisher = tokio::spawn(async move {
         let mut published = BTreeSet::new();
         while !stopped.is_cancelled() {

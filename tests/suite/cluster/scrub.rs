@@ -56,7 +56,8 @@ async fn a_standalone_server_reports_a_bad_body_and_keeps_serving() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clusters_backup_is_restored_only_on_request_and_never_over_a_member() {
     let mut cluster = Cluster::start_with(2, &SETTINGS).await;
-    let (file, target) = (cluster.scratch().join("backup"), cluster.scratch().join("restored"));
+    let file = cluster.scratch().join("backup");
+    let target = cluster.scratch().join("restored");
     let file = file.to_str().unwrap();
     cluster.run(&["backup", file]).await.ok();
     let restore = Cli::new(&["restore", file, "--data-dir", target.to_str().unwrap()]);

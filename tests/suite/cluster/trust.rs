@@ -122,7 +122,8 @@ async fn a_removed_node_loses_its_links_at_once_and_can_do_nothing_with_its_old_
 async fn a_stranger_can_send_only_a_small_query_and_cannot_pose_as_a_member() {
     let server = Server::start().await;
     let token: JoinToken = server.join_token().await.parse().unwrap();
-    let (member, stranger) = (&token.members[0], Dialer::new(NodeKey::generate(), Resolver::default()));
+    let member = &token.members[0];
+    let stranger = Dialer::new(NodeKey::generate(), Resolver::default());
     // A valid query for the members, padded with an unknown field.
     let query = async |padding: usize| {
         let mut query = vec![0x08];
@@ -179,7 +180,8 @@ async fn a_join_that_crashed_before_the_reply_continues_with_the_same_token() {
     joining.clone().start().await.kill().await;
 
     // The directory as it was when the node sent its request.
-    let (data, mut pending) = (setup.data(), identity(&setup.data()));
+    let data = setup.data();
+    let mut pending = identity(&setup.data());
     (pending.members, pending.members_index) = (token.parse::<JoinToken>().unwrap().members, 0);
     std::fs::remove_dir_all(&data).unwrap();
     bbq_store::init_directory(&data, &StoreOptions::default()).unwrap();
@@ -208,7 +210,8 @@ async fn a_node_catches_up_with_a_leader_that_joined_while_it_was_away() {
     let mut cluster = Cluster::start(3).await;
     cluster.stop(2).await;
     let old_identity = identity(&cluster.data(2));
-    let (newcomer, _) = (cluster.join().await, cluster.join().await);
+    let newcomer = cluster.join().await;
+    let _ = cluster.join().await;
     cluster.until_voter(newcomer).await;
     cluster.make_leader(newcomer).await;
     cluster.client().create_queue("a", QueueSettings::default()).await.unwrap();

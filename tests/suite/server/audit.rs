@@ -42,7 +42,8 @@ async fn the_audit_log_records_admin_calls_and_denied_calls() {
     let grant =
         proto::Grant { permission: proto::Permission::Consume.into(), queue_pattern: "jobs".to_owned() };
     let (created, secret) = server.client().await.create_token("worker", vec![grant], None).await.unwrap();
-    let (id, secret) = (&*created.id, &*secret);
+    let id = &*created.id;
+    let secret = &*secret;
     let worker = Client::connect_lazily(&server.profile_of(Some(secret), Transport::Http2)).unwrap();
     worker.delete_queue("jobs").await.unwrap_err();
     worker.publish("jobs", "b").await.unwrap_err();
@@ -96,7 +97,8 @@ async fn each_line_says_what_was_read_or_changed_and_shows_no_content() {
     let mut raw = Raw::connect(&audited.server).await;
     let client = audited.server.client().await;
     let attributes = HashMap::from([("customer".to_owned(), "private value".to_owned())]);
-    let (jobs, other) = (|| "jobs".to_owned(), || "other".to_owned());
+    let jobs = || "jobs".to_owned();
+    let other = || "other".to_owned();
     client.create_queue("jobs", proto::QueueSettings::default()).await.unwrap();
     let settings = proto::QueueSettings { dead_letter_queue: jobs(), ..Default::default() };
     client.create_queue("other", settings).await.unwrap();

@@ -257,7 +257,8 @@ async fn an_open_stream_ends_when_its_token_expires() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_keeps_its_job_while_its_token_is_rotated() {
     let server = Server::start().await;
-    let (admin, file) = (server.client().await, server.data().join("token"));
+    let admin = server.client().await;
+    let file = server.data().join("token");
     admin.create_queue("q", QueueSettings::default()).await.unwrap();
     admin.publish("q", "a long job").await.unwrap();
     let (id, old) = token(&server, vec![grant(Permission::Consume, "")]).await;

@@ -20,7 +20,8 @@ use tokio::task::JoinHandle;
 /// Publishes to two queues and acks from one until `stop` is set. Returns the confirmed and the acked bodies.
 fn load(client: Client, stop: Arc<AtomicBool>) -> JoinHandle<(HashSet<String>, HashSet<String>)> {
     tokio::spawn(async move {
-        let (mut confirmed, mut acked) = (HashSet::new(), HashSet::new());
+        let mut confirmed = HashSet::new();
+        let mut acked = HashSet::new();
         for n in 0.. {
             if stop.load(Ordering::Relaxed) {
                 break;
@@ -50,7 +51,8 @@ fn mode(file: &Path) -> u32 {
 }
 
 async fn bodies(client: &Client, queue: &str) -> Vec<String> {
-    let (mut bodies, mut token) = (Vec::new(), String::new());
+    let mut bodies = Vec::new();
+    let mut token = String::new();
     loop {
         let page = PageRequest { size: 1000, token };
         let page = client.peek(queue, proto::MessageState::Unspecified, page).await.unwrap();
@@ -87,11 +89,14 @@ async fn a_backup_under_load_holds_all_that_was_confirmed_before_it() {
     let loads = [load(client.clone(), Arc::clone(&stop)), load(server.client().await, Arc::clone(&stop))];
 
     let directory = tempfile::tempdir().unwrap();
-    let (file, data) = (directory.path().join("backup.bbq"), directory.path().join("restored"));
-    let (file_text, data_text) = (file.to_str().unwrap(), data.to_str().unwrap());
+    let file = directory.path().join("backup.bbq");
+    let data = directory.path().join("restored");
+    let file_text = file.to_str().unwrap();
+    let data_text = data.to_str().unwrap();
     let summary = server.run(&["backup", file_text, "--json"]).await.json().remove(0);
     stop.store(true, Ordering::Relaxed);
-    let (mut confirmed, mut acked) = (HashSet::new(), HashSet::new());
+    let mut confirmed = HashSet::new();
+    let mut acked = HashSet::new();
     for load in loads {
         let (more_confirmed, more_acked) = within("the load", load).await.unwrap();
         confirmed.extend(more_confirmed);
@@ -212,8 +217,10 @@ async fn assert_restored_schedules_miss_times(server: &Server, flags: &[&str]) {
         server.cli(&create).args(&["--missed", policy, "--missed-after", "1s"]).run().await.ok();
     }
     let directory = tempfile::tempdir().unwrap();
-    let (file, data) = (directory.path().join("backup.bbq"), directory.path().join("restored"));
-    let (file_text, data_text) = (file.to_str().unwrap(), data.to_str().unwrap());
+    let file = directory.path().join("backup.bbq");
+    let data = directory.path().join("restored");
+    let file_text = file.to_str().unwrap();
+    let data_text = data.to_str().unwrap();
     server.run(&["backup", file_text]).await.ok();
     #[expect(clippy::disallowed_methods, reason = "schedules follow the wall clock")]
     let now = || Timestamp::from(SystemTime::now()).seconds;

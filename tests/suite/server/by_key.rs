@@ -94,7 +94,8 @@ async fn work(client: Client, round: usize, messages: usize, acked: Acked) {
             let _ = delivery.nack_with(Nack::new()).await;
             continue;
         }
-        let (key, n) = (delivery.message().ordering_key.clone(), text(&delivery).parse().unwrap());
+        let key = delivery.message().ordering_key.clone();
+        let n = text(&delivery).parse().unwrap();
         // The lock serializes acks, so that they are recorded in commit order.
         let mut acked = acked.lock().await;
         if within("an ack", delivery.ack()).await.is_ok() {

@@ -113,7 +113,8 @@ async fn certificates_rotate_under_load_without_a_failed_call() {
     const VALIDITY: Duration = Duration::from_secs(6);
     let ca = CertificateAuthority::new("ours");
     let server = start_strict(&ca).await;
-    let (admin, done) = (server.client().await, CancellationToken::new());
+    let admin = server.client().await;
+    let done = CancellationToken::new();
     ca.issue("me", SENDER, VALIDITY);
     let work = async |transport, queue| {
         let client =

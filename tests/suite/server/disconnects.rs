@@ -64,7 +64,8 @@ struct Node {
 
 impl Node {
     async fn start(args: &[&str]) -> Self {
-        let (plaintext, web) = (non_ephemeral_address(), non_ephemeral_address());
+        let plaintext = non_ephemeral_address();
+        let web = non_ephemeral_address();
         let listeners =
             ["--set", &format!("plaintext.listen={plaintext}"), "--set", &format!("web.listen={web}")];
         Self { server: Setup::new().args(&WAITS).args(&listeners).args(args).start().await, plaintext, web }
@@ -156,7 +157,8 @@ struct TcpRelay {
 impl TcpRelay {
     async fn to(server: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, freeze) = (listener.local_addr().unwrap(), Arc::new(Notify::new()));
+        let address = listener.local_addr().unwrap();
+        let freeze = Arc::new(Notify::new());
         let frozen = Arc::clone(&freeze);
         let task = tokio::spawn(async move {
             let (mut downstream, _) = listener.accept().await.unwrap();
@@ -377,12 +379,15 @@ async fn without_a_session_every_end_requeues_and_counts() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_that_is_stopped_on_three_nodes_keeps_its_job() {
     let cluster = bbq_harness::cluster::Cluster::start(3).await;
-    let (first, other) = (cluster.node(0), cluster.node(1));
-    let (client, directory) = (first.client_over(Transport::Http2).await, tempfile::tempdir().unwrap());
+    let first = cluster.node(0);
+    let other = cluster.node(1);
+    let client = first.client_over(Transport::Http2).await;
+    let directory = tempfile::tempdir().unwrap();
     let runs = [("h3-first", first), ("h3-other", other), ("h2-first", first), ("h2-other", other)];
     join_all(runs.map(async |(queue, node)| {
         create_queue(&client, queue).await;
-        let (profile, done) = (directory.path().join(format!("{queue}.toml")), directory.path().join(queue));
+        let profile = directory.path().join(format!("{queue}.toml"));
+        let done = directory.path().join(queue);
         let text = format!(
             "url = \"https://{},https://{}\"\ntoken = {:?}\nca = {:?}\ntransport = \"{}\"\n",
             node.address,

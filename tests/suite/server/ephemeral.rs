@@ -17,7 +17,8 @@ fn disk_usage(path: &Path) -> u64 {
 #[tokio::test]
 async fn an_ephemeral_server_is_small_ignores_the_environment_and_leaves_nothing_behind() {
     for signal in [None, Some(Signal::TERM)] {
-        let (temporary, current) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let temporary = tempfile::tempdir().unwrap();
+        let current = tempfile::tempdir().unwrap();
         std::fs::write(current.path().join("bbq.toml"), "not TOML").unwrap();
         let mut command = bbq();
         command.args(["serve", "--ephemeral"]).current_dir(current.path()).env("TMPDIR", temporary.path());

@@ -24,7 +24,8 @@ async fn the_cli_checks_each_file_that_its_profile_names() {
     fs::write(&token, server.profile().token.unwrap()).unwrap();
     chmod(&token, 0o440);
     fs::copy(server.data().join("ca.pem"), &ca).unwrap();
-    let (token_file, ca_file) = (Some(token.clone()), Some(Pem::File(ca.clone())));
+    let token_file = Some(token.clone());
+    let ca_file = Some(Pem::File(ca.clone()));
     Profile { token: None, token_file, ca: ca_file, ..server.profile() }.save(&profile).unwrap();
     let run = async || Cli::new(&["queue", "list"]).profile(&profile).run().await;
 
@@ -77,7 +78,8 @@ async fn the_cli_writes_private_files_and_follows_no_planted_link() {
     assert!(create.stdout(redirected).stderr(std::process::Stdio::null()).status().await.unwrap().success());
 
     server.stop().await;
-    let (request, lock) = (server.data().join("admin-token.request"), server.data().join("LOCK"));
+    let request = server.data().join("admin-token.request");
+    let lock = server.data().join("LOCK");
     symlink(&victim, &request).unwrap();
     Cli::new(&["token", "recover", server.data().to_str().unwrap()]).run().await.ok();
     fs::remove_file(&lock).unwrap();

@@ -35,7 +35,8 @@ async fn serve(provider: Arc<Provider>) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_key_works_immediately_and_unknown_keys_do_not_flood_the_issuer() {
-    let (provider, started) = (Arc::<Provider>::default(), Instant::now());
+    let provider = Arc::<Provider>::default();
+    let started = Instant::now();
     let url = serve(Arc::clone(&provider)).await;
     let server = Server::start_with(&[&format!("--set=jwt.issuer={url}"), "--set=jwt.audience=bbq"]).await;
     let channel = channel(&server).await;

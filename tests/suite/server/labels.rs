@@ -92,7 +92,8 @@ async fn labels_survive_a_kill_a_checkpoint_and_a_backup_but_not_their_queue() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_page_of_queues_with_large_labels_stays_below_the_limit_of_grpc_clients() {
     let server = Server::start().await;
-    let (client, large) = (server.client().await, "x".repeat(32_000));
+    let client = server.client().await;
+    let large = "x".repeat(32_000);
     for number in 0..40 {
         create(&client, &format!("q{number}"), &[("a", &large)]).await.unwrap();
     }

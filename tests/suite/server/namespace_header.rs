@@ -14,7 +14,8 @@ fn routed<T>(namespace: &str, message: T) -> Request<T> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_call_that_was_routed_for_another_namespace_does_nothing() {
     let server = Server::start().await;
-    let (client, mut raw) = (server.client().await, Raw::connect(&server).await);
+    let client = server.client().await;
+    let mut raw = Raw::connect(&server).await;
     for queue in ["shop/orders", "orders"] {
         client.ensure_queue(queue).await.unwrap();
     }
@@ -49,7 +50,8 @@ async fn a_call_that_was_routed_for_another_namespace_does_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_schedule_cannot_target_a_queue_in_another_namespace() {
     let server = Server::start().await;
-    let (client, mut raw) = (server.client().await, Raw::connect(&server).await);
+    let client = server.client().await;
+    let mut raw = Raw::connect(&server).await;
     client.ensure_queue("shop/orders").await.unwrap();
     let create = |name: &str| proto::CreateScheduleRequest {
         name: name.to_owned(),

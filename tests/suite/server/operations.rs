@@ -255,7 +255,8 @@ async fn sighup_reloads_the_certificate() {
     let directory = tempfile::tempdir().unwrap();
     let old = install(directory.path());
     let set = |key: &str, file: &str| format!("{key}={}", directory.path().join(file).display());
-    let (certificate, key) = (set("tls.certificate", "tls.pem"), set("tls.key", "tls.key"));
+    let certificate = set("tls.certificate", "tls.pem");
+    let key = set("tls.key", "tls.key");
     let server = Setup::new().args(&["--set", &certificate, "--set", &key]).start().await;
     let trusting = |ca: &Pem, transport| Profile { ca: Some(ca.clone()), transport, ..server.profile() };
     let connects = async |ca: &Pem, transport| {

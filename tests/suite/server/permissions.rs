@@ -55,7 +55,8 @@ impl Principal {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_call_needs_the_permission_that_the_security_page_names() {
-    let (ca, issuer) = (CertificateAuthority::new("ours"), JwtIssuer::new("1"));
+    let ca = CertificateAuthority::new("ours");
+    let issuer = JwtIssuer::new("1");
     ca.write("jwks", &issuer.jwks());
     let server = Server::start_with(&[
         &ca.set("tls.client_ca", "ca.pem"),
@@ -72,7 +73,8 @@ async fn each_call_needs_the_permission_that_the_security_page_names() {
         let tls = ClientTlsConfig::new().identity(Identity::from_pem(&pem, &pem));
         endpoint_with(&server, server.address, tls).connect().await.unwrap()
     };
-    let (plain, proxy) = (channel(&server).await, connect_as("proxy.example.com").await);
+    let plain = channel(&server).await;
+    let proxy = connect_as("proxy.example.com").await;
     let kinds = async |secret: &str, jwt: String, id: &str| {
         [
             Principal(plain.clone(), "authorization", format!("Bearer {}", secret.trim())),

@@ -37,7 +37,8 @@ fn to_queue(producer: &str, call: u64, unconfirmed: u64, body: &str) -> PublishR
 
 /// Returns the body and sequence of every message in the queue.
 async fn messages(client: &Client, queue: &str) -> Vec<(String, u64)> {
-    let (mut found, mut token) = (Vec::new(), String::new());
+    let mut found = Vec::new();
+    let mut token = String::new();
     loop {
         let page = PageRequest { size: 1000, token };
         let page = client.peek(queue, proto::MessageState::Unspecified, page).await.unwrap();
@@ -82,7 +83,8 @@ async fn a_publish_retried_after_a_lost_response_is_stored_once() {
     let token = server.profile().token.unwrap();
 
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, (start_dropping, drop_responses)) = (listener.local_addr().unwrap(), watch::channel(false));
+    let address = listener.local_addr().unwrap();
+    let (start_dropping, drop_responses) = watch::channel(false);
     let relay = tokio::spawn(relay(listener, server.address, drop_responses));
     let mut lossy = Raw::over(&raw::channel_at(&server, address).await, &token);
     let first = lossy.queues.publish(to_queue("p", 1, 1, "a")).await.unwrap().into_inner();
@@ -307,7 +309,8 @@ async fn a_retry_gets_its_result_although_a_limit_was_lowered_meanwhile() {
     let mut many = to_queue("p", 1, 1, "m");
     many.messages.resize(20, many.messages[0].clone());
     let requests = [many, to_queue("p", 2, 1, &"x".repeat(2000))];
-    let (mut raw, mut responses) = (Raw::connect(&server).await, Vec::new());
+    let mut raw = Raw::connect(&server).await;
+    let mut responses = Vec::new();
     for request in &requests {
         responses.push(raw.queues.publish(request.clone()).await.unwrap().into_inner());
     }

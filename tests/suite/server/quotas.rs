@@ -129,8 +129,8 @@ async fn namespaces_that_a_caller_invents_share_one_quota() {
 
 /// Replaces the configuration as Kubernetes does: `bbq.toml` is a link, whose target changes.
 fn swap_config(directory: &Path, text: &str) {
-    let (version, link) =
-        (directory.join(format!("{:x}.toml", rand::random::<u64>())), directory.join("link"));
+    let version = directory.join(format!("{:x}.toml", rand::random::<u64>()));
+    let link = directory.join("link");
     std::fs::write(&version, text).unwrap();
     std::os::unix::fs::symlink(&version, &link).unwrap();
     std::fs::rename(link, directory.join("bbq.toml")).unwrap();
@@ -139,7 +139,8 @@ fn swap_config(directory: &Path, text: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn quotas_follow_the_configuration_file_unless_it_is_invalid_or_gone() {
     let directory = tempfile::tempdir().unwrap();
-    let (file, audit) = (directory.path().join("bbq.toml"), directory.path().join("audit.log"));
+    let file = directory.path().join("bbq.toml");
+    let audit = directory.path().join("audit.log");
     swap_config(directory.path(), "");
     let audit_file = format!("--set=audit.file={}", audit.display());
     let mut server = Server::start_with(&["--config", file.to_str().unwrap(), &audit_file]).await;

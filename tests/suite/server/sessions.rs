@@ -268,7 +268,8 @@ async fn an_unstarted_nack_does_not_count_as_an_attempt() {
     for _ in 0..3 {
         let held = worker.take(1).await;
         assert_eq!(attempts(&held), [(1, 1)]);
-        let (queue, receipts) = (QUEUE.to_owned(), vec![held[0].receipt.clone()]);
+        let queue = QUEUE.to_owned();
+        let receipts = vec![held[0].receipt.clone()];
         let request = proto::NackRequest { queue, receipts, unstarted: true, ..Default::default() };
         assert_eq!(worker.raw.queues.nack(request).await.unwrap().into_inner().failures, []);
     }

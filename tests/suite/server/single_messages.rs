@@ -112,7 +112,8 @@ async fn explain_shows_the_failure_that_holds_up_a_message_or_a_queue() {
         server.run(&[&["publish", ordering], key, bodies].concat()).await.ok();
         let mut raw = Raw::connect(&server).await;
         let taken = client.receive(ordering, 1, Duration::ZERO, None).await.unwrap();
-        let (queue, receipts) = (ordering.to_owned(), vec![taken[0].receipt().to_owned()]);
+        let queue = ordering.to_owned();
+        let receipts = vec![taken[0].receipt().to_owned()];
         let nack =
             proto::NackRequest { queue, receipts, reason: "no such user".into(), ..Default::default() };
         raw.queues.nack(nack).await.unwrap();
@@ -175,7 +176,8 @@ async fn explain_names_the_later_lease_that_a_message_waits_for() {
 
 /// Subscribes with a session of its own, and returns the stream once it has delivered `count` messages.
 async fn hold(server: &Server, session: &str, count: usize) -> tonic::Streaming<proto::SubscribeResponse> {
-    let (queue, session) = ("jobs".to_owned(), session.to_owned());
+    let queue = "jobs".to_owned();
+    let session = session.to_owned();
     let request = proto::SubscribeRequest { queue, session, max_in_flight: 9, ..Default::default() };
     let mut stream = Raw::connect(server).await.queues.subscribe(request).await.unwrap().into_inner();
     let mut delivered = 0;

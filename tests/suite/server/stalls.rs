@@ -68,7 +68,8 @@ async fn a_stopped_server_resumes() {
     let client = server.client().await;
     loop {
         let delivery = next(&client).await;
-        let (attempt, body) = (delivery.attempt(), delivery.body().to_vec());
+        let attempt = delivery.attempt();
+        let body = delivery.body().to_vec();
         delivery.ack().await.unwrap();
         if body == b"a" {
             assert_eq!(attempt, 2);

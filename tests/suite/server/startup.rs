@@ -92,8 +92,8 @@ async fn an_unusable_certificate_is_reported() {
     std::fs::write(&damaged, "-----BEGIN CERTIFICATE-----\n####\n-----END CERTIFICATE-----\n").unwrap();
     let missing = directory.path().join("missing");
     let with = |certificate: &Path, key: &Path| {
-        let (certificate, key) =
-            (format!("tls.certificate={}", certificate.display()), format!("tls.key={}", key.display()));
+        let certificate = format!("tls.certificate={}", certificate.display());
+        let key = format!("tls.key={}", key.display());
         Setup::new().args(&["--set", &certificate, "--set", &key])
     };
     let text = |path: &Path| path.to_str().unwrap().to_owned();
@@ -131,7 +131,8 @@ async fn a_lost_key_is_not_regenerated() {
 /// As after a restore whose first start has generated a new CA.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_advice_for_a_key_that_is_copied_back_late_keeps_its_ca() {
-    let (old, mut server) = (Server::start().await, Server::start().await);
+    let old = Server::start().await;
+    let mut server = Server::start().await;
     server.stop().await;
     std::fs::copy(old.data().join("ca.key"), server.data().join("ca.key")).unwrap();
     assert_fails(&server.restart_setup().run().await, &["ca.key", "move ca.pem, server.pem and server.key"]);

@@ -15,7 +15,8 @@ fn millis(ms: i32) -> Option<prost_types::Duration> {
 }
 
 async fn watch(client: &Client, queue: &str, prefix: &str) -> Reports {
-    let (queue, prefix) = (queue.to_owned(), prefix.to_owned());
+    let queue = queue.to_owned();
+    let prefix = prefix.to_owned();
     let request = WatchStatsRequest { queue, prefix, interval: millis(100) };
     within("watching", client.watch_stats(request)).await.unwrap()
 }

@@ -45,7 +45,10 @@ async fn a_message_lands_in_every_queue_that_matches_over_both_transports() {
     for (round, transport) in [Transport::Http3, Transport::Http2].into_iter().enumerate() {
         let client = server.client_over(transport).await;
         let name = |name: &str| format!("n{round}/{name}");
-        let (eu, all, red, topic) = (name("eu"), name("all"), name("red"), name("t"));
+        let eu = name("eu");
+        let all = name("all");
+        let red = name("red");
+        let topic = name("t");
         queues(&client, &[&eu, &all, &red]).await;
         assert_eq!(client.create_topic(&topic).await.unwrap().name, topic);
         client.create_topic(&topic).await.unwrap();
@@ -281,7 +284,8 @@ async fn topics_are_listed_a_page_at_a_time() {
     }
     client.create_binding("t1", by_pattern("q", "b")).await.unwrap();
     client.create_binding("t1", by_pattern("q", "a")).await.unwrap();
-    let (mut token, mut names) = (String::new(), Vec::new());
+    let mut token = String::new();
+    let mut names = Vec::new();
     loop {
         let page = client.list_topics(PageRequest { size: 2, token }).await.unwrap();
         assert!(page.items.len() <= 2);

@@ -55,7 +55,8 @@ async fn receive(client: &Client, queue: &str, count: u32) -> Vec<String> {
 
 /// Returns the bodies of all messages in the queue, in any state.
 async fn bodies(client: &Client, queue: &str) -> Vec<String> {
-    let (mut found, mut token) = (Vec::new(), String::new());
+    let mut found = Vec::new();
+    let mut token = String::new();
     loop {
         let page = PageRequest { size: 1000, token };
         let page = client.peek(queue, proto::MessageState::Unspecified, page).await.unwrap();

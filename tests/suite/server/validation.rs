@@ -159,7 +159,8 @@ async fn an_invalid_consumer_field_is_rejected_by_name() {
 async fn a_settlement_is_rejected_only_if_it_is_ambiguous_or_has_the_wrong_number_of_receipts() {
     let (_server, mut raw) = server_with_queue().await;
     let year = Some(Duration { seconds: 365 * 86_400, nanos: 0 });
-    let (queue, receipts) = (|| "q".to_owned(), || vec!["1.1.1.1".to_owned()]);
+    let queue = || "q".to_owned();
+    let receipts = || vec!["1.1.1.1".to_owned()];
     let nack = || proto::NackRequest { queue: queue(), receipts: receipts(), ..Default::default() };
     for request in [
         proto::NackRequest { delay: year, ..nack() },
@@ -244,7 +245,8 @@ async fn every_call_rejects_an_invalid_name() {
     let long = "x".repeat(129);
     for bad in ["", " ", "a b", "a/b/c", "/a", "a/", "ä", "a\nb", "a*", long.as_str()] {
         let name = || bad.to_owned();
-        let (queues, admin) = (&mut raw.queues, &mut raw.admin);
+        let queues = &mut raw.queues;
+        let admin = &mut raw.admin;
         let target = Some(Target::Queue(name()));
         let messages = vec![proto::Message::default()];
         let publish = proto::PublishRequest { target, messages, ..Default::default() };

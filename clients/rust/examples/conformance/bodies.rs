@@ -18,7 +18,8 @@ fn body(length: u32) -> Vec<u8> {
 
 pub async fn large(context: &Context) -> Outcome {
     context.create(QueueSettings::default()).await?;
-    let (client, queue) = (&context.client, &context.queue);
+    let client = &context.client;
+    let queue = &context.queue;
     client.publish(queue, body(BODY_MAX)).await?;
     let mut subscription = context.subscribe().start().await?;
     let delivery = next(&mut subscription).await?;

@@ -126,12 +126,15 @@ pub async fn endings(context: &Context) -> Outcome {
     let bodies = FAILURES.iter().map(|(body, _)| *body).chain(["ordinary"]);
     context.client.publish_all(&context.queue, bodies.map(Message::new).collect()).await?;
     let was_leased = Arc::new(AtomicBool::new(false));
-    let (client, seen) = (context.client.clone(), Arc::clone(&was_leased));
+    let client = context.client.clone();
+    let seen = Arc::clone(&was_leased);
     let middleware = move |job: Delivery, next: Next| {
-        let (client, seen) = (client.clone(), Arc::clone(&seen));
+        let client = client.clone();
+        let seen = Arc::clone(&seen);
         async move {
-            let (body, queue, receipt) =
-                (job.body().clone(), job.queue().to_owned(), job.receipt().to_owned());
+            let body = job.body().clone();
+            let queue = job.queue().to_owned();
+            let receipt = job.receipt().to_owned();
             next.run(job).await?;
             if body == "panic-in-middleware" {
                 return explode("in middleware");

@@ -41,7 +41,8 @@ async fn client_of(context: &Context, token: Option<&str>) -> Result<Client, Fai
 }
 
 pub async fn refusals(context: &Context) -> Outcome {
-    let (client, queue) = (&context.client, &context.queue);
+    let client = &context.client;
+    let queue = &context.queue;
     context.create(QueueSettings { max_messages: 1, ..QueueSettings::default() }).await?;
     let none = format!("{queue}-none");
     refused("publish to none", client.publish(&none, "x").await, "NOT_FOUND", "QUEUE_NOT_FOUND")?;

@@ -25,7 +25,8 @@ fn rejection(failed: &[FailedReceipt]) -> Option<ReceiptFailure> {
 
 pub async fn expiry(context: &Context) -> Outcome {
     context.create(with_lease(Duration::from_secs(1))).await?;
-    let (client, queue) = (&context.client, &context.queue);
+    let client = &context.client;
+    let queue = &context.queue;
     client.publish(queue, "late").await?;
     let since = Instant::now();
     let first = receive(context).await?;
@@ -80,7 +81,8 @@ pub async fn handler(context: &Context) -> Outcome {
 }
 
 pub async fn no_room(context: &Context) -> Outcome {
-    let (client, full) = (&context.client, format!("{}-full", context.queue));
+    let client = &context.client;
+    let full = format!("{}-full", context.queue);
     context.create(QueueSettings::default()).await?;
     client.create_queue(&full, QueueSettings { max_messages: 1, ..QueueSettings::default() }).await?;
     client.publish(&full, "x").await?;
@@ -104,7 +106,8 @@ pub async fn no_room(context: &Context) -> Outcome {
 
 pub async fn stale(context: &Context) -> Outcome {
     context.create(QueueSettings::default()).await?;
-    let (client, queue) = (&context.client, &context.queue);
+    let client = &context.client;
+    let queue = &context.queue;
     let other = format!("{queue}-2");
     client.create_queue(&other, QueueSettings::default()).await?;
     context.publish_numbers(2).await?;

@@ -14,7 +14,8 @@ pub async fn outage(context: &Context) -> Outcome {
     Host::ask("stop").await?;
     let mut publishing = JoinSet::new();
     let mut publish = |body: String, deadline: Duration| {
-        let (client, queue) = (context.client.with_deadline(deadline), context.queue.clone());
+        let client = context.client.with_deadline(deadline);
+        let queue = context.queue.clone();
         publishing.spawn(async move {
             let began = Instant::now();
             let outcome = client.publish(&queue, body.clone()).await;
@@ -26,7 +27,8 @@ pub async fn outage(context: &Context) -> Outcome {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     publish("last".to_owned(), TIMEOUT);
-    let (mut confirmed, mut failed) = (HashSet::new(), 0);
+    let mut confirmed = HashSet::new();
+    let mut failed = 0;
     while let Some(published) = publishing.join_next().await {
         let (body, took, outcome) = published?;
         if outcome.is_ok() {

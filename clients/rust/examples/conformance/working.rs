@@ -76,7 +76,8 @@ async fn report_ready(context: &Context) -> Result<(), Error> {
 
 /// Executes the lines of standard input, and ends the process after the last.
 fn follow_input(context: &Context, waiting: Waiting) {
-    let (client, out) = (context.client.clone(), format!("{}-out", context.queue));
+    let client = context.client.clone();
+    let out = format!("{}-out", context.queue);
     let runtime = tokio::runtime::Handle::current();
     // Not a task: the runtime would wait for a blocked read when it shuts down.
     std::thread::spawn(move || {

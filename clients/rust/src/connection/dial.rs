@@ -163,7 +163,8 @@ async fn connect_for(purpose: Purpose, node: Arc<Target>) -> Result<Dialed, Erro
 async fn connect_to_node(node: &Target, transport: Transport) -> Result<Connection, Error> {
     match &node.address {
         Address::Tls { host, port, certificates } => {
-            let (peers, tls) = (resolve(node, host, *port).await?, &certificates.current());
+            let peers = resolve(node, host, *port).await?;
+            let tls = &certificates.current();
             let attempts: Vec<_> =
                 peers.into_iter().map(|peer| TlsPeer { node, host, peer, tls }.connect(transport)).collect();
             first_success(attempts).await.map_err(most_telling)
@@ -203,7 +204,9 @@ fn alternate_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
 /// Starts each attempt `HEAD_START` after the previous one, or as soon as one fails. Returns the first
 /// success, or all errors.
 async fn first_success<T, F: Future<Output = Result<T, Error>>>(attempts: Vec<F>) -> Result<T, Vec<Error>> {
-    let (mut untried, mut running, mut errors) = (attempts.into_iter(), FuturesUnordered::new(), Vec::new());
+    let mut untried = attempts.into_iter();
+    let mut running = FuturesUnordered::new();
+    let mut errors = Vec::new();
     loop {
         running.extend(untried.next());
         tokio::select! {
@@ -248,7 +251,8 @@ impl TlsPeer<'_> {
 
     /// Races HTTP/3, with a head start, against HTTP/2. The first to connect wins.
     async fn race_http3_and_http2(self) -> Result<Connection, Error> {
-        let (mut http3, mut http2) = (pin!(self.connect_http3()), pin!(self.connect_http2()));
+        let mut http3 = pin!(self.connect_http3());
+        let mut http2 = pin!(self.connect_http2());
         let http3_result = match timeout(HEAD_START, &mut http3).await {
             Ok(result) => result,
             Err(_) => tokio::select! {
@@ -411,8 +415,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn attempts_start_twice_a_second_at_first_and_the_oldest_may_finish() {
-        let (mut dialer, began_at) = (Dialer::new(), Instant::now());
-        let (mut due_at, mut count) = (began_at, 0);
+        let mut dialer = Dialer::new();
+        let began_at = Instant::now();
+        let mut due_at = began_at;
+        let mut count = 0;
         let started_at = loop {
             match dialer.next().await {
                 Event::Due => {

@@ -117,7 +117,8 @@ pub(super) struct NodeConnection {
 
 impl NodeConnection {
     pub(super) fn new(Dialed { transport, node }: Dialed, client_closed: &CancellationToken) -> Self {
-        let (aborted, superseded) = (client_closed.child_token(), CancellationToken::new());
+        let aborted = client_closed.child_token();
+        let superseded = CancellationToken::new();
         Self { transport, node, aborted, was_silent: AtomicBool::new(false), superseded }
     }
 

@@ -89,8 +89,8 @@ impl Connection {
             .await
             .map_err(|error| connect_error(root_cause(&error)))?;
         let close_state = Arc::<CloseState>::default();
-        let (liveness, reply_timeout) =
-            (socket.liveness.clone(), REPLY_TIMEOUT_MAX.min(target.idle_timeout / 3));
+        let liveness = socket.liveness.clone();
+        let reply_timeout = REPLY_TIMEOUT_MAX.min(target.idle_timeout / 3);
         tokio::spawn(drive_connection(connection, socket, Arc::clone(&close_state), target.keep_alive()));
         Ok(Self { sender: Arc::new(Mutex::new(sender)), origin, close_state, liveness, reply_timeout })
     }

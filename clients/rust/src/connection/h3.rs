@@ -146,7 +146,8 @@ impl Connection {
         let Ok((send, recv)) = self.connection.open_bi().await else {
             return Err(SendError::Closing(request));
         };
-        let (mut writer, mut frame_reader) = (FrameWriter::new(send), FrameReader::new(recv));
+        let mut writer = FrameWriter::new(send);
+        let mut frame_reader = FrameReader::new(recv);
         writer.push_headers(&header_section);
         let mut body_writer = Some(write_request_body(writer, request.into_body()).boxed());
         let section = {
@@ -159,8 +160,8 @@ impl Connection {
         };
         let response = section.and_then(|section| fields::decode_response(section, HEADER_BYTES_MAX));
         let response = response.map_err(|failure| SendError::Failed(self.call_error(failure)))?;
-        let (connection, mut body_frames) =
-            (Arc::clone(self), Box::pin(stream::try_unfold((frame_reader, 0), next_frame)));
+        let connection = Arc::clone(self);
+        let mut body_frames = Box::pin(stream::try_unfold((frame_reader, 0), next_frame));
         let body = stream::poll_fn(move |cx| {
             poll_body_writer(&mut body_writer, cx);
             body_frames.poll_next_unpin(cx).map_err(|failure| connection.call_error(failure).into_status())

@@ -54,8 +54,8 @@ struct SocketState {
 impl Socket {
     /// Connects with TLS, and checks the certificate for `host`.
     pub(super) async fn connect_tls(peer: SocketAddr, host: &str, tls: &TlsConnector) -> io::Result<Self> {
-        let (name, liveness) =
-            (ServerName::try_from(host.to_owned()).map_err(io::Error::other)?, Liveness::new());
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        let liveness = Liveness::new();
         let tcp = open_tcp(peer).await?;
         let stream =
             tls.connect(name, BufReader::with_capacity(READ_BUFFER_BYTES, liveness.watch(tcp))).await?;

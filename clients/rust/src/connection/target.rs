@@ -91,7 +91,8 @@ impl Target {
         } else {
             parse_network_url(profile)?
         };
-        let (url, transport) = (profile.url.clone(), profile.transport);
+        let url = profile.url.clone();
+        let transport = profile.transport;
         Ok(Self { url, address, transport, idle_timeout: IDLE_TIMEOUT })
     }
 
@@ -100,7 +101,8 @@ impl Target {
     pub(crate) fn with_address(&self, host_port: &str) -> Option<Self> {
         let Address::Tls { certificates, .. } = &self.address else { return None };
         let authority = Authority::from_str(host_port).ok()?;
-        let (host, port) = (unbracketed(authority.host()), authority.port_u16()?);
+        let host = unbracketed(authority.host());
+        let port = authority.port_u16()?;
         let address = Address::Tls { host, port, certificates: Arc::clone(certificates) };
         Some(Self {
             url: format!("https://{host_port}"),

@@ -90,7 +90,8 @@ impl Liveness {
 
     /// Waits for the reply to a ping for as long as there are other signs of life.
     async fn await_reply<T>(&self, reply: impl Future<Output = T>) -> Option<T> {
-        let (mut reply, sent_at) = (pin!(reply), Instant::now());
+        let mut reply = pin!(reply);
+        let sent_at = Instant::now();
         self.state().is_ping_pending = true;
         loop {
             let silent_since = self.state().last_heard_at.max(sent_at);
@@ -131,7 +132,8 @@ impl<S> Watched<S> {
     fn record_write(&mut self, polled: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         let was_blocked = std::mem::replace(&mut self.was_blocked, polled.is_pending());
         if let Poll::Ready(Ok(bytes)) = polled {
-            let (mut state, bytes) = (self.liveness.state(), u64::try_from(bytes).unwrap_or_default());
+            let mut state = self.liveness.state();
+            let bytes = u64::try_from(bytes).unwrap_or_default();
             state.traffic.bytes_sent += bytes;
             state.bytes_sent_since_read += bytes;
             if was_blocked {
@@ -197,8 +199,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_ping_does_not_time_out_while_the_server_takes_bytes() {
-        let (liveness, (local, mut server)) = (Liveness::new(), duplex(100));
-        let (mut socket, started_at) = (liveness.watch(local), Instant::now());
+        let liveness = Liveness::new();
+        let (local, mut server) = duplex(100);
+        let mut socket = liveness.watch(local);
+        let started_at = Instant::now();
         tokio::spawn(async move { socket.write_all(&[0; 100_000]).await });
         let read_for_a_minute = async {
             for _ in 0..60 {
@@ -212,7 +216,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn writes_that_only_fill_a_buffer_are_no_sign_of_life() {
-        let (liveness, (local, _server)) = (Liveness::new(), duplex(1 << 20));
+        let liveness = Liveness::new();
+        let (local, _server) = duplex(1 << 20);
         liveness.watch(local).write_all(&vec![0; 250_000]).await.unwrap();
         assert_eq!((liveness.traffic().heard, liveness.extra_time()), (0, Duration::from_secs(2)));
     }

@@ -58,7 +58,8 @@ async fn what_a_silent_connection_has_received_is_handed_out() {
 async fn a_stopping_worker_stops_the_flow_and_handles_the_rest_of_its_stream() {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Http2).await;
-    let (stop, proceed) = (CancellationToken::new(), CancellationToken::new());
+    let stop = CancellationToken::new();
+    let proceed = CancellationToken::new();
     let (started, mut starts) = mpsc::unbounded_channel();
     let handler = {
         let proceed = proceed.clone();

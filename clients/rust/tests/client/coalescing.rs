@@ -81,8 +81,8 @@ async fn a_call_with_an_unknown_outcome_is_not_split_for_an_exhausted_limit() {
 async fn a_short_deadline_ends_only_its_own_publish_and_the_request_is_repeated_unchanged() {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Auto).await;
-    let (hasty, patient) =
-        (queue(&client.with_deadline(Duration::from_secs(5)), "q", "a"), queue(&client, "q", "b"));
+    let hasty = queue(&client.with_deadline(Duration::from_secs(5)), "q", "a");
+    let patient = queue(&client, "q", "b");
     let unanswered = fake.publish().await;
     let error = within(hasty).await.unwrap_err();
     assert!(!error.is_unprocessed(), "{error:?}");
@@ -112,7 +112,8 @@ async fn a_stuck_call_does_not_hold_up_later_publishes_for_long() {
 async fn each_namespace_has_its_header_and_its_own_producer() {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Auto).await;
-    let (mut producers, mut pending) = (std::collections::BTreeSet::new(), Vec::new());
+    let mut producers = std::collections::BTreeSet::new();
+    let mut pending = Vec::new();
     for (name, header) in [("shop/q", Some("shop")), ("mail/q", Some("mail")), ("q", None), ("ä\n/q", None)]
     {
         let publish = queue(&client, name, "a");

@@ -81,7 +81,8 @@ async fn a_lease_that_seems_over_cancels_work_and_holds_back_the_buffer_until_a_
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Http3).await;
     let mut subscription = within(client.subscribe("q").start()).await.unwrap();
-    let (stream, lease) = (fake.stream().await, Duration::from_secs(2));
+    let stream = fake.stream().await;
+    let lease = Duration::from_secs(2);
     stream.send(vec![leased(1, lease, lease), leased(2, lease, lease)]).await;
     let first = within(subscription.next()).await.unwrap().unwrap();
     within(first.lost().cancelled()).await;

@@ -121,7 +121,8 @@ pub fn delivery(sequence: u64) -> Delivery {
 
 /// A delivery with a lease of `lease`, of which `remaining` is left.
 pub fn leased(sequence: u64, lease: Duration, remaining: Duration) -> Delivery {
-    let (lease_duration, lease_remaining) = (lease.try_into().ok(), remaining.try_into().ok());
+    let lease_duration = lease.try_into().ok();
+    let lease_remaining = remaining.try_into().ok();
     Delivery { lease_duration, lease_remaining, ..delivery(sequence) }
 }
 

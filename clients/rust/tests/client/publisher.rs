@@ -79,7 +79,8 @@ async fn calls_in_flight_are_bounded() {
     for body in ["a", "b", "c"] {
         confirmations.push(within(publisher.publish(body)).await);
     }
-    let (one, two) = (fake.publish().await, fake.publish().await);
+    let one = fake.publish().await;
+    let two = fake.publish().await;
     assert!(fake.publishes.try_recv().is_err(), "a third call was made before any response");
     one.respond(published(1, 1));
     two.respond(published(2, 1));

@@ -61,7 +61,8 @@ impl Relay {
 }
 
 async fn forward_udp(front: Arc<UdpSocket>, server: SocketAddr, gate: Arc<Gate>) {
-    let (mut backs, mut packet) = (HashMap::<SocketAddr, Arc<UdpSocket>>::new(), vec![0; 65_536]);
+    let mut backs = HashMap::<SocketAddr, Arc<UdpSocket>>::new();
+    let mut packet = vec![0; 65_536];
     while let Ok((length, client)) = front.recv_from(&mut packet).await {
         let back = match backs.get(&client) {
             Some(back) => Arc::clone(back),

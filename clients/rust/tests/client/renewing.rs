@@ -34,7 +34,8 @@ async fn publish_once(fake: &mut Fake, client: &Client) {
 
 #[tokio::test]
 async fn a_call_waits_for_its_token_file_to_be_renewed() {
-    let (mut fake, directory) = (Fake::start().await, tempfile::tempdir().unwrap());
+    let mut fake = Fake::start().await;
+    let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("token");
     let client = client_with_token_file(&fake, &file).await;
     publish_once(&mut fake, &client).await;
@@ -54,7 +55,8 @@ async fn a_call_waits_for_its_token_file_to_be_renewed() {
 
 #[tokio::test]
 async fn an_idle_subscription_outlasts_the_revocation_of_its_token_file() {
-    let (mut fake, directory) = (Fake::start().await, tempfile::tempdir().unwrap());
+    let mut fake = Fake::start().await;
+    let directory = tempfile::tempdir().unwrap();
     let client = client_with_token_file(&fake, &directory.path().join("token")).await;
     let mut subscription = within(client.subscribe("q").start()).await.unwrap();
     fake.stream().await.end(unauthenticated("TOKEN_REVOKED", "token t was revoked")).await;
@@ -66,7 +68,8 @@ async fn an_idle_subscription_outlasts_the_revocation_of_its_token_file() {
 
 #[tokio::test]
 async fn a_literal_token_or_one_that_was_never_accepted_fails_at_once() {
-    let (mut fake, directory) = (Fake::start().await, tempfile::tempdir().unwrap());
+    let mut fake = Fake::start().await;
+    let directory = tempfile::tempdir().unwrap();
     let literal = fake.client(Transport::Auto).await;
     publish_once(&mut fake, &literal).await;
     let never_accepted = client_with_token_file(&fake, &directory.path().join("token")).await;

@@ -87,7 +87,8 @@ async fn a_message_carries_the_span_that_sent_it() {
     let publishing = tokio::spawn(publishing.with_context(order.clone()));
     for queue in ["one", "many"] {
         let call = fake.publish().await;
-        let (request, headers) = (call.request.clone(), call.metadata.clone());
+        let request = call.request.clone();
+        let headers = call.metadata.clone();
         call.respond(published(1, 1));
         let send = span(&format!("send {queue}")).await;
         assert_eq!(
@@ -145,10 +146,12 @@ async fn a_handler_works_within_the_trace_of_its_message() {
     };
     stream.send(vec![sent(1)]).await;
     let call = fake.transaction().await;
-    let (request, headers) = (call.request.clone(), call.metadata.clone());
+    let request = call.request.clone();
+    let headers = call.metadata.clone();
     call.respond(Ok(TransactResponse { publishes: vec![PublishResponse::default()] }));
-    let (process, ack, send) =
-        (span("process worked").await, span("ack worked").await, span("send next").await);
+    let process = span("process worked").await;
+    let ack = span("ack worked").await;
+    let send = span("send next").await;
     assert_eq!(
         (process.span_kind.clone(), process.parent_span_id.to_string()),
         (SpanKind::Consumer, SPAN.to_owned())

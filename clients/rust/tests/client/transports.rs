@@ -136,7 +136,8 @@ async fn an_untrusted_certificate_is_rejected() {
 
 #[tokio::test]
 async fn a_certificate_error_is_reported_rather_than_a_refusal_by_another_node() {
-    let (impostor, mut down) = (Fake::start().await, Fake::start().await);
+    let impostor = Fake::start().await;
+    let mut down = Fake::start().await;
     down.stop().await;
     for [first, second] in [[impostor.address, down.address], [down.address, impostor.address]] {
         let url = format!("https://{first},https://{second}");
@@ -147,7 +148,8 @@ async fn a_certificate_error_is_reported_rather_than_a_refusal_by_another_node()
 
 #[tokio::test]
 async fn a_misconfigured_node_does_not_end_a_client_whose_own_node_restarts() {
-    let (impostor, mut own) = (Fake::start().await, Fake::start().await);
+    let impostor = Fake::start().await;
+    let mut own = Fake::start().await;
     let url = format!("https://{},https://{}", own.address, impostor.address);
     let client = within(Client::connect(Profile { url, ..own.profile(Transport::Http2) })).await.unwrap();
     own.stop().await;

@@ -273,7 +273,8 @@ async fn a_handler_is_cancelled_when_its_extensions_hang_for_a_lease() {
         started.send(job.lost()).unwrap();
         std::future::pending()
     });
-    let (stream, lease) = (fake.stream().await, Duration::from_secs(2));
+    let stream = fake.stream().await;
+    let lease = Duration::from_secs(2);
     let sent_at = tokio::time::Instant::now();
     stream.send(vec![leased(1, lease, lease)]).await;
     within(within(starts.recv()).await.unwrap().cancelled()).await;

@@ -106,11 +106,13 @@ fn in_a_shared_claim_only_grants_with_the_prefix_count() {
 #[test]
 fn each_algorithm_accepts_only_a_valid_signature() {
     let jwks = include_str!("signed.json");
-    let (jwts, all) = (trusting(jwks), serde_json::from_str::<Value>(jwks).unwrap());
+    let jwts = trusting(jwks);
+    let all = serde_json::from_str::<Value>(jwks).unwrap();
     for (algorithm, jwt) in all["jwts"].as_object().unwrap() {
         let jwt = jwt.as_str().unwrap();
         assert_eq!(jwts.authenticate(jwt, at(0)).is_ok(), algorithm != "HS256", "{algorithm}");
-        let (mut forged, index) = (jwt.to_owned(), jwt.len() - 9);
+        let mut forged = jwt.to_owned();
+        let index = jwt.len() - 9;
         forged.replace_range(index..=index, if jwt[index..].starts_with('A') { "B" } else { "A" });
         assert!(jwts.authenticate(&forged, at(0)).is_err(), "{algorithm}");
     }
@@ -145,12 +147,15 @@ fn the_cache_is_bounded_and_keeps_jwts_in_use() {
 
 #[tokio::test]
 async fn unknown_key_ids_do_not_block_valid_jwts() {
-    let (issuer, from) = (JwtIssuer::at("1", 0), Owner::from_address(None));
+    let issuer = JwtIssuer::at("1", 0);
+    let from = Owner::from_address(None);
     let (requests, mut received) = mpsc::channel(WAITING_MAX);
     let jwts = Arc::new(JwtVerifier { key_requests: requests, ..trusting(&issuer.jwks()) });
     let mut waiting = Vec::new();
     for _ in 0..WAITING_MAX / 2 {
-        let (jwts, from, made_up) = (Arc::clone(&jwts), from.clone(), JwtIssuer::new("2").sign(&json!({})));
+        let jwts = Arc::clone(&jwts);
+        let from = from.clone();
+        let made_up = JwtIssuer::new("2").sign(&json!({}));
         tokio::spawn(async move { jwts.verify(&made_up, &from, || UNIX_EPOCH).await });
         waiting.push(received.recv().await);
     }

@@ -253,7 +253,8 @@ impl TokenTable {
         }
         let lifetime = expires_at.and_then(|expiry| expiry.duration_since(*created_at).ok());
         let ttl_max = ttl_max.filter(|_| !is_last_admin(&self.read().by_id, &old, now));
-        let (grants, lifetime) = (grants.clone(), lifetime.into_iter().chain(ttl_max).min());
+        let grants = grants.clone();
+        let lifetime = lifetime.into_iter().chain(ttl_max).min();
         let mut plan = match &old.token.access_key {
             Some(key) => self.plan_create_access_key(&key.namespace, name, grants, lifetime, now)?,
             None => self.plan_create(name, grants, lifetime, now)?,

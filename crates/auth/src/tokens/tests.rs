@@ -193,7 +193,8 @@ fn a_certificate_matches_the_most_specific_pattern() {
 
 #[test]
 fn a_rotated_token_lasts_through_the_overlap_on_every_node() {
-    let (leader, follower) = (Fixture::new(), Fixture::new());
+    let leader = Fixture::new();
+    let follower = Fixture::new();
     let seconds = Duration::from_secs;
     let (first, old) = leader.create("a", grant(Permission::Publish, ""), Some(seconds(100)), at(0)).unwrap();
     follower.set_rows(leader.rows());
@@ -225,7 +226,8 @@ fn rotation_caps_the_lifetime_except_for_the_last_admin() {
 fn the_last_use_reaches_the_rows_only_when_it_is_saved() {
     let mut fixture = Fixture::new();
     let create = || fixture.create("a", grant(Permission::Publish, ""), None, at(5)).unwrap();
-    let ((kept, kept_secret), (revoked, revoked_secret)) = (create(), create());
+    let (kept, kept_secret) = create();
+    let (revoked, revoked_secret) = create();
     let before = fixture.rows();
     for secret in [kept_secret, revoked_secret] {
         fixture.table.authenticate(secret.expose(), at(7)).unwrap();
@@ -295,7 +297,8 @@ fn a_row_matches_golden_bytes_and_holds_no_secret() {
 #[test]
 fn the_largest_row_is_below_the_sled_value_limit() {
     let grants = vec![grant(Permission::Publish, &format!("{}*", "q".repeat(257))).remove(0); GRANTS_MAX];
-    let (name, pattern) = ("\u{1}".repeat(NAME_BYTES_MAX), format!("*.{}", "x".repeat(512)));
+    let name = "\u{1}".repeat(NAME_BYTES_MAX);
+    let pattern = format!("*.{}", "x".repeat(512));
     let hour = Some(Duration::from_secs(3600));
     let table = TokenTable::default();
     let plan = table.plan_create_for_certificate(pattern.parse().unwrap(), &name, grants, hour, at(1 << 37));
@@ -307,7 +310,8 @@ fn the_largest_row_is_below_the_sled_value_limit() {
 fn a_malformed_row_refuses_only_its_own_token() {
     let fixture = Fixture::new();
     let create = || fixture.create("a", grant(Permission::Manage, ""), None, at(5)).unwrap();
-    let ((token, secret), (_, other_secret)) = (create(), create());
+    let (token, secret) = create();
+    let (_, other_secret) = create();
     let good = fixture.rows();
     let text = String::from_utf8(good.get(&token.id).unwrap().to_vec()).unwrap();
     for bad in [String::new(), text.replace("manage", "root"), text.replacen('{', "{\"only_from\":1,", 1)] {
@@ -324,7 +328,8 @@ fn a_malformed_row_refuses_only_its_own_token() {
 #[test]
 fn a_full_table_evicts_expired_tokens_and_no_others() {
     let fixture = Fixture::new();
-    let (grants, minute) = (|| grant(Permission::Publish, ""), Some(Duration::from_secs(60)));
+    let grants = || grant(Permission::Publish, "");
+    let minute = Some(Duration::from_secs(60));
     let (lasting, _) = fixture.create("lasting", grants(), None, at(0)).unwrap();
     let (brief, _) = fixture.create("brief", grants(), minute, at(0)).unwrap();
     let mut rows = fixture.rows();
@@ -340,13 +345,15 @@ fn a_full_table_evicts_expired_tokens_and_no_others() {
 
 #[test]
 fn an_access_key_signs_until_it_expires_and_is_nothing_else() {
-    let (table, grants) = (TokenTable::default(), grant(Permission::Manage, ""));
+    let table = TokenTable::default();
+    let grants = grant(Permission::Manage, "");
     let plan = table
         .plan_create_access_key("shop", "a", grants.clone(), Some(Duration::from_secs(10)), at(0))
         .unwrap();
     let row = String::from_utf8(plan.changes[0].value.as_ref().unwrap().to_vec()).unwrap();
     let (token, key_id) = table.commit(plan);
-    let (key_id, signed_by) = (key_id.expose(), SignedBy(token.id.as_str().into()));
+    let key_id = key_id.expose();
+    let signed_by = SignedBy(token.id.as_str().into());
     let key = table.signing_key(key_id, at(9)).unwrap();
     assert!(key.namespace == "shop" && table.authenticate_signer(&signed_by, at(9)).is_some());
     assert!(

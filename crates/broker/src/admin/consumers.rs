@@ -36,7 +36,8 @@ pub(crate) fn list(
     after: Option<&ConsumerPosition>,
     count: usize,
 ) -> Result<Vec<ConsumerView>, BrokerError> {
-    let (engine, consumers) = (state.engine(), state.consumers());
+    let engine = state.engine();
+    let consumers = state.consumers();
     let mut queues = match queue {
         Some(name) => vec![state.queue_by_name(name)?.record()],
         None => consumers.queues().filter_map(|id| Some(engine.queue(id)?.record())).collect(),
@@ -52,7 +53,8 @@ pub(crate) fn list(
             let (max_in_flight, held) = consumers.ring(record.id)?.load(id)?;
             let leases = engine.stream_leases(record.id, id).take(SEQUENCES_MAX);
             let sequences = leases.map(|(lease_ref, _)| lease_ref.sequence).collect();
-            let (position, origin) = ((record.name.clone(), id), record.origin);
+            let position = (record.name.clone(), id);
+            let origin = record.origin;
             Some(ConsumerView {
                 position,
                 origin,

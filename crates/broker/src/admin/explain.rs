@@ -465,7 +465,8 @@ fn explain_queue(state: &State, queue: &Queue) -> BlockedReason {
 
 /// Returns why no consumer can take the queue's next ready message, or `None` if one can.
 fn explain_consumers(state: &State, queue: &Queue) -> Option<BlockedReason> {
-    let (id, store) = (queue.record().id, state.store());
+    let id = queue.record().id;
+    let store = state.store();
     // First, because a worker that polls is not a consumer between its calls, and a new one would not help.
     if !queue.at_most_once() && state.remaining_capacity(id).tracked_messages == 0 {
         return Some(BlockedReason::TrackingLimit);

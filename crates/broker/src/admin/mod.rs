@@ -146,8 +146,8 @@ pub(crate) fn update(
         Some(Updated::Cycle(cycle)) => return Err(BrokerError::Cycle(cycle)),
     }
     let updated = QueueRecord { settings: settings.clone(), labels, ..queue.record().clone() };
-    let (creator, growth) =
-        (state.usage().creator_of(id), queue_bytes(&updated).saturating_sub(queue_bytes(queue.record())));
+    let creator = state.usage().creator_of(id);
+    let growth = queue_bytes(&updated).saturating_sub(queue_bytes(queue.record()));
     state.usage().check_standing(state.engine(), &creator, growth).map_err(BrokerError::TooManyQueues)?;
     if mode == RunMode::Dry {
         let view = state.queue_view(queue);
@@ -186,7 +186,8 @@ pub(crate) fn move_messages(
     let mut incoming: HashMap<QueueId, Incoming> = HashMap::new();
     let mut full = None;
     for MessageMove { message, sub_queue, to: target } in messages {
-        let (sequence, size) = (message.sequence, message.content.size());
+        let sequence = message.sequence;
+        let size = message.content.size();
         if !state.engine().queue(queue).is_some_and(|queue| still_exists(queue, sub_queue, sequence)) {
             continue;
         }
@@ -197,7 +198,8 @@ pub(crate) fn move_messages(
             MoveKind::Selected
         };
         let queue = state.queue_by_name(&target)?;
-        let (id, content) = (queue.record().id, content_for_move(&message, Attributes::new()));
+        let id = queue.record().id;
+        let content = content_for_move(&message, Attributes::new());
         if let Err(limit) = incoming.entry(id).or_default().try_add(queue, content.size()) {
             full = Some(BrokerError::RedriveTargetFull(target, limit));
             break;
@@ -231,7 +233,8 @@ pub(crate) fn delete(state: &mut State, batch: &mut Batch, name: QueueName) -> R
         return Err(BrokerError::InUse { queue: name, by });
     }
     if let Outcome::QueueBound { topic, binding } = outcome {
-        let (pattern, attributes) = (binding.pattern, binding.attributes);
+        let pattern = binding.pattern;
+        let attributes = binding.attributes;
         return Err(BrokerError::QueueBound { queue: name, topic, pattern, attributes });
     }
     let (_, usage) = state.engine_and_usage();
@@ -301,7 +304,8 @@ pub(crate) fn delete_messages(
         size,
         priority: sub_queue.priority(),
     };
-    let (queue, candidates) = (queue.record().id, candidates.into_iter().map(to_message_ref).collect());
+    let queue = queue.record().id;
+    let candidates = candidates.into_iter().map(to_message_ref).collect();
     match state.apply(batch, Command::DeleteMessages { queue, candidates }) {
         Outcome::Dropped { messages } => {
             metrics::counter!("bbq_messages_deleted_total").increment(messages);

@@ -230,7 +230,8 @@ pub(crate) fn first_ready_at(message: &StoredMessage, delay: Duration, now: Time
 fn add_untracked(store: &Store, queue: &Queue, range: Range<Sequence>, job: &mut PeekJob) {
     for (priority, record) in queue.record().sub_queues.non_empty() {
         let sub_queue = SubQueue::of(priority);
-        let (id, from) = (SubQueueId::new(job.queue, sub_queue), record.cursor.max(range.start));
+        let id = SubQueueId::new(job.queue, sub_queue);
+        let from = record.cursor.max(range.start);
         let until = store.cold_end(id).min(range.end);
         if from < until {
             job.cold_ranges.push((id, from, until));
@@ -260,7 +261,8 @@ pub(crate) fn plan_find(store: &Store, queue: &Queue, sequences: &[Sequence], by
         if let Some(delivery_state) = queue.delivery_state(sequence) {
             job.hits.push(PeekHit::tracked(sequence, delivery_state.clone()));
         } else if queue.is_blocked(sequence) {
-            let (sub_queue, state) = (SubQueue::default(), MessageState::Blocked);
+            let sub_queue = SubQueue::default();
+            let state = MessageState::Blocked;
             job.hits.push(PeekHit { sequence, sub_queue, state, delivery_state: None, message: None });
         } else {
             // The message is in at most one sub-queue, but only the store knows which.
@@ -295,13 +297,14 @@ pub(crate) fn plan_find(store: &Store, queue: &Queue, sequences: &[Sequence], by
 
 impl PeekHit {
     fn tracked(sequence: Sequence, delivery_state: DeliveryState) -> Self {
-        let (sub_queue, state) = (delivery_state.sub_queue, MessageState::of(&delivery_state));
+        let sub_queue = delivery_state.sub_queue;
+        let state = MessageState::of(&delivery_state);
         Self { sequence, sub_queue, state, delivery_state: Some(delivery_state), message: None }
     }
 
     fn untracked(sub_queue: SubQueue, message: StoredMessage, delay_barrier: Sequence) -> Self {
-        let (sequence, state) =
-            (message.sequence, MessageState::of_untracked(message.sequence, delay_barrier));
+        let sequence = message.sequence;
+        let state = MessageState::of_untracked(message.sequence, delay_barrier);
         Self { sequence, sub_queue, state, delivery_state: None, message: Some(message) }
     }
 }
@@ -388,7 +391,8 @@ impl PeekJob {
     /// Loads the first matches together, as far as their sizes are known to fit the page. Loading them one by
     /// one would read a chunk again for each of its messages.
     fn preload(&mut self, reader: &Reader) -> Result<(), ReadError> {
-        let (mut unread, mut room) = (BTreeMap::<SubQueue, Vec<&mut PeekHit>>::new(), self.bytes_max as u64);
+        let mut unread = BTreeMap::<SubQueue, Vec<&mut PeekHit>>::new();
+        let mut room = self.bytes_max as u64;
         for hit in &mut self.hits {
             let size = hit.message.as_ref().map(|message| message.content.size());
             let size = size.or(hit.delivery_state.as_ref().map(|state| state.size));
@@ -415,7 +419,8 @@ fn load_page(
     next: Option<Sequence>,
 ) -> Result<Page<PeekedMessage, Sequence>, ReadError> {
     job.preload(reader)?;
-    let (mut items, mut bytes) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut bytes = 0;
     for PeekHit { sequence, sub_queue, state, delivery_state, message } in &mut job.hits {
         let message = match message.take() {
             Some(message) => Some(message),

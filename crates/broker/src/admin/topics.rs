@@ -129,7 +129,8 @@ fn change_topic(
 
 pub(crate) fn list(state: &State, page_request: &PageRequest<String>) -> Page<TopicView, TopicName> {
     let mut topics = state.engine().topics_from(&page_request.from).peekable();
-    let (mut items, mut bytes) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut bytes = 0;
     while items.len() < page_request.count
         && let Some((name, topic)) = topics.next_if(|_| bytes < PAGE_BYTES_MAX)
     {
@@ -147,6 +148,8 @@ fn topic_view(state: &State, name: &TopicName, topic: &Topic) -> TopicView {
 fn named_binding(state: &State, binding: &Binding) -> Option<(NamedBinding, QueueOrigin)> {
     let Binding { queue, pattern, attributes } = binding;
     let record = state.engine().queue(*queue)?.record();
-    let (queue, pattern, attributes) = (record.name.clone(), pattern.clone(), attributes.clone());
+    let queue = record.name.clone();
+    let pattern = pattern.clone();
+    let attributes = attributes.clone();
     Some((NamedBinding { queue, pattern, attributes }, record.origin))
 }

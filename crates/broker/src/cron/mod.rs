@@ -284,7 +284,8 @@ fn skip_overdue(state: &mut State, batch: &Batch, name: &ScheduleName, schedule:
 
 /// The first time after `due` that is not before `cutoff`, and the number of times from `due` up to it.
 fn advance(timetable: &Timetable, due: WallTime, cutoff: WallTime) -> (Option<WallTime>, u64) {
-    let (mut next, mut passed) = (timetable.next_after(due), 1);
+    let mut next = timetable.next_after(due);
+    let mut passed = 1;
     while let Some(missed) = next.filter(|&next| next < cutoff) {
         passed += 1;
         next = timetable.next_after(if passed < MISSED_COUNT_MAX { missed } else { WallTime(cutoff.0 - 1) });
@@ -355,7 +356,9 @@ pub(crate) fn put(
         |old: &&CronSchedule| (&old.spec.cron, &old.spec.time_zone) == (&spec.cron, &spec.time_zone);
     let next_run = old.as_ref().filter(has_same_times).and_then(|old| old.next_run);
     let next_run = next_run.or_else(|| Timetable::parse(&spec.cron, &spec.time_zone).ok()?.next_after(now));
-    let (next_run, owner, problem) = (next_run.filter(|_| !spec.paused), caller.clone(), String::new());
+    let next_run = next_run.filter(|_| !spec.paused);
+    let owner = caller.clone();
+    let problem = String::new();
     let mut schedule = match old.clone() {
         Some(old) => CronSchedule { spec, owner, next_run, problem, ..old },
         None => CronSchedule {

@@ -527,7 +527,8 @@ impl UnsentBatches {
             debug_assert!(false, "a stream with a timer must have an entry");
             return None;
         };
-        let (queue, limit) = (stream.queue, usize::try_from(limit).unwrap_or(usize::MAX));
+        let queue = stream.queue;
+        let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         // In an ordered queue, requeuing a message also revokes later leases. Withdraw all unsent batches
         // there, newest first.
         let withdraw_all = disconnected.is_some() || is_ordered(queue);

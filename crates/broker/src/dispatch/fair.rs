@@ -48,7 +48,8 @@ pub(super) struct KeyPass<'a> {
 
 impl<'a> KeyPass<'a> {
     pub(super) fn new(queue: &'a Queue, capacity: RemainingCapacity) -> Self {
-        let (messages_left, backlogs_left) = (capacity.backlog_messages, capacity.backlogs());
+        let messages_left = capacity.backlog_messages;
+        let backlogs_left = capacity.backlogs();
         Self { queue, leased: HashMap::new(), created: HashSet::new(), messages_left, backlogs_left }
     }
 
@@ -110,11 +111,13 @@ impl<'a> KeyPass<'a> {
         pass: &mut PassPlan,
     ) -> WalkControl {
         let PassInput { store, queue, now, capacity, .. } = *input;
-        let (may_expire, has_leases) = (queue.may_expire(), !queue.at_most_once());
+        let may_expire = queue.may_expire();
+        let has_leases = !queue.at_most_once();
         let mut first_round =
             queue.backlogs_in_turn(priority).map(|(key, backlog)| (key, backlog, backlog.deliverable()));
         let mut later_rounds = VecDeque::new();
-        let (mut stalled, mut flow) = (0, WalkControl::Continue);
+        let mut stalled = 0;
+        let mut flow = WalkControl::Continue;
         while stalled < STALLED_BACKLOGS_MAX {
             if pass.len() >= PASS_MESSAGES_MAX || !selector.has_credit(ring) {
                 return WalkControl::Stop;
@@ -200,7 +203,8 @@ pub(crate) fn next_backlogs(queue: &Queue, priority: Priority) -> impl Iterator<
 pub(super) fn next_in_turn(queue: &Queue, Lane { priority, .. }: Lane, count: usize) -> Vec<Sequence> {
     let mut first_round =
         queue.backlogs_in_turn(priority).take(count).map(|(_, backlog)| backlog.deliverable());
-    let (mut later_rounds, mut sequences) = (VecDeque::new(), Vec::new());
+    let mut later_rounds = VecDeque::new();
+    let mut sequences = Vec::new();
     while sequences.len() < count
         && let Some(mut messages) = first_round.next().or_else(|| later_rounds.pop_front())
     {

@@ -44,8 +44,9 @@ pub(super) fn plan_pass(
     queue_consumers: &mut QueueConsumers,
 ) -> PassPlan {
     let PassInput { store, queue, epoch, now, capacity } = *input;
-    let (selector, assigned, pass) =
-        (ConsumerSelector::throttled(queue, epoch, now), HashMap::new(), PassPlan::default());
+    let selector = ConsumerSelector::throttled(queue, epoch, now);
+    let assigned = HashMap::new();
+    let pass = PassPlan::default();
     let may_expire = queue.may_expire();
     let mut keyed = KeyedPass { store, queue, epoch, now, may_expire, selector, assigned, capacity, pass };
     for Lane { class, .. } in queue.lanes() {
@@ -170,7 +171,8 @@ impl<S: MessageSource> KeyedPass<'_, S> {
     }
 
     fn expire(&mut self, message: &StoredMessage) -> WalkControl {
-        let (sequence, size) = (message.sequence, message.content.size());
+        let sequence = message.sequence;
+        let size = message.content.size();
         self.pass.expire(MessageRef { sequence, size, priority: Priority::default() })
     }
 
@@ -202,7 +204,8 @@ impl<S: MessageSource> KeyedPass<'_, S> {
         }
         let priority = Priority::default();
         if self.queue.is_deleted(priority, message.sequence) {
-            let (sequence, size) = (message.sequence, message.content.size());
+            let sequence = message.sequence;
+            let size = message.content.size();
             return self.pass.skip_tombstone(MessageRef { sequence, size, priority });
         }
         if !self.may_track(message.sequence) {

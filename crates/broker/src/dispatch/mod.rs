@@ -109,7 +109,9 @@ impl Dispatcher {
     }
 
     fn dispatch_queue(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) {
-        let (mut cold, mut has_blocked, mut passes) = (ColdMessages::None, false, 0);
+        let mut cold = ColdMessages::None;
+        let mut has_blocked = false;
+        let mut passes = 0;
         let mut awaits_page = false;
         while let Some(outcome) = run_pass(state, batch, id) {
             (cold, awaits_page) = (outcome.cold, outcome.awaits_page);
@@ -142,8 +144,8 @@ impl Dispatcher {
     /// messages.
     fn complete_timed_out_receives(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) {
         let Some(queue_consumers) = state.consumers_mut().of_queue_mut(id) else { return };
-        let (is_read_pending, reads) =
-            (queue_consumers.read_ahead.is_read_pending(), queue_consumers.read_ahead.reads_started());
+        let is_read_pending = queue_consumers.read_ahead.is_read_pending();
+        let reads = queue_consumers.read_ahead.reads_started();
         let can_complete = |&mut (_, reads_at_timeout): &mut (LeaseOwnerId, u64)| {
             !is_read_pending || reads > reads_at_timeout + TIMEOUT_READS_MAX
         };
@@ -183,7 +185,8 @@ pub(crate) fn has_work(state: &State) -> bool {
 
 /// Plans and applies one pass. Returns `None` if the queue does not exist or has no consumers.
 fn run_pass(state: &mut State, batch: &mut Batch, id: QueueId) -> Option<PassOutcome> {
-    let (epoch, now) = (state.engine().record().epoch, batch.now);
+    let epoch = state.engine().record().epoch;
+    let now = batch.now;
     let capacity = state.remaining_capacity(id);
     let (replica, consumers) = state.replica_and_consumers();
     let queue = replica.engine.queue(id)?;
@@ -194,7 +197,8 @@ fn run_pass(state: &mut State, batch: &mut Batch, id: QueueId) -> Option<PassOut
     }
     let input = PassInput { store: &replica.store, queue, epoch, now, capacity };
     let mut pass = plan_pass(&input, queue_consumers);
-    let (hit_tracked_limit, hit_blocked_limit) = (pass.hit_tracked_limit, pass.hit_blocked_limit);
+    let hit_tracked_limit = pass.hit_tracked_limit;
+    let hit_blocked_limit = pass.hit_blocked_limit;
     if pass.lacks_backlog_room {
         state.schedule_mut().schedule_dispatch_after_tick(id);
     }
@@ -228,7 +232,8 @@ fn run_pass(state: &mut State, batch: &mut Batch, id: QueueId) -> Option<PassOut
 fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, pass: PassPlan) {
     let PassPlan { owners, candidates, messages, .. } = pass;
     let Some(queue) = state.engine().queue(id) else { return };
-    let (default_duration, has_leases) = (queue.record().settings.lease_duration, !queue.at_most_once());
+    let default_duration = queue.record().settings.lease_duration;
+    let has_leases = !queue.at_most_once();
     let attempts_max = queue.settings().max_attempts;
     let terms: Vec<LeaseTerms> =
         owners.iter().filter_map(|&owner| state.consumers().lease_terms(owner, default_duration)).collect();
@@ -245,7 +250,8 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, pass: PassPla
         _ => Vec::new().into_iter().peekable(),
     };
     let epoch = state.engine().record().epoch;
-    let (mut delivered, mut redelivered) = (0, 0);
+    let mut delivered = 0;
+    let mut redelivered = 0;
     let mut by_owner: Vec<Vec<Delivery>> = owners.iter().map(|_| Vec::new()).collect();
     for (candidate, message) in candidates.into_iter().zip(messages) {
         let Some(index) = candidate.terms_index else { continue };
@@ -295,8 +301,8 @@ fn refill_read_ahead(
 ) {
     let needs_read = cold != ColdMessages::None;
     let looks_ahead = has_blocked || state.usage().activity(id).has_unsorted_keys;
-    let (queue_bytes_max, total_bytes_max) =
-        (state.settings().read_ahead_bytes, state.settings().read_ahead_total_bytes);
+    let queue_bytes_max = state.settings().read_ahead_bytes;
+    let total_bytes_max = state.settings().read_ahead_total_bytes;
     let (replica, consumers) = state.replica_and_consumers();
     let Some(queue) = replica.engine.queue(id) else { return };
     let Some(queue_consumers) = consumers.of_queue_mut(id) else { return };
@@ -316,7 +322,8 @@ fn refill_read_ahead(
         return readers.remove(id);
     }
     let share = readers.join(id, total_bytes_max);
-    let (bytes, messages_max) = ((share / 2).min(queue_bytes_max).max(1), (share / 2 / MESSAGE_BYTES).max(1));
+    let bytes = (share / 2).min(queue_bytes_max).max(1);
+    let messages_max = (share / 2 / MESSAGE_BYTES).max(1);
     let need = if needs_read { ReadNeed::Demand } else { ReadNeed::Prefetch };
     if !needs_read && buffered > bytes / 2 || !readers.admit(queues, id, need, total_bytes_max) {
         return;
@@ -475,7 +482,9 @@ impl PassPlan {
             }
             terms_index
         });
-        let (sequence, size, priority) = (message.sequence, message.content.size(), sub_queue.priority());
+        let sequence = message.sequence;
+        let size = message.content.size();
+        let priority = sub_queue.priority();
         let fairness_key = message.content.fairness_key();
         self.candidates.push(LeaseCandidate { sequence, size, terms_index, priority, key, fairness_key });
         self.messages.push(message);
@@ -519,9 +528,10 @@ pub fn plan_pass(
     let PassInput { store, queue, epoch, now, capacity } = *input;
     let mut pass = PassPlan::default();
     let has_leases = !queue.at_most_once();
-    let (mut selector, mut keys) =
-        (ConsumerSelector::throttled(queue, epoch, now), KeyPass::new(queue, capacity));
-    let (barrier, may_expire) = (queue.fifo_barrier(), queue.may_expire());
+    let mut selector = ConsumerSelector::throttled(queue, epoch, now);
+    let mut keys = KeyPass::new(queue, capacity);
+    let barrier = queue.fifo_barrier();
+    let may_expire = queue.may_expire();
     for lane @ Lane { priority, class } in queue.lanes() {
         let ring = &queue_consumers.ring;
         if queue.page_barrier(lane).is_some() {
@@ -698,7 +708,8 @@ fn walk_lane(
     let is_in_lane = |state: &DeliveryState| state.is_ready() && ReadyClass::of(state) == class;
     // The buffer also holds messages that are not due yet, so search whichever of the two is shorter.
     let is_lane_shorter = queue.ready_of(priority, class).nth(read_ahead.message_count()).is_none();
-    let (mut ready, mut from) = (queue.ready_of(priority, class), Sequence(0));
+    let mut ready = queue.ready_of(priority, class);
+    let mut from = Sequence(0);
     while let Some(sequence) = match is_lane_shorter {
         true => ready.next(),
         false => read_ahead.first_from(sub_queue, from).map(|message| message.sequence),
@@ -727,7 +738,9 @@ fn walk_untracked(
     mut visit: impl FnMut(WalkItem) -> WalkControl,
 ) -> WalkControl {
     let record = queue.sub_queue(priority);
-    let (sub_queue, mut remaining, mut from) = (SubQueue::of(priority), record.messages, record.cursor);
+    let sub_queue = SubQueue::of(priority);
+    let mut remaining = record.messages;
+    let mut from = record.cursor;
     let id = SubQueueId::new(queue.record().id, sub_queue);
     let cold_end = store.cold_end(id);
     while remaining > 0 && from < cold_end {
@@ -796,9 +809,12 @@ mod tests {
 
     #[test]
     fn delayed_messages_that_have_been_read_do_not_wait_for_one_that_fell_due_meanwhile() {
-        let (mut engine, effects, now) = (Engine::default(), &mut Effects::default(), Timestamp(1));
+        let mut engine = Engine::default();
+        let effects = &mut Effects::default();
+        let now = Timestamp(1);
         let content = Content::new(&Envelope { delay: Duration(1), ..Envelope::default() }, b"m");
-        let (name, settings) = ("q".parse().unwrap(), QueueSettings::default());
+        let name = "q".parse().unwrap();
+        let settings = QueueSettings::default();
         let publication = Publication::to(QueueId(0), vec![content.clone(); 3]);
         engine.apply(Timestamp(0), Command::CreateQueue { name, settings }, effects);
         engine.apply(Timestamp(0), Command::Publish(publication), effects);
@@ -808,7 +824,8 @@ mod tests {
         let consumer = NewConsumer::new(Credit { messages: 10, bytes: 1000 }, 0);
         consumers.ring.join(LeaseOwnerId(1), consumer, Arc::default());
         let message = |sequence| StoredMessage { sequence, published_at: now, content: content.clone() };
-        let (sub_queue, read) = (SubQueue::delayed(Priority::default()), [Sequence(2), Sequence(3)]);
+        let sub_queue = SubQueue::delayed(Priority::default());
+        let read = [Sequence(2), Sequence(3)];
         consumers.read_ahead.on_read_finished(
             sub_queue,
             read[0],
@@ -828,10 +845,12 @@ mod tests {
     #[test]
     fn a_paused_queue_pages_in_no_backlog() {
         let paged_lanes = |paused| {
-            let (mut engine, effects, now) = (Engine::default(), &mut Effects::default(), Timestamp(0));
+            let mut engine = Engine::default();
+            let effects = &mut Effects::default();
+            let now = Timestamp(0);
             let envelope = Envelope { fairness_key: Some(1_u128.into()), ..Envelope::default() };
-            let (name, settings) =
-                ("q".parse().unwrap(), QueueSettings { paused, ..QueueSettings::default() });
+            let name = "q".parse().unwrap();
+            let settings = QueueSettings { paused, ..QueueSettings::default() };
             let publication = Publication::to(QueueId(0), vec![Content::new(&envelope, b"m")]);
             let publication = Publication { new_backlogs_max: Some(1), ..publication };
             engine.apply(now, Command::CreateQueue { name, settings }, effects);
@@ -848,20 +867,24 @@ mod tests {
 
     #[test]
     fn delayed_messages_are_read_once_shortly_before_they_are_due() {
-        let (mut engine, effects) = (Engine::default(), &mut Effects::default());
+        let mut engine = Engine::default();
+        let effects = &mut Effects::default();
         let content = |delay| Content::new(&Envelope { delay: Duration(delay), ..Envelope::default() }, b"m");
-        let (name, settings) = ("q".parse().unwrap(), QueueSettings::default());
+        let name = "q".parse().unwrap();
+        let settings = QueueSettings::default();
         let publication = Publication::to(QueueId(0), [5200, 9000, 5100].map(content).into());
         engine.apply(Timestamp(0), Command::CreateQueue { name, settings }, effects);
         engine.apply(Timestamp(0), Command::Publish(publication), effects);
-        let (queue, mut read_ahead) = (engine.queue(QueueId(0)).unwrap(), ReadAhead::default());
+        let queue = engine.queue(QueueId(0)).unwrap();
+        let mut read_ahead = ReadAhead::default();
         let plan = |read_ahead: &mut ReadAhead, now| {
             read_ahead.drop_stale(queue, Timestamp(now), 1000);
             plan_tracked_read(read_ahead.scan_due_soon(&ColdStore, queue, Timestamp(now)), 1000, || 10)
         };
 
         assert_eq!(plan(&mut read_ahead, 1000), None);
-        let (sub_queue, read) = (SubQueue::delayed(Priority::default()), [Sequence(1), Sequence(3)]);
+        let sub_queue = SubQueue::delayed(Priority::default());
+        let read = [Sequence(1), Sequence(3)];
         assert_eq!(
             plan(&mut read_ahead, 4600),
             Some(ReadRequest::Tracked { sub_queue, sequences: read.into() })

@@ -89,11 +89,13 @@ mod tests {
     /// Runs a worker on an endless backlog. Returns the share of the time that its handlers were busy, and
     /// the longest wait of a message in milliseconds, both over the second half of the run.
     fn simulate(job_us: u64, round_trip_us: u64, jobs: u64) -> (f64, u64) {
-        let (mut prefetch, mut now) = (Prefetch::new(10_000), 0);
+        let mut prefetch = Prefetch::new(10_000);
+        let mut now = 0;
         let mut free_at = VecDeque::from([0; CONCURRENCY as usize]);
         // When each held message was leased, and when its ack arrives.
         let mut held = VecDeque::<(u64, u64)>::new();
-        let (mut half_time, mut wait_max) = (0, 0);
+        let mut half_time = 0;
+        let mut wait_max = 0;
         for job in 0..jobs {
             while let Some(credit) = (CONCURRENCY + prefetch.messages()).checked_sub(len(&held) + 1) {
                 let arrival = now + round_trip_us / 2;

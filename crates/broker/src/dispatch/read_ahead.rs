@@ -506,7 +506,8 @@ fn plan_heads_read(
     class: ReadyClass,
     bytes: usize,
 ) -> Option<ReadRequest> {
-    let (id, sub_queue) = (SubQueueId::from(queue.record().id), SubQueue::default());
+    let id = SubQueueId::from(queue.record().id);
+    let sub_queue = SubQueue::default();
     let needs_read = |&sequence: &Sequence| {
         matches!(store.lookup(id, sequence), Lookup::Cold) && read_ahead.get(sub_queue, sequence).is_none()
     };
@@ -540,7 +541,8 @@ pub(super) fn plan_tracked_read(
     let mut unread = unread.into_iter().peekable();
     let sub_queue = unread.peek()?.sub_queue;
     let count = messages().clamp(REQUEUED_READ_MIN, REQUEUED_READ_MAX);
-    let (mut size, mut sequences) = (0, Vec::new());
+    let mut size = 0;
+    let mut sequences = Vec::new();
     for message in unread.filter(|message| message.sub_queue == sub_queue).take(count) {
         size += usize::try_from(message.size).unwrap_or(usize::MAX);
         // Always read at least one message, however large.

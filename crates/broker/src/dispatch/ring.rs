@@ -694,7 +694,8 @@ mod tests {
     fn a_consumer_that_returns_a_message_or_gets_one_from_a_crash_prefetches_no_more() {
         let receipt =
             Receipt { queue: QueueId(0), sequence: Sequence(1), attempt: Attempt(1), epoch: Epoch(1) };
-        let (lease_owner, held_for) = (LeaseOwnerId(1), Duration(1));
+        let lease_owner = LeaseOwnerId(1);
+        let held_for = Duration(1);
         for (end, was_in_crash) in [(LeaseEnd::Unstarted, false), (LeaseEnd::Settled, true)] {
             let mut ring = ConsumerRing::default();
             join_prefetching(&mut ring, 1, 9);
@@ -740,10 +741,13 @@ mod tests {
 
     #[test]
     fn a_restored_suspect_does_not_hide_the_one_that_the_consumer_got_meanwhile() {
-        let (mut ring, lease_owner, all) = (ConsumerRing::default(), LeaseOwnerId(1), EligibleConsumers::All);
+        let mut ring = ConsumerRing::default();
+        let lease_owner = LeaseOwnerId(1);
+        let all = EligibleConsumers::All;
         ring.join(lease_owner, NewConsumer::new(credit(9, 100), 0), Arc::default());
         assert_eq!(ring.assign_suspect(all, Sequence(2), 1), Some(lease_owner));
-        let (queue, sequence) = (bbq_types::QueueId(1), Sequence(1));
+        let queue = bbq_types::QueueId(1);
+        let sequence = Sequence(1);
         ring.on_lease_restored(&RestoredLease { queue, sequence, lease_owner, size: 1, is_suspect: true });
         ring.forget_suspect(lease_owner, sequence);
         assert_eq!(ring.assign_suspect(all, Sequence(3), 1), None);

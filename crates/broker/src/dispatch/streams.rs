@@ -229,7 +229,8 @@ impl Streams {
             };
             let WithdrawnDeliveries { queue, lease_refs, disconnected } = withdrawn;
             if !lease_refs.is_empty() {
-                let (retry, reason) = (Retry::Unstarted, "".into());
+                let retry = Retry::Unstarted;
+                let reason = "".into();
                 state.apply(batch, Command::Nack { queue, lease_refs, retry, reason });
             }
             if let Some((lease_owner, disconnect)) =
@@ -316,7 +317,8 @@ fn new_consumer(
     unsent: Arc<UnsentCounters>,
     channel: DeliveryChannel,
 ) -> ConnectedConsumer {
-    let (lease_duration, identity) = (options.lease_duration, Arc::clone(&options.consumer));
+    let lease_duration = options.lease_duration;
+    let identity = Arc::clone(&options.consumer);
     ConnectedConsumer {
         queue,
         caller: Arc::clone(caller),

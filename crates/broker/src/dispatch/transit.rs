@@ -43,7 +43,8 @@ fn renew_stream(state: &mut State, batch: &mut Batch, stream: LeaseOwnerId) -> u
     }
     let transfer_time = Duration(held_bytes / SLOW_LINK_BYTES_PER_MS);
     let mut renewals: BTreeMap<Timestamp, Vec<LeaseRef>> = BTreeMap::new();
-    let (mut next_timer, mut examined) = (None::<Timestamp>, 0);
+    let mut next_timer = None::<Timestamp>;
+    let mut examined = 0;
     for (lease_ref, lease) in state.engine().stream_leases(queue, stream).take(LEASES_MAX) {
         examined += 1;
         if was_extended(lease) || lease.granted_at.after(transfer_time) <= lease.deadline.max(batch.now) {

@@ -156,8 +156,10 @@ impl UnsentCounters {
     }
 
     fn fits_further(&self, credit: Credit, size: u32) -> bool {
-        let (shares, memory) = (&self.caller.shares, u64::from(size) + DELIVERY_BYTES);
-        let (total, own) = (shares.bytes.load(SeqCst), self.caller.bytes.load(SeqCst));
+        let shares = &self.caller.shares;
+        let memory = u64::from(size) + DELIVERY_BYTES;
+        let total = shares.bytes.load(SeqCst);
+        let own = self.caller.bytes.load(SeqCst);
         self.messages.load(SeqCst) < u64::from(credit.messages)
             && self.bytes.load(SeqCst).saturating_add(u64::from(size)) <= credit.bytes
             && self.memory() + memory <= shares.limit / 8
@@ -166,7 +168,9 @@ impl UnsentCounters {
 
     fn fits_first(&self, memory: u64) -> bool {
         let shares = &self.caller.shares;
-        let (limit, total, own) = (shares.limit, shares.bytes.load(SeqCst), self.caller.bytes.load(SeqCst));
+        let limit = shares.limit;
+        let total = shares.bytes.load(SeqCst);
+        let own = self.caller.bytes.load(SeqCst);
         if memory <= SMALL_BYTES {
             return memory <= TINY_BYTES || total + memory <= limit;
         }
@@ -280,7 +284,8 @@ impl UnsentShares {
         let mut registry = self.lock();
         let caller = registry.callers.get(name).and_then(Weak::upgrade).unwrap_or_else(|| {
             registry.sweep();
-            let (name, shares) = (Arc::clone(name), Arc::clone(self));
+            let name = Arc::clone(name);
+            let shares = Arc::clone(self);
             let caller = Arc::new(CallerUnsent { name, bytes: AtomicU64::new(0), shares });
             registry.callers.insert(Arc::clone(&caller.name), Arc::downgrade(&caller));
             caller
@@ -399,7 +404,8 @@ mod tests {
 
     #[test]
     fn a_caller_gets_its_fair_share_and_every_consumer_at_least_one_small_message() {
-        let (shares, size) = (UnsentShares::new(16_000), 1000 - 128);
+        let shares = UnsentShares::new(16_000);
+        let size = 1000 - 128;
         let greedy = [0, 1, 2, 3].map(|id| consumer(&shares, "greedy", id));
         assert_eq!(greedy.each_ref().map(|unsent| fill(unsent, size)), [2, 2, 1, 1]);
         assert!(

@@ -41,7 +41,9 @@ impl<S: ScriptStore> Script<S> {
         kind: fn(LeaseOwnerId) -> LeaseOwner,
         words: &[&str],
     ) -> Reply {
-        let (mut name, mut messages, mut duration) = ("s", 1, None);
+        let mut name = "s";
+        let mut messages = 1;
+        let mut duration = None;
         let mut words = words.iter();
         while let Some(&word) = words.next() {
             match (word, word.parse()) {
@@ -50,7 +52,8 @@ impl<S: ScriptStore> Script<S> {
                 (_, Err(_)) => duration = Some(parse_duration(word)),
             }
         }
-        let (id, owner) = (self.names.queue(queue), self.names.lease_owner(name));
+        let id = self.names.queue(queue);
+        let owner = self.names.lease_owner(name);
         self.effects = Default::default();
         if self.engine.queue(id).is_none() {
             return required("no-queue");
@@ -82,7 +85,8 @@ impl<S: ScriptStore> Script<S> {
                 _ => panic!("not a credit: {pair:?}"),
             }
         }
-        let (queue, lease_owner) = (self.names.queue(queue), self.names.lease_owner(name));
+        let queue = self.names.queue(queue);
+        let lease_owner = self.names.lease_owner(name);
         let unsent = Arc::new(UnsentCounters::default());
         self.unsent.insert(lease_owner, Arc::clone(&unsent));
         self.consumers.entry(queue).or_default().ring.join(lease_owner, slot, unsent);
@@ -117,7 +121,8 @@ impl<S: ScriptStore> Script<S> {
     }
 
     pub(super) fn sent(&mut self, queue: &str, name: &str, message: &str) -> Reply {
-        let (id, owner) = (self.names.queue(queue), self.names.lease_owner(name));
+        let id = self.names.queue(queue);
+        let owner = self.names.lease_owner(name);
         mark_sent(&self.unsent[&owner], self.names.size(id, self.names.message(message).1));
         self.consumers.get_mut(&id).expect("a stream has joined").ring.readmit(owner);
         optional("ok")
@@ -125,7 +130,8 @@ impl<S: ScriptStore> Script<S> {
 
     /// Submits a `Lease` command for the named messages, whether or not they are available.
     pub(super) fn grant(&mut self, queue: &str, name: &str, words: &[&str]) -> Reply {
-        let (id, owner) = (self.names.queue(queue), self.names.lease_owner(name));
+        let id = self.names.queue(queue);
+        let owner = self.names.lease_owner(name);
         let candidate = |word: &&str| {
             let (_, sequence) = self.names.message(word);
             let message = self.names.published_as(id, sequence);
@@ -175,7 +181,8 @@ impl<S: ScriptStore> Script<S> {
             blocked_messages: u64::MAX,
             backlog_messages: 1 << 20,
         };
-        let (store, epoch) = (self.store.messages(), self.engine.record().epoch);
+        let store = self.store.messages();
+        let epoch = self.engine.record().epoch;
         let pass = plan_pass(&PassInput { store, queue, epoch, now: self.now, capacity }, group);
         if !pass.expired.is_empty() {
             // The list also has the tombstones at the front, which the command only cleans up.

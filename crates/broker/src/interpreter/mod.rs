@@ -401,7 +401,8 @@ impl<S: ScriptStore> Script<S> {
     }
 
     fn publish(&mut self, queue: &str, words: &[&str]) -> Reply {
-        let (queue, parsed) = (self.names.queue(queue), parse_messages(words));
+        let queue = self.names.queue(queue);
+        let parsed = parse_messages(words);
         let publication = Publication::to(queue, parsed.messages.clone());
         match self.apply_publication(publication, &parsed, "") {
             Ok(mut stored) => {
@@ -433,7 +434,8 @@ impl<S: ScriptStore> Script<S> {
             return required("none");
         }
         let parsed = parse_messages(words);
-        let (messages, fanouts) = (parsed.messages.clone(), fanouts.into());
+        let messages = parsed.messages.clone();
+        let fanouts = fanouts.into();
         match self.apply_publication(
             Publication { messages, fanouts, ..Publication::default() },
             &parsed,
@@ -514,8 +516,8 @@ impl<S: ScriptStore> Script<S> {
             let request = [xxhash_rust::xxh3::xxh3_64(parts.join(" ").as_bytes()), 0];
             IdempotencyKey::Transaction(TransactionId { name: name.into(), request_hash: request })
         });
-        let (mut publication, mut all) =
-            (Publication { id, ..Publication::default() }, NewMessages::default());
+        let mut publication = Publication { id, ..Publication::default() };
+        let mut all = NewMessages::default();
         let mut receipts: Vec<Vec<&str>> = Vec::new();
         let is_verb = |word: &&str| matches!(*word, "ack" | "publish" | "send");
         let begins = (0..parts.len()).filter(|&at| is_verb(&parts[at]));
@@ -535,7 +537,8 @@ impl<S: ScriptStore> Script<S> {
                     (vec![Fanout { queue: self.names.queue(queue), from: 0, count }], words)
                 }
                 ["send", topic, key, words @ ..] => {
-                    let (topic, key) = (topic.parse().expect(topic), key.parse().expect("a key"));
+                    let topic = topic.parse().expect(topic);
+                    let key = key.parse().expect("a key");
                     let none = vec![PackedAttributes::default(); words.len()];
                     let fanouts = self.engine.route(&topic, &key, &none, &mut budget(u64::MAX));
                     (fanouts.expect("the topic exists"), words)
@@ -634,7 +637,8 @@ impl<S: ScriptStore> Script<S> {
 
     fn resume(&mut self, queue: &str, name: &str, receipts: &[&str]) -> Reply {
         let epoch = self.engine.record().epoch;
-        let (queue, lease_owner) = (self.names.queue(queue), self.names.lease_owner(name));
+        let queue = self.names.queue(queue);
+        let lease_owner = self.names.lease_owner(name);
         let lease_refs: Vec<_> = receipts.iter().map(|word| self.names.lease_ref(word, epoch).1).collect();
         let terms = LeaseTerms {
             lease_owner: LeaseOwner::Stream(lease_owner),
@@ -654,7 +658,8 @@ impl<S: ScriptStore> Script<S> {
     }
 
     fn release(&mut self, queue: &str, name: &str, ended_by: StreamEnd, limit: u32) -> Reply {
-        let (queue, lease_owner) = (self.names.queue(queue), self.names.lease_owner(name));
+        let queue = self.names.queue(queue);
+        let lease_owner = self.names.lease_owner(name);
         if let Some(group) = self.consumers.get_mut(&queue) {
             group.ring.leave(lease_owner);
         }
@@ -668,7 +673,8 @@ impl<S: ScriptStore> Script<S> {
             ["up", "to", limit] => (StreamEnd::Consumer, number(limit)),
             _ => panic!("not an option of detach: {options:?}"),
         };
-        let (queue, lease_owner) = (self.names.queue(queue), self.names.lease_owner(name));
+        let queue = self.names.queue(queue);
+        let lease_owner = self.names.lease_owner(name);
         if let Some(group) = self.consumers.get_mut(&queue) {
             group.ring.leave(lease_owner);
         }
@@ -701,7 +707,8 @@ impl<S: ScriptStore> Script<S> {
     fn purge_tracked(&mut self, queue: &str, limit: u32) -> u64 {
         let queue = self.names.queue(queue);
         let until = self.engine.queue(queue).expect("a queue").next_sequence();
-        let (mut gone, mut from) = (0, Some(Sequence(0)));
+        let mut gone = 0;
+        let mut from = Some(Sequence(0));
         while let Some(next) = from {
             match self.apply(Command::PurgeTracked { queue, from: next, until, limit }) {
                 Outcome::PurgedPart { messages, next } => {

@@ -37,7 +37,8 @@ impl<S: ScriptStore> Script<S> {
 
     /// Moves the first `count` dead letters back to their source, optionally only those from `of`.
     pub(super) fn redrive(&mut self, name: &str, count: &str, of: Option<&str>) -> Reply {
-        let (id, count) = (self.names.queue(name), count.parse::<usize>().expect("how many"));
+        let id = self.names.queue(name);
+        let count = count.parse::<usize>().expect("how many");
         if self.engine.queue(id).is_none() {
             return required("no-queue");
         }
@@ -106,7 +107,8 @@ impl<S: ScriptStore> Script<S> {
             let original = &self.names.published_as(id, sequence).expect("it was published").content;
             let envelope = original.envelope().unwrap_or_default();
             // A moved message loses its own time to live. Pad it, so that its size stays the same.
-            let (key, envelope) = (envelope.key, Envelope { time_to_live: None, ..envelope });
+            let key = envelope.key;
+            let envelope = Envelope { time_to_live: None, ..envelope };
             let padding = original.0.len() - Content::new(&envelope, &[]).0.len();
             let content = Content::new(&envelope, &vec![b'.'; padding]);
             let to = target.map(|queue| MoveTarget { queue, content: content.clone() });

@@ -236,7 +236,8 @@ impl ScriptStore for MemoryStore {
         let mut count = 0;
         for queue in engine.queues() {
             let id = queue.record().id;
-            let (mut bytes, mut deleted) = (0, 0);
+            let mut bytes = 0;
+            let mut deleted = 0;
             let paged = queue.pages().flat_map(|page| page.live_entries(&self.pages[&(id, page.id)].1));
             let paged: Vec<_> = paged.map(|(_, entry)| entry.sequence).collect();
             for (&(_, sequence), (sub_queue, message)) in

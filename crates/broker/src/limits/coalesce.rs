@@ -57,7 +57,8 @@ mod tests {
 
     #[tokio::test]
     async fn callers_that_arrive_during_a_read_share_the_next_one() {
-        let (coalescer, count) = (Coalescer::default(), AtomicU64::new(0));
+        let coalescer = Coalescer::default();
+        let count = AtomicU64::new(0);
         let read = async || {
             tokio::task::yield_now().await;
             Ok::<_, ()>(count.fetch_add(1, Ordering::Relaxed))

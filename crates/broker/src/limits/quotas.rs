@@ -263,10 +263,12 @@ mod tests {
 
     #[test]
     fn reloaded_quotas_are_counted_in_steps_and_miss_no_change_meanwhile() {
-        let (mut engine, configured) = (Engine::default(), Reloadable::default());
+        let mut engine = Engine::default();
+        let configured = Reloadable::default();
         let mut usage = NamespaceUsage::new(configured.clone());
         let create = |engine: &mut Engine, usage: &mut NamespaceUsage, name: &str| {
-            let (id, name) = (engine.record().next_queue, name.parse().unwrap());
+            let id = engine.record().next_queue;
+            let name = name.parse().unwrap();
             let command = Command::CreateQueue { name, settings: QueueSettings::default() };
             engine.apply(Timestamp(1), command, &mut Effects::default());
             usage.add_queue(engine, id);

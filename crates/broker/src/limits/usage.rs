@@ -276,7 +276,8 @@ mod tests {
 
     #[test]
     fn a_resource_is_charged_to_one_caller_until_its_usage_is_zero() {
-        let (mut usage, [a, b]) = (ResourceUsage::default(), ["a", "b"].map(CallerName::from));
+        let mut usage = ResourceUsage::default();
+        let [a, b] = ["a", "b"].map(CallerName::from);
         usage.set(1, 5, || Arc::clone(&a));
         usage.set(1, 3, || Arc::clone(&b));
         usage.set(2, 4, || Arc::clone(&a));
@@ -294,7 +295,8 @@ mod tests {
 
     /// Two callers take turns publishing three messages each.
     fn interleaved_publishes() -> (PublisherUsage, [CallerName; 2]) {
-        let (mut usage, callers) = (PublisherUsage::default(), ["a", "b"].map(CallerName::from));
+        let mut usage = PublisherUsage::default();
+        let callers = ["a", "b"].map(CallerName::from);
         for caller in callers.iter().cycle().take(4) {
             usage.add(QUEUE, caller, 3);
         }

@@ -75,8 +75,12 @@ impl DeadLetters {
         let Some(target_id) = self.prepare_target(state, batch, id) else { return };
         let engine = state.engine();
         let (Some(queue), Some(target)) = (engine.queue(id), engine.queue(target_id)) else { return };
-        let (mut moves, mut cold_count, mut bytes) = (Vec::new(), 0, batch.bytes());
-        let (mut incoming, mut has_more, mut full) = (Incoming::default(), false, None);
+        let mut moves = Vec::new();
+        let mut cold_count = 0;
+        let mut bytes = batch.bytes();
+        let mut incoming = Incoming::default();
+        let mut has_more = false;
+        let mut full = None;
         let mut builder = MoveBuilder::new(state, queue, target_id);
         for sequence in queue.dead() {
             if bytes >= state.settings().entry_bytes || moves.len() >= MOVE_MESSAGES_MAX {
@@ -147,7 +151,8 @@ impl DeadLetters {
         let Some(queue) = state.engine().queue(id) else { return };
         let name = &queue.record().name;
         if self.warnings.allows(now, "stalled", name.as_str()) {
-            let (cause, remedy) = (stall_reason.cause(), stall_reason.remedy(name));
+            let cause = stall_reason.cause();
+            let remedy = stall_reason.remedy(name);
             let dead = queue.depth().dead;
             tracing::warn!(queue = %name, dead, "dead letters cannot move: {cause}. {remedy}");
         }
@@ -196,7 +201,9 @@ impl DeadLetters {
         if let DeadLetterTarget::Queue(target_id) = state.engine().dead_letter_target(queue)
             && let Some(target) = state.engine().queue(target_id)
         {
-            let (mut incoming, mut moves, mut full) = (Incoming::default(), Vec::new(), None);
+            let mut incoming = Incoming::default();
+            let mut moves = Vec::new();
+            let mut full = None;
             let mut builder = MoveBuilder::new(state, queue, target_id);
             for message in messages.iter().filter(|message| is_dead(message.sequence)) {
                 let entry = builder.build(message);
@@ -244,7 +251,8 @@ pub(crate) fn ensure_default(
 ) -> Result<(), BrokerError> {
     let source = name.without_dead_letter_suffix().and_then(|source| source.parse::<QueueName>().ok());
     let Some(source) = source.and_then(|source| state.engine().queue_by_name(&source)) else { return Ok(()) };
-    let (id, target) = (source.record().id, state.engine().dead_letter_target(source));
+    let id = source.record().id;
+    let target = state.engine().dead_letter_target(source);
     if let DeadLetterTarget::ToCreate(name) = target {
         create_default(state, batch, id, &name)?;
         state.retry_stalled_dead_letters();
@@ -290,8 +298,11 @@ pub(super) fn move_expired(
         Err(stall_reason) => return (0, Some(stall_reason)),
     };
     let Some((queue, target)) = state.engine().queue(id).zip(target) else { return (0, None) };
-    let (mut incoming, mut moves, mut bytes) = (Incoming::default(), Vec::new(), batch.bytes());
-    let (mut builder, mut stall_reason) = (MoveBuilder::new(state, queue, target.record().id), None);
+    let mut incoming = Incoming::default();
+    let mut moves = Vec::new();
+    let mut bytes = batch.bytes();
+    let mut builder = MoveBuilder::new(state, queue, target.record().id);
+    let mut stall_reason = None;
     for &(MessageRef { priority, .. }, message) in messages {
         if bytes >= state.settings().entry_bytes {
             break;
@@ -361,7 +372,9 @@ fn discard(state: &mut State, batch: &mut Batch, id: QueueId) {
 
 /// The first dead messages of a queue that are only on disk, all from one sub-queue.
 fn dead_messages_on_disk(state: &State, queue: &Queue) -> (SubQueue, Vec<Sequence>) {
-    let (mut sub_queue, mut sequences, mut bytes) = (None, Vec::new(), 0);
+    let mut sub_queue = None;
+    let mut sequences = Vec::new();
+    let mut bytes = 0;
     for sequence in queue.dead() {
         let Some(delivery_state) = queue.delivery_state(sequence) else { continue };
         let id = SubQueueId::new(queue.record().id, delivery_state.sub_queue);
@@ -397,7 +410,8 @@ impl<'a> MoveBuilder<'a> {
 
     /// The move of a dead message, with attributes that record why it died.
     fn build(&mut self, message: &StoredMessage) -> MoveEntry {
-        let (sequence, size) = (message.sequence, message.content.size());
+        let sequence = message.sequence;
+        let size = message.content.size();
         let growth = |content: &Content| u64::from(content.size().saturating_sub(size));
         let mut content = content_for_move(message, self.attributes(sequence, usize::MAX));
         if growth(&content) > self.quota_free {

@@ -66,7 +66,8 @@ impl Purges {
             Ok(queue) => queue,
             Err(error) => return batch.send_after_commit(prepare_response(reply, Err(error))),
         };
-        let (id, until) = (queue.record().id, queue.next_sequence());
+        let id = queue.record().id;
+        let until = queue.next_sequence();
         let needs_chunks = needs_chunked_purge(queue);
         let command = if needs_chunks {
             Command::PurgeUntracked { queue: id }
@@ -78,7 +79,8 @@ impl Purges {
             return batch.send_after_commit(prepare_response(reply, error));
         };
         if needs_chunks {
-            let (from, next_page) = (Sequence(0), PageId(0));
+            let from = Sequence(0);
+            let next_page = PageId(0);
             return self.pending.push_back(Purge {
                 queue: id,
                 name,

@@ -197,7 +197,8 @@ struct Pass {
 impl Pass {
     /// Takes the first calls of `waiting`.
     fn start(state: &mut State, waiting: &mut VecDeque<Call>) -> Self {
-        let (mut calls, mut names) = (VecDeque::new(), Names::default());
+        let mut calls = VecDeque::new();
+        let mut names = Names::default();
         while names.len() < PASS_MESSAGES
             && let Some(call) = waiting.pop_front()
         {

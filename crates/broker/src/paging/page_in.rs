@@ -139,7 +139,8 @@ fn reach(
     now: Timestamp,
     consumed: &ConsumedQueues,
 ) -> Option<Timestamp> {
-    let (bytes, limits) = (pageable_bytes(state), Limits::of(state));
+    let bytes = pageable_bytes(state);
+    let limits = Limits::of(state);
     let is_needed = consumed.contains(state, queue) || queue.ready_pages(lane).next().is_none();
     let read_ahead_bytes = state.settings().read_ahead_total_bytes;
     let has_room = bytes < limits.target
@@ -194,7 +195,8 @@ impl Loader {
         batch: &mut Batch,
         consumed: &ConsumedQueues,
     ) {
-        let (now, mut read) = (batch.now, Read::default());
+        let now = batch.now;
+        let mut read = Read::default();
         for _ in 0..STEP_ITEMS_MAX {
             if read.is_full() || self.next_deadline(state).is_none_or(|at| at > now) {
                 break;
@@ -202,7 +204,8 @@ impl Loader {
             let Some((_, id, page)) = self.visits.pop_first() else { break };
             let found = find_page(state, id, page).filter(|(_, page)| page.delayed_count() > 0);
             let Some((queue, page)) = found else { continue };
-            let (next_due, last_due) = (page.summary.next_due, page.summary.last_due);
+            let next_due = page.summary.next_due;
+            let last_due = page.summary.last_due;
             let reach = reach(state, queue, page.lane(), now, consumed);
             if last_due <= now {
                 state.apply(batch, Command::PageIn(page.all_due(id)));
@@ -348,7 +351,8 @@ impl Loader {
         pages: Vec<LoadedPage>,
         consumed: &ConsumedQueues,
     ) {
-        let (now, mut messages) = (batch.now, 0);
+        let now = batch.now;
+        let mut messages = 0;
         for LoadedPage { request: Request { queue: id, .. }, page, entries, bodies } in pages {
             let Some(queue) = state.engine().queue(id) else { continue };
             if messages >= READ_MESSAGES_MAX {
@@ -382,7 +386,8 @@ impl Loader {
     /// Pages in all of `pages`, which belong to one queue, and out again together.
     fn merge(&mut self, state: &mut State, batch: &mut Batch, pages: &[LoadedPage]) {
         let Some(id) = pages.first().map(|page| page.request.queue) else { return };
-        let (first_new_page, mut sequences) = (state.engine().record().next_page, Vec::new());
+        let first_new_page = state.engine().record().next_page;
+        let mut sequences = Vec::new();
         for LoadedPage { page, entries, .. } in pages {
             let command = page.page_in(id, entries, batch.now, |_| true);
             sequences.extend(command.entries.iter().map(|(_, entry)| entry.sequence));

@@ -92,7 +92,8 @@ impl Evictor {
     }
 
     fn is_over_threshold(&self, state: &State) -> bool {
-        let (bytes, Limits { threshold, ceiling, .. }) = (pageable_bytes(state), Limits::of(state));
+        let bytes = pageable_bytes(state);
+        let Limits { threshold, ceiling, .. } = Limits::of(state);
         bytes > threshold && bytes >= ceiling.min(self.floor.saturating_add(threshold / 2))
     }
 
@@ -119,15 +120,16 @@ impl Evictor {
             self.update_candidate(id, bytes_in(state, id));
         }
         self.floor = self.floor.min(pageable_bytes(state));
-        let (mut paged, mut work) = (BTreeSet::new(), 0);
+        let mut paged = BTreeSet::new();
+        let mut work = 0;
         while work < STEP_MESSAGES_MAX && self.has_work(state) {
             work += SWEEP_COST;
             let Some(mut sweep) = self.sweep.take().or_else(|| self.start_sweep(state, batch.now, consumed))
             else {
                 continue;
             };
-            let (queue, count) =
-                (sweep.queue, sweep.sequences.len().min(state.settings().page_out_messages_max));
+            let queue = sweep.queue;
+            let count = sweep.sequences.len().min(state.settings().page_out_messages_max);
             if count > 0 {
                 let sequences = sweep.sequences.drain(..count).collect();
                 state.page_out(batch, queue, sequences);
@@ -182,7 +184,8 @@ impl Evictor {
     }
 
     fn finish_sweep(&mut self, state: &State, sweep: &Sweep) {
-        let (id, bytes) = (sweep.queue, bytes_in(state, sweep.queue));
+        let id = sweep.queue;
+        let bytes = bytes_in(state, sweep.queue);
         if sweep.is_partial || self.gains.contains_key(&id) || bytes == 0 {
             // The resident messages include more than those that the sweep has spared.
             self.remainders.remove(&id);

@@ -145,8 +145,8 @@ impl Publisher {
         if call.id.is_some() {
             state.limit_retained_results(batch);
         }
-        let (memtable_before, pageable_before) =
-            (state.store().memtable_bytes(), paging::pageable_bytes(state));
+        let memtable_before = state.store().memtable_bytes();
+        let pageable_before = paging::pageable_bytes(state);
         let Some(mut call) = respond_if_repeated(state, batch, call) else { return };
         let (fanouts, published) = match publish(state, batch, &mut call) {
             Ok(applied) => applied,
@@ -390,7 +390,8 @@ pub(super) fn check_envelopes(queue: &Queue, messages: &[Content]) -> Result<(),
         if !queue.supports_delays() && envelope.delay > Duration::default() {
             return Err(BrokerError::DelayNotSupported(name()));
         }
-        let (delay, limit) = (envelope.delay, queue.settings().time_to_live);
+        let delay = envelope.delay;
+        let limit = queue.settings().time_to_live;
         if limit > Duration::default() && delay >= limit {
             return Err(BrokerError::DelayTooLong { queue: name(), delay, limit });
         }
@@ -419,7 +420,8 @@ fn check_limits(
     let has_quota = publication.fanouts.iter().any(|fanout| state.usage().has_quota(fanout.queue));
     let has_memory = state.share().standing_free() > 0;
     let copies = publication.fanouts.iter().map(|fanout| u64::from(fanout.count)).sum();
-    let (shares, publisher) = (state.disk_shares(), &publication.publisher);
+    let shares = state.disk_shares();
+    let publisher = &publication.publisher;
     let has_space = state.check_disk_space().is_ok()
         && shares.check(publisher, disk_cost(copies, bytes), Growth::Publish).is_ok();
     if publication.is_simple() && !has_quota && has_memory && has_space {
@@ -482,7 +484,8 @@ fn check_sub_queues(publication: &Publication, limit: usize) -> Result<(), Broke
     if kinds.iter().all(|kind| *kind == kinds[0]) {
         return Ok(());
     }
-    let (mut queues, mut sub_queues) = (BTreeSet::new(), BTreeSet::new());
+    let mut queues = BTreeSet::new();
+    let mut sub_queues = BTreeSet::new();
     for fanout in fanouts {
         queues.insert(fanout.queue);
         let kinds = kinds.iter().skip(fanout.from as usize).take(fanout.count as usize);
@@ -495,7 +498,8 @@ fn check_sub_queues(publication: &Publication, limit: usize) -> Result<(), Broke
 /// Rejects a transaction whose result is too large to be stored under its id.
 fn check_result_size(publication: &Publication, duplicates: usize) -> Result<(), BrokerError> {
     let is_transaction = matches!(publication.id, Some(IdempotencyKey::Transaction(_)));
-    let (entries, limit) = (publication.fanouts.len() + duplicates, TRANSACTION_ENTRIES_MAX);
+    let entries = publication.fanouts.len() + duplicates;
+    let limit = TRANSACTION_ENTRIES_MAX;
     if is_transaction && entries > limit {
         Err(BrokerError::TransactionTooLarge { entries, limit })
     } else {

@@ -274,7 +274,8 @@ fn near_matches_are_charged_to_the_comparison_budget() {
             Binding { queue: QueueId(0), pattern: "".parse().unwrap(), attributes: attributes(number) };
         fixture.apply(Command::Topic(TopicCommand::Bind("t".parse().unwrap(), binding)));
     }
-    let (topic, key) = ("t".parse().unwrap(), "x".parse().unwrap());
+    let topic = "t".parse().unwrap();
+    let key = "x".parse().unwrap();
     let route = |messages: usize, comparisons| {
         let messages = vec![PackedAttributes::from(&attributes(0)); messages];
         fixture.engine.route(&topic, &key, &messages, &mut RouteBudget { copies: 10, comparisons })

@@ -194,7 +194,8 @@ async fn a_token_change_that_a_new_leader_overwrites_is_never_published() {
 async fn a_leader_whose_backup_finds_damage_ends_like_a_deposed_one_and_unlocks_its_directory() {
     let mut cluster = Cluster::new(3);
     let (leader, handle) = cluster.leader().await;
-    let (jobs, idle): (QueueName, QueueName) = ("jobs".parse().unwrap(), "idle".parse().unwrap());
+    let jobs: QueueName = "jobs".parse().unwrap();
+    let idle: QueueName = "idle".parse().unwrap();
     for queue in [&jobs, &idle] {
         handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
     }
@@ -469,7 +470,8 @@ fn damage(journal: &Path) {
 async fn a_node_with_a_damaged_journal_does_not_help_elect_a_stale_leader() {
     let mut cluster = Cluster::new(3);
     let (leader, handle) = cluster.leader().await;
-    let (torn, offline) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let torn = leader % 3 + 1;
+    let offline = (leader + 1) % 3 + 1;
     let queue: QueueName = "jobs".parse().unwrap();
     handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
     cluster.kill(offline).await;
@@ -502,7 +504,8 @@ fn copy_all(from: &Path, to: &Path) {
 async fn a_node_restored_from_an_old_copy_is_detected_by_an_up_to_date_node() {
     let mut cluster = Cluster::new(3);
     let (leader, handle) = cluster.leader().await;
-    let (restored, offline) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let restored = leader % 3 + 1;
+    let offline = (leader + 1) % 3 + 1;
     let queue: QueueName = "jobs".parse().unwrap();
     handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
     cluster.kill(restored).await;

@@ -442,7 +442,8 @@ async fn the_attributes_of_a_dead_letter_count_towards_max_bytes() {
     rig.handle.create(dead(), limited(0, 1000, Overflow::Reject)).await.unwrap();
     let queue = rig.create(settings()).await;
     rig.kill(&queue, 20).await;
-    let (source, target) = (rig.depth(&queue).await, rig.depth(&dead()).await);
+    let source = rig.depth(&queue).await;
+    let target = rig.depth(&dead()).await;
     assert!((1..=1000).contains(&target.bytes) && source.dead + target.ready == 20, "{source:?} {target:?}");
     rig.stop().await;
 }
@@ -467,7 +468,8 @@ async fn a_precondition_is_checked_against_the_queue_that_exists_when_the_call_i
     rig.kill(&queue, 1).await;
     let error = BrokerError::Denied { token: "t".into(), any_of: Vec::new(), queue: default_dead() };
     let mut handle = rig.handle.clone();
-    let (origin, if_missing) = (QueueOrigin::Server, IfMissing::Pass);
+    let origin = QueueOrigin::Server;
+    let if_missing = IfMissing::Pass;
     handle.require(Precondition { queue: default_dead(), origin, if_missing, error: error.clone() });
     assert_eq!(handle.delete(default_dead()).await, Ok(1));
     rig.handle.create(default_dead(), QueueSettings::default()).await.unwrap();

@@ -17,7 +17,8 @@ struct Fixture {
 
 impl Fixture {
     async fn new() -> Self {
-        let (directory, disk) = (tempfile::tempdir().unwrap(), FaultyDisk::default());
+        let directory = tempfile::tempdir().unwrap();
+        let disk = FaultyDisk::default();
         disk.set_free_bytes(RESERVE + HEADROOM);
         let rig = Self::start(&disk, directory.path());
         let queue = rig.create(QueueSettings::default()).await;
@@ -123,7 +124,8 @@ async fn a_pipeline_at_its_share_can_work_and_acks_make_room() {
 #[tokio::test]
 async fn dead_letters_stay_their_publishers_and_wait_while_it_is_far_above_its_share() {
     let fixture = Fixture::new().await;
-    let (rig, queue) = (&fixture.rig, &fixture.queue);
+    let rig = &fixture.rig;
+    let queue = &fixture.queue;
     let dead: QueueName = "jobs.dead".parse().unwrap();
     rig.handle.ensure_dead_letter_queue(dead.clone()).await.unwrap();
     let part = fixture.part(1, 100_000, Envelope::default());

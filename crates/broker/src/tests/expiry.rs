@@ -16,7 +16,8 @@ struct Wire {
 
 fn wire(&(body, delay, own_ms): &Timed<'_>) -> Content {
     let time_to_live = own_ms.map(|ms| {
-        let (seconds, nanos) = (ms / 1000, ms % 1000 * 1_000_000);
+        let seconds = ms / 1000;
+        let nanos = ms % 1000 * 1_000_000;
         prost_types::Duration { seconds: seconds.try_into().unwrap(), nanos: nanos.try_into().unwrap() }
     });
     let envelope =
@@ -58,7 +59,8 @@ impl Rig {
 
     /// The sequences of all messages in the queue.
     async fn all_sequences(&self, queue: &QueueName) -> Vec<u64> {
-        let (mut sequences, mut from) = (Vec::new(), Some(Sequence(0)));
+        let mut sequences = Vec::new();
+        let mut from = Some(Sequence(0));
         while let Some(request) = from.map(|from| PageRequest { from, count: 1000 }) {
             let page = self.handle.peek(queue.clone(), request, None, 1 << 20).await.unwrap();
             sequences.extend(page.items.iter().map(|peeked| peeked.message.sequence.0));
@@ -401,7 +403,8 @@ async fn paused_expiry_resumes_when_dead_messages_are_deleted() {
 async fn a_ttl_that_ends_before_the_queues_delay_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
-    let (delay, time_to_live) = (Duration(HOUR_MS), Duration(HOUR_MS));
+    let delay = Duration(HOUR_MS);
+    let time_to_live = Duration(HOUR_MS);
     let queue = rig.create(QueueSettings { delay, ..QueueSettings::default() }).await;
     let publish =
         async |ms| rig.handle.publish(queue.clone(), vec![wire(&("a", 0, Some(ms)))]).await.map(drop);

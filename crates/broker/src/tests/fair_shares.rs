@@ -43,7 +43,8 @@ async fn one_caller_with_many_queues_gets_half_of_the_tracked_limit() {
     let dir = tempfile::tempdir().unwrap();
     let settings = tracking_at_most(64);
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
-    let (honest, mut held) = (rig.queue_of_ten("honest").await, Vec::new());
+    let honest = rig.queue_of_ten("honest").await;
+    let mut held = Vec::new();
     for queue in rig.queues(&QueueSettings::default()).await {
         rig.publish(&queue, &["m"; 10]).await;
         held.extend(rig.take("greedy", &queue).await.into_iter().map(|it| (queue.clone(), it.receipt)));
@@ -139,7 +140,8 @@ async fn retained_results_are_evicted_to_fit_the_memory() {
     let transact = async |rig: &Rig, id: u32| {
         let name = TransactionName { namespace: String::new(), owner: "a".to_owned(), id: id.to_string() };
         let id = Some(IdempotencyKey::Transaction(TransactionId { name: name.into(), request_hash: [0; 2] }));
-        let (target, messages) = (Target::Queue(queue.clone()), vec![Content("m".into())]);
+        let target = Target::Queue(queue.clone());
+        let messages = vec![Content("m".into())];
         let part = Part { target, messages, attributes: Default::default() };
         rig.handle.submit(Submission { id, acks: Vec::new(), parts: [part].into() }).await.unwrap();
         rig.depth(&queue).await.ready
@@ -164,7 +166,8 @@ async fn deduplication_ids_draw_on_the_callers_share() {
     let rig = Rig::with(dir.path(), &StoreOptions::default(), with_room_for(40, 0));
     let window = QueueSettings { deduplication_window: Duration::seconds(3600), ..QueueSettings::default() };
     let queues = rig.queues(&window).await;
-    let (greedy, honest) = (rig.handle.for_caller("greedy"), rig.handle.for_caller("honest"));
+    let greedy = rig.handle.for_caller("greedy");
+    let honest = rig.handle.for_caller("honest");
     let id = |number: u128| Envelope { deduplication: Some(number.into()), ..Envelope::default() };
 
     let mut ids = 0;
@@ -258,7 +261,8 @@ async fn one_caller_gets_half_of_the_memory_for_queues_and_bindings() {
     let settings = with_room_for(4, 0);
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let name = |text: &str| text.parse::<QueueName>().unwrap();
-    let (greedy, honest) = (rig.handle.for_caller("greedy"), rig.handle.for_caller("honest"));
+    let greedy = rig.handle.for_caller("greedy");
+    let honest = rig.handle.for_caller("honest");
     let create = async |handle: &Handle, queue: &str| {
         handle.create(name(queue), QueueSettings::default()).await.map(|_| ())
     };
@@ -276,7 +280,8 @@ async fn one_caller_gets_half_of_the_memory_for_queues_and_bindings() {
     rig.stop().await;
 
     let rig = Rig::with(dir.path(), &StoreOptions::default(), with_room_for(20, 0));
-    let (greedy, honest) = (rig.handle.for_caller("greedy"), rig.handle.for_caller("honest"));
+    let greedy = rig.handle.for_caller("greedy");
+    let honest = rig.handle.for_caller("honest");
 
     let topic = |text: &str| text.parse::<TopicName>().unwrap();
     let binding = |pattern: &str| NamedBinding {

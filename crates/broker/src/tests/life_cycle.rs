@@ -78,7 +78,8 @@ impl Rig {
     /// Runs workers that crash whenever they get the message `killer`, until the queue is empty. Returns the
     /// number of crashes and the messages that were acked.
     async fn work_with_crashes(&self, queue: &QueueName) -> (u64, BTreeSet<String>) {
-        let (mut crashes, mut acked) = (0, BTreeSet::new());
+        let mut crashes = 0;
+        let mut acked = BTreeSet::new();
         let mut stream = self.handle.subscribe(queue.clone(), worker(0, 8)).await.unwrap();
         while self.handle.show(queue.clone()).await.unwrap().depth.messages() > 0 {
             let batch = deliveries(&mut stream).await;
@@ -246,7 +247,8 @@ async fn a_message_that_always_fails_takes_turns_with_the_others() {
             rig = open(dir.path(), 0);
         }
         let mut stream = rig.handle.subscribe(queue.clone(), worker(1, 1)).await.unwrap();
-        let (mut done, mut failures) = (0, 0);
+        let mut done = 0;
+        let mut failures = 0;
         // The disk decides how many turns are skipped while a read is under way.
         for _ in 0..if restarts { 100_000 } else { 300 } {
             let [delivery] = &deliveries(&mut stream).await[..] else { panic!("the credit is one message") };

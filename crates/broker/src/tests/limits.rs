@@ -50,7 +50,8 @@ impl Rig {
     async fn topic_for(&self, queue: &QueueName) -> Target {
         let topic: TopicName = "all".parse().unwrap();
         self.handle.create_topic(topic.clone()).await.unwrap();
-        let (queue, pattern) = (queue.clone(), "#".parse().unwrap());
+        let queue = queue.clone();
+        let pattern = "#".parse().unwrap();
         let binding = NamedBinding { queue, pattern, attributes: Attributes::default() };
         self.handle.bind(topic.clone(), binding).await.unwrap();
         Target::Topic(topic, RoutingKey::default())
@@ -286,7 +287,8 @@ async fn a_throttled_queue_resumes_when_another_caller_frees_capacity() {
     let dir = tempfile::tempdir().unwrap();
     let settings = tracking_at_most(12);
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
-    let (first, second) = (rig.queue_of_ten("first").await, rig.queue_of_ten("second").await);
+    let first = rig.queue_of_ten("first").await;
+    let second = rig.queue_of_ten("second").await;
     let held = rig.receive(&first, 10).await;
     assert_eq!(held.len(), 6);
     let mut stream =

@@ -178,7 +178,8 @@ fn tracking_at_most(messages: u64) -> BrokerSettings {
 
 /// Settings under which a lone caller may have `queues` queues with short names, and `bytes` of other state.
 fn with_room_for(queues: u64, bytes: u64) -> BrokerSettings {
-    let (name, settings) = ("short-name".parse().unwrap(), QueueSettings::default());
+    let name = "short-name".parse().unwrap();
+    let settings = QueueSettings::default();
     let record = bbq_types::QueueRecord::new(bbq_types::QueueId(0), name, settings, Default::default());
     let state_bytes = 2 * (queues * bbq_engine::queue_bytes(&record) + bytes);
     BrokerSettings { state_bytes, ..BrokerSettings::default() }

@@ -9,7 +9,8 @@ async fn peeked(
     state: Option<MessageState>,
     count: usize,
 ) -> (Vec<u64>, usize) {
-    let (mut sequences, mut pages) = (Vec::new(), 0);
+    let mut sequences = Vec::new();
+    let mut pages = 0;
     let mut from = Sequence(0);
     loop {
         let page = rig.handle.peek(queue.clone(), PageRequest { from, count }, state, 1 << 20).await.unwrap();

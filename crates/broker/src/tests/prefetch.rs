@@ -83,7 +83,8 @@ async fn only_fast_jobs_without_a_processing_timeout_are_prefetched() {
 
 #[tokio::test(start_paused = true)]
 async fn a_frozen_worker_costs_its_prefetched_messages_no_attempt_and_gets_no_more() {
-    let (_clock, dir) = (hold_clock(), tempfile::tempdir().unwrap());
+    let _clock = hold_clock();
+    let dir = tempfile::tempdir().unwrap();
     let settings = QueueSettings { max_attempts: 1, ..QueueSettings::default() };
     let (rig, queue, mut stream) = run_rounds(dir.path(), settings, 5, &[2, 4]).await;
     take(&rig, &queue, &mut stream, 8).await;

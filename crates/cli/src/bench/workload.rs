@@ -142,7 +142,8 @@ impl Workload {
             all_received: Notify::new(),
             bar: progress_bar(self.messages),
         });
-        let (mut consumers, mut connections) = (JoinSet::new(), Vec::new());
+        let mut consumers = JoinSet::new();
+        let mut connections = Vec::new();
         for _ in 0..self.consumers {
             let client = target.connect().await?;
             let builder = client.subscribe(&self.queue).max_in_flight(self.window);
@@ -248,7 +249,8 @@ async fn publish_awaited(mut producer: Producer, client: Client) -> Result<()> {
 }
 
 async fn publish_pipelined(mut producer: Producer, client: Client, options: PublisherOptions) -> Result<()> {
-    let (mut unconfirmed, window) = (VecDeque::new(), usize::try_from(options.unconfirmed_max)?);
+    let mut unconfirmed = VecDeque::new();
+    let window = usize::try_from(options.unconfirmed_max)?;
     let publisher = client.publisher_with(&producer.run.queue, options);
     while let Some(message) = producer.next().await {
         unconfirmed.push_back(publisher.publish(message).await);

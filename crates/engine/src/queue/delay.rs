@@ -134,7 +134,8 @@ impl Queue {
 
     /// Updates the queue's entry in `timers` after its first run or its delay has changed.
     pub(crate) fn update_delay_timer(&mut self, timers: &mut Timers) {
-        let (id, next) = (self.record.id, self.next_delay_end());
+        let id = self.record.id;
+        let next = self.next_delay_end();
         let previous = std::mem::replace(&mut self.delay_timer, next);
         if previous != next {
             previous.into_iter().for_each(|at| timers.remove(at, id, QUEUE_DELAY_TIMER));

@@ -241,7 +241,8 @@ impl Queue {
     }
 
     pub(super) fn verify_fairness(&self) {
-        let (mut expected, limit) = (Fairness::default(), self.settings().max_in_flight_per_key);
+        let mut expected = Fairness::default();
+        let limit = self.settings().max_in_flight_per_key;
         for (&sequence, state) in self.tracked() {
             match KeyEntry::of(state) {
                 Some(KeyEntry::Waiting(id)) => {

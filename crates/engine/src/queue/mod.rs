@@ -130,7 +130,8 @@ impl WaitingClass {
     /// `None` for a message that is leased or dead, or that has never been ready.
     fn of(state: &DeliveryState) -> Option<Self> {
         let awaits_retry = matches!(state.status, DeliveryStatus::Delayed { .. }) && state.attempt.0 > 0;
-        let (is_ready, is_scheduled) = (state.is_ready(), state.sub_queue.is_delayed());
+        let is_ready = state.is_ready();
+        let is_scheduled = state.sub_queue.is_delayed();
         (is_ready || awaits_retry).then_some(Self { is_ready, is_scheduled })
     }
 }
@@ -220,7 +221,8 @@ impl Queue {
     }
 
     fn requeued_in(&self, priority: Priority, ranks: RangeInclusive<u64>) -> impl Iterator<Item = Sequence> {
-        let (priority, (first, last)) = (Reverse(priority), ranks.into_inner());
+        let priority = Reverse(priority);
+        let (first, last) = ranks.into_inner();
         let range = (priority, first, Sequence(0))..=(priority, last, Sequence(u64::MAX));
         self.requeued.range(range).map(|&(.., sequence)| sequence)
     }
@@ -466,7 +468,8 @@ impl Queue {
 
     /// Removes all untracked messages.
     pub(super) fn purge_untracked(&mut self, effects: &mut Effects) {
-        let (queue, until) = (self.record.id, self.record.next_sequence);
+        let queue = self.record.id;
+        let until = self.record.next_sequence;
         self.clear_tombstones();
         self.end_delays_through(until);
         for priority in Priority::descending() {
@@ -489,7 +492,8 @@ impl Queue {
     /// positives if the sub-queue has gaps.
     #[must_use]
     pub fn is_next_untracked(&self, priority: Priority, sequence: Sequence) -> bool {
-        let (sub_queue, next) = (self.sub_queue(priority), self.record.next_sequence);
+        let sub_queue = self.sub_queue(priority);
+        let next = self.record.next_sequence;
         // If the sub-queue has no gaps, every sequence in its range is untracked, so skip the lookup.
         sub_queue.may_start_at(sequence, self.tombstones.count_before(priority, sequence), next)
             && (sub_queue.messages == next.0 - sub_queue.cursor.0 || !self.tracked.contains_key(&sequence))
@@ -549,8 +553,10 @@ impl Queue {
 
     /// Sets the delivery state of a message.
     pub(super) fn set_delivery_state(&mut self, sequence: Sequence, state: DeliveryState) {
-        let (set, position) = (TrackedSet::of(&state), self.delivery_order(sequence, &state));
-        let (key, class) = (state.key, WaitingClass::of(&state));
+        let set = TrackedSet::of(&state);
+        let position = self.delivery_order(sequence, &state);
+        let key = state.key;
+        let class = WaitingClass::of(&state);
         self.tracked_bytes += u64::from(state.size);
         self.tracked_footprint = self.tracked_footprint.plus(self.footprint_of(&state));
         let key_entry = KeyEntry::of(&state);
@@ -587,7 +593,8 @@ impl Queue {
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<DeliveryState> {
         let state = self.tracked.remove(&sequence)?;
         self.replace_key_entry(sequence, KeyEntry::of(&state), None);
-        let (set, position) = (TrackedSet::of(&state), self.delivery_order(sequence, &state));
+        let set = TrackedSet::of(&state);
+        let position = self.delivery_order(sequence, &state);
         if let Some(index) = self.index_mut(set) {
             index.remove(&position);
         }
@@ -685,8 +692,8 @@ impl Queue {
         let [tracked, requeued, delayed, dead] =
             [self.tracked.len(), self.requeued.len(), self.delayed.len(), self.dead.len()].map(|n| n as u64);
         let mut leased = tracked - requeued - delayed - dead;
-        let (blocked_heads, mut blocked) =
-            (self.keys.blocked_head_count(), self.keys.blocked_count() - self.keys.blocked_head_count());
+        let blocked_heads = self.keys.blocked_head_count();
+        let mut blocked = self.keys.blocked_count() - self.keys.blocked_head_count();
         if self.is_by_key() {
             // `leased` still includes the ready messages that wait for their key. Count them as blocked.
             blocked += leased - self.leased.len() as u64;
@@ -804,7 +811,8 @@ impl Queue {
             self.tombstones.sizes.remove(&(priority, sequence));
             self.tombstones.bytes -= u64::from(size);
             self.record.sub_queues.get_mut(priority).advance_cursor(sequence, size);
-            let (queue, sub_queue) = (self.record.id, SubQueue::of(priority));
+            let queue = self.record.id;
+            let sub_queue = SubQueue::of(priority);
             settled.push(SettledMessage { queue, sub_queue, sequence, size });
         }
         settled

@@ -211,7 +211,8 @@ impl Queue {
 
 /// Checks the leases of one ordering group, given its tracked messages in sequence order.
 fn verify_group<'a>(states: impl Iterator<Item = &'a DeliveryState>) {
-    let (mut first_owner, mut has_gap) = (None, false);
+    let mut first_owner = None;
+    let mut has_gap = false;
     for state in states {
         let Some(lease) = state.lease() else {
             has_gap = true;
@@ -458,7 +459,8 @@ impl Queue {
         if group.leased > 0 {
             return None;
         }
-        let (first_tracked, first_blocked) = (group.tracked.first().copied(), group.blocked.front().copied());
+        let first_tracked = group.tracked.first().copied();
+        let first_blocked = group.blocked.front().copied();
         match (first_tracked, first_blocked) {
             (Some(first_tracked), Some(first_blocked)) if first_blocked < first_tracked => {
                 Some(first_blocked)

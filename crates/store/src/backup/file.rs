@@ -210,7 +210,8 @@ impl<R: Read> Decoder<R> {
         let block = self.read_block(offset)?;
         let mut input = Input::new(&block[8..]);
         let too_short = |_| damaged(offset, "a block is truncated");
-        let (block_number, kind) = (input.u32().map_err(too_short)?, input.u8().map_err(too_short)?);
+        let block_number = input.u32().map_err(too_short)?;
+        let kind = input.u8().map_err(too_short)?;
         if block_number != self.next_block_number {
             return Err(damaged(offset, "a block is missing or out of order"));
         }

@@ -78,7 +78,8 @@ fn count_messages(state: Arc<StateDb>) -> Result<usize, ReadError> {
     let mut messages = 0;
     for queue in &queues {
         for sub_queue in SubQueue::all() {
-            let (sub_queue, all) = (SubQueueId::new(queue.id, sub_queue), (Sequence(0), queue.next_sequence));
+            let sub_queue = SubQueueId::new(queue.id, sub_queue);
+            let all = (Sequence(0), queue.next_sequence);
             messages += reader.scan(sub_queue, all, 1000, 1 << 20)?.len();
             reader.scan_sizes(sub_queue, all, 1000)?;
         }

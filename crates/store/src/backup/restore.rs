@@ -283,7 +283,9 @@ fn read_blocks(
         progress(decoder.offset(), total);
         on_block(block)?;
     }
-    let (header, rows, bytes) = (decoder.header, decoder.row_count, decoder.offset());
+    let header = decoder.header;
+    let rows = decoder.row_count;
+    let bytes = decoder.offset();
     progress(bytes, total);
     Ok(BackupInfo { applied: header.applied, created_at: header.created_at, rows, bytes })
 }

@@ -102,7 +102,8 @@ pub(super) fn decode_index(file: u64, index: &[u8]) -> Result<(Vec<Vec<u8>>, u64
     if input.u64()? != xxh3_64_with_seed(&index[8..], file) {
         return Err(Malformed("index checksum mismatch"));
     }
-    let (_, values_length) = (input.u32()?, input.u32()?);
+    let _ = input.u32()?;
+    let values_length = input.u32()?;
     let mut keys = Vec::new();
     while input.remaining() > 0 {
         keys.push(index[input.byte_string()?].to_vec());

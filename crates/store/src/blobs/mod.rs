@@ -94,7 +94,8 @@ impl BlobFiles {
     }
 
     fn read_at(&self, file: u64, offset: u64, length: usize) -> Result<Vec<u8>, ReadError> {
-        let (path, mut buffer) = (self.path(file), vec![0; length]);
+        let path = self.path(file);
+        let mut buffer = vec![0; length];
         match self.disk.reader(&path, offset).and_then(|mut reader| reader.read_exact(&mut buffer)) {
             Ok(()) => Ok(buffer),
             Err(error) => Err(match error.kind() {

@@ -314,7 +314,8 @@ fn check_raft_state(directory: &Path, state: &RaftState, report: &mut Report) {
         report.add_leftover(&file, "the file".to_owned(), "it is missing or invalid", ADVICE_AUTOMATIC);
     }
     let Some(lost) = state.doubt else { return };
-    let (file, location) = (directory.to_owned(), "the tail".to_owned());
+    let file = directory.to_owned();
+    let location = "the tail".to_owned();
     if lost > report.last {
         let problem = format!("the journal ends at entry {}, but entry {lost} had been durable", report.last);
         report.damage.add(Finding { file, location, problem, advice: ADVICE_DOUBT });

@@ -78,7 +78,9 @@ impl BlobGc {
     ) -> Result<(), ReadError> {
         self.update_candidates(state);
         let mut writer = BlobWriter::new(state, options);
-        let (mut emptied_files, mut rows_examined, mut moved_bytes) = (Vec::new(), 0, 0);
+        let mut emptied_files = Vec::new();
+        let mut rows_examined = 0;
+        let mut moved_bytes = 0;
         for _ in 0..FILES_PER_STEP {
             let Some(file) = self.candidates.pop_first() else { break };
             self.waiting_for_space.remove(&file);

@@ -66,7 +66,8 @@ impl<'a> ScatteredPage<'a> {
         messages: &BTreeMap<Sequence, StoredMessage>,
     ) -> Result<u64, ReadError> {
         let found = |&(index, entry): &(u16, &PageEntry)| Some((index, messages.get(&entry.sequence)?));
-        let (mut rest, mut written) = (self.entries.iter().filter_map(found).peekable(), 0);
+        let mut rest = self.entries.iter().filter_map(found).peekable();
+        let mut written = 0;
         while let Some(&(first, _)) = rest.peek() {
             let mut bytes = 0;
             let run = std::iter::from_fn(|| {
@@ -91,9 +92,11 @@ pub(super) fn write(
 ) -> Result<u64, ReadError> {
     let pages = memtable.pages.iter();
     let pages = pages.filter_map(|(key, page)| ScatteredPage::new(key, &page.record, page.entries.as_ref()?));
-    let (mut pages, mut written) = (pages.peekable(), 0);
+    let mut pages = pages.peekable();
+    let mut written = 0;
     while let Some(sub_queue) = pages.peek().map(|page| page.sub_queue) {
-        let (mut group, mut bytes) = (Vec::new(), 0);
+        let mut group = Vec::new();
+        let mut bytes = 0;
         while let Some(page) = pages.next_if(|page| page.sub_queue == sub_queue && bytes < GROUP_BYTES) {
             bytes += page.memory_bytes();
             group.push(page);
@@ -115,7 +118,8 @@ fn collect_messages(
     mut sequences: Vec<Sequence>,
 ) -> BTreeMap<Sequence, StoredMessage> {
     sequences.sort_unstable();
-    let (mut messages, mut cold) = (Vec::new(), Vec::new());
+    let mut messages = Vec::new();
+    let mut cold = Vec::new();
     for sequence in sequences {
         match memtable.find(sub_queue, sequence) {
             MemtableLookup::Present(message) => messages.push(message),

@@ -407,7 +407,8 @@ fn merge_paged_messages(
         let old = state.bitmap(key)?;
         let (mut states, pieces) =
             if old.is_empty() { (DeliveryStates::new(), 0) } else { state.paged_in_record(key)? };
-        let (mut new, mut states_changed) = (old.clone(), false);
+        let mut new = old.clone();
+        let mut states_changed = false;
         while let Some((&sequence, delta)) = deltas.next_if(|&(&sequence, _)| sequence <= old.last()) {
             match delta {
                 Delta::Tracked(delivery_state) if old.contains(sequence) => {

@@ -90,8 +90,9 @@ impl CheckpointWorker {
     }
 
     pub(super) async fn run(self, requests: UnboundedReceiver<CheckpointRequest>) {
-        let (progress, events, path) =
-            (self.progress.clone(), self.events.clone(), self.state.path().to_owned());
+        let progress = self.progress.clone();
+        let events = self.events.clone();
+        let path = self.state.path().to_owned();
         let _guard = PanicGuard { progress: progress.clone(), events: events.clone() };
         match self.work(requests).await {
             Ok(()) | Err(CheckpointError::Journal) => {}
@@ -213,7 +214,8 @@ impl CheckpointWorker {
         let BackupRequest { data_pin, journal_pin, created_at, cluster_id, messages_bytes, reply } = request;
         let (applied, _) = self.state.applied()?;
         self.pins.add(&data_pin, journal_pin.as_ref(), applied.index);
-        let (damage, header) = (&self.shared.damage, BackupHeader { created_at, applied, cluster_id });
+        let damage = &self.shared.damage;
+        let header = BackupHeader { created_at, applied, cluster_id };
         let begin = || Backup::begin(&self.state, damage.clone(), header, messages_bytes, data_pin);
         // If the requester is gone, the backup is dropped and releases its pin.
         let _ = reply.send(catch_panic(begin).inspect_err(|error| damage.report(error)));

@@ -81,11 +81,13 @@ impl Bitmap {
 
     /// How many sequences of `range` are marked. The range may extend beyond the bitmap.
     pub(crate) fn count(&self, range: &RangeInclusive<Sequence>) -> usize {
-        let (first, last) = (self.first.max(*range.start()), self.last().min(*range.end()));
+        let first = self.first.max(*range.start());
+        let last = self.last().min(*range.end());
         if first > last {
             return 0;
         }
-        let ((first_word, first_bit), (last_word, last_bit)) = (position(first), position(last));
+        let (first_word, first_bit) = position(first);
+        let (last_word, last_bit) = position(last);
         let in_words: u32 = self.words[first_word..=last_word].iter().map(|word| word.count_ones()).sum();
         let before = self.words[first_word] & (first_bit - 1);
         let after = self.words[last_word] & !(last_bit | (last_bit - 1));

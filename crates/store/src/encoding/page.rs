@@ -126,7 +126,8 @@ mod tests {
             backlog_key: None,
         };
         record.live.remove(0);
-        let (key, value) = (PageKey { queue: QueueId(7), id: ID }.encode(), encode_record(&record));
+        let key = PageKey { queue: QueueId(7), id: ID }.encode();
+        let value = encode_record(&record);
         assert_eq!(key, [0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 6]);
         let live: &[u8] = &[0xfe, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1, 3, 0, 0, 0, 0, 0, 0];
         let golden = [&[9, 2, 0, 66, 0, 1], live, &[0xac, 2], &SUMMARY];
@@ -145,7 +146,8 @@ mod tests {
 
     #[test]
     fn largest_entry_stays_within_the_size_that_the_engine_assumes() {
-        let (late, session) = (Timestamp(u64::MAX), Some(SessionId([u64::MAX; 2])));
+        let late = Timestamp(u64::MAX);
+        let session = Some(SessionId([u64::MAX; 2]));
         let text = "x".repeat(1024);
         let consumer =
             Arc::new(Consumer { name: text.clone(), peer: text.clone(), transport: text, session });

@@ -32,10 +32,12 @@ pub(crate) fn decode(
     select: impl Fn(Sequence) -> bool,
 ) -> Result<Vec<StoredMessage>, Malformed> {
     let body = verify_checksum(value, id)?;
-    let (mut input, mut messages) = (Input::new(body), Vec::new());
+    let mut input = Input::new(body);
+    let mut messages = Vec::new();
     input.version(VERSION)?;
     while !input.is_empty() {
-        let (sequence, published_at) = (Sequence(input.varint()?), Timestamp(input.varint()?));
+        let sequence = Sequence(input.varint()?);
+        let published_at = Timestamp(input.varint()?);
         let range = input.byte_string()?;
         if select(sequence) {
             let content = Content(Bytes::copy_from_slice(&body[range]));

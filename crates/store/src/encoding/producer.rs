@@ -49,7 +49,8 @@ fn decode(bytes: &[u8]) -> Result<Producer, Malformed> {
 
 pub(crate) fn decode_page(key: &[u8], value: &[u8]) -> Result<ProducerPage, Malformed> {
     let mut input = Input::new(key);
-    let (name, page) = (read_name(&mut input)?, input.u16()?);
+    let name = read_name(&mut input)?;
+    let page = input.u16()?;
     input.finish()?;
     Ok((name, page, value.to_vec()))
 }
@@ -119,7 +120,8 @@ mod tests {
 
     #[test]
     fn large_producer_spans_pages_and_a_missing_page_is_detected() {
-        let (many, other) = (producer(10_000), ProducerName { owner: "you".into(), ..name() });
+        let many = producer(10_000);
+        let other = ProducerName { owner: "you".into(), ..name() };
         let encoded = encode(&many);
         let pages = || {
             let parts = (0_u16..).zip(encoded.chunks(PAGE_BYTES));

@@ -81,7 +81,9 @@ mod tests {
     }
 
     fn state_with_status(attempt: u32, state: DeliveryStatus) -> DeliveryState {
-        let (attempt, epoch, sub_queue) = (Attempt(attempt), Epoch(2), SubQueue::default());
+        let attempt = Attempt(attempt);
+        let epoch = Epoch(2);
+        let sub_queue = SubQueue::default();
         DeliveryState {
             attempt,
             uncounted: 1,

@@ -57,7 +57,8 @@ mod tests {
     #[test]
     fn topic_row_matches_golden_bytes_and_round_trips() {
         let name: TopicName = "a/t".parse().unwrap();
-        let (key, value) = (topic_key(&name), encode_topic(Timestamp(0x0102)));
+        let key = topic_key(&name);
+        let value = encode_topic(Timestamp(0x0102));
         assert_eq!((key.as_slice(), value.as_slice()), (&b"a/t"[..], &[0x82, 2][..]));
         assert_eq!(decode_topic(&key, &value), Ok((name, Timestamp(0x0102))));
         (0..value.len()).for_each(|cut| assert!(decode_topic(&key, &value[..cut]).is_err()));
@@ -68,7 +69,8 @@ mod tests {
         let key: BindingKey = ("t".parse().unwrap(), 258);
         let attributes = [("k".to_owned(), "v".to_owned()), ("a".to_owned(), String::new())].into();
         let binding = Binding { queue: QueueId(300), pattern: "a.*".parse().unwrap(), attributes };
-        let (encoded_key, value) = (binding_key(&key), encode_binding(&binding));
+        let encoded_key = binding_key(&key);
+        let value = encode_binding(&binding);
         assert_eq!(encoded_key, [b't', 0, 0, 0, 0, 0, 0, 0, 1, 2]);
         let golden = [0xac, 2, 3, b'a', b'.', b'*', 2, 1, b'a', 0, 1, b'k', 1, b'v'];
         assert_eq!(value, golden);

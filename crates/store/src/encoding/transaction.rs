@@ -43,7 +43,8 @@ mod tests {
         let rest = [1, 2, 3, 1, 0xac, 2, 4, 5, 6, 1, 1, 7];
 
         let transaction = new_transaction(id("ns", "me", "x"));
-        let (encoded_key, value) = (key(258), encode(&transaction));
+        let encoded_key = key(258);
+        let value = encode(&transaction);
         assert_eq!(encoded_key, [0, 0, 0, 0, 0, 0, 1, 2]);
         assert_eq!(value, [&[2, b'n', b's', 2, b'm', b'e', 1, b'x'][..], &rest].concat());
         assert_eq!(decode(&encoded_key, &value), Ok((258, transaction)));

@@ -71,8 +71,10 @@ impl Tree {
                 Ok(())
             }
             Self::Custom(name, kv_store) => {
-                let (tree, value): (_, IVec) = (*name, value.into());
-                let (key, value) = (key.as_ref().to_vec(), Some(value.to_vec()));
+                let tree: _ = *name;
+                let value: IVec = value.into();
+                let key = key.as_ref().to_vec();
+                let value = Some(value.to_vec());
                 Ok(kv_store.write_batch(vec![RowChange { tree, key, value }])?)
             }
         }
@@ -219,7 +221,8 @@ impl TransactionalTree<'_> {
         key: impl Into<IVec>,
         value: impl Into<IVec>,
     ) -> TransactionResult<Option<IVec>> {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         match self {
             Self::Sled(tree) => Ok(tree.insert(key, value)?),
             Self::Custom(name, staged) => Ok(staged.stage_write(name, &key, Some(value.to_vec()))),

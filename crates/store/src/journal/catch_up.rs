@@ -62,7 +62,8 @@ impl CatchUpReader {
         let mut records = self.journal.read(range.start, range.end).context("read", directory)?;
         records.skip_to_nearest(&self.positions)?;
         let start = records.position();
-        let (mut entries, mut bytes_read) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes_read = 0;
         while (entries.is_empty() || bytes_read < bytes)
             && let Some((id, payload)) = records.next().transpose()?
         {

@@ -198,6 +198,7 @@ fn save_torn_tail(
     // Make the copy durable before the original is truncated.
     disk.open(&copy_path).and_then(|file| file.sync_all()).context("fsync", &copy_path)?;
     disk.sync_directory(directory).context("fsync directory", directory)?;
-    let (offset, bytes) = (segment::position(torn.from), segment::position(torn.until - torn.from));
+    let offset = segment::position(torn.from);
+    let bytes = segment::position(torn.until - torn.from);
     Ok(TornTail { file: torn.path.clone(), offset, bytes, last_index, saved_to: copy_path })
 }

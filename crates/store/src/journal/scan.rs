@@ -58,7 +58,8 @@ pub(super) struct Scan {
 impl Scan {
     /// Fails if the journal ends before the checkpoint, which waits until its entries are durable.
     pub(super) fn ensure_reaches(&self, directory: &Path, applied: LogId) -> Result<(), OpenError> {
-        let (last, applied) = (self.last.index, applied.index);
+        let last = self.last.index;
+        let applied = applied.index;
         let reason = || format!("the journal ends at entry {last}, before the checkpoint at entry {applied}");
         if last < applied { Err(corrupt(directory, 0, reason())) } else { Ok(()) }
     }
@@ -222,7 +223,9 @@ fn read_segment(
 /// Treats the bytes after the last valid record as a torn tail. Fails if they prove that the broken entry had
 /// been fsynced.
 fn classify_tail(disk: &dyn Disk, scan: &mut Scan, current: &Segment) -> Result<(), OpenError> {
-    let (path, from, broken_index) = (&current.path, current.end, scan.last.index + 1);
+    let path = &current.path;
+    let from = current.end;
+    let broken_index = scan.last.index + 1;
     let open = |at| disk.reader(path, segment::position(from + at));
     match Tail::new(&open).examine(current.header, broken_index).context("read", path)? {
         Finding::Blank => {}

@@ -23,7 +23,8 @@ pub(crate) fn scrub(
 ) -> Result<(), ScrubError> {
     // In this order: the listing then holds every entry up to `durable` that has not been purged.
     let truncations = progress.truncations_requested();
-    let (durable, newest) = (progress.durable_index(), progress.newest_segment());
+    let durable = progress.durable_index();
+    let newest = progress.newest_segment();
     let mut segments = segment::list(&OsEnv, directory).context("list", directory)?;
     // A truncation that was already pending shows in the generation before it removes a file.
     let is_truncated = || {

@@ -214,7 +214,8 @@ pub(super) fn reopen(
     capacity: u64,
 ) -> io::Result<(Box<dyn DiskFile>, u64)> {
     let file = disk.open(path)?;
-    let (mut records, mut writer) = (disk.reader(path, 0)?, SequentialWriter::new(&*file));
+    let mut records = disk.reader(path, 0)?;
+    let mut writer = SequentialWriter::new(&*file);
     let mut buffer = vec![0; BLOCK_BYTES.min(end)];
     for offset in (0..end).step_by(BLOCK_BYTES) {
         let block = &mut buffer[..BLOCK_BYTES.min(end - offset)];
@@ -373,7 +374,8 @@ pub(super) fn verify_record(reader: &mut impl BufRead, salt: u64) -> io::Result<
         read => read?,
     }
     let Some(header) = parse_record_header(&bytes) else { return Ok(None) };
-    let (mut crc, mut remaining) = (start_checksum(&bytes, salt), header.payload_bytes);
+    let mut crc = start_checksum(&bytes, salt);
+    let mut remaining = header.payload_bytes;
     while remaining > 0 {
         let buffered = reader.fill_buf()?;
         let count = buffered.len().min(remaining);
@@ -466,7 +468,8 @@ mod tests {
         let aligned = PAGE_BYTES - RECORD_HEADER_BYTES;
         for (at, length) in [(60, 70_000), (aligned, 17 * PAGE_BYTES), (aligned + 1, 70_000), (60, 65_536)] {
             let payload: Vec<u8> = (1..=251).cycle().take(length).collect();
-            let (mut file, header) = (tempfile::tempfile().unwrap(), record_header(&payload, 7, id, 0));
+            let mut file = tempfile::tempfile().unwrap();
+            let header = record_header(&payload, 7, id, 0);
             write_record((&file, segment, 1 << 20), at, header, &payload).unwrap();
             let mut expected = [&vec![0; at][..], &header, &payload, &segment.end_mark()].concat();
             expected.resize(expected.len().next_multiple_of(PAGE_BYTES), 0);

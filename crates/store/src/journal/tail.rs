@@ -83,7 +83,8 @@ impl<'a> Tail<'a> {
         until: usize,
         overlap: usize,
     ) -> io::Result<impl Iterator<Item = io::Result<(usize, Vec<u8>)>> + use<>> {
-        let (mut reader, mut carried) = ((self.open)(0)?, Vec::new());
+        let mut reader = (self.open)(0)?;
+        let mut carried = Vec::new();
         Ok((0..until).step_by(BLOCK_BYTES).map_while(move |offset| {
             let mut block = std::mem::take(&mut carried);
             let missing = BLOCK_BYTES + overlap - block.len();
@@ -98,7 +99,8 @@ impl<'a> Tail<'a> {
 
     /// The offset after the last nonzero byte before `until`.
     fn nonzero_length(&self, until: usize) -> io::Result<usize> {
-        let (mut length, zeros) = (0, vec![0; BLOCK_BYTES]);
+        let mut length = 0;
+        let zeros = vec![0; BLOCK_BYTES];
         for block in self.blocks(until, 0)? {
             let (offset, mut block) = block?;
             block.truncate(until - offset);
@@ -251,7 +253,8 @@ mod tests {
             let mut bytes = vec![0; at];
             bytes[9] = 1;
             let examine = |parts: &[&[u8]]| with_tail(&parts.concat(), |tail| tail.examine(reused, 1));
-            let (proof, mark) = (record(2, 1, 10), reused.end_mark());
+            let proof = record(2, 1, 10);
+            let mark = reused.end_mark();
             assert_eq!(examine(&[&bytes, &proof, &mark]), Finding::SyncProof { at });
             assert_eq!(examine(&[&bytes, &mark, &proof]), Finding::Torn { bytes: 10 }, "stale bytes at {at}");
         }

@@ -126,7 +126,8 @@ impl Writer {
         if self.mark.is_none() {
             return Ok(());
         }
-        let (durable, generation) = (self.written, self.header.name.generation);
+        let durable = self.written;
+        let generation = self.header.name.generation;
         let committed = self.progress.committed(self.truncations_completed).min(durable.index);
         self.with_mark(|file| {
             file.update(|mark| {
@@ -284,7 +285,8 @@ impl Writer {
     /// | term u64 | index u64 | payload length u64 | payload |     for each entry
     /// ```
     fn save_entries_after(&self, last: LogId) -> io::Result<()> {
-        let (first, disk) = (last.index + 1, &*self.disk);
+        let first = last.index + 1;
+        let disk = &*self.disk;
         recovery::remove_old_copies(disk, &self.directory, TRUNCATED_PREFIX)?;
         let path = self.directory.join(format!("{TRUNCATED_PREFIX}{first:020}-{}.bin", self.written.term));
         let records = Records::open(Arc::clone(&self.disk), &self.directory, first, self.written.index + 1);

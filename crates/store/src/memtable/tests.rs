@@ -17,7 +17,9 @@ fn stored(first: u64, count: usize) -> Change {
 }
 
 fn tracked(sequence: u64) -> Change {
-    let (attempt, epoch, sub_queue) = (Attempt(1), Epoch(1), SubQueue::default());
+    let attempt = Attempt(1);
+    let epoch = Epoch(1);
+    let sub_queue = SubQueue::default();
     let delivery_state =
         DeliveryState { attempt, epoch, ..DeliveryState::unleased(4, sub_queue, DeliveryStatus::Ready) };
     Change::Tracked { queue: QUEUE, sequence: Sequence(sequence), delivery_state }
@@ -113,7 +115,8 @@ fn interleaved_sub_queues_are_kept_apart() {
     let sub_queue = SubQueue::of(bbq_types::Priority::MAX);
     let messages = vec![Content(Bytes::from_static(b"body")); 6];
     let sub_queues = vec![(1, sub_queue), (4, sub_queue)];
-    let (first, published_at) = (Sequence(10), Timestamp(9));
+    let first = Sequence(10);
+    let published_at = Timestamp(9);
     let mut memtable = memtable([Change::Stored { queue: QUEUE, first, published_at, messages, sub_queues }]);
     let of = |memtable: &Memtable, sub_queue: SubQueue, from| {
         let found = memtable.messages_from(SubQueueId::new(QUEUE, sub_queue), Sequence(from));

@@ -96,7 +96,8 @@ impl SledLog {
             }
         }
         if !self.state.ptr_eq(&Arc::downgrade(&state)) {
-            let (state, verified) = (Arc::downgrade(&state), BTreeMap::new());
+            let state = Arc::downgrade(&state);
+            let verified = BTreeMap::new();
             *self = Self { state, first_position: newest_position, verified };
         }
         drop(state);

@@ -112,8 +112,10 @@ pub(super) fn recover(state: &StateDb) -> Result<(), ReadError> {
 
 /// Returns the number of pieces.
 fn write_log<'a>(state: &StateDb, rows: impl Iterator<Item = Row<'a>>) -> Result<u64, ReadError> {
-    let (mut rows, mut piece) = (rows.peekable(), Vec::new());
-    let (mut pieces, mut unflushed_bytes) = (0, 0);
+    let mut rows = rows.peekable();
+    let mut piece = Vec::new();
+    let mut pieces = 0;
+    let mut unflushed_bytes = 0;
     while let Some(row) = rows.next() {
         encode_row(&mut piece, row);
         let is_last = rows.peek().is_none();
@@ -138,7 +140,9 @@ fn apply_log(state: &StateDb, mut next: u64, end: u64) -> Result<(), ReadError> 
     while next < end {
         // Each transaction starts new write buffers in sled.
         state.flush()?;
-        let (first, mut batch, mut row_count) = (next, Vec::new(), 0);
+        let first = next;
+        let mut batch = Vec::new();
+        let mut row_count = 0;
         // The length of the part of `batch` whose rows are complete and counted.
         let mut counted = 0;
         while next < end && row_count < BATCH_ROWS && counted < BATCH_BYTES {
@@ -192,7 +196,8 @@ fn transact(
     let result = tree::transaction(trees, |[meta, chunks, parts, trees @ ..]| {
         let mut checksums = deltas.clone();
         for &Row { tree, key, value } in rows {
-            let (name, tree) = (TREES[usize::from(tree)], &trees[usize::from(tree)]);
+            let name = TREES[usize::from(tree)];
+            let tree = &trees[usize::from(tree)];
             let old = match value {
                 Some(value) => tree.insert(key, value)?,
                 None => tree.remove(key)?,
@@ -228,7 +233,8 @@ fn encode_row(out: &mut Vec<u8>, row: Row<'_>) {
 }
 
 fn decode_rows(bytes: &[u8]) -> Result<Vec<Row<'_>>, Malformed> {
-    let (mut input, mut rows) = (Input::new(bytes), Vec::new());
+    let mut input = Input::new(bytes);
+    let mut rows = Vec::new();
     while !input.is_empty() {
         let tree = input.u8()?;
         if usize::from(tree) >= TREES.len() {

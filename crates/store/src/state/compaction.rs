@@ -213,7 +213,8 @@ fn estimate_live_bytes(state: &StateDb, limits: &CopyLimits) -> Result<Option<u6
     if backlog_bytes > limits.bytes {
         return Ok(None);
     }
-    let (mut live_size, mut rows) = (0, 0);
+    let mut live_size = 0;
+    let mut rows = 0;
     for (_, tree) in state.trees()? {
         for row in &tree {
             let (key, value) = row?;

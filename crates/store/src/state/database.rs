@@ -202,7 +202,8 @@ fn drop_page_cache(state_path: &Path) -> Result<(), OpenError> {
 ///   snapshots and the log hold the same data.
 /// - `conf`, while `db` or the journal is still empty: it may not have been fsynced. sled recreates it.
 fn remove_partial_files(state_path: &Path, journal: &Path) -> Result<(), OpenError> {
-    let (conf, db) = (state_path.join("conf"), state_path.join("db"));
+    let conf = state_path.join("conf");
+    let db = state_path.join("db");
     let has_journal_files = fs::read_dir(journal).is_ok_and(|mut files| files.next().is_some());
     if conf.is_file() && (!has_journal_files || fs::metadata(&db).map_or(0, |db| db.len()) == 0) {
         fs::remove_file(&conf).context("remove", &conf)?;

@@ -39,7 +39,8 @@ fn encode(id: DeduplicationId, published_at: Timestamp) -> [u8; 24] {
 
 pub(crate) fn decode(key: &[u8], value: &[u8]) -> Result<DeduplicationEntry, Malformed> {
     let mut input = Input::new(key);
-    let (queue, sequence) = (QueueId(input.u32()?), Sequence(input.u64()?));
+    let queue = QueueId(input.u32()?);
+    let sequence = Sequence(input.u64()?);
     input.finish()?;
     let mut input = Input::new(value);
     let id = DeduplicationId([input.u64()?, input.u64()?]);
@@ -169,7 +170,8 @@ mod tests {
 
     #[test]
     fn row_matches_golden_bytes_and_round_trips() {
-        let (key, value) = (key(QueueId(1), Sequence(2)), encode(DeduplicationId([3, 4]), Timestamp(5)));
+        let key = key(QueueId(1), Sequence(2));
+        let value = encode(DeduplicationId([3, 4]), Timestamp(5));
         assert_eq!(key, [0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2]);
         assert_eq!(value, [0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 5]);
         let row = (QueueId(1), Sequence(2), DeduplicationId([3, 4]), Timestamp(5));

@@ -502,7 +502,8 @@ pub(crate) struct SharedStateDb {
 
 impl SharedStateDb {
     pub(crate) fn new(state: Arc<StateDb>) -> Self {
-        let (threads, directory) = (Arc::clone(&state.threads), state.directory());
+        let threads = Arc::clone(&state.threads);
+        let directory = state.directory();
         Self {
             state: RwLock::new(Ok(state)),
             checkpoint_steps: AtomicU64::new(0),

@@ -160,7 +160,9 @@ impl ReadTransaction {
         messages_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<StoredMessage>, ReadError> {
-        let (mut results, mut bytes, mut next) = (Vec::new(), 0, from);
+        let mut results = Vec::new();
+        let mut bytes = 0;
+        let mut next = from;
         while let Some((key, value)) = self.first_chunk_in_range(sub_queue, next, until)? {
             let decoded = decode(key, &value)?;
             let slots = &decoded.slots;
@@ -191,7 +193,8 @@ impl ReadTransaction {
         (from, until): (Sequence, Sequence),
         messages_max: usize,
     ) -> Result<Vec<(Sequence, u32)>, ReadError> {
-        let (mut results, mut next) = (Vec::new(), from);
+        let mut results = Vec::new();
+        let mut next = from;
         while results.len() < messages_max
             && let Some((key, value)) = self.first_chunk_in_range(sub_queue, next, until)?
         {

@@ -143,7 +143,8 @@ fn damaged_backup_is_rejected_and_leaves_no_directory() {
         harness.step();
     }
     let backup = begin(&mut harness);
-    let (file, restored) = (directory.path().join("backup"), directory.path().join("restored"));
+    let file = directory.path().join("backup");
+    let restored = directory.path().join("restored");
     let mut ends = vec![0];
     let mut bytes = Vec::new();
     let mut backup = backup;
@@ -218,7 +219,8 @@ fn restore_fills_a_new_volume_even_after_an_interrupted_attempt() {
     let directory = tempfile::tempdir().unwrap();
     let mut harness = Harness::open(&directory.path().join("data"), 1);
     harness.step();
-    let (file, volume) = (directory.path().join("backup"), directory.path().join("volume"));
+    let file = directory.path().join("backup");
+    let volume = directory.path().join("volume");
     read(begin(&mut harness), &file, || {});
     for name in ["lost+found", "journal", ".restoring/state"] {
         fs::create_dir_all(volume.join(name)).unwrap();

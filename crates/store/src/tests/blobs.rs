@@ -113,7 +113,8 @@ fn run_maintenance(harness: &mut Harness) {
 #[test]
 fn a_few_small_messages_do_not_keep_their_settled_neighbours() {
     let directory = tempfile::tempdir().unwrap();
-    let (path, leased) = (directory.path(), every_twentieth());
+    let path = directory.path();
+    let leased = every_twentieth();
     let mut harness = filled_with_small_messages(path);
     let before = read_all(&harness, &leased);
     consume(&mut harness, 961, &leased);
@@ -135,7 +136,8 @@ fn compaction_keeps_undelivered_messages_next_to_a_leased_one() {
 #[test]
 fn chunk_compaction_blocked_by_a_full_disk_resumes_after_a_restart() {
     let directory = tempfile::tempdir().unwrap();
-    let (path, disk) = (directory.path(), FaultyDisk::default());
+    let path = directory.path();
+    let disk = FaultyDisk::default();
     drop(filled_with_small_messages(path));
     let mut harness = Harness::new(open_with_disk(Arc::new(disk.clone()), path, &options()).unwrap(), 0);
     disk.set_free_bytes(options().reserve_bytes / 2);
@@ -162,7 +164,8 @@ fn a_backup_keeps_the_messages_that_are_settled_while_it_is_read() {
 #[test]
 fn garbage_collection_blocked_by_a_full_disk_resumes_when_space_is_freed() {
     let directory = tempfile::tempdir().unwrap();
-    let (path, disk) = (directory.path(), FaultyDisk::default());
+    let path = directory.path();
+    let disk = FaultyDisk::default();
     drop(filled(path));
     let mut harness = Harness::new(open_with_disk(Arc::new(disk.clone()), path, &options()).unwrap(), 0);
     let first = files(path).remove(0);

@@ -210,7 +210,9 @@ fn io_error_during_startup_compaction_loses_nothing() {
     let home = tempfile::tempdir().unwrap();
     let original = home.path().join("whole");
     fill_with_garbage(&original);
-    let (mut failed_opens, mut continued, mut compacted) = (0, 0, 0);
+    let mut failed_opens = 0;
+    let mut continued = 0;
+    let mut compacted = 0;
     for at in 0.. {
         let path = home.path().join("data");
         copy(&original, &path);
@@ -279,7 +281,8 @@ fn runtime_compaction_is_invisible_to_readers() {
     let path = directory.path();
     let mut harness = Harness::new(open(path, &frequent_compaction()).unwrap(), SEED);
     let stop = Arc::new(AtomicBool::new(false));
-    let (reader, until) = (harness.store.reader(), Arc::clone(&stop));
+    let reader = harness.store.reader();
+    let until = Arc::clone(&stop);
     let reads = std::thread::spawn(move || read_in_a_loop(&reader, &until));
     while harness.last.index < ENTRIES {
         assert_eq!(run_entries(&mut harness, 40), None);

@@ -180,7 +180,8 @@ fn flips(
     only: &str,
 ) -> BTreeMap<String, BTreeMap<&'static str, u64>> {
     let home = tempfile::tempdir().unwrap();
-    let (intact, damaged) = (home.path().join("whole"), home.path().join("damaged"));
+    let intact = home.path().join("whole");
+    let damaged = home.path().join("damaged");
     directory(&intact, entries, reopened);
     let report = run_check(&intact);
     assert_eq!(report.damage.items, [], "the intact directory");
@@ -240,7 +241,8 @@ fn a_flipped_bit_in_the_middle_of_the_state_is_never_served() {
 #[test]
 fn rows_of_an_earlier_checkpoint_are_detected() {
     let home = tempfile::tempdir().unwrap();
-    let (early, late) = (home.path().join("early"), home.path().join("late"));
+    let early = home.path().join("early");
+    let late = home.path().join("late");
     let queue = QueueId(0);
     let mut harness = Harness::open(&late, SEED);
     harness.push(&[create(), publish(1, 20)]);

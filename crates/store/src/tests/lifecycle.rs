@@ -180,7 +180,8 @@ fn checkpoint_round_trips() {
     }
     harness.checkpoint();
     harness.check();
-    let (model, last) = (harness.model.clone(), harness.last);
+    let model = harness.model.clone();
+    let last = harness.last;
     drop(harness);
     let inspection = inspect(directory.path()).unwrap();
     assert_eq!(inspection.snapshot.applied, last);

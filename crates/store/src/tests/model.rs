@@ -146,7 +146,8 @@ impl Model {
 
     fn purge(&mut self, id: QueueId) -> Vec<Change> {
         let queue = self.queues.get_mut(&id).unwrap();
-        let (from, until) = (cursor(&queue.record), queue.record.next_sequence);
+        let from = cursor(&queue.record);
+        let until = queue.record.next_sequence;
         *queue.record.sub_queues.get_mut(Priority::default()) =
             SubQueueRecord { cursor: until, ..SubQueueRecord::default() };
         let free = queue.tracked.iter().filter(|(_, delivery_state)| delivery_state.is_ready());
@@ -266,7 +267,8 @@ impl Model {
             .map(|(sequence, _)| *sequence);
         let untracked = (cursor(&state.record).0..state.record.next_sequence.0).map(Sequence);
         let pick = |sequence: Sequence| {
-            let (terms_index, size) = (u32::try_from(sequence.0 % 2).ok(), content(queue, sequence).size());
+            let terms_index = u32::try_from(sequence.0 % 2).ok();
+            let size = content(queue, sequence).size();
             LeaseCandidate {
                 sequence,
                 size,
@@ -342,7 +344,8 @@ impl Harness {
             let entries = entries.map_err(|error| store.shared.get().unwrap().open_error(&error))?;
             model.restore_page(queue, record, entries.unwrap());
         }
-        let (dirty, published) = (BTreeMap::new(), BTreeMap::new());
+        let dirty = BTreeMap::new();
+        let published = BTreeMap::new();
         let last = snapshot.applied;
         let mut harness = Self { journal, store, events, model, seed, dirty, compacted: 0, last, published };
         for entry in replay {

@@ -60,7 +60,8 @@ impl Model {
     }
 
     pub(super) fn page_in(&mut self, command: &PageIn) -> Vec<Change> {
-        let (queue, key) = (command.queue, (command.queue, command.page));
+        let queue = command.queue;
+        let key = (command.queue, command.page);
         let Some((record, _)) = self.pages.get_mut(&key) else { return Vec::new() };
         let mut changes = Vec::new();
         for (index, PageEntry { sequence, state }) in &command.entries {

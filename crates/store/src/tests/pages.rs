@@ -141,7 +141,8 @@ fn the_messages_of_a_scattered_page_are_copied_from_the_memtable_and_from_older_
         }
         page_out(&mut harness, shuffled());
         harness.checkpoint();
-        let (reader, id) = (harness.store.reader(), harness.model.pages.keys().nth(3).unwrap().1);
+        let reader = harness.store.reader();
+        let id = harness.model.pages.keys().nth(3).unwrap().1;
         let entries = reader.read_page(QUEUE, id).unwrap().unwrap();
         for indexes in [0..512, 0..1, 7..7, 470..480, 500..600] {
             let copies = reader.read_page_bodies((QUEUE, id), &entries, indexes.clone()).unwrap();

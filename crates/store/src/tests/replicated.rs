@@ -199,7 +199,8 @@ fn classify(path: &Path, last: LogId, report: &Report) -> Result<&'static str, S
 fn damage_to_any_file_is_harmless_mended_or_reported() {
     let node = Node::new(60);
     assert_eq!(classify(&node.scratch(), node.last, &run_check(&node.scratch())), Ok("intact"));
-    let (mut kinds, mut wrong) = (BTreeSet::new(), Vec::new());
+    let mut kinds = BTreeSet::new();
+    let mut wrong = Vec::new();
     for name in files(&node.path()) {
         let bytes = fs::read(node.path().join(&name)).unwrap();
         let is_copy = ["-0", "-1"].iter().any(|suffix| name.to_string_lossy().ends_with(suffix));
@@ -368,7 +369,8 @@ fn standalone_journal_has_no_mark_and_no_doubt_until_it_gets_a_configuration() {
 #[test]
 fn interrupted_conversion_to_a_cluster_is_neither_damage_nor_a_doubt() {
     let home = tempfile::tempdir().unwrap();
-    let (standalone, path) = (home.path().join("standalone"), home.path().join("node"));
+    let standalone = home.path().join("standalone");
+    let path = home.path().join("node");
     Harness::open(&standalone, SEED).step();
     let convert = |disk: &FaultyDisk| {
         _ = fs::remove_dir_all(&path);
@@ -396,7 +398,8 @@ fn install(harness: &mut Harness, file: &Path, path: &Path) -> Result<Opened, Op
 #[test]
 fn installed_snapshot_has_no_doubt_and_a_vote_of_at_least_its_term() {
     let node = Node::new(5);
-    let (file, leader) = (node.home.path().join("snapshot"), node.home.path().join("leader"));
+    let file = node.home.path().join("snapshot");
+    let leader = node.home.path().join("leader");
     let mut leader = run_term(&leader, 2, 20);
     let mut vote_after = |damage: &dyn Fn(&Path)| {
         let path = node.scratch();

@@ -18,7 +18,8 @@ fn pass(scrubber: &mut Scrubber) -> Vec<String> {
     let (sender, mut events) = unbounded_channel();
     let (mut pacer, _stop) = Pacer::new(u64::MAX, sender);
     scrubber.pass(&mut pacer).unwrap();
-    let (mut findings, mut is_complete) = (Vec::new(), false);
+    let mut findings = Vec::new();
+    let mut is_complete = false;
     while let Ok(event) = events.try_recv() {
         if let StoreEvent::Scrubbed { is_pass_complete, .. } = event {
             is_complete = is_pass_complete;
@@ -60,7 +61,8 @@ fn files(root: &Path, directory: &str, extension: &str) -> Vec<PathBuf> {
 }
 
 fn flip_bit(path: &Path, offset: u64) {
-    let (file, mut byte) = (fs::File::options().read(true).write(true).open(path).unwrap(), [0]);
+    let file = fs::File::options().read(true).write(true).open(path).unwrap();
+    let mut byte = [0];
     file.read_exact_at(&mut byte, offset).unwrap();
     file.write_all_at(&[byte[0] ^ 4], offset).unwrap();
 }
@@ -72,7 +74,8 @@ fn flipped_cut_or_missing_segment_or_blob_file_is_found() {
     let blob_files = files(directory.path(), "bodies", "bodies");
     assert!(blob_files.len() > 1);
     for file in files(directory.path(), "journal", "seg").into_iter().chain(blob_files) {
-        let (name, contents) = (file.file_name().unwrap().to_str().unwrap(), fs::read(&file).unwrap());
+        let name = file.file_name().unwrap().to_str().unwrap();
+        let contents = fs::read(&file).unwrap();
         let is_segment = name.ends_with("seg");
         for offset in [10, if is_segment { 50 } else { 5000 }] {
             flip_bit(&file, offset);

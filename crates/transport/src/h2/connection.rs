@@ -117,7 +117,8 @@ where
     {
         let Self { service, settings, alt_svc, env } = self;
         let _connection_guard = OpenConnectionGuard::open(&env.observer, peer.transport);
-        let (gate, pending_window) = (ReadGate::default(), Arc::<PendingWindow>::default());
+        let gate = ReadGate::default();
+        let pending_window = Arc::<PendingWindow>::default();
         let io = WatchedSocket::new(io, peer.clone());
         let progress = io.progress();
         let handshake = Box::pin(timeout(

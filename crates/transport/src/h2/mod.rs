@@ -198,7 +198,8 @@ async fn serve_tls_connection<S>(
             Box::pin(context.run(tls, peer, slot)).await;
         }
         Ok(Ok(Negotiated::NodeGrpc(tls, Admission { revoked, .. }))) => {
-            let (peer, eviction) = (PeerInfo::new(address, Transport::Node), slot.eviction_token());
+            let peer = PeerInfo::new(address, Transport::Node);
+            let eviction = slot.eviction_token();
             let _membership_watch = AbortOnDropHandle::new(tokio::spawn(async move {
                 revoked.await;
                 eviction.cancel();

@@ -118,7 +118,8 @@ where
             while let Ok((send, recv)) = context.connection.accept_bi().await {
                 let id = u64::from(send.id());
                 // Wrap the streams now, so that they are reset even if their task never runs.
-                let (mut writer, mut frame_reader) = (FrameWriter::new(send), FrameReader::new(recv));
+                let mut writer = FrameWriter::new(send);
+                let mut frame_reader = FrameReader::new(recv);
                 if goaway_id.is_some_and(|goaway_id| id >= goaway_id.into_inner()) {
                     writer.reset(Code::H3_REQUEST_REJECTED);
                     frame_reader.stop(Code::H3_REQUEST_REJECTED);

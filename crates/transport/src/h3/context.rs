@@ -51,7 +51,8 @@ impl ConnectionContext {
         slot: ConnectionSlot,
         server: &H3Server,
     ) -> Self {
-        let (slot, settings) = (Arc::new(slot), &server.settings);
+        let slot = Arc::new(slot);
+        let settings = &server.settings;
         Self {
             flow_control: FlowControl::new(&connection, Arc::clone(&slot), &server.quic, &server.env.windows),
             connection,

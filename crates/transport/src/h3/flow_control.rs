@@ -44,7 +44,8 @@ impl FlowControl {
         settings: &QuicSettings,
         pool: &WindowPool,
     ) -> Self {
-        let (receiver, sender) = (connection.clone(), connection.clone());
+        let receiver = connection.clone();
+        let sender = connection.clone();
         let receive = ReceiveWindow::new(
             pool,
             slot.owner(),

@@ -209,7 +209,8 @@ mod tests {
 
     #[tokio::test]
     async fn each_end_learns_only_a_key_that_the_other_holds() {
-        let (a, b) = (NodeKey::generate(), NodeKey::generate());
+        let a = NodeKey::generate();
+        let b = NodeKey::generate();
         let configs = || (a.server_config(b"p").unwrap(), b.client_config(b"p").unwrap());
         let (server, client) = configs();
         assert_eq!(handshake(server, client).await.unwrap(), (b.public_key(), a.public_key()));

@@ -108,7 +108,8 @@ impl Resolver {
 
     async fn look_up(self, name: String) {
         let (reply, mut result) = oneshot::channel();
-        let (lookup, host) = (Arc::clone(&self.lookup), name.clone());
+        let lookup = Arc::clone(&self.lookup);
+        let host = name.clone();
         // Not `spawn_blocking`, because the runtime would wait for a hanging look-up at exit. If the thread
         // cannot start, `reply` is dropped and the look-up fails.
         _ = std::thread::Builder::new().name("resolver".into()).spawn(move || _ = reply.send(lookup(&host)));

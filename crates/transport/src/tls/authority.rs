@@ -155,7 +155,8 @@ impl Authority {
         if self.is_rotating() {
             return Ok(self.clone());
         }
-        let (mut parameters, key) = (ca_parameters(), KeyPair::generate()?);
+        let mut parameters = ca_parameters();
+        let key = KeyPair::generate()?;
         let next = Self::self_signed(&parameters, &key)?;
         parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         parameters.use_authority_key_identifier_extension = true;

@@ -124,8 +124,10 @@ impl ReloadingClientVerifier {
             remaining.and_then(|remaining| Instant::now().checked_add(Duration::from_secs(remaining)));
         peer.expires_at = peer.expires_at.into_iter().chain(expiry).min();
 
-        let (leaf, intermediates, address, mut trust_updates) =
-            (leaf.clone(), intermediates.to_vec(), peer.address, self.current.subscribe());
+        let leaf = leaf.clone();
+        let intermediates = intermediates.to_vec();
+        let address = peer.address;
+        let mut trust_updates = self.current.subscribe();
         Some(AbortOnDropHandle::new(tokio::spawn(async move {
             // `wait_for` also checks the current value, which covers a reload during the handshake.
             let rejects_certificate = |trust_store: &TrustStore| {

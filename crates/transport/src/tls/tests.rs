@@ -37,7 +37,8 @@ fn presented(generated: &GeneratedCertificate) -> Vec<CertificateDer<'static>> {
 fn is_trusted(generated: &GeneratedCertificate, authority: &Authority) -> bool {
     let roots = pem::build_root_store(Path::new(""), std::slice::from_ref(authority.root())).unwrap();
     let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider()).build().unwrap();
-    let (chain, name) = (presented(generated), "queue.example".try_into().unwrap());
+    let chain = presented(generated);
+    let name = "queue.example".try_into().unwrap();
     verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now()).is_ok()
 }
 
@@ -122,7 +123,8 @@ fn a_member_generates_nothing_before_it_has_the_configuration() {
 #[test]
 fn a_former_member_does_not_serve_alone() {
     let directory = tempfile::tempdir().unwrap();
-    let (generated, ca_key) = (standalone(directory.path()), directory.path().join("ca.key"));
+    let generated = standalone(directory.path());
+    let ca_key = directory.path().join("ca.key");
     let authority = generated.authority().unwrap();
     generated.follow_cluster(authority.clone());
     generated.refresh(UnixTime::now()).unwrap();
@@ -142,7 +144,8 @@ fn a_missing_cut_or_foreign_ca_key_is_refused_and_changes_nothing() {
     let rotating = generated.authority().unwrap().begin_rotation().unwrap();
     generated.replace_authority(rotating.clone()).unwrap();
     let read_derived = || DERIVED_FILES.map(|name| fs::read(directory.path().join(name)).unwrap());
-    let (before, path) = (read_derived(), directory.path().join("ca.key"));
+    let before = read_derived();
+    let path = directory.path().join("ca.key");
     let foreign = standalone(foreign.path()).authority().unwrap();
     for text in [None, Some(rotating.root_pem()), Some(foreign.to_pem())] {
         text.map_or_else(|| fs::remove_file(&path), |text| fs::write(&path, text)).unwrap();
@@ -168,11 +171,14 @@ fn a_flipped_bit_in_a_generated_file_is_found_or_changes_nothing() {
         )
     };
     for path in [&files.ca, &files.ca_key, &files.certificate, &files.key] {
-        let (valid, original) = (fs::read(path).unwrap(), contents(path));
+        let valid = fs::read(path).unwrap();
+        let original = contents(path);
         let file = fs::File::options().write(true).open(path).unwrap();
-        let (mut found, mut unchanged) = (0, 0);
+        let mut found = 0;
+        let mut unchanged = 0;
         for bit in 0..valid.len() * 8 {
-            let (offset, byte) = (u64::try_from(bit / 8).unwrap(), valid[bit / 8]);
+            let offset = u64::try_from(bit / 8).unwrap();
+            let byte = valid[bit / 8];
             file.write_all_at(&[byte ^ 1 << (bit % 8)], offset).unwrap();
             if let Err(error) = files.verify() {
                 found += 1;
@@ -199,7 +205,8 @@ fn both_roots_are_trusted_during_a_rotation_and_only_the_new_one_after_it() {
     };
     // The second round proves that a CA from a rotation can be replaced too.
     for _ in 0..2 {
-        let (old, old_key) = (generated.authority().unwrap(), fs::read(directory.path().join("server.key")));
+        let old = generated.authority().unwrap();
+        let old_key = fs::read(directory.path().join("server.key"));
         assert_eq!(old.finish_rotation(), None);
         let rotating = old.begin_rotation().unwrap();
         assert!(!is_trusted(&generated, &rotating));
@@ -248,7 +255,8 @@ fn errors_name_the_file_and_what_is_wrong() {
 #[test]
 fn a_reload_switches_to_a_new_certificate_once_its_key_is_there() {
     let [directory, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let (files, other) = (generated(directory.path()), generated(other.path()));
+    let files = generated(directory.path());
+    let other = generated(other.path());
     let identity = ServerIdentity::load(&files).unwrap();
     let current = || identity.resolver.current().unwrap().cert.clone();
     let old = current();
@@ -273,7 +281,8 @@ fn a_certificate_is_renewed_before_it_expires_and_keeps_its_names() {
     let names = ["queue.example.com", "10.0.0.1", "2001:db8:0::1"];
     let first = presented(&start(&names));
     assert_eq!(presented(&start(&names)), first);
-    let (today, generated) = (UnixTime::now().as_secs(), start(&[]));
+    let today = UnixTime::now().as_secs();
+    let generated = start(&[]);
     let days_left_after = |days: u64| {
         generated.refresh(UnixTime::since_unix_epoch(Duration::from_secs(today + days * DAY))).unwrap();
         (ServerIdentity::generated(&generated).expires_at().unwrap() - today).div_ceil(DAY) - days

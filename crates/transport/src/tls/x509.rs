@@ -74,7 +74,8 @@ pub(super) fn verify_signature(
     // Parse with rustls too, to reject what clients would reject: x509-parser tolerates a malformed outer DER
     // structure, and the signature does not cover that part.
     ParsedCertificate::try_from(certificate).map_err(|error| error.to_string())?;
-    let (parsed, issuer) = (parse(certificate)?, parse(issuer)?);
+    let parsed = parse(certificate)?;
+    let issuer = parse(issuer)?;
     parsed.verify_signature(Some(issuer.public_key())).map_err(|error| error.to_string())
 }
 

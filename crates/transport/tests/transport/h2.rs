@@ -363,7 +363,8 @@ struct Plain {
 
 fn serve_plain(listener: PlainListener) -> (Plain, crate::support::Events) {
     let (probe, events) = Probe::new();
-    let (drain, counts) = (Drain::new(), Arc::new(Counts::default()));
+    let drain = Drain::new();
+    let counts = Arc::new(Counts::default());
     let serving = h2::serve_plain(
         listener,
         probe,

@@ -39,7 +39,9 @@ async fn echoes(raw: &Raw, events: &mut crate::support::Events, more: &[u8], exp
 async fn empty_data_frames_are_ignored_at_any_position() {
     let (server, mut events) = Server::start();
     let raw = Raw::connect(&server).await;
-    let (empty, ab, cd) = (frames::data(b""), frames::data(b"ab"), frames::data(b"cd"));
+    let empty = frames::data(b"");
+    let ab = frames::data(b"ab");
+    let cd = frames::data(b"cd");
     for order in [
         vec![&empty, &ab, &cd],
         vec![&ab, &empty, &cd],
@@ -100,7 +102,8 @@ async fn an_upload_that_is_reset_is_aborted_wherever_it_is_cut() {
         let (mut send, _recv) = raw.send(&[&frames::call("/t/Reader"), &body[..length]].concat()).await;
         assert_eq!(next(&mut events).await, Event::Called("/t/Reader".to_owned()));
         send.reset(code.into()).unwrap();
-        let (mut failed, mut dropped) = (false, false);
+        let mut failed = false;
+        let mut dropped = false;
         while !(failed && dropped) {
             match next(&mut events).await {
                 Event::Chunk(_) => {}

@@ -153,7 +153,8 @@ pub struct Round<'a> {
 impl Round<'_> {
     /// All nodes run again when this returns.
     pub async fn run(&mut self, fault: ClusterFault) {
-        let (node, size) = (self.node, self.machines.indexes().end);
+        let node = self.node;
+        let size = self.machines.indexes().end;
         match fault {
             ClusterFault::Killed => {
                 let count = self.rng.random_range(1..=size / 2);
@@ -281,7 +282,8 @@ impl Round<'_> {
 
     /// A kill can tear the node's last write. It then waits for all other nodes, not just for a majority.
     async fn until_confirmed_unless_torn(&self) {
-        let (now, server) = (Instant::now(), self.machines.node(self.node));
+        let now = Instant::now();
+        let server = self.machines.node(self.node);
         let is_over = || self.probe.has_confirmed_since(now) || server.log().contains("incomplete tail");
         eventually("a publish is confirmed", async || is_over().then_some(())).await;
     }
@@ -333,7 +335,8 @@ impl Round<'_> {
     }
 
     async fn damage_a_file(&mut self) {
-        let (node, data) = (self.node, self.machines.data(self.node));
+        let node = self.node;
+        let data = self.machines.data(self.node);
         let older = self.machines.scratch().join("older");
         self.machines.kill(node).await;
         let damage = *Damage::ALL.choose(self.rng).unwrap();
@@ -366,7 +369,8 @@ impl Round<'_> {
     /// that began during the next fault would take a second node out of the quorum.
     async fn until_scrubbed(&self) {
         let metric = async |name| self.machines.node(self.node).metric(name).await.unwrap_or(0.0);
-        let (repairs, bytes) = (metric(REPAIRS).await, Cell::new(0.0));
+        let repairs = metric(REPAIRS).await;
+        let bytes = Cell::new(0.0);
         let scrubbed = async {
             while metric(LAST_SCRUB).await <= 0.0 {
                 bytes.set(metric("bbq_scrub_bytes_total").await);
@@ -380,12 +384,14 @@ impl Round<'_> {
     }
 
     async fn damage_a_body(&mut self) {
-        let (client, leader) = (self.machines.admin(), self.machines.leader().await);
+        let client = self.machines.admin();
+        let leader = self.machines.leader().await;
         let server = self.machines.node(leader);
         let repairs = async || server.metric(REPAIRS).await.unwrap_or(0.0);
         let before = repairs().await;
         self.ledger.publish(&client, 1, 50).await;
-        let (bodies, body) = (server.data().join("bodies"), self.ledger.newest_body());
+        let bodies = server.data().join("bodies");
+        let body = self.ledger.newest_body();
         eventually("a checkpoint has the body", async || files::find(&bodies, body)).await;
         eventually("the leader is repaired", async || {
             if repairs().await > before {

@@ -42,7 +42,8 @@ async fn confirmed_results_hold_under_cluster_faults() {
     let requested = env_number("BBQ_CLUSTER_ROUNDS");
     let mut rounds = requested.unwrap_or(scaled(1, 4));
     let mut seed = env_number("BBQ_CLUSTER_SEED").unwrap_or_else(|| 2 * u64::from(rand::random::<u32>()));
-    let (mut all, started) = (Stats::default(), Instant::now());
+    let mut all = Stats::default();
+    let started = Instant::now();
     while rounds > 0 {
         let count = rounds.min(ROUNDS_PER_RUN);
         eprintln!("BBQ_CLUSTER_SEED={seed} BBQ_CLUSTER_ROUNDS={count}");
@@ -111,7 +112,8 @@ fn settings(seed: u64) -> Vec<&'static str> {
 }
 
 async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
-    let (mut rng, nodes) = (StdRng::seed_from_u64(seed), if seed.is_multiple_of(2) { 3 } else { 5 });
+    let mut rng = StdRng::seed_from_u64(seed);
+    let nodes = if seed.is_multiple_of(2) { 3 } else { 5 };
     // Kept for inspection if the test fails.
     let mut directory =
         tempfile::Builder::new().prefix("bbq-cluster-").disable_cleanup(true).tempdir().unwrap();

@@ -28,7 +28,8 @@ impl Namespaces {
         ip(&format!("addr add 10.77.{}.254/24 dev {bridge}", namespaces.id))?;
         ip(&format!("link set {bridge} up"))?;
         for index in 0..count {
-            let (namespace, outside) = (namespaces.name(index), namespaces.outside(index));
+            let namespace = namespaces.name(index);
+            let outside = namespaces.outside(index);
             ip(&format!("netns add {namespace}"))?;
             ip(&format!("link add {outside} type veth peer name inside netns {namespace}"))?;
             ip(&format!("link set {outside} master {bridge} up"))?;
@@ -65,7 +66,8 @@ impl Namespaces {
 
     /// Drops all packets from node `from` to node `to`.
     pub fn partition(&self, from: usize, to: usize) {
-        let (namespace, to) = (self.name(from), self.address(to).ip());
+        let namespace = self.name(from);
+        let to = self.address(to).ip();
         ip(&format!("-n {namespace} neigh replace {to} lladdr {BLACKHOLE_MAC} dev inside nud permanent"))
             .expect("the neighbour entry can be set");
     }

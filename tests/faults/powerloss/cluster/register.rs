@@ -86,7 +86,8 @@ impl Register {
     }
 
     fn violation(&self) -> Option<String> {
-        let (writes, reads) = (self.writes.lock().unwrap(), self.reads.lock().unwrap());
+        let writes = self.writes.lock().unwrap();
+        let reads = self.reads.lock().unwrap();
         for read in reads.iter() {
             let write = writes[read.value];
             if write.started >= read.ended {
@@ -111,7 +112,8 @@ fn a_stale_read_is_detected() {
     let at = |ms| now + Duration::from_millis(ms);
     let register = Register::default();
     for value in 0..3 {
-        let (started, confirmed) = (at(value * 10), Some(at(value * 10 + 5)));
+        let started = at(value * 10);
+        let confirmed = Some(at(value * 10 + 5));
         register.writes.lock().unwrap().push(Write { started, confirmed });
     }
     let read = |value, started, ended| {

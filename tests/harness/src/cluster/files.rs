@@ -129,7 +129,8 @@ fn are_equal(one: &Path, other: &Path) -> bool {
 
 /// Flips one bit in place, so that a running node sees it too.
 pub fn flip(path: &Path, offset: usize) {
-    let (file, mut byte) = (fs::File::options().read(true).write(true).open(path).unwrap(), [0]);
+    let file = fs::File::options().read(true).write(true).open(path).unwrap();
+    let mut byte = [0];
     file.read_exact_at(&mut byte, offset as u64).unwrap();
     file.write_all_at(&[byte[0] ^ 1], offset as u64).unwrap();
 }

@@ -103,7 +103,8 @@ impl Ledger {
     /// A node that finds damage only by reading steps down, so this starts over until the node still leads at
     /// the end. It must never give a wrong answer meanwhile.
     pub async fn assert_holds_on(&self, cluster: &Cluster, index: usize) {
-        let (client, profile) = (cluster.admin(), cluster.profile_of(index));
+        let client = cluster.admin();
+        let profile = cluster.profile_of(index);
         eventually(&format!("node index {index} leads and serves all messages"), async || {
             let node_id = cluster.find(&client.cluster().await.ok()?, index)?.id;
             if client.transfer_leader(node_id).await.is_err() {
@@ -122,7 +123,8 @@ impl Ledger {
     /// Panics on a wrong answer. Returns an error if there is no answer.
     async fn compare(&self, profile: &Profile) -> Result<(), Error> {
         let client = Client::connect_lazily(profile)?;
-        let (mut found, mut token) = (BTreeMap::new(), String::new());
+        let mut found = BTreeMap::new();
+        let mut token = String::new();
         loop {
             let page = client.peek(QUEUE, MessageState::Unspecified, PageRequest { size: 1000, token }).await;
             assert!(!matches!(page, Err(Error::NotFound(_) | Error::Unauthenticated(_))), "{:?}", page.err());

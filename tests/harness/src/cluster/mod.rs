@@ -308,7 +308,8 @@ impl Cluster {
 
     /// Makes a node the leader. Retries, because a stalled machine can cause another election.
     pub async fn make_leader(&self, index: usize) {
-        let (client, node_id) = (self.admin(), self.node_id(index).await);
+        let client = self.admin();
+        let node_id = self.node_id(index).await;
         eventually(&format!("node index {index} leads"), async || {
             client.transfer_leader(node_id).await.ok()?;
             (self.leader().await == index).then_some(())

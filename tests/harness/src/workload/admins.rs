@@ -57,7 +57,8 @@ pub async fn create_and_delete(actor: Actor<impl Link>) {
     loop {
         actor.pause(100).await;
         let number = workload.number();
-        let (queue, topic) = (format!("scratch-{number}"), format!("topic-{number}"));
+        let queue = format!("scratch-{number}");
+        let topic = format!("topic-{number}");
         if link.create(&queue, QueueSettings::default()).await.is_err() {
             continue;
         }

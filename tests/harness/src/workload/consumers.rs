@@ -54,7 +54,8 @@ pub async fn subscribe(actor: Actor<impl Link>, queue: Queue) {
 }
 
 async fn read_stream<'a>(actor: &'a Actor<impl Link>, queue: Queue, handlers: &mut Handlers<'a>) {
-    let (lease, batch) = (actor.random_in(1000..=1500), actor.workload.pace.batch);
+    let lease = actor.random_in(1000..=1500);
+    let batch = actor.workload.pace.batch;
     let call = actor.workload.history.open(queue, CallKind::Stream, lease);
     if actor.workload.epoch.is_some() {
         // The connection between two nodes may break, and the stream with it.
@@ -152,8 +153,10 @@ fn delivered<L: Link>(
             *known = epoch;
             actor.record(Event::LeaderChanged);
         }
-        let (id, content) = (messages::id(&message), messages::content(&message));
-        let (dead_letter, at) = (messages::dead_letter(&message), actor.link.now());
+        let id = messages::id(&message);
+        let content = messages::content(&message);
+        let dead_letter = messages::dead_letter(&message);
+        let at = actor.link.now();
         actor.record(Event::Delivered(Delivered { lease, dead_letter, epoch, call, id, content, until, at }));
         held.extend(granted.map(|granted| (lease, granted.receipt)));
     }

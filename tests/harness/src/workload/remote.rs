@@ -33,7 +33,8 @@ pub struct Remote {
 impl Remote {
     pub fn new(profile: &Profile, transport: Transport, seed: u64) -> Self {
         let profile = Arc::new(Profile { transport, ..profile.clone() });
-        let (client, rng) = (connect(&profile), Arc::new(Mutex::new(SmallRng::seed_from_u64(seed))));
+        let client = connect(&profile);
+        let rng = Arc::new(Mutex::new(SmallRng::seed_from_u64(seed)));
         Self {
             profile,
             client,
@@ -78,7 +79,8 @@ impl Remote {
     }
 
     fn received(&self, delivery: Delivery) -> Received<Delivery> {
-        let (message, sequence) = (delivery.message().clone(), delivery.sequence());
+        let message = delivery.message().clone();
+        let sequence = delivery.sequence();
         let Some(until) = delivery.lease_expires_at() else {
             return Received { message, sequence, attempt: delivery.attempt(), lease: None };
         };
@@ -165,7 +167,9 @@ impl Link for Remote {
     }
 
     async fn peek(&self, queue: &str) -> CallResult<Vec<(u64, Message)>> {
-        let (queue, mut found, mut token) = (self.name(queue), Vec::new(), String::new());
+        let queue = self.name(queue);
+        let mut found = Vec::new();
+        let mut token = String::new();
         loop {
             let page = PageRequest { size: 1000, token };
             let page =
@@ -189,7 +193,9 @@ impl Link for Remote {
     }
 
     async fn redrive(&self, from: &str, to: &str, max: u32) -> CallResult<()> {
-        let (queue, target_queue, max_messages) = (self.name(from), self.name(to), max.into());
+        let queue = self.name(from);
+        let target_queue = self.name(to);
+        let max_messages = max.into();
         let request =
             proto::RedriveMessagesRequest { queue, target_queue, max_messages, ..Default::default() };
         let mut steps = self.classify(self.client.redrive(request).await)?;
@@ -198,7 +204,8 @@ impl Link for Remote {
     }
 
     async fn backup(&self) -> CallResult<Vec<u8>> {
-        let (mut pieces, mut bytes) = (self.classify(self.client.backup().await)?, Vec::new());
+        let mut pieces = self.classify(self.client.backup().await)?;
+        let mut bytes = Vec::new();
         while let Some(piece) = self.classify(pieces.next().await)? {
             bytes.extend_from_slice(&piece.data);
         }
@@ -207,7 +214,8 @@ impl Link for Remote {
 
     /// Randomly uses either one call or a batching `Publisher`.
     async fn publish(&self, queue: &str, messages: Vec<Message>) -> Vec<CallResult<u64>> {
-        let (name, count) = (self.name(queue), messages.len());
+        let name = self.name(queue);
+        let count = messages.len();
         let is_tracked = QUEUES.iter().any(|(known, _)| *known == queue);
         if !is_tracked || self.draw(SmallRng::random) {
             return match self.classify(self.client.publish_all(&name, messages).await) {
@@ -217,7 +225,8 @@ impl Link for Remote {
         }
         let new = |name: &String| self.client.publisher(name);
         let publisher = self.publishers.lock().unwrap().entry(name).or_insert_with_key(new).clone();
-        let (mut confirmations, mut results) = (Vec::new(), Vec::new());
+        let mut confirmations = Vec::new();
+        let mut results = Vec::new();
         for message in messages {
             confirmations.push(publisher.publish(message).await);
         }

@@ -59,7 +59,8 @@ pub async fn transact(actor: Actor<impl Link>) {
                 Err(Failure::Refused(_)) => (Outcome::Fail, vec![Event::PublishFailed { id }]),
                 Err(Failure::Unknown(_)) => continue,
             };
-        let (verdict, at) = (Verdict::Ack, actor.link.now());
+        let verdict = Verdict::Ack;
+        let at = actor.link.now();
         events.extend(leases.into_iter().map(|lease| Event::Settled { lease, verdict, outcome, at }));
         actor.workload.history.record_all(events);
     }

@@ -43,7 +43,8 @@ async fn check(network: &Network, address: IpAddr) {
     };
     let open = Shape::default();
 
-    let (started, delay) = (Instant::now(), Duration::from_millis(50));
+    let started = Instant::now();
+    let delay = Duration::from_millis(50);
     assert_eq!(send(Shape { delay, ..open }, &[1400]).await, (vec![1400], None));
     assert!(started.elapsed() >= delay);
     let started = Instant::now();

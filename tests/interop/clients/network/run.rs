@@ -44,7 +44,8 @@ impl<'a> Run<'a> {
     ) -> Self {
         let setups = nodes.iter().map(|&address| network.server_at(address)).collect();
         let cluster = Cluster::start_from(setups, &[]).await;
-        let (admin, url) = (cluster.admin(), cluster.profile_of(0).url);
+        let admin = cluster.admin();
+        let url = cluster.profile_of(0).url;
         for queue in [JOBS, OUT] {
             admin.ensure_queue(queue).await.unwrap();
         }
@@ -165,7 +166,8 @@ impl<'a> Run<'a> {
         let is_empty = |stats: &proto::QueueStats| stats.ready + stats.delayed + stats.leased == 0;
         self.until_jobs("all jobs to be acked", is_empty).await;
         assert_eq!(self.stats(OUT).await.ready, u64::from(client.publishes), "stored publishes");
-        let (output, mut seen) = (client.process.stdout.text(), HashSet::new());
+        let output = client.process.stdout.text();
+        let mut seen = HashSet::new();
         for line in output.lines() {
             let is_good =
                 line.starts_with("published ") || line.starts_with("start ") && line.ends_with(" 1");

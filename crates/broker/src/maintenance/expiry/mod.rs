@@ -160,7 +160,8 @@ impl Expiry {
         for page in pages {
             let Some((entry, queue)) = self.queues.get_mut(&id).zip(state.engine().queue(id)) else { break };
             let Some(sweep) = entry.scan.sweep() else { break };
-            let (limit, mut overdue) = (expiry_limit(queue), 0);
+            let limit = expiry_limit(queue);
+            let mut overdue = 0;
             let expired = page.page_in(state, batch, |paged| {
                 let is_overdue = sweep.contains(paged.sequence);
                 overdue += usize::from(is_overdue);
@@ -268,7 +269,8 @@ fn expire_behind(
 fn warn_stalled(warnings: &mut WarningLimiter, now: Timestamp, queue: &Queue, stall_reason: &StallReason) {
     let name = &queue.record().name;
     if warnings.allows(now, "stalled", name.as_str()) {
-        let (cause, remedy) = (stall_reason.cause(), stall_reason.remedy(name));
+        let cause = stall_reason.cause();
+        let remedy = stall_reason.remedy(name);
         tracing::warn!(queue = %name, "expired messages cannot become dead letters: {cause}. {remedy}");
     }
 }

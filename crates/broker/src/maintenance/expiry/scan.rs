@@ -197,7 +197,8 @@ impl Scan {
         round.remaining.start = round.remaining.start.max(position);
         self.not_before = now;
         // The window may have brought later tombstones to the front.
-        let (unscheduled, cutoff) = (round.remaining.start.max(round.remaining.end), round.cutoff);
+        let unscheduled = round.remaining.start.max(round.remaining.end);
+        let cutoff = round.cutoff;
         self.schedule_tombstones(queue, unscheduled, cutoff);
     }
 }

@@ -115,7 +115,8 @@ fn paged_sub_queues(queue: &Queue, range: Range<Sequence>) -> BTreeSet<SubQueue>
 /// Whether tracking the live messages before the tombstones takes less memory than keeping the tombstones.
 /// Without that, one message that nobody consumes would keep the tombstones of all later ones for ever.
 pub(super) fn should_pass_live_messages(queue: &Queue) -> bool {
-    let (tombstones, sub_queues) = (queue.deleted_count() as u64, &queue.record().sub_queues);
+    let tombstones = queue.deleted_count() as u64;
+    let sub_queues = &queue.record().sub_queues;
     if tombstones < TOMBSTONES_MIN {
         return false;
     }
@@ -187,10 +188,13 @@ impl Window {
     }
 
     fn add_untracked(&mut self, store: &Store, queue: &Queue, priority: Priority) {
-        let (record, sub_queue) = (queue.sub_queue(priority), SubQueue::of(priority));
+        let record = queue.sub_queue(priority);
+        let sub_queue = SubQueue::of(priority);
         let id = SubQueueId::new(self.queue, sub_queue);
-        let (Range { start, end }, cold_end) = (self.range.clone(), store.cold_end(id));
-        let (from, count_before) = (record.cursor.max(start), self.messages.len());
+        let Range { start, end } = self.range.clone();
+        let cold_end = store.cold_end(id);
+        let from = record.cursor.max(start);
+        let count_before = self.messages.len();
         let hot = store.hot_from(id, from).take_while(|message| message.sequence < end);
         self.messages.extend(hot.map(|message| (sub_queue, message)));
         if from < cold_end.min(end) {
@@ -257,7 +261,8 @@ impl Window {
         let passes_live_messages = should_pass_live_messages(queue);
         let paged_sub_queues = paged_sub_queues(queue, self.range.clone());
         for (sub_queue, message) in &self.messages {
-            let (sequence, priority) = (message.sequence, sub_queue.priority());
+            let sequence = message.sequence;
+            let priority = sub_queue.priority();
             if findings.expired.len() >= limits.expired {
                 findings.progress.range.end = sequence;
                 break;

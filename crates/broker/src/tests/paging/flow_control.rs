@@ -161,14 +161,14 @@ async fn random_work_under_flow_control_keeps_every_limit_and_loses_nothing() {
             ..QueueSettings::default()
         };
         let queue = test.rig.create(settings.clone()).await;
-        let (mut unacked, mut held, mut delivered) = (BTreeSet::new(), Vec::<Delivery>::new(), 0_u128);
+        let mut unacked = BTreeSet::new();
+        let mut held = Vec::<Delivery>::new();
+        let mut delivered = 0_u128;
         for step in 0.. {
             assert!(step < 3000, "seed {seed}: {} messages are stuck", unacked.len());
             if step < 60 && random.random_range(0..6_u8) == 0 {
-                let (priority, delay) = (
-                    Priority::new(random.random_range(0..2_u32)).unwrap(),
-                    Duration([0, 0, 900][random.random_range(0..3_usize)]),
-                );
+                let priority = Priority::new(random.random_range(0..2_u32)).unwrap();
+                let delay = Duration([0, 0, 900][random.random_range(0..3_usize)]);
                 let count = random.random_range(1..70_u64);
                 let keys = (0..count)
                     .map(|_| if random.random_bool(0.5) { 1 } else { random.random_range(0..6_u8) });

@@ -36,7 +36,8 @@ impl Paging {
         let (sender, receiver) = mpsc::channel();
         let holder =
             tokio::task::spawn_blocking(move || _ = receiver.recv_timeout(StdDuration::from_secs(300)));
-        let (directory, started) = (tempfile::tempdir().unwrap(), Instant::now());
+        let directory = tempfile::tempdir().unwrap();
+        let started = Instant::now();
         let disk = FaultyDisk::default();
         let rig = Rig::on_paused_clock(&disk, directory.path(), &settings, started);
         Self { rig, directory, disk, settings, started, clock_holder: (sender, holder) }
@@ -53,7 +54,8 @@ impl Paging {
     /// Publishes messages given as (priority, delay in milliseconds).
     async fn publish(&self, queue: &QueueName, messages: impl IntoIterator<Item = (u32, u64)>) {
         let content = |(priority, delay)| {
-            let (priority, delay) = (Priority::new(priority).unwrap(), Duration(delay));
+            let priority = Priority::new(priority).unwrap();
+            let delay = Duration(delay);
             Content::new(&Envelope { priority, delay, ..Envelope::default() }, b"m")
         };
         self.rig.handle.publish(queue.clone(), messages.into_iter().map(content).collect()).await.unwrap();
@@ -147,7 +149,8 @@ async fn a_delivery_with_a_scattered_delay_does_not_read_a_chunk_for_itself() {
         Rig::on_paused_clock(&paging.disk, paging.directory.path(), &paging.settings, paging.started);
     let mut stream = paging.rig.subscribe(&queue, 1000).await;
     advance(9_000).await;
-    let (before, mut delivered) = (paging.disk.bytes_read(), 0);
+    let before = paging.disk.bytes_read();
+    let mut delivered = 0;
     for _ in 0..20 {
         advance(1000).await;
         delivered += paging.consume((&queue, &mut stream), 120, &Settlement::Ack).await.len() as u64;
@@ -190,7 +193,8 @@ async fn scattered_delays_leave_memory_and_end_on_time_also_after_a_restart() {
     let view = paging.wait_until(&queue, |view| view.footprint.pageable <= THRESHOLD).await;
     assert_eq!((view.depth.delayed, view.depth.ready), (MESSAGES, 0));
     assert!(view.footprint.pages < MESSAGES / 200 * PAGE_RECORD_BYTES, "{:?}", view.footprint);
-    let (mut delivered, mut stream) = (BTreeSet::new(), paging.rig.subscribe(&queue, 1000).await);
+    let mut delivered = BTreeSet::new();
+    let mut stream = paging.rig.subscribe(&queue, 1000).await;
     for now in (10_000..=110_000).step_by(10_000) {
         if now == 60_000 {
             paging.restart(10_000).await;
@@ -323,7 +327,8 @@ async fn a_paused_queue_leaves_its_ready_messages_on_disk_until_it_resumes() {
     advance(1000).await;
     assert_eq!(paging.wait_until_paged(&queue).await.depth.ready, 50);
     assert!(paging.rig.receive(&queue, 1).await.is_empty());
-    let (fields, settings) = (vec![SettingsField::Paused], QueueSettings::default());
+    let fields = vec![SettingsField::Paused];
+    let settings = QueueSettings::default();
     paging.rig.handle.update(queue.clone(), Patch::new(fields, settings)).await.unwrap();
     assert_eq!(paging.consume((&queue, &mut stream), 50, &Settlement::Ack).await, Vec::from_iter(1..=50));
 }

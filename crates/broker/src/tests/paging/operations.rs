@@ -50,7 +50,8 @@ impl Paging {
 
     /// The sequences of the messages in `state`, read `count` at a time.
     async fn peek_all(&self, queue: &QueueName, state: Option<MessageState>, count: usize) -> Vec<u64> {
-        let (mut sequences, mut next) = (Vec::new(), Some(Sequence(0)));
+        let mut sequences = Vec::new();
+        let mut next = Some(Sequence(0));
         while let Some(from) = next {
             let page = self.rig.handle.peek(queue.clone(), PageRequest { from, count }, state, 1 << 20);
             let page = page.await.unwrap();
@@ -103,7 +104,8 @@ async fn a_peek_lists_every_message_once_in_order_and_pages_nothing_in() {
 async fn single_messages_can_be_explained_deleted_promoted_and_moved() {
     for place in PLACES {
         let (paging, queue) = Paging::filled(place, QueueSettings::default()).await;
-        let (handle, other) = (&paging.rig.handle, "other".parse::<QueueName>().unwrap());
+        let handle = &paging.rig.handle;
+        let other = "other".parse::<QueueName>().unwrap();
         let target = ExplainTarget {
             sequence: Sequence(1001),
             priority: Priority::default(),

@@ -162,7 +162,8 @@ impl RowChecker<'_, '_> {
     fn check_chunks(&mut self) -> Result<(), ReadError> {
         let mut tallies: BTreeMap<SubQueueId, (u64, u64)> = BTreeMap::new();
         let mut tally: Option<SubQueueTally> = None;
-        let (mut orphans, mut dead_chunks) = (0, 0);
+        let mut orphans = 0;
+        let mut dead_chunks = 0;
         for row in &self.state.chunks {
             let (key, value) = self.count_row(row)?;
             let Some(key) =
@@ -371,7 +372,8 @@ fn finish_tally(tally: Option<SubQueueTally>, tallies: &mut BTreeMap<SubQueueId,
 }
 
 fn chunk_location(queue: &QueueRecord, key: ChunkKey) -> String {
-    let (name, sub_queue) = (&queue.name, key.sub_queue.sub_queue.number());
+    let name = &queue.name;
+    let sub_queue = key.sub_queue.sub_queue.number();
     format!("chunk of queue {name} (id {}, sub-queue {sub_queue}) at message {}", queue.id.0, key.first)
 }
 

@@ -374,19 +374,21 @@ fn open_deletes_a_segment_only_after_its_successor_is_durable() {
         let applied = LogId { term: 1, index: 2 };
         open((&env.0, &env.1), fixture.path(), &options(), applied, unbounded_channel().0).map(drop)
     };
-    let (fixture, faulty) = (begun(), FaultyDisk::default());
+    let fixture = begun();
+    let faulty = FaultyDisk::default();
     start(&fixture, &faulty).unwrap();
     let done = faulty.operations();
     let positions =
         |operation| done.iter().enumerate().filter(move |(_, one)| one.0 == operation).map(|one| one.0);
-    let (removed, synced) =
-        (positions(Operation::Remove), positions(Operation::SyncDirectory).collect::<Vec<_>>());
+    let removed = positions(Operation::Remove);
+    let synced = positions(Operation::SyncDirectory).collect::<Vec<_>>();
     assert_eq!(
         (removed.collect::<Vec<_>>(), synced),
         (vec![done.len() - 2], vec![done.len() - 3, done.len() - 1])
     );
     for good in 0..done.len() {
-        let (fixture, faulty) = (begun(), FaultyDisk::failing_after(good));
+        let fixture = begun();
+        let faulty = FaultyDisk::failing_after(good);
         assert!(start(&fixture, &faulty).is_err(), "{:?}", faulty.failed_operation());
         let running =
             fixture.open(2).unwrap_or_else(|error| panic!("{:?}: {error}", faulty.failed_operation()));
@@ -510,7 +512,8 @@ fn a_batch_is_reported_written_before_durable_and_in_order() {
     }
     let Running { found, mut events, .. } = running;
     drop(found);
-    let (mut written, mut durable) = (0, 0);
+    let mut written = 0;
+    let mut durable = 0;
     while let Some(event) = events.blocking_recv() {
         match event {
             StoreEvent::Written { index } => {

@@ -110,7 +110,9 @@ fn reading_a_recycled_segment_reports_not_found() {
 #[test]
 fn each_recycling_step_is_durable_before_the_next() {
     use Operation::{Length, Open, Remove, Rename, SyncAll, SyncDirectory, WriteAt};
-    let (fixture, disk, free) = (many_segments(), FaultyDisk::default(), FreeSegments::default());
+    let fixture = many_segments();
+    let disk = FaultyDisk::default();
+    let free = FreeSegments::default();
     free.add(&disk, &fixture.segments()[..3], SEGMENT, 1).unwrap();
     let header = segment::SegmentHeader::new(named(5), 1, 7);
     segment::reuse(&disk, (&free.take().unwrap(), fixture.path()), header, SEGMENT).unwrap();
@@ -124,7 +126,8 @@ fn each_recycling_step_is_durable_before_the_next() {
 
 #[tokio::test(start_paused = true)]
 async fn oversized_surplus_and_expired_free_files_are_deleted() {
-    let (fixture, free) = (many_segments(), FreeSegments::default());
+    let fixture = many_segments();
+    let free = FreeSegments::default();
     let files = || fs::read_dir(fixture.path()).unwrap().count();
     free.add(&OsEnv, &fixture.segments(), SEGMENT, 9).unwrap();
     assert_eq!(files(), 3, "the last one is larger");

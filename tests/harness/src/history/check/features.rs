@@ -110,7 +110,8 @@ impl Checker {
             leases.sort_unstable_by_key(|observed| observed.granted);
             periods.push((leases[0].granted, leases[0].granted));
             for next in 1..leases.len() {
-                let (from, until) = (leases[next - 1].granted, leases[next].granted);
+                let from = leases[next - 1].granted;
+                let until = leases[next].granted;
                 // In a long gap, a lease that the consumer never saw may have run out.
                 let may_have_yielded = until - from >= self.calls.get(call).lease
                     || leases[..next].iter().any(|observed| observed.may_have_run_out(until));

@@ -37,8 +37,9 @@ impl Checker {
         if self.models[queue].durability == Durability::Buffered || self.is_tracking_limited && attempt > 1 {
             return;
         }
-        let (priority, granted, opened) =
-            (options.priority, observed.granted, self.calls.get(observed.call).index);
+        let priority = options.priority;
+        let granted = observed.granted;
+        let opened = self.calls.get(observed.call).index;
         let delayed = options.not_before.is_some();
         let record = LeaseRecord { sequence, attempt, priority, granted, index, opened, delayed };
         self.priorities.0.entry(queue).or_default().push(record);

@@ -163,7 +163,8 @@ impl Scenario {
     }
 
     fn nack(self, queue: Queue, id: u64, attempt: u32) -> Self {
-        let (lease, verdict) = (Lease { queue, sequence: id, attempt }, Verdict::Nack);
+        let lease = Lease { queue, sequence: id, attempt };
+        let verdict = Verdict::Nack;
         let settled = Event::Settled { lease, verdict, outcome: Outcome::Ok, at: 0 };
         self.event(Event::Settling { lease, verdict }).event(settled)
     }

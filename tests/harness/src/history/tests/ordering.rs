@@ -94,7 +94,8 @@ fn lease_expiry_revokes_later_leases() {
 #[test]
 fn late_extension_does_not_undo_a_revocation() {
     let extended = |at| {
-        let (lease, until) = (Lease { queue: FIFO, sequence: 1, attempt: 1 }, 3 * MINUTE);
+        let lease = Lease { queue: FIFO, sequence: 1, attempt: 1 };
+        let until = 3 * MINUTE;
         let held = deliver_at(deliver_at(filled(FIFO, 2), 1, FIFO, 1, 1, 0), 1, FIFO, 2, 1, MINUTE / 2);
         let held = held.event(Event::Extending { lease, until }).event(Event::Extended { lease, until, at });
         deliver_at(held, 1, FIFO, 2, 3, MINUTE + 1).ack(FIFO, 1, 1).ack(FIFO, 2, 3)
