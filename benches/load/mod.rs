@@ -3,10 +3,9 @@
 use std::ops::AsyncFn;
 
 use bbq_client::{Client, Message, proto};
+use bbq_harness::Server;
 use futures_util::stream::{self, StreamExt as _};
 use tokio::time::Instant;
-
-use bbq_harness::Server;
 
 /// The number of concurrent calls.
 const CALLS: usize = 64;

@@ -4,11 +4,11 @@ use std::ops::Range;
 use std::path::Path;
 
 use bbq_client::proto;
+use bbq_harness::raw::Raw;
+use bbq_harness::{Server, Setup};
 
 use crate::bulk::{self, IdleConsumer, all};
 use crate::publisher::Publisher;
-use bbq_harness::raw::Raw;
-use bbq_harness::{Server, Setup};
 
 /// The divisor for all sizes, from `BBQ_STALLS_SCALE`.
 #[derive(Clone, Copy)]

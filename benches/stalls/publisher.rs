@@ -8,9 +8,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bbq_client::{Client, Message, Profile, Transport, proto};
-use tokio::time::Instant;
-
 use bbq_harness::Server;
+use tokio::time::Instant;
 
 const QUEUE: &str = "probe";
 

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use bbq_client::proto::publish_request::Target;
 use bbq_client::proto::{self, QueueSettings};
+use bbq_harness::raw::Raw;
 use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::bulk::{all, fill, message, stats, until};
 use crate::fixture::{Fixture, Size, numbered};
 use crate::publisher::Measurements;
-use bbq_harness::raw::Raw;
 
 pub struct Row {
     pub name: &'static str,

@@ -9,10 +9,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use bbq_os::platform;
-
 use bbq_cli::output::print_stderr;
 use bbq_os::files::shell_quote;
+use bbq_os::platform;
 
 /// Does nothing unless this process is root's and `directory` belongs to another user.
 ///

@@ -6,12 +6,12 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use bbq_cli::output::OutputClosed;
+use bbq_os::files::{self, Content, Origin};
 use clap::Args;
 
 use crate::config::{self, Override};
 use crate::server::{self, Addresses};
-use bbq_cli::output::OutputClosed;
-use bbq_os::files::{self, Content, Origin};
 
 #[derive(Debug, Args)]
 pub(super) struct Serve {

@@ -6,13 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bbq_api::proto;
+use bbq_raft::{self as raft, ClusterConfig, ClusterStatus, ConfChange, NodeCommand, Role};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::{CONF_CHANGE_TIMEOUT, Cluster, FIRST_NODE_ID, Membership, Route, invitations, open};
 use crate::service::{self, ClusterError, ClusterReply, RotationStep};
-use bbq_api::proto;
-use bbq_raft::{self as raft, ClusterConfig, ClusterStatus, ConfChange, NodeCommand, Role};
 
 /// How long to wait before a removal, so that the leader notices any node that has just stopped responding.
 const FAILURE_DETECTION_DELAY: Duration = Duration::from_millis(700);

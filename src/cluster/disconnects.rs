@@ -11,13 +11,12 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bbq_transport::PeerInfo;
+use bbq_types::{Disconnect, DisconnectCause};
 use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Request, Version};
 use hyper::client::conn::http2::SendRequest;
 use tonic::body::Body;
-
-use bbq_transport::PeerInfo;
-use bbq_types::{Disconnect, DisconnectCause};
 
 const STREAM_HEADER: HeaderName = HeaderName::from_static("bbq-stream");
 const DISCONNECT_HEADER: HeaderName = HeaderName::from_static("bbq-disconnect");
@@ -129,8 +128,9 @@ fn parse_report(report: &HeaderValue) -> Option<(u64, Disconnect)> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use bbq_transport::Transport;
+
+    use super::*;
 
     #[test]
     fn a_report_concerns_only_the_stream_that_it_names() {

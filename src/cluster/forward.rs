@@ -11,6 +11,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bbq_api::status::{leader_lost, no_leader};
+use bbq_raft::Node;
+use bbq_transport::body;
+use bbq_transport::origin;
 use bbq_types::Owner;
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
@@ -24,10 +28,6 @@ use tonic::body::Body;
 
 use super::disconnects::Reporter;
 use super::members::Members;
-use bbq_api::status::{leader_lost, no_leader};
-use bbq_raft::Node;
-use bbq_transport::body;
-use bbq_transport::origin;
 
 /// Response header with the leader's address. Empty if this node cannot reach a leader.
 const LEADER_HEADER: &str = "bbq-leader";

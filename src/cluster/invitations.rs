@@ -8,14 +8,15 @@
 
 use std::sync::Arc;
 
-use super::query::{JoinReply, JoinRequest};
-use super::trust::MemberList;
-use super::{Cluster, JoinToken};
-use crate::service::ClusterError;
 use bbq_api::proto;
 use bbq_broker::wall_clock;
 use bbq_raft::{ClusterConfig, ConfChange, Invitation, InvitationChange, Node};
 use bbq_transport::nodes::RemoteNode;
+
+use super::query::{JoinReply, JoinRequest};
+use super::trust::MemberList;
+use super::{Cluster, JoinToken};
+use crate::service::ClusterError;
 
 const JOIN_TOKEN_TTL_MS: u64 = 3_600_000;
 /// The maximum number of unused join tokens. It bounds the size of the configuration.

@@ -9,7 +9,9 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use bbq_broker::wall_clock;
 use bbq_store as store;
+use bbq_transport::nodes::{Dialer, Resolver};
 use bytes::Bytes;
 use prost::Message as _;
 use tokio::task::spawn_blocking;
@@ -22,8 +24,6 @@ use super::membership::Membership;
 use super::open::NodeContext;
 use super::query::{JoinReply, JoinRequest, Query};
 use super::trust::MemberList;
-use bbq_broker::wall_clock;
-use bbq_transport::nodes::{Dialer, Resolver};
 
 /// How long a node tries to find the leader.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);

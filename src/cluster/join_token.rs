@@ -11,10 +11,9 @@ use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bbq_raft::Node;
 use prost::Message as _;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
-
-use bbq_raft::Node;
 
 const PREFIX: &str = "bbq-join-";
 

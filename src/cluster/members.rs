@@ -14,6 +14,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
+use bbq_raft::{ClusterConfig, Node};
+use bbq_transport::nodes::{Admission, Dialer, FramedConnection, RemoteNode, Resolver, Target};
+use bbq_transport::tls::Authority;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::client::conn::http2::SendRequest;
@@ -29,9 +32,6 @@ use super::peer_log::{Attempt, PeerLog};
 use super::query::Query;
 use super::superseded;
 use super::trust::{MemberList, Trust};
-use bbq_raft::{ClusterConfig, Node};
-use bbq_transport::nodes::{Admission, Dialer, FramedConnection, RemoteNode, Resolver, Target};
-use bbq_transport::tls::Authority;
 
 /// The longest time between two rounds of asking the members for their lists.
 const ASK_INTERVAL: Duration = Duration::from_secs(5);

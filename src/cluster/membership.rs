@@ -8,11 +8,10 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
-use bbq_store::{self as store, MirroredFile, OpenError, StoreOptions};
-use serde::{Deserialize, Serialize};
-
 use bbq_raft as raft;
+use bbq_store::{self as store, MirroredFile, OpenError, StoreOptions};
 use bbq_transport::nodes::{NodeKey, ResolvedNames};
+use serde::{Deserialize, Serialize};
 
 /// The advice for when both copies of the identity are damaged.
 pub const IDENTITY_ADVICE: &str = "no other node has this node's key, so remove the node \

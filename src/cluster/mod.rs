@@ -30,6 +30,12 @@ use std::time::Duration;
 
 pub use admin::ClusterAdmin;
 use anyhow::Context as _;
+use bbq_auth::Authenticator;
+use bbq_broker::{ExitRole, Handle, Leadership, NodeHandle, Stopped, wall_clock};
+use bbq_limits::MemoryPressure;
+use bbq_raft::{self as raft, ClusterConfig, ClusterStatus, ConfChange, NodeCommand, ProposeError};
+use bbq_transport::nodes::NodeHandler;
+use bbq_transport::tls::GeneratedCertificate;
 use bbq_types::WallTime;
 use forward::Forwarder;
 use http::HeaderValue;
@@ -50,12 +56,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::service::ClusterError;
-use bbq_auth::Authenticator;
-use bbq_broker::{ExitRole, Handle, Leadership, NodeHandle, Stopped, wall_clock};
-use bbq_limits::MemoryPressure;
-use bbq_raft::{self as raft, ClusterConfig, ClusterStatus, ConfChange, NodeCommand, ProposeError};
-use bbq_transport::nodes::NodeHandler;
-use bbq_transport::tls::GeneratedCertificate;
 
 /// How long a configuration change may take.
 const CONF_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -8,15 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use bbq_broker::{NodeError, NodeHandle, NodeTask};
+use bbq_raft::{ClusterConfig, Mailbox, RaftOptions, ReplicationLimits};
 use bbq_store::{self as store, OpenError};
+use bbq_transport::tls::GeneratedFiles;
 use bytes::Bytes;
 
 use super::membership::Membership;
 use super::peers::{PeerConnections, PeerTransport};
 use crate::config::Config;
-use bbq_broker::{NodeError, NodeHandle, NodeTask};
-use bbq_raft::{ClusterConfig, Mailbox, RaftOptions, ReplicationLimits};
-use bbq_transport::tls::GeneratedFiles;
 
 /// How long to wait for the previous node in this process to release the data directory's lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);

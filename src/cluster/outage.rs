@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use bbq_raft::{ClusterStatus, Node};
 use tokio::time::Instant;
 
 use super::membership::Membership;
 use super::repair::Cause;
-use bbq_raft::{ClusterStatus, Node};
 
 /// How long a node counts as waiting for a repair after it last asked for a snapshot.
 const REPAIR_REQUEST_TTL: Duration = Duration::from_secs(10);

@@ -9,11 +9,10 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use tokio::time::Instant;
-
 use bbq_raft::Node;
 use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
 use bbq_transport::nodes::RemoteNode;
+use tokio::time::Instant;
 
 /// The minimum time between two equal warnings.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -162,8 +161,9 @@ impl PeerLog {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use bbq_telemetry::audit::AuditSettings;
+
+    use super::*;
 
     #[tokio::test(start_paused = true)]
     #[expect(clippy::disallowed_methods, reason = "the audit log's thread does not use the paused clock")]

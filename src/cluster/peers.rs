@@ -13,6 +13,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bbq_raft::{Node, RaftMessage, ReplicationLimits, Transport};
+use bbq_telemetry::audit::AuditLog;
+use bbq_transport::nodes::{FramedConnection, RemoteNode, feed_frame, receive_frame};
 use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt as _};
 use prost::Message as _;
@@ -21,9 +24,6 @@ use tokio::time::{sleep, timeout};
 
 use super::members::Members;
 use super::peer_log::PeerLog;
-use bbq_raft::{Node, RaftMessage, ReplicationLimits, Transport};
-use bbq_telemetry::audit::AuditLog;
-use bbq_transport::nodes::{FramedConnection, RemoteNode, feed_frame, receive_frame};
 
 /// The capacity, in messages, of each outbound queue and of the inbox.
 const QUEUE_CAPACITY: usize = 256;

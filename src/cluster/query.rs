@@ -6,13 +6,13 @@
 
 use std::sync::Arc;
 
+use bbq_transport::nodes::{Admission, FramedConnection, NodeHandler, NodeKey, RemoteNode};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use prost::Message as _;
 
 use super::trust::MemberList;
 use super::{Cluster, invitations, snapshot};
-use bbq_transport::nodes::{Admission, FramedConnection, NodeHandler, NodeKey, RemoteNode};
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Query {

@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
+use bbq_raft::{ClusterConfig, ConfChange};
+use bbq_transport::tls::{Authority, GeneratedCertificate, IdentityError};
 use rustls::pki_types::UnixTime;
 use tokio::task::spawn_blocking;
 
 use super::Cluster;
 use crate::service::{ClusterError, RotationStep};
-use bbq_raft::{ClusterConfig, ConfChange};
-use bbq_transport::tls::{Authority, GeneratedCertificate, IdentityError};
 
 /// Makes `certificate` follow the authority in `config`, unless that is a standalone server's.
 pub fn follow_authority(certificate: &GeneratedCertificate, config: &ClusterConfig) {

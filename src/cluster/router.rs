@@ -12,6 +12,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use bbq_api::status::no_leader;
+use bbq_auth::identity::Identity;
+use bbq_limits::MemoryPressure;
+use bbq_transport::body::{Guarded, guard_until_end};
+use bbq_transport::{ConnectionSlot, PeerInfo, Transport, origin};
 use bbq_types::Owner;
 use futures_util::TryFutureExt as _;
 use http::request::Parts;
@@ -27,11 +32,6 @@ use super::disconnects::ForwardedStreams;
 use super::forward::{Forwarder, retry_elsewhere_response};
 use super::{Cause, Cluster};
 use crate::middleware::admission::{Consumers, claim_connection};
-use bbq_api::status::no_leader;
-use bbq_auth::identity::Identity;
-use bbq_limits::MemoryPressure;
-use bbq_transport::body::{Guarded, guard_until_end};
-use bbq_transport::{ConnectionSlot, PeerInfo, Transport, origin};
 
 /// How long a call waits for a leader. Elections take about a second.
 const LEADER_WAIT: Duration = Duration::from_secs(2);

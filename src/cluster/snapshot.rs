@@ -14,7 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use bbq_raft::{self as raft, ConfChange, SyncState};
 use bbq_store::{self as store, BackupRequest};
+use bbq_transport::nodes::{FramedConnection, RemoteNode};
 use bytes::Bytes;
 use futures_util::{SinkExt as _, StreamExt as _};
 use prost::Message as _;
@@ -27,8 +29,6 @@ use super::peers::PeerConnections;
 use super::repair::{self, Startup};
 use super::{Cluster, Leadership, NodeCommand};
 use crate::service;
-use bbq_raft::{self as raft, ConfChange, SyncState};
-use bbq_transport::nodes::{FramedConnection, RemoteNode};
 
 /// The temporary file in the data directory that receives the download.
 const DOWNLOAD_FILE: &str = "install.backup";

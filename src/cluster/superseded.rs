@@ -10,12 +10,12 @@
 use std::path::Path;
 
 use anyhow::{anyhow, bail};
+use bbq_transport::tls::Authority;
 use sha2::{Digest as _, Sha256};
 use tokio::task::spawn_blocking;
 
 use super::Cluster;
 use super::peer_log::fingerprint;
-use bbq_transport::tls::Authority;
 
 /// The file that keeps a superseded directory from being served again.
 const MARKER_FILE: &str = "superseded";

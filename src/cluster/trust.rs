@@ -12,8 +12,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::membership::Membership;
 use bbq_raft::Node;
+
+use super::membership::Membership;
 
 /// The members of a committed configuration.
 #[derive(Clone, PartialEq, Eq, prost::Message)]

@@ -7,16 +7,16 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use bbq_auth::jwt::JwtSettings;
+use bbq_os::files::{self, Content, Origin, UntrustedFile};
 use bbq_os::toml_file::{self, Toml};
+use bbq_telemetry::audit;
 use figment::providers::{Format as _, Serialized};
 use figment::util::nest;
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
 
 use super::{AvailableMemory, Config, InvalidSetting, Tls};
-use bbq_auth::jwt::JwtSettings;
-use bbq_os::files::{self, Content, Origin, UntrustedFile};
-use bbq_telemetry::audit;
 
 /// The default configuration file. It is optional.
 const DEFAULT_FILE: &str = "bbq.toml";

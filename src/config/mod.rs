@@ -19,15 +19,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use bbq_store::StoreOptions;
-use bbq_types::{DEFAULT_QUOTA_KEY, MemoryBudget, NamespaceQuotas, QueueName, Reloadable, TokenQuotas};
-pub use load::{ConfigError, ConfigSources, Override, from_overrides, load};
-pub use memory::{AvailableMemory, Memory};
-use serde::{Deserialize, Serialize};
-
-use crate::service::RequestLimits;
 use bbq_auth::jwt::JwtSettings;
 use bbq_broker as broker;
+use bbq_store::StoreOptions;
 use bbq_telemetry::{audit, logs, traces};
 use bbq_transport::h2::H2Settings;
 use bbq_transport::h3::H3Settings;
@@ -35,6 +29,12 @@ use bbq_transport::http1::Http1Settings;
 use bbq_transport::origin::Proxy;
 use bbq_transport::quic::QuicSettings;
 use bbq_transport::tls::ClientAuth;
+use bbq_types::{DEFAULT_QUOTA_KEY, MemoryBudget, NamespaceQuotas, QueueName, Reloadable, TokenQuotas};
+pub use load::{ConfigError, ConfigSources, Override, from_overrides, load};
+pub use memory::{AvailableMemory, Memory};
+use serde::{Deserialize, Serialize};
+
+use crate::service::RequestLimits;
 
 /// The complete server configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,15 +8,14 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use bbq_api::rejection::Rejection;
 use bbq_auth::AbortSignal;
+use bbq_transport::body;
 use http::{HeaderMap, Response};
 use http_body::{Body as _, Frame};
 use pin_project_lite::pin_project;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::body::Body;
-
-use bbq_api::rejection::Rejection;
-use bbq_transport::body;
 
 pin_project! {
     /// A response future that an optional [`AbortSignal`] can abort.

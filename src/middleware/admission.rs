@@ -11,6 +11,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bbq_api::rejection::{MaybeRejected, Rejection, SharedLimit};
+use bbq_auth::AbortSignal;
+use bbq_auth::identity::{Identity, Permission};
+use bbq_limits::{FairSemaphore, MemoryPressure, Permit, Slot, Slots};
+use bbq_transport::ConnectionSlot;
+use bbq_transport::body::{Guarded, ResetSignal, guard_until_end};
 use bbq_types::{DEFAULT_QUOTA_KEY, FairShare, Owner, Reloadable, TokenQuotas};
 use futures_util::TryFutureExt as _;
 use futures_util::future::{BoxFuture, Either};
@@ -20,12 +26,6 @@ use tower::{Layer, Service};
 
 use super::abort::Abortable;
 use super::peer::Peer;
-use bbq_api::rejection::{MaybeRejected, Rejection, SharedLimit};
-use bbq_auth::AbortSignal;
-use bbq_auth::identity::{Identity, Permission};
-use bbq_limits::{FairSemaphore, MemoryPressure, Permit, Slot, Slots};
-use bbq_transport::ConnectionSlot;
-use bbq_transport::body::{Guarded, ResetSignal, guard_until_end};
 
 /// The path prefix of the calls that may use [`AdmissionSettings::admin_calls`].
 const ADMIN_SERVICE_PREFIX: &str = "/bbq.v1.AdminService/";
@@ -337,14 +337,14 @@ impl Consumers {
 
 #[cfg(test)]
 mod tests {
+    use bbq_auth::identity::Permission::{Admin, Consume, Manage, Publish};
+    use bbq_transport::ConnectionSlots;
     use bbq_types::{MemoryBudget, TokenQuota};
     use tonic::{Code, Status};
     use tower::ServiceExt as _;
 
     use super::super::testing::{bearer, call, endless, generous_admission, ok, peer_at, read, responding};
     use super::*;
-    use bbq_auth::identity::Permission::{Admin, Consume, Manage, Publish};
-    use bbq_transport::ConnectionSlots;
 
     fn request(path: &str, name: &str, permission: Permission) -> Request<Body> {
         call(path).extension(bearer(name, permission)).body(Body::empty()).unwrap()

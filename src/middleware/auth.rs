@@ -9,6 +9,8 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bbq_api::rejection::MaybeRejected;
+use bbq_auth::identity::Identity;
 use bbq_auth::{Authenticator, Credentials};
 use bbq_types::Owner;
 use futures_util::future::{BoxFuture, Either};
@@ -18,8 +20,6 @@ use tonic::body::Body;
 use tower::{Layer, Service, ServiceExt as _};
 
 use super::peer::Peer;
-use bbq_api::rejection::MaybeRejected;
-use bbq_auth::identity::Identity;
 
 /// Rejects calls without valid credentials.
 #[derive(Clone)]
@@ -101,12 +101,12 @@ where
 mod tests {
     use std::time::SystemTime;
 
+    use bbq_auth::identity::{Grant, Permission, QueuePattern};
+    use bbq_auth::tokens::TokenTable;
     use tonic::Code;
 
     use super::super::testing::{call, ok, read, responding};
     use super::*;
-    use bbq_auth::identity::{Grant, Permission, QueuePattern};
-    use bbq_auth::tokens::TokenTable;
 
     /// In `authorization`, the word `secret` is replaced with a valid secret.
     async fn outcome(path: &str, authorization: &[&str]) -> Code {

@@ -8,6 +8,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bbq_api::rejection::{MaybeRejected, Rejection};
 use http::{HeaderMap, Request, Response};
 use pin_project_lite::pin_project;
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -15,7 +16,6 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 
 use super::abort::abortable_body;
-use bbq_api::rejection::{MaybeRejected, Rejection};
 
 const TIMEOUT_HEADER: &str = "grpc-timeout";
 

@@ -10,6 +10,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
+use bbq_transport::body;
 use http::{HeaderMap, Request, Response};
 use http_body::Body as HttpBody;
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
@@ -20,7 +21,6 @@ use tonic::{Code, Status};
 use tower::{Layer, Service};
 
 use super::peer::Peer;
-use bbq_transport::body;
 
 /// The name of the call duration histogram, for configuring its buckets.
 pub const DURATION_METRIC: &str = "bbq_call_duration_seconds";
@@ -276,12 +276,12 @@ impl CallOutcome {
 
 #[cfg(test)]
 mod tests {
+    use bbq_api::rejection::Rejection;
     use metrics_exporter_prometheus::PrometheusBuilder;
     use tower::ServiceExt as _;
 
     use super::super::testing::{call, endless, ok, peer_at, read, responding};
     use super::*;
-    use bbq_api::rejection::Rejection;
 
     const KNOWN: &str = "/bbq.v1.QueueService/Ack";
 

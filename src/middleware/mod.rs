@@ -24,6 +24,8 @@ mod tests {
     use std::sync::Arc;
     use std::time::{Duration, SystemTime};
 
+    use bbq_auth::identity::{Grant, Permission, QueuePattern};
+    use bbq_auth::tokens::TokenTable;
     use http::Request;
     use tonic::body::Body;
     use tower::{ServiceBuilder, ServiceExt as _};
@@ -31,8 +33,6 @@ mod tests {
     use super::admission::AdmissionSettings;
     use super::testing::{call, generous_admission, ok, read, responding};
     use super::{admission, auth, deadline, metrics, peer, upload};
-    use bbq_auth::identity::{Grant, Permission, QueuePattern};
-    use bbq_auth::tokens::TokenTable;
 
     #[tokio::test]
     async fn the_layers_compose() {

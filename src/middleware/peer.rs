@@ -7,14 +7,13 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use bbq_transport::body;
 use bbq_types::{CertificateNames, Owner};
 use http::{Request, Response};
 use pin_project_lite::pin_project;
 use tonic::body::Body;
 use tower::{Layer, Service};
 use tracing::Span;
-
-use bbq_transport::body;
 
 /// The remote end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]

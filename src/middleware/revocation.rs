@@ -6,12 +6,12 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bbq_auth::identity::Identity;
 use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
 use super::abort::Abortable;
-use bbq_auth::identity::Identity;
 
 /// Aborts long-lived calls whose token is no longer valid.
 #[derive(Clone, Debug)]
@@ -62,12 +62,12 @@ where
 
 #[cfg(test)]
 mod tests {
+    use bbq_auth::identity::Permission::Consume;
     use tonic::Code;
     use tower::ServiceExt as _;
 
     use super::super::testing::{bearer, call, endless, ok, read, responding};
     use super::*;
-    use bbq_auth::identity::Permission::Consume;
 
     #[tokio::test]
     async fn revocation_aborts_a_stream_but_not_a_short_call() {

@@ -5,6 +5,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bbq_auth::identity::{Grant, Identity, Permission, QueuePattern};
+use bbq_limits::MemoryPressure;
 use bbq_types::{MemoryBudget, Owner, Reloadable, TokenQuotas};
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
@@ -16,8 +18,6 @@ use tower::{Service, service_fn};
 
 use super::admission::AdmissionSettings;
 use super::peer::Peer;
-use bbq_auth::identity::{Grant, Identity, Permission, QueuePattern};
-use bbq_limits::MemoryPressure;
 
 pub(super) fn call(path: &str) -> http::request::Builder {
     Request::post(format!("http://test{path}"))

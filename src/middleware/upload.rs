@@ -17,6 +17,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bbq_api::rejection::{Rejection, SharedLimit};
+use bbq_auth::identity::Identity;
+pub use bbq_limits::MemoryPressure;
+use bbq_limits::{FairSemaphore, Permit, ReceiveWindow, ShareExhausted, UNREAD_UPLOADS_MAX};
+use bbq_transport::body::{self, FramePoll};
 use bbq_types::{FairShare, Owner, SmallList};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -30,11 +35,6 @@ use tower::{Layer, Service};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::peer::Peer;
-use bbq_api::rejection::{Rejection, SharedLimit};
-use bbq_auth::identity::Identity;
-pub use bbq_limits::MemoryPressure;
-use bbq_limits::{FairSemaphore, Permit, ReceiveWindow, ShareExhausted, UNREAD_UPLOADS_MAX};
-use bbq_transport::body::{self, FramePoll};
 
 const PUBLISH_PATH: &str = "/bbq.v1.QueueService/Publish";
 const TRANSACT_PATH: &str = "/bbq.v1.QueueService/Transact";
@@ -339,6 +339,7 @@ fn share_exceeded(owner: &Owner, usage: ShareExhausted) -> Rejection {
 mod tests {
     use std::convert::Infallible;
 
+    use bbq_auth::identity::Permission::Publish;
     use bbq_types::MemoryBudget;
     use futures_util::StreamExt as _;
     use http_body_util::{BodyExt as _, StreamBody};
@@ -348,7 +349,6 @@ mod tests {
 
     use super::super::testing::{bearer, call, read};
     use super::*;
-    use bbq_auth::identity::Permission::Publish;
 
     const MIB: usize = 1 << 20;
     const ACK_PATH: &str = "/bbq.v1.QueueService/Ack";

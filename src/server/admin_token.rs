@@ -15,7 +15,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use bbq_auth::identity::{Grant, Permission, QueuePattern};
+use bbq_auth::tokens::TokenTable;
 use bbq_client::{Pem, Profile};
+use bbq_os::files;
+use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -23,10 +27,6 @@ use super::first_start::{PROFILE_FILE, https_url, save_profile, update_profile_a
 use super::tokens::{TokenWriter, now};
 use crate::cluster::{Cluster, Route};
 use crate::config::Config;
-use bbq_auth::identity::{Grant, Permission, QueuePattern};
-use bbq_auth::tokens::TokenTable;
-use bbq_os::files;
-use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
 
 /// The empty file that asks the server for a new admin token.
 const REQUEST_FILE: &str = "admin-token.request";

@@ -6,8 +6,9 @@
 
 use std::path::Path;
 
-use crate::cluster::{self, Membership};
 use bbq_broker::Stopped;
+
+use crate::cluster::{self, Membership};
 
 /// Whose data directory it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,6 +7,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use bbq_auth::identity::Identity;
+use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
 use http::Request;
 use tonic::body::Body;
 
@@ -15,8 +17,6 @@ use super::tokens::now;
 use crate::middleware::metrics::{CallObserver, CallOutcome};
 use crate::middleware::peer::Peer;
 use crate::service::{AuditContext, AuditFields};
-use bbq_auth::identity::Identity;
-use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
 
 /// Who made a call and what it acted on. Requests carry this extension if the audit log is enabled.
 struct AuditTrail {

@@ -4,15 +4,15 @@
 use std::path::{Path, PathBuf};
 
 use bbq_client::Profile;
+use bbq_raft::ClusterConfig;
 use bbq_store::MirroredFile;
 use bbq_store::check::{Finding, Report};
+use bbq_transport::tls::{AUTHORITY_ADVICE, GeneratedFiles, IdentityError};
 use prost::Message as _;
 
 use super::advice::DirectoryOwner;
 use super::first_start::PROFILE_FILE;
 use crate::cluster::{IDENTITY_ADVICE, Membership};
-use bbq_raft::ClusterConfig;
-use bbq_transport::tls::{AUTHORITY_ADVICE, GeneratedFiles, IdentityError};
 
 const DERIVED_ADVICE: &str = "start the server, which writes that file again from its CA";
 const PROFILE_ADVICE: &str = "correct it, or delete it and get a new one with `bbq token recover`";

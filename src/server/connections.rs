@@ -5,9 +5,10 @@
 
 use std::sync::{Arc, OnceLock};
 
-use crate::config::Config;
 use bbq_transport::h2::H2Settings;
 use bbq_transport::{Transport, TransportObserver, descriptors};
+
+use crate::config::Config;
 
 /// The number of HTTP/2 connections below which the descriptor limit deserves a warning.
 const CONNECTIONS_EXPECTED: usize = 8192;

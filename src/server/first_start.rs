@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use bbq_client::{Pem, Profile};
-
-use crate::cluster::{self, NodeContext};
-use crate::config::{Config, Tls};
 use bbq_os::files::{self, Content, Origin};
 use bbq_transport::tls::{
     CertificateFiles, ClientAuthConfig, GeneratedCertificate, GeneratedFiles, IdentityError, ServerIdentity,
 };
+
+use crate::cluster::{self, NodeContext};
+use crate::config::{Config, Tls};
 
 /// The client profile, which the CLI reads by default.
 pub(super) const PROFILE_FILE: &str = "client.toml";

@@ -7,11 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_api::local::LocalClient;
-use tokio::task::JoinSet;
-
-use super::first_start;
-use crate::config::Config;
-use crate::middleware::upload::MemoryPressure;
 use bbq_auth::Authenticator;
 use bbq_sqs::{Buffers, Sqs};
 use bbq_telemetry::operations::Readiness;
@@ -20,6 +15,11 @@ use bbq_transport::h2::H2Settings;
 use bbq_transport::tls::ServerIdentity;
 use bbq_transport::{Drain, TransportObserver};
 use bbq_web::{Logins, OriginGuard, Web};
+use tokio::task::JoinSet;
+
+use super::first_start;
+use crate::config::Config;
+use crate::middleware::upload::MemoryPressure;
 
 /// The state that both listeners share.
 pub(super) struct Gateways<'a> {

@@ -7,14 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use bbq_auth::Authenticator;
+use bbq_auth::jwt::{JwtSettings, KeyRequests, KeySet, is_safe_url};
+use bbq_os::files::{self, Content, Origin};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use ureq::Agent;
 use ureq::tls::{Certificate, TlsConfig};
-
-use bbq_auth::Authenticator;
-use bbq_auth::jwt::{JwtSettings, KeyRequests, KeySet, is_safe_url};
-use bbq_os::files::{self, Content, Origin};
 
 /// The minimum time between fetches. A key file is reread at this interval.
 const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(3);

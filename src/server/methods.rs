@@ -2,8 +2,9 @@
 //!
 //! Tests compare the tables with the protobuf descriptors, so a new RPC cannot be left out.
 
-use crate::middleware::admission::RequiredPermissions;
 use bbq_auth::identity::Permission;
+
+use crate::middleware::admission::RequiredPermissions;
 
 /// No particular permission is required.
 const NONE: &[Permission] = &[];
@@ -103,11 +104,11 @@ pub(super) fn forbidden_to_web_sessions() -> Vec<&'static str> {
 
 #[cfg(test)]
 mod tests {
+    use bbq_api::proto;
     use prost::Message as _;
     use prost_types::FileDescriptorSet;
 
     use super::{ADMIN, CHANGES, MANAGE, METHODS, READS, STREAMING};
-    use bbq_api::proto;
 
     #[test]
     fn administrative_calls_are_audited_unless_they_reveal_no_message_and_no_token() {

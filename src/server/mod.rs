@@ -31,6 +31,19 @@ pub use admin_token::request_admin_token;
 pub use advice::{DirectoryOwner, with_damage_advice};
 use anyhow::Context as _;
 use bbq_api::local::LocalClient;
+use bbq_auth::Authenticator;
+use bbq_auth::tokens::TokenTable;
+use bbq_broker::{self as broker, QueueMetrics};
+use bbq_os::files;
+use bbq_telemetry as telemetry;
+use bbq_telemetry::operations::{
+    MetricsSources, OperationsListener, Phase, Readiness, router as operations_router,
+};
+use bbq_transport::h2::{self, PlainListener};
+use bbq_transport::socket::bind_tcp;
+use bbq_transport::tls::GeneratedCertificate;
+use bbq_transport::{Drain, ListenerEnv, WindowPool, h3, http1, quic};
+use bbq_web::{IssueCodes, Logins};
 pub use check::check;
 use gateways::Gateways;
 use signals::{SignalAction, Signals};
@@ -47,19 +60,6 @@ use crate::config::{Config, ConfigSources, PlaintextAddress};
 use crate::middleware::metrics::CallObserver;
 use crate::middleware::upload::{MemoryPressure, UploadLayer};
 use crate::service::{self, ClusterServer, Services};
-use bbq_auth::Authenticator;
-use bbq_auth::tokens::TokenTable;
-use bbq_broker::{self as broker, QueueMetrics};
-use bbq_os::files;
-use bbq_telemetry as telemetry;
-use bbq_telemetry::operations::{
-    MetricsSources, OperationsListener, Phase, Readiness, router as operations_router,
-};
-use bbq_transport::h2::{self, PlainListener};
-use bbq_transport::socket::bind_tcp;
-use bbq_transport::tls::GeneratedCertificate;
-use bbq_transport::{Drain, ListenerEnv, WindowPool, h3, http1, quic};
-use bbq_web::{IssueCodes, Logins};
 
 /// The task that runs the broker.
 type BrokerTask = JoinHandle<anyhow::Result<()>>;

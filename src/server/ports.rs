@@ -5,10 +5,11 @@
 
 use std::net::{SocketAddr, TcpListener};
 
-use crate::cluster::{FIRST_NODE_ID, Membership};
-use crate::config::{Config, Listen};
 use bbq_transport::socket::bind_tcp;
 use bbq_transport::{BindError, BoundPair, bind_pair};
+
+use crate::cluster::{FIRST_NODE_ID, Membership};
+use crate::config::{Config, Listen};
 
 /// The distance between the port blocks of two nodes.
 const PORT_BLOCK_STRIDE: u16 = 10;

@@ -6,6 +6,9 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use bbq_api::proto;
+use bbq_telemetry::operations::{Phase, Readiness};
+use bbq_transport::ConnectionSlot;
 use futures_util::StreamExt as _;
 use futures_util::stream::{BoxStream, unfold};
 use tokio::sync::watch;
@@ -25,9 +28,6 @@ use crate::middleware::admission::AdmissionSettings;
 use crate::middleware::metrics::CallObserver;
 use crate::middleware::upload::UploadLayer;
 use crate::middleware::{admission, deadline, metrics, peer};
-use bbq_api::proto;
-use bbq_telemetry::operations::{Phase, Readiness};
-use bbq_transport::ConnectionSlot;
 
 const HEALTH_PREFIX: &str = "/grpc.health.v1.Health/";
 

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
 use serde::Serialize;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
@@ -18,7 +19,6 @@ use tokio::time::{sleep, timeout};
 
 use super::renewal::{FileStamp, POLL_INTERVAL, file_stamp};
 use crate::config::{Config, ConfigSources, LiveQuotas, Quotas};
-use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
 
 /// How long a changed file must stay as it is. A file that is being written in place is empty for a moment,
 /// and an empty file would lift all quotas.

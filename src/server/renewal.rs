@@ -9,6 +9,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bbq_raft::ClusterConfig;
+use bbq_transport::tls::{GeneratedCertificate, IdentityError, ServerIdentity};
 use rustls::pki_types::UnixTime;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -16,8 +18,6 @@ use tokio::time::{sleep, timeout};
 use super::first_start::verify_tls_files;
 use crate::cluster::follow_authority;
 use crate::config::Tls;
-use bbq_raft::ClusterConfig;
-use bbq_transport::tls::{GeneratedCertificate, IdentityError, ServerIdentity};
 
 /// How often the configured files are polled for changes.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -7,6 +7,12 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bbq_api::status;
+use bbq_auth::Authenticator;
+use bbq_auth::identity::Identity;
+use bbq_telemetry::audit::AuditLog;
+use bbq_telemetry::traces::Spans;
+use bbq_transport::PeerInfo;
 use bbq_types::Owner;
 use http::{Request, Response};
 use tonic::Status;
@@ -25,12 +31,6 @@ use crate::middleware::metrics::CallObserver;
 use crate::middleware::peer::Peer;
 use crate::middleware::{admission, auth, deadline, metrics, peer, revocation, upload};
 use crate::service::{Caller, ClusterServer, NAMESPACE_HEADER, Services, attach_guards};
-use bbq_api::status;
-use bbq_auth::Authenticator;
-use bbq_auth::identity::Identity;
-use bbq_telemetry::audit::AuditLog;
-use bbq_telemetry::traces::Spans;
-use bbq_transport::PeerInfo;
 
 /// The services that bypass the authentication layer. The KEDA scaler authenticates a token in the request.
 const PUBLIC_PREFIXES: [&str; 1] = ["/externalscaler.ExternalScaler/"];

@@ -3,7 +3,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use bbq_api::proto;
+use bbq_auth::identity::{Grant, Permission, QueuePattern};
+use bbq_auth::tokens::TokenTable;
+use bbq_broker::{self as broker, Handle};
 use bbq_store as store;
+use bbq_transport::tls::GeneratedCertificate;
+use bbq_transport::{PeerInfo, Transport};
 use bbq_types::{Content, QueueSettings};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http::{Request, Response};
@@ -16,12 +22,6 @@ use super::{stack, tokens};
 use crate::cluster::{Cluster, ClusterAdmin, Hooks, NodeContext, PeerConnections, Stack};
 use crate::config::Config;
 use crate::service::{ClusterServer, Services};
-use bbq_api::proto;
-use bbq_auth::identity::{Grant, Permission, QueuePattern};
-use bbq_auth::tokens::TokenTable;
-use bbq_broker::{self as broker, Handle};
-use bbq_transport::tls::GeneratedCertificate;
-use bbq_transport::{PeerInfo, Transport};
 
 struct Rig {
     stack: Stack,

@@ -4,6 +4,11 @@
 use std::sync::Arc;
 use std::time::{Duration as StdDuration, SystemTime, UNIX_EPOCH};
 
+use bbq_auth::Authenticator;
+use bbq_auth::identity::{self, Grant, Identity, QueuePattern};
+use bbq_auth::jwt::JwtVerifier;
+use bbq_auth::tokens::{CreateError, Plan, RevokeError, RotateError, Secret, Token, TokenTable};
+use bbq_broker::{BrokerError, Handle, wall_clock};
 use bbq_types::{Duration, Owner, Permission, WallTime};
 use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
@@ -15,11 +20,6 @@ use crate::config::Config;
 use crate::service::{
     NewToken, Principal, TokenError, TokenGrant, TokenKind, TokenRecord, TokenReply, TokenStore,
 };
-use bbq_auth::Authenticator;
-use bbq_auth::identity::{self, Grant, Identity, QueuePattern};
-use bbq_auth::jwt::JwtVerifier;
-use bbq_auth::tokens::{CreateError, Plan, RevokeError, RotateError, Secret, Token, TokenTable};
-use bbq_broker::{BrokerError, Handle, wall_clock};
 
 /// Implements the service's token store, and enforces `auth.token_ttl_max_ms`.
 pub(super) struct TableTokenStore {

@@ -5,6 +5,7 @@
 
 use std::str::FromStr;
 
+use bbq_broker::{BrokerError, NewQueue, PageRequest, Patch, QueueView, RunMode, UpdatedQueue, Waiting};
 use bbq_types::{LabelChange, Labels, QueueName, QueueRecord, QueueSettings, SettingsField, WallTime};
 use tonic::{Request, Response, Status};
 
@@ -16,7 +17,6 @@ use super::status::InvalidField;
 use super::tokens::grant_to_proto;
 use super::validate::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
 use super::{LIST_PAGE_BYTES, Services, audit, proto, queue_settings, validate, wire};
-use bbq_broker::{BrokerError, NewQueue, PageRequest, Patch, QueueView, RunMode, UpdatedQueue, Waiting};
 
 /// The default page size of `PeekMessages`.
 const PEEK_PAGE_DEFAULT: u32 = 10;

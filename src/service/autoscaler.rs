@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use bbq_broker::{IfMissing, Waiting};
 use bbq_types::QueueName;
 use futures_util::stream::try_unfold;
 use tonic::{Request, Response, Status};
@@ -19,7 +20,6 @@ use super::caller::VIEW_PERMISSIONS;
 use super::response::ResponseStream;
 use super::status::{self, InvalidField};
 use super::{Services, validate};
-use bbq_broker::{IfMissing, Waiting};
 
 mod wire {
     #![allow(clippy::all, clippy::pedantic, reason = "generated code")]

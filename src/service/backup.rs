@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
+use bbq_api::reason::Reason;
+use bbq_broker::{Backup, BrokerError, wall_clock};
 use futures_util::stream::unfold;
 use futures_util::{Stream, TryStreamExt as _};
 use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::{AuditContext, Services, proto};
-use bbq_api::reason::Reason;
-use bbq_broker::{Backup, BrokerError, wall_clock};
 
 /// How long the client may read nothing before the backup is aborted.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);

@@ -10,6 +10,8 @@
 
 use std::sync::Arc;
 
+use bbq_broker::{BrokerError, IfMissing, Precondition, Routed};
+use bbq_types::DisconnectCause;
 pub(super) use bbq_types::Permission;
 use bbq_types::{QueueName, QueueOrigin, TopicName};
 use http::HeaderValue;
@@ -18,8 +20,6 @@ use tonic::{Request, Status};
 
 use super::audit::AuditContext;
 use super::{Services, status};
-use bbq_broker::{BrokerError, IfMissing, Precondition, Routed};
-use bbq_types::DisconnectCause;
 
 /// The caller of an RPC. Every authenticated request has one in its extensions.
 #[derive(Clone)]

@@ -6,12 +6,12 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use bbq_api::reason::Reason;
 use tonic::{Request, Response, Status};
 
 use super::caller::Caller;
 use super::proto;
 use super::proto::cluster_service_server::{ClusterService, ClusterServiceServer};
-use bbq_api::reason::Reason;
 
 /// The reason a cluster operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -4,6 +4,10 @@
 //!
 //! An explanation is one line. Only that of a single message may go on, with the further lines of a failure.
 
+use bbq_broker::{
+    BlockedReason, ClockView, DelayCause, ExplainTarget, NamedBinding, PageRequest, QueueView,
+    RouteExplanation, UnroutableTopic, dead_letter_attribute,
+};
 use bbq_types::{Consumer, Duration, Lease, LeaseOwner, PackedAttributes, QueueName, Sequence, Timestamp};
 use tonic::Status;
 
@@ -11,10 +15,6 @@ use super::caller::{Caller, Permission};
 use super::selection::Filter;
 use super::status::InvalidField;
 use super::{Services, proto, validate};
-use bbq_broker::{
-    BlockedReason, ClockView, DelayCause, ExplainTarget, NamedBinding, PageRequest, QueueView,
-    RouteExplanation, UnroutableTopic, dead_letter_attribute,
-};
 
 struct Explanation {
     reason: proto::BlockedReason,

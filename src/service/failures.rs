@@ -9,6 +9,7 @@
 use std::cmp::Reverse;
 use std::collections::HashMap;
 
+use bbq_broker::{MessageMove, MessageState, PageRequest, PeekedMessage};
 use bbq_types::{DeliveryStatus, QueueName, REASON_TIME_TO_LIVE, Sequence};
 use prost::Message as _;
 use tonic::{Code, Status};
@@ -17,7 +18,6 @@ use super::caller::{Caller, Permission};
 use super::selection::to_selected_message;
 use super::status::InvalidField;
 use super::{Services, audit, digest, proto, validate, wire};
-use bbq_broker::{MessageMove, MessageState, PageRequest, PeekedMessage};
 
 /// The most messages that one call scans, and their greatest size.
 const SCAN_MESSAGES_MAX: usize = 50_000;

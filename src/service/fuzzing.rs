@@ -7,6 +7,8 @@ use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
+use bbq_api::codec::BoundedCodec;
+use bbq_broker::fuzzing::{ConfiguredBounds, listen};
 use bbq_types::{Duration, Permission, QueueName, WallTime};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::FutureExt as _;
@@ -25,8 +27,6 @@ use super::{
     Caller, NewToken, Principal, RequestLimits, Services, TokenError, TokenGrant, TokenRecord, TokenReply,
     TokenStore,
 };
-use bbq_api::codec::BoundedCodec;
-use bbq_broker::fuzzing::{ConfiguredBounds, listen};
 
 /// The fuzzed RPCs. The first byte of an input indexes this list, so appending keeps the corpus valid.
 const CALLS: [&str; 42] = [

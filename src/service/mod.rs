@@ -37,6 +37,9 @@ use std::sync::Arc;
 pub use audit::{AuditContext, AuditFields};
 pub use backup::backup_chunks;
 use bbq_api::{proto, status};
+use bbq_broker::Handle;
+use bbq_limits::{FairSemaphore, Permit};
+use bbq_transport::body;
 use bbq_types::FairShare;
 pub use caller::{Caller, NAMESPACE_HEADER, Principal, TokenGrant};
 pub use cluster::{ClusterControl, ClusterError, ClusterReply, ClusterServer, RotationStep};
@@ -48,9 +51,6 @@ pub use tokens::{NewToken, TokenError, TokenKind, TokenRecord, TokenReply, Token
 use tonic::{Request, Response, Status};
 
 use self::response::with_body;
-use bbq_broker::Handle;
-use bbq_limits::{FairSemaphore, Permit};
-use bbq_transport::body;
 
 /// The maximum number of calls in progress that read topics or messages, across all callers.
 const READS_MAX: u64 = 32;

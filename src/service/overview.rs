@@ -1,5 +1,6 @@
 //! `ListConsumers` and `GetStatsHistory`: what is going on in one queue, or in all that the caller may see.
 
+use bbq_broker::{ConsumerPosition, ConsumerView, HISTORY_INTERVAL, HistoryPoint, PageRequest};
 use bbq_types::{LeaseOwnerId, QueueRecord};
 use tonic::Status;
 
@@ -7,7 +8,6 @@ use super::caller::{Caller, Permission, VIEW_PERMISSIONS};
 use super::status::InvalidField;
 use super::validate::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
 use super::{Services, proto, validate, wire};
-use bbq_broker::{ConsumerPosition, ConsumerView, HISTORY_INTERVAL, HistoryPoint, PageRequest};
 
 /// The number of consumers fetched per broker request.
 const LIST_BATCH_SIZE: usize = 1000;

@@ -11,6 +11,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use bbq_broker::{
+    ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Delivery, Disconnect, FailedReceipt, Part,
+    PartResult, RESPONSE_BYTES_MAX, Settlement, Submission, Subscription, SubscriptionEvent, Target,
+    TopicResult,
+};
+use bbq_types::DisconnectCause;
 use bbq_types::{
     Consumer, Duration, IdempotencyKey, LEASE_MAX, LEASE_MIN, ProducerName, ProducerRequest, RETRY_DELAY_MAX,
     Receipt, ReceiptFailure as Failure, Retry, SessionId, UNCONFIRMED_REQUESTS_MAX, split_u128,
@@ -30,12 +36,6 @@ use super::proto::{
 use super::response::{Heartbeats, keep_leases_at_end, with_body};
 use super::status::InvalidField;
 use super::{RequestLimits, Services, digest, proto, sending, status, validate, wire};
-use bbq_broker::{
-    ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Delivery, Disconnect, FailedReceipt, Part,
-    PartResult, RESPONSE_BYTES_MAX, Settlement, Submission, Subscription, SubscriptionEvent, Target,
-    TopicResult,
-};
-use bbq_types::DisconnectCause;
 
 #[tonic::async_trait]
 impl QueueService for Services {

@@ -4,6 +4,7 @@
 
 use std::num::NonZeroU32;
 
+use bbq_broker::{CircuitView, ClockView, QueueView};
 use bbq_types::{
     CircuitBreaker, DEDUPLICATION_MAX, DELAY_MAX, DESCRIPTION_MAX, DeliveryMode, Durability, Duration,
     LEASE_MAX, LEASE_MIN, Ordering, Overflow, QueueName, QueueSettings, RateLimit, RetryBackoff,
@@ -13,7 +14,6 @@ use bbq_types::{
 use super::status::InvalidField;
 use super::validate::{duration, queue_name};
 use super::{proto, validate, wire};
-use bbq_broker::{CircuitView, ClockView, QueueView};
 
 /// Converts one setting to and from its protobuf field. An unset field selects the default.
 trait ProtoField: Sized {

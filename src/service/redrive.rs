@@ -13,6 +13,10 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
+use bbq_broker::{
+    BrokerError, MessageMove, MessageState, MoveResult, Page, PageRequest, PeekedMessage, QueueView,
+    dead_letter_source,
+};
 use bbq_types::{QueueName, QueueOrigin, QueueRecord, Sequence};
 use futures_util::stream::try_unfold;
 use tonic::{Code, Status};
@@ -21,10 +25,6 @@ use super::caller::{Caller, Permission};
 use super::response::ResponseStream;
 use super::status::InvalidField;
 use super::{Services, audit, proto, status, validate};
-use bbq_broker::{
-    BrokerError, MessageMove, MessageState, MoveResult, Page, PageRequest, PeekedMessage, QueueView,
-    dead_letter_source,
-};
 
 /// The maximum number of messages that one step moves.
 const STEP_MESSAGES_MAX: usize = 256;

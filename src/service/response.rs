@@ -11,15 +11,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bbq_broker::LeaseGuard;
+use bbq_transport::body;
 use futures_util::Stream;
 use http::Response;
 use pin_project_lite::pin_project;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::Status;
 use tonic::body::Body;
-
-use bbq_broker::LeaseGuard;
-use bbq_transport::body;
 
 /// The response type of a server-streaming RPC.
 pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;

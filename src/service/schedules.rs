@@ -3,6 +3,9 @@
 //! Invariant: every call needs the MANAGE permission on the schedule's queue. A schedule whose queue the
 //! caller may not see does not exist for that caller, except that its name is taken.
 
+use bbq_broker::{
+    BrokerError, CronSchedule, MissedPolicy, PageRequest, ScheduleSpec, Timetable, TimetableError,
+};
 use bbq_types::{DELAY_MAX, Duration, NameError, QueueName, ScheduleName};
 use prost::Message as _;
 use tonic::Status;
@@ -12,9 +15,6 @@ use super::caller::{Caller, Permission};
 use super::status::InvalidField;
 use super::validate::{PAGE_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
 use super::{Services, proto, validate, wire};
-use bbq_broker::{
-    BrokerError, CronSchedule, MissedPolicy, PageRequest, ScheduleSpec, Timetable, TimetableError,
-};
 
 const TEXT_BYTES_MAX: usize = 256;
 /// Keeps a schedule's row in the store below 32 KiB.

@@ -5,13 +5,13 @@
 
 use std::collections::HashMap;
 
+use bbq_broker::{MessageState, Page, PageRequest, PeekedMessage, SelectedMessage, attribute};
 use bbq_types::{Attributes, QueueName, Sequence};
 use tonic::Status;
 
 use super::status::InvalidField;
 use super::validate::{PAGE_BYTES_MAX, PAGE_SIZE_MAX};
 use super::{Services, proto, validate, wire};
-use bbq_broker::{MessageState, Page, PageRequest, PeekedMessage, SelectedMessage, attribute};
 
 /// The maximum number of pages that one call scans without finding a match.
 const SCAN_PAGES_MAX: usize = 10;

@@ -10,6 +10,8 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
+use bbq_broker::UnsentCounters;
+use bbq_transport::body::{self, FramePoll};
 use bytes::{Buf as _, Bytes};
 use futures_util::{Stream, StreamExt as _};
 use http::HeaderMap;
@@ -20,8 +22,6 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::proto::{Delivery, SubscribeResponse};
-use bbq_broker::UnsentCounters;
-use bbq_transport::body::{self, FramePoll};
 
 /// The size of the pieces that a transport gets.
 const CHUNK_BYTES: usize = 32 << 10;

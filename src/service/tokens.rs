@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use bbq_api::reason::Reason;
 use bbq_types::{CertificatePattern, Duration, Permission, QueueName, WallTime};
 use futures_util::future::BoxFuture;
 use tonic::Status;
@@ -14,7 +15,6 @@ use super::status::InvalidField;
 use super::validate::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
 use super::wire::timestamp;
 use super::{Services, proto, validate};
-use bbq_api::reason::Reason;
 
 /// A token, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 //! Invariants: a binding stays within one namespace, and a response includes only the topics and bound queues
 //! that the caller may see.
 
+use bbq_broker::{ClockView, NamedBinding, PageRequest, TopicView};
 use bbq_types::{Attributes, RoutingPattern, TopicName};
 use prost::Message as _;
 use tonic::Status;
@@ -11,7 +12,6 @@ use super::caller::{Caller, Permission};
 use super::status::InvalidField;
 use super::validate::{PAGE_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
 use super::{Services, audit, proto, validate, wire};
-use bbq_broker::{ClockView, NamedBinding, PageRequest, TopicView};
 
 /// The number of topics fetched per broker request while listing.
 const LIST_BATCH_SIZE: usize = 100;

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use bbq_broker::{BrokerError, Part, Receipts, Submission, Target};
 use bbq_types::{IdempotencyKey, SmallList, TransactionId, TransactionName, split_u128};
 use tonic::Status;
 
@@ -12,7 +13,6 @@ use super::caller::{Caller, Permission};
 use super::proto::{AckRequest, PublishRequest, TransactRequest, TransactResponse};
 use super::status::InvalidField;
 use super::{Services, digest, queue_service, status, validate};
-use bbq_broker::{BrokerError, Part, Receipts, Submission, Target};
 
 /// The maximum length of a transaction ID, in bytes.
 const TRANSACTION_ID_BYTES_MAX: usize = 256;

@@ -6,6 +6,7 @@ use std::collections::HashMap;
 
 use bbq_api::ATTRIBUTE_BYTES_MAX;
 use bbq_api::bounds::{self, FIELDS_MAX, STRING_BYTES_MAX, Unbounded};
+use bbq_broker::PageRequest;
 use bbq_types::{
     Attributes, Content, DELAY_MAX, DeduplicationId, Duration, Envelope, FairnessKey, LEASE_MAX, LEASE_MIN,
     OrderingKey, PackedAttributes, Priority, QueueName, RETRY_DELAY_MAX, Receipt, ReceiptFailure, RoutingKey,
@@ -17,7 +18,6 @@ use prost::Message as _;
 use super::settings::RequestLimits;
 use super::status::InvalidField;
 use super::{digest, proto};
-use bbq_broker::PageRequest;
 
 /// The maximum number of items in a page.
 pub(super) const PAGE_SIZE_MAX: u32 = 1000;

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use bbq_broker::{Activity, BrokerError, ClockView, QueueMetrics, Stats, StatsRow, Watch};
 use bbq_types::{Duration, QueueId, QueueName, Timestamp};
 use futures_util::Stream;
 use futures_util::stream::try_unfold;
@@ -15,7 +16,6 @@ use tonic::Status;
 use super::caller::{Caller, NameRange, VIEW_PERMISSIONS};
 use super::status::InvalidField;
 use super::{Services, proto, validate, wire};
-use bbq_broker::{Activity, BrokerError, ClockView, QueueMetrics, Stats, StatsRow, Watch};
 
 /// The shortest report interval that a request may ask for.
 const INTERVAL_MIN: Duration = Duration(100);
@@ -192,8 +192,9 @@ fn per_second(count: u64, elapsed: Duration) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use bbq_broker::Depth;
+
+    use super::*;
 
     fn row(published: u64) -> StatsRow {
         StatsRow {

@@ -2,13 +2,13 @@
 //!
 //! The broker's timestamps are on its own clock, so conversions take a `ClockView` to map them to wall time.
 
+use bbq_broker::{
+    CircuitView, ClockView, Depth, LeaseView, MessageState, PeekedMessage, dead_letter_attribute,
+};
 use bbq_types::{CircuitState, DeliveryState, DeliveryStatus, Duration, LeaseOwner, Sequence, WallTime};
 use prost_types::{Duration as WireDuration, Timestamp as WireTimestamp};
 
 use super::proto;
-use bbq_broker::{
-    CircuitView, ClockView, Depth, LeaseView, MessageState, PeekedMessage, dead_letter_attribute,
-};
 
 /// Builds a queue's statistics. `oldest_published_at` is left unset, because finding it may need a disk read.
 pub(super) fn queue_stats(

@@ -6,6 +6,12 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
+use bbq_cli::GlobalArgs;
+use bbq_cli::argument::integer;
+use bbq_cli::bench::report::Report;
+use bbq_cli::bench::target::BenchServer;
+use bbq_cli::bench::{BenchDurability, TargetArgs};
+use bbq_cli::output::Output;
 use bbq_client::{Client, Message, PublisherOptions};
 use bbq_os::platform;
 use clap::{Args, ValueEnum};
@@ -13,13 +19,6 @@ use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::Signal;
 use tokio::time::Instant;
-
-use bbq_cli::GlobalArgs;
-use bbq_cli::argument::integer;
-use bbq_cli::bench::report::Report;
-use bbq_cli::bench::target::BenchServer;
-use bbq_cli::bench::{BenchDurability, TargetArgs};
-use bbq_cli::output::Output;
 
 /// Fill a queue, restart the server, drain the queue
 #[derive(Debug, Args)]

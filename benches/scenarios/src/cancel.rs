@@ -7,16 +7,15 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use bbq_client::{Client, Message, Subscription};
-use clap::Args;
-use tokio::time::{Instant, timeout};
-
 use bbq_cli::GlobalArgs;
 use bbq_cli::argument::integer;
 use bbq_cli::bench::TargetArgs;
 use bbq_cli::bench::report::{Report, latency_histogram, micros};
 use bbq_cli::bench::target::BenchServer;
 use bbq_cli::output::Output;
+use bbq_client::{Client, Message, Subscription};
+use clap::Args;
+use tokio::time::{Instant, timeout};
 
 /// How long to wait for a delivery before the message counts as lost.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);

@@ -7,6 +7,12 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use bbq_cli::GlobalArgs;
+use bbq_cli::argument::{duration, integer};
+use bbq_cli::bench::report::{Report, latency_histogram, micros};
+use bbq_cli::bench::target::BenchServer;
+use bbq_cli::bench::{BenchDurability, TargetArgs};
+use bbq_cli::output::Output;
 use bbq_client::{Client, Delivery, Message, Nack, PublisherOptions};
 use bbq_os::platform;
 use clap::Args;
@@ -15,13 +21,6 @@ use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::Signal;
 use tokio::time::Instant;
-
-use bbq_cli::GlobalArgs;
-use bbq_cli::argument::{duration, integer};
-use bbq_cli::bench::report::{Report, latency_histogram, micros};
-use bbq_cli::bench::target::BenchServer;
-use bbq_cli::bench::{BenchDurability, TargetArgs};
-use bbq_cli::output::Output;
 
 /// Fill a queue with delayed messages, kill the server, consume them as they fall due
 #[derive(Debug, Args)]

@@ -7,18 +7,17 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use bbq_client::{Client, Message, Subscription};
-use clap::Args;
-use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::time::{Instant, sleep, timeout};
-
 use bbq_cli::GlobalArgs;
 use bbq_cli::argument::{duration, integer};
 use bbq_cli::bench::report::{Report, Usage};
 use bbq_cli::bench::target::BenchServer;
 use bbq_cli::bench::{BenchDurability, TargetArgs};
 use bbq_cli::output::Output;
+use bbq_client::{Client, Message, Subscription};
+use clap::Args;
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::time::{Instant, sleep, timeout};
 
 const QUEUE: &str = "idle";
 const LEASE: Duration = Duration::from_secs(600);

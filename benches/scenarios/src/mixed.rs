@@ -7,6 +7,12 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use anyhow::Result;
+use bbq_cli::GlobalArgs;
+use bbq_cli::argument::{duration, integer};
+use bbq_cli::bench::TargetArgs;
+use bbq_cli::bench::report::{Report, latency_histogram, micros};
+use bbq_cli::bench::target::BenchServer;
+use bbq_cli::output::Output;
 use bbq_client::{Client, Message};
 use bytes::Bytes;
 use clap::Args;
@@ -14,13 +20,6 @@ use futures_util::future::try_join_all;
 use hdrhistogram::Histogram;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval};
-
-use bbq_cli::GlobalArgs;
-use bbq_cli::argument::{duration, integer};
-use bbq_cli::bench::TargetArgs;
-use bbq_cli::bench::report::{Report, latency_histogram, micros};
-use bbq_cli::bench::target::BenchServer;
-use bbq_cli::output::Output;
 
 const SMALL_BODY: &[u8] = &[b'x'; 100];
 const SMALL_INTERVAL: Duration = Duration::from_millis(20);

@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bbq_limits::{MemoryLow, ShareExhausted};
 use bbq_types::{CertificateNames, Owner, Permission};
 use http::{HeaderMap, Response};
 use pin_project_lite::pin_project;
@@ -16,7 +17,6 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::reason::Reason;
-use bbq_limits::{MemoryLow, ShareExhausted};
 
 /// The reason a call is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]

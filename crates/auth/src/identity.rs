@@ -6,12 +6,12 @@
 use std::fmt;
 use std::str::FromStr;
 
+use bbq_api::rejection::Rejection;
 use bbq_types::Owner;
 pub use bbq_types::Permission;
 use serde::{Deserialize, Serialize};
 
 use crate::AbortSignal;
-use bbq_api::rejection::Rejection;
 
 /// The queues that a grant applies to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -8,6 +8,8 @@
 use std::sync::Arc;
 
 use bbq_engine::PriorResult;
+use bbq_raft::PeerDiskSpace;
+use bbq_raft::replica::Replica;
 use bbq_types::{ClockOffset, Command, Duration, Timestamp};
 
 use super::admin::explain::{explain, explain_route, unroutable_topics};
@@ -30,8 +32,6 @@ use super::state::State;
 use super::types::PublishCall;
 use super::{admin, cron, dispatch, leases};
 use crate::limits::{CallerName, Permit};
-use bbq_raft::PeerDiskSpace;
-use bbq_raft::replica::Replica;
 
 /// The maximum number of expired deduplication records that one entry prunes.
 const PRUNE_MAX: u32 = 10_000;

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use bbq_raft::replica::RecoveryError;
 use bbq_store::ReadError;
 use bbq_types::{
     Attributes, BINDINGS_BYTES_MAX, Duration, LimitExceeded, PageId, QueueId, QueueName, ReceiptFailure,
@@ -14,7 +15,6 @@ use bbq_types::{
 
 use super::state_share::StateExhausted;
 use crate::limits::QuotaExceeded;
-use bbq_raft::replica::RecoveryError;
 
 /// Why the broker stopped without being asked to.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use bbq_engine::Depth;
+use bbq_raft::PeerDiskSpace;
 use bbq_store::{Compacted, DiskSpace, Store, StoreEvent};
 
 use super::state::State;
-use bbq_raft::PeerDiskSpace;
 
 /// The duration from which a step (one iteration of the broker's event loop) counts as slow and is logged as
 /// a warning.

@@ -56,6 +56,7 @@ mod usage;
 pub use admin::consumers::{ConsumerPosition, ConsumerView};
 pub use admin::explain::{BlockedReason, DelayCause, ExplainTarget, RouteExplanation, UnroutableTopic};
 pub use bbq_engine::Depth;
+pub use bbq_raft::replica::RecoveryError;
 pub use bbq_store::Backup;
 pub use bbq_types::Credit;
 pub use clock::{ClockView, WallClock, wall as wall_clock};
@@ -87,8 +88,6 @@ pub use types::{
     TopicResult, TopicView, UpdatedQueue, Waiting,
 };
 pub use usage::{Activity, RemainingCapacity};
-
-pub use bbq_raft::replica::RecoveryError;
 
 #[cfg(test)]
 mod scripts;

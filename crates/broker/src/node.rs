@@ -4,6 +4,9 @@
 
 use std::time::Duration;
 
+use bbq_raft::replica::{RecoveryError, Replica};
+use bbq_raft::{ClusterConfig, RaftError, RaftNode, RaftOptions, SyncState};
+use bbq_raft::{DriverEvent, Mailbox, NodeCommand, RaftDriver, StatePublishers};
 use bbq_store::Opened;
 use bbq_types::RowTable;
 use tokio::sync::{mpsc, watch};
@@ -15,9 +18,6 @@ use super::gauges;
 use super::inbox::Handle;
 use super::settings::BrokerSettings;
 use super::task::{Broker, BrokerEnd, handle_store_event, recover};
-use bbq_raft::replica::{RecoveryError, Replica};
-use bbq_raft::{ClusterConfig, RaftError, RaftNode, RaftOptions, SyncState};
-use bbq_raft::{DriverEvent, Mailbox, NodeCommand, RaftDriver, StatePublishers};
 
 /// Which node serves clients, as far as this node knows.
 #[derive(Clone)]

@@ -5,6 +5,8 @@
 //! [`Usage`]), so none of them can become inconsistent with the engine.
 
 use bbq_engine::{Effects, Engine, Outcome, Queue};
+use bbq_raft::PeerDiskSpace;
+use bbq_raft::replica::Replica;
 use bbq_store::{DiskSpace, Lookup, Store};
 use bbq_types::{
     Change, CircuitState, Command, DeliveryStatus, QueueId, QueueName, RETAINED_BYTES_MAX, Sequence,
@@ -27,8 +29,6 @@ use super::state_share::{StateExhausted, StateShare};
 use super::types::{IfMissing, Precondition, QueueView};
 use super::usage::{Activity, RemainingCapacity, Usage};
 use crate::limits::CallerName;
-use bbq_raft::PeerDiskSpace;
-use bbq_raft::replica::Replica;
 
 /// The state that the [`Coordinator`](super::coordinator::Coordinator)'s components share.
 pub(crate) struct State {

@@ -12,6 +12,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use bbq_api::metric_specs;
 use bbq_engine::{Depth, Queue};
 use bbq_store::{Lookup, Store};
 use bbq_types::{
@@ -29,7 +30,6 @@ use super::removals::{RemovalReason, UNROUTABLE};
 use super::state::State;
 use super::types::CircuitView;
 use super::usage::Activity;
-use bbq_api::metric_specs;
 
 /// The minimum time between the starts of two snapshots, and hence the shortest watch interval.
 const SNAPSHOT_INTERVAL_MIN: Duration = Duration::from_millis(100);

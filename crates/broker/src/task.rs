@@ -9,6 +9,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bbq_raft::replica::{RecoveryError, Replica};
+use bbq_raft::{DriverEvent, RaftDriver};
 use bbq_store::{NotifyOn, Opened, StoreEvent};
 use bbq_types::{FairShare, RowKind};
 use tokio::sync::mpsc;
@@ -28,8 +30,6 @@ use super::stats::{QueueMetrics, QueueMetricsSender, StatsPublisher};
 use super::types::Waiting;
 use super::{gauges, stats};
 use crate::limits::FairSemaphore;
-use bbq_raft::replica::{RecoveryError, Replica};
-use bbq_raft::{DriverEvent, RaftDriver};
 
 /// How long a checkpoint may run before it is considered hung. Large checkpoints take seconds, or minutes on
 /// a contended disk.

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use bbq_engine::{Depth, Footprint};
+pub use bbq_types::Disconnect;
 use bbq_types::{
     Attributes, Consumer, Content, Credit, DeliveryState, Duration, IdempotencyKey, Lease, PackedAttributes,
     Published, QueueName, QueueOrigin, QueueRecord, QueueSettings, Receipt, ReceiptFailure, Retry,
@@ -17,7 +18,6 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::error::BrokerError;
 use super::usage::Activity;
 use crate::limits::{CallerName, Permit};
-pub use bbq_types::Disconnect;
 
 /// The channel on which a request's response is sent.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, BrokerError>>;

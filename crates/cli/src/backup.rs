@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use bbq_client::Client;
+use bbq_os::files::{PRIVATE_MODE, PartialFile};
 use bbq_store::{BackupInfo, verify};
 use clap::Args;
 use serde_json::json;
@@ -18,7 +19,6 @@ use super::GlobalArgs;
 use super::connection::{cancel_on_signal, with_client};
 use super::output::{Output, byte_progress_bar};
 use super::record::{count_with_noun, format_time};
-use bbq_os::files::{PRIVATE_MODE, PartialFile};
 
 #[derive(Debug, Args)]
 pub struct BackupArgs {

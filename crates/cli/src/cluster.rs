@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use bbq_client::proto::{self, NodeRole};
+use bbq_os::files::restrict_new_stdout;
 use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
 use indicatif::HumanBytes;
@@ -16,7 +17,6 @@ use super::argument::duration;
 use super::connection::with_client;
 use super::output::{Column, Output, print_stderr};
 use super::record::{format_timestamp, json_object};
-use bbq_os::files::restrict_new_stdout;
 
 /// How often `status --wait` polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

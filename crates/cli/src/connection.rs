@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use bbq_client::{Client, Pem, Profile, ProfileSource, Transport};
+use bbq_os::files::{self, Content, Origin};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::GlobalArgs;
-use bbq_os::files::{self, Content, Origin};
 
 /// Connects with the profile, runs `work`, and closes the connection.
 pub(super) async fn with_client(

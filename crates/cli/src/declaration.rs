@@ -21,12 +21,12 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 use bbq_client::proto;
+use bbq_os::toml_file::read_toml;
 use bbq_types::{QueueName, RoutingPattern, TopicName};
 use serde::Deserialize;
 
 use super::schedule::SpecArgs;
 use super::settings::SettingsArgs;
-use bbq_os::toml_file::read_toml;
 
 /// The declared queues, topics and schedules, in an order in which they can be created.
 #[derive(Debug)]

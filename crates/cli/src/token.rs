@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use bbq_client::proto;
+use bbq_os::files;
 use clap::{Args, Subcommand};
 use futures_util::future::LocalBoxFuture;
 use serde_json::{Map, Value, json};
@@ -16,7 +17,6 @@ use super::argument::{duration, grant, to_proto_duration};
 use super::connection::with_client;
 use super::output::{Column, Output, print_stderr};
 use super::record::{self, format_timestamp, json_object};
-use bbq_os::files;
 
 #[derive(Debug, Subcommand)]
 pub enum TokenCall {

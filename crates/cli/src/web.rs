@@ -13,6 +13,7 @@ use std::process::Stdio;
 use anyhow::{Result, ensure};
 use bbq_client::ProfileSource;
 use bbq_client::proto::CreateWebLoginResponse;
+use bbq_os::{files, platform};
 use clap::Args;
 use tokio::process::Command;
 
@@ -20,7 +21,6 @@ use super::GlobalArgs;
 use super::connection::with_client;
 use super::output::{Output, print_stderr};
 use super::record::json_object;
-use bbq_os::{files, platform};
 
 /// The name of the redirect file, which is created in the client profile's directory.
 const REDIRECT_FILE: &str = "web.html";

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
 
+use bbq_api::proto;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -18,7 +19,6 @@ use super::queue_config::{
 };
 use super::receive::{VISIBILITY_TIMEOUT_MAX, WAIT_MAX};
 use super::send::DELAY_MAX;
-use bbq_api::proto;
 
 const DAY: u32 = 24 * 60 * 60;
 const RETENTION_DEFAULT: u32 = 4 * DAY;

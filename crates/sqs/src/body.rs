@@ -10,6 +10,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use bbq_limits::{FairSemaphore, MemoryPressure, Permit, ShareExhausted};
 use bbq_types::{FairShare, Owner};
 use http::HeaderMap;
 use http::header::CONTENT_LENGTH;
@@ -18,7 +19,6 @@ use tokio::time::timeout;
 use tonic::body::Body;
 
 use super::error::{Error, ErrorKind};
-use bbq_limits::{FairSemaphore, MemoryPressure, Permit, ShareExhausted};
 
 /// The largest request. Escaping can triple the size of a message, which has at most 1 MiB.
 const REQUEST_BYTES_MAX: usize = 4 << 20;

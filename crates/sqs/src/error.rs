@@ -5,10 +5,9 @@
 
 use std::fmt::Display;
 
+use bbq_api::reason::Reason;
 use http::StatusCode;
 use tonic::{Code, Status};
-
-use bbq_api::reason::Reason;
 
 /// How many characters of a client's value an error repeats.
 const ECHO_CHARS_MAX: usize = 256;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
+use bbq_api::proto;
 use http::Request;
 use http::request::Parts;
 use http_body_util::BodyExt as _;
@@ -18,7 +19,6 @@ use super::queue_config::{MESSAGE_BYTES_MAX, QueueConfig};
 use super::send::{Outgoing, SendInput};
 use super::signature::Signature;
 use super::{move_tasks, output, policy, queues, receive};
-use bbq_api::proto;
 
 /// 2026-01-01T00:00:00Z, when the requests of the corpus are signed.
 const SIGNED_AT: Duration = Duration::from_secs(1_767_225_600);

@@ -33,6 +33,12 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bbq_api::local::LocalClient;
+use bbq_auth::Authenticator;
+use bbq_auth::identity::Identity;
+use bbq_auth::tokens::SigningKey;
+use bbq_limits::Permit;
+use bbq_telemetry::operations::Readiness;
+use bbq_transport::{ConnectionSlot, Drain, PeerInfo};
 use bbq_types::{Owner, SignedBy};
 use futures_util::future::BoxFuture;
 use http::header::{AUTHORIZATION, HOST};
@@ -50,12 +56,6 @@ use self::error::{Error, ErrorKind};
 use self::input::{Input, Protocol};
 use self::queue_config::ConfigCache;
 use self::signature::Signature;
-use bbq_auth::Authenticator;
-use bbq_auth::identity::Identity;
-use bbq_auth::tokens::SigningKey;
-use bbq_limits::Permit;
-use bbq_telemetry::operations::Readiness;
-use bbq_transport::{ConnectionSlot, Drain, PeerInfo};
 
 /// How long a request waits for a key that this node does not know yet. A follower learns of a new token
 /// shortly after its creator does, and clients do not retry a failed authentication.

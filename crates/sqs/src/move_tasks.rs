@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use bbq_api::local::decode;
+use bbq_api::proto;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -20,8 +22,6 @@ use super::output::{object, uuid};
 use super::queue_config::{Name, QueueConfig, label};
 use super::queues::sends_dead_letters_to;
 use super::{Call, rpc};
-use bbq_api::local::decode;
-use bbq_api::proto;
 
 const LABEL: &str = "MessageMoveTasks";
 /// How many tasks of a queue are remembered.

@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 
+use bbq_limits::Permit;
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
@@ -15,7 +16,6 @@ use tonic::body::Body;
 use super::body::Sender;
 use super::error::{Error, ErrorKind};
 use super::input::Protocol;
-use bbq_limits::Permit;
 
 const XML_DECLARATION: &str = r#"<?xml version="1.0"?>"#;
 const XML_NAMESPACE: &str = "http://queue.amazonaws.com/doc/2012-11-05/";

@@ -10,6 +10,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bbq_api::proto;
+use bbq_api::reason::Reason;
 use bbq_types::QueueName;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
@@ -17,8 +19,6 @@ use tokio::time::Instant;
 use super::error::{Error, ErrorKind};
 use super::input::required;
 use super::{Call, rpc};
-use bbq_api::proto;
-use bbq_api::reason::Reason;
 
 /// The account in every URL and ARN. The key decides which queues they refer to.
 pub(super) const ACCOUNT: &str = "000000000000";

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use bbq_api::proto;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -15,7 +16,6 @@ use super::input::{Text, number, required};
 use super::output::object;
 use super::queue_config::{FIFO_SUFFIX, Name, QueueConfig, RESERVED_PREFIX, label_key};
 use super::{Call, rpc};
-use bbq_api::proto;
 
 const NAME_BYTES_MAX: usize = 80;
 const PAGE_SIZE_MAX: u32 = 1000;

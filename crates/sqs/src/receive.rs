@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use bbq_api::proto::{self, ReceiptFailureReason as Failure};
+use bbq_api::reason::Reason;
 use prost::Message as _;
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -21,8 +23,6 @@ use super::output::{is_xml_char, object};
 use super::queue_config::{ACCOUNT, Name, QueueConfig, duration};
 use super::send::{sequence_number, unscoped_deduplication_id};
 use super::{Call, rpc};
-use bbq_api::proto::{self, ReceiptFailureReason as Failure};
-use bbq_api::reason::Reason;
 
 /// The longest long poll, in seconds.
 pub(super) const WAIT_MAX: u32 = 20;

@@ -8,6 +8,9 @@
 use std::marker::PhantomData;
 use std::time::Duration;
 
+use bbq_api::local::{LocalClient, ResponseReader, decode, encode};
+use bbq_api::proto;
+use bbq_api::reason::Reason;
 use bytes::Bytes;
 use http::{Extensions, Request, Uri};
 use http_body_util::Full;
@@ -18,9 +21,6 @@ use tonic::body::Body;
 use super::Call;
 use super::body::Sender;
 use super::error::{Error, ErrorKind};
-use bbq_api::local::{LocalClient, ResponseReader, decode, encode};
-use bbq_api::proto;
-use bbq_api::reason::Reason;
 
 /// For how long a call is repeated while there is no leader. An election takes about a second.
 const RETRY_WINDOW: Duration = Duration::from_secs(5);

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use bbq_api::{ATTRIBUTE_BYTES_MAX, proto};
 use bytes::Bytes;
 use prost::Message as _;
 use serde::Deserialize;
@@ -19,7 +20,6 @@ use super::output::{is_xml_char, object};
 use super::queue_config::{MESSAGE_BYTES_MAX, Name, QueueConfig, duration};
 use super::signature::sha256_hex;
 use super::{Call, rpc};
-use bbq_api::{ATTRIBUTE_BYTES_MAX, proto};
 
 /// The longest delay, in seconds.
 pub(super) const DELAY_MAX: u32 = 900;

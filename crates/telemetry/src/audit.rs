@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
+use bbq_os::files::{self, Content, Origin};
 use serde::{Deserialize, Serialize};
 
 use super::lines::{FlushGuard, LineQueue, Priority, Sink};
-use bbq_os::files::{self, Content, Origin};
 
 /// The maximum number of lines per second for each rate-limited [`Class`], so that guessing tokens cannot
 /// fill the disk.

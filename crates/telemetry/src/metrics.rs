@@ -4,10 +4,9 @@
 
 use std::time::Duration;
 
+use bbq_api::metric_specs::{self, Kind};
 pub use metrics_exporter_prometheus::PrometheusHandle;
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder};
-
-use bbq_api::metric_specs::{self, Kind};
 
 /// The buckets for durations. They range from a response served from memory to the longest long poll.
 const SECONDS_BUCKETS: [f64; 16] = [

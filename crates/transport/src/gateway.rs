@@ -17,6 +17,7 @@ use std::task::ready;
 use std::time::Duration;
 
 use bbq_os::platform;
+use bbq_types::Disconnect;
 use bytes::Bytes;
 use futures_util::future::FusedFuture as _;
 use futures_util::{FutureExt as _, TryFutureExt as _};
@@ -45,7 +46,6 @@ use super::strangers::StrangerSlots;
 use super::tcp_liveness::WatchedSocket;
 use super::tls::ServerIdentity;
 use crate::body;
-use bbq_types::Disconnect;
 
 /// The size of the read buffer. A request's headers must fit.
 const READ_BUFFER_BYTES: usize = 64 * 1024;

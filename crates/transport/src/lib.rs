@@ -57,13 +57,12 @@ pub mod tls;
 
 use std::sync::Arc;
 
+pub use bbq_limits::WindowPool;
 pub use drain::Drain;
 pub use observer::{NoopObserver, TransportObserver};
 pub use peer::{PeerInfo, Transport};
 pub use slots::{ConnectionSlot, ConnectionSlots, WatchGuard};
 pub use socket::{BindError, BoundPair, bind_pair};
-
-pub use bbq_limits::WindowPool;
 
 /// The error type of tower services.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;

@@ -6,10 +6,9 @@
 use std::net::SocketAddr;
 
 use bbq_types::CertificateNames;
+use bbq_types::{Disconnect, DisconnectCause};
 use tokio::time::Instant;
 use tonic::transport::server::TcpConnectInfo;
-
-use bbq_types::{Disconnect, DisconnectCause};
 
 /// The protocol that a call arrived on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

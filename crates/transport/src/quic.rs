@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_http3::{ClosableCubic, udp};
+use bbq_limits::{WindowBounds, WindowPool};
 use bbq_types::{MemoryBudget, cap};
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{EndpointConfig, IdleTimeout, ServerConfig, TransportConfig, VarInt};
@@ -21,7 +22,6 @@ use crate::h3::Liveness;
 use crate::icmp::IcmpSocket;
 use crate::socket::{BindError, bind_udp};
 use crate::tls::ServerIdentity;
-use bbq_limits::{WindowBounds, WindowPool};
 
 /// The maximum number of unidirectional streams that a peer may open: the control stream, two QPACK streams,
 /// and some spare ones (RFC 9114 §6.2).

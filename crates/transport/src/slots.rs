@@ -15,13 +15,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bbq_limits::{ShareExhausted, Slot, Slots, WindowOwner};
 use bbq_types::{MemoryBudget, Owner};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::strangers::{StrangerSlot, StrangerSlots};
-use bbq_limits::{ShareExhausted, Slot, Slots, WindowOwner};
 
 /// The number of connections that each authenticated owner may always pin, even beyond its fair share of the
 /// slots.

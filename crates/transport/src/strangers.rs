@@ -17,13 +17,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bbq_limits::{Slot, Slots, WindowOwner};
 use bbq_types::{MemoryBudget, Owner};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
-
-use bbq_limits::{Slot, Slots, WindowOwner};
 
 /// The bounds of the grace period. It doubles when a stranger authenticates and halves when one is evicted,
 /// so it is long for a crowd of clients, and short in a flood, where waiting would only delay the clients.

@@ -14,12 +14,12 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bbq_os::platform;
+use bbq_types::Disconnect;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until};
 
 use super::peer::PeerInfo;
-use bbq_types::Disconnect;
 
 /// How many unsent bytes the kernel accepts (`TCP_NOTSENT_LOWAT`). By default it takes megabytes, and every
 /// ping and small response waits behind them.

@@ -7,6 +7,9 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use bbq_api::local::{LocalClient, ResponseReader};
+use bbq_api::reason::Reason;
+use bbq_api::status::InvalidField;
 use bytes::Bytes;
 use futures_util::stream::unfold;
 use http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, USER_AGENT};
@@ -22,9 +25,6 @@ use super::response::{EnvelopeCache, end_of_stream_envelope, error_json, error_r
 use super::schema;
 use super::schema::Schema;
 use super::upload::{ErrorSlot, Framing, json_to_grpc_body};
-use bbq_api::local::{LocalClient, ResponseReader};
-use bbq_api::reason::Reason;
-use bbq_api::status::InvalidField;
 
 const UNARY_CONTENT_TYPE: &str = "application/json";
 const STREAM_CONTENT_TYPE: &str = "application/connect+json";

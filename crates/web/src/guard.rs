@@ -4,12 +4,11 @@
 //! responses. On loopback there is no TLS, so the `Host` header is checked. On other addresses the attack
 //! fails anyway, because the server's certificate does not match the attacker's name.
 
+use bbq_api::reason::Reason;
 use http::header::{HOST, ORIGIN};
 use http::uri::Authority;
 use http::{HeaderMap, HeaderName, Method, Request, Uri};
 use tonic::Status;
-
-use bbq_api::reason::Reason;
 
 /// The host names and origins that the web listener accepts.
 #[derive(Clone, Debug)]

@@ -19,6 +19,12 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bbq_api::local::{LocalClient, decode, encode};
+use bbq_api::proto::CreateWebLoginResponse;
+use bbq_api::reason::Reason;
+use bbq_auth::tokens::token_id_of;
+use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
+use bbq_transport::{PeerInfo, Transport};
 use futures_util::StreamExt as _;
 use futures_util::future::{BoxFuture, Either};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
@@ -32,13 +38,6 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::transport::server::TcpConnectInfo;
 use tower_service::Service;
-
-use bbq_api::local::{LocalClient, decode, encode};
-use bbq_api::proto::CreateWebLoginResponse;
-use bbq_api::reason::Reason;
-use bbq_auth::tokens::token_id_of;
-use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
-use bbq_transport::{PeerInfo, Transport};
 
 const CODE_LIFETIME: Duration = Duration::from_secs(60);
 const SESSION_LIFETIME: Duration = Duration::from_secs(3600);

@@ -117,11 +117,11 @@ fn connect_code(code: Code) -> (&'static str, StatusCode) {
 
 #[cfg(test)]
 mod tests {
+    use bbq_api::proto;
     use prost::Message as _;
 
     use super::super::schema::Schema;
     use super::*;
-    use bbq_api::proto;
 
     #[test]
     fn the_same_report_is_translated_once() {

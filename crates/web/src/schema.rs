@@ -1,14 +1,13 @@
 //! Converts any API message between protobuf and its canonical JSON form, using the descriptors.
 
+use bbq_api::proto;
+use bbq_api::status::InvalidField;
 use bytes::Bytes;
 use prost_reflect::{
     DescriptorError, DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions,
 };
 use serde_json::Value;
 use tonic::Status;
-
-use bbq_api::proto;
-use bbq_api::status::InvalidField;
 
 /// The descriptors of the services and of the error details.
 pub(super) struct Schema {

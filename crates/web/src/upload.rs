@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bbq_api::local::PREFIX_LEN;
+use bbq_api::reason::Reason;
+use bbq_api::status::{InvalidField, oversize, too_many_fields};
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::try_unfold;
 use http_body::Frame;
@@ -17,8 +19,6 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::schema::json_to_grpc_message;
-use bbq_api::reason::Reason;
-use bbq_api::status::{InvalidField, oversize, too_many_fields};
 
 /// The maximum number of JSON values in a request. An empty object takes 3 bytes as JSON, but over 100 bytes
 /// in memory.

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bbq_broker::interpreter::store::{MemoryStore, ScriptStore, digest};
 use bbq_engine::{Effects, Engine};
 use bbq_store::inspect::inspect;
 use bbq_store::{EntryBuilder, Journal, Lookup, NotifyOn, Opened, Snapshot, Store, StoreEvent, StoreOptions};
@@ -21,8 +22,6 @@ use bbq_types::{
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc::UnboundedReceiver;
-
-use bbq_broker::interpreter::store::{MemoryStore, ScriptStore, digest};
 
 /// Counts the code paths that all histories exercised, so that the test cannot pass vacuously.
 #[derive(Debug, Default)]

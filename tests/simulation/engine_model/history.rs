@@ -5,16 +5,16 @@
 
 use std::collections::BTreeSet;
 
+use bbq_broker::interpreter::Script;
+use bbq_broker::interpreter::paging::Paging;
+use bbq_broker::interpreter::store::ScriptStore;
+use bbq_broker::interpreter::syntax::format_duration;
 use bbq_engine::ReadyClass;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use super::compare::{compare, compare_turns};
 use super::model::{Action, Kind, LeaseRef, Model, NewMessage, Retry, Settings, State, list};
-use bbq_broker::interpreter::Script;
-use bbq_broker::interpreter::paging::Paging;
-use bbq_broker::interpreter::store::ScriptStore;
-use bbq_broker::interpreter::syntax::format_duration;
 
 /// One run of a history.
 pub struct History<S: ScriptStore> {

@@ -5,12 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bbq_broker::interpreter::store::ScriptStore;
 use bbq_engine::Engine;
 use rand::RngExt;
 
 use super::history::{History, words};
 use super::model::{LeaseRef, Model, NewMessage, State, list};
-use bbq_broker::interpreter::store::ScriptStore;
 
 /// The attributes of a message or a binding.
 type Attributes = BTreeMap<String, String>;

@@ -15,6 +15,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
+use bbq_api::rejection::{Rejection, SharedLimit};
+use bbq_limits::FairSemaphore;
 use bbq_types::{FairShare, Owner};
 use keys::IssuerKey;
 pub use keys::KeySet;
@@ -23,8 +25,6 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::identity::Identity;
-use bbq_api::rejection::{Rejection, SharedLimit};
-use bbq_limits::FairSemaphore;
 
 /// The maximum number of cached JWTs, excluding those that calls in flight use (those are bounded too).
 const CACHE_MAX: usize = 10_000;

@@ -2,13 +2,13 @@
 
 use std::sync::Mutex;
 
-use tokio::sync::{mpsc, oneshot};
-
-use super::*;
 use bbq_raft::{
     self as raft, ClusterConfig, ClusterStatus, DiskHealth, Mailbox, NodeCommand, RaftMessage, RaftOptions,
     SyncState, Transport,
 };
+use tokio::sync::{mpsc, oneshot};
+
+use super::*;
 
 type Senders = Arc<Mutex<Vec<Option<mpsc::Sender<RaftMessage>>>>>;
 

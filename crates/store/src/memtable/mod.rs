@@ -19,10 +19,9 @@ use bbq_types::{
     Change, Content, DeduplicationId, DeliveryState, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId,
     Timestamp,
 };
-
-pub(crate) use self::pages::PageChanges;
 pub(crate) use usage::{PAGE_COST, SUB_QUEUE_COST, Usage};
 
+pub(crate) use self::pages::PageChanges;
 use crate::encoding::to_u64;
 
 /// A conservative estimate of the memory that a message uses in addition to its content.

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bbq_limits::{ReceiveWindow, RequestMeter};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use h2::server::SendResponse;
@@ -37,7 +38,6 @@ use crate::observer::{OpenStreamGuard, TransportObserver};
 use crate::peer::PeerInfo;
 use crate::slots::ConnectionSlot;
 use crate::{BoxError, grpc};
-use bbq_limits::{ReceiveWindow, RequestMeter};
 
 /// How long the rest of a request is read and discarded after its response.
 const LINGER_TIME: Duration = Duration::from_secs(3);

@@ -13,6 +13,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bbq_http3::gather::gather_writes;
+use bbq_limits::{ReceiveWindow, WindowBounds};
+use bbq_types::Disconnect;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::task::AtomicWaker;
@@ -37,8 +39,6 @@ use crate::slots::ConnectionSlot;
 use crate::strangers::{ReadGate, StrangerSocket};
 use crate::tcp_liveness::{Progress, WatchedSocket};
 use crate::{BoxError, ListenerEnv};
-use bbq_limits::{ReceiveWindow, WindowBounds};
-use bbq_types::Disconnect;
 
 /// `SETTINGS_MAX_HEADER_LIST_SIZE` (RFC 9113 §6.5.2); the same limit as for HTTP/3.
 const HEADER_LIST_MAX: u32 = 16 * 1024;

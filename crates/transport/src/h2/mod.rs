@@ -20,6 +20,7 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
+use bbq_limits::WindowPool;
 use bbq_types::{MemoryBudget, Owner, cap};
 use connection::ListenerContext;
 use futures_util::future::BoxFuture;
@@ -45,7 +46,6 @@ use crate::slots::{self, ConnectionSlot, ConnectionSlots};
 use crate::strangers::{self, StrangerSlots};
 use crate::tls::ServerIdentity;
 use crate::{BoxError, ListenerEnv};
-use bbq_limits::WindowPool;
 
 /// The longest ClientHello. With post-quantum key shares, one takes 2 KiB.
 const CLIENT_HELLO_BYTES_MAX: usize = 16 << 10;

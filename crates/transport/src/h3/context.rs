@@ -8,6 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bbq_http3::{FieldLimit, close};
+use bbq_limits::{FairSemaphore, Permit};
+use bbq_types::Disconnect;
 use bbq_types::Owner;
 use h3::error::Code;
 use tokio::time::{Instant, timeout_at};
@@ -21,8 +23,6 @@ use crate::observer::{OpenStreamGuard, TransportObserver};
 use crate::peer::{PeerInfo, Transport};
 use crate::quic::STRANGER_STREAMS;
 use crate::slots::ConnectionSlot;
-use bbq_limits::{FairSemaphore, Permit};
-use bbq_types::Disconnect;
 
 /// How many finished response streams are tracked.
 const UNACKNOWLEDGED_MAX: usize = 256;

@@ -6,12 +6,12 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use bbq_limits::{ReceiveWindow, SendWindow, WindowPool};
 use quinn::VarInt;
 use tokio::time::Instant;
 
 use crate::quic::{QuicSettings, STRANGER_STREAMS, quinn_stream_limit};
 use crate::slots::ConnectionSlot;
-use bbq_limits::{ReceiveWindow, SendWindow, WindowPool};
 
 /// The factor by which the stream limit grows. It is not granted at once, because quinn allocates for every
 /// stream that the peer may open.

@@ -13,13 +13,13 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use bbq_types::Disconnect;
 use quinn::{Connection, ConnectionError};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::task::TaskTracker;
 
 use crate::icmp::{IcmpError, IcmpSocket, PortWatch, Probe};
-use bbq_types::Disconnect;
 
 /// How long a client whose port is closed may at least take to speak from another address.
 const MIGRATION_WAIT_MIN: Duration = Duration::from_millis(100);

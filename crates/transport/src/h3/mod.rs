@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bbq_http3::quic_code;
+use bbq_limits::FairSemaphore;
 use bbq_types::{FairShare, MemoryBudget, Owner, cap};
 use context::ConnectionContext;
 use h3::error::Code;
@@ -38,7 +39,6 @@ use crate::slots::{self, ConnectionSlot, ConnectionSlots};
 use crate::strangers::{self, StrangerSlots};
 use crate::tls::ServerIdentity;
 use crate::{BoxError, ListenerEnv};
-use bbq_limits::FairSemaphore;
 
 /// The largest header section, encoded or decoded. gRPC implementations accept 8 to 16 KiB by default.
 const HEADER_BYTES_MAX: u64 = 16 * 1024;

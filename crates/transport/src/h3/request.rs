@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bbq_http3::fields::TooLarge;
 use bbq_http3::{FieldLimit, FrameReader, FrameWriter, ReadError, fields};
+use bbq_limits::Permit;
 use bbq_types::Owner;
 use futures_util::FutureExt as _;
 use h3::error::Code;
@@ -30,7 +31,6 @@ use super::context::ConnectionContext;
 use super::upload::Upload;
 use crate::body::ResetSignal;
 use crate::{BoxError, grpc};
-use bbq_limits::Permit;
 
 /// How many bytes of a response are queued before they are flushed.
 const FLUSH_THRESHOLD: usize = 64 * 1024;

@@ -15,6 +15,7 @@ use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 
 use bbq_http3::{FrameHeader, FrameReader, ReadError};
+use bbq_limits::RequestMeter;
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 use h3::error::Code;
@@ -22,8 +23,6 @@ use http::{HeaderMap, header};
 use http_body::{Body, Frame, SizeHint};
 use tokio::time::timeout;
 use tonic::Status;
-
-use bbq_limits::RequestMeter;
 
 /// The size limit for a request's trailers, in bytes. Trailers within it are skipped; larger ones fail the
 /// call.

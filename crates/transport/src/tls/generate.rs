@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fs, io};
 
+use bbq_os::files::{self, PRIVATE_MODE};
 use rcgen::KeyPair;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
@@ -21,7 +22,6 @@ use tokio::sync::Notify;
 
 use super::authority::{ServerKind, VALIDITY_SECS};
 use super::{Authority, CertificateFiles, IdentityError, ReloadingResolver, pem, provider, x509};
-use bbq_os::files::{self, PRIVATE_MODE};
 
 /// Tells the operator how to recover if a standalone server's `ca.key` is unusable.
 pub const AUTHORITY_ADVICE: &str = "that file holds the server's CA: restore your own copy of it (`bbq \
