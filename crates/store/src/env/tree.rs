@@ -71,7 +71,7 @@ impl Tree {
                 Ok(())
             }
             Self::Custom(name, kv_store) => {
-                let tree: _ = *name;
+                let tree = *name;
                 let value: IVec = value.into();
                 let key = key.as_ref().to_vec();
                 let value = Some(value.to_vec());
