@@ -60,7 +60,9 @@ PACKAGES := --locked --workspace --exclude bbq-benches
 INTEROP := $(PACKAGES) --exclude bbq-faults
 TEST := env BBQ_BINARY=$(DEBUG_BINARY) BBQ_TEST_SCENARIOS=$(SCENARIOS_BINARY) cargo test
 # The long runs optimise the harness too, or it would take the CPU from the server. It does not link the server.
-LONG_RUN := BBQ_ACCEPTANCE=1 BBQ_BINARY=$(RELEASE_BINARY) cargo test --locked --release --package bbq-faults -- --nocapture
+# Selecting both packages lets them share their dependencies.
+OPTIMISED_TEST := BBQ_ACCEPTANCE=1 cargo test --locked --release --package bbq-faults --package bbq-simulation
+LONG_RUN := BBQ_BINARY=$(RELEASE_BINARY) $(OPTIMISED_TEST) --test faults -- --nocapture
 
 .PHONY: help demo lint check-macos generate test-faults test-interop test-full test-network test-deploy test-sqs \
 	test-release sim powerloss cluster-test soak hostile fuzz crash-test release packages released FORCE
@@ -99,6 +101,9 @@ generate: $(BUF) $(DEBUG_BINARY) ## Format proto/, and generate the clients' cod
 
 test-faults: $(DEBUG_BINARY) ## Short runs of power cuts, kills, full disks and hostile clients; needs root and /dev/fuse
 	$(STEP) 'faults' $(TEST) $(PACKAGES) --test faults -- --skip ::slow:: $(ONLY)
+ifeq ($(ONLY),)
+	$(STEP) 'history checker' cargo test --locked --package bbq-harness
+endif
 
 test-interop: $(DEBUG_BINARY) $(SCENARIOS_BINARY) $(BUF) $(GRPCURL) $(PROMTOOL) ## The five clients, the web page and third-party tools; needs root, Go, Node.js, Python, Java and Maven
 	$(STEP) 'Debian packages' clients/examples/install
@@ -132,8 +137,7 @@ test-release: $(DEBUG_BINARY) ## Install and start the server's packages, and ru
 # Long runs, on the release build
 
 sim: ## Simulate seeds of broker, engine and store: the first is SEED=1, and ROUNDS=500 of them
-	BBQ_ACCEPTANCE=1 BBQ_SIM_SEED=$(or $(SEED),1) BBQ_SIM_ROUNDS=$(ROUNDS) \
-		cargo test --locked --release --package bbq-simulation -- --nocapture
+	BBQ_SIM_SEED=$(or $(SEED),1) BBQ_SIM_ROUNDS=$(ROUNDS) $(OPTIMISED_TEST) --test simulation -- --nocapture
 
 powerloss: $(RELEASE_BINARY) ## ROUNDS=500 power cuts, on a FUSE disk that drops unsynced writes; needs root and /dev/fuse
 	BBQ_POWERLOSS_ROUNDS=$(ROUNDS) $(if $(SEED),BBQ_POWERLOSS_SEED=$(SEED)) $(LONG_RUN) powerloss::
