@@ -101,7 +101,8 @@ impl Forwarder {
         uri.path_and_query.get_or_insert_with(|| PathAndQuery::from_static("/"));
         *request.uri_mut() = Uri::from_parts(uri).unwrap_or_default();
         *request.version_mut() = http::Version::HTTP_2;
-        let pending_response = connection.send_request(request).map_err(std::io::Error::other);
+        let pending_response =
+            connection.send_request(request.map(without_empty_frames)).map_err(std::io::Error::other);
         let result = self.abort_signal.run_until_cancelled(pending_response).await;
         match result.unwrap_or_else(|| Err(std::io::ErrorKind::ConnectionAborted.into())) {
             Ok(mut response) => {
@@ -117,6 +118,19 @@ impl Forwarder {
             Err(error) => retry_elsewhere_response(&connection_lost_status(&self.leader.address, &error)),
         }
     }
+}
+
+/// Leaves out empty DATA frames, which the web listener produces while it reads JSON. The leader would take
+/// them for an attack (CVE-2019-9518), and close the connection with all of the token's calls.
+fn without_empty_frames(upload: Body) -> Body {
+    body::wrap(upload, |upload, context| {
+        loop {
+            match ready!(body::poll(upload, context)) {
+                Some(Ok(frame)) if frame.data_ref().is_some_and(Bytes::is_empty) => {}
+                other => return Poll::Ready(other),
+            }
+        }
+    })
 }
 
 /// An error response that tells the client to try another node, which may be able to reach the leader.

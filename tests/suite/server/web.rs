@@ -253,6 +253,12 @@ async fn a_follower_forwards_web_calls_to_the_leader() {
     assert_eq!(envelope(&mut stream, &mut Vec::new()).await.1["queues"][0]["queue"], "jobs");
     let (status, error) = json(page.send(page.post("AdminService/GetQueue"), b"nonsense").await).await;
     assert_eq!((status.as_u16(), &error["code"]), (400, &"invalid_argument".into()), "{error}");
+
+    // An HTTP/2 server closes a connection on which it has received about a hundred empty DATA frames.
+    for call in 0..250 {
+        let (status, body) = page.call("AdminService/GetServer", &json!({})).await;
+        assert_eq!(status, 200, "call {call}: {body}");
+    }
 }
 
 /// Runs `bbq web` against the page's server, and returns the code in the address.
