@@ -54,6 +54,7 @@ fn unit(Field { name, type_name, .. }: &Field) -> &'static str {
         ("PathBuf", "path"),
         ("Addr", "address"),
         ("Memory", "size"),
+        ("bool", "true or false"),
         ("usize", "count"),
         ("u32", "count"),
         ("u64", "count"),

@@ -142,7 +142,10 @@ impl Drop for OpenCall {
     fn drop(&mut self) {
         let (in_flight, duration) = self.series.instruments();
         in_flight.decrement(1.0);
-        duration.record(self.start.elapsed().as_secs_f64());
+        let elapsed = self.start.elapsed();
+        duration.record(elapsed.as_secs_f64());
+        let Series { method, transport, .. } = *self.series;
+        tracing::debug!(method, transport, code = self.outcome.name(), ?elapsed, "call ended");
         if let Some(counter) = self.series.outcome_counter(self.outcome) {
             counter.increment(1);
         }

@@ -94,7 +94,10 @@ impl LogSettings {
             let level = parsed.ok_or_else(|| invalid_level(format!("{level:?} is not a level")))?;
             filter = match module {
                 None => filter.with_default(level),
-                Some(module) if module.chars().all(|c| c.is_alphanumeric() || "_:".contains(c)) => {
+                Some(module)
+                    if !module.is_empty()
+                        && module.chars().all(|c| c.is_alphanumeric() || "_:".contains(c)) =>
+                {
                     filter.with_target(module, level)
                 }
                 Some(module) => return Err(invalid_level(format!("{module:?} is not the path of a module"))),
@@ -242,7 +245,7 @@ mod tests {
         for good in ["info", "WARN", "off", "info,bbq::server=debug", "bbq=trace, warn"] {
             at_level(good).check().expect(good);
         }
-        for bad in ["", "infoo", "info,bbq::store", "bbq=loud", "info,", "[call]=debug"] {
+        for bad in ["", "infoo", "info,bbq::store", "bbq=loud", "info,", "[call]=debug", "=debug"] {
             let error = at_level(bad).check().expect_err(bad).to_string();
             assert!(error.starts_with("log.level"), "{error}");
         }

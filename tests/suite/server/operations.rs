@@ -205,6 +205,20 @@ async fn logs_are_json_lines_without_a_terminal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_debug_level_logs_every_call() {
+    let mut server = Server::start_with(&["--log-level", "warn,bbq=debug"]).await;
+    let client = server.client().await;
+    for _ in 0..30 {
+        client.get_queue("missing").await.unwrap_err();
+    }
+    client.close().await;
+    server.stop().await;
+    let log = server.log();
+    let calls = log.lines().filter(|line| line.contains("call ended") && line.contains("GetQueue"));
+    assert_eq!(calls.count(), 30, "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn reflection_of_both_versions_lists_the_services() {
     use tonic_reflection::pb::{v1, v1alpha};
 
