@@ -143,7 +143,7 @@ struct Admission {
     pressure: MemoryPressure,
 }
 
-/// What a call with a token holds until its response ends.
+/// The permits that a call with a token holds until its response ends.
 pub struct Permits {
     _quota: Option<Permit<Owner>>,
     _call: Permit<Owner>,
@@ -237,7 +237,7 @@ struct EvictableCall {
     signal: AbortSignal,
 }
 
-/// What a call without a token holds until its response ends.
+/// The slot that a call without a token holds until its response ends.
 struct EvictableSlot {
     slot: Slot<Owner, EvictableCall>,
     /// Fires if the call is evicted.

@@ -1,4 +1,4 @@
-//! What clients and operators see of BBQ: the protobuf API, its errors, and the names of the metrics.
+//! BBQ's public interface: the protobuf API, its errors, and the names of the metrics.
 //!
 //! The server implements this API. The SQS endpoint and the web page are adapters that call it.
 

@@ -1,4 +1,4 @@
-//! What the server and the command line need from the operating system.
+//! File handling and platform differences, shared by the server and the command line.
 
 pub mod files;
 pub mod platform;

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Labels, QueueId, ScheduleName};
 
-/// What a row describes. The position of a variant is its number on disk.
+/// The feature that a row belongs to. The position of a variant is its number on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum RowKind {
     /// An access token, named by its id. The authentication layer defines the value.

@@ -172,7 +172,7 @@ pub fn anonymous_memory() -> Option<u64> {
     Some(resident.saturating_sub(file_backed) * rustix::param::page_size() as u64)
 }
 
-/// What the process `pid` has used so far. Blocks.
+/// The resources that the process `pid` has used so far. Blocks.
 #[must_use]
 pub fn process_usage(pid: u32) -> ProcessUsage {
     let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();

@@ -32,7 +32,7 @@ pub struct PortUnreachable {
     pub reporter: Option<IpAddr>,
 }
 
-/// What a process has used since it started. A field is `None` if the system does not tell.
+/// The resource usage of a process since its start. A field is `None` if the system does not report it.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct ProcessUsage {
     /// User and system time.
