@@ -177,7 +177,23 @@ pub enum DeliveryStatus {
     },
 }
 
+/// Why a message waits for a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum DelayCause {
+    /// It was published with a delay, or snoozed.
+    Scheduled,
+    /// Its last attempt failed.
+    Retry,
+}
+
 impl DeliveryState {
+    /// Why the message is delayed; `None` if it is not.
+    #[must_use]
+    pub fn delay_cause(&self) -> Option<DelayCause> {
+        let cause = if self.last_failure().is_some() { DelayCause::Retry } else { DelayCause::Scheduled };
+        matches!(self.status, DeliveryStatus::Delayed { .. }).then_some(cause)
+    }
+
     /// The state of a message that was never leased.
     #[must_use]
     pub fn unleased(size: u32, sub_queue: SubQueue, status: DeliveryStatus) -> Self {

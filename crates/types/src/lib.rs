@@ -51,8 +51,8 @@ pub use flow_control::{
 pub use id::{Attempt, Epoch, LeaseOwnerId, LogId, QueueId, Sequence, SessionId};
 pub use labels::{LabelChange, LabelError, Labels};
 pub use lease::{
-    Consumer, Credit, DeliveryState, DeliveryStatus, Failure, History, LapsedLease, Lease, LeaseOwner,
-    LeaseRef, OnExpiry, Receipt, ReceiptFailure,
+    Consumer, Credit, DelayCause, DeliveryState, DeliveryStatus, Failure, History, LapsedLease, Lease,
+    LeaseOwner, LeaseRef, OnExpiry, Receipt, ReceiptFailure,
 };
 pub use ledger::{Backlogs, Charge, Ledger, PublisherName, Run, Runs, disk_cost};
 pub use memory::{MemoryBudget, cap};

@@ -644,8 +644,10 @@ impl Hash for Queue {
 pub struct Depth {
     /// Available for delivery.
     pub ready: u64,
-    /// Waiting for their own delay, the queue's `delay`, a retry backoff or a snooze.
-    pub delayed: u64,
+    /// Waiting for their own delay, the queue's `delay` or a snooze.
+    pub scheduled: u64,
+    /// Waiting for the backoff after a failure.
+    pub retrying: u64,
     pub leased: u64,
     /// Waiting behind earlier messages with the same ordering key.
     pub blocked: u64,
@@ -659,7 +661,7 @@ impl Depth {
     /// All messages in the queue.
     #[must_use]
     pub fn messages(self) -> u64 {
-        self.ready + self.delayed + self.leased + self.blocked + self.dead
+        self.ready + self.scheduled + self.retrying + self.leased + self.blocked + self.dead
     }
 
     /// Adds `other`, saturating.
@@ -677,7 +679,8 @@ impl Depth {
     fn zip_with(self, other: Self, combine: fn(u64, u64) -> u64) -> Self {
         Self {
             ready: combine(self.ready, other.ready),
-            delayed: combine(self.delayed, other.delayed),
+            scheduled: combine(self.scheduled, other.scheduled),
+            retrying: combine(self.retrying, other.retrying),
             leased: combine(self.leased, other.leased),
             blocked: combine(self.blocked, other.blocked),
             dead: combine(self.dead, other.dead),
@@ -705,7 +708,8 @@ impl Queue {
                 + requeued
                 + blocked_heads
                 + paged.ready,
-            delayed: delayed + self.held_back_count + paged.delayed,
+            scheduled: delayed + self.held_back_count + paged.delayed,
+            retrying: 0,
             leased,
             blocked,
             dead,
