@@ -106,7 +106,10 @@ async fn measure_memory(case: &Case, count: usize) {
     }
     let stats = clients[0].get_queue(QUEUE).await.unwrap().stats.unwrap();
     println!("{count} {}: {:.0} msg/s", case.name, count as f64 / took);
-    println!("  ready {}, delayed {}, blocked {}", stats.ready, stats.delayed, stats.blocked);
+    println!(
+        "  ready {}, scheduled {}, retrying {}, blocked {}",
+        stats.ready, stats.scheduled, stats.retrying, stats.blocked
+    );
     println!("  {} MiB, {} B each", rss_mib(&server), bytes_per_message(count, empty, rss_kib(&server)));
     drop(clients);
     server.stop().await;
@@ -114,7 +117,10 @@ async fn measure_memory(case: &Case, count: usize) {
     let server = server.restart().await;
     let client = server.client().await;
     let again = client.get_queue(QUEUE).await.unwrap().stats.unwrap();
-    assert_eq!((again.ready, again.delayed, again.blocked), (stats.ready, stats.delayed, stats.blocked));
+    assert_eq!(
+        (again.ready, again.scheduled, again.retrying, again.blocked),
+        (stats.ready, stats.scheduled, stats.retrying, stats.blocked)
+    );
     println!(
         "  restarted in {:.1} s: {} MiB, {} B each",
         started.elapsed().as_secs_f64(),

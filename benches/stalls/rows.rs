@@ -50,7 +50,8 @@ async fn purge(size: Size) -> Measurements {
     let operation = async {
         let request = proto::PurgeQueueRequest { name: "purged".to_owned() };
         let purged = fixture.raw_client.admin.clone().purge_queue(request).await.unwrap().into_inner().purged;
-        until(&fixture.raw_client, "purged", |stats| stats.ready + stats.delayed == 0).await;
+        until(&fixture.raw_client, "purged", |stats| stats.ready + stats.scheduled + stats.retrying == 0)
+            .await;
         format!("a purge of {purged} messages that were leased once")
     };
     fixture.publisher.during(operation).await
@@ -206,7 +207,7 @@ async fn delays(size: Size) -> Measurements {
     fill(&fixture.raw_client, "delayed", count, delayed).await;
     sleep_until(ready_at - Duration::from_secs(1)).await;
     let operation = async {
-        until(&fixture.raw_client, "delayed", |stats| stats.delayed == 0).await;
+        until(&fixture.raw_client, "delayed", |stats| stats.scheduled == 0).await;
         format!("{count} delays end at once")
     };
     fixture.publisher.during(operation).await

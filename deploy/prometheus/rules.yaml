@@ -17,7 +17,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "A message in {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}."
-          description: "Consumers are too slow or too few, or the message keeps failing. `bbq explain {{ $labels.queue }}` says why. Add consumers, or look at their logs."
+          description: "Consumers are too slow or too few, or the message keeps failing (bbq_queue_retrying). Scheduled messages do not count. `bbq explain {{ $labels.queue }}` says why. Add consumers, or look at their logs."
 
       - alert: BbqNoConsumer
         expr: >-

@@ -358,7 +358,8 @@ impl Subject<'_> {
             BlockedReason::NoneReady { depth, example } => {
                 let counts = [
                     (depth.leased, "leased"),
-                    (depth.delayed, "delayed"),
+                    (depth.scheduled, "scheduled"),
+                    (depth.retrying, "retrying"),
                     (depth.blocked, "blocked by their ordering key"),
                     (depth.dead, "dead"),
                 ];
@@ -374,8 +375,10 @@ impl Subject<'_> {
                 }
                 let reason = if depth.leased > 0 {
                     proto::BlockedReason::Leased
+                } else if depth.retrying > 0 {
+                    proto::BlockedReason::Retrying
                 } else {
-                    proto::BlockedReason::Delayed
+                    proto::BlockedReason::Scheduled
                 };
                 (reason, text, advice)
             }
@@ -618,7 +621,11 @@ impl Subject<'_> {
                 DelayCause::Own | DelayCause::Snooze => format!("{promote}."),
             }
         });
-        Explanation { reason: proto::BlockedReason::Delayed, explanation, advice }
+        let reason = match cause {
+            DelayCause::Retry { .. } => proto::BlockedReason::Retrying,
+            DelayCause::Own | DelayCause::Queue(_) | DelayCause::Snooze => proto::BlockedReason::Scheduled,
+        };
+        Explanation { reason, explanation, advice }
     }
 
     fn describe_lease_owner(&self, lease: &Lease) -> String {

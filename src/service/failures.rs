@@ -277,8 +277,8 @@ impl Services {
             let mut full = None;
             let peeked = matches.into_iter().map(|found| found.peeked);
             if place == Place::Queue {
-                let delayed = peeked.filter(|peeked| peeked.state == MessageState::Delayed);
-                let sequences: Vec<_> = delayed.map(|peeked| peeked.message.sequence).collect();
+                let retrying = peeked.filter(|peeked| peeked.state == MessageState::Retrying);
+                let sequences: Vec<_> = retrying.map(|peeked| peeked.message.sequence).collect();
                 if !sequences.is_empty() {
                     promoted += broker.promote_messages(holder, sequences).await?;
                 }

@@ -31,7 +31,8 @@ impl Filter {
         let state = match proto::MessageState::try_from(state) {
             Ok(proto::MessageState::Unspecified) => None,
             Ok(proto::MessageState::Ready) => Some(MessageState::Ready),
-            Ok(proto::MessageState::Delayed) => Some(MessageState::Delayed),
+            Ok(proto::MessageState::Scheduled) => Some(MessageState::Scheduled),
+            Ok(proto::MessageState::Retrying) => Some(MessageState::Retrying),
             Ok(proto::MessageState::Leased) => Some(MessageState::Leased),
             Ok(proto::MessageState::Blocked) => Some(MessageState::Blocked),
             Ok(proto::MessageState::Dead) => Some(MessageState::Dead),

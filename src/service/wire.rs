@@ -31,7 +31,8 @@ pub(super) fn queue_stats(
             .map(|open| timestamp(clock.wall(open.opened_at))),
         waiting_keys,
         ready: depth.ready,
-        delayed: depth.delayed,
+        scheduled: depth.scheduled,
+        retrying: depth.retrying,
         leased: depth.leased,
         bytes: depth.bytes,
         consumers,
@@ -45,7 +46,8 @@ pub(super) fn peeked_message_to_proto(peeked: PeekedMessage, clock: &ClockView) 
     let PeekedMessage { message, state, delivery_state, .. } = peeked;
     let state = match state {
         MessageState::Ready => proto::MessageState::Ready,
-        MessageState::Delayed => proto::MessageState::Delayed,
+        MessageState::Scheduled => proto::MessageState::Scheduled,
+        MessageState::Retrying => proto::MessageState::Retrying,
         MessageState::Leased => proto::MessageState::Leased,
         MessageState::Blocked => proto::MessageState::Blocked,
         MessageState::Dead => proto::MessageState::Dead,

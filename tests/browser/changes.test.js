@@ -55,7 +55,7 @@ test("the selected messages are deleted, and those that match a filter", async (
   });
 });
 
-test("a delayed message is promoted", async () => {
+test("a scheduled message is promoted", async () => {
   await createQueue("early");
   const later = (body) => ({ body, delay: "3600s" });
   await publish("early", later("a"), later("b"), later("c"));
@@ -67,7 +67,8 @@ test("a delayed message is promoted", async () => {
     await waitForStatus(page, "Promoted 1 message.");
     assert.equal(await ready(), 1);
     await button(page, "Promote all").click();
-    await button(page.getByRole("dialog", { name: "Promote all delayed messages?" }), "Promote").click();
+    const dialog = page.getByRole("dialog", { name: "Promote all scheduled and retrying messages?" });
+    await button(dialog, "Promote").click();
     await waitForStatus(page, "Promoted 2 messages.");
     assert.equal(await ready(), 3);
   });

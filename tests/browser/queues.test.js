@@ -13,7 +13,7 @@ test("the list shows each queue's counts, and flags ready messages without a con
   await publish("list-busy", "a", "b", "c", { body: "later", delay: "3600s" });
   await receive("list-busy", 1);
   await open("/queues", async (page) => {
-    // ready, leased, delayed
+    // ready, leased, scheduled
     const busy = await row(page, "list-busy", "2", "1");
     await busy.getByTitle("Messages are ready, but no consumer is connected").waitFor();
     await busy.getByText(/^\d+ s$/).waitFor();

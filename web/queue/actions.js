@@ -6,9 +6,7 @@
 import { call, session, stream } from "../api.js";
 import { count, plural } from "../format.js";
 import { confirmAction, showError, showProgress, showSuccess } from "../ui.js";
-import { stateName } from "./message.js";
-
-const DELAYED = "MESSAGE_STATE_DELAYED";
+import { PROMOTABLE_STATES, stateName } from "./message.js";
 
 export class Actions {
   #queue;
@@ -27,10 +25,10 @@ export class Actions {
   }
 
   async promote(selection) {
-    const delayed = selection.filter ? { filter: { ...selection.filter, state: DELAYED } } : selection;
+    const question = `Promote ${describe(selection, "scheduled and retrying ")}?`;
     const text = "They become deliverable now.";
-    if (selection.filter && !(await confirmAction(`Promote ${describe(delayed)}?`, text, "Promote"))) return;
-    await this.#change("Promoting", "Promoted", promote, delayed);
+    if (selection.filter && !(await confirmAction(question, text, "Promote"))) return;
+    await this.#change("Promoting", "Promoted", promote, selection);
   }
 
   async delete(selection) {
@@ -52,11 +50,11 @@ export class Actions {
   }
 }
 
-/** `3 messages`, `all ready messages with kind=order`. */
-function describe({ sequences, filter }) {
+/** `3 messages`, `all ready messages with kind=order`. `anyState` describes a filter without a state. */
+function describe({ sequences, filter }, anyState = "") {
   if (sequences) return plural(sequences.length, "message");
   const attributes = Object.entries(filter.attributes ?? {}).map(([name, value]) => `${name}=${value}`);
-  const state = filter.state ? `${stateName(filter.state)} ` : "";
+  const state = filter.state ? `${stateName(filter.state)} ` : anyState;
   return `all ${state}messages${attributes.length ? ` with ${attributes.join(", ")}` : ""}`;
 }
 
@@ -70,8 +68,16 @@ export const hasFilter = ({ state, attributes }) =>
 const deleteMessages = (queue, selection, progress) =>
   applyToAll("AdminService/DeleteMessages", "deleted", queue, selection, progress);
 
-const promote = (queue, selection, progress) =>
-  applyToAll("AdminService/PromoteMessages", "promoted", queue, selection, progress);
+async function promote(queue, { sequences, filter }, progress) {
+  const run = (selection, progress) =>
+    applyToAll("AdminService/PromoteMessages", "promoted", queue, selection, progress);
+  if (sequences || filter.state) return run({ sequences, filter }, progress);
+  let sum = 0;
+  for (const state of PROMOTABLE_STATES) {
+    sum += await run({ filter: { ...filter, state } }, (number) => progress(sum + number));
+  }
+  return sum;
+}
 
 /** Moves dead letters back to their source queues. */
 async function redrive(queue, { sequences, filter }, progress) {

@@ -9,6 +9,9 @@ import { routes } from "../navigation.js";
 import { explanation, requestRender } from "../ui.js";
 import { workerName } from "../workers.js";
 
+/** The states in which a message waits for a time. */
+export const PROMOTABLE_STATES = ["MESSAGE_STATE_SCHEDULED", "MESSAGE_STATE_RETRYING"];
+
 const DEAD_LETTER = "bbq-dead-letter-";
 
 /** `MESSAGE_STATE_READY` is `ready`. */
@@ -96,7 +99,7 @@ export class MessageDetails {
       html`<button type="button" @click=${() => actions[action](one)}>${name}</button>`;
     return html`<div class="actions">
       ${isDeadLetter(this.#peeked) ? button("Retry", "retry") : nothing}
-      ${this.#peeked.state === "MESSAGE_STATE_DELAYED" ? button("Promote", "promote") : nothing}
+      ${PROMOTABLE_STATES.includes(this.#peeked.state) ? button("Promote", "promote") : nothing}
       ${button("Delete", "delete")}
     </div>`;
   }

@@ -20,7 +20,9 @@ import {
 const PAGE_SIZE = 50;
 /** The list is reloaded periodically only while its bodies are smaller than this in total. */
 const AUTO_RELOAD_BYTES_MAX = 256 * 1024;
-const STATES = ["READY", "DELAYED", "LEASED", "BLOCKED", "DEAD"].map((state) => `MESSAGE_STATE_${state}`);
+const STATES = ["READY", "SCHEDULED", "RETRYING", "LEASED", "BLOCKED", "DEAD"].map(
+  (state) => `MESSAGE_STATE_${state}`,
+);
 
 export class Messages {
   readAt = 0;
@@ -79,7 +81,7 @@ export class Messages {
         run: () => this.#details && this.#toggle(this.#details.sequence),
       },
       r: key("retry dead letters", (selection) => this.hasDeadLetters && this.#actions.retry(selection)),
-      f: key("promote delayed messages", (selection) => this.#actions.promote(selection)),
+      f: key("promote scheduled and retrying messages", (selection) => this.#actions.promote(selection)),
       Delete: key("delete messages", (selection) => this.#actions.delete(selection)),
     };
   }
@@ -244,7 +246,7 @@ export class Messages {
         : "all";
     const buttons = [
       this.hasDeadLetters && ["Retry", "retry"],
-      stats.delayed && ["Promote", "promote"],
+      stats.scheduled + stats.retrying > 0 && ["Promote", "promote"],
       this.#canDelete && ["Delete", "delete"],
     ].filter(Boolean);
     return buttons.map(

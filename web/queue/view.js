@@ -25,6 +25,8 @@ import { Messages } from "./messages.js";
 import { publish } from "./publish.js";
 import { settingsTable } from "./settings.js";
 
+/** The fields of `QueueStats` that count the messages that can still be delivered. */
+const LIVE_STATES = ["ready", "leased", "scheduled", "retrying", "blocked"];
 const RATES = {
   published: "published/s",
   delivered: "delivered/s",
@@ -181,7 +183,7 @@ export class QueueView {
   }
 
   #setStats(stats = {}) {
-    const names = ["ready", "leased", "delayed", "blocked", "dead", "bytes", "consumers", "waitingKeys"];
+    const names = [...LIVE_STATES, "dead", "bytes", "consumers", "waitingKeys"];
     this.#stats = Object.fromEntries(names.map((name) => [name, Number(stats[name] ?? 0)]));
     this.#oldest = stats.oldestPublishedAt ?? null;
     this.#circuit = { state: stats.circuitState, openedAt: stats.circuitOpenedAt };
@@ -210,8 +212,8 @@ export class QueueView {
   }
 
   async #purge() {
-    const { ready, delayed, blocked, dead } = this.#stats;
-    const number = ready + delayed + blocked + dead;
+    const { ready, scheduled, retrying, blocked, dead } = this.#stats;
+    const number = ready + scheduled + retrying + blocked + dead;
     const text = `${plural(number, "message")} will be deleted permanently. Leased messages are kept.`;
     if (!(await confirmAction(`Delete all messages of ${this.name}?`, text, "Delete all"))) return;
     try {
@@ -315,7 +317,7 @@ export class QueueView {
   }
 
   #statistics() {
-    const { ready, leased, delayed, blocked, dead, bytes, consumers, waitingKeys } = this.#stats;
+    const { ready, leased, scheduled, retrying, blocked, dead, bytes, consumers, waitingKeys } = this.#stats;
     const holdsDeadLetters = this.#sources.length > 0;
     const statistic = (name, value, isAlarm) =>
       html`<div class=${Object.values(RATES).includes(name) ? "medium" : nothing}>
@@ -326,7 +328,8 @@ export class QueueView {
     const trend = (name) => html`${rate(this.#rates[name] ?? 0)} ${sparkline(this.#samples[name], top)}`;
     return html`<dl class="statistics">
       ${statistic(holdsDeadLetters ? "waiting" : "ready", count(ready))} ${statistic("leased", count(leased))}
-      ${delayed ? statistic("delayed", count(delayed)) : nothing}
+      ${scheduled ? statistic("scheduled", count(scheduled)) : nothing}
+      ${retrying ? statistic("retrying", count(retrying)) : nothing}
       ${blocked ? statistic("blocked", count(blocked)) : nothing}
       ${dead ? statistic("dead", count(dead), true) : nothing}
       ${this.#deadLetterQueue ? statistic("dead letters", deadLettersLink(this.#deadLetterQueue)) : nothing}
@@ -344,10 +347,7 @@ const deadLetterQueueOf = ({ name, settings }) =>
 
 /** It names the queue, because other queues may share it. */
 function deadLettersLink({ name, stats = {} }) {
-  const number = ["ready", "leased", "delayed", "blocked"].reduce(
-    (sum, state) => sum + Number(stats[state] ?? 0),
-    0,
-  );
+  const number = LIVE_STATES.reduce((sum, state) => sum + Number(stats[state] ?? 0), 0);
   return html`<a class=${number ? "dead" : nothing} href=${routes.queue(name)}
     >${count(number)} <small>in ${name}</small></a
   >`;

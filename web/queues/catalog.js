@@ -130,7 +130,8 @@ function setStats(queue, stats = {}) {
   queue.stats = {
     ready: number("ready"),
     leased: number("leased"),
-    delayed: number("delayed"),
+    scheduled: number("scheduled"),
+    retrying: number("retrying"),
     blocked: number("blocked"),
     dead: number("dead"),
     bytes: number("bytes"),

@@ -58,7 +58,8 @@ const deadLetterQueueOf = (queue) => queue.settings?.deadLetterQueue || queue.de
 function deadLetters(queue, queues) {
   const target = queues.get(deadLetterQueueOf(queue));
   const stats = queue.isShared ? queue.stats : target?.isShared ? null : target?.stats;
-  return queue.stats.dead + (stats ? stats.ready + stats.leased + stats.delayed + stats.blocked : 0);
+  if (!stats) return queue.stats.dead;
+  return queue.stats.dead + stats.ready + stats.leased + stats.scheduled + stats.retrying + stats.blocked;
 }
 
 /**
@@ -74,7 +75,8 @@ const columns = (queues) => ({
   },
   ready: { header: "ready", ...countColumn("ready") },
   leased: { header: "leased", needs: "medium", ...countColumn("leased") },
-  delayed: { header: "delayed", needs: "medium", ...countColumn("delayed") },
+  scheduled: { header: "scheduled", needs: "wide", ...countColumn("scheduled") },
+  retrying: { header: "retrying", needs: "medium", ...countColumn("retrying") },
   blocked: { header: "blocked", needs: "wide", ...countColumn("blocked") },
   dead: {
     header: html`dead <span class="medium">letters</span>`,
@@ -91,7 +93,7 @@ const columns = (queues) => ({
   oldest: {
     header: "oldest",
     needs: "medium",
-    title: "The age of the oldest message that has never been delivered",
+    title: "The age of the oldest message that is ready, blocked or retrying",
     value: (queue) => (queue.oldest ? since(queue.oldest) : 0),
     cell: (queue) => (queue.oldest ? age(since(queue.oldest)) : nothing),
   },

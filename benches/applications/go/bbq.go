@@ -38,7 +38,7 @@ func (s *bbqSystem) fill(queue string, bodies [][]byte) {
 
 func (s *bbqSystem) count(queue string) int {
 	stats := must(s.client.Admin.GetQueue(ctx, &bbqv1.GetQueueRequest{Name: queue})).GetQueue().GetStats()
-	return int(stats.GetReady() + stats.GetDelayed() + stats.GetLeased())
+	return int(stats.GetReady() + stats.GetScheduled() + stats.GetRetrying() + stats.GetLeased())
 }
 
 func (s *bbqSystem) work(queue string, concurrency int, handle func([]byte)) {

@@ -13,8 +13,8 @@ export async function connect(profile) {
         publish: (body) => client.publish(name, body),
         fill: (bodies) => client.publishAll(name, bodies),
         async count() {
-          const { ready, delayed, leased } = (await client.admin.getQueue({ name })).queue.stats;
-          return Number(ready + delayed + leased);
+          const { ready, scheduled, retrying, leased } = (await client.admin.getQueue({ name })).queue.stats;
+          return Number(ready + scheduled + retrying + leased);
         },
       };
     },

@@ -31,7 +31,7 @@ class System:
 
     def count(self, queue):
         stats = self.start(self.client.call(proto.GetQueueRequest(name=queue))).result().queue.stats
-        return stats.ready + stats.delayed + stats.leased
+        return stats.ready + stats.scheduled + stats.retrying + stats.leased
 
     def work(self, queue, concurrency, times):
         async def handler(job):

@@ -21,7 +21,7 @@ class System:
 
     def count(self, queue):
         stats = self.client.call(proto.GetQueueRequest(name=queue)).queue.stats
-        return stats.ready + stats.delayed + stats.leased
+        return stats.ready + stats.scheduled + stats.retrying + stats.leased
 
     def work(self, queue, concurrency, times):
         def handler(job):

@@ -82,8 +82,8 @@ impl Delayed {
         report.add("restart_s", started.elapsed().as_secs_f64(), "s, from SIGKILL to the first response");
         report.add("restart_peak_mib", peak_mib(&target), "MiB");
         self.check_not_due(origin)?;
-        if stats.delayed != self.messages {
-            bail!("found {} delayed messages after the restart, expected {}", stats.delayed, self.messages);
+        if stats.scheduled != self.messages {
+            bail!("found {} delayed messages after the restart, expected {}", stats.scheduled, self.messages);
         }
 
         let lateness = self.consume(&client, origin, expected).await?;

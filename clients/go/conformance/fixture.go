@@ -120,7 +120,7 @@ func (w *fixture) publishNumbers(count int) {
 // counts waits for these counts, and until no message is in its backoff.
 func (w *fixture) counts(ready, leased uint64) {
 	w.until(fmt.Sprintf("%d ready, %d leased", ready, leased), func(stats *bbqv1.QueueStats) bool {
-		return stats.GetReady() == ready && stats.GetLeased() == leased && stats.GetDelayed() == 0
+		return stats.GetReady() == ready && stats.GetLeased() == leased && stats.GetScheduled()+stats.GetRetrying() == 0
 	})
 }
 

@@ -57,7 +57,7 @@ async def work_until_empty(harness: Harness, handler: Any, **options: Any) -> No
     """Without a prefetch, so that a message is leased only after the one before it is settled."""
     work = harness.client.work(harness.queue, handler, concurrency=1, max_in_flight=1, **options)
     working = asyncio.create_task(work)
-    await harness.until(ready=0, leased=0, delayed=0)
+    await harness.until(ready=0, leased=0, scheduled=0, retrying=0)
     expect_equal("whether the worker has ended by itself", working.done(), False)
     working.cancel()
     await asyncio.wait([working])

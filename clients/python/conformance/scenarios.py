@@ -67,7 +67,7 @@ async def publish_consume(harness: Harness) -> None:
     working = asyncio.create_task(
         harness.client.work(harness.queue, handler, concurrency=500, max_in_flight=500)
     )
-    await harness.until(ready=0, leased=0, delayed=0)
+    await harness.until(ready=0, leased=0, scheduled=0, retrying=0)
     expect_equal(
         "the attempts", attempts, {number: 1 if number % 100 else 2 for number in range(harness.messages)}
     )

@@ -310,7 +310,7 @@ impl Client {
         call!(self.rpc, admin_service, delete_messages, request).await
     }
 
-    /// Makes delayed messages ready now, by sequence or by filter.
+    /// Makes scheduled and retrying messages ready now, by sequence or by filter.
     ///
     /// # Errors
     /// [`Error::NotFound`] without such a queue, and those of any call.

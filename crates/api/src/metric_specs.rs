@@ -80,7 +80,8 @@ sections! {
      topics. They are refreshed every `store.checkpoint_interval_ms`. Counters restart at 0 when the leader \
      changes." {
         Gauge bbq_queue_ready(queue) "Messages ready for delivery, even if the queue is paused or throttled.";
-        Gauge bbq_queue_delayed(queue) "Messages waiting for a delay, a retry backoff or a snooze to end.";
+        Gauge bbq_queue_scheduled(queue) "Messages waiting for a delay or a snooze to end.";
+        Gauge bbq_queue_retrying(queue) "Messages waiting for the backoff after a failed attempt to end.";
         Gauge bbq_queue_blocked(queue) "Messages waiting behind an earlier one with the same ordering key.";
         Gauge bbq_queue_leased(queue) "Messages leased to consumers.";
         Gauge bbq_queue_dead(queue) "Messages waiting to be moved to the dead-letter queue.";
@@ -88,7 +89,7 @@ sections! {
         Gauge bbq_queue_consumers(queue) "Subscribe streams and waiting Receive calls.";
         Gauge bbq_queue_oldest_message_age_seconds(queue)
             "Age of the oldest message that is ready, blocked or waiting for a retry, in seconds; 0 if \
-             there is none. A delayed message counts from the end of its delay.";
+             there is none. A scheduled message counts only from the time when it is due.";
         Gauge bbq_queue_limit_used_ratio(queue)
             "Used fraction of `max_messages` or `max_bytes`, whichever is higher. Absent without a limit, \
              and with DROP_OLDEST.";
@@ -123,7 +124,8 @@ sections! {
         Gauge bbq_queues() "Queues, including dead-letter queues.";
         Gauge bbq_consumers() "Subscribe streams and waiting Receive calls.";
         Gauge bbq_messages_ready() "Messages ready for delivery, even if their queue is paused or throttled.";
-        Gauge bbq_messages_delayed() "Messages waiting for a delay, a retry backoff or a snooze to end.";
+        Gauge bbq_messages_scheduled() "Messages waiting for a delay or a snooze to end.";
+        Gauge bbq_messages_retrying() "Messages waiting for the backoff after a failed attempt to end.";
         Gauge bbq_messages_blocked() "Messages waiting behind an earlier one with the same ordering key.";
         Gauge bbq_messages_leased() "Messages leased to consumers.";
         Gauge bbq_messages_dead() "Messages waiting to be moved to a dead-letter queue.";

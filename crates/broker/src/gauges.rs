@@ -47,7 +47,8 @@ fn set_queue_gauges(total: Depth, queues: u64, consumers: u64) {
     set_gauges([
         ("bbq_queues", queues),
         ("bbq_messages_ready", total.ready),
-        ("bbq_messages_delayed", total.delayed),
+        ("bbq_messages_scheduled", total.scheduled),
+        ("bbq_messages_retrying", total.retrying),
         ("bbq_messages_leased", total.leased),
         ("bbq_messages_blocked", total.blocked),
         ("bbq_messages_dead", total.dead),

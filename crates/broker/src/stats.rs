@@ -317,9 +317,10 @@ struct HeadTime {
 /// A metric, as (name, function that computes the value).
 type Metric = (&'static str, fn(&QueueRow) -> Option<f64>);
 
-const METRICS: [Metric; 19] = [
+const METRICS: [Metric; 20] = [
     ("bbq_queue_ready", |row| to_sample(row.stats.depth.ready)),
-    ("bbq_queue_delayed", |row| to_sample(row.stats.depth.delayed)),
+    ("bbq_queue_scheduled", |row| to_sample(row.stats.depth.scheduled)),
+    ("bbq_queue_retrying", |row| to_sample(row.stats.depth.retrying)),
     ("bbq_queue_blocked", |row| to_sample(row.stats.depth.blocked)),
     ("bbq_queue_dead", |row| to_sample(row.stats.depth.dead)),
     ("bbq_queue_leased", |row| to_sample(row.stats.depth.leased)),

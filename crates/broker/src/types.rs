@@ -7,10 +7,10 @@ use std::sync::Arc;
 use bbq_engine::{Depth, Footprint};
 pub use bbq_types::Disconnect;
 use bbq_types::{
-    Attributes, Consumer, Content, Credit, DeliveryState, Duration, IdempotencyKey, Lease, PackedAttributes,
-    Published, QueueName, QueueOrigin, QueueRecord, QueueSettings, Receipt, ReceiptFailure, Retry,
-    RoutingKey, RoutingPattern, Sequence, SettingsField, SmallList, StoredMessage, SubQueue, Timestamp,
-    TopicName,
+    Attributes, Consumer, Content, Credit, DelayCause, DeliveryState, DeliveryStatus, Duration,
+    IdempotencyKey, Lease, PackedAttributes, Published, QueueName, QueueOrigin, QueueRecord, QueueSettings,
+    Receipt, ReceiptFailure, Retry, RoutingKey, RoutingPattern, Sequence, SettingsField, SmallList,
+    StoredMessage, SubQueue, Timestamp, TopicName,
 };
 use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_64;
@@ -174,14 +174,32 @@ pub struct Page<T, K> {
 pub enum MessageState {
     /// Available for delivery.
     Ready,
-    /// Waiting for a publish delay or a retry delay to end.
-    Delayed,
+    /// Waiting for its own delay, the queue's `delay` or a snooze to end.
+    Scheduled,
+    /// Waiting for the backoff after a failed attempt to end.
+    Retrying,
     /// Leased to a consumer.
     Leased,
     /// Waiting behind another message with the same ordering key.
     Blocked,
     /// Waiting to be moved to the dead-letter queue.
     Dead,
+}
+
+impl MessageState {
+    /// The state of a tracked message.
+    pub(crate) fn of(delivery_state: &DeliveryState) -> Self {
+        match &delivery_state.status {
+            DeliveryStatus::Ready => Self::Ready,
+            DeliveryStatus::Delayed { .. } => match delivery_state.delay_cause() {
+                Some(DelayCause::Retry) => Self::Retrying,
+                Some(DelayCause::Scheduled) | None => Self::Scheduled,
+            },
+            DeliveryStatus::Leased(_) => Self::Leased,
+            DeliveryStatus::Blocked | DeliveryStatus::Deleted => Self::Blocked,
+            DeliveryStatus::Dead { .. } => Self::Dead,
+        }
+    }
 }
 
 /// Selects one page of a listing.

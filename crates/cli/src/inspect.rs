@@ -97,7 +97,8 @@ pub struct Workers {
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum StateFlag {
     Ready,
-    Delayed,
+    Scheduled,
+    Retrying,
     Leased,
     Blocked,
     Dead,
@@ -137,7 +138,8 @@ pub(super) fn message_filter(
     let state = match state {
         None => proto::MessageState::Unspecified,
         Some(StateFlag::Ready) => proto::MessageState::Ready,
-        Some(StateFlag::Delayed) => proto::MessageState::Delayed,
+        Some(StateFlag::Scheduled) => proto::MessageState::Scheduled,
+        Some(StateFlag::Retrying) => proto::MessageState::Retrying,
         Some(StateFlag::Leased) => proto::MessageState::Leased,
         Some(StateFlag::Blocked) => proto::MessageState::Blocked,
         Some(StateFlag::Dead) => proto::MessageState::Dead,

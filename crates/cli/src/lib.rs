@@ -92,7 +92,7 @@ pub enum ClientCommand {
     Failures(failures::Failures),
     /// Explain why a message or a whole queue is not being delivered, or where a topic routes a message
     Explain(message::Explain),
-    /// Delete single messages, or promote delayed ones
+    /// Delete single messages, or promote scheduled and retrying ones
     #[command(subcommand)]
     Message(message::MessageCommand),
     /// Move dead-lettered messages back to their source queues

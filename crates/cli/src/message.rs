@@ -37,7 +37,7 @@ pub struct Explain {
 pub enum MessageCommand {
     /// Delete messages in any state; if a message is leased, its consumer is notified
     Delete(SelectionArgs),
-    /// Make delayed messages ready now
+    /// Make scheduled and retrying messages ready now
     Promote(SelectionArgs),
 }
 

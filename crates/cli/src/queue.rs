@@ -29,10 +29,11 @@ use super::settings::{
 
 /// The columns of `list`. BLOCKED, DEAD, WAITING KEYS, STATE and DESCRIPTION appear only if some queue has a
 /// value.
-const COLUMNS: [Column; 11] = [
+const COLUMNS: [Column; 12] = [
     Text("NAME"),
     Number("READY"),
-    Number("DELAYED"),
+    Number("SCHEDULED"),
+    Number("RETRYING"),
     Number("LEASED"),
     Number("BLOCKED"),
     Number("DEAD"),
@@ -43,14 +44,15 @@ const COLUMNS: [Column; 11] = [
     Text("DESCRIPTION"),
 ];
 /// The fields shown before a queue's other settings: its identity and its counts.
-const LEADING_FIELDS: [&str; 15] = [
+const LEADING_FIELDS: [&str; 16] = [
     "name",
     "description",
     "paused",
     "circuit_state",
     "circuit_opened_at",
     "ready",
-    "delayed",
+    "scheduled",
+    "retrying",
     "leased",
     "blocked",
     "dead",
@@ -205,7 +207,7 @@ impl QueueCommand {
 /// Asks before a queue that holds messages is deleted.
 async fn confirm_deletion(client: &Client, name: &str) -> Result<()> {
     let stats = client.get_queue(name).await?.stats.unwrap_or_default();
-    let messages = stats.ready + stats.delayed + stats.leased + stats.blocked + stats.dead;
+    let messages = stats.ready + stats.scheduled + stats.retrying + stats.leased + stats.blocked + stats.dead;
     if messages == 0 {
         return Ok(());
     }
@@ -300,7 +302,8 @@ fn queue_json(queue: &proto::Queue) -> Value {
         ("settings", queue.settings.as_ref().map(settings_json).into()),
         ("labels", if queue.labels.is_empty() { Value::Null } else { json!(queue.labels) }),
         ("ready", stats.ready.into()),
-        ("delayed", stats.delayed.into()),
+        ("scheduled", stats.scheduled.into()),
+        ("retrying", stats.retrying.into()),
         ("leased", stats.leased.into()),
         ("dead", if stats.dead == 0 { Value::Null } else { stats.dead.into() }),
         ("blocked", if stats.blocked == 0 { Value::Null } else { stats.blocked.into() }),
@@ -314,16 +317,30 @@ fn queue_json(queue: &proto::Queue) -> Value {
     .into()
 }
 
-fn table_cells(queue: &proto::Queue) -> [String; 11] {
+fn table_cells(queue: &proto::Queue) -> [String; 12] {
     let stats = queue.stats.unwrap_or_default();
-    let [ready, delayed, leased, consumers] =
-        [stats.ready, stats.delayed, stats.leased, stats.consumers].map(|count| count.to_string());
+    let [ready, scheduled, retrying, leased, consumers] =
+        [stats.ready, stats.scheduled, stats.retrying, stats.leased, stats.consumers]
+            .map(|count| count.to_string());
     let [blocked, dead, keys] = [stats.blocked, stats.dead, stats.waiting_keys]
         .map(|count| if count == 0 { String::new() } else { count.to_string() });
     let proto::QueueSettings { paused, description, .. } = queue.settings.clone().unwrap_or_default();
     let state = queue_state(&stats, paused);
     let size = HumanBytes(stats.bytes).to_string();
-    [queue.name.clone(), ready, delayed, leased, blocked, dead, keys, consumers, size, state, description]
+    [
+        queue.name.clone(),
+        ready,
+        scheduled,
+        retrying,
+        leased,
+        blocked,
+        dead,
+        keys,
+        consumers,
+        size,
+        state,
+        description,
+    ]
 }
 
 /// Formats the fields of `queue_json` one per line, with settings under the names of their flags.
@@ -364,14 +381,21 @@ mod tests {
             }),
             created_at: None,
             labels: Default::default(),
-            stats: Some(proto::QueueStats { ready: 7, bytes: 2048, ..Default::default() }),
+            stats: Some(proto::QueueStats {
+                ready: 7,
+                scheduled: 3,
+                retrying: 2,
+                bytes: 2048,
+                ..Default::default()
+            }),
         };
         let expected = json!({
-            "name": "jobs", "ready": 7, "delayed": 0, "leased": 0, "bytes": 2048, "consumers": 0,
+            "name": "jobs", "ready": 7, "scheduled": 3, "retrying": 2, "leased": 0, "bytes": 2048,
+            "consumers": 0,
             "settings": {"delivery": "at-most-once", "lease_duration": "1m 30s", "max_attempts": 3},
         });
         assert_eq!(queue_json(&queue), expected);
-        assert_eq!(table_cells(&queue), ["jobs", "7", "0", "0", "", "", "", "0", "2.00 KiB", "", ""]);
+        assert_eq!(table_cells(&queue), ["jobs", "7", "3", "2", "0", "", "", "", "0", "2.00 KiB", "", ""]);
         let text = queue_text(&queue);
         assert!(text.contains("delivery                at-most-once"), "{text}");
         assert!(text.contains("ready                   7"), "{text}");
@@ -435,6 +459,6 @@ mod tests {
         assert_eq!(names, LEADING_FIELDS.into_iter().chain(settings).collect::<Vec<_>>());
         assert!(text.contains("retry_initial           1s\nretry_multiplier        2.0\n"), "{text}");
         assert!(text.contains("rate                    10/1m30s\nburst                   3\n"), "{text}");
-        assert_eq!(table_cells(&queue)[4..], ["1", "1", "4", "0", "0 B", "paused, circuit open", "work"]);
+        assert_eq!(table_cells(&queue)[5..], ["1", "1", "4", "0", "0 B", "paused, circuit open", "work"]);
     }
 }

@@ -46,8 +46,7 @@ pub struct Redrive {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct RemainingMessages {
     ready: u64,
-    /// The number of messages that are leased, delayed, or waiting for an earlier message with the same
-    /// ordering key.
+    /// The number of messages that are leased, scheduled, retrying or blocked.
     not_ready_count: u64,
     /// The sampled messages by source queue; `None` for those published directly to this queue.
     by_source: BTreeMap<Option<String>, SourceSample>,
@@ -175,7 +174,7 @@ impl Redrive {
 
     async fn inspect_remaining(&self, client: &Client, queue: &str) -> Result<RemainingMessages> {
         let stats = client.get_queue(queue).await?.stats.unwrap_or_default();
-        let not_ready_count = stats.leased + stats.delayed + stats.blocked;
+        let not_ready_count = stats.leased + stats.scheduled + stats.retrying + stats.blocked;
         let mut remaining =
             RemainingMessages { ready: stats.ready, not_ready_count, by_source: BTreeMap::new() };
         if remaining.ready == 0 {
@@ -218,7 +217,7 @@ impl RemainingMessages {
             vec![format!("{} left there{sample_note}:", count_with_verb(self.total(), "message"))];
         if self.not_ready_count > 0 {
             lines.push(format!(
-                "  {} leased or delayed; redrive again when they are ready",
+                "  {} leased, scheduled, retrying or blocked; redrive again when they are ready",
                 self.not_ready_count
             ));
         }
@@ -284,7 +283,7 @@ mod tests {
         let remaining = RemainingMessages { ready: 6, not_ready_count: 4, by_source: by_source.into() };
         let expected = [
             "10 messages were left there:",
-            "  4 leased or delayed; redrive again when they are ready",
+            "  4 leased, scheduled, retrying or blocked; redrive again when they are ready",
             "  1 published there directly; --target QUEUE moves them",
             "  2 from gone, which is gone; --target QUEUE moves them elsewhere, or create it again",
             "  3 from jobs, arrived or requeued during the redrive; redrive again",

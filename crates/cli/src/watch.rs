@@ -29,11 +29,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long the set of paused queues is cached. Stats reports do not include it.
 const PAUSED_CACHE_TTL: Duration = Duration::from_secs(1);
 
-const COLUMN_COUNT: usize = 13;
+const COLUMN_COUNT: usize = 14;
 const COLUMNS: [Column; COLUMN_COUNT] = [
     Text("NAME"),
     Number("READY"),
-    Number("DELAYED"),
+    Number("SCHEDULED"),
+    Number("RETRYING"),
     Number("BLOCKED"),
     Number("LEASED"),
     Number("DEAD"),
@@ -56,7 +57,8 @@ const QUEUE_PRIORITIES: Priorities = Priorities {
         "CONSUMERS",
         "IN/S",
         "OUT/S",
-        "DELAYED",
+        "RETRYING",
+        "SCHEDULED",
         "DEAD",
         "BLOCKED",
         "ACK/S",
@@ -201,8 +203,9 @@ fn table_cells(
     let stats = report.stats.unwrap_or_default();
     let oldest = stats.oldest_published_at.and_then(|oldest| SystemTime::try_from(oldest).ok());
     let age = report_time.zip(oldest).map(|(now, oldest)| now.duration_since(oldest).unwrap_or_default());
-    let [ready, delayed, leased, consumers] =
-        [stats.ready, stats.delayed, stats.leased, stats.consumers].map(|count| count.to_string());
+    let [ready, scheduled, retrying, leased, consumers] =
+        [stats.ready, stats.scheduled, stats.retrying, stats.leased, stats.consumers]
+            .map(|count| count.to_string());
     // A column whose cells are all empty is hidden, so these appear only if some count is not zero.
     let [blocked, dead] =
         [stats.blocked, stats.dead].map(|count| if count == 0 { String::new() } else { count.to_string() });
@@ -214,7 +217,10 @@ fn table_cells(
     let oldest = age.map(|age| format_duration(Duration::from_secs(age.as_secs()))).unwrap_or_default();
     let name = report.queue.clone();
     let state = queue_state(&stats, is_paused);
-    [name, ready, delayed, blocked, leased, dead, consumers, size, oldest, published, delivered, acked, state]
+    [
+        name, ready, scheduled, retrying, blocked, leased, dead, consumers, size, oldest, published,
+        delivered, acked, state,
+    ]
 }
 
 fn queue_json(report: &proto::QueueReport, is_paused: bool) -> Value {
@@ -222,7 +228,8 @@ fn queue_json(report: &proto::QueueReport, is_paused: bool) -> Value {
     json_object([
         ("queue", report.queue.clone().into()),
         ("ready", stats.ready.into()),
-        ("delayed", stats.delayed.into()),
+        ("scheduled", stats.scheduled.into()),
+        ("retrying", stats.retrying.into()),
         ("blocked", stats.blocked.into()),
         ("leased", stats.leased.into()),
         ("dead", stats.dead.into()),
@@ -263,7 +270,7 @@ mod tests {
         let now = at(1090).and_then(|at| SystemTime::try_from(at).ok());
         assert_eq!(
             table_cells(&report, now, true),
-            ["jobs", "3", "0", "", "1", "", "0", "2.00 KiB", "1m 30s", "12", "0", "0", "paused"]
+            ["jobs", "3", "0", "0", "", "1", "", "0", "2.00 KiB", "1m 30s", "12", "0", "0", "paused"]
         );
         let json = queue_json(&report, true);
         assert_eq!((&json["ready"], &json["published_per_second"]), (&json!(3), &json!(12.4)));

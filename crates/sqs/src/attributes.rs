@@ -305,8 +305,9 @@ impl Call {
         let mut attributes = BTreeMap::from([
             ("QueueArn", self.arn(&queue.name)),
             ("ApproximateNumberOfMessages", (stats.ready + stats.blocked).to_string()),
-            ("ApproximateNumberOfMessagesNotVisible", stats.leased.to_string()),
-            ("ApproximateNumberOfMessagesDelayed", stats.delayed.to_string()),
+            // In SQS, a message that was received stays invisible until its next attempt.
+            ("ApproximateNumberOfMessagesNotVisible", (stats.leased + stats.retrying).to_string()),
+            ("ApproximateNumberOfMessagesDelayed", stats.scheduled.to_string()),
             stored("LastModifiedTimestamp", &created_at),
             ("CreatedTimestamp", created_at),
             ("VisibilityTimeout", config.visibility_timeout.to_string()),

@@ -125,7 +125,7 @@ mod slow {
                 until(&raw_client, "held", |stats| stats.leased == 0).await;
                 let request = proto::PurgeQueueRequest { name: "held".to_owned() };
                 raw_client.admin.clone().purge_queue(request).await.unwrap();
-                until(&raw_client, "held", |stats| stats.ready + stats.delayed == 0).await;
+                until(&raw_client, "held", |stats| stats.ready + stats.scheduled + stats.retrying == 0).await;
             })
             .await;
         })

@@ -56,7 +56,7 @@ async fn consume(client: &Client, count: usize, body: &Bytes) {
 
 async fn message_count(client: &Client) -> usize {
     let stats = client.get_queue(QUEUE).await.unwrap().stats.unwrap();
-    usize::try_from(stats.ready + stats.delayed + stats.leased).unwrap()
+    usize::try_from(stats.ready + stats.scheduled + stats.retrying + stats.leased).unwrap()
 }
 
 /// Publishes to a new server within `limit`, kills it, and returns it restarted.

@@ -61,7 +61,7 @@ async fn a_queue_is_created_shown_listed_purged_and_deleted() {
     assert_eq!(names(server.run(&["queue", "list", "--json"]).await.json()), ["other", "team/q"]);
     assert_eq!(names(server.run(&["queue", "list", "team/", "--json"]).await.json()), ["team/q"]);
     let other = server.run(&["queue", "show", "other", "--json"]).await.json().remove(0);
-    assert_eq!((&other["ready"], &other["leased"], &other["delayed"]), (&json!(2), &json!(0), &json!(0)));
+    assert_eq!((&other["ready"], &other["leased"], &other["scheduled"]), (&json!(2), &json!(0), &json!(0)));
     assert!(other["bytes"].as_u64().unwrap() >= 2 && other["oldest_published_at"].is_string(), "{other}");
 
     let purged = server.run(&["queue", "purge", "other", "--json"]).await.json();
@@ -282,7 +282,7 @@ async fn a_peek_shows_every_state_and_changes_nothing() {
     assert_eq!(sequences(server.run(&["peek", "q", "--state", "ready", "--json"]).await.json()), [2, 3]);
     assert_eq!(sequences(server.run(&["peek", "q", "--state", "leased", "--json"]).await.json()), [1]);
     assert_eq!(sequences(server.run(&["peek", "q", "--count", "2", "--json"]).await.json()), [1, 2]);
-    for state in ["delayed", "blocked"] {
+    for state in ["scheduled", "retrying", "blocked"] {
         assert_eq!(sequences(server.run(&["peek", "q", "--state", state, "--json"]).await.json()), [0; 0]);
     }
     server.until_counts("q", 2, 1).await;

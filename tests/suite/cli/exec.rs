@@ -381,7 +381,7 @@ async fn a_failure_keeps_the_exit_status_and_the_end_of_standard_error() {
     let output = server.run(&["subscribe", "q", "--count", "1", "--exec", command]).await;
     assert!(output.stderr.starts_with("1\n2\n") && output.stderr.contains("\n100000\nno such file\n"));
     let waiting = server.run(&["peek", "q", "--json"]).await.json().remove(0);
-    assert_eq!(waiting["state"], "delayed");
+    assert_eq!(waiting["state"], "retrying");
     let error = waiting["last_failure"]["error"].as_str().unwrap();
     assert!(error.starts_with("the command ended with exit status: 3: no such file\n"), "{error}");
     assert!(error.ends_with("99999\n100000\nno such file"), "{error}");

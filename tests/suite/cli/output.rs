@@ -16,7 +16,7 @@ async fn a_list_shows_extra_columns_only_when_needed() {
     let plain = header().await;
     assert_eq!(
         plain.split_whitespace().collect::<Vec<_>>(),
-        ["NAME", "READY", "DELAYED", "LEASED", "CONSUMERS", "SIZE"]
+        ["NAME", "READY", "SCHEDULED", "RETRYING", "LEASED", "CONSUMERS", "SIZE"]
     );
     server.run(&["queue", "pause", "q"]).await.ok();
     assert!(server.run(&["queue", "list"]).await.ok().contains("paused"));

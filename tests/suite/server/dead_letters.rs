@@ -121,9 +121,9 @@ async fn a_nacked_message_waits_for_its_retry_delay() {
     let again = server.run(&["subscribe", "jobs", "--count", "1", "--json"]).await.json().remove(0);
     assert_eq!((&again["body"], &again["attempt"]), (&json!("b"), &json!(2)));
     let stats = queue_stats(&client, "jobs").await;
-    assert_eq!((stats.ready, stats.delayed, stats.leased), (0, 1, 0));
-    let delayed = server.run(&["peek", "jobs", "--state", "delayed", "--json"]).await.json();
-    assert_eq!(delayed[0]["body"], "a");
+    assert_eq!((stats.ready, stats.retrying, stats.leased), (0, 1, 0));
+    let retrying = server.run(&["peek", "jobs", "--state", "retrying", "--json"]).await.json();
+    assert_eq!(retrying[0]["body"], "a");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -405,7 +405,7 @@ async fn a_redrive_explains_why_messages_were_skipped() {
     let output = server.run(&["redrive", "dead"]).await;
     let expected = "\
 4 messages were left there:
-  1 leased or delayed; redrive again when they are ready
+  1 leased, scheduled, retrying or blocked; redrive again when they are ready
   2 published there directly; --target QUEUE moves them
   1 from jobs, which is gone; --target QUEUE moves them elsewhere, or create it again
 ";

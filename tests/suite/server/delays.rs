@@ -21,10 +21,10 @@ fn queue(name: &str) -> Target {
     Target::Queue(name.to_owned())
 }
 
-/// Returns the ready and delayed counts.
+/// Returns the ready and scheduled counts.
 async fn counts(server: &Server, queue: &str) -> (Value, Value) {
     let shown = server.run(&["queue", "show", queue, "--json"]).await.json().remove(0);
-    (shown["ready"].clone(), shown["delayed"].clone())
+    (shown["ready"].clone(), shown["scheduled"].clone())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -48,7 +48,7 @@ async fn a_delay_survives_a_kill() {
     assert!(server.stop().await.success());
     let server = server.restart().await;
     assert_eq!(counts(&server, "q").await, (0.into(), 1.into()));
-    let late = server.run(&["peek", "q", "--state", "delayed", "--json"]).await.json().remove(0);
+    let late = server.run(&["peek", "q", "--state", "scheduled", "--json"]).await.json().remove(0);
     assert_eq!((&late["body"], &late["attempt"]), (&"late".into(), &0.into()));
     let client = server.client().await;
     let none = client.receive("q", 1, Duration::ZERO, None).await.unwrap();

@@ -51,7 +51,7 @@ async fn a_delayed_message_is_promoted_and_a_dead_letter_is_redriven() {
     server.run(&["queue", "create", "jobs", "--dead-letter-queue", "dead"]).await.ok();
     server.run(&["publish", "jobs", "--delay", "1h", "later"]).await.ok();
     let (blocked_reason, text) = explain(&server, &["jobs", "1"]).await;
-    assert_eq!(blocked_reason, "delayed");
+    assert_eq!(blocked_reason, "scheduled");
     assert!(text.contains("bbq message promote jobs 1"), "{text}");
     server.run(&["message", "promote", "jobs", "1"]).await.ok();
     assert_eq!(server.run(&["subscribe", "jobs", "--count", "1"]).await.ok(), "later\n");
@@ -256,4 +256,27 @@ async fn a_delayed_message_ages_only_once_it_is_ready() {
         (!age.ends_with(" 0")).then_some(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_message_is_retrying_and_a_snoozed_or_delayed_one_is_scheduled() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    let stats = async || client.get_queue("jobs").await.unwrap().stats.unwrap();
+    let hour = Duration::from_secs(3600);
+    server.run(&["queue", "create", "jobs"]).await.ok();
+    server.run(&["publish", "jobs", "snoozed", "failed"]).await.ok();
+    server.run(&["publish", "jobs", "--delay=1h", "later"]).await.ok();
+    let held = client.receive("jobs", 2, Duration::ZERO, Some(hour)).await.unwrap();
+    client.nack("jobs", &[held[0].receipt()], &Nack::snooze(hour)).await.unwrap();
+    assert_eq!(stats().await.oldest_published_at, None, "a scheduled message has no age");
+    client.nack("jobs", &[held[1].receipt()], &Nack::after(hour)).await.unwrap();
+    let stats = stats().await;
+    assert_eq!((stats.scheduled, stats.retrying, stats.oldest_published_at.is_some()), (2, 1, true));
+    for (state, expected) in [("scheduled", &[1, 3][..]), ("retrying", &[2])] {
+        let peeked = server.run(&["peek", "jobs", "--state", state, "--json"]).await.json();
+        let found: Vec<_> = peeked.iter().map(|message| message["sequence"].clone()).collect();
+        assert_eq!(found, expected, "{state}");
+        assert_eq!(explain(&server, &["jobs", &expected[0].to_string()]).await.0, state);
+    }
 }

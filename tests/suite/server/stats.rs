@@ -118,7 +118,7 @@ async fn a_message_in_backoff_has_an_age() {
     }
     eventually("the metric shows the age", async || {
         let metrics = server.get("/metrics").await.1;
-        metrics.lines().find(|line| *line == "bbq_queue_delayed{queue=\"q\"} 1")?;
+        metrics.lines().find(|line| *line == "bbq_queue_retrying{queue=\"q\"} 1")?;
         let age = metrics.lines().find(|line| line.starts_with("bbq_queue_oldest_message_age_seconds{"))?;
         (!age.ends_with(" 0")).then_some(())
     })

@@ -432,7 +432,7 @@ fn explain_queue(state: &State, queue: &Queue) -> BlockedReason {
         let oldest = example_of(queue).filter(|&sequence| queue.delivery_state(sequence).is_some());
         let example = match (oldest, queue.delay_barrier()) {
             (Some(sequence), _) => Some((sequence, Box::new(explain_sequence(state, queue, sequence)))),
-            (None, Some(barrier)) if depth.delayed > 0 && depth.blocked == 0 => {
+            (None, Some(barrier)) if depth.scheduled > 0 && depth.blocked == 0 => {
                 let until = queue.held_back_until(barrier).unwrap_or_default();
                 return BlockedReason::Delayed { until, cause: DelayCause::Queue(queue.settings().delay) };
             }

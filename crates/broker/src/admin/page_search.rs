@@ -112,7 +112,7 @@ impl PageSearch {
         for (index, PageEntry { sequence, state }) in (0..page.len).zip(entries) {
             let (actual, status) = match index < page.summary.ready_end {
                 true => (MessageState::Ready, &DeliveryStatus::Ready),
-                false => (MessageState::Delayed, &state.status),
+                false => (MessageState::of(state), &state.status),
             };
             if *sequence < self.until
                 && page.live.contains(index)
@@ -129,17 +129,18 @@ impl PageSearch {
     }
 }
 
-/// The number of a page's messages that are in `state`.
+/// An upper bound on the number of a page's messages that are in `state`.
 fn matches_in(page: &PageRecord, state: Option<MessageState>) -> u64 {
     match state {
         None => page.live.count(),
         Some(MessageState::Ready) => page.ready_count(),
-        Some(MessageState::Delayed) => page.delayed_count(),
-        Some(MessageState::Leased | MessageState::Blocked | MessageState::Dead) => 0,
+        Some(MessageState::Scheduled) => page.delayed_count(),
+        Some(MessageState::Retrying) if page.has_receipts => page.delayed_count(),
+        Some(MessageState::Retrying | MessageState::Leased | MessageState::Blocked | MessageState::Dead) => 0,
     }
 }
 
-/// A sequence before which `pages` certainly hold more than `count` matches at or after `from`.
+/// A sequence before which `pages` hold more than `count` possible matches at or after `from`.
 fn end_of_enough(
     pages: &mut [&PageRecord],
     from: Sequence,

@@ -14,8 +14,7 @@ use std::ops::Range;
 use bbq_engine::{OldestWaiting, Queue};
 use bbq_store::{Lookup, ReadError, Reader, Store};
 use bbq_types::{
-    DeliveryState, DeliveryStatus, Duration, QueueId, QueueName, Sequence, StoredMessage, SubQueue,
-    SubQueueId, Timestamp,
+    DeliveryState, Duration, QueueId, QueueName, Sequence, StoredMessage, SubQueue, SubQueueId, Timestamp,
 };
 
 use super::page_search::{PageSearch, Wanted};
@@ -66,18 +65,7 @@ struct PeekHit {
 
 impl MessageState {
     fn of_untracked(sequence: Sequence, delay_barrier: Sequence) -> Self {
-        if sequence < delay_barrier { Self::Ready } else { Self::Delayed }
-    }
-
-    /// The state of a tracked message.
-    fn of(delivery_state: &DeliveryState) -> Self {
-        match &delivery_state.status {
-            DeliveryStatus::Ready => Self::Ready,
-            DeliveryStatus::Delayed { .. } => Self::Delayed,
-            DeliveryStatus::Leased(_) => Self::Leased,
-            DeliveryStatus::Blocked | DeliveryStatus::Deleted => Self::Blocked,
-            DeliveryStatus::Dead { .. } => Self::Dead,
-        }
+        if sequence < delay_barrier { Self::Ready } else { Self::Scheduled }
     }
 }
 
@@ -128,8 +116,10 @@ pub(crate) fn plan_page(
     let untracked = match state {
         None => page_request.from..SEQUENCE_END,
         Some(MessageState::Ready) => page_request.from..job.delay_barrier,
-        Some(MessageState::Delayed) => page_request.from.max(job.delay_barrier)..SEQUENCE_END,
-        Some(MessageState::Leased | MessageState::Blocked | MessageState::Dead) => return job,
+        Some(MessageState::Scheduled) => page_request.from.max(job.delay_barrier)..SEQUENCE_END,
+        Some(MessageState::Retrying | MessageState::Leased | MessageState::Blocked | MessageState::Dead) => {
+            return job;
+        }
     };
     add_untracked(store, queue, untracked, &mut job);
     job
@@ -206,7 +196,7 @@ pub(crate) fn plan_oldest(store: &Store, queue: &Queue, among: Waiting) -> PeekJ
     job.hits.extend(tracked.map(|OldestWaiting { sequence, sub_queue, is_ready }| PeekHit {
         sequence,
         sub_queue,
-        state: if is_ready { MessageState::Ready } else { MessageState::Delayed },
+        state: if is_ready { MessageState::Ready } else { MessageState::Retrying },
         delivery_state: None,
         message: lookup_in_memory(store, SubQueueId::new(queue.record().id, sub_queue), sequence),
     }));

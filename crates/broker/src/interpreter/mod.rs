@@ -726,9 +726,11 @@ impl<S: ScriptStore> Script<S> {
         let depth = self.engine.queue(self.names.queue(queue)).map(bbq_engine::Queue::depth);
         required(depth.map_or("no-queue".to_owned(), |depth| {
             let mut text = format!("{} ready {} leased {} bytes", depth.ready, depth.leased, depth.bytes);
-            for (count, name) in
-                [(depth.delayed, "delayed"), (depth.dead, "dead"), (depth.blocked, "blocked")]
-            {
+            for (count, name) in [
+                (depth.scheduled + depth.retrying, "delayed"),
+                (depth.dead, "dead"),
+                (depth.blocked, "blocked"),
+            ] {
                 if count > 0 {
                     text += &format!(" {count} {name}");
                 }

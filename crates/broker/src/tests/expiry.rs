@@ -213,7 +213,10 @@ async fn a_message_expires_in_any_state_but_a_leased_one_only_after_its_lease() 
         assert!(rig.receive(&queue, 1).await.is_empty());
         rig.settle(&queue, held[3].receipt, nack(Retry::After(Duration(0)))).await;
         let depth = rig.handle.show(queue.clone()).await.unwrap().depth;
-        assert_eq!((depth.leased, depth.delayed, depth.blocked, depth.ready), (1, 2, 3, 1));
+        assert_eq!(
+            (depth.leased, depth.scheduled, depth.retrying, depth.blocked, depth.ready),
+            (1, 1, 1, 3, 1)
+        );
         if is_on_disk {
             rig.stop().await;
             rig = Rig::open(dir.path());
@@ -427,7 +430,7 @@ async fn a_backlog_that_the_queues_delay_holds_back_stays_on_disk_and_in_order()
     let rig = open_later(dir.path(), HOUR_MS / 2, settings());
     rig.publish(&queue, &["late"]).await;
     assert!(rig.receive(&queue, 1).await.is_empty());
-    assert_eq!(rig.handle.show(queue.clone()).await.unwrap().depth.delayed, 3001);
+    assert_eq!(rig.handle.show(queue.clone()).await.unwrap().depth.scheduled, 3001);
     rig.stop().await;
 
     let rig = open_later(dir.path(), HOUR_MS, settings());
@@ -452,6 +455,6 @@ async fn drop_oldest_drops_messages_that_the_queues_delay_holds_back() {
     rig.publish(&queue, &["a", "b", "c"]).await;
     rig.publish(&queue, &["d"]).await;
     assert_eq!(rig.all_sequences(&queue).await, [3, 4]);
-    assert_eq!(rig.handle.show(queue.clone()).await.unwrap().depth.delayed, 2);
+    assert_eq!(rig.handle.show(queue.clone()).await.unwrap().depth.scheduled, 2);
     rig.stop().await;
 }

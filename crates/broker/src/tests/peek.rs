@@ -38,7 +38,7 @@ async fn peek_pages_have_no_gaps_or_overlaps() {
         assert_eq!(peeked(&rig, &queue, None, count).await.0, [1, 2, 4, 5, 6, 7]);
         assert_eq!(peeked(&rig, &queue, Some(MessageState::Ready), count).await.0, [2, 5, 6, 7]);
         assert_eq!(peeked(&rig, &queue, Some(MessageState::Leased), count).await.0, [1, 4]);
-        assert_eq!(peeked(&rig, &queue, Some(MessageState::Delayed), count).await.0, [0; 0]);
+        assert_eq!(peeked(&rig, &queue, Some(MessageState::Scheduled), count).await.0, [0; 0]);
     }
     assert_eq!(rig.receive(&queue, 1).await[0].receipt.attempt.0, 2, "a peek is not an attempt");
     rig.stop().await;
@@ -85,7 +85,7 @@ async fn messages_that_the_queues_delay_holds_back_are_shown_as_delayed() {
         for count in [1, 2, 9] {
             assert_eq!(peeked(&rig, &queue, None, count).await.0, [1, 2, 3, 4, 5]);
             assert_eq!(peeked(&rig, &queue, Some(MessageState::Ready), count).await.0, [1, 2]);
-            assert_eq!(peeked(&rig, &queue, Some(MessageState::Delayed), count).await.0, [3, 4, 5]);
+            assert_eq!(peeked(&rig, &queue, Some(MessageState::Scheduled), count).await.0, [3, 4, 5]);
         }
         rig.stop().await;
         rig = Rig::open(dir.path());

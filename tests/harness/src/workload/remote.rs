@@ -302,7 +302,7 @@ impl Link for Remote {
 
 /// Messages in any state.
 pub fn depth(stats: &proto::QueueStats) -> u64 {
-    stats.ready + stats.delayed + stats.leased + stats.blocked + stats.dead
+    stats.ready + stats.scheduled + stats.retrying + stats.leased + stats.blocked + stats.dead
 }
 
 fn connect(profile: &Profile) -> Client {

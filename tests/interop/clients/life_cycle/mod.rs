@@ -184,7 +184,8 @@ impl Run {
     /// Waits until the queue holds only `count` messages, none of which is leased or dead.
     async fn until_waiting(&self, count: u64) {
         let is_reached = |stats: &proto::QueueStats| {
-            stats.ready + stats.delayed + stats.blocked == count && stats.leased + stats.dead == 0
+            stats.ready + stats.scheduled + stats.retrying + stats.blocked == count
+                && stats.leased + stats.dead == 0
         };
         self.until_stats(&format!("{count} waiting messages"), is_reached).await;
     }

@@ -70,7 +70,7 @@ async fn every_outcome_of_a_handler_reaches_the_server(run: &Run) {
         run.publish(1).await;
         worker.starts(sequence, 1).await;
         worker.tell(sequence, &format!("retry-after {delay}")).await;
-        run.until_stats("a delayed message", |stats| stats.delayed == sequence - 4).await;
+        run.until_stats("a retrying message", |stats| stats.retrying == sequence - 4).await;
     }
     // A retry after the default backoff would come before the end of this snooze.
     run.publish(1).await;

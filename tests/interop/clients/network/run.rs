@@ -163,7 +163,8 @@ impl<'a> Run<'a> {
     /// and that every publish was stored once.
     pub async fn conclude(&self, mut client: Scripted) {
         client.finish(1).await;
-        let is_empty = |stats: &proto::QueueStats| stats.ready + stats.delayed + stats.leased == 0;
+        let is_empty =
+            |stats: &proto::QueueStats| stats.ready + stats.scheduled + stats.retrying + stats.leased == 0;
         self.until_jobs("all jobs to be acked", is_empty).await;
         assert_eq!(self.stats(OUT).await.ready, u64::from(client.publishes), "stored publishes");
         let output = client.process.stdout.text();

@@ -191,7 +191,7 @@ async fn scattered_delays_leave_memory_and_end_on_time_also_after_a_restart() {
     let queue = paging.rig.create(QueueSettings::default()).await;
     publish_scattered(&paging, &queue).await;
     let view = paging.wait_until(&queue, |view| view.footprint.pageable <= THRESHOLD).await;
-    assert_eq!((view.depth.delayed, view.depth.ready), (MESSAGES, 0));
+    assert_eq!((view.depth.scheduled, view.depth.ready), (MESSAGES, 0));
     assert!(view.footprint.pages < MESSAGES / 200 * PAGE_RECORD_BYTES, "{:?}", view.footprint);
     let mut delivered = BTreeSet::new();
     let mut stream = paging.rig.subscribe(&queue, 1000).await;
@@ -223,7 +223,7 @@ async fn messages_that_fall_due_without_a_consumer_count_as_ready_and_stay_on_di
         advance(25_000).await;
         let ready = due_by(now).len() as u64;
         let view = paging.wait_until(&queue, |view| view.depth.ready == ready).await;
-        assert_eq!((view.depth.delayed, view.depth.bytes), (MESSAGES - ready, bytes));
+        assert_eq!((view.depth.scheduled, view.depth.bytes), (MESSAGES - ready, bytes));
         assert!(view.footprint.pageable <= RESIDENT_MAX, "{:?}", view.footprint);
     }
     let mut stream = paging.rig.subscribe(&queue, 1000).await;
@@ -243,7 +243,7 @@ async fn a_paged_message_is_resident_before_it_is_due_and_not_delivered_early() 
     assert!(paging.rig.receive(&queue, 10).await.is_empty());
     advance(1).await;
     assert_eq!(paging.receive_each(&queue, 1).await, [1]);
-    assert_eq!(paging.wait_until_paged(&queue).await.depth.delayed, 1);
+    assert_eq!(paging.wait_until_paged(&queue).await.depth.scheduled, 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -293,7 +293,7 @@ async fn retries_that_back_off_do_not_stall_their_queue() {
     let mut stream = paging.rig.subscribe(&queue, 200).await;
     paging.consume((&queue, &mut stream), 6000, &fail).await;
     let view = paging.wait_until(&queue, |view| view.footprint.pageable <= 300 << 10).await;
-    assert_eq!(view.depth.delayed, 6000);
+    assert_eq!(view.depth.retrying, 6000);
     drop(stream);
     advance(60_000).await;
     let mut stream = paging.rig.subscribe(&queue, 200).await;
@@ -351,7 +351,7 @@ async fn the_small_pages_of_many_trickling_queues_are_merged() {
     let is_merged =
         |Footprint { pageable, pages, .. }| pageable == 0 && pages <= one_page + 7 * PAGE_RECORD_BYTES;
     for queue in &queues {
-        assert_eq!(paging.wait_until(queue, |view| is_merged(view.footprint)).await.depth.delayed, 180);
+        assert_eq!(paging.wait_until(queue, |view| is_merged(view.footprint)).await.depth.scheduled, 180);
     }
     advance(100_000).await;
     for queue in &queues {

@@ -89,11 +89,11 @@ async fn a_peek_lists_every_message_once_in_order_and_pages_nothing_in() {
         let before = paging.wait_until(&queue, |_| true).await.footprint;
         assert_eq!(paging.peek_all(&queue, None, 300).await, those(|_| true), "{place:?}");
         assert_eq!(paging.peek_all(&queue, Some(MessageState::Ready), 70).await, those(|it| it % 3 == 0));
-        assert_eq!(paging.peek_all(&queue, Some(MessageState::Delayed), 999).await, those(|it| it % 3 > 0));
+        assert_eq!(paging.peek_all(&queue, Some(MessageState::Scheduled), 999).await, those(|it| it % 3 > 0));
         assert_eq!(paging.peek_all(&queue, Some(MessageState::Leased), 10).await, [0; 0]);
         let found = paging.find(&queue, &[1, 3, COUNT, COUNT + 1]).await;
         let states: Vec<_> = found.iter().map(|peeked| (peeked.message.sequence.0, peeked.state)).collect();
-        let delayed = MessageState::Delayed;
+        let delayed = MessageState::Scheduled;
         assert_eq!(states, [(1, delayed), (3, MessageState::Ready), (COUNT, delayed)], "{place:?}");
         assert_eq!(found[1].delivery_state.as_ref().unwrap().status, DeliveryStatus::Ready);
         assert_eq!(paging.wait_until(&queue, |_| true).await.footprint, before);
@@ -152,7 +152,7 @@ async fn late_calls_with_receipts_get_the_same_answers() {
         paging.rig.publish(&queue, &["ack", "extend", "transact", "forge", "wait"]).await;
         let receipts: Vec<_> = paging.rig.receive(&queue, 5).await.iter().map(|it| it.receipt).collect();
         advance(600_000).await;
-        paging.wait_until(&queue, |view| view.depth.delayed == 5).await;
+        paging.wait_until(&queue, |view| view.depth.retrying == 5).await;
         paging.move_to(&queue, place).await;
 
         let rig = &paging.rig;
@@ -172,7 +172,8 @@ async fn late_calls_with_receipts_get_the_same_answers() {
         let forged = Receipt { attempt: bbq_types::Attempt(2), ..receipts[3] };
         assert_eq!(rig.settle(&queue, forged, Settlement::Ack).await, Some(ReceiptFailure::Invalid));
         assert_eq!(paging.peek_all(&queue, Some(MessageState::Leased), 10).await, [2]);
-        assert_eq!(paging.peek_all(&queue, Some(MessageState::Delayed), 10).await, [4, 5], "{place:?}");
+        assert_eq!(paging.peek_all(&queue, Some(MessageState::Retrying), 10).await, [4, 5], "{place:?}");
+        assert_eq!(paging.peek_all(&queue, Some(MessageState::Scheduled), 10).await, [0; 0], "{place:?}");
     }
 }
 
