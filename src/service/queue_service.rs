@@ -369,7 +369,8 @@ impl Services {
         let queue = validate::queue_name("queue", &request.queue)?;
         self.authorize(caller, &[Permission::Consume], &queue)?;
         let messages = validate::bounded("max_messages", request.max_messages, 1, RECEIVE_MESSAGES_MAX)?;
-        let wait = request.wait.map_or(Ok(Duration(0)), |wait| validate::duration("wait", wait))?;
+        let wait = request.wait.filter(|&wait| !validate::is_negative(wait));
+        let wait = wait.map_or(Ok(Duration(0)), |wait| validate::duration("wait", wait))?;
         if wait > RECEIVE_WAIT_MAX {
             let problem = format!("must be at most 60s, got {wait}; call again after an empty response");
             return Err(InvalidField::new("wait", problem).into());
@@ -565,6 +566,10 @@ fn nack_settlement(request: &proto::NackRequest) -> Result<Settlement, InvalidFi
             return Err(InvalidField::new(if snooze { "snooze" } else { "unstarted" }, problem));
         }
     };
+    if matches!(retry, Retry::Never | Retry::Unstarted) && delay.is_some_and(|delay| delay > Duration(0)) {
+        let problem = "dead_letter and unstarted take effect at once; set either one of them or a delay";
+        return Err(InvalidField::new("delay", problem));
+    }
     let reason = &request.reason[..request.reason.floor_char_boundary(NACK_REASON_BYTES_MAX)];
     Ok(Settlement::Nack { retry, reason: Arc::from(reason) })
 }
@@ -610,6 +615,10 @@ mod tests {
         assert_eq!(nack(-5, false, &"€".repeat(400)), expected(Retry::After(Duration(0)), &"€".repeat(341)));
         let contradiction = proto::NackRequest { snooze: true, dead_letter: true, ..Default::default() };
         assert!(nack_settlement(&contradiction).is_err());
+        let delay = Some(prost_types::Duration { seconds: 5, nanos: 0 });
+        let dead_later = proto::NackRequest { delay, dead_letter: true, ..Default::default() };
+        assert_eq!(nack_settlement(&dead_later).unwrap_err().field, "delay");
+        assert_eq!(nack(-5, true, ""), expected(Retry::Snooze(Duration(0)), ""));
     }
 
     #[test]

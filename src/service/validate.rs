@@ -4,8 +4,8 @@
 
 use std::collections::HashMap;
 
-use bbq_api::ATTRIBUTE_BYTES_MAX;
 use bbq_api::bounds::{self, FIELDS_MAX, STRING_BYTES_MAX, Unbounded};
+use bbq_api::{ATTRIBUTE_BYTES_MAX, is_server_attribute};
 use bbq_broker::PageRequest;
 use bbq_types::{
     Attributes, Content, DELAY_MAX, DeduplicationId, Duration, Envelope, FairnessKey, LEASE_MAX, LEASE_MIN,
@@ -32,8 +32,8 @@ const ATTRIBUTES_MAX: usize = 64;
 const MATCH_ATTRIBUTES_MAX: usize = 16;
 /// The maximum total size of the attribute keys and values in a binding or filter.
 const MATCH_ATTRIBUTE_BYTES_MAX: usize = 4 << 10;
-/// The allowance for a message's other fields and its protobuf framing.
-const OVERHEAD_BYTES_MAX: usize = 4 << 10;
+/// The allowance for a message's other fields, the server's attributes and its protobuf framing.
+const OVERHEAD_BYTES_MAX: usize = 8 << 10;
 const ORDERING_KEY_MAX: usize = 256;
 const DEDUPLICATION_ID_MAX: usize = 256;
 const CONSUMER_NAME_MAX: usize = 128;
@@ -105,7 +105,7 @@ fn decode_message(
             Unbounded::Malformed => InvalidField::new(field, "not a valid Message"),
         }
     })?;
-    let decoded = proto::Message::decode(encoded.clone()).map_err(|error| {
+    let mut decoded = proto::Message::decode(encoded.clone()).map_err(|error| {
         InvalidField::new(format!("messages[{index}]"), format!("not a valid Message: {error}"))
     })?;
     let size = decoded.body.len();
@@ -122,6 +122,8 @@ fn decode_message(
             format!("the encoded message is {size} bytes, the limit is {limit}; send each field once");
         return Err(InvalidField::over_limit(format!("messages[{index}]"), problem));
     }
+    decoded.attributes.retain(|key, _| !is_server_attribute(key));
+    decoded.delay = decoded.delay.filter(|&delay| !is_negative(delay));
     self::attributes("attributes", &decoded.attributes)
         .map_err(|invalid| invalid.within(&format!("messages[{index}]")))?;
     Ok(decoded)
@@ -146,19 +148,15 @@ fn parse_envelope(index: usize, decoded: &proto::Message) -> Result<Envelope, In
     let priority = Priority::new(*priority)
         .ok_or_else(|| InvalidField::new(field("priority"), format!("must be 0 to 9, got {priority}")))?;
     let delay = parse_delay(&field("delay"), *delay)?;
+    if time_to_live.is_some_and(|lifetime| total_nanos(lifetime) <= 0) {
+        let problem = "must be positive; leave it unset for no limit, and do not publish a message that has \
+                       already expired";
+        return Err(InvalidField::new(field("time_to_live"), problem));
+    }
     let time_to_live = time_to_live.map(|lifetime| duration(&field("time_to_live"), lifetime)).transpose()?;
-    if let Some(lifetime) = time_to_live {
-        if lifetime == Duration::default() {
-            return Err(InvalidField::new(
-                field("time_to_live"),
-                "must not be 0; leave it unset for no limit",
-            ));
-        }
-        if delay >= lifetime {
-            let problem =
-                format!("the message would expire after {lifetime}, before its delay of {delay} ends");
-            return Err(InvalidField::new(field("delay"), problem));
-        }
+    if let Some(lifetime) = time_to_live.filter(|&lifetime| delay >= lifetime) {
+        let problem = format!("the message would expire after {lifetime}, before its delay of {delay} ends");
+        return Err(InvalidField::new(field("delay"), problem));
     }
     Ok(Envelope {
         first_published_at: None,
@@ -228,7 +226,7 @@ pub(super) fn attributes(field: &str, attributes: &Attributes) -> Result<(), Inv
         if key.starts_with("bbq-") {
             return Err(InvalidField::new(
                 field,
-                format!("{key:?}: the prefix bbq- is reserved for the server"),
+                format!("{key:?}: the prefix bbq- is reserved for the server; choose another key"),
             ));
         }
     }
@@ -291,6 +289,16 @@ pub(super) fn duration(field: &str, wire: prost_types::Duration) -> Result<Durat
     Ok(duration)
 }
 
+/// The sum of both fields. Some libraries write -2 ms as -1 s and +998 ms.
+fn total_nanos(wire: prost_types::Duration) -> i128 {
+    i128::from(wire.seconds) * 1_000_000_000 + i128::from(wire.nanos)
+}
+
+/// Whether a time to wait has already passed. Callers compute it from a clock, so it means "now".
+pub(super) fn is_negative(wire: prost_types::Duration) -> bool {
+    total_nanos(wire) < 0
+}
+
 /// Converts a duration that must be in `range`. Unset selects `default`.
 pub(super) fn duration_in(
     field: &str,
@@ -310,8 +318,7 @@ pub(super) fn duration_in(
 
 /// Converts a duration to the nearest value in `min..=max`, rounding up to whole milliseconds.
 pub(super) fn clamped(wire: prost_types::Duration, min: Duration, max: Duration) -> Duration {
-    let nanos = i128::from(wire.seconds) * 1_000_000_000 + i128::from(wire.nanos);
-    let ms = u128::try_from(nanos).unwrap_or(0).div_ceil(1_000_000);
+    let ms = u128::try_from(total_nanos(wire)).unwrap_or(0).div_ceil(1_000_000);
     Duration(u64::try_from(ms).unwrap_or(u64::MAX)).clamp(min, max)
 }
 
@@ -462,7 +469,6 @@ mod tests {
             (proto::Message { attributes: reserved, ..proto::Message::default() }, "attributes"),
             (proto::Message { ordering_key: "k".repeat(257), ..proto::Message::default() }, "ordering_key"),
             (proto::Message { priority: 10, ..proto::Message::default() }, "priority"),
-            (proto::Message { delay: seconds(-1), ..proto::Message::default() }, "delay"),
             (proto::Message { delay: seconds(30 * 86_400 + 1), ..proto::Message::default() }, "delay"),
             (proto::Message { time_to_live: seconds(0), ..proto::Message::default() }, "time_to_live"),
             (proto::Message { time_to_live: seconds(-1), ..proto::Message::default() }, "time_to_live"),
@@ -492,6 +498,30 @@ mod tests {
         assert_eq!(delayed(30 * 86_400, 0), Some(DELAY_MAX));
         assert_eq!(delayed(0, 1), Some(Duration(1)));
         assert_eq!(delayed(0, 0), None);
+    }
+
+    #[test]
+    fn a_negative_delay_is_stored_as_no_delay() {
+        for (seconds, nanos) in [(0, -2_000_000), (-1, 998_000_000), (i64::MIN, 0)] {
+            let delay = Some(prost_types::Duration { seconds, nanos });
+            let message = proto::Message { delay, ..proto::Message::default() };
+            assert_eq!(check(&message), Ok(None));
+            assert_eq!(stored(&message.encode_to_vec()).as_deref(), Ok(&b""[..]));
+        }
+    }
+
+    #[test]
+    fn the_attributes_that_the_server_added_are_dropped_and_count_for_no_limit() {
+        let attributes = (0..ATTRIBUTES_MAX).map(|number| (number.to_string(), String::new())).collect();
+        let original = proto::Message { attributes, ..proto::Message::default() };
+        let mut received = original.clone();
+        for key in ["bbq-dead-letter-queue", "bbq-dead-letter-error", "bbq-schedule", "bbq-scheduled-at"] {
+            received.attributes.insert(key.to_owned(), "payments".to_owned());
+        }
+        let limits = RequestLimits::default();
+        let (contents, _) = messages(&encoded(&received), &limits).unwrap();
+        assert_eq!(contents[0].message(), original.encode_to_vec());
+        assert_eq!(bbq_broker::dead_letter_source(&contents[0]), None);
     }
 
     #[test]

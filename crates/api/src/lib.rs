@@ -23,3 +23,12 @@ pub mod proto {
 pub const REQUEST_BYTES_DEFAULT: usize = 16 << 20;
 /// The maximum total size of a message's attribute keys and values.
 pub const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
+
+/// Whether the server adds this attribute, to a dead letter or to the message of a schedule.
+///
+/// A publish drops such attributes, so that a received message can be published again but cannot pass for a
+/// dead letter or for a schedule's message.
+#[must_use]
+pub fn is_server_attribute(key: &str) -> bool {
+    key.starts_with("bbq-dead-letter-") || matches!(key, "bbq-schedule" | "bbq-scheduled-at")
+}

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use bbq_api::is_server_attribute;
 use bbq_types::Attributes;
 use md5::{Digest as _, Md5};
 use ring::digest::{SHA256, digest};
@@ -108,7 +109,7 @@ fn check_name(name: &str) -> Result<(), Error> {
         "cannot start or end with a period, or have two in a row"
     } else if lower_case.starts_with("aws.")
         || lower_case.starts_with("amazon.")
-        || name.starts_with(SERVER_PREFIX)
+        || name.starts_with(SERVER_PREFIX) && !is_server_attribute(name)
     {
         "cannot start with AWS., Amazon. or bbq-, which are reserved"
     } else {
@@ -170,8 +171,9 @@ impl Attribute {
 
 impl MessageAttributes {
     pub(super) fn parse(inputs: BTreeMap<String, AttributeInput>) -> Result<Self, Error> {
-        if inputs.len() > ATTRIBUTES_MAX {
-            let count = inputs.len();
+        // The publish drops the server's attributes. They stay until then, because the MD5 covers them.
+        let count = inputs.keys().filter(|name| !is_server_attribute(name)).count();
+        if count > ATTRIBUTES_MAX {
             return Err(Error::invalid(format!(
                 "Number of message attributes [{count}] exceeds the allowed maximum [{ATTRIBUTES_MAX}]."
             )));

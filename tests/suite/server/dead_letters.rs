@@ -511,3 +511,17 @@ async fn a_poison_message_does_not_dead_letter_finished_messages() {
     let first = server.run(&["subscribe", "dead", "--count", "1", "--json"]).await.json();
     assert_eq!(first[0]["body"], "poison");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_that_is_published_again_is_an_ordinary_message() {
+    let server = server().await;
+    let client = server.client().await;
+    dead_letter(&client, "jobs", 1).await;
+    let peek = async || client.peek("dead", proto::MessageState::Ready, Default::default()).await.unwrap();
+    let received = peek().await.items.remove(0).message.unwrap();
+    assert_eq!(received.attributes["bbq-dead-letter-queue"], "jobs");
+    client.publish("dead", Message::from(received)).await.unwrap();
+    let copy = peek().await.items.remove(1);
+    assert!(copy.dead_letter.is_none() && copy.message.unwrap().attributes.is_empty());
+    assert_eq!(redrive(&client, "jobs", async || {}).await, 1, "only the real dead letter moves");
+}

@@ -72,7 +72,6 @@ async fn an_invalid_message_field_is_rejected_with_its_index() {
     for (field, message) in [
         ("ordering_key", Message { ordering_key: "k".repeat(257), ..Default::default() }),
         ("priority", Message { priority: 10, ..Default::default() }),
-        ("delay", Message { delay: negative, ..Default::default() }),
         ("delay", Message { delay: two_months, ..Default::default() }),
         ("time_to_live", Message { time_to_live: negative, ..Default::default() }),
         ("time_to_live", Message { time_to_live: Some(Duration::default()), ..Default::default() }),
@@ -152,7 +151,8 @@ async fn an_invalid_consumer_field_is_rejected_by_name() {
     }
     let negative = Some(Duration { seconds: -1, nanos: 0 });
     let request = proto::ReceiveRequest { queue: queue(), wait: negative, ..Default::default() };
-    assert_invalid_field(raw.queues.receive(request).await, "wait");
+    let response = within("a wait that has passed", raw.queues.receive(request)).await.unwrap();
+    assert_eq!(response.into_inner().deliveries, []);
 }
 
 #[tokio::test(flavor = "multi_thread")]

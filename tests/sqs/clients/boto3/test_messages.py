@@ -98,6 +98,14 @@ class MessageAttributes(Case):
             self.assertEqual(message.get("MessageAttributes", {}), selected)
             self.assertEqual(message.get("MD5OfMessageAttributes"), md5_of(selected) if selected else None)
 
+    def test_the_attributes_of_a_dead_letter_are_accepted_and_dropped(self):
+        url = self.queue()
+        own = {f"a{number}": text("v") for number in range(10)}
+        attributes = own | {"bbq-dead-letter-queue": text("other")}
+        sent = self.send(url, MessageAttributes=attributes)
+        self.assertEqual(sent["MD5OfMessageAttributes"], md5_of(attributes))
+        self.assertEqual(self.receive_one(url, MessageAttributeNames=["All"])["MessageAttributes"], own)
+
     def test_bad_attributes_are_refused(self):
         url = self.queue()
         names = ["n" * 257, "a b", "a:b", ".a", "a.", "a..b", "AWS.a", "amazon.a", "bbq-a"]
