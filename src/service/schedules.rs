@@ -173,10 +173,12 @@ impl Services {
         validate::max_len("spec.cron", cron, TEXT_BYTES_MAX)?;
         validate::max_len("spec.time_zone", time_zone, TEXT_BYTES_MAX)?;
         Timetable::parse(cron, time_zone).map(drop).map_err(|error| match error {
-            TimetableError::Cron { .. } | TimetableError::NoDate(_) => {
+            TimetableError::Cron { .. } | TimetableError::Ambiguous { .. } | TimetableError::NoDate(_) => {
                 InvalidField::new("spec.cron", error.to_string())
             }
-            TimetableError::Zone(_) => InvalidField::new("spec.time_zone", error.to_string()),
+            TimetableError::Zone(_) | TimetableError::AmbiguousZone(_) => {
+                InvalidField::new("spec.time_zone", error.to_string())
+            }
         })
     }
 

@@ -26,22 +26,36 @@ pub enum TimetableError {
     Cron { expression: String, problem: String },
     #[error("{0:?} matches no date; check the day and the month")]
     NoDate(String),
+    #[error("{expression:?} has two meanings: {problem}")]
+    Ambiguous { expression: String, problem: &'static str },
+    #[error(
+        "{0:?} has no summer time, unlike most places that use the name; give a place, such as \
+         America/New_York, America/Denver or America/Phoenix"
+    )]
+    AmbiguousZone(String),
     #[error("{0:?} is not a known time zone; use an IANA name, such as Europe/Berlin or UTC")]
     Zone(String),
 }
 
 impl Timetable {
     /// # Errors
-    /// If `expression` is malformed or matches no date, or `time_zone` is unknown.
+    /// If `expression` is malformed, has two meanings or matches no date, or `time_zone` is unknown or
+    /// ambiguous.
     pub fn parse(expression: &str, time_zone: &str) -> Result<Self, TimetableError> {
+        let mut fields: Vec<_> = expression.split_whitespace().collect();
+        // Quartz has a seventh field for the year.
+        if fields.len() == 7 && fields.last() == Some(&"*") {
+            fields.pop();
+        }
+        let text = fields.join(" ");
         let parse = |rule| {
             let parser = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed);
-            parser.sloppy_ranges(true).fixed_time_rule(rule).build().parse(expression).map_err(|error| {
+            parser.sloppy_ranges(true).fixed_time_rule(rule).build().parse(&text).map_err(|error| {
                 let problem = error.to_string().trim_end_matches('.').to_owned();
                 TimetableError::Cron { expression: expression.to_owned(), problem }
             })
         };
-        if let Some(problem) = find_oversized_step(expression) {
+        if let Some(problem) = find_oversized_step(&fields) {
             return Err(TimetableError::Cron { expression: expression.to_owned(), problem });
         }
         // A schedule that names hours must neither lose a time to a change of the clock, nor run it twice.
@@ -49,8 +63,14 @@ impl Timetable {
         if (0..24).all(|hour| cron.pattern.hour_match(hour).unwrap_or(false)) {
             cron = parse(FixedTimeRule::SingleValue)?;
         }
+        if let Some(problem) = find_ambiguity(&fields) {
+            return Err(TimetableError::Ambiguous { expression: expression.to_owned(), problem });
+        }
         if !matches_any_date(&cron) {
             return Err(TimetableError::NoDate(expression.to_owned()));
+        }
+        if ["EST", "MST"].iter().any(|name| name.eq_ignore_ascii_case(time_zone)) {
+            return Err(TimetableError::AmbiguousZone(time_zone.to_owned()));
         }
         let zone = TimeZoneDatabase::bundled().get(time_zone).ok().filter(|zone| zone.iana_name().is_some());
         Ok(Self { cron, zone: zone.ok_or_else(|| TimetableError::Zone(time_zone.to_owned()))? })
@@ -92,8 +112,28 @@ fn matches_any_date(cron: &Cron) -> bool {
     days.any(|day| is_match(day).unwrap_or(false))
 }
 
+/// Describes day fields that the dialects of cron read differently.
+fn find_ambiguity(fields: &[&str]) -> Option<&'static str> {
+    let &[.., day, _, weekday] = fields else { return None };
+    let is_restricted = |field| !matches!(field, "*" | "?");
+    if is_restricted(day) && is_restricted(weekday) && !weekday.starts_with('+') {
+        return Some(
+            "it restricts the day of month and the day of week. If both must match, put + before the day of \
+             week, as in \"0 3 1-7 * +MON\"; if either is enough, create two schedules",
+        );
+    }
+    // A number after `#` or `/` is not a day.
+    let has_number = |item: &str| {
+        item.split(['#', '/']).next().is_some_and(|days| days.contains(|it: char| it.is_ascii_digit()))
+    };
+    (day == "?" && weekday.split(',').any(has_number)).then_some(
+        "the ? comes from Quartz, where day 1 is Sunday, but in cron it is Monday; name the days, as \
+         in MON-FRI",
+    )
+}
+
 /// Describes a step that exceeds its field. `croner` accepts `*/90` as minutes, and fires every 60.
-fn find_oversized_step(expression: &str) -> Option<String> {
+fn find_oversized_step(fields: &[&str]) -> Option<String> {
     const FIELDS_FROM_LAST: [(&str, u32); 6] = [
         ("day of week", 7),
         ("month", 12),
@@ -102,7 +142,7 @@ fn find_oversized_step(expression: &str) -> Option<String> {
         ("minute", 60),
         ("second", 60),
     ];
-    expression.split_whitespace().rev().zip(FIELDS_FROM_LAST).find_map(|(field, (name, values))| {
+    fields.iter().rev().zip(FIELDS_FROM_LAST).find_map(|(field, (name, values))| {
         let mut steps = field.split(',').filter_map(|part| part.split_once('/')?.1.parse::<u32>().ok());
         let step = steps.find(|&step| step > values)?;
         Some(format!("a step starts again with each cycle of its field, so the {name}'s can be {values} at most, not {step}"))
@@ -156,6 +196,24 @@ mod tests {
             assert!(matches!(Timetable::parse(expression, "UTC"), Err(TimetableError::NoDate(_))));
         }
         assert_eq!(times("0 0 * 2 1#5", "UTC", "2027-01-01T00:00:00Z", 1), ["2044-02-29T00:00:00+00:00"]);
+    }
+
+    #[test]
+    fn what_dialects_read_differently_is_refused() {
+        for expression in ["0 3 1-7 * MON", "0 3 */2 * 1", "0 0 3 13 * 5", "0 0 3 ? * 2-6", "0 0 3 ? * 6#3 *"]
+        {
+            let error = Timetable::parse(expression, "UTC").err();
+            assert!(matches!(error, Some(TimetableError::Ambiguous { .. })), "{expression}: {error:?}");
+        }
+        assert!(matches!(Timetable::parse("@daily", "est"), Err(TimetableError::AmbiguousZone(_))));
+    }
+
+    #[test]
+    fn each_clear_spelling_of_the_first_monday_is_accepted() {
+        for expression in ["0 3 1-7 * +MON", "0 3 * * 1#1", "0 0 3 ? * MON#1", "0 0 3 ? * mon#1 *"] {
+            let times = times(expression, "UTC", "2027-01-01T00:00:00Z", 2);
+            assert_eq!(times, ["2027-01-04T03:00:00+00:00", "2027-02-01T03:00:00+00:00"], "{expression}");
+        }
     }
 
     #[test]
