@@ -146,14 +146,10 @@ pub fn requests(bytes: &[u8]) {
     match (listener.request_count, token_calls) {
         // These calls use neither the broker nor the token store.
         (0, 0) if ["AdminService/GetServer", "AdminService/CreateWebLogin"].contains(&call) => {
-            assert!(matches!(code, Code::Ok | Code::Internal), "{code:?}");
+            assert!(matches!(code, Code::Ok | Code::InvalidArgument), "{code:?}");
         }
-        // tonic answers INTERNAL if the bytes do not decode as a request.
         (0, 0) => assert!(
-            matches!(
-                code,
-                Code::InvalidArgument | Code::ResourceExhausted | Code::PermissionDenied | Code::Internal
-            ),
+            matches!(code, Code::InvalidArgument | Code::ResourceExhausted | Code::PermissionDenied),
             "{call}: unexpected code for a rejected request: {code:?}"
         ),
         (0, _) => assert!(matches!(code, Code::Ok | Code::NotFound), "{call}: {code:?}"),

@@ -43,10 +43,18 @@ impl From<Unbounded> for Status {
                     format!("is {bytes} bytes, and no string may exceed {STRING_BYTES_MAX}; shorten it");
                 InvalidField::over_limit(field, problem).into()
             }
-            // tonic reports a smaller request that does not decode with the same code.
-            Unbounded::Malformed => Status::internal("failed to decode Protobuf message"),
+            Unbounded::Malformed => malformed("failed to decode Protobuf message"),
         }
     }
+}
+
+/// The error for a request that does not decode.
+pub(crate) fn malformed(cause: &str) -> Status {
+    InvalidField::new(
+        "request",
+        format!("{cause}; encode it with code generated from the server's proto files"),
+    )
+    .into()
 }
 
 /// The descriptor of each message as the server stubs decode it, by its name, such as `.bbq.v1.AckRequest`.

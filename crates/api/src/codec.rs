@@ -63,7 +63,8 @@ impl<D: Decoder<Item: Name, Error = Status>> Decoder for BoundedDecoder<D> {
 impl<D: Decoder<Item: Name, Error = Status>> BoundedDecoder<D> {
     fn check_and_decode(&mut self, request: &mut DecodeBuf<'_>) -> Result<Option<D::Item>, Status> {
         bounds::check::<D::Item>(request.chunk())?;
-        self.0.decode(request)
+        // tonic would answer INTERNAL, which blames the server.
+        self.0.decode(request).map_err(|status| bounds::malformed(status.message()))
     }
 }
 
