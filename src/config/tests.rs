@@ -96,6 +96,18 @@ fn an_unknown_key_is_reported_with_its_source_and_a_suggestion() {
 }
 
 #[test]
+fn a_value_of_the_wrong_type_is_reported_without_the_names_of_rust_types() {
+    for (text, expected) in [
+        ("[limits]\nbatch_items = 'many'", "bbq.toml: limits.batch_items: expected a whole number, 0 "),
+        ("[limits]\nbatch_items = -1", "bbq.toml: limits.batch_items: expected a whole number, 0 "),
+        ("limits = 1", "bbq.toml: limits: expected a table"),
+    ] {
+        let error = rejected(text, &[], &[]);
+        assert!(error.starts_with(expected), "{error}");
+    }
+}
+
+#[test]
 fn an_invalid_value_is_reported_with_its_source() {
     for (error, parts) in [
         (

@@ -53,7 +53,31 @@ pub fn describe_error(data: &Figment, error: &figment::Error) -> String {
             Some(value) => format!("{path} is {value:?}: {}", flatten_to_one_line(text)),
             None => format!("{path}: {}", flatten_to_one_line(text)),
         },
+        Kind::InvalidType(found, expected) | Kind::InvalidValue(found, expected) => {
+            format!(
+                "{path}: expected {}, found {}",
+                describe_type(expected),
+                flatten_to_one_line(&found.to_string())
+            )
+        }
         kind => format!("{path}: {}", flatten_to_one_line(&kind.to_string())),
+    }
+}
+
+/// Replaces the name of a Rust type, as serde reports it, by what to write in the file.
+fn describe_type(expected: &str) -> &str {
+    match expected {
+        "u8" => "a whole number, 0 to 255",
+        "u16" => "a whole number, 0 to 65535",
+        "u32" => "a whole number, 0 to 4294967295",
+        "u64" | "usize" => "a whole number, 0 or more",
+        "f32" | "f64" => "a number",
+        "a boolean" => "true or false",
+        "a sequence" => "a list in [brackets]",
+        "a map" => "a table",
+        _ if expected.starts_with("a nonzero ") => "a whole number, 1 or more",
+        _ if expected.starts_with("struct ") => "a table",
+        _ => expected,
     }
 }
 
