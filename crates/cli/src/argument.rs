@@ -2,10 +2,13 @@
 //!
 //! Every error states the allowed range or gives an example of a valid value.
 
+use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use anyhow::bail;
 use bbq_client::proto::{Grant, Permission};
+use bbq_types::{LEASE_MAX, LEASE_MIN, RETRY_DELAY_MAX};
 
 /// Byte units and their multipliers.
 const UNITS: [(&str, u64); 5] = [("", 1), ("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30)];
@@ -68,6 +71,12 @@ pub(super) fn breaker_failures(text: &str) -> Result<Switch<u32>, String> {
 
 /// Parses a duration such as `30s`, `5m`, `1h 30m` or `500ms`.
 pub fn duration(text: &str) -> Result<Duration, String> {
+    // To `humantime`, `5M` is five months.
+    if text.split(|character: char| !character.is_alphabetic()).any(|unit| unit == "M") {
+        return Err(
+            "M could mean minutes or months; give m for minutes, or a number of days, such as 30d".to_owned()
+        );
+    }
     let duration = humantime::parse_duration(text).map_err(|error| match error {
         humantime::DurationError::NumberOverflow => "the duration is too long".to_owned(),
         _ if text.trim_start().starts_with('-') => "it must not be negative".to_owned(),
@@ -78,6 +87,26 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         return Err("give whole milliseconds; smaller units are not supported".to_owned());
     }
     Ok(duration)
+}
+
+/// Parses a time to wait. Scripts compute it from a clock, so a negative one means no wait.
+pub(super) fn wait(text: &str) -> Result<Duration, String> {
+    match text.strip_prefix('-') {
+        Some(elapsed) => duration(elapsed).map(|_| Duration::ZERO),
+        None => duration(text),
+    }
+}
+
+/// Parses the delay of a nack. The server would shorten a longer one without a word.
+pub(super) fn nack_delay(text: &str) -> Result<Duration, String> {
+    let delay = Some(wait(text)?).filter(|&delay| delay <= RETRY_DELAY_MAX.into());
+    delay.ok_or_else(|| "give at most 30days".to_owned())
+}
+
+/// Parses the duration of an extended lease. The server would clamp it without a word.
+pub(super) fn lease_extension(text: &str) -> Result<Duration, String> {
+    let bounds: RangeInclusive<Duration> = LEASE_MIN.into()..=LEASE_MAX.into();
+    Some(duration(text)?).filter(|lease| bounds.contains(lease)).ok_or_else(|| "give 1s to 12h".to_owned())
 }
 
 /// Returns a clap value parser for an integer within `bounds`.
@@ -141,6 +170,17 @@ pub(super) fn attribute(text: &str) -> Result<(String, String), String> {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
         Some(_) | None => Err("give KEY=VALUE".to_owned()),
     }
+}
+
+/// Fails if a repeated `KEY=VALUE` flag gives one key two values. Only the last would count.
+pub(super) fn check_one_value_per_key(flag: &str, pairs: &[(String, String)]) -> anyhow::Result<()> {
+    let mut values = HashMap::new();
+    for (key, value) in pairs {
+        if let Some(other) = values.insert(key, value).filter(|&other| other != value) {
+            bail!("{flag} gives {key:?} the values {other:?} and {value:?}; give each key one value");
+        }
+    }
+    Ok(())
 }
 
 /// Parses `PERMISSION` or `PERMISSION:QUEUES`.
@@ -219,11 +259,29 @@ mod tests {
             ("30", "such as 500ms"),
             ("99999999999999999999h", "too long"),
             ("-1s", "negative"),
+            ("1h 5M", "minutes or months"),
             ("100us", "whole milliseconds"),
             ("1ms 1ns", "whole milliseconds"),
         ] {
             assert!(duration(bad).unwrap_err().contains(expected), "{bad}: {:?}", duration(bad));
         }
+    }
+
+    #[test]
+    fn a_negative_wait_is_none_and_what_the_server_would_clamp_is_rejected() {
+        assert_eq!(wait("-2ms"), Ok(Duration::ZERO));
+        assert_eq!(nack_delay("-1h"), Ok(Duration::ZERO));
+        assert!(wait("--json").is_err());
+        assert!(nack_delay("30d").is_ok() && nack_delay("31d").is_err());
+        assert!(lease_extension("12h").is_ok() && lease_extension("13h").is_err());
+    }
+
+    #[test]
+    fn a_key_may_be_repeated_only_with_the_same_value() {
+        let check =
+            |pairs: [&str; 3]| check_one_value_per_key("--attr", &pairs.map(|it| attribute(it).unwrap()));
+        assert!(check(["a=1", "b=2", "a=1"]).is_ok());
+        assert!(check(["a=1", "b=2", "a=2"]).is_err());
     }
 
     #[test]

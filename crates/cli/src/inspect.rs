@@ -9,7 +9,7 @@ use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use super::GlobalArgs;
-use super::argument::{attribute, integer};
+use super::argument::{attribute, check_one_value_per_key, integer};
 use super::connection::with_client;
 use super::layout::ellipsize;
 use super::output::{
@@ -106,6 +106,7 @@ pub(super) enum StateFlag {
 
 impl Peek {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        check_one_value_per_key("--attr", &self.attributes)?;
         let filter = message_filter(self.state, self.attributes);
         with_client(global, async |client| {
             let fetch_page = async |page| client.peek_matching(&self.queue, filter.clone(), page).await;

@@ -8,7 +8,7 @@ use bbq_client::{Client, proto};
 use clap::{Args, Subcommand};
 
 use super::GlobalArgs;
-use super::argument::{attribute, integer};
+use super::argument::{attribute, check_one_value_per_key, integer};
 use super::connection::with_client;
 use super::inspect::{StateFlag, message_filter};
 use super::output::{Output, escape, escape_lines, print_stderr};
@@ -66,6 +66,7 @@ struct PageResult {
 
 impl Explain {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        check_one_value_per_key("--attr", &self.attributes)?;
         with_client(global, async |client| {
             let response = match &self.topic {
                 Some(topic) => {
@@ -135,6 +136,7 @@ impl SelectionArgs {
         &self,
         process_page: impl AsyncFn(proto::DeleteMessagesRequest) -> Result<PageResult>,
     ) -> Result<u64> {
+        check_one_value_per_key("--attr", &self.attributes)?;
         let by_filter = self.messages.is_empty();
         let mut request = proto::DeleteMessagesRequest {
             queue: self.queue.clone(),

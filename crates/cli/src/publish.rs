@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::GlobalArgs;
-use super::argument::{attribute, duration, integer};
+use super::argument::{attribute, check_one_value_per_key, duration, integer, wait};
 use super::connection::with_client;
 use super::output::Output;
 use super::record::{count_with_noun, count_with_verb, json_object};
@@ -80,7 +80,7 @@ struct MessageProperties {
     #[arg(long, default_value_t = 0, value_parser = integer::<u32>(0..=9), allow_negative_numbers = true)]
     priority: u32,
     /// How long each message waits before it can be delivered
-    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
+    #[arg(long, value_name = "DURATION", value_parser = wait, allow_hyphen_values = true)]
     delay: Option<Duration>,
     /// How long each message may wait for a consumer
     #[arg(long, visible_alias = "ttl", value_name = "DURATION", value_parser = duration,
@@ -116,6 +116,7 @@ impl MessageProperties {
 impl Publish {
     pub(super) async fn run(mut self, global: &GlobalArgs) -> Result<()> {
         self.reject_shared_deduplication_id()?;
+        check_one_value_per_key("--attr", &self.properties.attributes)?;
         if let Some(topic) = self.topic.take() {
             return self.publish_to_topic(topic, global).await;
         }

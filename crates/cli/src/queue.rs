@@ -12,7 +12,7 @@ use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use super::GlobalArgs;
-use super::argument::attribute;
+use super::argument::{attribute, check_one_value_per_key};
 use super::connection::with_client;
 use super::declaration::{Declaration, DeclaredQueue};
 use super::output::{
@@ -148,6 +148,7 @@ impl QueueCommand {
                 create_queues_from_file(&client, &file, &mut output).await
             }
             Self::Create(CreateQueueArgs { name, settings, labels, from: None }) => {
+                check_one_value_per_key("--label", &labels)?;
                 let name = name.unwrap_or_default();
                 let request = proto::CreateQueueRequest {
                     name: name.clone(),
@@ -265,6 +266,10 @@ pub(super) async fn warn_if_default_name(client: &Client, name: &str) {
 
 async fn update(client: &Client, args: UpdateQueueArgs, output: &mut Output) -> Result<()> {
     let UpdateQueueArgs { name, labels, remove_labels, settings } = args;
+    check_one_value_per_key("--label", &labels)?;
+    if let Some((key, _)) = labels.iter().find(|(key, _)| remove_labels.contains(key)) {
+        bail!("--label sets {key:?} and --remove-label removes it; give only one of them");
+    }
     let mask = settings.given_field_names();
     if mask.is_empty() && labels.is_empty() && remove_labels.is_empty() {
         bail!("nothing to change; specify a setting, such as --max-attempts 5 (`bbq queue update --help`)");

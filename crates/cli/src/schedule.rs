@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
 
 use super::GlobalArgs;
-use super::argument::{attribute, duration, integer, to_proto_duration};
+use super::argument::{attribute, check_one_value_per_key, duration, integer, to_proto_duration};
 use super::connection::with_client;
 use super::field;
 use super::output::{
@@ -234,6 +234,11 @@ pub(super) fn changed_fields(current: &ScheduleSpec, desired: &ScheduleSpec) -> 
 
 impl ScheduleCommand {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        if let Self::Create(CreateScheduleArgs { spec, .. }) | Self::Update(UpdateScheduleArgs { spec, .. }) =
+            &self
+        {
+            check_one_value_per_key("--attr", spec.attributes.as_deref().unwrap_or_default())?;
+        }
         let mut output = Output::new(global);
         with_client(global, async |client| {
             let (schedule, outcome) = match self {

@@ -11,7 +11,7 @@ use bbq_client::{FailedReceipt, ReceiptFailure};
 use clap::Args;
 use serde_json::json;
 
-use super::argument::{duration, integer};
+use super::argument::{duration, integer, lease_extension, nack_delay, wait};
 use super::connection::with_client;
 use super::output::Output;
 use super::{GlobalArgs, record};
@@ -36,10 +36,10 @@ pub struct Nack {
     #[command(flatten)]
     receipts: ReceiptArgs,
     /// How long the messages wait before their next attempt [default: the queue's backoff]
-    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
+    #[arg(long, value_name = "DURATION", value_parser = nack_delay, allow_hyphen_values = true)]
     delay: Option<Duration>,
     /// Dead-letter the messages instead of retrying them
-    #[arg(long)]
+    #[arg(long, conflicts_with = "delay")]
     dead_letter: bool,
     /// Bring the messages back after --delay (1s by default) without counting the attempt
     #[arg(long, conflicts_with_all = ["dead_letter", "reason"])]
@@ -54,7 +54,7 @@ pub struct Extend {
     #[command(flatten)]
     receipts: ReceiptArgs,
     /// How long each lease lasts from now, 1s to 12h [default: the queue's setting]
-    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
+    #[arg(long, value_name = "DURATION", value_parser = lease_extension, allow_hyphen_values = true)]
     lease_duration: Option<Duration>,
 }
 
@@ -144,7 +144,7 @@ pub struct Receive {
         allow_negative_numbers = true)]
     max: u32,
     /// How long to wait for the first message, up to 60s
-    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true,
+    #[arg(long, value_name = "DURATION", value_parser = wait, allow_hyphen_values = true,
         default_value = "0s")]
     wait: Duration,
     /// How long each lease lasts, 1s to 12h [default: the queue's setting]

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::GlobalArgs;
-use super::argument::attribute;
+use super::argument::{attribute, check_one_value_per_key};
 use super::connection::with_client;
 use super::output::{Column, Output};
 use super::record::{empty_list_hint, format_timestamp, json_object};
@@ -72,7 +72,7 @@ impl TopicCommand {
                 output.print_result(format_args!("topic {name} was deleted"), &json!({"deleted": name}))
             }
             Self::Bind(binding) => {
-                let (topic, queue, binding_proto) = binding.into_parts();
+                let (topic, queue, binding_proto) = binding.into_parts()?;
                 client.create_binding(&topic, binding_proto.clone()).await?;
                 output.print_result(
                     format_args!("queue {queue} is bound to {topic}"),
@@ -80,7 +80,7 @@ impl TopicCommand {
                 )
             }
             Self::Unbind(binding) => {
-                let (topic, queue, binding_proto) = binding.into_parts();
+                let (topic, queue, binding_proto) = binding.into_parts()?;
                 client.delete_binding(&topic, binding_proto.clone()).await?;
                 let json = json!({"unbound": binding_json(&topic, &binding_proto)});
                 output.print_result(format_args!("queue {queue} is unbound from {topic}"), &json)
@@ -91,10 +91,11 @@ impl TopicCommand {
 }
 
 impl BindingArgs {
-    fn into_parts(self) -> (String, String, proto::Binding) {
+    fn into_parts(self) -> Result<(String, String, proto::Binding)> {
         let Self { topic, queue, pattern, attributes } = self;
+        check_one_value_per_key("--attr", &attributes)?;
         let attributes = attributes.into_iter().collect();
-        (topic, queue.clone(), proto::Binding { queue, pattern, attributes })
+        Ok((topic, queue.clone(), proto::Binding { queue, pattern, attributes }))
     }
 }
 
