@@ -1,6 +1,7 @@
 //! `RedriveMessages`: moves dead letters back to their source queues.
 //!
-//! The request names a dead-letter queue, or a queue whose own dead letters are meant.
+//! The request names a dead-letter queue, or a queue whose own dead letters are meant. With a target and no
+//! source, it always means the messages that are in the named queue, so it also empties an ordinary queue.
 //!
 //! A redrive scans the dead-letter queue once, up to the last message that existed when it started, and moves
 //! the ready messages, and those that have died there again. If the request names no target queue, a message
@@ -49,6 +50,8 @@ struct RedriveRun {
     /// The exclusive end of the scan: the queue's next sequence number at the time the redrive started.
     scan_end: Sequence,
     moved: u64,
+    /// The number of selected messages that could not be moved.
+    skipped: u64,
     /// The destinations so far, for the audit log.
     destinations: BTreeSet<QueueName>,
     moves_left: u64,
@@ -94,8 +97,8 @@ impl Services {
             self.broker.show(target.clone()).await?;
         }
         let mut view = self.broker.show(queue.clone()).await?;
-        let names_other_source = source.as_ref().is_some_and(|source| *source != queue);
-        if !names_other_source && !self.holds_dead_letters(&view).await? {
+        let means_own_messages = source.as_ref().map_or(target.is_some(), |source| *source != queue);
+        if !means_own_messages && !self.holds_dead_letters(&view).await? {
             let Some(found) = self.find_dead_letter_queue(&caller, &view.record).await? else {
                 let nothing_moved = proto::RedriveMessagesResponse::default();
                 return Ok(Box::pin(futures_util::stream::iter([Ok(nothing_moved)])));
@@ -114,6 +117,7 @@ impl Services {
             scan_position: Sequence(0),
             scan_end: view.record.next_sequence,
             moved: 0,
+            skipped: 0,
             destinations: BTreeSet::new(),
             moves_left,
             selected,
@@ -194,7 +198,12 @@ impl RedriveRun {
         let remaining =
             if next.is_some() { (view.depth.ready + view.depth.dead).min(self.moves_left) } else { 0 };
         let dead_letter_queue = self.queue.to_string();
-        let progress = proto::RedriveMessagesResponse { moved: self.moved, remaining, dead_letter_queue };
+        let progress = proto::RedriveMessagesResponse {
+            moved: self.moved,
+            remaining,
+            dead_letter_queue,
+            skipped: self.skipped,
+        };
         Ok((progress, next.map(|scan_position| Self { scan_position, ..self })))
     }
 
@@ -206,7 +215,14 @@ impl RedriveRun {
             if moves.len() as u64 == self.moves_left || peeked.message.sequence >= self.scan_end {
                 break;
             }
-            moves.extend(self.plan_move(peeked).await?);
+            let source = dead_letter_source(&peeked.message.content);
+            if self.source.is_some() && self.source != source {
+                continue;
+            }
+            match self.plan_move(peeked, source).await? {
+                Some(planned) => moves.push(planned),
+                None => self.skipped += 1,
+            }
         }
         if moves.is_empty() {
             return Ok(page.next);
@@ -254,15 +270,12 @@ impl RedriveRun {
     async fn plan_move(
         &mut self,
         PeekedMessage { message, sub_queue, state, .. }: PeekedMessage,
+        source: Option<QueueName>,
     ) -> Result<Option<MessageMove>, Status> {
         if !matches!(state, MessageState::Ready | MessageState::Dead) {
             return Ok(None);
         }
-        let dead_letter_source = dead_letter_source(&message.content);
-        if self.source.is_some() && self.source != dead_letter_source {
-            return Ok(None);
-        }
-        let target = self.target.clone().or(dead_letter_source);
+        let target = self.target.clone().or(source);
         let Some(target) = target.filter(|target| *target != self.queue) else { return Ok(None) };
         if self.target.is_none() && !self.source_exists(&target).await? {
             return Ok(None);

@@ -3,7 +3,7 @@
 //! A request selects by sequence number or by filter. A filter scans a bounded part of the queue per call and
 //! returns a page token, so that a large queue cannot monopolize the broker.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use bbq_broker::{MessageState, Page, PageRequest, PeekedMessage, SelectedMessage, attribute};
 use bbq_types::{Attributes, QueueName, Sequence};
@@ -60,6 +60,14 @@ pub(super) struct Selection {
     pub(super) page_token: String,
 }
 
+/// What one call found for a [`Selection`].
+struct Selected {
+    messages: Vec<SelectedMessage>,
+    /// The listed sequences that are not in the queue.
+    missing: Vec<u64>,
+    next_page_token: String,
+}
+
 impl Services {
     /// Returns a page of matching messages. The page can be empty without being the last.
     pub(super) async fn peek_matching(
@@ -83,12 +91,13 @@ impl Services {
         Ok(page)
     }
 
-    /// Resolves a selection to messages, and returns them with the next page token.
+    /// Resolves a selection to messages. `remedy_for_all` says how to act on all messages instead.
     async fn select(
         &self,
         queue: &QueueName,
         selection: Selection,
-    ) -> Result<(Vec<SelectedMessage>, String), Status> {
+        remedy_for_all: &str,
+    ) -> Result<Selected, Status> {
         let Selection { sequences, filter, page_token } = selection;
         if let Some(proto::MessageFilter { state, attributes }) = filter {
             if !sequences.is_empty() {
@@ -96,23 +105,30 @@ impl Services {
             }
             let filter = Filter::new("filter.", state, attributes)?;
             if filter.state.is_none() && filter.attributes.is_empty() {
-                let problem = "select messages by sequence, state or attributes (to delete all messages, use \
-                     PurgeQueue or `bbq queue purge`)";
+                let problem = format!("select messages by sequence, state or attributes ({remedy_for_all})");
                 return Err(InvalidField::new("filter", problem).into());
             }
-            let page = self
-                .peek_matching(
-                    queue,
-                    &filter,
-                    validate::page_request(&page_token, PAGE_SIZE_MAX, PAGE_SIZE_MAX)?,
-                )
-                .await?;
-            return Ok((page.items.iter().map(to_selected_message).collect(), wire::page_token(page.next)));
+            let page_request = validate::page_request(&page_token, PAGE_SIZE_MAX, PAGE_SIZE_MAX)?;
+            let page = self.peek_matching(queue, &filter, page_request).await?;
+            let messages = page.items.iter().map(to_selected_message).collect();
+            return Ok(Selected {
+                messages,
+                missing: Vec::new(),
+                next_page_token: wire::page_token(page.next),
+            });
         }
         validate::item_count("sequences", sequences.len(), self.limits.batch_items)?;
-        let mut candidates = Vec::new();
-        self.find_messages(queue, sequences, |peeked| candidates.push(to_selected_message(&peeked))).await?;
-        Ok((candidates, String::new()))
+        if !page_token.is_empty() {
+            return Err(InvalidField::new("page_token", "applies to a filter only; leave it unset").into());
+        }
+        let mut missing: BTreeSet<_> = sequences.iter().copied().collect();
+        let mut messages = Vec::new();
+        let on_found = |peeked: PeekedMessage| {
+            missing.remove(&peeked.message.sequence.0);
+            messages.push(to_selected_message(&peeked));
+        };
+        self.find_messages(queue, sequences, on_found).await?;
+        Ok(Selected { messages, missing: missing.into_iter().collect(), next_page_token: String::new() })
     }
 
     pub(super) async fn delete_selected(
@@ -120,10 +136,11 @@ impl Services {
         queue: QueueName,
         selection: Selection,
     ) -> Result<proto::DeleteMessagesResponse, Status> {
-        let (candidates, next_page_token) = self.select(&queue, selection).await?;
+        let remedy = "to delete all messages, use PurgeQueue or `bbq queue purge`";
+        let Selected { messages, missing, next_page_token } = self.select(&queue, selection, remedy).await?;
         let deleted =
-            if candidates.is_empty() { 0 } else { self.broker.delete_messages(queue, candidates).await? };
-        Ok(proto::DeleteMessagesResponse { deleted, next_page_token })
+            if messages.is_empty() { 0 } else { self.broker.delete_messages(queue, messages).await? };
+        Ok(proto::DeleteMessagesResponse { deleted, next_page_token, missing })
     }
 
     pub(super) async fn promote_selected(
@@ -131,11 +148,20 @@ impl Services {
         queue: QueueName,
         selection: Selection,
     ) -> Result<proto::PromoteMessagesResponse, Status> {
-        let (candidates, next_page_token) = self.select(&queue, selection).await?;
-        let sequences: Vec<_> = candidates.into_iter().map(|candidate| candidate.sequence).collect();
+        use proto::MessageState::{Blocked, Dead, Leased, Ready};
+
+        if let Some(Ready | Leased | Blocked | Dead) =
+            selection.filter.as_ref().map(proto::MessageFilter::state)
+        {
+            let problem = "only scheduled and retrying messages can be promoted; select one of those states";
+            return Err(InvalidField::new("filter.state", problem).into());
+        }
+        let remedy = "to promote all messages, select the state scheduled, and then retrying";
+        let Selected { messages, missing, next_page_token } = self.select(&queue, selection, remedy).await?;
+        let sequences: Vec<_> = messages.into_iter().map(|message| message.sequence).collect();
         let promoted =
             if sequences.is_empty() { 0 } else { self.broker.promote_messages(queue, sequences).await? };
-        Ok(proto::PromoteMessagesResponse { promoted, next_page_token })
+        Ok(proto::PromoteMessagesResponse { promoted, next_page_token, missing })
     }
 
     /// Calls `on_found` for each of `sequences` that is in the queue, in ascending order.

@@ -42,7 +42,11 @@ export class Actions {
       const number = await run(this.#queue, selection, (number) =>
         showProgress(`${progressLabel} messages: ${count(number)} so far`),
       );
-      showSuccess(`${doneLabel} ${plural(number, "message")}.`);
+      const unchanged = (selection.sequences?.length ?? 0) - number;
+      let text = `${doneLabel} ${plural(number, "message")}.`;
+      if (unchanged > 0) text += ` ${count(unchanged)} had left the queue or did not qualify.`;
+      else if (!number) text += " None qualified.";
+      showSuccess(text);
     } catch (error) {
       showError(`${progressLabel} messages failed`, error);
     }

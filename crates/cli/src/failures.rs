@@ -115,6 +115,9 @@ impl Failures {
             count_with_noun(promoted + redriven, "message"),
             count_with_noun(redriven, "dead letter")
         );
+        if promoted + redriven == 0 {
+            self.explain_no_effect("waits for a backoff or is a dead letter");
+        }
         output.print_result(text, &json!({"queue": self.queue, "promoted": promoted, "redriven": redriven}))
     }
 
@@ -127,8 +130,20 @@ impl Failures {
         }
         let deleted = client.delete_failures(&self.queue, self.filter()).await;
         let deleted = deleted.map_err(|error| self.interrupted(error))?;
+        if deleted == 0 {
+            self.explain_no_effect("has failed");
+        }
         let json = json!({"queue": self.queue, "deleted": deleted});
         output.print_result(format_args!("{} deleted", count_with_noun(deleted, "message")), &json)
+    }
+
+    /// Says that no selected message meets the `condition` of a retry or a deletion.
+    fn explain_no_effect(&self, condition: &str) {
+        let queue = &self.queue;
+        let matching = if self.filter() == FailureFilter::default() { "" } else { "matching " };
+        print_stderr(format_args!(
+            "no {matching}message of {queue} {condition}; `bbq failures {queue}` shows the failed ones"
+        ));
     }
 
     /// Adds a hint to an error that can end a retry or a deletion halfway.

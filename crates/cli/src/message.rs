@@ -2,8 +2,13 @@
 //!
 //! Messages are selected by sequence number or by a filter. A filter is applied page by page, so a failure
 //! can leave it partly applied; the error then says how many messages were affected.
+//!
+//! A filter that matches nothing is not an error. A listed message that is missing is one, because it may have
+//! been processed.
 
-use anyhow::{Context as _, Result};
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, Result, bail};
 use bbq_client::{Client, proto};
 use clap::{Args, Subcommand};
 
@@ -58,9 +63,11 @@ pub struct SelectionArgs {
     attributes: Vec<(String, String)>,
 }
 
-/// The result of acting on one page of the queue's messages.
+/// The result of acting on one or all pages of the queue's messages.
 struct PageResult {
     affected_count: u64,
+    /// The listed messages that are not in the queue.
+    missing: Vec<u64>,
     next_page_token: String,
 }
 
@@ -101,41 +108,62 @@ impl Explain {
 impl MessageCommand {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         with_client(global, async |client| {
-            let (selection, affected, verb) = match self {
-                Self::Delete(selection) => {
-                    let affected = selection.for_each_page(async |page| delete(&client, page).await).await?;
-                    (selection, affected, "deleted")
-                }
-                Self::Promote(selection) => {
-                    let affected = selection.for_each_page(async |page| promote(&client, page).await).await?;
-                    (selection, affected, "promoted")
-                }
+            let (selection, result, verb) = match &self {
+                Self::Delete(selection) => (
+                    selection,
+                    selection.for_each_page(async |page| delete(&client, page).await).await?,
+                    "deleted",
+                ),
+                Self::Promote(selection) => (
+                    selection,
+                    selection.for_each_page(async |page| promote(&client, page).await).await?,
+                    "promoted",
+                ),
             };
-            warn_if_incomplete(&selection.queue, &selection.messages, affected);
-            let json = json_object([("queue", selection.queue.as_str().into()), (verb, affected.into())]);
+            let PageResult { affected_count: affected, missing, .. } = result;
+            let queue = &selection.queue;
+            let json = json_object([("queue", queue.as_str().into()), (verb, affected.into())]);
             Output::new(global)
-                .print_result(format!("{} {verb}", count_with_noun(affected, "message")), &json.into())
+                .print_result(format!("{} {verb}", count_with_noun(affected, "message")), &json.into())?;
+            let found =
+                selection.messages.iter().collect::<BTreeSet<_>>().len().saturating_sub(missing.len());
+            let unaffected = (found as u64).saturating_sub(affected);
+            let is_unmatched = selection.messages.is_empty() && affected == 0;
+            match &self {
+                Self::Delete(_) if is_unmatched => {
+                    print_stderr(format_args!("no message of {queue} matches"));
+                }
+                Self::Promote(_) if is_unmatched => {
+                    print_stderr(format_args!("no scheduled or retrying message of {queue} matches"));
+                }
+                Self::Delete(_) if unaffected > 0 => {
+                    bail!("{} left {queue} before the deletion", count_with_noun(unaffected, "message"));
+                }
+                Self::Promote(_) if unaffected > 0 => print_stderr(format_args!(
+                    "{} neither scheduled nor retrying",
+                    count_with_verb(unaffected, "message")
+                )),
+                Self::Delete(_) | Self::Promote(_) => {}
+            }
+            if let Some(first) = missing.first() {
+                let sequences: Vec<_> = missing.iter().map(u64::to_string).collect();
+                bail!(
+                    "{queue} has no message {}; `bbq explain {queue} {first}` says what is known",
+                    sequences.join(", ")
+                );
+            }
+            Ok(())
         })
         .await
     }
 }
 
-/// Prints a hint if fewer messages were affected than the user listed.
-pub(super) fn warn_if_incomplete(queue: &str, listed: &[u64], affected: u64) {
-    if affected < listed.len() as u64 {
-        print_stderr(format_args!(
-            "some messages were missing or in another state; \
-             `bbq explain {queue}` followed by a sequence shows that message's state"
-        ));
-    }
-}
-
 impl SelectionArgs {
-    /// Calls `process_page` for each page of the selection, and returns the number of affected messages.
+    /// Calls `process_page` for each page of the selection, and adds up the affected messages.
     async fn for_each_page(
         &self,
         process_page: impl AsyncFn(proto::DeleteMessagesRequest) -> Result<PageResult>,
-    ) -> Result<u64> {
+    ) -> Result<PageResult> {
         check_one_value_per_key("--attr", &self.attributes)?;
         let by_filter = self.messages.is_empty();
         let mut request = proto::DeleteMessagesRequest {
@@ -155,23 +183,24 @@ impl SelectionArgs {
                 })?
             };
             affected += page.affected_count;
-            request.page_token = page.next_page_token;
-            if request.page_token.is_empty() {
-                return Ok(affected);
+            if page.next_page_token.is_empty() {
+                return Ok(PageResult { affected_count: affected, ..page });
             }
+            request.page_token = page.next_page_token;
         }
     }
 }
 
 async fn delete(client: &Client, request: proto::DeleteMessagesRequest) -> Result<PageResult> {
-    let proto::DeleteMessagesResponse { deleted, next_page_token } = client.delete_messages(request).await?;
-    Ok(PageResult { affected_count: deleted, next_page_token })
+    let proto::DeleteMessagesResponse { deleted, missing, next_page_token } =
+        client.delete_messages(request).await?;
+    Ok(PageResult { affected_count: deleted, missing, next_page_token })
 }
 
 async fn promote(client: &Client, request: proto::DeleteMessagesRequest) -> Result<PageResult> {
     let proto::DeleteMessagesRequest { queue, sequences, filter, page_token } = request;
     let request = proto::PromoteMessagesRequest { queue, sequences, filter, page_token };
-    let proto::PromoteMessagesResponse { promoted, next_page_token } =
+    let proto::PromoteMessagesResponse { promoted, missing, next_page_token } =
         client.promote_messages(request).await?;
-    Ok(PageResult { affected_count: promoted, next_page_token })
+    Ok(PageResult { affected_count: promoted, missing, next_page_token })
 }

@@ -20,8 +20,8 @@ use super::output::{
     Output, confirm_on_terminal, is_interactive, print_stderr,
 };
 use super::record::{
-    circuit_state_name, count_with_noun, empty_list_hint, field_line, format_timestamp, json_object,
-    queue_state,
+    circuit_state_name, count_with_noun, count_with_verb, empty_list_hint, field_line, format_timestamp,
+    json_object, queue_state,
 };
 use super::settings::{
     SettingsArgs, check_complete, flag_names, has_parts, merge_parts, settings_json, split_into_flags,
@@ -156,9 +156,11 @@ impl QueueCommand {
                     labels: labels.into_iter().collect(),
                     validate_only: false,
                 };
+                let existed = client.get_queue(&name).await.is_ok();
                 let queue = client.create_queue_from(request).await?;
                 warn_if_default_name(&client, &name).await;
-                output.print_result(format_args!("queue {name} is ready"), &queue_json(&queue))
+                let outcome = if existed { "already exists with these settings" } else { "is ready" };
+                output.print_result(format_args!("queue {name} {outcome}"), &queue_json(&queue))
             }
             Self::Show { name } => {
                 let queue = client.get_queue(&name).await?;
@@ -177,13 +179,13 @@ impl QueueCommand {
             Self::Update(args) => update(&client, args, &mut output).await,
             Self::Pause { name } => {
                 let settings = proto::QueueSettings { paused: true, ..Default::default() };
-                let queue = client.update_queue(&name, settings, vec!["paused".to_owned()]).await?;
-                output.print_result(format_args!("queue {name} is paused"), &queue_json(&queue))
+                let updated = Updated::by(&client, pause_request(&name, settings)).await?;
+                updated.print(&mut output, "is paused", "was already paused")
             }
             Self::Resume { name } => {
-                let settings = proto::QueueSettings::default();
-                let queue = client.update_queue(&name, settings, vec!["paused".to_owned()]).await?;
-                output.print_result(format_args!("queue {name} was resumed"), &queue_json(&queue))
+                let updated =
+                    Updated::by(&client, pause_request(&name, proto::QueueSettings::default())).await?;
+                updated.print(&mut output, "was resumed", "was not paused")
             }
             Self::Delete { name, yes } => {
                 if !yes && is_interactive() {
@@ -194,6 +196,7 @@ impl QueueCommand {
             }
             Self::Purge { name } => {
                 let purged = client.purge_queue(&name).await?;
+                warn_if_leased_messages_stay(&client, &name).await;
                 let json = json!({"queue": name, "purged": purged});
                 output.print_result(
                     format_args!("{} removed from {name}", count_with_noun(purged, "message")),
@@ -202,6 +205,49 @@ impl QueueCommand {
             }
         })
         .await
+    }
+}
+
+/// A queue before and after an update.
+struct Updated {
+    /// `None` if it could not be read, or if the update created it as a default dead-letter queue.
+    before: Option<proto::Queue>,
+    after: proto::Queue,
+}
+
+impl Updated {
+    async fn by(client: &Client, request: proto::UpdateQueueRequest) -> Result<Self> {
+        let before = client.get_queue(&request.name).await.ok();
+        Ok(Self { before, after: client.update_queue_from(request).await? })
+    }
+
+    /// Prints the queue's name, followed by `changed` or `unchanged`.
+    fn print(&self, output: &mut Output, changed: &str, unchanged: &str) -> Result<()> {
+        let Self { before, after } = self;
+        let is_same =
+            |before: &proto::Queue| before.settings == after.settings && before.labels == after.labels;
+        let outcome = if before.as_ref().is_some_and(is_same) { unchanged } else { changed };
+        output.print_result(format_args!("queue {} {outcome}", after.name), &queue_json(after))
+    }
+}
+
+/// A request that changes only `paused`, to its value in `settings`.
+fn pause_request(name: &str, settings: proto::QueueSettings) -> proto::UpdateQueueRequest {
+    proto::UpdateQueueRequest {
+        name: name.to_owned(),
+        settings: Some(settings),
+        update_mask: Some(prost_types::FieldMask { paths: vec!["paused".to_owned()] }),
+        ..Default::default()
+    }
+}
+
+async fn warn_if_leased_messages_stay(client: &Client, name: &str) {
+    let stats = client.get_queue(name).await.ok().and_then(|queue| queue.stats);
+    if let Some(leased) = stats.map(|stats| stats.leased).filter(|&leased| leased > 0) {
+        print_stderr(format_args!(
+            "{} kept; `bbq message delete {name} --state leased` deletes such messages",
+            count_with_verb(leased, "leased message")
+        ));
     }
 }
 
@@ -292,11 +338,16 @@ async fn update(client: &Client, args: UpdateQueueArgs, output: &mut Output) -> 
         settings: Some(settings),
         update_mask: Some(prost_types::FieldMask { paths: mask }),
         labels: labels.into_iter().collect(),
-        remove_labels,
+        remove_labels: remove_labels.clone(),
         ..Default::default()
     };
-    let queue = client.update_queue_from(request).await?;
-    output.print_result(format_args!("queue {name} was updated"), &queue_json(&queue))
+    let updated = Updated::by(client, request).await?;
+    if let Some(before) = &updated.before {
+        for key in remove_labels.iter().filter(|&key| !before.labels.contains_key(key)) {
+            print_stderr(format_args!("queue {name} had no label {key:?}"));
+        }
+    }
+    updated.print(output, "was updated", "already had these settings and labels")
 }
 
 fn queue_json(queue: &proto::Queue) -> Value {

@@ -1,12 +1,14 @@
-//! `bbq redrive QUEUE`: moves dead letters back to their source queues.
+//! `bbq redrive QUEUE`: moves dead letters back to their source queues, or the messages of any queue to
+//! `--target`.
 //!
 //! The server skips messages that it cannot move. This command then samples the remaining ones, and prints
-//! why they were skipped and what to do about it. One call covers one dead-letter queue, so the command also
-//! looks for dead letters of the queue in its other one.
+//! why they were skipped and what to do about it, and fails. One call covers one dead-letter queue, so the
+//! command also looks for dead letters of the queue in its other one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
+use bbq_client::proto::RedriveMessagesResponse as Progress;
 use bbq_client::{Client, Error, PageRequest, proto};
 use bbq_types::QueueName;
 use clap::Args;
@@ -25,7 +27,8 @@ const SAMPLE_SIZE: u32 = 1000;
 
 #[derive(Debug, Args)]
 pub struct Redrive {
-    /// The queue whose dead letters to move back, or a dead-letter queue
+    /// The queue whose dead letters to move back, or a dead-letter queue. With --target and without --source,
+    /// the queue whose own messages to move
     queue: String,
     /// The sequence numbers of the messages in the dead-letter queue [default: all]
     #[arg(value_name = "MESSAGE", value_parser = integer::<u64>(1..=u64::MAX))]
@@ -61,41 +64,98 @@ struct SourceSample {
 }
 
 impl Redrive {
-    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+    pub(super) async fn run(mut self, global: &GlobalArgs) -> Result<()> {
+        self.messages.sort_unstable();
+        self.messages.dedup();
         with_client(global, async |client| {
-            let (moved, scanned) = self.redrive_and_report(&client, global).await?;
+            let mut progress = self.redrive_and_report(&client, global).await?;
             let queue = client.get_queue(&self.queue).await?;
             warn_if_dead_letters_wait(&queue);
-            let is_complete = self.count.is_some_and(|count| moved >= count)
-                || !self.messages.is_empty() && moved >= self.messages.len() as u64;
-            if is_complete || !self.source.is_empty() && self.source != self.queue {
+            if self.is_complete(progress.moved) {
                 return Ok(());
             }
-            // Sequence numbers refer to one queue, and the name of a dead-letter queue means its contents.
-            let means_all_dead_letters = self.messages.is_empty() && scanned != self.queue;
-            for other in dead_letter_queues(&queue) {
-                if other == scanned
-                    || other == self.target
-                    || !self.may_have_dead_letters_in(&client, &other).await?
-                {
-                    continue;
-                }
-                let rest = Self {
-                    queue: other,
-                    messages: Vec::new(),
-                    count: self.count.map(|count| count.saturating_sub(moved)),
-                    source: self.queue.clone(),
-                    target: self.target.clone(),
-                };
-                if means_all_dead_letters {
-                    rest.redrive_and_report(&client, global).await?;
-                } else {
-                    rest.suggest();
-                }
+            if self.source.is_empty() || self.source == self.queue {
+                self.redrive_other_queues(&client, global, &queue, &mut progress).await?;
+            } else if progress.moved + progress.skipped == 0
+                && let Err(Error::NotFound(_)) = client.get_queue(&self.source).await
+            {
+                let Self { queue, source, .. } = &self;
+                bail!("there is no queue {source}, and no message of {queue} came from it; check --source");
             }
-            Ok(())
+            self.check_fulfilled(&queue, &progress)
         })
         .await
+    }
+
+    /// Whether `moved` messages are all that `--count` or the listed messages ask for.
+    fn is_complete(&self, moved: u64) -> bool {
+        self.count.is_some_and(|count| moved >= count)
+            || !self.messages.is_empty() && moved >= self.messages.len() as u64
+    }
+
+    /// Whether the command means all dead letters of `self.queue`, wherever they are. Sequence numbers refer
+    /// to one queue, and so does a name for which the server `scanned` that queue itself.
+    fn means_all_dead_letters(&self, scanned: &str) -> bool {
+        self.messages.is_empty() && scanned != self.queue
+    }
+
+    /// Moves or mentions the dead letters of `queue` that the first call did not cover, and adds to its
+    /// `progress`.
+    async fn redrive_other_queues(
+        &self,
+        client: &Client,
+        global: &GlobalArgs,
+        queue: &proto::Queue,
+        progress: &mut Progress,
+    ) -> Result<()> {
+        for other in dead_letter_queues(queue) {
+            if other == progress.dead_letter_queue
+                || other == self.target
+                || self.is_complete(progress.moved)
+                || !self.may_have_dead_letters_in(client, &other).await?
+            {
+                continue;
+            }
+            let rest = Self {
+                queue: other,
+                messages: Vec::new(),
+                count: self.count.map(|count| count.saturating_sub(progress.moved)),
+                source: self.queue.clone(),
+                target: self.target.clone(),
+            };
+            if self.means_all_dead_letters(&progress.dead_letter_queue) {
+                let Progress { moved, skipped, .. } = rest.redrive_and_report(client, global).await?;
+                progress.moved += moved;
+                progress.skipped += skipped;
+            } else {
+                rest.suggest();
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if messages that the command asked for were not moved.
+    fn check_fulfilled(&self, queue: &proto::Queue, progress: &Progress) -> Result<()> {
+        if self.is_complete(progress.moved) {
+            return Ok(());
+        }
+        let scanned = &progress.dead_letter_queue;
+        if let Some(first) = self.messages.first() {
+            let unmoved = count_with_verb(self.messages.len() as u64 - progress.moved, "listed message");
+            if scanned.is_empty() {
+                bail!("{unmoved} not moved: {} has no dead-letter queue yet", self.queue);
+            }
+            bail!(
+                "{unmoved} not moved: missing from {scanned}, not ready, or from another source; \
+                 `bbq explain {scanned} {first}` shows the state of one"
+            );
+        }
+        let waiting =
+            if self.means_all_dead_letters(scanned) { queue.stats.unwrap_or_default().dead } else { 0 };
+        match progress.skipped + waiting {
+            0 => Ok(()),
+            unmoved => bail!("{} not moved", count_with_verb(unmoved, "message")),
+        }
     }
 
     /// Whether a sample of `other` has dead letters of `self.queue`, or is too small to rule them out.
@@ -121,9 +181,11 @@ impl Redrive {
     }
 
     /// Like [`Self::redrive`], and prints what was moved and what remains in that dead-letter queue.
-    async fn redrive_and_report(&self, client: &Client, global: &GlobalArgs) -> Result<(u64, String)> {
-        let (moved, dead_letter_queue) = self.redrive(client).await?;
-        let queue = if dead_letter_queue.is_empty() { &self.queue } else { &dead_letter_queue };
+    async fn redrive_and_report(&self, client: &Client, global: &GlobalArgs) -> Result<Progress> {
+        let progress = self.redrive(client).await?;
+        let moved = progress.moved;
+        let dead_letter_queue = &progress.dead_letter_queue;
+        let queue = if dead_letter_queue.is_empty() { &self.queue } else { dead_letter_queue };
         // Explain the remaining messages only if the user wanted them moved too.
         let remaining = match self.count {
             Some(count) if moved >= count => None,
@@ -139,17 +201,16 @@ impl Redrive {
             _ => format!("{} moved out of {queue}", count_with_noun(moved, "message")),
         };
         Output::new(global).print_result(text, &json.into())?;
-        super::message::warn_if_incomplete(queue, &self.messages, moved);
         let reasons = remaining.map(|remaining| remaining.reasons(&self.source, &self.target));
         reasons.iter().flatten().for_each(print_stderr);
         if *queue != self.queue {
             warn_if_dead_letters_wait(&client.get_queue(queue).await?);
         }
-        Ok((moved, dead_letter_queue))
+        Ok(progress)
     }
 
-    /// Returns the number of moved messages, and the queue that they were moved out of.
-    async fn redrive(&self, client: &Client) -> Result<(u64, String)> {
+    /// Makes one call, and returns its last report.
+    async fn redrive(&self, client: &Client) -> Result<Progress> {
         let request = proto::RedriveMessagesRequest {
             queue: self.queue.clone(),
             max_messages: self.count.unwrap_or_default(),
@@ -160,16 +221,14 @@ impl Redrive {
         let mut updates = client.redrive(request).await?;
         // Drawn on standard error, if that is a terminal.
         let bar = ProgressBar::no_length().with_style(ProgressStyle::default_bar());
-        let mut moved = 0;
-        let mut dead_letter_queue = String::new();
-        while let Some(progress) = updates.next().await.with_context(|| describe_moved_count(moved))? {
-            moved = progress.moved;
+        let mut last = Progress::default();
+        while let Some(progress) = updates.next().await.with_context(|| describe_moved_count(last.moved))? {
             bar.set_length(progress.moved.saturating_add(progress.remaining));
             bar.set_position(progress.moved);
-            dead_letter_queue = progress.dead_letter_queue;
+            last = progress;
         }
         bar.finish_and_clear();
-        Ok((moved, dead_letter_queue))
+        Ok(last)
     }
 
     async fn inspect_remaining(&self, client: &Client, queue: &str) -> Result<RemainingMessages> {
@@ -225,6 +284,9 @@ impl RemainingMessages {
             let reason = match source {
                 None if source_filter.is_empty() && target.is_empty() => {
                     "published there directly; --target QUEUE moves them".to_owned()
+                }
+                None if source_filter.is_empty() => {
+                    "arrived or requeued during the redrive; redrive again".to_owned()
                 }
                 None => "published there directly".to_owned(),
                 Some(source) if !source_filter.is_empty() && source != source_filter => {

@@ -175,6 +175,25 @@ fn attribute_table<'de, D: Deserializer<'de>>(
 }
 
 impl SpecArgs {
+    /// Changes the given settings of a schedule. Returns it together with `changed` or `unchanged`.
+    async fn apply(
+        &self,
+        client: &Client,
+        name: &str,
+        changed: &'static str,
+        unchanged: &'static str,
+    ) -> Result<(Schedule, &'static str)> {
+        // The server replaces the message as a whole, so the parts that are not given come from the old one.
+        let schedule = client.get_schedule(name).await?;
+        let current = schedule.spec.clone().unwrap_or_default();
+        let desired = self.over(current.clone());
+        let mask = changed_fields(&current, &desired);
+        if mask.is_empty() {
+            return Ok((schedule, unchanged));
+        }
+        Ok((client.update_schedule(name, desired, mask).await?, changed))
+    }
+
     /// Returns `base` with the given settings in place of its own.
     pub(super) fn over(&self, base: ScheduleSpec) -> ScheduleSpec {
         let missed = self.missed.map(|missed| match missed {
@@ -243,16 +262,21 @@ impl ScheduleCommand {
         with_client(global, async |client| {
             let (schedule, outcome) = match self {
                 Self::Create(CreateScheduleArgs { name, spec }) => {
-                    (client.create_schedule(&name, spec.over(ScheduleSpec::default())).await?, "is ready")
+                    let existed = client.get_schedule(&name).await.is_ok();
+                    let outcome = if existed { "already exists with these settings" } else { "is ready" };
+                    (client.create_schedule(&name, spec.over(ScheduleSpec::default())).await?, outcome)
                 }
-                Self::Update(args) => (args.update(&client).await?, "was updated"),
+                Self::Update(args) => {
+                    let (name, spec) = args.into_change()?;
+                    spec.apply(&client, &name, "was updated", "already had these settings").await?
+                }
                 Self::Pause { name } => {
-                    let spec = ScheduleSpec { paused: true, ..Default::default() };
-                    (client.update_schedule(&name, spec, vec!["paused".to_owned()]).await?, "is paused")
+                    let spec = SpecArgs { paused: Some(true), ..SpecArgs::default() };
+                    spec.apply(&client, &name, "is paused", "was already paused").await?
                 }
                 Self::Resume { name } => {
-                    let spec = ScheduleSpec::default();
-                    (client.update_schedule(&name, spec, vec!["paused".to_owned()]).await?, "was resumed")
+                    let spec = SpecArgs { paused: Some(false), ..SpecArgs::default() };
+                    spec.apply(&client, &name, "was resumed", "was not paused").await?
                 }
                 Self::Show { name } => {
                     let schedule = client.get_schedule(&name).await?;
@@ -272,7 +296,8 @@ impl ScheduleCommand {
 }
 
 impl UpdateScheduleArgs {
-    async fn update(mut self, client: &Client) -> Result<Schedule> {
+    /// The schedule's name, and the settings to change.
+    fn into_change(mut self) -> Result<(String, SpecArgs)> {
         if self.no_attrs {
             self.spec.attributes = Some(Vec::new());
         }
@@ -281,12 +306,7 @@ impl UpdateScheduleArgs {
                 "nothing to change; specify a setting, such as --cron @daily (`bbq schedule update --help`)"
             );
         }
-        // The server replaces the message as a whole, so the parts that are not given come from the old one.
-        let schedule = client.get_schedule(&self.name).await?;
-        let current = schedule.spec.clone().unwrap_or_default();
-        let desired = self.spec.over(current.clone());
-        let mask = changed_fields(&current, &desired);
-        Ok(if mask.is_empty() { schedule } else { client.update_schedule(&self.name, desired, mask).await? })
+        Ok((self.name, self.spec))
     }
 }
 

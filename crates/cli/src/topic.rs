@@ -3,7 +3,7 @@
 //! A topic stores nothing. It copies each published message to the queues whose bindings match.
 
 use anyhow::Result;
-use bbq_client::proto;
+use bbq_client::{Client, proto};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
@@ -57,8 +57,10 @@ impl TopicCommand {
         let mut output = Output::new(global);
         with_client(global, async |client| match self {
             Self::Create { name } => {
+                let outcome =
+                    if find(&client, &name).await.is_some() { "already exists" } else { "is ready" };
                 let topic = client.create_topic(&name).await?;
-                output.print_result(format_args!("topic {name} is ready"), &topic_json(&topic))
+                output.print_result(format_args!("topic {name} {outcome}"), &topic_json(&topic))
             }
             Self::List { prefix } => {
                 let mut topics = client.all_topics().await?;
@@ -73,9 +75,12 @@ impl TopicCommand {
             }
             Self::Bind(binding) => {
                 let (topic, queue, binding_proto) = binding.into_parts()?;
+                let existed =
+                    find(&client, &topic).await.is_some_and(|it| it.bindings.contains(&binding_proto));
+                let verb = if existed { "was already" } else { "is" };
                 client.create_binding(&topic, binding_proto.clone()).await?;
                 output.print_result(
-                    format_args!("queue {queue} is bound to {topic}"),
+                    format_args!("queue {queue} {verb} bound to {topic}"),
                     &binding_json(&topic, &binding_proto),
                 )
             }
@@ -88,6 +93,11 @@ impl TopicCommand {
         })
         .await
     }
+}
+
+/// The topic, if it exists and the token may see it.
+async fn find(client: &Client, name: &str) -> Option<proto::Topic> {
+    client.all_topics().await.ok()?.into_iter().find(|topic| topic.name == name)
 }
 
 impl BindingArgs {

@@ -99,3 +99,36 @@ async fn counts_are_pluralized_correctly() {
     assert!(error.contains("0 messages were published before this error"), "{error}");
     assert_eq!(server.run(&["queue", "purge", "q"]).await.ok(), "1 message removed from q\n");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_whose_wanted_state_already_holds_says_so_and_succeeds() {
+    let server = Server::start().await;
+    for (command, unchanged) in [
+        ("queue create q", "already exists"),
+        ("queue update q --max-attempts 3", "already had these settings"),
+        ("queue pause q", "was already paused"),
+        ("queue resume q", "was not paused"),
+        ("topic create t", "already exists"),
+        ("topic bind t q", "was already bound"),
+        ("schedule create s --cron @yearly --queue q", "already exists"),
+        ("schedule update s --body b", "already had these settings"),
+        ("schedule pause s", "was already paused"),
+        ("schedule resume s", "was not paused"),
+    ] {
+        let args: Vec<_> = command.split(' ').collect();
+        assert!(!server.run(&args).await.ok().contains(unchanged), "{command}");
+        assert!(server.run(&args).await.ok().contains(unchanged), "{command}");
+    }
+    server.run(&["publish", "q", "ready"]).await.ok();
+    for (command, note) in [
+        ("message promote q 1", "neither scheduled nor retrying"),
+        ("message delete q --attr a=b", "no message of q matches"),
+        ("failures q --retry", "no message of q waits for a backoff"),
+        ("queue update q --remove-label team", "had no label"),
+    ] {
+        let output = server.run(&command.split(' ').collect::<Vec<_>>()).await;
+        assert!(output.code == Some(0) && output.stderr.contains(note), "{output:?}");
+    }
+    let error = server.run(&["message", "promote", "q", "--state", "ready"]).await.error_line();
+    assert!(error.contains("only scheduled and retrying"), "{error}");
+}

@@ -176,7 +176,7 @@ async fn a_redrive_finds_the_dead_letters_of_a_queue_and_leaves_other_messages_a
     server.run(&["queue", "create", "plain"]).await.ok();
     let client = server.client().await;
     client.publish("plain", "healthy").await.unwrap();
-    let nothing = server.run(&["redrive", "plain", "--target", "other"]).await.ok();
+    let nothing = server.run(&["redrive", "plain"]).await.ok();
     assert_eq!(nothing, "0 messages moved: plain has no dead-letter queue yet\n");
     assert_eq!(client.purge_queue("plain").await.unwrap(), 1);
 
@@ -408,8 +408,9 @@ async fn a_redrive_explains_why_messages_were_skipped() {
   1 leased, scheduled, retrying or blocked; redrive again when they are ready
   2 published there directly; --target QUEUE moves them
   1 from jobs, which is gone; --target QUEUE moves them elsewhere, or create it again
+error: 4 messages were not moved
 ";
-    assert_eq!((output.code, output.stderr.as_str()), (Some(0), expected));
+    assert_eq!((output.code, output.stderr.as_str()), (Some(1), expected));
     assert_eq!(output.stdout, "0 messages moved out of dead\n");
     drop(held);
 }
@@ -524,4 +525,31 @@ async fn a_dead_letter_that_is_published_again_is_an_ordinary_message() {
     let copy = peek().await.items.remove(1);
     assert!(copy.dead_letter.is_none() && copy.message.unwrap().attributes.is_empty());
     assert_eq!(redrive(&client, "jobs", async || {}).await, 1, "only the real dead letter moves");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redrive_with_a_target_moves_the_messages_of_the_named_queue_unless_a_source_is_given() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    for queue in ["old", "new"] {
+        server.run(&["queue", "create", queue]).await.ok();
+    }
+    dead_letter(&client, "old", 1).await;
+    server.run(&["publish", "old", "a", "b"]).await.ok();
+    let output = server.run(&["redrive", "old", "--target", "new"]).await;
+    assert!(output.stderr.contains("`bbq redrive old.dead --source old --target new`"), "{output:?}");
+    assert_eq!(output.ok(), "2 messages moved out of old\n");
+    let dead_letters = server.run(&["redrive", "old", "--source", "old", "--target", "new"]).await.ok();
+    assert_eq!(dead_letters, "1 message moved out of old.dead\n");
+    assert_eq!(server.run(&["subscribe", "new", "--count", "3"]).await.ok(), "a\nb\nm\n");
+
+    server.run(&["publish", "old", "--delay=1h", "later"]).await.ok();
+    for (args, problem) in [
+        (&["old", "--target", "new"][..], "1 message was not moved"),
+        (&["old", "99"], "1 listed message was not moved"),
+        (&["old.dead", "--source", "odl"], "there is no queue odl"),
+    ] {
+        let output = server.run(&[&["redrive"], args].concat()).await;
+        assert!(output.code == Some(1) && output.stderr.contains(problem), "{output:?}");
+    }
 }

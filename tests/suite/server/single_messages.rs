@@ -5,7 +5,7 @@ use std::time::Duration;
 use bbq_client::{Nack, proto};
 use bbq_harness::raw::Raw;
 use bbq_harness::{Server, eventually, within};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 /// Returns the sequences in the queue.
 async fn sequences(server: &Server, queue: &str) -> Vec<Value> {
@@ -27,8 +27,9 @@ async fn a_message_is_deleted_in_any_state() {
     server.run(&["publish", "jobs", "--attr", "kind=old", "e", "f"]).await.ok();
     let client = server.client().await;
     let held = client.receive("jobs", 1, Duration::ZERO, None).await.unwrap();
-    let deleted = server.run(&["message", "delete", "jobs", "1", "3", "99", "--json"]).await.json();
-    assert_eq!(deleted, [json!({"queue": "jobs", "deleted": 2})]);
+    let deleted = server.run(&["message", "delete", "jobs", "1", "3", "99"]).await;
+    assert_eq!((deleted.code, deleted.stdout.as_str()), (Some(1), "2 messages deleted\n"));
+    assert!(deleted.stderr.contains("jobs has no message 99"), "{deleted:?}");
     let rejected = client.nack("jobs", &[held[0].receipt().to_owned()], &Nack::new()).await.unwrap();
     assert_eq!(rejected.len(), 1, "the consumer cannot nack a deleted message");
     let deleted = server.run(&["message", "delete", "jobs", "--attr", "kind=old", "--json"]).await.json();
