@@ -6,7 +6,7 @@
 //! - These hashes are stored. Changing one makes the server forget ids and reject retries across an upgrade.
 
 use bbq_broker::{Part, Target};
-use bbq_types::Content;
+use bbq_types::{Content, first_128_bits};
 use ring::digest::{Context, SHA256};
 use xxhash_rust::xxh3::Xxh3;
 
@@ -53,18 +53,13 @@ impl Digest for Xxh3 {
     }
 }
 
-fn first_128_bits(sha256: Context) -> u128 {
-    let digest = sha256.finish();
-    digest.as_ref().iter().take(16).fold(0, |bits, &byte| bits << 8 | u128::from(byte))
-}
-
 /// The hash of an id or key that consists of `texts`.
 pub(super) fn of_id(texts: &[&str]) -> u128 {
     let mut sha256 = Context::new(&SHA256);
     for text in texts {
         sha256.value(text.as_bytes());
     }
-    first_128_bits(sha256)
+    first_128_bits(sha256.finish().as_ref())
 }
 
 /// The hash that tells a retry from another transaction with the same `transaction_id`.
@@ -82,7 +77,7 @@ pub(super) fn of_transaction(acks: &[AckRequest], parts: &[Part]) -> u128 {
     for part in parts {
         sha256.part(part);
     }
-    first_128_bits(sha256)
+    first_128_bits(sha256.finish().as_ref())
 }
 
 /// A checksum that reports a producer's bug of using one `request_sequence` for two requests.

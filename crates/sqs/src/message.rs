@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bbq_api::is_server_attribute;
-use bbq_types::Attributes;
+use bbq_types::{Attributes, first_128_bits};
 use md5::{Digest as _, Md5};
 use ring::digest::{SHA256, digest};
 use serde::Deserialize;
@@ -74,7 +74,7 @@ pub(super) fn md5_hex(bytes: &[u8]) -> String {
 
 /// The first 128 bits of the SHA-256 of `bytes`.
 fn hash(bytes: &[u8]) -> u128 {
-    digest(&SHA256, bytes).as_ref().iter().take(16).fold(0, |bits, &byte| bits << 8 | u128::from(byte))
+    first_128_bits(digest(&SHA256, bytes).as_ref())
 }
 
 /// A new value for [`ID_KEY`]. It ends with 48 bits of the hash of the body; see [`is_id_of`].

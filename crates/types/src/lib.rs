@@ -57,7 +57,8 @@ pub use lease::{
 pub use ledger::{Backlogs, Charge, Ledger, PublisherName, Run, Runs, disk_cost};
 pub use memory::{MemoryBudget, cap};
 pub use message::{
-    Content, DELAY_MAX, DeduplicationId, Envelope, FairnessKey, OrderingKey, StoredMessage, split_u128,
+    Content, DELAY_MAX, DeduplicationId, Envelope, FairnessKey, OrderingKey, StoredMessage, first_128_bits,
+    split_u128,
 };
 pub use name::{NameError, QueueName, ScheduleName};
 pub use opaque_row::{InvalidRow, RowChange, RowKey, RowKind, RowTable};

@@ -146,6 +146,12 @@ pub fn split_u128(hash: u128) -> [u64; 2] {
     [high, low]
 }
 
+/// The first 128 bits of a hash, such as a SHA-256, as a big-endian number.
+#[must_use]
+pub fn first_128_bits(hash: &[u8]) -> u128 {
+    hash.iter().take(16).fold(0, |bits, &byte| bits << 8 | u128::from(byte))
+}
+
 impl From<u128> for DeduplicationId {
     fn from(hash: u128) -> Self {
         Self(split_u128(hash))
