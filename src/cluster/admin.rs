@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_api::proto;
-use bbq_raft::{self as raft, ClusterConfig, ClusterStatus, ConfChange, NodeCommand, Role};
+use bbq_raft::{ClusterConfig, ClusterStatus, ConfChange, NodeCommand, Role};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -66,7 +66,7 @@ impl ClusterAdmin {
                 let members = &cluster.peers.members;
                 members.edit(|own| (own.address, own.listen) = (address.clone(), cluster.context.listen));
                 members.save().await.map_err(|error| ClusterError::NotReady(format!("{error:#}")))?;
-                let node = raft::Node { address, ..node.clone() };
+                let node = bbq_raft::Node { address, ..node.clone() };
                 cluster.commit_conf_change(&ConfChange::Members(vec![(node, Some(Role::Voter))])).await
             }
             _ => Ok(()),
@@ -155,7 +155,7 @@ impl service::ClusterControl for ClusterAdmin {
     fn get(&self) -> ClusterReply<'_, proto::GetClusterResponse> {
         Box::pin(async {
             let status = self.0.status().await?;
-            let node = |node: &raft::Node| {
+            let node = |node: &bbq_raft::Node| {
                 let is_leader = status.leader == Some(node.id);
                 let peer = status.node(node.id);
                 // Until joint consensus ends, a promoted node cannot make up for the failure of an old voter.
@@ -179,7 +179,7 @@ impl service::ClusterControl for ClusterAdmin {
                     disk_free_bytes: peer.map_or(0, |node| node.report.disk_free),
                     disk_low: peer.is_some_and(|node| node.report.disk_low),
                     disk_stalled: peer
-                        .is_some_and(|node| node.report.disk_health == raft::DiskHealth::Stalled),
+                        .is_some_and(|node| node.report.disk_health == bbq_raft::DiskHealth::Stalled),
                     catching_up: peer.is_some_and(|node| node.is_catching_up || node.is_abstaining),
                     version: peer.map(|node| node.report.version.to_string()).unwrap_or_default(),
                 }

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use bbq_broker::wall_clock;
-use bbq_store as store;
 use bbq_transport::nodes::{Dialer, Resolver};
 use bytes::Bytes;
 use prost::Message as _;
@@ -45,8 +44,9 @@ pub async fn join(context: &NodeContext, join_token: &str) -> anyhow::Result<()>
         tracing::info!(node = existing.node, "already a member; ignoring the join token");
         return Ok(());
     }
-    if store::has_data(directory) {
-        let owner = if store::has_cluster_config(directory) { "another node" } else { "a standalone server" };
+    if bbq_store::has_data(directory) {
+        let owner =
+            if bbq_store::has_cluster_config(directory) { "another node" } else { "a standalone server" };
         bail!(
             "{} holds the data of {owner}, which joining a cluster would replace; use a new directory \
              (--data-dir)",
@@ -74,8 +74,8 @@ pub async fn join(context: &NodeContext, join_token: &str) -> anyhow::Result<()>
     let options = config.store.clone();
     let pending = membership.clone();
     let prepared = spawn_blocking(move || {
-        store::init_directory(&path, &options)?;
-        let lock = store::lock_directory(&path)?;
+        bbq_store::init_directory(&path, &options)?;
+        let lock = bbq_store::lock_directory(&path)?;
         pending.save(&path).map(|()| lock)
     });
     let _lock = prepared.await??;

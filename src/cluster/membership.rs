@@ -8,8 +8,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
-use bbq_raft as raft;
-use bbq_store::{self as store, MirroredFile, OpenError, StoreOptions};
+use bbq_store::{MirroredFile, OpenError, StoreOptions};
 use bbq_transport::nodes::{NodeKey, ResolvedNames};
 use serde::{Deserialize, Serialize};
 
@@ -32,8 +31,8 @@ pub struct Membership {
     /// The key by which the other nodes authenticate this one. It is never sent to them.
     pub key: NodeKey,
     /// The last known members. They include this node once it has joined.
-    pub members: Vec<raft::Node>,
-    /// The [`ClusterConfig::index`](raft::ClusterConfig::index) at which `members` was current.
+    pub members: Vec<bbq_raft::Node>,
+    /// The [`ClusterConfig::index`](bbq_raft::ClusterConfig::index) at which `members` was current.
     pub members_index: u64,
     /// The last known addresses of the members' host names.
     pub resolved: ResolvedNames,
@@ -68,12 +67,12 @@ impl Membership {
 
     /// This node as the cluster configuration lists it.
     #[must_use]
-    pub fn as_node(&self) -> raft::Node {
-        raft::Node { id: self.node, address: self.address.clone(), public_key: self.key.public_key() }
+    pub fn as_node(&self) -> bbq_raft::Node {
+        bbq_raft::Node { id: self.node, address: self.address.clone(), public_key: self.key.public_key() }
     }
 
     /// The last known members other than this node.
-    pub fn peers(&self) -> impl Iterator<Item = &raft::Node> {
+    pub fn peers(&self) -> impl Iterator<Item = &bbq_raft::Node> {
         self.members.iter().filter(|member| member.id != self.node)
     }
 
@@ -101,7 +100,7 @@ impl Membership {
     /// # Errors
     /// If the directory has another format, neither copy is valid, or the identity cannot be decoded.
     pub fn load(directory: &Path) -> anyhow::Result<Option<Self>> {
-        store::check_format_version(directory)?;
+        bbq_store::check_format_version(directory)?;
         let path = Self::path(directory);
         let Some(json) = MirroredFile::inspect(&path).map_err(with_advice)?.value else { return Ok(None) };
         let membership = serde_json::from_slice(&json);
@@ -161,13 +160,13 @@ pub fn force_new_cluster(directory: &Path, options: &StoreOptions) -> anyhow::Re
             if directory.is_dir() { "not the data directory of a cluster node" } else { "no such directory" };
         bail!("{path}: {problem}; pass the data directory of a stopped node");
     };
-    if !store::has_cluster_config(directory) {
+    if !bbq_store::has_cluster_config(directory) {
         bail!(
             "node {} has no journal, or never received the cluster's state; choose another node",
             membership.node
         );
     }
-    let mut opened = store::open(directory, options)?;
+    let mut opened = bbq_store::open(directory, options)?;
     let node = membership.node;
     let last_index = opened.journal.last_id().index;
     let cluster = super::new_cluster_id();
@@ -180,7 +179,7 @@ pub fn force_new_cluster(directory: &Path, options: &StoreOptions) -> anyhow::Re
     membership.save(directory)?;
     let member = membership.as_node();
     super::repair::cancel(directory).with_context(|| format!("cannot write to {path}"))?;
-    raft::force_new_cluster(&mut opened.journal, cluster, member)
+    bbq_raft::force_new_cluster(&mut opened.journal, cluster, member)
         .with_context(|| format!("cannot update the journal in {path}"))?;
     Ok(ForcedCluster { node, last_index })
 }

@@ -33,7 +33,7 @@ use anyhow::Context as _;
 use bbq_auth::Authenticator;
 use bbq_broker::{ExitRole, Handle, Leadership, NodeHandle, Stopped, wall_clock};
 use bbq_limits::MemoryPressure;
-use bbq_raft::{self as raft, ClusterConfig, ClusterStatus, ConfChange, NodeCommand, ProposeError};
+use bbq_raft::{ClusterConfig, ClusterStatus, ConfChange, NodeCommand, ProposeError};
 use bbq_transport::nodes::NodeHandler;
 use bbq_transport::tls::GeneratedCertificate;
 use bbq_types::WallTime;
@@ -239,7 +239,7 @@ impl Cluster {
     /// Repairs the node, and refuses calls meanwhile. Returns `None` if the server is stopping.
     async fn run_repair(&self, repair: Repair) -> anyhow::Result<Option<Startup>> {
         self.set_route(Route::Repairing(repair.cause));
-        raft::record_absence();
+        bbq_raft::record_absence();
         let repaired = self.stopping.run_until_cancelled(repair.run(&self.context, &self.peers)).await;
         repaired.transpose()
     }

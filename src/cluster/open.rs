@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use bbq_broker::{NodeError, NodeHandle, NodeTask};
 use bbq_raft::{ClusterConfig, Mailbox, RaftOptions, ReplicationLimits};
-use bbq_store::{self as store, OpenError};
+use bbq_store::OpenError;
 use bbq_transport::tls::GeneratedFiles;
 use bytes::Bytes;
 
@@ -65,7 +65,7 @@ pub(super) async fn open(
     let mailbox = Mailbox { transport: Arc::new(transport), inbound: peers.create_inbox() };
     let opened = tokio::task::spawn_blocking(move || {
         let opened =
-            retry_while_locked(|| store::open(&config.data_dir, &config.store), membership.is_some())?;
+            retry_while_locked(|| bbq_store::open(&config.data_dir, &config.store), membership.is_some())?;
         let options = match &membership {
             Some(membership) => Some(raft_options(membership, initial_ca(&config.data_dir)?)),
             None => None,
@@ -82,7 +82,7 @@ pub(super) async fn open(
 /// The authority for a member's first configuration, if a crash has interrupted the creation of its cluster.
 /// `ca.key` is deleted only after that configuration is durable. Blocks.
 fn initial_ca(directory: &Path) -> anyhow::Result<Bytes> {
-    if store::has_cluster_config(directory) {
+    if bbq_store::has_cluster_config(directory) {
         return Ok(Bytes::new());
     }
     let ca = std::fs::read(GeneratedFiles::in_directory(directory).ca_key).with_context(|| {

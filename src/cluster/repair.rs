@@ -14,7 +14,7 @@ use std::time::Duration;
 use std::{fmt, fs, io};
 
 use anyhow::{Context as _, bail};
-use bbq_store::{self as store, DirectoryLock, StoreOptions};
+use bbq_store::{DirectoryLock, StoreOptions};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
@@ -86,12 +86,12 @@ impl fmt::Display for Repair {
 pub async fn start(context: &NodeContext, peers: &Arc<PeerConnections>) -> anyhow::Result<Startup> {
     let root = &context.config.data_dir;
     // Data of another format would look damaged, and a repair would replace it.
-    store::check_format_version(root)?;
+    bbq_store::check_format_version(root)?;
     super::superseded::check(root)?;
     let membership = peers.members.open().await?;
     let has_peers = membership.as_ref().is_some_and(|membership| membership.peers().next().is_some());
     match &membership {
-        None if store::has_cluster_config(root) => bail!(
+        None if bbq_store::has_cluster_config(root) => bail!(
             "{} holds the data of a cluster node, but not its identity, and must not serve alone. Remove the \
              node (`bbq cluster remove`) and let it join again with an empty data directory",
             root.display()
@@ -132,8 +132,8 @@ impl Repair {
             Some(Self::new(cause, reason.as_deref().map_or("an earlier repair was interrupted", str::trim)))
         });
         match begun {
-            None if !store::has_data(root) => Some(Self::new(Cause::NoData, "this node has no data yet")),
-            None if !store::has_cluster_config(root) => {
+            None if !bbq_store::has_data(root) => Some(Self::new(Cause::NoData, "this node has no data yet")),
+            None if !bbq_store::has_cluster_config(root) => {
                 Some(Self::new(Cause::Damage, "the cluster configuration is missing from the journal"))
             }
             begun => begun,
@@ -169,7 +169,8 @@ impl Repair {
         }
         // This also waits until the stopped node has closed its files.
         let path = root.clone();
-        let lock = spawn_blocking(move || open::retry_while_locked(|| store::lock_directory(&path), true));
+        let lock =
+            spawn_blocking(move || open::retry_while_locked(|| bbq_store::lock_directory(&path), true));
         let lock = Arc::new(lock.await??);
         let snapshot = self.fetch(context, peers, &lock).await?;
         drop(lock);
@@ -236,7 +237,7 @@ impl Repair {
             // With an identity, `bbq cluster force-new` can open the directory.
             Membership::load(root)?.context("this server is not in a cluster")?.save(target)?;
         }
-        Ok(store::set_aside(root, target.as_deref(), options)?)
+        Ok(bbq_store::set_aside(root, target.as_deref(), options)?)
     }
 }
 
@@ -265,7 +266,7 @@ fn finish(root: &Path, cause: Cause) -> io::Result<()> {
 /// Ends any repair that has begun, and keeps the files that it has set aside. Blocks.
 pub(super) fn cancel(root: &Path) -> io::Result<()> {
     [Cause::Damage, Cause::Divergence].into_iter().try_for_each(|cause| match cause.pending_directory(root) {
-        Some(pending) if store::has_data(&pending) => finish(root, cause),
+        Some(pending) if bbq_store::has_data(&pending) => finish(root, cause),
         pending => pending.as_deref().map_or(Ok(()), remove_if_present),
     })
 }

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use bbq_raft::{self as raft, ConfChange, SyncState};
-use bbq_store::{self as store, BackupRequest};
+use bbq_raft::{ConfChange, SyncState};
+use bbq_store::BackupRequest;
 use bbq_transport::nodes::{FramedConnection, RemoteNode};
 use bytes::Bytes;
 use futures_util::{SinkExt as _, StreamExt as _};
@@ -53,8 +53,8 @@ pub(super) struct SnapshotRequest {
 
 /// A snapshot that the leader has begun to send.
 pub(super) struct Offer {
-    leader: raft::Node,
-    /// The encoded [`ClusterConfig`](raft::ClusterConfig).
+    leader: bbq_raft::Node,
+    /// The encoded [`ClusterConfig`](bbq_raft::ClusterConfig).
     cluster_config: Bytes,
     leader_connection: FramedConnection,
 }
@@ -64,7 +64,7 @@ pub(super) struct Installed(FramedConnection);
 
 /// A downloaded snapshot, staged next to the node's current state.
 pub(super) struct Snapshot {
-    /// The encoded [`ClusterConfig`](raft::ClusterConfig).
+    /// The encoded [`ClusterConfig`](bbq_raft::ClusterConfig).
     cluster_config: Bytes,
     /// The index of the last entry that the snapshot includes.
     applied_index: u64,
@@ -152,7 +152,7 @@ pub(super) async fn serve(
 /// Asks `peer` for a snapshot.
 pub(super) async fn request(
     peers: &PeerConnections,
-    peer: &raft::Node,
+    peer: &bbq_raft::Node,
     request: SnapshotRequest,
 ) -> Result<Offer, FetchError> {
     let remote_error = |error: std::io::Error| FetchError::Remote(error.into());
@@ -205,7 +205,7 @@ impl Offer {
                 tracing::info!(bytes, "still receiving the snapshot");
             }
             unsynced_bytes += chunk.len();
-            if unsynced_bytes >= store::env::UNSYNCED_BYTES_MAX {
+            if unsynced_bytes >= bbq_store::env::UNSYNCED_BYTES_MAX {
                 unsynced_bytes = 0;
                 file.flush().await.context("cannot write the download file")?;
                 file.sync_data().await.context("cannot write the download file")?;
@@ -216,7 +216,7 @@ impl Offer {
         let config = Arc::clone(&context.config);
         let path = path.to_owned();
         let staged = tokio::task::spawn_blocking(move || {
-            store::stage_snapshot(&config.data_dir, &path, &config.store)
+            bbq_store::stage_snapshot(&config.data_dir, &path, &config.store)
         });
         let staged = staged.await.context("cannot unpack the snapshot")?.map_err(anyhow::Error::new)?;
         tracing::info!(bytes = staged.bytes, entry = staged.applied.index, "downloaded a snapshot");
@@ -256,7 +256,7 @@ impl Snapshot {
         let Self { cluster_config, leader_connection, .. } = self;
         let config = Arc::clone(&context.config);
         let installed = tokio::task::spawn_blocking(move || {
-            open::retry_while_locked(|| store::install_snapshot(&config.data_dir, &cluster_config), true)
+            open::retry_while_locked(|| bbq_store::install_snapshot(&config.data_dir, &cluster_config), true)
         });
         installed.await??;
         Ok(Installed(leader_connection))

@@ -20,7 +20,6 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use bbq_auth::jwt::JwtSettings;
-use bbq_broker as broker;
 use bbq_store::StoreOptions;
 use bbq_telemetry::{audit, logs, traces};
 use bbq_transport::h2::H2Settings;
@@ -83,7 +82,7 @@ pub struct Config {
     /// The audit log.
     pub audit: audit::AuditSettings,
     /// The broker's limits.
-    pub broker: broker::BrokerSettings,
+    pub broker: bbq_broker::BrokerSettings,
     /// The journal and the checkpoints.
     pub store: StoreOptions,
     /// QUIC connections.
@@ -240,7 +239,7 @@ impl Default for Config {
             log: logs::LogSettings::default(),
             tracing: traces::TraceSettings::default(),
             audit: audit::AuditSettings::default(),
-            broker: broker::BrokerSettings::default(),
+            broker: bbq_broker::BrokerSettings::default(),
             store: StoreOptions::default(),
             quic: QuicSettings::default(),
             http3: H3Settings::default(),

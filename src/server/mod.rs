@@ -33,9 +33,8 @@ use anyhow::Context as _;
 use bbq_api::local::LocalClient;
 use bbq_auth::Authenticator;
 use bbq_auth::tokens::TokenTable;
-use bbq_broker::{self as broker, QueueMetrics};
+use bbq_broker::QueueMetrics;
 use bbq_os::files;
-use bbq_telemetry as telemetry;
 use bbq_telemetry::operations::{
     MetricsSources, OperationsListener, Phase, Readiness, router as operations_router,
 };
@@ -98,14 +97,14 @@ pub async fn run(
     join_token: Option<&str>,
     ready: impl FnOnce(&Addresses),
 ) -> anyhow::Result<()> {
-    let _log_guard = telemetry::logs::install(&config.log)?;
-    let metrics = telemetry::metrics::install()?;
+    let _log_guard = bbq_telemetry::logs::install(&config.log)?;
+    let metrics = bbq_telemetry::metrics::install()?;
     memory::report_budget(&config);
     let mut signals = Signals::listen()?;
     let readiness = Readiness::new();
     let config = Config { http2: connections::fit_to_descriptor_limit(&config)?, ..config };
-    let (spans, exporter) = telemetry::traces::start(&config.tracing)?.unzip();
-    let (audit, _audit_guard) = telemetry::audit::AuditLog::open(&config.audit, tokens::now)?.unzip();
+    let (spans, exporter) = bbq_telemetry::traces::start(&config.tracing)?.unzip();
+    let (audit, _audit_guard) = bbq_telemetry::audit::AuditLog::open(&config.audit, tokens::now)?.unzip();
     let audit = audit.map(Arc::new);
     let observers = stack::call_observers(spans, audit.clone());
     let quota_reloader = reload::QuotaReloader::new(&config, sources, audit.clone());
@@ -315,7 +314,7 @@ fn stack_builder(
 ) -> BuildStack {
     Box::new(move |handle, cluster| {
         *lock_ignoring_poison(&queue_metrics) = Some(handle.queue_metrics());
-        tokio::spawn(broker::refresh_oldest_message_times(handle.clone()));
+        tokio::spawn(bbq_broker::refresh_oldest_message_times(handle.clone()));
         let table =
             Arc::new(tokens::TableTokenStore::new(&config, Arc::clone(&authenticator), handle.clone()));
         let services = Services::new(handle, config.limits.clone(), table);
@@ -443,7 +442,7 @@ async fn start_operations_listener(
              queue names and sizes; restrict access to the port, or listen on 127.0.0.1"
         );
     }
-    tasks.spawn(telemetry::metrics::upkeep(metrics.recorded.clone()));
+    tasks.spawn(bbq_telemetry::metrics::upkeep(metrics.recorded.clone()));
     let advertised_host = config.advertise.rsplit_once(':').map(|(host, _)| host.to_owned());
     let names = config.tls.names.iter().cloned().chain(advertised_host).collect();
     let routes = operations_router(readiness.clone(), metrics, names);

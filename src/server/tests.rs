@@ -6,8 +6,7 @@ use std::sync::Arc;
 use bbq_api::proto;
 use bbq_auth::identity::{Grant, Permission, QueuePattern};
 use bbq_auth::tokens::TokenTable;
-use bbq_broker::{self as broker, Handle};
-use bbq_store as store;
+use bbq_broker::Handle;
 use bbq_transport::tls::GeneratedCertificate;
 use bbq_transport::{PeerInfo, Transport};
 use bbq_types::{Content, QueueSettings};
@@ -32,8 +31,8 @@ struct Rig {
 impl Rig {
     async fn start(dir: &Path) -> Self {
         let config = Config { data_dir: dir.to_owned(), ..Config::default() };
-        let opened = store::open(dir, &config.store).unwrap();
-        let (handle, broker) = broker::start(opened, config.broker.clone()).unwrap();
+        let opened = bbq_store::open(dir, &config.store).unwrap();
+        let (handle, broker) = bbq_broker::start(opened, config.broker.clone()).unwrap();
         tokio::spawn(broker.run());
         let table = Arc::new(TokenTable::default());
         let all = Grant { permission: Permission::Admin, queues: QueuePattern::All };

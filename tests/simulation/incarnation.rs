@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bbq_broker::{self as broker, BrokerSettings};
+use bbq_broker::BrokerSettings;
 use bbq_harness::history::RestoredMessage;
+use bbq_store::StoreOptions;
 use bbq_store::env::Env;
-use bbq_store::{self as store, StoreOptions};
 
 use super::clients::{Client, SharedState};
 use super::clocks::Clocks;
@@ -63,7 +63,7 @@ impl Incarnation {
     /// Returns the number of replayed entries; `None` if an injected error kept the store from opening.
     pub async fn run(self, shared: &SharedState, clocks: &Clocks) -> Result<Option<usize>, String> {
         let Self { scheduler, disk, options, settings, steps, phase } = self;
-        let opened = match store::open_with_env(&host(&disk, &scheduler), &options) {
+        let opened = match bbq_store::open_with_env(&host(&disk, &scheduler), &options) {
             Ok(opened) => opened,
             Err(error) => {
                 return expect_injected_error(&disk, &format!("cannot open the store: {error}"))
@@ -73,8 +73,9 @@ impl Incarnation {
         let replayed = opened.journal.last_id().index - opened.snapshot.applied.index;
         shared.recovered_pages.fetch_add(opened.snapshot.pages.len() as u64, Ordering::Relaxed);
         let wall = clocks.clone();
-        let (handle, broker) = broker::start_with_clock(Box::new(move || wall.wall_us()), opened, settings)
-            .map_err(|error| format!("cannot start the broker: {error}"))?;
+        let (handle, broker) =
+            bbq_broker::start_with_clock(Box::new(move || wall.wall_us()), opened, settings)
+                .map_err(|error| format!("cannot start the broker: {error}"))?;
         let stopped: Arc<Mutex<Option<String>>> = Arc::default();
         let ended = Arc::new(AtomicU64::new(0));
         let stop_reason = Arc::clone(&stopped);

@@ -13,8 +13,8 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
 use bbq_raft::replica::Replica;
-use bbq_raft::{self as raft, ClusterConfig, ConfChange, RaftError, RaftMessage, RaftNode, RaftOptions};
-use bbq_store::{self as store, NotifyOn, Opened, StoreEvent, StoreOptions};
+use bbq_raft::{ClusterConfig, ConfChange, RaftError, RaftMessage, RaftNode, RaftOptions};
+use bbq_store::{NotifyOn, Opened, StoreEvent, StoreOptions};
 use bbq_types::LogId;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
@@ -214,8 +214,8 @@ fn position(node_id: u64) -> usize {
     usize::try_from(node_id - 1).unwrap()
 }
 
-fn member(id: u64) -> raft::Node {
-    raft::Node { id, ..raft::Node::default() }
+fn member(id: u64) -> bbq_raft::Node {
+    bbq_raft::Node { id, ..bbq_raft::Node::default() }
 }
 
 fn never() -> bool {
@@ -496,7 +496,7 @@ impl Node {
         scheduler: &Scheduler,
     ) -> Result<Self, Failure> {
         let options = StoreOptions { journal_keep_bytes: 1 << 40, ..options(scheduler) };
-        let opened = store::open_with_env(&host(disk, scheduler), &options);
+        let opened = bbq_store::open_with_env(&host(disk, scheduler), &options);
         let Opened { mut journal, store, snapshot, replay, mut events } =
             opened.map_err(|error| Failure::new(error.is_damage(), &error))?;
         if world.bugs.repair == Some(RepairBug::TrustsTail) {

@@ -6,7 +6,7 @@
 use std::sync::{Arc, Mutex};
 
 use bbq_raft::replica::Replica;
-use bbq_store::{self as store, NotifyOn, Opened, StoreEvent, StoreOptions};
+use bbq_store::{NotifyOn, Opened, StoreEvent, StoreOptions};
 use bbq_types::LogId;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -64,7 +64,7 @@ fn run_incarnation(disk: &SimDisk, seed: u64, model: &Arc<Mutex<Model>>) -> Resu
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.map_err(|error| error.to_string())?.block_on(tokio::task::coop::unconstrained(async {
         let scheduler = Scheduler::new(seed, 0);
-        let opened = match store::open_with_env(&host(disk, &scheduler), &options(&scheduler)) {
+        let opened = match bbq_store::open_with_env(&host(disk, &scheduler), &options(&scheduler)) {
             Err(_) | Ok(_) if disk.has_crashed() => return Ok(()),
             Err(error) => return Err(format!("cannot open the store: {error}")),
             Ok(opened) => opened,

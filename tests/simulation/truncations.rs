@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
 use bbq_harness::within;
-use bbq_store::{self as store, EntryBuilder, Journal, NotifyOn, Opened, StoreEvent, StoreOptions};
+use bbq_store::{EntryBuilder, Journal, NotifyOn, Opened, StoreEvent, StoreOptions};
 use bbq_types::{Command, Content, LogId, Publication, QueueId, Timestamp};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -99,7 +99,7 @@ fn run_incarnation(disk: &SimDisk, seed: u64, model: &Arc<Mutex<Model>>) -> Resu
     runtime.map_err(|error| error.to_string())?.block_on(tokio::task::coop::unconstrained(async {
         let scheduler = Scheduler::new(seed, 0);
         let options = StoreOptions { segment_bytes: 64 << 10, ..StoreOptions::default() };
-        let opened = match store::open_with_env(&host(disk, &scheduler), &options) {
+        let opened = match bbq_store::open_with_env(&host(disk, &scheduler), &options) {
             // It crashed during recovery; the next incarnation checks the result.
             Err(_) | Ok(_) if disk.has_crashed() => return Ok(()),
             Err(error) => return Err(format!("cannot open the store: {error}")),
@@ -190,7 +190,7 @@ async fn mutate(
 async fn truncated_entries_are_saved_in_a_file() {
     let directory = tempfile::tempdir().unwrap();
     let Opened { mut journal, mut events, store: _store, .. } =
-        store::open(directory.path(), &StoreOptions::default()).unwrap();
+        bbq_store::open(directory.path(), &StoreOptions::default()).unwrap();
     // Only a Raft log saves them.
     journal.reader().open_cluster_config().unwrap().0.write(b"config").unwrap();
     let mut until = async |journal: &mut Journal, is_awaited: fn(&StoreEvent) -> bool| loop {

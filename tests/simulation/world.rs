@@ -11,7 +11,7 @@ use bbq_broker::BrokerSettings;
 use bbq_harness::history::{Event, RestoredMessage, Violation};
 use bbq_harness::state_hashes::StateHashes;
 use bbq_harness::workload::{self, queues};
-use bbq_store::{self as store, StoreOptions};
+use bbq_store::StoreOptions;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -132,12 +132,12 @@ impl World {
         let scheduler = Scheduler::new(self.rng.random(), 0);
         let failing = SimDisk::new(self.rng.random(), Image::default(), None);
         self.faults.inject_error(&failing, None);
-        let restored = store::restore_with_env(&host(&failing, &scheduler), &file, &options);
+        let restored = bbq_store::restore_with_env(&host(&failing, &scheduler), &file, &options);
         if restored.is_ok() && failing.failed_op().is_some() {
             return Err(format!("restoring backup {backup_id} ignored the error {:?}", failing.failed_op()));
         }
         let disk = SimDisk::new(self.rng.random(), Image::default(), None);
-        store::restore_with_env(&host(&disk, &scheduler), &file, &options)
+        bbq_store::restore_with_env(&host(&disk, &scheduler), &file, &options)
             .map_err(|error| format!("cannot restore backup {backup_id}: {error}"))?;
         let disk = SimDisk::new(self.rng.random(), disk.end(Crash::PowerCut), None);
         let found: Arc<Mutex<Vec<RestoredMessage>>> = Arc::default();

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bbq_broker::{
-    self as broker, BrokerError, ConsumerOptions, Credit, Delivery, Disconnect, FailedReceipt, Handle,
-    NamedBinding, Part, PartResult, Patch, Settlement, Submission, SubscriptionEvent, Target,
+    BrokerError, ConsumerOptions, Credit, Delivery, Disconnect, FailedReceipt, Handle, NamedBinding, Part,
+    PartResult, Patch, Settlement, Submission, SubscriptionEvent, Target,
 };
 use bbq_types::{
     Attributes, Consumer, Content, DeduplicationId, Duration, Envelope, Ordering, OrderingKey,
@@ -155,7 +155,7 @@ impl Run<'_> {
         let opened = bbq_store::open_with_env(&host(&disk, &scheduler), &self.plan.store).unwrap();
         let started = self.started;
         let wall = Box::new(move || START_MS * 1000 + u64::try_from(started.elapsed().as_micros()).unwrap());
-        let (handle, broker) = broker::start_with_clock(wall, opened, self.plan.broker.clone()).unwrap();
+        let (handle, broker) = bbq_broker::start_with_clock(wall, opened, self.plan.broker.clone()).unwrap();
         scheduler.spawn(async move { broker.run().await.unwrap() });
         let busy = Cell::new((started, 0));
         let is_busy = || {

@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Context;
 use std::time::Duration;
 
-use bbq_http3 as http3;
 use bbq_http3::{ControlStreams, FieldLimit, FrameHeader, FrameReader, FrameWriter, ReadError, fields, udp};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -131,7 +130,7 @@ impl Connection {
     ///
     /// Cancel safe: the connection is closed at the first poll.
     pub(crate) async fn close(&self) {
-        http3::close(&self.connection, Code::H3_NO_ERROR, b"");
+        bbq_http3::close(&self.connection, Code::H3_NO_ERROR, b"");
         let _ = tokio::time::timeout(Duration::from_secs(1), self.endpoint.wait_idle()).await;
     }
 
@@ -207,7 +206,7 @@ fn describe_connection_loss(error: &ConnectionError) -> String {
         ConnectionError::TimedOut => "the server stopped responding".into(),
         ConnectionError::Reset => "the server no longer knows it, and has probably restarted".into(),
         ConnectionError::ApplicationClosed(close)
-            if close.error_code == http3::quic_code(Code::H3_NO_ERROR) =>
+            if close.error_code == bbq_http3::quic_code(Code::H3_NO_ERROR) =>
         {
             "the server closed it".into()
         }
@@ -226,7 +225,7 @@ fn transport_config(target: &Target) -> quinn::TransportConfig {
         .max_concurrent_uni_streams(VarInt::from_u32(8))
         .datagram_receive_buffer_size(None)
         .mtu_discovery_config(Some(udp::mtu_discovery()))
-        .congestion_controller_factory(Arc::new(http3::ClosableCubic))
+        .congestion_controller_factory(Arc::new(bbq_http3::ClosableCubic))
         // Round-robin between streams. Otherwise a large upload starves the connection's other calls.
         .send_fairness(true);
     config

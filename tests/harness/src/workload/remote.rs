@@ -11,7 +11,7 @@ use bbq_client::proto::publish_request::Target;
 use bbq_client::{
     Client, Delivery, Error, Message, Nack, PageRequest, Profile, Publisher, Subscription, Transport, proto,
 };
-use bbq_types::{self as types, QueueSettings};
+use bbq_types::QueueSettings;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -84,7 +84,7 @@ impl Remote {
         let Some(until) = delivery.lease_expires_at() else {
             return Received { message, sequence, attempt: delivery.attempt(), lease: None };
         };
-        let types::Receipt { attempt, epoch, .. } = delivery.receipt().parse().unwrap();
+        let bbq_types::Receipt { attempt, epoch, .. } = delivery.receipt().parse().unwrap();
         let until = until.duration_since(std::time::UNIX_EPOCH).unwrap().as_millis().try_into().unwrap();
         let until = without_whole_hours(until, self.now());
         let lease = Some(LeaseInfo { receipt: delivery, epoch: epoch.0, until });
@@ -92,12 +92,12 @@ impl Remote {
     }
 
     fn settings_to_proto(&self, settings: QueueSettings) -> proto::QueueSettings {
-        let time = |time: types::Duration| Duration::from(time).try_into().ok().filter(|_| time.0 > 0);
+        let time = |time: bbq_types::Duration| Duration::from(time).try_into().ok().filter(|_| time.0 > 0);
         let no_backoff =
             proto::RetryBackoff { initial: Some(prost_types::Duration::default()), ..Default::default() };
         macro_rules! choice {
             ($value:expr, $type:ident: $($choice:ident)+) => {
-                match $value { $(types::$type::$choice => proto::$type::$choice.into(),)+ }
+                match $value { $(bbq_types::$type::$choice => proto::$type::$choice.into(),)+ }
             };
         }
         proto::QueueSettings {
