@@ -11,6 +11,7 @@ mod cancel;
 mod delayed;
 mod idle;
 mod mixed;
+mod shapes;
 
 use std::env;
 use std::path::PathBuf;
@@ -41,6 +42,8 @@ enum Scenario {
     Mixed(mixed::Mixed),
     /// Measure the server's CPU time for idle workers, without and with a lease
     Idle(idle::Idle),
+    /// Measure the server's cost per message with retries, keys, delays, priorities and times to live
+    Shapes(shapes::Shapes),
 }
 
 #[tokio::main]
@@ -53,6 +56,7 @@ async fn main() -> Result<()> {
         Scenario::Delayed(delayed) => delayed.run(&global, &mut output).await,
         Scenario::Idle(idle) => idle.run(&global, &mut output).await,
         Scenario::Mixed(mixed) => mixed.run(&global, &mut output).await,
+        Scenario::Shapes(shapes) => shapes.run(&global, &mut output).await,
     }
 }
 

@@ -177,11 +177,13 @@ pub fn anonymous_memory() -> Option<u64> {
 pub fn process_usage(pid: u32) -> ProcessUsage {
     let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
     let status = read("status");
+    let io = read("io");
     ProcessUsage {
         cpu_seconds: cpu_seconds(&read("stat")),
         resident_kib: number_after("VmRSS:", &status),
         peak_resident_kib: number_after("VmHWM:", &status),
-        bytes_written: number_after("write_bytes:", &read("io")),
+        bytes_read: number_after("rchar:", &io),
+        bytes_written: number_after("write_bytes:", &io),
     }
 }
 

@@ -39,6 +39,8 @@ pub struct ProcessUsage {
     pub cpu_seconds: Option<f64>,
     pub resident_kib: Option<u64>,
     pub peak_resident_kib: Option<u64>,
+    /// The bytes that it has read from files, including those that came from the page cache.
+    pub bytes_read: Option<u64>,
     /// The bytes that it has caused to be written to storage.
     pub bytes_written: Option<u64>,
 }
