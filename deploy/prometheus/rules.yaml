@@ -74,11 +74,11 @@ groups:
           description: "`bbq queue list` shows which queues are large. Add consumers, purge what nobody needs, or give the server a larger disk."
 
       - alert: BbqDiskShareNearlyUsed
-        expr: bbq_token_disk_bytes / bbq_token_disk_share_bytes > 0.8
+        expr: bbq_namespace_disk_bytes / bbq_namespace_disk_share_bytes > 0.8
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Token {{ $labels.token }} has used {{ $value | humanizePercentage }} of its share of the disk."
+          summary: "Namespace '{{ $labels.namespace }}' has used {{ $value | humanizePercentage }} of its share of the disk."
           description: "At its share, its publishes are refused. `bbq queue list` shows which queues are large. Add consumers, purge what nobody needs, or give the server a larger disk."
 
       - alert: BbqConfigNotReloaded
@@ -174,7 +174,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "A token name has used {{ $value | humanizePercentage }} of its share of {{ $labels.setting }}."
+          summary: "A namespace has used {{ $value | humanizePercentage }} of its share of {{ $labels.setting }}."
           description: "At 100% its new queues, deduplication ids or delayed messages are refused, or its consumers get no more messages. Raise `memory` or the container's limit, and restart the server."
 
       - alert: BbqCertificateExpiring

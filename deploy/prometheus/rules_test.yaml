@@ -19,8 +19,8 @@ tests:
       - { series: 'bbq_queue_limit_used_ratio{queue="mails"}', values: '0.9x120' }
       - { series: bbq_disk_free_bytes, values: '300000000-1000000x120' }
       - { series: bbq_publishes_refused, values: '1x120' }
-      - { series: 'bbq_token_disk_bytes{token="mail"}', values: '90x120' }
-      - { series: 'bbq_token_disk_share_bytes{token="mail"}', values: '100x120' }
+      - { series: 'bbq_namespace_disk_bytes{namespace="mail"}', values: '90x120' }
+      - { series: 'bbq_namespace_disk_share_bytes{namespace="mail"}', values: '100x120' }
       - { series: bbq_config_last_reload_successful, values: '0x120' }
       - { series: 'bbq_queue_circuit_open{queue="mails"}', values: '1x120' }
       - { series: bbq_schedules_blocked, values: '1x120' }
@@ -129,8 +129,8 @@ tests:
       - { series: 'bbq_queue_is_dead_letter_queue{queue="jobs-failed"}', values: '1x120' }
       - { series: bbq_disk_free_bytes, values: '100000000000-1000000x120' }
       - { series: bbq_publishes_refused, values: '0x120' }
-      - { series: 'bbq_token_disk_bytes{token="mail"}', values: '10x120' }
-      - { series: 'bbq_token_disk_share_bytes{token="mail"}', values: '100x120' }
+      - { series: 'bbq_namespace_disk_bytes{namespace="mail"}', values: '10x120' }
+      - { series: 'bbq_namespace_disk_share_bytes{namespace="mail"}', values: '100x120' }
       - { series: bbq_config_last_reload_successful, values: '1x120' }
       - { series: 'bbq_queue_circuit_open{queue="jobs"}', values: '0x100 1x3 0x20' }
       - { series: bbq_schedules_blocked, values: '0x120' }

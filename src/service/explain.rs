@@ -555,11 +555,10 @@ impl Subject<'_> {
             BlockedReason::TrackingLimit => (
                 proto::BlockedReason::Limit,
                 format!(
-                    "{subject_text} is blocked because its consumer has used up its share of the memory for \
-                     leased and dead messages and the retries of ordered queues."
+                    "{subject_text} is blocked because its namespace has used up its share of the memory for \
+                     leased messages."
                 ),
-                "Have consumers settle their messages, wait for the retries or delete them, or raise the \
-                 server's `memory`. More workers do not help."
+                "Have consumers settle their messages, or raise the server's `memory`. More workers do not help."
                     .to_owned(),
             ),
             BlockedReason::WaitingForCheckpoint => (

@@ -150,7 +150,7 @@ fn transact_error(caller: &Caller, error: BrokerError, acks: &[AckRequest]) -> S
         BrokerError::Full(..)
         | BrokerError::Quota(_)
         | BrokerError::DiskLow { .. }
-        | BrokerError::DiskShare { .. }
+        | BrokerError::DiskShare(_)
         | BrokerError::ClusterFull
             if !acks.is_empty() =>
         {

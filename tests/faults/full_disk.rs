@@ -148,28 +148,32 @@ async fn a_full_disk_rejects_publishes_until_space_is_freed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_tokens_backlog_leaves_room_for_the_others() {
+async fn one_namespaces_backlog_leaves_room_for_the_others() {
     let small = SmallDisk::new();
     let (mut server, admin) = start(small.setup()).await;
     admin.create_queue("q", proto::QueueSettings::default()).await.unwrap();
+    admin.create_queue("other/q", proto::QueueSettings::default()).await.unwrap();
     let secret = server.run(&["token", "create", "hog", "--grant", "publish"]).await.ok();
     let hog = Client::connect_lazily(&server.profile_of(Some(secret.trim()), Transport::Http2)).unwrap();
     let (confirmed, error) = within("the share", publish_until_error(&hog, 0)).await;
-    assert!(is_disk_low(&error) && error.to_string().contains("token hog has reached its share"), "{error}");
+    assert!(is_disk_low(&error) && error.to_string().contains("its share of the disk"), "{error}");
     drop(hog);
 
     server.kill().await;
     let (server, admin) = start(small.setup()).await;
-    let held = eventually("a metric", async || server.metric("bbq_token_disk_bytes").await).await;
+    let held = eventually("a metric", async || server.metric("bbq_namespace_disk_bytes").await).await;
     assert!(held > 5e6, "{held} bytes for {confirmed} messages");
     let hog = Client::connect_lazily(&server.profile_of(Some(secret.trim()), Transport::Http2)).unwrap();
     for number in 0..20 {
         assert!(is_disk_low(&within("the share", publish_until_error(&hog, 0)).await.1));
         // A running checkpoint may use the last free space for a moment.
-        eventually("another token publishes", async || admin.publish("q", message(number)).await.ok()).await;
+        eventually("another namespace publishes", async || {
+            admin.publish("other/q", message(number)).await.ok()
+        })
+        .await;
     }
     admin.purge_queue("q").await.unwrap();
-    eventually("the token publishes again", async || hog.publish("q", message(0)).await.ok()).await;
+    eventually("the namespace publishes again", async || hog.publish("q", message(0)).await.ok()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -173,7 +173,7 @@ sections! {
         Gauge bbq_memory_used_bytes() "Resident heap and stacks, in bytes; 0 without `/proc`.";
         Gauge bbq_memory_low() "1 while publishes are refused for lack of memory.";
         Gauge bbq_limit_used_ratio(setting)
-            "Highest fraction that a token name uses of its share of the memory for state; 1 after a \
+            "Highest fraction that a namespace uses of a share of the memory for state; 1 after a \
              refusal. The setting is `memory`. Leader only.";
         Gauge bbq_memtable_bytes()
             "Approximate memory of the memtables and their checkpoints, in bytes. Leader only.";
@@ -186,11 +186,11 @@ sections! {
         Gauge bbq_publishes_refused()
             "1 while publishes are refused because the leader, or too many followers, lack disk space. \
              Leader only.";
-        Gauge bbq_token_disk_bytes(token)
-            "Disk space charged to a token name for its backlog, in bytes. The leader reports the 100 \
+        Gauge bbq_namespace_disk_bytes(namespace)
+            "Disk space charged to a namespace for its backlog, in bytes. The leader reports the 100 \
              largest.";
-        Gauge bbq_token_disk_share_bytes(token)
-            "Disk space at which that token name's publishes are refused, in bytes.";
+        Gauge bbq_namespace_disk_share_bytes(namespace)
+            "Disk space at which that namespace's publishes are refused, in bytes.";
         Gauge bbq_journal_bytes()
             "Journal that a restart would replay, in bytes. Leader only.";
         Counter bbq_commits_total() "Batches written and fsynced to this node's journal.";

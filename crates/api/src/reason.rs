@@ -113,25 +113,25 @@ reasons! {
         "The namespace has reached its quota of queues, messages or bytes."
             => "Free capacity, or raise the quota.";
     DiskLow = "DISK_LOW", ResourceExhausted, None,
-        ["free_bytes", "needed_bytes", "caller", "held", "limit"],
-        "The disk is nearly full, or the caller has used its share of it. Consuming and deleting still work."
+        ["free_bytes", "needed_bytes", "namespace", "held", "limit"],
+        "The disk is nearly full, or the namespace has used its share of it. Consuming and deleting still work."
         => "Retry after space is freed.";
     TooManyDelayedMessages = "TOO_MANY_DELAYED_MESSAGES", ResourceExhausted, None, ["queue", "limit", "key"],
-        "The caller has used its share of delayed messages." => "Retry later, or raise `memory`.";
+        "The namespace has used its share of delayed messages." => "Retry later, or raise `memory`.";
     TooManyDeduplicationIds = "TOO_MANY_DEDUPLICATION_IDS", ResourceExhausted, None,
         ["queue", "limit", "key"],
-        "The caller has used its share of deduplication IDs." => "Retry later, or shorten the window.";
+        "The namespace has used its share of deduplication IDs." => "Retry later, or shorten the window.";
     TooManyDeletedMessages = "TOO_MANY_DELETED_MESSAGES", ResourceExhausted, None, ["queue", "key"],
         "The server cannot track more deletions of messages that are still in the backlog."
         => "Consume or purge the queue.";
     TooManyProducers = "TOO_MANY_PRODUCERS", ResourceExhausted, None, [],
         "The caller has used its share of producer IDs." => "Reuse one `producer_id` per process.";
     TooManyQueues = "TOO_MANY_QUEUES", ResourceExhausted, None, ["limit", "key"],
-        "The caller has used its share of queues." => "Delete some, or raise `memory`.";
+        "The namespace has used its share of queues." => "Delete some, or raise `memory`.";
     TooManyTopics = "TOO_MANY_TOPICS", ResourceExhausted, None, ["limit", "key"],
-        "The caller has used its share of topics and bindings." => "Delete some, or raise `memory`.";
+        "The namespace has used its share of topics and bindings." => "Delete some, or raise `memory`.";
     TooManySchedules = "TOO_MANY_SCHEDULES", ResourceExhausted, None, ["limit", "key"],
-        "The caller has used its share of schedules." => "Delete some, or raise `memory`.";
+        "The namespace has used its share of schedules." => "Delete some, or raise `memory`.";
     TooManyBindings = "TOO_MANY_BINDINGS", ResourceExhausted, None, ["topic"],
         "The topic has reached its limit of bindings." => "Delete some.";
     TooManyTokens = "TOO_MANY_TOKENS", ResourceExhausted, None, [],

@@ -238,7 +238,7 @@ impl Coordinator {
                 prepare_response(reply, leases::settle(state, batch, &queue, &receipts, settlement))
             }
             Request::Create { queue, new, mode, reply } => {
-                prepare_response(reply, admin::create(state, batch, caller, queue, new, mode))
+                prepare_response(reply, admin::create(state, batch, queue, new, mode))
             }
             Request::EnsureDeadLetterQueue { queue, reply } => {
                 prepare_response(reply, ensure_default(state, batch, &queue))
@@ -276,18 +276,17 @@ impl Coordinator {
                 prepare_response(reply, admin::consumers::list(state, queue.as_ref(), after.as_ref(), count))
             }
             Request::History { queues, reply } => {
-                let (engine, usage) = state.engine_and_usage();
-                prepare_response(reply, Ok(usage.history(engine, batch.now, queues.as_deref())))
+                let (engine, statistics) = state.engine_and_statistics();
+                prepare_response(reply, Ok(statistics.history(engine, batch.now, queues.as_deref())))
             }
             Request::PeekFailed { queue, page_request, bytes, reply } => {
                 peek::plan_for_queue(state, &queue, reply, |store, queue| {
                     peek::plan_failed(store, queue, &page_request, bytes)
                 })
             }
-            Request::PutSchedule { name, spec, replaces, mode, reply } => prepare_response(
-                reply,
-                cron::put(state, batch, caller, (name, spec), replaces.as_ref(), mode),
-            ),
+            Request::PutSchedule { name, spec, replaces, mode, reply } => {
+                prepare_response(reply, cron::put(state, batch, (name, spec), replaces.as_ref(), mode))
+            }
             Request::ShowSchedule { name, reply } => prepare_response(reply, cron::show(state, &name)),
             Request::ListSchedules { page_request, queue, reply } => {
                 prepare_response(reply, Ok(cron::list(state, &page_request, queue.as_ref())))
@@ -315,16 +314,16 @@ impl Coordinator {
                 })
             }
             Request::CreateTopic { topic, reply } => {
-                prepare_response(reply, topics::create(state, batch, caller, topic))
+                prepare_response(reply, topics::create(state, batch, topic))
             }
             Request::DeleteTopic { topic, reply } => {
-                prepare_response(reply, topics::delete(state, batch, caller, &topic))
+                prepare_response(reply, topics::delete(state, batch, &topic))
             }
             Request::Bind { topic, binding, reply } => {
-                prepare_response(reply, topics::bind(state, batch, caller, &topic, binding))
+                prepare_response(reply, topics::bind(state, batch, &topic, binding))
             }
             Request::Unbind { topic, binding, reply } => {
-                prepare_response(reply, topics::unbind(state, batch, caller, &topic, binding))
+                prepare_response(reply, topics::unbind(state, batch, &topic, binding))
             }
             Request::ListTopics { page_request, reply } => {
                 prepare_response(reply, Ok(topics::list(state, &page_request)))
@@ -335,7 +334,7 @@ impl Coordinator {
             }
             Request::StartBackup { reply } => {
                 let created_at = state.engine().record().clock_offset.wall(batch.now);
-                let bytes = state.usage().total_depth().bytes;
+                let bytes = state.statistics().total_depth().bytes;
                 prepare_response(reply, self.backups.start(&mut state.replica_mut().store, created_at, bytes))
             }
             Request::IsRepeat { id, reply } => {
@@ -447,8 +446,7 @@ impl Coordinator {
     /// Whether [`deliver`](Self::deliver) or [`update_totals`](Self::update_totals) has work left.
     pub(crate) fn has_background_work(&self) -> bool {
         let state = &self.state;
-        state.usage().is_refreshing_totals()
-            || state.usage().is_recounting_quotas()
+        state.statistics().is_refreshing_totals()
             || dispatch::has_work(state)
             || self.pager.has_work(state)
             || state.schedule().pending_dead_lettering_count() > 0 && state.check_disk_space().is_ok()
@@ -456,26 +454,25 @@ impl Coordinator {
 
     /// Starts the periodic work that shares the checkpoint timer.
     pub(crate) fn on_checkpoint_tick(&mut self) {
-        let (_, usage) = self.state.engine_and_usage();
-        usage.start_totals_refresh();
+        let (_, statistics) = self.state.engine_and_statistics();
+        statistics.start_totals_refresh();
         self.state.schedule_mut().on_tick();
         self.pager.on_checkpoint_tick(&mut self.state);
         self.state.retry_dead_letters_awaiting_memory();
         self.state.retry_dead_letters_awaiting_disk_share();
     }
 
-    /// Takes a step towards enforcing the quotas, if they were reloaded.
+    /// Enforces the new quotas, if they were reloaded.
     pub(crate) fn follow_quota_reload(&mut self) {
-        let (engine, usage) = self.state.engine_and_usage();
-        if usage.follow_quota_reload(engine) {
+        if self.state.follow_quota_reload() {
             self.state.retry_stalled_dead_letters();
         }
     }
 
     /// Continues refreshing the totals across all queues. Returns whether new totals are available.
     pub(crate) fn update_totals(&mut self) -> bool {
-        let (engine, usage) = self.state.engine_and_usage();
-        usage.refresh_totals(engine)
+        let (engine, statistics) = self.state.engine_and_statistics();
+        statistics.refresh_totals(engine)
     }
 
     /// Removes deduplication records whose retention has ended.

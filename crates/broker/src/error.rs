@@ -13,8 +13,7 @@ use bbq_types::{
     RoutingPattern, Sequence, SettingsError, SettingsField, TopicName,
 };
 
-use super::state_share::StateExhausted;
-use crate::limits::QuotaExceeded;
+use super::accounts::{Exceeded, Limit, format_mebibytes};
 
 /// Why the broker stopped without being asked to.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -72,8 +71,6 @@ impl From<RecoveryError> for Stopped {
 }
 
 /// Why a call to the broker failed.
-///
-/// Under the *fair share* rule, a lone caller can use half of a resource.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BrokerError {
     #[error("there is no queue {0}; {advice}", advice = missing_queue_advice(.0))]
@@ -114,17 +111,14 @@ pub enum BrokerError {
         format_mebibytes(*.free), format_mebibytes(*.needed)
     )]
     DiskLow { free: u64, needed: u64 },
-    /// `held` and `share` are in bytes.
     #[error(
-        "token {token} has reached its share of the disk: its messages take {}, its share is {}, and the \
-         rest is kept for other tokens and store.reserve_bytes; consume or purge its messages, or enlarge \
-         the disk, and publish again",
-        format_mebibytes(*.held), format_mebibytes(*.share)
+        "{0}; the rest is kept for other namespaces and store.reserve_bytes. Consume or purge its messages, \
+         or enlarge the disk, and publish again"
     )]
-    DiskShare { token: String, held: u64, share: u64 },
+    DiskShare(Exceeded),
     #[error(
-        "the publishers of the messages in queue {0} have used up their share of the disk, and a move needs \
-         space; consume or purge messages, or enlarge the disk, and redrive again"
+        "the namespace of queue {0} has used up its share of the disk, and a move needs space; consume or \
+         purge messages, or enlarge the disk, and redrive again"
     )]
     DiskShareOfQueue(QueueName),
     #[error(
@@ -132,14 +126,14 @@ pub enum BrokerError {
          purge or delete queues, or free disk space, and publish again"
     )]
     ClusterFull,
-    /// The queue's tombstones (records of deleted messages) have used up its share of tracked messages.
+    /// The queue's tombstones (records of deleted messages) have used up its namespace's share.
     #[error(
         "queue {queue} has {deleted} deleted or redriven messages behind older ones, and cannot track more: \
          {share}; consume, delete or purge the older messages first, or raise `memory`"
     )]
-    TooManyDeleted { queue: QueueName, deleted: usize, share: StateExhausted },
-    #[error(transparent)]
-    Quota(#[from] QuotaExceeded),
+    TooManyDeleted { queue: QueueName, deleted: usize, share: Exceeded },
+    #[error("{0}; remove messages or queues, or ask for a larger quota")]
+    Quota(Exceeded),
     #[error("queue {0} is full: {1}")]
     Full(QueueName, LimitExceeded),
     #[error(
@@ -172,20 +166,11 @@ pub enum BrokerError {
          (delay); raise the time_to_live, or shorten the queue's delay"
     )]
     TimeToLiveTooShort { queue: QueueName, time_to_live: Duration, delay: Duration },
-    /// The amounts in `pages` are those of page records. A queue's records are charged to one caller.
     #[error(
-        "queue {queue} has no room for more delayed messages: the index of those on disk takes {} of the {} \
-         that the setting `memory` leaves for it, and {} count for the token name that first delayed a \
-         message in this queue; publish without a delay, delete delayed messages or wait until they are \
-         consumed, or raise `memory`",
-        format_mebibytes(.pages.held), format_mebibytes(.pages.limit), format_mebibytes(.pages.own)
+        "queue {queue} has no room for more delayed messages: {share}; publish without a delay, delete \
+         delayed messages or wait until they are consumed, or raise `memory`"
     )]
-    TooManyDelayed { queue: QueueName, pages: StateExhausted },
-    #[error(
-        "queue {queue} has a delay, for which each publish needs a little memory, and none is left: {share}; \
-         wait until earlier delays have ended, or raise `memory`"
-    )]
-    TooManyDelayedRuns { queue: QueueName, share: StateExhausted },
+    TooManyDelayed { queue: QueueName, share: Exceeded },
     #[error(
         "queue {0} does not order by key, so an ordering_key has no effect; leave it unset, or use a queue \
          with ordering BY_KEY. To let keys take turns without an order, set fairness_key instead"
@@ -199,31 +184,30 @@ pub enum BrokerError {
     NoSchedule(bbq_types::ScheduleName),
     #[error("schedule {0} already exists with another configuration; update it, or choose another name")]
     ScheduleExists(bbq_types::ScheduleName),
-    #[error("your fair share has no room for more schedules: {0}; delete some, or raise `memory`")]
-    TooManySchedules(StateExhausted),
+    #[error("there is no room for more schedules: {0}; delete some, or raise `memory`")]
+    TooManySchedules(Exceeded),
     #[error(transparent)]
     Labels(bbq_types::LabelError),
     #[error("queue {0} exists, but its label {1:?} differs; change it with `bbq queue update {0} --label`")]
     LabelConflict(QueueName, String),
     #[error(
-        "queue {queue}: your fair share has no room for more deduplication ids: {share}; publish without an \
-         id, wait until some expire, shorten the queue's window, or raise `memory`"
+        "queue {queue} has no room for more deduplication ids: {share}; publish without an id, \
+         wait until some expire, shorten the queue's window, or raise `memory`"
     )]
-    TooManyDeduplicationIds { queue: QueueName, share: StateExhausted },
-    #[error("your fair share has no room for this queue: {0}; delete unused queues, or raise `memory`")]
-    TooManyQueues(StateExhausted),
+    TooManyDeduplicationIds { queue: QueueName, share: Exceeded },
+    #[error("there is no room for this queue: {0}; delete unused queues, or raise `memory`")]
+    TooManyQueues(Exceeded),
     #[error(
         "this server has created {} queues, and the id of a deleted queue is never reused; use an existing \
          queue, or another server",
         u32::MAX
     )]
     QueueIdsExhausted,
-    /// The fair share is that of the caller that created the topic.
     #[error(
-        "the fair share of the topic's creator has no room for more topics and bindings: {0}; delete unused \
+        "there is no room for more topics and bindings: {0}; delete unused \
          topics or bindings, or raise `memory`"
     )]
-    TooManyTopics(StateExhausted),
+    TooManyTopics(Exceeded),
     #[error(
         "the access tokens would take more than {} of memory; revoke some, or raise `memory`",
         format_mebibytes(*.limit)
@@ -338,6 +322,17 @@ pub enum BrokerError {
     ReadFailed,
 }
 
+impl BrokerError {
+    /// The error for a call that exceeds a limit. `for_memory` makes the one that says what needed the memory.
+    pub(crate) fn over_limit(exceeded: Exceeded, for_memory: impl FnOnce(Exceeded) -> Self) -> Self {
+        match exceeded.limit {
+            Limit::Memory(_) => for_memory(exceeded),
+            Limit::Disk => Self::DiskShare(exceeded),
+            Limit::Queues | Limit::Messages | Limit::Bytes => Self::Quota(exceeded),
+        }
+    }
+}
+
 /// Depends on the name alone, so it doesn't reveal whether the source of a `NAME.dead` exists.
 fn missing_queue_advice(queue: &QueueName) -> String {
     match queue.without_dead_letter_suffix() {
@@ -366,11 +361,6 @@ fn describe_receipt_failure(why: ReceiptFailure) -> &'static str {
 fn format_amounts(&LimitExceeded { unit, current, incoming, limit }: &LimitExceeded) -> String {
     let [current, incoming, limit] = [current, incoming, limit].map(|amount| unit.format(amount));
     format!("it holds {current}, has no room for {incoming}, and its limit is {limit} ({})", unit.setting())
-}
-
-/// Rounds down, so that a value just below a limit is not displayed as equal to it.
-pub(super) fn format_mebibytes(bytes: u64) -> String {
-    format!("{}.{} MiB", bytes >> 20, ((bytes % (1 << 20)) * 10) >> 20)
 }
 
 fn format_field_names(fields: &[SettingsField]) -> String {

@@ -20,7 +20,7 @@ pub(crate) fn set_totals(state: &State) {
     let engine = state.engine();
     let store = state.store();
     set_queue_gauges(
-        state.usage().total_depth(),
+        state.statistics().total_depth(),
         engine.queue_count() as u64,
         state.consumers().len() as u64,
     );
@@ -28,7 +28,7 @@ pub(crate) fn set_totals(state: &State) {
         ("bbq_journal_bytes", store.journal_bytes()),
         ("bbq_memtable_bytes", store.memtable_bytes()),
     ]);
-    set_state_memory(state.usage().sample_used_ratio(engine));
+    set_state_memory(state.accounts().sample_used_ratio());
 }
 
 /// Resets the leader-only gauges after losing leadership.
@@ -38,7 +38,7 @@ pub(crate) fn clear_leader_gauges() {
     set_state_memory(0.0);
 }
 
-/// Reports how near any caller is to the end of its share of the memory for state.
+/// Reports how near any namespace is to the end of its share of the memory for state.
 fn set_state_memory(used_ratio: f64) {
     metrics::gauge!("bbq_limit_used_ratio", "setting" => "memory").set(used_ratio);
 }

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use bbq_engine::{Outcome, SHORT_TEXT_BYTES};
+use bbq_engine::{Outcome, Queue, SHORT_TEXT_BYTES};
 use bbq_types::{Command, LeaseRef, QueueId, QueueName, Receipt, ReceiptFailure, Retry, Timestamp};
 
 use super::batch::{Batch, CHUNK_MESSAGES};
@@ -34,7 +34,7 @@ pub(crate) fn settle(
     let (label, command) = match settlement {
         Settlement::Ack => ("ack", Command::Ack { queue: id, lease_refs }),
         Settlement::Nack { retry, reason } => {
-            let reason = fit_reason(state, reason, retry, requested);
+            let reason = fit_reason(state, queue, reason, requested);
             (
                 if retry == Retry::Unstarted { "unstarted" } else { "nack" },
                 Command::Nack { queue: id, lease_refs, retry, reason },
@@ -59,23 +59,25 @@ pub(crate) fn settle(
     Ok(parsed.into_failures(failures))
 }
 
-/// Shortens the reason of a nack of `messages` if the disk or the memory has no room for it. A nack cannot be
-/// refused, and a lease is only charged for a short text.
-fn fit_reason(state: &State, reason: Arc<str>, retry: Retry, messages: usize) -> Arc<str> {
-    let retry_pages = state.engine().memory().queues.retry_page_count;
-    // A dead letter is charged to its publisher, with its text.
-    if reason.len() > LOW_DISK_TEXT_BYTES
-        && retry != Retry::Never
-        && !state.disk_shares().allows_error_texts(retry_pages)
-    {
-        return cut_text(&reason, "low disk", LOW_DISK_TEXT_BYTES).into();
+/// Shortens the reason of a nack of `messages` if the disk, the memory or the quota has no room for it. A nack
+/// cannot be refused, and a lease is only charged for a short text.
+fn fit_reason(state: &State, queue: &Queue, reason: Arc<str>, messages: usize) -> Arc<str> {
+    if reason.len() <= LOW_DISK_TEXT_BYTES {
+        return reason;
     }
-    // A dead letter has the text twice.
-    let needed = 2 * reason.len().saturating_sub(SHORT_TEXT_BYTES) as u64 * messages as u64;
-    if needed > state.share().delivery_free() {
-        return cut_text(&reason, "low memory", SHORT_TEXT_BYTES).into();
+    let accounts = state.accounts();
+    let id = queue.record().id;
+    // Any nack can make a dead letter, which has the text twice.
+    let needed = |included: usize| 2 * reason.len().saturating_sub(included) as u64 * messages as u64;
+    if !accounts.has_disk_for_error_texts(id, needed(LOW_DISK_TEXT_BYTES), state.disk()) {
+        cut_text(&reason, "low disk", LOW_DISK_TEXT_BYTES).into()
+    } else if !accounts.has_memory_for_error_texts(queue, needed(SHORT_TEXT_BYTES)) {
+        cut_text(&reason, "low memory", SHORT_TEXT_BYTES).into()
+    } else if accounts.quota_bytes_free(id) == 0 {
+        cut_text(&reason, "quota", SHORT_TEXT_BYTES).into()
+    } else {
+        reason
     }
-    reason
 }
 
 /// Shortens an error text to `bytes`. A text that was longer ends with `cause`.

@@ -16,15 +16,17 @@
 //! only on disk. An *epoch* is the lifetime of one broker: it changes with every restart or election. A
 //! *sub-queue* holds the messages of one queue that have the same priority, and its *cursor* is the position
 //! from which all messages are untracked. A *caller* is a client, identified by the name of its access token.
-//! Its *fair share* of a limit is at most as much as remains free. A *step* is one iteration of the task's
+//! Its *fair share* of calls is at most as much as remains free. Stored state is shared out by namespace, in
+//! `accounts`. A *step* is one iteration of the task's
 //! event loop, and fills at most one log entry.
 
+mod accounts;
+mod activity;
 mod admin;
 mod batch;
 mod clock;
 mod coordinator;
 mod cron;
-mod disk_share;
 mod dispatch;
 mod error;
 mod events;
@@ -46,13 +48,13 @@ mod removals;
 mod schedule;
 mod settings;
 mod state;
-mod state_share;
 mod stats;
 mod status;
 mod task;
 mod types;
-mod usage;
 
+pub use accounts::{Capacity, Exceeded, Limit, Pool};
+pub use activity::Activity;
 pub use admin::consumers::{ConsumerPosition, ConsumerView};
 pub use admin::explain::{BlockedReason, DelayCause, ExplainTarget, RouteExplanation, UnroutableTopic};
 pub use bbq_engine::Depth;
@@ -67,7 +69,7 @@ pub use dispatch::delivery::{
 };
 pub use dispatch::ring::{ConsumerRing, NewConsumer};
 pub use dispatch::unsent::UnsentCounters;
-pub use dispatch::{MessageSource, PassInput, PassPlan, plan_pass};
+pub use dispatch::{MessageSource, PassInput, PassPlan, RemainingCapacity, plan_pass};
 pub use error::{BrokerError, Stopped};
 pub use history::{HISTORY_INTERVAL, HistoryPoint, StatsHistory};
 pub use inbox::Handle;
@@ -78,7 +80,6 @@ pub use maintenance::stalled::StallReason;
 pub use node::{ExitRole, Leadership, NodeError, NodeHandle, NodeTask};
 pub use removals::Dropped;
 pub use settings::BrokerSettings;
-pub use state_share::StateExhausted;
 pub use stats::{QueueMetrics, Stats, StatsRow, Watch};
 pub use task::{Broker, refresh_oldest_message_times, start, start_with_clock};
 pub use types::{
@@ -87,7 +88,6 @@ pub use types::{
     Precondition, QueueView, Receipts, Routed, RunMode, SelectedMessage, Settlement, Submission, Target,
     TopicResult, TopicView, UpdatedQueue, Waiting,
 };
-pub use usage::{Activity, RemainingCapacity};
 
 #[cfg(test)]
 mod scripts;

@@ -1,7 +1,7 @@
 //! The `[broker]` section of the configuration.
 //!
-//! Most limits are divided by *fair share*: a caller (identified by token name) may not hold more than is
-//! still free, so a single caller can reach half of the limit.
+//! The limits on calls and buffers are divided by *fair share*: a caller (identified by token name) may not
+//! hold more than is still free, so a single caller can reach half of the limit.
 
 use std::path::PathBuf;
 
@@ -45,12 +45,12 @@ pub struct BrokerSettings {
     /// equal parts. Default: 64 MiB.
     #[serde(skip)]
     pub read_ahead_total_bytes: usize,
-    /// The memory for queues, topics, deduplication ids, tracked messages and all other state, in bytes, by
-    /// fair share. Default: 4 GiB.
+    /// The memory for queues, topics, deduplication ids, tracked messages and all other state, in bytes. It
+    /// is shared out by namespace. Default: 4 GiB.
     #[serde(skip)]
     pub state_bytes: u64,
-    /// A bound on the part of `state_bytes` that leased, dead and blocked messages may take, with which tests
-    /// reach that limit after a few messages. Default: none.
+    /// A bound on the parts of `state_bytes` that leases, the look-ahead and tombstones may each take, with
+    /// which tests reach those limits after a few messages. Default: none.
     #[serde(skip)]
     pub tracked_bytes_max: u64,
     /// The part of `state_bytes` that ready and delayed messages may take before they are paged out to disk.

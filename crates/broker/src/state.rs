@@ -2,9 +2,9 @@
 //!
 //! Invariant: the broker changes the engine only through [`State::apply`]. That method appends the command to
 //! the log entry, and reports its effects to the store and to the derived state ([`Consumers`], [`Schedule`],
-//! [`Usage`]), so none of them can become inconsistent with the engine.
+//! [`Accounts`]), so none of them can become inconsistent with the engine.
 
-use bbq_engine::{Effects, Engine, Outcome, Queue};
+use bbq_engine::{Effects, Engine, Outcome, PAGE_RECORD_BYTES, Queue};
 use bbq_raft::PeerDiskSpace;
 use bbq_raft::replica::Replica;
 use bbq_store::{DiskSpace, Lookup, Store};
@@ -13,9 +13,11 @@ use bbq_types::{
     SubQueueId, Timestamp, TopicName,
 };
 
+use super::accounts::{Account, Accounts, Capacity, Disk, Exceeded, Item, Pool};
+use super::activity::{Activity, Statistics};
 use super::batch::Batch;
 use super::cron::CronIndex;
-use super::disk_share::DiskShares;
+use super::dispatch::RemainingCapacity;
 use super::dispatch::consumers::Consumers;
 use super::error::{BrokerError, Stopped};
 use super::events::{ReadKind, ReadResult};
@@ -25,10 +27,7 @@ use super::paging::{self, Pins};
 use super::removals::{RemovalLog, RemovalReason};
 use super::schedule::Schedule;
 use super::settings::BrokerSettings;
-use super::state_share::{StateExhausted, StateShare};
 use super::types::{IfMissing, Precondition, QueueView};
-use super::usage::{Activity, RemainingCapacity, Usage};
-use crate::limits::CallerName;
 
 /// The state that the [`Coordinator`](super::coordinator::Coordinator)'s components share.
 pub(crate) struct State {
@@ -36,7 +35,8 @@ pub(crate) struct State {
     settings: BrokerSettings,
     consumers: Consumers,
     schedule: Schedule,
-    usage: Usage,
+    accounts: Accounts,
+    statistics: Statistics,
     removals: RemovalLog,
     pending_drops: PendingDrops,
     pins: Pins,
@@ -50,8 +50,9 @@ pub(crate) struct State {
 impl State {
     pub(crate) fn new(replica: Replica, settings: BrokerSettings) -> Self {
         Self {
+            accounts: Accounts::new(&replica.engine, &settings),
+            statistics: Statistics::new(&replica.engine),
             replica,
-            usage: Usage::new(settings.clone()),
             settings,
             consumers: Consumers::default(),
             schedule: Schedule::default(),
@@ -67,28 +68,18 @@ impl State {
 
     /// Adds a command to the batch's entry, applies it, and updates all derived state.
     pub(crate) fn apply(&mut self, batch: &mut Batch, command: Command) -> Outcome {
-        self.apply_for_publisher(batch, &CallerName::default(), command)
-    }
-
-    /// Like [`apply`](Self::apply), but attributes new deduplication ids and delayed messages to `publisher`.
-    pub(crate) fn apply_for_publisher(
-        &mut self,
-        batch: &mut Batch,
-        publisher: &CallerName,
-        command: Command,
-    ) -> Outcome {
         let mut effects = Effects::default();
         let is_ack = matches!(command, Command::Ack { .. });
         let memory_before = self.engine().memory();
-        self.usage.set_consumer_count(self.consumers.len());
+        let named = Item::named_by(&command);
         let outcome = batch.apply(&mut self.replica.engine, command, &mut effects);
         self.consumers
             .on_leases_restored(&effects.restored_leases, |queue| self.schedule.schedule_dispatch(queue));
         self.consumers
             .on_leases_ended(batch, &effects.ended_leases, |queue| self.schedule.schedule_dispatch(queue));
-        self.usage.record_effects(&self.replica.engine, &effects, publisher, |queue| {
-            self.consumers.caller_of(queue)
-        });
+        let changed = effects.changed_queues.iter().copied().map(Item::Queue).chain(named);
+        self.accounts.update(&self.replica.engine, changed, self.consumers.len());
+        self.statistics.record_effects(&effects);
         for change in &effects.changes {
             if is_ack
                 && let Change::Settled { queue, sequence, .. } = change
@@ -105,10 +96,10 @@ impl State {
             .iter()
             .for_each(|&(queue, circuit)| self.on_circuit_changed(batch.now, queue, circuit));
         let memory = self.engine().memory();
-        // A nack can grow the total, and yet free a consumer's share: its message can be paged out.
+        // A nack can grow the total, and yet free the memory of a lease.
         if memory.total() < memory_before.total()
-            || memory.queues.tracked < memory_before.queues.tracked
-            || memory.queues.blocked < memory_before.queues.blocked
+            || memory.queues.leased < memory_before.queues.leased
+            || memory.queues.look_ahead < memory_before.queues.look_ahead
         {
             self.schedule.on_memory_freed();
         }
@@ -121,7 +112,7 @@ impl State {
 
     fn on_circuit_changed(&mut self, now: Timestamp, id: QueueId, circuit: CircuitState) {
         let Some(queue) = self.replica.engine.queue(id) else { return };
-        self.usage.activity_mut(id).circuit_openings += u64::from(circuit == CircuitState::Open);
+        self.statistics.activity_mut(id).circuit_openings += u64::from(circuit == CircuitState::Open);
         self.removals.record_circuit_change(now, &queue.record().name, circuit);
     }
 
@@ -150,7 +141,7 @@ impl State {
         messages: u64,
     ) {
         if let Some(queue) = self.replica.engine.queue(id).filter(|_| messages > 0) {
-            let dropped = &mut self.usage.activity_mut(id).dropped;
+            let dropped = &mut self.statistics.activity_mut(id).dropped;
             self.removals.record(now, &queue.record().name, dropped, reason, messages);
         }
     }
@@ -237,10 +228,8 @@ impl State {
 
     /// Builds the derived state for the queues that exist when the broker starts.
     pub(crate) fn build_derived_state(&mut self) {
-        self.usage.start_history(self.replica.engine.record().now);
         for queue in self.replica.engine.queues() {
             let id = queue.record().id;
-            self.usage.add_existing_queue(&self.replica.engine, queue);
             if queue.dead().next().is_some() {
                 self.schedule.schedule_dead_lettering(id);
             }
@@ -280,29 +269,25 @@ impl State {
         preconditions.iter().find(fails).map_or(Ok(()), |failed| Err(failed.error.clone()))
     }
 
-    /// How many more of a queue's messages may become tracked or blocked.
+    /// How many more of a queue's messages may be leased or blocked.
     pub(crate) fn remaining_capacity(&self, id: QueueId) -> RemainingCapacity {
-        let capacity = self.usage.remaining_capacity(self.engine(), id, self.consumers.caller_of(id));
-        let has_room = self.usage.has_room_for_pages(self.engine(), id);
+        let Capacity { leases, look_ahead } = self.accounts.capacity(id);
+        let has_room = self.accounts.remaining(id, Pool::Pages) >= PAGE_RECORD_BYTES;
         RemainingCapacity {
+            tracked_messages: leases,
+            blocked_messages: look_ahead,
             backlog_messages: if has_room { paging::room_in_messages(self) } else { 0 },
-            ..capacity
         }
     }
 
-    /// See [`Usage::tombstone_capacity`].
-    pub(crate) fn tombstone_capacity(&self, queue: &Queue) -> Result<u64, StateExhausted> {
-        self.usage.tombstone_capacity(self.engine(), queue, self.consumers.caller_of(queue.record().id))
-    }
-
-    /// The use of the memory for state.
-    pub(crate) fn share(&self) -> StateShare {
-        self.usage.share(self.engine())
+    /// Checks that `namespace` may use `bytes` more of `pool`.
+    pub(crate) fn check_memory(&self, namespace: &str, pool: Pool, bytes: u64) -> Result<(), Exceeded> {
+        self.accounts.check(namespace, &Account::of_memory(pool, bytes).into(), self.disk())
     }
 
     /// Logs how much memory retained results may take, if that has changed.
     pub(crate) fn limit_retained_results(&mut self, batch: &mut Batch) {
-        let bytes = self.share().retained_results_limit();
+        let bytes = self.accounts.retained_results_limit();
         if bytes != self.engine().record().retained_bytes_max.unwrap_or(RETAINED_BYTES_MAX) {
             self.apply(batch, Command::LimitRetainedResults { bytes });
         }
@@ -312,17 +297,14 @@ impl State {
     pub(crate) fn park_at_tracked_limit(&mut self, id: QueueId, now: Timestamp) {
         let Some(queue) = self.replica.engine.queue(id) else { return };
         if self.schedule.park_at_tracked_limit(id, now) {
-            let token = self.usage.caller_charged_for_tracked(id).or_else(|| self.consumers.caller_of(id));
             tracing::warn!(
                 queue = %queue.record().name,
                 messages = queue.tracked_count(),
                 leased = queue.depth().leased,
-                token = token.map(|name| &**name),
-                state_bytes = self.share().held(),
+                state_bytes = self.engine().memory_bytes(),
                 limit = self.settings.state_bytes,
-                "delivery of new messages is paused: the queue's consumer has used up its share of the \
-                 memory for leased and dead messages and the retries of ordered queues; settle or delete \
-                 such messages, or raise `memory`"
+                "delivery is paused: the queue's namespace has used up its share of the memory for leased \
+                 messages; settle some, or raise `memory`"
             );
         }
     }
@@ -334,21 +316,20 @@ impl State {
             tracing::warn!(
                 queue = %queue.record().name,
                 messages = queue.blocked_count(),
-                state_bytes = self.share().held(),
+                state_bytes = self.engine().memory_bytes(),
                 limit = self.settings.state_bytes,
-                "one ordering key is stalling this queue: its token name has used up its share of blocked \
-                 messages; settle leased messages, or raise `memory`"
+                "busy or failing ordering keys are stalling this queue: its namespace has used up its share of \
+                 the memory for blocked messages and retries; settle or delete some, or raise `memory`"
             );
         }
     }
 
     /// Schedules the parked queues that have capacity again.
     pub(crate) fn schedule_parked_with_capacity(&mut self) {
-        let Self { replica, consumers, schedule, usage, .. } = self;
-        let capacity = |id| usage.remaining_capacity(&replica.engine, id, consumers.caller_of(id));
+        let Self { schedule, accounts, .. } = self;
         schedule.schedule_parked_with_capacity(
-            |id| capacity(id).tracked_messages > 0,
-            |id| capacity(id).blocked_messages > 0,
+            |id| accounts.capacity(id).leases > 0,
+            |id| accounts.capacity(id).look_ahead > 0,
         );
     }
 
@@ -364,14 +345,13 @@ impl State {
         }
     }
 
-    /// The token names' shares of the disk. If only the leader's disk is small, it does not count: another
+    /// The disk that the namespaces share. If only the leader's disk is small, it does not count: another
     /// node takes over when it is low.
-    pub(crate) fn disk_shares(&self) -> DiskShares<'_> {
+    pub(crate) fn disk(&self) -> Disk {
         let store = self.store();
         let reserve = self.store().options().reserve_bytes;
         let quorum_headroom = self.quorum_disk_free.map(|free| free.saturating_sub(reserve));
-        DiskShares {
-            backlogs: self.engine().backlogs(),
+        Disk {
             headroom: quorum_headroom.unwrap_or_else(|| store.disk_headroom_bytes()),
             stored: store.disk_used_bytes().unwrap_or(u64::MAX).saturating_add(store.memtable_bytes()),
             reserve,
@@ -411,7 +391,7 @@ impl State {
     pub(crate) fn queue_view(&self, queue: &Queue) -> QueueView {
         let id = queue.record().id;
         let consumers = self.consumers.count(id);
-        let activity = self.usage.activity(id);
+        let activity = self.statistics.activity(id);
         QueueView {
             record: queue.record().clone(),
             depth: queue.depth(),
@@ -421,11 +401,6 @@ impl State {
             is_dead_letter_queue: self.engine().is_dead_letter_queue(queue),
             waiting_keys: queue.backlog_count() as u64,
         }
-    }
-
-    /// Checks that callers are not charged for more than the engine holds. For debug assertions.
-    pub(crate) fn is_usage_consistent(&self) -> bool {
-        self.usage.is_consistent_with(self.engine())
     }
 
     pub(crate) fn set_peer_disk_space(&mut self, peer_disk_space: PeerDiskSpace, quorum_free: Option<u64>) {
@@ -457,8 +432,17 @@ impl State {
         &self.schedule
     }
 
-    pub(crate) fn usage(&self) -> &Usage {
-        &self.usage
+    pub(crate) fn accounts(&self) -> &Accounts {
+        &self.accounts
+    }
+
+    /// Puts reloaded quotas into effect, and returns whether there were any.
+    pub(crate) fn follow_quota_reload(&mut self) -> bool {
+        self.accounts.follow_quota_reload()
+    }
+
+    pub(crate) fn statistics(&self) -> &Statistics {
+        &self.statistics
     }
 
     pub(crate) fn pending_drops(&self) -> &PendingDrops {
@@ -506,13 +490,13 @@ impl State {
         (&self.replica, &mut self.consumers)
     }
 
-    /// Borrows the usage counters mutably while the engine is being read.
-    pub(crate) fn engine_and_usage(&mut self) -> (&Engine, &mut Usage) {
-        (&self.replica.engine, &mut self.usage)
+    /// Borrows the statistics mutably while the engine is being read.
+    pub(crate) fn engine_and_statistics(&mut self) -> (&Engine, &mut Statistics) {
+        (&self.replica.engine, &mut self.statistics)
     }
 
     pub(crate) fn activity_mut(&mut self, queue: QueueId) -> &mut Activity {
-        self.usage.activity_mut(queue)
+        self.statistics.activity_mut(queue)
     }
 
     /// Gives mutable access to the replica, for the Raft driver and the store's own operations. Commands must

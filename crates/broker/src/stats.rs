@@ -16,28 +16,29 @@ use bbq_api::metric_specs;
 use bbq_engine::{Depth, Queue};
 use bbq_store::{Lookup, Store};
 use bbq_types::{
-    Overflow, Priority, PublisherName, QueueId, QueueName, QueueOrigin, Sequence, StoredMessage, SubQueue,
-    SubQueueId, SubQueueRecord, Timestamp, TopicName,
+    Overflow, Priority, QueueId, QueueName, QueueOrigin, Sequence, StoredMessage, SubQueue, SubQueueId,
+    SubQueueRecord, Timestamp, TopicName,
 };
 use futures_util::FutureExt as _;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::accounts::DiskUse;
+use super::activity::Activity;
 use super::admin::peek::{delay_of, first_ready_at};
 use super::clock::ClockView;
 use super::error::BrokerError;
 use super::removals::{RemovalReason, UNROUTABLE};
 use super::state::State;
 use super::types::CircuitView;
-use super::usage::Activity;
 
 /// The minimum time between the starts of two snapshots, and hence the shortest watch interval.
 const SNAPSHOT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// The number of queues that one step of the event loop copies into the snapshot. Copying that many takes
 /// under a millisecond.
 const QUEUES_PER_STEP: usize = 2048;
-/// How many token names have metrics of their share of the disk.
-const TOKENS_IN_METRICS: usize = 100;
+/// How many namespaces have metrics of their share of the disk.
+const NAMESPACES_IN_METRICS: usize = 100;
 /// The pause between two steps.
 const STEP_PAUSE: Duration = Duration::from_millis(5);
 
@@ -81,7 +82,7 @@ impl StatsRow {
             depth: queue.depth(),
             consumers: state.consumers().count(record.id),
             oldest: oldest_publish_time(queue, state.store(), state.engine().record().now),
-            activity: state.usage().activity(record.id),
+            activity: state.statistics().activity(record.id),
             circuit: CircuitView::of(record),
             waiting_keys: queue.backlog_count() as u64,
         }
@@ -281,8 +282,8 @@ pub(super) struct MetricsSnapshot {
     queues: Arc<[QueueRow]>,
     /// Each topic with the number of its messages that matched no binding.
     topics: Arc<[(TopicName, u64)]>,
-    /// The token names with the largest backlogs, each with the size of its backlog and its share.
-    backlogs: Arc<[(PublisherName, u64, u64)]>,
+    /// The namespaces with the largest backlogs.
+    backlogs: Arc<[DiskUse]>,
     /// The number of schedules, and of those that cannot publish.
     schedules: (u64, u64),
 }
@@ -469,13 +470,13 @@ fn write_removal_metrics(text: &mut String, queues: &[QueueRow], topics: &[(Topi
     }
 }
 
-fn write_disk_share_metrics(text: &mut String, backlogs: &[(PublisherName, u64, u64)]) {
-    for (index, metric) in ["bbq_token_disk_bytes", "bbq_token_disk_share_bytes"].into_iter().enumerate() {
+fn write_disk_share_metrics(text: &mut String, backlogs: &[DiskUse]) {
+    for (index, metric) in
+        ["bbq_namespace_disk_bytes", "bbq_namespace_disk_share_bytes"].into_iter().enumerate()
+    {
         write_header(text, metric);
-        for (token, held, share) in backlogs {
-            // An identity provider may put any character into a name.
-            let token = token.as_str().replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-            let _ = writeln!(text, "{metric}{{token=\"{token}\"}} {}", [held, share][index]);
+        for DiskUse { namespace, held, share } in backlogs {
+            let _ = writeln!(text, "{metric}{{namespace=\"{namespace}\"}} {}", [held, share][index]);
         }
     }
 }
@@ -495,7 +496,7 @@ pub(super) fn publish_metrics(state: &State, sender: &QueueMetricsSender) {
     });
     let topics = engine.topics_from("").take(state.settings().queues_in_metrics);
     let topics = topics.map(|(name, _)| (name.clone(), state.removals().unroutable(name)));
-    let backlogs = state.disk_shares().largest(TOKENS_IN_METRICS).into();
+    let backlogs = state.accounts().largest_on_disk(NAMESPACES_IN_METRICS, state.disk()).into();
     sender.send_replace(MetricsSnapshot {
         queues: rows.collect(),
         topics: topics.collect(),

@@ -37,9 +37,10 @@ impl From<BrokerError> for Status {
             BrokerError::TooManyDeleted { queue, .. } => {
                 over_share(Reason::TooManyDeletedMessages).with("queue", queue)
             }
-            BrokerError::DiskShare { token, held, share } => {
-                with_reason(Reason::DiskLow).with("caller", token).with("held", held).with("limit", share)
-            }
+            BrokerError::DiskShare(share) => with_reason(Reason::DiskLow)
+                .with("namespace", &share.namespace)
+                .with("held", share.held)
+                .with("limit", share.allowed),
             BrokerError::ClusterFull | BrokerError::DiskShareOfQueue(_) => with_reason(Reason::DiskLow),
             BrokerError::Quota(quota) => {
                 with_reason(Reason::QuotaExceeded).with("namespace", &quota.namespace)
@@ -62,7 +63,7 @@ impl From<BrokerError> for Status {
             BrokerError::NoSchedule(name) => with_reason(Reason::ScheduleNotFound).with("schedule", name),
             BrokerError::ScheduleExists(name) => with_reason(Reason::ScheduleExists).with("schedule", name),
             BrokerError::TooManySchedules(share) => {
-                over_share(Reason::TooManySchedules).with("limit", share.limit)
+                over_share(Reason::TooManySchedules).with("limit", share.allowed)
             }
             BrokerError::Labels(LabelError::Unexpected(_)) => with_reason(Reason::LabelChanged),
             BrokerError::Labels(_) => return InvalidField::new("labels", message).into(),
@@ -74,16 +75,19 @@ impl From<BrokerError> for Status {
                 .with("field", "time_to_live")
                 .violation("time_to_live", &message)
                 .with("queue", queue),
-            BrokerError::TooManyDelayed { queue, pages: share }
-            | BrokerError::TooManyDelayedRuns { queue, share } => {
-                over_share(Reason::TooManyDelayedMessages).with("queue", queue).with("limit", share.limit)
+            BrokerError::TooManyDelayed { queue, share } => {
+                over_share(Reason::TooManyDelayedMessages).with("queue", queue).with("limit", share.allowed)
             }
             BrokerError::TooManyDeduplicationIds { queue, share } => {
-                over_share(Reason::TooManyDeduplicationIds).with("queue", queue).with("limit", share.limit)
+                over_share(Reason::TooManyDeduplicationIds).with("queue", queue).with("limit", share.allowed)
             }
-            BrokerError::TooManyQueues(share) => over_share(Reason::TooManyQueues).with("limit", share.limit),
+            BrokerError::TooManyQueues(share) => {
+                over_share(Reason::TooManyQueues).with("limit", share.allowed)
+            }
             BrokerError::QueueIdsExhausted => with_reason(Reason::TooManyQueues),
-            BrokerError::TooManyTopics(share) => over_share(Reason::TooManyTopics).with("limit", share.limit),
+            BrokerError::TooManyTopics(share) => {
+                over_share(Reason::TooManyTopics).with("limit", share.allowed)
+            }
             BrokerError::TooManyTokens { .. } => with_reason(Reason::TooManyTokens),
             BrokerError::NoTopic(topic) => with_reason(Reason::TopicNotFound).with("topic", topic),
             BrokerError::NoBinding { topic, queue, .. } => {

@@ -369,8 +369,8 @@ impl Broker {
     fn append_batch(&mut self, batch: Batch) -> Result<(), Stopped> {
         debug_assert!(batch.is_chunked_work_within_limit(), "a step exceeded its work budget");
         debug_assert!(
-            self.coordinator.state().is_usage_consistent(),
-            "callers' usage exceeds the engine's totals"
+            self.coordinator.state().accounts().is_consistent_with(self.coordinator.state().engine()),
+            "the accounts do not add up to the engine's totals"
         );
         let has_entry = !batch.is_empty();
         let BatchParts { entry, mut after_commit, mut after_write, reads } = batch.into_parts();

@@ -164,7 +164,6 @@ impl Engine {
         if !queue.record().labels.is_empty() {
             self.opaque_rows.mark_dirty(RowKey::labels(id));
         }
-        self.backlogs.remove_ledger(&queue.record().ledger);
         self.footprint = self.footprint.minus(queue.counted_footprint);
         self.deduplication_id_count -= queue.deduplication.len();
         queue.deduplication.prune_at.map(|at| self.prune_schedule.remove(&(at, id)));

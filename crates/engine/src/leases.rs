@@ -17,8 +17,8 @@ use bbq_types::{
     Receipt, ReceiptFailure, Retry, Sequence, SubQueue, Timestamp,
 };
 
-use super::backlogs::SettledMessage;
 use super::index::owner_key;
+use super::outcome::SettledMessage;
 use super::outcome::{Effects, EndedLease, GrantedLease, LeaseEnd, Outcome, RestoredLease};
 use super::queue::Turn;
 use super::requeue::RequeueCause;
@@ -68,12 +68,7 @@ impl Engine {
             granted.push(GrantedLease { sequence, attempt, counted_attempts: state.counted_attempts() });
             if queue.at_most_once() {
                 queue.remove(sequence);
-                effects.settle(SettledMessage {
-                    queue: id,
-                    sub_queue: state.sub_queue,
-                    sequence,
-                    size: state.size,
-                });
+                effects.settle(SettledMessage { queue: id, sub_queue: state.sub_queue, sequence });
             } else {
                 queue.set_delivery_state(sequence, state.clone());
                 effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state: state });
@@ -278,7 +273,7 @@ impl Engine {
         self.tracked_count -= 1;
         self.remove_from_indexes(id, sequence, &state);
         self.report_lease_end(id, sequence, &state, end, effects);
-        effects.settle(SettledMessage { queue: id, sub_queue: state.sub_queue, sequence, size: state.size });
+        effects.settle(SettledMessage { queue: id, sub_queue: state.sub_queue, sequence });
     }
 
     /// Records that a delivered message left the queue as a dead letter, so that a late ack fails.

@@ -12,7 +12,6 @@
 //! - A message is untracked, is paged, or has exactly one delivery status.
 //! - Memory grows with the number of tracked messages, not with the backlog.
 
-mod backlogs;
 mod boxed_map;
 mod catalog;
 mod index;
@@ -36,18 +35,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
 use std::ops::Bound;
 
-pub use bbq_types::{Backlogs, ReadyClass};
+pub use bbq_types::ReadyClass;
 use bbq_types::{
-    Command, DeliveryState, DeliveryStatus, DirtyRecords, Duration, EngineRecord, Epoch, LeaseOwner,
-    LeaseOwnerId, QueueId, QueueName, QueueRecord, RETAINED_BYTES_MAX, Sequence, Timestamp,
+    Change, Command, DeliveryState, DeliveryStatus, DirtyRecords, Duration, EngineRecord, Epoch, LeaseOwner,
+    LeaseOwnerId, QueueId, QueueName, QueueRecord, RETAINED_BYTES_MAX, Sequence, SmallList, Timestamp,
 };
 use boxed_map::BoxedMap;
 pub use catalog::DeadLetterTarget;
 use index::{LeaseOwners, Timers};
 pub use memory::{
-    BACKLOG_BYTES, BLOCKED_BYTES, DEDUPLICATION_ID_BYTES, Footprint, PAGE_RECORD_BYTES, SCHEDULED_BYTES,
-    SHORT_TEXT_BYTES, StateMemory, TOMBSTONE_BYTES, TRACKED_BYTES, binding_bytes_max, queue_bytes,
-    topic_bytes,
+    BACKLOG_BYTES, BLOCKED_BYTES, DEDUPLICATION_ID_BYTES, DELAYED_RUN_BYTES, Footprint, PAGE_RECORD_BYTES,
+    SCHEDULED_BYTES, SHORT_TEXT_BYTES, StateMemory, TOMBSTONE_BYTES, TRACKED_BYTES, binding_bytes_max,
+    queue_bytes, topic_bytes,
 };
 use opaque_rows::OpaqueRows;
 pub use outcome::{
@@ -90,8 +89,8 @@ pub struct Engine {
     tracked_count: usize,
     /// The sum of the queues' footprints.
     footprint: Footprint,
-    /// See [`Self::backlogs`].
-    backlogs: Backlogs,
+    /// Collects [`Effects::changed_queues`]. `None` between commands.
+    recounted: Option<SmallList<QueueId>>,
     garbage: Vec<Garbage>,
 }
 
@@ -109,7 +108,6 @@ impl Engine {
         let mut engine = Self { record, ..Self::default() };
         for queue in queues {
             engine.ids_by_name.insert(queue.name.clone(), queue.id);
-            engine.backlogs.add_ledger(&queue.ledger);
             engine.update_dead_letter_index(queue.id, None, queue.settings.dead_letter_queue.clone());
             engine.queues.insert(queue.id, Queue::new(queue));
         }
@@ -246,10 +244,21 @@ impl Engine {
         self.record.now = now;
         self.lease_owners.sweep(OWNERS_SWEPT_PER_COMMAND);
         let first_change = effects.changes.len();
+        self.recounted = Some(SmallList::new());
         let outcome = self.execute(command, effects);
-        self.release_settled(effects);
+        self.mark_settled_dirty(&effects.changes[first_change..]);
         self.recount_changed(effects, first_change);
+        effects.changed_queues.extend(self.recounted.take().unwrap_or_default());
+        effects.changed_queues.sort_unstable();
+        effects.changed_queues.dedup();
         outcome
+    }
+
+    /// The removal of a message can change its queue's record, for example the cursor or the forgotten ids.
+    fn mark_settled_dirty(&mut self, changes: &[Change]) {
+        let settled = changes.iter().filter(|change| matches!(change, Change::Settled { .. }));
+        let mut last = None;
+        self.dirty_queues.extend(settled.map(Change::queue).filter(|&id| last.replace(id) != Some(id)));
     }
 
     fn execute(&mut self, command: Command, effects: &mut Effects) -> Outcome {
@@ -276,7 +285,7 @@ impl Engine {
             }
             Command::Promote { queue, sequences } => self.promote(queue, &sequences, effects),
             Command::Expire { queue, candidates } => self.expire(queue, &candidates, effects),
-            Command::Prune { limit } => self.prune(limit, effects),
+            Command::Prune { limit } => self.prune(limit),
             Command::LimitRetainedResults { bytes } => {
                 self.limit_retained_results(Some(bytes));
                 Outcome::Pruned
@@ -375,7 +384,6 @@ impl Engine {
         }
         self.topics.verify(&self.queues);
         self.verify_memory();
-        self.verify_backlogs();
         self.transactions.verify();
         self.producers.verify();
         let deduplication_id_count =

@@ -11,14 +11,14 @@ use bbq_types::{Binding, DeliveryState, DeliveryStatus, QueueId, QueueRecord, To
 use super::outcome::Effects;
 use super::{Engine, Queue};
 
-/// A queue with one publisher, without its name and description.
+/// A queue, without its name and description.
 const QUEUE_BYTES: u64 = 2048;
-/// A further charge in a queue's ledger.
-const CHARGE_BYTES: u64 = 96;
 /// The first nodes of a queue's indexes, which exist while it has tracked messages.
 const INDEX_ROOTS_BYTES: u64 = 768;
-/// A range or a run in a queue's record.
+/// A range in a queue's record.
 const RECORD_ENTRY_BYTES: u64 = 48;
+/// The record of a publish that its queue's `delay` holds back.
+pub const DELAYED_RUN_BYTES: u64 = 48;
 /// A deduplication id.
 pub const DEDUPLICATION_ID_BYTES: u64 = 160;
 /// A message that was published with a delay, and has never been leased.
@@ -57,23 +57,28 @@ pub struct Footprint {
     /// The queue itself, with its record.
     pub queue: u64,
     pub deduplication_ids: u64,
-    /// The resident messages that can be paged out; see [`Queue::is_pageable`]. The leader's pager bounds
-    /// their total.
+    /// The resident messages that can be paged out; see [`Queue::is_pageable`]. Includes dead messages.
+    /// The leader's pager bounds their total.
     pub pageable: u64,
     /// The records of pages, which is all that paged messages cost.
     pub pages: u64,
     /// The number of pages that hold retries, and so error texts. Not a part of the total.
     pub retry_page_count: u64,
-    /// The other tracked messages with their error texts, and tombstones.
-    pub tracked: u64,
-    /// Messages that are blocked behind their ordering key, and the backlogs of fairness keys.
-    pub blocked: u64,
+    /// The records of the publishes that the queue's `delay` holds back.
+    pub delayed_runs: u64,
+    /// Leased messages, with the error texts of their earlier attempts.
+    pub leased: u64,
+    /// What waits in memory and cannot be paged out: messages that are blocked behind their ordering key, the
+    /// retries of ordered queues, and the backlogs of fairness keys.
+    pub look_ahead: u64,
+    pub tombstones: u64,
 }
 
 impl Footprint {
     #[must_use]
     pub fn total(self) -> u64 {
-        self.queue + self.deduplication_ids + self.pageable + self.pages + self.tracked + self.blocked
+        let waiting = self.pageable + self.pages + self.delayed_runs + self.look_ahead + self.tombstones;
+        self.queue + self.deduplication_ids + self.leased + waiting
     }
 
     pub(super) fn plus(self, other: Self) -> Self {
@@ -91,8 +96,10 @@ impl Footprint {
             pageable: combine(self.pageable, other.pageable),
             pages: combine(self.pages, other.pages),
             retry_page_count: combine(self.retry_page_count, other.retry_page_count),
-            tracked: combine(self.tracked, other.tracked),
-            blocked: combine(self.blocked, other.blocked),
+            delayed_runs: combine(self.delayed_runs, other.delayed_runs),
+            leased: combine(self.leased, other.leased),
+            look_ahead: combine(self.look_ahead, other.look_ahead),
+            tombstones: combine(self.tombstones, other.tombstones),
         }
     }
 }
@@ -122,16 +129,15 @@ impl StateMemory {
 /// The memory of a label beside its text. Labels are counted in eights, because the map allocates by node.
 const LABEL_BYTES: usize = 96;
 
-/// The memory of a queue with this record and no tracked messages.
+/// The memory of a queue with this record and no messages.
 #[must_use]
 pub fn queue_bytes(record: &QueueRecord) -> u64 {
-    let QueueRecord { name, settings, dead_letter_log, forgotten_ids, delayed_runs, .. } = record;
-    let entries = dead_letter_log.ranges().len() + forgotten_ids.ranges().len() + delayed_runs.len();
+    let QueueRecord { name, settings, dead_letter_log, forgotten_ids, .. } = record;
+    let entries = dead_letter_log.ranges().len() + forgotten_ids.ranges().len();
     let dead_letter_queue = settings.dead_letter_queue.as_ref().map_or(0, |name| name.as_str().len());
     let labels = record.labels.bytes() + record.labels.len().next_multiple_of(8) * LABEL_BYTES;
     let texts = name.as_str().len() + settings.description.len() + dead_letter_queue + labels;
-    let charges = record.ledger.charges().skip(1).count();
-    QUEUE_BYTES + texts as u64 + entries as u64 * RECORD_ENTRY_BYTES + charges as u64 * CHARGE_BYTES
+    QUEUE_BYTES + texts as u64 + entries as u64 * RECORD_ENTRY_BYTES
 }
 
 /// The memory of a topic without bindings.
@@ -162,12 +168,19 @@ impl Queue {
         let failure = state.last_failure().map_or(0, |failure| {
             FAILED_CONSUMER_BYTES + failure.consumer.name.len() as u64 + excess(&failure.error)
         });
+        if let DeliveryStatus::Dead { reason } = &state.status {
+            return Footprint { pageable: TRACKED_BYTES + failure + excess(reason), ..Footprint::default() };
+        }
         if self.is_pageable(state) {
             let base = if state.attempt.0 == 0 { SCHEDULED_BYTES } else { TRACKED_BYTES };
             return Footprint { pageable: base + failure, ..Footprint::default() };
         }
-        let reason = if let DeliveryStatus::Dead { reason } = &state.status { excess(reason) } else { 0 };
-        Footprint { tracked: TRACKED_BYTES + failure + reason, ..Footprint::default() }
+        let bytes = TRACKED_BYTES + failure;
+        if state.lease().is_some() {
+            Footprint { leased: bytes, ..Footprint::default() }
+        } else {
+            Footprint { look_ahead: bytes, ..Footprint::default() }
+        }
     }
 
     /// The memory that the queue takes. Takes constant time.
@@ -181,8 +194,10 @@ impl Queue {
             pageable: 0,
             pages: if pages > 0 { PAGE_ROOTS_BYTES + pages * PAGE_RECORD_BYTES } else { 0 },
             retry_page_count: self.paged().pages_with_receipts,
-            tracked: self.deleted_count() as u64 * TOMBSTONE_BYTES,
-            blocked: self.blocked_count() * BLOCKED_BYTES + self.backlog_count() as u64 * BACKLOG_BYTES,
+            delayed_runs: self.record().delayed_runs.len() as u64 * DELAYED_RUN_BYTES,
+            leased: 0,
+            tombstones: self.deleted_count() as u64 * TOMBSTONE_BYTES,
+            look_ahead: self.blocked_count() * BLOCKED_BYTES + self.backlog_count() as u64 * BACKLOG_BYTES,
         })
     }
 }
@@ -208,6 +223,9 @@ impl Engine {
 
     /// Updates the total after a queue has changed.
     pub(super) fn recount(&mut self, id: QueueId) {
+        if let Some(recounted) = &mut self.recounted {
+            recounted.push(id);
+        }
         if let Some(queue) = self.queues.get_mut(&id) {
             let footprint = queue.footprint();
             let before = std::mem::replace(&mut queue.counted_footprint, footprint);

@@ -5,10 +5,9 @@
 
 use bbq_types::{
     Attempt, Binding, Change, CircuitState, Credit, Epoch, LeaseOwnerId, LimitExceeded, PublishResult,
-    Published, QueueId, QueueName, Receipt, ReceiptFailure, Sequence, SettingsField, SmallList, TopicName,
+    Published, QueueId, QueueName, Receipt, ReceiptFailure, Sequence, SettingsField, SmallList, SubQueue,
+    TopicName,
 };
-
-use super::backlogs::SettledMessage;
 
 /// The result of a command, for its caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -184,12 +183,29 @@ pub struct Effects {
     pub failures: Vec<QueueId>,
     /// The queues whose circuit has opened or closed.
     pub circuit_changes: Vec<(QueueId, CircuitState)>,
-    /// The queues whose expired deduplication ids were removed.
-    pub queues_with_pruned_ids: Vec<QueueId>,
+    /// The queues whose number of messages or footprint may have changed, including new and deleted ones.
+    pub changed_queues: SmallList<QueueId>,
     /// The queues whose `delay` has ended for some messages. The store sees no change for those messages.
     pub queues_with_ended_delays: Vec<QueueId>,
-    /// The messages that the current command has settled. Empty between commands.
-    pub(crate) settled: SmallList<SettledMessage>,
+}
+
+/// A message that has left its queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SettledMessage {
+    pub(crate) queue: QueueId,
+    pub(crate) sub_queue: SubQueue,
+    pub(crate) sequence: Sequence,
+}
+
+impl Effects {
+    /// Reports the removal of a message to the store.
+    pub(crate) fn settle(&mut self, SettledMessage { queue, sub_queue, sequence }: SettledMessage) {
+        self.changes.push(Change::Settled { queue, sub_queue, sequence });
+    }
+
+    pub(crate) fn settle_all(&mut self, messages: Vec<SettledMessage>) {
+        messages.into_iter().for_each(|message| self.settle(message));
+    }
 }
 
 /// Why a publication with an idempotency key must not be applied.

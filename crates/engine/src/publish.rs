@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use bbq_types::{
     Change, Content, DeduplicationId, DeliveryState, DeliveryStatus, Duration, Excess, FairnessKey, Fanout,
     IdempotencyKey, LeaseRef, LimitExceeded, LimitUnit, Overflow, Publication, PublishResult, Published,
-    PublisherName, QueueId, QueueRecord, Sequence, SmallList, SubQueue, Timestamp, Transaction,
+    QueueId, QueueRecord, Sequence, SmallList, SubQueue, Timestamp, Transaction,
 };
 
 use super::outcome::{Effects, Outcome, PriorResult, PublishError, StaleAck};
@@ -129,14 +129,14 @@ impl Engine {
         if let Err(reason) = self.check_publication(&publication) {
             return Outcome::PublishFailed(reason);
         }
-        let Publication { id, acks, messages, fanouts, publisher, new_backlogs_max } = publication;
+        let Publication { id, acks, messages, fanouts, new_backlogs_max } = publication;
         for (queue, lease_refs) in acks {
             for LeaseRef { sequence, .. } in lease_refs {
                 self.record_ack(queue, sequence, effects);
                 self.settle(queue, sequence, effects);
             }
         }
-        let published = self.fan_out(messages, &fanouts, &publisher, new_backlogs_max, effects);
+        let published = self.fan_out(messages, &fanouts, new_backlogs_max, effects);
         match id {
             Some(IdempotencyKey::Producer(request)) => {
                 self.producers.record(request, PublishResult::new(&fanouts, &published), self.record.now);
@@ -155,7 +155,6 @@ impl Engine {
         &mut self,
         mut messages: Vec<Content>,
         fanouts: &[Fanout],
-        publisher: &PublisherName,
         mut new_backlogs: Option<u32>,
         effects: &mut Effects,
     ) -> SmallList<Published> {
@@ -167,13 +166,7 @@ impl Engine {
                 true => std::mem::take(&mut messages),
                 false => selected.to_vec(),
             };
-            published.extend(self.store_messages(
-                fanout.queue,
-                selected,
-                publisher,
-                new_backlogs.as_mut(),
-                effects,
-            ));
+            published.extend(self.store_messages(fanout.queue, selected, new_backlogs.as_mut(), effects));
         }
         published
     }
@@ -261,7 +254,6 @@ impl Engine {
         &mut self,
         id: QueueId,
         mut messages: Vec<Content>,
-        publisher: &PublisherName,
         new_backlogs: Option<&mut u32>,
         effects: &mut Effects,
     ) -> Option<Published> {
@@ -279,7 +271,6 @@ impl Engine {
         if queue.deduplication_id_count() + new_ids.len() > 0 {
             let pruned = queue.prune_ids(now, new_ids.len() + EXTRA_IDS_PRUNED);
             self.deduplication_id_count -= pruned;
-            effects.queues_with_pruned_ids.extend((pruned > 0).then_some(id));
         }
         let mut states = delayed_states(&messages, &sub_queues, &delays, now);
         if let Some(new_backlogs) = new_backlogs {
@@ -290,7 +281,6 @@ impl Engine {
             states.extend(waiting);
         }
         let first = queue.publish(&messages, &sub_queues, now);
-        queue.charge(publisher, first, &messages, &sub_queues, &mut self.backlogs);
         queue.update_delay_timer(&mut self.timers);
         if let Some(index) = last_with_ttl {
             queue.record_message_ttl(first.plus(u64::from(index)));
@@ -495,7 +485,7 @@ impl Engine {
         self.recount(queue);
     }
 
-    pub(super) fn prune(&mut self, limit: u32, effects: &mut Effects) -> Outcome {
+    pub(super) fn prune(&mut self, limit: u32) -> Outcome {
         let now = self.record.now;
         let mut budget = usize::try_from(limit).unwrap_or(usize::MAX);
         self.transactions.prune(now, budget / RECORD_PRUNE_COST);
@@ -506,7 +496,6 @@ impl Engine {
             let count = self.queues.get_mut(&id).map_or(0, |queue| queue.prune_ids(now, budget));
             self.dirty_queues.insert(id);
             self.deduplication_id_count -= count;
-            effects.queues_with_pruned_ids.push(id);
             budget -= count;
             self.recount(id);
             self.schedule_pruning(id);

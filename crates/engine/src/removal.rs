@@ -14,10 +14,10 @@ use std::sync::Arc;
 
 use bbq_types::{
     Change, DeliveryState, DeliveryStatus, MessageRef, MoveEntry, MoveKind, MoveTarget, OrderingKey,
-    Priority, PublisherName, QueueId, REASON_TIME_TO_LIVE, Sequence, SubQueue, SubQueueId, disk_cost,
+    Priority, QueueId, REASON_TIME_TO_LIVE, Sequence, SubQueue,
 };
 
-use super::backlogs::SettledMessage;
+use super::outcome::SettledMessage;
 use super::outcome::{Effects, LeaseEnd, Outcome};
 use super::{Engine, Queue};
 
@@ -63,9 +63,9 @@ impl Engine {
             self.remove_tracked(id, sequence, LeaseEnd::Deleted, effects);
             return true;
         }
-        if let Some(size) = queue.remove_blocked(sequence) {
+        if queue.remove_blocked(sequence).is_some() {
             self.blocked_count -= 1;
-            effects.settle(SettledMessage { queue: id, sub_queue: SubQueue::default(), sequence, size });
+            effects.settle(SettledMessage { queue: id, sub_queue: SubQueue::default(), sequence });
             return true;
         }
         if !queue.is_untracked(SubQueue::of(priority), sequence) {
@@ -169,8 +169,6 @@ impl Engine {
         let Some(queue) = self.queues.get_mut(&id) else { return Outcome::NoQueue };
         let tombstones = queue.deleted_count();
         let messages = queue.record().sub_queues.messages() - tombstones as u64;
-        let cost = disk_cost(queue.record().sub_queues.messages(), queue.record().sub_queues.bytes());
-        queue.ledger_mut().undelayed.release_newest(cost, &mut self.backlogs);
         queue.purge_untracked(effects);
         queue.forget_unleased_ids();
         queue.update_delay_timer(&mut self.timers);
@@ -193,9 +191,9 @@ impl Engine {
         let (unleased, next) = queue.scan_unleased(range, limit);
         for &sequence in &unleased {
             let blocked = self.queues.get_mut(&id).and_then(|queue| queue.unblock(sequence));
-            if let Some((_, size)) = blocked {
+            if blocked.is_some() {
                 self.blocked_count -= 1;
-                effects.settle(SettledMessage { queue: id, sub_queue: SubQueue::default(), sequence, size });
+                effects.settle(SettledMessage { queue: id, sub_queue: SubQueue::default(), sequence });
             } else {
                 self.settle(id, sequence, effects);
             }
@@ -218,8 +216,8 @@ impl Engine {
         }
         let mut messages = 0;
         for &candidate in candidates {
-            if let Some(DeliveryState { sub_queue, size, .. }) = self.take_ready(id, candidate, effects) {
-                effects.settle(SettledMessage { queue: id, sub_queue, sequence: candidate.sequence, size });
+            if let Some(DeliveryState { sub_queue, .. }) = self.take_ready(id, candidate, effects) {
+                effects.settle(SettledMessage { queue: id, sub_queue, sequence: candidate.sequence });
                 self.forget_deduplication_id(id, candidate.sequence);
                 messages += 1;
             }
@@ -249,12 +247,7 @@ impl Engine {
                     self.set_delivery_state(id, sequence, DeliveryState { status, ..state }, effects);
                 }
                 None => {
-                    effects.settle(SettledMessage {
-                        queue: id,
-                        sub_queue: state.sub_queue,
-                        sequence,
-                        size: state.size,
-                    });
+                    effects.settle(SettledMessage { queue: id, sub_queue: state.sub_queue, sequence });
                     self.forget_deduplication_id(id, sequence);
                 }
             }
@@ -335,8 +328,7 @@ impl Engine {
                 continue;
             };
             if let Some(sub_queue) = self.take_for_move(id, kind, message, effects) {
-                let publisher = self.publisher_of(SubQueueId::new(id, sub_queue), sequence);
-                self.store_moved(target, sub_queue.priority(), &publisher, effects);
+                self.store_moved(target, sub_queue.priority(), effects);
                 moved += 1;
             }
         }
@@ -351,7 +343,7 @@ impl Engine {
         message: MessageRef,
         effects: &mut Effects,
     ) -> Option<SubQueue> {
-        let MessageRef { sequence, priority, mut size } = message;
+        let MessageRef { sequence, priority, .. } = message;
         let queue = self.queues.get(&id)?;
         if let Some(state) = queue.delivery_state(sequence) {
             let sub_queue = state.sub_queue;
@@ -371,10 +363,10 @@ impl Engine {
             MoveKind::Ready => {}
         }
         if !self.advance_cursor(id, message, effects) {
-            (_, size) = self.queues.get_mut(&id)?.unblock(sequence)?;
+            self.queues.get_mut(&id)?.unblock(sequence)?;
             self.blocked_count -= 1;
         }
-        effects.settle(SettledMessage { queue: id, sub_queue, sequence, size });
+        effects.settle(SettledMessage { queue: id, sub_queue, sequence });
         Some(sub_queue)
     }
 
@@ -383,7 +375,6 @@ impl Engine {
         &mut self,
         MoveTarget { queue: id, content }: MoveTarget,
         priority: Priority,
-        publisher: &PublisherName,
         effects: &mut Effects,
     ) {
         let now = self.record.now;
@@ -392,7 +383,6 @@ impl Engine {
         let sub_queues = if sub_queue == SubQueue::default() { Vec::new() } else { vec![(0, sub_queue)] };
         let messages = vec![content];
         let first = queue.publish(&messages, &sub_queues, now);
-        queue.charge(publisher, first, &messages, &sub_queues, &mut self.backlogs);
         queue.update_delay_timer(&mut self.timers);
         self.dirty_queues.insert(id);
         effects.changes.push(Change::Stored { queue: id, first, published_at: now, messages, sub_queues });

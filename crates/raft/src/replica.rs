@@ -491,7 +491,6 @@ mod tests {
                 acks: Default::default(),
                 messages: (0..count).map(|_| content.clone()).collect(),
                 fanouts: [Fanout { queue, from: 0, count }].into_iter().collect(),
-                publisher: Default::default(),
                 new_backlogs_max: None,
             }));
         }

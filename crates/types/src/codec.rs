@@ -14,8 +14,8 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
-    Content, DelayedRun, Fanout, PageEntry, Priority, PublishResult, Published, PublisherName, QueueName,
-    RoutingPattern, Sequence, SequenceSet, SmallList, StateList, SubQueue, Timestamp, TopicName,
+    Content, DelayedRun, Fanout, PageEntry, Priority, PublishResult, Published, QueueName, RoutingPattern,
+    Sequence, SequenceSet, SmallList, StateList, SubQueue, Timestamp, TopicName,
 };
 
 /// Encodes each newtype as the value that its getter returns, and decodes it through its constructor.
@@ -43,7 +43,6 @@ validated! {
     QueueName as &str: as_str, |text| text.parse().ok();
     TopicName as &str: as_str, |text| text.parse().ok();
     RoutingPattern as &str: as_str, |text| text.parse().ok();
-    PublisherName as &str: as_str, |text| PublisherName::new(text);
 }
 
 /// A list of ranges, each as the gap before it and its length. Small numbers keep a queue's record within the

@@ -16,7 +16,6 @@ pub mod fuzzing;
 mod id;
 mod labels;
 mod lease;
-mod ledger;
 mod memory;
 mod message;
 mod name;
@@ -54,7 +53,6 @@ pub use lease::{
     Consumer, Credit, DeliveryState, DeliveryStatus, Failure, History, LapsedLease, Lease, LeaseOwner,
     LeaseRef, OnExpiry, Receipt, ReceiptFailure,
 };
-pub use ledger::{Backlogs, Charge, Ledger, PublisherName, Run, Runs, disk_cost};
 pub use memory::{MemoryBudget, cap};
 pub use message::{
     Content, DELAY_MAX, DeduplicationId, Envelope, FairnessKey, OrderingKey, StoredMessage, split_u128,

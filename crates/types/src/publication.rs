@@ -10,10 +10,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::message::split_u128;
-use super::{
-    Content, Duration, Fanout, LeaseRef, PublishResult, Published, PublisherName, QueueId, SmallList,
-    Timestamp,
-};
+use super::{Content, Duration, Fanout, LeaseRef, PublishResult, Published, QueueId, SmallList, Timestamp};
 
 /// Identifies a publication across retries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,8 +34,6 @@ pub struct Publication {
     /// engine cannot read message attributes.
     #[serde(with = "crate::codec::small_list")]
     pub fanouts: SmallList<Fanout>,
-    /// Whose share of the disk the messages count towards.
-    pub publisher: PublisherName,
     /// If set, messages with a fairness key join the backlog of their key at once, and this many backlogs may
     /// be created for them. Other messages wait in line until the dispatcher reaches them. The leader decides,
     /// because backlogs take memory.

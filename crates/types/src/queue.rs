@@ -12,7 +12,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ArrivalTime, Circuit, Labels, Ledger, QueueId, QueueName, QueueSettings, Sequence, SequenceSet, Timestamp,
+    ArrivalTime, Circuit, Labels, QueueId, QueueName, QueueSettings, Sequence, SequenceSet, Timestamp,
 };
 
 /// A message priority from 0 (the default) to 9. Higher priorities are delivered first.
@@ -248,9 +248,7 @@ pub struct QueueRecord {
     /// The untracked messages that the queue's `delay` holds back, in sequence order.
     #[serde(with = "crate::codec::delayed_runs")]
     pub delayed_runs: VecDeque<DelayedRun>,
-    /// The publishers of the messages.
-    pub ledger: Ledger,
-    /// The namespace whose quota the queue counts towards, unless its own namespace has a quota by name. Set
+    /// The namespace whose account the queue counts in, unless its own namespace has a quota by name. Set
     /// if its namespace was first used under a grant that does not name it, such as `shop*`.
     #[serde(with = "crate::codec::optional_shared")]
     pub quota_namespace: Option<Arc<str>>,
@@ -338,7 +336,6 @@ impl QueueRecord {
             origin: QueueOrigin::User,
             forgotten_ids: SequenceSet::default(),
             delayed_runs: VecDeque::new(),
-            ledger: Ledger::default(),
             quota_namespace: None,
             arrival_time: ArrivalTime::default(),
             circuit: Circuit::default(),

@@ -87,11 +87,11 @@ async fn lease(raw_client: &Raw, queue: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_token_with_many_queues_gets_only_one_share() {
+async fn one_token_with_many_namespaces_gets_only_one_share() {
     let low_limits = ["--set", "memory=128MiB"];
-    attack("one token with 25 queues", &low_limits, async |server: &Server| {
+    attack("one token with 25 namespaces", &low_limits, async |server: &Server| {
         let (greedy, _) = tenant(server, "greedy").await;
-        let queues: Vec<_> = (0..QUEUES).map(|number| format!("greedy-{number}")).collect();
+        let queues: Vec<_> = (0..QUEUES).map(|number| format!("greedy-{number}/q")).collect();
         for queue in &queues {
             create_queue(&greedy, queue).await;
         }
@@ -101,18 +101,18 @@ async fn one_token_with_many_queues_gets_only_one_share() {
             fill(&greedy, &queue, 600, || message("x")).await;
             while lease(&greedy, &queue).await {}
         }
-        assert!(stats(&greedy, "greedy-24").await.leased > 0, "its own consumers go on");
+        assert!(stats(&greedy, "greedy-24/q").await.leased > 0, "its own consumers go on");
         let (other, _) = tenant(server, "other").await;
-        create_queue(&other, "other-1").await;
+        create_queue(&other, "other/q").await;
         assert!(
-            publish(&other, "other-1", (0..20).map(delayed).collect()).await,
+            publish(&other, "other/q", (0..20).map(delayed).collect()).await,
             "others can delay messages"
         );
         assert!(
-            publish(&other, "other-1", (0..20).map(deduplicated).collect()).await,
+            publish(&other, "other/q", (0..20).map(deduplicated).collect()).await,
             "others can deduplicate"
         );
-        assert!(lease(&other, "other-1").await, "others can lease messages");
+        assert!(lease(&other, "other/q").await, "others can lease messages");
     })
     .await;
 }

@@ -26,7 +26,7 @@ async fn a_later_leader_has_the_reloaded_quotas_and_the_backlogs() {
     assert_eq!(error.reason(), Some("QUOTA_EXCEEDED"), "{error}");
     eventually("the leader reports the backlog", async || {
         let leader = cluster.node(cluster.leader().await);
-        leader.metric("bbq_token_disk_bytes").await.filter(|&bytes| bytes > 1000.0)
+        leader.metric("bbq_namespace_disk_bytes").await.filter(|&bytes| bytes > 1000.0)
     })
     .await;
 }

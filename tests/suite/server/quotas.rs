@@ -118,9 +118,10 @@ async fn namespaces_that_a_caller_invents_share_one_quota() {
     let server = server.restart().await;
     let admin = server.client().await;
     for queue in ["shop/q", "shop1/q", "shop1/other", "shop2/q"] {
-        assert_over_quota(admin.publish(queue, "x").await, "namespace \"shop\" would have 3 messages");
+        assert_over_quota(admin.publish(queue, "x").await, "namespace \"shop\" ");
+        assert_over_quota(admin.publish(queue, "x").await, "would have 3 messages");
     }
-    assert_over_quota(admin.publish("b/q", "x").await, "Namespace \"b\" counts as a part of it");
+    assert_over_quota(admin.publish("b/q", "x").await, "of which \"b\" is a part");
     // A grant, an admin and an entry have named these.
     for queue in ["shop3/q", "shop4/other", "shop9/q"] {
         admin.publish(queue, "x").await.unwrap();

@@ -179,7 +179,7 @@ pub(crate) fn explain(
 
 /// The limit that makes a queue reject publishes now.
 fn fullness(state: &State, queue: &Queue) -> Option<LimitExceeded> {
-    let bytes = state.usage().activity(queue.record().id).rejected_bytes.max(1);
+    let bytes = state.statistics().activity(queue.record().id).rejected_bytes.max(1);
     queue.rejection(&Removals::default(), 1, bytes).filter(|exceeded| exceeded.current > 0)
 }
 
@@ -240,7 +240,7 @@ fn failing(state: &State, queue: &Queue) -> Option<BlockedReason> {
         let leased = queue.tracked().take(SUSPECTS_SCAN_MAX).filter(|(_, it)| it.lease().is_some());
         leased.map(|(_, it)| if it.last_failure().is_some() { 1 } else { -1 }).sum::<i32>() > 0
     };
-    let has_streak = state.usage().activity(queue.record().id).failed_since_ack >= FAILING_STREAK_MIN;
+    let has_streak = state.statistics().activity(queue.record().id).failed_since_ack >= FAILING_STREAK_MIN;
     let (example, failure) = (has_streak || are_most_leases_retries()).then(|| latest_failure(queue))??;
     Some(BlockedReason::Failing { example, failure })
 }

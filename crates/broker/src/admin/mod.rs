@@ -13,7 +13,7 @@ pub(super) mod topics;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use bbq_engine::{Created, Depth, Outcome, Queue, Updated, queue_bytes};
+use bbq_engine::{Created, Depth, Outcome, Queue, TOMBSTONE_BYTES, Updated, queue_bytes};
 use bbq_store::Pressure;
 use bbq_types::{
     Attributes, Command, DeliveryState, Labels, MessageRef, MoveEntry, MoveKind, MoveTarget, QueueId,
@@ -29,15 +29,14 @@ use super::types::{
     MessageMove, MoveResult, NewQueue, Page, PageRequest, Patch, QueueView, RunMode, SelectedMessage,
     UpdatedQueue,
 };
-use super::usage::Activity;
-use crate::limits::{CallerName, NamespaceChange, quota_namespace_for};
+use crate::accounts::{Pool, quota_namespace_for};
+use crate::activity::Activity;
 
 /// Creates a queue. Succeeds without a change if it already exists with the same settings, and has
 /// the given labels.
 pub(crate) fn create(
     state: &mut State,
     batch: &mut Batch,
-    caller: &CallerName,
     name: QueueName,
     NewQueue { settings, labels, grant_prefix }: NewQueue,
     mode: RunMode,
@@ -53,12 +52,15 @@ pub(crate) fn create(
         }
         Some(Created::Conflict) => return Err(settings_conflict(state, name, &settings)),
         Some(Created::Cycle(cycle)) => return Err(BrokerError::Cycle(cycle)),
-        None => check_new_queue(state, &name, quota_namespace.as_deref())?,
+        None => check_new_queue(state)?,
     }
-    let record =
-        QueueRecord { labels, ..QueueRecord::new(QueueId(0), name.clone(), settings.clone(), batch.now) };
-    let fits = state.usage().check_standing(state.engine(), caller, queue_bytes(&record));
-    fits.map_err(BrokerError::TooManyQueues)?;
+    let record = QueueRecord {
+        labels,
+        quota_namespace,
+        ..QueueRecord::new(QueueId(0), name.clone(), settings.clone(), batch.now)
+    };
+    let fits = state.accounts().check_new_queue(&record, state.disk());
+    fits.map_err(|exceeded| BrokerError::over_limit(exceeded, BrokerError::TooManyQueues))?;
     match mode {
         RunMode::Dry => Ok(QueueView {
             footprint: Default::default(),
@@ -76,7 +78,7 @@ pub(crate) fn create(
             if !record.labels.is_empty() {
                 set_labels(state, batch, id, &record.labels);
             }
-            charge_new_queue(state, batch, id, caller, quota_namespace);
+            set_quota_namespace(state, batch, id, record.quota_namespace);
             state.queue_by_name(&name).map(|queue| state.queue_view(queue))
         }
     }
@@ -88,32 +90,24 @@ fn set_labels(state: &mut State, batch: &mut Batch, id: QueueId, labels: &Labels
     state.apply(batch, Command::ChangeRows(vec![change]));
 }
 
-/// Counts a queue that was just created towards the fair share of `caller`, and towards its quota.
-pub(crate) fn charge_new_queue(
+/// Records the account that a new queue counts in, if that is not its own namespace's.
+pub(crate) fn set_quota_namespace(
     state: &mut State,
     batch: &mut Batch,
     id: QueueId,
-    caller: &CallerName,
-    quota_namespace: Option<Arc<str>>,
+    namespace: Option<Arc<str>>,
 ) {
-    if let Some(namespace) = quota_namespace {
+    if let Some(namespace) = namespace {
         state.apply(batch, Command::SetQuotaNamespace { queue: id, namespace });
     }
-    let (engine, usage) = state.engine_and_usage();
-    usage.add_queue(engine, id, caller);
 }
 
-/// Checks that there is an id for a queue, and room on the disk and in the namespace's quota.
-pub(crate) fn check_new_queue(
-    state: &State,
-    name: &QueueName,
-    quota_namespace: Option<&str>,
-) -> Result<(), BrokerError> {
+/// Checks that there is an id for a queue, and room on the disk.
+pub(crate) fn check_new_queue(state: &State) -> Result<(), BrokerError> {
     if state.engine().record().next_queue == QueueId(u32::MAX) {
         return Err(BrokerError::QueueIdsExhausted);
     }
-    state.check_disk_space()?;
-    state.usage().check_quota(&NamespaceChange::new_queue(name, quota_namespace))
+    state.check_disk_space()
 }
 
 /// Builds the error that lists the settings in which an existing queue differs from `requested`.
@@ -146,9 +140,8 @@ pub(crate) fn update(
         Some(Updated::Cycle(cycle)) => return Err(BrokerError::Cycle(cycle)),
     }
     let updated = QueueRecord { settings: settings.clone(), labels, ..queue.record().clone() };
-    let creator = state.usage().creator_of(id);
     let growth = queue_bytes(&updated).saturating_sub(queue_bytes(queue.record()));
-    state.usage().check_standing(state.engine(), &creator, growth).map_err(BrokerError::TooManyQueues)?;
+    state.check_memory(name.namespace(), Pool::Stored, growth).map_err(BrokerError::TooManyQueues)?;
     if mode == RunMode::Dry {
         let view = state.queue_view(queue);
         return Ok(UpdatedQueue { previous, view: QueueView { record: updated, ..view } });
@@ -157,8 +150,6 @@ pub(crate) fn update(
     if has_new_labels {
         set_labels(state, batch, id, &updated.labels);
     }
-    let (engine, usage) = state.engine_and_usage();
-    usage.refresh_queue(engine, id, &creator);
     state.schedule_mut().schedule_dispatch(id);
     state.retry_stalled_dead_letters();
     state.queue_by_name(&name).map(|queue| UpdatedQueue { previous, view: state.queue_view(queue) })
@@ -177,7 +168,7 @@ pub(crate) fn move_messages(
         return Err(BrokerError::StoreBehind);
     }
     state.check_disk_space()?;
-    if !state.disk_shares().allows_moves_from(state.queue_by_name(name)?) {
+    if !state.accounts().allows_moves_from(queue, state.disk()) {
         return Err(BrokerError::DiskShareOfQueue(name.clone()));
     }
     check_selective_removal(state, name)?;
@@ -237,8 +228,6 @@ pub(crate) fn delete(state: &mut State, batch: &mut Batch, name: QueueName) -> R
         let attributes = binding.attributes;
         return Err(BrokerError::QueueBound { queue: name, topic, pattern, attributes });
     }
-    let (_, usage) = state.engine_and_usage();
-    usage.remove_queue(queue);
     state.retry_stalled_dead_letters();
 
     // Dispatching a deleted queue clears its expiry timer.
@@ -267,12 +256,12 @@ pub(crate) fn list(
 /// Checks that individual messages may be removed from the middle of the queue.
 ///
 /// Deleting an untracked message (one that has no delivery state yet) leaves a tombstone until delivery
-/// reaches that message. Tombstones take memory from the share of the queue's consumer.
+/// reaches that message. Tombstones take memory from the share of the queue's namespace.
 fn check_selective_removal(state: &State, name: &QueueName) -> Result<(), BrokerError> {
     let queue = state.queue_by_name(name)?;
     let deleted = queue.deleted_count();
     if deleted > 0
-        && let Err(share) = state.tombstone_capacity(queue)
+        && let Err(share) = state.check_memory(name.namespace(), Pool::Tombstones, TOMBSTONE_BYTES)
     {
         return Err(BrokerError::TooManyDeleted { queue: name.clone(), deleted, share });
     }

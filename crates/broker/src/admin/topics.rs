@@ -1,14 +1,14 @@
 //! Administrative requests for topics and their bindings.
 //!
 //! A binding routes a topic's matching messages to one queue; see `publish::route`. A topic and all of its
-//! bindings count towards the fair share of the caller that created the topic.
+//! bindings count towards the account of its namespace.
 
 use bbq_engine::{Outcome, Topic, TopicOutcome, binding_bytes_max, topic_bytes};
 use bbq_types::{BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, Command, QueueOrigin, TopicCommand, TopicName};
 
+use crate::accounts::Pool;
 use crate::batch::Batch;
 use crate::error::BrokerError;
-use crate::limits::CallerName;
 use crate::state::State;
 use crate::types::{NamedBinding, Page, PageRequest, TopicView};
 
@@ -19,28 +19,20 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 pub(crate) fn create(
     state: &mut State,
     batch: &mut Batch,
-    caller: &CallerName,
     topic: TopicName,
 ) -> Result<TopicView, BrokerError> {
     if state.engine().topic(&topic).is_none() {
         state.check_disk_space()?;
-        state.usage().check_new_topic_or_binding(state.engine(), &topic, caller, topic_bytes(&topic))?;
+        check_memory(state, &topic, topic_bytes(&topic))?;
     }
     state.apply(batch, Command::Topic(TopicCommand::Create(topic.clone())));
-    refresh_usage(state, &topic, caller);
     let view = state.engine().topic(&topic).map(|existing| topic_view(state, &topic, existing));
     view.ok_or(BrokerError::NoTopic(topic))
 }
 
-pub(crate) fn delete(
-    state: &mut State,
-    batch: &mut Batch,
-    caller: &CallerName,
-    topic: &TopicName,
-) -> Result<(), BrokerError> {
+pub(crate) fn delete(state: &mut State, batch: &mut Batch, topic: &TopicName) -> Result<(), BrokerError> {
     let result = change_topic(state, batch, TopicCommand::Delete(topic.clone()), topic, None);
     state.removals_mut().remove_topic(topic);
-    refresh_usage(state, topic, caller);
     result
 }
 
@@ -48,47 +40,35 @@ pub(crate) fn delete(
 pub(crate) fn bind(
     state: &mut State,
     batch: &mut Batch,
-    caller: &CallerName,
     topic: &TopicName,
     binding: NamedBinding,
 ) -> Result<(), BrokerError> {
-    let result = resolve_binding(state, topic, &binding).and_then(|resolved| {
+    resolve_binding(state, topic, &binding).and_then(|resolved| {
         state.check_disk_space()?;
         let existing = state.engine().topic(topic);
         if !existing.is_some_and(|existing| existing.has_binding(&resolved)) {
-            state.usage().check_new_topic_or_binding(
-                state.engine(),
-                topic,
-                caller,
-                binding_bytes_max(&resolved),
-            )?;
+            check_memory(state, topic, binding_bytes_max(&resolved))?;
             if existing.is_some_and(|existing| existing.bytes() + resolved.bytes() > BINDINGS_BYTES_MAX) {
                 return Err(BrokerError::TooManyBindings { topic: topic.clone(), limit: BINDINGS_MAX });
             }
         }
         change_topic(state, batch, TopicCommand::Bind(topic.clone(), resolved), topic, Some(binding))
-    });
-    refresh_usage(state, topic, caller);
-    result
+    })
 }
 
 pub(crate) fn unbind(
     state: &mut State,
     batch: &mut Batch,
-    caller: &CallerName,
     topic: &TopicName,
     binding: NamedBinding,
 ) -> Result<(), BrokerError> {
-    let result = resolve_binding(state, topic, &binding).and_then(|resolved| {
+    resolve_binding(state, topic, &binding).and_then(|resolved| {
         change_topic(state, batch, TopicCommand::Unbind(topic.clone(), resolved), topic, Some(binding))
-    });
-    refresh_usage(state, topic, caller);
-    result
+    })
 }
 
-fn refresh_usage(state: &mut State, topic: &TopicName, caller: &CallerName) {
-    let (engine, usage) = state.engine_and_usage();
-    usage.refresh_topic(engine, topic, caller);
+fn check_memory(state: &State, topic: &TopicName, bytes: u64) -> Result<(), BrokerError> {
+    state.check_memory(topic.namespace(), Pool::Stored, bytes).map_err(BrokerError::TooManyTopics)
 }
 
 /// Resolves a binding's queue name to an id. If neither the topic nor the queue exists, reports the topic.

@@ -29,7 +29,7 @@ use super::publish;
 use super::removals::WarningLimiter;
 use super::state::State;
 use super::types::{Page, PageRequest, RunMode};
-use crate::limits::CallerName;
+use crate::accounts::Pool;
 
 /// The most times that one step handles, whether they fire or are counted as missed.
 const STEP_TIMES_MAX: u64 = 256;
@@ -120,8 +120,6 @@ pub(crate) fn start(state: &mut State) {
             continue;
         };
         state.cron_mut().insert(&name, &schedule, schedule.next_run);
-        let (engine, usage) = state.engine_and_usage();
-        usage.refresh_schedule(engine, &name, &schedule.owner);
     }
 }
 
@@ -157,8 +155,6 @@ fn save(
     let row = schedule.encode();
     if stored_row(state, name) != Some(&row) {
         write_row(state, batch, name, Some(row));
-        let (engine, usage) = state.engine_and_usage();
-        usage.refresh_schedule(engine, name, &schedule.owner);
     }
     state.cron_mut().insert(name, schedule, visit_at);
 }
@@ -214,8 +210,7 @@ fn visit(state: &mut State, batch: &mut Batch, name: &ScheduleName, mut schedule
     let fires = due >= cutoff || schedule.spec.missed == MissedPolicy::FireOnce;
     if fires {
         let message = message_for(name, &schedule.spec.message, due);
-        if let Err(error) = publish::publish_for(state, batch, &schedule.owner, &schedule.spec.queue, message)
-        {
+        if let Err(error) = publish::publish_for(state, batch, &schedule.spec.queue, message) {
             if state.cron_mut().warnings.allows(batch.now, "blocked", name.as_str()) {
                 tracing::warn!(schedule = %name, "a schedule cannot publish, and keeps trying: {error}");
             }
@@ -334,7 +329,6 @@ pub(crate) fn list(
 pub(crate) fn put(
     state: &mut State,
     batch: &mut Batch,
-    caller: &CallerName,
     (name, spec): (ScheduleName, ScheduleSpec),
     replaces: Option<&ScheduleSpec>,
     mode: RunMode,
@@ -357,13 +351,11 @@ pub(crate) fn put(
     let next_run = old.as_ref().filter(has_same_times).and_then(|old| old.next_run);
     let next_run = next_run.or_else(|| Timetable::parse(&spec.cron, &spec.time_zone).ok()?.next_after(now));
     let next_run = next_run.filter(|_| !spec.paused);
-    let owner = caller.clone();
     let problem = String::new();
     let mut schedule = match old.clone() {
-        Some(old) => CronSchedule { spec, owner, next_run, problem, ..old },
+        Some(old) => CronSchedule { spec, next_run, problem, ..old },
         None => CronSchedule {
             spec,
-            owner,
             created_at: now,
             next_run,
             last_fired_at: None,
@@ -376,7 +368,7 @@ pub(crate) fn put(
     let memory_bytes = |row: &Bytes| RowKind::Schedule.memory_bytes(name.as_str(), row);
     let old_bytes = stored_row(state, &name).map_or(0, memory_bytes);
     let growth = memory_bytes(&schedule.encode()).saturating_sub(old_bytes);
-    state.usage().check_standing(state.engine(), caller, growth).map_err(BrokerError::TooManySchedules)?;
+    state.check_memory(name.namespace(), Pool::Stored, growth).map_err(BrokerError::TooManySchedules)?;
     if mode == RunMode::Dry {
         return Ok(schedule);
     }
@@ -395,13 +387,11 @@ pub(crate) fn delete(
     name: ScheduleName,
     queue: &QueueName,
 ) -> Result<(), BrokerError> {
-    let Some(schedule) = find(state, &name).filter(|schedule| schedule.spec.queue == *queue) else {
+    if find(state, &name).is_none_or(|schedule| schedule.spec.queue != *queue) {
         return Err(BrokerError::NoSchedule(name));
-    };
+    }
     write_row(state, batch, &name, None);
     state.cron_mut().remove(&name);
-    let (engine, usage) = state.engine_and_usage();
-    usage.refresh_schedule(engine, &name, &schedule.owner);
     Ok(())
 }
 

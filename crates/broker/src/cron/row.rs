@@ -6,8 +6,6 @@ use bbq_types::{Content, Duration, QueueName, WallTime};
 use bytes::Bytes;
 use prost::Message as _;
 
-use crate::limits::CallerName;
-
 /// The policy for a schedule's missed times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MissedPolicy {
@@ -33,8 +31,6 @@ pub struct ScheduleSpec {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CronSchedule {
     pub spec: ScheduleSpec,
-    /// The token name that set the configuration, and whose shares the schedule and its messages use.
-    pub owner: CallerName,
     pub created_at: WallTime,
     /// The first time that has neither fired nor been skipped. `None` while the schedule is paused.
     pub next_run: Option<WallTime>,
@@ -62,8 +58,6 @@ struct Row {
     missed_after_ms: u64,
     #[prost(bool, tag = "7")]
     paused: bool,
-    #[prost(string, tag = "8")]
-    owner: String,
     #[prost(uint64, tag = "9")]
     created_at: u64,
     #[prost(uint64, optional, tag = "10")]
@@ -92,7 +86,6 @@ impl CronSchedule {
             skips_missed: missed == MissedPolicy::Skip,
             missed_after_ms: missed_after.0,
             paused,
-            owner: self.owner.to_string(),
             created_at: self.created_at.0,
             next_run: self.next_run.map(|at| at.0),
             last_fired_at: self.last_fired_at.map(|at| at.0),
@@ -118,7 +111,6 @@ impl CronSchedule {
         };
         Some(Self {
             spec,
-            owner: row.owner.into(),
             created_at: WallTime(row.created_at),
             next_run: row.next_run.map(WallTime),
             last_fired_at: row.last_fired_at.map(WallTime),
@@ -137,7 +129,7 @@ mod tests {
     #[test]
     fn a_row_matches_golden_bytes_and_round_trips() {
         let golden = Bytes::from_static(
-            b"\x0a\x01c\x12\x01z\x1a\x01q\x22\x01m\x28\x01\x30\x02\x38\x01\x42\x01o\
+            b"\x0a\x01c\x12\x01z\x1a\x01q\x22\x01m\x28\x01\x30\x02\x38\x01\
               \x48\x03\x50\x04\x58\x05\x60\x06\x68\x07\x70\x08\x7a\x01p",
         );
         let schedule = CronSchedule::decode(&golden).unwrap();

@@ -25,12 +25,10 @@ use super::transit;
 use super::unsent::UnsentCounters;
 use crate::batch::{Batch, Outgoing, prepare_response};
 use crate::error::BrokerError;
-use crate::limits::CallerName;
 use crate::types::Reply;
 
 pub(super) struct ConnectedConsumer {
     pub(super) queue: QueueId,
-    pub(super) caller: CallerName,
     pub(super) lease_duration: Option<Duration>,
     pub(super) identity: Arc<Consumer>,
     pub(super) connected_at: Timestamp,
@@ -47,9 +45,6 @@ pub(super) enum DeliveryChannel {
 /// The consumers of one queue, and the dispatch state that they share.
 #[derive(Default)]
 pub struct QueueConsumers {
-    /// The name of the caller that opened the first consumer. The queue's leases count towards that caller's
-    /// fair share, unless they are already attributed to another caller.
-    pub(super) caller: CallerName,
     pub ring: ConsumerRing,
     pub(super) read_ahead: ReadAhead,
     /// How many of the consumers are Subscribe streams.
@@ -90,7 +85,6 @@ impl Consumers {
 
     pub(super) fn register(&mut self, id: LeaseOwnerId, slot: NewConsumer, consumer: ConnectedConsumer) {
         let queue_consumers = self.by_queue.entry(consumer.queue).or_insert_with(|| QueueConsumers {
-            caller: Arc::clone(&consumer.caller),
             ring: ConsumerRing::default(),
             read_ahead: self.readers.new_buffer(),
             stream_count: 0,
@@ -181,11 +175,6 @@ impl Consumers {
     /// The number of consumers of a queue.
     pub(crate) fn count(&self, queue: QueueId) -> u64 {
         self.ring(queue).map_or(0, |ring| ring.len() as u64)
-    }
-
-    /// See [`QueueConsumers::caller`].
-    pub(crate) fn caller_of(&self, queue: QueueId) -> Option<&CallerName> {
-        self.of_queue(queue).map(|queue_consumers| &queue_consumers.caller)
     }
 
     pub(crate) fn ring(&self, queue: QueueId) -> Option<&ConsumerRing> {

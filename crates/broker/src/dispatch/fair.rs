@@ -11,11 +11,11 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use bbq_engine::{BACKLOG_BYTES, BLOCKED_BYTES, Backlog, Queue, ReadyClass};
 use bbq_types::{FairnessKey, Lane, MessageRef, Priority, Sequence, StoredMessage};
 
+use super::RemainingCapacity;
 use super::consumers::QueueConsumers;
 use super::selector::ConsumerSelector;
 use super::{MessageSource, PASS_MESSAGES_MAX, PassInput, PassPlan, WalkControl, find_in_memory};
 use crate::maintenance::expiry::is_expired;
-use crate::usage::RemainingCapacity;
 
 /// The most backlogs that a pass goes past because their next message is on disk. Reads and the pager serve
 /// at least as many, in the same order.

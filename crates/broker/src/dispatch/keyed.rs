@@ -14,13 +14,13 @@ use bbq_types::{
     SubQueueId, Timestamp,
 };
 
+use super::RemainingCapacity;
 use super::consumers::QueueConsumers;
 use super::read_ahead::{COLD_HEADS_MAX, FOLLOWERS_MAX};
 use super::ring::ConsumerRing;
 use super::selector::ConsumerSelector;
 use super::{MessageSource, PASS_MESSAGES_MAX, PassInput, PassPlan, WalkControl, WalkItem, walk_untracked};
 use crate::maintenance::expiry::is_expired;
-use crate::usage::RemainingCapacity;
 
 /// The working state of one pass.
 struct KeyedPass<'a, S> {
@@ -97,7 +97,7 @@ impl<S: MessageSource> KeyedPass<'_, S> {
                 continue;
             };
             let size = message.content.size();
-            if !self.may_track(head) {
+            if !self.may_lease() {
                 return WalkControl::Stop;
             }
             if self.has_expired(&message) {
@@ -148,7 +148,7 @@ impl<S: MessageSource> KeyedPass<'_, S> {
                 None
             };
             let Some(message) = message.filter(|message| !self.has_expired(message)) else { return false };
-            if !self.may_track(follower)
+            if !self.may_lease()
                 || !self.selector.assign_to(&mut queue_consumers.ring, lease_owner, message.content.size())
             {
                 return false;
@@ -158,12 +158,9 @@ impl<S: MessageSource> KeyedPass<'_, S> {
         !has_more
     }
 
-    /// Whether the message can be leased without exceeding the limit on tracked messages.
-    fn may_track(&mut self, sequence: Sequence) -> bool {
-        let has_leases = !self.queue.at_most_once();
-        self.queue.delivery_state(sequence).is_some()
-            || !has_leases
-            || !self.pass.is_at_tracked_limit(self.capacity)
+    /// Whether there is memory for another lease.
+    fn may_lease(&mut self) -> bool {
+        self.queue.at_most_once() || !self.pass.is_at_tracked_limit(self.capacity)
     }
 
     fn has_expired(&self, message: &StoredMessage) -> bool {
@@ -184,7 +181,7 @@ impl<S: MessageSource> KeyedPass<'_, S> {
         message: StoredMessage,
     ) {
         queue_consumers.read_ahead.take(SubQueue::default(), message.sequence);
-        self.pass.newly_tracked += usize::from(self.queue.delivery_state(message.sequence).is_none());
+        self.pass.newly_tracked += 1;
         self.pass.add(Some(lease_owner), SubQueue::default(), key, message);
     }
 
@@ -208,11 +205,16 @@ impl<S: MessageSource> KeyedPass<'_, S> {
             let size = message.content.size();
             return self.pass.skip_tombstone(MessageRef { sequence, size, priority });
         }
-        if !self.may_track(message.sequence) {
+        if !self.may_lease() {
             return WalkControl::Stop;
         }
         if self.has_expired(&message) {
             return self.expire(&message);
+        }
+        // The message may have to be blocked, or fail and wait as a retry. Both need room in the look-ahead.
+        if self.capacity.blocked_messages == 0 {
+            self.pass.hit_blocked_limit = true;
+            return WalkControl::Stop;
         }
         let key = message.content.envelope().and_then(|envelope| envelope.key);
         let size = message.content.size();
@@ -228,8 +230,7 @@ impl<S: MessageSource> KeyedPass<'_, S> {
             Eligibility::Nobody => None,
         };
         // At-most-once queues never block messages: without leases, a key does not stay busy.
-        if lease_owner.is_none() && (self.queue.at_most_once() || self.capacity.blocked_messages == 0) {
-            self.pass.hit_blocked_limit = !self.queue.at_most_once();
+        if lease_owner.is_none() && self.queue.at_most_once() {
             return WalkControl::Stop;
         }
         self.capacity.blocked_messages -= u64::from(lease_owner.is_none());

@@ -41,7 +41,6 @@ use super::gauges;
 use super::maintenance::expiry::{Expiry, expire, is_expired};
 use super::paging::SLICE_MIN;
 use super::state::State;
-use super::usage::RemainingCapacity;
 
 /// The maximum number of further disk reads that a timed-out Receive call waits for. After that many, the
 /// call is completed even if another read is pending.
@@ -177,6 +176,16 @@ impl Dispatcher {
     }
 }
 
+/// How many more of a queue's messages may be leased, and how many more may be blocked behind their ordering
+/// key.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RemainingCapacity {
+    pub tracked_messages: u64,
+    pub blocked_messages: u64,
+    /// How many more messages may join the backlogs of fairness keys before the pager has caught up.
+    pub backlog_messages: u64,
+}
+
 /// Whether any queue is scheduled and the store accepts new leases.
 pub(crate) fn has_work(state: &State) -> bool {
     (state.schedule().has_dispatch_work() || state.consumers().readers.has_queue_to_wake())
@@ -300,7 +309,7 @@ fn refill_read_ahead(
     has_blocked: bool,
 ) {
     let needs_read = cold != ColdMessages::None;
-    let looks_ahead = has_blocked || state.usage().activity(id).has_unsorted_keys;
+    let looks_ahead = has_blocked || state.statistics().activity(id).has_unsorted_keys;
     let queue_bytes_max = state.settings().read_ahead_bytes;
     let total_bytes_max = state.settings().read_ahead_total_bytes;
     let (replica, consumers) = state.replica_and_consumers();
@@ -580,13 +589,11 @@ pub fn plan_pass(
             if queue.is_deleted(priority, message.sequence) {
                 return pass.skip_tombstone(MessageRef { sequence: message.sequence, size, priority });
             }
-            let newly_tracked =
-                has_leases && (!queue.is_ordered() || queue.is_untracked(sub_queue, message.sequence));
-            if newly_tracked && pass.is_at_tracked_limit(capacity) {
+            if has_leases && pass.is_at_tracked_limit(capacity) {
                 return WalkControl::Stop;
             }
             if may_expire && is_expired(queue, &message, now) {
-                pass.newly_tracked += usize::from(newly_tracked);
+                pass.newly_tracked += usize::from(has_leases);
                 return pass.expire(MessageRef { sequence: message.sequence, size, priority });
             }
             let key = keys.key_of(&message);
@@ -609,7 +616,7 @@ pub fn plan_pass(
                 selector.assign(ring, size)
             };
             let Some(lease_owner) = lease_owner else { return WalkControl::after_refusal(class) };
-            pass.newly_tracked += usize::from(newly_tracked);
+            pass.newly_tracked += usize::from(has_leases);
             key.into_iter().for_each(|key| keys.on_leased(key));
             pass.add(Some(lease_owner), sub_queue, None, message);
             WalkControl::Continue

@@ -91,7 +91,6 @@ impl Streams {
             let consumer = new_consumer(
                 queue,
                 batch.now,
-                caller,
                 options,
                 Arc::clone(&unsent),
                 DeliveryChannel::Stream(channel),
@@ -118,7 +117,7 @@ impl Streams {
             Err(error) => return Some(prepare_response(reply, Err(error))),
         };
         let unsent = self.unsent_shares.new_counters(caller, lease_owner);
-        let consumer = new_consumer(queue, now, caller, options, unsent, DeliveryChannel::Receive { reply });
+        let consumer = new_consumer(queue, now, options, unsent, DeliveryChannel::Receive { reply });
         register(state, lease_owner, NewConsumer::polling(options.credit), consumer);
         None
     }
@@ -312,22 +311,13 @@ pub(crate) fn release_old_sessions(state: &mut State, batch: &mut Batch) {
 fn new_consumer(
     queue: QueueId,
     connected_at: Timestamp,
-    caller: &CallerName,
     options: &ConsumerOptions,
     unsent: Arc<UnsentCounters>,
     channel: DeliveryChannel,
 ) -> ConnectedConsumer {
     let lease_duration = options.lease_duration;
     let identity = Arc::clone(&options.consumer);
-    ConnectedConsumer {
-        queue,
-        caller: Arc::clone(caller),
-        lease_duration,
-        identity,
-        connected_at,
-        unsent,
-        channel,
-    }
+    ConnectedConsumer { queue, lease_duration, identity, connected_at, unsent, channel }
 }
 
 /// Registers a consumer and schedules its queue.

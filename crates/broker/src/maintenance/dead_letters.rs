@@ -6,14 +6,12 @@
 //! Invariants:
 //! - At most one read is in flight across all queues.
 //! - Dead letters that cannot move stay in their own queue, with a warning; see `stalled`.
-//! - A move obeys the limits of the dead-letter queue. The namespace's quota never stops it, because it adds
-//!   no message, but error texts that the quota has no room for are cut. Creating `NAME.dead` obeys all
-//!   quotas and fair shares.
-//! - A dead letter counts towards its publisher's share of the disk, and waits if that is far exceeded.
+//! - A move obeys the limits of the dead-letter queue. Error texts that the namespace's quota has no room for
+//!   are cut. A dead letter waits if the quota or the share of the disk is far exceeded.
 
 use std::ops::Range;
 
-use bbq_engine::{Created, DeadLetterTarget, Outcome, Queue, SHORT_TEXT_BYTES, queue_bytes};
+use bbq_engine::{Created, DeadLetterTarget, Outcome, Queue, SHORT_TEXT_BYTES};
 use bbq_store::{Lookup, Pressure};
 use bbq_types::{
     Attributes, ClockOffset, Command, Content, DeliveryState, DeliveryStatus, Envelope, Failure,
@@ -24,12 +22,12 @@ use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 
 use super::stalled::StallReason;
-use crate::admin::{charge_new_queue, check_new_queue};
+use crate::accounts::quota_namespace_for;
+use crate::admin::{check_new_queue, set_quota_namespace};
 use crate::batch::Batch;
 use crate::error::{BrokerError, Stopped};
 use crate::events::{BrokerEvent, DiskRead, ReadRequest, ReadResult};
 use crate::leases::cut_text;
-use crate::limits::quota_namespace_for;
 use crate::overflow::Incoming;
 use crate::removals::{RemovalReason, WarningLimiter};
 use crate::schedule::RoundRobinSet;
@@ -83,7 +81,8 @@ impl DeadLetters {
         let mut full = None;
         let mut builder = MoveBuilder::new(state, queue, target_id);
         for sequence in queue.dead() {
-            if bytes >= state.settings().entry_bytes || moves.len() >= MOVE_MESSAGES_MAX {
+            if bytes >= state.settings().entry_bytes || moves.len() >= MOVE_MESSAGES_MAX.min(builder.allowed)
+            {
                 has_more = true;
                 break;
             }
@@ -205,7 +204,7 @@ impl DeadLetters {
             let mut moves = Vec::new();
             let mut full = None;
             let mut builder = MoveBuilder::new(state, queue, target_id);
-            for message in messages.iter().filter(|message| is_dead(message.sequence)) {
+            for message in messages.iter().filter(|message| is_dead(message.sequence)).take(builder.allowed) {
                 let entry = builder.build(message);
                 full = admit(&mut incoming, target, moved_size(&entry)).err();
                 if full.is_some() {
@@ -233,7 +232,8 @@ fn find_or_create_target(
     let Some(queue) = state.engine().queue(id) else { return Ok(None) };
     match state.engine().dead_letter_target(queue) {
         DeadLetterTarget::Discard => Ok(None),
-        _ if !state.disk_shares().allows_moves_from(queue) => Err(StallReason::DiskShare),
+        _ if !state.accounts().allows_moves_from(id, state.disk()) => Err(StallReason::DiskShare),
+        _ if state.accounts().dead_letters_allowed(id) == 0 => Err(StallReason::Quota),
         DeadLetterTarget::Queue(target) => Ok(Some(target)),
         DeadLetterTarget::ToCreate(name) => create_default(state, batch, id, &name)
             .map_err(|error| StallReason::NotCreated(name, Box::new(error))),
@@ -267,16 +267,16 @@ fn create_default(
     id: QueueId,
     name: &QueueName,
 ) -> Result<Option<QueueId>, BrokerError> {
-    let creator = state.usage().creator_of(id);
-    let quota_namespace = quota_namespace_for(state.engine(), name, None);
-    check_new_queue(state, name, quota_namespace.as_deref())?;
-    // The creator's fair share does not apply: dead letters that stay would use up that of the consumer.
-    let record = QueueRecord::new(id, name.clone(), QueueSettings::for_dead_letters(), batch.now);
-    let fits = state.usage().check_standing_free(state.engine(), &creator, queue_bytes(&record));
-    fits.map_err(BrokerError::TooManyQueues)?;
+    check_new_queue(state)?;
+    let record = QueueRecord {
+        quota_namespace: quota_namespace_for(state.engine(), name, None),
+        ..QueueRecord::new(id, name.clone(), QueueSettings::for_dead_letters(), batch.now)
+    };
+    let fits = state.accounts().check_new_dead_letter_queue(&record, state.disk());
+    fits.map_err(|exceeded| BrokerError::over_limit(exceeded, BrokerError::TooManyQueues))?;
     let outcome = state.apply(batch, Command::CreateDeadLetterQueue { queue: id });
     let Outcome::Created(Created::New(target)) = outcome else { return Ok(None) };
-    charge_new_queue(state, batch, target, &creator, quota_namespace);
+    set_quota_namespace(state, batch, target, record.quota_namespace);
     tracing::info!(queue = %name, "created a default dead-letter queue");
     Ok(Some(target))
 }
@@ -304,7 +304,7 @@ pub(super) fn move_expired(
     let mut builder = MoveBuilder::new(state, queue, target.record().id);
     let mut stall_reason = None;
     for &(MessageRef { priority, .. }, message) in messages {
-        if bytes >= state.settings().entry_bytes {
+        if bytes >= state.settings().entry_bytes || moves.len() >= builder.allowed {
             break;
         }
         let entry = MoveEntry { priority, ..builder.build(message) };
@@ -400,12 +400,16 @@ struct MoveBuilder<'a> {
     clock_offset: ClockOffset,
     /// The bytes that the namespace's quota has left after the moves so far.
     quota_free: u64,
+    /// How many moves the command may have, so that the quota is not exceeded without bound.
+    allowed: usize,
 }
 
 impl<'a> MoveBuilder<'a> {
     fn new(state: &State, queue: &'a Queue, target: QueueId) -> Self {
         let clock_offset = state.engine().record().clock_offset;
-        Self { queue, target, clock_offset, quota_free: state.usage().quota_bytes_free(queue) }
+        let quota_free = state.accounts().quota_bytes_free(queue.record().id);
+        let allowed = state.accounts().dead_letters_allowed(queue.record().id);
+        Self { queue, target, clock_offset, quota_free, allowed }
     }
 
     /// The move of a dead message, with attributes that record why it died.

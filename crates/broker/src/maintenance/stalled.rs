@@ -25,8 +25,10 @@ pub enum StallReason {
     NoDefault,
     /// A move needs disk space.
     DiskLow,
-    /// The publishers of the queue's messages are far above their share of the disk.
+    /// The queue's namespace is far above its share of the disk.
     DiskShare,
+    /// Dead letters have taken the queue's namespace to twice its quota of bytes.
+    Quota,
 }
 
 impl StallReason {
@@ -45,7 +47,8 @@ impl StallReason {
             }
             Self::NoDefault => "a default dead-letter queue has no dead-letter queue of its own".to_owned(),
             Self::DiskLow => "the server's disk is nearly full".to_owned(),
-            Self::DiskShare => "their publishers have used up their share of the disk".to_owned(),
+            Self::DiskShare => "their namespace has used up its share of the disk".to_owned(),
+            Self::Quota => "their namespace is far above its quota of bytes (quotas.namespaces)".to_owned(),
         }
     }
 
@@ -65,6 +68,7 @@ impl StallReason {
             Self::Full(target, _) => format!("Redrive, consume or purge {target}, or raise its limit."),
             Self::NoDefault => format!("Name one: `{set_target} NAME`. Or redrive or delete the messages."),
             Self::DiskLow | Self::DiskShare => "Consume or purge messages, or free disk space.".to_owned(),
+            Self::Quota => "Consume or purge messages or dead letters, or raise the quota.".to_owned(),
         }
     }
 }
@@ -106,9 +110,12 @@ impl StalledQueues {
         })
     }
 
+    /// The queues that wait for their namespace to shrink, or for the disk to grow.
     pub(crate) fn awaiting_disk_share(&self) -> impl Iterator<Item = QueueId> {
         let stalled = self.stall_reasons.iter();
-        stalled.filter_map(|(&queue, reason)| (*reason == StallReason::DiskShare).then_some(queue))
+        stalled.filter_map(|(&queue, reason)| {
+            matches!(reason, StallReason::DiskShare | StallReason::Quota).then_some(queue)
+        })
     }
 
     pub(crate) fn queues(&self) -> impl Iterator<Item = QueueId> {

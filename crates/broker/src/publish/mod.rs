@@ -9,16 +9,17 @@
 use std::collections::BTreeSet;
 
 use bbq_engine::{
-    COMPARISONS_MAX, Outcome, PriorResult, PublishError, Queue, Removals, RouteBudget, RouteError, StaleAck,
+    COMPARISONS_MAX, DEDUPLICATION_ID_BYTES, DELAYED_RUN_BYTES, Deduplicated, Outcome, PAGE_RECORD_BYTES,
+    PriorResult, PublishError, Queue, Removals, RouteBudget, RouteError, StaleAck,
 };
 use bbq_store::DiskSpace;
 use bbq_types::{
-    Command, Content, Durability, Duration, Fanout, IdempotencyKey, LeaseRef, Priority, Publication,
-    Published, QueueId, QueueName, Receipt, ReceiptFailure, SmallList, TRANSACTION_ENTRIES_MAX, disk_cost,
+    Command, Content, Durability, Duration, Fanout, IdempotencyKey, LeaseRef, PAGE_ENTRIES_MAX, Priority,
+    Publication, Published, QueueId, QueueName, Receipt, ReceiptFailure, SmallList, TRANSACTION_ENTRIES_MAX,
 };
 
+use super::accounts::{Account, Demand, Limit, Pool};
 use super::batch::{Batch, Outgoing, prepare_response};
-use super::disk_share::{DiskChange, Growth, publisher_name};
 use super::error::BrokerError;
 use super::inbox::SharedInbox;
 use super::leases;
@@ -26,7 +27,7 @@ use super::overflow::estimate_drops;
 use super::paging;
 use super::state::State;
 use super::types::{PartResult, PublishCall, Receipts, Routed, Target, TargetRange, TopicResult};
-use crate::limits::{CallerName, MemtableUsage, NamespaceChange, Permit};
+use crate::limits::{CallerName, MemtableUsage, Permit};
 
 /// The number of message copies above which a publish counts as large. A large publish is deferred; see
 /// [`Publisher::admit_next`].
@@ -256,12 +257,11 @@ fn publish(
         acks,
         messages,
         fanouts: fanouts.clone(),
-        publisher: publisher_name(call.permit.owner()),
     };
-    check_limits(state, batch, call.permit.owner(), &publication)?;
+    check_limits(state, batch, &publication)?;
     let settled: Vec<_> =
         publication.acks.iter().map(|(queue, lease_refs)| (*queue, lease_refs.len() as u64)).collect();
-    match state.apply_for_publisher(batch, call.permit.owner(), Command::Publish(publication)) {
+    match state.apply(batch, Command::Publish(publication)) {
         Outcome::Published(published) => {
             for (queue, count) in settled {
                 metrics::counter!("bbq_messages_settled_total", "outcome" => "ack").increment(count);
@@ -278,19 +278,15 @@ fn publish(
     }
 }
 
-/// Publishes one message on behalf of `caller`, with the same checks as for a call.
+/// Publishes one message for a schedule, with the same checks as for a call.
 pub(super) fn publish_for(
     state: &mut State,
     batch: &mut Batch,
-    caller: &CallerName,
     name: &QueueName,
     message: Content,
 ) -> Result<(), BrokerError> {
     let queue = state.queue_by_name(name)?;
-    let mut publication = Publication {
-        publisher: publisher_name(caller),
-        ..Publication::to(queue.record().id, vec![message])
-    };
+    let mut publication = Publication::to(queue.record().id, vec![message]);
     check_envelopes(queue, &publication.messages)?;
     if let Some(exceeded) = queue.rejection(
         &Removals::default(),
@@ -300,8 +296,8 @@ pub(super) fn publish_for(
         return Err(BrokerError::Full(name.clone(), exceeded));
     }
     publication.new_backlogs_max = new_backlogs_max(state, &publication.messages, &publication.fanouts);
-    check_limits(state, batch, caller, &publication)?;
-    match state.apply_for_publisher(batch, caller, Command::Publish(publication)) {
+    check_limits(state, batch, &publication)?;
+    match state.apply(batch, Command::Publish(publication)) {
         Outcome::Published(_) => metrics::counter!("bbq_messages_published_total").increment(1),
         other => unreachable!("unexpected outcome of a publish that was checked: {other:?}"),
     }
@@ -314,9 +310,7 @@ fn new_backlogs_max(state: &State, messages: &[Content], fanouts: &[Fanout]) -> 
         return None;
     }
     let room = |&Fanout { queue, .. }: &Fanout| {
-        state
-            .usage()
-            .has_room_for_pages(state.engine(), queue)
+        (state.accounts().remaining(queue, Pool::Pages) >= PAGE_RECORD_BYTES)
             .then(|| state.remaining_capacity(queue).backlogs())
     };
     fanouts.iter().map(room).min().flatten().map(|room| u32::try_from(room).unwrap_or(u32::MAX))
@@ -405,26 +399,26 @@ pub(super) fn check_envelopes(queue: &Queue, messages: &[Content]) -> Result<(),
 
 /// Checks disk space, fair shares, quotas and queue limits. The call's own acks count as freed space, and for
 /// quotas and the share of the disk, so do the messages that DROP_OLDEST queues are going to drop.
-fn check_limits(
-    state: &State,
-    batch: &Batch,
-    caller: &CallerName,
-    publication: &Publication,
-) -> Result<(), BrokerError> {
+fn check_limits(state: &State, batch: &Batch, publication: &Publication) -> Result<(), BrokerError> {
     let bytes = publication.fanout_sizes().filter_map(|(_, bytes)| bytes).fold(0, u64::saturating_add);
     let limit = state.settings().routed_bytes;
     if bytes > limit && publication.fanouts.len() > 1 {
         return Err(BrokerError::TooManyRoutedBytes { bytes, limit });
     }
     check_sub_queues(publication, state.settings().routed_sub_queues)?;
-    let has_quota = publication.fanouts.iter().any(|fanout| state.usage().has_quota(fanout.queue));
-    let has_memory = state.share().standing_free() > 0;
+    let queues = || publication.fanouts.iter().filter_map(|fanout| state.engine().queue(fanout.queue));
+    // A call that only acks adds nothing.
+    let Some(first) = queues().next() else { return check_result_size(publication, 0) };
+    let namespace = first.record().name.namespace();
     let copies = publication.fanouts.iter().map(|fanout| u64::from(fanout.count)).sum();
-    let shares = state.disk_shares();
-    let publisher = &publication.publisher;
-    let has_space = state.check_disk_space().is_ok()
-        && shares.check(publisher, disk_cost(copies, bytes), Growth::Publish).is_ok();
-    if publication.is_simple() && !has_quota && has_memory && has_space {
+    if publication.is_simple()
+        && queues().all(|queue| queue.settings().delay.0 == 0)
+        && state.check_disk_space().is_ok()
+        && state
+            .accounts()
+            .check(namespace, &Account::of_messages(copies, bytes).into(), state.disk())
+            .is_ok()
+    {
         // Fast path: only the queue limits can fail, and the engine checks those itself.
         return check_result_size(publication, 0);
     }
@@ -437,34 +431,39 @@ fn check_limits(
     if per_queue.iter().any(|(_, deduplicated)| deduplicated.messages > 0) {
         state.check_disk_space()?;
     }
-    state.usage().check_publish(
-        state.engine(),
-        caller,
-        per_queue.iter().map(|(queue, deduplicated)| (*queue, deduplicated)),
-    )?;
     let freed = state.engine().removed_by_acks(&publication.acks);
     let no_removals = Removals::default();
-    let mut change = NamespaceChange::default();
-    freed.values().for_each(|acked| change.remove(acked.messages, acked.bytes));
-    let acked = freed.values().map(|acked| disk_cost(acked.messages, acked.bytes)).sum();
-    let mut disk = DiskChange { acked, ..DiskChange::default() };
-    for (queue, deduplicated) in per_queue {
-        if deduplicated.messages == 0 {
-            continue;
-        }
-        change.add(queue, deduplicated.messages, deduplicated.bytes);
+    let mut demand = Demand::default();
+    for acked in freed.values() {
+        demand.acked = demand.acked + Account::of_messages(acked.messages, acked.bytes);
+    }
+    for (queue, deduplicated) in per_queue.iter().filter(|(_, deduplicated)| deduplicated.messages > 0) {
         let record = queue.record();
         let acked = freed.get(&record.id).unwrap_or(&no_removals);
         if let Some(full) = queue.rejection(acked, deduplicated.messages, deduplicated.bytes) {
             return Err(BrokerError::Full(record.name.clone(), full));
         }
         let dropped = estimate_drops(queue, acked, deduplicated.messages, deduplicated.bytes);
-        change.remove(dropped.messages, dropped.bytes);
-        disk.added += disk_cost(deduplicated.messages, deduplicated.bytes);
-        disk.dropped += disk_cost(dropped.messages, dropped.bytes);
+        demand.dropped = demand.dropped + Account::of_messages(dropped.messages, dropped.bytes);
+        demand.added = demand.added + cost_of(queue, deduplicated);
     }
-    shares.check_change(publisher, disk)?;
-    state.usage().check_quota(&change)
+    state.accounts().check(namespace, &demand, state.disk()).map_err(|exceeded| {
+        let queue = first.record().name.clone();
+        BrokerError::over_limit(exceeded, |share| match share.limit {
+            Limit::Memory(Pool::Pages) => BrokerError::TooManyDelayed { queue, share },
+            _ => BrokerError::TooManyDeduplicationIds { queue, share },
+        })
+    })
+}
+
+/// What storing some messages in `queue` adds to the account of its namespace.
+fn cost_of(queue: &Queue, Deduplicated { messages, bytes, new_ids, delays, .. }: &Deduplicated) -> Account {
+    // Delayed messages are resident only until the pager has collected enough of them.
+    let pages = delays.len().div_ceil(PAGE_ENTRIES_MAX) as u64 * PAGE_RECORD_BYTES;
+    let run = if queue.settings().delay.0 > 0 { DELAYED_RUN_BYTES } else { 0 };
+    Account::of_messages(*messages, *bytes)
+        + Account::of_memory(Pool::Pages, pages + run)
+        + Account::of_memory(Pool::Stored, new_ids.len() as u64 * DEDUPLICATION_ID_BYTES)
 }
 
 /// Rejects a call that writes to more than `limit` sub-queues beyond one of each queue. A call is atomic, so

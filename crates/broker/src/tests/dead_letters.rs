@@ -333,7 +333,7 @@ async fn the_server_does_not_create_a_queue_that_another_one_already_names() {
 
 #[tokio::test]
 async fn the_error_texts_of_dead_letters_are_cut_once_they_have_filled_the_quota() {
-    let quota = NamespaceQuota { bytes: Some(10_000), ..NamespaceQuota::default() };
+    let quota = NamespaceQuota { bytes: Some(100_000), ..NamespaceQuota::default() };
     let quotas = bbq_types::Reloadable::new([(String::new(), quota)].into());
     let dir = tempfile::tempdir().unwrap();
     let rig = without_checkpoints(dir.path(), BrokerSettings { quotas, ..BrokerSettings::default() }).await;
@@ -346,9 +346,29 @@ async fn the_error_texts_of_dead_letters_are_cut_once_they_have_filled_the_quota
     let letters = rig.dead_letters(100).await;
     for key in ["bbq-dead-letter-reason", "bbq-dead-letter-error"] {
         let texts: Vec<_> = letters.iter().map(|letter| attribute(&letter.message(), key).unwrap()).collect();
-        assert_eq!(texts.iter().filter(|text| text.len() == 1000).count(), 4);
-        assert!(texts[4..].iter().all(|text| text.len() == 64 && text.ends_with("e [cut: quota]")));
+        let whole = texts.iter().filter(|text| text.len() == 1000).count();
+        assert!((40..50).contains(&whole), "{whole}");
+        assert!(texts[whole..].iter().all(|text| text.len() == 64 && text.ends_with("e [cut: quota]")));
     }
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn dead_letters_wait_once_they_have_taken_their_namespace_to_twice_its_quota() {
+    let quota = NamespaceQuota { bytes: Some(10_000), ..NamespaceQuota::default() };
+    let quotas = bbq_types::Reloadable::new([(String::new(), quota)].into());
+    let dir = tempfile::tempdir().unwrap();
+    let rig = without_checkpoints(dir.path(), BrokerSettings { quotas, ..BrokerSettings::default() }).await;
+    let queue = rig.create(QueueSettings::default()).await;
+    rig.publish(&queue, &["x"; 1000]).await;
+    let receipts = rig.receive(&queue, 1000).await.iter().map(|it| Ok(it.receipt)).collect();
+    let nack = Settlement::Nack { retry: Retry::Never, reason: "e".repeat(1000).into() };
+    assert_eq!(rig.handle.settle(queue.clone(), receipts, nack).await, Ok(vec![]));
+    let stalled = async { while rig.stall_reason(&queue).await != Some(StallReason::Quota) {} };
+    tokio::time::timeout(StdDuration::from_secs(60), stalled).await.unwrap();
+    let [source, target] = [rig.depth(&queue).await, rig.depth(&default_dead()).await];
+    assert!((20_000..21_000).contains(&(source.bytes + target.bytes)), "{source:?} {target:?}");
+    assert_eq!(source.dead + target.ready, 1000);
     rig.stop().await;
 }
 

@@ -227,7 +227,7 @@ async fn a_message_expires_in_any_state_but_a_leased_one_only_after_its_lease() 
     }
 }
 
-/// Each expired message behind the first one leaves a tombstone, which counts as tracked.
+/// Each expired message behind the first one leaves a tombstone.
 #[tokio::test]
 async fn a_message_that_nobody_consumes_does_not_keep_the_tombstones_behind_it() {
     for ordering in [Ordering::Unordered, Ordering::Fifo, Ordering::ByKey] {

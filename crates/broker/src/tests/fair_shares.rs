@@ -1,4 +1,4 @@
-//! Fair shares: however many queues one caller uses, capacity remains for the others.
+//! Fair shares: however many queues one namespace uses, memory remains for the others.
 
 use bbq_types::{Attributes, IdempotencyKey, Ordering, Priority, TopicName, TransactionId, TransactionName};
 
@@ -9,7 +9,7 @@ const QUEUES: usize = 25;
 
 impl Rig {
     async fn queues(&self, settings: &QueueSettings) -> Vec<QueueName> {
-        let names = (0..QUEUES).map(|number| format!("greedy-{number}").parse().unwrap());
+        let names = (0..QUEUES).map(|number| format!("greedy/{number}").parse().unwrap());
         let names: Vec<QueueName> = names.collect();
         for name in &names {
             self.handle.create(name.clone(), settings.clone()).await.unwrap();
@@ -17,14 +17,24 @@ impl Rig {
         names
     }
 
-    /// Receives as many messages as possible on behalf of the caller `name`.
-    async fn take(&self, name: &str, queue: &QueueName) -> Vec<Delivery> {
-        let taken =
-            self.handle.for_caller(name).receive(queue.clone(), consumer_options(100), async {}).await;
-        let (deliveries, guard) = taken.unwrap();
-        guard.keep();
-        deliveries
+    /// Creates a queue with a deduplication window in each of `count` namespaces, as far as there is room, and
+    /// fills those namespaces' shares with ids.
+    pub(super) async fn fill_with_ids(&self, count: usize) {
+        for number in 0..count {
+            let queue: QueueName = format!("ids{number}/q").parse().unwrap();
+            if self.handle.create(queue.clone(), with_window()).await.is_ok() {
+                fill(&self.handle, &queue, with_id).await;
+            }
+        }
     }
+}
+
+fn with_window() -> QueueSettings {
+    QueueSettings { deduplication_window: Duration::seconds(3600), ..QueueSettings::default() }
+}
+
+fn with_id(number: u128) -> Envelope {
+    Envelope { deduplication: Some(number.into()), ..Envelope::default() }
 }
 
 /// Publishes one message at a time until one is rejected. Returns how many were accepted, and the error.
@@ -39,42 +49,45 @@ async fn fill(handle: &Handle, queue: &QueueName, envelope: impl Fn(u128) -> Env
 }
 
 #[tokio::test]
-async fn one_caller_with_many_queues_gets_half_of_the_tracked_limit() {
+async fn one_namespace_with_many_queues_gets_three_quarters_of_the_leases() {
     let dir = tempfile::tempdir().unwrap();
     let settings = tracking_at_most(64);
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
-    let honest = rig.queue_of_ten("honest").await;
+    let honest = rig.queue_of_ten("honest/q").await;
     let mut held = Vec::new();
     for queue in rig.queues(&QueueSettings::default()).await {
         rig.publish(&queue, &["m"; 10]).await;
-        held.extend(rig.take("greedy", &queue).await.into_iter().map(|it| (queue.clone(), it.receipt)));
+        held.extend(rig.receive(&queue, 100).await.into_iter().map(|it| (queue.clone(), it.receipt)));
     }
-    assert_eq!(held.len(), 32 + (QUEUES - 4), "half from four queues, and one from each of the others");
-    assert!(rig.take("honest", &honest).await.len() >= 5, "other callers get half of the rest");
+    assert_eq!(
+        held.len(),
+        48 + (QUEUES - 5),
+        "three quarters from five queues, and one from each of the others"
+    );
+    assert_eq!(rig.receive(&honest, 100).await.len(), 1, "even now, a queue without leases gets one");
     let last = held.last().unwrap().0.clone();
-    assert_eq!(rig.take("greedy", &last).await.len(), 0);
+    assert_eq!(rig.receive(&last, 100).await.len(), 0);
     for (queue, receipt) in held {
         assert_eq!(rig.settle(&queue, receipt, Settlement::Ack).await, None);
     }
-    assert_eq!(rig.take("greedy", &last).await.len(), 9);
+    assert_eq!(rig.receive(&last, 100).await.len(), 9);
     rig.stop().await;
 }
 
-/// Retries of an ordered queue cannot be paged out, so they count for the consumer.
+/// Retries of an ordered queue cannot be paged out, so they count towards the look-ahead.
 #[tokio::test]
 async fn error_texts_count_and_are_shortened_when_there_is_no_room_for_them() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::with(dir.path(), &StoreOptions::default(), tracking_at_most(24));
     let queue = rig.create(QueueSettings { ordering: Ordering::ByKey, ..QueueSettings::default() }).await;
     rig.publish(&queue, &["m"; 20]).await;
-    let held = rig.take("worker", &queue).await;
-    assert_eq!(held.len(), 12);
+    let held = rig.receive(&queue, 12).await;
     for delivery in held {
         let retry = Retry::After(Duration::seconds(3600));
         let nack = Settlement::Nack { retry, reason: "e".repeat(1000).into() };
         assert_eq!(rig.settle(&queue, delivery.receipt, nack).await, None);
     }
-    assert_eq!(rig.take("worker", &queue).await.len(), 0);
+    assert_eq!(rig.receive(&queue, 100).await.len(), 0, "the retries have filled the look-ahead");
     let request = PageRequest { from: Sequence(0), count: 12 };
     let page = rig.handle.peek(queue, request, None, usize::MAX).await.unwrap();
     let errors: Vec<_> = page
@@ -91,22 +104,12 @@ async fn error_texts_count_and_are_shortened_when_there_is_no_room_for_them() {
 async fn consumers_go_on_when_queues_and_ids_have_filled_the_memory() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::with(dir.path(), &StoreOptions::default(), with_room_for(20, 0));
-    let window = QueueSettings { deduplication_window: Duration::seconds(3600), ..QueueSettings::default() };
-    let queue = rig.create(window).await;
-    for number in 0..20_u128 {
-        let caller = rig.handle.for_caller(&number.to_string());
-        let _ = caller.create(format!("q{number}").parse().unwrap(), QueueSettings::default()).await;
-        let id = |count: u128| Envelope {
-            deduplication: Some((number << 32 | count).into()),
-            ..Envelope::default()
-        };
-        fill(&caller, &queue, id).await;
-    }
-    let refused =
-        rig.handle.for_caller("late").create("late".parse().unwrap(), QueueSettings::default()).await;
+    let queue = rig.create(QueueSettings::default()).await;
+    rig.fill_with_ids(20).await;
+    let refused = rig.handle.create("late/q".parse().unwrap(), QueueSettings::default()).await;
     assert!(matches!(refused, Err(BrokerError::TooManyQueues(_))), "{refused:?}");
-    rig.publish(&queue, &["no id"]).await;
-    assert!(rig.take("0", &queue).await.len() >= 15);
+    rig.publish(&queue, &["no id"; 25]).await;
+    assert_eq!(rig.receive(&queue, 100).await.len(), 25);
     rig.stop().await;
 }
 
@@ -159,28 +162,27 @@ async fn retained_results_are_evicted_to_fit_the_memory() {
     rig.stop().await;
 }
 
-/// Shares are per caller even within one queue.
 #[tokio::test]
-async fn deduplication_ids_draw_on_the_callers_share() {
+async fn deduplication_ids_draw_on_the_namespaces_share_also_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let rig = Rig::with(dir.path(), &StoreOptions::default(), with_room_for(40, 0));
-    let window = QueueSettings { deduplication_window: Duration::seconds(3600), ..QueueSettings::default() };
-    let queues = rig.queues(&window).await;
-    let greedy = rig.handle.for_caller("greedy");
-    let honest = rig.handle.for_caller("honest");
-    let id = |number: u128| Envelope { deduplication: Some(number.into()), ..Envelope::default() };
-
-    let mut ids = 0;
-    for queue in &queues {
-        ids += fill(&greedy, queue, |number| id(1000 + number)).await.0;
-    }
-    let (count, error) = fill(&honest, &queues[0], id).await;
-    assert!(count >= ids / 5 && count < ids / 2, "{count} after {ids}");
+    let open = || Rig::with(dir.path(), &StoreOptions::default(), with_room_for(40, 0));
+    let rig = open();
+    let queues = rig.queues(&with_window()).await;
+    let honest = rig.create(with_window()).await;
+    let (ids, error) = fill(&rig.handle, &queues[0], with_id).await;
     assert!(error.to_string().contains("deduplication ids") && error.to_string().contains("raise `memory`"));
+    rig.stop().await;
 
-    // Removing a caller's ids frees its share.
-    rig.handle.delete(queues[0].clone()).await.unwrap();
-    assert!(fill(&greedy, &queues[2], id).await.0 >= ids / 2);
+    let rig = open();
+    assert_eq!(fill(&rig.handle.for_caller("another"), &queues[1], with_id).await.0, 0);
+    let (count, _) = fill(&rig.handle, &honest, with_id).await;
+    assert!(count >= ids / 5 && count < ids, "{count} after {ids}");
+
+    // Removing a namespace's ids frees its share.
+    for queue in [&honest, &queues[0]] {
+        rig.handle.delete(queue.clone()).await.unwrap();
+    }
+    assert!(fill(&rig.handle, &queues[1], with_id).await.0 >= ids);
     rig.stop().await;
 }
 
@@ -189,33 +191,25 @@ async fn delayed_messages_are_refused_for_their_pages_and_never_for_ids() {
     let dir = tempfile::tempdir().unwrap();
     let settings = BrokerSettings { paging_threshold_bytes: 0, ..with_room_for(20, 0) };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
-    let window = QueueSettings { deduplication_window: Duration::seconds(3600), ..QueueSettings::default() };
-    let queue = rig.create(window).await;
+    let queue = rig.create(QueueSettings::default()).await;
     let held_back = QueueSettings { delay: Duration::seconds(3600), ..QueueSettings::default() };
-    let [other, late] = ["other", "late"].map(|name| name.parse::<QueueName>().unwrap());
+    let [other, late] = ["other/q", "late/q"].map(|name| name.parse::<QueueName>().unwrap());
     rig.handle.create(other.clone(), QueueSettings::default()).await.unwrap();
     rig.handle.create(late.clone(), held_back).await.unwrap();
-    let callers: Vec<_> = (0..10).map(|number| rig.handle.for_caller(&number.to_string())).collect();
-    for (number, caller) in (0_u128..).zip(&callers) {
-        let id = |count: u128| Envelope {
-            deduplication: Some((number << 32 | count).into()),
-            ..Envelope::default()
-        };
-        fill(caller, &queue, id).await;
-    }
-    callers[0].publish(late, vec![Content("m".into())]).await.unwrap();
+    rig.fill_with_ids(10).await;
+    rig.publish(&late, &["m"]).await;
 
     let delayed = Content::new(&Envelope { delay: Duration::seconds(3600), ..Envelope::default() }, b"m");
     let mut outcomes = Vec::new();
     for _ in 0..50 {
-        outcomes.push(callers[0].publish(queue.clone(), vec![delayed.clone(); 512]).await);
+        outcomes.push(rig.handle.publish(queue.clone(), vec![delayed.clone(); 512]).await);
     }
     assert!(outcomes[..5].iter().all(Result::is_ok), "{outcomes:?}");
-    let Some(Err(BrokerError::TooManyDelayed { pages, .. })) = outcomes.last() else {
+    let Some(Err(BrokerError::TooManyDelayed { share, .. })) = outcomes.last() else {
         panic!("{outcomes:?}")
     };
-    assert_eq!(pages.own, rig.handle.show(queue).await.unwrap().footprint.pages, "no ids are blamed");
-    callers[1].publish(other, vec![delayed]).await.unwrap();
+    assert_eq!(share.held, rig.handle.show(queue).await.unwrap().footprint.pages, "no ids are blamed");
+    rig.handle.publish(other, vec![delayed]).await.unwrap();
     rig.stop().await;
 }
 
@@ -250,39 +244,37 @@ async fn explain_names_the_memory_limit_also_between_two_receive_calls() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::with(dir.path(), &StoreOptions::default(), tracking_at_most(8));
     let queue = rig.queue_of_ten("jobs").await;
-    assert_eq!(rig.take("worker", &queue).await.len(), 4);
+    assert_eq!(rig.receive(&queue, 100).await.len(), 6);
     assert_eq!(rig.handle.explain(queue, None).await, Ok(BlockedReason::TrackingLimit));
     rig.stop().await;
 }
 
 #[tokio::test]
-async fn one_caller_gets_half_of_the_memory_for_queues_and_bindings() {
+async fn one_namespace_gets_only_its_share_of_the_memory_for_queues_and_bindings() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = with_room_for(4, 0);
-    let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
+    let rig = Rig::with(dir.path(), &StoreOptions::default(), with_room_for(8, 0));
     let name = |text: &str| text.parse::<QueueName>().unwrap();
-    let greedy = rig.handle.for_caller("greedy");
-    let honest = rig.handle.for_caller("honest");
-    let create = async |handle: &Handle, queue: &str| {
-        handle.create(name(queue), QueueSettings::default()).await.map(|_| ())
+    let create = async |queue: &str, grant_prefix: Option<&str>| {
+        let new = NewQueue { grant_prefix: grant_prefix.map(Into::into), ..NewQueue::default() };
+        rig.handle.try_create(name(queue), new, RunMode::Real).await.map(drop)
     };
-    for queue in ["a", "b", "c", "d"] {
-        create(&greedy, queue).await.unwrap();
+    for number in 0..8 {
+        create(&format!("shop{number}/q"), Some("shop")).await.unwrap();
     }
-    let rejected = create(&greedy, "e").await;
-    assert!(matches!(rejected, Err(BrokerError::TooManyQueues(share)) if share.own == share.held));
-    assert_eq!(create(&greedy, "a").await, Ok(()), "the queue already exists");
-    assert_eq!(create(&honest, "e").await, Ok(()));
-    honest.delete(name("a")).await.unwrap();
-    assert!(create(&greedy, "a").await.is_err(), "less is free than before");
-    honest.delete(name("b")).await.unwrap();
-    assert_eq!(create(&greedy, "a").await, Ok(()), "a deletion by any caller frees the creator's share");
+    for queue in ["shop/q", "shop0/other", "shop8/q"] {
+        let rejected = create(queue, Some("shop")).await;
+        assert!(matches!(rejected, Err(BrokerError::TooManyQueues(share)) if &*share.namespace == "shop"));
+    }
+    assert_eq!(create("shop0/q", Some("shop")).await, Ok(()), "the queue already exists");
+    assert_eq!(create("a", None).await, Ok(()));
+    rig.handle.delete(name("shop0/q")).await.unwrap();
+    assert!(create("shop0/q", Some("shop")).await.is_err(), "less is free than before");
+    rig.handle.delete(name("shop1/q")).await.unwrap();
+    assert_eq!(create("shop0/q", Some("shop")).await, Ok(()));
     rig.stop().await;
 
     let rig = Rig::with(dir.path(), &StoreOptions::default(), with_room_for(20, 0));
-    let greedy = rig.handle.for_caller("greedy");
-    let honest = rig.handle.for_caller("honest");
-
+    let greedy = &rig.handle;
     let topic = |text: &str| text.parse::<TopicName>().unwrap();
     let binding = |pattern: &str| NamedBinding {
         queue: name("a"),
@@ -299,9 +291,8 @@ async fn one_caller_gets_half_of_the_memory_for_queues_and_bindings() {
     assert!(matches!(greedy.bind(topic("t"), binding("d")).await, Err(BrokerError::TooManyTopics(_))));
     assert!(matches!(greedy.create_topic(topic("u")).await, Err(BrokerError::TooManyTopics(_))));
     assert_eq!(greedy.bind(topic("t"), binding("a")).await, Ok(()), "the binding already exists");
-    honest.create_topic(topic("u")).await.unwrap();
-    honest.bind(topic("u"), binding("a")).await.unwrap();
-    honest.delete_topic(topic("u")).await.unwrap();
+    rig.handle.create_topic(topic("other/u")).await.unwrap();
+    rig.handle.delete_topic(topic("other/u")).await.unwrap();
     greedy.unbind(topic("t"), binding("a")).await.unwrap();
     greedy.bind(topic("t"), binding("d")).await.unwrap();
     rig.stop().await;

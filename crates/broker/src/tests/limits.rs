@@ -255,7 +255,7 @@ async fn a_large_publish_lets_a_later_small_one_go_first() {
 #[tokio::test]
 async fn delivery_pauses_at_the_tracked_limit_and_resumes_after_an_ack() {
     let dir = tempfile::tempdir().unwrap();
-    let rig = Rig::with(dir.path(), &StoreOptions::default(), tracking_at_most(5));
+    let rig = Rig::with(dir.path(), &StoreOptions::default(), tracking_at_most(4));
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["a", "b", "c", "d", "e"]).await;
     let mut stream = rig.handle.subscribe(queue.clone(), consumer_options(10)).await.unwrap();
@@ -280,26 +280,26 @@ impl Rig {
     }
 }
 
-/// With a limit of 12, the first caller gets half and the second half of the rest. The second queue resumes
-/// when the first caller settles, although nothing happens in that queue itself.
+/// With a limit of 12, the first namespace gets three quarters. The second queue resumes when the first
+/// one settles, although nothing happens in that queue itself.
 #[tokio::test]
-async fn a_throttled_queue_resumes_when_another_caller_frees_capacity() {
+async fn a_throttled_queue_resumes_when_another_namespace_frees_capacity() {
     let dir = tempfile::tempdir().unwrap();
     let settings = tracking_at_most(12);
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
-    let first = rig.queue_of_ten("first").await;
-    let second = rig.queue_of_ten("second").await;
+    let first = rig.queue_of_ten("first/q").await;
+    let second = rig.queue_of_ten("second/q").await;
     let held = rig.receive(&first, 10).await;
-    assert_eq!(held.len(), 6);
+    assert_eq!(held.len(), 9);
     let mut stream =
         rig.handle.for_caller("other").subscribe(second.clone(), consumer_options(10)).await.unwrap();
     assert_eq!(next(&mut stream, 3).await.len(), 3);
-    assert_eq!(rig.depth(&second).await.ready, 7, "the caller has used up its share");
+    assert_eq!(rig.depth(&second).await.ready, 7, "the namespace has used up its share");
     for delivery in held {
         assert_eq!(rig.settle(&first, delivery.receipt, Settlement::Ack).await, None);
     }
-    assert_eq!(next(&mut stream, 3).await.len(), 3);
-    assert_eq!(rig.depth(&second).await.leased, 6);
+    assert_eq!(next(&mut stream, 6).await.len(), 6);
+    assert_eq!(rig.depth(&second).await.leased, 9);
     rig.stop().await;
 }
 

@@ -22,6 +22,7 @@ mod clock;
 mod cluster;
 mod dead_letters;
 mod disk_shares;
+mod drains;
 mod dry_run;
 mod expiry;
 mod fair_shares;
@@ -171,17 +172,18 @@ fn pairs(bodies: &[&str], attempt: u32) -> Vec<(String, u32)> {
     bodies.iter().map(|&body| (body.to_owned(), attempt)).collect()
 }
 
-/// Settings under which all callers together may hold `messages` leases.
+/// Settings under which all namespaces together may hold `messages` leases.
 fn tracking_at_most(messages: u64) -> BrokerSettings {
     BrokerSettings { tracked_bytes_max: messages * bbq_engine::TRACKED_BYTES, ..BrokerSettings::default() }
 }
 
-/// Settings under which a lone caller may have `queues` queues with short names, and `bytes` of other state.
+/// Settings under which a lone namespace may have `queues` queues with short names, and `bytes` of other state.
 fn with_room_for(queues: u64, bytes: u64) -> BrokerSettings {
     let name = "short-name".parse().unwrap();
     let settings = QueueSettings::default();
     let record = bbq_types::QueueRecord::new(bbq_types::QueueId(0), name, settings, Default::default());
-    let state_bytes = 2 * (queues * bbq_engine::queue_bytes(&record) + bytes);
+    // It gets 3/4 of the 437/960 that the reserves leave.
+    let state_bytes = (queues * bbq_engine::queue_bytes(&record) + bytes) * 4 * 960 / (3 * 437);
     BrokerSettings { state_bytes, ..BrokerSettings::default() }
 }
 

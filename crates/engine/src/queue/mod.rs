@@ -22,8 +22,8 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use bbq_types::{
-    Change, Content, DelayedRun, DeliveryMode, DeliveryState, DeliveryStatus, Lane, Ledger, Position,
-    Priority, QueueRecord, QueueSettings, ReadyClass, Sequence, SubQueue, SubQueueRecord, Timestamp,
+    Change, Content, DelayedRun, DeliveryMode, DeliveryState, DeliveryStatus, Lane, Position, Priority,
+    QueueRecord, QueueSettings, ReadyClass, Sequence, SubQueue, SubQueueRecord, Timestamp,
 };
 use deduplication::DeduplicationIds;
 pub(super) use delay::QUEUE_DELAY_TIMER;
@@ -35,10 +35,10 @@ use ordering::OrderingKeys;
 pub use pages::PagedTotals;
 use pages::Pages;
 
-use super::backlogs::SettledMessage;
 use super::boxed_map::BoxedMap;
 use super::memory::Footprint;
 use super::outcome::Effects;
+use super::outcome::SettledMessage;
 
 /// The sort key of the indexes: `(priority, rank, sequence)`. For a ready message, see [`ready_rank`]. For a
 /// delayed message of an unordered queue, the rank is the due time. Otherwise it is 0.
@@ -514,10 +514,6 @@ impl Queue {
         skipped
     }
 
-    pub(super) fn ledger_mut(&mut self) -> &mut Ledger {
-        &mut self.record.ledger
-    }
-
     pub(super) fn set_quota_namespace(&mut self, namespace: Arc<str>) {
         self.record.quota_namespace = Some(namespace);
     }
@@ -813,7 +809,7 @@ impl Queue {
             self.record.sub_queues.get_mut(priority).advance_cursor(sequence, size);
             let queue = self.record.id;
             let sub_queue = SubQueue::of(priority);
-            settled.push(SettledMessage { queue, sub_queue, sequence, size });
+            settled.push(SettledMessage { queue, sub_queue, sequence });
         }
         settled
     }

@@ -66,7 +66,7 @@ pub(super) fn decode_prefix<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<(
 
 #[cfg(test)]
 mod tests {
-    use bbq_types::{Priority, PublisherName, QueueName, RoutingPattern, Sequence, SubQueue, TopicName};
+    use bbq_types::{Priority, QueueName, RoutingPattern, Sequence, SubQueue, TopicName};
 
     use super::*;
 
@@ -90,6 +90,5 @@ mod tests {
         assert!(decode::<QueueName>(&encode(&"a b")).is_err());
         assert!(decode::<TopicName>(&encode(&"")).is_err());
         assert!(decode::<RoutingPattern>(&encode(&"a*")).is_err());
-        assert!(decode::<PublisherName>(&encode(&"x".repeat(PublisherName::BYTES_MAX + 1))).is_err());
     }
 }

@@ -193,9 +193,8 @@ pub(crate) fn decode_sweep_end(value: &[u8]) -> Result<Sequence, Malformed> {
 #[cfg(test)]
 mod tests {
     use bbq_types::{
-        ArrivalTime, Charge, Circuit, ClockOffset, DeadLetterLog, DelayedRun, Epoch, Labels, Ledger,
-        OpenCircuit, Priority, PublisherName, QueueOrigin, QueueSettings, Run, SubQueueRecord, SubQueues,
-        Timestamp,
+        ArrivalTime, Circuit, ClockOffset, DeadLetterLog, DelayedRun, Epoch, Labels, OpenCircuit, Priority,
+        QueueOrigin, QueueSettings, SubQueueRecord, SubQueues, Timestamp,
     };
 
     use super::*;
@@ -254,9 +253,6 @@ mod tests {
         *sub_queues.get_mut(Priority::default()) =
             SubQueueRecord { cursor: Sequence(2), messages: 1, bytes: 4 };
         *sub_queues.get_mut(Priority::MAX) = SubQueueRecord { cursor: Sequence(8), messages: 0, bytes: 0 };
-        let charge = |(name, bytes)| Charge { publisher: PublisherName::new(name).unwrap(), bytes };
-        let run =
-            Run { first: Sequence(3), charges: [("x", 300), ("y", 64)].into_iter().map(charge).collect() };
         let open =
             OpenCircuit { opened_at: Timestamp(15), probe: Some(Sequence(16)), next_probe_at: Timestamp(17) };
         let record = QueueRecord {
@@ -276,7 +272,6 @@ mod tests {
                 DelayedRun { first: Sequence(5), published_at: Timestamp(110), messages: 1 },
             ]
             .into(),
-            ledger: Ledger { undelayed: [run].into_iter().collect(), ..Ledger::default() },
             quota_namespace: Some("n".into()),
             arrival_time: ArrivalTime(10),
             circuit: Circuit {
@@ -288,7 +283,7 @@ mod tests {
             },
             labels: Labels::default(),
         };
-        let golden: [&[u8]; 11] = [
+        let golden: [&[u8]; 10] = [
             b"\x03a/b",
             &derived::encode(&record.settings), // see the golden bytes of `CreateQueue`
             &[1, 2, 1, 4],                      // created at, priority 0
@@ -297,7 +292,6 @@ mod tests {
             &[3, 5, 0xac, 2, 1, 1, 1, 1],       // up to the origin
             &[2, 1, 2, 4, 1],                   // forgotten ids
             &[2, 3, 100, 2, 2, 10, 1],          // delayed runs
-            &[1, 3, 2, 1, b'x', 0xac, 2, 1, b'y', 64, 0], // ledger
             &[1, 1, b'n', 10],                  // quota namespace, arrival time
             &[11, 12, 13, 14, 1, 15, 1, 16, 17], // circuit
         ];

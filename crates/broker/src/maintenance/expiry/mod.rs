@@ -201,9 +201,7 @@ impl Expiry {
         let Some((entry, queue)) = self.queues.get_mut(&id).zip(state.engine().queue(id)) else { return };
         // A scan that started over during the read has no use for it.
         let Some(cutoff) = entry.scan.cutoff() else { return };
-        // Tombstones leave at least half of the queue's share of tracked messages to its consumers.
-        let capacity = usize::try_from(state.tombstone_capacity(queue).unwrap_or(0)).unwrap_or(usize::MAX);
-        let tombstones = capacity.saturating_sub(queue.deleted_count()) / 2;
+        let tombstones = usize::try_from(state.accounts().tombstone_capacity(queue)).unwrap_or(usize::MAX);
         let findings = window.examine(queue, cutoff, Limits { expired: expiry_limit(queue), tombstones });
         let Findings { expired, expired_behind, passed, passed_tombstones, mut progress } = findings;
         if !expired.is_empty() {

@@ -6,8 +6,8 @@ use bbq_types::{
     Durability, Duration, Epoch, FairnessKey, Fanout, IdempotencyKey, LeaseCandidate, LeaseOwner,
     LeaseOwnerId, LeaseRef, LeaseTerms, MessageRef, MoveEntry, MoveKind, MoveTarget, Ordering, OrderingKey,
     Overflow, PageEntry, PageId, PageIn, PageSummary, Priority, ProducerId, ProducerName, ProducerRequest,
-    Publication, PublisherName, QueueId, QueueSettings, RateLimit, Retry, RetryBackoff, RowKey, Sequence,
-    SessionId, StreamEnd, SubQueue, TopicCommand, TransactionId, TransactionName,
+    Publication, QueueId, QueueSettings, RateLimit, Retry, RetryBackoff, RowKey, Sequence, SessionId,
+    StreamEnd, SubQueue, TopicCommand, TransactionId, TransactionName,
 };
 
 use super::*;
@@ -92,7 +92,6 @@ fn publish_commands() -> Vec<Golden> {
             .map(|queue| Fanout { queue: QueueId(queue), from: 0, count: 1 })
             .into_iter()
             .collect(),
-        publisher: PublisherName::new("p").unwrap(),
         new_backlogs_max: Some(6),
     };
     let producer = ProducerName { owner: "o".into(), id: ProducerId([1, 2]) };
@@ -110,7 +109,7 @@ fn publish_commands() -> Vec<Golden> {
                 &[1, 7, 1, 8, 2, 3],
                 &[1, 2, b'h', b'i'],
                 &[2, 7, 0, 1, 8, 0, 1],
-                &[1, b'p', 1, 6],
+                &[1, 6],
             ]
             .concat(),
         ),
