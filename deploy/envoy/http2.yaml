@@ -62,6 +62,8 @@ static_resources:
           "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
           explicit_http_config:
             http2_protocol_options:
+              # The server accepts this many consumers on one connection.
+              max_concurrent_streams: 1000
               # Otherwise a subscription waits for minutes on a node that has vanished.
               connection_keepalive: { interval: 5s, timeout: 5s }
       transport_socket:

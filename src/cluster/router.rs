@@ -125,7 +125,7 @@ impl Router {
                 }
                 Route::Forward(forwarder) if !is_forwarded => {
                     let owner = identity.map(|identity| identity.owner.clone());
-                    let admit = |owner| self.forwarded_consumers.admit(request.uri().path(), owner);
+                    let admit = |owner| self.forwarded_consumers.admit(&request, owner);
                     let permit = match owner.as_ref().map_or(Ok(None), admit) {
                         Ok(permit) => permit,
                         Err(rejection) => return rejection.response(),

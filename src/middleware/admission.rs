@@ -4,17 +4,19 @@
 //! caller. A call without a token (health, reflection, KEDA) takes a slot of a separate limit, so it cannot
 //! starve the others. Excess calls are rejected at once, because queueing them would only hide the overload.
 //!
-//! Invariants: the decision is made before the request body is read. A rejected call holds no permit. An
-//! evicted call frees its memory, even if its client has stopped reading.
+//! Invariants:
+//! - The decision is made before the request body is read. A rejected call holds no permit.
+//! - Calls that wait never take the room of calls that finish work; see [`CallPools`].
+//! - An evicted call frees its memory, even if its client has stopped reading.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bbq_api::rejection::{MaybeRejected, Rejection, SharedLimit};
+use bbq_api::rejection::{MaybeRejected, OnlyToResume, Rejection, SharedLimit};
 use bbq_auth::AbortSignal;
 use bbq_auth::identity::{Identity, Permission};
-use bbq_limits::{FairSemaphore, MemoryPressure, Permit, Slot, Slots};
+use bbq_limits::{FairSemaphore, MemoryPressure, Permit, ShareExhausted, Slot, Slots};
 use bbq_transport::ConnectionSlot;
 use bbq_transport::body::{Guarded, ResetSignal, guard_until_end};
 use bbq_types::{DEFAULT_QUOTA_KEY, FairShare, Owner, Reloadable, TokenQuotas};
@@ -29,8 +31,15 @@ use super::peer::Peer;
 
 /// The path prefix of the calls that may use [`AdmissionSettings::admin_calls`].
 const ADMIN_SERVICE_PREFIX: &str = "/bbq.v1.AdminService/";
+const SUBSCRIBE_PATH: &str = "/bbq.v1.QueueService/Subscribe";
 /// The calls that count as consumers.
-const CONSUMER_PATHS: [&str; 2] = ["/bbq.v1.QueueService/Subscribe", "/bbq.v1.QueueService/Receive"];
+const CONSUMER_PATHS: [&str; 2] = [SUBSCRIBE_PATH, "/bbq.v1.QueueService/Receive"];
+/// The calls that end or extend leases.
+const SETTLING_PATHS: [&str; 3] =
+    ["/bbq.v1.QueueService/Ack", "/bbq.v1.QueueService/Nack", "/bbq.v1.QueueService/Extend"];
+
+/// The most consumers on one connection. It carries 1,024 calls, so some are always left for their acks.
+const CONSUMERS_PER_CONNECTION: u64 = 1000;
 
 /// The number of consumers that each caller may have however low memory is.
 const CONSUMERS_GUARANTEED: u64 = 16;
@@ -45,14 +54,14 @@ pub type RequiredPermissions = (&'static str, &'static [Permission]);
 pub struct AdmissionSettings {
     /// The permissions of each RPC. A path that is not listed needs none.
     pub permissions: &'static [RequiredPermissions],
-    /// The paths that count against a token's quota of streams instead of its quota of calls.
+    /// The long-lived calls. They count against a token's quota of streams instead of its quota of calls.
     pub streaming_paths: &'static [&'static str],
     /// The `[quotas.tokens]` settings.
     pub quotas: Reloadable<TokenQuotas>,
-    /// The limit on concurrent calls with a token. A caller may hold at most as many as remain free, so a
-    /// lone caller gets half of them. This is its *fair share*.
+    /// The limit on concurrent calls with a token. It is divided into pools by the kind of call. A caller may
+    /// hold at most as many of a pool as remain free, so a lone caller gets half. This is its *fair share*.
     pub calls: usize,
-    /// The number of concurrent calls that each caller may have even beyond `calls`.
+    /// The number of concurrent calls that each caller may have in each pool, even beyond `calls`.
     pub calls_guaranteed: u64,
     /// Extra calls for admins on `AdminService`, so that an overload cannot lock out the operator.
     pub admin_calls: usize,
@@ -76,14 +85,14 @@ pub struct WithAdmission<S> {
 /// Must be inside the authentication layer. Without one, every call counts as unauthenticated.
 #[must_use]
 pub fn layer(settings: AdmissionSettings) -> AdmissionLayer {
-    let calls = FairShare::new(settings.calls as u64).with_minimum(settings.calls_guaranteed);
     AdmissionLayer(Arc::new(Admission {
         permissions: settings.permissions.iter().copied().collect(),
         streaming_paths: settings.streaming_paths,
         quotas: settings.quotas,
         quota_calls: FairSemaphore::new(FairShare::default()),
         quota_streams: FairSemaphore::new(FairShare::default()),
-        calls: FairSemaphore::new(calls),
+        quota_settling: FairSemaphore::new(FairShare::default()),
+        calls: CallPools::new(settings.calls as u64, settings.calls_guaranteed),
         admin_calls: FairSemaphore::new(FairShare::new(settings.admin_calls as u64)),
         consumers: Consumers::new(settings.pressure.clone()),
         unauthenticated_calls: Slots::new(settings.unauthenticated_calls as u64, 0),
@@ -136,18 +145,60 @@ struct Admission {
     quotas: Reloadable<TokenQuotas>,
     quota_calls: FairSemaphore<Owner>,
     quota_streams: FairSemaphore<Owner>,
-    calls: FairSemaphore<Owner>,
+    quota_settling: FairSemaphore<Owner>,
+    calls: CallPools,
     admin_calls: FairSemaphore<Owner>,
     consumers: Consumers,
     unauthenticated_calls: Slots<Owner, EvictableCall>,
     pressure: MemoryPressure,
 }
 
+/// The calls with a token, by how long they can wait. A call may overflow into the pool of those that wait
+/// longer, but never the other way. So idle consumers cannot crowd out publishes, and neither they nor
+/// publishes that wait for the disk can crowd out acks.
+#[derive(Debug)]
+struct CallPools {
+    /// Ack, Nack and Extend.
+    settling: FairSemaphore<Owner>,
+    /// The other unary calls.
+    unary: FairSemaphore<Owner>,
+    /// Streams and long polls.
+    streams: FairSemaphore<Owner>,
+    /// Subscriptions that resume leases, and that a limit on consumers would refuse.
+    resuming: FairSemaphore<Owner>,
+}
+
+impl CallPools {
+    fn new(total: u64, guaranteed: u64) -> Self {
+        let pool = |calls| FairSemaphore::new(FairShare::new(calls).with_minimum(guaranteed));
+        let sixteenth = total / 16;
+        Self {
+            settling: pool(sixteenth),
+            unary: pool(2 * sixteenth),
+            streams: pool(total - 4 * sixteenth),
+            resuming: pool(sixteenth),
+        }
+    }
+
+    fn acquire_unary(&self, owner: &Owner) -> Result<Permit<Owner>, ShareExhausted> {
+        self.unary.try_acquire(owner, 1).or_else(|unary| {
+            self.streams.try_acquire(owner, 1).map_err(|streams| ShareExhausted {
+                held: unary.held + streams.held,
+                limit: unary.limit + streams.limit,
+            })
+        })
+    }
+
+    fn acquire_settling(&self, owner: &Owner) -> Result<Permit<Owner>, ShareExhausted> {
+        self.settling.try_acquire(owner, 1).or_else(|_| self.acquire_unary(owner))
+    }
+}
+
 /// The permits that a call with a token holds until its response ends.
 pub struct Permits {
     _quota: Option<Permit<Owner>>,
     _call: Permit<Owner>,
-    _consumer: Option<Permit<Owner>>,
+    _consumer: Option<ConsumerPermits>,
 }
 
 impl Admission {
@@ -156,11 +207,24 @@ impl Admission {
         claim_connection(request, identity, &self.pressure)?;
         let path = request.uri().path();
         self.check_permission(path, identity)?;
-        Ok(Permits {
-            _quota: self.acquire_quota(path, identity)?,
-            _call: self.acquire_call(path, identity)?,
-            _consumer: self.consumers.admit(path, &identity.owner)?,
-        })
+        let quota = self.acquire_quota(path, identity)?;
+        let admitted = self
+            .acquire_call(path, identity)
+            .and_then(|call| Ok((call, self.consumers.admit(request, &identity.owner)?)));
+        let (call, consumer) = match admitted {
+            Ok(permits) => permits,
+            // Only the body tells whether a subscription resumes leases, so the service has the last word.
+            Err(rejection) if path == SUBSCRIBE_PATH => {
+                let Ok(call) = self.calls.resuming.try_acquire(&identity.owner, 1) else {
+                    return Err(rejection);
+                };
+                let consumer = self.consumers.admit_to_connection(request, &identity.owner)?;
+                request.extensions_mut().insert(OnlyToResume(rejection));
+                (call, Some(consumer))
+            }
+            Err(rejection) => return Err(rejection),
+        };
+        Ok(Permits { _quota: quota, _call: call, _consumer: consumer })
     }
 
     /// Requires the permission on at least one queue, so that other callers cannot make the server buffer a
@@ -175,7 +239,7 @@ impl Admission {
 
     /// Enforces `[quotas.tokens]`, from which admins are exempt. Returns `None` if the call is not counted.
     ///
-    /// Streams and unary calls are counted separately, so that a worker at its stream quota can still ack. A
+    /// Streams, settling calls and other unary calls are counted separately, so that a worker can always ack. A
     /// quota that is lowered ends no call or stream; it only refuses new ones.
     fn acquire_quota(&self, path: &str, identity: &Identity) -> Result<Option<Permit<Owner>>, Rejection> {
         if identity.is_admin() {
@@ -188,7 +252,8 @@ impl Admission {
             // Streams are counted even without a quota, because they may outlast a reload that sets one.
             ("streams", &self.quota_streams, quota.streams.unwrap_or(u64::MAX))
         } else if let Some(limit) = quota.calls {
-            ("calls", &self.quota_calls, limit)
+            let is_settling = SETTLING_PATHS.contains(&path);
+            ("calls", if is_settling { &self.quota_settling } else { &self.quota_calls }, limit)
         } else {
             return Ok(None);
         };
@@ -201,7 +266,14 @@ impl Admission {
     /// Sheds load: takes a permit from the caller's fair share of calls, or else from the admins' reserve.
     fn acquire_call(&self, path: &str, identity: &Identity) -> Result<Permit<Owner>, Rejection> {
         let owner = &identity.owner;
-        let usage = match self.calls.try_acquire(owner, 1) {
+        let (limit, acquired) = if self.streaming_paths.contains(&path) {
+            (SharedLimit::STREAMS, self.calls.streams.try_acquire(owner, 1))
+        } else if SETTLING_PATHS.contains(&path) {
+            (SharedLimit::CALLS, self.calls.acquire_settling(owner))
+        } else {
+            (SharedLimit::CALLS, self.calls.acquire_unary(owner))
+        };
+        let usage = match acquired {
             Ok(permit) => return Ok(permit),
             Err(usage) => usage,
         };
@@ -211,7 +283,7 @@ impl Admission {
         {
             return Ok(permit);
         }
-        Err(Rejection::ShareExceeded { limit: SharedLimit::CALLS, owner: owner.clone(), usage })
+        Err(Rejection::ShareExceeded { limit, owner: owner.clone(), usage })
     }
 
     /// Admits a call without a token. At the limit, it evicts the oldest call of the IP address with the most
@@ -301,37 +373,78 @@ fn pin_connection(
     })
 }
 
-/// Keeps consumers from multiplying while memory is low, because a consumer's call lasts, and so does its
-/// memory. Acks and all other calls pass, so that the existing consumers can free memory.
+/// Keeps consumers from filling their connection, and from multiplying while memory is low, because a
+/// consumer's call lasts. Acks and all other calls pass, so that the existing consumers can finish their work.
 ///
 /// A follower has its own count of the consumers that it forwards. Clones share the counts.
 #[derive(Clone, Debug)]
 pub struct Consumers {
-    calls: FairSemaphore<Owner>,
+    by_owner: FairSemaphore<Owner>,
+    /// By the client's address and port.
+    by_connection: FairSemaphore<Arc<str>>,
     pressure: MemoryPressure,
+}
+
+/// The permits that a consumer holds until its response ends.
+#[derive(Debug)]
+pub struct ConsumerPermits {
+    _owner: Option<Permit<Owner>>,
+    _connection: Option<Permit<Arc<str>>>,
 }
 
 impl Consumers {
     #[must_use]
     pub fn new(pressure: MemoryPressure) -> Self {
-        Self { calls: FairSemaphore::new(FairShare::default()), pressure }
+        Self {
+            by_owner: FairSemaphore::new(FairShare::default()),
+            by_connection: FairSemaphore::new(FairShare::default()),
+            pressure,
+        }
     }
 
-    /// Admits a call of `owner` to `path`. A consumer must keep the permit until its response ends.
+    /// Admits a call of `owner`. Returns `None` if it is not a consumer.
     ///
     /// # Errors
-    /// If the call is a consumer, memory is low, and `owner` has enough of them.
-    pub fn admit(&self, path: &str, owner: &Owner) -> Result<Option<Permit<Owner>>, Rejection> {
-        if !CONSUMER_PATHS.contains(&path) {
+    /// If its connection has too many consumers, or if memory is low and `owner` has enough of them.
+    pub fn admit(
+        &self,
+        request: &Request<Body>,
+        owner: &Owner,
+    ) -> Result<Option<ConsumerPermits>, Rejection> {
+        if !CONSUMER_PATHS.contains(&request.uri().path()) {
             return Ok(None);
         }
-        let Err(low) = self.pressure.check() else {
-            return Ok(self.calls.try_acquire_capped(owner, u64::MAX));
+        let permit = match self.pressure.check() {
+            Ok(()) => self.by_owner.try_acquire_capped(owner, u64::MAX),
+            Err(low) => {
+                Some(self.by_owner.try_acquire_capped(owner, CONSUMERS_GUARANTEED).ok_or_else(|| {
+                    Rejection::NoMemoryForMore { resource: "consumers", owner: owner.clone(), low }
+                })?)
+            }
         };
-        match self.calls.try_acquire_capped(owner, CONSUMERS_GUARANTEED) {
-            Some(permit) => Ok(Some(permit)),
-            None => Err(Rejection::NoMemoryForMore { resource: "consumers", owner: owner.clone(), low }),
-        }
+        Ok(Some(ConsumerPermits { _owner: permit, ..self.admit_to_connection(request, owner)? }))
+    }
+
+    fn admit_to_connection(
+        &self,
+        request: &Request<Body>,
+        owner: &Owner,
+    ) -> Result<ConsumerPermits, Rejection> {
+        // With the other transports, one address stands for many clients.
+        let peer = request.extensions().get::<Peer>().filter(|peer| ["h3", "h2"].contains(&peer.transport));
+        let acquire = |peer: &Peer| {
+            let address = peer.address.as_str().into();
+            self.by_connection.try_acquire_capped(&address, CONSUMERS_PER_CONNECTION).ok_or_else(|| {
+                let usage =
+                    ShareExhausted { held: CONSUMERS_PER_CONNECTION, limit: CONSUMERS_PER_CONNECTION };
+                Rejection::ShareExceeded {
+                    limit: SharedLimit::CONSUMERS_PER_CONNECTION,
+                    owner: owner.clone(),
+                    usage,
+                }
+            })
+        };
+        Ok(ConsumerPermits { _owner: None, _connection: peer.map(acquire).transpose()? })
     }
 }
 
@@ -492,6 +605,64 @@ mod tests {
         );
         assert!(calls("second").await.contains("holds 3 of"));
         assert!(calls("third").await.contains("holds 1 of"));
+    }
+
+    /// Starts calls of `name` to `path` until one is refused.
+    async fn fill(layer: &AdmissionLayer, path: &str, name: &str) -> Vec<Response<Body>> {
+        let mut held = Vec::new();
+        while let Ok(response) = start(layer, request(path, name, Manage)).await {
+            held.push(response);
+        }
+        held
+    }
+
+    #[tokio::test]
+    async fn calls_that_wait_leave_room_for_those_that_finish_work() {
+        let layer = layer(AdmissionSettings { streaming_paths: &CONSUMER_PATHS, ..generous_admission() });
+        let [subscribe, receive] = CONSUMER_PATHS;
+        let mut held = Vec::new();
+        // Later callers shrink the first one's share of each pool below what it holds.
+        for path in [receive, subscribe, "/bbq.v1.QueueService/Publish"] {
+            for name in ["first", "second", "third"] {
+                let calls = fill(&layer, path, name).await;
+                assert!(!calls.is_empty(), "{name} {path}");
+                held.push(calls);
+            }
+        }
+        for path in SETTLING_PATHS {
+            assert_eq!(fill(&layer, path, "first").await.len(), 31, "{path}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_subscription_beyond_the_share_is_admitted_only_to_resume() {
+        let layer = layer(AdmissionSettings { streaming_paths: &CONSUMER_PATHS, ..generous_admission() });
+        let is_restricted = || {
+            let mut request = request(SUBSCRIBE_PATH, "one", Consume);
+            let _permits = layer.0.admit(&mut request, &bearer("one", Consume)).unwrap();
+            request.extensions().get::<OnlyToResume>().is_some()
+        };
+        assert!(!is_restricted());
+        let _idle = fill(&layer, CONSUMER_PATHS[1], "one").await;
+        assert!(is_restricted());
+    }
+
+    #[tokio::test]
+    async fn consumers_leave_room_on_their_connection() {
+        let layer = with_call_limit(100_000);
+        let send = |path: &str, address: &str| {
+            let mut request = request(path, "one", Consume);
+            request.extensions_mut().insert(peer_at(address, "h2"));
+            start(&layer, request)
+        };
+        let mut held = Vec::new();
+        for _ in 0..CONSUMERS_PER_CONNECTION {
+            held.push(send(SUBSCRIBE_PATH, "192.0.2.1:1").await.unwrap());
+        }
+        let refused = send(SUBSCRIBE_PATH, "192.0.2.1:1").await.unwrap_err();
+        assert!(refused.message().contains("open another connection"), "{refused}");
+        send(SETTLING_PATHS[0], "192.0.2.1:1").await.unwrap();
+        send(SUBSCRIBE_PATH, "192.0.2.1:2").await.unwrap();
     }
 
     #[tokio::test]

@@ -8,8 +8,8 @@
 //!   memory. A stalled upload is aborted, because its reservation would otherwise last forever.
 //! - A call without an identity reserves nothing, so strangers cannot use up the pools. Its service accepts
 //!   only small requests, and the number of such calls is limited.
-//! - Small requests have pools of their own, one for publishes and one for all other calls. Acks and
-//!   extensions therefore do not wait behind publishes, not even those of the same caller.
+//! - Small requests have pools of their own, one for publishes and long polls and one for all other calls.
+//!   Acks and extensions therefore do not wait behind those, not even those of the same caller.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::pin::Pin;
@@ -37,6 +37,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::peer::Peer;
 
 const PUBLISH_PATH: &str = "/bbq.v1.QueueService/Publish";
+const RECEIVE_PATH: &str = "/bbq.v1.QueueService/Receive";
 const TRANSACT_PATH: &str = "/bbq.v1.QueueService/Transact";
 
 /// The length of a gRPC message's prefix: a byte of flags, and the message's length.
@@ -201,6 +202,8 @@ enum CallKind {
     Publish,
     /// A transaction, which may be how a consumer acks.
     Transact,
+    /// Holds its reservation while it waits for a message.
+    LongPoll,
     Other,
 }
 
@@ -209,6 +212,7 @@ impl CallKind {
         match path {
             PUBLISH_PATH => Self::Publish,
             TRANSACT_PATH => Self::Transact,
+            RECEIVE_PATH => Self::LongPoll,
             _ => Self::Other,
         }
     }

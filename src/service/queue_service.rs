@@ -11,6 +11,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use bbq_api::rejection::OnlyToResume;
 use bbq_broker::{
     ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Delivery, Disconnect, FailedReceipt, Part,
     PartResult, RESPONSE_BYTES_MAX, Settlement, Submission, Subscription, SubscriptionEvent, Target,
@@ -52,6 +53,11 @@ impl QueueService for Services {
         request: Request<SubscribeRequest>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
         let (mut services, caller) = self.for_caller(&request)?;
+        if let Some(OnlyToResume(rejection)) = request.extensions().get()
+            && request.get_ref().receipts.is_empty()
+        {
+            return Err(rejection.status());
+        }
         let deliveries = services.open_stream(&caller, request.into_inner()).await?;
         let unsent = Arc::clone(deliveries.subscription.counters());
         let body = sending::deliveries(Heartbeats::new(deliveries, self.limits.stream_heartbeat_ms));

@@ -85,6 +85,11 @@ pub enum Rejection {
     BadToken,
 }
 
+/// A request extension for a Subscribe call that was admitted beyond a limit. Unless the call resumes leases,
+/// the service must refuse it with this rejection.
+#[derive(Clone, Debug)]
+pub struct OnlyToResume(pub Rejection);
+
 /// Describes a limit that callers share fairly, for error messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SharedLimit {
@@ -98,12 +103,25 @@ pub struct SharedLimit {
 }
 
 impl SharedLimit {
-    /// Authenticated calls, including streams.
+    /// Authenticated unary calls.
     pub const CALLS: Self = Self {
         reason: Reason::TooManyCalls,
         resource: "calls in flight",
         setting: "memory",
         advice: "wait for some to finish, or raise `memory`",
+    };
+    /// Streams and long polls.
+    pub const STREAMS: Self = Self {
+        resource: "streams and long polls",
+        advice: "close some, let each take more messages at a time, or raise `memory`",
+        ..Self::CALLS
+    };
+    /// The consumers on one connection.
+    pub const CONSUMERS_PER_CONNECTION: Self = Self {
+        resource: "consumers on one connection",
+        setting: "a fixed limit",
+        advice: "open another connection, or set a proxy's max_concurrent_streams to this limit",
+        ..Self::CALLS
     };
     /// The connections of one listener.
     pub const CONNECTIONS: Self = Self {

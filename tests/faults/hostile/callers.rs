@@ -21,10 +21,11 @@ use super::{attack, scale};
 /// The arguments for the smallest limits.
 const SMALLEST: [&str; 2] = ["--set", "memory=128MiB"];
 
-/// How many calls one caller may have in flight under the smallest limits: half of all, which the
-/// server sizes at one for each 4 KiB of the connections' budget.
+/// How many streams and long polls one caller may have under the smallest limits: half of their pool. That
+/// has three quarters of all calls, which the server sizes at one for each 4 KiB of the connections' budget.
 fn calls_share() -> usize {
-    usize::try_from(MemoryBudget::MIN.connections() / 4096).unwrap().div_ceil(2)
+    let calls = usize::try_from(MemoryBudget::MIN.connections() / 4096).unwrap();
+    (calls - calls / 16 * 4).div_ceil(2)
 }
 
 /// Creates a token with a single grant. Returns its id and its secret.
@@ -91,7 +92,7 @@ async fn unauthenticated_calls_do_not_fail_health_checks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn admin_at_its_call_limit_can_still_administer() {
+async fn a_token_with_all_its_long_polls_waiting_can_still_work() {
     let server = Server::start_with(&SMALLEST).await;
     server.client().await.create_queue("empty", QueueSettings::default()).await.unwrap();
     let clients = [server.client().await, server.client().await];
@@ -104,10 +105,14 @@ async fn admin_at_its_call_limit_can_still_administer() {
     // This client does not retry.
     let mut raw = Raw::connect(&server).await;
     eventually("its share is taken", async || {
-        let refused = raw.queues.ack(proto::AckRequest::default()).await.err();
+        let refused = raw.queues.receive(proto::ReceiveRequest::default()).await.err();
         refused.filter(|status| status.code() == Code::ResourceExhausted)
     })
     .await;
+    let subscribe = proto::SubscribeRequest { queue: "empty".to_owned(), ..Default::default() };
+    assert_eq!(expect_status(raw.queues.subscribe(subscribe).await).1, "TOO_MANY_CALLS");
+    let ack = proto::AckRequest { queue: "empty".to_owned(), receipts: vec!["unknown".to_owned()] };
+    assert_eq!(raw.queues.ack(ack).await.unwrap().into_inner().failures.len(), 1);
     let (_, secret) = token(&server, "other", Permission::Publish, "").await;
     assert!(!secret.is_empty());
     waiting.iter().for_each(tokio::task::JoinHandle::abort);
