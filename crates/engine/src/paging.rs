@@ -183,13 +183,7 @@ mod tests {
         let settings = QueueSettings::default();
         engine.apply(Timestamp(0), Command::CreateQueue { name, settings }, effects);
         let content = |n| Content::new(&Envelope { delay: Duration(1000 - n), ..Envelope::default() }, b"m");
-        engine.store_messages(
-            QUEUE,
-            (1..=messages).map(content).collect(),
-            &Default::default(),
-            None,
-            effects,
-        );
+        engine.store_messages(QUEUE, (1..=messages).map(content).collect(), None, effects);
         engine.recount(QUEUE);
         engine
     }
