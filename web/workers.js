@@ -79,9 +79,10 @@ export class WorkersView {
   }
 }
 
-function holds({ leased, maxInFlight = 0, leasedBytes = 0 }) {
-  if (!leased) return dimmed("idle");
-  return html`${count(leased)} of ${count(maxInFlight)} ${dimmed(`(${size(leasedBytes)})`)}`;
+function holds({ leased, maxInFlight = 0, leasedBytes = 0, throttled }) {
+  if (!leased) return throttled ? "throttled" : dimmed("idle");
+  const note = size(leasedBytes) + (throttled ? ", throttled" : "");
+  return html`${count(leased)} of ${count(maxInFlight)} ${dimmed(`(${note})`)}`;
 }
 
 function messages({ leased = 0, sequences = [] }) {

@@ -60,6 +60,7 @@ impl Services {
             max_in_flight: view.max_in_flight,
             leased: view.held.messages,
             leased_bytes: view.held.bytes,
+            throttled: view.is_throttled,
             sequences: view.sequences.into_iter().map(|sequence| sequence.0).collect(),
         }
     }

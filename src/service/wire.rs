@@ -22,6 +22,7 @@ pub(super) fn queue_stats(
         None => proto::CircuitState::Unspecified,
         Some(CircuitState::Closed) => proto::CircuitState::Closed,
         Some(CircuitState::Open) => proto::CircuitState::Open,
+        Some(CircuitState::HalfOpen) => proto::CircuitState::HalfOpen,
         Some(CircuitState::TimedOut) => proto::CircuitState::TimedOut,
     };
     proto::QueueStats {

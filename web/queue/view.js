@@ -296,7 +296,7 @@ export class QueueView {
 
   #circuitBanner() {
     const link = this.#linkTo("failures");
-    if (this.#circuit.state === "CIRCUIT_STATE_OPEN") {
+    if (["CIRCUIT_STATE_OPEN", "CIRCUIT_STATE_HALF_OPEN"].includes(this.#circuit.state)) {
       return html`<p class="circuit open">
         <strong>The circuit is open.</strong> After a run of failures, one message at a time is delivered as a
         probe, and failures use no attempts. The first ack closes the circuit. ${link}

@@ -135,7 +135,7 @@ function setStats(queue, stats = {}) {
     dead: number("dead"),
     bytes: number("bytes"),
     consumers: number("consumers"),
-    isCircuitOpen: stats.circuitState === "CIRCUIT_STATE_OPEN",
+    isCircuitOpen: ["CIRCUIT_STATE_OPEN", "CIRCUIT_STATE_HALF_OPEN"].includes(stats.circuitState),
   };
   if (stats.oldestPublishedAt) queue.oldest = stats.oldestPublishedAt;
   else if (queue.stats.ready !== before) queue.oldest = undefined;

@@ -21,8 +21,7 @@ const RECHECKS_MAX: usize = 512;
 pub(crate) struct Schedule {
     /// Queues to dispatch as soon as possible.
     to_dispatch: RoundRobinSet,
-    /// Queues to dispatch at the next checkpoint tick, because one of their consumers is suspended after a
-    /// lease expired. See `dispatch::ring`.
+    /// Queues to dispatch at the next checkpoint tick.
     awaiting_tick: BTreeSet<QueueId>,
     /// Queues that their rate limit or open circuit holds back, by the time at which that ends.
     throttled: BTreeSet<(Timestamp, QueueId)>,

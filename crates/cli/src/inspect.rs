@@ -311,6 +311,7 @@ fn worker_row(consumer: &proto::Consumer) -> ([String; 10], Value) {
         ("leased", consumer.leased.into()),
         ("leased_bytes", consumer.leased_bytes.into()),
         ("sequences", consumer.sequences.clone().into()),
+        ("throttled", consumer.throttled.into()),
     ]);
     // The server lists only the first messages.
     let has_more = (consumer.sequences.len() as u64) < u64::from(consumer.leased);
@@ -323,7 +324,7 @@ fn worker_row(consumer: &proto::Consumer) -> ([String; 10], Value) {
         HumanBytes(consumer.leased_bytes).to_string(),
         consumer.peer.clone(),
         consumer.transport.clone(),
-        kind.to_owned(),
+        if consumer.throttled { format!("{kind}, throttled") } else { kind.to_owned() },
         since.unwrap_or_default(),
         sequences.collect::<Vec<_>>().join(" "),
     ];

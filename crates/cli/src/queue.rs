@@ -241,6 +241,7 @@ fn warn_if_circuit_is_not_closed(queue: &proto::Queue) {
     let state = match queue.stats.unwrap_or_default().circuit_state() {
         proto::CircuitState::Unspecified | proto::CircuitState::Closed => return,
         proto::CircuitState::Open => "is open, so only probes are delivered",
+        proto::CircuitState::HalfOpen => "is half-open, and waits for the result of a probe",
         proto::CircuitState::TimedOut => "has timed out, so failures use attempts again",
     };
     let name = &queue.name;

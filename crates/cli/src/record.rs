@@ -154,6 +154,7 @@ pub(super) fn queue_state(stats: &proto::QueueStats, is_paused: bool) -> String 
     let circuit = match stats.circuit_state() {
         proto::CircuitState::Unspecified | proto::CircuitState::Closed => None,
         proto::CircuitState::Open => Some("circuit open"),
+        proto::CircuitState::HalfOpen => Some("circuit half-open"),
         proto::CircuitState::TimedOut => Some("circuit timed out"),
     };
     is_paused.then_some("paused").into_iter().chain(circuit).collect::<Vec<_>>().join(", ")

@@ -362,6 +362,8 @@ impl Engine {
             effects.ended_leases.push(EndedLease {
                 receipt,
                 lease_owner,
+                receiver: matches!(lease.lease_owner, LeaseOwner::Receive(_))
+                    .then(|| lease.consumer.worker_id()),
                 end,
                 size: state.size,
                 held_for: self.record.now.since(lease.granted_at),

@@ -127,8 +127,10 @@ pub struct GrantedLease {
 /// Why a lease ended, from the consumer's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseEnd {
-    /// The consumer acked or nacked the message.
+    /// The consumer acked or snoozed the message.
     Settled,
+    /// The consumer nacked the message as failed.
+    Failed,
     /// The consumer returned the message without starting on it.
     Unstarted,
     /// The deadline passed.
@@ -148,6 +150,8 @@ pub enum LeaseEnd {
 pub struct EndedLease {
     pub receipt: Receipt,
     pub lease_owner: LeaseOwnerId,
+    /// The worker, if it got the lease from a Receive call. That call is over, so nothing else names it.
+    pub receiver: Option<bbq_types::WorkerId>,
     pub end: LeaseEnd,
     /// The message's size in bytes.
     pub size: u32,

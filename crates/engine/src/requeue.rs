@@ -13,8 +13,9 @@
 use std::sync::Arc;
 
 use bbq_types::{
-    Attempt, DeliveryState, DeliveryStatus, Duration, Failure, History, LapsedLease, Lease, LeaseOwner,
-    OnExpiry, QueueId, QueueSettings, REASON_MAX_ATTEMPTS, REASON_NACK, Retry, Sequence, Timestamp,
+    Attempt, DeliveryState, DeliveryStatus, Duration, Failure, FailureCost, History, LapsedLease, Lease,
+    LeaseOwner, OnExpiry, QueueId, QueueSettings, REASON_MAX_ATTEMPTS, REASON_NACK, Retry, Sequence,
+    Timestamp,
 };
 
 use super::Engine;
@@ -86,7 +87,8 @@ impl RequeueCause<'_> {
     fn lease_end(self) -> LeaseEnd {
         match self {
             Self::Nack(Retry::Unstarted, _) => LeaseEnd::Unstarted,
-            Self::Nack(..) => LeaseEnd::Settled,
+            Self::Nack(Retry::Snooze(_), _) => LeaseEnd::Settled,
+            Self::Nack(..) => LeaseEnd::Failed,
             Self::Expired => LeaseEnd::Expired,
             Self::TimedOut => LeaseEnd::TimedOut,
             Self::StreamEnded | Self::Crash | Self::CrashAlone | Self::Unclaimed | Self::Returned => {
@@ -110,14 +112,24 @@ impl Engine {
         let Some(lease) = old.lease() else { return 0 };
         let now = self.record.now;
         let mut was_counted = cause.counts_as_attempt(&old);
+        let mut wait_min = Duration(0);
         if cause.may_be_outage() && queue.settings().circuit_breaker.is_some() {
-            was_counted = !queue.record_failure(sequence, now, effects);
+            if let FailureCost::Wait(wait) = queue.record_failure(sequence, now, effects) {
+                was_counted = false;
+                wait_min = wait;
+            }
             self.dirty_queues.insert(id);
         }
         let error = cause.error().inspect(|_| effects.failures.push(id));
         let seed = sequence.0 ^ u64::from(id.0) << 40;
-        let state =
-            state_after(Ending { cause, was_counted, error }, &old, lease, queue.settings(), now, seed);
+        let state = state_after(
+            Ending { cause, was_counted, wait_min, error },
+            &old,
+            lease,
+            queue.settings(),
+            now,
+            seed,
+        );
         // A dead message holds up nothing. But if its time ran out, its consumer has not started on the later
         // ones, which would otherwise be charged for the same stall.
         let ran_out = matches!(cause, RequeueCause::Expired | RequeueCause::TimedOut);
@@ -198,13 +210,15 @@ struct Ending<'a> {
     cause: RequeueCause<'a>,
     /// Whether the attempt counts towards `max_attempts`.
     was_counted: bool,
+    /// The shortest delay of a retry.
+    wait_min: Duration,
     /// See [`RequeueCause::error`].
     error: Option<Arc<str>>,
 }
 
 /// The state of a message after its `lease` has ended. `seed` selects the backoff's jitter.
 fn state_after(
-    Ending { cause, was_counted, error }: Ending<'_>,
+    Ending { cause, was_counted, wait_min, error }: Ending<'_>,
     old: &DeliveryState,
     lease: &Lease,
     settings: &QueueSettings,
@@ -226,7 +240,7 @@ fn state_after(
         | RequeueCause::Unclaimed
         | RequeueCause::Returned => None,
     };
-    let ready_at = retry_delay.map(|delay| now.after(delay));
+    let ready_at = retry_delay.map(|delay| now.after(delay.max(wait_min)));
 
     let is_last_attempt = was_counted && settings.max_attempts > 0 && attempts >= settings.max_attempts;
     let dead = |reason: &str, default: &str| DeliveryStatus::Dead {

@@ -7,7 +7,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Attempt, Duration, Sequence, Timestamp};
+use super::{Duration, Sequence, Timestamp};
 
 const NANOS_PER_MILLI: u128 = 1_000_000;
 
@@ -104,79 +104,90 @@ impl fmt::Display for RateLimit {
     }
 }
 
-/// The settings of a circuit breaker.
+/// The settings of a circuit breaker (Nygard, *Release It!*, "Stability Patterns").
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct CircuitBreaker {
     /// The number of different messages that must fail in a row: 1 to [`Self::FAILURES_MAX`].
     pub failures: u32,
-    /// The longest time from one probe to the next.
+    /// The longest pause between a failed probe and the next one.
     pub max_probe_interval: Duration,
-    /// How long the circuit stays open at most.
+    /// The longest outage in which no message becomes a dead letter.
     pub max_open: Duration,
 }
 
 impl CircuitBreaker {
     /// The largest `failures`.
     pub const FAILURES_MAX: u32 = 10_000;
-    /// The circuit waits this fraction of the time that it has been open between two probes. A brief fault or
-    /// a short run of bad messages thus costs little time, and a long outage few calls.
-    const PROBES_PER_OPEN_TIME: u64 = 100;
-
-    /// The longest pause after a probe with a message that was never tried. The next one may be the good one
-    /// behind a long run of bad messages.
-    const UNTRIED_PAUSE_MAX: Duration = Duration(10);
+    /// The pause before the first probe, unless `max_probe_interval` is shorter.
+    pub const FIRST_PAUSE: Duration = Duration(100);
+    const PROBE_TIMEOUT_MIN: Duration = Duration::seconds(5);
 
     /// A breaker with the default times.
     #[must_use]
     pub fn new(failures: u32) -> Self {
         Self { failures, max_probe_interval: Duration::seconds(1), max_open: Duration::seconds(60 * 60) }
     }
+
+    /// How long the circuit waits for the result of a probe before it sends another.
+    #[must_use]
+    pub fn probe_timeout(self) -> Duration {
+        self.max_probe_interval.max(Self::PROBE_TIMEOUT_MIN)
+    }
+
+    /// The end of a pause that starts at `now`. It is as long as the circuit has been open, so pauses double.
+    fn pause_end(self, opened_at: Timestamp, now: Timestamp) -> Timestamp {
+        now.after(now.since(opened_at).max(Self::FIRST_PAUSE).min(self.max_probe_interval))
+    }
 }
 
 /// The effect that a circuit breaker has at some time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CircuitState {
+    /// Messages are delivered as usual.
     Closed,
-    /// Only probes are delivered, and failures use no attempts.
+    /// Nothing is delivered until the next probe is due. Failures use no attempts.
     Open,
-    /// The circuit was open for `max_open`, and has no effect until a message is acked.
+    /// A probe has been delivered, and has not failed yet. Failures use no attempts.
+    HalfOpen,
+    /// The circuit was open for `max_open`, and the breaker is off until a message is acked.
     TimedOut,
 }
 
 /// The state of a circuit breaker.
 ///
-/// An outage and a run of bad messages look alike until other messages succeed. One success proves little,
-/// because a job may not need the service that is down. So new messages must succeed more often than they fail,
-/// by the breaker's `failures`. Then a message that fails again is taken to be bad: its failure counts, and does
-/// not open the circuit. That ends when a retry succeeds, which shows that failing is not the messages' fault.
+/// An outage and bad messages look alike until another message succeeds. So only a success, or `max_open`
+/// without one, lets a message use its last attempt, whether or not the circuit has opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Circuit {
-    /// The number of different messages that have failed since the last ack. Zero while the circuit is open.
+    /// The failures since the last ack that count towards opening.
     pub failures: u32,
-    /// When the first of them failed.
-    pub first_failure_at: Timestamp,
-    /// By how many the recent successes of new messages exceed their failures: 0 to twice the breaker's
-    /// `failures`. It starts again when a new message opens the circuit, or a retry succeeds.
-    pub successes: u32,
-    /// When an ack last closed the circuit.
+    /// The time of the last of those, or else of the first other failure since the last ack.
+    pub failing_since: Option<Timestamp>,
+    /// The latest start of an attempt that was acked. The time of the ack would prove nothing, because a job can
+    /// finish after an outage has begun.
+    pub succeeded_at: Timestamp,
+    /// Whether the last acked message had failed before.
+    pub has_retry_succeeded: bool,
+    /// When a probe last closed the circuit.
     pub closed_at: Timestamp,
     pub open: Option<OpenCircuit>,
 }
 
-/// The part of a [`Circuit`] that exists from its opening to the next ack.
+/// The part of a [`Circuit`] that exists from its opening until it closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct OpenCircuit {
     pub opened_at: Timestamp,
-    /// The message that was last leased as a probe.
+    /// The latest probe, until it fails.
     pub probe: Option<Sequence>,
+    /// The end of the current pause.
     pub next_probe_at: Timestamp,
 }
 
 impl OpenCircuit {
-    /// A circuit that opens at `now`, and may send a probe at once.
+    /// A circuit that opens at `now`.
     #[must_use]
-    pub fn at(now: Timestamp) -> Self {
-        Self { opened_at: now, probe: None, next_probe_at: now }
+    pub fn at(breaker: CircuitBreaker, now: Timestamp) -> Self {
+        Self { opened_at: now, probe: None, next_probe_at: breaker.pause_end(now, now) }
     }
 }
 
@@ -187,6 +198,24 @@ pub struct EndedAttempt {
     pub started_at: Timestamp,
     /// When the message last failed. That is after `started_at` if this attempt's lease had lapsed.
     pub previous_failure_at: Option<Timestamp>,
+    /// Whether the message becomes a dead letter if this attempt fails and counts.
+    pub is_last: bool,
+    /// Whether an earlier attempt did not count.
+    pub has_uncounted: bool,
+}
+
+/// What a failure costs its message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailureCost {
+    /// It uses an attempt.
+    Attempt,
+    /// It uses no attempt, and the retry waits at least this long.
+    Wait(Duration),
+}
+
+impl FailureCost {
+    /// The failure uses no attempt, and is retried as usual.
+    pub const NOTHING: Self = Self::Wait(Duration(0));
 }
 
 impl Circuit {
@@ -194,72 +223,79 @@ impl Circuit {
     pub fn state(&self, breaker: CircuitBreaker, now: Timestamp) -> CircuitState {
         match self.open {
             None => CircuitState::Closed,
-            Some(open) if now < open.opened_at.after(breaker.max_open) => CircuitState::Open,
-            Some(_) => CircuitState::TimedOut,
+            Some(open) if now >= open.opened_at.after(breaker.max_open) => CircuitState::TimedOut,
+            Some(open) if open.probe.is_some() => CircuitState::HalfOpen,
+            Some(_) => CircuitState::Open,
         }
     }
 
-    /// Whether the latest attempts have failed, so that a message that was never tried tells most.
-    #[must_use]
-    pub fn is_in_doubt(&self) -> bool {
-        self.failures > 0 || self.open.is_some()
-    }
-
-    /// Records a lease. While the circuit is open, it is a probe.
-    pub fn on_lease(
-        &mut self,
-        breaker: CircuitBreaker,
-        sequence: Sequence,
-        attempt: Attempt,
-        now: Timestamp,
-    ) {
+    /// Records a lease. Unless the circuit is closed, it is a probe.
+    pub fn on_lease(&mut self, breaker: CircuitBreaker, sequence: Sequence, now: Timestamp) {
         if let Some(open) = &mut self.open {
-            let pause = Duration(now.since(open.opened_at).0 / CircuitBreaker::PROBES_PER_OPEN_TIME);
-            let pause =
-                if attempt == Attempt(1) { pause.min(CircuitBreaker::UNTRIED_PAUSE_MAX) } else { pause };
-            open.next_probe_at = now.after(pause.min(breaker.max_probe_interval));
+            // This pause applies if the probe is neither acked nor fails, for example if it is snoozed.
+            open.next_probe_at = breaker.pause_end(open.opened_at, now);
             open.probe = Some(sequence);
         }
     }
 
-    /// Records a failure, and returns whether an outage excuses it, so that it uses no attempt.
-    pub fn on_failure(&mut self, breaker: CircuitBreaker, attempt: EndedAttempt, now: Timestamp) -> bool {
-        let is_new = attempt.previous_failure_at.is_none();
-        self.successes = self.successes.saturating_sub(is_new.into());
-        match self.state(breaker, now) {
-            CircuitState::Open => return true,
-            CircuitState::TimedOut => return false,
-            CircuitState::Closed if attempt.started_at < self.closed_at => return true,
-            CircuitState::Closed => {}
+    /// Records a nack, an expired lease or a processing timeout.
+    pub fn on_failure(
+        &mut self,
+        breaker: CircuitBreaker,
+        attempt: EndedAttempt,
+        now: Timestamp,
+    ) -> FailureCost {
+        if self.state(breaker, now) == CircuitState::TimedOut {
+            return FailureCost::Attempt;
         }
-        let extends_run = attempt.previous_failure_at.is_none_or(|previous| {
-            self.successes < breaker.failures && (self.failures == 0 || previous < self.first_failure_at)
-        });
-        if extends_run {
-            if self.failures == 0 {
-                self.first_failure_at = now;
+        if let Some(open) = &mut self.open {
+            if open.probe.take_if(|probe| *probe == attempt.sequence).is_some() {
+                open.next_probe_at = breaker.pause_end(open.opened_at, now);
             }
+            return FailureCost::NOTHING;
+        }
+        // The attempt began before the last outage was over.
+        if attempt.started_at < self.closed_at {
+            return FailureCost::NOTHING;
+        }
+
+        // Retries don't count towards opening, or the same bad messages would open the circuit again and again.
+        // After a retry has succeeded they count once each, because failing again may then be a second outage.
+        let has_another_succeeded = attempt.previous_failure_at.is_some_and(|at| at < self.succeeded_at);
+        if attempt.previous_failure_at.is_none() || self.has_retry_succeeded && has_another_succeeded {
             self.failures += 1;
+            self.failing_since = Some(now);
         }
         if self.failures >= breaker.failures {
-            let successes = if is_new { 0 } else { self.successes };
-            *self = Self { open: Some(OpenCircuit::at(now)), successes, ..Self::default() };
+            self.open = Some(OpenCircuit::at(breaker, now));
+            return FailureCost::NOTHING;
         }
-        self.open.is_some()
+
+        // The first failure of an outage follows a success too, so the last attempt is repeated at least once.
+        let is_message_at_fault = has_another_succeeded && attempt.has_uncounted;
+        let failing_for = now.since(*self.failing_since.get_or_insert(now));
+        if !attempt.is_last || is_message_at_fault || failing_for >= breaker.max_open {
+            return FailureCost::Attempt;
+        }
+        // The backoff no longer grows, because it follows the counted attempts. This wait takes its place.
+        FailureCost::Wait(Duration(failing_for.0 / 4).max(CircuitBreaker::FIRST_PAUSE))
     }
 
-    /// Records an ack. An attempt that began before the circuit opened says nothing about the outage.
+    /// Records an ack.
     pub fn on_ack(&mut self, breaker: CircuitBreaker, attempt: EndedAttempt, now: Timestamp) {
-        if let Some(open) = self.open.filter(|_| self.state(breaker, now) == CircuitState::Open) {
-            if open.probe != Some(attempt.sequence) && attempt.started_at <= open.opened_at {
+        if let Some(open) = self.open.filter(|_| self.state(breaker, now) != CircuitState::TimedOut) {
+            // An attempt that began before the circuit opened says nothing about the outage.
+            if attempt.started_at <= open.opened_at {
                 return;
             }
             self.closed_at = now;
         }
-        (self.failures, self.open) = (0, None);
-        let is_retry = attempt.previous_failure_at.is_some_and(|at| at <= attempt.started_at);
-        let successes_max = breaker.failures.saturating_mul(2);
-        self.successes = if is_retry { 0 } else { self.successes.saturating_add(1).min(successes_max) };
+        *self = Self {
+            succeeded_at: self.succeeded_at.max(attempt.started_at),
+            has_retry_succeeded: attempt.previous_failure_at.is_some_and(|at| at <= attempt.started_at),
+            closed_at: self.closed_at,
+            ..Self::default()
+        };
     }
 }
 
@@ -319,6 +355,8 @@ mod tests {
     struct Rig {
         circuit: Circuit,
         now: u64,
+        /// Whether every attempt is the last, as with a `max_attempts` of 1.
+        is_last: bool,
         failed_at: std::collections::HashMap<u64, Timestamp>,
     }
 
@@ -327,9 +365,10 @@ mod tests {
             self.now += 1;
             let sequence = Sequence(message);
             let started_at = Timestamp(self.now);
-            let attempt = Attempt(1 + u32::from(self.failed_at.contains_key(&message)));
-            self.circuit.on_lease(CircuitBreaker::new(3), sequence, attempt, started_at);
-            EndedAttempt { sequence, started_at, previous_failure_at: self.failed_at.get(&message).copied() }
+            self.circuit.on_lease(CircuitBreaker::new(3), sequence, started_at);
+            let previous_failure_at = self.failed_at.get(&message).copied();
+            let has_uncounted = previous_failure_at.is_some();
+            EndedAttempt { sequence, started_at, previous_failure_at, is_last: self.is_last, has_uncounted }
         }
 
         /// Fails each message in turn, and returns which failures were excused.
@@ -338,6 +377,7 @@ mod tests {
                 let attempt = self.start(message);
                 self.failed_at.insert(message, attempt.started_at);
                 self.circuit.on_failure(CircuitBreaker::new(3), attempt, attempt.started_at)
+                    != FailureCost::Attempt
             })
         }
 
@@ -358,41 +398,22 @@ mod tests {
         rig.ack(2);
         assert_eq!(rig.fail([1, 1, 3, 4, 5]), [false, false, false, true, true]);
         assert_eq!(rig.state(), CircuitState::Open);
+        rig.start(6);
+        assert_eq!(rig.state(), CircuitState::HalfOpen);
     }
 
     #[test]
-    fn messages_that_fail_again_after_enough_new_ones_succeeded_use_their_attempts() {
+    fn messages_that_fail_again_after_a_new_one_succeeded_use_their_attempts() {
         let mut rig = Rig::default();
         rig.fail([1, 2, 3, 4]);
-        (5..8).for_each(|message| rig.ack(message));
-        assert_eq!(rig.fail([1, 2, 3, 4]), [false; 4]);
-    }
-
-    #[test]
-    fn a_few_jobs_that_succeed_during_an_outage_do_not_disarm_the_breaker() {
-        let mut rig = Rig::default();
-        rig.fail([1, 2, 3, 4]);
-        for message in 5..20 {
-            rig.ack(message);
-            assert_eq!(rig.fail([1, 2, 3, 100 + message]), [false, false, true, true]);
-        }
-    }
-
-    #[test]
-    fn scattered_bad_messages_do_not_open_the_circuit_with_their_retries() {
-        let mut rig = Rig::default();
-        for bad in [10, 20, 30, 40] {
-            (bad - 3..bad).for_each(|message| rig.ack(message));
-            rig.fail([bad]);
-        }
-        assert_eq!(rig.fail([10, 20, 30, 40]), [false; 4]);
+        rig.ack(5);
+        assert_eq!(rig.fail([1, 2, 3, 4, 1, 2, 3, 4]), [false; 8]);
     }
 
     #[test]
     fn a_second_outage_opens_the_circuit_although_its_messages_have_failed_before() {
         let mut rig = Rig::default();
         rig.fail([1, 2, 3, 4]);
-        (5..8).for_each(|message| rig.ack(message));
         rig.ack(4);
         assert_eq!(rig.fail([1, 2, 3]), [false, false, true]);
     }
@@ -407,19 +428,39 @@ mod tests {
         rig.circuit.on_ack(breaker, succeeds, Timestamp(rig.now));
         assert_eq!(rig.state(), CircuitState::Open);
         rig.ack(4);
-        assert!(rig.circuit.on_failure(breaker, fails, Timestamp(rig.now)));
+        assert_eq!(rig.circuit.on_failure(breaker, fails, Timestamp(rig.now)), FailureCost::NOTHING);
     }
 
     #[test]
-    fn probes_slow_down_only_once_every_message_has_been_tried() {
+    fn the_last_attempt_is_used_only_once_a_later_attempt_has_succeeded() {
+        let mut rig = Rig { is_last: true, ..Rig::default() };
+        let earlier = rig.start(8);
+        assert_eq!(rig.fail([1, 1]), [true; 2]);
+        rig.circuit.on_ack(CircuitBreaker::new(3), earlier, Timestamp(rig.now));
+        assert_eq!(rig.fail([1]), [true]);
+        rig.ack(9);
+        assert_eq!(rig.fail([1]), [false]);
+    }
+
+    #[test]
+    fn a_lone_message_uses_its_last_attempt_after_max_open_and_the_next_is_protected_again() {
+        let mut rig = Rig { is_last: true, ..Rig::default() };
+        rig.fail([1]);
+        rig.now += CircuitBreaker::new(3).max_open.0;
+        assert_eq!(rig.fail([1, 2, 2]), [false, true, true]);
+    }
+
+    #[test]
+    fn the_pauses_between_probes_double_up_to_the_limit() {
         let mut rig = Rig::default();
         rig.fail([1, 2, 3]);
-        rig.now += 600_000;
-        let pauses = [4, 4].map(|message| {
+        let pauses = [4, 5, 6, 7, 8, 9].map(|message| {
+            let pause = rig.circuit.open.unwrap().next_probe_at.0 - rig.now;
+            rig.now += pause - 1;
             rig.fail([message]);
-            rig.circuit.open.unwrap().next_probe_at.0 - rig.now
+            pause
         });
-        assert_eq!(pauses, [10, 1000]);
+        assert_eq!(pauses, [100, 100, 200, 400, 800, 1000]);
     }
 
     #[test]

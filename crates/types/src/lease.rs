@@ -4,6 +4,7 @@
 //! is removed. A [`Receipt`] is a fencing token: it names one attempt, and a later attempt invalidates it.
 
 use std::fmt;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -31,6 +32,35 @@ pub struct Consumer {
     pub transport: String,
     /// Set if the consumer can resume its leases after a reconnect.
     pub session: Option<SessionId>,
+}
+
+impl Consumer {
+    /// Identifies the process behind the consumer: by its session, or else by its name and host, or else by its
+    /// connection.
+    #[must_use]
+    pub fn worker_id(&self) -> WorkerId {
+        match self.session {
+            Some(session) => WorkerId::of(session),
+            None if self.name.is_empty() => WorkerId::of(&self.peer),
+            None => {
+                let host = self.peer.rsplit_once(':').map_or(&*self.peer, |(host, _port)| host);
+                WorkerId::of((&self.name, host))
+            }
+        }
+    }
+}
+
+/// Identifies a worker across its streams and Receive calls. It is a hash that may differ between builds, so it
+/// must not be stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct WorkerId(u64);
+
+impl WorkerId {
+    /// The id of the worker that `identity` names.
+    #[must_use]
+    pub fn of(identity: impl std::hash::Hash) -> Self {
+        Self(BuildHasherDefault::<DefaultHasher>::default().hash_one(identity))
+    }
 }
 
 /// The stream or call that a lease is bound to.

@@ -46,13 +46,13 @@ pub use fair_share::{
 };
 pub use fanout::{Fanout, PublishResult, Published, SmallList};
 pub use flow_control::{
-    ArrivalTime, Circuit, CircuitBreaker, CircuitState, EndedAttempt, OpenCircuit, RateLimit,
+    ArrivalTime, Circuit, CircuitBreaker, CircuitState, EndedAttempt, FailureCost, OpenCircuit, RateLimit,
 };
 pub use id::{Attempt, Epoch, LeaseOwnerId, LogId, QueueId, Sequence, SessionId};
 pub use labels::{LabelChange, LabelError, Labels};
 pub use lease::{
     Consumer, Credit, DeliveryState, DeliveryStatus, Failure, History, LapsedLease, Lease, LeaseOwner,
-    LeaseRef, OnExpiry, Receipt, ReceiptFailure,
+    LeaseRef, OnExpiry, Receipt, ReceiptFailure, WorkerId,
 };
 pub use ledger::{Backlogs, Charge, Ledger, PublisherName, Run, Runs, disk_cost};
 pub use memory::{MemoryBudget, cap};

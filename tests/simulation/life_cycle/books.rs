@@ -110,41 +110,6 @@ impl Books {
         settings.overflow == Overflow::Reject && self.queue.amount().plus(amount).exceeds(settings)
     }
 
-    /// Asks the server which of the `failed` messages have survived their last attempt; see
-    /// [`Model::survivors`]. A survivor may have expired at once, and be a dead letter for that reason.
-    pub async fn find_survivors(&mut self, handle: &Handle, failed: Vec<u64>) {
-        let name = self.queue.name.clone();
-        let max_attempts = self.queue.settings.max_attempts;
-        self.queue.survivors.clear();
-        for sequence in failed {
-            if !self.queue.may_be_spared(sequence) {
-                continue;
-            }
-            let found = handle.find(name.clone(), vec![Sequence(sequence)], 1 << 20).await.unwrap().items;
-            let has_survived = if let Some(PeekedMessage { state, delivery_state, .. }) = found.first() {
-                *state != MessageState::Dead
-                    || delivery_state.as_ref().is_some_and(|it| it.counted_attempts() < max_attempts)
-            } else if !handle
-                .show(name.clone())
-                .await
-                .unwrap()
-                .record
-                .dead_letter_log
-                .contains(Sequence(sequence))
-            {
-                true
-            } else if self.queue.settings.dead_letter_expired {
-                peek(handle, &self.dead_letters).await.values().any(|PeekedMessage { message, .. }| {
-                    let number = |what| dead_letter_number(&message.content, what);
-                    number("sequence") == sequence && number("attempts") < max_attempts.into()
-                })
-            } else {
-                false
-            };
-            self.queue.survivors.extend(has_survived.then_some(sequence));
-        }
-    }
-
     pub async fn purge(&mut self, handle: &Handle, log: &mut Log) {
         let queue = &mut self.queue;
         let purged = handle.purge(queue.name.clone()).await.unwrap();

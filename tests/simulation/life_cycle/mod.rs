@@ -33,7 +33,7 @@ const ROUNDS: u64 = 40;
 const EVENTS_SHOWN: usize = 25;
 
 /// The events that must happen at least once in [`ROUNDS`] seeds, or the checks have too little to check.
-const EXPECTED: [&str; 62] = [
+const EXPECTED: [&str; 61] = [
     "acked",
     "acked late",
     "acks from before an opening",
@@ -95,7 +95,6 @@ const EXPECTED: [&str; 62] = [
     "topic publishes",
     "transactions",
     "turns awaited",
-    "untried probes went first",
 ];
 
 /// The clock of a run, and what has happened in it.
@@ -152,11 +151,6 @@ fn no_job_is_lost_doubled_or_stuck() {
 #[test]
 fn a_backlog_is_paged_in_behind_a_suspect_that_no_consumer_may_take() {
     assert!(Log::default().run(&plan_of(118), 118));
-}
-
-#[test]
-fn an_untried_head_on_disk_is_probed_before_a_retry() {
-    assert!(Log::default().run(&plan_of(192), 192));
 }
 
 /// Few seeds keep several keys waiting for long enough to show whether they take turns.

@@ -19,7 +19,7 @@ use crate::paging;
 /// The longest delay of a queue or a message, in milliseconds. Every time to live is longer.
 pub const DELAY_MAX_MS: u64 = 2000;
 /// The longest interval between two checkpoints, in milliseconds.
-pub const CHECKPOINT_INTERVAL_MAX_MS: u64 = 5000;
+const CHECKPOINT_INTERVAL_MAX_MS: u64 = 5000;
 
 /// The behaviour of a job when a worker runs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -343,7 +343,6 @@ impl Run<'_> {
             schedule.audit(handle, books, &delivered, self.log).await;
         }
         for (queue, books) in self.books.iter_mut().enumerate() {
-            books.find_survivors(handle, books.queue.due(now)).await;
             books.queue.advance(self.log);
             let own = deliveries.iter().filter(|(index, ..)| self.plan.workers[*index].queue == queue);
             let sequences: BTreeSet<_> = own.clone().map(|(.., it)| it.message.sequence.0).collect();
@@ -485,9 +484,6 @@ impl Run<'_> {
             settlement.clone(),
         );
         let failures = call.await.unwrap();
-        if matches!(settlement, Settlement::Nack { .. }) {
-            books.find_survivors(handle, receipts.iter().map(|receipt| receipt.sequence.0).collect()).await;
-        }
         let model = &mut books.queue;
         for (receipt, answer) in answers(receipts, &failures) {
             let name = &model.name;

@@ -25,6 +25,8 @@ pub struct ConsumerView {
     /// The number of messages that it has asked to hold.
     pub max_in_flight: u32,
     pub held: Credit,
+    /// Whether its worker gets only a few messages, because it keeps failing or has let a lease expire.
+    pub is_throttled: bool,
     /// The first messages that it holds.
     pub sequences: Vec<Sequence>,
 }
@@ -51,6 +53,7 @@ pub(crate) fn list(
         ids.into_iter().filter_map(move |id| {
             let (identity, connected_at, is_receive) = consumers.describe(id)?;
             let (max_in_flight, held) = consumers.ring(record.id)?.load(id)?;
+            let is_throttled = consumers.ring(record.id)?.throttled_until(id).is_some();
             let leases = engine.stream_leases(record.id, id).take(SEQUENCES_MAX);
             let sequences = leases.map(|(lease_ref, _)| lease_ref.sequence).collect();
             let position = (record.name.clone(), id);
@@ -63,6 +66,7 @@ pub(crate) fn list(
                 is_receive,
                 max_in_flight,
                 held,
+                is_throttled,
                 sequences,
             })
         })

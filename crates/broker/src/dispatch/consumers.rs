@@ -63,6 +63,10 @@ pub struct QueueConsumers {
 pub(crate) struct Consumers {
     by_id: HashMap<LeaseOwnerId, ConnectedConsumer>,
     by_queue: HashMap<QueueId, QueueConsumers>,
+    /// The empty rings that remember workers, as between two Receive calls.
+    empty_rings: HashMap<QueueId, ConsumerRing>,
+    /// The length of `empty_rings` at which those that are no longer needed are swept out.
+    empty_rings_sweep_at: usize,
     /// The current stream of each session.
     sessions: HashMap<(QueueId, SessionId), LeaseOwnerId>,
     pub(super) readers: Readers,
@@ -89,9 +93,14 @@ impl Consumers {
     }
 
     pub(super) fn register(&mut self, id: LeaseOwnerId, slot: NewConsumer, consumer: ConnectedConsumer) {
+        if self.empty_rings.len() > self.empty_rings_sweep_at {
+            self.empty_rings.retain(|_, ring| ring.is_worth_keeping(consumer.connected_at));
+            self.empty_rings_sweep_at = 2 * self.empty_rings.len();
+        }
+        let slot = NewConsumer { identity: Arc::clone(&consumer.identity), ..slot };
         let queue_consumers = self.by_queue.entry(consumer.queue).or_insert_with(|| QueueConsumers {
             caller: Arc::clone(&consumer.caller),
-            ring: ConsumerRing::default(),
+            ring: self.empty_rings.remove(&consumer.queue).unwrap_or_default(),
             read_ahead: self.readers.new_buffer(),
             stream_count: 0,
             timed_out_receives: Vec::new(),
@@ -116,6 +125,9 @@ impl Consumers {
             queue_consumers.ring.leave(id);
             queue_consumers.stream_count -= consumer.channel.stream_count();
             if queue_consumers.ring.is_empty() {
+                if queue_consumers.ring.is_worth_keeping(consumer.connected_at) {
+                    self.empty_rings.insert(consumer.queue, std::mem::take(&mut queue_consumers.ring));
+                }
                 self.by_queue.remove(&consumer.queue);
                 self.readers.remove(consumer.queue);
             }
@@ -232,7 +244,7 @@ impl Consumers {
     }
 
     /// Charges the credit of restored leases. Calls `reschedule` for each queue in which that may have ended
-    /// a consumer's probation.
+    /// a worker's throttle.
     pub(crate) fn on_leases_restored(
         &mut self,
         restored: &[RestoredLease],
@@ -256,7 +268,12 @@ impl Consumers {
     ) {
         let mut lost: BTreeMap<LeaseOwnerId, Vec<_>> = BTreeMap::new();
         for lease @ &EndedLease { receipt, lease_owner, mut end, .. } in ended {
-            let Some(queue_consumers) = self.by_queue.get_mut(&receipt.queue) else { continue };
+            let Some(queue_consumers) = self.by_queue.get_mut(&receipt.queue) else {
+                if let Some(ring) = self.empty_rings.get_mut(&receipt.queue) {
+                    ring.on_lease_ended(lease, batch.now);
+                }
+                continue;
+            };
             if end == LeaseEnd::Released && self.by_id.contains_key(&lease_owner) {
                 // See `streams::detach_stalled`.
                 end = LeaseEnd::Expired;
@@ -268,7 +285,7 @@ impl Consumers {
                 LeaseEnd::TimedOut => ReceiptFailure::TimedOut,
                 LeaseEnd::Revoked => ReceiptFailure::Superseded,
                 LeaseEnd::Deleted => ReceiptFailure::Gone,
-                LeaseEnd::Settled | LeaseEnd::Unstarted | LeaseEnd::Released => continue,
+                LeaseEnd::Settled | LeaseEnd::Failed | LeaseEnd::Unstarted | LeaseEnd::Released => continue,
             };
             lost.entry(lease_owner).or_default().push((receipt, failure));
         }
@@ -285,7 +302,7 @@ impl Consumers {
     }
 
     /// Handles an ack. Returns `true` if the ack arrived after its lease had expired, and therefore ended
-    /// the consumer's probation (see [`ring`](super::ring)).
+    /// the worker's throttle (see [`workers`](super::workers)).
     pub(crate) fn on_ack(&mut self, queue: QueueId, sequence: Sequence) -> bool {
         self.by_queue.get_mut(&queue).is_some_and(|queue_consumers| queue_consumers.ring.on_ack(sequence))
     }

@@ -57,10 +57,9 @@ impl<'a> KeyPass<'a> {
         message.content.fairness_key().filter(|_| !self.queue.is_ordered())
     }
 
-    /// Whether messages queue behind their key's backlog although they could be leased. A circuit breaker in
-    /// doubt needs retries to stay behind all untried messages instead.
+    /// Whether messages queue behind their key's backlog although they could be leased.
     fn keeps_order(&self) -> bool {
-        self.messages_left > 0 && !self.queue.record().circuit.is_in_doubt()
+        self.messages_left > 0
     }
 
     /// The pager keeps nothing resident for a paused queue. What a pass had it page in would be paged out
@@ -163,7 +162,7 @@ impl<'a> KeyPass<'a> {
                 let lease_owner = if is_suspect {
                     selector.assign_suspect(ring, sequence, size)
                 } else {
-                    selector.assign(ring, size)
+                    selector.assign(ring, size, queue.last_failed_by(sequence))
                 };
                 if lease_owner.is_none() {
                     return WalkControl::Stop;

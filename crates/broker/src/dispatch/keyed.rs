@@ -80,8 +80,7 @@ impl<S: MessageSource> KeyedPass<'_, S> {
     }
 
     /// Assigns the heads of one class. Keys are independent, so a head that is on disk is left for a later
-    /// pass. While the circuit breaker is in doubt, the later classes wait for it, because untried messages must
-    /// go before retries.
+    /// pass.
     fn assign_heads(&mut self, queue_consumers: &mut QueueConsumers, class: ReadyClass) -> WalkControl {
         let mut cold_heads = Vec::new();
         for head in self.queue.ready_of(Priority::default(), class) {
@@ -112,7 +111,9 @@ impl<S: MessageSource> KeyedPass<'_, S> {
             let is_suspect = class == ReadyClass::Suspect;
             let lease_owner = match is_suspect {
                 true => self.selector.assign_suspect(&mut queue_consumers.ring, head, size),
-                false => self.selector.assign(&mut queue_consumers.ring, size),
+                false => {
+                    self.selector.assign(&mut queue_consumers.ring, size, self.queue.last_failed_by(head))
+                }
             };
             let Some(lease_owner) = lease_owner else { return WalkControl::after_refusal(class) };
             let key = self.queue.key_of(head);
@@ -122,9 +123,6 @@ impl<S: MessageSource> KeyedPass<'_, S> {
                     !is_suspect && self.assign_followers(queue_consumers, lease_owner, key, head);
                 self.assigned.insert(key, all_assigned.then_some(lease_owner));
             }
-        }
-        if !cold_heads.is_empty() && self.queue.record().circuit.is_in_doubt() {
-            return WalkControl::Stop;
         }
         WalkControl::Continue
     }
@@ -217,7 +215,7 @@ impl<S: MessageSource> KeyedPass<'_, S> {
         let key = message.content.envelope().and_then(|envelope| envelope.key);
         let size = message.content.size();
         let lease_owner = match self.eligibility(key, message.sequence) {
-            Eligibility::Anyone => match self.selector.assign(ring, size) {
+            Eligibility::Anyone => match self.selector.assign(ring, size, None) {
                 None => return WalkControl::Stop,
                 lease_owner => lease_owner,
             },

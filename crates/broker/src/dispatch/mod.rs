@@ -19,6 +19,7 @@ pub(super) mod selector;
 pub(super) mod streams;
 pub(super) mod transit;
 pub(super) mod unsent;
+mod workers;
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -127,12 +128,10 @@ impl Dispatcher {
         }
         let throttle =
             state.engine().queue(id).and_then(|queue| queue.throttle(batch.now)).filter(|_| passes > 0);
-        state.schedule_mut().schedule_dispatch_at(id, throttle.map(|throttle| throttle.until));
+        let pause_end = state.consumers().ring(id).and_then(ring::ConsumerRing::next_deadline);
+        let wake_at = throttle.map(|throttle| throttle.until).into_iter().chain(pause_end).min();
+        state.schedule_mut().schedule_dispatch_at(id, wake_at);
         if passes > 0 {
-            if state.consumers().of_queue(id).is_some_and(|queue_consumers| queue_consumers.ring.has_timers())
-            {
-                state.schedule_mut().schedule_dispatch_after_tick(id);
-            }
             refill_read_ahead(state, batch, id, cold, has_blocked);
             if !awaits_page {
                 self.complete_timed_out_receives(state, batch, id);
@@ -606,7 +605,7 @@ pub fn plan_pass(
             let lease_owner = if class != ReadyClass::New && queue.is_suspect(message.sequence) {
                 selector.assign_suspect(ring, message.sequence, size)
             } else {
-                selector.assign(ring, size)
+                selector.assign(ring, size, queue.last_failed_by(message.sequence))
             };
             let Some(lease_owner) = lease_owner else { return WalkControl::after_refusal(class) };
             pass.newly_tracked += usize::from(newly_tracked);

@@ -9,9 +9,8 @@
 //!   other consumer can start it at once.
 //! - **Ordering.** A consumer that processes messages concurrently gets only one message at a time from a
 //!   FIFO queue or from one ordering key (an *ordering group*), because it would otherwise reorder them.
-//! - **Probation.** A consumer whose lease expired may be dead. It is suspended for
-//!   [`SUSPENSION_DURATION`] and then gets one message at a time until it settles one, so that it wastes few
-//!   delivery attempts. A late ack, nack or extension also ends probation.
+//! - **Failures.** A retry goes to another worker than the one that failed it, if one has credit. A worker
+//!   that only fails is throttled (see [`workers`](super::workers)).
 //! - **Suspects.** A consumer holds at most one message that is suspected of crashing consumers, beside its
 //!   other messages. If it crashes, that message is charged.
 //! - **Processing timeouts** run from the delivery. In a queue that has one, a consumer gets no message that
@@ -21,13 +20,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use bbq_engine::{EndedLease, LeaseEnd, Queue, RestoredLease};
-use bbq_types::{Credit, Duration, Epoch, LeaseOwnerId, Sequence, Timestamp};
+use bbq_types::{Consumer, Credit, Duration, Epoch, LeaseOwnerId, Sequence, Timestamp, WorkerId};
 
 use super::prefetch::Prefetch;
 use super::unsent::UnsentCounters;
+use super::workers::Workers;
 
-/// How many consumers without a suspect are examined when searching for one that can take a suspect.
-const SUSPECT_SCAN_MAX: usize = 64;
+/// How many consumers are examined when searching for one that should take a retry or a suspect.
+const SCAN_MAX: usize = 64;
 
 /// A consumer that joins a [`ConsumerRing`].
 #[derive(Clone, Debug)]
@@ -44,6 +44,7 @@ pub struct NewConsumer {
     pub suspects: Vec<Sequence>,
     /// Whether it is a Receive call, which gets only one batch.
     pub is_polling: bool,
+    pub identity: Arc<Consumer>,
 }
 
 impl NewConsumer {
@@ -57,6 +58,7 @@ impl NewConsumer {
             held: Credit::default(),
             suspects: Vec::new(),
             is_polling: false,
+            identity: Arc::default(),
         }
     }
 
@@ -94,7 +96,10 @@ pub struct ConsumerRing {
     byte_limited: BTreeSet<(u64, LeaseOwnerId)>,
     /// The suspects of each consumer that holds any. It has several only if it took back an expired lease.
     suspects: BTreeMap<LeaseOwnerId, Vec<Sequence>>,
-    probation: Probation,
+    workers: Workers,
+    /// Whether the queue has a single active consumer. Its failures don't throttle it, because the standby
+    /// consumers would get nothing in its place.
+    has_single_active: bool,
     /// Whether consumers get only as many messages as they process concurrently.
     limits_prefetch: bool,
     /// The single active consumer, once it has held leases. If this is `None`, the first consumer in
@@ -107,7 +112,16 @@ pub struct ConsumerRing {
 
 impl ConsumerRing {
     pub fn join(&mut self, lease_owner: LeaseOwnerId, consumer: NewConsumer, unsent: Arc<UnsentCounters>) {
-        let NewConsumer { limit, prefetch_max, concurrency, held, suspects, is_polling } = consumer;
+        let NewConsumer { limit, prefetch_max, concurrency, held, suspects, is_polling, identity } = consumer;
+        // Streams without a session may share a name or a connection, and must not share a throttle.
+        let worker = match is_polling || identity.session.is_some() {
+            true => identity.worker_id(),
+            false => WorkerId::of(lease_owner),
+        };
+        // A consumer that is shutting down does not take over the work of a throttled one.
+        if limit.messages > 0 {
+            self.workers.on_join(worker, lease_owner);
+        }
         let mut slot = ConsumerSlot {
             limit,
             requested_messages: limit.messages,
@@ -116,7 +130,8 @@ impl ConsumerRing {
             concurrency,
             held,
             unsent,
-            probation_state: ProbationState::Healthy,
+            worker,
+            identity: identity.worker_id(),
             is_stalled: false,
             is_polling,
             position: SlotPosition::Parked,
@@ -134,8 +149,9 @@ impl ConsumerRing {
         self.readmit(lease_owner);
     }
 
-    /// Follows the queue's `processing_timeout` and `rate_limit`, which can change while consumers are connected.
+    /// Follows the queue's settings, which can change while consumers are connected.
     pub fn follow_settings(&mut self, queue: &Queue) {
+        self.has_single_active = queue.settings().single_active_consumer;
         let limits_prefetch =
             queue.settings().processing_timeout > Duration(0) || queue.settings().rate_limit.is_some();
         if std::mem::replace(&mut self.limits_prefetch, limits_prefetch) == limits_prefetch {
@@ -155,6 +171,7 @@ impl ConsumerRing {
         if let Some(slot) = self.slots.remove(&lease_owner) {
             self.by_join_order.remove(&slot.join_index);
             self.byte_limited.remove(&(slot.free_bytes(), lease_owner));
+            self.workers.on_leave(slot.worker, lease_owner, slot.is_polling.then_some(slot.held.messages));
         }
         self.suspects.remove(&lease_owner);
         for line in [&mut self.rotation, &mut self.prefetching] {
@@ -174,19 +191,24 @@ impl ConsumerRing {
 
     /// Returns the credit for a lease that has ended, and records what its end says about the consumer.
     pub fn on_lease_ended(&mut self, ended: &EndedLease, now: Timestamp) {
-        let &EndedLease { receipt, lease_owner, end, size, held_for, was_in_crash } = ended;
+        let &EndedLease { receipt, lease_owner, end, size, held_for, was_in_crash, .. } = ended;
+        self.record_outcome(ended, now);
         self.return_credit(lease_owner, size);
         self.forget_suspect(lease_owner, receipt.sequence);
         let Some(slot) = self.slots.get_mut(&lease_owner) else { return };
         match end {
             // A crash makes suspects of all that a consumer holds, so it should hold little while one is near.
-            LeaseEnd::Settled if !was_in_crash && !self.limits_prefetch => slot.prefetch.on_settled(held_for),
+            LeaseEnd::Settled | LeaseEnd::Failed if !was_in_crash && !self.limits_prefetch => {
+                slot.prefetch.on_settled(held_for)
+            }
             LeaseEnd::Unstarted => slot.prefetch.on_returned(),
-            LeaseEnd::Settled | LeaseEnd::Expired | LeaseEnd::TimedOut => slot.prefetch.reset(),
+            LeaseEnd::Settled | LeaseEnd::Failed | LeaseEnd::Expired | LeaseEnd::TimedOut => {
+                slot.prefetch.reset()
+            }
             LeaseEnd::Revoked | LeaseEnd::Released | LeaseEnd::Deleted => {}
         }
         match end {
-            LeaseEnd::Settled => slot.set_healthy(),
+            LeaseEnd::Settled | LeaseEnd::Failed => slot.is_stalled = false,
             LeaseEnd::Expired | LeaseEnd::TimedOut => {
                 // Last in line for the role of single active consumer.
                 slot.is_stalled = true;
@@ -197,26 +219,48 @@ impl ConsumerRing {
             }
             LeaseEnd::Unstarted | LeaseEnd::Revoked | LeaseEnd::Released | LeaseEnd::Deleted => {}
         }
-        // A processing timeout is no sign of a dead consumer: it has kept extending the lease.
-        if end == LeaseEnd::Expired {
-            if slot.probation_state == ProbationState::Healthy {
-                slot.probation_state = ProbationState::Suspended;
-                self.probation.suspend(lease_owner, now);
-            }
-            self.probation.record_timeout(lease_owner, receipt.sequence);
-        }
     }
 
-    /// Charges the credit for an expired lease that its consumer took back, and ends the consumer's
-    /// probation.
+    /// Tells `workers` how a lease has ended.
+    fn record_outcome(&mut self, ended: &EndedLease, now: Timestamp) {
+        let stream = || self.slots.get(&ended.lease_owner).map(|slot| slot.worker);
+        let Some(worker) = ended.receiver.or_else(stream) else { return };
+        self.workers.set_time(now);
+        // If the message is acked now, that is no late ack by an earlier holder.
+        self.workers.take_expired(ended.receipt.sequence);
+        if ended.receiver.is_some() {
+            self.workers.on_received_lease_ended(worker);
+        }
+        match ended.end {
+            LeaseEnd::Settled => self.workers.on_success(worker),
+            // A polling worker that is dead gets nothing anyway.
+            LeaseEnd::Expired if ended.receiver.is_none() => {
+                self.workers.on_expiry(worker, ended.receipt.sequence)
+            }
+            LeaseEnd::Failed if self.has_single_active => self.workers.on_success(worker),
+            LeaseEnd::Failed | LeaseEnd::Expired | LeaseEnd::TimedOut if !self.has_single_active => {
+                self.workers.on_failure(worker);
+            }
+            _ => {}
+        }
+        self.readmit_woken();
+    }
+
+    fn readmit_woken(&mut self) {
+        self.workers.take_woken().into_iter().for_each(|lease_owner| self.readmit(lease_owner));
+    }
+
+    /// Charges the credit for an expired lease that its consumer took back, which shows that it is alive.
     pub fn on_lease_restored(&mut self, restored: &RestoredLease) {
         let &RestoredLease { sequence, lease_owner, size, is_suspect, .. } = restored;
         self.readmit(lease_owner);
         let Some(slot) = self.slots.get_mut(&lease_owner) else { return };
         slot.held.messages += 1;
         slot.held.bytes += u64::from(size);
-        slot.set_healthy();
-        self.probation.on_ack(sequence);
+        slot.is_stalled = false;
+        self.workers.take_expired(sequence);
+        self.workers.on_success(slot.worker);
+        self.readmit_woken();
         if is_suspect {
             self.suspects.entry(lease_owner).or_default().push(sequence);
         }
@@ -230,12 +274,15 @@ impl ConsumerRing {
         }
     }
 
-    /// Handles an ack. If the message's lease had expired, ends the probation of the consumer that held it,
-    /// and returns `true`.
+    /// Handles an ack. If the message's lease had expired, ends the throttle of the worker that held it, and
+    /// returns `true`.
     pub fn on_ack(&mut self, sequence: Sequence) -> bool {
-        let Some(lease_owner) = self.probation.on_ack(sequence) else { return false };
-        self.slots.entry(lease_owner).and_modify(ConsumerSlot::set_healthy);
-        self.readmit(lease_owner);
+        let Some(worker) = self.workers.take_expired(sequence) else { return false };
+        self.workers.on_success(worker);
+        for lease_owner in self.workers.take_woken() {
+            self.slots.entry(lease_owner).and_modify(|slot| slot.is_stalled = false);
+            self.readmit(lease_owner);
+        }
         true
     }
 
@@ -266,13 +313,43 @@ impl ConsumerRing {
     /// Assigns a message of `size` bytes to the next consumer with enough credit, and charges that credit.
     /// A consumer that lacks credit leaves the rotation until it regains credit or a smaller message fits.
     pub fn assign(&mut self, size: u32) -> Option<LeaseOwnerId> {
+        self.assign_next(size, None)
+    }
+
+    /// Like [`assign`](Self::assign), for a message that `previous` has failed. It goes to another worker if
+    /// one is free, and else to any that is not throttled.
+    fn assign_retry(&mut self, size: u32, previous: WorkerId) -> Option<LeaseOwnerId> {
+        let is_preferred = |lease_owner: &LeaseOwnerId| {
+            self.slots.get(lease_owner).is_some_and(|slot| {
+                slot.identity != previous
+                    && self.workers.throttled_until(slot.worker).is_none()
+                    && slot.fits(size)
+            })
+        };
+        let mut next = self.rotation.iter().chain(&self.prefetching).copied().take(SCAN_MAX);
+        let Some(lease_owner) = next.find(is_preferred) else {
+            return self.assign_next(size, Some(previous));
+        };
+        self.charge(lease_owner, size);
+        if let Some(index) = self.rotation.iter().take(SCAN_MAX).position(|&other| other == lease_owner) {
+            self.rotation.remove(index);
+            self.rotation.push_back(lease_owner);
+        }
+        Some(lease_owner)
+    }
+
+    fn assign_next(&mut self, size: u32, previous: Option<WorkerId>) -> Option<LeaseOwnerId> {
+        let mut passed_over = Vec::new();
+        let mut chosen = None;
         // Readmit at most one byte-limited consumer per message, which keeps the amortized cost constant.
         if let Some(&(free, lease_owner)) = self.byte_limited.last()
             && free >= u64::from(size)
         {
             self.readmit(lease_owner);
         }
-        while let Some((lease_owner, position)) = self.pop_next() {
+        while chosen.is_none()
+            && let Some((lease_owner, position)) = self.pop_next()
+        {
             let Some(slot) = self.slots.get_mut(&lease_owner) else { continue };
             if position == SlotPosition::Prefetching {
                 slot.is_in_prefetching = false;
@@ -280,10 +357,24 @@ impl ConsumerRing {
             if slot.position != position {
                 continue;
             }
+            if self.workers.is_paused(slot.worker) {
+                slot.position = SlotPosition::Parked;
+                continue;
+            }
+            let has_throttled_failed = |previous: WorkerId| {
+                slot.identity == previous || self.workers.throttled_until(previous).is_some()
+            };
+            if self.workers.leaves_retries(slot.worker) && previous.is_some_and(has_throttled_failed) {
+                slot.position = SlotPosition::Parked;
+                passed_over.push(lease_owner);
+                continue;
+            }
             let fits = slot.fits(size);
             let is_chosen = fits && (position == SlotPosition::Prefetching || !slot.is_full());
             if is_chosen {
                 slot.charge(size);
+                self.workers.on_delivery(slot.worker);
+                chosen = Some(lease_owner);
             }
             slot.position = match (fits, slot.has_message_credit()) {
                 (true, true) if slot.is_full() => SlotPosition::Prefetching,
@@ -300,11 +391,29 @@ impl ConsumerRing {
                 SlotPosition::ByteLimited => _ = self.byte_limited.insert((slot.free_bytes(), lease_owner)),
                 SlotPosition::Prefetching | SlotPosition::Parked => {}
             }
-            if is_chosen {
-                return Some(lease_owner);
-            }
         }
-        None
+        // They can still take other messages.
+        for lease_owner in passed_over {
+            self.readmit(lease_owner);
+        }
+        chosen
+    }
+
+    /// Charges a consumer for a message out of turn.
+    fn charge(&mut self, lease_owner: LeaseOwnerId, size: u32) {
+        // Take the consumer out of `byte_limited` first, because its key there is about to change.
+        self.readmit(lease_owner);
+        if let Some(slot) = self.slots.get_mut(&lease_owner) {
+            slot.charge(size);
+            self.workers.on_delivery(slot.worker);
+        }
+    }
+
+    /// Whether a consumer can take a message of `size` bytes now.
+    fn fits(&self, lease_owner: LeaseOwnerId, size: u32) -> bool {
+        self.slots
+            .get(&lease_owner)
+            .is_some_and(|slot| slot.fits(size) && !self.workers.is_paused(slot.worker))
     }
 
     /// Takes the consumer whose turn it is, and says from which collection.
@@ -313,18 +422,22 @@ impl ConsumerRing {
         next.or_else(|| Some((self.prefetching.pop_front()?, SlotPosition::Prefetching)))
     }
 
-    /// Like [`assign`](Self::assign), but restricted to `candidates`.
-    pub fn assign_among(&mut self, candidates: EligibleConsumers, size: u32) -> Option<LeaseOwnerId> {
+    /// Like [`assign`](Self::assign), but restricted to `candidates`. `previous` is the consumer of the
+    /// message's last failure.
+    pub fn assign_among(
+        &mut self,
+        candidates: EligibleConsumers,
+        size: u32,
+        previous: Option<&Consumer>,
+    ) -> Option<LeaseOwnerId> {
         if candidates == EligibleConsumers::All {
-            return self.assign(size);
+            return match previous {
+                Some(previous) => self.assign_retry(size, previous.worker_id()),
+                None => self.assign(size),
+            };
         }
-        let lease_owner = self.only_candidate(candidates)?;
-        if !self.slots.get(&lease_owner)?.fits(size) {
-            return None;
-        }
-        // Take the consumer out of `byte_limited` first, because its key there is about to change.
-        self.readmit(lease_owner);
-        self.slots.get_mut(&lease_owner)?.charge(size);
+        let lease_owner = self.only_candidate(candidates).filter(|&only| self.fits(only, size))?;
+        self.charge(lease_owner, size);
         Some(lease_owner)
     }
 
@@ -342,17 +455,13 @@ impl ConsumerRing {
     /// Finds one of `candidates` that holds no suspect and has credit for `size` bytes.
     pub(super) fn find_for_suspect(&self, candidates: EligibleConsumers, size: u32) -> Option<LeaseOwnerId> {
         let holds_none = |lease_owner: &LeaseOwnerId| !self.suspects.contains_key(lease_owner);
-        let fits =
-            |lease_owner: &LeaseOwnerId| self.slots.get(lease_owner).is_some_and(|slot| slot.fits(size));
+        let fits = |lease_owner: &LeaseOwnerId| self.fits(*lease_owner, size);
         if candidates == EligibleConsumers::All {
             let byte_limited = self.byte_limited.last().map(|&(_, lease_owner)| lease_owner);
-            let consumers = self
-                .rotation
-                .iter()
-                .chain(&self.prefetching)
-                .copied()
-                .filter(holds_none)
-                .take(SUSPECT_SCAN_MAX);
+            // Only `assign` removes consumers that have left or are full. If those counted towards the scan, a
+            // suspect could wait behind them until some other message arrives.
+            let next = self.rotation.iter().chain(&self.prefetching).copied();
+            let consumers = next.filter(holds_none).filter(|&other| self.fits(other, 0)).take(SCAN_MAX);
             return consumers.chain(byte_limited.filter(holds_none)).find(fits);
         }
         self.only_candidate(candidates).filter(holds_none).filter(fits)
@@ -366,8 +475,7 @@ impl ConsumerRing {
         size: u32,
     ) -> Option<LeaseOwnerId> {
         let lease_owner = self.find_for_suspect(candidates, size)?;
-        self.readmit(lease_owner);
-        self.slots.get_mut(&lease_owner)?.charge(size);
+        self.charge(lease_owner, size);
         self.suspects.insert(lease_owner, vec![sequence]);
         // Let the next search begin after this consumer.
         let index = self.rotation.iter().position(|&other| other == lease_owner)?;
@@ -375,22 +483,39 @@ impl ConsumerRing {
         Some(lease_owner)
     }
 
-    /// Ends the suspensions that are over by `now`.
+    /// Sets the ring's time, and ends the pauses that are over. Call it before each pass.
     pub fn fire_timers(&mut self, now: Timestamp) {
-        while let Some(lease_owner) = self.probation.pop_ended(now) {
-            if let Some(slot) = self.slots.get_mut(&lease_owner)
-                && slot.probation_state == ProbationState::Suspended
-            {
-                slot.probation_state = ProbationState::Probing;
-                self.readmit(lease_owner);
-            }
-        }
+        self.workers.set_time(now);
+        self.workers.fire_timers();
+        self.readmit_woken();
     }
 
-    /// Whether a suspension is waiting to end.
+    /// When [`fire_timers`](Self::fire_timers) may next let a throttled worker take a message.
     #[must_use]
-    pub fn has_timers(&self) -> bool {
-        !self.probation.is_empty()
+    pub fn next_deadline(&self) -> Option<Timestamp> {
+        self.workers.next_deadline()
+    }
+
+    /// The end of a throttled consumer's pause, which may have passed. `None` unless it is throttled.
+    #[must_use]
+    pub fn throttled_until(&self, lease_owner: LeaseOwnerId) -> Option<Timestamp> {
+        self.workers.throttled_until(self.slots.get(&lease_owner)?.worker)
+    }
+
+    /// If all consumers with free credit are throttled, the one that next accepts more, and when. Takes time
+    /// linear in the number of consumers.
+    #[must_use]
+    pub fn only_throttled(&self) -> Option<(LeaseOwnerId, Timestamp)> {
+        let free = self.slots.iter().filter(|(_, slot)| slot.has_message_credit());
+        let steps: Option<Vec<_>> =
+            free.map(|(&id, slot)| Some((self.workers.next_step(slot.worker)?, id))).collect();
+        steps?.into_iter().min().map(|(at, lease_owner)| (lease_owner, at))
+    }
+
+    /// Whether an empty ring still knows something about its workers at `now`.
+    pub(super) fn is_worth_keeping(&mut self, now: Timestamp) -> bool {
+        self.workers.set_time(now);
+        self.workers.is_worth_keeping()
     }
 
     /// Whether any of `candidates` may have credit for another message.
@@ -401,8 +526,7 @@ impl ConsumerRing {
                 || !self.prefetching.is_empty()
                 || !self.byte_limited.is_empty();
         }
-        let slot = self.only_candidate(candidates).and_then(|lease_owner| self.slots.get(&lease_owner));
-        slot.is_some_and(|slot| slot.has_message_credit() && slot.unsent.fits(slot.credit(), 0))
+        self.only_candidate(candidates).is_some_and(|only| self.fits(only, 0))
     }
 
     /// Whether the consumer may hold several messages of one ordering group.
@@ -480,7 +604,7 @@ impl ConsumerRing {
     }
 }
 
-/// The credit and health of one consumer. [`Self::credit`] bounds its leases, and its unsent deliveries.
+/// The credit of one consumer. [`Self::credit`] bounds its leases, and its unsent deliveries.
 #[derive(Debug)]
 struct ConsumerSlot {
     limit: Credit,
@@ -493,22 +617,16 @@ struct ConsumerSlot {
     concurrency: u32,
     held: Credit,
     unsent: Arc<UnsentCounters>,
-    probation_state: ProbationState,
+    /// The worker whose health the consumer shares.
+    worker: WorkerId,
+    /// [`Consumer::worker_id`], by which its failures are recognized. Differs from `worker` for a stream
+    /// without a session.
+    identity: WorkerId,
     /// A lease has expired or timed out, and the consumer has settled nothing since.
     is_stalled: bool,
     is_polling: bool,
     position: SlotPosition,
     join_index: u64,
-}
-
-/// A consumer's probation state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ProbationState {
-    Healthy,
-    /// A lease timed out recently; the consumer gets no messages.
-    Suspended,
-    /// The suspension is over, but the consumer has settled nothing since; it gets one message at a time.
-    Probing,
 }
 
 /// Which collection of [`ConsumerRing`] a consumer is waiting in.
@@ -517,7 +635,7 @@ enum SlotPosition {
     Rotation,
     Prefetching,
     ByteLimited,
-    /// In no collection, until the consumer settles a message or its transport takes a batch.
+    /// In no collection, until the consumer settles a message, its transport takes a batch or its pause ends.
     Parked,
 }
 
@@ -533,12 +651,7 @@ impl ConsumerSlot {
     }
 
     fn has_message_credit(&self) -> bool {
-        let limit = match self.probation_state {
-            ProbationState::Healthy => self.credit().messages,
-            ProbationState::Suspended => 0,
-            ProbationState::Probing => self.limit.messages.min(1),
-        };
-        self.held.messages < limit
+        self.held.messages < self.credit().messages
     }
 
     fn messages_without_prefetch(&self) -> u32 {
@@ -547,10 +660,6 @@ impl ConsumerSlot {
         } else {
             self.requested_messages.min(self.concurrency)
         }
-    }
-
-    fn set_healthy(&mut self) {
-        (self.probation_state, self.is_stalled) = (ProbationState::Healthy, false);
     }
 
     fn has_byte_credit(&self, size: u32) -> bool {
@@ -573,56 +682,12 @@ impl ConsumerSlot {
     }
 }
 
-/// How long a consumer is suspended. Both HTTP/2 and HTTP/3 detect a dead peer within this time.
-const SUSPENSION_DURATION: Duration = Duration::seconds(11);
-/// The maximum number of timed-out leases that are remembered in case a late ack arrives.
-const TIMED_OUT_MAX: usize = 4096;
-
-/// The consumers that are suspended because one of their leases timed out.
-#[derive(Debug, Default)]
-struct Probation {
-    /// When each suspension ends.
-    suspensions: BTreeSet<(Timestamp, LeaseOwnerId)>,
-    /// The messages whose leases timed out, with their former owners.
-    timed_out: BTreeMap<Sequence, LeaseOwnerId>,
-}
-
-impl Probation {
-    fn suspend(&mut self, lease_owner: LeaseOwnerId, now: Timestamp) {
-        self.suspensions.insert((now.after(SUSPENSION_DURATION), lease_owner));
-    }
-
-    fn record_timeout(&mut self, lease_owner: LeaseOwnerId, sequence: Sequence) {
-        if self.timed_out.len() < TIMED_OUT_MAX {
-            self.timed_out.insert(sequence, lease_owner);
-        }
-    }
-
-    /// Returns the consumer whose lease on this message had timed out, if any.
-    fn on_ack(&mut self, sequence: Sequence) -> Option<LeaseOwnerId> {
-        self.timed_out.remove(&sequence)
-    }
-
-    /// Removes the next suspension that has ended. Once no suspensions remain, late acks are ignored.
-    fn pop_ended(&mut self, now: Timestamp) -> Option<LeaseOwnerId> {
-        if self.suspensions.is_empty() {
-            self.timed_out.clear();
-        }
-        let has_ended = self.suspensions.first().is_some_and(|&(ends_at, _)| ends_at <= now);
-        let (_, lease_owner) = has_ended.then(|| self.suspensions.pop_first())??;
-        Some(lease_owner)
-    }
-
-    fn is_empty(&self) -> bool {
-        self.suspensions.is_empty()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use bbq_types::{Attempt, QueueId, Receipt};
 
     use super::*;
+    use crate::dispatch::workers::PAUSE_MAX;
 
     fn end_lease(ring: &mut ConsumerRing, id: u64, sequence: u64, end: LeaseEnd) {
         let receipt =
@@ -631,6 +696,7 @@ mod tests {
             &EndedLease {
                 receipt,
                 lease_owner: LeaseOwnerId(id),
+                receiver: None,
                 end,
                 size: 1,
                 held_for: Duration(1),
@@ -701,7 +767,7 @@ mod tests {
             join_prefetching(&mut ring, 1, 9);
             assert_eq!([assign(&mut ring, 1), assign(&mut ring, 1)], [Some(1); 2]);
             ring.on_lease_ended(
-                &EndedLease { receipt, lease_owner, end, size: 1, held_for, was_in_crash },
+                &EndedLease { receipt, lease_owner, receiver: None, end, size: 1, held_for, was_in_crash },
                 Timestamp(0),
             );
             assert_eq!(assign(&mut ring, 1), None, "{end:?}");
@@ -722,16 +788,16 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_timeout_suspends_the_consumer_and_then_limits_it_to_one_message() {
+    fn an_expired_lease_limits_the_consumer_to_one_message_per_pause() {
         let mut ring = ConsumerRing::default();
         let unsent = join(&mut ring, 1, credit(3, 100));
         while ring.assign(1).is_some() {}
         let _ = unsent.subtract_sent(credit(3, 3));
         (0..3).for_each(|sequence| end_lease(&mut ring, 1, sequence, LeaseEnd::Expired));
-        ring.fire_timers(Timestamp(SUSPENSION_DURATION.0 - 1));
-        assert_eq!(ring.assign(1), None, "the consumer is suspended");
-        assert!(ring.has_timers());
-        ring.fire_timers(Timestamp(SUSPENSION_DURATION.0));
+        ring.fire_timers(Timestamp(PAUSE_MAX.0 - 1));
+        assert_eq!(ring.assign(1), None, "the consumer is paused");
+        assert_eq!(ring.next_deadline(), Some(Timestamp(PAUSE_MAX.0)));
+        ring.fire_timers(Timestamp(PAUSE_MAX.0));
         assert_eq!((ring.assign(1), ring.assign(1)), (Some(LeaseOwnerId(1)), None));
         let _ = unsent.subtract_sent(credit(1, 1));
         end_lease(&mut ring, 1, 1, LeaseEnd::Settled);
@@ -762,12 +828,12 @@ mod tests {
         ring.join(LeaseOwnerId(1), closing, Arc::default());
         end_lease(&mut ring, 1, 1, LeaseEnd::Settled);
         end_lease(&mut ring, 1, 9, LeaseEnd::Expired);
-        ring.fire_timers(Timestamp(SUSPENSION_DURATION.0));
+        ring.fire_timers(Timestamp(PAUSE_MAX.0));
         for candidates in
             [EligibleConsumers::All, EligibleConsumers::Active, EligibleConsumers::Only(LeaseOwnerId(1))]
         {
             assert!(!ring.has_credit(candidates));
-            assert_eq!(ring.assign_among(candidates, 1), None);
+            assert_eq!(ring.assign_among(candidates, 1, None), None);
             assert_eq!(ring.assign_suspect(candidates, Sequence(1), 1), None);
         }
         assert_eq!(ring.unused_message_credit(), 0);
@@ -789,7 +855,7 @@ mod tests {
             join(&mut ring, id, credit(2, 100));
         }
         let take = |ring: &mut ConsumerRing| {
-            ring.assign_among(EligibleConsumers::Active, 1).map(|lease_owner| lease_owner.0)
+            ring.assign_among(EligibleConsumers::Active, 1, None).map(|lease_owner| lease_owner.0)
         };
         assert_eq!([take(&mut ring), take(&mut ring), take(&mut ring)], [Some(7), Some(7), None]);
         assert!(
@@ -800,7 +866,7 @@ mod tests {
         assert_eq!(take(&mut ring), Some(7));
         ring.leave(LeaseOwnerId(7));
         assert_eq!(take(&mut ring), Some(3));
-        assert_eq!(ring.assign_among(EligibleConsumers::Only(LeaseOwnerId(7)), 1), None);
+        assert_eq!(ring.assign_among(EligibleConsumers::Only(LeaseOwnerId(7)), 1, None), None);
     }
 
     #[test]
@@ -866,7 +932,28 @@ mod tests {
     }
 
     #[test]
-    fn a_late_ack_ends_probation() {
+    fn a_suspect_does_not_wait_behind_consumers_that_have_left() {
+        let mut ring = ConsumerRing::default();
+        (0..200).for_each(|id| _ = join(&mut ring, id, credit(1, 100)));
+        (0..90).for_each(|id| ring.leave(LeaseOwnerId(id)));
+        assert_eq!(ring.assign_suspect(EligibleConsumers::All, Sequence(1), 1), Some(LeaseOwnerId(90)));
+    }
+
+    #[test]
+    fn the_ack_of_another_consumer_does_not_end_the_pause_after_an_expired_lease() {
+        let mut ring = ConsumerRing::default();
+        join(&mut ring, 1, credit(3, 100));
+        join(&mut ring, 2, credit(1, 100));
+        end_lease(&mut ring, 1, 7, LeaseEnd::Expired);
+        end_lease(&mut ring, 2, 7, LeaseEnd::Settled);
+        assert!(!ring.on_ack(Sequence(7)));
+        assert_eq!(ring.only_throttled(), None);
+        assert_eq!([assign(&mut ring, 1), assign(&mut ring, 1)], [Some(2), None]);
+        assert_eq!(ring.only_throttled(), Some((LeaseOwnerId(1), Timestamp(PAUSE_MAX.0))));
+    }
+
+    #[test]
+    fn a_late_ack_ends_the_throttle() {
         let mut ring = ConsumerRing::default();
         let unsent = join(&mut ring, 1, credit(3, 100));
         while ring.assign(1).is_some() {}
@@ -889,7 +976,7 @@ mod tests {
             );
             let candidates = EligibleConsumers::Only(LeaseOwnerId(id));
             assert_eq!(ring.has_credit(candidates), !concurrent);
-            assert_eq!(ring.assign_among(candidates, 1).is_some(), !concurrent);
+            assert_eq!(ring.assign_among(candidates, 1, None).is_some(), !concurrent);
         }
         assert_eq!(
             [assign(&mut ring, 1), assign(&mut ring, 1)],

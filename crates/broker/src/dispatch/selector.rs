@@ -4,7 +4,7 @@
 //! can change with each message that a pass assigns.
 
 use bbq_engine::{Eligibility, Queue};
-use bbq_types::{Epoch, LeaseOwnerId, Sequence, Timestamp};
+use bbq_types::{Consumer, Epoch, LeaseOwnerId, Sequence, Timestamp};
 
 use super::ring::{ConsumerRing, EligibleConsumers};
 
@@ -62,7 +62,7 @@ impl ConsumerSelector {
     #[must_use]
     pub fn assign_to(&mut self, ring: &mut ConsumerRing, lease_owner: LeaseOwnerId, size: u32) -> bool {
         self.eligible().is_some()
-            && self.assign_among(ring, EligibleConsumers::Only(lease_owner), size).is_some()
+            && self.assign_among(ring, EligibleConsumers::Only(lease_owner), size, None).is_some()
     }
 
     /// Whether an eligible consumer can take a suspect of `size` bytes.
@@ -86,9 +86,15 @@ impl ConsumerSelector {
         Some(lease_owner)
     }
 
-    /// Assigns the next message, of `size` bytes, to an eligible consumer.
-    pub fn assign(&mut self, ring: &mut ConsumerRing, size: u32) -> Option<LeaseOwnerId> {
-        let lease_owner = self.assign_among(ring, self.eligible()?, size)?;
+    /// Assigns the next message, of `size` bytes, to an eligible consumer. `previous` is the consumer of its
+    /// last failure. That never makes the message wait while a consumer that is not throttled can take it.
+    pub fn assign(
+        &mut self,
+        ring: &mut ConsumerRing,
+        size: u32,
+        previous: Option<&Consumer>,
+    ) -> Option<LeaseOwnerId> {
+        let lease_owner = self.assign_among(ring, self.eligible()?, size, previous)?;
         if self.is_fifo {
             self.candidates = Some(EligibleConsumers::Only(lease_owner));
         }
@@ -100,8 +106,9 @@ impl ConsumerSelector {
         ring: &mut ConsumerRing,
         candidates: EligibleConsumers,
         size: u32,
+        previous: Option<&Consumer>,
     ) -> Option<LeaseOwnerId> {
-        let lease_owner = ring.assign_among(candidates, size)?;
+        let lease_owner = ring.assign_among(candidates, size, previous)?;
         self.allowance -= 1;
         if self.at_most_once {
             ring.return_credit(lease_owner, size);

@@ -1,7 +1,7 @@
 //! The lines that deliver messages. Except for `grant`, they run the broker's [`plan_pass`].
 //!
 //! The harness only applies the commands that a pass asks for. All messages are in memory, there is no
-//! memory limit, and a lease that ends returns its credit without putting the consumer on probation.
+//! memory limit, and a lease that ends returns its credit without throttling the consumer.
 
 use std::sync::Arc;
 
@@ -159,8 +159,12 @@ impl<S: ScriptStore> Script<S> {
             }
         }
         for &ended in &self.effects.ended_leases {
-            // The ring treats both alike, except that an expiry starts probation.
-            let end = if ended.end == LeaseEnd::Expired { LeaseEnd::TimedOut } else { ended.end };
+            // The ring treats these alike, except in whom it throttles.
+            let end = match ended.end {
+                LeaseEnd::Expired => LeaseEnd::TimedOut,
+                LeaseEnd::Failed => LeaseEnd::Settled,
+                end => end,
+            };
             if let Some(group) = self.consumers.get_mut(&ended.receipt.queue) {
                 group.ring.on_lease_ended(&EndedLease { end, ..ended }, self.now);
             }

@@ -24,6 +24,7 @@ mod dead_letters;
 mod disk_shares;
 mod dry_run;
 mod expiry;
+mod failures;
 mod fair_shares;
 mod full_disk;
 mod life_cycle;
@@ -32,7 +33,6 @@ mod ordering;
 mod paging;
 mod peek;
 mod prefetch;
-mod probation;
 mod selection;
 mod unsent;
 

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use super::*;
 
 /// Tokio does not advance a paused clock while a blocking task runs. Dropping the result ends that task.
-fn hold_clock() -> std::sync::mpsc::Sender<()> {
+pub(super) fn hold_clock() -> std::sync::mpsc::Sender<()> {
     let (sender, receiver) = std::sync::mpsc::channel();
     tokio::task::spawn_blocking(move || receiver.recv_timeout(StdDuration::from_secs(120)));
     sender

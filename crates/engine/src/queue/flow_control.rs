@@ -2,7 +2,8 @@
 //! [`RateLimit`](bbq_types::RateLimit) and [`Circuit`].
 
 use bbq_types::{
-    Circuit, CircuitState, DeliveryState, EndedAttempt, OpenCircuit, QueueSettings, Sequence, Timestamp,
+    Circuit, CircuitState, Consumer, DeliveryState, EndedAttempt, FailureCost, OpenCircuit, QueueSettings,
+    Sequence, Timestamp,
 };
 
 use super::Queue;
@@ -31,7 +32,13 @@ impl Queue {
         Some(self.record.circuit.state(self.settings().circuit_breaker?, now))
     }
 
-    /// The message that is leased as a probe.
+    /// The consumer of a resident message's last failure.
+    #[must_use]
+    pub fn last_failed_by(&self, sequence: Sequence) -> Option<&Consumer> {
+        Some(&self.delivery_state(sequence)?.last_failure()?.consumer)
+    }
+
+    /// The message that is leased as the latest probe.
     #[must_use]
     pub fn leased_probe(&self) -> Option<Sequence> {
         self.record
@@ -41,13 +48,14 @@ impl Queue {
             .filter(|&probe| self.delivery_state(probe).and_then(DeliveryState::lease).is_some())
     }
 
-    /// When an open circuit allows the next lease. `None` unless the circuit is open.
+    /// When an open circuit allows the next lease. `None` unless the circuit is open or half-open.
     fn next_probe_at(&self, now: Timestamp) -> Option<Timestamp> {
         let open = self.record.circuit.open?;
-        let times_out_at = open.opened_at.after(self.settings().circuit_breaker?.max_open);
-        let at =
-            if self.leased_probe().is_some() { times_out_at } else { open.next_probe_at.min(times_out_at) };
-        (now < times_out_at).then_some(at)
+        let breaker = self.settings().circuit_breaker?;
+        let times_out_at = open.opened_at.after(breaker.max_open);
+        let probe = open.probe.and_then(|probe| self.delivery_state(probe)?.lease());
+        let at = probe.map_or(open.next_probe_at, |lease| lease.granted_at.after(breaker.probe_timeout()));
+        (now < times_out_at).then_some(at.min(times_out_at))
     }
 
     /// The number of leases that the rate limit and the circuit breaker allow at `now`.
@@ -78,17 +86,14 @@ impl Queue {
             self.record.arrival_time = limit.after(self.record.arrival_time, now, granted.len() as u64);
         }
         if let Some(breaker) = self.settings().circuit_breaker {
-            self.record.circuit.on_lease(breaker, last.sequence, last.attempt, now);
+            self.record.circuit.on_lease(breaker, last.sequence, now);
         }
     }
 
     /// Tells the circuit breaker that a message is about to be acked.
     pub(crate) fn record_ack(&mut self, sequence: Sequence, now: Timestamp, effects: &mut Effects) {
         let Some(breaker) = self.settings().circuit_breaker else { return };
-        let Some(attempt) = self.delivery_state(sequence).and_then(|state| ended_attempt(sequence, state))
-        else {
-            return;
-        };
+        let Some(attempt) = self.ended_attempt(sequence) else { return };
         let was_open = self.record.circuit.open.is_some();
         self.record.circuit.on_ack(breaker, attempt, now);
         if was_open && self.record.circuit.open.is_none() {
@@ -96,30 +101,38 @@ impl Queue {
         }
     }
 
-    /// Tells the circuit breaker that a leased message has failed. Returns whether the failure is excused.
+    /// Tells the circuit breaker that a leased message has failed.
     pub(crate) fn record_failure(
         &mut self,
         sequence: Sequence,
         now: Timestamp,
         effects: &mut Effects,
-    ) -> bool {
-        let Some(breaker) = self.settings().circuit_breaker else { return false };
+    ) -> FailureCost {
+        let Some(breaker) = self.settings().circuit_breaker else { return FailureCost::Attempt };
         // A consumer that keeps the order has not tried a message behind an unfinished one. Counting those
         // would let one bad message open the circuit, and then be its only probe.
         if self.blocked_by(sequence, None).is_some() {
-            return true;
+            return FailureCost::NOTHING;
         }
-        let Some(state) = self.tracked.get(&sequence) else { return false };
-        let Some(attempt) = ended_attempt(sequence, state) else { return false };
-        // The failures that lead up to an opening must not make dead letters either. The ready messages go
-        // first and decide the matter, so one more chance per message is enough.
-        let may_be_spared = state.uncounted == 0 && state.counted_attempts() == self.settings().max_attempts;
+        let Some(attempt) = self.ended_attempt(sequence) else { return FailureCost::Attempt };
         let was_open = self.record.circuit.open.is_some();
-        let is_excused = self.record.circuit.on_failure(breaker, attempt, now);
+        let cost = self.record.circuit.on_failure(breaker, attempt, now);
         if !was_open && self.record.circuit.open.is_some() {
             effects.circuit_changes.push((self.record.id, CircuitState::Open));
         }
-        is_excused || may_be_spared && self.record.circuit.failures > 0 && self.depth().ready > 0
+        cost
+    }
+
+    fn ended_attempt(&self, sequence: Sequence) -> Option<EndedAttempt> {
+        let state = self.delivery_state(sequence)?;
+        let max_attempts = self.settings().max_attempts;
+        Some(EndedAttempt {
+            sequence,
+            started_at: latest_lease(state)?.granted_at,
+            previous_failure_at: state.last_failure().map(|failure| failure.at),
+            is_last: max_attempts > 0 && state.counted_attempts() >= max_attempts,
+            has_uncounted: state.uncounted > 0,
+        })
     }
 
     /// Carries the state over to `settings`, which are about to replace the queue's.
@@ -131,14 +144,10 @@ impl Queue {
         }
         // A paused queue sends no probes, so the pause says nothing about the outage.
         let is_resumed = self.settings().paused && !settings.paused;
-        if let Some(open) = self.record.circuit.open.as_mut().filter(|_| is_resumed) {
-            *open = OpenCircuit::at(now);
+        if let Some(breaker) = settings.circuit_breaker.filter(|_| is_resumed) {
+            let circuit = &mut self.record.circuit;
+            circuit.open = circuit.open.map(|_| OpenCircuit::at(breaker, now));
+            circuit.failing_since = None;
         }
     }
-}
-
-fn ended_attempt(sequence: Sequence, state: &DeliveryState) -> Option<EndedAttempt> {
-    let started_at = latest_lease(state)?.granted_at;
-    let previous_failure_at = state.last_failure().map(|failure| failure.at);
-    Some(EndedAttempt { sequence, started_at, previous_failure_at })
 }

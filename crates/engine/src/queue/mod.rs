@@ -247,18 +247,10 @@ impl Queue {
         first.into_iter().chain(self.class_order()).chain(last)
     }
 
-    /// The lanes of the priorities that have ready messages, in the order in which to deliver them. While a
-    /// circuit breaker is in doubt, messages that have failed come last, whatever their priority.
+    /// The lanes of the priorities that have ready messages, in the order in which to deliver them.
     pub fn lanes(&self) -> impl Iterator<Item = Lane> {
-        let all = move || {
-            self.ready_priorities()
-                .flat_map(move |priority| self.classes().map(move |class| Lane { priority, class }))
-        };
-        let is_in_doubt = self.record.circuit.is_in_doubt();
-        let comes_last =
-            move |lane: &Lane| is_in_doubt && matches!(lane.class, ReadyClass::Suspect | ReadyClass::Retry);
-        let last = is_in_doubt.then(all).into_iter().flatten().filter(comes_last);
-        all().filter(move |lane| !comes_last(lane)).chain(last)
+        self.ready_priorities()
+            .flat_map(move |priority| self.classes().map(move |class| Lane { priority, class }))
     }
 
     pub(super) fn reset_turns(&mut self) {

@@ -281,8 +281,9 @@ mod tests {
             arrival_time: ArrivalTime(10),
             circuit: Circuit {
                 failures: 11,
-                first_failure_at: Timestamp(12),
-                successes: 13,
+                failing_since: Some(Timestamp(12)),
+                succeeded_at: Timestamp(13),
+                has_retry_succeeded: true,
                 closed_at: Timestamp(14),
                 open: Some(open),
             },
@@ -299,7 +300,7 @@ mod tests {
             &[2, 3, 100, 2, 2, 10, 1],          // delayed runs
             &[1, 3, 2, 1, b'x', 0xac, 2, 1, b'y', 64, 0], // ledger
             &[1, 1, b'n', 10],                  // quota namespace, arrival time
-            &[11, 12, 13, 14, 1, 15, 1, 16, 17], // circuit
+            &[11, 1, 12, 13, 1, 14, 1, 15, 1, 16, 17], // circuit
         ];
         let bytes = encode_queue(&record);
         assert_eq!(bytes, golden.concat());

@@ -118,6 +118,13 @@ class BothApis(Case):
         self.send_to_group(url, "g", "bad", *"abcde")
         for _ in range(2):
             self.assertEqual(len(self.receive(url, VisibilityTimeout=0)), 6)
+        self.assertEqual(self.cluster.json("queue", "show", short(url))["circuit_state"], "closed")
+        # Only the success of another message shows that this is no outage.
+        held = self.receive(url, WaitTimeSeconds=20)
+        self.send_to_group(url, "h", "good")
+        self.delete(url, self.receive_one(url))
+        for message in reversed(held):
+            self.change(url, message, 0)
         self.assertEqual(self.receive_one(dead)["Body"], "bad")
         self.assertEqual(bodies(self.receive(url)), list("abcde"))
 
