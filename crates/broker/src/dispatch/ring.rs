@@ -199,11 +199,11 @@ impl ConsumerRing {
         match end {
             // A crash makes suspects of all that a consumer holds, so it should hold little while one is near.
             LeaseEnd::Settled | LeaseEnd::Failed if !was_in_crash && !self.limits_prefetch => {
-                slot.prefetch.on_settled(held_for)
+                slot.prefetch.on_settled(held_for);
             }
             LeaseEnd::Unstarted => slot.prefetch.on_returned(),
             LeaseEnd::Settled | LeaseEnd::Failed | LeaseEnd::Expired | LeaseEnd::TimedOut => {
-                slot.prefetch.reset()
+                slot.prefetch.reset();
             }
             LeaseEnd::Revoked | LeaseEnd::Released | LeaseEnd::Deleted => {}
         }
@@ -235,7 +235,7 @@ impl ConsumerRing {
             LeaseEnd::Settled => self.workers.on_success(worker),
             // A polling worker that is dead gets nothing anyway.
             LeaseEnd::Expired if ended.receiver.is_none() => {
-                self.workers.on_expiry(worker, ended.receipt.sequence)
+                self.workers.on_expiry(worker, ended.receipt.sequence);
             }
             LeaseEnd::Failed if self.has_single_active => self.workers.on_success(worker),
             LeaseEnd::Failed | LeaseEnd::Expired | LeaseEnd::TimedOut if !self.has_single_active => {

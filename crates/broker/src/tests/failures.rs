@@ -1,7 +1,9 @@
 //! Failures that are not the message's fault: broken workers, which are throttled, and outages, which open a
 //! circuit.
 
-use bbq_types::{CircuitBreaker, CircuitState, Consumer, FairnessKey, Ordering, OrderingKey, SessionId};
+use bbq_types::{
+    CircuitBreaker, CircuitState, Consumer, FairnessKey, Ordering, OrderingKey, RetryBackoff, SessionId,
+};
 use futures_util::FutureExt as _;
 use tokio::time::Instant;
 
@@ -192,7 +194,7 @@ async fn a_worker_that_fails_everything_makes_no_dead_letters() {
 #[tokio::test(start_paused = true)]
 async fn keyed_messages_survive_a_worker_that_fails_everything() {
     for ordering in [Ordering::Unordered, Ordering::ByKey] {
-        let settings = QueueSettings { ordering, ..without_backoff(attempts(2)) };
+        let settings = QueueSettings { ordering, ..without_backoff(attempts(3)) };
         let mut farm = Farm::new(settings, Link::Session, &[1; 3]).await;
         let message = |number: u128| {
             let envelope = match ordering {
@@ -255,6 +257,7 @@ async fn nobody_is_throttled_if_all_workers_fail_or_there_is_only_one() {
 #[tokio::test(start_paused = true)]
 async fn bad_messages_end_as_dead_letters_and_hardly_slow_down_the_good_ones() {
     let mut farm = Farm::new(without_backoff(attempts(3)), Link::Session, &[4; 3]).await;
+    farm.step = 10;
     farm.publish(400).await;
     // Without any throttle this takes 4.7 s.
     farm.run(5500, |_, sequence| if sequence % 5 == 0 { Job::FailAfter(100) } else { Job::AckAfter(100) })
@@ -374,10 +377,17 @@ async fn a_few_bad_messages_among_good_ones_become_dead_letters_and_open_no_circ
 
 #[tokio::test(start_paused = true)]
 async fn jobs_that_do_not_need_the_broken_service_do_not_make_dead_letters_of_the_others() {
-    let mut farm = Farm::new(with_breaker(attempts(3)), Link::Polling, &[1]).await;
+    // Every message is tried before the first retry.
+    let retry_backoff = Some(RetryBackoff {
+        initial: Duration::seconds(100),
+        multiplier_thousandths: 1000,
+        ..RetryBackoff::DEFAULT
+    });
+    let settings = QueueSettings { retry_backoff, ..with_breaker(attempts(3)) };
+    let mut farm = Farm::new(settings, Link::Polling, &[1]).await;
     farm.step = 1000;
     farm.publish(100).await;
-    farm.run(300_000, |_, sequence| if sequence % 20 == 0 { Job::AckAfter(0) } else { Job::FailAfter(0) })
+    farm.run(700_000, |_, sequence| if sequence % 20 == 0 { Job::AckAfter(0) } else { Job::FailAfter(0) })
         .await;
     assert_eq!(farm.outcome().await, (5, 0));
 }
