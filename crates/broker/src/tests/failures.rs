@@ -55,12 +55,17 @@ impl Farm {
     async fn new(settings: QueueSettings, link: Link, slots: &[u32]) -> Self {
         let clock = hold_clock();
         let dir = tempfile::tempdir().unwrap();
-        let rig = Rig::on_paused_clock(
-            &FaultyDisk::default(),
-            dir.path(),
-            &BrokerSettings::default(),
-            Instant::now(),
-        );
+        // Without checkpoints, no delivery waits for a disk read while the clock moves on.
+        let options = StoreOptions {
+            checkpoint_interval_ms: 3_600_000,
+            scrub_bytes_per_second: 0,
+            ..StoreOptions::default()
+        };
+        let started = Instant::now();
+        let wall = move || 1_780_000_000_000_000 + u64::try_from(started.elapsed().as_micros()).unwrap();
+        let opened = Rig::store(dir.path(), &options);
+        let (handle, broker) = start_with_clock(Box::new(wall), opened, BrokerSettings::default()).unwrap();
+        let rig = Rig { handle, task: tokio::spawn(broker.run()) };
         let queue = rig.create(QueueSettings { lease_duration: Duration::seconds(3600), ..settings }).await;
         let worker = |&slots: &u32| Worker { link, slots, stream: None, running: Vec::new(), calls: 0 };
         let workers = slots.iter().map(worker).collect();
@@ -81,8 +86,8 @@ impl Farm {
 
     /// The numbers of acked messages and of dead letters.
     async fn outcome(&self) -> (u64, u64) {
-        let activity = self.view().await.activity;
-        (activity.acked, activity.dead_lettered)
+        let QueueView { activity, depth, .. } = self.view().await;
+        (activity.acked, activity.dead_lettered + depth.dead)
     }
 
     async fn throttled(&self) -> Vec<String> {
