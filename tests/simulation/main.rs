@@ -3,14 +3,12 @@
 //!
 //! The tests are in `seeds.rs`. They run four simulations: a whole broker (`world`), journal truncation,
 //! replica truncation, and a Raft cluster. `life_cycle` is a fifth, with its own tests.
-//! `engine_model` compares the engine with a reference model.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod clients;
 mod clocks;
 mod disk;
-mod engine_model;
 mod entries;
 mod faults;
 mod incarnation;

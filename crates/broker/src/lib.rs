@@ -33,8 +33,6 @@ pub mod fuzzing;
 mod gauges;
 mod history;
 mod inbox;
-#[cfg(any(test, feature = "test-util"))]
-pub mod interpreter;
 mod leases;
 mod limits;
 mod maintenance;
@@ -61,13 +59,10 @@ pub use bbq_store::Backup;
 pub use bbq_types::Credit;
 pub use clock::{ClockView, WallClock, wall as wall_clock};
 pub use cron::{CronSchedule, MissedPolicy, NamedSchedule, ScheduleSpec, Timetable, TimetableError};
-pub use dispatch::consumers::QueueConsumers;
 pub use dispatch::delivery::{
     DELIVERY_OVERHEAD, Delivery, LeaseGuard, RESPONSE_BYTES_MAX, SendPermit, Subscription, SubscriptionEvent,
 };
-pub use dispatch::ring::{ConsumerRing, NewConsumer};
 pub use dispatch::unsent::UnsentCounters;
-pub use dispatch::{MessageSource, PassInput, PassPlan, plan_pass};
 pub use error::{BrokerError, Stopped};
 pub use history::{HISTORY_INTERVAL, HistoryPoint, StatsHistory};
 pub use inbox::Handle;
@@ -87,8 +82,10 @@ pub use types::{
     Precondition, QueueView, Receipts, Routed, RunMode, SelectedMessage, Settlement, Submission, Target,
     TopicResult, TopicView, UpdatedQueue, Waiting,
 };
-pub use usage::{Activity, RemainingCapacity};
+pub use usage::Activity;
 
+#[cfg(test)]
+mod interpreter;
 #[cfg(test)]
 mod scripts;
 #[cfg(test)]

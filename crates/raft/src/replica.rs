@@ -429,7 +429,8 @@ impl Replica {
 }
 
 /// A testing aid (`broker.state_hashes`): writes a line `index hash` with the state's hash after each entry,
-/// including replayed ones. Lines with the same index must have the same hash.
+/// including replayed ones. Lines with the same index must have the same hash. A debug build also checks the
+/// engine's invariants.
 struct HashLog(File);
 
 impl HashLog {
@@ -438,6 +439,9 @@ impl HashLog {
     }
 
     fn record(&mut self, index: u64, engine: &Engine) -> io::Result<()> {
+        if cfg!(debug_assertions) {
+            engine.verify();
+        }
         let mut hasher = Xxh3::new();
         engine.digest(&mut hasher);
         let line = format!("{index} {:016x}\n", hasher.finish());

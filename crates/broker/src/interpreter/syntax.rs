@@ -1,16 +1,30 @@
-//! Parsing and formatting for scripts, and the mapping between their names and the engine's ids.
+//! The words of scripts: times, messages, settings and the names of errors.
 
-use std::collections::{BTreeMap, HashMap};
+use std::num::NonZeroU32;
 
-use bbq_engine::GrantedLease;
+use bbq_engine::TRACKED_BYTES;
 use bbq_types::{
-    Attempt, Attributes, Content, DeduplicationId, DeliveryMode, Durability, Duration, Envelope, Epoch,
-    LeaseOwnerId, LeaseRef, Ordering, Overflow, Priority, QueueId, QueueSettings, ReceiptFailure,
-    RetryBackoff, Sequence, SubQueue, Timestamp,
+    Attributes, Content, DeliveryMode, Durability, Duration, Envelope, Ordering, Overflow, Priority,
+    QueueSettings, ReceiptFailure, RetryBackoff,
 };
+use prost::Message as _;
+use xxhash_rust::xxh3::xxh3_128;
 
-pub fn split_words(text: &str) -> Vec<&str> {
-    text.split_whitespace().collect()
+use crate::{BrokerError, BrokerSettings};
+
+/// Splits `text` at whitespace, and expands a word like `a{1..3}&k` to `a1&k a2&k a3&k`.
+pub fn split_words(text: &str) -> Vec<String> {
+    let expand = |word: &str| {
+        let (prefix, rest) = word.split_once('{')?;
+        let (range, suffix) = rest.split_once('}')?;
+        let (first, last) = range.split_once("..")?;
+        Some((number(first)..=number(last)).map(|index| format!("{prefix}{index}{suffix}")).collect())
+    };
+    text.split_whitespace().flat_map(|word| expand(word).unwrap_or_else(|| vec![word.to_owned()])).collect()
+}
+
+pub fn number(word: &str) -> u32 {
+    word.parse().unwrap_or_else(|_| panic!("not a number: {word}"))
 }
 
 /// Joins `items` with spaces, or returns `none`.
@@ -28,6 +42,26 @@ pub fn failure_name(failure: ReceiptFailure) -> &'static str {
         ReceiptFailure::DeadLettered => "dead-lettered",
         ReceiptFailure::TimedOut => "timed-out",
     }
+}
+
+/// The result of a line whose call failed. An error without a short name is given in full.
+pub fn error_name(error: &BrokerError) -> String {
+    let name = match error {
+        BrokerError::NoQueue(_) => "no-queue",
+        BrokerError::NoTopic(_) => "no-topic",
+        BrokerError::NoBinding { .. } => "no-binding",
+        BrokerError::SettingsConflict(..) => "conflict",
+        BrokerError::NotEmpty(..) => "not-empty",
+        BrokerError::Cycle(_) => "cycle",
+        BrokerError::InUse { .. } => "in-use",
+        BrokerError::Full(..) => "full",
+        BrokerError::DeduplicationDisabled(_) | BrokerError::DelayNotSupported(_) => "unsupported",
+        BrokerError::TransactionIdReused(_) | BrokerError::SequenceReused(_) => "reused",
+        BrokerError::SequenceTooOld(_) => "too-old",
+        BrokerError::QueueBound { topic, .. } => return format!("bound to {topic}"),
+        other => return other.to_string(),
+    };
+    name.to_owned()
 }
 
 /// Parses `30s` or `500ms`.
@@ -50,50 +84,49 @@ pub fn format_duration(duration: Duration) -> String {
     }
 }
 
-/// The parsed messages of a publish.
-#[derive(Default)]
-pub(super) struct NewMessages {
-    pub(super) labels: Vec<String>,
-    pub(super) messages: Vec<Content>,
+/// A message of a publish.
+#[derive(Clone)]
+pub struct NewMessage {
+    pub label: String,
+    pub content: Content,
 }
 
-/// Parses `label[:size][!priority][@key][~delay][^ttl][=deduplication id]` for each word.
-/// The size defaults to the label's length, and is at least that of the envelope.
-pub(super) fn parse_messages(words: &[&str]) -> NewMessages {
-    let mut parsed = NewMessages::default();
-    for word in words {
-        let (word, id) = word.split_once('=').map_or((*word, None), |(word, id)| (word, Some(id)));
-        let (word, time_to_live) = word
-            .split_once('^')
-            .map_or((word, None), |(word, time_to_live)| (word, Some(parse_duration(time_to_live))));
-        let (word, delay) = word.split_once('~').map_or((word, None), |(word, delay)| (word, Some(delay)));
-        let (word, key) = word.split_once('@').map_or((word, None), |(word, key)| (word, Some(key)));
-        let (word, priority) =
-            word.split_once('!').map_or((word, None), |(word, priority)| (word, Some(priority)));
-        let (label, size) = match word.split_once(':') {
-            Some((label, size)) => (label, size.parse().expect("a size")),
-            None => (word, word.len()),
-        };
-        let hash = |id: &str| DeduplicationId::from(xxhash_rust::xxh3::xxh3_128(id.as_bytes()));
-        let number = priority.map_or(0, |number| number.parse().expect("a priority"));
-        let envelope = Envelope {
-            first_published_at: None,
-            deduplication: id.map(hash),
-            priority: Priority::new(number).expect("0 to 9"),
-            delay: delay.map_or(Duration::default(), parse_duration),
-            time_to_live,
-            key: key.map(|key| xxhash_rust::xxh3::xxh3_128(key.as_bytes()).into()),
-            fairness_key: None,
-        };
-        let size = size.saturating_sub(Content::new(&envelope, &[]).0.len());
-        parsed.labels.push(label.to_owned());
-        parsed.messages.push(Content::new(&envelope, &label.bytes().cycle().take(size).collect::<Vec<_>>()));
-    }
-    parsed
+/// Parses `label[:size][!priority][@ordering key][&fairness key][~delay][^ttl][=deduplication id]`.
+/// The size is the stored one, in bytes. It can be from 3 to 129 more than that of the envelope.
+pub fn parse_message(word: &str) -> NewMessage {
+    let mut label = word;
+    let mut take = |mark: char| {
+        let (rest, value) = label.split_once(mark)?;
+        label = rest;
+        Some(value)
+    };
+    let hash = |text: &str| xxh3_128(text.as_bytes());
+    // The fields are taken from the end of the word, so their order matters.
+    let envelope = Envelope {
+        deduplication: take('=').map(|id| hash(id).into()),
+        time_to_live: take('^').map(parse_duration),
+        delay: take('~').map(parse_duration).unwrap_or_default(),
+        fairness_key: take('&').map(|key| hash(key).into()),
+        key: take('@').map(|key| hash(key).into()),
+        priority: Priority::new(take('!').map_or(0, number)).expect("a priority from 0 to 9"),
+        ..Envelope::default()
+    };
+    // The body's tag and length take a byte each.
+    let overhead = Content::new(&envelope, &[]).size() + 2;
+    let length = take(':').map_or(1, |size| number(size) - overhead);
+    let message = Body { body: vec![b'.'; length as usize] }.encode_to_vec();
+    NewMessage { label: label.to_owned(), content: Content::new(&envelope, &message) }
+}
+
+/// A `bbq.v1.Message` with only its body.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Body {
+    #[prost(bytes = "vec", tag = "1")]
+    body: Vec<u8>,
 }
 
 /// Parses `+key=value` words.
-pub(super) fn attributes(words: &[&str]) -> Attributes {
+pub fn attributes(words: &[&str]) -> Attributes {
     let pair = |word: &&str| {
         let (key, value) = word.strip_prefix('+')?.split_once('=')?;
         Some((key.to_owned(), value.to_owned()))
@@ -147,6 +180,7 @@ pub fn apply_settings(settings: &mut QueueSettings, words: &[&str]) {
                 }
                 Some(("timeout", timeout)) => settings.processing_timeout = parse_duration(timeout),
                 Some(("delay", delay)) => settings.delay = parse_duration(delay),
+                Some(("per-key", leases)) => settings.max_in_flight_per_key = NonZeroU32::new(number(leases)),
                 Some(("backoff", terms)) => settings.retry_backoff = backoff(terms),
                 Some(_) => panic!("not a setting: {other}"),
                 None => settings.lease_duration = parse_duration(other),
@@ -167,120 +201,23 @@ fn backoff(terms: &str) -> Option<RetryBackoff> {
     }
 }
 
-/// The queues, messages and consumers that a script has named.
-#[derive(Debug, Default)]
-pub struct Names {
-    queues: HashMap<String, QueueId>,
-    labels: HashMap<String, (QueueId, Sequence)>,
-    messages: BTreeMap<(QueueId, Sequence), Published>,
-    epochs: BTreeMap<(QueueId, Sequence, Attempt), Epoch>,
-    lease_owners: HashMap<String, LeaseOwnerId>,
-}
-
-/// A script's record of a message that it published or moved.
-#[derive(Debug)]
-pub struct Published {
-    /// The message's name in the script.
-    pub label: String,
-    pub at: Timestamp,
-    pub content: Content,
-    pub sub_queue: SubQueue,
-    /// The queue that it was moved from.
-    pub source: Option<String>,
-}
-
-impl Names {
-    /// Binds `name` to a newly created queue.
-    pub fn created(&mut self, name: &str, queue: QueueId) {
-        self.queues.insert(name.to_owned(), queue);
-    }
-
-    /// Records a stored message.
-    pub fn published(&mut self, queue: QueueId, sequence: Sequence, message: Published) {
-        let twice = self.labels.insert(message.label.clone(), (queue, sequence));
-        assert_eq!(twice, None, "there are two messages {}", message.label);
-        self.messages.insert((queue, sequence), message);
-    }
-
-    /// Records the epoch of an attempt, for receipts that do not name one.
-    pub fn granted(&mut self, queue: QueueId, granted: GrantedLease, epoch: Epoch) {
-        self.epochs.insert((queue, granted.sequence, granted.attempt), epoch);
-    }
-
-    /// Forgets the lease owners, whose ids start again in each epoch.
-    pub fn restarted(&mut self) {
-        self.lease_owners.clear();
-    }
-
-    /// The latest queue of that name.
-    pub fn queue(&self, name: &str) -> QueueId {
-        *self.queues.get(name).unwrap_or_else(|| panic!("no line made a queue {name}"))
-    }
-
-    /// The name that a queue was created with.
-    pub fn queue_name(&self, queue: QueueId) -> &str {
-        let known = self.queues.iter().find(|&(_, &id)| id == queue);
-        known.map(|(name, _)| name.as_str()).expect("a line made the queue")
-    }
-
-    /// The id of the consumer `name` in this epoch. Assigned on first use.
-    pub fn lease_owner(&mut self, name: &str) -> LeaseOwnerId {
-        let next = LeaseOwnerId(self.lease_owners.len() as u64 + 1);
-        *self.lease_owners.entry(name.to_owned()).or_insert(next)
-    }
-
-    /// The inverse of [`Self::lease_owner`].
-    pub fn owner_name(&self, lease_owner: LeaseOwnerId) -> &str {
-        let known = self.lease_owners.iter().find(|&(_, &id)| id == lease_owner);
-        known.map_or("nobody", |(name, _)| name)
-    }
-
-    pub fn published_as(&self, queue: QueueId, sequence: Sequence) -> Option<&Published> {
-        self.messages.get(&(queue, sequence))
-    }
-
-    pub fn size(&self, queue: QueueId, sequence: Sequence) -> u32 {
-        self.messages[&(queue, sequence)].content.size()
-    }
-
-    /// The messages that were published to `queue`, starting at `from`.
-    pub fn published_from(
-        &self,
-        queue: QueueId,
-        from: Sequence,
-    ) -> impl Iterator<Item = (Sequence, &Published)> {
-        let range = (queue, from)..=(queue, Sequence(u64::MAX));
-        self.messages.range(range).map(|(&(_, sequence), message)| (sequence, message))
-    }
-
-    pub fn label(&self, queue: QueueId, sequence: Sequence) -> String {
-        self.messages[&(queue, sequence)].label.clone()
-    }
-
-    /// Formats `label#attempt`.
-    pub fn receipt(&self, queue: QueueId, granted: GrantedLease) -> String {
-        format!("{}#{}", self.messages[&(queue, granted.sequence)].label, granted.attempt.0)
-    }
-
-    /// Parses `label` or `queue/sequence`.
-    pub fn message(&self, word: &str) -> (QueueId, Sequence) {
-        match word.rsplit_once('/') {
-            Some((queue, sequence)) => (self.queue(queue), Sequence(sequence.parse().expect("a sequence"))),
-            None => *self.labels.get(word).unwrap_or_else(|| panic!("no line published {word}")),
+/// Applies settings of the broker. `reconnect:3s` and `grace:15s` are its waits for a session. The others are
+/// numbers of messages: `leases:4` can be leased at once, `resident:0` may wait in memory before they are paged
+/// out, and `page:2` fit a page.
+pub fn apply_broker_settings(settings: &mut BrokerSettings, words: &[&str]) {
+    let bytes_of = |messages| u64::from(number(messages)) * TRACKED_BYTES;
+    for word in words {
+        match word.split_once(':') {
+            Some(("reconnect", wait)) => settings.session_reconnect_ms = parse_duration(wait).0,
+            Some(("grace", wait)) => settings.session_grace_ms = parse_duration(wait).0,
+            // A lone caller's fair share is half of the limit.
+            Some(("leases", messages)) => settings.tracked_bytes_max = 2 * bytes_of(messages),
+            Some(("resident", messages)) => {
+                settings.paging_threshold_bytes = bytes_of(messages);
+                settings.paging_target_bytes_min = bytes_of(messages);
+            }
+            Some(("page", messages)) => settings.page_out_messages_max = number(messages) as usize,
+            _ => panic!("not a setting of the broker: {word}"),
         }
-    }
-
-    /// Parses `message#attempt[@epoch]`. The epoch defaults to that of the attempt, or to `now` if there was
-    /// no such attempt.
-    pub fn lease_ref(&self, word: &str, now: Epoch) -> (QueueId, LeaseRef) {
-        let (message, attempt) = word.split_once('#').expect("message#attempt");
-        let (queue, sequence) = self.message(message);
-        let (attempt, epoch) = match attempt.split_once('@') {
-            Some((attempt, epoch)) => (attempt, Some(Epoch(epoch.parse().expect("an epoch")))),
-            None => (attempt, None),
-        };
-        let attempt = Attempt(attempt.parse().expect("an attempt"));
-        let granted = self.epochs.get(&(queue, sequence, attempt)).copied();
-        (queue, LeaseRef { sequence, attempt, epoch: epoch.or(granted).unwrap_or(now) })
     }
 }

@@ -1,10 +1,5 @@
 //! Administration: creating, updating, purging and deleting queues, and operating on single messages.
 
-use std::str::FromStr;
-
-use bbq_engine::{Effects, Engine};
-use bbq_types::{Command, Duration, QueueName, QueueSettings, Timestamp};
-
 use crate::interpreter::check;
 
 #[test]
@@ -23,11 +18,12 @@ fn creating_a_queue_is_idempotent() {
 fn purge_keeps_leased_messages() {
     check(
         "queue q
-         publish q a:1 b:2 c:4 d:8 e:16
+         publish q a:3 b:6 c:12 d:24 e:48
          lease q 3 -> a#1 b#1 c#1
          nack b#1
          purge q   -> 3 gone
-         depth q   -> 0 ready 2 leased 5 bytes
+         depth q   -> 0 ready 2 leased
+         bytes q   -> 15
          ready q   -> none
          ack b#1
          nack b#1  -> gone
@@ -51,7 +47,7 @@ fn messages_released_after_a_purge_are_ready() {
          purge q        -> 2 gone
          purge q        -> 0 gone
          restart        -> 0 released
-         depth q        -> 0 ready 0 leased 0 bytes",
+         depth q        -> 0 ready 0 leased",
     );
 }
 
@@ -83,7 +79,6 @@ fn a_deleted_queue_leaves_nothing_behind() {
          nack a#1
          delete q       -> 4 gone
          deadline       -> 30s
-         release q s    -> 0 released
          release p s    -> 1 released
          deadline       -> none
          advance 100s
@@ -93,7 +88,7 @@ fn a_deleted_queue_leaves_nothing_behind() {
          lease q        -> no-queue
          depth q        -> no-queue
          restart        -> 0 released
-         depth p        -> 1 ready 0 leased 1 bytes",
+         depth p        -> 1 ready 0 leased",
     );
 }
 
@@ -105,13 +100,13 @@ fn a_recreated_queue_is_a_new_queue() {
          lease q   -> a#1
          delete q  -> 2 gone
          queue q 5s
-         depth q   -> 0 ready 0 leased 0 bytes
-         ack a#1   -> no-queue
+         depth q   -> 0 ready 0 leased
+         ack a#1   -> invalid
          ack q/1#1 -> invalid
          publish q c
          lease q   -> c#1
          deadline  -> 5s
-         ack a#1   -> no-queue
+         ack a#1   -> invalid
          ack c#1",
     );
 }
@@ -127,8 +122,8 @@ fn queue_ids_are_not_reused_after_a_restart() {
          queue q
          publish q b
          lease q  -> b#1
-         ack a#1  -> no-queue
-         depth q  -> 0 ready 1 leased 1 bytes",
+         ack a#1  -> invalid
+         depth q  -> 0 ready 1 leased",
     );
 }
 
@@ -139,50 +134,13 @@ fn queues_are_independent() {
          queue p at-most-once
          publish q a b
          publish p c d
-         lease q  -> a#1
-         lease p  -> c#1
-         purge p  -> 1 gone
-         delete p -> 0 gone
-         ready q  -> b
+         lease q   -> a#1
+         receive p -> c#1
+         purge p   -> 1 gone
+         delete p  -> 0 gone
+         ready q   -> b
          ack a#1
-         depth q  -> 1 ready 0 leased 1 bytes",
-    );
-}
-
-#[test]
-fn queues_are_listed_in_name_order_from_a_starting_point() {
-    let mut engine = Engine::default();
-    for name in ["b", "team/a", "a", "c"] {
-        let name = QueueName::from_str(name).unwrap();
-        let command = Command::CreateQueue { name, settings: QueueSettings::default() };
-        engine.apply(Timestamp(1), command, &mut Effects::default());
-    }
-    let from =
-        |first| engine.queues_from(first).map(|queue| queue.record().name.as_str()).collect::<Vec<_>>();
-    assert_eq!(from(""), ["a", "b", "c", "team/a"]);
-    assert_eq!(from("b"), ["b", "c", "team/a"]);
-    assert_eq!(from("bb"), ["c", "team/a"]);
-    assert_eq!(from("z"), [""; 0]);
-}
-
-#[test]
-#[should_panic(expected = "time went back")]
-fn time_does_not_go_back() {
-    let mut engine = Engine::default();
-    engine.apply(
-        Timestamp(2),
-        Command::StartEpoch { limit: u32::MAX, grace: Duration::default() },
-        &mut Effects::default(),
-    );
-    engine.apply(
-        Timestamp(2),
-        Command::StartEpoch { limit: u32::MAX, grace: Duration::default() },
-        &mut Effects::default(),
-    );
-    engine.apply(
-        Timestamp(1),
-        Command::StartEpoch { limit: u32::MAX, grace: Duration::default() },
-        &mut Effects::default(),
+         depth q   -> 1 ready 0 leased",
     );
 }
 
@@ -194,11 +152,10 @@ fn a_paused_queue_accepts_publishes_but_delivers_nothing() {
          lease q       -> a#1
          update q paused
          lease q       -> none
-         grant q b     -> none
          publish q c
          nack a#1
          extend 5s a#1 -> expired
-         depth q       -> 3 ready 0 leased 3 bytes
+         depth q       -> 3 ready 0 leased
          update q resumed
          lease q 3     -> a#2 b#1 c#1
          update q paused
@@ -213,16 +170,16 @@ fn ordering_and_delivery_mode_change_only_while_the_queue_is_empty() {
     check(
         "queue q
          publish q a
-         update q fifo         -> not-empty
-         update q at-most-once -> not-empty
+         update q fifo                         -> not-empty
+         update q at-most-once                 -> not-empty
          update q attempts:3 buffered 5s
-         lease q               -> a#1
-         deadline              -> 5s
-         update q fifo         -> not-empty
+         lease q                               -> a#1
+         deadline                              -> 5s
+         update q fifo                         -> not-empty
          ack a#1
-         update q fifo at-most-once
-         queue q fifo at-most-once attempts:3 buffered 5s -> exists
-         queue q               -> conflict",
+         update q fifo at-most-once attempts:0
+         queue q fifo at-most-once buffered 5s -> exists
+         queue q                               -> conflict",
     );
 }
 
@@ -239,7 +196,7 @@ fn other_settings_apply_from_their_next_use() {
          lease q         -> a#3
          update q attempts:1 backoff:1s:1000:1s
          nack a#3
-         depth q         -> 0 ready 0 leased 0 bytes
+         depth q         -> 0 ready 0 leased
          delete q        -> 0 gone
          update q paused -> no-queue",
     );
@@ -253,16 +210,16 @@ fn a_single_active_consumer_gets_everything_until_it_leaves() {
          join q t 9 messages
          join q u 9 messages
          publish q a b c
-         dispatch q  -> s:a#1 s:b#1
-         dispatch q  -> none
+         delivered q -> s:a#1 s:b#1
+         delivered q -> none
          ack a#1
-         dispatch q  -> s:c#1
+         delivered q -> s:c#1
          publish q d
          release q s -> 2 released
-         dispatch q  -> t:b#2 t:c#2 t:d#1
+         delivered q -> t:b#2 t:c#2 t:d#1
          release q u -> 0 released
          release q t -> 3 released
-         dispatch q  -> none",
+         delivered q -> none",
     );
 }
 
@@ -273,7 +230,7 @@ fn deleted_messages_are_not_delivered() {
          publish q a b c d e
          remove q b d -> 2 gone
          remove q b   -> 0 gone
-         depth q      -> 3 ready 0 leased 3 bytes
+         depth q      -> 3 ready 0 leased
          ready q      -> a c e
          restart      -> 0 released
          lease q 5    -> a#1 c#1 e#1
@@ -289,7 +246,6 @@ fn a_leased_message_can_be_deleted() {
          publish q a b c
          lease q 2  -> a#1 b#1
          remove q a -> 1 gone
-         ended      -> s:1
          ack a#1
          nack b#1
          lease q 2  -> b#2 c#1",
@@ -319,13 +275,11 @@ fn purge_and_overflow_clean_up_tombstones() {
         "queue q max:3 drop-oldest
          publish q a b c
          remove q b -> 1 gone
-         publish q d
-         drop q 1   -> 1 gone
-         ready q    -> c d
+         publish q d e
+         ready q    -> c d e
          remove q d -> 1 gone
-         publish q e
          purge q    -> 2 gone
-         depth q    -> 0 ready 0 leased 0 bytes
+         depth q    -> 0 ready 0 leased
          restart    -> 0 released
          publish q f
          lease q    -> f#1",
@@ -337,8 +291,8 @@ fn promoting_a_message_ends_its_delay() {
     check(
         "queue q
          publish q a~10s b
-         promote q a b -> 1 released
-         ready q       -> a#0 b",
+         promote q a b -> 1 promoted
+         ready q       -> a b",
     );
 }
 
@@ -348,12 +302,12 @@ fn redriving_one_dead_letter_leaves_the_others() {
         "queue d
          queue q dead:d
          publish q a b c
-         lease q 3         -> a#1 b#1 c#1
+         lease q 3    -> a#1 b#1 c#1
          nack dead a#1 b#1 c#1
-         dead-letter q     -> a' b' c'
-         redrive-only d b' -> b''
-         ready d           -> a' c'
-         ready q           -> b''
-         redrive-only d b' -> none",
+         ready d      -> a' b' c'
+         redrive d b' -> b''
+         ready d      -> a' c'
+         ready q      -> b''
+         redrive d b' -> none",
     );
 }

@@ -1,23 +1,24 @@
 //! Crashes: sessions that do not return, and how the message that caused them is narrowed down.
 //!
-//! `detach q s%x 0s` followed by `advance 0s` is a crash of session `x`.
+//! `release q s%x` is a crash of session `x`, unless the script lets the broker wait with `reconnect:`.
 
 use crate::interpreter::check;
 
 /// Lines in which two consumers in a row lease `count` messages of `q` and crash. That makes them suspects.
 fn two_crashes(count: usize) -> String {
-    format!("lease q {count} by w%w -> ?\n detach q w%w 0s\n advance 0s\n").repeat(2)
+    format!("lease q {count} by w%w -> ?\n release q w%w\n").repeat(2)
 }
 
 #[test]
 fn one_crash_costs_nothing_and_delays_nothing() {
     check(
-        "queue q defaults attempts:1
+        "restart reconnect:3s
+         queue q defaults attempts:1
          publish q a b c
          lease q 2 by s%x -> a#1 b#1
-         detach q s%x 3s  -> 2 detached
+         release q s%x    -> 0 released
          advance 2999ms
-         depth q          -> 1 ready 2 leased 3 bytes
+         depth q          -> 1 ready 2 leased
          advance 1ms
          crashes a        -> 1
          uncounted a      -> 1
@@ -32,8 +33,7 @@ fn a_crash_counts_for_the_only_message_that_the_session_held() {
         "queue q attempts:1 keep-dead
          publish q a
          lease q by s%x -> a#1
-         detach q s%x 0s
-         advance 0s
+         release q s%x
          reason a       -> max_attempts",
     );
 }
@@ -45,13 +45,13 @@ fn a_consumer_holds_one_suspect_beside_its_other_messages() {
          publish q a b c d e
          {}
          join q s
-         dispatch q -> s:a#3 s:d#1 s:e#1
+         delivered q -> s:a#3 s:d#1 s:e#1
          join q t
-         dispatch q -> t:b#3
+         delivered q -> t:b#3
          ack d#1 e#1
-         dispatch q -> none
+         delivered q -> none
          ack a#3
-         dispatch q -> s:c#3",
+         delivered q -> s:c#3",
         two_crashes(3)
     ));
 }
@@ -61,13 +61,10 @@ fn a_busy_consumer_gets_a_suspect_without_being_drained() {
     check(&format!(
         "queue q
          publish q long a b
-         join q s 3 messages
-         grant q long by other -> long#1
+         lease q by s   -> long#1
          {}
-         nack unstarted long#1
-         grant q long by s     -> long#2
          publish q c
-         dispatch q            -> s:a#3 s:c#1",
+         lease q 9 by s -> a#3 c#1",
         two_crashes(2)
     ));
 }
@@ -80,15 +77,13 @@ fn only_the_suspect_is_charged_for_a_crash_and_waits_for_its_backoff() {
          {}
          ack a#2
          lease q 9 by s%x -> killer#3 b#1 c#1
-         detach q s%x 0s
-         advance 0s
+         release q s%x
          uncounted killer -> 2
          uncounted b      -> 1
          ready q          -> b#1 c#1
          advance 5s
          lease q 9 by t%y -> killer#4 b#2 c#2
-         detach q t%y 0s
-         advance 0s
+         release q t%y
          reason killer    -> max_attempts
          uncounted b      -> 2
          ready q          -> b#2 c#2",
@@ -102,13 +97,15 @@ fn a_nack_or_a_snooze_clears_the_suspicion_and_an_unstarted_return_does_not() {
         "queue q
          publish q a b c
          {}
-         grant q a b c -> a#3 b#3 c#3
+         lease q by s -> a#3
+         lease q by t -> b#3
+         lease q by u -> c#3
          nack a#3
          snooze 0s b#3
          nack unstarted c#3
-         crashes a     -> 0
-         crashes b     -> 0
-         crashes c     -> 2",
+         crashes a    -> 0
+         crashes b    -> 0
+         crashes c    -> 2",
         two_crashes(3)
     ));
 }
@@ -121,7 +118,6 @@ fn nothing_of_the_same_order_is_leased_behind_a_suspect() {
          {}
          crashes b      -> 0
          lease q 9 by s -> a#3
-         grant q b by s -> none
          ack a#3
          lease q 9 by s -> b#5",
         two_crashes(2)
@@ -131,9 +127,10 @@ fn nothing_of_the_same_order_is_leased_behind_a_suspect() {
          publish q a1@a b1@b
          {}
          publish q a2@a c1@c
-         lease q 9 by s  -> a1#3 c1#1
-         grant q a2 by s -> none
-         lease q 9 by t  -> b1#3",
+         lease q 9 by s -> ?
+         leased q a     -> 1
+         leased q c     -> 1
+         lease q 9 by t -> b1#3",
         two_crashes(2)
     ));
 }
@@ -144,8 +141,7 @@ fn a_crash_is_held_only_against_the_first_message_of_each_key() {
         "queue q by-key
          publish q a1@a a2@a b1@b
          lease q 3 by s%x -> a1#1 a2#1 b1#1
-         detach q s%x 0s
-         advance 0s
+         release q s%x
          crashes a1       -> 1
          crashes a2       -> 0
          crashes b1       -> 1
@@ -161,11 +157,9 @@ fn a_suspect_takes_turns_with_new_messages() {
          {}
          ack a#2
          lease q by s%x -> killer#3
-         detach q s%x 0s
-         advance 0s
+         release q s%x
          lease q by s%x -> killer#4
-         detach q s%x 0s
-         advance 0s
+         release q s%x
          lease q by s%x -> b#1",
         two_crashes(2)
     ));
@@ -186,64 +180,54 @@ fn suspicion_survives_a_restart() {
 #[test]
 fn a_restart_during_the_wait_is_no_crash() {
     check(
-        "queue q attempts:1
+        "restart reconnect:3s
+         queue q attempts:1
          publish q a
-         lease q by s%x      -> a#1
-         detach q s%x 3s
-         restart waiting 15s -> 0 released
+         lease q by s%x    -> a#1
+         release q s%x
+         restart grace:15s -> 0 released
          advance 14s
-         depth q             -> 0 ready 1 leased 1 bytes
+         depth q           -> 0 ready 1 leased
          advance 1s
-         crashes a           -> 0
-         ready q             -> a#1",
+         crashes a         -> 0
+         ready q           -> a#1",
     );
 }
 
 #[test]
 fn a_stream_that_the_server_ended_is_no_crash() {
     check(
-        "queue q defaults attempts:1
+        "restart grace:15s
+         queue q defaults attempts:1
          publish q a
-         lease q by s%x -> a#1
-         detach q s%x 15s uncounted
+         lease q by s%x          -> a#1
+         release q s%x uncounted -> 0 released
          advance 15s
-         crashes a      -> 0
-         failure a      -> none
-         ready q        -> a#1",
+         crashes a               -> 0
+         failure a               -> none
+         ready q                 -> a#1",
     );
 }
 
 #[test]
 fn a_wait_never_lengthens_a_lease() {
     check(
-        "queue q 30s
+        "restart reconnect:600s
+         queue q 30s
          publish q a
          lease q by s%x -> a#1
-         detach q s%x 600s
+         release q s%x
          deadline       -> 30s",
-    );
-}
-
-#[test]
-fn a_session_can_be_detached_in_steps() {
-    check(
-        "queue q attempts:1
-         publish q a b c
-         lease q 3 by s%x        -> a#1 b#1 c#1
-         detach q s%x 3s up to 2 -> 2 detached
-         detach q s%x 3s up to 2 -> 1 detached
-         detach q s%x 3s up to 2 -> 0 detached
-         advance 3s
-         ready q                 -> a#1 b#1 c#1",
     );
 }
 
 #[test]
 fn a_session_that_reconnects_three_times_stays_on_its_first_attempt() {
     let reconnect =
-        |from: &str, to: &str| format!("detach q {from} 3s\n advance 2s\n resume q {to} a#1\n advance 9s");
+        |from: &str, to: &str| format!("release q {from}\n advance 2s\n resume q {to} a#1\n advance 9s");
     check(&format!(
-        "queue q 600s attempts:3
+        "restart reconnect:3s
+         queue q 600s attempts:3
          publish q a
          lease q by s%x -> a#1
          {}
@@ -262,10 +246,11 @@ fn a_session_that_reconnects_three_times_stays_on_its_first_attempt() {
 #[test]
 fn a_session_that_returns_after_the_wait_gets_back_what_nobody_else_got_and_pays_nothing() {
     check(
-        "queue q
+        "restart reconnect:3s
+         queue q
          publish q a b
          lease q 2 by s%x     -> a#1 b#1
-         detach q s%x 3s
+         release q s%x
          advance 9s
          lease q by rival     -> a#2
          resume q t%x a#1 b#1 -> superseded ok
@@ -283,8 +268,7 @@ fn a_session_that_returns_after_a_restart_and_its_grace_period_gets_its_messages
         "queue q fifo
          publish q a b
          lease q by s%x   -> a#1
-         restart          -> 0 released
-         end sessions     -> 1 released
+         restart          -> 1 released
          resume q t%x a#1
          uncounted a      -> 0
          lease q by rival -> none

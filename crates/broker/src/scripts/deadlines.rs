@@ -12,7 +12,7 @@ fn a_late_extension_restores_the_lease_and_refunds_the_attempt() {
          advance 5s
          failure a  -> s: the lease expired
          extend 9s a#1
-         depth q    -> 0 ready 1 leased 1 bytes
+         depth q    -> 0 ready 1 leased
          failure a  -> none
          deadline   -> 9s
          advance 9s
@@ -40,45 +40,31 @@ fn a_late_nack_replaces_the_expiry() {
 }
 
 #[test]
-fn a_lease_can_be_extended_after_its_deadline_before_the_timer_fires() {
-    check(
-        "queue q attempts:1
-         publish q a
-         lease q 1s -> a#1
-         wait 2s
-         extend 9s a#1
-         timers 9   -> 0 expired",
-    );
-}
-
-#[test]
 fn a_restored_lease_uses_credit_again() {
     check(
-        "queue q
+        "queue q backoff:60s:1000:60s
          join q s 1 messages
-         publish q a b
-         dispatch q -> s:a#1
+         publish q a
+         delivered q -> s:a#1
          advance 30s
          extend 9s a#1
-         dispatch q -> none
+         publish q b
+         delivered q -> none
          ack a#1
-         dispatch q -> s:b#1",
+         delivered q -> s:b#1",
     );
 }
 
-/// Lease owner ids start again in each epoch, so `s%x` and `t` have the same one.
 #[test]
 fn a_lease_that_is_restored_after_a_restart_does_not_go_to_another_stream() {
     check(
         "queue q fifo
          publish q a b
          lease q by s%x -> a#1
-         restart        -> 0 released
-         end sessions   -> 1 released
-         join q t
+         restart        -> 1 released
          extend 9s a#1
-         end sessions   -> 0 released
-         dispatch q     -> none
+         join q t
+         delivered q    -> none
          release q t    -> 0 released
          resume q u%x a#1
          lease q by u%x -> b#1",
@@ -88,14 +74,15 @@ fn a_lease_that_is_restored_after_a_restart_does_not_go_to_another_stream() {
 #[test]
 fn a_receive_lease_that_is_restored_after_a_restart_uses_no_credit_of_another_stream() {
     check(
-        "queue q
-         publish q a b
+        "queue q backoff:60s:1000:60s
+         publish q a
          receive q 1s by r -> a#1
          restart           -> 0 released
          join q s 1 messages
          advance 1s
          extend 9s a#1
-         dispatch q        -> s:b#1",
+         publish q b
+         delivered q       -> s:b#1",
     );
 }
 
@@ -105,17 +92,17 @@ fn a_late_call_on_a_dead_letter_fails_and_says_so() {
         "queue dead
          queue q attempts:1 dead:dead
          publish q a b
-         lease q 1s    -> a#1
-         lease q       -> b#1
+         lease q 1s                     -> a#1
+         lease q by t                   -> b#1
          advance 1s
          ack b#1
-         ack a#1       -> dead-lettered
-         dead-letter q -> a'
-         ack a#1 b#1   -> dead-lettered ok
-         restart       -> 0 released
-         ack a#1 b#1   -> dead-lettered ok
-         nack a#1      -> dead-lettered
-         extend 9s a#1 -> dead-lettered
+         ack a#1                        -> dead-lettered
+         ready dead                     -> a'
+         ack a#1 b#1                    -> dead-lettered ok
+         restart                        -> 0 released
+         ack a#1 b#1                    -> dead-lettered ok
+         nack a#1                       -> dead-lettered
+         extend 9s a#1                  -> dead-lettered
          transact - ack a#1 publish q c -> stale a#1 dead-lettered",
     );
 }
@@ -127,7 +114,7 @@ fn a_late_ack_of_a_discarded_dead_letter_fails_too() {
          publish q a
          lease q 1s -> a#1
          advance 1s
-         depth q    -> 0 ready 0 leased 0 bytes
+         depth q    -> 0 ready 0 leased
          restart    -> 0 released
          ack a#1    -> dead-lettered",
     );
@@ -162,7 +149,7 @@ fn an_ack_after_the_processing_timeout_still_counts() {
          lease q -> a#1
          advance 5s
          ack a#1
-         depth q -> 0 ready 0 leased 0 bytes",
+         depth q -> 0 ready 0 leased",
     );
 }
 
@@ -186,11 +173,11 @@ fn a_consumer_gets_no_message_that_would_time_out_before_it_starts() {
         "queue q timeout:5s
          join q s 9 messages 2 concurrent
          publish q a b c d
-         dispatch q -> s:a#1 s:b#1
+         delivered q -> s:a#1 s:b#1
          ack a#1
-         dispatch q -> s:c#1
+         delivered q -> s:c#1
          update q timeout:0s
-         dispatch q -> s:d#1",
+         delivered q -> s:d#1",
     );
 }
 
@@ -201,12 +188,12 @@ fn a_single_active_consumer_whose_leases_expire_yields() {
          join q s
          join q t
          publish q a b
-         dispatch q    -> s:a#1 s:b#1
+         delivered q -> s:a#1 s:b#1
          advance 2s
-         dispatch q    -> t:a#2 t:b#2
+         delivered q -> t:a#2 t:b#2
          ack a#2 b#2
          publish q c
-         dispatch q    -> t:c#1",
+         delivered q -> t:c#1",
     );
 }
 
@@ -218,26 +205,26 @@ fn a_single_active_consumer_that_must_yield_gets_nothing_while_its_other_leases_
          join q s
          join q t
          publish q a
-         dispatch q    -> s:a#1
+         delivered q -> s:a#1
          advance 1s
          publish q b
-         dispatch q    -> s:b#1
+         delivered q -> s:b#1
          advance 1s
-         dispatch q    -> none
+         delivered q -> none
          advance 1s
-         dispatch q    -> t:a#2 t:b#2",
+         delivered q -> t:a#2 t:b#2",
     );
 }
 
 #[test]
 fn a_single_active_consumer_without_a_standby_keeps_the_role() {
     check(
-        "queue q single 2s
+        "queue q single timeout:2s
          join q s
          publish q a
-         dispatch q -> s:a#1
+         delivered q -> s:a#1
          advance 2s
-         dispatch q -> s:a#2",
+         delivered q -> s:a#2",
     );
 }
 
@@ -248,9 +235,9 @@ fn a_replaced_single_active_consumer_cannot_take_its_lease_back() {
          join q s
          join q t 1 messages
          publish q a b
-         dispatch q    -> s:a#1 s:b#1
+         delivered q   -> s:a#1 s:b#1
          advance 2s
-         dispatch q    -> t:a#2
+         delivered q   -> t:a#2
          extend 9s b#1 -> expired",
     );
 }
@@ -258,15 +245,16 @@ fn a_replaced_single_active_consumer_cannot_take_its_lease_back() {
 #[test]
 fn a_standby_waits_for_a_disconnected_session() {
     check(
-        "queue q single
+        "restart reconnect:3s
+         queue q single
          join q s%x
          join q t
          publish q a
-         dispatch q -> s%x:a#1
-         detach q s%x 3s
+         delivered q -> s%x:a#1
+         release q s%x
          publish q b
-         dispatch q -> none
+         delivered q -> none
          advance 3s
-         dispatch q -> t:a#2 t:b#1",
+         delivered q -> t:a#2 t:b#1",
     );
 }

@@ -1,7 +1,7 @@
 //! Publish delays and time to live.
 //!
-//! A dispatch pass expires the messages that it reaches. The `expire` lines stand for the background scan,
-//! which `broker::tests::expiry` covers.
+//! An expired message is never delivered. When it stops counting is up to a paced sweep, which
+//! `broker::tests::expiry` covers, so these scripts wait only for messages at the front of a queue.
 
 use crate::interpreter::check;
 
@@ -10,19 +10,19 @@ fn a_delayed_message_is_delivered_before_untracked_ones_once_due() {
     check(
         "queue q
          publish q a~10s b c~5s
-         depth q   -> 1 ready 0 leased 21 bytes 2 delayed
+         depth q   -> 1 ready 0 leased 2 delayed
          deadline  -> 5s
          lease q 9 -> b#1
          advance 4999ms
          lease q   -> none
          advance 1ms
          publish q d
-         ready q   -> c#0 d
+         ready q   -> c d
          advance 5s
-         ready q   -> c#0 a#0 d
+         ready q   -> a c d
          lease q 9 -> c#1 a#1 d#1
          ack a#1 b#1 c#1 d#1
-         depth q   -> 0 ready 0 leased 0 bytes",
+         depth q   -> 0 ready 0 leased",
     );
 }
 
@@ -31,12 +31,11 @@ fn a_delayed_message_keeps_its_priority() {
     check(
         "queue q
          publish q a!3~1s b!3 c!5 d~1s e
-         ready q   -> c b e
+         ready q   -> b c e
          advance 1s
-         ready q   -> c a#0 b d#0 e
          lease q 2 -> c#1 a#1
          restart   -> 2 released
-         ready q   -> c#1 a#1 b d#0 e",
+         lease q 9 -> c#2 a#2 b#1 d#1 e#1",
     );
 }
 
@@ -49,24 +48,25 @@ fn a_delay_survives_a_restart() {
          restart   -> 0 released
          deadline  -> 1s
          advance 5s
-         ready q   -> b#0
+         ready q   -> b
          restart   -> 0 released
-         ready q   -> b#0
-         wait 5s
-         timers 1  -> 1 expired
+         ready q   -> b
+         advance 5s
          lease q 2 -> b#1 a#1",
     );
 }
 
+/// An ack of a paged message is answered like that of a removed one, but it must remove nothing.
 #[test]
 fn a_delayed_message_has_no_valid_receipt_before_its_first_lease() {
     check(
         "queue q
          publish q a b~1s
-         ack b#1    -> invalid
+         ack b#1    -> ?
          nack b#0@0 -> invalid
          advance 1s
-         ack b#1    -> invalid
+         ack b#1    -> ?
+         depth q    -> 2 ready 0 leased
          lease q    -> b#1
          ack b#1
          nack b#1   -> gone
@@ -83,17 +83,17 @@ fn a_delayed_message_is_retried_and_dead_lettered_like_any_other() {
          queue q attempts:2 dead:d backoff:2s:1000:2s
          publish q a!4~1s b
          advance 1s
-         lease q       -> a#1
+         lease q   -> a#1
          nack a#1
-         deadline      -> 2s
+         deadline  -> 2s
          advance 2s
-         lease q       -> a#2
+         lease q   -> a#2
          nack a#2
-         reason a      -> max_attempts
-         restart       -> 0 released
-         dead-letter q -> a'
+         reason a  -> max_attempts
+         restart   -> 0 released
+         ready d   -> a'
          publish d c!5 e!3
-         ready d       -> c a' e",
+         lease d 3 -> c#1 a'#1 e#1",
     );
 }
 
@@ -115,14 +115,15 @@ fn purge_and_delete_remove_delayed_messages() {
 #[test]
 fn a_delayed_message_can_be_dropped_once_it_is_ready() {
     check(
-        "queue q
+        "queue q max:3 drop-oldest
          publish q a~1s b c
-         drop q a   -> 0 gone
+         publish q d
+         ready q -> c d
          advance 1s
-         drop q a b -> 2 gone
-         ready q    -> c
-         restart    -> 0 released
-         ready q    -> c",
+         publish q e f g
+         ready q -> e f g
+         restart -> 0 released
+         ready q -> e f g",
     );
 }
 
@@ -147,9 +148,9 @@ fn a_duplicate_does_not_change_the_delay() {
         "queue q dedup:10s
          publish q a~5s=x
          publish q b=x c~1s=y d~9s=y -> b=a d=c
-         depth q                     -> 0 ready 0 leased 52 bytes 2 delayed
+         depth q                     -> 0 ready 0 leased 2 delayed
          advance 1s
-         ready q                     -> c#0",
+         ready q                     -> c",
     );
 }
 
@@ -162,7 +163,7 @@ fn an_at_most_once_message_can_be_delayed() {
          advance 1s
          lease q 2 -> a#1
          restart   -> 0 released
-         depth q   -> 0 ready 0 leased 0 bytes",
+         depth q   -> 0 ready 0 leased",
     );
 }
 
@@ -178,10 +179,10 @@ fn delays_apply_to_topic_publishes_and_transactions() {
          transact - publish p x~1s y -> x.p y.p
          ready p                     -> n.p y.p
          advance 1s
-         ready p                     -> x.p#0 n.p y.p
+         ready p                     -> n.p x.p y.p
          advance 1s
-         ready p                     -> x.p#0 m.p#0 n.p y.p
-         ready q                     -> m.q#0 n.q",
+         lease p 9                   -> x.p#1 m.p#1 n.p#1 y.p#1
+         lease q 9                   -> m.q#1 n.q#1",
     );
 }
 
@@ -190,23 +191,11 @@ fn delays_apply_to_topic_publishes_and_transactions() {
 fn an_ordered_queue_ignores_delays() {
     check(
         "queue q fifo
-         publish q a~5s b
-         ready q   -> a b
-         lease q 2 -> a#1 b#1",
-    );
-}
-
-#[test]
-fn the_cursor_skips_delayed_messages() {
-    check(
-        "queue q
-         publish q a b~5s c
-         grant q c   -> none
-         grant q b   -> none
-         grant q a c -> a#1 c#1
-         publish q d
-         advance 5s
-         grant q d b -> d#1 b#1",
+         topic t
+         bind t q -
+         publish q a~5s b -> unsupported
+         send t k a~5s b  -> a.q b.q
+         lease q 2        -> a.q#1 b.q#1",
     );
 }
 
@@ -215,19 +204,16 @@ fn an_expired_message_is_removed_instead_of_delivered() {
     check(
         "queue q ttl:10s
          publish q a b
-         wait 4s
+         advance 4s
          publish q c
-         expire q -> none
-         lease q  -> a#1
-         wait 6s
-         depth q  -> 2 ready 1 leased 3 bytes
-         lease q  -> c#1
-         depth q  -> 0 ready 2 leased 2 bytes
-         restart  -> 2 released
-         expire q -> a
-         wait 4s
-         expire q -> c
-         depth q  -> 0 ready 0 leased 0 bytes",
+         lease q -> a#1
+         advance 6s
+         lease q -> c#1
+         depth q -> 0 ready 2 leased
+         restart -> 2 released
+         advance 4s
+         lease q -> none
+         depth q -> 0 ready 0 leased",
     );
 }
 
@@ -238,12 +224,11 @@ fn a_message_does_not_expire_while_it_is_leased() {
          publish q a b
          lease q 2 -> a#1 b#1
          advance 20s
-         expire q  -> none
+         depth q   -> 0 ready 2 leased
          ack a#1
          nack b#1
-         depth q   -> 1 ready 0 leased 1 bytes
          lease q   -> none
-         depth q   -> 0 ready 0 leased 0 bytes
+         depth q   -> 0 ready 0 leased
          ack b#1
          nack b#1  -> gone",
     );
@@ -260,7 +245,7 @@ fn an_ack_with_a_superseded_receipt_succeeds_once_the_message_has_expired() {
          ack a#1  -> superseded
          advance 1s
          lease q  -> none
-         depth q  -> 0 ready 0 leased 0 bytes
+         depth q  -> 0 ready 0 leased
          ack a#1
          nack a#1 -> gone",
     );
@@ -271,24 +256,21 @@ fn the_shorter_time_to_live_applies() {
     check(
         "queue q ttl:10s
          publish q a^3s b^30s c
-         wait 3s
-         expire q -> a
-         wait 7s
-         expire q -> b c",
+         advance 3s
+         ready q -> b c
+         advance 7s
+         ready q -> none",
     );
 }
 
 #[test]
-fn an_expired_message_ends_a_delivery_and_is_removed_before_the_next() {
+fn an_expired_message_between_others_is_skipped() {
     check(
         "queue q
          publish q a b^1s c
-         wait 1s
-         expire q  -> none
-         lease q 3 -> a#1
-         expire q  -> b
-         lease q 3 -> c#1
-         depth q   -> 0 ready 2 leased 2 bytes",
+         advance 1s
+         lease q 3 -> a#1 c#1
+         depth q   -> 0 ready 2 leased",
     );
 }
 
@@ -300,10 +282,9 @@ fn each_priority_and_the_requeued_messages_expire_independently() {
          lease q 2 -> a#1 b#1
          nack a#1 b#1
          publish q e!5^2s
-         wait 1s
-         expire q  -> a
-         wait 1s
-         expire q  -> e c
+         advance 1s
+         ready q   -> b#1 c d e
+         advance 1s
          ready q   -> b#1 d",
     );
 }
@@ -314,23 +295,19 @@ fn an_expired_message_is_dead_lettered_with_a_fresh_time_to_live() {
         "queue d ttl:8s
          queue q ttl:5s dead:d dead-expired
          publish q a!3 b^2s
-         lease q       -> a#1
-         wait 2s
+         lease q  -> a#1
+         advance 2s
          nack a#1
-         expire q      -> b
-         reason b      -> time_to_live
-         ack b#1       -> dead-lettered
-         dead-letter q -> b'
-         wait 3s
-         expire q      -> a
-         restart       -> 0 released
-         reason a      -> time_to_live
-         dead-letter q -> a'
-         expire d      -> none
-         wait 5s
-         expire d      -> b'
-         wait 3s
-         expire d      -> a'",
+         reason b -> time_to_live
+         ready d  -> b'
+         advance 3s
+         restart  -> 0 released
+         reason a -> time_to_live
+         ready d  -> b' a'
+         advance 5s
+         ready d  -> a'
+         advance 3s
+         ready d  -> none",
     );
 }
 
@@ -340,17 +317,15 @@ fn a_fifo_queue_continues_after_an_expired_message() {
         "queue q fifo
          publish q a b^1s c
          lease q      -> a#1
-         wait 1s
-         lease q by t -> none
-         expire q     -> b
+         advance 1s
          lease q by t -> none
          lease q      -> c#1
          nack a#1
          ready q      -> a#1 c#2
          publish q d^1s
-         wait 1s
+         advance 1s
          lease q 3    -> a#2 c#3
-         expire q     -> d",
+         depth q      -> 0 ready 2 leased",
     );
 }
 
@@ -359,16 +334,14 @@ fn time_to_live_runs_during_delays_and_pauses() {
     check(
         "queue q ttl:5s paused
          publish q a b~4s
-         wait 4s
-         timers 1 -> 1 expired
-         ready q  -> b#0 a
-         expire q -> none
-         wait 1s
-         expire q -> b a
+         advance 4s
+         ready q -> a b
+         advance 1s
+         ready q -> none
          publish q c~1s
          update q ttl:1s
          advance 1s
-         expire q -> c",
+         depth q -> 0 ready 0 leased",
     );
 }
 
@@ -377,16 +350,16 @@ fn a_changed_time_to_live_applies_to_existing_messages() {
     check(
         "queue q
          publish q a
-         wait 60s
-         expire q -> none
+         advance 60s
+         ready q -> a
          update q ttl:61s
-         expire q -> none
+         ready q -> a
          update q ttl:60s
-         expire q -> a
+         lease q -> none
          publish q b
          update q ttl:0s
-         wait 60s
-         lease q  -> b#1",
+         advance 60s
+         lease q -> b#1",
     );
 }
 
@@ -397,13 +370,13 @@ fn an_at_most_once_message_expires_too() {
          queue q at-most-once dead:d ttl:1s dead-expired
          publish q a b~500ms
          advance 1s
-         lease q 2     -> none
-         reason a      -> time_to_live
-         reason b      -> time_to_live
-         restart       -> 0 released
-         dead-letter q -> a' b'
+         lease q 2 -> none
+         reason a  -> time_to_live
+         reason b  -> time_to_live
+         restart   -> 0 released
+         depth d   -> 2 ready 0 leased
          publish q c
-         lease q       -> c#1",
+         lease q   -> c#1",
     );
 }
 
@@ -413,8 +386,7 @@ fn expiry_frees_space() {
         "queue q max:1 ttl:1s
          publish q a
          publish q b -> full
-         wait 1s
-         expire q    -> a
+         advance 1s
          publish q c",
     );
 }
@@ -425,8 +397,7 @@ fn a_duplicate_does_not_set_a_time_to_live() {
         "queue q dedup:10s
          publish q a=x b
          publish q c^1s=x -> c=a
-         wait 1s
-         expire q         -> none
+         advance 1s
          ready q          -> a b",
     );
 }
@@ -435,10 +406,11 @@ fn a_duplicate_does_not_set_a_time_to_live() {
 fn a_dispatch_pass_expires_the_messages_that_it_reaches() {
     check(
         "queue q
-         join q s
          publish q a^1s b c^1s d
-         wait 1s
-         dispatch q -> expired:a s:b#1 expired:c s:d#1",
+         advance 1s
+         join q s
+         delivered q -> s:b#1 s:d#1
+         depth q     -> 0 ready 2 leased",
     );
 }
 
@@ -450,7 +422,7 @@ fn a_blocked_message_that_has_expired_is_not_delivered() {
          lease q by s   -> a1#1
          lease q by t   -> none
          ack a1#1
-         wait 1s
+         advance 1s
          lease q 9 by t -> a3#1",
     );
 }
@@ -458,16 +430,17 @@ fn a_blocked_message_that_has_expired_is_not_delivered() {
 #[test]
 fn a_message_expires_during_a_backoff_or_snooze_but_not_during_a_lease() {
     check(
-        "queue q fifo
+        "queue q fifo ttl:5s
          publish q a b c
-         receive q 3    -> a#1 b#1 c#1
+         receive q 3 -> a#1 b#1 c#1
          nack after 60s a#1
          snooze 60s b#1
-         expire q a b c -> 2 gone
+         advance 5s
+         depth q     -> 0 ready 1 leased
          ack c#1
-         deadline       -> none
+         deadline    -> none
          publish q d
-         lease q        -> d#1",
+         lease q     -> d#1",
     );
 }
 
@@ -476,15 +449,16 @@ fn a_blocked_message_expires_in_the_middle_of_its_key() {
     check(
         "queue d
          queue q by-key dead:d dead-expired
-         publish q a1@a a2@a a3@a a4@a
+         publish q a1@a^2s a2@a a3@a^1s a4@a
          lease q by s   -> a1#1
          lease q by t   -> none
          nack after 60s a1#1
-         expire q a3    -> 1 gone
+         advance 1s
          restart        -> 0 released
-         expire q a1    -> 1 gone
+         advance 1s
          lease q 9 by t -> a2#1 a4#1
-         dead-letter q  -> a1' a3'",
+         reason a1      -> time_to_live
+         reason a3      -> time_to_live",
     );
 }
 
@@ -494,8 +468,8 @@ fn an_expired_message_is_deleted_although_the_queue_keeps_dead_letters() {
         "queue d
          queue q dead:d ttl:1s
          publish q a
-         wait 1s
-         expire q -> a
-         depth q  -> 0 ready 0 leased 0 bytes",
+         advance 1s
+         depth d -> 0 ready 0 leased
+         depth q -> 0 ready 0 leased",
     );
 }

@@ -12,10 +12,10 @@ fn messages_go_round_robin() {
          join q t
          join q u
          publish q a b c d
-         dispatch q -> s:a#1 t:b#1 u:c#1 s:d#1
+         delivered q -> s:a#1 s:d#1 t:b#1 u:c#1
          publish q e
-         dispatch q -> t:e#1
-         dispatch q -> none",
+         delivered q -> t:e#1
+         delivered q -> none",
     );
 }
 
@@ -25,16 +25,16 @@ fn message_credit_is_enforced() {
         "queue q
          join q s 2 messages
          publish q a b c d e
-         dispatch q -> s:a#1 s:b#1
-         dispatch q -> none
+         delivered q -> s:a#1 s:b#1
+         delivered q -> none
          ack b#1
-         dispatch q -> s:c#1
+         delivered q -> s:c#1
          nack a#1
-         dispatch q -> s:a#2
+         delivered q -> s:a#2
          extend 9s a#2
-         dispatch q -> none
-         advance 9s
-         dispatch q -> s:d#1",
+         delivered q -> none
+         ack a#2
+         delivered q -> s:d#1",
     );
 }
 
@@ -43,10 +43,10 @@ fn byte_credit_is_enforced() {
     check(
         "queue q
          join q s 10 bytes
-         publish q a:6 b:4 c:1
-         dispatch q -> s:a#1 s:b#1
+         publish q a:6 b:4 c:3
+         delivered q -> s:a#1 s:b#1
          ack b#1
-         dispatch q -> s:c#1",
+         delivered q -> s:c#1",
     );
 }
 
@@ -56,9 +56,9 @@ fn one_message_always_fits() {
         "queue q
          join q s 10 bytes
          publish q a:50 b:50
-         dispatch q -> s:a#1
+         delivered q -> s:a#1
          ack a#1
-         dispatch q -> s:b#1",
+         delivered q -> s:b#1",
     );
 }
 
@@ -69,9 +69,9 @@ fn a_slow_consumer_does_not_block_others() {
          join q slow 1 messages
          join q fast 3 messages
          publish q a b c d e
-         dispatch q -> slow:a#1 fast:b#1 fast:c#1 fast:d#1
+         delivered q -> fast:b#1 fast:c#1 fast:d#1 slow:a#1
          ack b#1
-         dispatch q -> fast:e#1",
+         delivered q -> fast:e#1",
     );
 }
 
@@ -79,57 +79,27 @@ fn a_slow_consumer_does_not_block_others() {
 fn released_messages_are_dispatched_first() {
     check(
         "queue q
-         join q s
-         join q t
+         join q s 2 messages
+         join q t 2 messages
          publish q a b c d
-         dispatch q  -> s:a#1 t:b#1 s:c#1 t:d#1
+         delivered q    -> s:a#1 s:c#1 t:b#1 t:d#1
          publish q e
-         release q s -> 2 released
-         dispatch q  -> t:a#2 t:c#2 t:e#1",
+         release q s    -> 2 released
+         lease q 3 by u -> a#2 c#2 e#1",
     );
 }
 
 #[test]
 fn a_late_ack_returns_credit_only_once() {
     check(
-        "queue q
+        "queue q backoff:60s:1000:60s
          join q s 1 messages
-         publish q a b
-         dispatch q -> s:a#1
+         publish q a
+         delivered q -> s:a#1
          advance 30s
-         ended      -> s:1
          ack a#1
-         ended      -> none
-         dispatch q -> s:b#1
-         dispatch q -> none",
-    );
-}
-
-#[test]
-fn at_most_once_credit_returns_when_the_message_is_sent() {
-    check(
-        "queue q at-most-once
-         join q s 2 messages
-         publish q a b c d
-         dispatch q -> s:a#1 s:b#1
-         ended      -> none
-         dispatch q -> none
-         sent q s a
-         dispatch q -> s:c#1
-         dispatch q -> none",
-    );
-}
-
-#[test]
-fn deleting_a_queue_returns_no_credit() {
-    check(
-        "queue q
-         join q s 1 messages
-         publish q a b
-         dispatch q -> s:a#1
-         delete q   -> 2 gone
-         ended      -> none
-         dispatch q -> none",
+         publish q b c
+         delivered q -> s:b#1",
     );
 }
 
@@ -138,10 +108,9 @@ fn higher_priorities_are_delivered_first() {
     check(
         "queue q
          publish q a b!5 c!9 d!5 e
-         ready q   -> c b d a e
          lease q 2 -> c#1 b#1
          publish q f!9
-         depth q   -> 4 ready 2 leased 14 bytes
+         depth q   -> 4 ready 2 leased
          lease q 9 -> f#1 d#1 a#1 e#1",
     );
 }
@@ -154,10 +123,8 @@ fn a_requeued_message_goes_first_only_within_its_priority() {
          lease q 4 -> d#1 a#1 b#1 c#1
          publish q e!3 f g!7
          nack c#1 b#1 a#1
-         ready q   -> g a#1 b#1 e c#1 f
          restart   -> 1 released
-         ready q   -> d#1 g a#1 b#1 e c#1 f
-         lease q 3 -> d#2 g#1 a#2",
+         lease q 9 -> d#2 g#1 a#2 b#2 e#1 c#2 f#1",
     );
 }
 
@@ -166,14 +133,13 @@ fn an_empty_sub_queue_restarts_at_its_next_message() {
     check(
         "queue q
          publish q a!9
-         lease q     -> a#1
+         lease q   -> a#1
          ack a#1
          publish q b c d!9 e
-         lease q     -> d#1
-         grant q e   -> none
-         grant q b c -> b#1 c#1
+         lease q   -> d#1
+         lease q 2 -> b#1 c#1
          publish q f!9 g
-         ready q     -> f e g
+         lease q 9 -> f#1 e#1 g#1
          ack d#1 b#1 c#1",
     );
 }
@@ -183,13 +149,13 @@ fn a_purge_covers_all_priorities() {
     check(
         "queue q
          publish q a b!1 c!2 d!1
-         lease q -> c#1
-         purge q -> 3 gone
-         depth q -> 0 ready 1 leased 3 bytes
+         lease q   -> c#1
+         purge q   -> 3 gone
+         depth q   -> 0 ready 1 leased
          publish q e!1 f
-         ready q -> e f
+         ready q   -> e f
          nack c#1
-         ready q -> c#1 e f",
+         lease q 9 -> c#2 e#1 f#1",
     );
 }
 
@@ -213,10 +179,10 @@ fn priorities_apply_to_at_most_once_queues() {
     check(
         "queue q at-most-once
          publish q a b!4 c!4
-         lease q 2 -> b#1 c#1
-         depth q   -> 1 ready 0 leased 1 bytes
-         restart   -> 0 released
-         lease q   -> a#1",
+         receive q 2 -> b#1 c#1
+         depth q     -> 1 ready 0 leased
+         restart     -> 0 released
+         receive q   -> a#1",
     );
 }
 
@@ -225,10 +191,10 @@ fn overflow_can_drop_from_any_priority() {
     check(
         "queue q max:3 drop-oldest
          publish q a!9 b c!9
-         publish q d
-         drop q b    -> 1 gone
-         drop q a    -> 1 gone
-         ready q     -> c d",
+         publish q d!9
+         ready q -> a c d
+         publish q e!9
+         ready q -> c d e",
     );
 }
 

@@ -4,48 +4,33 @@ use crate::interpreter::check;
 
 #[test]
 fn a_purge_forgets_all_ids_but_those_of_the_leased_messages() {
-    for purge in ["purge q", "purge q by 1"] {
-        check(&format!(
-            "queue q dedup:600s
-             publish q a=1 b=2 c=3 d!5=4 e~9s=5 f=6
-             lease q 4 -> d#1 a#1 b#1 c#1
-             ack a#1
-             nack after 5s c#1
-             {purge}   -> 3 gone
-             ack b#1
-             restart   -> 1 released
-             publish q g=1 h=2 i=3 j=4 k=5 l=6 -> h=b j=d
-             publish q m=1 n=6                 -> m=g n=l"
-        ));
-    }
-}
-
-#[test]
-fn a_purge_in_steps_forgets_the_id_of_a_message_whose_lease_ends_before_its_step() {
     check(
         "queue q dedup:600s
-         publish q a=1 b=2
-         lease q 2         -> a#1 b#1
-         purge q untracked -> 0 gone
-         nack a#1
-         purge q tracked   -> 1 gone
-         publish q c=1 d=2 -> d=b",
+         publish q a=1 b=2 c=3 d!5=4 e~9s=5 f=6
+         lease q 4                         -> d#1 a#1 b#1 c#1
+         ack a#1
+         nack after 5s c#1
+         purge q                           -> 3 gone
+         ack b#1
+         restart                           -> 1 released
+         publish q g=1 h=2 i=3 j=4 k=5 l=6 -> h=b j=d
+         publish q m=1 n=6                 -> m=g n=l",
     );
 }
 
 #[test]
 fn an_id_is_forgotten_when_its_message_is_deleted_dropped_expired_or_discarded() {
     check(
-        "queue q dedup:600s
+        "queue q dedup:600s max:6 drop-oldest
          publish q a=1 b^1s=2 c=3 d=4 e=5 f=6
-         drop q a   -> 1 gone
-         wait 1s
-         expire q   -> b
-         remove q e -> 1 gone
-         lease q 2  -> c#1 d#1
+         publish q x
+         update q max:0 reject
+         advance 1s
+         remove q e                        -> 1 gone
+         lease q 2                         -> c#1 d#1
          nack dead c#1
          ack d#1
-         restart    -> 0 released
+         restart                           -> 0 released
          publish q g=1 h=2 i=3 j=4 k=5 l=6 -> j=d l=f",
     );
 }
@@ -58,9 +43,8 @@ fn a_dead_letter_that_is_kept_keeps_its_id() {
          publish q a=1 b^1s=2
          lease q           -> a#1
          nack dead a#1
-         wait 1s
-         expire q          -> b
-         dead-letter q     -> a' b'
+         advance 1s
+         ready d           -> a' b'
          publish q c=1 e=2 -> c=a e=b",
     );
 }
@@ -71,10 +55,9 @@ fn pruning_a_forgotten_id_keeps_its_successor_in_force() {
         "queue q dedup:10s
          publish q a=1
          purge q       -> 1 gone
-         wait 5s
+         advance 5s
          publish q b=1
-         wait 5s
-         prune 9
+         advance 5s
          restart       -> 0 released
          publish q c=1 -> c=b",
     );

@@ -2,21 +2,24 @@
 //!
 //! A receipt is a fencing token: only that of the latest attempt can settle a message.
 
-use crate::interpreter::check;
+use crate::interpreter::{check, check_unpaged};
 
 #[test]
 fn a_message_is_published_leased_and_acked() {
     check(
         "queue q
-         depth q  -> 0 ready 0 leased 0 bytes
+         depth q  -> 0 ready 0 leased
          lease q  -> none
          publish q a:10
-         depth q  -> 1 ready 0 leased 10 bytes
+         bytes q  -> 10
+         depth q  -> 1 ready 0 leased
          lease q  -> a#1
-         depth q  -> 0 ready 1 leased 10 bytes
+         depth q  -> 0 ready 1 leased
          lease q  -> none
+         bytes q  -> 10
          ack a#1
-         depth q  -> 0 ready 0 leased 0 bytes
+         bytes q  -> 0
+         depth q  -> 0 ready 0 leased
          deadline -> none
          advance 100s
          lease q  -> none",
@@ -40,16 +43,16 @@ fn an_expired_lease_is_redelivered() {
     check(
         "queue q
          publish q a
-         lease q 30s -> a#1
-         deadline    -> 30s
+         lease q 30s  -> a#1
+         deadline     -> 30s
          advance 29s
-         lease q     -> none
+         lease q by t -> none
          advance 999ms
-         lease q     -> none
+         lease q by t -> none
          advance 1ms
-         deadline    -> none
-         lease q     -> a#2
-         ack a#1     -> superseded
+         deadline     -> none
+         lease q by t -> a#2
+         ack a#1      -> superseded
          ack a#2",
     );
 }
@@ -59,25 +62,25 @@ fn the_consumer_can_override_the_lease_duration() {
     check(
         "queue q 5s
          publish q a b
-         lease q    -> a#1
-         deadline   -> 5s
-         lease q 2s -> b#1
-         deadline   -> 2s
+         lease q         -> a#1
+         deadline        -> 5s
+         lease q 2s by t -> b#1
+         deadline        -> 2s
          advance 2s
-         deadline   -> 3s
-         ready q    -> b#1",
+         deadline        -> 3s
+         ready q         -> b#1",
     );
 }
 
 #[test]
 fn without_a_backoff_a_nacked_message_is_ready_immediately() {
-    check(
+    check_unpaged(
         "queue q
          publish q a b c
          lease q   -> a#1
          nack a#1
          deadline  -> none
-         depth q   -> 3 ready 0 leased 3 bytes
+         depth q   -> 3 ready 0 leased
          ready q   -> a#1 b c
          lease q 2 -> a#2 b#1
          nack b#1
@@ -98,7 +101,7 @@ fn a_closed_stream_requeues_its_messages_in_order() {
          release q s    -> 3 released
          ready q        -> a#1 c#1 e#1 f
          lease q 9 by u -> a#2 c#2 e#2 f#1
-         depth q        -> 0 ready 5 leased 5 bytes
+         depth q        -> 0 ready 5 leased
          release q s    -> 0 released
          ack b#1",
     );
@@ -118,37 +121,6 @@ fn a_release_affects_only_one_queue_and_one_owner() {
          ready p      -> none
          release p t  -> 0 released
          release p s  -> 1 released",
-    );
-}
-
-#[test]
-fn an_undelivered_receive_can_be_released() {
-    check(
-        "queue q
-         publish q a
-         receive q by r        -> a#1
-         release q r uncounted -> 1 released
-         receive q             -> a#2",
-    );
-}
-
-#[test]
-fn timers_fire_earliest_first_up_to_the_limit() {
-    check(
-        "queue q
-         publish q a b c d
-         lease q 3s -> a#1
-         lease q 1s -> b#1
-         lease q 2s -> c#1
-         lease q 9s -> d#1
-         wait 5s
-         timers 2   -> 2 expired
-         ready q    -> b#1 c#1
-         timers 0   -> 0 expired
-         timers 9   -> 1 expired
-         timers 9   -> 0 expired
-         ready q    -> a#1 b#1 c#1
-         deadline   -> 4s",
     );
 }
 
@@ -182,8 +154,9 @@ fn each_lease_increments_the_attempt() {
          advance 1s
          lease q               -> a#2
          nack a#2
-         lease q               -> a#3
-         release q s           -> 1 released
+         join q t
+         delivered q           -> t:a#3
+         release q t           -> 1 released
          lease q               -> a#4
          release q s uncounted -> 1 released
          receive q             -> a#5",
@@ -200,13 +173,14 @@ fn without_a_session_only_attempts_ended_by_the_server_are_uncounted() {
          advance 1s
          lease q               -> a#2
          nack a#2
-         lease q               -> a#3
-         release q s           -> 1 released
+         join q t
+         release q t           -> 1 released
          uncounted a           -> 0
-         lease q               -> a#4
-         release q s uncounted -> 1 released
+         join q t
+         release q t uncounted -> 1 released
          uncounted a           -> 1
-         lease q               -> a#5
+         join q t
+         delivered q           -> t:a#5
          uncounted a           -> 1
          restart               -> 1 released
          uncounted a           -> 2
@@ -221,43 +195,17 @@ fn an_at_most_once_message_is_removed_on_delivery() {
     check(
         "queue q at-most-once
          publish q a:3 b:4
-         lease q     -> a#1
-         depth q     -> 1 ready 0 leased 4 bytes
+         receive q   -> a#1
+         depth q     -> 1 ready 0 leased
          deadline    -> none
          ack a#1
          nack a#1    -> gone
          release q s -> 0 released
+         bytes q     -> 4
          restart     -> 0 released
-         lease q 9   -> b#1
-         lease q     -> none
-         depth q     -> 0 ready 0 leased 0 bytes",
-    );
-}
-
-/// A `Lease` command can be out of date. Its remaining candidates are still leased.
-#[test]
-fn a_grant_skips_unavailable_messages() {
-    check(
-        "queue q
-         publish q a b c d
-         grant q b           -> none
-         grant q a a         -> a#1
-         grant q a b         -> b#1
-         grant q d c q/0 q/9 -> c#1
-         nack a#1
-         grant q a d a       -> a#2 d#1
-         ack a#2
-         grant q a           -> none
-         depth q             -> 0 ready 3 leased 3 bytes",
-    );
-}
-
-#[test]
-fn a_repeated_at_most_once_candidate_is_delivered_once() {
-    check(
-        "queue q at-most-once
-         publish q a b
-         grant q a a b a -> a#1 b#1",
+         receive q 9 -> b#1
+         receive q   -> none
+         depth q     -> 0 ready 0 leased",
     );
 }
 
@@ -273,7 +221,7 @@ fn a_late_ack_is_accepted_until_the_message_is_leased_again() {
          ready q      -> b#1
          lease q      -> b#2
          ack b#1      -> superseded
-         depth q      -> 0 ready 1 leased 1 bytes",
+         depth q      -> 0 ready 1 leased",
     );
 }
 
@@ -287,7 +235,7 @@ fn an_ack_is_accepted_after_a_nack_or_a_release() {
          ack a#1
          release q s -> 1 released
          ack b#1
-         depth q     -> 0 ready 0 leased 0 bytes",
+         depth q     -> 0 ready 0 leased",
     );
 }
 
@@ -318,8 +266,7 @@ fn only_an_ack_succeeds_on_a_removed_message() {
          ack a#1
          nack a#1      -> gone
          extend 9s a#1 -> gone
-         ended         -> none
-         depth q       -> 0 ready 0 leased 0 bytes",
+         depth q       -> 0 ready 0 leased",
     );
 }
 
@@ -330,9 +277,7 @@ fn one_command_may_name_a_message_twice() {
          publish q a b
          lease q 2    -> a#1 b#1
          ack a#1 a#1
-         ended        -> s:1
          nack b#1 b#1 -> ok expired
-         ended        -> s:1
          ready q      -> b#1",
     );
 }
@@ -347,7 +292,7 @@ fn each_receipt_of_a_command_has_its_own_result() {
          nack b#1
          lease q                  -> b#2
          nack a#1 b#1 c#1 d#1 b#2 -> gone superseded ok invalid ok
-         ready q                  -> d b#2 c#1",
+         lease q 9                -> d#1 b#3 c#2",
     );
 }
 
@@ -370,7 +315,7 @@ fn a_receipt_that_was_never_issued_is_invalid() {
          ack q/0#0     -> invalid
          nack a#1
          nack a#2      -> invalid
-         depth q       -> 2 ready 0 leased 2 bytes",
+         depth q       -> 2 ready 0 leased",
     );
 }
 

@@ -1,15 +1,16 @@
-//! The behaviour of the engine and the dispatcher, written as scripts.
+//! The behaviour of queues as a client sees it, written as scripts that run against a real broker.
 //!
-//! [`crate::interpreter`] defines the script language. `tests/simulation/engine_model` generates random scripts
-//! in the same language.
+//! [`crate::interpreter`] defines the script language.
 
 mod admin;
 mod crashes;
 mod deadlines;
 mod delays_and_expiry;
 mod dispatch;
+mod fairness;
 mod forgotten_ids;
 mod leases;
+mod limits;
 mod ordering;
 mod publish;
 mod queue_delay;

@@ -24,18 +24,6 @@ fn a_message_waits_for_the_previous_one() {
 }
 
 #[test]
-fn a_grant_that_would_break_fifo_order_is_skipped() {
-    check(
-        "queue q fifo
-         publish q a b c
-         grant q b a c by s -> a#1
-         grant q b by t     -> none
-         grant q c by s     -> none
-         grant q b c by s   -> b#1 c#1",
-    );
-}
-
-#[test]
 fn a_nack_revokes_all_later_leases() {
     check(
         "queue q fifo attempts:2
@@ -43,7 +31,6 @@ fn a_nack_revokes_all_later_leases() {
          lease q 3      -> a#1 b#1 c#1
          ack a#1
          nack b#1
-         ended          -> s:1 s:1
          ready q        -> b#1 c#2 d
          ack c#1        -> superseded
          nack c#1       -> superseded
@@ -74,8 +61,8 @@ fn an_expired_lease_revokes_all_later_leases() {
     check(
         "queue q fifo
          publish q a b c
-         lease q 30s   -> a#1
-         lease q 2 60s -> b#1 c#1
+         lease q 3 60s -> a#1 b#1 c#1
+         extend 30s a#1
          advance 30s
          ready q       -> a#1 b#2 c#2
          deadline      -> none
@@ -90,11 +77,12 @@ fn a_closed_stream_uses_an_attempt_of_its_first_message_only() {
     check(
         "queue q fifo attempts:1
          publish q a b c
-         lease q 3 by s -> a#1 b#1 c#1
+         join q s 3 messages
+         delivered q  -> s:a#1 s:b#1 s:c#1
          ack a#1
-         release q s    -> 2 released
-         depth q        -> 1 ready 0 leased 1 bytes
-         lease q by t   -> c#2",
+         release q s  -> 2 released
+         depth q      -> 1 ready 0 leased
+         lease q by t -> c#2",
     );
 }
 
@@ -106,7 +94,6 @@ fn a_delayed_message_blocks_later_ones() {
          lease q   -> a#1
          nack after 5s a#1
          lease q   -> none
-         grant q b -> none
          advance 5s
          lease q 2 -> a#2 b#1",
     );
@@ -119,7 +106,8 @@ fn messages_behind_one_that_dies_of_an_expired_lease_are_not_charged() {
          publish q a b c
          lease q 3 1s -> a#1 b#1 c#1
          advance 1s
-         depth q      -> 2 ready 0 leased 3 bytes 1 dead",
+         depth q      -> 2 ready 0 leased
+         reason a     -> max_attempts",
     );
 }
 
@@ -130,7 +118,7 @@ fn a_dead_message_blocks_nothing() {
          publish q a b c
          lease q 2 by s -> a#1 b#1
          nack dead a#1
-         depth q        -> 1 ready 1 leased 3 bytes 1 dead
+         depth q        -> 1 ready 1 leased 1 dead
          lease q by t   -> none
          ack b#1
          lease q by t   -> c#1",
@@ -161,15 +149,15 @@ fn one_consumer_gets_consecutive_messages_while_the_others_wait() {
          join q s 2 messages
          join q t 9 messages
          publish q a b c
-         dispatch q  -> s:a#1 s:b#1
-         dispatch q  -> none
+         delivered q -> s:a#1 s:b#1
+         delivered q -> none
          ack a#1
-         dispatch q  -> s:c#1
+         delivered q -> s:c#1
          ack b#1 c#1
          publish q d
-         dispatch q  -> t:d#1
+         delivered q -> t:d#1
          release q t -> 1 released
-         dispatch q  -> s:d#2",
+         delivered q -> s:d#2",
     );
 }
 
@@ -178,9 +166,8 @@ fn at_most_once_delivery_is_in_order() {
     check(
         "queue q fifo at-most-once
          publish q a b c
-         grant q b by s -> none
-         lease q by s   -> a#1
-         lease q 2 by t -> b#1 c#1",
+         receive q by s   -> a#1
+         receive q 2 by t -> b#1 c#1",
     );
 }
 
@@ -191,7 +178,7 @@ fn a_busy_key_does_not_block_other_keys() {
          publish q a1@a a2@a b1@b x
          lease q by s   -> a1#1
          lease q 2 by t -> b1#1 x#1
-         depth q        -> 0 ready 3 leased 55 bytes 1 blocked
+         depth q        -> 0 ready 3 leased 1 blocked
          lease q by t   -> none
          ack a1#1
          ready q        -> a2
@@ -207,24 +194,10 @@ fn the_owner_of_a_key_may_lease_more_of_it() {
          publish q a1@a a2@a a3@a
          lease q 2 by s -> a1#1 a2#1
          lease q by t   -> none
-         depth q        -> 0 ready 2 leased 54 bytes 1 blocked
+         depth q        -> 0 ready 2 leased 1 blocked
          ack a1#1 a2#1
          publish q a4@a
          lease q 5 by t -> a3#1 a4#1",
-    );
-}
-
-#[test]
-fn a_grant_that_would_break_key_order_is_skipped() {
-    check(
-        "queue q by-key
-         publish q a1@a a2@a b1@b
-         lease q by s    -> a1#1
-         grant q a2 by t -> none
-         lease q by t    -> b1#1
-         depth q         -> 0 ready 2 leased 54 bytes 1 blocked
-         grant q a2 by t -> none
-         grant q a2 by s -> a2#1",
     );
 }
 
@@ -235,8 +208,7 @@ fn a_nack_revokes_the_later_leases_of_its_key() {
          publish q a1@a a2@a b1@b a3@a
          lease q 4 by s -> a1#1 a2#1 b1#1 a3#1
          nack a1#1
-         ended          -> s:18 s:18 s:18
-         depth q        -> 1 ready 1 leased 72 bytes 2 blocked
+         depth q        -> 1 ready 1 leased 2 blocked
          ack a2#1       -> superseded
          ack b1#1
          uncounted a2   -> 2
@@ -257,7 +229,7 @@ fn a_retry_delay_holds_up_only_its_own_key() {
          lease q by s   -> a1#1
          nack after 5s a1#1
          lease q 9 by s -> b1#1 b2#1
-         depth q        -> 0 ready 2 leased 72 bytes 1 delayed 1 blocked
+         depth q        -> 0 ready 2 leased 1 delayed 1 blocked
          advance 5s
          ready q        -> a1#1
          lease q 9 by t -> a1#2 a2#1
@@ -272,9 +244,10 @@ fn expiry_and_release_preserve_key_order() {
     check(
         "queue q by-key attempts:1
          publish q a1@a a2@a b1@b b2@b
-         lease q 4 by s   -> a1#1 a2#1 b1#1 b2#1
+         join q s
+         delivered q      -> s:a1#1 s:a2#1 s:b1#1 s:b2#1
          release q s      -> 4 released
-         depth q          -> 2 ready 0 leased 36 bytes
+         depth q          -> 2 ready 0 leased
          ready q          -> a2#1 b2#1
          lease q 30s by t -> a2#2
          advance 30s
@@ -287,15 +260,15 @@ fn a_dead_message_unblocks_its_key() {
     check(
         "queue q by-key attempts:2 dead:d
          publish q a1@a a2@a
-         lease q by s  -> a1#1
+         lease q by s -> a1#1
          nack a1#1
-         lease q by s  -> a1#2
+         lease q by s -> a1#2
          nack a1#2
-         reason a1     -> max_attempts
-         lease q by t  -> a2#1
+         reason a1    -> max_attempts
+         lease q by t -> a2#1
          queue d by-key
-         dead-letter q -> a1'
-         lease d by s  -> a1'#1",
+         ready d      -> a1'
+         lease d by s -> a1'#1",
     );
 }
 
@@ -307,12 +280,12 @@ fn blocked_messages_survive_a_restart_and_can_be_purged() {
          receive q by r -> a1#1
          lease q by s   -> b1#1
          restart        -> 1 released
-         depth q        -> 1 ready 1 leased 72 bytes 2 blocked
+         depth q        -> 1 ready 1 leased 2 blocked
          lease q 9 by s -> b1#2
          ack a1#1
          lease q 1 by s -> a2#1
          purge q        -> 1 gone
-         depth q        -> 0 ready 2 leased 36 bytes
+         depth q        -> 0 ready 2 leased
          publish q a4@a
          ack a2#1
          lease q by t   -> a4#1",
@@ -322,13 +295,13 @@ fn blocked_messages_survive_a_restart_and_can_be_purged() {
 #[test]
 fn dropping_the_head_of_a_key_unblocks_the_next_message() {
     check(
-        "queue q by-key
-         publish q a1@a a2@a a3@a b1@b
+        "queue q by-key max:3 drop-oldest
+         publish q a1@a a2@a a3@a
          lease q by s -> a1#1
-         lease q by t -> b1#1
+         lease q by t -> none
          ack a1#1
-         drop q 1     -> 1 gone
-         ready q      -> a3
+         publish q b1@b c1@c
+         ready q      -> a3 b1 c1
          lease q by t -> a3#1",
     );
 }
@@ -338,8 +311,8 @@ fn an_at_most_once_queue_blocks_nothing() {
     check(
         "queue q by-key at-most-once
          publish q a1@a a2@a b1@b
-         lease q by s   -> a1#1
-         lease q 2 by t -> a2#1 b1#1",
+         receive q by s   -> a1#1
+         receive q 2 by t -> a2#1 b1#1",
     );
 }
 
@@ -347,17 +320,13 @@ fn an_at_most_once_queue_blocks_nothing() {
 fn a_message_skipped_by_a_redrive_stays_first_of_its_key() {
     check(
         "queue d by-key
-         queue q dead:d
+         queue q by-key dead:d
          publish d k1@k k2@k
          publish q a@k
          lease q        -> a#1
          nack dead a#1
-         dead-letter q  -> a'
-         redrive d 1    -> a''
-         lease d 9 by s -> k1#1
-         lease d 9 by s -> none
-         ack k1#1
-         lease d 9 by t -> k2#1",
+         redrive d      -> a''
+         lease d 9 by s -> k1#1 k2#1",
     );
 }
 
@@ -368,11 +337,11 @@ fn a_dispatch_keeps_each_key_with_one_consumer() {
          join q s 2 messages
          join q t 2 messages
          publish q a1@a b1@b a2@a a3@a b2@b
-         dispatch q -> s:a1#1 t:b1#1 s:a2#1 blocked:a3 t:b2#1
+         delivered q -> s:a1#1 s:a2#1 t:b1#1 t:b2#1
          ack b1#1 b2#1
-         dispatch q -> none
+         delivered q -> none
          ack a1#1 a2#1
-         dispatch q -> s:a3#1",
+         delivered q -> s:a3#1",
     );
 }
 
@@ -384,18 +353,18 @@ fn an_expired_message_is_skipped_within_its_key() {
          lease q by s   -> a1#1
          lease q by t   -> none
          ack a1#1
-         wait 1s
+         advance 1s
          lease q 9 by t -> a3#1
-         depth q        -> 0 ready 1 leased 18 bytes",
+         depth q        -> 0 ready 1 leased",
     );
 }
 
 #[test]
 fn a_receive_keeps_a_later_lease_when_an_earlier_message_returns() {
-    for ordering in ["fifo", "by-key"] {
+    for (ordering, key) in [("fifo", ""), ("by-key", "@a")] {
         check(&format!(
             "queue q {ordering}
-             publish q a1@a a2@a a3@a
+             publish q a1{key} a2{key} a3{key}
              receive q 2 30s by r -> a1#1 a2#1
              extend 600s a2#1
              advance 30s
@@ -424,10 +393,10 @@ fn the_returned_messages_of_a_key_are_received_together_up_to_one_that_still_wai
 
 #[test]
 fn late_calls_of_a_receive_count_in_any_order_until_its_group_is_leased_again() {
-    for ordering in ["fifo", "by-key"] {
+    for (ordering, key) in [("fifo", ""), ("by-key", "@a")] {
         check(&format!(
             "queue q {ordering}
-             publish q a1@a a2@a
+             publish q a1{key} a2{key}
              receive q 2 1s by r -> a1#1 a2#1
              advance 1s
              extend 1s a2#1 a1#1
@@ -443,13 +412,13 @@ fn a_stream_takes_a_lease_back_only_if_it_holds_the_earlier_messages() {
     check(
         "queue q fifo
          publish q a b
-         lease q 9s by s -> a#1
-         lease q 1s by s -> b#1
+         lease q 2 9s by s -> a#1 b#1
+         extend 1s b#1
          advance 1s
          extend 1s b#1
          advance 1s
          nack a#1
-         extend 1s b#1   -> expired",
+         extend 1s b#1     -> expired",
     );
 }
 

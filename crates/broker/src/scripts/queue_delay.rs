@@ -10,14 +10,13 @@ fn no_message_is_delivered_before_the_delay_in_any_kind_of_queue() {
              publish q a b
              advance 400ms
              publish q c
-             depth q   -> 0 ready 0 leased 3 bytes 3 delayed
+             depth q   -> 0 ready 0 leased 3 delayed
              deadline  -> 600ms
              advance 599ms
              lease q 9 -> none
-             grant q a -> none
              restart   -> 0 released
              advance 1ms
-             depth q   -> 2 ready 0 leased 3 bytes 1 delayed
+             depth q   -> 2 ready 0 leased 1 delayed
              lease q 9 -> a#1 b#1
              advance 400ms
              lease q 9 -> c#1
@@ -92,11 +91,11 @@ fn the_longer_of_a_messages_delay_and_the_queues_applies() {
         "queue q delay:5s
          publish q a~9s b~1s c
          advance 4999ms
-         ready q -> none
+         ready q   -> none
          advance 1ms
-         ready q -> b#0 c
+         ready q   -> b c
          advance 4s
-         ready q -> b#0 a#0 c",
+         lease q 9 -> b#1 a#1 c#1",
     );
 }
 
@@ -113,11 +112,11 @@ fn the_delay_holds_on_every_way_in() {
          advance 1s
          lease q 9              -> a.q#1 b.q#1
          nack dead a.q#1
-         dead-letter q          -> a.q'
+         depth d                -> 0 ready 0 leased 1 delayed
          advance 1s
          ready d                -> none
          advance 1s
-         redrive-only d a.q'    -> a.q''
+         redrive d a.q'         -> a.q''
          ready q                -> none
          advance 1s
          ready q                -> a.q''",
@@ -132,13 +131,13 @@ fn promoting_a_message_ends_the_delay_of_the_earlier_ones_too() {
          advance 1s
          publish q b c d e
          remove q b  -> 1 gone
-         promote q c -> 2 released
-         promote q a -> 0 released
+         promote q c -> 2 promoted
+         promote q a -> 0 promoted
          restart     -> 0 released
-         depth q     -> 2 ready 0 leased 4 bytes 2 delayed
+         depth q     -> 2 ready 0 leased 2 delayed
          ready q     -> a c
          deadline    -> 60s
-         promote q e -> 2 released
+         promote q e -> 2 promoted
          deadline    -> none",
     );
 }
@@ -147,12 +146,9 @@ fn promoting_a_message_ends_the_delay_of_the_earlier_ones_too() {
 fn messages_that_are_held_back_can_be_removed() {
     check(
         "queue q delay:60s
-         publish q a^1s b c d e
-         wait 1s
-         expire q   -> a
-         drop q b   -> 1 gone
-         remove q d -> 1 gone
-         depth q    -> 0 ready 0 leased 2 bytes 2 delayed
+         publish q a b c
+         remove q b -> 1 gone
+         depth q    -> 0 ready 0 leased 2 delayed
          purge q    -> 2 gone
          deadline   -> none
          publish q f
@@ -167,9 +163,9 @@ fn a_message_is_at_most_a_thousandth_of_the_delay_late() {
     check(
         "queue q delay:100s
          publish q a
-         wait 99ms
+         advance 99ms
          publish q b
-         wait 1ms
+         advance 1ms
          publish q c
          advance 99998ms
          ready q -> none

@@ -1,6 +1,6 @@
-//! Restarts, and long operations that are split into bounded steps.
+//! Restarts and purges.
 //!
-//! A `restart` line restores the engine from the store, checks its digest, and starts a new epoch.
+//! A `restart` line kills the broker, so the next one recovers from the last checkpoint and the journal.
 
 use crate::interpreter::check;
 
@@ -56,11 +56,12 @@ fn a_late_ack_is_accepted_after_a_restart() {
     check(
         "queue q
          publish q a
-         lease q  -> a#1
-         restart  -> 1 released
-         nack a#1 -> expired
+         join q s
+         delivered q -> s:a#1
+         restart     -> 1 released
+         nack a#1    -> expired
          ack a#1
-         depth q  -> 0 ready 0 leased 0 bytes",
+         depth q     -> 0 ready 0 leased",
     );
 }
 
@@ -69,13 +70,11 @@ fn downtime_counts_towards_the_deadline_of_a_receive() {
     check(
         "queue q
          publish q a b
-         receive q 30s -> a#1
-         receive q 60s -> b#1
-         wait 40s
-         restart       -> 0 released
-         timers 9      -> 1 expired
-         ready q       -> a#1
-         deadline      -> 20s",
+         receive q 30s     -> a#1
+         receive q 60s     -> b#1
+         restart after 40s -> 1 released
+         ready q           -> a#1
+         deadline          -> 20s",
     );
 }
 
@@ -96,23 +95,6 @@ fn attempt_numbers_continue_after_restarts() {
     );
 }
 
-/// Lease owner ids start again at 1 in each epoch.
-#[test]
-fn releasing_a_stream_ignores_an_old_receive_with_the_same_id() {
-    check(
-        "queue q
-         publish q a b
-         receive q by r -> a#1
-         restart        -> 0 released
-         lease q by s   -> b#1
-         release q s    -> 1 released
-         deadline       -> 30s
-         ready q        -> b#1
-         ack a#1
-         ended          -> none",
-    );
-}
-
 #[test]
 fn a_lease_of_an_earlier_epoch_returns_no_credit_to_a_new_stream() {
     check(
@@ -121,11 +103,11 @@ fn a_lease_of_an_earlier_epoch_returns_no_credit_to_a_new_stream() {
          receive q by r -> a#1
          restart        -> 0 released
          join q s 1 messages
-         dispatch q     -> s:b#1
+         delivered q    -> s:b#1
          ack a#1
-         dispatch q     -> none
+         delivered q    -> none
          ack b#1
-         dispatch q     -> s:c#1",
+         delivered q    -> s:c#1",
     );
 }
 
@@ -143,39 +125,7 @@ fn a_restart_with_nothing_in_flight_changes_nothing() {
 }
 
 #[test]
-fn a_stream_can_be_released_in_steps() {
-    check(
-        "queue q
-         publish q a b c
-         lease q 3 by s      -> a#1 b#1 c#1
-         release q s up to 2 -> 2 released
-         ready q             -> a#1 b#1
-         release q s up to 2 -> 1 released
-         ready q             -> a#1 b#1 c#1
-         release q s up to 2 -> 0 released",
-    );
-}
-
-/// Otherwise another consumer could get a message while earlier ones are still leased.
-#[test]
-fn an_ordered_queue_is_released_from_the_back() {
-    check(
-        "queue q fifo
-         publish q a b c
-         lease q 3 by s      -> a#1 b#1 c#1
-         release q s up to 1 -> 1 released
-         lease q by t        -> none
-         ack c#1             -> superseded
-         release q s up to 1 -> 1 released
-         release q s up to 1 -> 1 released
-         uncounted a         -> 0
-         uncounted b         -> 2
-         lease q 3 by t      -> a#2 b#3 c#3",
-    );
-}
-
-#[test]
-fn an_incremental_purge_keeps_only_leased_messages() {
+fn a_purge_keeps_only_leased_messages() {
     for queue in ["queue q", "queue q fifo", "queue q by-key"] {
         check(&format!(
             "{queue}
@@ -183,8 +133,8 @@ fn an_incremental_purge_keeps_only_leased_messages() {
              lease q 4 by s -> a#1 b#1 c#1 d#1
              nack d#1
              nack c#1
-             purge q by 1   -> 4 gone
-             depth q        -> 0 ready 2 leased 2 bytes
+             purge q        -> 4 gone
+             depth q        -> 0 ready 2 leased
              publish q g
              lease q by s   -> g#1"
         ));
@@ -192,36 +142,17 @@ fn an_incremental_purge_keeps_only_leased_messages() {
 }
 
 #[test]
-fn an_incremental_purge_removes_blocked_messages() {
+fn a_purge_removes_blocked_messages() {
     check(
         "queue q by-key
          publish q a1@a a2@a a3@a b1@b b2@b c
-         lease q 9 by s -> a1#1 a2#1 a3#1 b1#1 b2#1 c#1
+         join q s
          release q s
          lease q by s   -> a1#2
          lease q 9 by t -> b1#2 c#2
          nack b1#2
-         purge q by 1   -> 4 gone
-         depth q        -> 0 ready 2 leased 19 bytes",
-    );
-}
-
-#[test]
-fn old_streams_can_be_released_in_steps() {
-    check(
-        "queue q
-         queue p
-         publish q a b
-         publish p c d
-         lease q 2 by s      -> a#1 b#1
-         lease p by t        -> c#1
-         receive p 30s       -> d#1
-         restart up to 1     -> 1 released
-         lease q 2 by u      -> a#2
-         ack b#1
-         end streams up to 5 -> 1 released
-         end streams up to 5 -> 0 released
-         lease p 2 by u      -> c#2",
+         purge q        -> 4 gone
+         depth q        -> 0 ready 2 leased",
     );
 }
 

@@ -9,13 +9,13 @@ fn a_nack_can_set_the_retry_delay() {
          publish q a b
          lease q 2 -> a#1 b#1
          nack after 5s a#1
-         depth q   -> 0 ready 1 leased 2 bytes 1 delayed
+         depth q   -> 0 ready 1 leased 1 delayed
          deadline  -> 5s
          lease q   -> none
          advance 4999ms
          lease q   -> none
          advance 1ms
-         depth q   -> 1 ready 1 leased 2 bytes
+         depth q   -> 1 ready 1 leased
          lease q   -> a#2
          nack after 0s a#2
          lease q   -> a#3",
@@ -81,13 +81,12 @@ fn a_retry_delay_survives_a_restart() {
     check(
         "queue q
          publish q a
-         lease q  -> a#1
+         lease q          -> a#1
          nack after 5s a#1
-         wait 2s
-         restart  -> 0 released
-         deadline -> 3s
+         restart after 2s -> 0 released
+         deadline         -> 3s
          advance 3s
-         lease q  -> a#2",
+         lease q          -> a#2",
     );
 }
 
@@ -98,10 +97,10 @@ fn a_queue_without_dead_letters_discards_a_message_after_its_last_attempt() {
          publish q a b c
          lease q 3   -> a#1 b#1 c#1
          nack a#1 b#1 c#1
-         lease q 3   -> a#2 b#2 c#2
+         join q t
          nack a#2
-         release q s -> 2 released
-         depth q     -> 0 ready 0 leased 0 bytes
+         release q t -> 2 released
+         depth q     -> 0 ready 0 leased
          ack a#2     -> dead-lettered
          nack b#2    -> dead-lettered",
     );
@@ -117,9 +116,8 @@ fn attempts_ended_by_the_server_do_not_count() {
          lease q               -> a#2
          restart               -> 1 released
          lease q               -> a#3
-         wait 30s
-         timers 1              -> 1 expired
-         depth q               -> 0 ready 0 leased 0 bytes",
+         advance 30s
+         depth q               -> 0 ready 0 leased",
     );
 }
 
@@ -129,22 +127,19 @@ fn failed_messages_go_to_the_dead_letter_queue() {
         "queue dead
          queue q attempts:1 dead:dead
          publish q a b c
-         lease q 3     -> a#1 b#1 c#1
+         lease q 3    -> a#1 b#1 c#1
          nack a#1
          nack dead b#1
-         depth q       -> 0 ready 1 leased 3 bytes 2 dead
-         reason a      -> max_attempts
-         reason b      -> nack
-         reason c      -> none
-         lease q       -> none
-         restart       -> 1 released
-         depth q       -> 1 ready 0 leased 3 bytes 2 dead
-         dead-letter q -> a' b'
-         dead-letter q -> none
-         depth q       -> 1 ready 0 leased 1 bytes
-         lease dead 2  -> a'#1 b'#1
+         depth q      -> 0 ready 1 leased
+         reason a     -> max_attempts
+         reason b     -> nack
+         reason c     -> none
+         lease q      -> none
+         restart      -> 1 released
+         depth q      -> 1 ready 0 leased
+         lease dead 2 -> a'#1 b'#1
          nack dead a'#1
-         depth dead    -> 0 ready 1 leased 1 bytes",
+         depth dead   -> 0 ready 1 leased",
     );
 }
 
@@ -153,16 +148,15 @@ fn dead_messages_wait_until_their_dead_letter_queue_exists() {
     check(
         "queue q dead:dead
          publish q a
-         lease q       -> a#1
+         lease q     -> a#1
          nack dead a#1
-         dead-letter q -> no-target
          advance 100s
-         depth q       -> 0 ready 0 leased 1 bytes 1 dead
+         depth q     -> 0 ready 0 leased 1 dead
          queue dead
-         dead-letter q -> a'
-         delete dead   -> in-use
+         ready dead  -> a'
+         delete dead -> in-use
          update q dead:
-         delete dead   -> 1 gone",
+         delete dead -> 1 gone",
     );
 }
 
@@ -191,26 +185,25 @@ fn a_redrive_returns_dead_letters_to_their_source() {
          publish p a
          publish q b c
          publish dead own
-         lease p             -> a#1
-         lease q 2           -> b#1 c#1
+         lease p         -> a#1
+         lease q 2       -> b#1 c#1
          nack dead a#1
          nack dead b#1 c#1
-         dead-letter p       -> a'
-         dead-letter q       -> b' c'
-         lease dead by s     -> own#1
-         redrive dead 1 of q -> b''
-         release dead s      -> 1 released
-         ready dead          -> own#1 a'#0 c'
-         ready q             -> b''
-         redrive dead 9      -> a'' c''
-         ready dead          -> own#1
-         ready p             -> a''
-         ready q             -> b'' c''
-         lease dead          -> own#2",
+         ready dead      -> own a' b' c'
+         lease dead by s -> own#1
+         redrive dead b' -> b''
+         release dead s  -> 1 released
+         ready dead      -> own#1 a' c'
+         ready q         -> b''
+         redrive dead    -> a'' c''
+         ready dead      -> own#1
+         ready p         -> a''
+         ready q         -> b'' c''
+         lease dead      -> own#2",
     );
 }
 
-/// This holds for the last attempt too, and after the deadline has passed.
+/// This holds for the last attempt too.
 #[test]
 fn an_unstarted_attempt_does_not_count_and_skips_the_backoff() {
     check(
@@ -220,7 +213,6 @@ fn an_unstarted_attempt_does_not_count_and_skips_the_backoff() {
          nack unstarted a#1
          uncounted a        -> 1
          lease q            -> a#2
-         wait 30s
          nack unstarted a#2 b#1
          uncounted a        -> 2
          ready q            -> a#2 b#1
@@ -228,7 +220,7 @@ fn an_unstarted_attempt_does_not_count_and_skips_the_backoff() {
          nack unstarted a#1 -> superseded
          lease q            -> a#3
          nack a#3
-         depth q            -> 1 ready 0 leased 1 bytes",
+         depth q            -> 1 ready 0 leased",
     );
 }
 
@@ -253,12 +245,11 @@ fn a_resume_keeps_the_listed_leases_and_requeues_the_others() {
          publish q a b c
          lease q 3 by s%x -> a#1 b#1 c#1
          resume q t%x a#1 c#1
-         depth q          -> 1 ready 2 leased 3 bytes
+         depth q          -> 1 ready 2 leased
          uncounted b      -> 1
          release q s%x    -> 0 released
          ack a#1
-         release q t%x    -> 1 released
-         resume q u%x c#1 -> expired",
+         release q t%x    -> 1 released",
     );
 }
 
@@ -267,12 +258,12 @@ fn only_sessions_get_a_grace_period_after_a_restart() {
     check(
         "queue q 5s
          publish q a b c
-         lease q by s%x      -> a#1
-         lease q by t        -> b#1
-         receive q 1s by r   -> c#1
-         restart waiting 10s -> 1 released
+         lease q by s%x    -> a#1
+         join q t 1 messages
+         receive q 1s by r -> c#1
+         restart grace:10s -> 1 released
          advance 6s
-         depth q             -> 2 ready 1 leased 3 bytes
+         depth q           -> 2 ready 1 leased
          resume q u%x a#1@1
          extend 5s a#1@1
          ack a#1@1",
@@ -284,16 +275,17 @@ fn the_grace_period_ends() {
     check(
         "queue q 5s attempts:1
          publish q a b
-         lease q by s%x      -> a#1
-         restart waiting 10s -> 0 released
+         lease q by s%x    -> a#1
+         restart grace:10s -> 0 released
          advance 9s
-         depth q             -> 1 ready 1 leased 2 bytes
+         depth q           -> 1 ready 1 leased
          advance 2s
-         depth q             -> 2 ready 0 leased 2 bytes
-         uncounted a         -> 1
-         lease q 2 by s%x    -> a#2 b#1
-         restart waiting 10s -> 0 released
-         end sessions        -> 2 released",
+         depth q           -> 2 ready 0 leased
+         uncounted a       -> 1
+         lease q 2 by s%x  -> a#2 b#1
+         restart grace:10s -> 0 released
+         advance 10s
+         depth q           -> 2 ready 0 leased",
     );
 }
 
@@ -305,7 +297,7 @@ fn a_session_cannot_resume_the_leases_of_another() {
          lease q 2 by s%x     -> a#1 b#1
          resume q t%y a#1     -> invalid
          resume q t%x a#2 b#1 -> invalid ok
-         depth q              -> 1 ready 1 leased 2 bytes",
+         depth q              -> 1 ready 1 leased",
     );
 }
 
@@ -343,7 +335,7 @@ fn a_snooze_is_no_attempt_and_no_failure() {
          lease q     -> a#2
          snooze 5s a#2
          uncounted a -> 2
-         depth q     -> 0 ready 0 leased 1 bytes 1 delayed",
+         depth q     -> 0 ready 0 leased 1 delayed",
     );
 }
 
@@ -372,7 +364,7 @@ fn the_last_failure_stays_until_the_next_one() {
          snooze 0s a#2
          restart      -> 0 released
          failure a    -> s: nacked without a reason
-         lease q by t -> a#3
+         join q t
          release q t
          failure a    -> t: the consumer's stream ended",
     );
@@ -380,10 +372,10 @@ fn the_last_failure_stays_until_the_next_one() {
 
 #[test]
 fn retries_take_turns_with_new_messages() {
-    for ordering in ["unordered", "by-key"] {
+    for (ordering, messages) in [("unordered", "bad a b"), ("by-key", "bad@x a@a b@b")] {
         check(&format!(
             "queue q {ordering}
-             publish q bad@x a@a b@b
+             publish q {messages}
              lease q -> bad#1
              nack bad#1
              lease q -> bad#2
@@ -403,7 +395,7 @@ fn retries_are_delivered_in_the_order_in_which_they_became_ready() {
          publish q a b
          lease q 2 -> a#1 b#1
          nack b#1
-         wait 1ms
+         advance 1ms
          nack a#1
          lease q   -> b#2",
     );
