@@ -11,9 +11,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bbq_broker::{
-    self as broker, BrokerError, ConsumerOptions, Credit, Delivery, Disconnect, FailedReceipt, Handle,
-    NamedBinding, Part, PartResult, Patch, Settlement, Submission, SubscriptionEvent, Target,
+    self as broker, BrokerError, BrokerSettings, ConsumerOptions, Credit, Delivery, Disconnect,
+    FailedReceipt, Handle, NamedBinding, Part, PartResult, Patch, Settlement, Submission, SubscriptionEvent,
+    Target,
 };
+use bbq_harness::state_hashes::StateHashes;
 use bbq_types::{
     Attributes, Consumer, Content, DeduplicationId, Duration, Envelope, Ordering, OrderingKey,
     PackedAttributes, Priority, QueueSettings, Receipt, RoutingKey, SessionId, SettingsField, TopicName,
@@ -21,6 +23,7 @@ use bbq_types::{
 use futures_util::FutureExt as _;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
+use tempfile::NamedTempFile;
 use tokio::time::Instant;
 
 use super::books::{Amount, Books};
@@ -65,6 +68,10 @@ struct Run<'a> {
     last_id: u64,
     publish_at: u64,
     fault_at: u64,
+    /// Where the server writes the hash of its state after each entry, which also makes it check the engine's
+    /// invariants.
+    hashes_file: NamedTempFile,
+    hashes: StateHashes,
     /// Set when the storm is over.
     calm: Option<Calm>,
 }
@@ -106,6 +113,8 @@ pub fn run(plan: &Plan, seed: u64, log: &mut Log) {
             last_id: plan.workers.len() as u64,
             publish_at: 0,
             fault_at: plan.fault_gap.unwrap_or(u64::MAX),
+            hashes_file: NamedTempFile::new().unwrap(),
+            hashes: StateHashes::default(),
             calm: None,
         };
         let mut image = None;
@@ -155,7 +164,10 @@ impl Run<'_> {
         let opened = bbq_store::open_with_env(&host(&disk, &scheduler), &self.plan.store).unwrap();
         let started = self.started;
         let wall = Box::new(move || START_MS * 1000 + u64::try_from(started.elapsed().as_micros()).unwrap());
-        let (handle, broker) = broker::start_with_clock(wall, opened, self.plan.broker.clone()).unwrap();
+        let replayed = usize::try_from(opened.journal.last_id().index - opened.snapshot.applied.index).ok();
+        let state_hashes = Some(self.hashes_file.path().to_owned());
+        let settings = BrokerSettings { state_hashes, ..self.plan.broker.clone() };
+        let (handle, broker) = broker::start_with_clock(wall, opened, settings).unwrap();
         scheduler.spawn(async move { broker.run().await.unwrap() });
         let busy = Cell::new((started, 0));
         let is_busy = || {
@@ -176,6 +188,7 @@ impl Run<'_> {
             _ = scheduler.drive(u64::MAX, &is_busy) => panic!("the server is busy without end"),
             stop = clients => stop,
         };
+        self.hashes.read_run(self.hashes_file.path(), replayed).unwrap();
         if stop == Stop::Finished {
             return None;
         }
