@@ -12,7 +12,7 @@ use bbq_broker::{
 use bbq_harness::workload::queues::name;
 use bbq_types::{Content, Ordering, Overflow, QueueSettings, Sequence, Timestamp};
 
-use super::model::{Entry, Lane, Model};
+use super::model::{Entry, Model};
 use super::plan::{DELAY_MAX_MS, Job, QueuePlan, decode};
 use super::{Log, START_MS};
 use crate::paging;
@@ -62,7 +62,6 @@ impl Books {
         let mut queue = Model::new(plan.name.clone(), plan.settings.clone());
         if plan.settings.ordering == Ordering::Unordered {
             queue.lateness = paging::lateness_ms(broker);
-            queue.is_short_of_memory = paging::is_short_of_memory(broker);
         }
         Self { queue, dead_letters, was_redriven: false, expiry_due: 0 }
     }
@@ -98,8 +97,6 @@ impl Books {
         let slack = DELAY_SLACK_MS + if envelope.delay.0 > 0 { queue.lateness } else { 0 };
         let entry = queue.append(job, content, envelope.priority.number(), now);
         entry.ready = (ready_at, if ready_at > now { ready_at + slack } else { now });
-        entry.is_in_backlog = entry.fairness_key.is_some() && ready_at == now;
-        entry.lane = if envelope.delay.0 > 0 { Lane::Requeued } else { Lane::New };
         entry.expires = entry.expires.into_iter().chain(envelope.time_to_live.map(|it| now + it.0)).min();
         log.note("published", format_args!("{name} {sequence}: {job:?}, {envelope:?}"));
     }
@@ -191,10 +188,7 @@ impl Books {
         let now = log.now;
         log.note("promoted", format_args!("{name} {sequence}"));
         let promoted = handle.promote_messages(name.clone(), vec![Sequence(sequence)]).await.unwrap();
-        let Entry { ready, lane, .. } = self.queue.entries.get_mut(&sequence).unwrap();
-        if promoted > 0 && *lane == Lane::New {
-            *lane = Lane::Requeued;
-        }
+        let Entry { ready, .. } = self.queue.entries.get_mut(&sequence).unwrap();
         let expected = u64::from(now < ready.0)..=u64::from(now < ready.1);
         assert!(expected.contains(&promoted), "{promoted} of {name} {sequence} promoted, ready at {ready:?}");
         *ready = (ready.0.min(now), ready.1.min(now));

@@ -1,10 +1,8 @@
-//! The rules of `docs/flow-control.md`, as the model of a queue applies them: the rate limit, the turns of
-//! fairness keys, and the circuit breaker.
+//! The rules of `docs/flow-control.md`, as the model of a queue applies them: the rate limit and the
+//! circuit breaker.
 //!
 //! A restart changes neither the rate limit's history nor the circuit. Times are in milliseconds since the
 //! start of the run.
-
-use std::collections::{BTreeMap, BTreeSet};
 
 use bbq_types::{CircuitBreaker, CircuitState, QueueName, RateLimit};
 
@@ -12,9 +10,6 @@ use super::Log;
 
 /// How much closer together deliveries may be than the rate allows, because the earlier one was late.
 const RATE_LATENESS_MS: u64 = 50;
-/// How often one key may be served while another waits. Strict turns would make that 1, but a retry can be
-/// leased without joining its key's backlog, and a key whose next message is on disk misses its turn.
-const PASSED_OVER_MAX: u32 = 4;
 
 /// The deliveries under one rate limit. It checks every window, instead of keeping the server's bucket.
 pub struct RateHistory {
@@ -73,42 +68,6 @@ impl RateHistory {
     }
 }
 
-/// The messages that take turns as one: those of a priority and a fairness key, or without a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Backlog {
-    pub priority: u8,
-    pub key: Option<u64>,
-}
-
-/// For each backlog that waits for its turn, how often each key has been served meanwhile.
-#[derive(Default)]
-pub struct Turns(BTreeMap<Backlog, BTreeMap<Backlog, u32>>);
-
-impl Turns {
-    /// Enters the deliveries that followed from one call or timer. Their order is unknown, so they are one
-    /// turn for each backlog that was `served`. The `waiting` ones could all have been.
-    pub fn take(
-        &mut self,
-        name: &QueueName,
-        waiting: &BTreeSet<Backlog>,
-        served: &BTreeSet<Backlog>,
-        log: &mut Log,
-    ) {
-        self.0.retain(|backlog, _| waiting.contains(backlog) && !served.contains(backlog));
-        for backlog in waiting.difference(served) {
-            for other in served.iter().filter(|it| it.key.is_some() && it.priority == backlog.priority) {
-                let count = self.0.entry(*backlog).or_default().entry(*other).or_default();
-                *count += 1;
-                log.count("turns awaited");
-                assert!(
-                    *count <= PASSED_OVER_MAX,
-                    "{name} served {other:?} {count} times before {backlog:?}"
-                );
-            }
-        }
-    }
-}
-
 /// An attempt that has ended.
 #[derive(Clone, Copy, Debug)]
 pub struct Attempt {
@@ -154,11 +113,6 @@ impl Circuit {
     /// Whether failures are adding up to an opening.
     pub fn is_counting(&self) -> bool {
         !self.failures.is_empty()
-    }
-
-    /// Whether messages that were never tried go first.
-    pub fn prefers_untried(&self) -> bool {
-        self.is_counting() || self.opened_at.is_some()
     }
 
     /// The message that was last delivered as a probe.

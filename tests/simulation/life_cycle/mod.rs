@@ -3,14 +3,16 @@
 //! A seed draws all settings of two queues (`plan`), and `workers` that crash, freeze, reconnect, leave,
 //! snooze, fail and hang. A `run` drives them against the real broker, engine and store, which it also
 //! restarts. After every call and timer, the `model` checks the rules of leases and attempts, and that no
-//! ready message waits beside an idle consumer; the `books` account for every message. `flow_control` has
-//! the rules of rate limits, fairness keys and circuit breakers, and `schedules` those of cron schedules.
+//! ready message waits beside an idle consumer; the `books` account for every message. `order` has the
+//! rules for the order of deliveries, `flow_control` those of rate limits and circuit breakers, and `schedules`
+//! those of cron schedules.
 //!
 //! A failing seed prints its settings and its last events; with `ROUNDS=1`, all events.
 
 mod books;
 mod flow_control;
 mod model;
+mod order;
 mod plan;
 mod run;
 mod schedules;
@@ -33,7 +35,7 @@ const ROUNDS: u64 = 40;
 const EVENTS_SHOWN: usize = 25;
 
 /// The events that must happen at least once in [`ROUNDS`] seeds, or the checks have too little to check.
-const EXPECTED: [&str; 62] = [
+const EXPECTED: &[&str] = &[
     "acked",
     "acked late",
     "acks from before an opening",
@@ -60,14 +62,17 @@ const EXPECTED: [&str; 62] = [
     "flow control updates",
     "held by a circuit",
     "held by a key's limit",
+    "held by the limit on leases",
     "held by the rate limit",
     "keys beside pages",
+    "keys served beside others",
     "killers died",
     "late calls at a key's limit",
     "late calls beside pages",
     "lease expired",
     "left",
     "missed times fired once",
+    "orders compared",
     "probes",
     "promoted",
     "purges of pages",
@@ -94,8 +99,6 @@ const EXPECTED: [&str; 62] = [
     "too late for a dead letter",
     "topic publishes",
     "transactions",
-    "turns awaited",
-    "untried probes went first",
 ];
 
 /// The clock of a run, and what has happened in it.
@@ -126,6 +129,7 @@ impl Log {
             let events = self.events[self.events.len().saturating_sub(shown)..].join("\n");
             eprintln!("{:?}\n{:?}\n{:?}\n{events}", plan.queues, plan.workers, plan.schedules);
             eprintln!("short of memory: {}", super::paging::is_short_of_memory(&plan.broker));
+            eprintln!("limit on leases: {:?}", plan.leases_max);
             eprintln!("failed at {} ms: make sim SEED={seed} ROUNDS=1\n", self.now);
         }
         has_held
@@ -145,7 +149,7 @@ fn no_job_is_lost_doubled_or_stuck() {
     println!("{rounds} seeds from {first}: {}", log.tally);
     assert!(failed.is_empty(), "{} of {rounds} seeds failed: {failed:?}", failed.len());
     if rounds >= 200 || first == 1 && rounds >= ROUNDS {
-        assert_eq!(log.tally.missing(&EXPECTED), None);
+        assert_eq!(log.tally.missing(EXPECTED), None);
     }
 }
 
@@ -154,15 +158,16 @@ fn a_backlog_is_paged_in_behind_a_suspect_that_no_consumer_may_take() {
     assert!(Log::default().run(&plan_of(118), 118));
 }
 
+/// The queues of random plans are too short to show this.
 #[test]
-fn an_untried_head_on_disk_is_probed_before_a_retry() {
-    assert!(Log::default().run(&plan_of(192), 192));
-}
-
-/// Few seeds keep several keys waiting for long enough to show whether they take turns.
-#[test]
-fn keys_with_long_backlogs_take_turns() {
-    assert!(Log::default().run(&plan_of(480), 480));
+fn a_heavy_key_does_not_delay_the_others() {
+    let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
+    let runs = env_number("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS).div_ceil(10);
+    let mut log = Log::default();
+    for seed in first..first + runs {
+        assert!(log.run(&Plan::with_heavy_key(&mut SmallRng::seed_from_u64(seed)), seed));
+    }
+    assert_eq!(log.tally.missing(&["keys served beside others"]), None);
 }
 
 #[test]

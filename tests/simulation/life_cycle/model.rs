@@ -14,7 +14,7 @@ use bbq_types::{
 };
 
 use super::books::Amount;
-use super::flow_control::{Attempt, Backlog, Circuit, RateHistory, Turns};
+use super::flow_control::{Attempt, Circuit, RateHistory};
 use super::plan::{CHECKPOINT_INTERVAL_MAX_MS, Job};
 use super::{Log, START_MS};
 
@@ -33,6 +33,13 @@ pub struct Holder {
     /// The concurrency that it declares. Without one, it may hold several messages of one ordering group.
     pub concurrency: Option<usize>,
     pub lease_duration: u64,
+}
+
+/// How many messages all queues together may have leased, and how many they have.
+#[derive(Clone, Copy, Debug)]
+pub struct LeaseLimit {
+    pub max: u64,
+    pub leased: u64,
 }
 
 /// How a lease ends without an ack.
@@ -81,17 +88,6 @@ struct Lapsed {
     crashes: u32,
 }
 
-/// The lists in which ready messages wait until they are delivered or join the backlog of their key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lane {
-    /// Never delivered, and held back by the queue's delay at most.
-    New,
-    /// Given back, promoted, or published with a delay of its own.
-    Requeued,
-    /// Failed or snoozed.
-    Retry,
-}
-
 /// A message in the queue.
 #[derive(Clone, Debug)]
 pub struct Entry {
@@ -102,9 +98,6 @@ pub struct Entry {
     pub group: Option<u64>,
     /// `None` in an ordered queue.
     pub fairness_key: Option<u64>,
-    /// It has been in the backlog of its fairness key since it was published.
-    pub is_in_backlog: bool,
-    pub lane: Lane,
     /// The earliest and the latest time at which it becomes ready.
     pub ready: (u64, u64),
     pub expires: Option<u64>,
@@ -118,8 +111,8 @@ pub struct Entry {
     pub is_new: bool,
     /// The leases that have ended and used no attempt.
     uncounted: u32,
-    /// How its last lease ended.
-    last_end: Option<End>,
+    /// If it was given back, the latest time at which it had become ready before. It keeps that place.
+    kept_place: Option<u64>,
     /// When it last failed or its consumer crashed.
     failed_at: Option<u64>,
     receipt: Option<Receipt>,
@@ -139,8 +132,6 @@ impl Entry {
             priority: 0,
             group: None,
             fairness_key: None,
-            is_in_backlog: false,
-            lane: Lane::New,
             ready: (0, 0),
             expires: None,
             waits_since: 0,
@@ -149,7 +140,7 @@ impl Entry {
             is_dead: false,
             is_new: true,
             uncounted: 0,
-            last_end: None,
+            kept_place: None,
             failed_at: None,
             receipt: None,
             lapsed: None,
@@ -158,7 +149,12 @@ impl Entry {
         }
     }
 
-    fn is_suspect(&self) -> bool {
+    /// The earliest and the latest time that may count for its place among the ready messages.
+    pub fn place(&self) -> (u64, u64) {
+        self.kept_place.map_or(self.ready, |latest| (0, latest))
+    }
+
+    pub fn is_suspect(&self) -> bool {
         self.crashes >= 2
     }
 
@@ -191,14 +187,11 @@ pub struct Model {
     pub deduplication_ids: BTreeMap<u64, (u64, u64)>,
     /// How late a delay may end, because its message was paged out.
     pub lateness: u64,
-    /// Whether the server may lack the memory to move a message to the backlog of its fairness key.
-    pub is_short_of_memory: bool,
     /// Whether the queue had pages at the last audit.
     pub has_pages: bool,
     /// The messages that have just failed their last attempt, and that the server has given another. That
     /// depends on whether other messages are ready, which the jitter of their backoffs can leave open.
     pub survivors: BTreeSet<u64>,
-    pub turns: Turns,
     rate: Option<RateHistory>,
     circuit: Option<Circuit>,
     epoch: u32,
@@ -212,7 +205,6 @@ impl Model {
     pub fn new(name: QueueName, settings: QueueSettings) -> Self {
         Self {
             survivors: BTreeSet::new(),
-            turns: Turns::default(),
             rate: settings.rate_limit.map(|limit| RateHistory::new(limit, None)),
             circuit: settings.circuit_breaker.map(Circuit::new),
             name,
@@ -224,7 +216,6 @@ impl Model {
             incoming: Amount::default(),
             deduplication_ids: BTreeMap::new(),
             lateness: 0,
-            is_short_of_memory: false,
             has_pages: false,
             epoch: 0,
             grace_end: 0,
@@ -398,7 +389,7 @@ impl Model {
     /// The server has started again, and waits `grace` for sessions.
     pub fn restart(&mut self, grace: u64, log: &mut Log) {
         (self.epoch, self.grace_end) = (self.epoch + 1, log.now + grace);
-        (self.dropped, self.turns) = (Dropped::default(), Turns::default());
+        self.dropped = Dropped::default();
         if self.is_at_rate_limit(log.now) {
             log.count("restarts at the rate limit");
         }
@@ -420,7 +411,7 @@ impl Model {
         let Some(lease) = self.entries.get(&sequence).and_then(|entry| entry.lease) else { return };
         let is_excused = end.may_be_outage() && self.is_excused(sequence, &lease, log);
         let entry = self.entries.get_mut(&sequence).expect("the message is in the queue");
-        (entry.lease, entry.last_end, entry.is_in_backlog) = (None, Some(end), false);
+        entry.lease = None;
         let settings = &self.settings;
         let now = log.now;
         let was_suspect = entry.is_suspect();
@@ -459,11 +450,11 @@ impl Model {
             End::Crash | End::CrashAlone if was_suspect => backoff(settings, entry.attempts),
             _ => (0, 0),
         };
-        entry.lane = match end {
+        entry.kept_place = match end {
             End::Nack(Retry::After(_) | Retry::Snooze(_) | Retry::Backoff) | End::Expired | End::TimedOut => {
-                Lane::Retry
+                None
             }
-            _ => Lane::Requeued,
+            _ => Some(entry.place().1.min(lease.granted)),
         };
         let lateness = if longest > 0 { self.lateness } else { 0 };
         (entry.waits_since, entry.ready) = (now, (now + shortest, now + longest + lateness));
@@ -733,57 +724,13 @@ impl Model {
             return;
         }
         assert_eq!(self.leased_probe(), None, "{which} was delivered beside a probe");
-        // A retry that has joined the backlog of its fairness key keeps its place there.
-        let is_retry =
-            |entry: &Entry| entry.fairness_key.is_none() && entry.last_end.is_some_and(End::may_be_outage);
-        if is_retry(entry) {
-            let untried = self.deliverable(now).find(|(_, it)| it.last_end.is_none());
-            assert!(untried.is_none(), "{which} has failed, but is a probe before {untried:?}");
-        } else if entry.last_end.is_none() && self.deliverable(now).any(|(_, it)| is_retry(it)) {
-            log.count("untried probes went first");
-        }
         self.circuit.as_mut().expect("the circuit is open").record_probe(sequence, log);
     }
 
-    /// The backlogs that are owed a turn. A suspect waits for a consumer that holds no other, and a circuit
-    /// breaker that prefers untried messages overrides the turns. A delayed or retried message joins its
-    /// backlog only after the earlier messages without a key in its own lane. Suspects have a lane of their own.
-    pub fn waiting_backlogs(&self, now: u64) -> BTreeSet<Backlog> {
-        if self.settings.ordering != Ordering::Unordered
-            || self.circuit.as_ref().is_some_and(Circuit::prefers_untried)
-        {
-            return BTreeSet::new();
-        }
-        let is_keyless = |it: &Entry| it.fairness_key.is_none() && !it.is_suspect();
-        let keyless: Vec<_> = self.deliverable(now).filter(|(_, it)| is_keyless(it)).collect();
-        let is_behind_keyless = |entry: &Entry| {
-            let is_earlier = |it: &Entry| {
-                it.priority == entry.priority && it.lane == entry.lane && it.ready.0 <= entry.ready.1
-            };
-            entry.fairness_key.is_some()
-                && !entry.is_in_backlog
-                && keyless.iter().any(|(_, it)| is_earlier(it))
-        };
-        self.deliverable(now)
-            .filter(|(_, it)| !it.is_suspect() && !is_behind_keyless(it))
-            .filter_map(|(_, it)| self.backlog_of(it))
-            .collect()
-    }
-
-    /// The backlog whose turns a message takes. `None` if it may wait in publish order, for lack of memory.
-    pub fn backlog_of(&self, entry: &Entry) -> Option<Backlog> {
-        (entry.is_in_backlog || !self.is_short_of_memory)
-            .then_some(Backlog { priority: entry.priority, key: entry.fairness_key })
-    }
-
-    /// The ready messages that wait for no fairness key. Without memory for its backlog, a message whose key
-    /// is at its limit holds up the others that are in no backlog.
-    fn deliverable(&self, now: u64) -> impl Iterator<Item = (u64, &Entry)> {
+    /// The ready messages whose fairness key is not at its limit.
+    pub fn deliverable(&self, now: u64) -> impl Iterator<Item = (u64, &Entry)> {
         let is_at_limit = self.key_limit();
-        let is_one_in_the_way = self.is_short_of_memory
-            && self.entries.values().any(|it| it.is_waiting() && !it.is_in_backlog && is_at_limit(it));
-        self.ready(now)
-            .filter(move |(_, entry)| !is_at_limit(entry) && (entry.is_in_backlog || !is_one_in_the_way))
+        self.ready(now).filter(move |(_, entry)| !is_at_limit(entry))
     }
 
     /// The messages that are certainly ready, and wait for no other message.
@@ -796,8 +743,8 @@ impl Model {
     }
 
     /// Checks that no ordering group has two holders, and that no message waits while one of the connected
-    /// `consumers` could take it and flow control allows that.
-    pub fn check_consumers(&self, consumers: &[Holder], log: &mut Log) {
+    /// `consumers` could take it, and flow control and the server's limit on leases allow that.
+    pub fn check_consumers(&self, consumers: &[Holder], limit: Option<LeaseLimit>, log: &mut Log) {
         let name = &self.name;
         let now = log.now;
         for (sequence, lease) in self.leases() {
@@ -842,6 +789,23 @@ impl Model {
             if self.open_circuit(now).is_some_and(|it| self.leased_probe().is_some() || now < it.probe_due())
             {
                 return log.count("held by a circuit");
+            }
+            if limit.is_some_and(|limit| limit.leased >= limit.max) {
+                return log.count("held by the limit on leases");
+            }
+            // The messages that wait behind others of their key count towards the same limit, so a BY_KEY queue
+            // may have stopped looking before it reached this one.
+            let is_blocked = |&(&other, it): &(&u64, &Entry)| {
+                it.is_waiting()
+                    && other < sequence
+                    && (it.ready.1 > now || self.peers(other).next().is_some())
+            };
+            let blocked = self.entries.iter().filter(is_blocked).count() as u64;
+            let may_have_stopped =
+                limit.is_some_and(|limit| blocked > 0 && limit.leased + blocked >= limit.max);
+            if self.settings.ordering == Ordering::ByKey && may_have_stopped {
+                log.count("beyond the look-ahead");
+                continue;
             }
             panic!("{name} {sequence} is ready, but is not delivered to {idle:?}");
         }

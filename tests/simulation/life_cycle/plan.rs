@@ -4,6 +4,7 @@
 use std::num::NonZeroU32;
 
 use bbq_broker::{BrokerSettings, MissedPolicy};
+use bbq_engine::TRACKED_BYTES;
 use bbq_harness::workload::queues::name;
 use bbq_store::StoreOptions;
 use bbq_types::{
@@ -104,6 +105,10 @@ pub struct Plan {
     pub sink: Option<QueuePlan>,
     pub broker: BrokerSettings,
     pub store: StoreOptions,
+    /// How many messages may be leased at once, if `broker` sets a tiny limit on that.
+    pub leases_max: Option<u64>,
+    /// The envelope of the jobs of a heavy key, which the first queue gets before any others.
+    pub flood: Option<Envelope>,
     /// How long jobs are published and faults injected.
     pub storm: u64,
     /// The longest time between two publishes.
@@ -146,12 +151,40 @@ impl Plan {
                 checkpoint_interval_ms: pick(rng, &[1000, CHECKPOINT_INTERVAL_MAX_MS]),
                 ..StoreOptions::default()
             },
+            leases_max: None,
+            flood: None,
             storm: 40_000,
             publish_gap: pick(rng, &[1000, 2000, 4000]),
             fault_gap: Some(pick(rng, &[1500, 4000, 10_000])),
             mix: kinds.map(|kind| (kind, pick(rng, &[0, 4, 12]))).into(),
         };
-        Self { broker: paging::draw(rng, plan.broker), ..plan }
+        let plan = Self { broker: paging::draw(rng, plan.broker), ..plan };
+        if rng.random_ratio(1, 3) { plan.with_tiny_limits(rng) } else { plan }
+    }
+
+    /// Lowers some of the server's limits so far that a few messages reach them.
+    fn with_tiny_limits(mut self, rng: &mut SmallRng) -> Self {
+        let Self { broker, store, leases_max, .. } = &mut self;
+        *leases_max = rng.random_ratio(2, 3).then(|| rng.random_range(2..16));
+        // A lone caller's fair share is half of the limit.
+        broker.tracked_bytes_max = leases_max.map_or(u64::MAX, |leases| 2 * leases * TRACKED_BYTES);
+        broker.read_ahead_total_bytes = pick(rng, &[256, broker.read_ahead_total_bytes]);
+        broker.entry_bytes = pick(rng, &[256, broker.entry_bytes]);
+        broker.entries_in_flight = pick(rng, &[1, broker.entries_in_flight]);
+        broker.inbox_calls = pick(rng, &[4, broker.inbox_calls]);
+        store.memtable_tracked_max = pick(rng, &[5, store.memtable_tracked_max]);
+        self
+    }
+
+    /// A random plan whose first queue is unordered and unlimited, and starts with the backlog of a heavy key.
+    pub fn with_heavy_key(rng: &mut SmallRng) -> Self {
+        let mut plan = Self::draw(rng);
+        let max_in_flight_per_key = NonZeroU32::new(pick(rng, &[0, 0, 2]));
+        plan.queues[0].settings =
+            QueueSettings { max_attempts: 3, max_in_flight_per_key, ..Default::default() };
+        let delay = Duration(pick(rng, &[0, 100]));
+        let flood = Envelope { fairness_key: Some(FairnessKey::from(4_u128)), delay, ..Envelope::default() };
+        Self { flood: Some(flood), publish_gap: 500, storm: 10_000, ..plan }
     }
 
     /// Steady arrivals in an unordered queue with three attempts, in which `percent` of the jobs are killers.
@@ -176,6 +209,8 @@ impl Plan {
             sink: None,
             broker: BrokerSettings::default(),
             store: StoreOptions { segment_bytes: 64 << 10, ..StoreOptions::default() },
+            leases_max: None,
+            flood: None,
             storm,
             publish_gap: 400,
             fault_gap: None,

@@ -27,7 +27,8 @@ use tempfile::NamedTempFile;
 use tokio::time::Instant;
 
 use super::books::{Amount, Books};
-use super::model::{Answer, Entry, Holder};
+use super::model::{Answer, Entry, Holder, LeaseLimit};
+use super::order::Order;
 use super::plan::{DELAY_MAX_MS, Job, Kind, Plan, QueuePlan, draw_fairness_key, draw_setting, pick};
 use super::schedules::Schedule;
 use super::workers::{Action, Connection, Outcome, Source, Style, Worker, run_job};
@@ -45,6 +46,8 @@ const HEALTHY_JOB_MS: u64 = 2000;
 const BAD_JOB_MS: u64 = 180_000;
 /// How many deliveries the calm may take for each job under a rate limit, which poison uses too.
 const DELIVERIES_PER_JOB: u64 = 30;
+/// The size of [`Plan::flood`]: several times what one key may be served in a row.
+const FLOOD_JOBS: usize = 100;
 /// How many rounds of the scheduler the server may take for what follows from one call or timer.
 const BUSY_ROUNDS_MAX: u32 = 2000;
 /// How many steps of the scheduler may pass without any simulated time.
@@ -57,6 +60,8 @@ struct Run<'a> {
     rng: SmallRng,
     started: Instant,
     books: Vec<Books>,
+    /// For each queue, the check of the order of its deliveries.
+    orders: Vec<Order>,
     /// The books of [`Plan::sink`], while that queue exists.
     sink: Option<Books>,
     schedules: Vec<Schedule>,
@@ -106,6 +111,7 @@ pub fn run(plan: &Plan, seed: u64, log: &mut Log) {
                 .zip(1..)
                 .map(|(&options, id)| Worker::new(options, id, id))
                 .collect(),
+            orders: plan.queues.iter().map(|_| Order::default()).collect(),
             sink: None,
             schedules: Vec::new(),
             outages: vec![0; plan.queues.len()],
@@ -180,6 +186,7 @@ impl Run<'_> {
             if is_first {
                 self.create_queues(&handle).await;
                 self.create_schedules(&handle).await;
+                self.flood(&handle).await;
             }
             self.serve(&handle, &scheduler).await
         };
@@ -355,6 +362,7 @@ impl Run<'_> {
             let books = queue.map_or(self.sink.as_mut(), |queue| Some(&mut self.books[queue]));
             schedule.audit(handle, books, &delivered, self.log).await;
         }
+        let mut all_leased = 0;
         for (queue, books) in self.books.iter_mut().enumerate() {
             books.find_survivors(handle, books.queue.due(now)).await;
             books.queue.advance(self.log);
@@ -362,22 +370,25 @@ impl Run<'_> {
             let sequences: BTreeSet<_> = own.clone().map(|(.., it)| it.message.sequence.0).collect();
             let leased = books.audit(handle, &sequences, self.log).await;
             let model = &mut books.queue;
-            let waiting = model.waiting_backlogs(now);
-            let mut served = BTreeSet::new();
+            let mut delivered = Vec::new();
             for (index, holder, delivery) in own {
                 let entry = model.deliver(holder, delivery, self.log);
-                served.extend(model.backlog_of(&entry));
                 if entry.lease.is_some() {
                     self.workers[*index].buffer(delivery.receipt, &entry, now + holder.lease_duration / 3);
                 }
+                delivered.push((delivery.message.sequence.0, entry));
             }
-            model.turns.take(&model.name, &waiting, &served, self.log);
+            self.orders[queue].check(model, &delivered, self.log);
             let expected = model.entries.iter().filter(|(_, entry)| entry.lease.is_some());
             let expected: Vec<_> = expected.map(|(sequence, _)| sequence).collect();
             assert_eq!(leased, expected.len() as u64, "the leases of {}, of {expected:?}", model.name);
+            all_leased += leased;
+        }
+        let limit = self.plan.leases_max.map(|max| LeaseLimit { max, leased: all_leased });
+        for (queue, books) in self.books.iter().enumerate() {
             let workers = self.workers.iter().filter(|worker| worker.options.queue == queue);
             let consumers: Vec<_> = workers.filter_map(|it| Some(it.connection.as_ref()?.holder)).collect();
-            model.check_consumers(&consumers, self.log);
+            books.queue.check_consumers(&consumers, limit, self.log);
         }
     }
 
@@ -759,10 +770,29 @@ impl Run<'_> {
     /// transaction. Returns whether the call took effect.
     async fn publish(&mut self, handle: &Handle, ack: Option<(usize, Receipt)>) -> bool {
         let queue = Some(self.rng.random_range(0..=self.books.len())).filter(|&it| it < self.books.len());
-        // Only a long backlog shows whether keys take turns.
+        // Only a backlog shows the order of deliveries.
         let is_bulk = self.plan.fault_gap.is_some() && self.rng.random_ratio(1, 30);
         let count = if is_bulk { 14 } else { self.rng.random_range(1..=3) };
         let jobs: Vec<_> = (0..count).map(|_| self.draw_job(queue)).collect();
+        self.submit(handle, queue, &jobs, ack).await
+    }
+
+    /// Publishes [`Plan::flood`] to the first queue.
+    async fn flood(&mut self, handle: &Handle) {
+        let Some(envelope) = self.plan.flood else { return };
+        let jobs = (0..FLOOD_JOBS).map(|_| Job { id: self.new_id(), kind: Kind::Healthy });
+        let jobs: Vec<_> = jobs.map(|job| (job, job.content(&envelope, 0))).collect();
+        assert!(self.submit(handle, Some(0), &jobs, None).await, "the queue accepts the flood");
+    }
+
+    /// Publishes `jobs` to a queue or, with `None`, to the topic.
+    async fn submit(
+        &mut self,
+        handle: &Handle,
+        queue: Option<usize>,
+        jobs: &[(Job, Content)],
+        ack: Option<(usize, Receipt)>,
+    ) -> bool {
         let name = |queue: usize| self.plan.queues[queue].name.clone();
         let part = Part {
             target: queue.map_or(Target::Topic(topic(), RoutingKey::default()), |it| Target::Queue(name(it))),
