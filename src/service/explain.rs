@@ -358,7 +358,8 @@ impl Subject<'_> {
             BlockedReason::NoneReady { depth, example } => {
                 let counts = [
                     (depth.leased, "leased"),
-                    (depth.delayed, "delayed"),
+                    (depth.scheduled, "scheduled"),
+                    (depth.retrying, "retrying"),
                     (depth.blocked, "blocked by their ordering key"),
                     (depth.dead, "dead"),
                 ];
@@ -374,8 +375,10 @@ impl Subject<'_> {
                 }
                 let reason = if depth.leased > 0 {
                     proto::BlockedReason::Leased
+                } else if depth.retrying > 0 {
+                    proto::BlockedReason::Retrying
                 } else {
-                    proto::BlockedReason::Delayed
+                    proto::BlockedReason::Scheduled
                 };
                 (reason, text, advice)
             }
@@ -555,11 +558,10 @@ impl Subject<'_> {
             BlockedReason::TrackingLimit => (
                 proto::BlockedReason::Limit,
                 format!(
-                    "{subject_text} is blocked because its consumer has used up its share of the memory for \
-                     leased and dead messages and the retries of ordered queues."
+                    "{subject_text} is blocked because its namespace has used up its share of the memory for \
+                     leased messages."
                 ),
-                "Have consumers settle their messages, wait for the retries or delete them, or raise the \
-                 server's `memory`. More workers do not help."
+                "Have consumers settle their messages, or raise the server's `memory`. More workers do not help."
                     .to_owned(),
             ),
             BlockedReason::WaitingForCheckpoint => (
@@ -618,7 +620,11 @@ impl Subject<'_> {
                 DelayCause::Own | DelayCause::Snooze => format!("{promote}."),
             }
         });
-        Explanation { reason: proto::BlockedReason::Delayed, explanation, advice }
+        let reason = match cause {
+            DelayCause::Retry { .. } => proto::BlockedReason::Retrying,
+            DelayCause::Own | DelayCause::Queue(_) | DelayCause::Snooze => proto::BlockedReason::Scheduled,
+        };
+        Explanation { reason, explanation, advice }
     }
 
     fn describe_lease_owner(&self, lease: &Lease) -> String {

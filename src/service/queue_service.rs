@@ -11,6 +11,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use bbq_api::rejection::OnlyToResume;
 use bbq_broker::{
     ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Delivery, Disconnect, FailedReceipt, Part,
     PartResult, RESPONSE_BYTES_MAX, Settlement, Submission, Subscription, SubscriptionEvent, Target,
@@ -52,6 +53,11 @@ impl QueueService for Services {
         request: Request<SubscribeRequest>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
         let (mut services, caller) = self.for_caller(&request)?;
+        if let Some(OnlyToResume(rejection)) = request.extensions().get()
+            && request.get_ref().receipts.is_empty()
+        {
+            return Err(rejection.status());
+        }
         let deliveries = services.open_stream(&caller, request.into_inner()).await?;
         let unsent = Arc::clone(deliveries.subscription.counters());
         let body = sending::deliveries(Heartbeats::new(deliveries, self.limits.stream_heartbeat_ms));
@@ -369,7 +375,8 @@ impl Services {
         let queue = validate::queue_name("queue", &request.queue)?;
         self.authorize(caller, &[Permission::Consume], &queue)?;
         let messages = validate::bounded("max_messages", request.max_messages, 1, RECEIVE_MESSAGES_MAX)?;
-        let wait = request.wait.map_or(Ok(Duration(0)), |wait| validate::duration("wait", wait))?;
+        let wait = request.wait.filter(|&wait| !validate::is_negative(wait));
+        let wait = wait.map_or(Ok(Duration(0)), |wait| validate::duration("wait", wait))?;
         if wait > RECEIVE_WAIT_MAX {
             let problem = format!("must be at most 60s, got {wait}; call again after an empty response");
             return Err(InvalidField::new("wait", problem).into());
@@ -565,6 +572,10 @@ fn nack_settlement(request: &proto::NackRequest) -> Result<Settlement, InvalidFi
             return Err(InvalidField::new(if snooze { "snooze" } else { "unstarted" }, problem));
         }
     };
+    if matches!(retry, Retry::Never | Retry::Unstarted) && delay.is_some_and(|delay| delay > Duration(0)) {
+        let problem = "dead_letter and unstarted take effect at once; set either one of them or a delay";
+        return Err(InvalidField::new("delay", problem));
+    }
     let reason = &request.reason[..request.reason.floor_char_boundary(NACK_REASON_BYTES_MAX)];
     Ok(Settlement::Nack { retry, reason: Arc::from(reason) })
 }
@@ -610,6 +621,10 @@ mod tests {
         assert_eq!(nack(-5, false, &"€".repeat(400)), expected(Retry::After(Duration(0)), &"€".repeat(341)));
         let contradiction = proto::NackRequest { snooze: true, dead_letter: true, ..Default::default() };
         assert!(nack_settlement(&contradiction).is_err());
+        let delay = Some(prost_types::Duration { seconds: 5, nanos: 0 });
+        let dead_later = proto::NackRequest { delay, dead_letter: true, ..Default::default() };
+        assert_eq!(nack_settlement(&dead_later).unwrap_err().field, "delay");
+        assert_eq!(nack(-5, true, ""), expected(Retry::Snooze(Duration(0)), ""));
     }
 
     #[test]

@@ -80,7 +80,8 @@ sections! {
      topics. They are refreshed every `store.checkpoint_interval_ms`. Counters restart at 0 when the leader \
      changes." {
         Gauge bbq_queue_ready(queue) "Messages ready for delivery, even if the queue is paused or throttled.";
-        Gauge bbq_queue_delayed(queue) "Messages waiting for a delay, a retry backoff or a snooze to end.";
+        Gauge bbq_queue_scheduled(queue) "Messages waiting for a delay or a snooze to end.";
+        Gauge bbq_queue_retrying(queue) "Messages waiting for the backoff after a failed attempt to end.";
         Gauge bbq_queue_blocked(queue) "Messages waiting behind an earlier one with the same ordering key.";
         Gauge bbq_queue_leased(queue) "Messages leased to consumers.";
         Gauge bbq_queue_dead(queue) "Messages waiting to be moved to the dead-letter queue.";
@@ -88,7 +89,7 @@ sections! {
         Gauge bbq_queue_consumers(queue) "Subscribe streams and waiting Receive calls.";
         Gauge bbq_queue_oldest_message_age_seconds(queue)
             "Age of the oldest message that is ready, blocked or waiting for a retry, in seconds; 0 if \
-             there is none. A delayed message counts from the end of its delay.";
+             there is none. A scheduled message counts only from the time when it is due.";
         Gauge bbq_queue_limit_used_ratio(queue)
             "Used fraction of `max_messages` or `max_bytes`, whichever is higher. Absent without a limit, \
              and with DROP_OLDEST.";
@@ -123,7 +124,8 @@ sections! {
         Gauge bbq_queues() "Queues, including dead-letter queues.";
         Gauge bbq_consumers() "Subscribe streams and waiting Receive calls.";
         Gauge bbq_messages_ready() "Messages ready for delivery, even if their queue is paused or throttled.";
-        Gauge bbq_messages_delayed() "Messages waiting for a delay, a retry backoff or a snooze to end.";
+        Gauge bbq_messages_scheduled() "Messages waiting for a delay or a snooze to end.";
+        Gauge bbq_messages_retrying() "Messages waiting for the backoff after a failed attempt to end.";
         Gauge bbq_messages_blocked() "Messages waiting behind an earlier one with the same ordering key.";
         Gauge bbq_messages_leased() "Messages leased to consumers.";
         Gauge bbq_messages_dead() "Messages waiting to be moved to a dead-letter queue.";
@@ -173,7 +175,7 @@ sections! {
         Gauge bbq_memory_used_bytes() "Resident heap and stacks, in bytes; 0 without `/proc`.";
         Gauge bbq_memory_low() "1 while publishes are refused for lack of memory.";
         Gauge bbq_limit_used_ratio(setting)
-            "Highest fraction that a token name uses of its share of the memory for state; 1 after a \
+            "Highest fraction that a namespace uses of a share of the memory for state; 1 after a \
              refusal. The setting is `memory`. Leader only.";
         Gauge bbq_memtable_bytes()
             "Approximate memory of the memtables and their checkpoints, in bytes. Leader only.";
@@ -186,11 +188,11 @@ sections! {
         Gauge bbq_publishes_refused()
             "1 while publishes are refused because the leader, or too many followers, lack disk space. \
              Leader only.";
-        Gauge bbq_token_disk_bytes(token)
-            "Disk space charged to a token name for its backlog, in bytes. The leader reports the 100 \
+        Gauge bbq_namespace_disk_bytes(namespace)
+            "Disk space charged to a namespace for its backlog, in bytes. The leader reports the 100 \
              largest.";
-        Gauge bbq_token_disk_share_bytes(token)
-            "Disk space at which that token name's publishes are refused, in bytes.";
+        Gauge bbq_namespace_disk_share_bytes(namespace)
+            "Disk space at which that namespace's publishes are refused, in bytes.";
         Gauge bbq_journal_bytes()
             "Journal that a restart would replay, in bytes. Leader only.";
         Counter bbq_commits_total() "Batches written and fsynced to this node's journal.";

@@ -9,7 +9,7 @@ use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use super::GlobalArgs;
-use super::argument::{attribute, integer};
+use super::argument::{attribute, check_one_value_per_key, integer};
 use super::connection::with_client;
 use super::layout::ellipsize;
 use super::output::{
@@ -97,7 +97,8 @@ pub struct Workers {
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum StateFlag {
     Ready,
-    Delayed,
+    Scheduled,
+    Retrying,
     Leased,
     Blocked,
     Dead,
@@ -105,6 +106,7 @@ pub(super) enum StateFlag {
 
 impl Peek {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        check_one_value_per_key("--attr", &self.attributes)?;
         let filter = message_filter(self.state, self.attributes);
         with_client(global, async |client| {
             let fetch_page = async |page| client.peek_matching(&self.queue, filter.clone(), page).await;
@@ -137,7 +139,8 @@ pub(super) fn message_filter(
     let state = match state {
         None => proto::MessageState::Unspecified,
         Some(StateFlag::Ready) => proto::MessageState::Ready,
-        Some(StateFlag::Delayed) => proto::MessageState::Delayed,
+        Some(StateFlag::Scheduled) => proto::MessageState::Scheduled,
+        Some(StateFlag::Retrying) => proto::MessageState::Retrying,
         Some(StateFlag::Leased) => proto::MessageState::Leased,
         Some(StateFlag::Blocked) => proto::MessageState::Blocked,
         Some(StateFlag::Dead) => proto::MessageState::Dead,
@@ -311,6 +314,7 @@ fn worker_row(consumer: &proto::Consumer) -> ([String; 10], Value) {
         ("leased", consumer.leased.into()),
         ("leased_bytes", consumer.leased_bytes.into()),
         ("sequences", consumer.sequences.clone().into()),
+        ("throttled", consumer.throttled.into()),
     ]);
     // The server lists only the first messages.
     let has_more = (consumer.sequences.len() as u64) < u64::from(consumer.leased);
@@ -323,7 +327,7 @@ fn worker_row(consumer: &proto::Consumer) -> ([String; 10], Value) {
         HumanBytes(consumer.leased_bytes).to_string(),
         consumer.peer.clone(),
         consumer.transport.clone(),
-        kind.to_owned(),
+        if consumer.throttled { format!("{kind}, throttled") } else { kind.to_owned() },
         since.unwrap_or_default(),
         sequences.collect::<Vec<_>>().join(" "),
     ];

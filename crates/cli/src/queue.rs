@@ -12,7 +12,7 @@ use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use super::GlobalArgs;
-use super::argument::attribute;
+use super::argument::{attribute, check_one_value_per_key};
 use super::connection::with_client;
 use super::declaration::{Declaration, DeclaredQueue};
 use super::output::{
@@ -20,8 +20,8 @@ use super::output::{
     Output, confirm_on_terminal, is_interactive, print_stderr,
 };
 use super::record::{
-    circuit_state_name, count_with_noun, empty_list_hint, field_line, format_timestamp, json_object,
-    queue_state,
+    circuit_state_name, count_with_noun, count_with_verb, empty_list_hint, field_line, format_timestamp,
+    json_object, queue_state,
 };
 use super::settings::{
     SettingsArgs, check_complete, flag_names, has_parts, merge_parts, settings_json, split_into_flags,
@@ -29,10 +29,11 @@ use super::settings::{
 
 /// The columns of `list`. BLOCKED, DEAD, WAITING KEYS, STATE and DESCRIPTION appear only if some queue has a
 /// value.
-const COLUMNS: [Column; 11] = [
+const COLUMNS: [Column; 12] = [
     Text("NAME"),
     Number("READY"),
-    Number("DELAYED"),
+    Number("SCHEDULED"),
+    Number("RETRYING"),
     Number("LEASED"),
     Number("BLOCKED"),
     Number("DEAD"),
@@ -43,14 +44,15 @@ const COLUMNS: [Column; 11] = [
     Text("DESCRIPTION"),
 ];
 /// The fields shown before a queue's other settings: its identity and its counts.
-const LEADING_FIELDS: [&str; 15] = [
+const LEADING_FIELDS: [&str; 16] = [
     "name",
     "description",
     "paused",
     "circuit_state",
     "circuit_opened_at",
     "ready",
-    "delayed",
+    "scheduled",
+    "retrying",
     "leased",
     "blocked",
     "dead",
@@ -146,6 +148,7 @@ impl QueueCommand {
                 create_queues_from_file(&client, &file, &mut output).await
             }
             Self::Create(CreateQueueArgs { name, settings, labels, from: None }) => {
+                check_one_value_per_key("--label", &labels)?;
                 let name = name.unwrap_or_default();
                 let request = proto::CreateQueueRequest {
                     name: name.clone(),
@@ -153,9 +156,11 @@ impl QueueCommand {
                     labels: labels.into_iter().collect(),
                     validate_only: false,
                 };
+                let existed = client.get_queue(&name).await.is_ok();
                 let queue = client.create_queue_from(request).await?;
                 warn_if_default_name(&client, &name).await;
-                output.print_result(format_args!("queue {name} is ready"), &queue_json(&queue))
+                let outcome = if existed { "already exists with these settings" } else { "is ready" };
+                output.print_result(format_args!("queue {name} {outcome}"), &queue_json(&queue))
             }
             Self::Show { name } => {
                 let queue = client.get_queue(&name).await?;
@@ -174,13 +179,13 @@ impl QueueCommand {
             Self::Update(args) => update(&client, args, &mut output).await,
             Self::Pause { name } => {
                 let settings = proto::QueueSettings { paused: true, ..Default::default() };
-                let queue = client.update_queue(&name, settings, vec!["paused".to_owned()]).await?;
-                output.print_result(format_args!("queue {name} is paused"), &queue_json(&queue))
+                let updated = Updated::by(&client, pause_request(&name, settings)).await?;
+                updated.print(&mut output, "is paused", "was already paused")
             }
             Self::Resume { name } => {
-                let settings = proto::QueueSettings::default();
-                let queue = client.update_queue(&name, settings, vec!["paused".to_owned()]).await?;
-                output.print_result(format_args!("queue {name} was resumed"), &queue_json(&queue))
+                let updated =
+                    Updated::by(&client, pause_request(&name, proto::QueueSettings::default())).await?;
+                updated.print(&mut output, "was resumed", "was not paused")
             }
             Self::Delete { name, yes } => {
                 if !yes && is_interactive() {
@@ -191,6 +196,7 @@ impl QueueCommand {
             }
             Self::Purge { name } => {
                 let purged = client.purge_queue(&name).await?;
+                warn_if_leased_messages_stay(&client, &name).await;
                 let json = json!({"queue": name, "purged": purged});
                 output.print_result(
                     format_args!("{} removed from {name}", count_with_noun(purged, "message")),
@@ -202,10 +208,53 @@ impl QueueCommand {
     }
 }
 
+/// A queue before and after an update.
+struct Updated {
+    /// `None` if it could not be read, or if the update created it as a default dead-letter queue.
+    before: Option<proto::Queue>,
+    after: proto::Queue,
+}
+
+impl Updated {
+    async fn by(client: &Client, request: proto::UpdateQueueRequest) -> Result<Self> {
+        let before = client.get_queue(&request.name).await.ok();
+        Ok(Self { before, after: client.update_queue_from(request).await? })
+    }
+
+    /// Prints the queue's name, followed by `changed` or `unchanged`.
+    fn print(&self, output: &mut Output, changed: &str, unchanged: &str) -> Result<()> {
+        let Self { before, after } = self;
+        let is_same =
+            |before: &proto::Queue| before.settings == after.settings && before.labels == after.labels;
+        let outcome = if before.as_ref().is_some_and(is_same) { unchanged } else { changed };
+        output.print_result(format_args!("queue {} {outcome}", after.name), &queue_json(after))
+    }
+}
+
+/// A request that changes only `paused`, to its value in `settings`.
+fn pause_request(name: &str, settings: proto::QueueSettings) -> proto::UpdateQueueRequest {
+    proto::UpdateQueueRequest {
+        name: name.to_owned(),
+        settings: Some(settings),
+        update_mask: Some(prost_types::FieldMask { paths: vec!["paused".to_owned()] }),
+        ..Default::default()
+    }
+}
+
+async fn warn_if_leased_messages_stay(client: &Client, name: &str) {
+    let stats = client.get_queue(name).await.ok().and_then(|queue| queue.stats);
+    if let Some(leased) = stats.map(|stats| stats.leased).filter(|&leased| leased > 0) {
+        print_stderr(format_args!(
+            "{} kept; `bbq message delete {name} --state leased` deletes such messages",
+            count_with_verb(leased, "leased message")
+        ));
+    }
+}
+
 /// Asks before a queue that holds messages is deleted.
 async fn confirm_deletion(client: &Client, name: &str) -> Result<()> {
     let stats = client.get_queue(name).await?.stats.unwrap_or_default();
-    let messages = stats.ready + stats.delayed + stats.leased + stats.blocked + stats.dead;
+    let messages = stats.ready + stats.scheduled + stats.retrying + stats.leased + stats.blocked + stats.dead;
     if messages == 0 {
         return Ok(());
     }
@@ -241,6 +290,7 @@ fn warn_if_circuit_is_not_closed(queue: &proto::Queue) {
     let state = match queue.stats.unwrap_or_default().circuit_state() {
         proto::CircuitState::Unspecified | proto::CircuitState::Closed => return,
         proto::CircuitState::Open => "is open, so only probes are delivered",
+        proto::CircuitState::HalfOpen => "is half-open, and waits for the result of a probe",
         proto::CircuitState::TimedOut => "has timed out, so failures use attempts again",
     };
     let name = &queue.name;
@@ -263,6 +313,10 @@ pub(super) async fn warn_if_default_name(client: &Client, name: &str) {
 
 async fn update(client: &Client, args: UpdateQueueArgs, output: &mut Output) -> Result<()> {
     let UpdateQueueArgs { name, labels, remove_labels, settings } = args;
+    check_one_value_per_key("--label", &labels)?;
+    if let Some((key, _)) = labels.iter().find(|(key, _)| remove_labels.contains(key)) {
+        bail!("--label sets {key:?} and --remove-label removes it; give only one of them");
+    }
     let mask = settings.given_field_names();
     if mask.is_empty() && labels.is_empty() && remove_labels.is_empty() {
         bail!("nothing to change; specify a setting, such as --max-attempts 5 (`bbq queue update --help`)");
@@ -285,11 +339,16 @@ async fn update(client: &Client, args: UpdateQueueArgs, output: &mut Output) -> 
         settings: Some(settings),
         update_mask: Some(prost_types::FieldMask { paths: mask }),
         labels: labels.into_iter().collect(),
-        remove_labels,
+        remove_labels: remove_labels.clone(),
         ..Default::default()
     };
-    let queue = client.update_queue_from(request).await?;
-    output.print_result(format_args!("queue {name} was updated"), &queue_json(&queue))
+    let updated = Updated::by(client, request).await?;
+    if let Some(before) = &updated.before {
+        for key in remove_labels.iter().filter(|&key| !before.labels.contains_key(key)) {
+            print_stderr(format_args!("queue {name} had no label {key:?}"));
+        }
+    }
+    updated.print(output, "was updated", "already had these settings and labels")
 }
 
 fn queue_json(queue: &proto::Queue) -> Value {
@@ -300,7 +359,8 @@ fn queue_json(queue: &proto::Queue) -> Value {
         ("settings", queue.settings.as_ref().map(settings_json).into()),
         ("labels", if queue.labels.is_empty() { Value::Null } else { json!(queue.labels) }),
         ("ready", stats.ready.into()),
-        ("delayed", stats.delayed.into()),
+        ("scheduled", stats.scheduled.into()),
+        ("retrying", stats.retrying.into()),
         ("leased", stats.leased.into()),
         ("dead", if stats.dead == 0 { Value::Null } else { stats.dead.into() }),
         ("blocked", if stats.blocked == 0 { Value::Null } else { stats.blocked.into() }),
@@ -314,16 +374,30 @@ fn queue_json(queue: &proto::Queue) -> Value {
     .into()
 }
 
-fn table_cells(queue: &proto::Queue) -> [String; 11] {
+fn table_cells(queue: &proto::Queue) -> [String; 12] {
     let stats = queue.stats.unwrap_or_default();
-    let [ready, delayed, leased, consumers] =
-        [stats.ready, stats.delayed, stats.leased, stats.consumers].map(|count| count.to_string());
+    let [ready, scheduled, retrying, leased, consumers] =
+        [stats.ready, stats.scheduled, stats.retrying, stats.leased, stats.consumers]
+            .map(|count| count.to_string());
     let [blocked, dead, keys] = [stats.blocked, stats.dead, stats.waiting_keys]
         .map(|count| if count == 0 { String::new() } else { count.to_string() });
     let proto::QueueSettings { paused, description, .. } = queue.settings.clone().unwrap_or_default();
     let state = queue_state(&stats, paused);
     let size = HumanBytes(stats.bytes).to_string();
-    [queue.name.clone(), ready, delayed, leased, blocked, dead, keys, consumers, size, state, description]
+    [
+        queue.name.clone(),
+        ready,
+        scheduled,
+        retrying,
+        leased,
+        blocked,
+        dead,
+        keys,
+        consumers,
+        size,
+        state,
+        description,
+    ]
 }
 
 /// Formats the fields of `queue_json` one per line, with settings under the names of their flags.
@@ -364,14 +438,21 @@ mod tests {
             }),
             created_at: None,
             labels: Default::default(),
-            stats: Some(proto::QueueStats { ready: 7, bytes: 2048, ..Default::default() }),
+            stats: Some(proto::QueueStats {
+                ready: 7,
+                scheduled: 3,
+                retrying: 2,
+                bytes: 2048,
+                ..Default::default()
+            }),
         };
         let expected = json!({
-            "name": "jobs", "ready": 7, "delayed": 0, "leased": 0, "bytes": 2048, "consumers": 0,
+            "name": "jobs", "ready": 7, "scheduled": 3, "retrying": 2, "leased": 0, "bytes": 2048,
+            "consumers": 0,
             "settings": {"delivery": "at-most-once", "lease_duration": "1m 30s", "max_attempts": 3},
         });
         assert_eq!(queue_json(&queue), expected);
-        assert_eq!(table_cells(&queue), ["jobs", "7", "0", "0", "", "", "", "0", "2.00 KiB", "", ""]);
+        assert_eq!(table_cells(&queue), ["jobs", "7", "3", "2", "0", "", "", "", "0", "2.00 KiB", "", ""]);
         let text = queue_text(&queue);
         assert!(text.contains("delivery                at-most-once"), "{text}");
         assert!(text.contains("ready                   7"), "{text}");
@@ -435,6 +516,6 @@ mod tests {
         assert_eq!(names, LEADING_FIELDS.into_iter().chain(settings).collect::<Vec<_>>());
         assert!(text.contains("retry_initial           1s\nretry_multiplier        2.0\n"), "{text}");
         assert!(text.contains("rate                    10/1m30s\nburst                   3\n"), "{text}");
-        assert_eq!(table_cells(&queue)[4..], ["1", "1", "4", "0", "0 B", "paused, circuit open", "work"]);
+        assert_eq!(table_cells(&queue)[5..], ["1", "1", "4", "0", "0 B", "paused, circuit open", "work"]);
     }
 }

@@ -16,7 +16,6 @@ pub mod fuzzing;
 mod id;
 mod labels;
 mod lease;
-mod ledger;
 mod memory;
 mod message;
 mod name;
@@ -46,18 +45,18 @@ pub use fair_share::{
 };
 pub use fanout::{Fanout, PublishResult, Published, SmallList};
 pub use flow_control::{
-    ArrivalTime, Circuit, CircuitBreaker, CircuitState, EndedAttempt, OpenCircuit, RateLimit,
+    ArrivalTime, Circuit, CircuitBreaker, CircuitState, EndedAttempt, FailureCost, OpenCircuit, RateLimit,
 };
 pub use id::{Attempt, Epoch, LeaseOwnerId, LogId, QueueId, Sequence, SessionId};
 pub use labels::{LabelChange, LabelError, Labels};
 pub use lease::{
-    Consumer, Credit, DeliveryState, DeliveryStatus, Failure, History, LapsedLease, Lease, LeaseOwner,
-    LeaseRef, OnExpiry, Receipt, ReceiptFailure,
+    Consumer, Credit, DelayCause, DeliveryState, DeliveryStatus, Failure, History, LapsedLease, Lease,
+    LeaseOwner, LeaseRef, OnExpiry, Receipt, ReceiptFailure, WorkerId,
 };
-pub use ledger::{Backlogs, Charge, Ledger, PublisherName, Run, Runs, disk_cost};
 pub use memory::{MemoryBudget, cap};
 pub use message::{
-    Content, DELAY_MAX, DeduplicationId, Envelope, FairnessKey, OrderingKey, StoredMessage, split_u128,
+    Content, DELAY_MAX, DeduplicationId, Envelope, FairnessKey, OrderingKey, StoredMessage, first_128_bits,
+    split_u128,
 };
 pub use name::{NameError, QueueName, ScheduleName};
 pub use opaque_row::{InvalidRow, RowChange, RowKey, RowKind, RowTable};

@@ -179,7 +179,7 @@ pub(crate) fn explain(
 
 /// The limit that makes a queue reject publishes now.
 fn fullness(state: &State, queue: &Queue) -> Option<LimitExceeded> {
-    let bytes = state.usage().activity(queue.record().id).rejected_bytes.max(1);
+    let bytes = state.statistics().activity(queue.record().id).rejected_bytes.max(1);
     queue.rejection(&Removals::default(), 1, bytes).filter(|exceeded| exceeded.current > 0)
 }
 
@@ -240,7 +240,7 @@ fn failing(state: &State, queue: &Queue) -> Option<BlockedReason> {
         let leased = queue.tracked().take(SUSPECTS_SCAN_MAX).filter(|(_, it)| it.lease().is_some());
         leased.map(|(_, it)| if it.last_failure().is_some() { 1 } else { -1 }).sum::<i32>() > 0
     };
-    let has_streak = state.usage().activity(queue.record().id).failed_since_ack >= FAILING_STREAK_MIN;
+    let has_streak = state.statistics().activity(queue.record().id).failed_since_ack >= FAILING_STREAK_MIN;
     let (example, failure) = (has_streak || are_most_leases_retries()).then(|| latest_failure(queue))??;
     Some(BlockedReason::Failing { example, failure })
 }
@@ -432,7 +432,7 @@ fn explain_queue(state: &State, queue: &Queue) -> BlockedReason {
         let oldest = example_of(queue).filter(|&sequence| queue.delivery_state(sequence).is_some());
         let example = match (oldest, queue.delay_barrier()) {
             (Some(sequence), _) => Some((sequence, Box::new(explain_sequence(state, queue, sequence)))),
-            (None, Some(barrier)) if depth.delayed > 0 && depth.blocked == 0 => {
+            (None, Some(barrier)) if depth.scheduled > 0 && depth.blocked == 0 => {
                 let until = queue.held_back_until(barrier).unwrap_or_default();
                 return BlockedReason::Delayed { until, cause: DelayCause::Queue(queue.settings().delay) };
             }

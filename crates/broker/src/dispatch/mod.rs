@@ -19,6 +19,7 @@ pub(super) mod selector;
 pub(super) mod streams;
 pub(super) mod transit;
 pub(super) mod unsent;
+mod workers;
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -41,7 +42,6 @@ use super::gauges;
 use super::maintenance::expiry::{Expiry, expire, is_expired};
 use super::paging::SLICE_MIN;
 use super::state::State;
-use super::usage::RemainingCapacity;
 
 /// The maximum number of further disk reads that a timed-out Receive call waits for. After that many, the
 /// call is completed even if another read is pending.
@@ -127,12 +127,10 @@ impl Dispatcher {
         }
         let throttle =
             state.engine().queue(id).and_then(|queue| queue.throttle(batch.now)).filter(|_| passes > 0);
-        state.schedule_mut().schedule_dispatch_at(id, throttle.map(|throttle| throttle.until));
+        let pause_end = state.consumers().ring(id).and_then(ring::ConsumerRing::next_deadline);
+        let wake_at = throttle.map(|throttle| throttle.until).into_iter().chain(pause_end).min();
+        state.schedule_mut().schedule_dispatch_at(id, wake_at);
         if passes > 0 {
-            if state.consumers().of_queue(id).is_some_and(|queue_consumers| queue_consumers.ring.has_timers())
-            {
-                state.schedule_mut().schedule_dispatch_after_tick(id);
-            }
             refill_read_ahead(state, batch, id, cold, has_blocked);
             if !awaits_page {
                 self.complete_timed_out_receives(state, batch, id);
@@ -175,6 +173,16 @@ impl Dispatcher {
             self.timed_out_receives.insert(queue);
         }
     }
+}
+
+/// How many more of a queue's messages may be leased, and how many more may be blocked behind their ordering
+/// key.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RemainingCapacity {
+    pub tracked_messages: u64,
+    pub blocked_messages: u64,
+    /// How many more messages may join the backlogs of fairness keys before the pager has caught up.
+    pub backlog_messages: u64,
 }
 
 /// Whether any queue is scheduled and the store accepts new leases.
@@ -300,7 +308,7 @@ fn refill_read_ahead(
     has_blocked: bool,
 ) {
     let needs_read = cold != ColdMessages::None;
-    let looks_ahead = has_blocked || state.usage().activity(id).has_unsorted_keys;
+    let looks_ahead = has_blocked || state.statistics().activity(id).has_unsorted_keys;
     let queue_bytes_max = state.settings().read_ahead_bytes;
     let total_bytes_max = state.settings().read_ahead_total_bytes;
     let (replica, consumers) = state.replica_and_consumers();
@@ -580,13 +588,11 @@ pub fn plan_pass(
             if queue.is_deleted(priority, message.sequence) {
                 return pass.skip_tombstone(MessageRef { sequence: message.sequence, size, priority });
             }
-            let newly_tracked =
-                has_leases && (!queue.is_ordered() || queue.is_untracked(sub_queue, message.sequence));
-            if newly_tracked && pass.is_at_tracked_limit(capacity) {
+            if has_leases && pass.is_at_tracked_limit(capacity) {
                 return WalkControl::Stop;
             }
             if may_expire && is_expired(queue, &message, now) {
-                pass.newly_tracked += usize::from(newly_tracked);
+                pass.newly_tracked += usize::from(has_leases);
                 return pass.expire(MessageRef { sequence: message.sequence, size, priority });
             }
             let key = keys.key_of(&message);
@@ -606,10 +612,10 @@ pub fn plan_pass(
             let lease_owner = if class != ReadyClass::New && queue.is_suspect(message.sequence) {
                 selector.assign_suspect(ring, message.sequence, size)
             } else {
-                selector.assign(ring, size)
+                selector.assign(ring, size, queue.last_failed_by(message.sequence))
             };
             let Some(lease_owner) = lease_owner else { return WalkControl::after_refusal(class) };
-            pass.newly_tracked += usize::from(newly_tracked);
+            pass.newly_tracked += usize::from(has_leases);
             key.into_iter().for_each(|key| keys.on_leased(key));
             pass.add(Some(lease_owner), sub_queue, None, message);
             WalkControl::Continue

@@ -22,8 +22,8 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use bbq_types::{
-    Change, Content, DelayedRun, DeliveryMode, DeliveryState, DeliveryStatus, Lane, Ledger, Position,
-    Priority, QueueRecord, QueueSettings, ReadyClass, Sequence, SubQueue, SubQueueRecord, Timestamp,
+    Change, Content, DelayedRun, DeliveryMode, DeliveryState, DeliveryStatus, Lane, Position, Priority,
+    QueueRecord, QueueSettings, ReadyClass, Sequence, SubQueue, SubQueueRecord, Timestamp,
 };
 use deduplication::DeduplicationIds;
 pub(super) use delay::QUEUE_DELAY_TIMER;
@@ -35,10 +35,10 @@ use ordering::OrderingKeys;
 pub use pages::PagedTotals;
 use pages::Pages;
 
-use super::backlogs::SettledMessage;
 use super::boxed_map::BoxedMap;
 use super::memory::Footprint;
 use super::outcome::Effects;
+use super::outcome::SettledMessage;
 
 /// The sort key of the indexes: `(priority, rank, sequence)`. For a ready message, see [`ready_rank`]. For a
 /// delayed message of an unordered queue, the rank is the due time. Otherwise it is 0.
@@ -247,18 +247,10 @@ impl Queue {
         first.into_iter().chain(self.class_order()).chain(last)
     }
 
-    /// The lanes of the priorities that have ready messages, in the order in which to deliver them. While a
-    /// circuit breaker is in doubt, messages that have failed come last, whatever their priority.
+    /// The lanes of the priorities that have ready messages, in the order in which to deliver them.
     pub fn lanes(&self) -> impl Iterator<Item = Lane> {
-        let all = move || {
-            self.ready_priorities()
-                .flat_map(move |priority| self.classes().map(move |class| Lane { priority, class }))
-        };
-        let is_in_doubt = self.record.circuit.is_in_doubt();
-        let comes_last =
-            move |lane: &Lane| is_in_doubt && matches!(lane.class, ReadyClass::Suspect | ReadyClass::Retry);
-        let last = is_in_doubt.then(all).into_iter().flatten().filter(comes_last);
-        all().filter(move |lane| !comes_last(lane)).chain(last)
+        self.ready_priorities()
+            .flat_map(move |priority| self.classes().map(move |class| Lane { priority, class }))
     }
 
     pub(super) fn reset_turns(&mut self) {
@@ -514,10 +506,6 @@ impl Queue {
         skipped
     }
 
-    pub(super) fn ledger_mut(&mut self) -> &mut Ledger {
-        &mut self.record.ledger
-    }
-
     pub(super) fn set_quota_namespace(&mut self, namespace: Arc<str>) {
         self.record.quota_namespace = Some(namespace);
     }
@@ -644,8 +632,10 @@ impl Hash for Queue {
 pub struct Depth {
     /// Available for delivery.
     pub ready: u64,
-    /// Waiting for their own delay, the queue's `delay`, a retry backoff or a snooze.
-    pub delayed: u64,
+    /// Waiting for their own delay, the queue's `delay` or a snooze.
+    pub scheduled: u64,
+    /// Waiting for the backoff after a failure.
+    pub retrying: u64,
     pub leased: u64,
     /// Waiting behind earlier messages with the same ordering key.
     pub blocked: u64,
@@ -659,7 +649,7 @@ impl Depth {
     /// All messages in the queue.
     #[must_use]
     pub fn messages(self) -> u64 {
-        self.ready + self.delayed + self.leased + self.blocked + self.dead
+        self.ready + self.scheduled + self.retrying + self.leased + self.blocked + self.dead
     }
 
     /// Adds `other`, saturating.
@@ -677,7 +667,8 @@ impl Depth {
     fn zip_with(self, other: Self, combine: fn(u64, u64) -> u64) -> Self {
         Self {
             ready: combine(self.ready, other.ready),
-            delayed: combine(self.delayed, other.delayed),
+            scheduled: combine(self.scheduled, other.scheduled),
+            retrying: combine(self.retrying, other.retrying),
             leased: combine(self.leased, other.leased),
             blocked: combine(self.blocked, other.blocked),
             dead: combine(self.dead, other.dead),
@@ -705,7 +696,8 @@ impl Queue {
                 + requeued
                 + blocked_heads
                 + paged.ready,
-            delayed: delayed + self.held_back_count + paged.delayed,
+            scheduled: delayed + self.held_back_count + paged.delayed,
+            retrying: 0,
             leased,
             blocked,
             dead,
@@ -813,7 +805,7 @@ impl Queue {
             self.record.sub_queues.get_mut(priority).advance_cursor(sequence, size);
             let queue = self.record.id;
             let sub_queue = SubQueue::of(priority);
-            settled.push(SettledMessage { queue, sub_queue, sequence, size });
+            settled.push(SettledMessage { queue, sub_queue, sequence });
         }
         settled
     }
