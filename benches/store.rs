@@ -196,7 +196,8 @@ fn backlog(path: &Path, messages: u64, size: usize) {
             sub_queue: SubQueue::default(),
             key: None,
             status: DeliveryStatus::Ready,
-            backlog_key: None,
+            lane_key: None,
+            ready_at: Timestamp(0),
         };
         let leased =
             |sequence| Change::Tracked { queue: QUEUE, sequence, delivery_state: delivery_state.clone() };

@@ -43,9 +43,6 @@ pub struct Activity {
     pub circuit_openings: u64,
     /// The size in bytes of the last publish that `max_bytes` rejected.
     pub rejected_bytes: u64,
-    /// Whether the latest deliveries came upon messages with a fairness key that were in no backlog yet. More
-    /// of them are likely to follow, and other keys may be behind them.
-    pub has_unsorted_keys: bool,
 }
 
 impl Activity {

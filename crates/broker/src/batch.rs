@@ -9,13 +9,11 @@
 use std::collections::VecDeque;
 
 use bbq_engine::{Effects, Engine, Outcome};
-use bbq_store::{EntryBuilder, Reader};
+use bbq_store::{EntryBuilder, ReadError, Reader};
 use bbq_types::{Change, Command, Timestamp};
-use tokio::sync::{mpsc, oneshot};
 
-use super::dispatch::delivery::StreamEvent;
 use super::error::BrokerError;
-use super::events::DiskRead;
+use super::reads::{DiskRead, Pending};
 use super::types::Reply;
 
 /// The base work budget of an entry, counted in message changes. This much work takes roughly 5 to 15 ms.
@@ -96,8 +94,14 @@ impl Batch {
         self.parts.after_write.push(outgoing);
     }
 
-    pub(crate) fn start_read(&mut self, read: DiskRead) {
+    /// Has the task start `read` on a blocking thread at the end of this step.
+    pub(crate) fn read<T: Send + 'static>(
+        &mut self,
+        read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
+    ) -> Pending<T> {
+        let (read, pending) = DiskRead::new(read);
         self.parts.reads.push(read);
+        pending
     }
 
     /// Appends a command to the entry and applies it to the engine. Use `State::apply`, which also handles
@@ -174,12 +178,10 @@ fn work_of(change: &Change) -> usize {
 
 /// A response or a delivery that is held back until its entry is committed.
 pub(crate) enum Outgoing {
-    /// Sends a response on its reply channel.
+    /// Sends a response or a delivery on its channel.
     Response(Box<dyn FnOnce() + Send>),
     /// Starts the disk reads of a peek, which then responds by itself.
     Read(Box<dyn FnOnce(Reader) + Send>),
-    ToStream(mpsc::UnboundedSender<StreamEvent>, StreamEvent),
-    Drained(oneshot::Sender<()>),
 }
 
 /// Prepares a response. If the caller has gone by the time it is sent, the request's changes still stand.
@@ -195,9 +197,6 @@ impl Outgoing {
         match self {
             Self::Response(send) => send(),
             Self::Read(start) => start(reader()),
-            // If the stream is gone, its `Disconnected` event requeues the messages.
-            Self::ToStream(stream, event) => _ = stream.send(event),
-            Self::Drained(done) => _ = done.send(()),
         }
     }
 }

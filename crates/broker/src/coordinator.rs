@@ -3,7 +3,7 @@
 //! It owns the [`State`] and one component per feature, and routes each request or event to its component.
 //!
 //! Invariant: nothing here or in the components waits, reads a clock or touches the disk. Reads are listed in
-//! the batch, started by the task, and come back as [`BrokerEvent`]s.
+//! the batch, started by the task, and found finished in a later step.
 
 use std::sync::Arc;
 
@@ -12,25 +12,29 @@ use bbq_raft::PeerDiskSpace;
 use bbq_raft::replica::Replica;
 use bbq_types::{ClockOffset, Command, Duration, Timestamp};
 
-use super::admin::explain::{explain, explain_route, unroutable_topics};
+use super::admin::explain::{Explainer, explain_route, unroutable_topics};
 use super::admin::{peek, tokens, topics};
 use super::batch::{Batch, CHUNK_MESSAGES, Stage, prepare_response};
+use super::cron::CronIndex;
+use super::dispatch::Dispatcher;
 use super::dispatch::streams::{self, Streams};
 use super::dispatch::unsent::UnsentShares;
-use super::dispatch::{Dispatcher, transit};
 use super::error::{BrokerError, Stopped};
 use super::events::BrokerEvent;
+use super::faults::{Call, PageFaults};
 use super::inbox::{Request, SharedInbox};
+use super::maintenance::backup::Backups;
 use super::maintenance::dead_letters::{DeadLetters, ensure_default};
 use super::maintenance::expiry::Expiry;
-use super::maintenance::{Backups, Purges};
-use super::overflow::Trimmer;
-use super::paging::{Call, Operation, OperationRead, PageFaults, Pager};
+use super::maintenance::purge::Purges;
+use super::maintenance::trim::Trimmer;
+use super::paging::Pager;
 use super::publish::Publisher;
 use super::settings::BrokerSettings;
 use super::state::State;
 use super::types::PublishCall;
-use super::{admin, cron, dispatch, leases};
+use super::waits::Wake;
+use super::{admin, cron, leases};
 use crate::limits::{CallerName, Permit};
 
 /// The maximum number of expired deduplication records that one entry prunes.
@@ -50,6 +54,7 @@ pub(crate) struct Coordinator {
     dead_letters: DeadLetters,
     purges: Purges,
     backups: Backups,
+    cron: CronIndex,
 }
 
 impl Coordinator {
@@ -66,6 +71,7 @@ impl Coordinator {
             dead_letters: DeadLetters::default(),
             purges: Purges::default(),
             backups: Backups::default(),
+            cron: CronIndex::default(),
         }
     }
 
@@ -91,14 +97,15 @@ impl Coordinator {
     pub(crate) fn start_epoch(&mut self, batch: &mut Batch) {
         let grace = Duration(self.state.settings().session_grace_ms);
         self.state.apply(batch, Command::StartEpoch { limit: CHUNK_MESSAGES, grace });
-        self.state.build_derived_state();
+        let queues: Vec<_> = self.state.engine().queues().map(|queue| queue.record().id).collect();
+        queues.into_iter().for_each(|id| self.state.wake_queue(id));
         self.pager.start(&self.state);
-        cron::start(&mut self.state);
+        cron::start(&mut self.cron, &mut self.state);
     }
 
     /// Fails every consumer with `error`, and gives up the replica.
     pub(crate) fn shut_down(mut self, error: &BrokerError) -> Replica {
-        self.state.consumers_mut().close_all(error);
+        self.streams.consumers_mut().close_all(error);
         self.state.into_replica()
     }
 
@@ -115,36 +122,40 @@ impl Coordinator {
 
     /// When [`fire_timers`](Self::fire_timers) next has work to do.
     pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
-        let Self { state, expiry, pager, .. } = self;
+        let state = &self.state;
         let deadlines = [
             leases::next_deadline(state),
-            expiry.next_expiry(state),
-            streams::next_deadline(state),
-            self.streams.next_admission(),
-            pager.next_deadline(state),
-            state.schedule().next_deadline(),
-            cron::next_deadline(state),
+            self.streams.next_deadline(state),
+            self.pager.next_deadline(state),
+            state.waits().next_deadline(),
+            cron::next_deadline(&self.cron, state),
         ];
         deadlines.into_iter().flatten().min()
     }
 
+    /// The number of schedules, and of those that cannot publish.
+    pub(crate) fn schedule_counts(&self) -> (u64, u64) {
+        self.cron.counts()
+    }
+
     /// Ends the leases, delays, grace periods and TTLs that are due. Stops early once `has_waiters` returns
     /// `true`, which means that a caller is waiting for this step of the event loop to end.
-    pub(crate) fn fire_timers(&mut self, batch: &mut Batch, has_waiters: &dyn Fn() -> bool) {
+    pub(crate) fn fire_timers(
+        &mut self,
+        batch: &mut Batch,
+        has_waiters: &dyn Fn() -> bool,
+    ) -> Result<(), Stopped> {
         let state = &mut self.state;
-        // First deal with deliveries that have not arrived: a lease timeout would count them as attempts.
-        if self.streams.withdraw_unsent(state, batch)
-            && transit::renew_leases(state, batch)
-            && streams::detach_stalled(state, batch)
-        {
+        if self.streams.protect_undelivered(state, batch) {
             leases::fire_timers(state, batch, has_waiters);
         }
         self.streams.admit_waiters(state, batch.now);
         streams::release_old_sessions(state, batch);
-        self.pager.fire_timers(state, batch);
-        self.expiry.expire_due(state, batch);
-        state.schedule_mut().fire_timers(batch.now);
-        cron::fire_due(state, batch);
+        state.waits_mut().fire_timers(batch.now);
+        self.pager.page_in(state, batch, self.dispatcher.body_cache())?;
+        self.expiry.run(state, batch)?;
+        cron::fire_due(&mut self.cron, state, batch);
+        Ok(())
     }
 
     /// Whether the inbox has a request, or a publish that may be admitted.
@@ -175,30 +186,29 @@ impl Coordinator {
         }
     }
 
-    /// Whether [`resume_faulted_calls`](Self::resume_faulted_calls) has work.
-    pub(crate) fn has_faulted_calls(&self) -> bool {
-        self.faults.has_work()
-    }
-
     /// Runs the calls whose messages have been paged in, and starts the next read for the others. It runs one
     /// call even if the entry is full, so that a busy inbox cannot starve them.
-    pub(crate) fn resume_faulted_calls(&mut self, batch: &mut Batch) {
+    pub(crate) fn resume_faulted_calls(&mut self, batch: &mut Batch) -> Result<(), Stopped> {
         for _ in 0..RESUMED_CALLS_MAX {
-            let Some(call) = self.faults.next_call(&mut self.state, batch) else { return };
+            let Some(call) = self.faults.next_call(&mut self.state, batch, self.pager.pins_mut())? else {
+                break;
+            };
             self.run_call(batch, call);
             if !batch.has_budget() || batch.bytes() >= self.state.settings().entry_bytes {
-                return;
+                break;
             }
         }
+        Ok(())
     }
 
     /// Runs a call that names no paged message.
     fn run_call(&mut self, batch: &mut Batch, call: Call) {
+        self.streams.consumers_mut().catch_up(&mut self.state, batch);
         match call {
             Call::Request(permit, request) => self.run_request(batch, permit.owner(), request),
             Call::Publish(call) => {
                 let caller = call.permit.owner().clone();
-                self.publisher.submit(&mut self.state, batch, &caller, call);
+                self.publisher.submit(&mut self.state, batch, &mut self.trimmer, &caller, call);
             }
         }
     }
@@ -232,7 +242,7 @@ impl Coordinator {
                 }
             }
             Request::ReceiveTimeout(lease_owner) => {
-                return self.dispatcher.on_receive_timeout(state, lease_owner);
+                return self.streams.consumers_mut().on_receive_timeout(state, batch.now, lease_owner);
             }
             Request::Settle { queue, receipts, settlement, reply } => {
                 prepare_response(reply, leases::settle(state, batch, &queue, &receipts, settlement))
@@ -246,7 +256,14 @@ impl Coordinator {
             Request::Update { queue, patch, mode, reply } => {
                 prepare_response(reply, admin::update(state, batch, queue, &patch, mode))
             }
-            Request::Delete { queue, reply } => prepare_response(reply, admin::delete(state, batch, queue)),
+            Request::Delete { queue, reply } => {
+                let id = state.queue_id(&queue);
+                let result = admin::delete(state, batch, queue.clone());
+                if let (Ok(id), Ok(_)) = (id, &result) {
+                    self.streams.consumers_mut().close_queue(state, batch, id, &BrokerError::NoQueue(queue));
+                }
+                prepare_response(reply, result)
+            }
             Request::Purge { queue, reply } => return self.purges.purge(state, batch, queue, reply),
             Request::Show { queue, reply } => {
                 prepare_response(reply, state.queue_by_name(&queue).map(|queue| state.queue_view(queue)))
@@ -264,7 +281,16 @@ impl Coordinator {
                 prepare_response(reply, admin::promote_messages(state, batch, &queue, sequences))
             }
             Request::Explain { queue, message, reply } => {
-                prepare_response(reply, explain(state, batch.now, &queue, message))
+                let reason = state.queue_id(&queue).and_then(|id| {
+                    // The dispatcher would run at the end of this step anyway.
+                    let consumers = self.streams.consumers_mut();
+                    let blocked = self.dispatcher.dispatch(state, batch, consumers, &mut self.pager, id);
+                    let stall_reason = self.dead_letters.stall_reason(state, id);
+                    let queue = state.queue_by_name(&queue)?;
+                    Ok(Explainer { state, consumers, queue, now: batch.now, blocked, stall_reason }
+                        .explain(message))
+                });
+                prepare_response(reply, reason)
             }
             Request::ExplainRoute { topic, key, attributes, reply } => {
                 prepare_response(reply, explain_route(state, &topic, &key, attributes))
@@ -272,9 +298,16 @@ impl Coordinator {
             Request::UnroutableTopics { queue, reply } => {
                 prepare_response(reply, unroutable_topics(state, &queue))
             }
-            Request::Consumers { queue, after, count, reply } => {
-                prepare_response(reply, admin::consumers::list(state, queue.as_ref(), after.as_ref(), count))
-            }
+            Request::Consumers { queue, after, count, reply } => prepare_response(
+                reply,
+                admin::consumers::list(
+                    state,
+                    self.streams.consumers(),
+                    queue.as_ref(),
+                    after.as_ref(),
+                    count,
+                ),
+            ),
             Request::History { queues, reply } => {
                 let (engine, statistics) = state.engine_and_statistics();
                 prepare_response(reply, Ok(statistics.history(engine, batch.now, queues.as_deref())))
@@ -284,15 +317,16 @@ impl Coordinator {
                     peek::plan_failed(store, queue, &page_request, bytes)
                 })
             }
-            Request::PutSchedule { name, spec, replaces, mode, reply } => {
-                prepare_response(reply, cron::put(state, batch, (name, spec), replaces.as_ref(), mode))
-            }
+            Request::PutSchedule { name, spec, replaces, mode, reply } => prepare_response(
+                reply,
+                cron::put(&mut self.cron, state, batch, (name, spec), replaces.as_ref(), mode),
+            ),
             Request::ShowSchedule { name, reply } => prepare_response(reply, cron::show(state, &name)),
             Request::ListSchedules { page_request, queue, reply } => {
-                prepare_response(reply, Ok(cron::list(state, &page_request, queue.as_ref())))
+                prepare_response(reply, Ok(cron::list(&self.cron, state, &page_request, queue.as_ref())))
             }
             Request::DeleteSchedule { name, queue, reply } => {
-                prepare_response(reply, cron::delete(state, batch, name, &queue))
+                prepare_response(reply, cron::delete(&mut self.cron, state, batch, name, &queue))
             }
             Request::Leases { queue, page_request, reply } => prepare_response(
                 reply,
@@ -359,59 +393,43 @@ impl Coordinator {
             BrokerEvent::Disconnected(lease_owner, disconnect) => {
                 self.streams.on_disconnect(state, batch, lease_owner, disconnect);
             }
-            BrokerEvent::Sent(lease_owner) => {
-                if let Some(queue) = state.consumers_mut().on_sent(lease_owner) {
-                    state.schedule_mut().schedule_dispatch(queue);
-                }
-            }
-            BrokerEvent::ReadAhead(read) => dispatch::on_read_ahead_finished(state, read)?,
-            BrokerEvent::ExpiryRead(read) => self.expiry.on_expiry_read(state, batch, read)?,
-            BrokerEvent::DeadLettersRead(read) => self.dead_letters.on_read(state, batch, read)?,
-            BrokerEvent::SizesRead(read) => self.trimmer.on_sizes_read(state, read)?,
-            BrokerEvent::PagesRead(read) => self.pager.on_read(state, batch, read)?,
-            BrokerEvent::OperationPagesRead(read) => self.on_operation_read(batch, read)?,
+            BrokerEvent::Sent(lease_owner) => self.streams.consumers_mut().on_sent(state, lease_owner),
+            BrokerEvent::ReadFinished(result) => result?,
             BrokerEvent::Drain(done) => self.streams.drain(state, batch, done),
             BrokerEvent::Stop => return Ok(true),
         }
         Ok(false)
     }
 
-    fn on_operation_read(&mut self, batch: &mut Batch, read: OperationRead) -> Result<(), Stopped> {
-        let state = &mut self.state;
-        let operation = read.operation;
-        let queue = read.queue;
-        let pages = read.into_pages(state)?;
-        match operation {
-            Operation::Fault => self.faults.on_read(state, batch, &pages),
-            Operation::Purge => self.purges.on_pages_read(pages),
-            Operation::Expiry => self.expiry.on_pages_read(state, batch, queue, &pages),
-            Operation::Trim => self.trimmer.on_page_read(state, batch, queue, &pages),
-        }
-        Ok(())
-    }
-
     /// Runs one chunk of the pending purges and lease releases. Runs further chunks only if the entry was
     /// empty and no caller is waiting.
-    pub(crate) fn run_chunked_work(&mut self, batch: &mut Batch, has_waiters: &dyn Fn() -> bool) {
+    pub(crate) fn run_chunked_work(
+        &mut self,
+        batch: &mut Batch,
+        has_waiters: &dyn Fn() -> bool,
+    ) -> Result<(), Stopped> {
         let was_empty = batch.is_empty();
         let mut is_first_chunk = true;
         while (is_first_chunk || was_empty && batch.has_budget() && !has_waiters()) && self.has_chunked_work()
         {
             is_first_chunk = false;
             let state = &mut self.state;
-            if self.streams.release_next_chunk(state, batch) || self.purges.run_chunk(state, batch) {
+            if self.streams.release_next_chunk(state, batch) {
                 continue;
             }
-            if state.engine().has_old_streams() {
+            if self.purges.has_work() {
+                self.purges.run_chunk(state, batch)?;
+            } else if state.engine().has_old_streams() {
                 state.apply(batch, Command::ReleaseOldStreams { limit: CHUNK_MESSAGES, sessions: false });
             } else {
                 self.streams.notify_drained(batch);
             }
         }
+        Ok(())
     }
 
     /// Whether chunked work can run now. It pauses while checkpoints lag, so that requests can still write.
-    pub(crate) fn has_chunked_work(&self) -> bool {
+    fn has_chunked_work(&self) -> bool {
         let Self { state, streams, purges, .. } = self;
         !state.store().is_checkpoint_lagging()
             && (!streams.is_idle() || purges.has_work() || state.engine().has_old_streams())
@@ -424,48 +442,57 @@ impl Coordinator {
 
     /// The last stages of an entry: moves dead letters, trims overfull queues, leases ready messages, and
     /// pages out those that are left waiting.
-    pub(crate) fn deliver(&mut self, batch: &mut Batch) {
+    pub(crate) fn deliver(&mut self, batch: &mut Batch) -> Result<(), Stopped> {
         batch.begin_stage(Stage::DeadLetters);
-        self.dead_letters.move_dead_letters(&mut self.state, batch);
-        self.trim(batch);
+        self.dead_letters.run(&mut self.state, batch, self.pager.pins_mut())?;
+        self.trim(batch)?;
         batch.begin_stage(Stage::Deliveries);
-        self.dispatcher.dispatch(&mut self.state, &mut self.expiry, batch);
-        self.pager.run(&mut self.state, batch);
+        self.dispatcher.run(&mut self.state, batch, self.streams.consumers_mut(), &mut self.pager)?;
+        self.pager.page_out(&mut self.state, batch);
         if !self.pager.is_behind(&self.state) {
             self.publisher.on_pager_caught_up();
+            self.state.waits_mut().wake(Wake::Pager);
         }
+        Ok(())
     }
 
     /// Drops the excess of DROP_OLDEST queues, and responds to the publishes that caused it.
-    pub(crate) fn trim(&mut self, batch: &mut Batch) {
+    pub(crate) fn trim(&mut self, batch: &mut Batch) -> Result<(), Stopped> {
         batch.begin_stage(Stage::DeadLetters);
-        self.trimmer.trim(&mut self.state, batch);
-        self.publisher.release_responses(&self.state, batch);
+        self.trimmer.run(&mut self.state, batch)?;
+        self.publisher.release_responses(&mut self.state, batch, &mut self.trimmer);
+        self.streams.consumers_mut().catch_up(&mut self.state, batch);
+        Ok(())
     }
 
-    /// Whether [`deliver`](Self::deliver) or [`update_totals`](Self::update_totals) has work left.
+    /// Whether work is left that a call waits for, and that must be done even during a shutdown.
+    pub(crate) fn has_work_for_calls(&self) -> bool {
+        self.has_chunked_work() || self.faults.has_work() || self.trimmer.has_work(&self.state)
+    }
+
+    /// Whether any other work is left that no event or timer would wake the task for.
     pub(crate) fn has_background_work(&self) -> bool {
         let state = &self.state;
         state.statistics().is_refreshing_totals()
-            || dispatch::has_work(state)
+            || self.dispatcher.has_work(state)
             || self.pager.has_work(state)
-            || state.schedule().pending_dead_lettering_count() > 0 && state.check_disk_space().is_ok()
+            || self.dead_letters.has_work(state)
+            || self.expiry.has_work(state)
     }
 
     /// Starts the periodic work that shares the checkpoint timer.
     pub(crate) fn on_checkpoint_tick(&mut self) {
         let (_, statistics) = self.state.engine_and_statistics();
         statistics.start_totals_refresh();
-        self.state.schedule_mut().on_tick();
+        self.state.waits_mut().wake(Wake::Tick);
+        self.dispatcher.on_checkpoint_tick(&self.state);
         self.pager.on_checkpoint_tick(&mut self.state);
-        self.state.retry_dead_letters_awaiting_memory();
-        self.state.retry_dead_letters_awaiting_disk_share();
     }
 
     /// Enforces the new quotas, if they were reloaded.
     pub(crate) fn follow_quota_reload(&mut self) {
         if self.state.follow_quota_reload() {
-            self.state.retry_stalled_dead_letters();
+            self.state.waits_mut().wake(Wake::Catalog);
         }
     }
 
@@ -491,7 +518,7 @@ impl Coordinator {
 
     pub(crate) fn on_checkpoint_done(&mut self) {
         self.publisher.on_checkpoint_done();
-        self.state.schedule_mut().on_checkpoint_done();
+        self.state.waits_mut().wake(Wake::Checkpoint);
     }
 
     pub(crate) fn is_draining(&self) -> bool {
@@ -501,7 +528,7 @@ impl Coordinator {
     /// Whether no call, trim, release or purge is waiting for a later entry.
     pub(crate) fn is_idle(&self) -> bool {
         self.publisher.is_idle()
-            && self.state.pending_drops().is_empty()
+            && self.trimmer.is_idle()
             && self.streams.is_idle()
             && self.purges.is_empty()
             && self.faults.is_empty()

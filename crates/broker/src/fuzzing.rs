@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 
 use super::clock::ClockView;
 use super::inbox::{Handle, HandleState, Request, SharedInbox};
-use super::maintenance::dead_letters::dead_letter_source;
+use super::maintenance::attributes::dead_letter_source;
 use super::stats::{QueueMetrics, StatsPublisher};
 use super::types::{ConsumerOptions, NamedBinding, PublishCall, QueueView, Settlement, Target, TargetRange};
 

@@ -19,11 +19,7 @@ const SLOW_STEP_THRESHOLD: Duration = Duration::from_millis(100);
 pub(crate) fn set_totals(state: &State) {
     let engine = state.engine();
     let store = state.store();
-    set_queue_gauges(
-        state.statistics().total_depth(),
-        engine.queue_count() as u64,
-        state.consumers().len() as u64,
-    );
+    set_queue_gauges(state.statistics().total_depth(), engine.queue_count() as u64, state.consumer_total());
     set_gauges([
         ("bbq_journal_bytes", store.journal_bytes()),
         ("bbq_memtable_bytes", store.memtable_bytes()),
@@ -102,7 +98,7 @@ pub(crate) fn record_store_event(event: &StoreEvent) {
         StoreEvent::Scrubbed { bytes, is_pass_complete } => {
             metrics::counter!("bbq_scrub_bytes_total").increment(*bytes);
             if *is_pass_complete {
-                let now = super::wall_clock().0 as f64 / 1000.0;
+                let now = crate::clock::wall().0 as f64 / 1000.0;
                 metrics::gauge!("bbq_last_scrub_timestamp_seconds").set(now);
             }
         }

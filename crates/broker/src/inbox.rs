@@ -21,10 +21,10 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use super::admin::consumers::{ConsumerPosition, ConsumerView};
 use super::admin::explain::{BlockedReason, ExplainTarget, RouteExplanation, UnroutableTopic};
-use super::admin::peek::first_ready_at;
+use super::admin::peek::waiting_since;
 use super::batch::{Batch, prepare_response};
 use super::clock::ClockView;
-use super::cron::{CronSchedule, NamedSchedule, ScheduleSpec};
+use super::cron::row::{CronSchedule, NamedSchedule, ScheduleSpec};
 use super::dispatch::delivery::{
     Delivery, DeliveryBatch, LeaseGuard, OpenedStream, SendPermit, Subscription,
 };
@@ -378,7 +378,7 @@ impl Handle {
         let read = async {
             let page = self.peek_oldest(queue, among).await?;
             let now = self.clock().now();
-            Ok(page.items.iter().map(|peeked| first_ready_at(&peeked.message, peeked.delay, now)).min())
+            Ok(page.items.iter().map(|peeked| waiting_since(peeked, now)).min())
         };
         if self.preconditions.is_empty() { self.shared.oldest_reads.run(key, read).await } else { read.await }
     }

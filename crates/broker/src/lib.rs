@@ -24,12 +24,14 @@ mod accounts;
 mod activity;
 mod admin;
 mod batch;
+mod bodies;
 mod clock;
 mod coordinator;
 mod cron;
 mod dispatch;
 mod error;
 mod events;
+mod faults;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod gauges;
@@ -42,14 +44,16 @@ mod node;
 mod overflow;
 mod paging;
 mod publish;
+mod reads;
 mod removals;
-mod schedule;
+
 mod settings;
 mod state;
 mod stats;
 mod status;
 mod task;
 mod types;
+mod waits;
 
 pub use accounts::{Capacity, Exceeded, Limit, Pool};
 pub use activity::Activity;
@@ -68,9 +72,7 @@ pub use dispatch::unsent::UnsentCounters;
 pub use error::{BrokerError, Stopped};
 pub use history::{HISTORY_INTERVAL, HistoryPoint, StatsHistory};
 pub use inbox::Handle;
-pub use maintenance::dead_letters::{
-    attribute_value as attribute, dead_letter_attribute, dead_letter_source,
-};
+pub use maintenance::attributes::{attribute_value as attribute, dead_letter_attribute, dead_letter_source};
 pub use maintenance::stalled::StallReason;
 pub use node::{ExitRole, Leadership, NodeError, NodeHandle, NodeTask};
 pub use removals::Dropped;

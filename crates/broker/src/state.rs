@@ -1,50 +1,55 @@
-//! The replica, and the leader-only bookkeeping that is derived from its changes.
+//! The replica, and what the leader derives from every change to it: accounts, statistics and wake-ups.
 //!
-//! Invariant: the broker changes the engine only through [`State::apply`]. That method appends the command to
-//! the log entry, and reports its effects to the store and to the derived state ([`Consumers`], [`Schedule`],
-//! [`Accounts`]), so none of them can become inconsistent with the engine.
+//! Features own the rest of their state. They learn of each other's commands through [`Waits`] and the notices
+//! that collect here.
+//!
+//! Invariant: the broker changes the engine only through [`State::apply`].
 
-use bbq_engine::{Effects, Engine, Outcome, PAGE_RECORD_BYTES, Queue};
+use std::collections::HashMap;
+
+use bbq_engine::{Effects, EndedLease, Engine, Outcome, Queue, RestoredLease};
 use bbq_raft::PeerDiskSpace;
 use bbq_raft::replica::Replica;
-use bbq_store::{DiskSpace, Lookup, Store};
+use bbq_store::{DiskSpace, Store};
 use bbq_types::{
-    Change, CircuitState, Command, DeliveryStatus, QueueId, QueueName, RETAINED_BYTES_MAX, Sequence,
-    SubQueueId, Timestamp, TopicName,
+    Change, CircuitState, Command, Excess, Overflow, QueueId, QueueName, RETAINED_BYTES_MAX, Sequence,
+    Timestamp, TopicName,
 };
 
-use super::accounts::{Account, Accounts, Capacity, Disk, Exceeded, Item, Pool};
+use super::accounts::{Account, Accounts, Disk, Exceeded, Item, Pool};
 use super::activity::{Activity, Statistics};
 use super::batch::Batch;
-use super::cron::CronIndex;
-use super::dispatch::RemainingCapacity;
-use super::dispatch::consumers::Consumers;
-use super::error::{BrokerError, Stopped};
-use super::events::{ReadKind, ReadResult};
-use super::maintenance::stalled::StalledQueues;
-use super::overflow::PendingDrops;
-use super::paging::{self, Pins};
+use super::error::BrokerError;
 use super::removals::{RemovalLog, RemovalReason};
-use super::schedule::Schedule;
 use super::settings::BrokerSettings;
 use super::types::{IfMissing, Precondition, QueueView};
+use super::waits::{Job, Waits, Wake};
 
-/// The state that the [`Coordinator`](super::coordinator::Coordinator)'s components share.
+/// The state that the coordinator's components share.
 pub(crate) struct State {
     replica: Replica,
     settings: BrokerSettings,
-    consumers: Consumers,
-    schedule: Schedule,
+    waits: Waits,
     accounts: Accounts,
     statistics: Statistics,
     removals: RemovalLog,
-    pending_drops: PendingDrops,
-    pins: Pins,
-    stalled: StalledQueues,
-    cron: CronIndex,
+    /// The number of consumers of each queue that has any, and of all queues.
+    consumer_counts: HashMap<QueueId, usize>,
+    consumer_total: usize,
+    lease_notices: Vec<LeaseNotice>,
+    /// What DROP_OLDEST queues have stored since the trimmer last looked.
+    inflow: Vec<(QueueId, Excess)>,
     peer_disk_space: PeerDiskSpace,
     /// The free bytes that a majority of the voters has. `None` on a standalone server, or while unknown.
     quorum_disk_free: Option<u64>,
+}
+
+/// Something that a command has done to a lease, and that concerns its consumer.
+pub(crate) enum LeaseNotice {
+    Restored(RestoredLease),
+    Ended(EndedLease),
+    /// A message may have been acked after its lease had expired.
+    AckedLate(QueueId, Sequence),
 }
 
 impl State {
@@ -54,13 +59,12 @@ impl State {
             statistics: Statistics::new(&replica.engine),
             replica,
             settings,
-            consumers: Consumers::default(),
-            schedule: Schedule::default(),
+            waits: Waits::default(),
             removals: RemovalLog::new(),
-            pending_drops: PendingDrops::default(),
-            pins: Pins::default(),
-            stalled: StalledQueues::default(),
-            cron: CronIndex::default(),
+            consumer_counts: HashMap::new(),
+            consumer_total: 0,
+            lease_notices: Vec::new(),
+            inflow: Vec::new(),
             peer_disk_space: PeerDiskSpace::NoAlternative,
             quorum_disk_free: None,
         }
@@ -70,66 +74,128 @@ impl State {
     pub(crate) fn apply(&mut self, batch: &mut Batch, command: Command) -> Outcome {
         let mut effects = Effects::default();
         let is_ack = matches!(command, Command::Ack { .. });
-        let memory_before = self.engine().memory();
+        let changes_catalog = matches!(
+            command,
+            Command::CreateQueue { .. }
+                | Command::CreateDeadLetterQueue { .. }
+                | Command::UpdateQueue { .. }
+                | Command::DeleteQueue { .. }
+        );
         let named = Item::named_by(&command);
+        let memory_before = self.engine().memory();
         let outcome = batch.apply(&mut self.replica.engine, command, &mut effects);
-        self.consumers
-            .on_leases_restored(&effects.restored_leases, |queue| self.schedule.schedule_dispatch(queue));
-        self.consumers
-            .on_leases_ended(batch, &effects.ended_leases, |queue| self.schedule.schedule_dispatch(queue));
+
         let changed = effects.changed_queues.iter().copied().map(Item::Queue).chain(named);
-        self.accounts.update(&self.replica.engine, changed, self.consumers.len());
+        self.accounts.update(&self.replica.engine, changed, self.consumer_total);
         self.statistics.record_effects(&effects);
-        for change in &effects.changes {
-            if is_ack
-                && let Change::Settled { queue, sequence, .. } = change
-                && self.consumers.on_ack(*queue, *sequence)
-            {
-                self.schedule.schedule_dispatch(*queue);
-            }
-            self.schedule_work_for(change);
-            self.track_limits(change);
+        for &(queue, circuit) in &effects.circuit_changes {
+            self.on_circuit_changed(batch.now, queue, circuit);
         }
-        effects.queues_with_ended_delays.iter().for_each(|&queue| self.schedule.schedule_dispatch(queue));
-        effects
-            .circuit_changes
-            .iter()
-            .for_each(|&(queue, circuit)| self.on_circuit_changed(batch.now, queue, circuit));
+        for discarded in effects.discarded.chunk_by(|a, b| a == b) {
+            self.record_removal(batch.now, discarded[0], RemovalReason::Discarded, discarded.len() as u64);
+        }
+
+        effects.changed_queues.iter().for_each(|&id| self.wake_queue(id));
+        if changes_catalog {
+            self.waits.wake(Wake::Catalog);
+        }
         let memory = self.engine().memory();
         // A nack can grow the total, and yet free the memory of a lease.
         if memory.total() < memory_before.total()
             || memory.queues.leased < memory_before.queues.leased
             || memory.queues.look_ahead < memory_before.queues.look_ahead
         {
-            self.schedule.on_memory_freed();
+            self.waits.wake(Wake::Memory);
         }
-        for discarded in effects.discarded.chunk_by(|a, b| a == b) {
-            self.record_removal(batch.now, discarded[0], RemovalReason::Discarded, discarded.len() as u64);
+
+        let has_late_ack = is_ack && effects.ended_leases.len() < effects.changes.len();
+        self.lease_notices.extend(effects.restored_leases.into_iter().map(LeaseNotice::Restored));
+        self.lease_notices.extend(effects.ended_leases.into_iter().map(LeaseNotice::Ended));
+        for change in &effects.changes {
+            match change {
+                &Change::Settled { queue, sequence, .. } if has_late_ack => {
+                    self.lease_notices.push(LeaseNotice::AckedLate(queue, sequence));
+                }
+                Change::Stored { queue, messages, .. } if self.drops_oldest(*queue) => {
+                    let bytes = messages.iter().map(|content| u64::from(content.size())).sum();
+                    self.inflow.push((*queue, Excess { messages: messages.len() as u64, bytes }));
+                }
+                _ => {}
+            }
         }
         self.replica.store_changes(effects.changes);
         outcome
+    }
+
+    fn drops_oldest(&self, id: QueueId) -> bool {
+        self.engine().queue(id).is_some_and(|queue| queue.settings().overflow == Overflow::DropOldest)
+    }
+
+    /// Makes the jobs runnable that a change to a queue may concern. A publish to a topic can reach thousands
+    /// of queues, so those that certainly have no work are left out. A deleted queue's jobs clean up.
+    pub(crate) fn wake_queue(&mut self, id: QueueId) {
+        let queue = self.replica.engine.queue(id);
+        let jobs = [
+            (Job::Dispatch, self.consumer_counts.contains_key(&id)),
+            (Job::MoveDeadLetters, queue.is_none_or(|queue| queue.dead_count() > 0)),
+            (Job::Expire, queue.is_none_or(Queue::may_expire)),
+            (Job::PageOut, queue.is_none_or(|queue| queue.lane_count() > 0)),
+        ];
+        for (job, _) in jobs.into_iter().filter(|&(_, may_have_work)| may_have_work) {
+            self.waits.make_runnable(job, id);
+        }
+        self.waits.wake(Wake::Queue(id));
+    }
+
+    /// Takes the notices that have collected, oldest first.
+    pub(crate) fn take_lease_notices(&mut self) -> Vec<LeaseNotice> {
+        std::mem::take(&mut self.lease_notices)
+    }
+
+    pub(crate) fn has_inflow(&self) -> bool {
+        !self.inflow.is_empty()
+    }
+
+    /// Takes the amounts that DROP_OLDEST queues have stored.
+    pub(crate) fn take_inflow(&mut self) -> Vec<(QueueId, Excess)> {
+        std::mem::take(&mut self.inflow)
+    }
+
+    /// Records that a consumer of `queue` has come or gone.
+    pub(crate) fn set_consumer_count(&mut self, queue: QueueId, count: usize) {
+        let before = if count > 0 {
+            self.consumer_counts.insert(queue, count)
+        } else {
+            self.consumer_counts.remove(&queue)
+        };
+        self.consumer_total = self.consumer_total + count - before.unwrap_or(0);
+        if count > 0 {
+            self.waits.make_runnable(Job::Dispatch, queue);
+        }
+    }
+
+    /// The number of Subscribe streams and pending Receive calls of a queue.
+    pub(crate) fn consumer_count(&self, queue: QueueId) -> u64 {
+        self.consumer_counts.get(&queue).map_or(0, |&count| count as u64)
+    }
+
+    /// The sum of [`Self::consumer_count`] over all queues.
+    pub(crate) fn consumer_total(&self) -> u64 {
+        self.consumer_total as u64
+    }
+
+    pub(crate) fn waits(&self) -> &Waits {
+        &self.waits
+    }
+
+    pub(crate) fn waits_mut(&mut self) -> &mut Waits {
+        &mut self.waits
     }
 
     fn on_circuit_changed(&mut self, now: Timestamp, id: QueueId, circuit: CircuitState) {
         let Some(queue) = self.replica.engine.queue(id) else { return };
         self.statistics.activity_mut(id).circuit_openings += u64::from(circuit == CircuitState::Open);
         self.removals.record_circuit_change(now, &queue.record().name, circuit);
-    }
-
-    pub(crate) fn cron(&self) -> &CronIndex {
-        &self.cron
-    }
-
-    pub(crate) fn cron_mut(&mut self) -> &mut CronIndex {
-        &mut self.cron
-    }
-
-    /// Pages out those of `sequences` that no waiting call has pinned.
-    pub(crate) fn page_out(&mut self, batch: &mut Batch, queue: QueueId, mut sequences: Vec<Sequence>) {
-        sequences.retain(|&sequence| !self.pins.contains(queue, sequence));
-        if !sequences.is_empty() {
-            self.apply(batch, Command::PageOut { queue, sequences });
-        }
     }
 
     /// Counts and logs that `messages` were removed from a queue without an ack.
@@ -159,107 +225,6 @@ impl State {
         }
     }
 
-    /// Schedules the trim of a queue that has grown, and the moves that wait for a queue that has shrunk.
-    fn track_limits(&mut self, change: &Change) {
-        match change {
-            Change::Stored { queue, messages, .. } => {
-                if let Some(queue) = self.replica.engine.queue(*queue) {
-                    self.pending_drops.on_stored(queue, messages);
-                }
-            }
-            Change::Tracked { delivery_state, .. } if delivery_state.status != DeliveryStatus::Deleted => {}
-            Change::Tracked { queue, .. }
-            | Change::Settled { queue, .. }
-            | Change::Purged { queue, .. }
-            | Change::Deleted { queue } => {
-                for source in self.stalled.take_awaiting_room(*queue) {
-                    self.schedule.schedule_dead_lettering(source);
-                }
-            }
-            Change::PagedOut { .. } | Change::PageUpdated { .. } | Change::DeduplicationIdAdded { .. } => {}
-        }
-    }
-
-    /// Schedules the work that a change makes possible.
-    fn schedule_work_for(&mut self, change: &Change) {
-        match change {
-            Change::Tracked { delivery_state, .. }
-                if delivery_state.lease().is_some()
-                    || matches!(delivery_state.status, DeliveryStatus::Blocked) => {}
-            Change::Tracked { queue, delivery_state, .. } if delivery_state.is_dead() => {
-                self.schedule.schedule_dead_lettering(*queue);
-                self.on_message_removed_or_dead(*queue);
-            }
-            Change::Tracked { queue, .. } => {
-                self.schedule.schedule_dispatch(*queue);
-                self.schedule.on_pageable_changed(*queue);
-            }
-            Change::PageUpdated { queue, .. } => self.schedule.schedule_dispatch(*queue),
-            Change::Stored { queue, .. } => {
-                // A publish to a topic can reach thousands of queues that have nothing to dispatch.
-                let may_expire = || self.engine().queue(*queue).is_some_and(Queue::may_expire);
-                if self.consumers.count(*queue) > 0 || may_expire() {
-                    self.schedule.schedule_dispatch(*queue);
-                }
-            }
-            Change::Settled { queue, .. } => self.on_message_removed_or_dead(*queue),
-            Change::Deleted { queue } => {
-                self.on_message_removed_or_dead(*queue);
-                self.schedule.on_pageable_changed(*queue);
-            }
-            Change::Purged { .. } | Change::PagedOut { .. } | Change::DeduplicationIdAdded { .. } => {}
-        }
-    }
-
-    /// Handles a message that was removed or marked dead. That may allow the next delivery in a parked or
-    /// ordered queue, in one with flow control, or if it was the last lease of a single active consumer
-    /// from before a restart.
-    fn on_message_removed_or_dead(&mut self, queue: QueueId) {
-        let was_parked = self.schedule.on_tracked_capacity_freed(queue);
-        let may_have_waited = |queue: &Queue| {
-            queue.is_ordered()
-                || queue.settings().single_active_consumer
-                || queue.settings().has_flow_control()
-        };
-        if was_parked || self.engine().queue(queue).is_some_and(may_have_waited) {
-            self.schedule.schedule_dispatch(queue);
-        }
-    }
-
-    /// Builds the derived state for the queues that exist when the broker starts.
-    pub(crate) fn build_derived_state(&mut self) {
-        for queue in self.replica.engine.queues() {
-            let id = queue.record().id;
-            if queue.dead().next().is_some() {
-                self.schedule.schedule_dead_lettering(id);
-            }
-            if queue.may_expire() {
-                self.schedule.schedule_dispatch(id);
-            }
-        }
-    }
-
-    /// Reschedules a queue that serves one consumer at a time, after a consumer got messages or left.
-    pub(crate) fn reschedule_if_single_consumer(&mut self, id: QueueId) {
-        let is_exclusive = |queue: &Queue| queue.is_fifo() || queue.settings().single_active_consumer;
-        if self.engine().queue(id).is_some_and(is_exclusive) {
-            self.schedule.schedule_dispatch(id);
-        }
-    }
-
-    /// After a queue was created, updated or deleted, retries the dead letters that could not move.
-    pub(crate) fn retry_stalled_dead_letters(&mut self) {
-        self.stalled.queues().for_each(|queue| self.schedule.schedule_dead_lettering(queue));
-    }
-
-    pub(crate) fn retry_dead_letters_awaiting_memory(&mut self) {
-        self.stalled.awaiting_memory().for_each(|queue| self.schedule.schedule_dead_lettering(queue));
-    }
-
-    pub(crate) fn retry_dead_letters_awaiting_disk_share(&mut self) {
-        self.stalled.awaiting_disk_share().for_each(|queue| self.schedule.schedule_dead_lettering(queue));
-    }
-
     /// Fails with the error of the first precondition that does not hold.
     pub(crate) fn check_preconditions(&self, preconditions: &[Precondition]) -> Result<(), BrokerError> {
         let fails = |precondition: &&Precondition| match self.engine().queue_by_name(&precondition.queue) {
@@ -267,17 +232,6 @@ impl State {
             None => precondition.if_missing == IfMissing::Fail,
         };
         preconditions.iter().find(fails).map_or(Ok(()), |failed| Err(failed.error.clone()))
-    }
-
-    /// How many more of a queue's messages may be leased or blocked.
-    pub(crate) fn remaining_capacity(&self, id: QueueId) -> RemainingCapacity {
-        let Capacity { leases, look_ahead } = self.accounts.capacity(id);
-        let has_room = self.accounts.remaining(id, Pool::Pages) >= PAGE_RECORD_BYTES;
-        RemainingCapacity {
-            tracked_messages: leases,
-            blocked_messages: look_ahead,
-            backlog_messages: if has_room { paging::room_in_messages(self) } else { 0 },
-        }
     }
 
     /// Checks that `namespace` may use `bytes` more of `pool`.
@@ -291,46 +245,6 @@ impl State {
         if bytes != self.engine().record().retained_bytes_max.unwrap_or(RETAINED_BYTES_MAX) {
             self.apply(batch, Command::LimitRetainedResults { bytes });
         }
-    }
-
-    /// Parks a queue that has used up its share of tracked messages.
-    pub(crate) fn park_at_tracked_limit(&mut self, id: QueueId, now: Timestamp) {
-        let Some(queue) = self.replica.engine.queue(id) else { return };
-        if self.schedule.park_at_tracked_limit(id, now) {
-            tracing::warn!(
-                queue = %queue.record().name,
-                messages = queue.tracked_count(),
-                leased = queue.depth().leased,
-                state_bytes = self.engine().memory_bytes(),
-                limit = self.settings.state_bytes,
-                "delivery is paused: the queue's namespace has used up its share of the memory for leased \
-                 messages; settle some, or raise `memory`"
-            );
-        }
-    }
-
-    /// Parks a queue that has used up its share of blocked messages.
-    pub(crate) fn park_at_blocked_limit(&mut self, id: QueueId, now: Timestamp) {
-        let Some(queue) = self.replica.engine.queue(id) else { return };
-        if self.schedule.park_at_blocked_limit(id, now) {
-            tracing::warn!(
-                queue = %queue.record().name,
-                messages = queue.blocked_count(),
-                state_bytes = self.engine().memory_bytes(),
-                limit = self.settings.state_bytes,
-                "busy or failing ordering keys are stalling this queue: its namespace has used up its share of \
-                 the memory for blocked messages and retries; settle or delete some, or raise `memory`"
-            );
-        }
-    }
-
-    /// Schedules the parked queues that have capacity again.
-    pub(crate) fn schedule_parked_with_capacity(&mut self) {
-        let Self { schedule, accounts, .. } = self;
-        schedule.schedule_parked_with_capacity(
-            |id| accounts.capacity(id).leases > 0,
-            |id| accounts.capacity(id).look_ahead > 0,
-        );
     }
 
     /// Fails if this node or its cluster has too little disk space for more data.
@@ -358,28 +272,6 @@ impl State {
         }
     }
 
-    /// Fails if a disk read returned an error, or if a ready message is neither on disk nor in memory. In the
-    /// second case, a message whose publish was confirmed has been lost, and continuing would hide the loss.
-    pub(crate) fn verify_read(&self, read: &ReadResult) -> Result<(), Stopped> {
-        let ReadResult { queue: id, sub_queue, first, kind, messages } = read;
-        let messages = messages.as_ref().map_err(Stopped::clone)?;
-        let is_found = match kind {
-            ReadKind::Tracked => messages.first().is_some_and(|message| message.sequence == *first),
-            ReadKind::Untracked => !messages.is_empty(),
-        };
-        let is_still_ready = self.replica.engine.queue(*id).is_some_and(|queue| match kind {
-            ReadKind::Tracked => queue.is_ready(*sub_queue, *first),
-            ReadKind::Untracked => queue.is_untracked(*sub_queue, *first),
-        });
-        if !is_found
-            && is_still_ready
-            && matches!(self.replica.store.lookup(SubQueueId::new(*id, *sub_queue), *first), Lookup::Cold)
-        {
-            return Err(Stopped::missing_message(*id, *first));
-        }
-        Ok(())
-    }
-
     pub(crate) fn queue_by_name(&self, name: &QueueName) -> Result<&Queue, BrokerError> {
         self.engine().queue_by_name(name).ok_or_else(|| BrokerError::NoQueue(name.clone()))
     }
@@ -390,7 +282,7 @@ impl State {
 
     pub(crate) fn queue_view(&self, queue: &Queue) -> QueueView {
         let id = queue.record().id;
-        let consumers = self.consumers.count(id);
+        let consumers = self.consumer_count(id);
         let activity = self.statistics.activity(id);
         QueueView {
             record: queue.record().clone(),
@@ -399,7 +291,7 @@ impl State {
             consumers,
             activity,
             is_dead_letter_queue: self.engine().is_dead_letter_queue(queue),
-            waiting_keys: queue.backlog_count() as u64,
+            waiting_keys: queue.own_lane_count() as u64,
         }
     }
 
@@ -424,14 +316,6 @@ impl State {
         &self.settings
     }
 
-    pub(crate) fn consumers(&self) -> &Consumers {
-        &self.consumers
-    }
-
-    pub(crate) fn schedule(&self) -> &Schedule {
-        &self.schedule
-    }
-
     pub(crate) fn accounts(&self) -> &Accounts {
         &self.accounts
     }
@@ -445,26 +329,6 @@ impl State {
         &self.statistics
     }
 
-    pub(crate) fn pending_drops(&self) -> &PendingDrops {
-        &self.pending_drops
-    }
-
-    pub(crate) fn pending_drops_mut(&mut self) -> &mut PendingDrops {
-        &mut self.pending_drops
-    }
-
-    pub(crate) fn pins_mut(&mut self) -> &mut Pins {
-        &mut self.pins
-    }
-
-    pub(crate) fn stalled(&self) -> &StalledQueues {
-        &self.stalled
-    }
-
-    pub(crate) fn stalled_mut(&mut self) -> &mut StalledQueues {
-        &mut self.stalled
-    }
-
     pub(crate) fn removals(&self) -> &RemovalLog {
         &self.removals
     }
@@ -475,19 +339,6 @@ impl State {
 
     pub(crate) fn peer_disk_space(&self) -> PeerDiskSpace {
         self.peer_disk_space
-    }
-
-    pub(crate) fn schedule_mut(&mut self) -> &mut Schedule {
-        &mut self.schedule
-    }
-
-    pub(crate) fn consumers_mut(&mut self) -> &mut Consumers {
-        &mut self.consumers
-    }
-
-    /// Borrows the consumers mutably while the replica is being read.
-    pub(crate) fn replica_and_consumers(&mut self) -> (&Replica, &mut Consumers) {
-        (&self.replica, &mut self.consumers)
     }
 
     /// Borrows the statistics mutably while the engine is being read.

@@ -80,23 +80,26 @@ impl StatsRow {
             origin: record.origin,
             created_at: record.created_at,
             depth: queue.depth(),
-            consumers: state.consumers().count(record.id),
+            consumers: state.consumer_count(record.id),
             oldest: oldest_publish_time(queue, state.store(), state.engine().record().now),
             activity: state.statistics().activity(record.id),
             circuit: CircuitView::of(record),
-            waiting_keys: queue.backlog_count() as u64,
+            waiting_keys: queue.own_lane_count() as u64,
         }
     }
 }
 
 /// Computes [`StatsRow::oldest`] without reading from disk.
 fn oldest_publish_time(queue: &Queue, store: &Store, now: Timestamp) -> Option<Timestamp> {
-    let mut oldest = None;
+    let mut oldest = queue.oldest_waiting().find_map(|oldest| oldest.since);
     let mut include = |sub_queue, message: &StoredMessage| {
         let at = first_ready_at(message, delay_of(message, sub_queue, queue.settings().delay), now);
         oldest = oldest.into_iter().chain([at]).min();
     };
-    let tracked = queue.oldest_waiting().map(|oldest| (oldest.sub_queue, oldest.sequence));
+    let tracked = queue
+        .oldest_waiting()
+        .filter(|oldest| oldest.since.is_none())
+        .map(|oldest| (oldest.sub_queue, oldest.sequence));
     let blocked =
         queue.blocked_from(Sequence(0)).next().map(|(sequence, ..)| (SubQueue::default(), sequence));
     for (sub_queue, sequence) in tracked.chain(blocked) {
@@ -483,7 +486,7 @@ fn write_disk_share_metrics(text: &mut String, backlogs: &[DiskUse]) {
 }
 
 /// Publishes a new metrics snapshot.
-pub(super) fn publish_metrics(state: &State, sender: &QueueMetricsSender) {
+pub(super) fn publish_metrics(state: &State, schedules: (u64, u64), sender: &QueueMetricsSender) {
     let engine = state.engine();
     let rows = engine.queues_from("").take(state.settings().queues_in_metrics).map(|queue| QueueRow {
         stats: StatsRow::new(state, queue),
@@ -502,7 +505,7 @@ pub(super) fn publish_metrics(state: &State, sender: &QueueMetricsSender) {
         queues: rows.collect(),
         topics: topics.collect(),
         backlogs,
-        schedules: state.cron().counts(),
+        schedules,
     });
 }
 

@@ -22,7 +22,7 @@ use super::clock::{Clock, WallClock, wall_us};
 use super::coordinator::Coordinator;
 use super::dispatch::unsent::UnsentShares;
 use super::error::{BrokerError, Stopped};
-use super::events::{BackgroundReader, BrokerEvent};
+use super::events::BrokerEvent;
 use super::gauges::DiskSpaceReporter;
 use super::inbox::{Handle, HandleState, Inbox, SharedInbox};
 use super::settings::BrokerSettings;
@@ -45,7 +45,8 @@ pub struct Broker {
     disk_space_reporter: DiskSpaceReporter,
     queue_metrics: QueueMetricsSender,
     stats: StatsPublisher,
-    reads: BackgroundReader,
+    /// For the results of background reads.
+    event_sender: mpsc::UnboundedSender<BrokerEvent>,
     clock: Clock,
     driver: RaftDriver,
     /// The Raft term in which this broker was started.
@@ -115,7 +116,7 @@ impl Broker {
             disk_space_reporter: DiskSpaceReporter::default(),
             queue_metrics: metrics_sender,
             stats,
-            reads: BackgroundReader::new(event_sender),
+            event_sender,
             clock,
             term: driver.term_if_leader(),
             driver,
@@ -236,10 +237,7 @@ impl Broker {
 
     /// Whether work is pending that no event or timer would wake the task for.
     fn has_pending_work(&self) -> bool {
-        self.coordinator.has_chunked_work()
-            || self.coordinator.has_faulted_calls()
-            || self.coordinator.state().pending_drops().has_due()
-            || !self.is_stopping && self.coordinator.has_background_work()
+        self.coordinator.has_work_for_calls() || !self.is_stopping && self.coordinator.has_background_work()
     }
 
     /// Whether no entry can be appended now, because too many are in flight or Raft is not ready for one.
@@ -289,7 +287,11 @@ impl Broker {
             }
             WakeReason::Checkpoint => {
                 self.coordinator.on_checkpoint_tick();
-                stats::publish_metrics(self.coordinator.state(), &self.queue_metrics);
+                stats::publish_metrics(
+                    self.coordinator.state(),
+                    self.coordinator.schedule_counts(),
+                    &self.queue_metrics,
+                );
                 // Start the checkpoint before applying anything: it must not include the entry being filled.
                 self.coordinator.begin_checkpoint();
                 if !self.is_backpressured() {
@@ -298,7 +300,7 @@ impl Broker {
             }
             WakeReason::Stats => self.stats.extend_snapshot(batch.now, self.coordinator.state()),
             WakeReason::Call | WakeReason::Deadline | WakeReason::PendingWork => {}
-            // Cannot happen while `self.reads` holds a sender.
+            // Cannot happen while `self.event_sender` exists.
             WakeReason::BrokerEvent(None) => self.is_stopping = true,
         }
         while let Some(event) = self.driver.try_store_event() {
@@ -324,7 +326,7 @@ impl Broker {
         let should_yield = || has_waiters(&self.inbox, &self.outbox, &self.driver);
         self.coordinator.sync_clock_offset(batch, self.clock.view().offset());
         if !self.is_stopping {
-            self.coordinator.fire_timers(batch, &should_yield);
+            self.coordinator.fire_timers(batch, &should_yield)?;
         }
         if self.coordinator.update_totals() {
             gauges::set_totals(self.coordinator.state());
@@ -353,14 +355,14 @@ impl Broker {
                 self.coordinator.on_publish(batch, &caller, publish);
             }
         }
-        self.coordinator.resume_faulted_calls(batch);
+        self.coordinator.resume_faulted_calls(batch)?;
         // Chunked work comes after the inbox, so that requests do not wait for it to finish.
-        self.coordinator.run_chunked_work(batch, &|| has_waiters(&self.inbox, &self.outbox, &self.driver));
+        self.coordinator.run_chunked_work(batch, &|| has_waiters(&self.inbox, &self.outbox, &self.driver))?;
         // Dead-lettering and delivery could keep a shutdown from completing. The next start resumes them.
         if self.is_stopping {
-            self.coordinator.trim(batch);
+            self.coordinator.trim(batch)?;
         } else {
-            self.coordinator.deliver(batch);
+            self.coordinator.deliver(batch)?;
         }
         Ok(())
     }
@@ -374,7 +376,7 @@ impl Broker {
         );
         let has_entry = !batch.is_empty();
         let BatchParts { entry, mut after_commit, mut after_write, reads } = batch.into_parts();
-        self.reads.start(reads, &self.replica().store);
+        reads.into_iter().for_each(|read| read.start(&self.replica().store, self.event_sender.clone()));
         if !self.driver.is_standalone() {
             // In a cluster, a local write guarantees nothing: a new leader may not have the entry.
             after_commit.append(&mut after_write);

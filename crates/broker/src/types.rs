@@ -70,7 +70,7 @@ pub struct QueueView {
     pub activity: Activity,
     /// Whether the server created the queue for dead letters, or another queue names it for that.
     pub is_dead_letter_queue: bool,
-    /// The number of backlogs of fairness keys.
+    /// The number of fairness keys that have a lane of their own.
     pub waiting_keys: u64,
 }
 

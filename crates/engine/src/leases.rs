@@ -12,15 +12,15 @@ use std::cmp::{Ordering, Reverse};
 use std::sync::Arc;
 
 use bbq_types::{
-    Attempt, Change, DeliveryState, DeliveryStatus, Duration, Epoch, History, LapsedLease, Lease,
-    LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, OnExpiry, QueueId, QueueSettings,
+    Attempt, Change, DeliveryState, DeliveryStatus, Duration, Epoch, History, Lane, LaneKind, LapsedLease,
+    Lease, LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, OnExpiry, QueueId, QueueSettings,
     Receipt, ReceiptFailure, Retry, Sequence, SubQueue, Timestamp,
 };
 
 use super::index::owner_key;
 use super::outcome::SettledMessage;
 use super::outcome::{Effects, EndedLease, GrantedLease, LeaseEnd, Outcome, RestoredLease};
-use super::queue::Turn;
+
 use super::requeue::RequeueCause;
 use super::{Engine, Queue};
 
@@ -39,16 +39,14 @@ impl Engine {
         let tracked_before = queue.tracked_count();
         let mut granted = Vec::with_capacity(candidates.len());
         let first_new_change = effects.changes.len();
-        let mut turn = Turn::default();
+
         let allowance = queue.lease_allowance(now);
         for &candidate in candidates {
             let sequence = candidate.sequence;
             let Some(index) = candidate.terms_index else {
                 let blocked_state = match queue.is_ordered() {
                     true => block_candidate(queue, candidate, effects),
-                    false => {
-                        add_to_backlog(queue, candidate, effects).inspect(|_| turn.added_to_backlog = true)
-                    }
+                    false => set_aside(queue, candidate, effects),
                 };
                 effects.changes.extend(blocked_state.map(|state| Change::Tracked {
                     queue: id,
@@ -62,7 +60,7 @@ impl Engine {
                 fairness_key: candidate.fairness_key.filter(|_| !queue.is_ordered()),
                 ..new_lease(queue.settings(), terms, now, epoch)
             });
-            let state = lease.and_then(|lease| start_attempt(queue, candidate, lease, &mut turn, effects));
+            let state = lease.and_then(|lease| start_attempt(queue, candidate, lease, effects));
             let Some(state) = state else { continue };
             let DeliveryState { attempt, .. } = state;
             granted.push(GrantedLease { sequence, attempt, counted_attempts: state.counted_attempts() });
@@ -74,7 +72,7 @@ impl Engine {
                 effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state: state });
             }
         }
-        queue.end_turn(turn);
+
         queue.record_leases(&granted, now);
         self.blocked_count = self.blocked_count + queue.blocked_count() - blocked_before;
         self.tracked_count = self.tracked_count + queue.tracked_count() - tracked_before;
@@ -210,8 +208,15 @@ impl Engine {
         self.remove_from_indexes(id, sequence, &old);
         let state = DeliveryState {
             uncounted: old.uncounted.saturating_sub(u32::from(!was_counted)),
-            history: History { crashes: crashes_before, last_failure, ..History::default() }.into_shared(),
-            backlog_key: None,
+            history: History {
+                crashes: crashes_before,
+                is_retry: last_failure.is_some(),
+                last_failure,
+                lapsed: None,
+            }
+            .into_shared(),
+            lane_key: None,
+            ready_at: Timestamp(0),
             status: DeliveryStatus::Leased(lease),
             ..old
         };
@@ -447,7 +452,7 @@ fn start_attempt(
     queue: &mut Queue,
     candidate: LeaseCandidate,
     lease: Lease,
-    turn: &mut Turn,
+
     effects: &mut Effects,
 ) -> Option<DeliveryState> {
     let mut key = candidate.key.filter(|_| queue.is_by_key());
@@ -458,7 +463,7 @@ fn start_attempt(
     }
     let mut uncounted = 0;
     let mut history = History::default();
-    let mut backlog_key = None;
+    let mut lane = Lane { priority: candidate.priority, kind: LaneKind::Common };
     let (attempt, size, sub_queue) = if queue.is_next_untracked(candidate.priority, candidate.sequence) {
         if queue.is_held_back(candidate.sequence) {
             return None;
@@ -470,20 +475,16 @@ fn start_attempt(
         (Attempt(1), size, SubQueue::default())
     } else {
         let state = queue.delivery_state(candidate.sequence).filter(|state| state.is_ready())?;
-        (key, uncounted, backlog_key) = (state.key, state.uncounted, state.backlog_key);
+        key = state.key;
+        uncounted = state.uncounted;
+        lane = Lane::of(state);
         history = state.history.as_deref().cloned().unwrap_or_default();
         (Attempt(state.attempt.0.checked_add(1)?), state.size, state.sub_queue)
     };
     let epoch = lease.epoch;
     let status = DeliveryStatus::Leased(lease);
-    if let Some(key) = backlog_key {
-        queue.end_turn_of(sub_queue.priority(), key);
-        turn.leased_from_backlog = true;
-    } else {
-        turn.leased_other = true;
-        turn.leased_retry |= history.ready_at.is_some() && attempt > Attempt(1);
-    }
-    let history = History { ready_at: None, lapsed: None, ..history }.into_shared();
+    queue.end_turn_of(lane);
+    let history = History { lapsed: None, ..history }.into_shared();
     Some(DeliveryState {
         attempt,
         uncounted,
@@ -492,20 +493,16 @@ fn start_attempt(
         size,
         sub_queue,
         key,
-        backlog_key: None,
+        lane_key: None,
+        ready_at: Timestamp(0),
         status,
     })
 }
 
-/// Moves a ready message to the backlog of its fairness key. `None` if it is not ready, or is untracked and
-/// not next in its sub-queue.
-fn add_to_backlog(
-    queue: &mut Queue,
-    candidate: LeaseCandidate,
-    effects: &mut Effects,
-) -> Option<DeliveryState> {
+/// Moves a ready message to another lane; see [`LeaseCandidate::terms_index`]. `None` if it is not ready, or
+/// is untracked and not next in its sub-queue.
+fn set_aside(queue: &mut Queue, candidate: LeaseCandidate, effects: &mut Effects) -> Option<DeliveryState> {
     let LeaseCandidate { sequence, size, priority, fairness_key, .. } = candidate;
-    let backlog_key = Some(fairness_key?);
     let state = match queue.delivery_state(sequence) {
         Some(state) => Some(state).filter(|state| state.is_ready())?.clone(),
         None => {
@@ -513,7 +510,7 @@ fn add_to_backlog(
             DeliveryState::unleased(size, SubQueue::of(priority), DeliveryStatus::Ready)
         }
     };
-    let state = DeliveryState { backlog_key, ..state };
+    let state = DeliveryState { lane_key: fairness_key, ..state };
     queue.set_delivery_state(sequence, state.clone());
     Some(state)
 }

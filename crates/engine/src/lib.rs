@@ -35,7 +35,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
 use std::ops::Bound;
 
-pub use bbq_types::ReadyClass;
 use bbq_types::{
     Change, Command, DeliveryState, DeliveryStatus, DirtyRecords, Duration, EngineRecord, Epoch, LeaseOwner,
     LeaseOwnerId, QueueId, QueueName, QueueRecord, RETAINED_BYTES_MAX, Sequence, SmallList, Timestamp,
@@ -44,9 +43,9 @@ use boxed_map::BoxedMap;
 pub use catalog::DeadLetterTarget;
 use index::{LeaseOwners, Timers};
 pub use memory::{
-    BACKLOG_BYTES, BLOCKED_BYTES, DEDUPLICATION_ID_BYTES, DELAYED_RUN_BYTES, Footprint, PAGE_RECORD_BYTES,
-    SCHEDULED_BYTES, SHORT_TEXT_BYTES, StateMemory, TOMBSTONE_BYTES, TRACKED_BYTES, binding_bytes_max,
-    queue_bytes, topic_bytes,
+    BLOCKED_BYTES, DEDUPLICATION_ID_BYTES, DELAYED_RUN_BYTES, Footprint, PAGE_RECORD_BYTES, SCHEDULED_BYTES,
+    SHORT_TEXT_BYTES, StateMemory, TOMBSTONE_BYTES, TRACKED_BYTES, binding_bytes_max, queue_bytes,
+    topic_bytes,
 };
 use opaque_rows::OpaqueRows;
 pub use outcome::{
@@ -55,7 +54,9 @@ pub use outcome::{
 };
 use producers::Producers;
 pub use publish::{Deduplicated, Removals};
-pub use queue::{Backlog, Depth, Eligibility, OldestWaiting, PagedTotals, Queue, Throttle, ThrottleCause};
+pub use queue::{
+    Depth, Eligibility, OWN_LANES_MAX, OldestWaiting, PagedTotals, Queue, Throttle, ThrottleCause,
+};
 use topic::Topics;
 pub use topic::{COMPARISONS_MAX, RouteBudget, RouteError, Topic};
 use transactions::Transactions;

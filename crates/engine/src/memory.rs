@@ -32,8 +32,8 @@ pub const SHORT_TEXT_BYTES: usize = 64;
 const FAILED_CONSUMER_BYTES: u64 = 128;
 /// A message that is blocked behind its ordering key.
 pub const BLOCKED_BYTES: u64 = 128;
-/// The backlog of a fairness key, without its messages and pages.
-pub const BACKLOG_BYTES: u64 = 512;
+/// A lane, without its messages and pages.
+const LANE_BYTES: u64 = 512;
 /// The record of a message that was deleted while untracked.
 pub const TOMBSTONE_BYTES: u64 = 48;
 /// The record of a page, which stands for up to 512 messages.
@@ -68,8 +68,8 @@ pub struct Footprint {
     pub delayed_runs: u64,
     /// Leased messages, with the error texts of their earlier attempts.
     pub leased: u64,
-    /// What waits in memory and cannot be paged out: messages that are blocked behind their ordering key, the
-    /// retries of ordered queues, and the backlogs of fairness keys.
+    /// What waits in memory and cannot be paged out: messages that are blocked behind their ordering key, and
+    /// the retries of ordered queues.
     pub look_ahead: u64,
     pub tombstones: u64,
 }
@@ -136,7 +136,11 @@ pub fn queue_bytes(record: &QueueRecord) -> u64 {
     let entries = dead_letter_log.ranges().len() + forgotten_ids.ranges().len();
     let dead_letter_queue = settings.dead_letter_queue.as_ref().map_or(0, |name| name.as_str().len());
     let labels = record.labels.bytes() + record.labels.len().next_multiple_of(8) * LABEL_BYTES;
-    let texts = name.as_str().len() + settings.description.len() + dead_letter_queue + labels;
+    let texts = name.as_str().len()
+        + settings.description.len()
+        + dead_letter_queue
+        + labels
+        + record.heavy_keys.bytes();
     QUEUE_BYTES + texts as u64 + entries as u64 * RECORD_ENTRY_BYTES
 }
 
@@ -168,12 +172,10 @@ impl Queue {
         let failure = state.last_failure().map_or(0, |failure| {
             FAILED_CONSUMER_BYTES + failure.consumer.name.len() as u64 + excess(&failure.error)
         });
-        if let DeliveryStatus::Dead { reason } = &state.status {
-            return Footprint { pageable: TRACKED_BYTES + failure + excess(reason), ..Footprint::default() };
-        }
+        let reason = if let DeliveryStatus::Dead { reason } = &state.status { excess(reason) } else { 0 };
         if self.is_pageable(state) {
             let base = if state.attempt.0 == 0 { SCHEDULED_BYTES } else { TRACKED_BYTES };
-            return Footprint { pageable: base + failure, ..Footprint::default() };
+            return Footprint { pageable: base + failure + reason, ..Footprint::default() };
         }
         let bytes = TRACKED_BYTES + failure;
         if state.lease().is_some() {
@@ -189,7 +191,7 @@ impl Queue {
         let index_roots = if self.tracked_count() > 0 { INDEX_ROOTS_BYTES } else { 0 };
         let pages = self.page_count() as u64;
         self.tracked_footprint.plus(Footprint {
-            queue: queue_bytes(self.record()) + index_roots,
+            queue: queue_bytes(self.record()) + index_roots + self.own_lane_count() as u64 * LANE_BYTES,
             deduplication_ids: self.deduplication_id_count() as u64 * DEDUPLICATION_ID_BYTES,
             pageable: 0,
             pages: if pages > 0 { PAGE_ROOTS_BYTES + pages * PAGE_RECORD_BYTES } else { 0 },
@@ -197,7 +199,7 @@ impl Queue {
             delayed_runs: self.record().delayed_runs.len() as u64 * DELAYED_RUN_BYTES,
             leased: 0,
             tombstones: self.deleted_count() as u64 * TOMBSTONE_BYTES,
-            look_ahead: self.blocked_count() * BLOCKED_BYTES + self.backlog_count() as u64 * BACKLOG_BYTES,
+            look_ahead: self.blocked_count() * BLOCKED_BYTES,
         })
     }
 }

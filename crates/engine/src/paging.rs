@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bbq_types::{
     Change, Consumer, EntrySet, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn, PageKind,
-    PageRecord, PageSummary, Position, QueueId, ReadyClass, Sequence,
+    PageRecord, PageSummary, Position, QueueId, Sequence,
 };
 
 use super::Engine;
@@ -66,13 +66,14 @@ impl PageBuilder {
         let Self { entries, encoded_bytes, .. } = self;
         let first = &entries.first()?.state;
         let len = u16::try_from(entries.len()).ok()?;
-        let ready_end = u16::try_from(entries.partition_point(|entry| entry.state.is_ready())).ok()?;
+        let ready_end = u16::try_from(entries.partition_point(|entry| entry.due().0 == 0)).ok()?;
         let live = EntrySet::first(len);
+        let PageKind { sub_queue, lane, is_retry } = PageKind::of(first);
         Some(PageRecord {
             id,
-            sub_queue: first.sub_queue,
-            class: ReadyClass::of(first),
-            backlog_key: first.backlog_key,
+            sub_queue,
+            lane,
+            is_retry,
             len,
             is_small: entries.len() < PAGE_ENTRIES_MAX / 4 && *encoded_bytes < PAGE_BYTES_MAX / 4,
             has_receipts: entries.iter().any(|entry| entry.state.attempt.0 > 0),
@@ -183,7 +184,12 @@ mod tests {
         let settings = QueueSettings::default();
         engine.apply(Timestamp(0), Command::CreateQueue { name, settings }, effects);
         let content = |n| Content::new(&Envelope { delay: Duration(1000 - n), ..Envelope::default() }, b"m");
-        engine.store_messages(QUEUE, (1..=messages).map(content).collect(), None, effects);
+        engine.store_messages(
+            QUEUE,
+            (1..=messages).map(content).collect(),
+            crate::publish::KeyLanes::Use,
+            effects,
+        );
         engine.recount(QUEUE);
         engine
     }

@@ -9,14 +9,21 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bbq_types::{
     Change, Content, DeduplicationId, DeliveryState, DeliveryStatus, Duration, Excess, FairnessKey, Fanout,
-    IdempotencyKey, LeaseRef, LimitExceeded, LimitUnit, Overflow, Publication, PublishResult, Published,
-    QueueId, QueueRecord, Sequence, SmallList, SubQueue, Timestamp, Transaction,
+    IdempotencyKey, LeaseRef, LimitExceeded, LimitUnit, Overflow, Priority, Publication, PublishResult,
+    Published, QueueId, QueueRecord, Sequence, SmallList, SubQueue, Timestamp, Transaction,
 };
 
 use super::outcome::{Effects, Outcome, PriorResult, PublishError, StaleAck};
 use super::{Engine, Queue};
 
 type RemovalsByQueue = BTreeMap<QueueId, Removals>;
+
+/// Whether new messages with a fairness key may join a lane for it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeyLanes {
+    Use,
+    Avoid,
+}
 
 impl Engine {
     /// Returns why a publication with this key must not be applied, or `None` if it is new.
@@ -129,14 +136,15 @@ impl Engine {
         if let Err(reason) = self.check_publication(&publication) {
             return Outcome::PublishFailed(reason);
         }
-        let Publication { id, acks, messages, fanouts, new_backlogs_max } = publication;
+        let Publication { id, acks, messages, fanouts, uses_key_lanes } = publication;
+        let key_lanes = if uses_key_lanes { KeyLanes::Use } else { KeyLanes::Avoid };
         for (queue, lease_refs) in acks {
             for LeaseRef { sequence, .. } in lease_refs {
                 self.record_ack(queue, sequence, effects);
                 self.settle(queue, sequence, effects);
             }
         }
-        let published = self.fan_out(messages, &fanouts, new_backlogs_max, effects);
+        let published = self.fan_out(messages, &fanouts, key_lanes, effects);
         match id {
             Some(IdempotencyKey::Producer(request)) => {
                 self.producers.record(request, PublishResult::new(&fanouts, &published), self.record.now);
@@ -155,7 +163,8 @@ impl Engine {
         &mut self,
         mut messages: Vec<Content>,
         fanouts: &[Fanout],
-        mut new_backlogs: Option<u32>,
+
+        key_lanes: KeyLanes,
         effects: &mut Effects,
     ) -> SmallList<Published> {
         let mut published = SmallList::with_capacity(fanouts.len());
@@ -166,7 +175,7 @@ impl Engine {
                 true => std::mem::take(&mut messages),
                 false => selected.to_vec(),
             };
-            published.extend(self.store_messages(fanout.queue, selected, new_backlogs.as_mut(), effects));
+            published.extend(self.store_messages(fanout.queue, selected, key_lanes, effects));
         }
         published
     }
@@ -248,13 +257,13 @@ impl Queue {
 }
 
 impl Engine {
-    /// Stores messages, skipping duplicates. The caller has checked the queue's limits. `new_backlogs` counts
-    /// down from [`Publication::new_backlogs_max`].
+    /// Stores messages, skipping duplicates. The caller has checked the queue's limits.
     pub(super) fn store_messages(
         &mut self,
         id: QueueId,
         mut messages: Vec<Content>,
-        new_backlogs: Option<&mut u32>,
+
+        key_lanes: KeyLanes,
         effects: &mut Effects,
     ) -> Option<Published> {
         let now = self.record.now;
@@ -272,13 +281,25 @@ impl Engine {
             let pruned = queue.prune_ids(now, new_ids.len() + EXTRA_IDS_PRUNED);
             self.deduplication_id_count -= pruned;
         }
-        let mut states = delayed_states(&messages, &sub_queues, &delays, now);
-        if let Some(new_backlogs) = new_backlogs {
-            let waiting = queue.backlog_states(&messages, new_backlogs);
-            let mut by_index: BTreeMap<_, _> = sub_queues.into_iter().collect();
-            by_index.extend(waiting.iter().map(|(index, state)| (*index, state.sub_queue)));
-            sub_queues = by_index.into_iter().collect();
-            states.extend(waiting);
+        let mut states = Vec::new();
+        if messages.iter().any(|content| content.envelope().is_some()) {
+            let mut opened = BTreeSet::new();
+            let mut delays = delays.into_iter().peekable();
+            for (index, content) in (0..).zip(&messages) {
+                let Some(envelope) = content.envelope() else { continue };
+                let key =
+                    envelope.fairness_key.filter(|_| key_lanes == KeyLanes::Use && queue.has_key_lanes());
+                let lane_key = key.and_then(|key| queue.choose_lane(envelope.priority, key, &mut opened));
+                let delay = delays.next_if(|&(other, _)| other == index).map(|(_, delay)| delay);
+                if lane_key.is_some() || delay.is_some() {
+                    let ready_at = now.after(delay.unwrap_or(queue.settings().delay));
+                    states.push((index, initial_state(content, envelope.priority, lane_key, ready_at, now)));
+                }
+            }
+            // Tracked messages have a sub-queue of their own. The sort is stable, so that is the one that stays.
+            sub_queues.splice(0..0, states.iter().map(|(index, state)| (*index, state.sub_queue)));
+            sub_queues.sort_by_key(|&(index, _)| index);
+            sub_queues.dedup_by_key(|&mut (index, _)| index);
         }
         let first = queue.publish(&messages, &sub_queues, now);
         queue.update_delay_timer(&mut self.timers);
@@ -317,23 +338,20 @@ impl Engine {
     }
 }
 
-/// The index and initial delivery state of each delayed message.
-fn delayed_states(
-    messages: &[Content],
-    sub_queues: &[(u32, SubQueue)],
-    delays: &[(u32, Duration)],
+/// The state of a message that is tracked from its publish on.
+pub(super) fn initial_state(
+    content: &Content,
+    priority: Priority,
+    lane_key: Option<FairnessKey>,
+    ready_at: Timestamp,
     now: Timestamp,
-) -> Vec<(u32, DeliveryState)> {
-    let mut sub_queues = sub_queues.iter().filter(|(_, sub_queue)| sub_queue.is_delayed());
-    let initial_state = |&(index, delay): &(u32, Duration)| {
-        let size = usize::try_from(index).ok().and_then(|index| messages.get(index))?.size();
-        let (_, sub_queue) = *sub_queues.next().filter(|&&(other, _)| other == index)?;
-        Some((
-            index,
-            DeliveryState::unleased(size, sub_queue, DeliveryStatus::Delayed { until: now.after(delay) }),
-        ))
+) -> DeliveryState {
+    let status = DeliveryStatus::Delayed { until: ready_at };
+    let state = DeliveryState {
+        lane_key,
+        ..DeliveryState::unleased(content.size(), SubQueue::delayed(priority), status)
     };
-    delays.iter().filter_map(initial_state).collect()
+    if ready_at <= now { state.into_ready(now) } else { state }
 }
 
 /// The approximate cost of pruning one transaction or producer, relative to pruning one deduplication id.
@@ -402,26 +420,11 @@ impl Queue {
         result
     }
 
-    /// The index and initial delivery state of each message that joins the backlog of its fairness key. Those
-    /// that are delayed join it when they are ready.
-    fn backlog_states(&self, messages: &[Content], new_backlogs: &mut u32) -> Vec<(u32, DeliveryState)> {
-        if self.is_ordered() || self.settings().delay > Duration::default() {
-            return Vec::new();
-        }
-        let mut created = BTreeSet::<(_, FairnessKey)>::new();
-        let state_of = |(index, content): (u32, &Content)| {
-            let envelope = content.envelope().filter(|envelope| envelope.delay == Duration::default())?;
-            let priority = envelope.priority;
-            let key = envelope.fairness_key?;
-            if !self.has_backlog(priority, key) && !created.contains(&(priority, key)) {
-                *new_backlogs = new_backlogs.checked_sub(1)?;
-                created.insert((priority, key));
-            }
-            let state =
-                DeliveryState::unleased(content.size(), SubQueue::delayed(priority), DeliveryStatus::Ready);
-            Some((index, DeliveryState { backlog_key: Some(key), ..state }))
-        };
-        (0..).zip(messages).filter_map(state_of).collect()
+    /// Whether new messages with a fairness key join a lane for it. A lane would turn the queue's `delay` into
+    /// a delay of the message, which `DROP_OLDEST` cannot drop.
+    pub(super) fn has_key_lanes(&self) -> bool {
+        let settings = self.settings();
+        !self.is_ordered() && (settings.delay == Duration(0) || settings.overflow == Overflow::Reject)
     }
 
     /// The number of deduplication ids that the queue retains.

@@ -9,6 +9,7 @@
 //!
 //! Invariant: a move removes a message from its source and stores it in its target, or does neither.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -19,6 +20,7 @@ use bbq_types::{
 
 use super::outcome::SettledMessage;
 use super::outcome::{Effects, LeaseEnd, Outcome};
+use super::publish::{KeyLanes, initial_state};
 use super::{Engine, Queue};
 
 impl Engine {
@@ -328,7 +330,9 @@ impl Engine {
                 continue;
             };
             if let Some(sub_queue) = self.take_for_move(id, kind, message, effects) {
-                self.store_moved(target, sub_queue.priority(), effects);
+                // A dead-letter queue is rarely consumed, so lanes would only cost memory there.
+                let key_lanes = if kind == MoveKind::Dead { KeyLanes::Avoid } else { KeyLanes::Use };
+                self.store_moved(target, sub_queue.priority(), key_lanes, effects);
                 moved += 1;
             }
         }
@@ -375,17 +379,26 @@ impl Engine {
         &mut self,
         MoveTarget { queue: id, content }: MoveTarget,
         priority: Priority,
+
+        key_lanes: KeyLanes,
         effects: &mut Effects,
     ) {
         let now = self.record.now;
         let Some(queue) = self.queues.get_mut(&id) else { return };
-        let sub_queue = queue.sub_queue_for(priority);
+        let key = content.fairness_key().filter(|_| key_lanes == KeyLanes::Use && queue.has_key_lanes());
+        let lane_key = key.and_then(|key| queue.choose_lane(priority, key, &mut BTreeSet::new()));
+        let ready_at = now.after(queue.settings().delay);
+        let state = lane_key.map(|key| initial_state(&content, priority, Some(key), ready_at, now));
+        let sub_queue = state.as_ref().map_or_else(|| queue.sub_queue_for(priority), |state| state.sub_queue);
         let sub_queues = if sub_queue == SubQueue::default() { Vec::new() } else { vec![(0, sub_queue)] };
         let messages = vec![content];
         let first = queue.publish(&messages, &sub_queues, now);
         queue.update_delay_timer(&mut self.timers);
         self.dirty_queues.insert(id);
         effects.changes.push(Change::Stored { queue: id, first, published_at: now, messages, sub_queues });
+        if let Some(state) = state {
+            self.set_delivery_state(id, first, state, effects);
+        }
     }
 
     /// Advances the cursor past a message that stays in the queue, which makes it tracked and ready.

@@ -10,6 +10,7 @@
 //! all later messages. Leases from `Receive` stay, and nothing of the group is delivered until they have
 //! ended.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bbq_types::{
@@ -122,7 +123,7 @@ impl Engine {
         }
         let error = cause.error().inspect(|_| effects.failures.push(id));
         let seed = sequence.0 ^ u64::from(id.0) << 40;
-        let state = state_after(
+        let mut state = state_after(
             Ending { cause, was_counted, wait_min, error },
             &old,
             lease,
@@ -130,6 +131,10 @@ impl Engine {
             now,
             seed,
         );
+        if let Some(key) = lease.fairness_key.filter(|_| !state.is_dead() && !state.is_suspect()) {
+            state.lane_key = queue.choose_lane(state.sub_queue.priority(), key, &mut BTreeSet::new());
+            self.dirty_queues.insert(id);
+        }
         // A dead message holds up nothing. But if its time ran out, its consumer has not started on the later
         // ones, which would otherwise be charged for the same stall.
         let ran_out = matches!(cause, RequeueCause::Expired | RequeueCause::TimedOut);
@@ -254,7 +259,7 @@ fn state_after(
         _ => DeliveryStatus::Ready,
     };
 
-    let History { crashes: crashes_before, last_failure, .. } =
+    let History { crashes: crashes_before, last_failure, is_retry: was_retry, .. } =
         old.history.as_deref().cloned().unwrap_or_default();
     let crashes = match cause {
         RequeueCause::Crash | RequeueCause::CrashAlone => crashes_before.saturating_add(1),
@@ -262,9 +267,13 @@ fn state_after(
         RequeueCause::Nack(retry, _) if retry != Retry::Unstarted => 0,
         _ => crashes_before,
     };
+    let is_snooze = matches!(cause, RequeueCause::Nack(Retry::Snooze(_), _));
+    let is_retry = error.is_some() || was_retry && !is_snooze;
     let failure = error.map(|error| Failure { error, consumer: Arc::clone(&lease.consumer), at: now });
     let lapsed =
         cause.is_lapse(lease).then(|| LapsedLease { lease: lease.clone(), was_counted, crashes_before });
-    let history = History { crashes, ready_at, last_failure: failure.or(last_failure), lapsed }.into_shared();
-    DeliveryState { uncounted, history, status, ..*old }
+    let history = History { crashes, is_retry, last_failure: failure.or(last_failure), lapsed }.into_shared();
+    // Without a retry delay, the message keeps its place at the front.
+    let ready_at = ready_at.filter(|_| status == DeliveryStatus::Ready).unwrap_or_default();
+    DeliveryState { uncounted, history, status, ready_at, ..*old }
 }

@@ -495,7 +495,7 @@ mod tests {
                 acks: Default::default(),
                 messages: (0..count).map(|_| content.clone()).collect(),
                 fanouts: [Fanout { queue, from: 0, count }].into_iter().collect(),
-                new_backlogs_max: None,
+                uses_key_lanes: true,
             }));
         }
 

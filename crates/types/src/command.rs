@@ -32,8 +32,9 @@ pub struct LeaseCandidate {
     pub sequence: Sequence,
     /// In bytes.
     pub size: u32,
-    /// The consumer, as an index into the `terms` of [`Command::Lease`]. `None` sets the message aside,
-    /// behind the earlier messages with the same ordering key or fairness key.
+    /// The consumer, as an index into the `terms` of [`Command::Lease`]. `None` sets the message aside:
+    /// behind the earlier messages with its ordering key, or in the lane of `fairness_key`. A suspect that is set
+    /// aside without a key joins the other suspects.
     pub terms_index: Option<u32>,
     pub priority: Priority,
     /// The message's ordering key. Only used in a `BY_KEY` queue.
@@ -264,8 +265,8 @@ pub enum Command {
         /// requeueing a message also revokes the leases of the messages after it.
         limit: u32,
     },
-    /// Moves the delivery states of waiting messages of an unordered queue from memory to new pages. Skips
-    /// the messages that are not resident, or neither ready nor delayed.
+    /// Moves the delivery states of waiting messages from memory to new pages. Skips the messages that are not
+    /// resident, are leased, or wait for delivery in an ordered queue.
     PageOut {
         queue: QueueId,
         /// In any order.

@@ -142,9 +142,8 @@ pub struct LapsedLease {
 pub struct History {
     /// How many consumers have crashed while they held the message, since a consumer last nacked it.
     pub crashes: u8,
-    /// When the message became or becomes ready after a failure or a snooze, or when the delay that it was
-    /// published with has ended. Such messages are delivered in this order. `None` for all others.
-    pub ready_at: Option<Timestamp>,
+    /// Whether the latest attempt that was started has failed, rather than being snoozed.
+    pub is_retry: bool,
     pub last_failure: Option<Failure>,
     pub lapsed: Option<LapsedLease>,
 }
@@ -178,8 +177,11 @@ pub struct DeliveryState {
     pub sub_queue: SubQueue,
     /// The message's ordering key. Only set in a `BY_KEY` queue.
     pub key: Option<OrderingKey>,
-    /// The fairness key in whose backlog the message waits for a turn. Only set in an unordered queue.
-    pub backlog_key: Option<FairnessKey>,
+    /// The [`LaneKind::Key`](crate::LaneKind::Key) in which the message waits. Only set in an unordered queue.
+    pub lane_key: Option<FairnessKey>,
+    /// When a ready message became ready, which decides its place in its lane. Zero puts it at the front: the
+    /// message has had its turn, but no consumer has finished with it.
+    pub ready_at: Timestamp,
     pub status: DeliveryStatus,
 }
 
@@ -220,7 +222,7 @@ impl DeliveryState {
     /// Why the message is delayed; `None` if it is not.
     #[must_use]
     pub fn delay_cause(&self) -> Option<DelayCause> {
-        let cause = if self.last_failure().is_some() { DelayCause::Retry } else { DelayCause::Scheduled };
+        let cause = if self.is_retry() { DelayCause::Retry } else { DelayCause::Scheduled };
         matches!(self.status, DeliveryStatus::Delayed { .. }).then_some(cause)
     }
 
@@ -237,21 +239,25 @@ impl DeliveryState {
             size,
             sub_queue,
             key: None,
-            backlog_key: None,
+            lane_key: None,
+            ready_at: Timestamp(0),
             status,
         }
     }
 
-    /// Makes a waiting message ready. One that was published with a delay keeps its due time, or `now` if
-    /// that is earlier, as its place among the ready messages.
+    /// Makes a waiting message ready. A delayed one became ready at its due time, or `now` if that is earlier.
     #[must_use]
     pub fn into_ready(mut self, now: Timestamp) -> Self {
-        if let DeliveryStatus::Delayed { until } = self.status
-            && self.attempt.0 == 0
-        {
-            self.history = History { ready_at: Some(until.min(now)), ..History::default() }.into_shared();
+        if let DeliveryStatus::Delayed { until } = self.status {
+            self.ready_at = until.min(now);
         }
         Self { status: DeliveryStatus::Ready, ..self }
+    }
+
+    /// See [`History::is_retry`].
+    #[must_use]
+    pub fn is_retry(&self) -> bool {
+        self.history.as_ref().is_some_and(|history| history.is_retry)
     }
 
     /// The number of attempts that count towards `max_attempts`, including the latest.

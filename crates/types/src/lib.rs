@@ -15,6 +15,7 @@ mod flow_control;
 pub mod fuzzing;
 mod id;
 mod labels;
+mod lane;
 mod lease;
 mod memory;
 mod message;
@@ -49,6 +50,7 @@ pub use flow_control::{
 };
 pub use id::{Attempt, Epoch, LeaseOwnerId, LogId, QueueId, Sequence, SessionId};
 pub use labels::{LabelChange, LabelError, Labels};
+pub use lane::{HeavyKeys, Lane, LaneKind, Position};
 pub use lease::{
     Consumer, Credit, DelayCause, DeliveryState, DeliveryStatus, Failure, History, LapsedLease, Lease,
     LeaseOwner, LeaseRef, OnExpiry, Receipt, ReceiptFailure, WorkerId,
@@ -61,8 +63,7 @@ pub use message::{
 pub use name::{NameError, QueueName, ScheduleName};
 pub use opaque_row::{InvalidRow, RowChange, RowKey, RowKind, RowTable};
 pub use page::{
-    EntrySet, Lane, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn, PageKind, PageRecord,
-    PageSummary, Position, ReadyClass,
+    EntrySet, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn, PageKind, PageRecord, PageSummary,
 };
 pub use publication::{
     CompletedRequest, IdempotencyKey, PRODUCER_BYTES, PRODUCER_RETENTION, Producer, ProducerId, ProducerName,

@@ -13,7 +13,10 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::{DeliveryState, DeliveryStatus, FairnessKey, Priority, QueueId, Sequence, SubQueue, Timestamp};
+use super::{
+    DeliveryState, DeliveryStatus, FairnessKey, Lane, LaneKind, Position, QueueId, Sequence, SubQueue,
+    Timestamp,
+};
 
 /// The maximum number of entries in a page.
 pub const PAGE_ENTRIES_MAX: usize = 512;
@@ -25,78 +28,20 @@ pub const PAGE_BYTES_MAX: usize = 32 << 10;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PageId(pub u64);
 
-/// The classes of ready messages within one priority. They take turns in delivery.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum ReadyClass {
-    /// Tracked or blocked messages in neither of the next two classes: first those that a stream gave back,
-    /// then those that were published with a delay, by due time. In a `FIFO` queue, every tracked message
-    /// that is ready.
-    Requeued,
-    /// Messages that are suspected of crashing their consumers.
-    Suspect,
-    /// Messages that failed or were snoozed, in the order in which they became ready again.
-    Retry,
-    /// Messages in the backlog of their fairness key. They are delivered key by key, not by position.
-    Keyed,
-    /// Untracked messages. No page has this class.
-    New,
-}
-
-impl ReadyClass {
-    /// The class that a tracked message of an unordered queue has while it is ready.
-    #[must_use]
-    pub fn of(state: &DeliveryState) -> Self {
-        match &state.history {
-            _ if state.backlog_key.is_some() => Self::Keyed,
-            Some(_) if state.is_suspect() => Self::Suspect,
-            Some(history) if history.ready_at.is_some() && state.attempt.0 > 0 => Self::Retry,
-            Some(_) | None => Self::Requeued,
-        }
-    }
-}
-
-/// The ready messages of one priority and class, which are delivered in the order of their [`Position`]s.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Lane {
-    pub priority: Priority,
-    pub class: ReadyClass,
-}
-
-/// A message's place in its [`Lane`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Position {
-    /// When a retry became ready, or a message that was published with a delay. Zero for all others.
-    pub ready_at: Timestamp,
-    pub sequence: Sequence,
-}
-
-impl Position {
-    /// The position that a message has while it is ready.
-    #[must_use]
-    pub fn of(sequence: Sequence, state: &DeliveryState) -> Self {
-        let ready_at = match (&state.history, &state.status) {
-            _ if state.backlog_key.is_some() => None,
-            (None, &DeliveryStatus::Delayed { until }) if state.attempt.0 == 0 => Some(until),
-            (Some(history), _) if !state.is_suspect() => history.ready_at,
-            _ => None,
-        };
-        Self { ready_at: ready_at.unwrap_or_default(), sequence }
-    }
-}
-
 /// The properties that all entries of a page have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PageKind {
     pub sub_queue: SubQueue,
-    pub class: ReadyClass,
-    pub backlog_key: Option<FairnessKey>,
+    pub lane: LaneKind,
+    /// See [`DeliveryState::is_retry`].
+    pub is_retry: bool,
 }
 
 impl PageKind {
     /// The kind of page that a message in `state` goes to.
     #[must_use]
     pub fn of(state: &DeliveryState) -> Self {
-        Self { sub_queue: state.sub_queue, class: ReadyClass::of(state), backlog_key: state.backlog_key }
+        Self { sub_queue: state.sub_queue, lane: Lane::of(state).kind, is_retry: state.is_retry() }
     }
 }
 
@@ -104,7 +49,7 @@ impl PageKind {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PageEntry {
     pub sequence: Sequence,
-    /// The state at the time of paging out: `Ready` or `Delayed`, without an ordering key. For the current
+    /// The state at the time of paging out: `Ready`, `Delayed` or `Dead`. For the current
     /// state, see [`PageRecord::live_entries`].
     pub state: DeliveryState,
 }
@@ -120,7 +65,7 @@ impl PageEntry {
     #[must_use]
     pub fn into_ready(self) -> Self {
         let due = self.due();
-        Self { state: self.state.into_ready(due), ..self }
+        if self.state.is_dead() { self } else { Self { state: self.state.into_ready(due), ..self } }
     }
 
     /// An upper bound on the size of the encoded entry in bytes, without the descriptions of its consumers.
@@ -132,7 +77,11 @@ impl PageEntry {
             let failure = history.last_failure.as_ref().map_or(0, |failure| 16 + failure.error.len());
             16 + failure + history.lapsed.as_ref().map_or(0, |lapsed| 56 + key(lapsed.lease.fairness_key))
         });
-        48 + history + key(self.state.backlog_key)
+        let reason = match &self.state.status {
+            DeliveryStatus::Dead { reason } => 24 + reason.len(),
+            _ => 0,
+        };
+        56 + history + reason + key(self.state.lane_key)
     }
 
     fn position(&self) -> Position {
@@ -198,6 +147,8 @@ pub struct PageSummary {
     pub last_ready: Position,
     /// The earliest due time among the entries that are not ready. Zero if there is none.
     pub next_due: Timestamp,
+    /// The position of the entry that is delivered first.
+    pub first_position: Position,
     /// The position of the entry that is delivered last, once all are ready.
     pub last_position: Position,
     /// The latest due time among the entries that are not ready. Zero if there is none.
@@ -209,10 +160,11 @@ impl PageSummary {
     #[must_use]
     pub fn new(entries: &[PageEntry], live: &EntrySet, ready_end: u16) -> Self {
         let lowest = |current: u64, other: u64| if current == 0 { other } else { current.min(other) };
-        let mut summary = Self { ready_end, ..Self::default() };
+        let mut summary = Self { ready_end, first_position: Position::MAX, ..Self::default() };
         for (index, entry) in (0..).zip(entries).filter(|&(index, _)| live.contains(index)) {
             summary.first = Sequence(lowest(summary.first.0, entry.sequence.0));
             summary.last = summary.last.max(entry.sequence);
+            summary.first_position = summary.first_position.min(entry.position());
             summary.last_position = summary.last_position.max(entry.position());
             if index < ready_end {
                 summary.first_ready = Sequence(lowest(summary.first_ready.0, entry.sequence.0));
@@ -234,10 +186,10 @@ pub struct PageRecord {
     pub id: PageId,
     /// The sub-queue of all entries, which gives their priority.
     pub sub_queue: SubQueue,
-    /// The class of all entries.
-    pub class: ReadyClass,
-    /// The fairness key of all entries, if the class is [`ReadyClass::Keyed`].
-    pub backlog_key: Option<FairnessKey>,
+    /// The lane of all entries. In the lane [`LaneKind::Dead`], the entries that count as ready are dead.
+    pub lane: LaneKind,
+    /// Whether all entries are retries, or none; see [`DeliveryState::is_retry`].
+    pub is_retry: bool,
     /// The number of entries, live or not: 1 to [`PAGE_ENTRIES_MAX`].
     pub len: u16,
     /// Whether the page was less than a quarter full when it was written. Such pages are merged.
@@ -253,18 +205,26 @@ pub struct PageRecord {
 impl PageRecord {
     #[must_use]
     pub fn kind(&self) -> PageKind {
-        PageKind { sub_queue: self.sub_queue, class: self.class, backlog_key: self.backlog_key }
+        PageKind { sub_queue: self.sub_queue, lane: self.lane, is_retry: self.is_retry }
     }
 
     #[must_use]
     pub fn lane(&self) -> Lane {
-        Lane { priority: self.sub_queue.priority(), class: self.class }
+        Lane { priority: self.sub_queue.priority(), kind: self.lane }
     }
 
     /// The number of live entries that are ready.
     #[must_use]
     pub fn ready_count(&self) -> u64 {
         self.live.count_below(self.summary.ready_end)
+    }
+
+    /// The smallest range of indexes that holds the first `count` live entries.
+    #[must_use]
+    pub fn first_live_indexes(&self, count: u64) -> Range<u16> {
+        let mut live = (0..self.len).filter(|&index| self.live.contains(index)).zip(0..count);
+        let first = live.next().map_or(0, |(index, _)| index);
+        first..live.last().map_or(first, |(index, _)| index) + 1
     }
 
     /// The number of live entries that are not ready.

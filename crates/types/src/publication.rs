@@ -34,10 +34,9 @@ pub struct Publication {
     /// engine cannot read message attributes.
     #[serde(with = "crate::codec::small_list")]
     pub fanouts: SmallList<Fanout>,
-    /// If set, messages with a fairness key join the backlog of their key at once, and this many backlogs may
-    /// be created for them. Other messages wait in line until the dispatcher reaches them. The leader decides,
-    /// because backlogs take memory.
-    pub new_backlogs_max: Option<u32>,
+    /// Whether messages with a fairness key may join a lane for it. They are tracked from then on, so the
+    /// leader turns this off while it has no memory for more pages.
+    pub uses_key_lanes: bool,
 }
 
 impl Publication {

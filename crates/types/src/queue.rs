@@ -12,7 +12,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ArrivalTime, Circuit, Labels, QueueId, QueueName, QueueSettings, Sequence, SequenceSet, Timestamp,
+    ArrivalTime, Circuit, HeavyKeys, Labels, QueueId, QueueName, QueueSettings, Sequence, SequenceSet,
+    Timestamp,
 };
 
 /// A message priority from 0 (the default) to 9. Higher priorities are delivered first.
@@ -20,7 +21,7 @@ use super::{
 pub struct Priority(u8);
 
 /// Selects a sub-queue. Each priority has two. The *delayed* one is for messages that are tracked from their
-/// publish on, because they have a delay or join the backlog of their fairness key.
+/// publish on, because they have a delay or wait in the lane of their fairness key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SubQueue(u8);
 
@@ -256,6 +257,8 @@ pub struct QueueRecord {
     pub arrival_time: ArrivalTime,
     /// The state of the circuit breaker. The default without one.
     pub circuit: Circuit,
+    /// Counts the messages of the fairness keys that find no lane of their own.
+    pub heavy_keys: HeavyKeys,
     /// Stored in a row of their own, because with them the record could exceed the store's limit on a value.
     #[serde(skip)]
     pub labels: Labels,
@@ -339,6 +342,7 @@ impl QueueRecord {
             quota_namespace: None,
             arrival_time: ArrivalTime::default(),
             circuit: Circuit::default(),
+            heavy_keys: HeavyKeys::default(),
             labels: Labels::default(),
         }
     }

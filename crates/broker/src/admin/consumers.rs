@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bbq_types::{Consumer, Credit, LeaseOwnerId, QueueName, QueueOrigin, Sequence, Timestamp};
 
+use crate::dispatch::consumers::Consumers;
 use crate::error::BrokerError;
 use crate::state::State;
 
@@ -34,12 +35,13 @@ pub struct ConsumerView {
 /// Up to `count` consumers after `after`, of one queue or of all.
 pub(crate) fn list(
     state: &State,
+    consumers: &Consumers,
     queue: Option<&QueueName>,
     after: Option<&ConsumerPosition>,
     count: usize,
 ) -> Result<Vec<ConsumerView>, BrokerError> {
     let engine = state.engine();
-    let consumers = state.consumers();
+
     let mut queues = match queue {
         Some(name) => vec![state.queue_by_name(name)?.record()],
         None => consumers.queues().filter_map(|id| Some(engine.queue(id)?.record())).collect(),

@@ -1,19 +1,20 @@
 //! `ExplainDelivery`: finds the reason why a message, or a whole queue, is not being delivered.
 //!
-//! The checks mirror the conditions under which the dispatcher stops. Nothing here changes any state. The
-//! message to explain is resident, because the call has waited for a page fault.
+//! The dispatcher says why it has stopped. This module adds what a person needs beyond that: the state of one
+//! message, the message that others wait for, and recent failures. The message to explain is resident, because
+//! the call has waited for a page fault.
 
 use std::sync::Arc;
 
-use bbq_engine::{COMPARISONS_MAX, Depth, Queue, Removals, RouteBudget, RouteError, Throttle, ThrottleCause};
-use bbq_store::Pressure;
+use bbq_engine::{COMPARISONS_MAX, Depth, Queue, Removals, RouteBudget, RouteError};
 use bbq_types::{
-    DeliveryState, DeliveryStatus, Duration, Failure, FairnessKey, Lane, Lease, LeaseOwner, LimitExceeded,
-    OrderingKey, PackedAttributes, PageRecord, Priority, QueueName, QueueOrigin, RateLimit, ReadyClass,
-    RoutingKey, Sequence, Timestamp, TopicName,
+    DeliveryState, DeliveryStatus, Duration, Failure, FairnessKey, Lane, LaneKind, Lease, LeaseOwner,
+    LimitExceeded, OrderingKey, PackedAttributes, Priority, QueueName, QueueOrigin, RateLimit, RoutingKey,
+    Sequence, Timestamp, TopicName,
 };
 
-use crate::dispatch::selector::ConsumerSelector;
+use crate::dispatch::blocked::Blocked;
+use crate::dispatch::consumers::Consumers;
 use crate::error::BrokerError;
 use crate::maintenance::stalled::StallReason;
 use crate::state::State;
@@ -157,24 +158,244 @@ impl BlockedReason {
     }
 }
 
-/// Explains one message or, if `message` is `None`, the whole queue.
-pub(crate) fn explain(
-    state: &State,
-    now: Timestamp,
-    name: &QueueName,
-    message: Option<ExplainTarget>,
-) -> Result<BlockedReason, BrokerError> {
-    let queue = state.queue_by_name(name)?;
-    Ok(match message {
-        Some(target) => refine(state, queue, now, Some(target), explain_message(state, queue, target)),
-        None => {
-            let reason = refine(state, queue, now, None, explain_queue(state, queue));
-            match fullness(state, queue) {
-                Some(exceeded) => BlockedReason::Full { exceeded, reason: Box::new(reason) },
-                None => reason,
+/// Explains one queue, right after it has been dispatched.
+pub(crate) struct Explainer<'a> {
+    pub(crate) state: &'a State,
+    pub(crate) consumers: &'a Consumers,
+    pub(crate) queue: &'a Queue,
+    pub(crate) now: Timestamp,
+    /// Why the dispatcher has stopped.
+    pub(crate) blocked: Blocked,
+    /// Why the queue's dead letters cannot move.
+    pub(crate) stall_reason: Option<StallReason>,
+}
+
+impl Explainer<'_> {
+    /// Explains one message or, if `message` is `None`, the whole queue.
+    pub(crate) fn explain(&self, message: Option<ExplainTarget>) -> BlockedReason {
+        if let Some(target) = message {
+            return self.message(target);
+        }
+        let reason = self.whole_queue();
+        match fullness(self.state, self.queue) {
+            Some(exceeded) => BlockedReason::Full { exceeded, reason: Box::new(reason) },
+            None => reason,
+        }
+    }
+
+    fn whole_queue(&self) -> BlockedReason {
+        let queue = self.queue;
+        let depth = queue.depth();
+        if depth.messages() == 0 {
+            return BlockedReason::Empty;
+        }
+        if queue.settings().paused {
+            return BlockedReason::Paused;
+        }
+        // Stalled dead letters come first: unlike leased or delayed messages, they need an operator.
+        if let Some(sequence) = example_of(queue).filter(|_| depth.dead > 0)
+            && (depth.ready == 0 || self.stall_reason.is_some())
+        {
+            return self.sequence(sequence);
+        }
+        if let Some(open) = self.open_circuit() {
+            return open;
+        }
+        if depth.ready == 0 {
+            return self.none_ready(depth);
+        }
+        // A FIFO queue waits for its first message, whatever its consumers do.
+        let waits_for_first =
+            queue.fifo_head().is_none() || matches!(self.blocked, Blocked::Order | Blocked::NoConsumer);
+        if let Some(blocker) = queue.blocked_by(Sequence(u64::MAX), None).filter(|_| waits_for_first) {
+            return match queue.fifo_head().filter(|&head| head < blocker) {
+                Some(head) => self.sequence(head),
+                None => self.sequence(blocker).blocked_behind(blocker),
+            };
+        }
+        if self.blocked == Blocked::Suspects {
+            let lanes = queue.lanes().filter(|lane| lane.kind == LaneKind::Suspects);
+            let first = lanes.filter_map(|lane: Lane| queue.resident_in(lane).next()).last();
+            if let Some(suspect) = first.map(|position| position.sequence).or(queue.fifo_head()) {
+                return self.sequence(suspect);
             }
         }
-    })
+        self.failing().unwrap_or_else(|| self.ready(None))
+    }
+
+    fn none_ready(&self, depth: Depth) -> BlockedReason {
+        let queue = self.queue;
+        let example = example_of(queue).filter(|&sequence| queue.delivery_state(sequence).is_some());
+        match (example, queue.delay_barrier()) {
+            (None, Some(barrier)) if depth.scheduled > 0 && depth.blocked == 0 => {
+                let until = queue.held_back_until(barrier).unwrap_or_default();
+                BlockedReason::Delayed { until, cause: DelayCause::Queue(queue.settings().delay) }
+            }
+            _ => {
+                let example = example.map(|sequence| (sequence, Box::new(self.sequence(sequence))));
+                BlockedReason::NoneReady { depth, example }
+            }
+        }
+    }
+
+    /// Explains a message whose priority and key do not matter, or are known to the engine.
+    fn sequence(&self, sequence: Sequence) -> BlockedReason {
+        let priority =
+            self.queue.delivery_state(sequence).map(|it| it.sub_queue.priority()).unwrap_or_default();
+        self.message(ExplainTarget { sequence, priority, key: None, fairness_key: None })
+    }
+
+    /// Explains a message and adds its last failure.
+    fn message(&self, target: ExplainTarget) -> BlockedReason {
+        let state = self.queue.delivery_state(target.sequence);
+        let reason = state.and_then(|state| self.not_ready(state)).unwrap_or_else(|| self.waiting(target));
+        match state.and_then(DeliveryState::last_failure) {
+            Some(failure) => BlockedReason::Failed { reason: Box::new(reason), failure: failure.clone() },
+            None => reason,
+        }
+    }
+
+    /// Describes a message that is leased, delayed or dead.
+    fn not_ready(&self, state: &DeliveryState) -> Option<BlockedReason> {
+        let attempts = state.counted_attempts();
+        Some(match &state.status {
+            DeliveryStatus::Leased(lease) => {
+                let is_connected = lease.epoch == self.state.engine().record().epoch
+                    && self.consumers.is_connected(lease.lease_owner.id());
+                let is_disconnected = matches!(lease.lease_owner, LeaseOwner::Stream(_)) && !is_connected;
+                BlockedReason::Leased { lease: lease.clone(), attempt: attempts, is_disconnected }
+            }
+            &DeliveryStatus::Delayed { until } => {
+                let cause = if state.is_retry() {
+                    DelayCause::Retry { attempts, attempts_max: self.queue.settings().max_attempts }
+                } else if state.attempt.0 > 0 {
+                    DelayCause::Snooze
+                } else {
+                    DelayCause::Own
+                };
+                BlockedReason::Delayed { until, cause }
+            }
+            DeliveryStatus::Dead { reason } => {
+                BlockedReason::Dead { reason: Arc::clone(reason), stall_reason: self.stall_reason.clone() }
+            }
+            DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted => return None,
+        })
+    }
+
+    /// Explains a message that is ready, or would be but for its queue's `delay` or its ordering group.
+    fn waiting(&self, target: ExplainTarget) -> BlockedReason {
+        let queue = self.queue;
+        let sequence = target.sequence;
+        let state = queue.delivery_state(sequence);
+        if queue.settings().paused {
+            return BlockedReason::Paused;
+        }
+        if let Some(until) = queue.held_back_until(sequence).filter(|_| state.is_none()) {
+            return BlockedReason::Delayed { until, cause: DelayCause::Queue(queue.settings().delay) };
+        }
+        if let Some(blocker) = queue.blocked_by(sequence, target.key) {
+            let blocker_reason = Box::new(self.message(ExplainTarget { sequence: blocker, ..target }));
+            return BlockedReason::Order { blocker, blocker_reason };
+        }
+        if let Some(later) = queue.first_leased_after(sequence)
+            && let Some(lease) = queue.delivery_state(later).and_then(DeliveryState::lease)
+        {
+            return BlockedReason::LaterLease { later, until: lease.deadline };
+        }
+        if let Some(limit) = queue.settings().max_in_flight_per_key
+            && target.fairness_key.is_some_and(|key| queue.key_credit(key) == 0)
+        {
+            return BlockedReason::KeyLimit { limit: limit.get() };
+        }
+        // The dispatcher tries suspects first, so one that is left beside free credit waits for another.
+        if let Some(history) = state.filter(|it| it.is_suspect()).and_then(|it| it.history.as_ref())
+            && self.blocked <= Blocked::LookAhead
+        {
+            let mut tracked = queue.tracked().take(SUSPECTS_SCAN_MAX);
+            let held = tracked.find(|(_, it)| it.is_suspect() && it.lease().is_some()).map(|(&held, _)| held);
+            return BlockedReason::Suspect { sequence, crashes: history.crashes, held };
+        }
+        self.open_circuit().unwrap_or_else(|| self.ready(Some(target)))
+    }
+
+    /// Puts the dispatcher's reason into words, for a ready message or for all of them.
+    fn ready(&self, target: Option<ExplainTarget>) -> BlockedReason {
+        let Self { state, queue, .. } = *self;
+        let id = queue.record().id;
+        let Depth { ready, leased, .. } = queue.depth();
+        let consumers = state.consumer_count(id);
+        let blocked = match self.blocked {
+            // A worker that polls is not a consumer between its calls, and a new one would meet the same limit.
+            Blocked::NoConsumer if !queue.at_most_once() && state.accounts().capacity(id).leases == 0 => {
+                Blocked::LeaseMemory
+            }
+            Blocked::NoConsumer if target.is_none() && queue.are_all_keys_at_limit() => Blocked::KeyLimit,
+            Blocked::NoConsumer => queue.throttle(self.now).map_or(Blocked::NoConsumer, Blocked::Throttled),
+            blocked => blocked,
+        };
+        let settings = queue.settings();
+        let unblocked = || {
+            let untracked = target.filter(|target| queue.delivery_state(target.sequence).is_none());
+            let messages_ahead =
+                untracked.map_or(0, |it| count_messages_ahead(queue, it.priority, it.sequence));
+            BlockedReason::NotBlocked { messages_ahead }
+        };
+        match blocked {
+            Blocked::NoConsumer => BlockedReason::NoConsumer {
+                is_dead_letter_queue: state.engine().is_dead_letter_queue(queue),
+                leased,
+            },
+            Blocked::Paused => BlockedReason::Paused,
+            Blocked::NoCredit => starvation(queue, target).unwrap_or(if settings.single_active_consumer {
+                BlockedReason::ActiveConsumerBusy { standby_consumers: consumers.saturating_sub(1), leased }
+            } else {
+                BlockedReason::Busy { consumers, leased }
+            }),
+            Blocked::Throttled(_) => starvation(queue, target)
+                .or_else(|| Some(BlockedReason::RateLimit { limit: settings.rate_limit?, ready }))
+                .unwrap_or_else(unblocked),
+            Blocked::KeyLimit => match settings.max_in_flight_per_key {
+                Some(limit) => BlockedReason::KeyLimit { limit: limit.get() },
+                None => unblocked(),
+            },
+            Blocked::LeaseMemory | Blocked::LookAhead => BlockedReason::TrackingLimit,
+            Blocked::Checkpoint => BlockedReason::WaitingForCheckpoint,
+            Blocked::NoneReady
+            | Blocked::Order
+            | Blocked::Suspects
+            | Blocked::Pager
+            | Blocked::Disk
+            | Blocked::Budget => unblocked(),
+        }
+    }
+
+    fn open_circuit(&self) -> Option<BlockedReason> {
+        let queue = self.queue;
+        let opened_at = queue.record().circuit.open?.opened_at;
+        let times_out_at = opened_at.after(queue.settings().circuit_breaker?.max_open);
+        let has_consumers = self.blocked != Blocked::NoConsumer || queue.leased_probe().is_some();
+        let failure = latest_failure(queue);
+        (self.now < times_out_at).then_some(BlockedReason::CircuitOpen {
+            opened_at,
+            times_out_at,
+            failure,
+            has_consumers,
+        })
+    }
+
+    /// The reason if the consumers are mostly occupied with failures, which more of them would not help.
+    fn failing(&self) -> Option<BlockedReason> {
+        let queue = self.queue;
+        let are_most_leases_retries = || {
+            let leased = queue.tracked().take(SUSPECTS_SCAN_MAX).filter(|(_, it)| it.lease().is_some());
+            leased.map(|(_, it)| if it.last_failure().is_some() { 1 } else { -1 }).sum::<i32>() > 0
+        };
+        let has_streak =
+            self.state.statistics().activity(queue.record().id).failed_since_ack >= FAILING_STREAK_MIN;
+        let (example, failure) =
+            (has_streak || are_most_leases_retries()).then(|| latest_failure(queue))??;
+        Some(BlockedReason::Failing { example, failure })
+    }
 }
 
 /// The limit that makes a queue reject publishes now.
@@ -183,79 +404,10 @@ fn fullness(state: &State, queue: &Queue) -> Option<LimitExceeded> {
     queue.rejection(&Removals::default(), 1, bytes).filter(|exceeded| exceeded.current > 0)
 }
 
-/// Replaces a reason that only describes the consumers by its cause: flow control, failures or priorities.
-/// More workers help with none of the first two.
-fn refine(
-    state: &State,
-    queue: &Queue,
-    now: Timestamp,
-    target: Option<ExplainTarget>,
-    reason: BlockedReason,
-) -> BlockedReason {
-    use BlockedReason::{ActiveConsumerBusy, Busy, Failed, NoConsumer, NoneReady, NotBlocked};
-    let cause = match reason {
-        Failed { reason, failure } => {
-            return Failed { reason: Box::new(refine(state, queue, now, target, *reason)), failure };
-        }
-        NoneReady { .. } => open_circuit(state, queue, now),
-        // A worker that polls is not a consumer between its calls.
-        NoConsumer { .. } => open_circuit(state, queue, now)
-            .or_else(|| key_limit(queue, target))
-            .or_else(|| rate_limit(queue).filter(|_| is_rate_limited(queue, now))),
-        NotBlocked { .. } | Busy { .. } | ActiveConsumerBusy { .. } => {
-            // A consumer with credit waits only for a limit, whether or not a delivery is due right now.
-            let has_credit = matches!(reason, NotBlocked { .. });
-            open_circuit(state, queue, now)
-                .or_else(|| target.is_none().then(|| failing(state, queue))?)
-                .or_else(|| key_limit(queue, target).filter(|_| has_credit || target.is_some()))
-                .or_else(|| starvation(queue, target))
-                .or_else(|| rate_limit(queue).filter(|_| has_credit || is_rate_limited(queue, now)))
-        }
-        _ => None,
-    };
-    cause.unwrap_or(reason)
-}
-
-fn open_circuit(state: &State, queue: &Queue, now: Timestamp) -> Option<BlockedReason> {
-    let opened_at = queue.record().circuit.open?.opened_at;
-    let times_out_at = opened_at.after(queue.settings().circuit_breaker?.max_open);
-    let has_consumers = state.consumers().count(queue.record().id) > 0 || queue.leased_probe().is_some();
-    (now < times_out_at).then(|| BlockedReason::CircuitOpen {
-        opened_at,
-        times_out_at,
-        failure: latest_failure(queue),
-        has_consumers,
-    })
-}
-
 fn latest_failure(queue: &Queue) -> Option<(Sequence, Failure)> {
     let tracked = queue.tracked().take(SUSPECTS_SCAN_MAX);
     let failures = tracked.filter_map(|(&sequence, it)| Some((sequence, it.last_failure()?)));
     failures.max_by_key(|(_, failure)| failure.at).map(|(sequence, failure)| (sequence, failure.clone()))
-}
-
-/// The reason if the consumers are mostly occupied with failures.
-fn failing(state: &State, queue: &Queue) -> Option<BlockedReason> {
-    let are_most_leases_retries = || {
-        let leased = queue.tracked().take(SUSPECTS_SCAN_MAX).filter(|(_, it)| it.lease().is_some());
-        leased.map(|(_, it)| if it.last_failure().is_some() { 1 } else { -1 }).sum::<i32>() > 0
-    };
-    let has_streak = state.statistics().activity(queue.record().id).failed_since_ack >= FAILING_STREAK_MIN;
-    let (example, failure) = (has_streak || are_most_leases_retries()).then(|| latest_failure(queue))??;
-    Some(BlockedReason::Failing { example, failure })
-}
-
-/// The reason if the message's fairness key, or every key that waits, is at its limit.
-fn key_limit(queue: &Queue, target: Option<ExplainTarget>) -> Option<BlockedReason> {
-    let limit = queue.settings().max_in_flight_per_key?.get();
-    let is_at_limit = match target {
-        Some(target) => target.fairness_key.is_some_and(|key| queue.key_credit(key) == 0),
-        None => {
-            queue.backlog_count() > 0
-                && Priority::descending().all(|it| queue.backlogs_in_turn(it).next().is_none())
-        }
-    };
-    is_at_limit.then_some(BlockedReason::KeyLimit { limit })
 }
 
 /// The reason if the message, or a part of the queue, waits behind a higher priority.
@@ -263,14 +415,6 @@ fn starvation(queue: &Queue, target: Option<ExplainTarget>) -> Option<BlockedRea
     let lower = target.map(|target| target.priority).or_else(|| queue.ready_priorities().next_back())?;
     let higher = queue.ready_priorities().next().filter(|&higher| lower < higher)?;
     Some(BlockedReason::Priority { lower, higher })
-}
-
-fn rate_limit(queue: &Queue) -> Option<BlockedReason> {
-    Some(BlockedReason::RateLimit { limit: queue.settings().rate_limit?, ready: queue.depth().ready })
-}
-
-fn is_rate_limited(queue: &Queue, now: Timestamp) -> bool {
-    matches!(queue.throttle(now), Some(Throttle { cause: ThrottleCause::RateLimit, .. }))
 }
 
 /// Where a topic would route a message.
@@ -335,172 +479,11 @@ pub(crate) fn unroutable_topics(
     Ok(topics.take(NAMES_MAX).collect())
 }
 
-/// Explains a message and adds its last failure.
-fn explain_message(state: &State, queue: &Queue, target: ExplainTarget) -> BlockedReason {
-    let reason = find_reason(state, queue, target);
-    match queue.delivery_state(target.sequence).and_then(DeliveryState::last_failure) {
-        Some(failure) => BlockedReason::Failed { reason: Box::new(reason), failure: failure.clone() },
-        None => reason,
-    }
-}
-
-/// Explains a message whose priority and key do not matter, or are known to the engine.
-fn explain_sequence(state: &State, queue: &Queue, sequence: Sequence) -> BlockedReason {
-    explain_message(
-        state,
-        queue,
-        ExplainTarget { sequence, priority: Priority::default(), key: None, fairness_key: None },
-    )
-}
-
-fn find_reason(state: &State, queue: &Queue, target: ExplainTarget) -> BlockedReason {
-    let ExplainTarget { sequence, priority, key, .. } = target;
-    let delivery_state = queue.delivery_state(sequence);
-    match delivery_state.map(|delivery_state| (&delivery_state.status, delivery_state.counted_attempts())) {
-        Some((DeliveryStatus::Leased(lease), attempt)) => {
-            let is_connected = lease.epoch == state.engine().record().epoch
-                && state.consumers().is_connected(lease.lease_owner.id());
-            let is_disconnected = matches!(lease.lease_owner, LeaseOwner::Stream(_)) && !is_connected;
-            return BlockedReason::Leased { lease: lease.clone(), attempt, is_disconnected };
-        }
-        Some((DeliveryStatus::Delayed { until }, attempts)) => {
-            let cause = match attempts {
-                0 if delivery_state.is_some_and(|it| it.attempt.0 > 0) => DelayCause::Snooze,
-                0 => DelayCause::Own,
-                _ => DelayCause::Retry { attempts, attempts_max: queue.settings().max_attempts },
-            };
-            return BlockedReason::Delayed { until: *until, cause };
-        }
-        Some((DeliveryStatus::Dead { reason }, _)) => {
-            let disk_low = state.check_disk_space().is_err().then_some(StallReason::DiskLow);
-            let stall_reason = state.stalled().stall_reason(queue.record().id).cloned().or(disk_low);
-            return BlockedReason::Dead { reason: Arc::clone(reason), stall_reason };
-        }
-        Some((DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted, _)) | None => {}
-    }
-    if queue.settings().paused {
-        return BlockedReason::Paused;
-    }
-    if let Some(until) = queue.held_back_until(sequence).filter(|_| delivery_state.is_none()) {
-        return BlockedReason::Delayed { until, cause: DelayCause::Queue(queue.settings().delay) };
-    }
-    if let Some(blocker) = queue.blocked_by(sequence, key) {
-        let blocker_reason =
-            Box::new(explain_message(state, queue, ExplainTarget { sequence: blocker, ..target }));
-        return BlockedReason::Order { blocker, blocker_reason };
-    }
-    if let Some(later) = queue.first_leased_after(sequence)
-        && let Some(lease) = queue.delivery_state(later).and_then(DeliveryState::lease)
-    {
-        return BlockedReason::LaterLease { later, until: lease.deadline };
-    }
-    if let Some(reason) = explain_consumers(state, queue) {
-        return reason;
-    }
-    if let Some(history) = delivery_state.filter(|it| it.is_suspect()).and_then(|it| it.history.as_ref())
-        && !can_assign_suspect(state, queue)
-    {
-        let mut tracked = queue.tracked().take(SUSPECTS_SCAN_MAX);
-        let held = tracked.find(|(_, it)| it.is_suspect() && it.lease().is_some()).map(|(&held, _)| held);
-        return BlockedReason::Suspect { sequence, crashes: history.crashes, held };
-    }
-    let messages_ahead =
-        if delivery_state.is_some() { 0 } else { count_messages_ahead(queue, priority, sequence) };
-    BlockedReason::NotBlocked { messages_ahead }
-}
-
-/// The message that shows what a queue without ready messages is waiting for.
+/// The message that shows what a queue is waiting for: a dead one or, if none is ready, the oldest retry.
 pub(crate) fn example_of(queue: &Queue) -> Option<Sequence> {
-    queue.oldest_waiting().map(|oldest| oldest.sequence).min().filter(|_| queue.depth().ready == 0)
-}
-
-fn explain_queue(state: &State, queue: &Queue) -> BlockedReason {
-    let depth = queue.depth();
-    if depth.messages() == 0 {
-        return BlockedReason::Empty;
-    }
-    if queue.settings().paused {
-        return BlockedReason::Paused;
-    }
-    // Report stalled dead letters first: unlike leased or delayed messages, they need an operator.
-    if let Some(sequence) = queue.dead().next()
-        && (depth.ready == 0 || state.stalled().stall_reason(queue.record().id).is_some())
-    {
-        return explain_sequence(state, queue, sequence);
-    }
-    if depth.ready == 0 {
-        let oldest = example_of(queue).filter(|&sequence| queue.delivery_state(sequence).is_some());
-        let example = match (oldest, queue.delay_barrier()) {
-            (Some(sequence), _) => Some((sequence, Box::new(explain_sequence(state, queue, sequence)))),
-            (None, Some(barrier)) if depth.scheduled > 0 && depth.blocked == 0 => {
-                let until = queue.held_back_until(barrier).unwrap_or_default();
-                return BlockedReason::Delayed { until, cause: DelayCause::Queue(queue.settings().delay) };
-            }
-            (None, _) => None,
-        };
-        return BlockedReason::NoneReady { depth, example };
-    }
-    // Ask what blocks an imaginary message at the very end of the queue.
-    let is_stuck = queue.is_fifo() && queue.fifo_head().is_none() || !has_consumer_with_credit(state, queue);
-    if let Some(blocker) = queue.blocked_by(Sequence(u64::MAX), None).filter(|_| is_stuck) {
-        return match queue.fifo_head().filter(|&head| head < blocker) {
-            Some(head) => explain_sequence(state, queue, head),
-            None => explain_sequence(state, queue, blocker).blocked_behind(blocker),
-        };
-    }
-    if let Some(reason) = explain_consumers(state, queue) {
-        return reason;
-    }
-    // Other messages do not wait for a suspect, unless the queue is FIFO.
-    let mut requeued = queue.requeued().map(|(_, sequence)| sequence).take(SUSPECTS_SCAN_MAX).peekable();
-    let first = requeued.peek().copied().filter(|&first| queue.is_suspect(first));
-    let lanes = Priority::descending().map(|priority| Lane { priority, class: ReadyClass::Suspect });
-    let paged = lanes.flat_map(|lane| queue.ready_pages(lane)).map(PageRecord::ready_count).sum::<u64>();
-    let suspects = requeued.filter(|&sequence| queue.is_suspect(sequence)).count() as u64 + paged;
-    match first.filter(|_| queue.is_fifo() || suspects == depth.ready) {
-        Some(suspect) => explain_sequence(state, queue, suspect),
-        None => BlockedReason::NotBlocked { messages_ahead: 0 },
-    }
-}
-
-/// Returns why no consumer can take the queue's next ready message, or `None` if one can.
-fn explain_consumers(state: &State, queue: &Queue) -> Option<BlockedReason> {
-    let id = queue.record().id;
-    let store = state.store();
-    // First, because a worker that polls is not a consumer between its calls, and a new one would not help.
-    if !queue.at_most_once() && state.remaining_capacity(id).tracked_messages == 0 {
-        return Some(BlockedReason::TrackingLimit);
-    }
-    let consumers = state.consumers().count(id);
-    if consumers == 0 {
-        return Some(BlockedReason::NoConsumer {
-            is_dead_letter_queue: state.engine().is_dead_letter_queue(queue),
-            leased: queue.depth().leased,
-        });
-    }
-    if matches!(store.pressure(), Pressure::Leases) || !store.may_lease(id) {
-        return Some(BlockedReason::WaitingForCheckpoint);
-    }
-    if has_consumer_with_credit(state, queue) {
-        return None;
-    }
-    let leased = queue.depth().leased;
-    Some(if queue.settings().single_active_consumer {
-        BlockedReason::ActiveConsumerBusy { standby_consumers: consumers - 1, leased }
-    } else {
-        BlockedReason::Busy { consumers, leased }
-    })
-}
-
-/// Whether some consumer has credit for the next message.
-fn has_consumer_with_credit(state: &State, queue: &Queue) -> bool {
-    let selector = ConsumerSelector::new(queue, state.engine().record().epoch);
-    state.consumers().ring(queue.record().id).is_some_and(|ring| selector.has_credit(ring))
-}
-
-fn can_assign_suspect(state: &State, queue: &Queue) -> bool {
-    let selector = ConsumerSelector::new(queue, state.engine().record().epoch);
-    state.consumers().ring(queue.record().id).is_some_and(|ring| selector.can_assign_suspect(ring, 0))
+    let oldest =
+        || queue.oldest_waiting().map(|oldest| oldest.sequence).min().filter(|_| queue.depth().ready == 0);
+    queue.any_dead().or_else(oldest)
 }
 
 /// An upper bound on the number of messages that will be delivered before message `sequence`, which has no

@@ -5,7 +5,7 @@
 
 pub(super) mod consumers;
 pub(super) mod explain;
-mod page_search;
+
 pub(super) mod peek;
 pub(super) mod tokens;
 pub(super) mod topics;
@@ -22,7 +22,7 @@ use bbq_types::{
 
 use super::batch::Batch;
 use super::error::BrokerError;
-use super::maintenance::dead_letters::content_for_move;
+use super::maintenance::attributes::content_for_move;
 use super::overflow::Incoming;
 use super::state::State;
 use super::types::{
@@ -73,7 +73,6 @@ pub(crate) fn create(
         }),
         RunMode::Real => {
             state.apply(batch, Command::CreateQueue { name: name.clone(), settings });
-            state.retry_stalled_dead_letters();
             let id = state.queue_id(&name)?;
             if !record.labels.is_empty() {
                 set_labels(state, batch, id, &record.labels);
@@ -150,8 +149,6 @@ pub(crate) fn update(
     if has_new_labels {
         set_labels(state, batch, id, &updated.labels);
     }
-    state.schedule_mut().schedule_dispatch(id);
-    state.retry_stalled_dead_letters();
     state.queue_by_name(&name).map(|queue| UpdatedQueue { previous, view: state.queue_view(queue) })
 }
 
@@ -209,16 +206,13 @@ pub(crate) fn move_messages(
         };
         metrics::counter!("bbq_messages_redriven_total").increment(messages);
         moved += messages;
-        // Other messages may now be at the head of the queue.
-        state.schedule_mut().schedule_dispatch(queue);
     }
     Ok(MoveResult { messages: moved, full })
 }
 
-/// Deletes a queue, disconnects its consumers, and returns the number of messages that it held.
+/// Deletes a queue, and returns the number of messages that it held.
 pub(crate) fn delete(state: &mut State, batch: &mut Batch, name: QueueName) -> Result<u64, BrokerError> {
     let queue = state.queue_id(&name)?;
-    let consumers = state.consumers().ids_of_queue(queue);
     let outcome = state.apply(batch, Command::DeleteQueue { queue });
     if let Outcome::DeadLetterQueueOf(by) = outcome {
         return Err(BrokerError::InUse { queue: name, by });
@@ -228,13 +222,7 @@ pub(crate) fn delete(state: &mut State, batch: &mut Batch, name: QueueName) -> R
         let attributes = binding.attributes;
         return Err(BrokerError::QueueBound { queue: name, topic, pattern, attributes });
     }
-    state.retry_stalled_dead_letters();
 
-    // Dispatching a deleted queue clears its expiry timer.
-    state.schedule_mut().schedule_dispatch(queue);
-    for lease_owner in consumers {
-        state.consumers_mut().close(batch, lease_owner, BrokerError::NoQueue(name.clone()));
-    }
     match outcome {
         Outcome::Deleted { messages } => Ok(messages),
         _ => Err(BrokerError::NoQueue(name)),
@@ -298,8 +286,6 @@ pub(crate) fn delete_messages(
     match state.apply(batch, Command::DeleteMessages { queue, candidates }) {
         Outcome::Dropped { messages } => {
             metrics::counter!("bbq_messages_deleted_total").increment(messages);
-            // Expiry pauses while too many messages are dead, so check the queue again.
-            state.schedule_mut().schedule_dispatch(queue);
             Ok(messages)
         }
         _ => Err(BrokerError::NoQueue(name.clone())),

@@ -5,7 +5,7 @@
 //! may be short, or even empty, without being the last one.
 //!
 //! The engine holds the delivery state of *tracked* messages (leased, requeued, delayed or dead) in memory,
-//! unless they are *paged*; see `page_search`. All other messages are *untracked*, and are found by scanning
+//! unless they are *paged*; see [`Search`]. All other messages are *untracked*, and are found by scanning
 //! the store.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,12 +14,13 @@ use std::ops::Range;
 use bbq_engine::{OldestWaiting, Queue};
 use bbq_store::{Lookup, ReadError, Reader, Store};
 use bbq_types::{
-    DeliveryState, Duration, QueueId, QueueName, Sequence, StoredMessage, SubQueue, SubQueueId, Timestamp,
+    DeliveryState, DeliveryStatus, Duration, QueueId, QueueName, Sequence, StoredMessage, SubQueue,
+    SubQueueId, Timestamp,
 };
 
-use super::page_search::{PageSearch, Wanted};
 use crate::batch::{Outgoing, prepare_response};
 use crate::error::BrokerError;
+use crate::paging::{Search, Wanted};
 use crate::state::State;
 use crate::types::{LeaseView, MessageState, Page, PageRequest, PeekedMessage, Reply, Waiting};
 
@@ -38,7 +39,7 @@ pub(crate) struct PeekJob {
     /// The messages within those ranges that were deleted, but are still stored.
     deleted: BTreeSet<Sequence>,
     /// Finds the paged matches, if the queue has any pages.
-    search: Option<PageSearch>,
+    search: Option<Search>,
     /// The page size in messages.
     count: usize,
     /// The first sequence number that has not been scanned completely. The page must end before it.
@@ -173,10 +174,10 @@ fn add_blocked(store: &Store, queue: &Queue, from: Sequence, state: Option<Messa
 
 /// Adds the wanted messages whose pages are in memory, and the search of the other pages.
 fn add_paged(store: &Store, queue: &Queue, wanted: Wanted, job: &mut PeekJob) {
-    if queue.page_count() == 0 {
+    if !queue.has_paged() {
         return;
     }
-    let (search, found) = PageSearch::plan(store, queue, wanted, job.scanned_until);
+    let (search, found) = Search::plan(store, queue, wanted, job.scanned_until);
     job.search = Some(search);
     for (sequence, state) in found {
         let message = lookup_in_memory(store, SubQueueId::new(job.queue, state.sub_queue), sequence);
@@ -184,23 +185,34 @@ fn add_paged(store: &Store, queue: &Queue, wanted: Wanted, job: &mut PeekJob) {
     }
 }
 
-/// Plans a read of a few messages, one of which has waited longest; see [`first_ready_at`].
+/// Plans a read of a few messages, one of which has waited longest; see [`waiting_since`].
 pub(crate) fn plan_oldest(store: &Store, queue: &Queue, among: Waiting) -> PeekJob {
-    // The oldest is the one with the lowest sequence, unless that one was published with a delay. At most two
-    // of the candidates were.
-    const CANDIDATES: usize = 3;
+    // The oldest is the one with the lowest sequence, unless that one was published with a delay. At most
+    // three of the candidates were, or have been snoozed.
+    const CANDIDATES: usize = 4;
     let mut job = PeekJob { count_min: CANDIDATES, ..PeekJob::new(queue, CANDIDATES, 1) };
     add_untracked(store, queue, Sequence(0)..job.delay_barrier, &mut job);
     add_blocked(store, queue, Sequence(0), None, &mut job);
     let tracked = queue.oldest_waiting().filter(|oldest| among == Waiting::All || oldest.is_ready);
-    job.hits.extend(tracked.map(|OldestWaiting { sequence, sub_queue, is_ready }| PeekHit {
+    job.hits.extend(tracked.map(|OldestWaiting { sequence, sub_queue, is_ready, since }| PeekHit {
         sequence,
         sub_queue,
         state: if is_ready { MessageState::Ready } else { MessageState::Retrying },
-        delivery_state: None,
+        delivery_state: since.map(|ready_at| DeliveryState {
+            ready_at,
+            ..DeliveryState::unleased(0, sub_queue, DeliveryStatus::Ready)
+        }),
         message: lookup_in_memory(store, SubQueueId::new(queue.record().id, sub_queue), sequence),
     }));
     job
+}
+
+/// The time from which the age of a result of [`plan_oldest`] counts.
+pub(crate) fn waiting_since(peeked: &PeekedMessage, now: Timestamp) -> Timestamp {
+    peeked
+        .delivery_state
+        .as_ref()
+        .map_or_else(|| first_ready_at(&peeked.message, peeked.delay, now), |it| it.ready_at)
 }
 
 /// The delay that applies to a message in `sub_queue`, if its queue has `queue_delay`.

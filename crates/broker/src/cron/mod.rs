@@ -7,7 +7,7 @@
 //! - A message and the schedule's progress are logged in the same entry, so no time fires twice or is lost.
 //! - A time that does not fire is counted and logged.
 
-mod row;
+pub(super) mod row;
 mod timetable;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,11 +20,11 @@ use bbq_types::{
 use bytes::Bytes;
 use prost::Message as _;
 
-pub use self::row::{CronSchedule, MissedPolicy, ScheduleSpec};
+pub use self::row::{CronSchedule, MissedPolicy, NamedSchedule, ScheduleSpec};
 pub use self::timetable::{Timetable, TimetableError};
 use super::batch::Batch;
 use super::error::BrokerError;
-use super::maintenance::dead_letters::AttributesOnly;
+use super::maintenance::attributes::AttributesOnly;
 use super::publish;
 use super::removals::WarningLimiter;
 use super::state::State;
@@ -42,9 +42,6 @@ const RETRY_PAUSE_MAX: u64 = 10_000;
 /// fires twice. A larger step corrects a wrong clock, and they go on from the new time. Vixie cron has the same
 /// limit.
 const CLOCK_STEP_BACK_MAX: u64 = 3 * 60 * 60 * 1000;
-
-/// A schedule and its name.
-pub type NamedSchedule = (ScheduleName, CronSchedule);
 
 /// The leader's index of the schedules.
 #[derive(Debug, Default)]
@@ -107,19 +104,19 @@ impl CronIndex {
 }
 
 /// Indexes the schedules that exist when the broker starts.
-pub(crate) fn start(state: &mut State) {
+pub(crate) fn start(index: &mut CronIndex, state: &mut State) {
     for outcome in ["fired", "skipped"] {
         count_times(outcome, 0);
     }
     // The clock may have been corrected while no leader ran.
-    state.cron_mut().latest = WallTime(u64::MAX);
+    index.latest = WallTime(u64::MAX);
     let rows = state.engine().rows(RowKind::Schedule).clone();
     for (name, row) in rows.iter() {
         let Some((name, schedule)) = name.parse::<ScheduleName>().ok().zip(CronSchedule::decode(row)) else {
             tracing::error!(schedule = %name, "cannot decode a schedule, so it does not fire; create it again");
             continue;
         };
-        state.cron_mut().insert(&name, &schedule, schedule.next_run);
+        index.insert(&name, &schedule, schedule.next_run);
     }
 }
 
@@ -146,6 +143,7 @@ fn find(state: &State, name: &ScheduleName) -> Option<CronSchedule> {
 
 /// Logs a schedule, and has it looked at again at `visit_at`.
 fn save(
+    index: &mut CronIndex,
     state: &mut State,
     batch: &mut Batch,
     name: &ScheduleName,
@@ -156,32 +154,38 @@ fn save(
     if stored_row(state, name) != Some(&row) {
         write_row(state, batch, name, Some(row));
     }
-    state.cron_mut().insert(name, schedule, visit_at);
+    index.insert(name, schedule, visit_at);
 }
 
 /// When [`fire_due`] next has work. `None` while the store accepts no publishes.
-pub(crate) fn next_deadline(state: &State) -> Option<Timestamp> {
-    let (at, _) = state.cron().due.first()?;
+pub(crate) fn next_deadline(index: &CronIndex, state: &State) -> Option<Timestamp> {
+    let (at, _) = index.due.first()?;
     let at = Timestamp(at.0.saturating_add_signed(state.engine().record().clock_offset.0.saturating_neg()));
     matches!(state.store().pressure(), Pressure::None).then_some(at)
 }
 
 /// Handles some of the schedules that are due, earliest first.
-pub(crate) fn fire_due(state: &mut State, batch: &mut Batch) {
+pub(crate) fn fire_due(index: &mut CronIndex, state: &mut State, batch: &mut Batch) {
     let now = wall_now(state, batch);
-    state.cron_mut().follow_clock(now);
+    index.follow_clock(now);
     let mut times = 0;
     while times < STEP_TIMES_MAX
-        && next_deadline(state).is_some_and(|at| at <= batch.now)
+        && next_deadline(index, state).is_some_and(|at| at <= batch.now)
         && batch.bytes() < state.settings().entry_bytes
-        && let Some((_, name)) = state.cron_mut().due.pop_first()
+        && let Some((_, name)) = index.due.pop_first()
     {
-        times += 1 + find(state, &name).map_or(0, |schedule| visit(state, batch, &name, schedule));
+        times += 1 + find(state, &name).map_or(0, |schedule| visit(index, state, batch, &name, schedule));
     }
 }
 
 /// Fires or skips a schedule's next time, or tries again later. Returns how many times it has skipped.
-fn visit(state: &mut State, batch: &mut Batch, name: &ScheduleName, mut schedule: CronSchedule) -> u64 {
+fn visit(
+    index: &mut CronIndex,
+    state: &mut State,
+    batch: &mut Batch,
+    name: &ScheduleName,
+    mut schedule: CronSchedule,
+) -> u64 {
     let Some(due) = schedule.next_run else { return 0 };
     let now = wall_now(state, batch);
     let timetable = match Timetable::parse(&schedule.spec.cron, &schedule.spec.time_zone) {
@@ -189,20 +193,20 @@ fn visit(state: &mut State, batch: &mut Batch, name: &ScheduleName, mut schedule
         Err(error) => {
             // Only a server with another zone database or parser can have accepted the schedule.
             schedule.problem = format!("{error}; update the schedule");
-            save(state, batch, name, &schedule, None);
+            save(index, state, batch, name, &schedule, None);
             return 0;
         }
     };
     if due > now {
         let horizon = WallTime(now.0.saturating_add(CLOCK_STEP_BACK_MAX));
         if timetable.next_after(horizon).is_some_and(|latest| due > latest) {
-            if state.cron_mut().warnings.allows(batch.now, "clock", name.as_str()) {
+            if index.warnings.allows(batch.now, "clock", name.as_str()) {
                 let was = timetable.format_local(due);
                 tracing::warn!(schedule = %name, was, "the clock was set back, so a schedule goes on from the new time");
             }
             schedule.next_run = timetable.next_after(now);
         }
-        save(state, batch, name, &schedule, schedule.next_run);
+        save(index, state, batch, name, &schedule, schedule.next_run);
         return 0;
     }
     // The times before this one are missed.
@@ -211,7 +215,7 @@ fn visit(state: &mut State, batch: &mut Batch, name: &ScheduleName, mut schedule
     if fires {
         let message = message_for(name, &schedule.spec.message, due);
         if let Err(error) = publish::publish_for(state, batch, &schedule.spec.queue, message) {
-            if state.cron_mut().warnings.allows(batch.now, "blocked", name.as_str()) {
+            if index.warnings.allows(batch.now, "blocked", name.as_str()) {
                 tracing::warn!(schedule = %name, "a schedule cannot publish, and keeps trying: {error}");
             }
             // An error's numbers change, and each change of the row would be logged.
@@ -219,7 +223,7 @@ fn visit(state: &mut State, batch: &mut Batch, name: &ScheduleName, mut schedule
                 schedule.problem = format!("could not publish for {}: {error}", timetable.format_local(due));
             }
             let pause = (now.0.saturating_sub(due.0) / 10).clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX);
-            save(state, batch, name, &schedule, Some(WallTime(now.0 + pause)));
+            save(index, state, batch, name, &schedule, Some(WallTime(now.0 + pause)));
             return 0;
         }
         (schedule.fired, schedule.last_fired_at, schedule.problem) =
@@ -229,6 +233,7 @@ fn visit(state: &mut State, batch: &mut Batch, name: &ScheduleName, mut schedule
     let (next_run, passed) = advance(&timetable, due, cutoff);
     let skipped = passed - u64::from(fires);
     record_skipped(
+        index,
         state,
         batch,
         (name, &mut schedule),
@@ -237,12 +242,13 @@ fn visit(state: &mut State, batch: &mut Batch, name: &ScheduleName, mut schedule
         "were later than its missed_after",
     );
     schedule.next_run = next_run;
-    save(state, batch, name, &schedule, next_run);
+    save(index, state, batch, name, &schedule, next_run);
     skipped
 }
 
 /// Counts and logs `skipped` times from the schedule's `next_run` on, for the reason `why`.
 fn record_skipped(
+    index: &mut CronIndex,
     state: &mut State,
     batch: &Batch,
     (name, schedule): (&ScheduleName, &mut CronSchedule),
@@ -253,20 +259,27 @@ fn record_skipped(
     let Some(due) = schedule.next_run.filter(|_| skipped > 0) else { return };
     (schedule.skipped, schedule.last_skipped_at) = (schedule.skipped + skipped, Some(wall_now(state, batch)));
     count_times("skipped", skipped);
-    if state.cron_mut().warnings.allows(batch.now, "skipped", name.as_str()) {
+    if index.warnings.allows(batch.now, "skipped", name.as_str()) {
         let from = timetable.format_local(due);
         tracing::warn!(schedule = %name, skipped, from, "a schedule skipped times that {why}");
     }
 }
 
 /// Skips the times that are overdue, because a pause or a new cron expression is about to drop them.
-fn skip_overdue(state: &mut State, batch: &Batch, name: &ScheduleName, schedule: &mut CronSchedule) {
+fn skip_overdue(
+    index: &mut CronIndex,
+    state: &mut State,
+    batch: &Batch,
+    name: &ScheduleName,
+    schedule: &mut CronSchedule,
+) {
     let now = wall_now(state, batch);
     if let Some(due) = schedule.next_run.filter(|&due| due <= now)
         && let Ok(timetable) = Timetable::parse(&schedule.spec.cron, &schedule.spec.time_zone)
     {
         let (_, skipped) = advance(&timetable, due, WallTime(now.0 + 1));
         record_skipped(
+            index,
             state,
             batch,
             (name, schedule),
@@ -311,12 +324,13 @@ pub(crate) fn show(state: &State, name: &ScheduleName) -> Result<CronSchedule, B
 
 /// Lists schedules in name order, optionally only those of one queue.
 pub(crate) fn list(
+    index: &CronIndex,
     state: &State,
     page_request: &PageRequest<String>,
     queue: Option<&QueueName>,
 ) -> Page<NamedSchedule, ScheduleName> {
     let from = (std::ops::Bound::Included(page_request.from.as_str()), std::ops::Bound::Unbounded);
-    let entries = state.cron().entries.range::<str, _>(from);
+    let entries = index.entries.range::<str, _>(from);
     let mut names =
         entries.filter(|(_, entry)| queue.is_none_or(|queue| *queue == entry.queue)).map(|(name, _)| name);
     let page = names.by_ref().take(page_request.count);
@@ -327,6 +341,7 @@ pub(crate) fn list(
 /// Creates a schedule or, if its configuration is still `replaces`, changes it. Succeeds without a change if
 /// it already has `spec`.
 pub(crate) fn put(
+    index: &mut CronIndex,
     state: &mut State,
     batch: &mut Batch,
     (name, spec): (ScheduleName, ScheduleSpec),
@@ -373,15 +388,16 @@ pub(crate) fn put(
         return Ok(schedule);
     }
     if let Some(old) = old.as_mut().filter(|old| old.next_run != next_run) {
-        skip_overdue(state, batch, &name, old);
+        skip_overdue(index, state, batch, &name, old);
         (schedule.skipped, schedule.last_skipped_at) = (old.skipped, old.last_skipped_at);
     }
-    save(state, batch, &name, &schedule, next_run);
+    save(index, state, batch, &name, &schedule, next_run);
     show(state, &name)
 }
 
 /// Deletes a schedule if it still publishes to `queue`, for which the caller was authorized.
 pub(crate) fn delete(
+    index: &mut CronIndex,
     state: &mut State,
     batch: &mut Batch,
     name: ScheduleName,
@@ -391,7 +407,7 @@ pub(crate) fn delete(
         return Err(BrokerError::NoSchedule(name));
     }
     write_row(state, batch, &name, None);
-    state.cron_mut().remove(&name);
+    index.remove(&name);
     Ok(())
 }
 

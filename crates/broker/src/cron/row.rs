@@ -27,6 +27,9 @@ pub struct ScheduleSpec {
     pub paused: bool,
 }
 
+/// A schedule and its name.
+pub type NamedSchedule = (bbq_types::ScheduleName, CronSchedule);
+
 /// A schedule with its progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CronSchedule {

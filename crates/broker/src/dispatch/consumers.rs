@@ -11,24 +11,31 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
-use bbq_engine::{EndedLease, LeaseEnd, RestoredLease};
+use bbq_engine::{EndedLease, LeaseEnd};
 use bbq_types::{
     Consumer, Duration, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, QueueId, Receipt, ReceiptFailure,
-    Sequence, SessionId, Timestamp,
+    SessionId, Timestamp,
 };
 use tokio::sync::mpsc;
 
 use super::delivery::{Delivery, DeliveryBatch, SendState, StreamEvent, split_into_responses};
-use super::read_ahead::{ReadAhead, Readers};
+
 use super::ring::{ConsumerRing, NewConsumer};
-use super::transit;
+
 use super::unsent::UnsentCounters;
 use crate::batch::{Batch, Outgoing, prepare_response};
 use crate::error::BrokerError;
+
+use crate::state::{LeaseNotice, State};
 use crate::types::Reply;
+use crate::waits::Job;
+
+/// The leases of a stream that holds fewer bytes are never renewed; see `transit`.
+pub(super) const RENEWED_BYTES_MIN: u64 = 256 << 10;
 
 pub(super) struct ConnectedConsumer {
     pub(super) queue: QueueId,
+
     pub(super) lease_duration: Option<Duration>,
     pub(super) identity: Arc<Consumer>,
     pub(super) connected_at: Timestamp,
@@ -42,15 +49,11 @@ pub(super) enum DeliveryChannel {
     Receive { reply: Reply<DeliveryBatch> },
 }
 
-/// The consumers of one queue, and the dispatch state that they share.
-#[derive(Default)]
-pub struct QueueConsumers {
-    pub ring: ConsumerRing,
-    pub(super) read_ahead: ReadAhead,
-    /// How many of the consumers are Subscribe streams.
-    pub(super) stream_count: usize,
-    /// Receive calls whose wait has ended, each with the value of `ReadAhead::reads_started` at that moment.
-    pub(super) timed_out_receives: Vec<(LeaseOwnerId, u64)>,
+/// The consumers of one queue.
+struct QueueConsumers {
+    ring: ConsumerRing,
+    /// The Receive calls whose wait has ended, each with the time at which it did.
+    timed_out_receives: Vec<(LeaseOwnerId, Timestamp)>,
 }
 
 /// All connected consumers.
@@ -64,30 +67,21 @@ pub(crate) struct Consumers {
     empty_rings_sweep_at: usize,
     /// The current stream of each session.
     sessions: HashMap<(QueueId, SessionId), LeaseOwnerId>,
-    pub(super) readers: Readers,
+
     pub(super) unsent_batches: UnsentBatches,
     pub(super) transit_timers: StreamTimers,
     /// No later than the first deadline of each session's stream that holds prefetched messages.
     pub(super) prefetch_timers: StreamTimers,
 }
 
-impl DeliveryChannel {
-    /// This channel's contribution to `QueueConsumers::stream_count`.
-    fn stream_count(&self) -> usize {
-        match self {
-            Self::Stream(_) => 1,
-            Self::Receive { .. } => 0,
-        }
-    }
-}
-
 impl Consumers {
-    /// Whether the read-ahead buffer of `queue` has used half of its part of `limit`.
-    pub(crate) fn is_read_ahead_half_full(&self, queue: QueueId, limit: usize) -> bool {
-        self.by_queue.get(&queue).is_some_and(|it| self.readers.is_half_full(&it.read_ahead, limit))
-    }
-
-    pub(super) fn register(&mut self, id: LeaseOwnerId, slot: NewConsumer, consumer: ConnectedConsumer) {
+    pub(super) fn register(
+        &mut self,
+        state: &mut State,
+        id: LeaseOwnerId,
+        slot: NewConsumer,
+        consumer: ConnectedConsumer,
+    ) {
         if self.empty_rings.len() > self.empty_rings_sweep_at {
             self.empty_rings.retain(|_, ring| ring.is_worth_keeping(consumer.connected_at));
             self.empty_rings_sweep_at = 2 * self.empty_rings.len();
@@ -95,12 +89,11 @@ impl Consumers {
         let slot = NewConsumer { identity: Arc::clone(&consumer.identity), ..slot };
         let queue_consumers = self.by_queue.entry(consumer.queue).or_insert_with(|| QueueConsumers {
             ring: self.empty_rings.remove(&consumer.queue).unwrap_or_default(),
-            read_ahead: self.readers.new_buffer(),
-            stream_count: 0,
+
             timed_out_receives: Vec::new(),
         });
         queue_consumers.ring.join(id, slot, Arc::clone(&consumer.unsent));
-        queue_consumers.stream_count += consumer.channel.stream_count();
+        state.set_consumer_count(consumer.queue, queue_consumers.ring.len());
         if let Some(session) = consumer.identity.session {
             self.sessions.insert((consumer.queue, session), id);
         }
@@ -108,7 +101,7 @@ impl Consumers {
     }
 
     /// Unregisters a consumer. Its leases are not affected.
-    pub(super) fn unregister(&mut self, id: LeaseOwnerId) -> Option<ConnectedConsumer> {
+    pub(super) fn unregister(&mut self, state: &mut State, id: LeaseOwnerId) -> Option<ConnectedConsumer> {
         let consumer = self.by_id.remove(&id)?;
         if let Some(session) = consumer.identity.session {
             self.sessions.remove(&(consumer.queue, session));
@@ -117,13 +110,12 @@ impl Consumers {
         }
         if let Some(queue_consumers) = self.by_queue.get_mut(&consumer.queue) {
             queue_consumers.ring.leave(id);
-            queue_consumers.stream_count -= consumer.channel.stream_count();
+            state.set_consumer_count(consumer.queue, queue_consumers.ring.len());
             if queue_consumers.ring.is_empty() {
                 if queue_consumers.ring.is_worth_keeping(consumer.connected_at) {
                     self.empty_rings.insert(consumer.queue, std::mem::take(&mut queue_consumers.ring));
                 }
                 self.by_queue.remove(&consumer.queue);
-                self.readers.remove(consumer.queue);
             }
         }
         Some(consumer)
@@ -154,12 +146,8 @@ impl Consumers {
         self.sessions.get(&(queue, session)).copied()
     }
 
-    pub(super) fn of_queue(&self, queue: QueueId) -> Option<&QueueConsumers> {
-        self.by_queue.get(&queue)
-    }
-
-    pub(super) fn of_queue_mut(&mut self, queue: QueueId) -> Option<&mut QueueConsumers> {
-        self.by_queue.get_mut(&queue)
+    pub(super) fn ring_mut(&mut self, queue: QueueId) -> Option<&mut ConsumerRing> {
+        self.by_queue.get_mut(&queue).map(|queue_consumers| &mut queue_consumers.ring)
     }
 
     pub(crate) fn ids_of_queue(&self, queue: QueueId) -> Vec<LeaseOwnerId> {
@@ -184,13 +172,8 @@ impl Consumers {
         self.by_id.keys().copied().collect()
     }
 
-    /// The number of consumers of a queue.
-    pub(crate) fn count(&self, queue: QueueId) -> u64 {
-        self.ring(queue).map_or(0, |ring| ring.len() as u64)
-    }
-
     pub(crate) fn ring(&self, queue: QueueId) -> Option<&ConsumerRing> {
-        self.of_queue(queue).map(|queue_consumers| &queue_consumers.ring)
+        self.by_queue.get(&queue).map(|queue_consumers| &queue_consumers.ring)
     }
 
     /// The queue of a stream that has a session, and the size of all messages that it holds.
@@ -200,11 +183,17 @@ impl Consumers {
     }
 
     /// Adds deliveries for a consumer to the batch. This completes a Receive call, even with no deliveries.
-    pub(super) fn deliver(&mut self, batch: &mut Batch, id: LeaseOwnerId, deliveries: Vec<Delivery>) {
+    pub(super) fn deliver(
+        &mut self,
+        state: &mut State,
+        batch: &mut Batch,
+        id: LeaseOwnerId,
+        deliveries: Vec<Delivery>,
+    ) {
         if let Some(deadline) = deliveries.first().and_then(|delivery| delivery.lease_expires_at)
             && let Some((queue, held_bytes)) = self.held_bytes(id)
         {
-            if held_bytes >= transit::HELD_BYTES_MIN {
+            if held_bytes >= RENEWED_BYTES_MIN {
                 self.transit_timers.set(id, deadline);
             }
             if self.ring(queue).is_some_and(|ring| ring.holds_prefetched(id)) {
@@ -215,16 +204,14 @@ impl Consumers {
         match channel {
             DeliveryChannel::Stream(stream) => {
                 for deliveries in self.unsent_batches.split_and_track(id, unsent, deliveries) {
-                    batch.send_after_commit(Outgoing::ToStream(
-                        stream.clone(),
-                        StreamEvent::DeliveryBatch(deliveries),
-                    ));
+                    batch
+                        .send_after_commit(to_stream(stream.clone(), StreamEvent::DeliveryBatch(deliveries)));
                 }
             }
             DeliveryChannel::Receive { .. } => {
                 let deliveries = self.unsent_batches.track_batch(id, unsent, deliveries);
                 if let Some(DeliveryChannel::Receive { reply }) =
-                    self.unregister(id).map(|consumer| consumer.channel)
+                    self.unregister(state, id).map(|consumer| consumer.channel)
                 {
                     batch.send_after_commit(prepare_response(reply, Ok(deliveries)));
                 }
@@ -232,83 +219,111 @@ impl Consumers {
         }
     }
 
-    /// Charges the credit of restored leases. Calls `reschedule` for each queue in which that may have ended
-    /// a worker's throttle.
-    pub(crate) fn on_leases_restored(
-        &mut self,
-        restored: &[RestoredLease],
-        mut reschedule: impl FnMut(QueueId),
-    ) {
-        for lease in restored {
-            if let Some(queue_consumers) = self.by_queue.get_mut(&lease.queue) {
-                queue_consumers.ring.on_lease_restored(lease);
-                reschedule(lease.queue);
-            }
-        }
-    }
-
-    /// Returns the credit of ended leases, and notifies each stream of the leases that it did not end itself.
-    /// Calls `reschedule` for each queue in which a consumer may have regained credit.
-    pub(crate) fn on_leases_ended(
-        &mut self,
-        batch: &mut Batch,
-        ended: &[EndedLease],
-        mut reschedule: impl FnMut(QueueId),
-    ) {
+    /// Follows what the commands since the last call have done to leases: returns and charges credit, and
+    /// notifies each stream of the leases that it did not end itself. Call it before using or changing consumers.
+    pub(crate) fn catch_up(&mut self, state: &mut State, batch: &mut Batch) {
         let mut lost: BTreeMap<LeaseOwnerId, Vec<_>> = BTreeMap::new();
-        for lease @ &EndedLease { receipt, lease_owner, mut end, .. } in ended {
-            let Some(queue_consumers) = self.by_queue.get_mut(&receipt.queue) else {
-                if let Some(ring) = self.empty_rings.get_mut(&receipt.queue) {
-                    ring.on_lease_ended(lease, batch.now);
+        for notice in state.take_lease_notices() {
+            match notice {
+                LeaseNotice::Restored(lease) => {
+                    self.ring_mut(lease.queue).into_iter().for_each(|ring| ring.on_lease_restored(&lease));
                 }
-                continue;
-            };
-            if end == LeaseEnd::Released && self.by_id.contains_key(&lease_owner) {
-                // See `streams::detach_stalled`.
-                end = LeaseEnd::Expired;
+                LeaseNotice::Ended(lease) => {
+                    if let Some(failure) = self.on_lease_ended(lease, batch.now) {
+                        lost.entry(lease.lease_owner).or_default().push((lease.receipt, failure));
+                    }
+                }
+                LeaseNotice::AckedLate(queue, sequence) => {
+                    self.ring_mut(queue).into_iter().for_each(|ring| _ = ring.on_ack(sequence));
+                }
             }
-            queue_consumers.ring.on_lease_ended(&EndedLease { end, ..*lease }, batch.now);
-            reschedule(receipt.queue);
-            let failure = match end {
-                LeaseEnd::Expired => ReceiptFailure::Expired,
-                LeaseEnd::TimedOut => ReceiptFailure::TimedOut,
-                LeaseEnd::Revoked => ReceiptFailure::Superseded,
-                LeaseEnd::Deleted => ReceiptFailure::Gone,
-                LeaseEnd::Settled | LeaseEnd::Failed | LeaseEnd::Unstarted | LeaseEnd::Released => continue,
-            };
-            lost.entry(lease_owner).or_default().push((receipt, failure));
         }
         for (lease_owner, receipts) in lost {
             self.notify_lost(batch, lease_owner, receipts);
         }
     }
 
-    /// Tells a connected stream that it has lost these leases.
-    fn notify_lost(&self, batch: &mut Batch, id: LeaseOwnerId, lost: Vec<(Receipt, ReceiptFailure)>) {
-        if let Some(DeliveryChannel::Stream(stream)) = self.by_id.get(&id).map(|consumer| &consumer.channel) {
-            batch.send_after_commit(Outgoing::ToStream(stream.clone(), StreamEvent::Lost(lost)));
+    /// Returns what to tell the consumer, if it did not end the lease itself.
+    fn on_lease_ended(&mut self, mut lease: EndedLease, now: Timestamp) -> Option<ReceiptFailure> {
+        if lease.end == LeaseEnd::Released && self.by_id.contains_key(&lease.lease_owner) {
+            // See `Streams::detach_stalled`.
+            lease.end = LeaseEnd::Expired;
+        }
+        let queue = lease.receipt.queue;
+        let ring =
+            self.by_queue.get_mut(&queue).map(|it| &mut it.ring).or_else(|| self.empty_rings.get_mut(&queue));
+        ring?.on_lease_ended(&lease, now);
+        match lease.end {
+            LeaseEnd::Expired => Some(ReceiptFailure::Expired),
+            LeaseEnd::TimedOut => Some(ReceiptFailure::TimedOut),
+            LeaseEnd::Revoked => Some(ReceiptFailure::Superseded),
+            LeaseEnd::Deleted => Some(ReceiptFailure::Gone),
+            LeaseEnd::Settled | LeaseEnd::Failed | LeaseEnd::Unstarted | LeaseEnd::Released => None,
         }
     }
 
-    /// Handles an ack. Returns `true` if the ack arrived after its lease had expired, and therefore ended
-    /// the worker's throttle (see [`workers`](super::workers)).
-    pub(crate) fn on_ack(&mut self, queue: QueueId, sequence: Sequence) -> bool {
-        self.by_queue.get_mut(&queue).is_some_and(|queue_consumers| queue_consumers.ring.on_ack(sequence))
+    /// Records that a Receive call's wait has ended. It is completed when its queue is next dispatched.
+    pub(crate) fn on_receive_timeout(&mut self, state: &mut State, now: Timestamp, id: LeaseOwnerId) {
+        let Some(queue) = self.by_id.get(&id).map(|consumer| consumer.queue) else { return };
+        self.by_queue.entry(queue).and_modify(|it| it.timed_out_receives.push((id, now)));
+        state.waits_mut().make_runnable(Job::Dispatch, queue);
     }
 
-    /// Puts a consumer back into the rotation after it has sent some deliveries, and returns its queue.
-    pub(crate) fn on_sent(&mut self, id: LeaseOwnerId) -> Option<QueueId> {
-        let queue = self.by_id.get(&id)?.queue;
-        self.by_queue.get_mut(&queue)?.ring.readmit(id);
-        Some(queue)
+    /// Sends an empty response to the Receive calls whose wait ended at least `grace` ago. Returns when that
+    /// is so for the next one.
+    pub(super) fn complete_timed_out_receives(
+        &mut self,
+        state: &mut State,
+        batch: &mut Batch,
+        queue: QueueId,
+        grace: Duration,
+    ) -> Option<Timestamp> {
+        let timed_out = &mut self.by_queue.get_mut(&queue)?.timed_out_receives;
+        timed_out.retain(|(id, _)| self.by_id.contains_key(id));
+        let completed: Vec<_> = timed_out.extract_if(.., |(_, at)| at.after(grace) <= batch.now).collect();
+        let next = timed_out.first().map(|(_, at)| at.after(grace));
+        completed.into_iter().for_each(|(id, _)| self.deliver(state, batch, id, Vec::new()));
+        next
+    }
+
+    /// Tells a connected stream that it has lost these leases.
+    fn notify_lost(&self, batch: &mut Batch, id: LeaseOwnerId, lost: Vec<(Receipt, ReceiptFailure)>) {
+        if let Some(DeliveryChannel::Stream(stream)) = self.by_id.get(&id).map(|consumer| &consumer.channel) {
+            batch.send_after_commit(to_stream(stream.clone(), StreamEvent::Lost(lost)));
+        }
+    }
+
+    /// Puts a consumer back into the rotation after it has sent some deliveries.
+    pub(crate) fn on_sent(&mut self, state: &mut State, id: LeaseOwnerId) {
+        let Some(queue) = self.by_id.get(&id).map(|consumer| consumer.queue) else { return };
+        self.ring_mut(queue).into_iter().for_each(|ring| ring.readmit(id));
+        state.waits_mut().make_runnable(Job::Dispatch, queue);
+    }
+
+    /// Ends the consumers of a queue that has been deleted.
+    pub(crate) fn close_queue(
+        &mut self,
+        state: &mut State,
+        batch: &mut Batch,
+        queue: QueueId,
+        error: &BrokerError,
+    ) {
+        self.catch_up(state, batch);
+        self.ids_of_queue(queue).into_iter().for_each(|id| self.close(state, batch, id, error.clone()));
     }
 
     /// Ends a consumer's stream or call with `error`. Does not release the consumer's leases.
-    pub(crate) fn close(&mut self, batch: &mut Batch, id: LeaseOwnerId, error: BrokerError) {
+    pub(crate) fn close(
+        &mut self,
+        state: &mut State,
+        batch: &mut Batch,
+        id: LeaseOwnerId,
+        error: BrokerError,
+    ) {
         self.unsent_batches.withdraw_all(id);
-        match self.unregister(id).map(|consumer| consumer.channel) {
+        match self.unregister(state, id).map(|consumer| consumer.channel) {
             Some(DeliveryChannel::Stream(stream)) => {
-                batch.send_after_commit(Outgoing::ToStream(stream, StreamEvent::End(error)));
+                batch.send_after_commit(to_stream(stream, StreamEvent::End(error)));
             }
             Some(DeliveryChannel::Receive { reply }) => {
                 batch.send_after_commit(prepare_response(reply, Err(error)));
@@ -330,15 +345,11 @@ impl Consumers {
         self.sessions.clear();
         (self.transit_timers, self.prefetch_timers) = Default::default();
     }
+}
 
-    pub(crate) fn len(&self) -> usize {
-        self.by_id.len()
-    }
-
-    /// Borrows the read-ahead state of all queues together with the queues' own.
-    pub(super) fn readers_and_queues(&mut self) -> (&mut Readers, &mut HashMap<QueueId, QueueConsumers>) {
-        (&mut self.readers, &mut self.by_queue)
-    }
+/// If the stream is gone by the time that the event is sent, its `Disconnected` event requeues the messages.
+fn to_stream(stream: mpsc::UnboundedSender<StreamEvent>, event: StreamEvent) -> Outgoing {
+    Outgoing::Response(Box::new(move || _ = stream.send(event)))
 }
 
 /// When each stream's leases must next be examined.

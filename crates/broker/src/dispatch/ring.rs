@@ -555,15 +555,6 @@ impl ConsumerRing {
         }
     }
 
-    /// The unused message credit of all consumers together. Takes time linear in their number.
-    #[must_use]
-    pub fn unused_message_credit(&self) -> usize {
-        let free = |slot: &ConsumerSlot| {
-            usize::try_from(slot.credit().messages.saturating_sub(slot.held.messages)).unwrap_or(0)
-        };
-        self.slots.values().map(free).sum()
-    }
-
     #[must_use]
     pub fn len(&self) -> usize {
         self.slots.len()
@@ -836,7 +827,6 @@ mod tests {
             assert_eq!(ring.assign_among(candidates, 1, None), None);
             assert_eq!(ring.assign_suspect(candidates, Sequence(1), 1), None);
         }
-        assert_eq!(ring.unused_message_credit(), 0);
     }
 
     #[test]

@@ -42,11 +42,6 @@ impl ConsumerSelector {
         Self { allowance: queue.lease_allowance(now), ..Self::new(queue, epoch) }
     }
 
-    /// Makes every further assignment fail.
-    pub fn stop(&mut self) {
-        self.allowance = 0;
-    }
-
     fn eligible(&self) -> Option<EligibleConsumers> {
         self.candidates.filter(|_| self.allowance > 0)
     }

@@ -15,9 +15,10 @@ use bbq_types::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-use super::consumers::{ConnectedConsumer, DeliveryChannel, WithdrawnDeliveries};
+use super::consumers::{ConnectedConsumer, Consumers, DeliveryChannel, WithdrawnDeliveries};
 use super::delivery::{DeliveryBatch, OpenedStream};
 use super::ring::NewConsumer;
+use super::transit;
 use super::unsent::{UnsentCounters, UnsentShares};
 use crate::batch::{Batch, CHUNK_MESSAGES, Outgoing, prepare_response};
 use crate::error::BrokerError;
@@ -36,6 +37,7 @@ const ADMISSION_INTERVAL: Duration = Duration(5);
 
 /// Connects and disconnects consumers, and releases the leases of those that are gone.
 pub(crate) struct Streams {
+    consumers: Consumers,
     unsent_shares: Arc<UnsentShares>,
     /// When the consumers that wait for memory are next looked at.
     next_admission_at: Timestamp,
@@ -52,6 +54,7 @@ pub(crate) struct Streams {
 impl Streams {
     pub(crate) fn new(unsent_shares: Arc<UnsentShares>) -> Self {
         Self {
+            consumers: Consumers::default(),
             unsent_shares,
             next_admission_at: Timestamp::default(),
             withdrawing: HashMap::new(),
@@ -83,7 +86,10 @@ impl Streams {
         let queue = self.resolve_queue_unless_draining(state, name)?;
         let mut slot = NewConsumer::new(options.credit, options.concurrency);
         slot.prefetch_max = options.prefetch_max;
-        let failures = resume_session(state, batch, queue, lease_owner, options, &mut slot);
+        self.consumers.catch_up(state, batch);
+        let failures = self.resume_session(state, batch, queue, lease_owner, options, &mut slot);
+        // `slot` has the resumed leases already, so they must not be charged to the new stream again.
+        self.consumers.catch_up(state, batch);
         let (channel, receiver) = mpsc::unbounded_channel();
         let unsent = self.unsent_shares.new_counters(caller, lease_owner);
         // A consumer that neither wants nor holds messages is leaving. Dropping the channel ends its stream.
@@ -95,7 +101,7 @@ impl Streams {
                 Arc::clone(&unsent),
                 DeliveryChannel::Stream(channel),
             );
-            register(state, lease_owner, slot, consumer);
+            self.register(state, lease_owner, slot, consumer);
         }
         Ok(OpenedStream { receiver, failures, unsent })
     }
@@ -118,8 +124,115 @@ impl Streams {
         };
         let unsent = self.unsent_shares.new_counters(caller, lease_owner);
         let consumer = new_consumer(queue, now, options, unsent, DeliveryChannel::Receive { reply });
-        register(state, lease_owner, NewConsumer::polling(options.credit), consumer);
+        self.register(state, lease_owner, NewConsumer::polling(options.credit), consumer);
         None
+    }
+
+    /// Treats a worker that lets a lease expire while it holds prefetched messages like one that has fallen silent.
+    /// It may hold hundreds that it never started, so the rules for a crash decide which attempts count. Returns
+    /// whether no such worker remains; until then no lease may be expired.
+    fn detach_stalled(&mut self, state: &mut State, batch: &mut Batch) -> bool {
+        let mut examined = 0;
+        while examined < EXAMINED_LEASES_MAX && batch.has_budget() {
+            let Some(stream) = self.consumers.prefetch_timers.pop_due(batch.now) else { break };
+            let Some(queue) = self.consumers.consumer(stream).map(|consumer| consumer.queue) else {
+                continue;
+            };
+            let leases = state.engine().stream_leases(queue, stream).inspect(|_| examined += 1);
+            let Some(deadline) = leases.map(|(_, lease)| lease.deadline).min() else { continue };
+            let needs_timer = match deadline <= batch.now {
+                true => release_chunk(state, batch, stream, Disconnect::Silent),
+                false => self.consumers.ring(queue).is_some_and(|ring| ring.holds_prefetched(stream)),
+            };
+            if needs_timer {
+                self.consumers.prefetch_timers.set(stream, deadline);
+            }
+        }
+        self.consumers.prefetch_timers.next_deadline().is_none_or(|at| at > batch.now)
+    }
+    /// When the sessions of earlier epochs lose their leases, or the next unsent batch is overdue, or a
+    /// stream's leases must be examined.
+    pub(crate) fn next_deadline(&self, state: &State) -> Option<Timestamp> {
+        let engine = state.engine();
+        let old_sessions_deadline = engine.has_old_sessions().then(|| engine.record().sessions_until);
+        let consumers = &self.consumers;
+        let deadlines = [
+            old_sessions_deadline,
+            self.next_admission(),
+            consumers.unsent_batches.next_deadline(),
+            consumers.transit_timers.next_deadline(),
+            consumers.prefetch_timers.next_deadline(),
+        ];
+        deadlines.into_iter().flatten().min()
+    }
+    /// Registers a consumer and schedules its queue.
+    fn register(
+        &mut self,
+        state: &mut State,
+        id: LeaseOwnerId,
+        slot: NewConsumer,
+        consumer: ConnectedConsumer,
+    ) {
+        let queue = consumer.queue;
+        self.consumers.register(state, id, slot, consumer);
+        if self.consumers.ring(queue).is_some_and(|ring| ring.holds_prefetched(id)) {
+            self.consumers.prefetch_timers.set(id, Timestamp::default());
+        }
+    }
+    /// Resumes a session: transfers to the new stream the leases whose receipts the consumer presented, and
+    /// records them in `slot`. Closes the session's previous stream if that is still connected. Returns the
+    /// receipts whose leases are lost.
+    fn resume_session(
+        &mut self,
+        state: &mut State,
+        batch: &mut Batch,
+        queue: QueueId,
+        lease_owner: LeaseOwnerId,
+        options: &ConsumerOptions,
+        slot: &mut NewConsumer,
+    ) -> Vec<FailedReceipt> {
+        let Some(session) = options.consumer.session else { return Vec::new() };
+        if let Some(previous_stream) = self.consumers.stream_of_session(queue, session) {
+            self.consumers.close(state, batch, previous_stream, BrokerError::SessionTaken);
+        }
+        let parsed = ParsedReceipts::new(queue, &options.receipts);
+        let Some(settings) = state.engine().queue(queue).map(Queue::settings) else { return Vec::new() };
+        if parsed.lease_refs.is_empty() && !state.engine().has_session(queue, session) {
+            return parsed.into_failures(Vec::new());
+        }
+        let terms = LeaseTerms {
+            lease_owner: LeaseOwner::Stream(lease_owner),
+            duration: options.lease_duration.unwrap_or(settings.lease_duration),
+            consumer: options.consumer.clone(),
+        };
+        let command = Command::Resume { queue, terms, lease_refs: parsed.lease_refs.clone() };
+        let Outcome::Resumed(Resumed { kept_credit, kept, failures }) = state.apply(batch, command) else {
+            return Vec::new();
+        };
+        let kept =
+            kept.into_iter().filter_map(|index| parsed.lease_refs.get(index)).map(|kept| kept.sequence);
+        let queue = state.engine().queue(queue);
+        slot.held = kept_credit;
+        slot.suspects =
+            kept.filter(|&sequence| queue.is_some_and(|queue| queue.is_suspect(sequence))).collect();
+        parsed.into_failures(failures)
+    }
+
+    pub(crate) fn consumers(&self) -> &Consumers {
+        &self.consumers
+    }
+
+    pub(crate) fn consumers_mut(&mut self) -> &mut Consumers {
+        &mut self.consumers
+    }
+
+    /// Deals with the deliveries that have not arrived, whose expiry would count as an attempt. Returns whether
+    /// none is left, so that leases may expire.
+    pub(crate) fn protect_undelivered(&mut self, state: &mut State, batch: &mut Batch) -> bool {
+        self.consumers.catch_up(state, batch);
+        self.withdraw_unsent(state, batch)
+            && transit::renew_leases(state, batch, &mut self.consumers)
+            && self.detach_stalled(state, batch)
     }
 
     /// Resolves the queue for a new consumer, unless the broker is draining.
@@ -128,7 +241,7 @@ impl Streams {
     }
 
     /// When [`admit_waiters`](Self::admit_waiters) next has work to do.
-    pub(crate) fn next_admission(&self) -> Option<Timestamp> {
+    fn next_admission(&self) -> Option<Timestamp> {
         self.unsent_shares.has_waiters().then_some(self.next_admission_at)
     }
 
@@ -140,9 +253,7 @@ impl Streams {
         }
         self.next_admission_at = now.after(ADMISSION_INTERVAL);
         for lease_owner in self.unsent_shares.admit_waiters(now) {
-            if let Some(queue) = state.consumers_mut().on_sent(lease_owner) {
-                state.schedule_mut().schedule_dispatch(queue);
-            }
+            self.consumers.on_sent(state, lease_owner);
         }
         if self.unsent_shares.has_waiters() {
             self.unsent_shares.evict_stalled(now);
@@ -157,12 +268,12 @@ impl Streams {
         lease_owner: LeaseOwnerId,
         mut disconnect: Disconnect,
     ) {
-        match state.consumers_mut().unregister(lease_owner) {
-            Some(consumer) => state.reschedule_if_single_consumer(consumer.queue),
+        self.consumers.catch_up(state, batch);
+        if self.consumers.unregister(state, lease_owner).is_none() {
             // The broker had already closed the stream or completed the call.
-            None => disconnect = Disconnect::Server,
+            disconnect = Disconnect::Server;
         }
-        if state.consumers_mut().unsent_batches.on_disconnect(lease_owner) {
+        if self.consumers.unsent_batches.on_disconnect(lease_owner) {
             self.withdrawing.insert(lease_owner, disconnect);
             self.withdraw_unsent(state, batch);
         } else {
@@ -174,8 +285,9 @@ impl Streams {
     /// detached.
     pub(crate) fn drain(&mut self, state: &mut State, batch: &mut Batch, done: oneshot::Sender<()>) {
         self.draining = true;
-        for lease_owner in state.consumers().ids() {
-            state.consumers_mut().close(batch, lease_owner, BrokerError::Draining);
+        self.consumers.catch_up(state, batch);
+        for lease_owner in self.consumers.ids() {
+            self.consumers.close(state, batch, lease_owner, BrokerError::Draining);
             self.release_leases(state, batch, lease_owner, Disconnect::Server);
         }
         self.drain_waiters.push(done);
@@ -207,22 +319,22 @@ impl Streams {
     /// Notifies the callers of `drain` once this batch is committed.
     pub(crate) fn notify_drained(&mut self, batch: &mut Batch) {
         for done in self.drain_waiters.drain(..) {
-            batch.send_after_commit(Outgoing::Drained(done));
+            batch.send_after_commit(Outgoing::Response(Box::new(move || _ = done.send(()))));
         }
     }
 
     /// Requeues unsent deliveries whose lease expired or whose stream disconnected, without counting the
     /// attempt, and then releases a disconnected stream's other leases. Returns whether nothing overdue
     /// remains.
-    pub(crate) fn withdraw_unsent(&mut self, state: &mut State, batch: &mut Batch) -> bool {
+    fn withdraw_unsent(&mut self, state: &mut State, batch: &mut Batch) -> bool {
         for _ in 0..WITHDRAW_CHECKS_MAX {
             if !batch.has_budget() {
                 break;
             }
-            let (replica, consumers) = state.replica_and_consumers();
-            let is_ordered = |queue| replica.engine.queue(queue).is_some_and(Queue::is_ordered);
+            let is_ordered = |queue| state.engine().queue(queue).is_some_and(Queue::is_ordered);
 
-            let Some(withdrawn) = consumers.unsent_batches.withdraw(batch.now, CHUNK_MESSAGES, is_ordered)
+            let Some(withdrawn) =
+                self.consumers.unsent_batches.withdraw(batch.now, CHUNK_MESSAGES, is_ordered)
             else {
                 return true;
             };
@@ -238,7 +350,7 @@ impl Streams {
                 self.release_leases(state, batch, lease_owner, disconnect);
             }
         }
-        state.consumers().unsent_batches.next_deadline().is_none_or(|at| at > batch.now)
+        self.consumers.unsent_batches.next_deadline().is_none_or(|at| at > batch.now)
     }
 }
 
@@ -264,42 +376,6 @@ fn release_chunk(
     state.engine().find_lease_owner(lease_owner).is_some()
 }
 
-/// Treats a worker that lets a lease expire while it holds prefetched messages like one that has fallen silent.
-/// It may hold hundreds that it never started, so the rules for a crash decide which attempts count. Returns
-/// whether no such worker remains; until then no lease may be expired.
-pub(crate) fn detach_stalled(state: &mut State, batch: &mut Batch) -> bool {
-    let mut examined = 0;
-    while examined < EXAMINED_LEASES_MAX && batch.has_budget() {
-        let Some(stream) = state.consumers_mut().prefetch_timers.pop_due(batch.now) else { break };
-        let Some(queue) = state.consumers().consumer(stream).map(|consumer| consumer.queue) else { continue };
-        let leases = state.engine().stream_leases(queue, stream).inspect(|_| examined += 1);
-        let Some(deadline) = leases.map(|(_, lease)| lease.deadline).min() else { continue };
-        let needs_timer = match deadline <= batch.now {
-            true => release_chunk(state, batch, stream, Disconnect::Silent),
-            false => state.consumers().ring(queue).is_some_and(|ring| ring.holds_prefetched(stream)),
-        };
-        if needs_timer {
-            state.consumers_mut().prefetch_timers.set(stream, deadline);
-        }
-    }
-    state.consumers().prefetch_timers.next_deadline().is_none_or(|at| at > batch.now)
-}
-
-/// When the sessions of earlier epochs lose their leases, or the next unsent batch is overdue, or a
-/// stream's leases must be examined.
-pub(crate) fn next_deadline(state: &State) -> Option<Timestamp> {
-    let engine = state.engine();
-    let old_sessions_deadline = engine.has_old_sessions().then(|| engine.record().sessions_until);
-    let consumers = state.consumers();
-    let deadlines = [
-        old_sessions_deadline,
-        consumers.unsent_batches.next_deadline(),
-        consumers.transit_timers.next_deadline(),
-        consumers.prefetch_timers.next_deadline(),
-    ];
-    deadlines.into_iter().flatten().min()
-}
-
 /// Releases one chunk of the leases of sessions that did not return after a restart or leader change.
 pub(crate) fn release_old_sessions(state: &mut State, batch: &mut Batch) {
     let is_grace_over = state.engine().record().sessions_until <= batch.now;
@@ -318,51 +394,4 @@ fn new_consumer(
     let lease_duration = options.lease_duration;
     let identity = Arc::clone(&options.consumer);
     ConnectedConsumer { queue, lease_duration, identity, connected_at, unsent, channel }
-}
-
-/// Registers a consumer and schedules its queue.
-fn register(state: &mut State, id: LeaseOwnerId, slot: NewConsumer, consumer: ConnectedConsumer) {
-    let queue = consumer.queue;
-    state.consumers_mut().register(id, slot, consumer);
-    if state.consumers().ring(queue).is_some_and(|ring| ring.holds_prefetched(id)) {
-        state.consumers_mut().prefetch_timers.set(id, Timestamp::default());
-    }
-    state.schedule_mut().schedule_dispatch(queue);
-}
-
-/// Resumes a session: transfers to the new stream the leases whose receipts the consumer presented, and
-/// records them in `slot`. Closes the session's previous stream if that is still connected. Returns the
-/// receipts whose leases are lost.
-fn resume_session(
-    state: &mut State,
-    batch: &mut Batch,
-    queue: QueueId,
-    lease_owner: LeaseOwnerId,
-    options: &ConsumerOptions,
-    slot: &mut NewConsumer,
-) -> Vec<FailedReceipt> {
-    let Some(session) = options.consumer.session else { return Vec::new() };
-    if let Some(previous_stream) = state.consumers().stream_of_session(queue, session) {
-        state.consumers_mut().close(batch, previous_stream, BrokerError::SessionTaken);
-        state.reschedule_if_single_consumer(queue);
-    }
-    let parsed = ParsedReceipts::new(queue, &options.receipts);
-    let Some(settings) = state.engine().queue(queue).map(Queue::settings) else { return Vec::new() };
-    if parsed.lease_refs.is_empty() && !state.engine().has_session(queue, session) {
-        return parsed.into_failures(Vec::new());
-    }
-    let terms = LeaseTerms {
-        lease_owner: LeaseOwner::Stream(lease_owner),
-        duration: options.lease_duration.unwrap_or(settings.lease_duration),
-        consumer: options.consumer.clone(),
-    };
-    let command = Command::Resume { queue, terms, lease_refs: parsed.lease_refs.clone() };
-    let Outcome::Resumed(Resumed { kept_credit, kept, failures }) = state.apply(batch, command) else {
-        return Vec::new();
-    };
-    let kept = kept.into_iter().filter_map(|index| parsed.lease_refs.get(index)).map(|kept| kept.sequence);
-    let queue = state.engine().queue(queue);
-    slot.held = kept_credit;
-    slot.suspects = kept.filter(|&sequence| queue.is_some_and(|queue| queue.is_suspect(sequence))).collect();
-    parsed.into_failures(failures)
 }

@@ -14,31 +14,35 @@ use std::collections::BTreeMap;
 
 use bbq_types::{Command, Duration, Lease, LeaseOwnerId, LeaseRef, Timestamp};
 
+use super::consumers::{Consumers, RENEWED_BYTES_MIN};
 use crate::batch::Batch;
 use crate::state::State;
 
 /// The slowest link that deliveries are given time for: 128 kbit/s.
 const SLOW_LINK_BYTES_PER_MS: u64 = 16;
-/// The leases of a stream that holds fewer bytes are never renewed.
-pub(super) const HELD_BYTES_MIN: u64 = 256 << 10;
 /// How many leases of one stream are examined, which bounds the work of one step.
 const LEASES_MAX: usize = 10_000;
 
 /// Renews the leases of the streams whose timer is due. Returns whether none remains; until then no lease may
 /// be expired.
-pub(crate) fn renew_leases(state: &mut State, batch: &mut Batch) -> bool {
+pub(super) fn renew_leases(state: &mut State, batch: &mut Batch, consumers: &mut Consumers) -> bool {
     let mut examined = 0;
     while examined < LEASES_MAX && batch.has_budget() {
-        let Some(stream) = state.consumers_mut().transit_timers.pop_due(batch.now) else { break };
-        examined += 1 + renew_stream(state, batch, stream);
+        let Some(stream) = consumers.transit_timers.pop_due(batch.now) else { break };
+        examined += 1 + renew_stream(state, batch, consumers, stream);
     }
-    state.consumers().transit_timers.next_deadline().is_none_or(|at| at > batch.now)
+    consumers.transit_timers.next_deadline().is_none_or(|at| at > batch.now)
 }
 
 /// Renews one stream's leases and sets its next timer. Returns how many leases it examined.
-fn renew_stream(state: &mut State, batch: &mut Batch, stream: LeaseOwnerId) -> usize {
-    let Some((queue, held_bytes)) = state.consumers().held_bytes(stream) else { return 0 };
-    if held_bytes < HELD_BYTES_MIN {
+fn renew_stream(
+    state: &mut State,
+    batch: &mut Batch,
+    consumers: &mut Consumers,
+    stream: LeaseOwnerId,
+) -> usize {
+    let Some((queue, held_bytes)) = consumers.held_bytes(stream) else { return 0 };
+    if held_bytes < RENEWED_BYTES_MIN {
         return 0;
     }
     let transfer_time = Duration(held_bytes / SLOW_LINK_BYTES_PER_MS);
@@ -64,7 +68,7 @@ fn renew_stream(state: &mut State, batch: &mut Batch, stream: LeaseOwnerId) -> u
         state.apply(batch, Command::Extend { queue, lease_refs, duration: deadline.since(batch.now) });
     }
     if let Some(at) = next_timer {
-        state.consumers_mut().transit_timers.set(stream, at);
+        consumers.transit_timers.set(stream, at);
     }
     examined
 }

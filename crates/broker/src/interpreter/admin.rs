@@ -90,7 +90,8 @@ impl Script {
     pub(super) async fn depth(&self, queue: &str) -> Outcome {
         let depth = self.handle().show(queue.parse().unwrap()).await?.depth;
         let mut counts = vec![format!("{} ready {} leased", depth.ready, depth.leased)];
-        let others = [(depth.delayed, "delayed"), (depth.dead, "dead"), (depth.blocked, "blocked")];
+        let others =
+            [(depth.scheduled + depth.retrying, "delayed"), (depth.dead, "dead"), (depth.blocked, "blocked")];
         counts.extend(
             others.iter().filter(|(count, _)| *count > 0).map(|(count, name)| format!("{count} {name}")),
         );

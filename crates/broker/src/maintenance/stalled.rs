@@ -1,12 +1,6 @@
-//! The queues whose dead letters cannot move, and why.
-//!
-//! Invariant: a stalled queue is retried whenever its stall reason may be gone: after any queue was created,
-//! updated or deleted, and after a message left the full dead-letter queue that it waits for. One that
-//! waits for memory or for a share of the disk is retried periodically.
+//! Why the dead letters of a queue cannot move. They stay dead in their queue, where they hold up nothing.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use bbq_types::{LimitUnit, QueueId, QueueName};
+use bbq_types::{LimitUnit, QueueName};
 
 use crate::error::BrokerError;
 
@@ -70,55 +64,5 @@ impl StallReason {
             Self::DiskLow | Self::DiskShare => "Consume or purge messages, or free disk space.".to_owned(),
             Self::Quota => "Consume or purge messages or dead letters, or raise the quota.".to_owned(),
         }
-    }
-}
-
-#[derive(Debug, Default)]
-pub(crate) struct StalledQueues {
-    stall_reasons: BTreeMap<QueueId, StallReason>,
-    /// For each full dead-letter queue, the queues that wait for room in it.
-    awaiting_room: BTreeMap<QueueId, BTreeSet<QueueId>>,
-}
-
-impl StalledQueues {
-    pub(crate) fn stall_reason(&self, queue: QueueId) -> Option<&StallReason> {
-        self.stall_reasons.get(&queue)
-    }
-
-    pub(crate) fn insert(&mut self, queue: QueueId, stall_reason: StallReason) {
-        self.stall_reasons.insert(queue, stall_reason);
-    }
-
-    pub(crate) fn remove(&mut self, queue: QueueId) {
-        self.stall_reasons.remove(&queue);
-    }
-
-    pub(crate) fn await_room(&mut self, queue: QueueId, target: QueueId) {
-        self.awaiting_room.entry(target).or_default().insert(queue);
-    }
-
-    /// Takes the queues that wait for room in `target`.
-    pub(crate) fn take_awaiting_room(&mut self, target: QueueId) -> BTreeSet<QueueId> {
-        self.awaiting_room.remove(&target).unwrap_or_default()
-    }
-
-    /// The queues whose default dead-letter queue could not be created for lack of memory.
-    pub(crate) fn awaiting_memory(&self) -> impl Iterator<Item = QueueId> {
-        self.stall_reasons.iter().filter_map(|(&queue, reason)| {
-            let StallReason::NotCreated(_, error) = reason else { return None };
-            matches!(**error, BrokerError::TooManyQueues(_)).then_some(queue)
-        })
-    }
-
-    /// The queues that wait for their namespace to shrink, or for the disk to grow.
-    pub(crate) fn awaiting_disk_share(&self) -> impl Iterator<Item = QueueId> {
-        let stalled = self.stall_reasons.iter();
-        stalled.filter_map(|(&queue, reason)| {
-            matches!(reason, StallReason::DiskShare | StallReason::Quota).then_some(queue)
-        })
-    }
-
-    pub(crate) fn queues(&self) -> impl Iterator<Item = QueueId> {
-        self.stall_reasons.keys().copied()
     }
 }

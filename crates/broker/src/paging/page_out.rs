@@ -4,18 +4,23 @@
 //! all its messages that are not needed soon are sorted and paged out, over several steps. Sweeping whole
 //! queues makes pages full, and the due times within a page close together.
 //!
-//! Invariant: a queue that was swept is not swept again until it gains messages or a checkpoint tick passes.
+//! Invariant: a queue that was swept is not swept again until it changes or a checkpoint tick passes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bbq_engine::Queue;
-use bbq_types::{DeliveryState, Lane, PAGE_ENTRIES_MAX, PageKind, Priority, QueueId, Sequence, Timestamp};
+use bbq_types::{
+    DeliveryState, Duration, LaneKind, PAGE_ENTRIES_MAX, PageKind, QueueId, Sequence, Timestamp,
+};
 
-use super::{ConsumedQueues, HORIZON, Limits, SLICE_MIN, pageable_bytes};
+use super::budget::{ConsumedQueues, Limits, pageable_bytes};
+use super::pins::Pins;
 use crate::batch::Batch;
-use crate::dispatch::fair::next_backlogs;
 use crate::state::State;
+use crate::waits::Job;
 
+/// Messages that are due within this time, or whose lease lapsed this recently, are paged out last.
+const HORIZON: Duration = Duration::seconds(3);
 /// The most messages in one sweep. Choosing that many takes about 3 ms.
 const SWEEP_MESSAGES_MAX: usize = 64 * PAGE_ENTRIES_MAX;
 /// The most messages that one step pages out. It is more than the calls of a step usually add.
@@ -25,15 +30,8 @@ const SWEEP_COST: usize = 16;
 /// The most queues whose growth one step looks at.
 const STEP_QUEUES_MAX: usize = 4096;
 
-/// The fewest messages of a fairness key that get a page while memory is not short.
-const BACKLOG_PAGE_MIN: usize = 16;
-
-/// How many ready messages a sweep leaves for consumers.
-#[derive(Clone, Copy, Default)]
-struct Keep {
-    per_lane: usize,
-    per_backlog: usize,
-}
+/// The fewest ready messages of a key lane that get a page while memory is not short.
+const KEY_PAGE_MIN: usize = 16;
 
 /// A sweep in progress.
 struct Sweep {
@@ -68,7 +66,7 @@ pub(super) struct Evictor {
 
 impl Evictor {
     /// Ranks a queue whose pageable messages take `bytes`.
-    pub(super) fn update_candidate(&mut self, id: QueueId, bytes: u64) {
+    fn update_candidate(&mut self, id: QueueId, bytes: u64) {
         if let Some(gain) = self.gains.remove(&id) {
             self.candidates.remove(&(gain, id));
         }
@@ -87,7 +85,7 @@ impl Evictor {
     pub(super) fn reconsider(&mut self, state: &mut State) {
         self.floor = 0;
         for id in std::mem::take(&mut self.remainders).into_keys() {
-            state.schedule_mut().on_pageable_changed(id);
+            state.waits_mut().make_runnable(Job::PageOut, id);
         }
     }
 
@@ -104,7 +102,7 @@ impl Evictor {
 
     /// Whether there are messages to page out, now or after a checkpoint.
     pub(super) fn has_backlog(&self, state: &State) -> bool {
-        let has_candidates = !self.candidates.is_empty() || state.schedule().has_pageable_changes();
+        let has_candidates = !self.candidates.is_empty() || state.waits().runnable_count(Job::PageOut) > 0;
         self.sweep.is_some() || has_candidates && self.is_over_threshold(state)
     }
 
@@ -114,9 +112,10 @@ impl Evictor {
         state: &mut State,
         batch: &mut Batch,
         consumed: &mut ConsumedQueues,
+        pins: &Pins,
     ) -> BTreeSet<QueueId> {
         for _ in 0..STEP_QUEUES_MAX {
-            let Some(id) = state.schedule_mut().pop_pageable_change() else { break };
+            let Some(id) = state.waits_mut().next_runnable(Job::PageOut) else { break };
             self.update_candidate(id, bytes_in(state, id));
         }
         self.floor = self.floor.min(pageable_bytes(state));
@@ -132,9 +131,11 @@ impl Evictor {
             let count = sweep.sequences.len().min(state.settings().page_out_messages_max);
             if count > 0 {
                 let sequences = sweep.sequences.drain(..count).collect();
-                state.page_out(batch, queue, sequences);
+                pins.page_out(state, batch, queue, sequences);
                 paged.insert(queue);
                 work += count;
+                // The sweep knows what it has done, and nothing else has changed the queue in this step.
+                state.waits_mut().finish(Job::PageOut, queue);
             }
             if !sweep.sequences.is_empty() {
                 self.sweep = Some(sweep);
@@ -155,16 +156,10 @@ impl Evictor {
         }
         self.update_candidate(id, 0);
         let queue = state.engine().queue(id)?;
-        if state.consumers().count(id) > 0 && queue.requeued().nth(2 * SLICE_MIN).is_some() {
-            consumed.current.insert(id);
+        if state.consumer_count(id) > 0 && queue.depth().ready > 0 {
+            consumed.insert(id);
         }
-        let keep = match consumed.contains(state, queue) {
-            true => Keep {
-                per_lane: 2 * consumed.slice(state),
-                per_backlog: 2 * consumed.backlog_slice(state, queue),
-            },
-            false => Keep::default(),
-        };
+        let keep = if consumed.contains(state, queue) { 2 * consumed.slice(state, queue) } else { 0 };
         let mut messages = choose(queue, now, keep, Scope::Distant);
         let freed = messages.iter().map(|(_, state)| queue.footprint_of(state).pageable).sum::<u64>();
         if pageable_bytes(state) > Limits::of(state).ceiling
@@ -204,53 +199,31 @@ fn bytes_in(state: &State, id: QueueId) -> u64 {
     state.engine().queue(id).map_or(0, |queue| queue.footprint().pageable)
 }
 
-/// The messages of the backlogs of fairness keys to page out. Each page holds only one key, so short backlogs
-/// stay unless memory is short. Then only those that are next in turn keep any messages.
-fn choose_in_backlogs(
-    queue: &Queue,
-    priority: Priority,
-    keep: usize,
-    scope: Scope,
-) -> impl Iterator<Item = Sequence> {
-    let next: BTreeMap<_, _> = next_backlogs(queue, priority).map(|it| (it.key, it.suspects)).collect();
-    queue.backlogs(priority).flat_map(move |(key, backlog)| {
-        let keep = keep + next.get(&key).filter(|_| keep > 0).unwrap_or(&0);
-        backlog.resident().skip(match scope {
-            Scope::Distant if backlog.resident().len() < keep + BACKLOG_PAGE_MIN => usize::MAX,
-            Scope::All if !next.contains_key(&key) => 0,
-            Scope::Distant | Scope::All => keep,
-        })
-    })
-}
-
-/// The messages to page out. The first `keep` ready messages of each lane of the highest priority stay, and a
-/// few of each other lane.
-fn choose(queue: &Queue, now: Timestamp, keep: Keep, scope: Scope) -> Vec<(Sequence, &DeliveryState)> {
-    let Keep { per_lane: keep, per_backlog } = keep;
+/// The messages to page out. The first `keep` ready messages of each lane stay for the consumers.
+fn choose(queue: &Queue, now: Timestamp, keep: usize, scope: Scope) -> Vec<(Sequence, &DeliveryState)> {
+    let ready = queue.lanes().flat_map(|lane| {
+        let keep = match lane.kind {
+            LaneKind::Dead => 0,
+            // A page holds only one lane, so a short one stays unless memory is short.
+            LaneKind::Key(_)
+                if scope == Scope::Distant && queue.resident_in(lane).nth(keep + KEY_PAGE_MIN).is_none() =>
+            {
+                usize::MAX
+            }
+            _ => keep,
+        };
+        queue.resident_in(lane).skip(keep).map(|position| position.sequence)
+    });
     let first_due = if scope == Scope::All { Timestamp(0) } else { now.after(HORIZON) };
-    let highest = queue.ready_priorities().next();
-    let ready = move |Lane { priority, class }| {
-        let keep = if Some(priority) == highest { keep } else { keep.min(2 * SLICE_MIN) };
-        queue.ready_of(priority, class).skip(keep)
-    };
-    let of_priority = move |priority| {
-        let lanes = queue.class_order().map(|class| Lane { priority, class });
-        let delayed = queue.delayed_from(priority, first_due).map(|(_, sequence)| sequence);
-        lanes
-            .into_iter()
-            .flat_map(ready)
-            .chain(choose_in_backlogs(queue, priority, per_backlog, scope))
-            .chain(delayed)
-    };
+    let delayed = queue.delayed_from(first_due).map(|(_, sequence)| sequence);
     let has_just_lapsed = |state: &DeliveryState| {
         let lapsed = state.history.as_ref().and_then(|history| history.lapsed.as_ref());
         lapsed.is_some_and(|lapsed| now < lapsed.lease.deadline.after(HORIZON))
     };
-    Priority::descending()
-        .rev()
-        .flat_map(of_priority)
+    ready
+        .chain(delayed)
         .filter_map(|sequence| Some((sequence, queue.delivery_state(sequence)?)))
-        .filter(|(_, state)| scope == Scope::All || !has_just_lapsed(state))
+        .filter(|(_, state)| queue.is_pageable(state) && (scope == Scope::All || !has_just_lapsed(state)))
         .take(SWEEP_MESSAGES_MAX)
         .collect()
 }

@@ -1,79 +1,102 @@
-//! Page reads for the operations that change paged messages: page faults, purges, expiry and trimming.
-//!
-//! The engine takes a paged message for gone. So each of these operations reads the pages that may hold its
-//! messages, pages those in, and then treats them like any other resident message.
+//! Reading pages. A page never changes, so a read cannot become stale: the page's record says which of its
+//! entries are still live.
 
+use std::ops::Range;
 use std::sync::Arc;
 
-use bbq_types::{Command, MessageRef, PageEntry, PageId, QueueId};
+use bbq_engine::Queue;
+use bbq_store::Reader;
+use bbq_types::{PageEntry, PageId, PageRecord, QueueId, StoredMessage, Timestamp};
 
 use crate::batch::Batch;
 use crate::error::Stopped;
+use crate::reads::Pending;
 use crate::state::State;
 
-/// The operation that a read is for. Each has at most one in flight.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Operation {
-    Fault,
-    Purge,
-    Expiry,
-    Trim,
+/// A read of pages fetches no further bodies beyond this size.
+const BODIES_BYTES_MAX: usize = 1 << 20;
+
+/// A page to read.
+#[derive(Clone)]
+pub(super) struct PageRequest {
+    pub(super) queue: QueueId,
+    pub(super) page: PageId,
+    /// How many messages are expected to be paged in.
+    pub(super) messages: u64,
+    /// The messages to read with the page, if the store has copied their bodies beside it.
+    pub(super) bodies: Option<BodyRange>,
 }
 
-/// The result of a [`DiskRead::OperationPages`](crate::events::DiskRead::OperationPages).
-pub(crate) struct OperationRead {
-    pub(crate) operation: Operation,
-    pub(crate) queue: QueueId,
-    pub(crate) ids: Vec<PageId>,
-    /// The entries of each page in `ids`. `None` if the page no longer exists.
-    pub(crate) pages: Result<Vec<Option<Arc<[PageEntry]>>>, Stopped>,
+#[derive(Clone)]
+pub(super) enum BodyRange {
+    /// By their indexes in the page.
+    Indexes(Range<u16>),
+    /// By their due times, both inclusive.
+    Due(Timestamp, Timestamp),
 }
 
-impl OperationRead {
-    /// The pages that still have live entries, in the order of the request.
+/// A page that has been read.
+pub(super) struct PageRead {
+    pub(super) request: PageRequest,
+    /// `None` if the page was not found.
+    entries: Option<Arc<[PageEntry]>>,
+    pub(super) bodies: Vec<StoredMessage>,
+}
+
+pub(super) fn find_page(state: &State, id: QueueId, page: PageId) -> Option<(&Queue, PageRecord)> {
+    let queue = state.engine().queue(id)?;
+    Some((queue, *queue.page(page)?))
+}
+
+impl PageRead {
+    /// The page's current record and its entries. `None` if none of them is live any more.
     ///
     /// # Errors
-    /// If the read failed, or such a page is missing or incomplete.
-    pub(crate) fn into_pages(self, state: &State) -> Result<Vec<PageContents>, Stopped> {
-        let Self { queue, ids, pages, .. } = self;
-        let pages = ids.into_iter().zip(pages?).filter_map(|(id, entries)| {
-            let len = usize::from(state.engine().queue(queue)?.page(id)?.len);
-            let entries = entries.filter(|entries| entries.len() == len);
-            let contents = entries.map(|entries| PageContents { queue, id, entries });
-            Some(contents.ok_or_else(|| Stopped::missing_page(queue, id)))
-        });
-        pages.collect()
+    /// If a page with live entries is missing or incomplete.
+    pub(super) fn current(&self, state: &State) -> Result<Option<(PageRecord, &[PageEntry])>, Stopped> {
+        let PageRequest { queue, page, .. } = self.request;
+        let Some((_, record)) = find_page(state, queue, page) else { return Ok(None) };
+        let entries = self.entries.as_deref().filter(|entries| entries.len() == usize::from(record.len));
+        Ok(Some((record, entries.ok_or_else(|| Stopped::missing_page(queue, page))?)))
     }
 }
 
-/// A page that has been read. It never becomes stale, because its record says which entries are live.
-pub(crate) struct PageContents {
-    queue: QueueId,
-    pub(crate) id: PageId,
-    entries: Arc<[PageEntry]>,
-}
-
-impl PageContents {
-    /// Pages in the live entries that `select` accepts, and returns their messages.
-    pub(crate) fn page_in(
-        &self,
-        state: &mut State,
-        batch: &mut Batch,
-        select: impl FnMut(&PageEntry) -> bool,
-    ) -> Vec<MessageRef> {
-        let Some(page) = state.engine().queue(self.queue).and_then(|queue| queue.page(self.id)) else {
-            return Vec::new();
-        };
-        let command = page.page_in(self.queue, &self.entries, batch.now, select);
-        let messages = command.entries.iter().map(|(_, PageEntry { sequence, state })| MessageRef {
-            sequence: *sequence,
-            size: state.size,
-            priority: state.sub_queue.priority(),
-        });
-        let messages: Vec<_> = messages.collect();
-        if !messages.is_empty() {
-            state.apply(batch, Command::PageIn(command));
+/// Starts a read of pages. Those that no checkpoint has written yet are taken from the memtable at once.
+pub(super) fn read_pages(
+    state: &State,
+    batch: &mut Batch,
+    requests: Vec<PageRequest>,
+) -> Pending<Vec<PageRead>> {
+    let in_memtable = |request: PageRequest| {
+        let entries = state.store().hot_page(request.queue, request.page);
+        PageRead { request, entries, bodies: Vec::new() }
+    };
+    let mut pages: Vec<_> = requests.into_iter().map(in_memtable).collect();
+    batch.read(move |reader| {
+        let cold = pages.iter().filter(|page| page.entries.is_none());
+        cold.skip(1).for_each(|page| reader.prefetch_page(page.request.queue, page.request.page));
+        let mut body_bytes = 0;
+        for page in pages.iter_mut().filter(|page| page.entries.is_none()) {
+            page.entries = reader.read_page(page.request.queue, page.request.page)?;
+            if body_bytes < BODIES_BYTES_MAX {
+                page.bodies = read_bodies(reader, page).unwrap_or_default();
+                body_bytes += page.bodies.iter().map(|message| message.content.0.len()).sum::<usize>();
+            }
         }
-        messages
-    }
+        Ok(pages)
+    })
+}
+
+fn read_bodies(reader: &Reader, page: &PageRead) -> Option<Vec<StoredMessage>> {
+    let entries = page.entries.as_ref()?;
+    let indexes = match page.request.bodies.clone()? {
+        BodyRange::Indexes(indexes) => indexes,
+        BodyRange::Due(from, to) => {
+            let start = entries.partition_point(|entry| entry.due() < from);
+            let end = entries.partition_point(|entry| entry.due() <= to);
+            u16::try_from(start).ok()?..u16::try_from(end).ok()?
+        }
+    };
+    // The reader reports damage by itself, and the chunks still have these messages.
+    reader.read_page_bodies((page.request.queue, page.request.page), entries, indexes).ok()
 }

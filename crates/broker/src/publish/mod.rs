@@ -4,7 +4,7 @@
 //! - A call is applied atomically as one `Command::Publish`, or not at all.
 //! - A repeated call with the same idempotency key gets the original result.
 //! - The response to a publish that overfills a DROP_OLDEST queue waits until the queue has been trimmed; see
-//!   `overflow`. Publishers therefore cannot outrun the trimming.
+//!   `maintenance::trim`. Publishers therefore cannot outrun the trimming.
 
 use std::collections::BTreeSet;
 
@@ -23,6 +23,7 @@ use super::batch::{Batch, Outgoing, prepare_response};
 use super::error::BrokerError;
 use super::inbox::SharedInbox;
 use super::leases;
+use super::maintenance::trim::Trimmer;
 use super::overflow::estimate_drops;
 use super::paging;
 use super::state::State;
@@ -137,6 +138,7 @@ impl Publisher {
         &mut self,
         state: &mut State,
         batch: &mut Batch,
+        trimmer: &mut Trimmer,
         caller: &CallerName,
         call: PublishCall,
     ) {
@@ -169,7 +171,7 @@ impl Publisher {
         record_unroutable(state, batch, &call.targets, &results);
         let durability = required_durability(state, &call, &fanouts);
         let queues = fanouts.iter().map(|fanout| fanout.queue);
-        let queues: Vec<_> = queues.filter(|&queue| state.pending_drops().contains(queue)).collect();
+        let queues: Vec<_> = queues.filter(|&queue| trimmer.is_pending(state, queue)).collect();
         if queues.is_empty() {
             return send_response(batch, call, Ok(results), durability);
         }
@@ -178,9 +180,9 @@ impl Publisher {
     }
 
     /// Sends the responses whose queues have been trimmed.
-    pub(crate) fn release_responses(&mut self, state: &State, batch: &mut Batch) {
+    pub(crate) fn release_responses(&mut self, state: &mut State, batch: &mut Batch, trimmer: &mut Trimmer) {
         let released = self.held_responses.extract_if(.., |held| {
-            held.queues.retain(|&queue| state.pending_drops().contains(queue));
+            held.queues.retain(|&queue| trimmer.is_pending(state, queue));
             held.queues.is_empty()
         });
         released.for_each(|held| send_when_durable(batch, held.response, held.durability));
@@ -252,7 +254,7 @@ fn publish(
     }
     let messages = std::mem::take(&mut call.messages);
     let publication = Publication {
-        new_backlogs_max: new_backlogs_max(state, &messages, &fanouts),
+        uses_key_lanes: uses_key_lanes(state, &messages, &fanouts),
         id: call.id.clone(),
         acks,
         messages,
@@ -295,7 +297,7 @@ pub(super) fn publish_for(
     ) {
         return Err(BrokerError::Full(name.clone(), exceeded));
     }
-    publication.new_backlogs_max = new_backlogs_max(state, &publication.messages, &publication.fanouts);
+    publication.uses_key_lanes = uses_key_lanes(state, &publication.messages, &publication.fanouts);
     check_limits(state, batch, &publication)?;
     match state.apply(batch, Command::Publish(publication)) {
         Outcome::Published(_) => metrics::counter!("bbq_messages_published_total").increment(1),
@@ -304,16 +306,12 @@ pub(super) fn publish_for(
     Ok(())
 }
 
-/// See [`Publication::new_backlogs_max`]. Without memory for backlogs, messages are stored like any others.
-fn new_backlogs_max(state: &State, messages: &[Content], fanouts: &[Fanout]) -> Option<u32> {
-    if messages.iter().all(|message| message.fairness_key().is_none()) {
-        return None;
-    }
-    let room = |&Fanout { queue, .. }: &Fanout| {
-        (state.accounts().remaining(queue, Pool::Pages) >= PAGE_RECORD_BYTES)
-            .then(|| state.remaining_capacity(queue).backlogs())
-    };
-    fanouts.iter().map(room).min().flatten().map(|room| u32::try_from(room).unwrap_or(u32::MAX))
+/// See [`Publication::uses_key_lanes`].
+fn uses_key_lanes(state: &State, messages: &[Content], fanouts: &[Fanout]) -> bool {
+    messages.iter().any(|message| message.fairness_key().is_some())
+        && fanouts
+            .iter()
+            .all(|fanout| state.accounts().remaining(fanout.queue, Pool::Pages) >= PAGE_RECORD_BYTES)
 }
 
 /// Resolves the call's targets to queues. Fails if routing exceeds the budget of one call.

@@ -312,8 +312,13 @@ async fn messages_that_fail_together_are_retried_at_different_times() {
     let page =
         rig.handle.peek(queue, PageRequest { from: Sequence(0), count: 300 }, None, 1 << 20).await.unwrap();
     let delay = |peeked: PeekedMessage| {
-        let history = peeked.delivery_state?.history?;
-        Some(history.ready_at?.since(history.last_failure.as_ref()?.at).0)
+        let state = peeked.delivery_state?;
+        Some(
+            bbq_types::Position::of(peeked.message.sequence, &state)
+                .ready_at
+                .since(state.last_failure()?.at)
+                .0,
+        )
     };
     let delays: BTreeSet<_> = page.items.into_iter().map(|peeked| delay(peeked).unwrap()).collect();
     assert!(delays.len() > 200 && delays.iter().all(|ms| (1000..=1500).contains(ms)), "{delays:?}");

@@ -11,7 +11,7 @@ use crate::leases::latest_lease;
 use crate::outcome::{Effects, GrantedLease};
 
 /// Why a queue grants no lease now.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Throttle {
     pub cause: ThrottleCause,
     /// When that ends by itself. The end of a probe's lease can end it earlier.
@@ -19,7 +19,7 @@ pub struct Throttle {
 }
 
 /// The mechanism behind a [`Throttle`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ThrottleCause {
     RateLimit,
     OpenCircuit,

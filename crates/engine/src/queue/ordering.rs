@@ -15,7 +15,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{Hash, Hasher};
 
 use bbq_types::{
-    DeliveryState, Epoch, Lease, LeaseOwner, LeaseOwnerId, Ordering, OrderingKey, Priority, Sequence,
+    DeliveryState, Epoch, Lane, LaneKind, Lease, LeaseOwner, LeaseOwnerId, Ordering, OrderingKey, Priority,
+    Sequence,
 };
 
 use super::{Queue, TrackedSet};
@@ -84,7 +85,7 @@ impl Queue {
         if !self.is_fifo() {
             return Eligibility::Anyone;
         }
-        self.leased.last().map_or(Eligibility::Anyone, |&(.., last)| self.eligibility_after(last))
+        self.leased.last().map_or(Eligibility::Anyone, |&last| self.eligibility_after(last))
     }
 
     /// Which consumers may lease the message that follows `previous` in its ordering group.
@@ -99,14 +100,15 @@ impl Queue {
     /// The first delayed message of a `FIFO` queue. Later messages must wait for it.
     #[must_use]
     pub fn fifo_barrier(&self) -> Option<Sequence> {
-        self.delayed().next().filter(|_| self.is_fifo())
+        self.delayed.first().map(|&(_, sequence)| sequence).filter(|_| self.is_fifo())
     }
 
     /// The next message that a `FIFO` queue can deliver.
     #[must_use]
     pub fn fifo_head(&self) -> Option<Sequence> {
         let sub_queue = self.sub_queue(Priority::default());
-        let requeued = self.requeued().map(|(_, sequence)| sequence).next();
+        let lane = Lane { priority: Priority::default(), kind: LaneKind::Common };
+        let requeued = self.resident_in(lane).next().map(|position| position.sequence);
         let first_untracked = (sub_queue.messages > self.tombstones.len() as u64)
             .then(|| self.first_not_deleted(sub_queue.cursor))
             .filter(|&first| !self.is_held_back(first));
@@ -143,7 +145,7 @@ impl Queue {
             let lease_of = |sequence: &Sequence| self.delivery_state(*sequence)?.lease();
             let held = match group {
                 Some(group) => group.tracked.iter().find_map(lease_of),
-                None => self.leased.first().and_then(|(.., first)| lease_of(first)),
+                None => self.leased.first().and_then(lease_of),
             };
             return held.is_none_or(|held| owner_key(held) == owner_key(lease));
         }
@@ -440,17 +442,21 @@ impl Queue {
         if is_empty {
             self.keys.groups.remove(&key);
         }
+        let entry_of = |queue: &Self, sequence| {
+            let state = queue.tracked.get(&sequence).filter(|state| state.is_ready())?;
+            queue.lane_entry(sequence, state)
+        };
+        // A head that is no longer ready has left its lane already.
         if let Some(previous) = previous.filter(|&previous| head != Some(previous)) {
             self.keys.blocked_heads.remove(&previous);
-            if let Some(state) = self.tracked.get(&previous) {
-                self.requeued.remove(&self.delivery_order(previous, state));
-            }
+            self.replace_lane_entry(entry_of(self, previous), None);
         }
-        if let Some(head) = head {
-            match self.tracked.get(&head) {
-                Some(state) => self.requeued.insert(self.delivery_order(head, state)),
-                None => self.keys.blocked_heads.insert(head),
-            };
+        match head {
+            Some(head) if self.tracked.contains_key(&head) => {
+                self.replace_lane_entry(None, entry_of(self, head))
+            }
+            Some(head) => _ = self.keys.blocked_heads.insert(head),
+            None => {}
         }
     }
 

@@ -9,7 +9,7 @@
 //! Invariant: an entry takes at most `PageEntry::encoded_bytes`, which is how the engine keeps a page within
 //! the size limit of a value.
 
-use bbq_types::{PAGE_ENTRIES_MAX, PageEntry, PageId, PageRecord, QueueId, ReadyClass, StateList};
+use bbq_types::{PAGE_ENTRIES_MAX, PageEntry, PageId, PageRecord, QueueId, StateList};
 
 use super::chunk::{verify_checksum, with_checksum};
 use super::rows::PageKey;
@@ -33,13 +33,10 @@ pub(crate) fn encode_record(record: &PageRecord) -> Vec<u8> {
 pub(crate) fn decode_record(key: &[u8], value: &[u8]) -> Result<(QueueId, PageRecord), Malformed> {
     let PageKey { queue, id } = PageKey::decode(key)?;
     let record = PageRecord { id, ..derived::decode(value)? };
-    let PageRecord { class, backlog_key, len, live, summary, .. } = record;
+    let PageRecord { len, live, summary, .. } = record;
     check_index(len)?;
     if live.is_empty() || live.count_below(len) != live.count() || summary.ready_end > len {
         return Err(Malformed("a page record does not fit the length of its page"));
-    }
-    if class == ReadyClass::New || (class == ReadyClass::Keyed) != backlog_key.is_some() {
-        return Err(Malformed("invalid class of a page"));
     }
     Ok((queue, record))
 }

@@ -1,197 +1,177 @@
 //! Removes the messages whose time to live (TTL) has ended, wherever they stand in their queue, and the
 //! *tombstones* (deleted messages that are still stored) that have reached its front.
 //!
-//! The engine knows no publish times, so a background scan reads them. For each queue, a [`Scan`] remembers
-//! when which part must be read again, and a [`Window`] is one bounded piece of that work. Paged messages
-//! need a second step; see `paged`.
+//! The engine knows no publish times, so a paced [`Sweep`] reads them, one [`Window`] at a time.
 //!
 //! Invariants:
 //! - An expired message is never leased, because the dispatcher checks every message as well.
 //! - A leased message does not expire until its lease has ended.
-//! - A queue without TTLs and tombstones has no state here. At most one read is in flight.
+//! - At most one read is in flight.
 
-mod paged;
-mod scan;
+mod sweep;
 mod window;
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap};
 
 use bbq_engine::{Outcome, Queue};
 use bbq_store::Pressure;
-use bbq_types::{Command, MessageRef, MoveKind, QueueId, StoredMessage, Timestamp};
+use bbq_types::{Command, MessageRef, MoveKind, QueueId, Sequence, StoredMessage, Timestamp};
 
-use self::scan::Scan;
-pub(crate) use self::window::Window;
-use self::window::{Findings, Limits, RETRY_AFTER};
+use self::sweep::Sweep;
+pub(crate) use self::window::is_expired;
+use self::window::{Findings, RETRY_AFTER, Window};
 use super::dead_letters::move_expired;
 use super::stalled::StallReason;
 use crate::batch::Batch;
 use crate::error::Stopped;
-use crate::events::DiskRead;
-use crate::paging::{Operation, PageContents};
+use crate::paging::{Among, Fetch, Fetched, Selection};
+use crate::reads::Pending;
 use crate::removals::{RemovalReason, WarningLimiter};
 use crate::state::State;
+use crate::waits::{Job, Wake};
 
 /// The maximum number of messages that are examined in one step of the event loop.
 const EXAMINED_MAX: usize = 4096;
 /// The cost of a window apart from its messages, in examined messages.
 const WINDOW_COST: usize = 8;
-/// A window looks at the records of all pages of its queue. This many cost as much as a message.
-const PAGES_PER_MESSAGE: usize = 32;
-/// The number of dead messages in a queue at which background expiry pauses. With `dead_letter_expired`,
-/// expired messages become dead ones, which use memory and would pile up if they cannot move.
-const DEAD_MAX: u64 = 4096;
+/// The number of overdue messages that may be paged at which they are fetched before the end of the round.
+const OVERDUE_MAX: usize = 4096;
 
-/// The scans of all queues in which messages can expire.
-#[derive(Debug, Default)]
+/// The sweeps of all queues in which messages can expire.
+#[derive(Default)]
 pub(crate) struct Expiry {
-    /// For each queue, when its scan next has work.
-    timers: BTreeSet<(Timestamp, QueueId)>,
     queues: HashMap<QueueId, QueueExpiry>,
-    /// The queue whose read is in flight.
-    reading: Option<QueueId>,
-    /// The queues that need a read of their own once that one has completed.
-    awaiting_read: VecDeque<QueueId>,
+    read: Option<(QueueId, Read)>,
     warnings: WarningLimiter,
 }
 
-#[derive(Debug)]
 struct QueueExpiry {
-    scan: Scan,
-    timer: Option<Timestamp>,
-    is_awaiting_read: bool,
+    sweep: Sweep,
+    /// The messages that have expired, and are paged or gone. Collecting them lets one read of a page find many.
+    overdue: BTreeSet<Sequence>,
+}
+
+enum Read {
+    Window(Pending<Window>),
+    Overdue(Fetch),
 }
 
 impl Expiry {
-    /// When a scan next has work. `None` while the memtable is too full for the resulting writes.
-    pub(crate) fn next_expiry(&self, state: &State) -> Option<Timestamp> {
-        let can_read = self.reading.is_none() && !self.awaiting_read.is_empty();
-        let next = if can_read { Some(Timestamp(0)) } else { self.timers.first().map(|&(at, _)| at) };
-        next.filter(|_| !matches!(state.store().pressure(), Pressure::Leases))
+    /// Whether [`Self::run`] has work, and the memtable has room for the resulting writes.
+    pub(crate) fn has_work(&self, state: &State) -> bool {
+        let can_read = match &self.read {
+            Some((_, Read::Window(pending))) => pending.is_finished(),
+            Some((_, Read::Overdue(fetch))) => !fetch.is_waiting(),
+            None => state.waits().has_blocked(Job::Expire, Wake::ReadSlot),
+        };
+        (can_read || state.waits().runnable_count(Job::Expire) > 0)
+            && !matches!(state.store().pressure(), Pressure::Leases)
     }
 
-    /// Catches up with a queue after any change that scheduled it for dispatch. Reads no messages.
-    pub(crate) fn on_queue_changed(&mut self, state: &State, now: Timestamp, id: QueueId) {
-        if let Some(queue) = state.engine().queue(id).filter(|queue| queue.may_expire()) {
-            let new = || QueueExpiry { scan: Scan::new(queue, now), timer: None, is_awaiting_read: false };
-            self.queues.entry(id).or_insert_with(new).scan.on_queue_changed(queue, now);
+    /// Continues the sweeps that have work, one window at a time.
+    ///
+    /// # Errors
+    /// If a page is missing from the disk.
+    pub(crate) fn run(&mut self, state: &mut State, batch: &mut Batch) -> Result<(), Stopped> {
+        if !self.has_work(state) {
+            return Ok(());
         }
-        self.update_timer(state, id);
-    }
-
-    /// Sets a queue's timer, or drops its state if nothing in it can expire.
-    fn update_timer(&mut self, state: &State, id: QueueId) {
-        let Some(entry) = self.queues.get_mut(&id) else { return };
-        let queue = state.engine().queue(id).filter(|queue| queue.may_expire());
-        // A queue that is paused at `DEAD_MAX` is scheduled again once some of its dead messages are gone.
-        let can_scan = |queue: &&Queue| expiry_limit(queue) > 0 && self.reading != Some(id);
-        let next = queue.filter(can_scan).and_then(|queue| entry.scan.next_work(queue));
-        let next = next.filter(|_| !entry.is_awaiting_read);
-        let previous = std::mem::replace(&mut entry.timer, next);
-        if previous != next {
-            previous.map(|at| self.timers.remove(&(at, id)));
-            self.timers.extend(next.map(|at| (at, id)));
+        self.continue_read(state, batch)?;
+        if self.read.is_none() {
+            state.waits_mut().wake_one(Job::Expire, Wake::ReadSlot);
         }
-        if queue.is_none() {
-            self.queues.remove(&id);
-        }
-    }
-
-    /// Continues the scans that have work, one window at a time.
-    pub(crate) fn expire_due(&mut self, state: &mut State, batch: &mut Batch) {
         let mut examined = 0;
-        while self.next_expiry(state).is_some_and(|at| at <= batch.now)
-            && examined < EXAMINED_MAX
+        while examined < EXAMINED_MAX
             && batch.has_budget()
             && batch.bytes() < state.settings().entry_bytes
+            && let Some(id) = state.waits_mut().next_runnable(Job::Expire)
         {
-            let awaiting = if self.reading.is_none() { self.awaiting_read.pop_front() } else { None };
-            let Some(id) = awaiting.or_else(|| self.timers.first().map(|&(_, id)| id)) else { break };
-            examined += WINDOW_COST + self.scan_next_window(state, batch, id);
-            self.update_timer(state, id);
+            examined += WINDOW_COST + self.sweep(state, batch, id);
         }
+        Ok(())
     }
 
-    /// Examines a queue's next window, or requests its read. Returns the number of messages that it looked
-    /// at.
-    fn scan_next_window(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) -> usize {
-        let Some((entry, queue)) = self.queues.get_mut(&id).zip(state.engine().queue(id)) else { return 0 };
-        entry.is_awaiting_read = false;
-        let mut examined = queue.page_count() / PAGES_PER_MESSAGE;
-        let read = if let Some(sweep) = entry.scan.sweep() {
-            let pages = sweep.next_pages(queue);
-            if pages.is_empty() {
-                entry.scan.finish_sweep(queue, batch.now);
-                return examined;
-            }
-            DiskRead::OperationPages { operation: Operation::Expiry, queue: id, pages }
-        } else {
-            let Some(range) = entry.scan.next_range(queue, batch.now) else { return examined };
-            let window = Window::plan(state.store(), queue, range, state.settings().read_ahead_bytes);
-            examined += window.message_count();
-            if !window.needs_read() {
-                self.examine(state, batch, &window);
-                return examined;
-            }
-            DiskRead::Expiry(window)
+    /// Examines a queue's next window, or starts a read. Returns the number of messages that it looked at.
+    fn sweep(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) -> usize {
+        if self.read.as_ref().is_some_and(|(reading, _)| *reading == id) {
+            return 0;
+        }
+        let Some(queue) = state.engine().queue(id).filter(|queue| queue.may_expire()) else {
+            self.queues.remove(&id);
+            state.waits_mut().set_timer(Job::Expire, id, None);
+            return 0;
         };
-        if self.reading.is_some() {
-            entry.is_awaiting_read = true;
-            self.awaiting_read.push_back(id);
-        } else {
-            entry.scan.on_read_started();
-            self.reading = Some(id);
-            batch.start_read(read);
+        let new = || QueueExpiry { sweep: Sweep::new(queue), overdue: BTreeSet::new() };
+        let entry = self.queues.entry(id).or_insert_with(new);
+        if entry.sweep.is_outdated(queue) {
+            *entry = new();
+        }
+        let range =
+            (entry.overdue.len() < OVERDUE_MAX).then(|| entry.sweep.next_range(queue, batch.now)).flatten();
+        let window =
+            range.map(|range| Window::plan(state.store(), queue, range, state.settings().read_ahead_bytes));
+        let examined = window.as_ref().map_or(0, Window::message_count);
+        match window {
+            Some(window) if !window.needs_read() => self.examine(state, batch, &window),
+            None if entry.overdue.is_empty() => {
+                let next_round = entry.sweep.next_round(queue);
+                state.waits_mut().set_timer(Job::Expire, id, next_round);
+            }
+            _ if self.read.is_some() => state.waits_mut().block(Job::Expire, id, Wake::ReadSlot),
+            Some(window) => {
+                self.read = Some((id, Read::Window(batch.read(move |reader| window.read(reader)))))
+            }
+            None => {
+                let selection = Selection::Listed { sequences: entry.overdue.clone(), among: Among::NotDead };
+                self.read = Some((id, Read::Overdue(Fetch::new(id, selection))));
+            }
         }
         examined
     }
 
-    /// Removes the overdue messages of the pages that were read for a queue's sweep.
-    pub(crate) fn on_pages_read(
-        &mut self,
-        state: &mut State,
-        batch: &mut Batch,
-        id: QueueId,
-        pages: &[PageContents],
-    ) {
-        self.reading = None;
-        // A changed TTL ends the sweep.
-        self.on_queue_changed(state, batch.now, id);
-        for page in pages {
-            let Some((entry, queue)) = self.queues.get_mut(&id).zip(state.engine().queue(id)) else { break };
-            let Some(sweep) = entry.scan.sweep() else { break };
-            let limit = expiry_limit(queue);
-            let mut overdue = 0;
-            let expired = page.page_in(state, batch, |paged| {
-                let is_overdue = sweep.contains(paged.sequence);
-                overdue += usize::from(is_overdue);
-                is_overdue && overdue <= limit
-            });
-            if !expired.is_empty() {
-                expire(state, batch, id, expired);
+    /// Removes what the read in flight has found so far.
+    fn continue_read(&mut self, state: &mut State, batch: &mut Batch) -> Result<(), Stopped> {
+        while batch.has_budget()
+            && let Some((id, mut read)) = self.read.take()
+        {
+            let entry = self.queues.get_mut(&id).zip(state.engine().queue(id));
+            let entry =
+                entry.filter(|(entry, queue)| !entry.sweep.is_outdated(queue)).map(|(entry, _)| entry);
+            match (&mut read, entry) {
+                // The queue is gone, or has another TTL.
+                (_, None) => {}
+                (Read::Window(pending), Some(_)) => match pending.take() {
+                    Some(window) => self.examine(state, batch, &window),
+                    None => {
+                        self.read = Some((id, read));
+                        break;
+                    }
+                },
+                (Read::Overdue(fetch), Some(entry)) => match fetch.step(state, batch)? {
+                    Fetched::Waiting => {
+                        self.read = Some((id, read));
+                        break;
+                    }
+                    Fetched::Messages(messages) => {
+                        expire(state, batch, id, messages);
+                        self.read = Some((id, read));
+                    }
+                    Fetched::Done => {
+                        // Something else may have paged some of them in. The next round finds those.
+                        let queue = state.engine().queue(id);
+                        let resident = |&sequence: &Sequence| queue?.delivery_state(sequence);
+                        if std::mem::take(&mut entry.overdue)
+                            .iter()
+                            .filter_map(resident)
+                            .any(|it| !it.is_dead())
+                        {
+                            entry.sweep.expect_expiry(batch.now);
+                        }
+                    }
+                },
             }
-            if overdue > limit {
-                break;
-            }
-            sweep.on_page_swept(page.id);
-            if overdue == 0 {
-                entry.scan.on_page_read_in_vain(batch.now);
-            }
+            state.waits_mut().make_runnable(Job::Expire, id);
         }
-        self.update_timer(state, id);
-    }
-
-    /// Continues the scan that requested this read.
-    pub(crate) fn on_expiry_read(
-        &mut self,
-        state: &mut State,
-        batch: &mut Batch,
-        read: Result<Window, Stopped>,
-    ) -> Result<(), Stopped> {
-        self.reading = None;
-        let window = read?;
-        self.examine(state, batch, &window);
-        self.update_timer(state, window.queue());
         Ok(())
     }
 
@@ -199,45 +179,42 @@ impl Expiry {
     fn examine(&mut self, state: &mut State, batch: &mut Batch, window: &Window) {
         let id = window.queue();
         let Some((entry, queue)) = self.queues.get_mut(&id).zip(state.engine().queue(id)) else { return };
-        // A scan that started over during the read has no use for it.
-        let Some(cutoff) = entry.scan.cutoff() else { return };
-        let tombstones = usize::try_from(state.accounts().tombstone_capacity(queue)).unwrap_or(usize::MAX);
-        let findings = window.examine(queue, cutoff, Limits { expired: expiry_limit(queue), tombstones });
-        let Findings { expired, expired_behind, passed, passed_tombstones, mut progress } = findings;
-        if !expired.is_empty() {
-            expire(state, batch, id, expired);
-        }
+        let Some(cutoff) = entry.sweep.cutoff() else { return };
+        let tombstones_max =
+            usize::try_from(state.accounts().tombstone_capacity(queue)).unwrap_or(usize::MAX);
+        let Findings { expired, expired_behind, passed, passed_tombstones, progress } =
+            window.examine(queue, cutoff, tombstones_max);
+        expire(state, batch, id, expired);
         if !expired_behind.is_empty() {
             let (removed, stall_reason) = expire_behind(state, batch, id, &expired_behind);
             if let Some((queue, stall_reason)) = state.engine().queue(id).zip(stall_reason) {
                 warn_stalled(&mut self.warnings, batch.now, queue, &stall_reason);
             }
-            let retry_at = if removed == 0 { batch.now.after(RETRY_AFTER) } else { batch.now };
-            progress.expiries.extend(expired_behind.get(removed).map(|(next, _)| (next.sequence, retry_at)));
+            if removed < expired_behind.len() {
+                entry.sweep.expect_expiry(if removed == 0 {
+                    batch.now.after(RETRY_AFTER)
+                } else {
+                    batch.now
+                });
+            }
         }
         if !passed.is_empty() {
             state.apply(batch, Command::Move { queue: id, kind: MoveKind::Ready, messages: passed });
         }
-        if !passed_tombstones.is_empty() {
-            expire(state, batch, id, passed_tombstones);
-        }
+        expire(state, batch, id, passed_tombstones);
         if let Some(queue) = state.engine().queue(id) {
-            entry.scan.record(queue, progress, batch.now);
+            entry.sweep.record(queue, &progress, batch.now);
         }
+        entry.overdue.extend(progress.overdue_paged);
+        state.waits_mut().make_runnable(Job::Expire, id);
     }
-}
-
-/// How many of a queue's messages may expire in the background right now.
-fn expiry_limit(queue: &Queue) -> usize {
-    if !queue.settings().dead_letter_expired {
-        return usize::MAX;
-    }
-    usize::try_from(DEAD_MAX.saturating_sub(queue.depth().dead)).unwrap_or(usize::MAX)
 }
 
 /// Removes or dead-letters expired messages. The untracked ones must be at the front of their sub-queue.
 pub(crate) fn expire(state: &mut State, batch: &mut Batch, queue: QueueId, candidates: Vec<MessageRef>) {
-    if let Outcome::Expired { messages } = state.apply(batch, Command::Expire { queue, candidates }) {
+    if !candidates.is_empty()
+        && let Outcome::Expired { messages } = state.apply(batch, Command::Expire { queue, candidates })
+    {
         count_expired(state, batch.now, queue, messages);
     }
 }
@@ -278,16 +255,4 @@ fn count_expired(state: &mut State, now: Timestamp, queue: QueueId, messages: u6
     if state.engine().queue(queue).is_some_and(|queue| !queue.settings().dead_letter_expired) {
         state.record_removal(now, queue, RemovalReason::Expired, messages);
     }
-}
-
-/// When a message's TTL ends. `None` if it has none.
-fn expires_at(queue: &Queue, message: &StoredMessage) -> Option<Timestamp> {
-    let may_have_ttl = message.sequence < queue.record().message_ttl_end;
-    let own_ttl = may_have_ttl.then(|| message.content.envelope()?.time_to_live).flatten();
-    queue.settings().expires_at(message.published_at, own_ttl)
-}
-
-/// Whether a message's TTL has ended.
-pub(crate) fn is_expired(queue: &Queue, message: &StoredMessage, now: Timestamp) -> bool {
-    expires_at(queue, message).is_some_and(|at| at <= now)
 }

@@ -1,4 +1,4 @@
-//! One bounded piece of the expiry scan: the messages of a range of sequences, in every state and sub-queue.
+//! One bounded piece of the expiry sweep: the messages of a range of sequences, in every state and sub-queue.
 //!
 //! The broker task plans a [`Window`] from what is in memory, a blocking thread adds what is only on disk,
 //! and the task then examines it against the queue's current state.
@@ -8,7 +8,7 @@
 //! sub-queue has gaps, and moving the cursor past a live message would lose it. So a window finds out whether
 //! each sub-queue has a message before it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bbq_engine::Queue;
@@ -18,11 +18,9 @@ use bbq_types::{
     Timestamp,
 };
 
-use super::expires_at;
-
 /// The maximum number of sequences in a window.
-pub(super) const WINDOW_SEQUENCES: u64 = 512;
-/// When an expired message is tried again that there was no room to remove.
+const WINDOW_SEQUENCES: u64 = 512;
+/// When an expired message is tried again that was leased, or that there was no room to remove.
 pub(super) const RETRY_AFTER: Duration = Duration::seconds(1);
 /// The number of tombstones from which the cursor may pass live messages to reach them.
 const TOMBSTONES_MIN: u64 = 1024;
@@ -31,7 +29,7 @@ const TOMBSTONES_PER_TRACKED: u64 = 8;
 
 /// The messages of a queue in a range of sequences.
 #[derive(Debug)]
-pub(crate) struct Window {
+pub(super) struct Window {
     queue: QueueId,
     range: Range<Sequence>,
     /// In sequence order once the window is complete. Those from disk may have left the queue.
@@ -44,15 +42,6 @@ pub(crate) struct Window {
     maybe_at_front: Vec<(Priority, Range<Sequence>)>,
     /// The approximate number of bytes to read at most.
     bytes_max: usize,
-}
-
-/// How much one window may remove.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Limits {
-    /// The length of [`Findings::expired`]. The window ends early at this limit.
-    pub(super) expired: usize,
-    /// The length of [`Findings::expired_behind`]. Further messages are tried again later.
-    pub(super) tombstones: usize,
 }
 
 /// The actions for the messages of a window, in this order.
@@ -74,9 +63,9 @@ pub(super) struct Progress {
     /// The sequences that were examined.
     pub(super) range: Range<Sequence>,
     /// When to look again at the messages that stay.
-    pub(super) expiries: Vec<(Sequence, Timestamp)>,
-    /// A message that has expired but is leased, if there is any.
-    pub(super) overdue_lease: Option<Sequence>,
+    pub(super) earliest: Option<Timestamp>,
+    /// The number of messages that were read in vain.
+    pub(super) kept: u64,
     /// The messages that have expired, and are either paged or gone.
     pub(super) overdue_paged: Vec<Sequence>,
     /// The latest publish time in `range`.
@@ -96,22 +85,6 @@ enum Cursor {
     Behind,
 }
 
-/// A sequence at or after `from` before which the queue has no message from `from` on. `None` if it has none.
-pub(super) fn first_message_from(queue: &Queue, from: Sequence) -> Option<Sequence> {
-    let tracked = queue.tracked_from(from).next().map(|(&sequence, _)| sequence);
-    let blocked = queue.blocked_from(from).next().map(|(sequence, ..)| sequence);
-    let untracked = queue.record().sub_queues.min_cursor().map(|cursor| cursor.max(from));
-    let paged = queue.pages_overlapping(from..Sequence(u64::MAX)).map(|page| page.summary.first.max(from));
-    [tracked, blocked, untracked].into_iter().flatten().chain(paged).min()
-}
-
-/// The sub-queues that may have paged messages in `range`.
-fn paged_sub_queues(queue: &Queue, range: Range<Sequence>) -> BTreeSet<SubQueue> {
-    let mut sub_queues = BTreeSet::new();
-    sub_queues.extend(queue.pages_overlapping(range).map(|page| page.sub_queue));
-    sub_queues
-}
-
 /// Whether tracking the live messages before the tombstones takes less memory than keeping the tombstones.
 /// Without that, one message that nobody consumes would keep the tombstones of all later ones for ever.
 pub(super) fn should_pass_live_messages(queue: &Queue) -> bool {
@@ -129,9 +102,8 @@ pub(super) fn should_pass_live_messages(queue: &Queue) -> bool {
 impl Window {
     /// Plans a window at the start of `range`.
     pub(super) fn plan(store: &Store, queue: &Queue, range: Range<Sequence>, bytes_max: usize) -> Self {
-        let first = first_message_from(queue, range.start).map_or(range.end, |first| first.min(range.end));
-        // A window does not cross a multiple of its length, so that it lies in one block of the scan.
-        let end = range.end.min(first.plus(WINDOW_SEQUENCES - first.0 % WINDOW_SEQUENCES));
+        let first = queue.first_message_from(range.start).map_or(range.end, |first| first.min(range.end));
+        let end = range.end.min(first.plus(WINDOW_SEQUENCES));
         let mut window = Self {
             queue: queue.record().id,
             range: range.start..end,
@@ -151,7 +123,7 @@ impl Window {
         for (priority, _) in queue.record().sub_queues.non_empty() {
             window.add_untracked(store, queue, priority);
         }
-        for sub_queue in paged_sub_queues(queue, first..end) {
+        for sub_queue in queue.paged_sub_queues(first..end) {
             window.add_stored(store, sub_queue, first..end);
         }
         window.sort();
@@ -225,7 +197,7 @@ impl Window {
     }
 
     /// Adds what is only on disk. If that is too large, the window ends earlier. Blocks.
-    pub(crate) fn read(mut self, reader: &Reader) -> Result<Self, ReadError> {
+    pub(super) fn read(mut self, reader: &Reader) -> Result<Self, ReadError> {
         let queue = self.queue;
         let is_empty_on_disk = |sub_queue, from, until| {
             reader
@@ -253,20 +225,17 @@ impl Window {
     }
 
     /// Decides about each message that is still in `queue`. Those that expire after `cutoff` stay.
-    pub(super) fn examine(&self, queue: &Queue, cutoff: Timestamp, limits: Limits) -> Findings<'_> {
+    /// At most `tombstones_max` are removed from behind a live message.
+    pub(super) fn examine(&self, queue: &Queue, cutoff: Timestamp, tombstones_max: usize) -> Findings<'_> {
         let mut findings = Findings::default();
         findings.progress.range = self.range.clone();
         let mut cursors = [Cursor::Behind; Priority::COUNT];
         self.at_front.iter().for_each(|priority| cursors[usize::from(priority.number())] = Cursor::Here);
         let passes_live_messages = should_pass_live_messages(queue);
-        let paged_sub_queues = paged_sub_queues(queue, self.range.clone());
+        let paged_sub_queues = queue.paged_sub_queues(self.range.clone());
         for (sub_queue, message) in &self.messages {
             let sequence = message.sequence;
             let priority = sub_queue.priority();
-            if findings.expired.len() >= limits.expired {
-                findings.progress.range.end = sequence;
-                break;
-            }
             findings.progress.published_at = message.published_at;
             let candidate = MessageRef { sequence, size: message.content.size(), priority };
             let cursor = &mut cursors[usize::from(priority.number())];
@@ -302,7 +271,7 @@ impl Window {
                     check_again_at = expires_at;
                 } else {
                     *cursor = Cursor::Behind;
-                    if is_overdue && findings.expired_behind.len() < limits.tombstones {
+                    if is_overdue && findings.expired_behind.len() < tombstones_max {
                         findings.expired_behind.push((candidate, message));
                     } else if is_overdue {
                         check_again_at = Some(cutoff.after(RETRY_AFTER));
@@ -313,16 +282,31 @@ impl Window {
             } else if !state.map_or_else(|| queue.is_blocked(sequence), |state| !state.is_dead()) {
                 continue;
             } else if is_overdue && state.is_some_and(|state| state.lease().is_some()) {
-                findings.progress.overdue_lease.get_or_insert(sequence);
+                check_again_at = Some(cutoff.after(RETRY_AFTER));
             } else if is_overdue {
                 findings.expired.push(candidate);
             }
-            findings.progress.expiries.extend(check_again_at.map(|at| (sequence, at)));
-            if !is_overdue && sequence >= queue.record().message_ttl_end && queue.deleted_count() == 0 {
-                (findings.progress.range.end, findings.progress.is_rest_later) = (sequence.next(), true);
+            findings.progress.earliest = findings.progress.earliest.into_iter().chain(check_again_at).min();
+            findings.progress.is_rest_later |= !is_overdue && sequence >= queue.record().message_ttl_end;
+            if findings.progress.is_rest_later && queue.deleted_count() == 0 {
+                findings.progress.range.end = sequence.next();
                 break;
             }
         }
+        let examined = self.messages.partition_point(|(_, it)| it.sequence < findings.progress.range.end);
+        findings.progress.kept = (examined - findings.expired.len() - findings.expired_behind.len()) as u64;
         findings
     }
+}
+
+/// When a message's TTL ends. `None` if it has none.
+fn expires_at(queue: &Queue, message: &StoredMessage) -> Option<Timestamp> {
+    let may_have_ttl = message.sequence < queue.record().message_ttl_end;
+    let own_ttl = may_have_ttl.then(|| message.content.envelope()?.time_to_live).flatten();
+    queue.settings().expires_at(message.published_at, own_ttl)
+}
+
+/// Whether a message's TTL has ended.
+pub(crate) fn is_expired(queue: &Queue, message: &StoredMessage, now: Timestamp) -> bool {
+    expires_at(queue, message).is_some_and(|at| at <= now)
 }

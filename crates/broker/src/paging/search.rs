@@ -1,22 +1,22 @@
 //! Finds paged messages for a peek, without paging them in.
 //!
-//! The broker task plans a [`PageSearch`] from the records of the pages, and searches the pages that are in a
+//! The broker task plans a [`Search`] from the records of the pages, and searches the pages that are in a
 //! memtable. A blocking thread reads the others, one at a time. The bodies of their messages are on disk too,
 //! because a message is stored before its page.
 //!
-//! Invariant: the search finds every wanted message before [`PageSearch::until`] that was paged when it was
+//! Invariant: the search finds every wanted message before [`Search::until`] that was paged when it was
 //! planned, with the state that it had then.
 
 use std::collections::BTreeMap;
 
 use bbq_engine::Queue;
 use bbq_store::{ReadError, Reader, Store};
-use bbq_types::{DeliveryState, DeliveryStatus, PageEntry, PageRecord, QueueId, Sequence};
+use bbq_types::{DeliveryState, LaneKind, PageEntry, PageRecord, QueueId, Sequence};
 
 use crate::types::MessageState;
 
 /// The messages that a search is for.
-pub(super) enum Wanted {
+pub(crate) enum Wanted {
     /// The first `count` messages at or after `from`, optionally only those in `state`.
     Range { from: Sequence, state: Option<MessageState>, count: usize },
     /// The first `count` messages at or after `from` that have failed.
@@ -42,7 +42,9 @@ impl Wanted {
 
     fn includes(&self, sequence: Sequence, actual: MessageState, stored: &DeliveryState) -> bool {
         match self {
-            Self::Failed { from, .. } => sequence >= *from && stored.last_failure().is_some(),
+            Self::Failed { from, .. } => {
+                sequence >= *from && (stored.is_dead() || stored.last_failure().is_some())
+            }
             Self::Range { from, state, .. } => sequence >= *from && state.is_none_or(|state| state == actual),
             Self::Listed(sequences) => sequences.binary_search(&sequence).is_ok(),
         }
@@ -50,9 +52,9 @@ impl Wanted {
 }
 
 /// The messages found, with their states.
-pub(super) type Found = BTreeMap<Sequence, DeliveryState>;
+pub(crate) type Found = BTreeMap<Sequence, DeliveryState>;
 
-pub(super) struct PageSearch {
+pub(crate) struct Search {
     queue: QueueId,
     wanted: Wanted,
     /// The pages that remain to be read, by their lowest sequence.
@@ -60,17 +62,18 @@ pub(super) struct PageSearch {
     until: Sequence,
 }
 
-impl PageSearch {
+impl Search {
     /// Plans a search for messages before `until`. Also returns those whose pages are in memory.
-    pub(super) fn plan(store: &Store, queue: &Queue, wanted: Wanted, mut until: Sequence) -> (Self, Found) {
+    pub(crate) fn plan(store: &Store, queue: &Queue, wanted: Wanted, mut until: Sequence) -> (Self, Found) {
         let mut pages: Vec<_> = match &wanted {
             Wanted::Listed(sequences) => queue.pages_spanning(sequences).copied().collect(),
             &(Wanted::Range { from, count, .. } | Wanted::Failed { from, count }) => {
                 let (state, needs_receipts) =
                     if let Wanted::Range { state, .. } = wanted { (state, false) } else { (None, true) };
-                let pages = queue
-                    .pages_overlapping(from..until)
-                    .filter(|page| matches_in(page, state) > 0 && (page.has_receipts || !needs_receipts));
+                let pages = queue.pages_overlapping(from..until).filter(|page| {
+                    matches_in(page, state) > 0
+                        && (page.has_receipts || page.lane == LaneKind::Dead || !needs_receipts)
+                });
                 let mut pages: Vec<_> = pages.collect();
                 until = end_of_enough(&mut pages, from, state, count).map_or(until, |end| end.min(until));
                 pages.into_iter().filter(|page| page.summary.first < until).copied().collect()
@@ -87,12 +90,12 @@ impl PageSearch {
     }
 
     /// The first sequence that has not been searched completely.
-    pub(super) fn until(&self) -> Sequence {
+    pub(crate) fn until(&self) -> Sequence {
         self.until
     }
 
     /// Searches the pages that are only on disk. Blocks.
-    pub(super) fn read(&mut self, reader: &Reader) -> Result<Found, ReadError> {
+    pub(crate) fn read(&mut self, reader: &Reader) -> Result<Found, ReadError> {
         let mut found = Found::new();
         for page in std::mem::take(&mut self.cold) {
             if page.summary.first >= self.until {
@@ -109,16 +112,9 @@ impl PageSearch {
 
     /// Adds the wanted messages of a page to `found`, which keeps only as many as are wanted.
     fn collect(&mut self, page: &PageRecord, entries: &[PageEntry], found: &mut Found) {
-        for (index, PageEntry { sequence, state }) in (0..page.len).zip(entries) {
-            let (actual, status) = match index < page.summary.ready_end {
-                true => (MessageState::Ready, &DeliveryStatus::Ready),
-                false => (MessageState::of(state), &state.status),
-            };
-            if *sequence < self.until
-                && page.live.contains(index)
-                && self.wanted.includes(*sequence, actual, state)
-            {
-                found.insert(*sequence, DeliveryState { status: status.clone(), ..state.clone() });
+        for (_, PageEntry { sequence, state }) in page.live_entries(entries) {
+            if sequence < self.until && self.wanted.includes(sequence, MessageState::of(&state), &state) {
+                found.insert(sequence, state);
                 if found.len() > self.wanted.count()
                     && let Some((surplus, _)) = found.pop_last()
                 {
@@ -129,14 +125,16 @@ impl PageSearch {
     }
 }
 
-/// An upper bound on the number of a page's messages that are in `state`.
+/// The number of a page's messages that are in `state`.
 fn matches_in(page: &PageRecord, state: Option<MessageState>) -> u64 {
+    let is_dead = page.lane == LaneKind::Dead;
     match state {
         None => page.live.count(),
-        Some(MessageState::Ready) => page.ready_count(),
-        Some(MessageState::Scheduled) => page.delayed_count(),
-        Some(MessageState::Retrying) if page.has_receipts => page.delayed_count(),
-        Some(MessageState::Retrying | MessageState::Leased | MessageState::Blocked | MessageState::Dead) => 0,
+        Some(MessageState::Ready) if !is_dead => page.ready_count(),
+        Some(MessageState::Dead) if is_dead => page.ready_count(),
+        Some(MessageState::Scheduled) if !page.is_retry => page.delayed_count(),
+        Some(MessageState::Retrying) if page.is_retry => page.delayed_count(),
+        Some(_) => 0,
     }
 }
 

@@ -1,0 +1,56 @@
+//! Why a queue delivers nothing more. Every dispatch ends with one of these reasons, and `explain` prints it.
+
+use bbq_engine::Throttle;
+
+use crate::waits::Wake;
+
+/// What ended a dispatch pass. Where several lanes wait for different reasons, the last variant among them wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Blocked {
+    NoneReady,
+    /// The ready messages wait for earlier ones of their ordering group.
+    Order,
+    /// The ready messages are suspects, and every consumer with credit holds one.
+    Suspects,
+    /// The fairness keys of the ready messages are at `max_in_flight_per_key`.
+    KeyLimit,
+    /// A BY_KEY queue has no memory to look past further busy or failing keys.
+    LookAhead,
+    /// Messages must be set aside, and the pager has to make room for them.
+    Pager,
+    /// The next messages are being read from disk.
+    Disk,
+    NoConsumer,
+    Paused,
+    /// No consumer that may get the next message has credit for it.
+    NoCredit,
+    /// The rate limit or the circuit breaker allows no lease now.
+    Throttled(Throttle),
+    /// The queue's namespace has used up its memory for leases.
+    LeaseMemory,
+    /// The memtable has no room for leases.
+    Checkpoint,
+    /// The pass or the log entry is full. The queue continues in its next turn.
+    Budget,
+}
+
+impl Blocked {
+    /// What ends the wait, apart from a change to the queue or its consumers, a finished read or a timer.
+    pub(super) fn wake(self) -> Option<Wake> {
+        match self {
+            Self::LookAhead | Self::LeaseMemory => Some(Wake::Memory),
+            Self::Pager => Some(Wake::Pager),
+            Self::Checkpoint => Some(Wake::Checkpoint),
+            Self::NoneReady
+            | Self::Order
+            | Self::Suspects
+            | Self::KeyLimit
+            | Self::Disk
+            | Self::NoConsumer
+            | Self::Paused
+            | Self::NoCredit
+            | Self::Throttled(_)
+            | Self::Budget => None,
+        }
+    }
+}

@@ -1,0 +1,457 @@
+//! A dispatch *pass*: one walk over a queue's lanes that assigns ready messages to consumers, and ends with
+//! the reason why it could assign no more.
+//!
+//! Higher priorities go first. Within a priority, the common lane and the key lanes take turns, one message
+//! each, and suspects go before or after them, in turns. A message that cannot be delivered for a reason of its own is *set aside*, so
+//! that it holds up no other: behind its ordering key, in the lane of its fairness key, or with the suspects.
+//!
+//! Invariants:
+//! - A pass changes nothing but the consumers' credit, and never waits for the disk.
+//! - It sets a message aside only while a consumer has credit that later messages could use.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::ops::ControlFlow::{self, Break, Continue};
+
+use bbq_engine::Eligibility;
+use bbq_types::{
+    Epoch, FairnessKey, Lane, LaneKind, LeaseCandidate, LeaseOwnerId, MessageRef, OrderingKey, Priority,
+    Sequence, StoredMessage, SubQueue,
+};
+
+use super::blocked::Blocked;
+use super::buffer::{FOLLOWERS_MAX, Need};
+use super::lane::{Found, LaneReader, Next, Sources};
+use super::ring::ConsumerRing;
+use super::selector::ConsumerSelector;
+use crate::accounts::Capacity;
+use crate::maintenance::expiry::is_expired;
+
+/// The maximum number of messages that one pass handles, which bounds the size of an entry.
+const PASS_MESSAGES_MAX: usize = 2048;
+/// The most lanes, or heads of ordering keys, that a pass goes past because they are on disk.
+const ON_DISK_MAX: usize = 256;
+
+/// What a pass has decided. The caller applies it as an `Expire` command followed by a `Lease` command.
+#[derive(Default)]
+pub(super) struct Plan {
+    /// Expired messages and tombstones.
+    pub(super) expired: Vec<MessageRef>,
+    /// The distinct consumers that were assigned messages.
+    pub(super) owners: Vec<LeaseOwnerId>,
+    /// The messages to lease or set aside, in delivery order, each with an index into `owners`.
+    pub(super) candidates: Vec<LeaseCandidate>,
+    /// The body of each candidate.
+    pub(super) messages: Vec<(SubQueue, StoredMessage)>,
+    /// The bodies that the pass has missed.
+    pub(super) needs: BTreeSet<Need>,
+    /// The lanes with paged messages that the pass has reached.
+    pub(super) paged_lanes: Vec<Lane>,
+}
+
+impl Plan {
+    pub(super) fn is_empty(&self) -> bool {
+        self.candidates.is_empty() && self.expired.is_empty()
+    }
+}
+
+/// The memory that a pass may use.
+#[derive(Clone, Copy)]
+pub(super) struct Room {
+    pub(super) capacity: Capacity,
+    /// Whether no more messages may become pageable for now.
+    pub(super) is_pager_behind: bool,
+}
+
+/// What became of the next message of a lane.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Leased,
+    /// It was removed, set aside or left behind, and the lane goes on.
+    Passed,
+    /// The lane has nothing more for this pass.
+    LaneEnded,
+}
+
+/// `Break` ends the whole pass.
+type Flow<T = ()> = ControlFlow<Blocked, T>;
+
+struct Pass<'a> {
+    sources: Sources<'a>,
+    ring: &'a mut ConsumerRing,
+    selector: ConsumerSelector,
+    epoch: Epoch,
+    /// Counts down.
+    room: Room,
+    may_expire: bool,
+    fifo_barrier: Option<Sequence>,
+    plan: Plan,
+    /// The index of each consumer in `Plan::owners`.
+    owner_indexes: HashMap<LeaseOwnerId, u32>,
+    /// The leases of each fairness key so far, if the queue limits them.
+    leases_by_key: HashMap<FairnessKey, u32>,
+    /// For each ordering key so far, the consumer that may get its next message, if any may.
+    owner_by_key: HashMap<OrderingKey, Option<LeaseOwnerId>>,
+    /// The most important reason for which a lane has ended early.
+    stalled: Blocked,
+    skipped_tombstones: usize,
+    on_disk: usize,
+}
+
+/// Plans one pass, and charges the consumers' credit for it.
+pub(super) fn plan_pass(
+    sources: Sources<'_>,
+    ring: &mut ConsumerRing,
+    epoch: Epoch,
+    room: Room,
+) -> (Plan, Blocked) {
+    let queue = sources.queue;
+    let mut pass = Pass {
+        sources,
+        ring,
+        selector: ConsumerSelector::throttled(queue, epoch, sources.now),
+        epoch,
+        room,
+        may_expire: queue.may_expire(),
+        fifo_barrier: queue.fifo_barrier(),
+        plan: Plan::default(),
+        owner_indexes: HashMap::new(),
+        leases_by_key: HashMap::new(),
+        owner_by_key: HashMap::new(),
+        stalled: Blocked::NoneReady,
+        skipped_tombstones: 0,
+        on_disk: 0,
+    };
+    let flow = queue.ready_priorities().try_for_each(|priority| pass.serve_priority(priority));
+    let blocked = flow.break_value().unwrap_or(pass.stalled);
+    (pass.plan, blocked)
+}
+
+impl<'a> Pass<'a> {
+    fn serve_priority(&mut self, priority: Priority) -> Flow {
+        let queue = self.sources.queue;
+        self.check_room()?;
+        if queue.is_turn_of_suspects() {
+            self.serve_suspects(priority)?;
+            self.serve_others(priority)?;
+        } else {
+            self.serve_others(priority)?;
+            self.serve_suspects(priority)?;
+        }
+        if queue.settings().max_in_flight_per_key.is_some() && queue.has_tracked_ready(priority) {
+            // The lanes of keys at their limit get no turn, so nothing above has met them.
+            self.stall(Blocked::KeyLimit);
+        }
+        // A lower priority must not overtake messages that are merely on their way.
+        if self.stalled >= Blocked::Pager { Break(self.stalled) } else { Continue(()) }
+    }
+
+    fn serve_suspects(&mut self, priority: Priority) -> Flow {
+        if self.sources.queue.has_tracked_ready(priority) {
+            let mut suspects = self.open(Lane { priority, kind: LaneKind::Suspects });
+            while self.step(&mut suspects)? != Step::LaneEnded {}
+        }
+        Continue(())
+    }
+
+    fn serve_others(&mut self, priority: Priority) -> Flow {
+        let queue = self.sources.queue;
+        let mut common = Some(self.open(Lane { priority, kind: LaneKind::Common }));
+        let mut first_round = queue.key_lanes_in_turn(priority).peekable();
+        let mut later_rounds = VecDeque::new();
+        let mut is_turn_of_keys = queue.is_turn_of_key_lanes();
+        loop {
+            let has_key_lanes = first_round.peek().is_some() || !later_rounds.is_empty();
+            if let Some(reader) = common.as_mut().filter(|_| !is_turn_of_keys || !has_key_lanes) {
+                match self.step(reader)? {
+                    Step::Leased => is_turn_of_keys = true,
+                    Step::Passed => {}
+                    Step::LaneEnded => common = None,
+                }
+                continue;
+            }
+            self.check_room()?;
+            let reader = first_round.next().map(|lane| self.open(lane)).or_else(|| later_rounds.pop_front());
+            let Some(mut reader) = reader else { return Continue(()) };
+            let step = self.step(&mut reader)?;
+            is_turn_of_keys &= step != Step::Leased;
+            if step != Step::LaneEnded {
+                later_rounds.push_back(reader);
+            }
+        }
+    }
+
+    fn open(&mut self, lane: Lane) -> LaneReader<'a> {
+        let reader = LaneReader::new(self.sources, lane);
+        self.plan.paged_lanes.extend(reader.paged.map(|_| lane));
+        reader
+    }
+
+    /// Ends the pass unless one more message can be leased.
+    fn check_room(&self) -> Flow {
+        if !self.selector.has_credit(self.ring) {
+            return Break(self.why_no_consumer());
+        }
+        if self.room.capacity.leases == 0 && !self.sources.queue.at_most_once() {
+            return Break(Blocked::LeaseMemory);
+        }
+        if self.plan.candidates.len() + self.plan.expired.len() + self.skipped_tombstones >= PASS_MESSAGES_MAX
+        {
+            return Break(Blocked::Budget);
+        }
+        if self.on_disk >= ON_DISK_MAX { Break(Blocked::Disk) } else { Continue(()) }
+    }
+
+    fn why_no_consumer(&self) -> Blocked {
+        let Sources { queue, now, .. } = self.sources;
+        if queue.settings().paused {
+            Blocked::Paused
+        } else if let Some(throttle) = queue.throttle(now) {
+            Blocked::Throttled(throttle)
+        } else if queue.eligibility() != Eligibility::Anyone {
+            Blocked::Order
+        } else {
+            Blocked::NoCredit
+        }
+    }
+
+    fn stall(&mut self, reason: Blocked) -> Step {
+        self.stalled = self.stalled.max(reason);
+        Step::LaneEnded
+    }
+
+    fn wait_for_disk(&mut self, need: Option<Need>) -> Step {
+        self.plan.needs.extend(need);
+        self.on_disk += 1;
+        self.stall(Blocked::Disk)
+    }
+
+    /// Deals with the next message of a lane.
+    fn step(&mut self, reader: &mut LaneReader<'a>) -> Flow<Step> {
+        let queue = self.sources.queue;
+        let lane = reader.lane;
+        if matches!(lane.kind, LaneKind::Key(key) if !self.has_key_credit(key)) {
+            return Continue(self.stall(Blocked::KeyLimit));
+        }
+        let next = reader.next();
+        if matches!(next, Next::End) {
+            return Continue(Step::LaneEnded);
+        }
+        self.check_room()?;
+        if lane.kind == LaneKind::Suspects && !self.selector.can_assign_suspect(self.ring, 0) {
+            return Continue(self.stall(Blocked::Suspects));
+        }
+        let found = match next {
+            Next::Message(found) => found,
+            Next::TrackedOnDisk => {
+                let step = self.wait_for_disk(Some(Need::Tracked(lane.priority)));
+                // Ordering keys are independent of each other, so the next one need not wait.
+                return Continue(if queue.is_by_key() { Step::Passed } else { step });
+            }
+            Next::UntrackedOnDisk => {
+                return Continue(self.wait_for_disk(Some(Need::Untracked(lane.priority))));
+            }
+            Next::Paged | Next::End => return Continue(self.wait_for_disk(None)),
+        };
+
+        let sequence = found.message.sequence;
+        if self.fifo_barrier.is_some_and(|barrier| sequence >= barrier) {
+            return Break(Blocked::Order);
+        }
+        let is_tombstone = found.is_untracked && queue.is_deleted(lane.priority, sequence);
+        if is_tombstone && !self.plan.candidates.is_empty() {
+            // The engine skips it when it takes the next message.
+            self.skipped_tombstones += 1;
+            return Continue(Step::Passed);
+        }
+        if is_tombstone || self.has_expired(&found.message) {
+            return self.expire(&found);
+        }
+        if queue.is_by_key() && found.is_untracked && self.room.capacity.look_ahead == 0 {
+            // The message may have to be blocked, or fail and wait as a retry. Both need room in the look-ahead.
+            reader.skip_untracked();
+            self.stall(Blocked::LookAhead);
+            return Continue(Step::Passed);
+        }
+        match (queue.is_by_key(), found.is_untracked) {
+            (true, true) => self.offer_by_key(found),
+            (true, false) => self.offer_head(lane, found),
+            (false, _) => self.offer(lane, found),
+        }
+    }
+
+    fn has_expired(&self, message: &StoredMessage) -> bool {
+        self.may_expire && is_expired(self.sources.queue, message, self.sources.now)
+    }
+
+    fn expire(&mut self, Found { sub_queue, message, .. }: &Found) -> Flow<Step> {
+        if !self.plan.candidates.is_empty() {
+            // The engine removes untracked messages only at the cursor, so the candidates must go first.
+            return Break(Blocked::Budget);
+        }
+        let sequence = message.sequence;
+        self.plan.expired.push(MessageRef {
+            sequence,
+            size: message.content.size(),
+            priority: sub_queue.priority(),
+        });
+        // The next pass finds the new head of the message's ordering key.
+        self.owner_by_key.extend(self.sources.queue.key_of(sequence).map(|key| (key, None)));
+        Continue(Step::Passed)
+    }
+
+    fn has_key_credit(&self, key: FairnessKey) -> bool {
+        let queue = self.sources.queue;
+        queue.settings().max_in_flight_per_key.is_none()
+            || queue.key_credit(key) > self.leases_by_key.get(&key).copied().unwrap_or(0)
+    }
+
+    /// Chooses a consumer for a message that any eligible consumer may get.
+    fn assign(&mut self, found: &Found) -> Option<LeaseOwnerId> {
+        let queue = self.sources.queue;
+        let sequence = found.message.sequence;
+        let size = found.message.content.size();
+        if found.is_untracked {
+            self.selector.assign(self.ring, size, None)
+        } else if queue.is_suspect(sequence) {
+            self.selector.assign_suspect(self.ring, sequence, size)
+        } else {
+            self.selector.assign(self.ring, size, queue.last_failed_by(sequence))
+        }
+    }
+
+    /// Leases or sets aside a message of an unordered or FIFO queue.
+    fn offer(&mut self, lane: Lane, found: Found) -> Flow<Step> {
+        let queue = self.sources.queue;
+        let key = found.message.content.fairness_key().filter(|_| !queue.is_ordered());
+        if let Some(key) = key.filter(|&key| !self.has_key_credit(key)) {
+            if !queue.may_set_aside(lane.priority, key) {
+                return Continue(self.stall(Blocked::KeyLimit));
+            }
+            if self.room.is_pager_behind {
+                return Continue(self.stall(Blocked::Pager));
+            }
+            self.add(None, Keys::Fairness(Some(key)), found);
+            return Continue(Step::Passed);
+        }
+        let Some(lease_owner) = self.assign(&found) else {
+            return match lane.kind {
+                _ if !queue.is_suspect(found.message.sequence) => Break(self.why_no_consumer()),
+                LaneKind::Key(_) => {
+                    self.add(None, Keys::Fairness(None), found);
+                    Continue(Step::Passed)
+                }
+                _ => Continue(self.stall(Blocked::Suspects)),
+            };
+        };
+        if let Some(key) = key.filter(|_| queue.settings().max_in_flight_per_key.is_some()) {
+            *self.leases_by_key.entry(key).or_default() += 1;
+        }
+        self.add(Some(lease_owner), Keys::Fairness(key), found);
+        Continue(Step::Leased)
+    }
+
+    /// Leases the head of an ordering key, together with the messages that are queued behind it.
+    fn offer_head(&mut self, lane: Lane, found: Found) -> Flow<Step> {
+        let head = found.message.sequence;
+        let is_suspect = lane.kind == LaneKind::Suspects;
+        let Some(lease_owner) = self.assign(&found) else {
+            return if is_suspect {
+                Continue(self.stall(Blocked::Suspects))
+            } else {
+                Break(self.why_no_consumer())
+            };
+        };
+        let key = self.sources.queue.key_of(head);
+        self.add(Some(lease_owner), Keys::Ordering(key), found);
+        if let Some(key) = key {
+            let holds_all = !is_suspect && self.assign_followers(lease_owner, key, head);
+            self.owner_by_key.insert(key, holds_all.then_some(lease_owner));
+        }
+        Continue(Step::Leased)
+    }
+
+    /// Assigns the messages behind `head` to the same consumer. Returns whether all of them were assigned.
+    fn assign_followers(&mut self, lease_owner: LeaseOwnerId, key: OrderingKey, head: Sequence) -> bool {
+        // A stream gets requeued messages as their turn comes. A Receive call would need one poll for each.
+        let with_requeued = self.ring.is_polling(lease_owner);
+        let (followers, has_more) = self.sources.queue.followers(head, FOLLOWERS_MAX, with_requeued);
+        for follower in followers {
+            let found = self.sources.find_tracked(follower).filter(|found| !self.has_expired(&found.message));
+            let Some(found) = found.filter(|_| self.check_room().is_continue()) else { return false };
+            if !self.selector.assign_to(self.ring, lease_owner, found.message.content.size()) {
+                return false;
+            }
+            self.add(Some(lease_owner), Keys::Ordering(Some(key)), found);
+        }
+        !has_more
+    }
+
+    /// Leases an untracked message of a BY_KEY queue, or blocks it if its key is busy.
+    fn offer_by_key(&mut self, found: Found) -> Flow<Step> {
+        let queue = self.sources.queue;
+        let key = found.message.content.envelope().and_then(|envelope| envelope.key);
+        let eligibility = key.map_or(Eligibility::Anyone, |key| match self.owner_by_key.get(&key) {
+            // Without leases, a key does not stay busy.
+            Some(Some(_)) if queue.at_most_once() => Eligibility::Anyone,
+            Some(Some(lease_owner)) => Eligibility::Only(self.epoch, *lease_owner),
+            Some(None) => Eligibility::Nobody,
+            None => queue.key_eligibility(key, found.message.sequence),
+        });
+        let lease_owner = match eligibility {
+            Eligibility::Anyone => match self.assign(&found) {
+                None => return Break(self.why_no_consumer()),
+                lease_owner => lease_owner,
+            },
+            Eligibility::Only(epoch, lease_owner) => {
+                let size = found.message.content.size();
+                (epoch == self.epoch && self.selector.assign_to(self.ring, lease_owner, size))
+                    .then_some(lease_owner)
+            }
+            Eligibility::Nobody => None,
+        };
+        if lease_owner.is_none() && queue.at_most_once() {
+            return Break(Blocked::Order);
+        }
+        self.room.capacity.look_ahead -= u64::from(lease_owner.is_none());
+        self.owner_by_key.extend(key.map(|key| (key, lease_owner)));
+        self.add(lease_owner, Keys::Ordering(key), found);
+        Continue(if lease_owner.is_some() { Step::Leased } else { Step::Passed })
+    }
+
+    /// Adds a message for a consumer or, given `None`, sets it aside.
+    fn add(
+        &mut self,
+        lease_owner: Option<LeaseOwnerId>,
+        keys: Keys,
+        Found { sub_queue, message, .. }: Found,
+    ) {
+        let owners = &mut self.plan.owners;
+        let terms_index = lease_owner.map(|lease_owner| {
+            self.room.capacity.leases = self.room.capacity.leases.saturating_sub(1);
+            *self.owner_indexes.entry(lease_owner).or_insert_with(|| {
+                owners.push(lease_owner);
+                u32::try_from(owners.len() - 1).expect("a pass has a bounded number of consumers")
+            })
+        });
+        let (key, fairness_key) = match keys {
+            Keys::Ordering(key) => (key, None),
+            Keys::Fairness(key) => (None, key),
+        };
+        self.plan.candidates.push(LeaseCandidate {
+            sequence: message.sequence,
+            size: message.content.size(),
+            terms_index,
+            priority: sub_queue.priority(),
+            key,
+            fairness_key,
+        });
+        self.plan.messages.push((sub_queue, message));
+    }
+}
+
+/// The key of a [`LeaseCandidate`].
+#[derive(Clone, Copy)]
+enum Keys {
+    Ordering(Option<OrderingKey>),
+    Fairness(Option<FairnessKey>),
+}

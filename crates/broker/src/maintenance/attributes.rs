@@ -1,0 +1,184 @@
+//! Rewrites the attributes of an encoded message for a move to another queue, without decoding the rest.
+
+use std::ops::Range;
+
+use bbq_types::{Attributes, Content, Envelope, QueueName, StoredMessage};
+use prost::Message as _;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
+
+/// The prefix of the attributes that the server adds to a dead letter.
+pub(crate) const ATTRIBUTE_PREFIX: &str = "bbq-dead-letter-";
+
+/// Prepares a message for another queue: replaces its dead-letter attributes with `attributes`, and reduces
+/// its envelope to its keys and the first publish time.
+pub(crate) fn content_for_move(message: &StoredMessage, attributes: Attributes) -> Content {
+    let Envelope { key, fairness_key, .. } = message.content.envelope().unwrap_or_default();
+    let envelope = Envelope {
+        key,
+        fairness_key,
+        first_published_at: Some(message.first_published_at()),
+        ..Envelope::default()
+    };
+    Content::new(&envelope, &replace_attributes(&message.content.message(), ATTRIBUTE_PREFIX, attributes))
+}
+
+/// The value of the attribute `bbq-dead-letter-KEY`.
+pub fn dead_letter_attribute(content: &Content, key: &str) -> Option<String> {
+    attribute_value(&content.message(), &format!("{ATTRIBUTE_PREFIX}{key}"))
+}
+
+/// The queue in which a dead letter died; `None` for other messages.
+pub fn dead_letter_source(content: &Content) -> Option<QueueName> {
+    dead_letter_attribute(content, "queue")?.parse().ok()
+}
+
+// Field numbers of `bbq.v1.Message`.
+const ATTRIBUTES_FIELD: u32 = 2;
+const DELAY_FIELD: u32 = 5;
+const TIME_TO_LIVE_FIELD: u32 = 6;
+
+/// A `bbq.v1.Message` with only its attributes.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct AttributesOnly {
+    #[prost(btree_map = "string, string", tag = "2")]
+    pub(crate) attributes: Attributes,
+}
+
+/// Replaces the attributes whose keys start with `prefix` by `attributes`, and removes the delay and the TTL,
+/// which must not apply a second time. All other fields are copied without being decoded.
+pub(crate) fn replace_attributes(message: &[u8], prefix: &str, attributes: Attributes) -> Vec<u8> {
+    let mut out = Vec::with_capacity(message.len() + 128);
+    for (number, range) in split_fields(message) {
+        let field = &message[range];
+        let is_removed = match number {
+            DELAY_FIELD | TIME_TO_LIVE_FIELD => true,
+            ATTRIBUTES_FIELD => decode_attribute(field).is_some_and(|(key, _)| key.starts_with(prefix)),
+            _ => false,
+        };
+        if !is_removed {
+            out.extend_from_slice(field);
+        }
+    }
+    out.extend_from_slice(&AttributesOnly { attributes }.encode_to_vec());
+    out
+}
+
+/// Looks up an attribute in an encoded message. As in any protobuf map, the last duplicate wins.
+pub fn attribute_value(message: &[u8], key: &str) -> Option<String> {
+    let attributes = split_fields(message).filter(|(number, _)| *number == ATTRIBUTES_FIELD);
+    let mut entries = attributes.filter_map(|(_, range)| decode_attribute(&message[range]));
+    entries.by_ref().filter(|(entry_key, _)| entry_key == key).last().map(|(_, value)| value)
+}
+
+/// Decodes one map entry.
+fn decode_attribute(field: &[u8]) -> Option<(String, String)> {
+    AttributesOnly::decode(field).ok()?.attributes.pop_first()
+}
+
+/// Yields each field's number and byte range. A malformed remainder is yielded as one field with number 0.
+fn split_fields(message: &[u8]) -> impl Iterator<Item = (u32, Range<usize>)> {
+    let mut rest = message;
+    std::iter::from_fn(move || {
+        let start = message.len() - rest.len();
+        if rest.is_empty() {
+            return None;
+        }
+        let number = skip_next_field(&mut rest).unwrap_or_else(|_| {
+            rest = &[];
+            0
+        });
+        Some((number, start..message.len() - rest.len()))
+    })
+}
+
+/// Skips one field and returns its number.
+fn skip_next_field(rest: &mut &[u8]) -> Result<u32, prost::DecodeError> {
+    let (number, wire_type) = decode_key(rest)?;
+    skip_field(wire_type, number, rest, DecodeContext::default())?;
+    Ok(number)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Clone, PartialEq, prost::Message)]
+    struct TestMessage {
+        #[prost(bytes = "vec", tag = "1")]
+        body: Vec<u8>,
+        #[prost(btree_map = "string, string", tag = "2")]
+        attributes: Attributes,
+        #[prost(message, optional, tag = "5")]
+        delay: Option<prost_types::Duration>,
+        #[prost(message, optional, tag = "6")]
+        time_to_live: Option<prost_types::Duration>,
+        #[prost(fixed64, tag = "9")]
+        number: u64,
+        #[prost(fixed32, tag = "10")]
+        half: u32,
+        #[prost(uint64, tag = "300")]
+        last: u64,
+    }
+
+    fn pairs(pairs: &[(&str, &str)]) -> Attributes {
+        pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect()
+    }
+
+    fn test_message(attributes: &[(&str, &str)]) -> TestMessage {
+        let attributes = pairs(attributes);
+        TestMessage {
+            body: vec![0x12; 300],
+            attributes,
+            number: 7,
+            half: 8,
+            last: 300,
+            ..TestMessage::default()
+        }
+    }
+
+    #[test]
+    fn attributes_are_added_replaced_and_removed() {
+        let long_value = "ä".repeat(512);
+        let added = replace_attributes(
+            &test_message(&[("kind", "a")]).encode_to_vec(),
+            "bbq-",
+            pairs(&[("bbq-x", &long_value)]),
+        );
+        assert_eq!(
+            TestMessage::decode(&added[..]).unwrap(),
+            test_message(&[("bbq-x", &long_value), ("kind", "a")])
+        );
+        assert_eq!(attribute_value(&added, "bbq-x"), Some(long_value));
+        assert_eq!(
+            (attribute_value(&added, "kind").as_deref(), attribute_value(&added, "bbq-")),
+            (Some("a"), None)
+        );
+        let replaced = replace_attributes(&added, "bbq-", pairs(&[("bbq-x", "2"), ("bbq-y", "")]));
+        assert_eq!(
+            TestMessage::decode(&replaced[..]).unwrap(),
+            test_message(&[("bbq-x", "2"), ("bbq-y", ""), ("kind", "a")])
+        );
+        let removed = replace_attributes(&replaced, "bbq-", Attributes::new());
+        assert_eq!(TestMessage::decode(&removed[..]).unwrap(), test_message(&[("kind", "a")]));
+    }
+
+    #[test]
+    fn the_delay_and_ttl_are_removed() {
+        let time = Some(prost_types::Duration { seconds: 300, nanos: 1 });
+        let timed = TestMessage { delay: time, time_to_live: time, ..test_message(&[("kind", "a")]) };
+        let without = replace_attributes(&timed.encode_to_vec(), "bbq-", Attributes::new());
+        assert_eq!(without, test_message(&[("kind", "a")]).encode_to_vec());
+    }
+
+    #[test]
+    fn the_last_duplicate_wins_and_malformed_input_is_preserved() {
+        let twice =
+            [&[0x12, 6, 0x0a, 1, b'k', 0x12, 1, b'1'][..], &[0x12, 6, 0x12, 1, b'2', 0x0a, 1, b'k']].concat();
+        assert_eq!(attribute_value(&twice, "k").as_deref(), Some("2"));
+        for malformed in [&[0x12, 0x7f][..], &[0x0b, 0x0c], &[0xff; 12], &[0x09, 1]] {
+            assert_eq!(replace_attributes(malformed, "bbq-", Attributes::new()), malformed);
+            assert_eq!(attribute_value(malformed, "k"), None);
+        }
+        assert!(replace_attributes(&[], "", Attributes::new()).is_empty());
+    }
+}

@@ -1,0 +1,57 @@
+//! Disk reads that run in the background, so that the broker task never blocks.
+//!
+//! A component adds a [`DiskRead`] to the batch and keeps its [`Pending`] result. The task starts the read, and
+//! takes another step when it has ended, in which the component finds the result. A failed read stops the broker.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bbq_store::{ReadError, Reader, Store};
+use tokio::sync::mpsc::UnboundedSender;
+
+use crate::error::Stopped;
+use crate::events::BrokerEvent;
+
+/// A read that has not been started.
+pub(crate) struct DiskRead(Box<ReadFn>);
+
+type ReadFn = dyn FnOnce(&Reader) -> Result<(), ReadError> + Send;
+
+/// The result of a [`DiskRead`], once it has finished.
+pub(crate) struct Pending<T>(Arc<Mutex<Option<T>>>);
+
+impl<T> Pending<T> {
+    fn lock(&self) -> MutexGuard<'_, Option<T>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether [`Self::take`] has a result.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.lock().is_some()
+    }
+
+    pub(crate) fn take(&self) -> Option<T> {
+        self.lock().take()
+    }
+}
+
+impl DiskRead {
+    pub(crate) fn new<T: Send + 'static>(
+        read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
+    ) -> (Self, Pending<T>) {
+        let pending = Pending(Arc::default());
+        let result = Pending(Arc::clone(&pending.0));
+        let read = move |reader: &Reader| read(reader).map(|value| *result.lock() = Some(value));
+        (Self(Box::new(read)), pending)
+    }
+
+    /// Runs the read on a blocking thread, and then posts [`BrokerEvent::ReadFinished`].
+    pub(crate) fn start(self, store: &Store, events: UnboundedSender<BrokerEvent>) {
+        let read = store.reader().spawn_blocking(self.0);
+        tokio::spawn(async move {
+            let result = read.await.map_err(|error| Stopped::Store(error.into()));
+            let result = result.and_then(|result| result.map_err(Stopped::from));
+            // The broker may have stopped in the meantime.
+            _ = events.send(BrokerEvent::ReadFinished(result));
+        });
+    }
+}

@@ -1,0 +1,141 @@
+//! The one place where queues wait for their background work, so that the broker never scans all queues.
+//!
+//! A [`Job`] of a queue is *runnable*, or is blocked until a [`Wake`]. Applying a command makes the jobs of the
+//! queues that it changed runnable, whatever they were blocked on. A job therefore only names a wake for a
+//! cause outside its own queue. Running a job that has nothing to do is harmless.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Bound;
+
+use bbq_types::{QueueId, Timestamp};
+
+/// Background work that is done queue by queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Job {
+    Dispatch,
+    MoveDeadLetters,
+    Expire,
+    Trim,
+    PageOut,
+}
+
+const JOB_COUNT: usize = Job::PageOut as usize + 1;
+
+/// An event that may unblock a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Wake {
+    /// Another queue has changed.
+    Queue(QueueId),
+    /// A queue was created, updated or deleted, or the quotas were reloaded.
+    Catalog,
+    /// Some kind of state takes less memory than before.
+    Memory,
+    /// The pager has caught up.
+    Pager,
+    /// A checkpoint has made room in the memtable.
+    Checkpoint,
+    /// The job's component can start another disk read. It wakes one queue at a time.
+    ReadSlot,
+    /// The checkpoint interval has passed. This stands for changes that nothing reports, such as free disk space.
+    Tick,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Waits {
+    runnable: [RoundRobinSet; JOB_COUNT],
+    /// No set is empty.
+    blocked: BTreeMap<(Wake, Job), RoundRobinSet>,
+    timers: BTreeSet<(Timestamp, Job, QueueId)>,
+    /// The time of each entry in `timers`.
+    timer_of: HashMap<(Job, QueueId), Timestamp>,
+}
+
+impl Waits {
+    pub(crate) fn make_runnable(&mut self, job: Job, queue: QueueId) {
+        self.runnable[job as usize].queues.insert(queue);
+    }
+
+    /// Takes the next queue for `job`, round-robin.
+    pub(crate) fn next_runnable(&mut self, job: Job) -> Option<QueueId> {
+        self.runnable[job as usize].pop_next()
+    }
+
+    pub(crate) fn runnable_count(&self, job: Job) -> usize {
+        self.runnable[job as usize].queues.len()
+    }
+
+    /// Records that a job has seen every change to its queue so far, including its own.
+    pub(crate) fn finish(&mut self, job: Job, queue: QueueId) {
+        self.runnable[job as usize].queues.remove(&queue);
+    }
+
+    /// Has `wake` make the job runnable. A job can wait for several wakes.
+    pub(crate) fn block(&mut self, job: Job, queue: QueueId, wake: Wake) {
+        self.blocked.entry((wake, job)).or_default().queues.insert(queue);
+    }
+
+    pub(crate) fn has_blocked(&self, job: Job, wake: Wake) -> bool {
+        self.blocked.contains_key(&(wake, job))
+    }
+
+    /// Makes all jobs runnable that wait for `wake`.
+    pub(crate) fn wake(&mut self, wake: Wake) {
+        while let Some((&key @ (_, job), _)) =
+            self.blocked.range((wake, Job::Dispatch)..=(wake, Job::PageOut)).next()
+        {
+            let queues = self.blocked.remove(&key).unwrap_or_default().queues;
+            self.runnable[job as usize].queues.extend(queues);
+        }
+    }
+
+    /// Makes `job` runnable for the next queue that waits for `wake`.
+    pub(crate) fn wake_one(&mut self, job: Job, wake: Wake) {
+        let Some(waiting) = self.blocked.get_mut(&(wake, job)) else { return };
+        self.runnable[job as usize].queues.extend(waiting.pop_next());
+        if waiting.queues.is_empty() {
+            self.blocked.remove(&(wake, job));
+        }
+    }
+
+    /// Makes the job runnable at `at`, instead of any time given earlier. `None` only cancels that.
+    pub(crate) fn set_timer(&mut self, job: Job, queue: QueueId, at: Option<Timestamp>) {
+        if !self.timers.is_empty()
+            && let Some(old) = self.timer_of.remove(&(job, queue))
+        {
+            self.timers.remove(&(old, job, queue));
+        }
+        if let Some(at) = at {
+            self.timer_of.insert((job, queue), at);
+            self.timers.insert((at, job, queue));
+        }
+    }
+
+    /// When [`Self::fire_timers`] next has work.
+    pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
+        self.timers.first().map(|&(at, ..)| at)
+    }
+
+    pub(crate) fn fire_timers(&mut self, now: Timestamp) {
+        while let Some(&(_, job, queue)) = self.timers.first().filter(|&&(at, ..)| at <= now) {
+            self.set_timer(job, queue, None);
+            self.make_runnable(job, queue);
+        }
+    }
+}
+
+/// A set of queues that are served in cyclic id order, so that low ids cannot starve high ones.
+#[derive(Debug, Default)]
+struct RoundRobinSet {
+    queues: BTreeSet<QueueId>,
+    last_served: QueueId,
+}
+
+impl RoundRobinSet {
+    /// Removes the first queue after the one served last, wrapping around.
+    fn pop_next(&mut self) -> Option<QueueId> {
+        let after = self.queues.range((Bound::Excluded(self.last_served), Bound::Unbounded)).next();
+        self.last_served = after.or_else(|| self.queues.first()).copied()?;
+        self.queues.remove(&self.last_served);
+        Some(self.last_served)
+    }
+}

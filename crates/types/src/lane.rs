@@ -1,0 +1,153 @@
+//! Lanes: where the tracked messages of a queue wait, and in which order.
+//!
+//! Within a lane, the message that became ready first is delivered first. A message leaves the common lane
+//! only if it must not hold up the messages behind it: because of its fairness key, because it is suspected
+//! of crashing consumers, or because it is dead.
+
+use std::num::NonZeroU64;
+
+use serde::{Deserialize, Serialize};
+
+use super::{DeliveryState, DeliveryStatus, FairnessKey, Priority, Sequence, Timestamp};
+
+/// One of a queue's lanes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Lane {
+    pub priority: Priority,
+    pub kind: LaneKind,
+}
+
+/// The lanes of one priority.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum LaneKind {
+    /// Messages that wait for a consumer that holds no other suspect; see [`DeliveryState::is_suspect`].
+    Suspects,
+    /// All messages that are in no other lane, including the untracked ones.
+    Common,
+    /// The messages of one fairness key, or of the heavy keys that share a [`FairnessKey::hashed_lane`].
+    Key(FairnessKey),
+    /// Messages that wait to be moved to the dead-letter queue.
+    Dead,
+}
+
+impl Lane {
+    /// The lane of a message that is ready, delayed or dead.
+    #[must_use]
+    pub fn of(state: &DeliveryState) -> Self {
+        let kind = match state.lane_key {
+            _ if state.is_dead() => LaneKind::Dead,
+            Some(key) => LaneKind::Key(key),
+            None if state.is_suspect() => LaneKind::Suspects,
+            None => LaneKind::Common,
+        };
+        Self { priority: state.sub_queue.priority(), kind }
+    }
+}
+
+/// A message's place in its [`Lane`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Position {
+    /// See [`DeliveryState::ready_at`].
+    pub ready_at: Timestamp,
+    pub sequence: Sequence,
+}
+
+impl Position {
+    /// Behind every message.
+    pub const MAX: Self = Self { ready_at: Timestamp(u64::MAX), sequence: Sequence(u64::MAX) };
+
+    /// The position that a message has, or will have once its delay has ended.
+    #[must_use]
+    pub fn of(sequence: Sequence, state: &DeliveryState) -> Self {
+        match state.status {
+            DeliveryStatus::Ready => Self { ready_at: state.ready_at, sequence },
+            DeliveryStatus::Delayed { until } => Self { ready_at: until, sequence },
+            _ => Self::at_front(sequence),
+        }
+    }
+
+    /// The position of a message that goes before all those that have a time.
+    #[must_use]
+    pub fn at_front(sequence: Sequence) -> Self {
+        Self { ready_at: Timestamp(0), sequence }
+    }
+}
+
+/// The number of lanes that the heavy keys without a lane of their own are hashed into.
+const HASHED_LANES: u64 = 128;
+
+impl FairnessKey {
+    /// The lane that this key shares with others, as in stochastic fairness queueing (McKenney, 1990). Such
+    /// lanes are named by the highest keys. A real key with one of those values would merely share the lane.
+    #[must_use]
+    pub fn hashed_lane(self) -> Self {
+        NonZeroU64::new(u64::MAX - self.0.get() % HASHED_LANES).map_or(Self::MAX, Self)
+    }
+
+    #[must_use]
+    pub fn is_hashed_lane(self) -> bool {
+        self.0.get() > u64::MAX - HASHED_LANES
+    }
+}
+
+/// Finds the heavy keys in a stream of messages in constant memory, with the frequent items algorithm of
+/// Misra and Gries (1982). A key is found if it has a burst of messages, or more than one in 65 for a while.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct HeavyKeys(Vec<(FairnessKey, u8)>);
+
+impl HeavyKeys {
+    const COUNTERS: usize = 64;
+    /// The count from which a key is heavy.
+    const HEAVY: u8 = 8;
+
+    /// Counts a message, and returns whether its key is heavy.
+    pub fn count(&mut self, key: FairnessKey) -> bool {
+        if let Some((_, count)) = self.0.iter_mut().find(|(other, _)| *other == key) {
+            // The cap lets a key that was heavy long ago make room quickly.
+            *count = count.saturating_add(1).min(2 * Self::HEAVY);
+            return *count >= Self::HEAVY;
+        }
+        if self.0.len() < Self::COUNTERS {
+            self.0.push((key, 1));
+        } else {
+            self.0.iter_mut().for_each(|(_, count)| *count = count.saturating_sub(1));
+            self.0.retain(|&(_, count)| count > 0);
+        }
+        false
+    }
+
+    /// The memory of the counters, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.0.len() * size_of::<(FairnessKey, u8)>()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(number: u128) -> FairnessKey {
+        FairnessKey::from(1000 + number)
+    }
+
+    #[test]
+    fn a_key_with_one_message_in_twenty_is_heavy_among_keys_that_are_not() {
+        let mut keys = HeavyKeys::default();
+        let mut missed = 0;
+        for number in 1..100_000 {
+            assert!(!keys.count(key(1 + number % 5000)));
+            missed += u32::from(number % 20 == 0 && !keys.count(key(0)));
+        }
+        assert!(missed < 20, "{missed}");
+    }
+
+    #[test]
+    fn a_burst_is_found_after_any_number_of_earlier_bursts() {
+        let mut keys = HeavyKeys::default();
+        for number in 0..1000 {
+            let missed = (0..100).filter(|_| !keys.count(key(number))).count();
+            assert!(missed < 24, "{missed} messages of key {number}");
+        }
+    }
+}
