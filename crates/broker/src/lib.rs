@@ -15,7 +15,8 @@
 //! delayed or dead); *untracked* messages are only counted. A *hot* message is in the memtable, a *cold* one
 //! only on disk. An *epoch* is the lifetime of one broker: it changes with every restart or election. A
 //! *sub-queue* holds the messages of one queue that have the same priority, and its *cursor* is the position
-//! from which all messages are untracked. A *caller* is a client, identified by the name of its access token.
+//! from which all messages are untracked. A *lane* holds tracked messages in delivery order. A *caller* is a client,
+//! identified by the name of its access token.
 //! Its *fair share* of calls is at most as much as remains free. Stored state is shared out by namespace, in
 //! `accounts`. A *step* is one iteration of the task's
 //! event loop, and fills at most one log entry.
