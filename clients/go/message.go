@@ -24,8 +24,9 @@ type Message struct {
 	Attributes map[string]string
 	// OrderingKey is at most 256 bytes. A [ByKey] queue delivers the messages of one key in order.
 	OrderingKey string
-	// FairnessKey is at most 256 bytes, typically a tenant's ID. In an [Unordered] queue the keys take turns;
-	// see also [MaxInFlightPerKey]. Other queues reject it with FAIRNESS_KEY_NOT_SUPPORTED.
+	// FairnessKey is at most 256 bytes, typically a tenant's ID. In an [Unordered] queue, a key with many
+	// waiting messages does not delay those with few; see also [MaxInFlightPerKey]. Other queues reject it
+	// with FAIRNESS_KEY_NOT_SUPPORTED.
 	FairnessKey string
 	// Priority is 0 to 9. Higher priorities are delivered first.
 	Priority uint32

@@ -24,7 +24,7 @@ pub struct Message {
     pub attributes: HashMap<String, String>,
     /// Messages of one key keep their order in a BY_KEY queue. At most 256 bytes; empty for none.
     pub ordering_key: String,
-    /// In an UNORDERED queue, keys take turns, so that one key's backlog does not delay the others. Typically
+    /// In an UNORDERED queue, a key with many waiting messages does not delay those with few. Typically
     /// a tenant. At most 256 bytes; empty for none. FIFO and BY_KEY queues reject a key.
     pub fairness_key: String,
     /// 0 (the default) to 9. Higher priorities are delivered first.

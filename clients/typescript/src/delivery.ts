@@ -33,7 +33,7 @@ export class Delivery {
   readonly body: Uint8Array;
   readonly attributes: Readonly<Record<string, string>>;
   readonly orderingKey: string;
-  /** The key by which an `unordered` queue takes turns; empty if none. */
+  /** The key by which an `unordered` queue shares out deliveries; empty if none. */
   readonly fairnessKey: string;
   readonly priority: number;
   readonly deduplicationId: string;

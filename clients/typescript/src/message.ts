@@ -26,7 +26,7 @@ export interface Message {
   attributes?: Record<string, string>;
   /** Messages of one key keep their order in a `by-key` queue. At most 256 bytes. */
   orderingKey?: string;
-  /** In an `unordered` queue, keys take turns, so one's backlog delays no other. At most 256 bytes. */
+  /** In an `unordered` queue, a heavy key does not delay light ones. At most 256 bytes. */
   fairnessKey?: string;
   /** 0 (the default) to 9; higher is delivered first. */
   priority?: number;

@@ -96,7 +96,7 @@ sections! {
         Gauge bbq_queue_is_dead_letter_queue(queue)
             "1 if the server created the queue for dead letters, or another queue names it for them.";
         Gauge bbq_queue_waiting_keys(queue)
-            "Fairness keys with a backlog. A key counts once for each priority.";
+            "Fairness keys with a lane of their own, which not every waiting key gets. A key counts once for each priority.";
         Gauge bbq_queue_rate_limit(queue) "The rate limit, in messages per second. Absent without one.";
         Gauge bbq_queue_circuit_open(queue)
             "1 while the circuit is open or half-open. Absent without a circuit breaker.";

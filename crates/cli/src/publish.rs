@@ -73,7 +73,7 @@ struct MessageProperties {
     /// The ordering key; a by-key queue delivers messages with the same key in order
     #[arg(long, visible_alias = "key", value_name = "KEY", default_value = "", hide_default_value = true)]
     ordering_key: String,
-    /// The fairness key, such as a tenant; in an unordered queue, the keys with waiting messages take turns
+    /// The fairness key, such as a tenant; in an unordered queue, a heavy key does not delay light ones
     #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true)]
     fairness_key: String,
     /// The priority, 0 to 9; higher priorities are delivered first

@@ -71,8 +71,8 @@ class Message:
         delay: The time before the message becomes deliverable. None: no delay.
         time_to_live: How long the message may wait for delivery. None: the queue's setting.
         deduplication_id: Messages with the same id are stored once within the queue's deduplication window.
-        fairness_key: In an `unordered` queue, keys take turns, so that one's backlog delays no other. At
-            most 256 bytes.
+        fairness_key: In an `unordered` queue, a key with many waiting messages does not delay those with
+            few. At most 256 bytes.
     """
 
     body: bytes | str
@@ -255,7 +255,7 @@ class Received:
 
     @property
     def fairness_key(self) -> str:
-        """The key by which an `unordered` queue takes turns; empty if none."""
+        """The key by which an `unordered` queue shares out deliveries; empty if none."""
         return self._wire.message.fairness_key
 
     @property

@@ -15,7 +15,7 @@ import java.util.TreeSet;
 public final class QueueSettings {
   /** The delivery order that the queue guarantees. */
   public enum Ordering {
-    /** No guarantee; in practice close to publish order. */
+    /** No guarantee; roughly the order in which messages became ready. */
     UNORDERED,
     /** One order for all messages. */
     FIFO,
