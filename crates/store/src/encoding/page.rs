@@ -55,25 +55,25 @@ mod tests {
 
     use bbq_types::{
         Attempt, Consumer, DeliveryState, DeliveryStatus, Duration, EntrySet, Epoch, Failure, FairnessKey,
-        History, LapsedLease, Lease, LeaseOwner, LeaseOwnerId, OnExpiry, PageSummary, Position, Priority,
-        Sequence, SessionId, SubQueue, Timestamp,
+        History, LaneKind, LapsedLease, Lease, LeaseOwner, LeaseOwnerId, OnExpiry, OrderingKey, PageSummary,
+        Position, Priority, Sequence, SessionId, SubQueue, Timestamp,
     };
 
     use super::*;
 
     const ID: PageId = PageId(6);
-    const ENTRIES: [u8; 39] = [
+    const ENTRIES: [u8; 40] = [
         1, 1, b'n', 0, 0, 0, 1, 0, 2, // one consumer, one reference to it, two entries
-        0xac, 2, 0, 0, 0, 0, 3, 25, 0, 0, 0, // ready
-        5, 0, 0, 1, 0, 1, 70, 1, 1, b'e', 60, 0, 0, 3, 25, 0, 0, 1, 70, // delayed, with a history
+        0xac, 2, 0, 0, 0, 0, 3, 25, 0, 0, 0, 0, // ready
+        5, 0, 0, 1, 0, 1, 1, 1, b'e', 60, 0, 0, 3, 25, 0, 0, 0, 1, 70, // delayed, with a history
     ];
-    const SUMMARY: [u8; 10] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10];
+    const SUMMARY: [u8; 12] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12];
 
     fn entries() -> Vec<PageEntry> {
         let ready = DeliveryState::unleased(3, SubQueue::delayed(Priority::MAX), DeliveryStatus::Ready);
         let consumer = Arc::new(Consumer { name: "n".into(), ..Consumer::default() });
         let last_failure = Some(Failure { error: "e".into(), consumer, at: Timestamp(60) });
-        let history = History { ready_at: Some(Timestamp(70)), last_failure, ..History::default() };
+        let history = History { is_retry: true, last_failure, ..History::default() };
         let status = DeliveryStatus::Delayed { until: Timestamp(70) };
         let retry = DeliveryState { status, history: history.into_shared(), ..ready.clone() };
         vec![
@@ -90,8 +90,9 @@ mod tests {
             first_ready: Sequence(4),
             last_ready: Position { ready_at: Timestamp(5), sequence: Sequence(6) },
             next_due: Timestamp(7),
-            last_position: Position { ready_at: Timestamp(8), sequence: Sequence(9) },
-            last_due: Timestamp(10),
+            first_position: Position { ready_at: Timestamp(8), sequence: Sequence(9) },
+            last_position: Position { ready_at: Timestamp(10), sequence: Sequence(11) },
+            last_due: Timestamp(12),
         }
     }
 
@@ -113,29 +114,31 @@ mod tests {
         let mut record = PageRecord {
             id: ID,
             sub_queue: SubQueue::of(Priority::MAX),
-            class: ReadyClass::Retry,
+            lane: LaneKind::Key(FairnessKey::MIN),
+            is_retry: true,
             len: 66,
             is_small: false,
             has_receipts: true,
             live: EntrySet::first(66),
             bytes: 300,
             summary: summary(),
-            backlog_key: None,
         };
         record.live.remove(0);
         let key = PageKey { queue: QueueId(7), id: ID }.encode();
         let value = encode_record(&record);
         assert_eq!(key, [0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 6]);
         let live: &[u8] = &[0xfe, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1, 3, 0, 0, 0, 0, 0, 0];
-        let golden = [&[9, 2, 0, 66, 0, 1], live, &[0xac, 2], &SUMMARY];
+        let golden = [&[9, 2, 1, 1, 66, 0, 1], live, &[0xac, 2], &SUMMARY];
         assert_eq!(value, golden.concat());
         assert_eq!(decode_record(&key, &value), Ok((QueueId(7), record)));
         assert!((0..value.len()).all(|cut| decode_record(&key, &value[..cut]).is_err()));
+        for (lane, tag) in [(LaneKind::Suspects, 0), (LaneKind::Common, 1), (LaneKind::Dead, 3)] {
+            assert_eq!(encode_record(&PageRecord { lane, ..record })[..4], [9, tag, 1, 66]);
+        }
         for invalid in [
             PageRecord { len: 65, ..record },
             PageRecord { len: 513, ..record },
-            PageRecord { class: ReadyClass::New, ..record },
-            PageRecord { class: ReadyClass::Keyed, ..record },
+            PageRecord { live: EntrySet::default(), ..record },
         ] {
             assert!(decode_record(&key, &encode_record(&invalid)).is_err(), "{invalid:?}");
         }
@@ -160,7 +163,7 @@ mod tests {
         };
         let history = History {
             crashes: u8::MAX,
-            ready_at: Some(late),
+            is_retry: true,
             last_failure: Some(Failure { error: "e".repeat(1024).into(), consumer, at: late }),
             lapsed: Some(LapsedLease { lease, was_counted: true, crashes_before: u8::MAX }),
         };
@@ -168,11 +171,21 @@ mod tests {
             attempt: Attempt(u32::MAX),
             uncounted: u32::MAX,
             epoch: Epoch(u32::MAX),
-            backlog_key: Some(FairnessKey::MAX),
+            lane_key: Some(FairnessKey::MAX),
+            // Unlike a due time, this is in the past.
+            ready_at: Timestamp(u64::MAX / 2),
             ..DeliveryState::unleased(u32::MAX, SubQueue::default(), DeliveryStatus::Delayed { until: late })
         };
         let failed = DeliveryState { history: history.into_shared(), ..plain.clone() };
-        for (state, consumer_bytes) in [(plain, 0), (failed, 48 + 3 * 1024)] {
+        let dead = |state: &DeliveryState| DeliveryState {
+            key: Some(OrderingKey([u64::MAX; 2])),
+            status: DeliveryStatus::Dead { reason: "r".repeat(1024).into() },
+            ..state.clone()
+        };
+        let described = 48 + 3 * 1024;
+        for (state, consumer_bytes) in
+            [(dead(&plain), 0), (dead(&failed), described), (plain, 0), (failed, described)]
+        {
             let entry = PageEntry { sequence: Sequence(u64::MAX), state };
             let bytes = encode(ID, std::slice::from_ref(&entry)).len() - encode(ID, &[]).len();
             assert!(bytes <= entry.encoded_bytes() + consumer_bytes, "{bytes} bytes");

@@ -93,7 +93,8 @@ mod tests {
             sub_queue,
             key: None,
             status: state,
-            backlog_key: None,
+            lane_key: None,
+            ready_at: Timestamp(0),
         }
     }
 
@@ -126,7 +127,7 @@ mod tests {
         let consumer =
             Arc::new(Consumer { name: "n".into(), peer: "p".into(), transport: "h3".into(), session: None });
         let states = DeliveryStates::from([
-            (Sequence(10), delivery_state(1, None)),
+            (Sequence(10), DeliveryState { ready_at: Timestamp(9), ..delivery_state(1, None) }),
             (Sequence(12), delivery_state(2, Some(lease(&consumer)))),
             (Sequence(13), delivery_state(3, Some(lease(&consumer)))),
             (Sequence(14), state_with_status(0, DeliveryStatus::Delayed { until: Timestamp(300) })),
@@ -137,11 +138,11 @@ mod tests {
         let golden: [&[u8]; 7] = [
             &[0, 1, 1, 1, b'n', 1, b'p', 2, b'h', b'3', 0], // one piece, one consumer
             &[2, 0, 0, 5],                                  // two references to it, five states
-            &[0, 1, 1, 0, 2, 3, 0, 0, 0, 0],
-            &[2, 2, 1, 0, 2, 3, 0, 0, 0, 2, 0, 4, 5, 6, 7, 8, 0, 0],
-            &[3, 3, 1, 0, 2, 3, 0, 0, 0, 2, 0, 4, 5, 6, 7, 8, 0, 0],
-            &[4, 0, 1, 0, 2, 3, 0, 0, 0, 1, 0xac, 2],
-            &[5, 4, 1, 0, 2, 3, 0, 0, 0, 5, 3, b'w', b'h', b'y'],
+            &[0, 1, 1, 0, 2, 3, 0, 0, 0, 9, 0],
+            &[2, 2, 1, 0, 2, 3, 0, 0, 0, 0, 2, 0, 4, 5, 6, 7, 8, 0, 0],
+            &[3, 3, 1, 0, 2, 3, 0, 0, 0, 0, 2, 0, 4, 5, 6, 7, 8, 0, 0],
+            &[4, 0, 1, 0, 2, 3, 0, 0, 0, 0, 1, 0xac, 2],
+            &[5, 4, 1, 0, 2, 3, 0, 0, 0, 0, 5, 3, b'w', b'h', b'y'],
         ];
         assert_eq!(pieces[0][8..], golden.concat());
         assert_eq!(decode_pieces(Sequence(10), &pieces), states);
@@ -168,11 +169,14 @@ mod tests {
         let deleted = state_with_status(0, DeliveryStatus::Deleted);
         let states = DeliveryStates::from([
             (Sequence(10), DeliveryState { key: Some(OrderingKey([6, 7])), ..blocked }),
-            (Sequence(11), DeliveryState { backlog_key: Some(FairnessKey::MIN), ..deleted }),
+            (Sequence(11), DeliveryState { lane_key: Some(FairnessKey::MIN), ..deleted }),
         ]);
         let pieces = encode(Sequence(10), &states);
-        let golden: [&[u8]; 3] =
-            [&[0, 1, 0, 0, 2], &[0, 0, 1, 0, 2, 3, 0, 1, 6, 7, 0, 3], &[1, 0, 1, 0, 2, 3, 0, 0, 1, 1, 4]];
+        let golden: [&[u8]; 3] = [
+            &[0, 1, 0, 0, 2],
+            &[0, 0, 1, 0, 2, 3, 0, 1, 6, 7, 0, 0, 3],
+            &[1, 0, 1, 0, 2, 3, 0, 0, 1, 1, 0, 4],
+        ];
         assert_eq!(pieces[0][8..], golden.concat());
         assert_eq!(decode_pieces(Sequence(10), &pieces), states);
     }
@@ -183,7 +187,7 @@ mod tests {
         let lapsed = Lease { on_expiry: OnExpiry::Crash, ..lease(&consumer("c")) };
         let history = History {
             crashes: 2,
-            ready_at: Some(Timestamp(9)),
+            is_retry: true,
             last_failure: Some(Failure { error: "e".into(), consumer: consumer("b"), at: Timestamp(10) }),
             lapsed: Some(LapsedLease { lease: lapsed, was_counted: true, crashes_before: 3 }),
         };
@@ -196,9 +200,9 @@ mod tests {
         let golden: [&[u8]; 5] = [
             &[0, 1, 3, 1, b'a', 0, 0, 0, 1, b'b', 0, 0, 0, 1, b'c', 0, 0, 0],
             &[3, 0, 1, 2, 1],
-            &[0, 2, 1, 1, 2, 1, 9, 1, 1, b'e', 10], // up to the last failure
-            &[1, 0, 4, 5, 6, 7, 8, 2, 0, 1, 3],     // the lapsed lease
-            &[2, 3, 0, 0, 0, 2, 0, 4, 5, 6, 7, 8, 0, 0],
+            &[0, 2, 1, 1, 2, 1, 1, 1, b'e', 10], // up to the last failure
+            &[1, 0, 4, 5, 6, 7, 8, 2, 0, 1, 3],  // the lapsed lease
+            &[2, 3, 0, 0, 0, 0, 2, 0, 4, 5, 6, 7, 8, 0, 0],
         ];
         assert_eq!(pieces[0][8..], golden.concat());
         assert_eq!(decode_pieces(Sequence(10), &pieces), states);

@@ -12,10 +12,8 @@ use super::{Input, Malformed, derived};
 /// | queue u32 | sub-queue u8 | first sequence u64 |
 /// ```
 ///
-/// The sub-queue byte is the priority (0 to 9), plus 16 for a delayed [`SubQueue`].
-///
-/// The sub-queue is the priority (0 to 9), plus 16 for messages published with a delay. Within a sub-queue,
-/// key order is delivery order.
+/// The sub-queue byte is the priority (0 to 9), plus 16 for a delayed [`SubQueue`]. Within a sub-queue, key
+/// order is publish order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ChunkKey {
     pub(crate) sub_queue: SubQueueId,
@@ -193,8 +191,8 @@ pub(crate) fn decode_sweep_end(value: &[u8]) -> Result<Sequence, Malformed> {
 #[cfg(test)]
 mod tests {
     use bbq_types::{
-        ArrivalTime, Circuit, ClockOffset, DeadLetterLog, DelayedRun, Epoch, Labels, OpenCircuit, Priority,
-        QueueOrigin, QueueSettings, SubQueueRecord, SubQueues, Timestamp,
+        ArrivalTime, Circuit, ClockOffset, DeadLetterLog, DelayedRun, Epoch, FairnessKey, HeavyKeys, Labels,
+        OpenCircuit, Priority, QueueOrigin, QueueSettings, SubQueueRecord, SubQueues, Timestamp,
     };
 
     use super::*;
@@ -255,6 +253,10 @@ mod tests {
         *sub_queues.get_mut(Priority::MAX) = SubQueueRecord { cursor: Sequence(8), messages: 0, bytes: 0 };
         let open =
             OpenCircuit { opened_at: Timestamp(15), probe: Some(Sequence(16)), next_probe_at: Timestamp(17) };
+        let mut heavy_keys = HeavyKeys::default();
+        for _ in 0..2 {
+            heavy_keys.count(FairnessKey::MIN);
+        }
         let record = QueueRecord {
             id: QueueId(7),
             name: "a/b".parse().unwrap(),
@@ -282,9 +284,10 @@ mod tests {
                 closed_at: Timestamp(14),
                 open: Some(open),
             },
+            heavy_keys,
             labels: Labels::default(),
         };
-        let golden: [&[u8]; 10] = [
+        let golden: [&[u8]; 11] = [
             b"\x03a/b",
             &derived::encode(&record.settings), // see the golden bytes of `CreateQueue`
             &[1, 2, 1, 4],                      // created at, priority 0
@@ -295,6 +298,7 @@ mod tests {
             &[2, 3, 100, 2, 2, 10, 1],          // delayed runs
             &[1, 1, b'n', 10],                  // quota namespace, arrival time
             &[11, 1, 12, 13, 1, 14, 1, 15, 1, 16, 17], // circuit
+            &[1, 1, 2],                         // heavy keys
         ];
         let bytes = encode_queue(&record);
         assert_eq!(bytes, golden.concat());
@@ -303,6 +307,7 @@ mod tests {
     }
 
     /// The three lists are full, with a million messages between their items, after 2^50 earlier messages.
+    /// The description and the counters of heavy keys are as large as they can be.
     #[test]
     fn the_row_of_an_old_and_busy_queue_fits_into_a_value() {
         let numbers = || (0..DeadLetterLog::RANGES_MAX as u64).map(|index| (1 << 50) + index * 2_000_000);
@@ -312,13 +317,21 @@ mod tests {
             published_at: Timestamp(number),
             messages: 1_000_000,
         };
+        let mut heavy_keys = HeavyKeys::default();
+        for number in 0..64 {
+            heavy_keys.count(FairnessKey(std::num::NonZeroU64::new(u64::MAX - number).unwrap()));
+        }
+        let settings = QueueSettings { description: "d".repeat(bbq_types::DESCRIPTION_MAX), ..QueueSettings::default() };
         let record = QueueRecord {
+            heavy_keys,
             dead_letter_log: ranges().collect(),
             forgotten_ids: ranges().collect(),
             delayed_runs: numbers().map(run).collect(),
-            ..QueueRecord::new(QueueId(7), "a".parse().unwrap(), QueueSettings::default(), Timestamp(1))
+            ..QueueRecord::new(QueueId(7), "a".parse().unwrap(), settings, Timestamp(1))
         };
-        assert!(encode_queue(&record).len() <= VALUE_BYTES_MAX);
+        // What is left is for the names and the fields of fixed size.
+        let bytes = encode_queue(&record).len();
+        assert!(bytes + 2048 <= VALUE_BYTES_MAX, "{bytes} bytes");
     }
 
     #[test]

@@ -520,7 +520,8 @@ pub(super) fn delivery_state(attempt: u32) -> DeliveryState {
         sub_queue: SubQueue::default(),
         key: None,
         status: DeliveryStatus::Ready,
-        backlog_key: None,
+        lane_key: None,
+        ready_at: Timestamp(0),
     }
 }
 

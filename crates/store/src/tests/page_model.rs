@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bbq_types::{
-    Change, Command, EntrySet, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn, PageRecord, PageSummary, QueueId,
-    ReadyClass, Sequence, SubQueue, Timestamp,
+    Change, Command, EntrySet, LaneKind, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn, PageRecord,
+    PageSummary, QueueId, Sequence, SubQueue, Timestamp,
 };
 
 use super::model::{Model, random_below};
@@ -45,14 +45,14 @@ impl Model {
         let record = PageRecord {
             id: self.engine.next_page,
             sub_queue: SubQueue::default(),
-            class: ReadyClass::Requeued,
+            lane: LaneKind::Common,
+            is_retry: false,
             len,
             is_small: len < 5,
             has_receipts: false,
             live: EntrySet::first(len),
             bytes: entries.iter().map(|entry| u64::from(entry.state.size)).sum(),
             summary: PageSummary::new(&entries, &EntrySet::first(len), 0),
-            backlog_key: None,
         };
         self.engine.next_page.0 += 1;
         self.pages.insert((queue, record.id), (record, Arc::clone(&entries)));

@@ -92,7 +92,7 @@ fn publish_commands() -> Vec<Golden> {
             .map(|queue| Fanout { queue: QueueId(queue), from: 0, count: 1 })
             .into_iter()
             .collect(),
-        new_backlogs_max: Some(6),
+        uses_key_lanes: true,
     };
     let producer = ProducerName { owner: "o".into(), id: ProducerId([1, 2]) };
     let request =
@@ -100,7 +100,7 @@ fn publish_commands() -> Vec<Golden> {
     vec![
         (
             Command::Publish(Publication::to(QUEUE, vec![content(b"hi"), content(b"")])),
-            vec![10, 0, 0, 2, 2, b'h', b'i', 0, 1, 7, 0, 2, 0, 0],
+            vec![10, 0, 0, 2, 2, b'h', b'i', 0, 1, 7, 0, 2, 0],
         ),
         (
             Command::Publish(transaction),
@@ -109,7 +109,7 @@ fn publish_commands() -> Vec<Golden> {
                 &[1, 7, 1, 8, 2, 3],
                 &[1, 2, b'h', b'i'],
                 &[2, 7, 0, 1, 8, 0, 1],
-                &[1, 6],
+                &[1],
             ]
             .concat(),
         ),
@@ -118,7 +118,7 @@ fn publish_commands() -> Vec<Golden> {
                 id: Some(IdempotencyKey::Producer(request)),
                 ..Publication::default()
             }),
-            vec![10, 1, 0, 1, b'o', 1, 2, 0xac, 2, 4, 9, 0, 0, 0, 0, 0],
+            vec![10, 1, 0, 1, b'o', 1, 2, 0xac, 2, 4, 9, 0, 0, 0, 0],
         ),
     ]
 }
@@ -217,7 +217,7 @@ fn message_commands() -> Vec<Golden> {
         (Command::PageOut { queue, sequences: vec![Sequence(2)] }, vec![27, 7, 1, 2]),
         (
             page_in(511),
-            [&[28, 7, 6, 0, 0, 1, 0xff, 3, 5][..], &[0, 0, 0, 0, 3, 0, 0, 0, 0], &[0; 10]].concat(),
+            [&[28, 7, 6, 0, 0, 1, 0xff, 3, 5][..], &[0, 0, 0, 0, 3, 0, 0, 0, 0, 0], &[0; 12]].concat(),
         ),
         (Command::Move { queue, kind: MoveKind::Dead, messages: Vec::new() }, vec![30, 7, 0, 0]),
         (Command::Move { queue, kind: MoveKind::Ready, messages: Vec::new() }, vec![30, 7, 1, 0]),
