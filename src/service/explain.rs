@@ -1,14 +1,18 @@
 //! `ExplainDelivery`: describes in prose why a message is not being delivered.
 //!
-//! The broker finds the reason. This file turns it into an explanation and a suggested remedy.
+//! The broker finds the reason, and remembers the queue's recent events. This file turns both into an
+//! explanation and a suggested remedy.
 //!
 //! An explanation is one line. Only that of a single message may go on, with the further lines of a failure.
 
 use bbq_broker::{
-    BlockedReason, ClockView, DelayCause, ExplainTarget, NamedBinding, PageRequest, QueueView,
-    RouteExplanation, UnroutableTopic, dead_letter_attribute,
+    BlockedReason, ClockView, DelayCause, ExplainTarget, FailureKind, NamedBinding, PageRequest, QueueEvent,
+    QueueView, RecentEvent, RecentPast, RemovalReason, RouteExplanation, UnroutableTopic,
+    dead_letter_attribute,
 };
-use bbq_types::{Consumer, Duration, Lease, LeaseOwner, PackedAttributes, QueueName, Sequence, Timestamp};
+use bbq_types::{
+    Consumer, Duration, Failure, Lease, LeaseOwner, PackedAttributes, QueueName, Sequence, Timestamp,
+};
 use tonic::Status;
 
 use super::caller::{Caller, Permission};
@@ -45,17 +49,29 @@ impl Services {
             });
         }
         let reason = self.broker.explain(queue.clone(), target).await?;
+        let recent = self.broker.recent_past(queue.clone()).await?;
         let subject = Subject {
             queue: &queue,
+            recent: &recent,
             message: target.map(|target| target.sequence),
             clock: self.broker.clock(),
         };
         let mut explained = subject.explain(&reason);
-        if reason == BlockedReason::Empty {
-            self.explain_emptiness(caller, &queue, &mut explained).await?;
-        }
         if target.is_none() {
             explained.explanation = first_line(&explained.explanation).to_owned();
+        }
+        // What happened to other messages concerns this one only if it has cost the queue its workers.
+        let concerns_workers = matches!(
+            explained.reason,
+            proto::BlockedReason::NoConsumer
+                | proto::BlockedReason::Crashing
+                | proto::BlockedReason::WorkerThrottled
+        );
+        if target.is_none() || concerns_workers {
+            subject.add_recent_events(&mut explained);
+        }
+        if reason == BlockedReason::Empty {
+            self.explain_emptiness(caller, &subject, &mut explained).await?;
         }
         Ok(explained.into())
     }
@@ -71,22 +87,22 @@ impl Services {
     async fn explain_emptiness(
         &self,
         caller: &Caller,
-        queue: &QueueName,
+        subject: &Subject<'_>,
         explained: &mut Explanation,
     ) -> Result<(), Status> {
-        let mut add = |reason, explanation: String, advice: String| {
-            if explained.reason == proto::BlockedReason::Empty {
-                explained.reason = reason;
-            }
+        let queue = subject.queue;
+        let mut add = |explanation: String, advice: String| {
             explained.explanation = format!("{} {explanation}", explained.explanation);
             explained.advice = format!("{} {advice}", explained.advice).trim().to_owned();
         };
         let topics = self.broker.unroutable_topics(queue.clone()).await?;
-        if let Some(UnroutableTopic { topic, messages, last_routing_key: key }) =
+        if let Some(UnroutableTopic { topic, messages, last_routing_key: key, last_at }) =
             topics.into_iter().find(|it| caller.can_see_name(it.topic.as_str()))
         {
+            if subject.last_loss().is_none_or(|loss| loss.last_at <= last_at) {
+                explained.reason = proto::BlockedReason::Unroutable;
+            }
             add(
-                proto::BlockedReason::Unroutable,
                 format!(
                     "Topic {topic}, to which it is bound, has dropped {} that matched no binding, the last with the routing key {key:?}.",
                     pluralize(messages, "message")
@@ -103,7 +119,7 @@ impl Services {
                 dead.record.name,
                 pluralize(dead.depth.messages(), "message")
             );
-            add(proto::BlockedReason::Empty, text, format!("`bbq failures {queue}` shows why they failed."));
+            add(text, format!("`bbq failures {queue}` shows why they failed."));
         }
         let schedules = self
             .broker
@@ -114,13 +130,12 @@ impl Services {
         match next {
             Some((at, name, problem)) if problem.is_empty() => {
                 add(
-                    proto::BlockedReason::Empty,
                     format!("Schedule {name} publishes next at {}.", super::wire::format_rfc3339(at)),
                     String::new(),
                 );
             }
             Some((_, name, problem)) => {
-                add(proto::BlockedReason::Empty, format!("Schedule {name} {problem}."), String::new());
+                add(format!("Schedule {name} {problem}."), String::new());
             }
             None => {}
         }
@@ -270,7 +285,14 @@ impl Services {
                  moved, for example to the dead-letter queue."
             )
         };
-        Ok(Explanation { reason: proto::BlockedReason::Gone, explanation, advice: String::new() })
+        let mut explained =
+            Explanation { reason: proto::BlockedReason::Gone, explanation, advice: String::new() };
+        if sequence < next.0 {
+            let recent = self.broker.recent_past(queue.clone()).await?;
+            let subject = Subject { queue, recent: &recent, message: None, clock: self.broker.clock() };
+            subject.add_recent_events(&mut explained);
+        }
+        Ok(explained)
     }
 }
 
@@ -283,6 +305,7 @@ impl From<Explanation> for proto::ExplainDeliveryResponse {
 /// The queue or message that an explanation is about.
 struct Subject<'a> {
     queue: &'a QueueName,
+    recent: &'a RecentPast,
     message: Option<Sequence>,
     clock: &'a ClockView,
 }
@@ -307,7 +330,14 @@ impl Subject<'_> {
                 )
             }
             BlockedReason::Empty => {
-                (proto::BlockedReason::Empty, format!("Queue {queue} is empty."), String::new())
+                let (reason, advice) = match self.last_loss().map(|loss| &loss.last) {
+                    None => (proto::BlockedReason::Empty, String::new()),
+                    Some(QueueEvent::Removed(reason)) => {
+                        (proto::BlockedReason::Dropped, removal_advice(queue, *reason))
+                    }
+                    Some(_) => (proto::BlockedReason::DeadLettered, String::new()),
+                };
+                (reason, format!("Queue {queue} is empty."), advice)
             }
             BlockedReason::Paused => (
                 proto::BlockedReason::Paused,
@@ -322,25 +352,37 @@ impl Subject<'_> {
                 ),
                 "They take more when they return. Start a worker if the backlog grows.".to_owned(),
             ),
-            BlockedReason::NoConsumer { is_dead_letter_queue, .. } => (
+            BlockedReason::NoConsumer { is_dead_letter_queue: true, .. } => (
                 proto::BlockedReason::NoConsumer,
                 format!("Queue {queue} has no consumers."),
-                if *is_dead_letter_queue {
-                    format!(
-                        "These are dead letters: `bbq redrive {queue}` returns them to their source queues."
-                    )
-                } else {
-                    "Start a worker.".to_owned()
-                },
+                format!("These are dead letters: `bbq redrive {queue}` returns them to their source queues."),
             ),
-            BlockedReason::Busy { consumers, leased } => (
+            BlockedReason::NoConsumer { .. } => return self.explain_no_consumer(),
+            BlockedReason::Busy { consumers, leased, oldest } => (
                 proto::BlockedReason::Busy,
                 format!(
-                    "{} of queue {queue} {} reached the in-flight limit, with {leased} leased in total.",
+                    "{} of queue {queue} {} reached the in-flight limit, with {leased} leased in total.{}",
                     pluralize(*consumers, "consumer"),
                     if *consumers == 1 { "has" } else { "have" },
+                    oldest.as_ref().map_or_else(String::new, |(sequence, lease)| format!(
+                        " Message {sequence} is leased to {}.",
+                        self.describe_lease_owner(lease)
+                    )),
                 ),
                 format!("Start more workers, or see what they are processing: `bbq leases {queue}`."),
+            ),
+            BlockedReason::WorkersThrottled { consumer, until } => (
+                proto::BlockedReason::WorkerThrottled,
+                format!(
+                    "The only workers of queue {queue} with free slots are throttled, because they keep failing \
+                     or have let a lease expire. The next to get more is {}, in {}.",
+                    describe_consumer(consumer),
+                    self.remaining(*until)
+                ),
+                format!(
+                    "Repair or restart them, or start healthy ones: `bbq workers {queue}` shows which are \
+                     throttled. A worker's first ack ends that."
+                ),
             ),
             BlockedReason::ActiveConsumerBusy { standby_consumers: waiting, leased } => (
                 proto::BlockedReason::Busy,
@@ -432,15 +474,27 @@ impl Subject<'_> {
                 ),
                 format!("Settle message {later}, or wait. `bbq leases {queue}` shows who holds it."),
             ),
-            BlockedReason::Failed { reason, failure } => {
+            BlockedReason::Failed { reason, failure, crashes } => {
                 let is_load = matches!(
                     **reason,
                     BlockedReason::NotBlocked { .. }
                         | BlockedReason::Busy { .. }
                         | BlockedReason::Leased { is_disconnected: false, .. }
                 );
-                let Explanation { reason, explanation, advice } = self.explain(reason);
-                let advice = if is_load { self.failure_advice() } else { advice };
+                let may_crash_next = matches!(**reason, BlockedReason::NoConsumer { .. } | BlockedReason::Delayed { .. });
+                let Explanation { mut reason, mut explanation, mut advice } = self.explain(reason);
+                if let Some((sequence, crashes)) = message.zip(*crashes).filter(|_| may_crash_next) {
+                    explanation = format!(
+                        "{explanation} {subject_text} is suspected of crashing consumers: {crashes} disconnected \
+                         while they held it."
+                    );
+                    advice = crash_advice(queue, sequence);
+                    if reason == proto::BlockedReason::NoConsumer {
+                        reason = proto::BlockedReason::Crashing;
+                    }
+                } else if is_load {
+                    advice = self.failure_advice();
+                }
                 let (summary, trace) = failure.error.split_at(first_line(&failure.error).len());
                 let text = format!(
                     "{explanation} {subject_text} last failed {} ago, at {}, on {}: {summary:?}.{trace}",
@@ -495,19 +549,14 @@ impl Subject<'_> {
                     "`bbq leases {queue}` shows what is running. Raise max_in_flight_per_key; more workers will not help."
                 ),
             ),
-            BlockedReason::CircuitOpen { opened_at, times_out_at, failure, has_consumers } => (
+            BlockedReason::CircuitOpen { opened_at, times_out_at, failure, has_consumers, probe, next_probe_at } => (
                 proto::BlockedReason::CircuitOpen,
                 format!(
-                    "The circuit of queue {queue} opened {} ago, because its messages kept failing. It sends one probe at a time, and failures use no attempts, for another {} at most.{}",
+                    "The circuit of queue {queue} opened {} ago, because its messages kept failing. {} Failures use no attempts, for another {} at most.{}",
                     truncate_to_seconds(self.clock.since(*opened_at)),
+                    self.describe_probe(probe.as_ref(), *next_probe_at),
                     self.remaining(*times_out_at),
-                    failure
-                        .as_ref()
-                        .map(|(sequence, it)| format!(
-                            " Message {sequence} failed with {:?}.",
-                            first_line(&it.error)
-                        ))
-                        .unwrap_or_default(),
+                    describe_example_failure(failure.as_ref()),
                 ),
                 format!(
                     "{}Fix what the handler depends on; the first ack closes the circuit. `bbq failures {queue}` groups the errors.",
@@ -555,14 +604,34 @@ impl Subject<'_> {
                     format!("{advice} To accept more, raise {setting}.").trim_start().to_owned(),
                 )
             }
-            BlockedReason::TrackingLimit => (
+            BlockedReason::LeaseMemory => (
                 proto::BlockedReason::Limit,
                 format!(
-                    "{subject_text} is blocked because its namespace has used up its share of the memory for \
-                     leased messages."
+                    "{subject_text} waits because {} has used up its share of the server's memory for leased \
+                     messages. Queue {queue} gets further leases as earlier ones end.",
+                    describe_namespace(queue)
                 ),
-                "Have consumers settle their messages, or raise the server's `memory`. More workers do not help."
+                "Have the consumers of that namespace hold fewer messages at once (`bbq workers` lists them), \
+                 or raise the server's `memory`. More workers will not help."
                     .to_owned(),
+            ),
+            BlockedReason::LookAhead { depth, failure } => (
+                proto::BlockedReason::LookAhead,
+                format!(
+                    "{subject_text} waits, whatever its key, because BY_KEY queue {queue} looks no further \
+                     ahead. It has {} blocked behind their keys and {} retrying, and {} has used up its share of \
+                     the server's memory for those. With a `memory` of 256 MiB, one queue can have 194,000 \
+                     blocked messages or 37,000 failing keys, and fewer if errors are long or other state takes \
+                     the room.{}",
+                    pluralize(depth.blocked, "message"),
+                    depth.retrying,
+                    describe_namespace(queue),
+                    describe_example_failure(failure.as_ref()),
+                ),
+                format!(
+                    "Get those keys moving: `bbq failures {queue}` groups their errors, and `bbq leases {queue}` \
+                     shows the slow ones. Or delete their messages, or raise `memory`. More workers will not help."
+                ),
             ),
             BlockedReason::WaitingForCheckpoint => (
                 proto::BlockedReason::Limit,
@@ -571,6 +640,87 @@ impl Subject<'_> {
             ),
         };
         Explanation { reason, explanation, advice }
+    }
+
+    /// The latest event since the last ack by which a message has left the queue.
+    fn last_loss(&self) -> Option<&RecentEvent> {
+        self.recent
+            .since_last_ack()
+            .find(|it| matches!(it.last, QueueEvent::DeadLettered | QueueEvent::Removed(_)))
+    }
+
+    /// Explains a queue without consumers. The remedy depends on how the last ones went.
+    fn explain_no_consumer(&self) -> Explanation {
+        let queue = self.queue;
+        let has_left = self.recent.events.iter().any(|it| matches!(it.last, QueueEvent::ConsumerLeft(_)));
+        let (reason, advice) = match self.recent.last_failure() {
+            Some((sequence, FailureKind::Crash)) => {
+                (proto::BlockedReason::Crashing, crash_advice(queue, sequence))
+            }
+            Some((_, FailureKind::Timeout)) => (
+                proto::BlockedReason::NoConsumer,
+                "Find out whether the worker has died or hangs, and start it again. If its jobs are merely \
+                 slow, extend their leases, or raise lease_duration or processing_timeout."
+                    .to_owned(),
+            ),
+            _ if has_left => (
+                proto::BlockedReason::NoConsumer,
+                "Find out why the worker has stopped, and start it again.".to_owned(),
+            ),
+            _ => (proto::BlockedReason::NoConsumer, "Start a worker.".to_owned()),
+        };
+        Explanation { reason, explanation: format!("Queue {queue} has no consumers."), advice }
+    }
+
+    /// Adds a sentence about the queue's recent events to the first line of the explanation.
+    fn add_recent_events(&self, explained: &mut Explanation) {
+        let (line, trace) = explained.explanation.split_at(first_line(&explained.explanation).len());
+        let events: Vec<_> =
+            self.recent.events.iter().map(|event| self.describe_event(event, line)).collect();
+        if !events.is_empty() {
+            explained.explanation = format!("{line} In the last minutes, {}.{trace}", events.join("; "));
+        }
+    }
+
+    /// Describes an event as a clause, without repeating an error that `said` has already quoted.
+    fn describe_event(&self, RecentEvent { count, last, last_at, .. }: &RecentEvent, said: &str) -> String {
+        let (noun, outcome) = match last {
+            QueueEvent::Failed { kind: FailureKind::Nack, .. } => ("attempt", "failed"),
+            QueueEvent::Failed { kind: FailureKind::Timeout, .. } => ("attempt", "ran out of time"),
+            QueueEvent::Failed { kind: FailureKind::Crash, .. } => ("attempt", "ended with a worker's crash"),
+            QueueEvent::ConsumerLeft(_) => ("worker", "disconnected"),
+            QueueEvent::DeadLettered => ("message", "moved to the dead-letter queue"),
+            QueueEvent::Removed(RemovalReason::Expired) => ("message", "expired"),
+            QueueEvent::Removed(RemovalReason::Overflow) => ("message", "gave way to newer ones"),
+            QueueEvent::Removed(RemovalReason::Discarded) => ("message", "died and got discarded"),
+        };
+        let detail = match last {
+            QueueEvent::Failed { sequence, failure, .. } => {
+                let error = format!(", {:?}", first_line(&failure.error));
+                let error = if said.contains(error.trim_start_matches(", ")) { "" } else { &error };
+                format!(": message {sequence} on {}{error}", describe_consumer(&failure.consumer))
+            }
+            QueueEvent::ConsumerLeft(consumer) => format!(": {}", describe_consumer(consumer)),
+            QueueEvent::DeadLettered | QueueEvent::Removed(_) => String::new(),
+        };
+        let which = if *count == 1 { "" } else { ", the last" };
+        let age = truncate_to_seconds(self.clock.since(*last_at));
+        format!("{} {outcome}{which} {age} ago{detail}", pluralize(*count, noun))
+    }
+
+    fn describe_probe(&self, probe: Option<&(Sequence, Lease)>, next_probe_at: Timestamp) -> String {
+        let next = match self.remaining(next_probe_at) {
+            Duration(0) => "as soon as a worker can take one".to_owned(),
+            wait => format!("in {wait}"),
+        };
+        match probe {
+            Some((sequence, lease)) => format!(
+                "It is half-open: message {sequence} is the probe, leased to {}. Without a result, another \
+                 follows {next}.",
+                self.describe_lease_owner(lease)
+            ),
+            None => format!("It delivers nothing but one message as a probe, {next}."),
+        }
     }
 
     fn failure_advice(&self) -> String {
@@ -643,6 +793,44 @@ impl Subject<'_> {
     fn format_time(&self, at: Timestamp) -> String {
         super::wire::format_rfc3339(self.clock.wall(at))
     }
+}
+
+fn crash_advice(queue: &QueueName, sequence: Sequence) -> String {
+    format!(
+        "Find out why the workers died before you start them again: check their logs and memory limits. If \
+         message {sequence} kills them, remove it: `bbq message delete {queue} {sequence}`."
+    )
+}
+
+fn removal_advice(queue: &QueueName, reason: RemovalReason) -> String {
+    match reason {
+        RemovalReason::Expired => format!(
+            "Consume messages within their time to live, or raise it. To keep expired ones, set \
+             dead_letter_expired on {queue}."
+        ),
+        RemovalReason::Overflow => {
+            format!(
+                "Queue {queue} drops its oldest messages when it is full. Add workers, or raise its limit."
+            )
+        }
+        RemovalReason::Discarded => {
+            format!("Fix the cause. To keep dead letters, unset discard_dead_letters on {queue}.")
+        }
+    }
+}
+
+fn describe_namespace(queue: &QueueName) -> String {
+    match queue.namespace() {
+        "" => "the default namespace".to_owned(),
+        namespace => format!("namespace {namespace}"),
+    }
+}
+
+/// A sentence with a leading space, or nothing.
+fn describe_example_failure(failure: Option<&(Sequence, Failure)>) -> String {
+    failure.map_or_else(String::new, |(sequence, failure)| {
+        format!(" Message {sequence} failed with {:?}.", first_line(&failure.error))
+    })
 }
 
 fn describe_consumer(Consumer { name, peer, .. }: &Consumer) -> String {

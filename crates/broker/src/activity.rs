@@ -81,8 +81,8 @@ impl Statistics {
                 self.activity.remove(queue);
             }
         }
-        for failures in effects.failures.chunk_by(|a, b| a == b) {
-            let activity = self.activity_mut(failures[0]);
+        for failures in effects.failures.chunk_by(|a, b| a.queue == b.queue) {
+            let activity = self.activity_mut(failures[0].queue);
             activity.failed += failures.len() as u64;
             activity.failed_since_ack += failures.len() as u64;
         }

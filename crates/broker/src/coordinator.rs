@@ -292,6 +292,9 @@ impl Coordinator {
                 });
                 prepare_response(reply, reason)
             }
+            Request::RecentPast { queue, reply } => {
+                prepare_response(reply, state.queue_id(&queue).map(|id| state.recent_past(id, batch.now)))
+            }
             Request::ExplainRoute { topic, key, attributes, reply } => {
                 prepare_response(reply, explain_route(state, &topic, &key, attributes))
             }

@@ -178,7 +178,9 @@ impl Listener {
                 assert!((1..=PAGE_MAX).contains(&page_request.count));
             }
             Request::ExplainRoute { topic, .. } => self.check_topic(&topic),
-            Request::UnroutableTopics { queue, .. } | Request::DeleteSchedule { queue, .. } => {
+            Request::UnroutableTopics { queue, .. }
+            | Request::RecentPast { queue, .. }
+            | Request::DeleteSchedule { queue, .. } => {
                 self.check_queue(&queue);
             }
             Request::Consumers { queue, .. } | Request::ListSchedules { queue, .. } => {

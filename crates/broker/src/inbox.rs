@@ -32,6 +32,7 @@ use super::dispatch::unsent::UnsentShares;
 use super::error::BrokerError;
 use super::events::BrokerEvent;
 use super::history::StatsHistory;
+use super::recent::RecentPast;
 use super::stats::{QueueMetrics, Watch};
 use super::types::{
     ConsumerOptions, FailedReceipt, LeaseView, MessageMove, MessageState, MoveResult, NamedBinding, NewQueue,
@@ -160,6 +161,8 @@ requests! {
 
     /// Explains why a message or, given `None`, the whole queue is not being delivered.
     Explain => pub fn explain(queue: QueueName, message: Option<ExplainTarget>) -> BlockedReason;
+    /// What has gone wrong in a queue in the last minutes.
+    RecentPast => pub fn recent_past(queue: QueueName) -> RecentPast;
     /// Finds where a topic would route a message.
     ExplainRoute => pub fn explain_route(
         topic: TopicName, key: RoutingKey, attributes: PackedAttributes

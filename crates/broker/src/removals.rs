@@ -18,8 +18,8 @@ const WARNING_INTERVAL: Duration = Duration::seconds(60);
 const WARNINGS_MAX: usize = 100;
 
 /// Why a message was removed from its queue without an ack.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RemovalReason {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RemovalReason {
     /// Its time to live ended, and the queue does not have `dead_letter_expired`.
     Expired,
     /// The DROP_OLDEST policy made room for another message.
@@ -77,8 +77,8 @@ impl Dropped {
 /// Counts and logs removals.
 pub(crate) struct RemovalLog {
     /// For each topic, the number of messages that matched no binding since this node became leader, and the
-    /// routing key of the last.
-    unroutable: HashMap<TopicName, (u64, String)>,
+    /// routing key and time of the last.
+    unroutable: HashMap<TopicName, (u64, String, Timestamp)>,
     warnings: WarningLimiter,
 }
 
@@ -120,7 +120,8 @@ impl RemovalLog {
         key: &RoutingKey,
         messages: u64,
     ) {
-        let (total, last_key) = self.unroutable.entry(topic.clone()).or_default();
+        let (total, last_key, last_at) = self.unroutable.entry(topic.clone()).or_default();
+        *last_at = now;
         key.as_str().clone_into(last_key);
         *total += messages;
         metrics::counter!(TOTAL_METRIC, "reason" => UNROUTABLE).increment(messages);
@@ -133,12 +134,12 @@ impl RemovalLog {
     }
 
     pub(crate) fn unroutable(&self, topic: &TopicName) -> u64 {
-        self.unroutable.get(topic).map_or(0, |&(total, _)| total)
+        self.unroutable.get(topic).map_or(0, |&(total, ..)| total)
     }
 
-    /// The routing key of the last message that matched no binding of `topic`.
-    pub(crate) fn last_unroutable_key(&self, topic: &TopicName) -> Option<&str> {
-        self.unroutable.get(topic).map(|(_, key)| key.as_str())
+    /// The routing key and time of the last message that matched no binding of `topic`.
+    pub(crate) fn last_unroutable(&self, topic: &TopicName) -> Option<(&str, Timestamp)> {
+        self.unroutable.get(topic).map(|(_, key, at)| (key.as_str(), *at))
     }
 
     /// Logs that the circuit of `queue` has opened or closed.

@@ -20,6 +20,7 @@ use super::accounts::{Account, Accounts, Disk, Exceeded, Item, Pool};
 use super::activity::{Activity, Statistics};
 use super::batch::Batch;
 use super::error::BrokerError;
+use super::recent::{QueueEvent, RecentEvent, RecentEvents, RecentPast};
 use super::removals::{RemovalLog, RemovalReason};
 use super::settings::BrokerSettings;
 use super::types::{IfMissing, Precondition, QueueView};
@@ -33,6 +34,7 @@ pub(crate) struct State {
     accounts: Accounts,
     statistics: Statistics,
     removals: RemovalLog,
+    recent: RecentEvents,
     /// The number of consumers of each queue that has any, and of all queues.
     consumer_counts: HashMap<QueueId, usize>,
     consumer_total: usize,
@@ -61,6 +63,7 @@ impl State {
             settings,
             waits: Waits::default(),
             removals: RemovalLog::new(),
+            recent: RecentEvents::default(),
             consumer_counts: HashMap::new(),
             consumer_total: 0,
             lease_notices: Vec::new(),
@@ -88,6 +91,10 @@ impl State {
         let changed = effects.changed_queues.iter().copied().map(Item::Queue).chain(named);
         self.accounts.update(&self.replica.engine, changed, self.consumer_total);
         self.statistics.record_effects(&effects);
+        for failures in effects.failures.chunk_by(|a, b| a.queue == b.queue && a.kind == b.kind) {
+            let Some(last) = failures.last() else { continue };
+            self.record_event(batch.now, last.queue, last.into(), failures.len() as u64);
+        }
         for &(queue, circuit) in &effects.circuit_changes {
             self.on_circuit_changed(batch.now, queue, circuit);
         }
@@ -209,7 +216,20 @@ impl State {
         if let Some(queue) = self.replica.engine.queue(id).filter(|_| messages > 0) {
             let dropped = &mut self.statistics.activity_mut(id).dropped;
             self.removals.record(now, &queue.record().name, dropped, reason, messages);
+            self.record_event(now, id, QueueEvent::Removed(reason), messages);
         }
+    }
+
+    /// Remembers for `explain` that an event has happened `count` times.
+    pub(crate) fn record_event(&mut self, now: Timestamp, id: QueueId, last: QueueEvent, count: u64) {
+        if count > 0 {
+            let acked = self.statistics.activity(id).acked;
+            self.recent.record(id, RecentEvent { count, last, last_at: now, acked });
+        }
+    }
+
+    pub(crate) fn recent_past(&self, id: QueueId, now: Timestamp) -> RecentPast {
+        self.recent.of_queue(id, self.statistics.activity(id).acked, now)
     }
 
     /// Counts and logs that `messages` matched no binding of `topic`.

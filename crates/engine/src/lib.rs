@@ -49,8 +49,8 @@ pub use memory::{
 };
 use opaque_rows::OpaqueRows;
 pub use outcome::{
-    Created, Effects, EndedLease, GrantedLease, LeaseEnd, Outcome, PriorResult, PublishError, RestoredLease,
-    Resumed, StaleAck, TopicOutcome, Updated,
+    Created, Effects, EndedLease, FailedAttempt, FailureKind, GrantedLease, LeaseEnd, Outcome, PriorResult,
+    PublishError, RestoredLease, Resumed, StaleAck, TopicOutcome, Updated,
 };
 use producers::Producers;
 pub use publish::{Deduplicated, Removals};

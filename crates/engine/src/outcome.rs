@@ -4,9 +4,9 @@
 //! dispatcher.
 
 use bbq_types::{
-    Attempt, Binding, Change, CircuitState, Credit, Epoch, LeaseOwnerId, LimitExceeded, PublishResult,
-    Published, QueueId, QueueName, Receipt, ReceiptFailure, Sequence, SettingsField, SmallList, SubQueue,
-    TopicName,
+    Attempt, Binding, Change, CircuitState, Credit, Epoch, Failure, LeaseOwnerId, LimitExceeded,
+    PublishResult, Published, QueueId, QueueName, Receipt, ReceiptFailure, Sequence, SettingsField,
+    SmallList, SubQueue, TopicName,
 };
 
 /// The result of a command, for its caller.
@@ -172,6 +172,25 @@ pub struct RestoredLease {
     pub is_suspect: bool,
 }
 
+/// An attempt that failed, whether or not it counted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FailedAttempt {
+    pub queue: QueueId,
+    pub sequence: Sequence,
+    pub kind: FailureKind,
+    pub failure: Failure,
+}
+
+/// How an attempt failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FailureKind {
+    Nack,
+    /// Its lease expired, or it exceeded `processing_timeout`.
+    Timeout,
+    /// Its consumer disconnected and did not return.
+    Crash,
+}
+
 /// The side effects of commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Effects {
@@ -183,8 +202,8 @@ pub struct Effects {
     pub restored_leases: Vec<RestoredLease>,
     /// The queue of each dead letter that was deleted because of `discard_dead_letters`.
     pub discarded: Vec<QueueId>,
-    /// The queue of each attempt that failed, whether or not it counted.
-    pub failures: Vec<QueueId>,
+    /// The attempts that failed, in order.
+    pub failures: Vec<FailedAttempt>,
     /// The queues whose circuit has opened or closed.
     pub circuit_changes: Vec<(QueueId, CircuitState)>,
     /// The queues whose number of messages or footprint may have changed, including new and deleted ones.

@@ -20,7 +20,7 @@ use bbq_types::{
 };
 
 use super::Engine;
-use super::outcome::{Effects, LeaseEnd, Outcome};
+use super::outcome::{Effects, FailedAttempt, FailureKind, LeaseEnd, Outcome};
 use super::queue::QUEUE_DELAY_TIMER;
 
 /// Why a lease ends without an ack.
@@ -61,18 +61,20 @@ impl RequeueCause<'_> {
         matches!(self, Self::Nack(Retry::Backoff | Retry::After(_), _) | Self::Expired | Self::TimedOut)
     }
 
-    /// The text of the message's last failure. `None` if the attempt did not fail.
-    fn error(self) -> Option<Arc<str>> {
+    /// How the attempt failed, and the text of the message's last failure. `None` if it did not fail.
+    fn error(self) -> Option<(FailureKind, Arc<str>)> {
         Some(match self {
             Self::Nack(Retry::Unstarted | Retry::Snooze(_), _) | Self::Unclaimed | Self::Returned => {
                 return None;
             }
-            Self::Nack(_, reason) if !reason.is_empty() => Arc::clone(reason),
-            Self::Nack(..) => "nacked without a reason".into(),
-            Self::Expired => "the lease expired".into(),
-            Self::TimedOut => "processing_timeout was exceeded".into(),
-            Self::StreamEnded => "the consumer's stream ended".into(),
-            Self::Crash | Self::CrashAlone => "the consumer disconnected and did not return".into(),
+            Self::Nack(_, reason) if !reason.is_empty() => (FailureKind::Nack, Arc::clone(reason)),
+            Self::Nack(..) => (FailureKind::Nack, "nacked without a reason".into()),
+            Self::Expired => (FailureKind::Timeout, "the lease expired".into()),
+            Self::TimedOut => (FailureKind::Timeout, "processing_timeout was exceeded".into()),
+            Self::StreamEnded => (FailureKind::Crash, "the consumer's stream ended".into()),
+            Self::Crash | Self::CrashAlone => {
+                (FailureKind::Crash, "the consumer disconnected and did not return".into())
+            }
         })
     }
 
@@ -121,10 +123,14 @@ impl Engine {
             }
             self.dirty_queues.insert(id);
         }
-        let error = cause.error().inspect(|_| effects.failures.push(id));
+        let failure = cause.error().map(|(kind, error)| {
+            let failure = Failure { error, consumer: Arc::clone(&lease.consumer), at: now };
+            effects.failures.push(FailedAttempt { queue: id, sequence, kind, failure: failure.clone() });
+            failure
+        });
         let seed = sequence.0 ^ u64::from(id.0) << 40;
         let mut state = state_after(
-            Ending { cause, was_counted, wait_min, error },
+            Ending { cause, was_counted, wait_min, failure },
             &old,
             lease,
             queue.settings(),
@@ -217,13 +223,13 @@ struct Ending<'a> {
     was_counted: bool,
     /// The shortest delay of a retry.
     wait_min: Duration,
-    /// See [`RequeueCause::error`].
-    error: Option<Arc<str>>,
+    /// `None` if the attempt did not fail.
+    failure: Option<Failure>,
 }
 
 /// The state of a message after its `lease` has ended. `seed` selects the backoff's jitter.
 fn state_after(
-    Ending { cause, was_counted, wait_min, error }: Ending<'_>,
+    Ending { cause, was_counted, wait_min, failure }: Ending<'_>,
     old: &DeliveryState,
     lease: &Lease,
     settings: &QueueSettings,
@@ -268,8 +274,7 @@ fn state_after(
         _ => crashes_before,
     };
     let is_snooze = matches!(cause, RequeueCause::Nack(Retry::Snooze(_), _));
-    let is_retry = error.is_some() || was_retry && !is_snooze;
-    let failure = error.map(|error| Failure { error, consumer: Arc::clone(&lease.consumer), at: now });
+    let is_retry = failure.is_some() || was_retry && !is_snooze;
     let lapsed =
         cause.is_lapse(lease).then(|| LapsedLease { lease: lease.clone(), was_counted, crashes_before });
     let history = History { crashes, is_retry, last_failure: failure.or(last_failure), lapsed }.into_shared();

@@ -217,7 +217,7 @@ async fn explain_names_the_cause_and_not_the_load() {
     explain("q 1", "leased", "Fix the handler").await;
     run(&server, &format!("nack q {} --reason boom", retry["receipt"].as_str().unwrap())).await.ok();
     explain("q 1", "dead_lettered", "dead-letter queue q.dead, as message 1, after 2 attempts").await;
-    explain("q", "empty", "q.dead holds 1 message").await;
+    explain("q", "dead_lettered", "q.dead holds 1 message").await;
     run(&server, "publish --topic t --routing-key b.c lost").await;
     explain("q", "unroutable", "b.c").await;
 

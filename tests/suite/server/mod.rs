@@ -12,6 +12,7 @@ mod delays;
 mod disconnects;
 mod drain;
 mod ephemeral;
+mod explain;
 mod files;
 mod jwt;
 mod labels;

@@ -6,11 +6,11 @@
 
 use std::sync::Arc;
 
-use bbq_engine::{COMPARISONS_MAX, Depth, Queue, Removals, RouteBudget, RouteError};
+use bbq_engine::{COMPARISONS_MAX, Depth, FailureKind, Queue, Removals, RouteBudget, RouteError};
 use bbq_types::{
-    DeliveryState, DeliveryStatus, Duration, Failure, FairnessKey, Lane, LaneKind, Lease, LeaseOwner,
-    LimitExceeded, OrderingKey, PackedAttributes, Priority, QueueName, QueueOrigin, RateLimit, RoutingKey,
-    Sequence, Timestamp, TopicName,
+    Consumer, DeliveryState, DeliveryStatus, Duration, Failure, FairnessKey, Lane, LaneKind, Lease,
+    LeaseOwner, LimitExceeded, OrderingKey, PackedAttributes, Priority, QueueName, QueueOrigin, RateLimit,
+    RoutingKey, Sequence, Timestamp, TopicName,
 };
 
 use crate::dispatch::blocked::Blocked;
@@ -20,9 +20,8 @@ use crate::maintenance::stalled::StallReason;
 use crate::state::State;
 use crate::types::NamedBinding;
 
-/// The maximum number of messages that are checked for being suspects.
-const SUSPECTS_SCAN_MAX: usize = 4096;
-
+/// The most tracked messages that are searched for an example.
+const TRACKED_SCAN_MAX: usize = 4096;
 /// The number of failures without an ack from which a queue counts as failing.
 const FAILING_STREAK_MIN: u64 = 3;
 /// The most queues, bindings or topics that an explanation names.
@@ -61,7 +60,11 @@ pub enum BlockedReason {
         consumers: u64,
         /// The number of leased messages in the queue.
         leased: u64,
+        /// The lease that has been held for longest.
+        oldest: Option<(Sequence, Lease)>,
     },
+    /// Only throttled workers have credit. `consumer` is the next to accept more, at `until`.
+    WorkersThrottled { consumer: Arc<Consumer>, until: Timestamp },
     /// The single active consumer has used up its credit.
     ActiveConsumerBusy {
         /// The number of standby consumers.
@@ -98,7 +101,12 @@ pub enum BlockedReason {
         until: Timestamp,
     },
     /// The message waits or is leased for `reason`, and an earlier attempt has failed.
-    Failed { reason: Box<Self>, failure: Failure },
+    Failed {
+        reason: Box<Self>,
+        failure: Failure,
+        /// How many consumers have crashed while they held it, if that makes it a suspect.
+        crashes: Option<u8>,
+    },
     /// The queue is ordered, and `blocker` must be delivered before this message.
     Order {
         blocker: Sequence,
@@ -116,12 +124,15 @@ pub enum BlockedReason {
     RateLimit { limit: RateLimit, ready: u64 },
     /// The message's fairness key, or every key that waits, has `limit` messages in flight.
     KeyLimit { limit: u32 },
-    /// The queue's circuit is open.
+    /// The queue's circuit is open or half-open.
     CircuitOpen {
         opened_at: Timestamp,
         times_out_at: Timestamp,
         failure: Option<(Sequence, Failure)>,
         has_consumers: bool,
+        /// The probe that is running, if the circuit is half-open.
+        probe: Option<(Sequence, Lease)>,
+        next_probe_at: Timestamp,
     },
     /// Messages of priority `higher` go before those of priority `lower`, and the consumers do not keep up.
     Priority { lower: Priority, higher: Priority },
@@ -129,8 +140,14 @@ pub enum BlockedReason {
     Failing { example: Sequence, failure: Failure },
     /// The queue rejects publishes. `reason` says why it does not drain.
     Full { exceeded: LimitExceeded, reason: Box<Self> },
-    /// The queue has used up its share of the memory for tracked messages.
-    TrackingLimit,
+    /// The queue has used up its share of the memory for leases.
+    LeaseMemory,
+    /// A BY_KEY queue has used up its share of the memory for blocked messages and failing keys.
+    LookAhead {
+        depth: Depth,
+        /// The latest failure of a waiting message.
+        failure: Option<(Sequence, Failure)>,
+    },
     /// No new leases are granted until a checkpoint has flushed the memtable.
     WaitingForCheckpoint,
 }
@@ -213,14 +230,20 @@ impl Explainer<'_> {
                 None => self.sequence(blocker).blocked_behind(blocker),
             };
         }
-        if self.blocked == Blocked::Suspects {
+        // A suspect that no worker is left for may be the reason why none is.
+        if matches!(self.blocked, Blocked::Suspects | Blocked::NoConsumer) {
             let lanes = queue.lanes().filter(|lane| lane.kind == LaneKind::Suspects);
             let first = lanes.filter_map(|lane: Lane| queue.resident_in(lane).next()).last();
-            if let Some(suspect) = first.map(|position| position.sequence).or(queue.fifo_head()) {
+            let head = queue.fifo_head().filter(|&head| queue.is_suspect(head));
+            if let Some(suspect) = first.map(|position| position.sequence).or(head) {
                 return self.sequence(suspect);
             }
         }
-        self.failing().unwrap_or_else(|| self.ready(None))
+        match self.ready(None) {
+            // Failures may have led to these, but "keep failing" would give the wrong remedy.
+            specific @ (BlockedReason::WorkersThrottled { .. } | BlockedReason::LookAhead { .. }) => specific,
+            reason => self.failing().unwrap_or(reason),
+        }
     }
 
     fn none_ready(&self, depth: Depth) -> BlockedReason {
@@ -232,6 +255,7 @@ impl Explainer<'_> {
                 BlockedReason::Delayed { until, cause: DelayCause::Queue(queue.settings().delay) }
             }
             _ => {
+                let example = example.or_else(|| Some(oldest_lease(queue)?.0)).or_else(|| next_due(queue));
                 let example = example.map(|sequence| (sequence, Box::new(self.sequence(sequence))));
                 BlockedReason::NoneReady { depth, example }
             }
@@ -250,7 +274,11 @@ impl Explainer<'_> {
         let state = self.queue.delivery_state(target.sequence);
         let reason = state.and_then(|state| self.not_ready(state)).unwrap_or_else(|| self.waiting(target));
         match state.and_then(DeliveryState::last_failure) {
-            Some(failure) => BlockedReason::Failed { reason: Box::new(reason), failure: failure.clone() },
+            Some(failure) => {
+                let crashes =
+                    state.filter(|it| it.is_suspect()).and_then(|it| Some(it.history.as_ref()?.crashes));
+                BlockedReason::Failed { reason: Box::new(reason), failure: failure.clone(), crashes }
+            }
             None => reason,
         }
     }
@@ -311,7 +339,7 @@ impl Explainer<'_> {
         if let Some(history) = state.filter(|it| it.is_suspect()).and_then(|it| it.history.as_ref())
             && self.blocked <= Blocked::LookAhead
         {
-            let mut tracked = queue.tracked().take(SUSPECTS_SCAN_MAX);
+            let mut tracked = queue.tracked().take(TRACKED_SCAN_MAX);
             let held = tracked.find(|(_, it)| it.is_suspect() && it.lease().is_some()).map(|(&held, _)| held);
             return BlockedReason::Suspect { sequence, crashes: history.crashes, held };
         }
@@ -329,6 +357,7 @@ impl Explainer<'_> {
             Blocked::NoConsumer if !queue.at_most_once() && state.accounts().capacity(id).leases == 0 => {
                 Blocked::LeaseMemory
             }
+            Blocked::NoConsumer if self.needs_look_ahead() => Blocked::LookAhead,
             Blocked::NoConsumer if target.is_none() && queue.are_all_keys_at_limit() => Blocked::KeyLimit,
             Blocked::NoConsumer => queue.throttle(self.now).map_or(Blocked::NoConsumer, Blocked::Throttled),
             blocked => blocked,
@@ -349,8 +378,12 @@ impl Explainer<'_> {
             Blocked::NoCredit => starvation(queue, target).unwrap_or(if settings.single_active_consumer {
                 BlockedReason::ActiveConsumerBusy { standby_consumers: consumers.saturating_sub(1), leased }
             } else {
-                BlockedReason::Busy { consumers, leased }
+                BlockedReason::Busy { consumers, leased, oldest: oldest_lease(queue) }
             }),
+            Blocked::WorkersThrottled(lease_owner, until) => {
+                let consumer = self.consumers.describe(lease_owner).map(|(consumer, ..)| consumer);
+                BlockedReason::WorkersThrottled { consumer: consumer.unwrap_or_default(), until }
+            }
             Blocked::Throttled(_) => starvation(queue, target)
                 .or_else(|| Some(BlockedReason::RateLimit { limit: settings.rate_limit?, ready }))
                 .unwrap_or_else(unblocked),
@@ -358,7 +391,10 @@ impl Explainer<'_> {
                 Some(limit) => BlockedReason::KeyLimit { limit: limit.get() },
                 None => unblocked(),
             },
-            Blocked::LeaseMemory | Blocked::LookAhead => BlockedReason::TrackingLimit,
+            Blocked::LeaseMemory => BlockedReason::LeaseMemory,
+            Blocked::LookAhead => {
+                BlockedReason::LookAhead { depth: queue.depth(), failure: latest_failure(queue) }
+            }
             Blocked::Checkpoint => BlockedReason::WaitingForCheckpoint,
             Blocked::NoneReady
             | Blocked::Order
@@ -369,25 +405,44 @@ impl Explainer<'_> {
         }
     }
 
+    /// Whether a BY_KEY queue has only untracked messages to deliver, and no room to look at them.
+    fn needs_look_ahead(&self) -> bool {
+        let queue = self.queue;
+        let common = Lane { priority: Priority::default(), kind: LaneKind::Common };
+        queue.is_by_key()
+            && self.state.accounts().capacity(queue.record().id).look_ahead == 0
+            && !queue.has_tracked_ready(common.priority)
+            && queue.next_in(common).next().is_none()
+    }
+
     fn open_circuit(&self) -> Option<BlockedReason> {
         let queue = self.queue;
         let opened_at = queue.record().circuit.open?.opened_at;
         let times_out_at = opened_at.after(queue.settings().circuit_breaker?.max_open);
-        let has_consumers = self.blocked != Blocked::NoConsumer || queue.leased_probe().is_some();
+        let probe =
+            queue.leased_probe().and_then(|it| Some((it, queue.delivery_state(it)?.lease()?.clone())));
+        let has_consumers = self.blocked != Blocked::NoConsumer || probe.is_some();
         let failure = latest_failure(queue);
         (self.now < times_out_at).then_some(BlockedReason::CircuitOpen {
             opened_at,
             times_out_at,
             failure,
             has_consumers,
+            probe,
+            next_probe_at: queue.throttle(self.now).map_or(self.now, |throttle| throttle.until),
         })
     }
 
     /// The reason if the consumers are mostly occupied with failures, which more of them would not help.
     fn failing(&self) -> Option<BlockedReason> {
         let queue = self.queue;
+        let last_failure = self.state.recent_past(queue.record().id, self.now).last_failure();
+        if self.blocked == Blocked::NoConsumer && matches!(last_failure, Some((_, FailureKind::Crash))) {
+            // Nothing is delivered any more, because the workers are gone.
+            return None;
+        }
         let are_most_leases_retries = || {
-            let leased = queue.tracked().take(SUSPECTS_SCAN_MAX).filter(|(_, it)| it.lease().is_some());
+            let leased = queue.tracked().take(TRACKED_SCAN_MAX).filter(|(_, it)| it.lease().is_some());
             leased.map(|(_, it)| if it.last_failure().is_some() { 1 } else { -1 }).sum::<i32>() > 0
         };
         let has_streak =
@@ -405,9 +460,24 @@ fn fullness(state: &State, queue: &Queue) -> Option<LimitExceeded> {
 }
 
 fn latest_failure(queue: &Queue) -> Option<(Sequence, Failure)> {
-    let tracked = queue.tracked().take(SUSPECTS_SCAN_MAX);
+    let tracked = queue.tracked().take(TRACKED_SCAN_MAX);
     let failures = tracked.filter_map(|(&sequence, it)| Some((sequence, it.last_failure()?)));
     failures.max_by_key(|(_, failure)| failure.at).map(|(sequence, failure)| (sequence, failure.clone()))
+}
+
+fn oldest_lease(queue: &Queue) -> Option<(Sequence, Lease)> {
+    let leases =
+        queue.tracked().take(TRACKED_SCAN_MAX).filter_map(|(&sequence, it)| Some((sequence, it.lease()?)));
+    leases.min_by_key(|(_, lease)| lease.granted_at).map(|(sequence, lease)| (sequence, lease.clone()))
+}
+
+/// The resident message whose delay ends first.
+fn next_due(queue: &Queue) -> Option<Sequence> {
+    let delays = queue.tracked().take(TRACKED_SCAN_MAX).filter_map(|(&sequence, it)| match it.status {
+        DeliveryStatus::Delayed { until } => Some((until, sequence)),
+        _ => None,
+    });
+    delays.min().map(|(_, sequence)| sequence)
 }
 
 /// The reason if the message, or a part of the queue, waits behind a higher priority.
@@ -462,6 +532,7 @@ pub struct UnroutableTopic {
     pub topic: TopicName,
     pub messages: u64,
     pub last_routing_key: String,
+    pub last_at: Timestamp,
 }
 
 pub(crate) fn unroutable_topics(
@@ -469,11 +540,12 @@ pub(crate) fn unroutable_topics(
     name: &QueueName,
 ) -> Result<Vec<UnroutableTopic>, BrokerError> {
     let topics = state.engine().topics_bound_to(state.queue_id(name)?).filter_map(|topic| {
-        let last_routing_key = state.removals().last_unroutable_key(topic)?.to_owned();
+        let (last_routing_key, last_at) = state.removals().last_unroutable(topic)?;
         Some(UnroutableTopic {
             topic: topic.clone(),
             messages: state.removals().unroutable(topic),
-            last_routing_key,
+            last_routing_key: last_routing_key.to_owned(),
+            last_at,
         })
     });
     Ok(topics.take(NAMES_MAX).collect())

@@ -1,6 +1,7 @@
 //! Why a queue delivers nothing more. Every dispatch ends with one of these reasons, and `explain` prints it.
 
 use bbq_engine::Throttle;
+use bbq_types::{LeaseOwnerId, Timestamp};
 
 use crate::waits::Wake;
 
@@ -24,6 +25,8 @@ pub(crate) enum Blocked {
     Paused,
     /// No consumer that may get the next message has credit for it.
     NoCredit,
+    /// Only throttled workers have credit. This consumer is the next to accept more, at this time.
+    WorkersThrottled(LeaseOwnerId, Timestamp),
     /// The rate limit or the circuit breaker allows no lease now.
     Throttled(Throttle),
     /// The queue's namespace has used up its memory for leases.
@@ -49,6 +52,7 @@ impl Blocked {
             | Self::NoConsumer
             | Self::Paused
             | Self::NoCredit
+            | Self::WorkersThrottled(..)
             | Self::Throttled(_)
             | Self::Budget => None,
         }

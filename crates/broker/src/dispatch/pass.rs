@@ -209,6 +209,8 @@ impl<'a> Pass<'a> {
             Blocked::Throttled(throttle)
         } else if queue.eligibility() != Eligibility::Anyone {
             Blocked::Order
+        } else if let Some((consumer, until)) = self.ring.only_throttled() {
+            Blocked::WorkersThrottled(consumer, until)
         } else {
             Blocked::NoCredit
         }

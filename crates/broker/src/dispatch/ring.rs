@@ -502,10 +502,11 @@ impl ConsumerRing {
         self.workers.throttled_until(self.slots.get(&lease_owner)?.worker)
     }
 
-    /// If all consumers with free credit are throttled, the one that next accepts more, and when. Takes time
-    /// linear in the number of consumers.
+    /// If all consumers with free credit are throttled, the one that next accepts more, and when. While a
+    /// worker is throttled, this takes time linear in the number of consumers.
     #[must_use]
     pub fn only_throttled(&self) -> Option<(LeaseOwnerId, Timestamp)> {
+        self.workers.next_deadline()?;
         let free = self.slots.iter().filter(|(_, slot)| slot.has_message_credit());
         let steps: Option<Vec<_>> =
             free.map(|(&id, slot)| Some((self.workers.next_step(slot.worker)?, id))).collect();

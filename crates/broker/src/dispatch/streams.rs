@@ -24,6 +24,7 @@ use crate::batch::{Batch, CHUNK_MESSAGES, Outgoing, prepare_response};
 use crate::error::BrokerError;
 use crate::leases::ParsedReceipts;
 use crate::limits::CallerName;
+use crate::recent::QueueEvent;
 use crate::state::State;
 use crate::types::{ConsumerOptions, Disconnect, FailedReceipt, Reply};
 
@@ -269,9 +270,13 @@ impl Streams {
         mut disconnect: Disconnect,
     ) {
         self.consumers.catch_up(state, batch);
-        if self.consumers.unregister(state, lease_owner).is_none() {
+        match self.consumers.unregister(state, lease_owner) {
+            Some(ConnectedConsumer { queue, identity, channel: DeliveryChannel::Stream(_), .. }) => {
+                state.record_event(batch.now, queue, QueueEvent::ConsumerLeft(identity), 1);
+            }
+            Some(_) => {}
             // The broker had already closed the stream or completed the call.
-            disconnect = Disconnect::Server;
+            None => disconnect = Disconnect::Server,
         }
         if self.consumers.unsent_batches.on_disconnect(lease_owner) {
             self.withdrawing.insert(lease_owner, disconnect);

@@ -30,6 +30,7 @@ use crate::leases::cut_text;
 use crate::overflow::Incoming;
 use crate::paging::{Fetch, Fetched, Pins, Selection};
 use crate::reads::Pending;
+use crate::recent::QueueEvent;
 use crate::removals::{RemovalReason, WarningLimiter};
 use crate::state::State;
 use crate::waits::{Job, Wake};
@@ -390,6 +391,7 @@ fn apply_moves(
     if let Outcome::Moved { messages } = outcome {
         metrics::counter!("bbq_messages_dead_lettered_total").increment(messages);
         state.activity_mut(queue).dead_lettered += messages;
+        state.record_event(batch.now, queue, QueueEvent::DeadLettered, messages);
     }
 }
 

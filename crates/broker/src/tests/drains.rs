@@ -110,7 +110,7 @@ impl Scene {
                 let queue = scene.create("other/q", QueueSettings::default()).await.unwrap();
                 scene.rig.publish(&queue, &["m"; 2000]).await;
                 while !scene.rig.receive(&queue, 1000).await.is_empty() {}
-                assert_eq!(handle.explain(queue, None).await, Ok(BlockedReason::TrackingLimit));
+                assert_eq!(handle.explain(queue, None).await, Ok(BlockedReason::LeaseMemory));
             }
             Limit::Memory(Pool::LookAhead) => {
                 let queue = scene.create("failing", by_key()).await.unwrap();

@@ -245,7 +245,7 @@ async fn explain_names_the_memory_limit_also_between_two_receive_calls() {
     let rig = Rig::with(dir.path(), &StoreOptions::default(), tracking_at_most(8));
     let queue = rig.queue_of_ten("jobs").await;
     assert_eq!(rig.receive(&queue, 100).await.len(), 6);
-    assert_eq!(rig.handle.explain(queue, None).await, Ok(BlockedReason::TrackingLimit));
+    assert_eq!(rig.handle.explain(queue, None).await, Ok(BlockedReason::LeaseMemory));
     rig.stop().await;
 }
 
