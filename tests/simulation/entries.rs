@@ -217,7 +217,8 @@ fn command(engine: &Engine, id: LogId, scheduler: &Scheduler) -> Command {
             Command::Publish(Publication::to(queue_id, (0..=draw(6)).map(message).collect()))
         }
         45..70 => {
-            let returned = queue.requeued().map(|(_, sequence)| sequence);
+            let returned =
+                queue.lanes().flat_map(|lane| queue.next_in(lane)).map(|position| position.sequence);
             let all = returned.chain(untracked(queue)).take(1 + scheduler.below(8));
             let size = u32::try_from(size(queue_id)).unwrap();
             let pick = |sequence| LeaseCandidate {

@@ -9,6 +9,7 @@ use bbq_broker::{
     BrokerError, BrokerSettings, Handle, MessageMove, MessageState, PageRequest, PeekedMessage, QueueView,
     SelectedMessage,
 };
+use bbq_engine::Footprint;
 use bbq_harness::workload::queues::name;
 use bbq_types::{Content, Ordering, Overflow, QueueSettings, Sequence, Timestamp};
 
@@ -46,6 +47,8 @@ impl Amount {
 
 pub struct Books {
     pub queue: Model,
+    /// The memory of the queue at the last audit.
+    pub footprint: Footprint,
     dead_letters: Model,
     /// A redrive has changed the dead-letter queue since the last audit.
     was_redriven: bool,
@@ -63,7 +66,7 @@ impl Books {
         if plan.settings.ordering == Ordering::Unordered {
             queue.lateness = paging::lateness_ms(broker);
         }
-        Self { queue, dead_letters, was_redriven: false, expiry_due: 0 }
+        Self { queue, footprint: Footprint::default(), dead_letters, was_redriven: false, expiry_due: 0 }
     }
 
     pub fn restart(&mut self, grace: u64, log: &mut Log) {
@@ -105,41 +108,6 @@ impl Books {
     pub fn refuses(&self, amount: Amount) -> bool {
         let settings = &self.queue.settings;
         settings.overflow == Overflow::Reject && self.queue.amount().plus(amount).exceeds(settings)
-    }
-
-    /// Asks the server which of the `failed` messages have survived their last attempt; see
-    /// [`Model::survivors`]. A survivor may have expired at once, and be a dead letter for that reason.
-    pub async fn find_survivors(&mut self, handle: &Handle, failed: Vec<u64>) {
-        let name = self.queue.name.clone();
-        let max_attempts = self.queue.settings.max_attempts;
-        self.queue.survivors.clear();
-        for sequence in failed {
-            if !self.queue.may_be_spared(sequence) {
-                continue;
-            }
-            let found = handle.find(name.clone(), vec![Sequence(sequence)], 1 << 20).await.unwrap().items;
-            let has_survived = if let Some(PeekedMessage { state, delivery_state, .. }) = found.first() {
-                *state != MessageState::Dead
-                    || delivery_state.as_ref().is_some_and(|it| it.counted_attempts() < max_attempts)
-            } else if !handle
-                .show(name.clone())
-                .await
-                .unwrap()
-                .record
-                .dead_letter_log
-                .contains(Sequence(sequence))
-            {
-                true
-            } else if self.queue.settings.dead_letter_expired {
-                peek(handle, &self.dead_letters).await.values().any(|PeekedMessage { message, .. }| {
-                    let number = |what| dead_letter_number(&message.content, what);
-                    number("sequence") == sequence && number("attempts") < max_attempts.into()
-                })
-            } else {
-                false
-            };
-            self.queue.survivors.extend(has_survived.then_some(sequence));
-        }
     }
 
     pub async fn purge(&mut self, handle: &Handle, log: &mut Log) {
@@ -226,6 +194,7 @@ impl Books {
     /// Returns how many messages the server has leased.
     pub async fn audit(&mut self, handle: &Handle, delivered: &BTreeSet<u64>, log: &mut Log) -> u64 {
         let view = handle.show(self.queue.name.clone()).await.unwrap();
+        self.footprint = view.footprint;
         let circuit = view
             .record
             .settings

@@ -10,6 +10,10 @@ use super::Log;
 
 /// How much closer together deliveries may be than the rate allows, because the earlier one was late.
 const RATE_LATENESS_MS: u64 = 50;
+/// The shortest pause of a circuit, and the shortest wait before a last attempt is repeated.
+const FIRST_PAUSE_MS: u64 = 100;
+/// The shortest time that a circuit waits for the result of a probe.
+const PROBE_TIMEOUT_MS: u64 = 5000;
 
 /// The deliveries under one rate limit. It checks every window, instead of keeping the server's bucket.
 pub struct RateHistory {
@@ -75,110 +79,148 @@ pub struct Attempt {
     pub started: u64,
     /// When the message last failed before, in any way.
     pub failed_at: Option<u64>,
+    pub is_last: bool,
+    /// Whether an earlier attempt did not count.
+    pub has_uncounted: bool,
 }
 
 /// The state of a circuit breaker.
 pub struct Circuit {
     breaker: CircuitBreaker,
-    /// The failures since the last ack that count towards an opening: the sequence and the time of each.
-    failures: Vec<(u64, u64)>,
-    /// The lead of the new messages' successes over their failures.
-    lead: u32,
+    /// The messages whose failures since the last ack count towards an opening.
+    failures: Vec<u64>,
+    /// From then on, last attempts are spared for `max_open`.
+    failing_since: Option<u64>,
+    /// The latest start of an attempt that succeeded.
+    succeeded_at: u64,
+    has_retry_succeeded: bool,
     opened_at: Option<u64>,
-    /// The sequence and the time of the latest probe.
-    probe: Option<(u64, u64)>,
+    /// The latest probe, until it fails.
+    probe: Option<u64>,
+    pause_end: u64,
     /// When an ack last closed the circuit.
     closed_at: u64,
 }
 
 impl Circuit {
     pub fn new(breaker: CircuitBreaker) -> Self {
-        let failures = Vec::new();
-        Self { breaker, failures, lead: 0, opened_at: None, probe: None, closed_at: 0 }
+        Self {
+            breaker,
+            failures: Vec::new(),
+            failing_since: None,
+            succeeded_at: 0,
+            has_retry_succeeded: false,
+            opened_at: None,
+            probe: None,
+            pause_end: 0,
+            closed_at: 0,
+        }
     }
 
     pub fn state(&self, now: u64) -> CircuitState {
         match self.opened_at {
             None => CircuitState::Closed,
-            Some(at) if now < at + self.breaker.max_open.0 => CircuitState::Open,
-            Some(_) => CircuitState::TimedOut,
+            Some(at) if now >= at + self.breaker.max_open.0 => CircuitState::TimedOut,
+            Some(_) if self.probe.is_some() => CircuitState::HalfOpen,
+            Some(_) => CircuitState::Open,
         }
     }
 
-    /// Enters the end of a pause, with which `max_open` starts again.
-    pub fn resume(&mut self, now: u64) {
-        (self.opened_at, self.probe) = (self.opened_at.map(|_| now), None);
+    /// Whether only probes are delivered.
+    pub fn is_open(&self, now: u64) -> bool {
+        matches!(self.state(now), CircuitState::Open | CircuitState::HalfOpen)
     }
 
-    /// Whether failures are adding up to an opening.
-    pub fn is_counting(&self) -> bool {
-        !self.failures.is_empty()
+    /// Enters the end of the queue's pause, with which `max_open` starts again.
+    pub fn resume(&mut self, now: u64) {
+        self.failing_since = None;
+        if self.opened_at.is_some() {
+            self.open(now);
+        }
+    }
+
+    fn open(&mut self, now: u64) {
+        self.opened_at = Some(now);
+        self.probe = None;
+        self.pause(now);
+    }
+
+    fn pause(&mut self, now: u64) {
+        let open_for = now - self.opened_at.expect("the circuit is open");
+        self.pause_end = now + open_for.max(FIRST_PAUSE_MS).min(self.breaker.max_probe_interval.0);
     }
 
     /// The message that was last delivered as a probe.
     pub fn probe(&self) -> Option<u64> {
-        self.probe.map(|(sequence, _)| sequence)
+        self.probe
     }
 
-    /// The latest time for the next probe, provided that the last one has ended.
-    pub fn probe_due(&self) -> u64 {
-        self.probe.map_or(0, |(_, at)| at + self.breaker.max_probe_interval.0)
+    /// When the next delivery is due, given since when the latest probe is leased, if it is.
+    pub fn probe_due(&self, leased_since: Option<u64>) -> u64 {
+        let timeout = self.breaker.max_probe_interval.0.max(PROBE_TIMEOUT_MS);
+        leased_since.map_or(self.pause_end, |since| since + timeout)
     }
 
-    /// The times at which a delivery may become due.
-    pub fn deadlines(&self) -> impl Iterator<Item = u64> {
-        self.opened_at.into_iter().flat_map(|at| [self.probe_due(), at + self.breaker.max_open.0])
+    pub fn times_out_at(&self) -> Option<u64> {
+        self.opened_at.map(|at| at + self.breaker.max_open.0)
     }
 
     pub fn record_probe(&mut self, sequence: u64, log: &mut Log) {
         log.count("probes");
-        self.probe = Some((sequence, log.now));
+        self.probe = Some(sequence);
+        self.pause(log.now);
     }
 
-    /// Enters a nack, an expired lease or a timeout. Returns whether it is excused, and so uses no attempt.
-    pub fn fail(&mut self, name: &QueueName, attempt: Attempt, log: &mut Log) -> bool {
+    /// Enters a nack, an expired lease or a timeout. If that uses no attempt, returns the shortest wait before
+    /// the retry.
+    pub fn fail(&mut self, name: &QueueName, attempt: Attempt, log: &mut Log) -> Option<u64> {
         let now = log.now;
-        if attempt.failed_at.is_none() {
-            self.lead = self.lead.saturating_sub(1);
+        if self.state(now) == CircuitState::TimedOut {
+            log.count("failures after max_open");
+            return None;
         }
-        match self.state(now) {
-            CircuitState::Open => return true,
-            CircuitState::TimedOut => {
-                log.count("failures after max_open");
-                return false;
-            }
-            // The attempt began during the outage.
-            CircuitState::Closed if attempt.started < self.closed_at => return true,
-            CircuitState::Closed => {}
+        if self.probe == Some(attempt.sequence) {
+            self.probe = None;
+            self.pause(now);
         }
-        let first = self.failures.first().map_or(u64::MAX, |&(_, at)| at);
-        let is_new = self.failures.iter().all(|&(sequence, _)| sequence != attempt.sequence);
-        // While new messages mostly succeed, one that fails again is taken to be bad.
-        if is_new && attempt.failed_at.is_none_or(|at| self.lead < self.breaker.failures && at < first) {
-            self.failures.push((attempt.sequence, now));
+        if self.is_open(now) || attempt.started < self.closed_at {
+            return Some(0);
+        }
+        let has_another_succeeded = attempt.failed_at.is_some_and(|at| at < self.succeeded_at);
+        if attempt.failed_at.is_none() || has_another_succeeded && self.has_retry_succeeded {
+            assert!(!self.failures.contains(&attempt.sequence), "{name} counts {attempt:?} twice");
+            self.failures.push(attempt.sequence);
+            self.failing_since = Some(now);
         } else {
             log.count("failures of bad messages");
         }
         if self.failures.len() as u64 >= self.breaker.failures.into() {
             log.note("circuits opened", format_args!("{name}, by {:?}", self.failures));
-            let lead = if attempt.failed_at.is_some() { self.lead } else { 0 };
-            *self = Self { opened_at: Some(now), lead, ..Self::new(self.breaker) };
+            self.open(now);
+            return Some(0);
         }
-        self.opened_at.is_some()
+        let failing_for = now - *self.failing_since.get_or_insert(now);
+        let may_be_outage =
+            failing_for < self.breaker.max_open.0 && !(has_another_succeeded && attempt.has_uncounted);
+        (attempt.is_last && may_be_outage).then(|| {
+            log.note("spared", format_args!("{name} {}", attempt.sequence));
+            (failing_for / 4).max(FIRST_PAUSE_MS)
+        })
     }
 
     pub fn ack(&mut self, name: &QueueName, attempt: Attempt, log: &mut Log) {
-        if self.state(log.now) == CircuitState::Open {
-            let is_probe = self.probe() == Some(attempt.sequence) || Some(attempt.started) > self.opened_at;
-            if !is_probe {
+        if self.is_open(log.now) {
+            if Some(attempt.started) <= self.opened_at {
                 return log.count("acks from before an opening");
             }
             log.note("circuits closed", format_args!("{name}, by {}", attempt.sequence));
             self.closed_at = log.now;
         }
-        self.failures.clear();
-        (self.opened_at, self.probe) = (None, None);
-        let is_retry = attempt.failed_at.is_some_and(|at| at <= attempt.started);
-        self.lead = if is_retry { 0 } else { (self.lead + 1).min(2 * self.breaker.failures) };
+        *self = Self {
+            succeeded_at: self.succeeded_at.max(attempt.started),
+            has_retry_succeeded: attempt.failed_at.is_some_and(|at| at <= attempt.started),
+            closed_at: self.closed_at,
+            ..Self::new(self.breaker)
+        };
     }
 }

@@ -39,6 +39,7 @@ const EXPECTED: &[&str] = &[
     "acked",
     "acked late",
     "acks from before an opening",
+    "beyond the look-ahead",
     "blocked schedules paused",
     "bursts",
     "circuits closed",
@@ -128,8 +129,7 @@ impl Log {
             let shown = if env_number("BBQ_SIM_ROUNDS") == Some(1) { usize::MAX } else { EVENTS_SHOWN };
             let events = self.events[self.events.len().saturating_sub(shown)..].join("\n");
             eprintln!("{:?}\n{:?}\n{:?}\n{events}", plan.queues, plan.workers, plan.schedules);
-            eprintln!("short of memory: {}", super::paging::is_short_of_memory(&plan.broker));
-            eprintln!("limit on leases: {:?}", plan.leases_max);
+            eprintln!("{:?}\n{:?}", plan.broker, plan.store);
             eprintln!("failed at {} ms: make sim SEED={seed} ROUNDS=1\n", self.now);
         }
         has_held

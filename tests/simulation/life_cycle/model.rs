@@ -15,11 +15,11 @@ use bbq_types::{
 
 use super::books::Amount;
 use super::flow_control::{Attempt, Circuit, RateHistory};
-use super::plan::{CHECKPOINT_INTERVAL_MAX_MS, Job};
+use super::plan::Job;
 use super::{Log, START_MS};
 
-/// How long a consumer gets nothing after it let a lease expire. The end is noticed at a checkpoint.
-const SUSPENSION_MS: u64 = 11_000 + CHECKPOINT_INTERVAL_MAX_MS;
+/// How long after its last failure or delivery a throttled worker takes any message again.
+const THROTTLE_MS: u64 = 11_000 + 30_000;
 
 /// A stream or a Receive call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,11 +35,55 @@ pub struct Holder {
     pub lease_duration: u64,
 }
 
-/// How many messages all queues together may have leased, and how many they have.
+impl Holder {
+    fn worker(&self) -> Worker {
+        match self.session {
+            Some(session) => Worker::Session(session),
+            None if self.is_stream => Worker::Stream(self.id),
+            None => Worker::Polling,
+        }
+    }
+}
+
+/// The holders that the server throttles together. Receive calls have no name or address to tell them apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Worker {
+    Session(u64),
+    Stream(u64),
+    Polling,
+}
+
+/// A worker's failures since its last ack.
+#[derive(Clone, Copy, Debug, Default)]
+struct Streak {
+    /// An expired lease counts as two, which is when the worker may be throttled.
+    failures: u32,
+    /// The time of its last failure or delivery.
+    at: u64,
+}
+
+/// The use of a kind of memory that the queues share, in bytes.
 #[derive(Clone, Copy, Debug)]
-pub struct LeaseLimit {
-    pub max: u64,
-    pub leased: u64,
+pub struct Share {
+    pub limit: u64,
+    pub of_all_queues: u64,
+    pub of_queue: u64,
+}
+
+impl Share {
+    /// A namespace may use three quarters of the limit, and a queue 15/16 of what the others leave of that. A
+    /// queue that holds nothing always gets room for one message.
+    fn is_used_up(self) -> bool {
+        let left = (self.limit / 4 * 3).saturating_sub(self.of_all_queues);
+        self.of_queue > 0 && left <= self.of_queue / 15
+    }
+}
+
+/// The memory that a queue needs to deliver.
+#[derive(Clone, Copy, Debug)]
+pub struct Memory {
+    pub leases: Share,
+    pub look_ahead: Share,
 }
 
 /// How a lease ends without an ack.
@@ -189,9 +233,6 @@ pub struct Model {
     pub lateness: u64,
     /// Whether the queue had pages at the last audit.
     pub has_pages: bool,
-    /// The messages that have just failed their last attempt, and that the server has given another. That
-    /// depends on whether other messages are ready, which the jitter of their backoffs can leave open.
-    pub survivors: BTreeSet<u64>,
     rate: Option<RateHistory>,
     circuit: Option<Circuit>,
     epoch: u32,
@@ -199,12 +240,12 @@ pub struct Model {
     grace_end: u64,
     /// When each holder last let a lease expire.
     expiries: BTreeMap<u64, u64>,
+    streaks: BTreeMap<Worker, Streak>,
 }
 
 impl Model {
     pub fn new(name: QueueName, settings: QueueSettings) -> Self {
         Self {
-            survivors: BTreeSet::new(),
             rate: settings.rate_limit.map(|limit| RateHistory::new(limit, None)),
             circuit: settings.circuit_breaker.map(Circuit::new),
             name,
@@ -220,6 +261,7 @@ impl Model {
             epoch: 0,
             grace_end: 0,
             expiries: BTreeMap::new(),
+            streaks: BTreeMap::new(),
         }
     }
 
@@ -290,48 +332,30 @@ impl Model {
     }
 
     fn open_circuit(&self, now: u64) -> Option<&Circuit> {
-        self.circuit.as_ref().filter(|circuit| circuit.state(now) == CircuitState::Open)
+        self.circuit.as_ref().filter(|circuit| circuit.is_open(now))
     }
 
-    fn leased_probe(&self) -> Option<u64> {
-        let probe = self.circuit.as_ref()?.probe()?;
-        self.entries.get(&probe)?.lease.map(|_| probe)
+    /// When an open circuit allows the next delivery.
+    fn probe_due(&self, now: u64) -> Option<u64> {
+        let circuit = self.open_circuit(now)?;
+        let lease = circuit.probe().and_then(|probe| self.entries.get(&probe)?.lease);
+        Some(circuit.probe_due(lease.map(|lease| lease.granted)))
     }
 
-    /// Whether a circuit breaker could give the message one more attempt if it failed now.
-    pub fn may_be_spared(&self, sequence: u64) -> bool {
-        let is_last = |entry: &Entry| entry.attempts + 1 == self.settings.max_attempts;
-        self.circuit.is_some() && self.entries.get(&sequence).is_some_and(is_last)
+    fn attempt(&self, sequence: u64, lease: &Lease) -> Attempt {
+        let Entry { failed_at, attempts, uncounted, .. } = self.entries[&sequence];
+        let is_last = self.settings.max_attempts > 0 && attempts + 1 >= self.settings.max_attempts;
+        Attempt { sequence, started: lease.granted, failed_at, is_last, has_uncounted: uncounted > 0 }
     }
 
-    /// Tells the circuit breaker that a leased message has failed. Returns whether that uses no attempt.
-    fn is_excused(&mut self, sequence: u64, lease: &Lease, log: &mut Log) -> bool {
+    /// Tells the circuit breaker that a leased message has failed. If that uses no attempt, returns the
+    /// shortest wait before the retry.
+    fn excuse(&mut self, sequence: u64, lease: &Lease, log: &mut Log) -> Option<u64> {
         if self.circuit.is_some() && self.peers(sequence).any(|(other, _)| other < sequence) {
-            return true;
+            return Some(0);
         }
-        let (Some(circuit), entry, now) = (&mut self.circuit, &self.entries[&sequence], log.now) else {
-            return false;
-        };
-        if circuit.fail(
-            &self.name,
-            Attempt { sequence, started: lease.granted, failed_at: entry.failed_at },
-            log,
-        ) {
-            log.count("excused");
-            return true;
-        }
-        if !circuit.is_counting() || entry.uncounted > 0 || !self.may_be_spared(sequence) {
-            return false;
-        }
-        // Timers that are due together fire in the order of their times, and those of pages fire last.
-        let is_one_ready =
-            !self.has_pages && self.ready(now).any(|(_, it)| it.ready.1 < lease.deadline.min(now));
-        let may_one_be_ready = self.entries.values().any(|it| it.is_waiting() && it.ready.0 <= now);
-        let is_spared = is_one_ready || may_one_be_ready && self.survivors.contains(&sequence);
-        if is_spared {
-            log.note("spared", format_args!("{} {sequence}", self.name));
-        }
-        is_spared
+        let attempt = self.attempt(sequence, lease);
+        self.circuit.as_mut()?.fail(&self.name, attempt, log).inspect(|_| log.count("excused"))
     }
 
     fn timeout(&self, granted: u64) -> u64 {
@@ -353,15 +377,11 @@ impl Model {
             .rate
             .iter()
             .map(RateHistory::allowed_at)
-            .chain(self.circuit.iter().flat_map(Circuit::deadlines));
+            .chain(self.probe_due(now))
+            .chain(self.circuit.as_ref().and_then(Circuit::times_out_at));
         let has_waiting = self.entries.values().any(Entry::is_waiting);
         let throttles = throttles.filter(|_| has_waiting);
         deadlines.chain(throttles).chain([self.grace_end]).filter(|&at| at > now).min()
-    }
-
-    /// The messages whose leases have reached their deadline.
-    pub fn due(&self, now: u64) -> Vec<u64> {
-        self.leases().filter(|(_, lease)| lease.deadline <= now).map(|(sequence, _)| sequence).collect()
     }
 
     /// Ends the leases whose time has come.
@@ -409,7 +429,13 @@ impl Model {
     /// Ends a message's lease, if it has one.
     fn end(&mut self, sequence: u64, end: End, log: &mut Log) {
         let Some(lease) = self.entries.get(&sequence).and_then(|entry| entry.lease) else { return };
-        let is_excused = end.may_be_outage() && self.is_excused(sequence, &lease, log);
+        let excuse = if end.may_be_outage() { self.excuse(sequence, &lease, log) } else { None };
+        let is_excused = excuse.is_some();
+        if end.may_be_outage() || end == End::Nack(Retry::Never) {
+            let streak = self.streaks.entry(lease.holder.worker()).or_default();
+            streak.failures += if end == End::Expired { 2 } else { 1 };
+            streak.at = log.now;
+        }
         let entry = self.entries.get_mut(&sequence).expect("the message is in the queue");
         entry.lease = None;
         let settings = &self.settings;
@@ -450,6 +476,7 @@ impl Model {
             End::Crash | End::CrashAlone if was_suspect => backoff(settings, entry.attempts),
             _ => (0, 0),
         };
+        let [shortest, longest] = [shortest, longest].map(|wait| wait.max(excuse.unwrap_or(0)));
         entry.kept_place = match end {
             End::Nack(Retry::After(_) | Retry::Snooze(_) | Retry::Backoff) | End::Expired | End::TimedOut => {
                 None
@@ -553,9 +580,15 @@ impl Model {
             (Err(ReceiptFailure::Gone), Settlement::Ack) => Ok(()),
             (Err(failure), _) => Err(failure),
             (Ok(()), Settlement::Ack) => {
-                if let (Some(lease), Some(circuit)) = (self.latest_lease(sequence), &mut self.circuit) {
-                    let failed_at = self.entries[&sequence].failed_at;
-                    circuit.ack(&self.name, Attempt { sequence, started: lease.granted, failed_at }, log);
+                let attempt = self.latest_lease(sequence).map(|lease| self.attempt(sequence, &lease));
+                if let (Some(attempt), Some(circuit)) = (attempt, &mut self.circuit) {
+                    circuit.ack(&self.name, attempt, log);
+                }
+                // The server cannot attribute an ack whose stream or epoch has ended.
+                let is_attributed =
+                    |lease: &Lease| lease.epoch == self.epoch && lease.at_deadline == End::Expired;
+                if let Some(lease) = self.entries[&sequence].lease.filter(is_attributed) {
+                    self.streaks.remove(&lease.holder.worker());
                 }
                 log.count(if self.remove(sequence).lease.is_some() { "acked" } else { "acked late" });
                 Ok(())
@@ -700,6 +733,7 @@ impl Model {
             assert!(rival.is_none(), "{which} passed the single active consumer: {rival:?}");
         }
         self.check_flow_control(sequence, &which, log);
+        self.streaks.entry(holder.worker()).and_modify(|streak| streak.at = now);
         if self.settings.delivery == DeliveryMode::AtMostOnce {
             log.count("delivered at most once");
             return self.remove(sequence);
@@ -720,10 +754,8 @@ impl Model {
         if let Some(rate) = &mut self.rate {
             rate.deliver(which, log);
         }
-        if self.open_circuit(now).is_none() {
-            return;
-        }
-        assert_eq!(self.leased_probe(), None, "{which} was delivered beside a probe");
+        let Some(due) = self.probe_due(now) else { return };
+        assert!(due <= now, "{which} was delivered before the next probe is due at {due}");
         self.circuit.as_mut().expect("the circuit is open").record_probe(sequence, log);
     }
 
@@ -744,7 +776,7 @@ impl Model {
 
     /// Checks that no ordering group has two holders, and that no message waits while one of the connected
     /// `consumers` could take it, and flow control and the server's limit on leases allow that.
-    pub fn check_consumers(&self, consumers: &[Holder], limit: Option<LeaseLimit>, log: &mut Log) {
+    pub fn check_consumers(&self, consumers: &[Holder], memory: Memory, log: &mut Log) {
         let name = &self.name;
         let now = log.now;
         for (sequence, lease) in self.leases() {
@@ -756,9 +788,13 @@ impl Model {
             );
         }
         let last_expiry = |holder: &Holder| self.expiries.get(&holder.id).copied();
-        let has_room = |holder: &&Holder| match last_expiry(holder) {
-            None => self.held_by(holder).count() < self.credit(holder),
-            Some(at) => at + SUSPENSION_MS < now && self.held_by(holder).count() == 0,
+        let may_be_throttled = |holder: &Holder| {
+            self.streaks
+                .get(&holder.worker())
+                .is_some_and(|it| it.failures >= 2 && now <= it.at + THROTTLE_MS)
+        };
+        let has_room = |holder: &&Holder| {
+            self.held_by(holder).count() < self.credit(holder) && !may_be_throttled(holder)
         };
         let mut free: Vec<_> = consumers.iter().filter(has_room).filter(|_| !self.settings.paused).collect();
         if self.settings.single_active_consumer {
@@ -786,28 +822,21 @@ impl Model {
             if self.is_at_rate_limit(now) {
                 return log.count("held by the rate limit");
             }
-            if self.open_circuit(now).is_some_and(|it| self.leased_probe().is_some() || now < it.probe_due())
-            {
+            if self.probe_due(now).is_some_and(|due| now < due) {
                 return log.count("held by a circuit");
             }
-            if limit.is_some_and(|limit| limit.leased >= limit.max) {
+            if memory.leases.is_used_up() {
                 return log.count("held by the limit on leases");
             }
-            // The messages that wait behind others of their key count towards the same limit, so a BY_KEY queue
-            // may have stopped looking before it reached this one.
-            let is_blocked = |&(&other, it): &(&u64, &Entry)| {
-                it.is_waiting()
-                    && other < sequence
-                    && (it.ready.1 > now || self.peers(other).next().is_some())
-            };
-            let blocked = self.entries.iter().filter(is_blocked).count() as u64;
-            let may_have_stopped =
-                limit.is_some_and(|limit| blocked > 0 && limit.leased + blocked >= limit.max);
-            if self.settings.ordering == Ordering::ByKey && may_have_stopped {
+            // A BY_KEY queue stops looking at new messages while it has no memory to block one.
+            if self.settings.ordering == Ordering::ByKey
+                && entry.attempts + entry.uncounted == 0
+                && memory.look_ahead.is_used_up()
+            {
                 log.count("beyond the look-ahead");
                 continue;
             }
-            panic!("{name} {sequence} is ready, but is not delivered to {idle:?}");
+            panic!("{name} {sequence} is ready, but is not delivered to {idle:?}: {memory:?}");
         }
     }
 }

@@ -20,7 +20,9 @@ use crate::paging;
 /// The longest delay of a queue or a message, in milliseconds. Every time to live is longer.
 pub const DELAY_MAX_MS: u64 = 2000;
 /// The longest interval between two checkpoints, in milliseconds.
-pub const CHECKPOINT_INTERVAL_MAX_MS: u64 = 5000;
+const CHECKPOINT_INTERVAL_MAX_MS: u64 = 5000;
+/// Memory for the queues, their consumers and a few dozen pages. `tracked_bytes_max` still bounds the leases.
+const STATE_BYTES_MIN: u64 = 72 << 10;
 
 /// The behaviour of a job when a worker runs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,8 +107,6 @@ pub struct Plan {
     pub sink: Option<QueuePlan>,
     pub broker: BrokerSettings,
     pub store: StoreOptions,
-    /// How many messages may be leased at once, if `broker` sets a tiny limit on that.
-    pub leases_max: Option<u64>,
     /// The envelope of the jobs of a heavy key, which the first queue gets before any others.
     pub flood: Option<Envelope>,
     /// How long jobs are published and faults injected.
@@ -151,7 +151,6 @@ impl Plan {
                 checkpoint_interval_ms: pick(rng, &[1000, CHECKPOINT_INTERVAL_MAX_MS]),
                 ..StoreOptions::default()
             },
-            leases_max: None,
             flood: None,
             storm: 40_000,
             publish_gap: pick(rng, &[1000, 2000, 4000]),
@@ -164,15 +163,20 @@ impl Plan {
 
     /// Lowers some of the server's limits so far that a few messages reach them.
     fn with_tiny_limits(mut self, rng: &mut SmallRng) -> Self {
-        let Self { broker, store, leases_max, .. } = &mut self;
-        *leases_max = rng.random_ratio(2, 3).then(|| rng.random_range(2..16));
-        // A lone caller's fair share is half of the limit.
-        broker.tracked_bytes_max = leases_max.map_or(u64::MAX, |leases| 2 * leases * TRACKED_BYTES);
+        let Self { broker, store, .. } = &mut self;
+        if rng.random_ratio(2, 3) {
+            broker.tracked_bytes_max = rng.random_range(2..16) * TRACKED_BYTES;
+        }
         broker.read_ahead_total_bytes = pick(rng, &[256, broker.read_ahead_total_bytes]);
         broker.entry_bytes = pick(rng, &[256, broker.entry_bytes]);
         broker.entries_in_flight = pick(rng, &[1, broker.entries_in_flight]);
         broker.inbox_calls = pick(rng, &[4, broker.inbox_calls]);
         store.memtable_tracked_max = pick(rng, &[5, store.memtable_tracked_max]);
+        if broker.tracked_bytes_max < u64::MAX && rng.random() {
+            broker.state_bytes = STATE_BYTES_MIN;
+            // The model of a schedule knows no refusal for lack of memory.
+            self.schedules.clear();
+        }
         self
     }
 
@@ -209,7 +213,6 @@ impl Plan {
             sink: None,
             broker: BrokerSettings::default(),
             store: StoreOptions { segment_bytes: 64 << 10, ..StoreOptions::default() },
-            leases_max: None,
             flood: None,
             storm,
             publish_gap: 400,

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bbq_broker::{
-    self as broker, BrokerError, BrokerSettings, ConsumerOptions, Credit, Delivery, Disconnect,
-    FailedReceipt, Handle, NamedBinding, Part, PartResult, Patch, Settlement, Submission, SubscriptionEvent,
-    Target,
+    BrokerError, BrokerSettings, ConsumerOptions, Credit, Delivery, Disconnect, FailedReceipt, Handle,
+    NamedBinding, Part, PartResult, Patch, Settlement, Submission, SubscriptionEvent, Target,
 };
+use bbq_engine::Footprint;
 use bbq_harness::state_hashes::StateHashes;
 use bbq_types::{
     Attributes, Consumer, Content, DeduplicationId, Duration, Envelope, Ordering, OrderingKey,
@@ -27,7 +27,7 @@ use tempfile::NamedTempFile;
 use tokio::time::Instant;
 
 use super::books::{Amount, Books};
-use super::model::{Answer, Entry, Holder, LeaseLimit};
+use super::model::{Answer, Entry, Holder, Memory, Share};
 use super::order::Order;
 use super::plan::{DELAY_MAX_MS, Job, Kind, Plan, QueuePlan, draw_fairness_key, draw_setting, pick};
 use super::schedules::Schedule;
@@ -173,7 +173,7 @@ impl Run<'_> {
         let replayed = usize::try_from(opened.journal.last_id().index - opened.snapshot.applied.index).ok();
         let state_hashes = Some(self.hashes_file.path().to_owned());
         let settings = BrokerSettings { state_hashes, ..self.plan.broker.clone() };
-        let (handle, broker) = broker::start_with_clock(wall, opened, settings).unwrap();
+        let (handle, broker) = bbq_broker::start_with_clock(wall, opened, settings).unwrap();
         scheduler.spawn(async move { broker.run().await.unwrap() });
         let busy = Cell::new((started, 0));
         let is_busy = || {
@@ -362,9 +362,7 @@ impl Run<'_> {
             let books = queue.map_or(self.sink.as_mut(), |queue| Some(&mut self.books[queue]));
             schedule.audit(handle, books, &delivered, self.log).await;
         }
-        let mut all_leased = 0;
         for (queue, books) in self.books.iter_mut().enumerate() {
-            books.find_survivors(handle, books.queue.due(now)).await;
             books.queue.advance(self.log);
             let own = deliveries.iter().filter(|(index, ..)| self.plan.workers[*index].queue == queue);
             let sequences: BTreeSet<_> = own.clone().map(|(.., it)| it.message.sequence.0).collect();
@@ -382,13 +380,17 @@ impl Run<'_> {
             let expected = model.entries.iter().filter(|(_, entry)| entry.lease.is_some());
             let expected: Vec<_> = expected.map(|(sequence, _)| sequence).collect();
             assert_eq!(leased, expected.len() as u64, "the leases of {}, of {expected:?}", model.name);
-            all_leased += leased;
         }
-        let limit = self.plan.leases_max.map(|max| LeaseLimit { max, leased: all_leased });
         for (queue, books) in self.books.iter().enumerate() {
             let workers = self.workers.iter().filter(|worker| worker.options.queue == queue);
             let consumers: Vec<_> = workers.filter_map(|it| Some(it.connection.as_ref()?.holder)).collect();
-            books.queue.check_consumers(&consumers, limit, self.log);
+            let share = |bytes: fn(Footprint) -> u64| Share {
+                limit: self.plan.broker.tracked_bytes_max,
+                of_all_queues: self.books.iter().map(|books| bytes(books.footprint)).sum(),
+                of_queue: bytes(books.footprint),
+            };
+            let memory = Memory { leases: share(|it| it.leased), look_ahead: share(|it| it.look_ahead) };
+            books.queue.check_consumers(&consumers, memory, self.log);
         }
     }
 
@@ -509,9 +511,6 @@ impl Run<'_> {
             settlement.clone(),
         );
         let failures = call.await.unwrap();
-        if matches!(settlement, Settlement::Nack { .. }) {
-            books.find_survivors(handle, receipts.iter().map(|receipt| receipt.sequence.0).collect()).await;
-        }
         let model = &mut books.queue;
         for (receipt, answer) in answers(receipts, &failures) {
             let name = &model.name;
@@ -841,6 +840,16 @@ impl Run<'_> {
                 let books = self.books.iter().find(|books| books.queue.name == name).unwrap();
                 let amount = Amount::of(jobs.iter().map(|(_, content)| content.size().into()));
                 assert!(books.refuses(amount), "{name} refused {amount:?} without reason");
+                return false;
+            }
+            (Err(BrokerError::TooManyDelayed { queue, share }), _) => {
+                self.log.note("refused for memory", format_args!("{queue}: {share}"));
+                let held: u64 =
+                    self.books.iter().map(|it| it.footprint.pages + it.footprint.delayed_runs).sum();
+                assert!(
+                    held > self.plan.broker.state_bytes / 32,
+                    "{queue} refused with {held} bytes of pages"
+                );
                 return false;
             }
             (result, _) => panic!("the publish of {jobs:?} returned {result:?}"),
