@@ -32,14 +32,16 @@ const (
 	MessageState_MESSAGE_STATE_UNSPECIFIED MessageState = 0
 	// Available for delivery. In a BY_KEY queue, the message may still become blocked when delivery reaches it.
 	MessageState_MESSAGE_STATE_READY MessageState = 1
-	// Waiting for its delay or retry backoff to end.
-	MessageState_MESSAGE_STATE_DELAYED MessageState = 2
+	// Waiting for its own delay, the queue's `delay` or a snooze to end.
+	MessageState_MESSAGE_STATE_SCHEDULED MessageState = 2
 	// Leased to a consumer.
 	MessageState_MESSAGE_STATE_LEASED MessageState = 3
 	// Waiting behind an earlier message with the same ordering key.
 	MessageState_MESSAGE_STATE_BLOCKED MessageState = 4
 	// Waiting to be moved to the dead-letter queue.
 	MessageState_MESSAGE_STATE_DEAD MessageState = 5
+	// Waiting for the backoff after a failed attempt to end.
+	MessageState_MESSAGE_STATE_RETRYING MessageState = 6
 )
 
 // Enum value maps for MessageState.
@@ -47,18 +49,20 @@ var (
 	MessageState_name = map[int32]string{
 		0: "MESSAGE_STATE_UNSPECIFIED",
 		1: "MESSAGE_STATE_READY",
-		2: "MESSAGE_STATE_DELAYED",
+		2: "MESSAGE_STATE_SCHEDULED",
 		3: "MESSAGE_STATE_LEASED",
 		4: "MESSAGE_STATE_BLOCKED",
 		5: "MESSAGE_STATE_DEAD",
+		6: "MESSAGE_STATE_RETRYING",
 	}
 	MessageState_value = map[string]int32{
 		"MESSAGE_STATE_UNSPECIFIED": 0,
 		"MESSAGE_STATE_READY":       1,
-		"MESSAGE_STATE_DELAYED":     2,
+		"MESSAGE_STATE_SCHEDULED":   2,
 		"MESSAGE_STATE_LEASED":      3,
 		"MESSAGE_STATE_BLOCKED":     4,
 		"MESSAGE_STATE_DEAD":        5,
+		"MESSAGE_STATE_RETRYING":    6,
 	}
 )
 
@@ -108,21 +112,24 @@ const (
 	BlockedReason_BLOCKED_REASON_BUSY BlockedReason = 5
 	// The message is leased to a consumer.
 	BlockedReason_BLOCKED_REASON_LEASED BlockedReason = 6
-	// The message is waiting for its delay or retry backoff to end.
-	BlockedReason_BLOCKED_REASON_DELAYED BlockedReason = 7
+	// The message is waiting for its own delay, the queue's `delay` or a snooze to end.
+	BlockedReason_BLOCKED_REASON_SCHEDULED BlockedReason = 7
+	// The message is waiting for the backoff after a failed attempt to end.
+	BlockedReason_BLOCKED_REASON_RETRYING BlockedReason = 19
 	// The queue is ordered, and another message of the queue or key must be settled first.
 	BlockedReason_BLOCKED_REASON_ORDER BlockedReason = 8
 	// The message is waiting to be moved to the dead-letter queue.
 	BlockedReason_BLOCKED_REASON_DEAD BlockedReason = 9
-	// The server has reached a resource limit.
+	// The queue's namespace has used up its memory for leases, or the server's disk cannot keep up.
 	BlockedReason_BLOCKED_REASON_LIMIT BlockedReason = 10
 	// The queue's `rate_limit` allows no delivery yet.
 	BlockedReason_BLOCKED_REASON_RATE_LIMIT BlockedReason = 11
 	// The message's fairness key has reached `max_in_flight_per_key`.
 	BlockedReason_BLOCKED_REASON_KEY_LIMIT BlockedReason = 12
-	// The queue's circuit breaker is open.
+	// The queue's circuit is open or half-open.
 	BlockedReason_BLOCKED_REASON_CIRCUIT_OPEN BlockedReason = 13
-	// The message has moved to the dead-letter queue.
+	// The message has moved to the dead-letter queue, or the queue is empty because its messages have just
+	// done so.
 	BlockedReason_BLOCKED_REASON_DEAD_LETTERED BlockedReason = 14
 	// The queue is full and rejects publishes.
 	BlockedReason_BLOCKED_REASON_FULL BlockedReason = 15
@@ -132,6 +139,14 @@ const (
 	BlockedReason_BLOCKED_REASON_UNROUTABLE BlockedReason = 17
 	// Messages are delivered, but their handlers keep failing.
 	BlockedReason_BLOCKED_REASON_FAILING BlockedReason = 18
+	// A BY_KEY queue has used up its memory for blocked messages and failing keys, and looks no further.
+	BlockedReason_BLOCKED_REASON_LOOK_AHEAD BlockedReason = 20
+	// The only consumers with free credit are throttled, because they keep failing or have let a lease expire.
+	BlockedReason_BLOCKED_REASON_WORKER_THROTTLED BlockedReason = 21
+	// Consumers have just disconnected while they held messages, and none is left.
+	BlockedReason_BLOCKED_REASON_CRASHING BlockedReason = 22
+	// The queue is empty because its messages have just expired, or were dropped or discarded.
+	BlockedReason_BLOCKED_REASON_DROPPED BlockedReason = 23
 )
 
 // Enum value maps for BlockedReason.
@@ -144,7 +159,8 @@ var (
 		4:  "BLOCKED_REASON_NO_CONSUMER",
 		5:  "BLOCKED_REASON_BUSY",
 		6:  "BLOCKED_REASON_LEASED",
-		7:  "BLOCKED_REASON_DELAYED",
+		7:  "BLOCKED_REASON_SCHEDULED",
+		19: "BLOCKED_REASON_RETRYING",
 		8:  "BLOCKED_REASON_ORDER",
 		9:  "BLOCKED_REASON_DEAD",
 		10: "BLOCKED_REASON_LIMIT",
@@ -156,27 +172,36 @@ var (
 		16: "BLOCKED_REASON_PRIORITY",
 		17: "BLOCKED_REASON_UNROUTABLE",
 		18: "BLOCKED_REASON_FAILING",
+		20: "BLOCKED_REASON_LOOK_AHEAD",
+		21: "BLOCKED_REASON_WORKER_THROTTLED",
+		22: "BLOCKED_REASON_CRASHING",
+		23: "BLOCKED_REASON_DROPPED",
 	}
 	BlockedReason_value = map[string]int32{
-		"BLOCKED_REASON_UNSPECIFIED":   0,
-		"BLOCKED_REASON_EMPTY":         1,
-		"BLOCKED_REASON_GONE":          2,
-		"BLOCKED_REASON_PAUSED":        3,
-		"BLOCKED_REASON_NO_CONSUMER":   4,
-		"BLOCKED_REASON_BUSY":          5,
-		"BLOCKED_REASON_LEASED":        6,
-		"BLOCKED_REASON_DELAYED":       7,
-		"BLOCKED_REASON_ORDER":         8,
-		"BLOCKED_REASON_DEAD":          9,
-		"BLOCKED_REASON_LIMIT":         10,
-		"BLOCKED_REASON_RATE_LIMIT":    11,
-		"BLOCKED_REASON_KEY_LIMIT":     12,
-		"BLOCKED_REASON_CIRCUIT_OPEN":  13,
-		"BLOCKED_REASON_DEAD_LETTERED": 14,
-		"BLOCKED_REASON_FULL":          15,
-		"BLOCKED_REASON_PRIORITY":      16,
-		"BLOCKED_REASON_UNROUTABLE":    17,
-		"BLOCKED_REASON_FAILING":       18,
+		"BLOCKED_REASON_UNSPECIFIED":      0,
+		"BLOCKED_REASON_EMPTY":            1,
+		"BLOCKED_REASON_GONE":             2,
+		"BLOCKED_REASON_PAUSED":           3,
+		"BLOCKED_REASON_NO_CONSUMER":      4,
+		"BLOCKED_REASON_BUSY":             5,
+		"BLOCKED_REASON_LEASED":           6,
+		"BLOCKED_REASON_SCHEDULED":        7,
+		"BLOCKED_REASON_RETRYING":         19,
+		"BLOCKED_REASON_ORDER":            8,
+		"BLOCKED_REASON_DEAD":             9,
+		"BLOCKED_REASON_LIMIT":            10,
+		"BLOCKED_REASON_RATE_LIMIT":       11,
+		"BLOCKED_REASON_KEY_LIMIT":        12,
+		"BLOCKED_REASON_CIRCUIT_OPEN":     13,
+		"BLOCKED_REASON_DEAD_LETTERED":    14,
+		"BLOCKED_REASON_FULL":             15,
+		"BLOCKED_REASON_PRIORITY":         16,
+		"BLOCKED_REASON_UNROUTABLE":       17,
+		"BLOCKED_REASON_FAILING":          18,
+		"BLOCKED_REASON_LOOK_AHEAD":       20,
+		"BLOCKED_REASON_WORKER_THROTTLED": 21,
+		"BLOCKED_REASON_CRASHING":         22,
+		"BLOCKED_REASON_DROPPED":          23,
 	}
 )
 
@@ -1910,7 +1935,9 @@ type Consumer struct {
 	// Their total size, in bytes.
 	LeasedBytes uint64 `protobuf:"varint,9,opt,name=leased_bytes,json=leasedBytes,proto3" json:"leased_bytes,omitempty"`
 	// The sequence numbers of the first of them: at most 10.
-	Sequences     []uint64 `protobuf:"varint,10,rep,packed,name=sequences,proto3" json:"sequences,omitempty"`
+	Sequences []uint64 `protobuf:"varint,10,rep,packed,name=sequences,proto3" json:"sequences,omitempty"`
+	// True while its worker gets only a few messages, because it keeps failing or has let a lease expire.
+	Throttled     bool `protobuf:"varint,11,opt,name=throttled,proto3" json:"throttled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2013,6 +2040,13 @@ func (x *Consumer) GetSequences() []uint64 {
 		return x.Sequences
 	}
 	return nil
+}
+
+func (x *Consumer) GetThrottled() bool {
+	if x != nil {
+		return x.Throttled
+	}
+	return false
 }
 
 // Selects failed messages. A message must match every field that is set.
@@ -2708,8 +2742,8 @@ type ExplainDeliveryResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The reason why delivery is blocked.
 	BlockedReason BlockedReason `protobuf:"varint,1,opt,name=blocked_reason,json=blockedReason,proto3,enum=bbq.v1.BlockedReason" json:"blocked_reason,omitempty"`
-	// A human-readable description with the relevant names, counts and times, and the last failure of a
-	// waiting message.
+	// A human-readable description with the relevant names, counts and times, the last failure of a waiting
+	// message, and what has gone wrong in the queue in the last minutes. A new leader does not know the latter.
 	Explanation string `protobuf:"bytes,2,opt,name=explanation,proto3" json:"explanation,omitempty"`
 	// A suggested remedy; empty if no action is needed.
 	Advice        string `protobuf:"bytes,3,opt,name=advice,proto3" json:"advice,omitempty"`
@@ -2902,6 +2936,8 @@ type DeleteMessagesResponse struct {
 	Deleted uint64 `protobuf:"varint,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	// The `page_token` that continues the scan; empty once the whole queue has been scanned.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// Those of `sequences` that were not in the queue, in ascending order.
+	Missing       []uint64 `protobuf:"varint,3,rep,packed,name=missing,proto3" json:"missing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2950,13 +2986,21 @@ func (x *DeleteMessagesResponse) GetNextPageToken() string {
 	return ""
 }
 
+func (x *DeleteMessagesResponse) GetMissing() []uint64 {
+	if x != nil {
+		return x.Missing
+	}
+	return nil
+}
+
 type PromoteMessagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// The sequence numbers of the messages: at most `ServerLimits.batch_items`. Set this or `filter`.
 	Sequences []uint64 `protobuf:"varint,2,rep,packed,name=sequences,proto3" json:"sequences,omitempty"`
-	// Selects the messages instead of `sequences`. Each call scans a part of the queue.
+	// Selects the messages instead of `sequences`. Each call scans a part of the queue. Its `state` must be
+	// SCHEDULED, RETRYING or unset.
 	Filter *MessageFilter `protobuf:"bytes,3,opt,name=filter,proto3" json:"filter,omitempty"`
 	// With a filter, `next_page_token` from the previous response; empty for the first call.
 	PageToken     string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
@@ -3028,6 +3072,8 @@ type PromoteMessagesResponse struct {
 	Promoted uint64 `protobuf:"varint,1,opt,name=promoted,proto3" json:"promoted,omitempty"`
 	// The `page_token` that continues the scan; empty once the whole queue has been scanned.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// Those of `sequences` that were not in the queue, in ascending order.
+	Missing       []uint64 `protobuf:"varint,3,rep,packed,name=missing,proto3" json:"missing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3076,11 +3122,18 @@ func (x *PromoteMessagesResponse) GetNextPageToken() string {
 	return ""
 }
 
+func (x *PromoteMessagesResponse) GetMissing() []uint64 {
+	if x != nil {
+		return x.Missing
+	}
+	return nil
+}
+
 type RedriveMessagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A dead-letter queue, or a queue whose dead letters are to be moved out of its dead-letter queue. A queue
-	// counts as a dead-letter queue if it is one now, if its first messages include a dead letter, or if
-	// `source_queue` names another queue.
+	// The queue to move messages out of. If it holds no dead letters, its dead-letter queue is meant instead,
+	// unless `source_queue` names another queue or only `target_queue` is set. A queue counts as holding dead
+	// letters if it is a dead-letter queue, or if its first messages include one.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// The maximum number of messages to move. 0 means no limit.
 	MaxMessages uint64 `protobuf:"varint,2,opt,name=max_messages,json=maxMessages,proto3" json:"max_messages,omitempty"`
@@ -3168,8 +3221,11 @@ type RedriveMessagesResponse struct {
 	Remaining uint64 `protobuf:"varint,2,opt,name=remaining,proto3" json:"remaining,omitempty"`
 	// The queue that the messages are moved out of. Empty if `queue` has no dead-letter queue yet.
 	DeadLetterQueue string `protobuf:"bytes,3,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The number of selected messages that stayed so far, because they were leased, scheduled, retrying or
+	// blocked, or had no source queue to return to.
+	Skipped       uint64 `protobuf:"varint,4,opt,name=skipped,proto3" json:"skipped,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RedriveMessagesResponse) Reset() {
@@ -3221,6 +3277,13 @@ func (x *RedriveMessagesResponse) GetDeadLetterQueue() string {
 		return x.DeadLetterQueue
 	}
 	return ""
+}
+
+func (x *RedriveMessagesResponse) GetSkipped() uint64 {
+	if x != nil {
+		return x.Skipped
+	}
+	return 0
 }
 
 // A topic, which copies published messages to the queues that are bound to it.
@@ -3815,7 +3878,8 @@ func (*DeleteBindingResponse) Descriptor() ([]byte, []int) {
 type ScheduleSpec struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Five fields: minute, hour, day of month, month and day of week (0 or 7 is Sunday). A sixth field in front
-	// gives the second. Aliases such as `@daily` work too. At most 256 bytes. Required.
+	// gives the second. Aliases such as `@daily` work too. If both kinds of day are restricted, the day of week
+	// must start with `+`, and both must match. At most 256 bytes. Required.
 	Cron string `protobuf:"bytes,1,opt,name=cron,proto3" json:"cron,omitempty"`
 	// An IANA time zone, such as `Europe/Berlin`. Default: `UTC`. If the hour field matches every hour, the
 	// schedule follows the clock through a change to or from summer time. Otherwise a time that the change
@@ -5958,7 +6022,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\"o\n" +
 	"\x15ListConsumersResponse\x12.\n" +
 	"\tconsumers\x18\x01 \x03(\v2\x10.bbq.v1.ConsumerR\tconsumers\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xd4\x02\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xf2\x02\n" +
 	"\bConsumer\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12#\n" +
 	"\rconsumer_name\x18\x02 \x01(\tR\fconsumerName\x12\x12\n" +
@@ -5971,7 +6035,8 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x06leased\x18\b \x01(\rR\x06leased\x12!\n" +
 	"\fleased_bytes\x18\t \x01(\x04R\vleasedBytes\x12\x1c\n" +
 	"\tsequences\x18\n" +
-	" \x03(\x04R\tsequences\"B\n" +
+	" \x03(\x04R\tsequences\x12\x1c\n" +
+	"\tthrottled\x18\v \x01(\bR\tthrottled\"B\n" +
 	"\rFailureFilter\x12\x19\n" +
 	"\bgroup_id\x18\x01 \x01(\tR\agroupId\x12\x16\n" +
 	"\x06search\x18\x02 \x01(\tR\x06search\"y\n" +
@@ -6045,29 +6110,32 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\tsequences\x18\x02 \x03(\x04R\tsequences\x12-\n" +
 	"\x06filter\x18\x03 \x01(\v2\x15.bbq.v1.MessageFilterR\x06filter\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x04 \x01(\tR\tpageToken\"Z\n" +
+	"page_token\x18\x04 \x01(\tR\tpageToken\"t\n" +
 	"\x16DeleteMessagesResponse\x12\x18\n" +
 	"\adeleted\x18\x01 \x01(\x04R\adeleted\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x9a\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x18\n" +
+	"\amissing\x18\x03 \x03(\x04R\amissing\"\x9a\x01\n" +
 	"\x16PromoteMessagesRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1c\n" +
 	"\tsequences\x18\x02 \x03(\x04R\tsequences\x12-\n" +
 	"\x06filter\x18\x03 \x01(\v2\x15.bbq.v1.MessageFilterR\x06filter\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x04 \x01(\tR\tpageToken\"]\n" +
+	"page_token\x18\x04 \x01(\tR\tpageToken\"w\n" +
 	"\x17PromoteMessagesResponse\x12\x1a\n" +
 	"\bpromoted\x18\x01 \x01(\x04R\bpromoted\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xb5\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x18\n" +
+	"\amissing\x18\x03 \x03(\x04R\amissing\"\xb5\x01\n" +
 	"\x16RedriveMessagesRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12!\n" +
 	"\fmax_messages\x18\x02 \x01(\x04R\vmaxMessages\x12!\n" +
 	"\fsource_queue\x18\x03 \x01(\tR\vsourceQueue\x12!\n" +
 	"\ftarget_queue\x18\x04 \x01(\tR\vtargetQueue\x12\x1c\n" +
-	"\tsequences\x18\x05 \x03(\x04R\tsequences\"y\n" +
+	"\tsequences\x18\x05 \x03(\x04R\tsequences\"\x93\x01\n" +
 	"\x17RedriveMessagesResponse\x12\x14\n" +
 	"\x05moved\x18\x01 \x01(\x04R\x05moved\x12\x1c\n" +
 	"\tremaining\x18\x02 \x01(\x04R\tremaining\x12*\n" +
-	"\x11dead_letter_queue\x18\x03 \x01(\tR\x0fdeadLetterQueue\"\x83\x01\n" +
+	"\x11dead_letter_queue\x18\x03 \x01(\tR\x0fdeadLetterQueue\x12\x18\n" +
+	"\askipped\x18\x04 \x01(\x04R\askipped\"\x83\x01\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12+\n" +
 	"\bbindings\x18\x02 \x03(\v2\x0f.bbq.v1.BindingR\bbindings\x129\n" +
@@ -6241,14 +6309,15 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x0eBackupResponse\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12\x1f\n" +
 	"\vtotal_bytes\x18\x02 \x01(\x04R\n" +
-	"totalBytes*\xae\x01\n" +
+	"totalBytes*\xcc\x01\n" +
 	"\fMessageState\x12\x1d\n" +
 	"\x19MESSAGE_STATE_UNSPECIFIED\x10\x00\x12\x17\n" +
-	"\x13MESSAGE_STATE_READY\x10\x01\x12\x19\n" +
-	"\x15MESSAGE_STATE_DELAYED\x10\x02\x12\x18\n" +
+	"\x13MESSAGE_STATE_READY\x10\x01\x12\x1b\n" +
+	"\x17MESSAGE_STATE_SCHEDULED\x10\x02\x12\x18\n" +
 	"\x14MESSAGE_STATE_LEASED\x10\x03\x12\x19\n" +
 	"\x15MESSAGE_STATE_BLOCKED\x10\x04\x12\x16\n" +
-	"\x12MESSAGE_STATE_DEAD\x10\x05*\xab\x04\n" +
+	"\x12MESSAGE_STATE_DEAD\x10\x05\x12\x1a\n" +
+	"\x16MESSAGE_STATE_RETRYING\x10\x06*\xc7\x05\n" +
 	"\rBlockedReason\x12\x1e\n" +
 	"\x1aBLOCKED_REASON_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14BLOCKED_REASON_EMPTY\x10\x01\x12\x17\n" +
@@ -6256,8 +6325,9 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x15BLOCKED_REASON_PAUSED\x10\x03\x12\x1e\n" +
 	"\x1aBLOCKED_REASON_NO_CONSUMER\x10\x04\x12\x17\n" +
 	"\x13BLOCKED_REASON_BUSY\x10\x05\x12\x19\n" +
-	"\x15BLOCKED_REASON_LEASED\x10\x06\x12\x1a\n" +
-	"\x16BLOCKED_REASON_DELAYED\x10\a\x12\x18\n" +
+	"\x15BLOCKED_REASON_LEASED\x10\x06\x12\x1c\n" +
+	"\x18BLOCKED_REASON_SCHEDULED\x10\a\x12\x1b\n" +
+	"\x17BLOCKED_REASON_RETRYING\x10\x13\x12\x18\n" +
 	"\x14BLOCKED_REASON_ORDER\x10\b\x12\x17\n" +
 	"\x13BLOCKED_REASON_DEAD\x10\t\x12\x18\n" +
 	"\x14BLOCKED_REASON_LIMIT\x10\n" +
@@ -6269,7 +6339,11 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x13BLOCKED_REASON_FULL\x10\x0f\x12\x1b\n" +
 	"\x17BLOCKED_REASON_PRIORITY\x10\x10\x12\x1d\n" +
 	"\x19BLOCKED_REASON_UNROUTABLE\x10\x11\x12\x1a\n" +
-	"\x16BLOCKED_REASON_FAILING\x10\x12*b\n" +
+	"\x16BLOCKED_REASON_FAILING\x10\x12\x12\x1d\n" +
+	"\x19BLOCKED_REASON_LOOK_AHEAD\x10\x14\x12#\n" +
+	"\x1fBLOCKED_REASON_WORKER_THROTTLED\x10\x15\x12\x1b\n" +
+	"\x17BLOCKED_REASON_CRASHING\x10\x16\x12\x1a\n" +
+	"\x16BLOCKED_REASON_DROPPED\x10\x17*b\n" +
 	"\fMissedPolicy\x12\x1d\n" +
 	"\x19MISSED_POLICY_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17MISSED_POLICY_FIRE_ONCE\x10\x01\x12\x16\n" +

@@ -100,7 +100,8 @@ type Message struct {
 	// default).
 	Body []byte `protobuf:"bytes,1,opt,name=body,proto3" json:"body,omitempty"`
 	// Application metadata: at most 64 entries and 64 KiB in total. Keys must not be empty, and the prefix
-	// `bbq-` is reserved for the server.
+	// `bbq-` is reserved for the server. A publish drops the attributes that the server adds to dead letters and
+	// to the messages of schedules, so a received message can be published again.
 	Attributes map[string]string `protobuf:"bytes,2,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// In a BY_KEY queue, messages with the same key are delivered in publish order. At most 256 bytes. Other
 	// queues reject a key with ORDERING_KEY_NOT_SUPPORTED.
@@ -108,9 +109,9 @@ type Message struct {
 	// 0 (the default) to 9. Higher priorities are delivered first. FIFO and BY_KEY queues reject a priority
 	// above 0 with PRIORITY_NOT_SUPPORTED.
 	Priority uint32 `protobuf:"varint,4,opt,name=priority,proto3" json:"priority,omitempty"`
-	// The time before the message becomes ready: at most 30 days, and less than its time to live. Unset or zero
-	// means no delay. If the queue has a `delay` too, the longer one applies. FIFO and BY_KEY queues reject a
-	// delay with DELAY_NOT_SUPPORTED, and ignore it if the message comes through a topic.
+	// The time before the message becomes ready: at most 30 days, and less than its time to live. Unset, zero
+	// or negative means no delay. If the queue has a `delay` too, the longer one applies. FIFO and BY_KEY queues
+	// reject a delay with DELAY_NOT_SUPPORTED, and ignore it if the message comes through a topic.
 	Delay *durationpb.Duration `protobuf:"bytes,5,opt,name=delay,proto3" json:"delay,omitempty"`
 	// The time from the publish until the message expires. Must be positive, and can only shorten the queue's
 	// `time_to_live`. Unset means the queue's setting.
@@ -119,10 +120,10 @@ type Message struct {
 	// empty disables deduplication. A queue without a window rejects an ID with DEDUPLICATION_DISABLED. The ID
 	// is forgotten if its message is purged, deleted, dropped or discarded, or expires.
 	DeduplicationId string `protobuf:"bytes,7,opt,name=deduplication_id,json=deduplicationId,proto3" json:"deduplication_id,omitempty"`
-	// In an UNORDERED queue, the keys that have waiting messages take turns, so that one key's backlog does not
-	// delay the others. Typically a tenant or customer ID; see also `QueueSettings.max_in_flight_per_key`. At
-	// most 256 bytes. FIFO and BY_KEY queues reject a key with FAIRNESS_KEY_NOT_SUPPORTED, and ignore it if the
-	// message comes through a topic.
+	// In an UNORDERED queue, a key with many waiting messages does not delay the keys with few, which may go in
+	// publish order among themselves. Typically a tenant or customer ID; see also
+	// `QueueSettings.max_in_flight_per_key`. At most 256 bytes. FIFO and BY_KEY queues reject a key with
+	// FAIRNESS_KEY_NOT_SUPPORTED, and ignore it if the message comes through a topic.
 	FairnessKey   string `protobuf:"bytes,8,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

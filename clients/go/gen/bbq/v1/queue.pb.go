@@ -29,7 +29,8 @@ type Ordering int32
 const (
 	// Selects the default, UNORDERED.
 	Ordering_ORDERING_UNSPECIFIED Ordering = 0
-	// No guarantee; in practice close to publish order.
+	// No guarantee. Within a priority, messages go roughly in the order in which they became ready, unless they
+	// have fairness keys.
 	Ordering_ORDERING_UNORDERED Ordering = 1
 	// All messages are delivered in publish order.
 	Ordering_ORDERING_FIFO Ordering = 2
@@ -249,11 +250,13 @@ const (
 	CircuitState_CIRCUIT_STATE_UNSPECIFIED CircuitState = 0
 	// Messages are delivered as usual.
 	CircuitState_CIRCUIT_STATE_CLOSED CircuitState = 1
-	// Only probes are delivered, and failures use no attempts.
+	// Nothing is delivered until the next probe is due. Failures use no attempts.
 	CircuitState_CIRCUIT_STATE_OPEN CircuitState = 2
 	// The circuit was open for `max_open`. Messages are delivered as usual, and the breaker does not act again
 	// before one is acked.
 	CircuitState_CIRCUIT_STATE_TIMED_OUT CircuitState = 3
+	// A probe has been delivered, and has not failed yet. Failures use no attempts.
+	CircuitState_CIRCUIT_STATE_HALF_OPEN CircuitState = 4
 )
 
 // Enum value maps for CircuitState.
@@ -263,12 +266,14 @@ var (
 		1: "CIRCUIT_STATE_CLOSED",
 		2: "CIRCUIT_STATE_OPEN",
 		3: "CIRCUIT_STATE_TIMED_OUT",
+		4: "CIRCUIT_STATE_HALF_OPEN",
 	}
 	CircuitState_value = map[string]int32{
 		"CIRCUIT_STATE_UNSPECIFIED": 0,
 		"CIRCUIT_STATE_CLOSED":      1,
 		"CIRCUIT_STATE_OPEN":        2,
 		"CIRCUIT_STATE_TIMED_OUT":   3,
+		"CIRCUIT_STATE_HALF_OPEN":   4,
 	}
 )
 
@@ -303,8 +308,8 @@ func (CircuitState) EnumDescriptor() ([]byte, []int) {
 // delay is lengthened by up to 50 % (jitter), and stays between `initial` and `max`.
 type RetryBackoff struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The delay after the first attempt: at most 30 days. Default: 1 s. Zero disables the backoff; retries then
-	// take turns with new messages.
+	// The delay after the first attempt: at most 30 days. Default: 1 s. Zero disables the backoff; in an
+	// UNORDERED queue, a retry then goes behind the messages that are ready.
 	Initial *durationpb.Duration `protobuf:"bytes,1,opt,name=initial,proto3" json:"initial,omitempty"`
 	// The factor between consecutive delays: 1 to 1,000, in steps of 0.001. 0 means 2.
 	Multiplier float64 `protobuf:"fixed64,2,opt,name=multiplier,proto3" json:"multiplier,omitempty"`
@@ -432,18 +437,20 @@ func (x *RateLimit) GetBurst() uint32 {
 }
 
 // Protects messages from an outage of whatever their handler depends on. After a run of failures the circuit
-// opens: the queue delivers one message at a time as a probe, and failures use no attempts. The ack of a probe
-// closes the circuit.
+// opens: delivery stops, and failures use no attempts. After a pause it is half-open, and delivers the next
+// message as a probe. The ack of a probe closes the circuit, and its failure opens it again.
 type CircuitBreaker struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of different messages that must fail in a row, without an ack between them: 1 to 10,000.
 	// Required. A failure is a nack, an expired lease or a processing timeout.
 	Failures uint32 `protobuf:"varint,1,opt,name=failures,proto3" json:"failures,omitempty"`
-	// The longest time from one probe to the next: 1 ms to 1 h. Probes start quickly, and slow down to this as
-	// the circuit stays open. After a message that was never tried, the pause is 10 ms at most. Default: 1 s.
+	// The longest pause between a failed probe and the next: 1 ms to 1 h. Pauses double from 100 ms up to this. A
+	// probe without a result is followed by another after this time, or after 5 s if that is longer. Default: 1
+	// s.
 	MaxProbeInterval *durationpb.Duration `protobuf:"bytes,2,opt,name=max_probe_interval,json=maxProbeInterval,proto3" json:"max_probe_interval,omitempty"`
-	// After this long without a successful probe, the messages are taken to be at fault: delivery resumes and
-	// failures count again, until the next ack. 1 s to 30 days. Default: 1 h.
+	// The longest outage in which no message becomes a dead letter. After this long without an ack, the messages
+	// are taken to be at fault: delivery resumes and failures count again, until the next ack. 1 s to 30 days.
+	// Default: 1 h.
 	MaxOpen       *durationpb.Duration `protobuf:"bytes,3,opt,name=max_open,json=maxOpen,proto3" json:"max_open,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -522,7 +529,8 @@ type QueueSettings struct {
 	// which the grants for this queue cover.
 	DeadLetterQueue string `protobuf:"bytes,7,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
 	// The time from the publish until a message expires, including any time that the server is down. It does
-	// not cut a lease short. Default: no limit.
+	// not cut a lease short. An expired message is never delivered, but may count in the statistics and limits
+	// until a background sweep has found it. Default: no limit.
 	TimeToLive *durationpb.Duration `protobuf:"bytes,8,opt,name=time_to_live,json=timeToLive,proto3" json:"time_to_live,omitempty"`
 	// The maximum number of messages in the queue. 0 means no limit.
 	MaxMessages uint64 `protobuf:"varint,9,opt,name=max_messages,json=maxMessages,proto3" json:"max_messages,omitempty"`
@@ -542,8 +550,8 @@ type QueueSettings struct {
 	// often the lease was extended. Default: no limit.
 	ProcessingTimeout *durationpb.Duration `protobuf:"bytes,16,opt,name=processing_timeout,json=processingTimeout,proto3" json:"processing_timeout,omitempty"`
 	// The time from the publish until a message becomes ready: at most 30 days. It applies to every message, so
-	// it keeps the order of FIFO and BY_KEY queues. A change applies to the messages that it still holds back.
-	// Default: none.
+	// it keeps the order of FIFO and BY_KEY queues. A change applies to the messages that it still holds back,
+	// except that a message with a `fairness_key` may keep the delay that it was published under. Default: none.
 	Delay *durationpb.Duration `protobuf:"bytes,17,opt,name=delay,proto3" json:"delay,omitempty"`
 	// If true, dead letters are deleted instead of kept. Cannot be combined with `dead_letter_queue`.
 	DiscardDeadLetters bool `protobuf:"varint,18,opt,name=discard_dead_letters,json=discardDeadLetters,proto3" json:"discard_dead_letters,omitempty"`
@@ -833,17 +841,19 @@ type QueueStats struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of messages available for delivery.
 	Ready uint64 `protobuf:"varint,1,opt,name=ready,proto3" json:"ready,omitempty"`
-	// The number of messages waiting for a delay or retry backoff to end.
-	Delayed uint64 `protobuf:"varint,2,opt,name=delayed,proto3" json:"delayed,omitempty"`
+	// The number of messages waiting for their own delay, the queue's `delay` or a snooze to end.
+	Scheduled uint64 `protobuf:"varint,2,opt,name=scheduled,proto3" json:"scheduled,omitempty"`
+	// The number of messages waiting for the backoff after a failed attempt to end.
+	Retrying uint64 `protobuf:"varint,12,opt,name=retrying,proto3" json:"retrying,omitempty"`
 	// The number of messages leased to consumers.
 	Leased uint64 `protobuf:"varint,3,opt,name=leased,proto3" json:"leased,omitempty"`
 	// The total size of all messages in the queue, in bytes.
 	Bytes uint64 `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// The number of Subscribe streams and waiting Receive calls.
 	Consumers uint64 `protobuf:"varint,5,opt,name=consumers,proto3" json:"consumers,omitempty"`
-	// When the oldest waiting message was published or, if it was delayed, first became ready. A message waits
-	// if it is ready, blocked, or in a retry backoff or snooze. Unset if there is no such message. Only
-	// GetQueue and WatchStats set this field.
+	// When the oldest waiting message was published or, if it was scheduled, became due. A message waits if it
+	// is ready, blocked or retrying. Unset if there is no such message. Only GetQueue and WatchStats set this
+	// field.
 	OldestPublishedAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=oldest_published_at,json=oldestPublishedAt,proto3" json:"oldest_published_at,omitempty"`
 	// The number of messages waiting to be moved to the dead-letter queue. They stay here while that queue is
 	// full, missing or cannot be created; ExplainDelivery gives the cause and the remedy.
@@ -852,9 +862,10 @@ type QueueStats struct {
 	Blocked uint64 `protobuf:"varint,8,opt,name=blocked,proto3" json:"blocked,omitempty"`
 	// The state of the circuit breaker.
 	CircuitState CircuitState `protobuf:"varint,9,opt,name=circuit_state,json=circuitState,proto3,enum=bbq.v1.CircuitState" json:"circuit_state,omitempty"`
-	// When the circuit opened. Unset unless it is OPEN or TIMED_OUT.
+	// When the circuit opened. Unset unless it is OPEN, HALF_OPEN or TIMED_OUT.
 	CircuitOpenedAt *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=circuit_opened_at,json=circuitOpenedAt,proto3" json:"circuit_opened_at,omitempty"`
-	// The number of fairness keys whose messages are waiting for their turn.
+	// The number of fairness keys that have waiting messages and a turn of their own. Beyond 128, only keys at
+	// `max_in_flight_per_key` get one, so this is a lower bound on the keys that wait.
 	WaitingKeys   uint64 `protobuf:"varint,11,opt,name=waiting_keys,json=waitingKeys,proto3" json:"waiting_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -897,9 +908,16 @@ func (x *QueueStats) GetReady() uint64 {
 	return 0
 }
 
-func (x *QueueStats) GetDelayed() uint64 {
+func (x *QueueStats) GetScheduled() uint64 {
 	if x != nil {
-		return x.Delayed
+		return x.Scheduled
+	}
+	return 0
+}
+
+func (x *QueueStats) GetRetrying() uint64 {
+	if x != nil {
+		return x.Retrying
 	}
 	return 0
 }
@@ -1024,11 +1042,12 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\x06labels\x18\x05 \x03(\v2\x19.bbq.v1.Queue.LabelsEntryR\x06labels\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa8\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xc8\x03\n" +
 	"\n" +
 	"QueueStats\x12\x14\n" +
-	"\x05ready\x18\x01 \x01(\x04R\x05ready\x12\x18\n" +
-	"\adelayed\x18\x02 \x01(\x04R\adelayed\x12\x16\n" +
+	"\x05ready\x18\x01 \x01(\x04R\x05ready\x12\x1c\n" +
+	"\tscheduled\x18\x02 \x01(\x04R\tscheduled\x12\x1a\n" +
+	"\bretrying\x18\f \x01(\x04R\bretrying\x12\x16\n" +
 	"\x06leased\x18\x03 \x01(\x04R\x06leased\x12\x14\n" +
 	"\x05bytes\x18\x04 \x01(\x04R\x05bytes\x12\x1c\n" +
 	"\tconsumers\x18\x05 \x01(\x04R\tconsumers\x12J\n" +
@@ -1056,12 +1075,13 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\bOverflow\x12\x18\n" +
 	"\x14OVERFLOW_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fOVERFLOW_REJECT\x10\x01\x12\x18\n" +
-	"\x14OVERFLOW_DROP_OLDEST\x10\x02*|\n" +
+	"\x14OVERFLOW_DROP_OLDEST\x10\x02*\x99\x01\n" +
 	"\fCircuitState\x12\x1d\n" +
 	"\x19CIRCUIT_STATE_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14CIRCUIT_STATE_CLOSED\x10\x01\x12\x16\n" +
 	"\x12CIRCUIT_STATE_OPEN\x10\x02\x12\x1b\n" +
-	"\x17CIRCUIT_STATE_TIMED_OUT\x10\x03B<\n" +
+	"\x17CIRCUIT_STATE_TIMED_OUT\x10\x03\x12\x1b\n" +
+	"\x17CIRCUIT_STATE_HALF_OPEN\x10\x04B<\n" +
 	"\x06bbq.v1B\n" +
 	"QueueProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
 

@@ -534,7 +534,7 @@ type ReceiveRequest struct {
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// The maximum number of messages to return: at most 1,000. 0 means 1.
 	MaxMessages uint32 `protobuf:"varint,2,opt,name=max_messages,json=maxMessages,proto3" json:"max_messages,omitempty"`
-	// How long to wait for the first message: at most 60 s. Unset or zero returns immediately.
+	// How long to wait for the first message: at most 60 s. Unset, zero or negative returns immediately.
 	Wait *durationpb.Duration `protobuf:"bytes,3,opt,name=wait,proto3" json:"wait,omitempty"`
 	// The duration of each lease: 1 s to 12 h. Unset means the queue's `lease_duration`.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,4,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
@@ -760,7 +760,7 @@ type NackRequest struct {
 	// 1 to 10,000 receipts (`limits.batch_items`).
 	Receipts []string `protobuf:"bytes,2,rep,name=receipts,proto3" json:"receipts,omitempty"`
 	// The delay before the next delivery, clamped to the range from 0 to 30 days. Unset means the queue's
-	// `retry_backoff`. Ignored with `dead_letter` and `unstarted`.
+	// `retry_backoff`. Must not be positive with `dead_letter` or `unstarted`.
 	Delay *durationpb.Duration `protobuf:"bytes,3,opt,name=delay,proto3" json:"delay,omitempty"`
 	// If true, the messages are dead-lettered instead of retried. At most one of `dead_letter`, `unstarted` and
 	// `snooze` may be set.

@@ -42,7 +42,8 @@ class Message(_Message):
     default)."""
     attributes: ScalarMap[str, str]
     """Application metadata: at most 64 entries and 64 KiB in total. Keys must not be empty, and the prefix
-    `bbq-` is reserved for the server."""
+    `bbq-` is reserved for the server. A publish drops the attributes that the server adds to dead letters and
+    to the messages of schedules, so a received message can be published again."""
     ordering_key: str
     """In a BY_KEY queue, messages with the same key are delivered in publish order. At most 256 bytes. Other
     queues reject a key with ORDERING_KEY_NOT_SUPPORTED."""
@@ -50,9 +51,9 @@ class Message(_Message):
     """0 (the default) to 9. Higher priorities are delivered first. FIFO and BY_KEY queues reject a priority
     above 0 with PRIORITY_NOT_SUPPORTED."""
     delay: Duration
-    """The time before the message becomes ready: at most 30 days, and less than its time to live. Unset or
-    zero means no delay. If the queue has a `delay` too, the longer one applies. FIFO and BY_KEY queues reject
-    a delay with DELAY_NOT_SUPPORTED, and ignore it if the message comes through a topic."""
+    """The time before the message becomes ready: at most 30 days, and less than its time to live. Unset, zero
+    or negative means no delay. If the queue has a `delay` too, the longer one applies. FIFO and BY_KEY queues
+    reject a delay with DELAY_NOT_SUPPORTED, and ignore it if the message comes through a topic."""
     time_to_live: Duration
     """The time from the publish until the message expires. Must be positive, and can only shorten the queue's
     `time_to_live`. Unset means the queue's setting."""
@@ -61,10 +62,10 @@ class Message(_Message):
     empty disables deduplication. A queue without a window rejects an ID with DEDUPLICATION_DISABLED. The ID
     is forgotten if its message is purged, deleted, dropped or discarded, or expires."""
     fairness_key: str
-    """In an UNORDERED queue, the keys that have waiting messages take turns, so that one key's backlog does
-    not delay the others. Typically a tenant or customer ID; see also `QueueSettings.max_in_flight_per_key`.
-    At most 256 bytes. FIFO and BY_KEY queues reject a key with FAIRNESS_KEY_NOT_SUPPORTED, and ignore it if
-    the message comes through a topic."""
+    """In an UNORDERED queue, a key with many waiting messages does not delay the keys with few, which may go
+    in publish order among themselves. Typically a tenant or customer ID; see also
+    `QueueSettings.max_in_flight_per_key`. At most 256 bytes. FIFO and BY_KEY queues reject a key with
+    FAIRNESS_KEY_NOT_SUPPORTED, and ignore it if the message comes through a topic."""
     def __init__(
         self,
         *,
@@ -135,7 +136,8 @@ class Ordering(IntEnum):
     UNSPECIFIED = 0
     """Selects the default, UNORDERED."""
     UNORDERED = 1
-    """No guarantee; in practice close to publish order."""
+    """No guarantee. Within a priority, messages go roughly in the order in which they became ready, unless
+    they have fairness keys."""
     FIFO = 2
     """All messages are delivered in publish order."""
     BY_KEY = 3
@@ -177,17 +179,19 @@ class CircuitState(IntEnum):
     CLOSED = 1
     """Messages are delivered as usual."""
     OPEN = 2
-    """Only probes are delivered, and failures use no attempts."""
+    """Nothing is delivered until the next probe is due. Failures use no attempts."""
     TIMED_OUT = 3
     """The circuit was open for `max_open`. Messages are delivered as usual, and the breaker does not act
     again before one is acked."""
+    HALF_OPEN = 4
+    """A probe has been delivered, and has not failed yet. Failures use no attempts."""
 
 class RetryBackoff(_Message):
     """Exponential backoff between attempts, applied after a nack, an expired lease or a processing timeout.
     Each delay is lengthened by up to 50 % (jitter), and stays between `initial` and `max`."""
     initial: Duration
-    """The delay after the first attempt: at most 30 days. Default: 1 s. Zero disables the backoff; retries
-    then take turns with new messages."""
+    """The delay after the first attempt: at most 30 days. Default: 1 s. Zero disables the backoff; in an
+    UNORDERED queue, a retry then goes behind the messages that are ready."""
     multiplier: float
     """The factor between consecutive delays: 1 to 1,000, in steps of 0.001. 0 means 2."""
     max: Duration
@@ -220,18 +224,19 @@ class RateLimit(_Message):
 
 class CircuitBreaker(_Message):
     """Protects messages from an outage of whatever their handler depends on. After a run of failures the
-    circuit opens: the queue delivers one message at a time as a probe, and failures use no attempts. The ack
-    of a probe closes the circuit."""
+    circuit opens: delivery stops, and failures use no attempts. After a pause it is half-open, and delivers
+    the next message as a probe. The ack of a probe closes the circuit, and its failure opens it again."""
     failures: int
     """The number of different messages that must fail in a row, without an ack between them: 1 to 10,000.
     Required. A failure is a nack, an expired lease or a processing timeout."""
     max_probe_interval: Duration
-    """The longest time from one probe to the next: 1 ms to 1 h. Probes start quickly, and slow down to this
-    as the circuit stays open. After a message that was never tried, the pause is 10 ms at most. Default: 1
-    s."""
+    """The longest pause between a failed probe and the next: 1 ms to 1 h. Pauses double from 100 ms up to
+    this. A probe without a result is followed by another after this time, or after 5 s if that is longer.
+    Default: 1 s."""
     max_open: Duration
-    """After this long without a successful probe, the messages are taken to be at fault: delivery resumes and
-    failures count again, until the next ack. 1 s to 30 days. Default: 1 h."""
+    """The longest outage in which no message becomes a dead letter. After this long without an ack, the
+    messages are taken to be at fault: delivery resumes and failures count again, until the next ack. 1 s to
+    30 days. Default: 1 h."""
     def __init__(
         self,
         *,
@@ -262,7 +267,8 @@ class QueueSettings(_Message):
     which the grants for this queue cover."""
     time_to_live: Duration
     """The time from the publish until a message expires, including any time that the server is down. It does
-    not cut a lease short. Default: no limit."""
+    not cut a lease short. An expired message is never delivered, but may count in the statistics and limits
+    until a background sweep has found it. Default: no limit."""
     max_messages: int
     """The maximum number of messages in the queue. 0 means no limit."""
     max_bytes: int
@@ -283,7 +289,8 @@ class QueueSettings(_Message):
     delay: Duration
     """The time from the publish until a message becomes ready: at most 30 days. It applies to every message,
     so it keeps the order of FIFO and BY_KEY queues. A change applies to the messages that it still holds
-    back. Default: none."""
+    back, except that a message with a `fairness_key` may keep the delay that it was published under. Default:
+    none."""
     discard_dead_letters: bool
     """If true, dead letters are deleted instead of kept. Cannot be combined with `dead_letter_queue`."""
     dead_letter_expired: bool
@@ -350,8 +357,10 @@ class QueueStats(_Message):
     """A snapshot of the contents of a queue."""
     ready: int
     """The number of messages available for delivery."""
-    delayed: int
-    """The number of messages waiting for a delay or retry backoff to end."""
+    scheduled: int
+    """The number of messages waiting for their own delay, the queue's `delay` or a snooze to end."""
+    retrying: int
+    """The number of messages waiting for the backoff after a failed attempt to end."""
     leased: int
     """The number of messages leased to consumers."""
     bytes: int
@@ -359,9 +368,9 @@ class QueueStats(_Message):
     consumers: int
     """The number of Subscribe streams and waiting Receive calls."""
     oldest_published_at: Timestamp
-    """When the oldest waiting message was published or, if it was delayed, first became ready. A message
-    waits if it is ready, blocked, or in a retry backoff or snooze. Unset if there is no such message. Only
-    GetQueue and WatchStats set this field."""
+    """When the oldest waiting message was published or, if it was scheduled, became due. A message waits if
+    it is ready, blocked or retrying. Unset if there is no such message. Only GetQueue and WatchStats set this
+    field."""
     dead: int
     """The number of messages waiting to be moved to the dead-letter queue. They stay here while that queue is
     full, missing or cannot be created; ExplainDelivery gives the cause and the remedy."""
@@ -371,14 +380,16 @@ class QueueStats(_Message):
     circuit_state: int
     """The state of the circuit breaker."""
     circuit_opened_at: Timestamp
-    """When the circuit opened. Unset unless it is OPEN or TIMED_OUT."""
+    """When the circuit opened. Unset unless it is OPEN, HALF_OPEN or TIMED_OUT."""
     waiting_keys: int
-    """The number of fairness keys whose messages are waiting for their turn."""
+    """The number of fairness keys that have waiting messages and a turn of their own. Beyond 128, only keys
+    at `max_in_flight_per_key` get one, so this is a lower bound on the keys that wait."""
     def __init__(
         self,
         *,
         ready: int = ...,
-        delayed: int = ...,
+        scheduled: int = ...,
+        retrying: int = ...,
         leased: int = ...,
         bytes: int = ...,
         consumers: int = ...,
@@ -397,14 +408,16 @@ class MessageState(IntEnum):
     READY = 1
     """Available for delivery. In a BY_KEY queue, the message may still become blocked when delivery reaches
     it."""
-    DELAYED = 2
-    """Waiting for its delay or retry backoff to end."""
+    SCHEDULED = 2
+    """Waiting for its own delay, the queue's `delay` or a snooze to end."""
     LEASED = 3
     """Leased to a consumer."""
     BLOCKED = 4
     """Waiting behind an earlier message with the same ordering key."""
     DEAD = 5
     """Waiting to be moved to the dead-letter queue."""
+    RETRYING = 6
+    """Waiting for the backoff after a failed attempt to end."""
 
 class BlockedReason(IntEnum):
     """The reason why a message is not being delivered."""
@@ -423,22 +436,25 @@ class BlockedReason(IntEnum):
     suspected of crashing consumers."""
     LEASED = 6
     """The message is leased to a consumer."""
-    DELAYED = 7
-    """The message is waiting for its delay or retry backoff to end."""
+    SCHEDULED = 7
+    """The message is waiting for its own delay, the queue's `delay` or a snooze to end."""
+    RETRYING = 19
+    """The message is waiting for the backoff after a failed attempt to end."""
     ORDER = 8
     """The queue is ordered, and another message of the queue or key must be settled first."""
     DEAD = 9
     """The message is waiting to be moved to the dead-letter queue."""
     LIMIT = 10
-    """The server has reached a resource limit."""
+    """The queue's namespace has used up its memory for leases, or the server's disk cannot keep up."""
     RATE_LIMIT = 11
     """The queue's `rate_limit` allows no delivery yet."""
     KEY_LIMIT = 12
     """The message's fairness key has reached `max_in_flight_per_key`."""
     CIRCUIT_OPEN = 13
-    """The queue's circuit breaker is open."""
+    """The queue's circuit is open or half-open."""
     DEAD_LETTERED = 14
-    """The message has moved to the dead-letter queue."""
+    """The message has moved to the dead-letter queue, or the queue is empty because its messages have just
+    done so."""
     FULL = 15
     """The queue is full and rejects publishes."""
     PRIORITY = 16
@@ -447,6 +463,15 @@ class BlockedReason(IntEnum):
     """No binding of the topic matches."""
     FAILING = 18
     """Messages are delivered, but their handlers keep failing."""
+    LOOK_AHEAD = 20
+    """A BY_KEY queue has used up its memory for blocked messages and failing keys, and looks no further."""
+    WORKER_THROTTLED = 21
+    """The only consumers with free credit are throttled, because they keep failing or have let a lease
+    expire."""
+    CRASHING = 22
+    """Consumers have just disconnected while they held messages, and none is left."""
+    DROPPED = 23
+    """The queue is empty because its messages have just expired, or were dropped or discarded."""
 
 class MissedPolicy(IntEnum):
     """The policy for a schedule's missed times."""
@@ -867,6 +892,8 @@ class Consumer(_Message):
     """Their total size, in bytes."""
     sequences: RepeatedScalarFieldContainer[int]
     """The sequence numbers of the first of them: at most 10."""
+    throttled: bool
+    """True while its worker gets only a few messages, because it keeps failing or has let a lease expire."""
     def __init__(
         self,
         *,
@@ -880,6 +907,7 @@ class Consumer(_Message):
         leased: int = ...,
         leased_bytes: int = ...,
         sequences: Iterable[int] = ...,
+        throttled: bool = ...,
     ) -> None: ...
 
 class FailureFilter(_Message):
@@ -1060,8 +1088,9 @@ class ExplainDeliveryResponse(_Message):
     blocked_reason: int
     """The reason why delivery is blocked."""
     explanation: str
-    """A human-readable description with the relevant names, counts and times, and the last failure of a
-    waiting message."""
+    """A human-readable description with the relevant names, counts and times, the last failure of a waiting
+    message, and what has gone wrong in the queue in the last minutes. A new leader does not know the
+    latter."""
     advice: str
     """A suggested remedy; empty if no action is needed."""
     def __init__(
@@ -1109,11 +1138,14 @@ class DeleteMessagesResponse(_Message):
     """The number of messages that this call deleted."""
     next_page_token: str
     """The `page_token` that continues the scan; empty once the whole queue has been scanned."""
+    missing: RepeatedScalarFieldContainer[int]
+    """Those of `sequences` that were not in the queue, in ascending order."""
     def __init__(
         self,
         *,
         deleted: int = ...,
         next_page_token: str = ...,
+        missing: Iterable[int] = ...,
     ) -> None: ...
 
 class PromoteMessagesRequest(_Request[PromoteMessagesResponse]):
@@ -1122,7 +1154,8 @@ class PromoteMessagesRequest(_Request[PromoteMessagesResponse]):
     sequences: RepeatedScalarFieldContainer[int]
     """The sequence numbers of the messages: at most `ServerLimits.batch_items`. Set this or `filter`."""
     filter: MessageFilter
-    """Selects the messages instead of `sequences`. Each call scans a part of the queue."""
+    """Selects the messages instead of `sequences`. Each call scans a part of the queue. Its `state` must be
+    SCHEDULED, RETRYING or unset."""
     page_token: str
     """With a filter, `next_page_token` from the previous response; empty for the first call."""
     def __init__(
@@ -1139,18 +1172,21 @@ class PromoteMessagesResponse(_Message):
     """The number of messages that this call made ready."""
     next_page_token: str
     """The `page_token` that continues the scan; empty once the whole queue has been scanned."""
+    missing: RepeatedScalarFieldContainer[int]
+    """Those of `sequences` that were not in the queue, in ascending order."""
     def __init__(
         self,
         *,
         promoted: int = ...,
         next_page_token: str = ...,
+        missing: Iterable[int] = ...,
     ) -> None: ...
 
 class RedriveMessagesRequest(_StreamRequest[RedriveMessagesResponse]):
     queue: str
-    """A dead-letter queue, or a queue whose dead letters are to be moved out of its dead-letter queue. A
-    queue counts as a dead-letter queue if it is one now, if its first messages include a dead letter, or if
-    `source_queue` names another queue."""
+    """The queue to move messages out of. If it holds no dead letters, its dead-letter queue is meant instead,
+    unless `source_queue` names another queue or only `target_queue` is set. A queue counts as holding dead
+    letters if it is a dead-letter queue, or if its first messages include one."""
     max_messages: int
     """The maximum number of messages to move. 0 means no limit."""
     source_queue: str
@@ -1177,12 +1213,16 @@ class RedriveMessagesResponse(_Message):
     """An upper bound on the number of messages still to be moved."""
     dead_letter_queue: str
     """The queue that the messages are moved out of. Empty if `queue` has no dead-letter queue yet."""
+    skipped: int
+    """The number of selected messages that stayed so far, because they were leased, scheduled, retrying or
+    blocked, or had no source queue to return to."""
     def __init__(
         self,
         *,
         moved: int = ...,
         remaining: int = ...,
         dead_letter_queue: str = ...,
+        skipped: int = ...,
     ) -> None: ...
 
 class Topic(_Message):
@@ -1306,7 +1346,8 @@ class ScheduleSpec(_Message):
     """The configuration of a schedule."""
     cron: str
     """Five fields: minute, hour, day of month, month and day of week (0 or 7 is Sunday). A sixth field in
-    front gives the second. Aliases such as `@daily` work too. At most 256 bytes. Required."""
+    front gives the second. Aliases such as `@daily` work too. If both kinds of day are restricted, the day of
+    week must start with `+`, and both must match. At most 256 bytes. Required."""
     time_zone: str
     """An IANA time zone, such as `Europe/Berlin`. Default: `UTC`. If the hour field matches every hour, the
     schedule follows the clock through a change to or from summer time. Otherwise a time that the change skips
@@ -2059,7 +2100,7 @@ class ReceiveRequest(_Request[ReceiveResponse]):
     max_messages: int
     """The maximum number of messages to return: at most 1,000. 0 means 1."""
     wait: Duration
-    """How long to wait for the first message: at most 60 s. Unset or zero returns immediately."""
+    """How long to wait for the first message: at most 60 s. Unset, zero or negative returns immediately."""
     lease_duration: Duration
     """The duration of each lease: 1 s to 12 h. Unset means the queue's `lease_duration`."""
     consumer_name: str
@@ -2112,7 +2153,7 @@ class NackRequest(_Request[NackResponse]):
     """1 to 10,000 receipts (`limits.batch_items`)."""
     delay: Duration
     """The delay before the next delivery, clamped to the range from 0 to 30 days. Unset means the queue's
-    `retry_backoff`. Ignored with `dead_letter` and `unstarted`."""
+    `retry_backoff`. Must not be positive with `dead_letter` or `unstarted`."""
     dead_letter: bool
     """If true, the messages are dead-lettered instead of retried. At most one of `dead_letter`, `unstarted`
     and `snooze` may be set."""

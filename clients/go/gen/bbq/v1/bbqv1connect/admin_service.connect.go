@@ -170,11 +170,12 @@ type AdminServiceClient interface {
 	// Deletes messages in any state, by sequence number or filter. A subscriber that holds one of them is
 	// notified through `SubscribeResponse.lost`.
 	DeleteMessages(context.Context, *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error)
-	// Makes delayed messages ready immediately, by sequence number or filter. The queue's `delay` ends in
-	// publish order: ending it for one message ends it for all earlier ones too.
+	// Makes scheduled and retrying messages ready immediately, by sequence number or filter. The queue's `delay`
+	// ends in publish order: ending it for one message ends it for all earlier ones too.
 	PromoteMessages(context.Context, *v1.PromoteMessagesRequest) (*v1.PromoteMessagesResponse, error)
-	// Moves dead-lettered messages back to their source queues, and streams the progress. Cancel the call to
-	// stop. Fails with QUEUE_FULL when a target is full, whatever its `overflow`; the rest stays where it is.
+	// Moves dead letters back to their source queues, or the messages of any queue to another, and streams the
+	// progress. Cancel the call to stop. Fails with QUEUE_FULL when a target is full, whatever its `overflow`;
+	// the rest stays where it is.
 	RedriveMessages(context.Context, *v1.RedriveMessagesRequest) (*connect.ServerStreamForClient[v1.RedriveMessagesResponse], error)
 	// Creates a topic. Succeeds if it already exists.
 	CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error)
@@ -851,11 +852,12 @@ type AdminServiceHandler interface {
 	// Deletes messages in any state, by sequence number or filter. A subscriber that holds one of them is
 	// notified through `SubscribeResponse.lost`.
 	DeleteMessages(context.Context, *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error)
-	// Makes delayed messages ready immediately, by sequence number or filter. The queue's `delay` ends in
-	// publish order: ending it for one message ends it for all earlier ones too.
+	// Makes scheduled and retrying messages ready immediately, by sequence number or filter. The queue's `delay`
+	// ends in publish order: ending it for one message ends it for all earlier ones too.
 	PromoteMessages(context.Context, *v1.PromoteMessagesRequest) (*v1.PromoteMessagesResponse, error)
-	// Moves dead-lettered messages back to their source queues, and streams the progress. Cancel the call to
-	// stop. Fails with QUEUE_FULL when a target is full, whatever its `overflow`; the rest stays where it is.
+	// Moves dead letters back to their source queues, or the messages of any queue to another, and streams the
+	// progress. Cancel the call to stop. Fails with QUEUE_FULL when a target is full, whatever its `overflow`;
+	// the rest stays where it is.
 	RedriveMessages(context.Context, *v1.RedriveMessagesRequest, *connect.ServerStream[v1.RedriveMessagesResponse]) error
 	// Creates a topic. Succeeds if it already exists.
 	CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error)

@@ -30,7 +30,8 @@ export type Message = Message$1<"bbq.v1.Message"> & {
 
   /**
    * Application metadata: at most 64 entries and 64 KiB in total. Keys must not be empty, and the prefix
-   * `bbq-` is reserved for the server.
+   * `bbq-` is reserved for the server. A publish drops the attributes that the server adds to dead letters and
+   * to the messages of schedules, so a received message can be published again.
    *
    * @generated from field: map<string, string> attributes = 2;
    */
@@ -53,9 +54,9 @@ export type Message = Message$1<"bbq.v1.Message"> & {
   priority: number;
 
   /**
-   * The time before the message becomes ready: at most 30 days, and less than its time to live. Unset or zero
-   * means no delay. If the queue has a `delay` too, the longer one applies. FIFO and BY_KEY queues reject a
-   * delay with DELAY_NOT_SUPPORTED, and ignore it if the message comes through a topic.
+   * The time before the message becomes ready: at most 30 days, and less than its time to live. Unset, zero
+   * or negative means no delay. If the queue has a `delay` too, the longer one applies. FIFO and BY_KEY queues
+   * reject a delay with DELAY_NOT_SUPPORTED, and ignore it if the message comes through a topic.
    *
    * @generated from field: google.protobuf.Duration delay = 5;
    */
@@ -79,10 +80,10 @@ export type Message = Message$1<"bbq.v1.Message"> & {
   deduplicationId: string;
 
   /**
-   * In an UNORDERED queue, the keys that have waiting messages take turns, so that one key's backlog does not
-   * delay the others. Typically a tenant or customer ID; see also `QueueSettings.max_in_flight_per_key`. At
-   * most 256 bytes. FIFO and BY_KEY queues reject a key with FAIRNESS_KEY_NOT_SUPPORTED, and ignore it if the
-   * message comes through a topic.
+   * In an UNORDERED queue, a key with many waiting messages does not delay the keys with few, which may go in
+   * publish order among themselves. Typically a tenant or customer ID; see also
+   * `QueueSettings.max_in_flight_per_key`. At most 256 bytes. FIFO and BY_KEY queues reject a key with
+   * FAIRNESS_KEY_NOT_SUPPORTED, and ignore it if the message comes through a topic.
    *
    * @generated from field: string fairness_key = 8;
    */

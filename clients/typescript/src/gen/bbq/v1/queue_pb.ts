@@ -12,7 +12,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/queue.proto.
  */
 export const file_bbq_v1_queue: GenFile = /*@__PURE__*/
-  fileDesc("ChJiYnEvdjEvcXVldWUucHJvdG8SBmJicS52MSJ2CgxSZXRyeUJhY2tvZmYSKgoHaW5pdGlhbBgBIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhISCgptdWx0aXBsaWVyGAIgASgBEiYKA21heBgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiJXCglSYXRlTGltaXQSEAoIbWVzc2FnZXMYASABKA0SKQoGcGVyaW9kGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEg0KBWJ1cnN0GAMgASgNIoYBCg5DaXJjdWl0QnJlYWtlchIQCghmYWlsdXJlcxgBIAEoDRI1ChJtYXhfcHJvYmVfaW50ZXJ2YWwYAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SKwoIbWF4X29wZW4YAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24iuQYKDVF1ZXVlU2V0dGluZ3MSIgoIb3JkZXJpbmcYASABKA4yEC5iYnEudjEuT3JkZXJpbmcSJgoIZGVsaXZlcnkYAiABKA4yFC5iYnEudjEuRGVsaXZlcnlNb2RlEiYKCmR1cmFiaWxpdHkYAyABKA4yEi5iYnEudjEuRHVyYWJpbGl0eRIxCg5sZWFzZV9kdXJhdGlvbhgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIZCgxtYXhfYXR0ZW1wdHMYBSABKA1IAIgBARIrCg1yZXRyeV9iYWNrb2ZmGAYgASgLMhQuYmJxLnYxLlJldHJ5QmFja29mZhIZChFkZWFkX2xldHRlcl9xdWV1ZRgHIAEoCRIvCgx0aW1lX3RvX2xpdmUYCCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFAoMbWF4X21lc3NhZ2VzGAkgASgEEhEKCW1heF9ieXRlcxgKIAEoBBIiCghvdmVyZmxvdxgLIAEoDjIQLmJicS52MS5PdmVyZmxvdxI3ChRkZWR1cGxpY2F0aW9uX3dpbmRvdxgMIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIeChZzaW5nbGVfYWN0aXZlX2NvbnN1bWVyGA0gASgIEg4KBnBhdXNlZBgOIAEoCBITCgtkZXNjcmlwdGlvbhgPIAEoCRI1ChJwcm9jZXNzaW5nX3RpbWVvdXQYECABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SKAoFZGVsYXkYESABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SHAoUZGlzY2FyZF9kZWFkX2xldHRlcnMYEiABKAgSGwoTZGVhZF9sZXR0ZXJfZXhwaXJlZBgTIAEoCBIlCgpyYXRlX2xpbWl0GBQgASgLMhEuYmJxLnYxLlJhdGVMaW1pdBIdChVtYXhfaW5fZmxpZ2h0X3Blcl9rZXkYFSABKA0SLwoPY2lyY3VpdF9icmVha2VyGBYgASgLMhYuYmJxLnYxLkNpcmN1aXRCcmVha2VyQg8KDV9tYXhfYXR0ZW1wdHMi6wEKBVF1ZXVlEgwKBG5hbWUYASABKAkSJwoIc2V0dGluZ3MYAiABKAsyFS5iYnEudjEuUXVldWVTZXR0aW5ncxIuCgpjcmVhdGVkX2F0GAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIhCgVzdGF0cxgEIAEoCzISLmJicS52MS5RdWV1ZVN0YXRzEikKBmxhYmVscxgFIAMoCzIZLmJicS52MS5RdWV1ZS5MYWJlbHNFbnRyeRotCgtMYWJlbHNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBIrACCgpRdWV1ZVN0YXRzEg0KBXJlYWR5GAEgASgEEg8KB2RlbGF5ZWQYAiABKAQSDgoGbGVhc2VkGAMgASgEEg0KBWJ5dGVzGAQgASgEEhEKCWNvbnN1bWVycxgFIAEoBBI3ChNvbGRlc3RfcHVibGlzaGVkX2F0GAYgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIMCgRkZWFkGAcgASgEEg8KB2Jsb2NrZWQYCCABKAQSKwoNY2lyY3VpdF9zdGF0ZRgJIAEoDjIULmJicS52MS5DaXJjdWl0U3RhdGUSNQoRY2lyY3VpdF9vcGVuZWRfYXQYCiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhQKDHdhaXRpbmdfa2V5cxgLIAEoBCpkCghPcmRlcmluZxIYChRPUkRFUklOR19VTlNQRUNJRklFRBAAEhYKEk9SREVSSU5HX1VOT1JERVJFRBABEhEKDU9SREVSSU5HX0ZJRk8QAhITCg9PUkRFUklOR19CWV9LRVkQAypuCgxEZWxpdmVyeU1vZGUSHQoZREVMSVZFUllfTU9ERV9VTlNQRUNJRklFRBAAEh8KG0RFTElWRVJZX01PREVfQVRfTEVBU1RfT05DRRABEh4KGkRFTElWRVJZX01PREVfQVRfTU9TVF9PTkNFEAIqWAoKRHVyYWJpbGl0eRIaChZEVVJBQklMSVRZX1VOU1BFQ0lGSUVEEAASFQoRRFVSQUJJTElUWV9TWU5DRUQQARIXChNEVVJBQklMSVRZX0JVRkZFUkVEEAIqUwoIT3ZlcmZsb3cSGAoUT1ZFUkZMT1dfVU5TUEVDSUZJRUQQABITCg9PVkVSRkxPV19SRUpFQ1QQARIYChRPVkVSRkxPV19EUk9QX09MREVTVBACKnwKDENpcmN1aXRTdGF0ZRIdChlDSVJDVUlUX1NUQVRFX1VOU1BFQ0lGSUVEEAASGAoUQ0lSQ1VJVF9TVEFURV9DTE9TRUQQARIWChJDSVJDVUlUX1NUQVRFX09QRU4QAhIbChdDSVJDVUlUX1NUQVRFX1RJTUVEX09VVBADQjwKBmJicS52MUIKUXVldWVQcm90b1ABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
+  fileDesc("ChJiYnEvdjEvcXVldWUucHJvdG8SBmJicS52MSJ2CgxSZXRyeUJhY2tvZmYSKgoHaW5pdGlhbBgBIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhISCgptdWx0aXBsaWVyGAIgASgBEiYKA21heBgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiJXCglSYXRlTGltaXQSEAoIbWVzc2FnZXMYASABKA0SKQoGcGVyaW9kGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEg0KBWJ1cnN0GAMgASgNIoYBCg5DaXJjdWl0QnJlYWtlchIQCghmYWlsdXJlcxgBIAEoDRI1ChJtYXhfcHJvYmVfaW50ZXJ2YWwYAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SKwoIbWF4X29wZW4YAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24iuQYKDVF1ZXVlU2V0dGluZ3MSIgoIb3JkZXJpbmcYASABKA4yEC5iYnEudjEuT3JkZXJpbmcSJgoIZGVsaXZlcnkYAiABKA4yFC5iYnEudjEuRGVsaXZlcnlNb2RlEiYKCmR1cmFiaWxpdHkYAyABKA4yEi5iYnEudjEuRHVyYWJpbGl0eRIxCg5sZWFzZV9kdXJhdGlvbhgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIZCgxtYXhfYXR0ZW1wdHMYBSABKA1IAIgBARIrCg1yZXRyeV9iYWNrb2ZmGAYgASgLMhQuYmJxLnYxLlJldHJ5QmFja29mZhIZChFkZWFkX2xldHRlcl9xdWV1ZRgHIAEoCRIvCgx0aW1lX3RvX2xpdmUYCCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFAoMbWF4X21lc3NhZ2VzGAkgASgEEhEKCW1heF9ieXRlcxgKIAEoBBIiCghvdmVyZmxvdxgLIAEoDjIQLmJicS52MS5PdmVyZmxvdxI3ChRkZWR1cGxpY2F0aW9uX3dpbmRvdxgMIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIeChZzaW5nbGVfYWN0aXZlX2NvbnN1bWVyGA0gASgIEg4KBnBhdXNlZBgOIAEoCBITCgtkZXNjcmlwdGlvbhgPIAEoCRI1ChJwcm9jZXNzaW5nX3RpbWVvdXQYECABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SKAoFZGVsYXkYESABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SHAoUZGlzY2FyZF9kZWFkX2xldHRlcnMYEiABKAgSGwoTZGVhZF9sZXR0ZXJfZXhwaXJlZBgTIAEoCBIlCgpyYXRlX2xpbWl0GBQgASgLMhEuYmJxLnYxLlJhdGVMaW1pdBIdChVtYXhfaW5fZmxpZ2h0X3Blcl9rZXkYFSABKA0SLwoPY2lyY3VpdF9icmVha2VyGBYgASgLMhYuYmJxLnYxLkNpcmN1aXRCcmVha2VyQg8KDV9tYXhfYXR0ZW1wdHMi6wEKBVF1ZXVlEgwKBG5hbWUYASABKAkSJwoIc2V0dGluZ3MYAiABKAsyFS5iYnEudjEuUXVldWVTZXR0aW5ncxIuCgpjcmVhdGVkX2F0GAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIhCgVzdGF0cxgEIAEoCzISLmJicS52MS5RdWV1ZVN0YXRzEikKBmxhYmVscxgFIAMoCzIZLmJicS52MS5RdWV1ZS5MYWJlbHNFbnRyeRotCgtMYWJlbHNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBIsQCCgpRdWV1ZVN0YXRzEg0KBXJlYWR5GAEgASgEEhEKCXNjaGVkdWxlZBgCIAEoBBIQCghyZXRyeWluZxgMIAEoBBIOCgZsZWFzZWQYAyABKAQSDQoFYnl0ZXMYBCABKAQSEQoJY29uc3VtZXJzGAUgASgEEjcKE29sZGVzdF9wdWJsaXNoZWRfYXQYBiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEgwKBGRlYWQYByABKAQSDwoHYmxvY2tlZBgIIAEoBBIrCg1jaXJjdWl0X3N0YXRlGAkgASgOMhQuYmJxLnYxLkNpcmN1aXRTdGF0ZRI1ChFjaXJjdWl0X29wZW5lZF9hdBgKIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASFAoMd2FpdGluZ19rZXlzGAsgASgEKmQKCE9yZGVyaW5nEhgKFE9SREVSSU5HX1VOU1BFQ0lGSUVEEAASFgoST1JERVJJTkdfVU5PUkRFUkVEEAESEQoNT1JERVJJTkdfRklGTxACEhMKD09SREVSSU5HX0JZX0tFWRADKm4KDERlbGl2ZXJ5TW9kZRIdChlERUxJVkVSWV9NT0RFX1VOU1BFQ0lGSUVEEAASHwobREVMSVZFUllfTU9ERV9BVF9MRUFTVF9PTkNFEAESHgoaREVMSVZFUllfTU9ERV9BVF9NT1NUX09OQ0UQAipYCgpEdXJhYmlsaXR5EhoKFkRVUkFCSUxJVFlfVU5TUEVDSUZJRUQQABIVChFEVVJBQklMSVRZX1NZTkNFRBABEhcKE0RVUkFCSUxJVFlfQlVGRkVSRUQQAipTCghPdmVyZmxvdxIYChRPVkVSRkxPV19VTlNQRUNJRklFRBAAEhMKD09WRVJGTE9XX1JFSkVDVBABEhgKFE9WRVJGTE9XX0RST1BfT0xERVNUEAIqmQEKDENpcmN1aXRTdGF0ZRIdChlDSVJDVUlUX1NUQVRFX1VOU1BFQ0lGSUVEEAASGAoUQ0lSQ1VJVF9TVEFURV9DTE9TRUQQARIWChJDSVJDVUlUX1NUQVRFX09QRU4QAhIbChdDSVJDVUlUX1NUQVRFX1RJTUVEX09VVBADEhsKF0NJUkNVSVRfU1RBVEVfSEFMRl9PUEVOEARCPAoGYmJxLnYxQgpRdWV1ZVByb3RvUAFaJGJicS5pbnRlcm5hbC9jbGllbnQvZ2VuL2JicS92MTtiYnF2MWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
  * Exponential backoff between attempts, applied after a nack, an expired lease or a processing timeout. Each
@@ -22,8 +22,8 @@ export const file_bbq_v1_queue: GenFile = /*@__PURE__*/
  */
 export type RetryBackoff = Message<"bbq.v1.RetryBackoff"> & {
   /**
-   * The delay after the first attempt: at most 30 days. Default: 1 s. Zero disables the backoff; retries then
-   * take turns with new messages.
+   * The delay after the first attempt: at most 30 days. Default: 1 s. Zero disables the backoff; in an
+   * UNORDERED queue, a retry then goes behind the messages that are ready.
    *
    * @generated from field: google.protobuf.Duration initial = 1;
    */
@@ -90,8 +90,8 @@ export const RateLimitSchema: GenMessage<RateLimit> = /*@__PURE__*/
 
 /**
  * Protects messages from an outage of whatever their handler depends on. After a run of failures the circuit
- * opens: the queue delivers one message at a time as a probe, and failures use no attempts. The ack of a probe
- * closes the circuit.
+ * opens: delivery stops, and failures use no attempts. After a pause it is half-open, and delivers the next
+ * message as a probe. The ack of a probe closes the circuit, and its failure opens it again.
  *
  * @generated from message bbq.v1.CircuitBreaker
  */
@@ -105,16 +105,18 @@ export type CircuitBreaker = Message<"bbq.v1.CircuitBreaker"> & {
   failures: number;
 
   /**
-   * The longest time from one probe to the next: 1 ms to 1 h. Probes start quickly, and slow down to this as
-   * the circuit stays open. After a message that was never tried, the pause is 10 ms at most. Default: 1 s.
+   * The longest pause between a failed probe and the next: 1 ms to 1 h. Pauses double from 100 ms up to this. A
+   * probe without a result is followed by another after this time, or after 5 s if that is longer. Default: 1
+   * s.
    *
    * @generated from field: google.protobuf.Duration max_probe_interval = 2;
    */
   maxProbeInterval?: Duration | undefined;
 
   /**
-   * After this long without a successful probe, the messages are taken to be at fault: delivery resumes and
-   * failures count again, until the next ack. 1 s to 30 days. Default: 1 h.
+   * The longest outage in which no message becomes a dead letter. After this long without an ack, the messages
+   * are taken to be at fault: delivery resumes and failures count again, until the next ack. 1 s to 30 days.
+   * Default: 1 h.
    *
    * @generated from field: google.protobuf.Duration max_open = 3;
    */
@@ -189,7 +191,8 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
 
   /**
    * The time from the publish until a message expires, including any time that the server is down. It does
-   * not cut a lease short. Default: no limit.
+   * not cut a lease short. An expired message is never delivered, but may count in the statistics and limits
+   * until a background sweep has found it. Default: no limit.
    *
    * @generated from field: google.protobuf.Duration time_to_live = 8;
    */
@@ -254,8 +257,8 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
 
   /**
    * The time from the publish until a message becomes ready: at most 30 days. It applies to every message, so
-   * it keeps the order of FIFO and BY_KEY queues. A change applies to the messages that it still holds back.
-   * Default: none.
+   * it keeps the order of FIFO and BY_KEY queues. A change applies to the messages that it still holds back,
+   * except that a message with a `fairness_key` may keep the delay that it was published under. Default: none.
    *
    * @generated from field: google.protobuf.Duration delay = 17;
    */
@@ -370,11 +373,18 @@ export type QueueStats = Message<"bbq.v1.QueueStats"> & {
   ready: bigint;
 
   /**
-   * The number of messages waiting for a delay or retry backoff to end.
+   * The number of messages waiting for their own delay, the queue's `delay` or a snooze to end.
    *
-   * @generated from field: uint64 delayed = 2;
+   * @generated from field: uint64 scheduled = 2;
    */
-  delayed: bigint;
+  scheduled: bigint;
+
+  /**
+   * The number of messages waiting for the backoff after a failed attempt to end.
+   *
+   * @generated from field: uint64 retrying = 12;
+   */
+  retrying: bigint;
 
   /**
    * The number of messages leased to consumers.
@@ -398,9 +408,9 @@ export type QueueStats = Message<"bbq.v1.QueueStats"> & {
   consumers: bigint;
 
   /**
-   * When the oldest waiting message was published or, if it was delayed, first became ready. A message waits
-   * if it is ready, blocked, or in a retry backoff or snooze. Unset if there is no such message. Only
-   * GetQueue and WatchStats set this field.
+   * When the oldest waiting message was published or, if it was scheduled, became due. A message waits if it
+   * is ready, blocked or retrying. Unset if there is no such message. Only GetQueue and WatchStats set this
+   * field.
    *
    * @generated from field: google.protobuf.Timestamp oldest_published_at = 6;
    */
@@ -429,14 +439,15 @@ export type QueueStats = Message<"bbq.v1.QueueStats"> & {
   circuitState: CircuitState;
 
   /**
-   * When the circuit opened. Unset unless it is OPEN or TIMED_OUT.
+   * When the circuit opened. Unset unless it is OPEN, HALF_OPEN or TIMED_OUT.
    *
    * @generated from field: google.protobuf.Timestamp circuit_opened_at = 10;
    */
   circuitOpenedAt?: Timestamp | undefined;
 
   /**
-   * The number of fairness keys whose messages are waiting for their turn.
+   * The number of fairness keys that have waiting messages and a turn of their own. Beyond 128, only keys at
+   * `max_in_flight_per_key` get one, so this is a lower bound on the keys that wait.
    *
    * @generated from field: uint64 waiting_keys = 11;
    */
@@ -464,7 +475,8 @@ export enum Ordering {
   UNSPECIFIED = 0,
 
   /**
-   * No guarantee; in practice close to publish order.
+   * No guarantee. Within a priority, messages go roughly in the order in which they became ready, unless they
+   * have fairness keys.
    *
    * @generated from enum value: ORDERING_UNORDERED = 1;
    */
@@ -616,7 +628,7 @@ export enum CircuitState {
   CLOSED = 1,
 
   /**
-   * Only probes are delivered, and failures use no attempts.
+   * Nothing is delivered until the next probe is due. Failures use no attempts.
    *
    * @generated from enum value: CIRCUIT_STATE_OPEN = 2;
    */
@@ -629,6 +641,13 @@ export enum CircuitState {
    * @generated from enum value: CIRCUIT_STATE_TIMED_OUT = 3;
    */
   TIMED_OUT = 3,
+
+  /**
+   * A probe has been delivered, and has not failed yet. Failures use no attempts.
+   *
+   * @generated from enum value: CIRCUIT_STATE_HALF_OPEN = 4;
+   */
+  HALF_OPEN = 4,
 }
 
 /**

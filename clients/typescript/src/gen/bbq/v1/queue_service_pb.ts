@@ -327,7 +327,7 @@ export type ReceiveRequest = Message<"bbq.v1.ReceiveRequest"> & {
   maxMessages: number;
 
   /**
-   * How long to wait for the first message: at most 60 s. Unset or zero returns immediately.
+   * How long to wait for the first message: at most 60 s. Unset, zero or negative returns immediately.
    *
    * @generated from field: google.protobuf.Duration wait = 3;
    */
@@ -439,7 +439,7 @@ export type NackRequest = Message<"bbq.v1.NackRequest"> & {
 
   /**
    * The delay before the next delivery, clamped to the range from 0 to 30 days. Unset means the queue's
-   * `retry_backoff`. Ignored with `dead_letter` and `unstarted`.
+   * `retry_backoff`. Must not be positive with `dead_letter` or `unstarted`.
    *
    * @generated from field: google.protobuf.Duration delay = 3;
    */
