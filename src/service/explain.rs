@@ -474,35 +474,9 @@ impl Subject<'_> {
                 ),
                 format!("Settle message {later}, or wait. `bbq leases {queue}` shows who holds it."),
             ),
-            BlockedReason::Failed { reason, failure, crashes } => {
-                let is_load = matches!(
-                    **reason,
-                    BlockedReason::NotBlocked { .. }
-                        | BlockedReason::Busy { .. }
-                        | BlockedReason::Leased { is_disconnected: false, .. }
-                );
-                let may_crash_next = matches!(**reason, BlockedReason::NoConsumer { .. } | BlockedReason::Delayed { .. });
-                let Explanation { mut reason, mut explanation, mut advice } = self.explain(reason);
-                if let Some((sequence, crashes)) = message.zip(*crashes).filter(|_| may_crash_next) {
-                    explanation = format!(
-                        "{explanation} {subject_text} is suspected of crashing consumers: {crashes} disconnected \
-                         while they held it."
-                    );
-                    advice = crash_advice(queue, sequence);
-                    if reason == proto::BlockedReason::NoConsumer {
-                        reason = proto::BlockedReason::Crashing;
-                    }
-                } else if is_load {
-                    advice = self.failure_advice();
-                }
-                let (summary, trace) = failure.error.split_at(first_line(&failure.error).len());
-                let text = format!(
-                    "{explanation} {subject_text} last failed {} ago, at {}, on {}: {summary:?}.{trace}",
-                    truncate_to_seconds(self.clock.since(failure.at)),
-                    self.format_time(failure.at),
-                    describe_consumer(&failure.consumer),
-                );
-                (reason, text, advice)
+            BlockedReason::Failed { sequence, reason, failure, crashes } => {
+                let subject = Self { message: Some(*sequence), ..*self };
+                return subject.explain_failed(*sequence, reason, failure, *crashes);
             }
             BlockedReason::Order { blocker, blocker_reason } => {
                 let blocker = Self { message: Some(*blocker), ..*self }.explain(blocker_reason);
@@ -529,7 +503,7 @@ impl Subject<'_> {
             BlockedReason::RateLimit { limit, ready } => (
                 proto::BlockedReason::RateLimit,
                 format!(
-                    "Queue {queue} has a rate limit of {limit}, so its {} take about {}.",
+                    "Queue {queue} has a rate limit of {limit}, so delivering its {} takes about {}.",
                     pluralize(*ready, "ready message"),
                     truncate_to_seconds(Duration(
                         ready.saturating_mul(limit.period.0) / u64::from(limit.messages.max(1))
@@ -672,18 +646,61 @@ impl Subject<'_> {
         Explanation { reason, explanation: format!("Queue {queue} has no consumers."), advice }
     }
 
+    /// Explains a message that waits or is leased for `reason`, and adds its last failure.
+    fn explain_failed(
+        &self,
+        sequence: Sequence,
+        reason: &BlockedReason,
+        failure: &Failure,
+        crashes: Option<u8>,
+    ) -> Explanation {
+        let mut explained = self.explain(reason);
+        match (reason, crashes) {
+            // Starting a worker, or promoting the message, may just cause the next crash.
+            (BlockedReason::NoConsumer { .. } | BlockedReason::Delayed { .. }, Some(crashes)) => {
+                explained.explanation = format!(
+                    "{} Message {sequence} is suspected of crashing consumers: {crashes} disconnected while they \
+                     held it.",
+                    explained.explanation
+                );
+                explained.advice = crash_advice(self.queue, sequence);
+                if explained.reason == proto::BlockedReason::NoConsumer {
+                    explained.reason = proto::BlockedReason::Crashing;
+                }
+            }
+            // The load is not the problem.
+            (
+                BlockedReason::NotBlocked { .. }
+                | BlockedReason::Busy { .. }
+                | BlockedReason::Leased { is_disconnected: false, .. },
+                _,
+            ) => explained.advice = self.failure_advice(),
+            _ => {}
+        }
+        let (summary, trace) = failure.error.split_at(first_line(&failure.error).len());
+        explained.explanation = format!(
+            "{} Message {sequence} last failed {} ago, at {}, on {}: {summary:?}.{trace}",
+            explained.explanation,
+            truncate_to_seconds(self.clock.since(failure.at)),
+            self.format_time(failure.at),
+            describe_consumer(&failure.consumer),
+        );
+        explained
+    }
+
     /// Adds a sentence about the queue's recent events to the first line of the explanation.
     fn add_recent_events(&self, explained: &mut Explanation) {
         let (line, trace) = explained.explanation.split_at(first_line(&explained.explanation).len());
         let events: Vec<_> =
-            self.recent.events.iter().map(|event| self.describe_event(event, line)).collect();
+            self.recent.events.iter().filter_map(|it| self.describe_event(it, line)).collect();
         if !events.is_empty() {
             explained.explanation = format!("{line} In the last minutes, {}.{trace}", events.join("; "));
         }
     }
 
-    /// Describes an event as a clause, without repeating an error that `said` has already quoted.
-    fn describe_event(&self, RecentEvent { count, last, last_at, .. }: &RecentEvent, said: &str) -> String {
+    /// Describes an event as a clause, without repeating a failure that `said` has already quoted.
+    fn describe_event(&self, event: &RecentEvent, said: &str) -> Option<String> {
+        let RecentEvent { count, last, last_at, .. } = event;
         let (noun, outcome) = match last {
             QueueEvent::Failed { kind: FailureKind::Nack, .. } => ("attempt", "failed"),
             QueueEvent::Failed { kind: FailureKind::Timeout, .. } => ("attempt", "ran out of time"),
@@ -691,21 +708,26 @@ impl Subject<'_> {
             QueueEvent::ConsumerLeft(_) => ("worker", "disconnected"),
             QueueEvent::DeadLettered => ("message", "moved to the dead-letter queue"),
             QueueEvent::Removed(RemovalReason::Expired) => ("message", "expired"),
-            QueueEvent::Removed(RemovalReason::Overflow) => ("message", "gave way to newer ones"),
+            QueueEvent::Removed(RemovalReason::Overflow) => ("message", "got dropped to make room"),
             QueueEvent::Removed(RemovalReason::Discarded) => ("message", "died and got discarded"),
         };
         let detail = match last {
             QueueEvent::Failed { sequence, failure, .. } => {
-                let error = format!(", {:?}", first_line(&failure.error));
-                let error = if said.contains(error.trim_start_matches(", ")) { "" } else { &error };
-                format!(": message {sequence} on {}{error}", describe_consumer(&failure.consumer))
+                let error = format!("{:?}", first_line(&failure.error));
+                match (said.contains(&error), count) {
+                    (true, 1) => return None,
+                    (true, _) => String::new(),
+                    (false, _) => {
+                        format!(": message {sequence} on {}, {error}", describe_consumer(&failure.consumer))
+                    }
+                }
             }
             QueueEvent::ConsumerLeft(consumer) => format!(": {}", describe_consumer(consumer)),
             QueueEvent::DeadLettered | QueueEvent::Removed(_) => String::new(),
         };
         let which = if *count == 1 { "" } else { ", the last" };
         let age = truncate_to_seconds(self.clock.since(*last_at));
-        format!("{} {outcome}{which} {age} ago{detail}", pluralize(*count, noun))
+        Some(format!("{} {outcome}{which} {age} ago{detail}", pluralize(*count, noun)))
     }
 
     fn describe_probe(&self, probe: Option<&(Sequence, Lease)>, next_probe_at: Timestamp) -> String {

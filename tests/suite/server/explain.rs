@@ -264,8 +264,9 @@ async fn explain_remembers_what_has_just_happened() {
     let server = Server::start_with(&["--set", "broker.session_reconnect_ms=1"]).await;
 
     let mut scene = Scene::new(&server, "crash-loop", "--retry-initial 0s").await;
-    scene.publish("poison healthy").await;
+    scene.publish("poison").await;
     scene.crash_three_workers().await;
+    scene.publish("healthy").await;
     let remedy = "why the workers died";
     for sequence in [0, 1, 2] {
         scene
@@ -276,6 +277,7 @@ async fn explain_remembers_what_has_just_happened() {
             )
             .await;
     }
+    scene.expect(0, Reason::Crashing, &["Message 1 is suspected of crashing consumers: 3"]).await;
 
     let mut scene = Scene::new(&server, "crash-backoff", "--retry-initial 1h").await;
     scene.publish("poison").await;
@@ -313,7 +315,7 @@ async fn explain_remembers_what_has_just_happened() {
     let scene = Scene::new(&server, "overflow", "--max-messages 1 --overflow drop-oldest").await;
     scene.publish("a").await;
     scene.publish("b").await;
-    scene.expect(1, Reason::Gone, &["1 message gave way to newer ones"]).await;
+    scene.expect(1, Reason::Gone, &["1 message got dropped to make room"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

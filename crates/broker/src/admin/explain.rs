@@ -102,6 +102,7 @@ pub enum BlockedReason {
     },
     /// The message waits or is leased for `reason`, and an earlier attempt has failed.
     Failed {
+        sequence: Sequence,
         reason: Box<Self>,
         failure: Failure,
         /// How many consumers have crashed while they held it, if that makes it a suspect.
@@ -277,7 +278,12 @@ impl Explainer<'_> {
             Some(failure) => {
                 let crashes =
                     state.filter(|it| it.is_suspect()).and_then(|it| Some(it.history.as_ref()?.crashes));
-                BlockedReason::Failed { reason: Box::new(reason), failure: failure.clone(), crashes }
+                BlockedReason::Failed {
+                    sequence: target.sequence,
+                    reason: Box::new(reason),
+                    failure: failure.clone(),
+                    crashes,
+                }
             }
             None => reason,
         }
