@@ -4,7 +4,7 @@
 //! queues that it changed runnable, whatever they were blocked on. A job therefore only names a wake for a
 //! cause outside its own queue. Running a job that has nothing to do is harmless.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Bound;
 
 use bbq_types::{QueueId, Timestamp};
@@ -43,6 +43,9 @@ pub(crate) enum Wake {
 #[derive(Debug, Default)]
 pub(crate) struct Waits {
     runnable: [RoundRobinSet; JOB_COUNT],
+    /// The queues that [`Self::wake_one`] has chosen. They run first, or a queue that has just had its turn could
+    /// take what they were woken for, again and again.
+    chosen: [VecDeque<QueueId>; JOB_COUNT],
     /// No set is empty.
     blocked: BTreeMap<(Wake, Job), RoundRobinSet>,
     timers: BTreeSet<(Timestamp, Job, QueueId)>,
@@ -57,7 +60,9 @@ impl Waits {
 
     /// Takes the next queue for `job`, round-robin.
     pub(crate) fn next_runnable(&mut self, job: Job) -> Option<QueueId> {
-        self.runnable[job as usize].pop_next()
+        let runnable = &mut self.runnable[job as usize];
+        let mut chosen = std::iter::from_fn(|| self.chosen[job as usize].pop_front());
+        chosen.find(|queue| runnable.queues.remove(queue)).or_else(|| runnable.pop_next())
     }
 
     pub(crate) fn runnable_count(&self, job: Job) -> usize {
@@ -72,6 +77,11 @@ impl Waits {
     /// Has `wake` make the job runnable. A job can wait for several wakes.
     pub(crate) fn block(&mut self, job: Job, queue: QueueId, wake: Wake) {
         self.blocked.entry((wake, job)).or_default().queues.insert(queue);
+    }
+
+    /// Whether `wake` has not happened since the job was blocked on it.
+    pub(crate) fn is_blocked(&self, job: Job, queue: QueueId, wake: Wake) -> bool {
+        self.blocked.get(&(wake, job)).is_some_and(|waiting| waiting.queues.contains(&queue))
     }
 
     pub(crate) fn has_blocked(&self, job: Job, wake: Wake) -> bool {
@@ -91,7 +101,9 @@ impl Waits {
     /// Makes `job` runnable for the next queue that waits for `wake`.
     pub(crate) fn wake_one(&mut self, job: Job, wake: Wake) {
         let Some(waiting) = self.blocked.get_mut(&(wake, job)) else { return };
-        self.runnable[job as usize].queues.extend(waiting.pop_next());
+        let queue = waiting.pop_next();
+        self.runnable[job as usize].queues.extend(queue);
+        self.chosen[job as usize].extend(queue);
         if waiting.queues.is_empty() {
             self.blocked.remove(&(wake, job));
         }
