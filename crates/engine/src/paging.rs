@@ -232,7 +232,7 @@ mod tests {
             let queue = engine.queue(QUEUE).unwrap();
             assert_eq!((queue.depth().ready, queue.depth().scheduled, queue.tracked_count()), (3, 2, 2));
             assert!(queue.delivery_state(Sequence(5)).unwrap().is_ready());
-            assert_eq!(queue.oldest_waiting().map(|oldest| oldest.sequence.0).collect::<Vec<_>>(), [3]);
+            assert_eq!(queue.oldest_waiting().map(|oldest| oldest.sequence.0).collect::<Vec<_>>(), [5]);
             assert_eq!(engine.next_deadline(), Some(Timestamp(999)));
         }
     }

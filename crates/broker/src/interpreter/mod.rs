@@ -1,6 +1,7 @@
 //! The interpreter for scripts. Each line makes calls to a real broker, through its `Handle`, and may end with
-//! `->` and the expected result. A line without `->` must succeed, and `-> ?` accepts any result. After each
-//! line the broker finishes all that follows from it. The clock is paused, so only `advance` lets time pass.
+//! `->` and the expected result. A line without `->` must succeed, `-> ?` accepts any result, and
+//! `-> all of a b` any order. After each line the broker finishes all that follows from it. The clock is paused,
+//! so only `advance` lets time pass. Messages that become ready at the same time go in publish order.
 //!
 //! ```text
 //! LINE                                 MEANING                                   EXAMPLE RESULTS
@@ -103,8 +104,8 @@ async fn run_script(text: &str, storage: Storage) {
             outcome.expect("the line ends").unwrap_or_else(|error| Reply::Required(error_name(&error)));
         match (reply, sides.next().map(|words| words.join(" "))) {
             (Reply::Optional(_), None) => {}
-            (Reply::Optional(text) | Reply::Required(text), Some(expected))
-                if expected == text || expected == "?" => {}
+            (Reply::Optional(text) | Reply::Required(text), Some(expected)) if is_match(&text, &expected) => {
+            }
             (Reply::Optional(text) | Reply::Required(text), _) => {
                 println!("        BUT GAVE {text}");
                 failures.push(format!("`{line}` gave {text}"));
@@ -112,6 +113,18 @@ async fn run_script(text: &str, storage: Storage) {
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+fn is_match(result: &str, expected: &str) -> bool {
+    let sorted = |text| {
+        let mut words = split_words(text);
+        words.sort_unstable();
+        words
+    };
+    match expected.strip_prefix("all of ") {
+        Some(items) => sorted(items) == sorted(result),
+        None => expected == result || expected == "?",
+    }
 }
 
 async fn run_line(script: &mut Script, words: &[&str]) -> Outcome {

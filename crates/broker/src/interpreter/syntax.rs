@@ -202,7 +202,7 @@ fn backoff(terms: &str) -> Option<RetryBackoff> {
 }
 
 /// Applies settings of the broker. `reconnect:3s` and `grace:15s` are its waits for a session. The others are
-/// numbers of messages: `leases:4` can be leased at once, `resident:0` may wait in memory before they are paged
+/// numbers of messages: `leases:6` can be leased at once, `resident:0` may wait in memory before they are paged
 /// out, and `page:2` fit a page.
 pub fn apply_broker_settings(settings: &mut BrokerSettings, words: &[&str]) {
     let bytes_of = |messages| u64::from(number(messages)) * TRACKED_BYTES;
@@ -210,8 +210,8 @@ pub fn apply_broker_settings(settings: &mut BrokerSettings, words: &[&str]) {
         match word.split_once(':') {
             Some(("reconnect", wait)) => settings.session_reconnect_ms = parse_duration(wait).0,
             Some(("grace", wait)) => settings.session_grace_ms = parse_duration(wait).0,
-            // A lone caller's fair share is half of the limit.
-            Some(("leases", messages)) => settings.tracked_bytes_max = 2 * bytes_of(messages),
+            // A lone namespace's fair share is three quarters of the limit.
+            Some(("leases", messages)) => settings.tracked_bytes_max = (4 * bytes_of(messages)).div_ceil(3),
             Some(("resident", messages)) => {
                 settings.paging_threshold_bytes = bytes_of(messages);
                 settings.paging_target_bytes_min = bytes_of(messages);

@@ -64,7 +64,7 @@ fn a_busy_consumer_gets_a_suspect_without_being_drained() {
          lease q by s   -> long#1
          {}
          publish q c
-         lease q 9 by s -> a#3 c#1",
+         lease q 9 by s -> all of a#3 c#1",
         two_crashes(2)
     ));
 }
@@ -82,7 +82,7 @@ fn only_the_suspect_is_charged_for_a_crash_and_waits_for_its_backoff() {
          uncounted b      -> 1
          ready q          -> b#1 c#1
          advance 5s
-         lease q 9 by t%y -> killer#4 b#2 c#2
+         lease q 9 by t%y -> all of killer#4 b#2 c#2
          release q t%y
          reason killer    -> max_attempts
          uncounted b      -> 2
@@ -158,9 +158,9 @@ fn a_suspect_takes_turns_with_new_messages() {
          ack a#2
          lease q by s%x -> killer#3
          release q s%x
-         lease q by s%x -> killer#4
+         lease q by s%x -> b#1
          release q s%x
-         lease q by s%x -> b#1",
+         lease q by s%x -> killer#4",
         two_crashes(2)
     ));
 }

@@ -6,7 +6,7 @@
 use crate::interpreter::check;
 
 #[test]
-fn a_delayed_message_is_delivered_before_untracked_ones_once_due() {
+fn a_delayed_message_takes_its_place_in_line_when_it_falls_due() {
     check(
         "queue q
          publish q a~10s b c~5s
@@ -20,7 +20,7 @@ fn a_delayed_message_is_delivered_before_untracked_ones_once_due() {
          ready q   -> c d
          advance 5s
          ready q   -> a c d
-         lease q 9 -> c#1 a#1 d#1
+         lease q 9 -> c#1 d#1 a#1
          ack a#1 b#1 c#1 d#1
          depth q   -> 0 ready 0 leased",
     );
@@ -33,9 +33,11 @@ fn a_delayed_message_keeps_its_priority() {
          publish q a!3~1s b!3 c!5 d~1s e
          ready q   -> b c e
          advance 1s
-         lease q 2 -> c#1 a#1
-         restart   -> 2 released
-         lease q 9 -> c#2 a#2 b#1 d#1 e#1",
+         lease q 3 -> c#1 b#1 a#1
+         restart   -> 3 released
+         lease q   -> c#2
+         lease q 2 -> all of a#2 b#2
+         lease q 9 -> e#1 d#1",
     );
 }
 
@@ -67,12 +69,12 @@ fn a_delayed_message_has_no_valid_receipt_before_its_first_lease() {
          advance 1s
          ack b#1    -> ?
          depth q    -> 2 ready 0 leased
+         lease q    -> a#1
+         ack a#1
          lease q    -> b#1
          ack b#1
          nack b#1   -> gone
-         ack b#1
-         lease q    -> a#1
-         ack a#1",
+         ack b#1",
     );
 }
 
@@ -181,8 +183,8 @@ fn delays_apply_to_topic_publishes_and_transactions() {
          advance 1s
          ready p                     -> n.p x.p y.p
          advance 1s
-         lease p 9                   -> x.p#1 m.p#1 n.p#1 y.p#1
-         lease q 9                   -> m.q#1 n.q#1",
+         lease p 9                   -> n.p#1 y.p#1 x.p#1 m.p#1
+         lease q 9                   -> n.q#1 m.q#1",
     );
 }
 
@@ -471,5 +473,35 @@ fn an_expired_message_is_deleted_although_the_queue_keeps_dead_letters() {
          advance 1s
          depth d -> 0 ready 0 leased
          depth q -> 0 ready 0 leased",
+    );
+}
+
+#[test]
+fn a_message_that_falls_due_does_not_overtake_one_that_was_ready_before() {
+    check(
+        "queue q
+         publish q a
+         publish q b~100ms
+         advance 1s
+         publish q c
+         lease q 9 -> a#1 b#1 c#1",
+    );
+}
+
+#[test]
+fn jobs_that_keep_snoozing_themselves_starve_no_other() {
+    check(
+        "queue q
+         publish q j{1..40} a
+         lease q 40 -> j{1..40}#1
+         snooze 100ms j{1..40}#1
+         advance 1s
+         publish q b
+         lease q    -> a#1
+         lease q 40 -> all of j{1..40}#2
+         snooze 100ms j{1..40}#2
+         advance 1s
+         lease q    -> b#1
+         lease q 40 -> all of j{1..40}#3",
     );
 }

@@ -83,9 +83,11 @@ fn without_a_backoff_a_nacked_message_is_ready_immediately() {
          depth q   -> 3 ready 0 leased
          ready q   -> a#1 b c
          lease q 2 -> a#2 b#1
+         advance 1ms
          nack b#1
+         advance 1ms
          nack a#2
-         lease q 3 -> c#1 a#3 b#2",
+         lease q 3 -> c#1 b#2 a#3",
     );
 }
 
@@ -139,7 +141,7 @@ fn an_extension_moves_the_deadline_both_ways() {
          deadline    -> 2s
          advance 2s
          ready q     -> a#1 b
-         lease q 2   -> a#2 b#1
+         lease q 2   -> b#1 a#2
          extend 10s a#2 b#1
          deadline    -> 10s",
     );
@@ -291,6 +293,7 @@ fn each_receipt_of_a_command_has_its_own_result() {
          ack a#1
          nack b#1
          lease q                  -> b#2
+         advance 1ms
          nack a#1 b#1 c#1 d#1 b#2 -> gone superseded ok invalid ok
          lease q 9                -> d#1 b#3 c#2",
     );

@@ -5,17 +5,17 @@ use crate::interpreter::check;
 #[test]
 fn the_limit_on_leases_frees_a_slot_with_every_ack() {
     check(
-        "restart leases:4
+        "restart leases:6
          queue q
          publish q a{1..20}
          join q s
-         depth q     -> 16 ready 4 leased
-         delivered q -> s:a{1..4}#1
+         depth q     -> 14 ready 6 leased
+         delivered q -> s:a{1..6}#1
          ack a1#1 a2#1
-         depth q     -> 14 ready 4 leased
+         depth q     -> 12 ready 6 leased
          restart
          join q s
-         depth q     -> 14 ready 4 leased",
+         depth q     -> 12 ready 6 leased",
     );
 }
 

@@ -256,9 +256,10 @@ fn one_stale_receipt_aborts_the_transaction() {
     check(
         "queue in
          queue out
-         publish in a b c
+         publish in a b
          lease in 2 1s                            -> a#1 b#1
          advance 1s
+         publish in c
          lease in                                 -> a#2
          transact - ack b#1 ack a#1 publish out x -> stale a#1 superseded
          ready out                                -> none

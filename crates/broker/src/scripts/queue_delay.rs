@@ -95,7 +95,7 @@ fn the_longer_of_a_messages_delay_and_the_queues_applies() {
          advance 1ms
          ready q   -> b c
          advance 4s
-         lease q 9 -> b#1 a#1 c#1",
+         lease q 9 -> b#1 c#1 a#1",
     );
 }
 

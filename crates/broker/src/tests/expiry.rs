@@ -367,38 +367,24 @@ async fn a_delay_that_outlasts_the_ttl_is_rejected() {
     rig.stop().await;
 }
 
-/// Dead messages are tracked in memory until they move, so a large backlog must not die all at once.
 #[tokio::test]
-async fn expiry_pauses_while_the_dead_letter_queue_is_missing() {
+async fn expired_messages_wait_on_disk_while_the_dead_letter_queue_is_missing() {
     let dir = tempfile::tempdir().unwrap();
-    let rig = Rig::open(dir.path());
+    let settings = BrokerSettings { paging_threshold_bytes: 100_000, ..BrokerSettings::default() };
+    let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let dead: QueueName = "dead".parse().unwrap();
     let queue = rig.create(keeping_expired(&dead, with_ttl(1))).await;
-    for _ in 0..10 {
+    for _ in 0..5 {
         rig.publish_timed(&queue, &vec![("a", 0, None); 1000]).await;
     }
-    rig.wait_for(&queue, |view| view.depth.dead >= 4096).await;
-    rig.publish_timed(&queue, &[("b", 0, None)]).await;
-    let depth = rig.handle.show(queue.clone()).await.unwrap().depth;
-    assert_eq!((depth.dead, depth.ready), (4096, 5905));
-
-    rig.handle.create(dead.clone(), QueueSettings::default()).await.unwrap();
-    rig.wait_for_messages(&queue, 0).await;
-    assert_eq!(rig.handle.show(dead).await.unwrap().depth.ready, 10_001);
-    rig.stop().await;
-}
-
-#[tokio::test]
-async fn paused_expiry_resumes_when_dead_messages_are_deleted() {
-    let dir = tempfile::tempdir().unwrap();
-    let rig = Rig::open(dir.path());
-    let queue = rig.create(keeping_expired(&"missing".parse().unwrap(), with_ttl(1))).await;
-    rig.publish_timed(&queue, &vec![("a", 0, None); 4097]).await;
-    rig.wait_for(&queue, |view| view.depth.dead == 4096).await;
+    rig.wait_for(&queue, |view| view.depth.dead == 5000 && view.footprint.pageable <= 100_000).await;
     let sub_queue = bbq_types::SubQueue::default();
     let first = SelectedMessage { sequence: Sequence(1), size: 0, sub_queue };
     assert_eq!(rig.handle.delete_messages(queue.clone(), vec![first]).await, Ok(1));
-    rig.wait_for(&queue, |view| (view.depth.dead, view.depth.ready) == (4096, 0)).await;
+
+    rig.handle.create(dead.clone(), QueueSettings::default()).await.unwrap();
+    rig.wait_for_messages(&queue, 0).await;
+    assert_eq!(rig.handle.show(dead).await.unwrap().depth.ready, 4999);
     rig.stop().await;
 }
 

@@ -1,9 +1,7 @@
 //! Failures that are not the message's fault: broken workers, which are throttled, and outages, which open a
 //! circuit.
 
-use bbq_types::{
-    CircuitBreaker, CircuitState, Consumer, FairnessKey, Ordering, OrderingKey, RetryBackoff, SessionId,
-};
+use bbq_types::{CircuitBreaker, CircuitState, Consumer, FairnessKey, Ordering, OrderingKey, SessionId};
 use futures_util::FutureExt as _;
 use tokio::time::Instant;
 
@@ -382,19 +380,14 @@ async fn a_few_bad_messages_among_good_ones_become_dead_letters_and_open_no_circ
 
 #[tokio::test(start_paused = true)]
 async fn jobs_that_do_not_need_the_broken_service_do_not_make_dead_letters_of_the_others() {
-    // Every message is tried before the first retry.
-    let retry_backoff = Some(RetryBackoff {
-        initial: Duration::seconds(100),
-        multiplier_thousandths: 1000,
-        ..RetryBackoff::DEFAULT
-    });
-    let settings = QueueSettings { retry_backoff, ..with_breaker(attempts(3)) };
-    let mut farm = Farm::new(settings, Link::Polling, &[1]).await;
+    let mut farm = Farm::new(with_breaker(attempts(3)), Link::Polling, &[1]).await;
     farm.step = 1000;
     farm.publish(100).await;
-    farm.run(700_000, |_, sequence| if sequence % 20 == 0 { Job::AckAfter(0) } else { Job::FailAfter(0) })
+    farm.run(300_000, |_, sequence| if sequence % 20 == 0 { Job::AckAfter(0) } else { Job::FailAfter(0) })
         .await;
     assert_eq!(farm.outcome().await, (5, 0));
+    farm.run(100_000, |_, _| Job::AckAfter(0)).await;
+    assert_eq!(farm.outcome().await, (100, 0));
 }
 
 /// Without a throttle it would keep getting all messages, and use up their attempts.

@@ -229,7 +229,7 @@ async fn a_message_that_kills_its_workers_dies_alone_after_at_most_two_extra_cra
 
 /// Without a backoff, the bad message is ready again at once. After a restart, all bodies are on disk.
 #[tokio::test]
-async fn a_message_that_always_fails_takes_turns_with_the_others() {
+async fn a_message_that_always_fails_holds_up_no_other_and_is_retried_after_them() {
     for (ordering, restarts) in [Ordering::Unordered, Ordering::ByKey]
         .into_iter()
         .flat_map(|ordering| [(ordering, false), (ordering, true)])
@@ -248,20 +248,19 @@ async fn a_message_that_always_fails_takes_turns_with_the_others() {
         }
         let mut stream = rig.handle.subscribe(queue.clone(), worker(1, 1)).await.unwrap();
         let mut done = 0;
-        let mut failures = 0;
-        // The disk decides how many turns are skipped while a read is under way.
+        // The head of an ordering key is passed while its body is being read.
         for _ in 0..if restarts { 100_000 } else { 300 } {
             let [delivery] = &deliveries(&mut stream).await[..] else { panic!("the credit is one message") };
             let is_good = summary(delivery).0 == "good";
             let settlement = if is_good { Settlement::Ack } else { nack(Retry::Backoff) };
             assert_eq!(rig.settle(&queue, delivery.receipt, settlement).await, None);
-            (done, failures) = (done + u32::from(is_good), failures + u32::from(!is_good));
+            done += u32::from(is_good);
             if done == 100 {
                 break;
             }
         }
         assert_eq!(done, 100, "{ordering:?}");
-        assert!(restarts || failures >= 50, "{ordering:?}: the retry had only {failures} turns");
+        assert_eq!(summary(&deliveries(&mut stream).await[0]).0, "bad", "{ordering:?}");
         rig.stop().await;
     }
 }

@@ -216,18 +216,21 @@ async fn a_timed_out_receive_returns_before_all_blocked_messages_are_read() {
     rig.stop().await;
 }
 
-#[tokio::test]
+/// The clock stands still, because a Receive waits only a few seconds for a read.
+#[tokio::test(start_paused = true)]
 async fn many_backlogs_are_delivered_through_a_small_memory_for_read_ahead() {
+    let _clock = super::prefetch::hold_clock();
     let dir = tempfile::tempdir().unwrap();
-    let rig = Rig::open(dir.path());
+    let started = tokio::time::Instant::now();
+    let open = |settings| Rig::on_paused_clock(&FaultyDisk::default(), dir.path(), &settings, started);
+    let rig = open(BrokerSettings::default());
     let mut queues = Vec::new();
     for number in 0..40 {
         queues.push(rig.queue_of_ten(&format!("q{number}")).await);
     }
     rig.stop().await;
 
-    let settings = BrokerSettings { read_ahead_total_bytes: 300, ..BrokerSettings::default() };
-    let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
+    let rig = open(BrokerSettings { read_ahead_total_bytes: 300, ..BrokerSettings::default() });
     let consume = async |queue: &QueueName| {
         assert_eq!(rig.receive(queue, 1).await.len(), 1, "a Receive waits for its turn to read");
         assert_eq!(next(&mut rig.subscribe(queue, 9).await, 9).await.len(), 9);

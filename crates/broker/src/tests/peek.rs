@@ -40,7 +40,11 @@ async fn peek_pages_have_no_gaps_or_overlaps() {
         assert_eq!(peeked(&rig, &queue, Some(MessageState::Leased), count).await.0, [1, 4]);
         assert_eq!(peeked(&rig, &queue, Some(MessageState::Scheduled), count).await.0, [0; 0]);
     }
-    assert_eq!(rig.receive(&queue, 1).await[0].receipt.attempt.0, 2, "a peek is not an attempt");
+    let mut attempts = std::collections::BTreeMap::new();
+    while let received @ [_, ..] = &rig.receive(&queue, 4).await[..] {
+        attempts.extend(received.iter().map(|it| (it.receipt.sequence.0, it.receipt.attempt.0)));
+    }
+    assert_eq!(attempts, [(2, 2), (5, 1), (6, 1), (7, 1)].into(), "a peek is not an attempt");
     rig.stop().await;
 }
 
