@@ -10,6 +10,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap};
+use std::ops::Range;
 
 use bbq_engine::{Engine, Outcome, Queue, Removals};
 use bbq_types::{
@@ -58,7 +59,13 @@ fn excess_messages(excess: Excess) -> usize {
 }
 
 /// Adds the tracked and blocked messages of one priority to `selection`, oldest first across their lanes.
-fn choose_tracked(queue: &Queue, priority: Priority, selection: &mut DropSelection) {
+/// Before each, `choose_older` adds the untracked messages with a lower sequence.
+fn choose_tracked(
+    queue: &Queue,
+    priority: Priority,
+    selection: &mut DropSelection,
+    mut choose_older: impl FnMut(Sequence, &mut DropSelection),
+) {
     let lanes =
         queue.lanes().filter(|lane| lane.priority == priority && matches!(lane.kind, LaneKind::Key(_)));
     let lanes = lanes.chain([LaneKind::Common, LaneKind::Suspects].map(|kind| Lane { priority, kind }));
@@ -72,8 +79,12 @@ fn choose_tracked(queue: &Queue, priority: Priority, selection: &mut DropSelecti
         .filter_map(|(index, lane)| Some(Reverse((head(lane)?, index))))
         .collect();
     while !selection.is_complete()
-        && let Some(Reverse((_, index))) = heads.pop()
+        && let Some(Reverse((next, index))) = heads.pop()
     {
+        choose_older(next.sequence, selection);
+        if selection.is_complete() {
+            return;
+        }
         let (lane, resident) = &mut lanes[index];
         let Some(position) = resident.next() else {
             selection.read =
@@ -83,7 +94,7 @@ fn choose_tracked(queue: &Queue, priority: Priority, selection: &mut DropSelecti
         let blocked_size = || queue.blocked_from(position.sequence).next().map_or(0, |(_, size, _)| size);
         let size = queue.delivery_state(position.sequence).map_or_else(blocked_size, |state| state.size);
         selection.push(position.sequence, size, priority);
-        heads.extend(head(&mut lanes[index]).map(|next| Reverse((next, index))));
+        heads.extend(head(&mut lanes[index]).map(|head| Reverse((head, index))));
     }
 }
 
@@ -245,42 +256,52 @@ impl Trimmer {
         let limit = droppable.min(TRIM_MAX);
         let mut selection = DropSelection { candidates: Vec::new(), excess, limit, read: None };
         for priority in queue.ready_priorities().rev() {
-            choose_tracked(queue, priority, &mut selection);
-            self.choose_untracked(state, queue, priority, &mut selection);
+            let mut from = queue.sub_queue(priority).cursor;
+            let mut choose_older = |until: Sequence, selection: &mut DropSelection| {
+                if from < until {
+                    self.choose_untracked(state, queue, priority, from..until, selection);
+                    from = until;
+                }
+            };
+            choose_tracked(queue, priority, &mut selection, &mut choose_older);
+            choose_older(queue.next_sequence(), &mut selection);
         }
         selection
     }
 
-    /// Adds the untracked messages of one priority to `selection`.
+    /// Adds the untracked messages of one priority in `range` to `selection`.
     fn choose_untracked(
         &self,
         state: &State,
         queue: &Queue,
         priority: Priority,
+        range: Range<Sequence>,
         selection: &mut DropSelection,
     ) {
-        let record = queue.sub_queue(priority);
-        if record.messages == 0 {
+        if queue.sub_queue(priority).messages == 0 {
             return;
         }
         let sub_queue = SubQueueId::new(queue.record().id, SubQueue::of(priority));
-        let mut from = record.cursor;
+        let mut from = range.start;
         let cold_end = state.store().cold_end(sub_queue);
-        while from < cold_end && !selection.is_complete() {
+        while from < cold_end.min(range.end) && !selection.is_complete() {
             let Some((sequence, size)) = self.sizes.first_from(sub_queue, from) else {
                 let count = excess_messages(selection.excess).clamp(SIZES_READ_MIN, SIZES_READ_MAX);
                 selection.read = Some(Needed::Sizes { sub_queue, from, count });
                 return;
             };
+            if sequence >= range.end {
+                return;
+            }
             if !queue.is_deleted(priority, sequence) {
                 selection.push(sequence, size, priority);
             }
             from = sequence.next();
         }
-        if selection.is_complete() {
+        if selection.is_complete() || from >= range.end {
             return;
         }
-        for message in state.store().hot_from(sub_queue, from) {
+        for message in state.store().hot_from(sub_queue, from).take_while(|it| it.sequence < range.end) {
             if !queue.is_deleted(priority, message.sequence) {
                 selection.push(message.sequence, message.content.size(), priority);
             }

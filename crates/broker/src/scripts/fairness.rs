@@ -3,7 +3,7 @@
 //! In `h1&h`, `h1` is the label and `h` the fairness key. No order among keys is promised, so a light key's
 //! message only has to be among the next 30 deliveries, where publish order would put it behind 200 or more.
 
-use crate::interpreter::{check, check_unpaged};
+use crate::interpreter::check;
 
 #[test]
 fn a_heavy_key_does_not_delay_a_light_one() {
@@ -56,7 +56,7 @@ fn a_heavy_key_does_not_delay_a_light_one_behind_messages_without_a_key() {
 
 #[test]
 fn a_heavy_key_whose_messages_were_delayed_does_not_delay_a_light_one() {
-    check_unpaged(
+    check(
         "queue q
          publish q h{1..200}&h~1s a&a~2s
          advance 2s
@@ -67,7 +67,7 @@ fn a_heavy_key_whose_messages_were_delayed_does_not_delay_a_light_one() {
 
 #[test]
 fn delayed_messages_without_a_key_do_not_hide_a_light_key_behind_a_heavy_one() {
-    check_unpaged(
+    check(
         "queue q
          publish q x~1s h{1..100}&h~1s y~1s h{101..200}&h~1s z~1s a&a~1s
          advance 1s
@@ -77,7 +77,7 @@ fn delayed_messages_without_a_key_do_not_hide_a_light_key_behind_a_heavy_one() {
 
 #[test]
 fn a_heavy_key_whose_messages_were_retried_does_not_delay_a_light_one() {
-    check_unpaged(
+    check(
         "queue q
          publish q h{1..200}&h a&a
          lease q 201 -> ?
@@ -91,7 +91,7 @@ fn a_heavy_key_whose_messages_were_retried_does_not_delay_a_light_one() {
 
 #[test]
 fn a_heavy_key_whose_messages_were_redriven_does_not_delay_a_light_one() {
-    check_unpaged(
+    check(
         "queue d
          queue q dead:d
          publish q h{1..200}&h a&a
@@ -106,7 +106,7 @@ fn a_heavy_key_whose_messages_were_redriven_does_not_delay_a_light_one() {
 
 #[test]
 fn a_heavy_key_that_the_queues_delay_held_back_does_not_delay_a_light_one() {
-    check_unpaged(
+    check(
         "queue q delay:1s
          publish q h{1..200}&h a&a
          advance 1s
@@ -207,7 +207,7 @@ fn a_key_at_its_limit_holds_up_no_other() {
 
 #[test]
 fn a_key_at_its_limit_holds_up_no_other_among_delayed_messages() {
-    check_unpaged(
+    check(
         "queue q per-key:1
          publish q h{1..200}&h~1s a&a~1s x~1s
          join q s
@@ -215,5 +215,32 @@ fn a_key_at_its_limit_holds_up_no_other_among_delayed_messages() {
          leased q h -> 1
          leased q a -> 1
          leased q x -> 1",
+    );
+}
+
+#[test]
+fn a_heavy_key_that_finds_no_lane_of_its_own_does_not_delay_a_light_one() {
+    let first_keys: Vec<_> = (0..bbq_engine::OWN_LANES_MAX).map(|key| format!("k{key}&{key}")).collect();
+    check(&format!(
+        "restart resident:100 page:512
+         queue q
+         publish q {}
+         publish q h{{1..200}}&h a&a
+         serve q 30 a",
+        first_keys.join(" ")
+    ));
+}
+
+#[test]
+fn drop_oldest_drops_in_publish_order_whatever_the_lanes() {
+    check(
+        "queue q max:10 drop-oldest
+         publish q h{1..4}&h a&a x h{5..8}&h
+         restart
+         publish q g{1..3}&g
+         ready q    -> h4 a x h{5..8} g{1..3}
+         publish q y{1..4}
+         ready q    -> h{6..8} g{1..3} y{1..4}
+         lease q 20 -> all of h{6..8}#1 g{1..3}#1 y{1..4}#1",
     );
 }
