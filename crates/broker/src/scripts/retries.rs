@@ -371,19 +371,20 @@ fn the_last_failure_stays_until_the_next_one() {
 }
 
 #[test]
-fn retries_take_turns_with_new_messages() {
-    for (ordering, messages) in [("unordered", "bad a b"), ("by-key", "bad@x a@a b@b")] {
+fn a_retry_goes_behind_the_messages_that_are_ready_and_before_later_ones() {
+    for (ordering, messages, later) in [("unordered", "bad a b", "c"), ("by-key", "bad@x a@a b@b", "c@c")] {
         check(&format!(
             "queue q {ordering}
              publish q {messages}
              lease q -> bad#1
+             advance 1ms
              nack bad#1
-             lease q -> bad#2
-             nack bad#2
+             advance 1ms
+             publish q {later}
              lease q -> a#1
-             lease q -> bad#3
-             nack bad#3
-             lease q -> b#1"
+             lease q -> b#1
+             lease q -> bad#2
+             lease q -> c#1"
         ));
     }
 }
@@ -402,14 +403,15 @@ fn retries_are_delivered_in_the_order_in_which_they_became_ready() {
 }
 
 #[test]
-fn a_retry_does_not_wait_for_a_backlog_of_delayed_or_blocked_messages() {
+fn a_retry_waits_for_the_delayed_and_blocked_messages_that_were_ready_before_it() {
     check(
         "queue q
-         publish q a b~1s c~1s
-         lease q -> a#1
-         advance 1s
+         publish q a b~1s c~3s
+         lease q   -> a#1
+         advance 2s
          nack a#1
-         lease q -> a#2",
+         advance 1s
+         lease q 9 -> b#1 a#2 c#1",
     );
     check(
         "queue q by-key
@@ -418,6 +420,7 @@ fn a_retry_does_not_wait_for_a_backlog_of_delayed_or_blocked_messages() {
          lease q by t -> b1#1
          ack a1#1
          nack b1#1
-         lease q by t -> b1#2",
+         lease q by t -> a2#1
+         lease q by u -> b1#2",
     );
 }

@@ -25,11 +25,6 @@ impl Paging {
         self.rig.handle.publish(queue.clone(), messages).await.unwrap();
     }
 
-    async fn settle_all(&self, queue: &QueueName, deliveries: &[Delivery], settlement: Settlement) {
-        let receipts = deliveries.iter().map(|delivery| Ok(delivery.receipt)).collect();
-        assert_eq!(self.rig.handle.settle(queue.clone(), receipts, settlement).await, Ok(vec![]));
-    }
-
     /// Receives and acks `count` messages, one call each, and returns their keys.
     async fn receive_keys(&self, queue: &QueueName, count: usize) -> Vec<u8> {
         let mut keys = Vec::new();
@@ -238,7 +233,7 @@ async fn an_outage_makes_no_dead_letters_and_one_ack_restores_full_speed() {
     }
     advance(2000).await;
     test.receive_keys(&queue, 1).await;
-    assert_eq!(test.rig.receive(&queue, 100).await.len(), 49);
+    test.fill_slots(&queue, 49).await;
 }
 
 #[tokio::test(start_paused = true)]

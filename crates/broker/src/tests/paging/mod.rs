@@ -12,7 +12,9 @@ use tokio::time::Instant;
 
 use super::*;
 
+mod dead_letters;
 mod flow_control;
+mod lanes;
 mod operations;
 
 /// A broker whose clock only the test moves.
@@ -91,6 +93,22 @@ impl Paging {
             assert_eq!(self.rig.handle.settle(queue.clone(), receipts, settlement.clone()).await, Ok(vec![]));
         }
         sequences
+    }
+
+    /// Receives until `slots` messages are held. No call may come back empty.
+    async fn fill_slots(&self, queue: &QueueName, slots: usize) -> Vec<Delivery> {
+        let mut held = Vec::new();
+        while let free @ 1.. = u32::try_from(slots - held.len()).unwrap() {
+            let deliveries = self.rig.receive(queue, free).await;
+            assert!(!deliveries.is_empty(), "{free} of {slots} slots stay free");
+            held.extend(deliveries);
+        }
+        held
+    }
+
+    async fn settle_all(&self, queue: &QueueName, deliveries: &[Delivery], settlement: Settlement) {
+        let receipts = deliveries.iter().map(|delivery| Ok(delivery.receipt)).collect();
+        assert_eq!(self.rig.handle.settle(queue.clone(), receipts, settlement).await, Ok(vec![]));
     }
 
     /// Receives and acks `count` messages, one call each, and returns their sequences.
@@ -257,7 +275,11 @@ async fn a_receive_that_does_not_wait_gets_paged_messages_by_priority_and_age() 
     let view = paging.wait_until(&queue, |view| view.depth.ready == 7).await;
     assert_eq!(view.footprint.pageable, 0, "pages that are due entirely are not read");
     let oldest = paging.rig.handle.oldest(queue.clone(), Waiting::All).await.unwrap().unwrap();
-    assert_eq!(paging.rig.handle.clock().since(oldest), Duration(1000), "the first message has waited 1 s");
+    assert_eq!(
+        paging.rig.handle.clock().since(oldest),
+        Duration(5000),
+        "the first to fall due has waited 5 s"
+    );
     assert_eq!(paging.receive_each(&queue, 7).await, [4, 7, 5, 2, 3, 1, 6]);
 }
 
@@ -302,7 +324,7 @@ async fn retries_that_back_off_do_not_stall_their_queue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn paged_retries_take_turns_with_new_messages() {
+async fn paged_retries_go_before_the_messages_that_were_published_after_they_fell_due() {
     let mut paging = Paging::new(0);
     let queue = paging.rig.create(QueueSettings::default()).await;
     paging.publish(&queue, [(0, 0); 3]).await;
@@ -315,7 +337,7 @@ async fn paged_retries_take_turns_with_new_messages() {
     paging.wait_until_paged(&queue).await;
     paging.restart(60_000).await;
     paging.publish(&queue, [(0, 0); 3]).await;
-    assert_eq!(paging.receive_each(&queue, 6).await, [2, 4, 3, 5, 1, 6]);
+    assert_eq!(paging.receive_each(&queue, 6).await, [2, 3, 1, 4, 5, 6]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -382,4 +404,27 @@ async fn replaying_paging_gives_the_same_states() {
     let indexes: BTreeSet<_> = states.iter().map(|(index, _)| index).collect();
     assert_eq!(states.len(), indexes.len(), "an entry replayed to another state");
     assert!(states.len() < text.lines().count(), "nothing was replayed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snoozed_message_has_no_age_until_it_is_due_and_then_starts_at_zero() {
+    for threshold in [0, THRESHOLD] {
+        let paging = Paging::new(threshold);
+        let queue = paging.rig.create(QueueSettings::default()).await;
+        let age = async || {
+            let oldest = paging.rig.handle.oldest(queue.clone(), Waiting::All).await.unwrap();
+            oldest.map(|oldest| paging.rig.handle.clock().since(oldest))
+        };
+        paging.publish(&queue, [(0, 0)]).await;
+        advance(100_000).await;
+        assert_eq!(age().await, Some(Duration(100_000)));
+        let held = paging.fill_slots(&queue, 1).await;
+        paging.settle_all(&queue, &held, nack(Retry::Snooze(Duration(60_000)))).await;
+        let view = paging.wait_until(&queue, |view| view.footprint.pageable <= threshold).await;
+        assert_eq!((view.depth.scheduled, view.depth.retrying, age().await), (1, 0, None));
+        advance(60_000).await;
+        paging.wait_until(&queue, |view| view.depth.ready == 1).await;
+        advance(1000).await;
+        assert_eq!(age().await, Some(Duration(1000)), "threshold {threshold}");
+    }
 }

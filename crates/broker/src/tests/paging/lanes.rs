@@ -1,0 +1,105 @@
+//! More fairness keys than there are lanes, under the limits of a server with 256 MiB.
+
+use std::num::NonZeroU32;
+
+use bbq_engine::OWN_LANES_MAX;
+use bbq_types::MemoryBudget;
+
+use super::*;
+
+fn small_server() -> Paging {
+    let mut settings = BrokerSettings::default();
+    settings.fit(MemoryBudget::new(256 << 20));
+    Paging::with(settings)
+}
+
+impl Paging {
+    /// Publishes one message for each of `keys`.
+    async fn publish_with_keys(&self, queue: &QueueName, keys: impl Iterator<Item = u128>, delay: Duration) {
+        let message = |key: u128| {
+            let envelope = Envelope { fairness_key: Some((1000 + key).into()), delay, ..Envelope::default() };
+            Content::new(&envelope, b"m")
+        };
+        for messages in keys.map(message).collect::<Vec<_>>().chunks(5000) {
+            self.rig.handle.publish(queue.clone(), messages.to_vec()).await.unwrap();
+        }
+    }
+
+    /// Checks that the waiting messages take a bounded number of lanes, and leave memory.
+    async fn check_bounds(&self, queue: &QueueName) -> Depth {
+        let threshold = self.settings.paging_threshold_bytes;
+        let view = self.wait_until(queue, |view| view.footprint.pageable <= threshold).await;
+        assert!(view.waiting_keys <= OWN_LANES_MAX as u64, "{} lanes", view.waiting_keys);
+        assert!(view.footprint.total() < threshold + (1 << 20), "{:?}", view.footprint);
+        view.depth
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_light_keys_fill_every_slot_also_after_a_restart_and_under_a_limit_per_key() {
+    const SLOTS: usize = 200;
+    let mut test = small_server();
+    let queue = test.rig.create(QueueSettings::default()).await;
+    test.publish_with_keys(&queue, (0..100_000).map(|number| number / 4), Duration(0)).await;
+    for max_in_flight_per_key in [None, NonZeroU32::new(1)] {
+        let settings = QueueSettings { max_in_flight_per_key, ..QueueSettings::default() };
+        let patch = Patch::new(vec![SettingsField::MaxInFlightPerKey], settings);
+        test.rig.handle.update(queue.clone(), patch).await.unwrap();
+        for round in 0..20 {
+            if round == 10 {
+                test.restart(0).await;
+            }
+            let held = test.fill_slots(&queue, SLOTS).await;
+            if max_in_flight_per_key.is_some() {
+                let keys: BTreeSet<_> = held.iter().map(|it| it.message.content.fairness_key()).collect();
+                assert_eq!(keys.len(), SLOTS, "round {round}");
+            }
+            test.settle_all(&queue, &held, Settlement::Ack).await;
+        }
+    }
+}
+
+/// The first few messages of each burst stay in the common lane, and only those are ahead of the light key.
+#[tokio::test(start_paused = true)]
+async fn a_light_key_does_not_wait_for_the_bursts_of_a_thousand_heavy_ones() {
+    let test = small_server();
+    let queue = test.rig.create(QueueSettings::default()).await;
+    test.publish_with_keys(&queue, (0..=100_000).map(|number| number / 100), Duration(0)).await;
+    let mut delivered = 0;
+    loop {
+        let held = test.fill_slots(&queue, 1000).await;
+        if held.iter().any(|delivery| delivery.receipt.sequence == Sequence(100_001)) {
+            break;
+        }
+        delivered += held.len();
+        assert!(delivered < 25_000, "the light key is not among the first {delivered}");
+        test.settle_all(&queue, &held, Settlement::Ack).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_whose_messages_are_all_delayed_take_bounded_memory() {
+    let test = small_server();
+    let queue = test.rig.create(QueueSettings::default()).await;
+    test.publish_with_keys(&queue, 0..50_000, Duration::seconds(60)).await;
+    assert_eq!(test.check_bounds(&queue).await.scheduled, 50_000);
+    advance(60_000).await;
+    test.wait_until(&queue, |view| view.depth.ready == 50_000).await;
+    test.check_bounds(&queue).await;
+    test.fill_slots(&queue, 200).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_whose_messages_all_fail_take_bounded_memory() {
+    let test = small_server();
+    let queue = test.rig.create(QueueSettings::default()).await;
+    test.publish_with_keys(&queue, 0..50_000, Duration(0)).await;
+    for _ in 0..50 {
+        let held = test.fill_slots(&queue, 1000).await;
+        test.settle_all(&queue, &held, nack(Retry::After(Duration::seconds(60)))).await;
+    }
+    assert_eq!(test.check_bounds(&queue).await.retrying, 50_000);
+    advance(60_000).await;
+    test.wait_until(&queue, |view| view.depth.ready == 50_000).await;
+    test.fill_slots(&queue, 200).await;
+}
