@@ -6,6 +6,8 @@
 //! Invariants:
 //! - At most one read is in flight across all queues.
 //! - Dead letters that cannot move stay in their own queue, with a warning; see `stalled`.
+//! - A stalled queue reads nothing until the cause may have ended. What it read would be paged out or dropped,
+//!   and be read again without end.
 //! - A move obeys the limits of the dead-letter queue. Error texts that the namespace's quota has no room for
 //!   are cut. A dead letter waits if the quota or the share of the disk is far exceeded.
 
@@ -44,9 +46,27 @@ const MOVE_MESSAGES_MAX: usize = 1024;
 #[derive(Default)]
 pub(crate) struct DeadLetters {
     /// Why the latest move of a queue failed.
-    stalls: HashMap<QueueId, StallReason>,
+    stalls: HashMap<QueueId, Stall>,
     read: Option<(QueueId, Read)>,
     warnings: WarningLimiter,
+}
+
+struct Stall {
+    reason: StallReason,
+    /// What ends it, apart from a change to the catalog.
+    wake: Wake,
+    /// The number of dead messages that it held up.
+    dead: u64,
+}
+
+impl Stall {
+    /// Whether nothing has happened since that could let a dead message of queue `id` move.
+    fn stands(&self, state: &State, id: QueueId) -> bool {
+        let is_awaited = |wake| state.waits().is_blocked(Job::MoveDeadLetters, id, wake);
+        is_awaited(self.wake)
+            && is_awaited(Wake::Catalog)
+            && state.engine().queue(id).is_some_and(|queue| queue.depth().dead >= self.dead)
+    }
 }
 
 enum Read {
@@ -61,7 +81,7 @@ impl DeadLetters {
     pub(crate) fn stall_reason(&self, state: &State, queue: QueueId) -> Option<StallReason> {
         self.stalls
             .get(&queue)
-            .cloned()
+            .map(|stall| stall.reason.clone())
             .or_else(|| state.check_disk_space().is_err().then_some(StallReason::DiskLow))
     }
 
@@ -144,7 +164,11 @@ impl DeadLetters {
         pins: &mut Pins,
         id: QueueId,
     ) -> Result<(), Stopped> {
+        let earlier = self.stalls.remove(&id);
         self.move_from(state, batch, id, &[]);
+        if let Some(stall) = earlier.filter(|stall| stall.stands(state, id)) {
+            self.stalls.entry(id).or_insert(stall);
+        }
         if self.stalls.contains_key(&id) { Ok(()) } else { self.start_read(state, batch, pins, id) }
     }
 
@@ -168,10 +192,10 @@ impl DeadLetters {
     fn stall(&mut self, state: &mut State, now: Timestamp, id: QueueId, stall_reason: StallReason) {
         let Some(queue) = state.engine().queue(id) else { return };
         let name = &queue.record().name;
+        let dead = queue.depth().dead;
         if self.warnings.allows(now, "stalled", name.as_str()) {
             let cause = stall_reason.cause();
             let remedy = stall_reason.remedy(name);
-            let dead = queue.dead_count();
             tracing::warn!(queue = %name, dead, "dead letters cannot move: {cause}. {remedy}");
         }
         let wake = match &stall_reason {
@@ -184,7 +208,7 @@ impl DeadLetters {
         };
         state.waits_mut().block(Job::MoveDeadLetters, id, wake);
         state.waits_mut().block(Job::MoveDeadLetters, id, Wake::Catalog);
-        self.stalls.insert(id, stall_reason);
+        self.stalls.insert(id, Stall { reason: stall_reason, wake, dead });
     }
 
     /// Reads the bodies of a queue's next dead messages or, if none is resident, their states.
