@@ -9,9 +9,9 @@ use bbq_broker::{
     BrokerError, BrokerSettings, Handle, MessageMove, MessageState, PageRequest, PeekedMessage, QueueView,
     SelectedMessage,
 };
-use bbq_engine::Footprint;
+use bbq_engine::{Footprint, TOMBSTONE_BYTES};
 use bbq_harness::workload::queues::name;
-use bbq_types::{Content, Ordering, Overflow, QueueSettings, Sequence, Timestamp};
+use bbq_types::{CircuitState, Content, Ordering, Overflow, QueueSettings, Sequence, Timestamp};
 
 use super::model::{Entry, Model};
 use super::plan::{DELAY_MAX_MS, Job, QueuePlan, decode};
@@ -22,7 +22,7 @@ use crate::paging;
 const DELAY_SLACK_MS: u64 = DELAY_MAX_MS / 1000;
 /// The longest delay before an expired message is removed: the server pauses between two scans.
 const EXPIRY_SLACK_MS: u64 = 200;
-/// When the server tries again to move an expired message to a dead-letter queue that was full.
+/// When the server looks again at an expired message that was leased, or whose dead-letter queue was full.
 const EXPIRY_RETRY_MS: u64 = 1000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -49,11 +49,15 @@ pub struct Books {
     pub queue: Model,
     /// The memory of the queue at the last audit.
     pub footprint: Footprint,
+    /// The state of its circuit at the last audit.
+    pub circuit: Option<CircuitState>,
     dead_letters: Model,
     /// A redrive has changed the dead-letter queue since the last audit.
     was_redriven: bool,
     /// Until then, expired messages may stay because the dead-letter queue had no room for them.
     expiry_due: u64,
+    /// Until then, those that were never leased may stay because there was no memory for their tombstones.
+    tombstones_due: u64,
 }
 
 impl Books {
@@ -66,7 +70,15 @@ impl Books {
         if plan.settings.ordering == Ordering::Unordered {
             queue.lateness = paging::lateness_ms(broker);
         }
-        Self { queue, footprint: Footprint::default(), dead_letters, was_redriven: false, expiry_due: 0 }
+        Self {
+            queue,
+            footprint: Footprint::default(),
+            circuit: None,
+            dead_letters,
+            was_redriven: false,
+            expiry_due: 0,
+            tombstones_due: 0,
+        }
     }
 
     pub fn restart(&mut self, grace: u64, log: &mut Log) {
@@ -190,17 +202,29 @@ impl Books {
         self.expiry_due = log.now + EXPIRY_RETRY_MS;
     }
 
+    /// Enters that `all` queues have had this footprint until `now`. Expiry needs memory for a tombstone, which in
+    /// an ordered queue also counts against half of the look-ahead's share.
+    pub fn record_memory(&mut self, all: Footprint, broker: &BrokerSettings, now: u64) {
+        let share = |limit: u64| limit.min(broker.tracked_bytes_max) / 4 * 3;
+        let is_ordered = self.queue.settings.ordering != Ordering::Unordered;
+        let look_ahead = 2 * (all.look_ahead + TOMBSTONE_BYTES) + self.footprint.tombstones;
+        if all.tombstones + TOMBSTONE_BYTES > share(broker.state_bytes / 64)
+            || is_ordered && look_ahead > share(broker.state_bytes)
+        {
+            self.tombstones_due = now + EXPIRY_RETRY_MS;
+        }
+    }
+
     /// Compares the books with the server. `delivered` are the messages whose deliveries are not entered yet.
     /// Returns how many messages the server has leased.
     pub async fn audit(&mut self, handle: &Handle, delivered: &BTreeSet<u64>, log: &mut Log) -> u64 {
         let view = handle.show(self.queue.name.clone()).await.unwrap();
         self.footprint = view.footprint;
-        let circuit = view
+        self.circuit = view
             .record
             .settings
             .circuit_breaker
             .map(|breaker| view.record.circuit.state(breaker, Timestamp(START_MS + log.now)));
-        assert_eq!(circuit, self.queue.circuit_state(log.now), "the circuit of {}", self.queue.name);
         if view.waiting_keys > 1 && view.footprint.pages > 0 {
             log.count("keys beside pages");
         }
@@ -219,7 +243,10 @@ impl Books {
             self.expiry_due = log.now + EXPIRY_RETRY_MS;
         }
         let is_overdue = |entry: &&Entry| {
-            let due = entry.expires.map(|at| at.max(entry.waits_since).max(self.expiry_due));
+            let after_lease =
+                |at| if at <= entry.waits_since { entry.waits_since + EXPIRY_RETRY_MS } else { at };
+            let due = entry.expires.map(|at| after_lease(at).max(self.expiry_due));
+            let due = due.map(|due| if entry.was_leased() { due } else { due.max(self.tombstones_due) });
             entry.is_waiting() && due.is_some_and(|due| due + EXPIRY_SLACK_MS < log.now)
         };
         let overdue = self.queue.entries.values().find(is_overdue);

@@ -158,6 +158,13 @@ fn a_backlog_is_paged_in_behind_a_suspect_that_no_consumer_may_take() {
     assert!(Log::default().run(&plan_of(118), 118));
 }
 
+#[test]
+fn paged_dead_letters_wait_for_a_full_queue_without_keeping_the_server_busy() {
+    let mut log = Log::default();
+    assert!(log.run(&Plan::with_full_dead_letter_queue(), 1));
+    assert_eq!(log.tally.missing(&["dead letters waiting"]), None);
+}
+
 /// The queues of random plans are too short to show this.
 #[test]
 fn a_heavy_key_does_not_delay_the_others() {

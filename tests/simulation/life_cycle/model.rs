@@ -198,6 +198,10 @@ impl Entry {
         self.kept_place.map_or(self.ready, |latest| (0, latest))
     }
 
+    pub fn was_leased(&self) -> bool {
+        self.attempts + self.uncounted > 0
+    }
+
     pub fn is_suspect(&self) -> bool {
         self.crashes >= 2
     }
@@ -830,7 +834,7 @@ impl Model {
             }
             // A BY_KEY queue stops looking at new messages while it has no memory to block one.
             if self.settings.ordering == Ordering::ByKey
-                && entry.attempts + entry.uncounted == 0
+                && !entry.was_leased()
                 && memory.look_ahead.is_used_up()
             {
                 log.count("beyond the look-ahead");

@@ -221,6 +221,15 @@ impl Plan {
         }
     }
 
+    /// Half of the jobs are rejected. Their dead-letter queue has room for one, and the others are paged out.
+    pub fn with_full_dead_letter_queue() -> Self {
+        let mut plan = Self::with_killers(0, 5000);
+        plan.queues[0].settings.dead_letter_queue = Some(name("failed"));
+        plan.queues[0].dead_letter_settings.max_messages = 1;
+        plan.broker.paging_threshold_bytes = 0;
+        Self { mix: vec![(Kind::Hopeless, 50)], ..plan }
+    }
+
     pub fn draw_kind(&self, rng: &mut SmallRng) -> Kind {
         let drawn = rng.random_range(0..100);
         let mut sum = 0;

@@ -362,7 +362,9 @@ impl Run<'_> {
             let books = queue.map_or(self.sink.as_mut(), |queue| Some(&mut self.books[queue]));
             schedule.audit(handle, books, &delivered, self.log).await;
         }
+        let before = self.footprint();
         for (queue, books) in self.books.iter_mut().enumerate() {
+            books.record_memory(before, &self.plan.broker, now);
             books.queue.advance(self.log);
             let own = deliveries.iter().filter(|(index, ..)| self.plan.workers[*index].queue == queue);
             let sequences: BTreeSet<_> = own.clone().map(|(.., it)| it.message.sequence.0).collect();
@@ -376,6 +378,7 @@ impl Run<'_> {
                 }
                 delivered.push((delivery.message.sequence.0, entry));
             }
+            assert_eq!(books.circuit, model.circuit_state(now), "the circuit of {}", model.name);
             self.orders[queue].check(model, &delivered, self.log);
             let expected = model.entries.iter().filter(|(_, entry)| entry.lease.is_some());
             let expected: Vec<_> = expected.map(|(sequence, _)| sequence).collect();
@@ -386,11 +389,24 @@ impl Run<'_> {
             let consumers: Vec<_> = workers.filter_map(|it| Some(it.connection.as_ref()?.holder)).collect();
             let share = |bytes: fn(Footprint) -> u64| Share {
                 limit: self.plan.broker.tracked_bytes_max,
-                of_all_queues: self.books.iter().map(|books| bytes(books.footprint)).sum(),
+                of_all_queues: bytes(self.footprint()),
                 of_queue: bytes(books.footprint),
             };
             let memory = Memory { leases: share(|it| it.leased), look_ahead: share(|it| it.look_ahead) };
             books.queue.check_consumers(&consumers, memory, self.log);
+        }
+    }
+
+    /// The limited kinds of memory that the queues with workers had at their last audits.
+    fn footprint(&self) -> Footprint {
+        let sum = |bytes: fn(Footprint) -> u64| self.books.iter().map(|books| bytes(books.footprint)).sum();
+        Footprint {
+            leased: sum(|it| it.leased),
+            look_ahead: sum(|it| it.look_ahead),
+            tombstones: sum(|it| it.tombstones),
+            pages: sum(|it| it.pages),
+            delayed_runs: sum(|it| it.delayed_runs),
+            ..Footprint::default()
         }
     }
 
@@ -844,8 +860,7 @@ impl Run<'_> {
             }
             (Err(BrokerError::TooManyDelayed { queue, share }), _) => {
                 self.log.note("refused for memory", format_args!("{queue}: {share}"));
-                let held: u64 =
-                    self.books.iter().map(|it| it.footprint.pages + it.footprint.delayed_runs).sum();
+                let held = self.footprint().pages + self.footprint().delayed_runs;
                 assert!(
                     held > self.plan.broker.state_bytes / 32,
                     "{queue} refused with {held} bytes of pages"
