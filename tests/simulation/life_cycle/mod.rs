@@ -68,7 +68,6 @@ const EXPECTED: &[&str] = &[
     "keys beside pages",
     "keys served beside others",
     "killers died",
-    "late calls at a key's limit",
     "late calls beside pages",
     "lease expired",
     "left",
@@ -163,6 +162,17 @@ fn paged_dead_letters_wait_for_a_full_queue_without_keeping_the_server_busy() {
     let mut log = Log::default();
     assert!(log.run(&Plan::with_full_dead_letter_queue(), 1));
     assert_eq!(log.tally.missing(&["dead letters waiting"]), None);
+}
+
+/// In random plans, another message of the key rarely holds its place just when a late call arrives.
+#[test]
+fn a_late_call_does_not_exceed_the_limit_of_its_key() {
+    let mut log = Log::default();
+    let has_late_call = (1..=20).any(|seed| {
+        assert!(log.run(&Plan::with_busy_key(), seed));
+        log.tally.count("late calls at a key's limit") > 0
+    });
+    assert!(has_late_call);
 }
 
 /// The queues of random plans are too short to show this.

@@ -230,6 +230,16 @@ impl Plan {
         Self { mix: vec![(Kind::Hopeless, 50)], ..plan }
     }
 
+    /// Two workers share the backlog of a key that may have one lease, and faults are frequent.
+    pub fn with_busy_key() -> Self {
+        let mut plan = Self::with_killers(0, 10_000);
+        plan.queues[0].settings.max_in_flight_per_key = NonZeroU32::new(1);
+        plan.queues[0].settings.lease_duration = Duration(1000);
+        plan.workers.truncate(2);
+        let flood = Envelope { fairness_key: Some(FairnessKey::from(4_u128)), ..Envelope::default() };
+        Self { flood: Some(flood), publish_gap: 4000, fault_gap: Some(1500), ..plan }
+    }
+
     pub fn draw_kind(&self, rng: &mut SmallRng) -> Kind {
         let drawn = rng.random_range(0..100);
         let mut sum = 0;
