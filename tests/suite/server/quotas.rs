@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bbq_client::{Client, Error, Transport, proto};
+use bbq_harness::bulk::{fill, message};
 use bbq_harness::raw::{Raw, expect_status};
 use bbq_harness::{Server, within};
 use rustix::process::Signal;
@@ -61,6 +62,50 @@ async fn a_token_at_its_stream_quota_can_still_make_unary_calls() {
     let _open = shop.queues.subscribe(request.clone()).await.unwrap();
     assert!(expect_status(shop.queues.subscribe(request).await).3.contains("quota of 1 open streams"));
     shop.admin.get_server(proto::GetServerRequest {}).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_whose_idle_subscriptions_fill_its_share_can_still_publish_and_settle() {
+    /// Fewer than the limit of a connection, so that only the token's share refuses a subscription.
+    const PER_CONNECTION: usize = 500;
+    let server = Server::start_with(&["--set=memory=128MiB"]).await;
+    server.run(&["queue", "create", "idle"]).await.ok();
+    server.run(&["queue", "create", "busy"]).await.ok();
+    let secret = server.run(&["token", "create", "shop", "--grant=consume", "--grant=publish"]).await.ok();
+
+    let subscribe = proto::SubscribeRequest { queue: "idle".to_owned(), ..Default::default() };
+    let mut subscriptions = Vec::new();
+    let mut shop = Raw::with_token(&server, secret.trim()).await;
+    let refused = loop {
+        match shop.queues.subscribe(subscribe.clone()).await {
+            Ok(subscription) => subscriptions.push(subscription),
+            refused @ Err(_) => break refused,
+        }
+        assert!(subscriptions.len() < 10_000, "no subscription is refused");
+        if subscriptions.len().is_multiple_of(PER_CONNECTION) {
+            shop = Raw::with_token(&server, secret.trim()).await;
+        }
+    };
+    let (_, reason, _, text) = expect_status(refused);
+    assert_eq!(reason, "TOO_MANY_CALLS", "{text}");
+    assert!(text.contains("token shop has reached its share"), "{text}");
+
+    fill(&shop, "busy", 2, || message("job")).await;
+    // A Receive can wait like a subscription, so another token name has to lease the messages.
+    let mut admin = Raw::connect(&server).await;
+    let queue = "busy".to_owned();
+    let receive = proto::ReceiveRequest { queue: queue.clone(), max_messages: 2, ..Default::default() };
+    let deliveries = admin.queues.receive(receive).await.unwrap().into_inner().deliveries;
+    let receipts: Vec<_> = deliveries.into_iter().map(|delivery| delivery.receipt).collect();
+    assert_eq!(receipts.len(), 2);
+
+    let extend =
+        proto::ExtendRequest { queue: queue.clone(), receipts: receipts.clone(), ..Default::default() };
+    assert_eq!(shop.queues.extend(extend).await.unwrap().into_inner().failures, []);
+    let ack = proto::AckRequest { queue: queue.clone(), receipts: receipts[..1].to_vec() };
+    assert_eq!(shop.queues.ack(ack).await.unwrap().into_inner().failures, []);
+    let nack = proto::NackRequest { queue, receipts: receipts[1..].to_vec(), ..Default::default() };
+    assert_eq!(shop.queues.nack(nack).await.unwrap().into_inner().failures, []);
 }
 
 #[tokio::test(flavor = "multi_thread")]
