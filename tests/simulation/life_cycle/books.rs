@@ -202,13 +202,15 @@ impl Books {
         self.expiry_due = log.now + EXPIRY_RETRY_MS;
     }
 
-    /// Enters that `all` queues have had this footprint until `now`. Expiry needs memory for a tombstone, which in
+    /// Enters that `all` queues have had this footprint until `now`. Expiry needs memory for tombstones, which in
     /// an ordered queue also counts against half of the look-ahead's share.
     pub fn record_memory(&mut self, all: Footprint, broker: &BrokerSettings, now: u64) {
         let share = |limit: u64| limit.min(broker.tracked_bytes_max) / 4 * 3;
         let is_ordered = self.queue.settings.ordering != Ordering::Unordered;
-        let look_ahead = 2 * (all.look_ahead + TOMBSTONE_BYTES) + self.footprint.tombstones;
-        if all.tombstones + TOMBSTONE_BYTES > share(broker.state_bytes / 64)
+        let expired = self.queue.entries.values().filter(|it| !it.was_leased() && it.has_expired(now));
+        let needed = expired.count().max(1) as u64 * TOMBSTONE_BYTES;
+        let look_ahead = 2 * (all.look_ahead + needed) + self.footprint.tombstones;
+        if all.tombstones + needed > share(broker.state_bytes / 64)
             || is_ordered && look_ahead > share(broker.state_bytes)
         {
             self.tombstones_due = now + EXPIRY_RETRY_MS;
