@@ -94,12 +94,12 @@ fn check_section(transport: &str, heading: &str, printed: &str) {
         }
         "Messages" => {
             assert_eq!(first("messages").as_array().map(Vec::len), Some(3));
-            assert_eq!(attempts(), [("1".to_owned(), 1), ("1".to_owned(), 2)]);
+            assert_eq!(attempts(), [("1".to_owned(), 1), ("2".to_owned(), 1)]);
             let lease = &first("leases")[0];
             assert_eq!((&lease["consumerName"], &lease["transport"]), (&"me".into(), &transport.into()));
         }
         "A subscription" => {
-            assert_eq!(attempts(), [("3".to_owned(), 2)]);
+            assert_eq!(attempts(), [("1".to_owned(), 3)]);
             assert_eq!(first("consumers")[0]["leased"], 2);
         }
         "Dead letters" => {
