@@ -224,8 +224,12 @@ async fn queue_watch_prints_reports_and_exits_on_sigint() {
         assert_eq!((&queue["queue"], &queue["ready"]), (&"q".into(), &1.into()), "{report}");
         assert!(queue["published_per_second"].is_number(), "{report}");
     }
-    let table = server.run(&watch).await.ok();
-    assert!(table.contains("NAME") && table.contains("OLDEST") && !table.contains('\x1b'), "{table}");
+    // After a checkpoint, the age is unknown until a background task has read the message.
+    let table = eventually("the table has the age", async || {
+        Some(server.run(&watch).await.ok()).filter(|table| table.contains("OLDEST"))
+    })
+    .await;
+    assert!(table.contains("NAME") && !table.contains('\x1b'), "{table}");
     let error = server.run(&["queue", "watch", "nope"]).await.error_line();
     assert!(error.contains("no queue nope"), "{error}");
     let mut running = server.cli(&["queue", "watch", "q", "--interval", "1h", "--json"]).spawn();
