@@ -244,20 +244,25 @@ impl Books {
         if refuses_dead_letters && self.queue.settings.dead_letter_expired {
             self.expiry_due = log.now + EXPIRY_RETRY_MS;
         }
+        view.depth.leased
+    }
+
+    /// Checks that the sweep has found the messages that have expired, as far as it had memory for them.
+    pub fn check_expiry(&self, now: u64) {
         let is_overdue = |entry: &&Entry| {
             let after_lease =
                 |at| if at <= entry.waits_since { entry.waits_since + EXPIRY_RETRY_MS } else { at };
             let due = entry.expires.map(|at| after_lease(at).max(self.expiry_due));
             let due = due.map(|due| if entry.was_leased() { due } else { due.max(self.tombstones_due) });
-            entry.is_waiting() && due.is_some_and(|due| due + EXPIRY_SLACK_MS < log.now)
+            entry.is_waiting() && due.is_some_and(|due| due + EXPIRY_SLACK_MS < now)
         };
         let overdue = self.queue.entries.values().find(is_overdue);
         assert!(
             overdue.is_none(),
-            "{} still counts a message that has expired: {overdue:?}",
-            self.queue.name
+            "{} still counts a message that has expired: {overdue:?}, with {:?}",
+            self.queue.name,
+            self.footprint
         );
-        view.depth.leased
     }
 
     /// Finds the dead letters that have `departed` from the queue, by their sequences there.

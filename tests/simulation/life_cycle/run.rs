@@ -384,6 +384,12 @@ impl Run<'_> {
             let expected: Vec<_> = expected.map(|(sequence, _)| sequence).collect();
             assert_eq!(leased, expected.len() as u64, "the leases of {}, of {expected:?}", model.name);
         }
+        // Timers can have changed the footprint at any time since the last audit, also that of another queue.
+        let after = self.footprint();
+        for books in &mut self.books {
+            books.record_memory(after, &self.plan.broker, now);
+            books.check_expiry(now);
+        }
         for (queue, books) in self.books.iter().enumerate() {
             let workers = self.workers.iter().filter(|worker| worker.options.queue == queue);
             let consumers: Vec<_> = workers.filter_map(|it| Some(it.connection.as_ref()?.holder)).collect();
