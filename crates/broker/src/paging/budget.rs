@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bbq_engine::{Queue, TRACKED_BYTES};
-use bbq_types::QueueId;
+use bbq_types::{Lane, LaneKind, QueueId};
 
 use crate::state::State;
 
@@ -65,12 +65,17 @@ impl ConsumedQueues {
             && (state.consumer_count(id) > 0 || self.current.contains(&id) || self.previous.contains(&id))
     }
 
-    /// How many messages of a lane of `queue` are paged in at a time, once fewer than that are resident. So a
-    /// lane holds at most two slices, and all lanes together about half of the target.
-    pub(super) fn slice(&self, state: &State, queue: &Queue) -> usize {
+    /// How many messages of `lane` are paged in at a time, once fewer than that are resident. So a lane holds at
+    /// most two slices, and all lanes together about half of the target.
+    pub(super) fn slice(&self, state: &State, queue: &Queue, lane: Lane) -> usize {
         let queues = self.current.len().max(self.previous.len()).max(1) as u64;
         let per_queue = Limits::of(state).target / (4 * TRACKED_BYTES) / queues;
         let per_queue = usize::try_from(per_queue).unwrap_or(usize::MAX).max(SLICE_MIN);
-        (per_queue / queue.lane_count().max(1)).clamp(1, SLICE_MAX)
+        // The memory follows the turns: a common lane gets as many as all key lanes together.
+        let parts = match lane.kind {
+            LaneKind::Common => queue.ready_lane_count().min(2 * queue.ready_priorities().count()),
+            _ => queue.ready_lane_count(),
+        };
+        (per_queue / parts.max(1)).clamp(1, SLICE_MAX)
     }
 }

@@ -253,7 +253,7 @@ impl Loader {
             let Some((id, lane)) = self.wanted.pop() else { break };
             let Some(queue) = state.engine().queue(id) else { continue };
             consumed.insert(id);
-            let slice = consumed.slice(state, queue);
+            let slice = consumed.slice(state, queue, lane);
             if queue.next_in(lane).nth(slice - 1).is_some() {
                 continue;
             }

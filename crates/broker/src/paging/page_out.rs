@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bbq_engine::Queue;
 use bbq_types::{
-    DeliveryState, Duration, LaneKind, PAGE_ENTRIES_MAX, PageKind, QueueId, Sequence, Timestamp,
+    DeliveryState, Duration, Lane, LaneKind, PAGE_ENTRIES_MAX, PageKind, QueueId, Sequence, Timestamp,
 };
 
 use super::budget::{ConsumedQueues, Limits, pageable_bytes};
@@ -159,7 +159,8 @@ impl Evictor {
         if state.consumer_count(id) > 0 && queue.depth().ready > 0 {
             consumed.insert(id);
         }
-        let keep = if consumed.contains(state, queue) { 2 * consumed.slice(state, queue) } else { 0 };
+        let is_consumed = consumed.contains(state, queue);
+        let keep = |lane| if is_consumed { 2 * consumed.slice(state, queue, lane) } else { 0 };
         let mut messages = choose(queue, now, keep, Scope::Distant);
         let freed = messages.iter().map(|(_, state)| queue.footprint_of(state).pageable).sum::<u64>();
         if pageable_bytes(state) > Limits::of(state).ceiling
@@ -199,9 +200,15 @@ fn bytes_in(state: &State, id: QueueId) -> u64 {
     state.engine().queue(id).map_or(0, |queue| queue.footprint().pageable)
 }
 
-/// The messages to page out. The first `keep` ready messages of each lane stay for the consumers.
-fn choose(queue: &Queue, now: Timestamp, keep: usize, scope: Scope) -> Vec<(Sequence, &DeliveryState)> {
+/// The messages to page out. The first `keep(lane)` ready messages of each lane stay for the consumers.
+fn choose(
+    queue: &Queue,
+    now: Timestamp,
+    keep: impl Fn(Lane) -> usize,
+    scope: Scope,
+) -> Vec<(Sequence, &DeliveryState)> {
     let ready = queue.lanes().flat_map(|lane| {
+        let keep = keep(lane);
         let keep = match lane.kind {
             LaneKind::Dead => 0,
             // A page holds only one lane, so a short one stays unless memory is short.

@@ -147,7 +147,7 @@ impl Lanes {
     fn insert(&mut self, entry: LaneEntry, limit: KeyLimit) {
         match entry {
             LaneEntry::Ready(lane, position) => {
-                self.update(lane, limit, |it| _ = it.resident.insert(position))
+                self.update(lane, limit, |it| _ = it.resident.insert(position));
             }
             LaneEntry::Delayed(lane) => self.update(lane, limit, |it| it.delayed += 1),
             LaneEntry::Leased(key) => self.count_lease(key, limit, 1),
@@ -157,7 +157,7 @@ impl Lanes {
     fn remove(&mut self, entry: LaneEntry, limit: KeyLimit) {
         match entry {
             LaneEntry::Ready(lane, position) => {
-                self.update(lane, limit, |it| _ = it.resident.remove(&position))
+                self.update(lane, limit, |it| _ = it.resident.remove(&position));
             }
             LaneEntry::Delayed(lane) => self.update(lane, limit, |it| it.delayed -= 1),
             LaneEntry::Leased(key) => self.count_lease(key, limit, -1),
@@ -204,6 +204,12 @@ impl Queue {
     #[must_use]
     pub fn lane_count(&self) -> usize {
         self.lanes.as_ref().map_or(0, |lanes| lanes.lanes.len())
+    }
+
+    /// The number of lanes with ready messages.
+    #[must_use]
+    pub fn ready_lane_count(&self) -> usize {
+        self.lane_counts().ready_lanes.iter().sum()
     }
 
     /// The number of lanes that belong to one fairness key each.

@@ -59,6 +59,25 @@ async fn many_light_keys_fill_every_slot_also_after_a_restart_and_under_a_limit_
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn lanes_that_only_hold_scheduled_messages_do_not_shrink_the_batches_of_a_backlog() {
+    let test = small_server();
+    let queue = test.rig.create(QueueSettings::default()).await;
+    test.publish_with_keys(&queue, 1..200, Duration::seconds(3600)).await;
+    test.publish_with_keys(&queue, std::iter::repeat_n(0, 30_000), Duration(0)).await;
+    test.check_bounds(&queue).await;
+    // The first few are in the common lane, and the others come from pages.
+    let mut batches = 0;
+    let mut delivered = 0;
+    while delivered < 5000 {
+        let held = test.rig.receive(&queue, 1000).await;
+        test.settle_all(&queue, &held, Settlement::Ack).await;
+        delivered += held.len();
+        batches += 1;
+        assert!(batches <= 20, "only {delivered} messages in {batches} batches");
+    }
+}
+
 /// The first few messages of each burst stay in the common lane, and only those are ahead of the light key.
 #[tokio::test(start_paused = true)]
 async fn a_light_key_does_not_wait_for_the_bursts_of_a_thousand_heavy_ones() {
