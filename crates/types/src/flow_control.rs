@@ -232,8 +232,8 @@ impl Circuit {
     /// Records a lease. Unless the circuit is closed, it is a probe.
     pub fn on_lease(&mut self, breaker: CircuitBreaker, sequence: Sequence, now: Timestamp) {
         if let Some(open) = &mut self.open {
-            // This pause applies if the probe is neither acked nor fails, for example if it is snoozed.
-            open.next_probe_at = breaker.pause_end(open.opened_at, now);
+            // A probe that is snoozed or given back says nothing about the outage, so the shortest pause follows.
+            open.next_probe_at = breaker.pause_end(now, now);
             open.probe = Some(sequence);
         }
     }
@@ -400,6 +400,18 @@ mod tests {
         assert_eq!(rig.state(), CircuitState::Open);
         rig.start(6);
         assert_eq!(rig.state(), CircuitState::HalfOpen);
+    }
+
+    #[test]
+    fn only_a_probe_that_fails_is_followed_by_a_long_pause() {
+        let mut rig = Rig::default();
+        rig.fail([1, 2, 3]);
+        rig.now += 60_000;
+        let pause = |rig: &Rig| rig.circuit.open.unwrap().next_probe_at.since(Timestamp(rig.now));
+        rig.start(4);
+        assert_eq!(pause(&rig), CircuitBreaker::FIRST_PAUSE);
+        rig.fail([5]);
+        assert_eq!(pause(&rig), Duration::seconds(1));
     }
 
     #[test]

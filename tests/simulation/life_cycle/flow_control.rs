@@ -168,7 +168,7 @@ impl Circuit {
     pub fn record_probe(&mut self, sequence: u64, log: &mut Log) {
         log.count("probes");
         self.probe = Some(sequence);
-        self.pause(log.now);
+        self.pause_end = log.now + FIRST_PAUSE_MS.min(self.breaker.max_probe_interval.0);
     }
 
     /// Enters a nack, an expired lease or a timeout. If that uses no attempt, returns the shortest wait before
