@@ -375,7 +375,7 @@ impl Subject<'_> {
                 proto::BlockedReason::WorkerThrottled,
                 format!(
                     "The only workers of queue {queue} with free slots are throttled, because they keep failing \
-                     or have let a lease expire. The next to get more is {}, in {}.",
+                     or have let a lease expire; any others are busy. The next to get more is {}, in {}.",
                     describe_consumer(consumer),
                     self.remaining(*until)
                 ),
@@ -533,7 +533,7 @@ impl Subject<'_> {
                     describe_example_failure(failure.as_ref()),
                 ),
                 format!(
-                    "{}Fix what the handler depends on; the first ack closes the circuit. `bbq failures {queue}` groups the errors.",
+                    "{}Fix what the handler depends on; the first ack closes the circuit. If that is healthy, the probes are bad or snoozing messages: `bbq failures {queue}` groups the errors.",
                     if *has_consumers {
                         ""
                     } else {
@@ -754,7 +754,7 @@ impl Subject<'_> {
             })
             .unwrap_or_default();
         format!(
-            "Fix the handler or what it depends on: `bbq failures {queue}` groups the errors.{delete} More workers will not help."
+            "Fix the handler or what it depends on: `bbq failures {queue}` groups the errors.{delete} More workers help only if this one is broken."
         )
     }
 
@@ -783,12 +783,17 @@ impl Subject<'_> {
                 DelayCause::Retry { attempts_max: 0, .. } => {
                     format!("{promote}. If it always fails, delete it or set max_attempts.")
                 }
-                DelayCause::Retry { attempts_max, .. } => {
+                DelayCause::Retry { attempts_max, has_breaker: false, .. } => {
                     format!(
                         "{promote}. The queue gives up after {}.",
                         pluralize(attempts_max.into(), "attempt")
                     )
                 }
+                DelayCause::Retry { attempts_max, .. } => format!(
+                    "{promote}. The queue gives up after {}, but its circuit breaker repeats the last one until \
+                     another message succeeds, or for max_open.",
+                    pluralize(attempts_max.into(), "attempt")
+                ),
                 DelayCause::Own | DelayCause::Snooze => format!("{promote}."),
             }
         });
@@ -819,8 +824,9 @@ impl Subject<'_> {
 
 fn crash_advice(queue: &QueueName, sequence: Sequence) -> String {
     format!(
-        "Find out why the workers died before you start them again: check their logs and memory limits. If \
-         message {sequence} kills them, remove it: `bbq message delete {queue} {sequence}`."
+        "Find out why the workers died before you start them again: check their logs and memory limits. Every \
+         message that a worker held is a suspect, so message {sequence} may be harmless. If the logs show that it \
+         kills them, remove it: `bbq message delete {queue} {sequence}`."
     )
 }
 

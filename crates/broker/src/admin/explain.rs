@@ -162,8 +162,9 @@ pub enum DelayCause {
     Queue(Duration),
     /// A consumer snoozed it, and no attempt has counted.
     Snooze,
-    /// It waits for a retry, after this many counted attempts of at most `attempts_max` (0 for no limit).
-    Retry { attempts: u32, attempts_max: u32 },
+    /// It waits for a retry, after this many counted attempts of at most `attempts_max` (0 for no limit). With
+    /// a circuit breaker, further attempts may not have counted.
+    Retry { attempts: u32, attempts_max: u32, has_breaker: bool },
 }
 
 impl BlockedReason {
@@ -301,7 +302,9 @@ impl Explainer<'_> {
             }
             &DeliveryStatus::Delayed { until } => {
                 let cause = if state.is_retry() {
-                    DelayCause::Retry { attempts, attempts_max: self.queue.settings().max_attempts }
+                    let settings = self.queue.settings();
+                    let has_breaker = settings.circuit_breaker.is_some();
+                    DelayCause::Retry { attempts, attempts_max: settings.max_attempts, has_breaker }
                 } else if state.attempt.0 > 0 {
                     DelayCause::Snooze
                 } else {
