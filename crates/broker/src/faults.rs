@@ -183,7 +183,11 @@ impl PageFaults {
         match self.0.iter_mut().find(|faults| faults.caller == *caller) {
             Some(faults) => faults.waiting.push_back(call),
             None => {
-                self.0.push_back(CallerFaults { caller: caller.clone(), round: None, waiting: [call].into() })
+                self.0.push_back(CallerFaults {
+                    caller: caller.clone(),
+                    round: None,
+                    waiting: [call].into(),
+                });
             }
         }
         None

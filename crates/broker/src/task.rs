@@ -68,6 +68,7 @@ pub(super) enum BrokerEnd {
 }
 
 /// The reason why the task woke up.
+#[expect(clippy::large_enum_variant, reason = "one value exists at a time, and a box would cost each step")]
 enum WakeReason {
     DriverEvent(DriverEvent),
     BrokerEvent(Option<BrokerEvent>),

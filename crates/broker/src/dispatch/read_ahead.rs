@@ -67,7 +67,7 @@ impl ReadAhead {
     pub(super) fn remove(&mut self, queue: QueueId, messages: impl Iterator<Item = (SubQueue, Sequence)>) {
         if self.queues.contains_key(&queue) {
             self.update(queue, |it| {
-                messages.for_each(|(sub_queue, sequence)| it.buffer.remove(sub_queue, sequence))
+                messages.for_each(|(sub_queue, sequence)| it.buffer.remove(sub_queue, sequence));
             });
         }
     }

@@ -85,7 +85,7 @@ impl Purges {
         let messages = purge.messages;
         match outcome {
             Outcome::Dropped { messages: purged } => {
-                self.0.push_front(Purge { messages: messages + purged, ..purge })
+                self.0.push_front(Purge { messages: messages + purged, ..purge });
             }
             Outcome::PurgedPart { messages: purged, next: Some(from) } => {
                 self.0.push_back(Purge { from, messages: messages + purged, ..purge });
@@ -94,7 +94,7 @@ impl Purges {
                 batch.send_after_commit(prepare_response(purge.reply, Ok(messages + purged)));
             }
             _ => {
-                batch.send_after_commit(prepare_response(purge.reply, Err(BrokerError::NoQueue(purge.name))))
+                batch.send_after_commit(prepare_response(purge.reply, Err(BrokerError::NoQueue(purge.name))));
             }
         }
         Ok(())

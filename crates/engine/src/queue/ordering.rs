@@ -453,7 +453,7 @@ impl Queue {
         }
         match head {
             Some(head) if self.tracked.contains_key(&head) => {
-                self.replace_lane_entry(None, entry_of(self, head))
+                self.replace_lane_entry(None, entry_of(self, head));
             }
             Some(head) => _ = self.keys.blocked_heads.insert(head),
             None => {}

@@ -321,7 +321,8 @@ mod tests {
         for number in 0..64 {
             heavy_keys.count(FairnessKey(std::num::NonZeroU64::new(u64::MAX - number).unwrap()));
         }
-        let settings = QueueSettings { description: "d".repeat(bbq_types::DESCRIPTION_MAX), ..QueueSettings::default() };
+        let settings =
+            QueueSettings { description: "d".repeat(bbq_types::DESCRIPTION_MAX), ..QueueSettings::default() };
         let record = QueueRecord {
             heavy_keys,
             dead_letter_log: ranges().collect(),

@@ -119,7 +119,7 @@ impl Expiry {
             }
             _ if self.read.is_some() => state.waits_mut().block(Job::Expire, id, Wake::ReadSlot),
             Some(window) => {
-                self.read = Some((id, Read::Window(batch.read(move |reader| window.read(reader)))))
+                self.read = Some((id, Read::Window(batch.read(move |reader| window.read(reader)))));
             }
             None => {
                 let selection = Selection::Listed { sequences: entry.overdue.clone(), among: Among::NotDead };
