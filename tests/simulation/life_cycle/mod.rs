@@ -187,6 +187,16 @@ fn a_heavy_key_does_not_delay_the_others() {
     assert_eq!(log.tally.missing(&["keys served beside others"]), None);
 }
 
+/// In this plan, poison without a backoff asks for every delivery that the rate limit allows, and the read-ahead
+/// is too small for the next messages of all lanes.
+#[test]
+fn a_lane_that_waits_for_the_disk_keeps_its_turn_under_a_rate_limit() {
+    let seed = 417;
+    let mut log = Log::default();
+    assert!(log.run(&plan_of(seed), seed));
+    assert_eq!(log.tally.missing(&["held by the rate limit", "keys beside pages"]), None);
+}
+
 #[test]
 fn a_seed_replays_exactly() {
     for seed in 1..=2 {

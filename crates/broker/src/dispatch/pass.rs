@@ -198,7 +198,9 @@ impl<'a> Pass<'a> {
         {
             return Break(Blocked::Budget);
         }
-        if self.on_disk >= ON_DISK_MAX { Break(Blocked::Disk) } else { Continue(()) }
+        // If later lanes could use up the allowance, one that waits for the disk might miss every turn.
+        let is_reserved = self.on_disk > 0 && self.selector.is_last_allowed();
+        if self.on_disk >= ON_DISK_MAX || is_reserved { Break(Blocked::Disk) } else { Continue(()) }
     }
 
     fn why_no_consumer(&self) -> Blocked {
