@@ -10,13 +10,15 @@
 //!   and be read again without end.
 //! - A move obeys the limits of the dead-letter queue. Error texts that the namespace's quota has no room for
 //!   are cut. A dead letter waits if the quota or the share of the disk is far exceeded.
+//! - Dead messages hold disk space that only their move can free. So even on a short disk, one move per
+//!   [`TRICKLE_INTERVAL`] goes to an empty dead-letter queue, as long as half of the reserve is free.
 
 use std::collections::HashMap;
 
 use bbq_engine::{Created, DeadLetterTarget, Outcome, Queue, SHORT_TEXT_BYTES};
 use bbq_store::{Lookup, Pressure};
 use bbq_types::{
-    Attributes, ClockOffset, Command, Content, DeliveryState, DeliveryStatus, Failure, LaneKind,
+    Attributes, ClockOffset, Command, Content, DeliveryState, DeliveryStatus, Duration, Failure, LaneKind,
     LimitExceeded, MessageRef, MoveEntry, MoveKind, MoveTarget, Overflow, QueueId, QueueName, QueueRecord,
     QueueSettings, REASON_TIME_TO_LIVE, Sequence, StoredMessage, SubQueue, SubQueueId, Timestamp,
 };
@@ -41,6 +43,8 @@ use crate::waits::{Job, Wake};
 const READ_MESSAGES_MAX: usize = 256;
 /// The maximum number of messages that one command moves.
 const MOVE_MESSAGES_MAX: usize = 1024;
+/// The time between two moves while the disk is short, across all queues. The free space is measured in between.
+const TRICKLE_INTERVAL: Duration = Duration(500);
 
 /// Moves dead messages.
 #[derive(Default)]
@@ -48,6 +52,8 @@ pub(crate) struct DeadLetters {
     /// Why the latest move of a queue failed.
     stalls: HashMap<QueueId, Stall>,
     read: Option<(QueueId, Read)>,
+    /// The earliest time of the next move on a short disk.
+    next_trickle_at: Timestamp,
     warnings: WarningLimiter,
 }
 
@@ -79,10 +85,7 @@ enum Read {
 impl DeadLetters {
     /// Why the dead messages of a queue stay in it. `None` if they are about to move.
     pub(crate) fn stall_reason(&self, state: &State, queue: QueueId) -> Option<StallReason> {
-        self.stalls
-            .get(&queue)
-            .map(|stall| stall.reason.clone())
-            .or_else(|| state.check_disk_space().is_err().then_some(StallReason::DiskLow))
+        self.stalls.get(&queue).map(|stall| stall.reason.clone()).or_else(|| disk_shortage(state, queue))
     }
 
     /// Whether [`Self::run`] has work.
@@ -92,8 +95,7 @@ impl DeadLetters {
             Some((_, Read::Bodies { pending, .. })) => pending.is_finished(),
             None => state.waits().has_blocked(Job::MoveDeadLetters, Wake::ReadSlot),
         };
-        (can_read || state.waits().runnable_count(Job::MoveDeadLetters) > 0)
-            && state.check_disk_space().is_ok()
+        can_read || state.waits().runnable_count(Job::MoveDeadLetters) > 0
     }
 
     /// Moves dead messages until the batch's budget is used up.
@@ -106,7 +108,6 @@ impl DeadLetters {
         batch: &mut Batch,
         pins: &mut Pins,
     ) -> Result<(), Stopped> {
-        // A move writes a new copy before the old one is reclaimed, so it needs disk space.
         if !self.has_work(state) {
             return Ok(());
         }
@@ -179,11 +180,17 @@ impl DeadLetters {
         if state.engine().queue(id).is_none_or(|queue| queue.dead_count() == 0) {
             return;
         }
-        let moved = match find_or_create_target(state, batch, id) {
+        let shortage = disk_shortage(state, id);
+        let trickles = shortage.is_some() && self.next_trickle_at <= batch.now && may_trickle(state, id);
+        let moved = match find_or_create_target(state, batch, id, shortage.filter(|_| !trickles)) {
             Ok(Some(target)) => move_in_memory(state, batch, id, target, read),
             Ok(None) => return discard(state, batch, id),
             Err(stall_reason) => Err(stall_reason),
         };
+        // Until the bodies have been read, nothing has moved, and the target is still empty.
+        if trickles && !may_trickle(state, id) {
+            self.next_trickle_at = batch.now.after(TRICKLE_INTERVAL);
+        }
         if let Err(stall_reason) = moved {
             self.stall(state, batch.now, id, stall_reason);
         }
@@ -292,16 +299,46 @@ fn move_in_memory(
     full.map_or(Ok(()), Err)
 }
 
-/// The dead-letter queue of queue `id`. `None` if it discards its dead letters.
+/// Why the disk has no room for moves from queue `id`. A move writes a new copy before the old one is reclaimed.
+fn disk_shortage(state: &State, id: QueueId) -> Option<StallReason> {
+    if state.check_disk_space().is_err() {
+        return Some(StallReason::DiskLow);
+    }
+    (!state.accounts().allows_moves_from(id, state.disk())).then_some(StallReason::DiskShare)
+}
+
+/// Whether the dead-letter queue of queue `id` is empty, and half of the disk's reserve is free.
+fn may_trickle(state: &State, id: QueueId) -> bool {
+    let engine = state.engine();
+    let is_target_empty = match engine.queue(id).map(|queue| engine.dead_letter_target(queue)) {
+        Some(DeadLetterTarget::Queue(target)) => {
+            engine.queue(target).is_some_and(|target| target.depth().messages() == 0)
+        }
+        _ => false,
+    };
+    is_target_empty
+        && match state.check_disk_space() {
+            Ok(()) => true,
+            Err(BrokerError::DiskLow { free, .. }) => free >= state.store().options().reserve_bytes / 2,
+            Err(_) => false,
+        }
+}
+
+/// The dead-letter queue of queue `id`. `None` if it discards its dead letters, which a `shortage` of disk space
+/// does not hold up.
 fn find_or_create_target(
     state: &mut State,
     batch: &mut Batch,
     id: QueueId,
+    shortage: Option<StallReason>,
 ) -> Result<Option<QueueId>, StallReason> {
     let Some(queue) = state.engine().queue(id) else { return Ok(None) };
-    match state.engine().dead_letter_target(queue) {
+    let target = state.engine().dead_letter_target(queue);
+    if let Some(shortage) = shortage.filter(|_| !matches!(target, DeadLetterTarget::Discard)) {
+        return Err(shortage);
+    }
+    match target {
         DeadLetterTarget::Discard => Ok(None),
-        _ if !state.accounts().allows_moves_from(id, state.disk()) => Err(StallReason::DiskShare),
         _ if state.accounts().dead_letters_allowed(id) == 0 => Err(StallReason::Quota),
         DeadLetterTarget::Queue(target) => Ok(Some(target)),
         DeadLetterTarget::ToCreate(name) => create_default(state, batch, id, &name)
@@ -358,10 +395,7 @@ pub(super) fn move_expired(
     id: QueueId,
     messages: &[(MessageRef, &StoredMessage)],
 ) -> (usize, Option<StallReason>) {
-    if state.check_disk_space().is_err() {
-        return (0, Some(StallReason::DiskLow));
-    }
-    let target = match find_or_create_target(state, batch, id) {
+    let target = match find_or_create_target(state, batch, id, disk_shortage(state, id)) {
         Ok(target) => target.and_then(|target| state.engine().queue(target)),
         Err(stall_reason) => return (0, Some(stall_reason)),
     };

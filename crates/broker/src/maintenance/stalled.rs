@@ -61,7 +61,7 @@ impl StallReason {
             }
             Self::Full(target, _) => format!("Redrive, consume or purge {target}, or raise its limit."),
             Self::NoDefault => format!("Name one: `{set_target} NAME`. Or redrive or delete the messages."),
-            Self::DiskLow | Self::DiskShare => "Consume or purge messages, or free disk space.".to_owned(),
+            Self::DiskLow | Self::DiskShare => "Consume or purge messages, or free disk space. A few more move whenever the dead-letter queue is empty.".to_owned(),
             Self::Quota => "Consume or purge messages or dead letters, or raise the quota.".to_owned(),
         }
     }

@@ -62,7 +62,7 @@ async fn below_the_reserve_only_calls_that_free_space_succeed() {
         attributes: Attributes::default(),
     };
     rig.handle.bind(topic.clone(), binding.clone()).await.unwrap();
-    rig.publish(&queue, &["a", "b", "c", "d", "e"]).await;
+    rig.publish(&queue, &["a", "b", "c", "d", "e", "f", "g"]).await;
 
     disk.set_free_bytes(RESERVE - 1);
     rig.wait_for_disk(&queue, true).await;
@@ -70,15 +70,15 @@ async fn below_the_reserve_only_calls_that_free_space_succeed() {
     let key: RoutingKey = "k".parse().unwrap();
     let parts = [one(Target::Topic(topic, key))].into();
     assert!(is_low(rig.handle.submit(Submission { parts, ..Submission::default() }).await));
-    let held = rig.receive(&queue, 3).await;
-    let [first, second, third] = &held[..] else { panic!("{held:?}") };
+    let held = rig.receive(&queue, 5).await;
+    let [first, second, third, fourth, fifth] = &held[..] else { panic!("{held:?}") };
     let submission =
         |parts| Submission { id: None, acks: vec![(queue.clone(), vec![Ok(first.receipt)])], parts };
     let with = submission([one(Target::Queue(queue.clone()))].into());
     assert!(is_low(rig.handle.submit(with).await));
-    let content = Content(Bytes::from_static(b"d"));
+    let content = Content(Bytes::from_static(b"f"));
     let message =
-        bbq_types::StoredMessage { sequence: Sequence(4), published_at: Default::default(), content };
+        bbq_types::StoredMessage { sequence: Sequence(6), published_at: Default::default(), content };
     let relocation = MessageMove { message, sub_queue: SubQueue::default(), to: dead.clone() };
     assert!(is_low(rig.handle.move_messages(queue.clone(), vec![relocation]).await));
     assert!(is_low(rig.handle.create("new".parse().unwrap(), QueueSettings::default()).await));
@@ -86,14 +86,21 @@ async fn below_the_reserve_only_calls_that_free_space_succeed() {
     rig.handle.submit(submission(SmallList::new())).await.unwrap();
     assert_eq!(rig.settle(&queue, second.receipt, Settlement::Ack).await, None);
     assert_eq!(rig.settle(&queue, third.receipt, nack(Retry::Never)).await, None);
+    rig.wait_for_depth(&dead, (1, 0)).await;
+    assert_eq!(rig.settle(&queue, fourth.receipt, nack(Retry::Never)).await, None);
     let depth = |name: &QueueName| rig.handle.show(name.clone());
-    assert_eq!(depth(&queue).await.unwrap().depth.dead, 1, "moving a dead letter needs space");
+    assert_eq!(depth(&queue).await.unwrap().depth.dead, 1, "only an empty dead-letter queue gets more");
+    rig.handle.purge(dead.clone()).await.unwrap();
+    rig.wait_for_depth(&dead, (1, 0)).await;
+
+    assert_eq!(rig.settle(&queue, fifth.receipt, nack(Retry::Never)).await, None);
+    assert_eq!(depth(&queue).await.unwrap().depth.dead, 1);
     rig.handle.create(dead.clone(), QueueSettings::default()).await.unwrap();
 
     disk.set_free_bytes(RESERVE * 3);
     rig.wait_for_disk(&queue, false).await;
     // If a checkpoint ran in the meantime, the dead letter has to be read from disk first.
-    rig.wait_for_depth(&dead, (1, 0)).await;
+    rig.wait_for_depth(&dead, (2, 0)).await;
     assert_eq!(depth(&queue).await.unwrap().depth.dead, 0);
 
     disk.set_free_bytes(0);

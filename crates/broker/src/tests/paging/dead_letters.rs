@@ -53,7 +53,7 @@ async fn check_stalled_dead_letters(ordering: Ordering, obstacle: Obstacle) {
     let reserve = StoreOptions::default().reserve_bytes;
     if obstacle == Obstacle::FullDisk {
         test.rig.handle.create(target.clone(), QueueSettings::default()).await.unwrap();
-        test.disk.set_free_bytes(reserve - 1);
+        test.disk.set_free_bytes(reserve / 2 - 1);
         test.restart(0).await;
     }
     kill_all(&test, &purged).await;
