@@ -24,6 +24,9 @@ use super::Queue;
 pub const OWN_LANES_MAX: usize = 128;
 /// No key is set aside into a new lane while this many lanes wait for a turn. They can use the free slots.
 const TURNS_MAX: usize = 512;
+/// Nor while there are this many lanes more than keys in flight. A key can need a lane for each priority, and a lane
+/// takes several times the memory of a lease.
+const SPARE_LANES_MAX: usize = 4096;
 
 /// A queue's `max_in_flight_per_key`.
 type KeyLimit = Option<NonZeroU32>;
@@ -313,7 +316,10 @@ impl Queue {
     /// Whether a message of `key`, which is at its limit, may be set aside in a lane of that key.
     #[must_use]
     pub fn may_set_aside(&self, priority: Priority, key: FairnessKey) -> bool {
-        self.lanes.as_ref().is_none_or(|lanes| lanes.turns.len() < TURNS_MAX)
+        let has_room = |lanes: &Lanes| {
+            lanes.turns.len() < TURNS_MAX && lanes.counts.own_lanes < lanes.in_flight.len() + SPARE_LANES_MAX
+        };
+        self.lanes.as_deref().is_none_or(has_room)
             || self.lane(Lane { priority, kind: LaneKind::Key(key) }).is_some()
     }
 

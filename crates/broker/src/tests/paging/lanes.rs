@@ -60,6 +60,31 @@ async fn many_light_keys_fill_every_slot_also_after_a_restart_and_under_a_limit_
 }
 
 #[tokio::test(start_paused = true)]
+async fn keys_at_their_limit_do_not_get_a_lane_for_every_priority() {
+    const KEYS: usize = 2000;
+    let test = small_server();
+    let settings = QueueSettings { max_in_flight_per_key: NonZeroU32::new(1), ..QueueSettings::default() };
+    let queue = test.rig.create(settings).await;
+    for priority in bbq_types::Priority::descending() {
+        let message = |key: u128| {
+            let envelope = Envelope { fairness_key: Some(key.into()), priority, ..Envelope::default() };
+            Content::new(&envelope, b"m")
+        };
+        test.rig.handle.publish(queue.clone(), (1000..).map(message).take(KEYS).collect()).await.unwrap();
+    }
+    for _ in 0..3 {
+        let held = test.fill_slots(&queue, KEYS).await;
+        // Each call sets further messages aside, in search of one that it may have.
+        for _ in 0..20 {
+            assert!(test.rig.receive(&queue, 1).await.is_empty());
+        }
+        let lanes = test.wait_until(&queue, |_| true).await.waiting_keys;
+        assert!(lanes < 5 * KEYS as u64, "{lanes} lanes");
+        test.settle_all(&queue, &held, Settlement::Ack).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn lanes_that_only_hold_scheduled_messages_do_not_shrink_the_batches_of_a_backlog() {
     let test = small_server();
     let queue = test.rig.create(QueueSettings::default()).await;
