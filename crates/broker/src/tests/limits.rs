@@ -198,21 +198,30 @@ async fn priorities_and_keys_are_rejected_where_they_have_no_effect() {
 
 /// Blocked messages have to be read before they can be skipped. A Receive must not wait for all of those
 /// reads.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_timed_out_receive_returns_before_all_blocked_messages_are_read() {
+    const MESSAGES: u64 = 3000;
+    let _clock = super::prefetch::hold_clock();
     let dir = tempfile::tempdir().unwrap();
-    let rig = Rig::open(dir.path());
+    let started = tokio::time::Instant::now();
+    let open = |settings| Rig::on_paused_clock(&FaultyDisk::default(), dir.path(), &settings, started);
+    let rig = open(BrokerSettings::default());
     let queue = rig.create(QueueSettings { ordering: Ordering::ByKey, ..QueueSettings::default() }).await;
     let keyed = Content::new(&Envelope { key: Some(1.into()), ..Envelope::default() }, b"m");
-    rig.handle.publish(queue.clone(), vec![keyed; 300]).await.unwrap();
+    rig.handle.publish(queue.clone(), (0..MESSAGES).map(|_| keyed.clone()).collect()).await.unwrap();
     rig.stop().await;
 
-    let one_by_one = BrokerSettings { read_ahead_total_bytes: 0, ..BrokerSettings::default() };
-    let rig = Rig::with(dir.path(), &StoreOptions::default(), one_by_one);
+    // Each read fetches one message, and takes a step of the broker, as does each look at the depth.
+    let rig = open(BrokerSettings { read_ahead_total_bytes: 0, ..BrokerSettings::default() });
     assert_eq!(rig.receive(&queue, 1).await.len(), 1);
-    assert_eq!(rig.receive(&queue, 1).await.len(), 0);
+    let let_time_pass = async {
+        while rig.depth(&queue).await.blocked < 16 {}
+        tokio::time::advance(StdDuration::from_secs(10)).await;
+    };
+    let (received, ()) = tokio::join!(rig.receive(&queue, 1), let_time_pass);
+    assert_eq!(received.len(), 0);
     let depth = rig.depth(&queue).await;
-    assert!((16..299).contains(&depth.blocked), "{depth:?}");
+    assert!(depth.blocked < MESSAGES - 1, "{depth:?}");
     rig.stop().await;
 }
 
