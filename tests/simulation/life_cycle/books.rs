@@ -336,6 +336,10 @@ impl Model {
         assert_eq!(view.record.next_sequence.0, self.next_sequence, "the next sequence of {name}");
         let mut departed = BTreeMap::new();
         let mut dropped = Vec::new();
+        // The server has to read these first, for example after a restart, and may trim before it notices.
+        let is_overdue = |entry: &Entry| entry.is_waiting() && entry.has_expired(now.saturating_sub(1));
+        let mut overdue: BTreeMap<_, _> =
+            self.entries.iter().filter(|(_, it)| is_overdue(it)).map(|(&at, it)| (at, it.clone())).collect();
         let dead = self.entries.values().filter(|entry| entry.is_dead).count() as u64;
         let amount = Amount { messages: depth.messages(), bytes: depth.bytes };
         if amount != self.amount() || depth.dead != dead {
@@ -386,12 +390,14 @@ impl Model {
                         log.count("dropped beside pages");
                     }
                     self.dropped.overflow += 1;
+                    overdue.remove(&sequence);
                     dropped.push(self.remove(sequence));
                 }
             }
         }
         assert_eq!(view.activity.dropped, self.dropped, "the counters of {name}");
-        self.check_limits(amount, &dropped, &departed, delivered, now);
+        overdue.retain(|sequence, _| !self.entries.contains_key(sequence));
+        self.check_limits(amount, &dropped, &departed, &overdue, delivered, now);
         self.entries.values_mut().for_each(|entry| entry.is_new = false);
         (self.incoming, self.has_pages) = (Amount::default(), view.footprint.pages > 0);
         departed
@@ -404,6 +410,7 @@ impl Model {
         amount: Amount,
         dropped: &[Entry],
         departed: &BTreeMap<u64, Entry>,
+        overdue: &BTreeMap<u64, Entry>,
         delivered: &BTreeSet<u64>,
         now: u64,
     ) {
@@ -416,7 +423,10 @@ impl Model {
         // Deliveries go on while the server reads the page whose messages it has to drop.
         let ready =
             || self.ready(now).filter(|(sequence, _)| !self.has_pages || !delivered.contains(sequence));
-        let kept = || ready().map(|(_, entry)| entry).filter(|entry| !entry.is_new);
+        let was_blocked = |entry: &Entry| {
+            settings.ordering != Ordering::Unordered && overdue.values().any(|it| it.group == entry.group)
+        };
+        let kept = || ready().map(|(_, entry)| entry).filter(|entry| !entry.is_new && !was_blocked(entry));
         // The only ready message is never dropped.
         let may_drop = sum.messages < incoming.messages && sum.bytes < incoming.bytes && ready().count() > 1;
         if amount.exceeds(settings) && may_drop {
@@ -429,8 +439,8 @@ impl Model {
         let is_justified = sum.messages <= incoming.messages
             || settings.max_bytes > 0 && sum.bytes - largest < incoming.bytes;
         assert!(is_justified, "{name} dropped {sum:?}, but only {incoming:?} came in");
-        let with_one_more =
-            self.amount().plus(Amount::of(departed.values().map(|it| it.size).chain([largest])));
+        let gone: BTreeMap<_, _> = departed.iter().chain(overdue).collect();
+        let with_one_more = self.amount().plus(Amount::of(gone.values().map(|it| it.size).chain([largest])));
         assert!(with_one_more.exceeds(settings), "{name} dropped {sum:?} although it had room");
         let highest = dropped.iter().map(|entry| entry.priority).max();
         let spared = kept().find(|entry| Some(entry.priority) < highest);
