@@ -407,6 +407,8 @@ impl Run<'_> {
     fn footprint(&self) -> Footprint {
         let sum = |bytes: fn(Footprint) -> u64| self.books.iter().map(|books| bytes(books.footprint)).sum();
         Footprint {
+            queue: sum(|it| it.queue),
+            deduplication_ids: sum(|it| it.deduplication_ids),
             leased: sum(|it| it.leased),
             look_ahead: sum(|it| it.look_ahead),
             tombstones: sum(|it| it.tombstones),
@@ -870,6 +872,15 @@ impl Run<'_> {
                 assert!(
                     held > self.plan.broker.state_bytes / 32,
                     "{queue} refused with {held} bytes of pages"
+                );
+                return false;
+            }
+            (Err(BrokerError::TooManyDeduplicationIds { queue, share }), _) => {
+                self.log.note("refused for memory", format_args!("{queue}: {share}"));
+                let held = self.footprint().queue + self.footprint().deduplication_ids;
+                assert!(
+                    held > self.plan.broker.state_bytes / 8,
+                    "{queue} refused an id with {held} bytes stored"
                 );
                 return false;
             }
