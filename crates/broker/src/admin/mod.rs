@@ -52,7 +52,7 @@ pub(crate) fn create(
         }
         Some(Created::Conflict) => return Err(settings_conflict(state, name, &settings)),
         Some(Created::Cycle(cycle)) => return Err(BrokerError::Cycle(cycle)),
-        None => check_new_queue(state)?,
+        None => check_queue_id(state).and_then(|()| state.check_disk_space())?,
     }
     let record = QueueRecord {
         labels,
@@ -101,12 +101,12 @@ pub(crate) fn set_quota_namespace(
     }
 }
 
-/// Checks that there is an id for a queue, and room on the disk.
-pub(crate) fn check_new_queue(state: &State) -> Result<(), BrokerError> {
+/// Checks that there is an id for a new queue.
+pub(crate) fn check_queue_id(state: &State) -> Result<(), BrokerError> {
     if state.engine().record().next_queue == QueueId(u32::MAX) {
         return Err(BrokerError::QueueIdsExhausted);
     }
-    state.check_disk_space()
+    Ok(())
 }
 
 /// Builds the error that lists the settings in which an existing queue differs from `requested`.

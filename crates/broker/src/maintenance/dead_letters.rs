@@ -10,15 +10,15 @@
 //!   and be read again without end.
 //! - A move obeys the limits of the dead-letter queue. Error texts that the namespace's quota has no room for
 //!   are cut. A dead letter waits if the quota or the share of the disk is far exceeded.
-//! - Dead messages hold disk space that only their move can free. So even on a short disk, one move per
-//!   [`TRICKLE_INTERVAL`] goes to an empty dead-letter queue, as long as half of the reserve is free.
+//! - Dead messages hold disk space that only their move can free. So a move into an empty dead-letter queue
+//!   may use half of the disk's reserve, and the dead messages drain as fast as that queue is consumed.
 
 use std::collections::HashMap;
 
 use bbq_engine::{Created, DeadLetterTarget, Outcome, Queue, SHORT_TEXT_BYTES};
 use bbq_store::{Lookup, Pressure};
 use bbq_types::{
-    Attributes, ClockOffset, Command, Content, DeliveryState, DeliveryStatus, Duration, Failure, LaneKind,
+    Attributes, ClockOffset, Command, Content, DeliveryState, DeliveryStatus, Failure, LaneKind,
     LimitExceeded, MessageRef, MoveEntry, MoveKind, MoveTarget, Overflow, QueueId, QueueName, QueueRecord,
     QueueSettings, REASON_TIME_TO_LIVE, Sequence, StoredMessage, SubQueue, SubQueueId, Timestamp,
 };
@@ -26,7 +26,7 @@ use bbq_types::{
 use super::attributes::{ATTRIBUTE_PREFIX, content_for_move};
 use super::stalled::StallReason;
 use crate::accounts::quota_namespace_for;
-use crate::admin::{check_new_queue, set_quota_namespace};
+use crate::admin::{check_queue_id, set_quota_namespace};
 use crate::batch::Batch;
 use crate::bodies::{Bodies, BodyRequest, WantedBodies, is_on_disk};
 use crate::error::{BrokerError, Stopped};
@@ -43,8 +43,6 @@ use crate::waits::{Job, Wake};
 const READ_MESSAGES_MAX: usize = 256;
 /// The maximum number of messages that one command moves.
 const MOVE_MESSAGES_MAX: usize = 1024;
-/// The time between two moves while the disk is short, across all queues. The free space is measured in between.
-const TRICKLE_INTERVAL: Duration = Duration(500);
 
 /// Moves dead messages.
 #[derive(Default)]
@@ -52,15 +50,13 @@ pub(crate) struct DeadLetters {
     /// Why the latest move of a queue failed.
     stalls: HashMap<QueueId, Stall>,
     read: Option<(QueueId, Read)>,
-    /// The earliest time of the next move on a short disk.
-    next_trickle_at: Timestamp,
     warnings: WarningLimiter,
 }
 
 struct Stall {
     reason: StallReason,
-    /// What ends it, apart from a change to the catalog.
-    wake: Wake,
+    /// What may end it.
+    wakes: Vec<Wake>,
     /// The number of dead messages that it held up.
     dead: u64,
 }
@@ -68,9 +64,7 @@ struct Stall {
 impl Stall {
     /// Whether nothing has happened since that could let a dead message of queue `id` move.
     fn stands(&self, state: &State, id: QueueId) -> bool {
-        let is_awaited = |wake| state.waits().is_blocked(Job::MoveDeadLetters, id, wake);
-        is_awaited(self.wake)
-            && is_awaited(Wake::Catalog)
+        self.wakes.iter().all(|&wake| state.waits().is_blocked(Job::MoveDeadLetters, id, wake))
             && state.engine().queue(id).is_some_and(|queue| queue.depth().dead >= self.dead)
     }
 }
@@ -180,17 +174,11 @@ impl DeadLetters {
         if state.engine().queue(id).is_none_or(|queue| queue.dead_count() == 0) {
             return;
         }
-        let shortage = disk_shortage(state, id);
-        let trickles = shortage.is_some() && self.next_trickle_at <= batch.now && may_trickle(state, id);
-        let moved = match find_or_create_target(state, batch, id, shortage.filter(|_| !trickles)) {
+        let moved = match find_or_create_target(state, batch, id) {
             Ok(Some(target)) => move_in_memory(state, batch, id, target, read),
             Ok(None) => return discard(state, batch, id),
             Err(stall_reason) => Err(stall_reason),
         };
-        // Until the bodies have been read, nothing has moved, and the target is still empty.
-        if trickles && !may_trickle(state, id) {
-            self.next_trickle_at = batch.now.after(TRICKLE_INTERVAL);
-        }
         if let Err(stall_reason) = moved {
             self.stall(state, batch.now, id, stall_reason);
         }
@@ -205,17 +193,19 @@ impl DeadLetters {
             let remedy = stall_reason.remedy(name);
             tracing::warn!(queue = %name, dead, "dead letters cannot move: {cause}. {remedy}");
         }
-        let wake = match &stall_reason {
-            StallReason::Full(target, _) => state.queue_id(target).map_or(Wake::Tick, Wake::Queue),
-            StallReason::Missing(_) | StallReason::NameTaken(_) | StallReason::NoDefault => Wake::Catalog,
-            StallReason::NotCreated(..)
-            | StallReason::DiskLow
-            | StallReason::DiskShare
-            | StallReason::Quota => Wake::Tick,
+        let target = match state.engine().dead_letter_target(queue) {
+            DeadLetterTarget::Queue(target) => Some(Wake::Queue(target)),
+            _ => None,
         };
-        state.waits_mut().block(Job::MoveDeadLetters, id, wake);
-        state.waits_mut().block(Job::MoveDeadLetters, id, Wake::Catalog);
-        self.stalls.insert(id, Stall { reason: stall_reason, wake, dead });
+        let causes = match stall_reason {
+            StallReason::Missing(_) | StallReason::NameTaken(_) | StallReason::NoDefault => [None, None],
+            StallReason::Full(..) => [target, None],
+            StallReason::DiskLow | StallReason::DiskShare => [target, Some(Wake::Tick)],
+            StallReason::NotCreated(..) | StallReason::Quota => [None, Some(Wake::Tick)],
+        };
+        let wakes: Vec<_> = causes.into_iter().flatten().chain([Wake::Catalog]).collect();
+        wakes.iter().for_each(|&wake| state.waits_mut().block(Job::MoveDeadLetters, id, wake));
+        self.stalls.insert(id, Stall { reason: stall_reason, wakes, dead });
     }
 
     /// Reads the bodies of a queue's next dead messages or, if none is resident, their states.
@@ -301,40 +291,39 @@ fn move_in_memory(
 
 /// Why the disk has no room for moves from queue `id`. A move writes a new copy before the old one is reclaimed.
 fn disk_shortage(state: &State, id: QueueId) -> Option<StallReason> {
+    let engine = state.engine();
+    let is_target_empty = match engine.dead_letter_target(engine.queue(id)?) {
+        DeadLetterTarget::Queue(target) => engine.queue(target)?.depth().messages() == 0,
+        DeadLetterTarget::ToCreate(_) => true,
+        // Nothing would be written.
+        _ => return None,
+    };
+    if is_target_empty {
+        return check_half_reserve(state).err().map(|_| StallReason::DiskLow);
+    }
     if state.check_disk_space().is_err() {
         return Some(StallReason::DiskLow);
     }
     (!state.accounts().allows_moves_from(id, state.disk())).then_some(StallReason::DiskShare)
 }
 
-/// Whether the dead-letter queue of queue `id` is empty, and half of the disk's reserve is free.
-fn may_trickle(state: &State, id: QueueId) -> bool {
-    let engine = state.engine();
-    let is_target_empty = match engine.queue(id).map(|queue| engine.dead_letter_target(queue)) {
-        Some(DeadLetterTarget::Queue(target)) => {
-            engine.queue(target).is_some_and(|target| target.depth().messages() == 0)
-        }
-        _ => false,
-    };
-    is_target_empty
-        && match state.check_disk_space() {
-            Ok(()) => true,
-            Err(BrokerError::DiskLow { free, .. }) => free >= state.store().options().reserve_bytes / 2,
-            Err(_) => false,
-        }
+/// Like [`State::check_disk_space`], for a write that may use half of the reserve.
+fn check_half_reserve(state: &State) -> Result<(), BrokerError> {
+    match state.check_disk_space() {
+        Err(BrokerError::DiskLow { free, .. }) if free >= state.store().options().reserve_bytes / 2 => Ok(()),
+        result => result,
+    }
 }
 
-/// The dead-letter queue of queue `id`. `None` if it discards its dead letters, which a `shortage` of disk space
-/// does not hold up.
+/// The dead-letter queue of queue `id`. `None` if it discards its dead letters.
 fn find_or_create_target(
     state: &mut State,
     batch: &mut Batch,
     id: QueueId,
-    shortage: Option<StallReason>,
 ) -> Result<Option<QueueId>, StallReason> {
     let Some(queue) = state.engine().queue(id) else { return Ok(None) };
     let target = state.engine().dead_letter_target(queue);
-    if let Some(shortage) = shortage.filter(|_| !matches!(target, DeadLetterTarget::Discard)) {
+    if let Some(shortage) = disk_shortage(state, id) {
         return Err(shortage);
     }
     match target {
@@ -372,7 +361,8 @@ fn create_default(
     id: QueueId,
     name: &QueueName,
 ) -> Result<Option<QueueId>, BrokerError> {
-    check_new_queue(state)?;
+    check_queue_id(state)?;
+    check_half_reserve(state)?;
     let record = QueueRecord {
         quota_namespace: quota_namespace_for(state.engine(), name, None),
         ..QueueRecord::new(id, name.clone(), QueueSettings::for_dead_letters(), batch.now)
@@ -395,7 +385,7 @@ pub(super) fn move_expired(
     id: QueueId,
     messages: &[(MessageRef, &StoredMessage)],
 ) -> (usize, Option<StallReason>) {
-    let target = match find_or_create_target(state, batch, id, disk_shortage(state, id)) {
+    let target = match find_or_create_target(state, batch, id) {
         Ok(target) => target.and_then(|target| state.engine().queue(target)),
         Err(stall_reason) => return (0, Some(stall_reason)),
     };

@@ -103,3 +103,23 @@ async fn dead_letters_wait_on_disk_for_free_space() {
         check_stalled_dead_letters(ordering, Obstacle::FullDisk).await;
     }
 }
+
+/// The clock stands still, so no timer and no checkpoint tick helps.
+#[tokio::test(start_paused = true)]
+async fn on_a_low_disk_dead_messages_leave_as_fast_as_their_dead_letter_queue_is_consumed() {
+    const MESSAGES: usize = 3000;
+    let mut test = Paging::new(1 << 30);
+    let queue = test.rig.create(QueueSettings::default()).await;
+    test.publish(&queue, [(0, 0); MESSAGES]).await;
+    test.disk.set_free_bytes(StoreOptions::default().reserve_bytes - 1);
+    test.restart(0).await;
+    let held = test.fill_slots(&queue, MESSAGES).await;
+    test.settle_all(&queue, &held, nack(Retry::Never)).await;
+
+    let dead: QueueName = format!("{queue}.dead").parse().unwrap();
+    let mut left = MESSAGES as u64;
+    while left > 0 {
+        test.wait_until(&queue, |view| view.depth.dead < left).await;
+        left -= test.rig.handle.purge(dead.clone()).await.unwrap();
+    }
+}
