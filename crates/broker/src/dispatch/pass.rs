@@ -7,6 +7,8 @@
 //!
 //! Invariants:
 //! - A pass changes nothing but the consumers' credit, and never waits for the disk.
+//! - The lane whose turn it is when a pass begins keeps that turn while its message is read from disk. Otherwise
+//!   lanes in memory could take every slot, until what was read for it has been dropped again.
 //! - It sets a message aside only while a consumer has credit that later messages could use.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -95,6 +97,8 @@ struct Pass<'a> {
     stalled: Blocked,
     skipped_tombstones: usize,
     on_disk: usize,
+    /// Whether the first message to lease is on disk. The rest of the pass only finds out what else to read.
+    is_only_looking: bool,
 }
 
 /// Plans one pass, and charges the consumers' credit for it.
@@ -120,6 +124,7 @@ pub(super) fn plan_pass(
         stalled: Blocked::NoneReady,
         skipped_tombstones: 0,
         on_disk: 0,
+        is_only_looking: false,
     };
     let flow = queue.ready_priorities().try_for_each(|priority| pass.serve_priority(priority));
     let blocked = flow.break_value().unwrap_or(pass.stalled);
@@ -198,9 +203,7 @@ impl<'a> Pass<'a> {
         {
             return Break(Blocked::Budget);
         }
-        // If later lanes could use up the allowance, one that waits for the disk might miss every turn.
-        let is_reserved = self.on_disk > 0 && self.selector.is_last_allowed();
-        if self.on_disk >= ON_DISK_MAX || is_reserved { Break(Blocked::Disk) } else { Continue(()) }
+        if self.on_disk >= ON_DISK_MAX { Break(Blocked::Disk) } else { Continue(()) }
     }
 
     fn why_no_consumer(&self) -> Blocked {
@@ -226,6 +229,7 @@ impl<'a> Pass<'a> {
     fn wait_for_disk(&mut self, need: Option<Need>) -> Step {
         self.plan.needs.extend(need);
         self.on_disk += 1;
+        self.is_only_looking |= self.plan.owners.is_empty();
         self.stall(Blocked::Disk)
     }
 
@@ -245,6 +249,7 @@ impl<'a> Pass<'a> {
             return Continue(self.stall(Blocked::Suspects));
         }
         let found = match next {
+            Next::Message(_) if self.is_only_looking => return Continue(self.wait_for_disk(None)),
             Next::Message(found) => found,
             Next::TrackedOnDisk => {
                 let step = self.wait_for_disk(Some(Need::Tracked(lane.priority)));
@@ -328,13 +333,13 @@ impl<'a> Pass<'a> {
         let queue = self.sources.queue;
         let key = found.message.content.fairness_key().filter(|_| !queue.is_ordered());
         if let Some(key) = key.filter(|&key| !self.has_key_credit(key)) {
-            if !queue.may_set_aside(lane.priority, key) {
+            let Some(lane_key) = queue.lane_to_set_aside(lane, key) else {
                 return Continue(self.stall(Blocked::KeyLimit));
-            }
+            };
             if self.room.is_pager_behind {
                 return Continue(self.stall(Blocked::Pager));
             }
-            self.add(None, Keys::Fairness(Some(key)), found);
+            self.add(None, Keys::Fairness(Some(lane_key)), found);
             return Continue(Step::Passed);
         }
         let Some(lease_owner) = self.assign(&found) else {

@@ -46,12 +46,6 @@ impl ConsumerSelector {
         self.candidates.filter(|_| self.allowance > 0)
     }
 
-    /// Whether the rate limit or the circuit breaker allows exactly one more message.
-    #[must_use]
-    pub fn is_last_allowed(&self) -> bool {
-        self.allowance == 1
-    }
-
     /// Whether an eligible consumer may have credit for another message.
     #[must_use]
     pub fn has_credit(&self, ring: &ConsumerRing) -> bool {

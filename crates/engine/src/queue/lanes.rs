@@ -22,11 +22,14 @@ use super::Queue;
 
 /// The most lanes that keys get to themselves when their messages begin to wait.
 pub const OWN_LANES_MAX: usize = 128;
-/// No key is set aside into a new lane while this many lanes wait for a turn. They can use the free slots.
+/// No key is set aside into a new lane while this many own lanes wait for a turn. They can use the free slots, which
+/// a hashed lane cannot if the key of its next message is at its limit.
 const TURNS_MAX: usize = 512;
-/// Nor while there are this many lanes more than keys in flight. A key can need a lane for each priority, and a lane
-/// takes several times the memory of a lease.
+/// With this many lanes more than keys in flight, further keys are set aside into [`OVERFLOW_LANE`]. A key can need a
+/// lane for each priority, and a lane takes several times the memory of a lease.
 const SPARE_LANES_MAX: usize = 4096;
+/// One of the hashed lanes.
+const OVERFLOW_LANE: FairnessKey = FairnessKey::MAX;
 
 /// A queue's `max_in_flight_per_key`.
 type KeyLimit = Option<NonZeroU32>;
@@ -50,6 +53,8 @@ struct Counts {
     dead: usize,
     /// The key lanes that are not hashed.
     own_lanes: usize,
+    /// The hashed lanes with ready messages.
+    ready_hashed_lanes: usize,
     /// The lanes with ready messages, by priority.
     ready_lanes: [usize; Priority::COUNT],
 }
@@ -113,7 +118,10 @@ impl Lanes {
             *ready_lanes = *ready_lanes + usize::from(has_ready) - usize::from(had_ready);
         }
         let LaneKind::Key(key) = lane.kind else { return };
-        if !key.is_hashed_lane() {
+        if key.is_hashed_lane() {
+            self.counts.ready_hashed_lanes += usize::from(has_ready);
+            self.counts.ready_hashed_lanes -= usize::from(had_ready);
+        } else {
             self.counts.own_lanes = self.counts.own_lanes + self.lanes.len() - lanes_before;
         }
         if had_ready && !has_ready {
@@ -313,14 +321,21 @@ impl Queue {
         self.resident_in(lane).next().or_else(|| self.next_on_disk(lane)).map(|position| position.sequence)
     }
 
-    /// Whether a message of `key`, which is at its limit, may be set aside in a lane of that key.
+    /// The [`DeliveryState::lane_key`] that takes a message of `key`, which is at its limit, out of the way of the
+    /// other messages in `from`. `None` if it has to stay there.
     #[must_use]
-    pub fn may_set_aside(&self, priority: Priority, key: FairnessKey) -> bool {
-        let has_room = |lanes: &Lanes| {
-            lanes.turns.len() < TURNS_MAX && lanes.counts.own_lanes < lanes.in_flight.len() + SPARE_LANES_MAX
-        };
-        self.lanes.as_deref().is_none_or(has_room)
-            || self.lane(Lane { priority, kind: LaneKind::Key(key) }).is_some()
+    pub fn lane_to_set_aside(&self, from: Lane, key: FairnessKey) -> Option<FairnessKey> {
+        let Some(lanes) = self.lanes.as_deref() else { return Some(key) };
+        if lanes.lanes.contains_key(&Lane { kind: LaneKind::Key(key), ..from }) {
+            return Some(key);
+        }
+        if lanes.turns.len() >= TURNS_MAX + lanes.counts.ready_hashed_lanes {
+            return None;
+        }
+        if lanes.counts.own_lanes < lanes.in_flight.len() + SPARE_LANES_MAX {
+            return Some(key);
+        }
+        Some(OVERFLOW_LANE).filter(|&overflow| from.kind != LaneKind::Key(overflow))
     }
 
     /// Chooses the [`DeliveryState::lane_key`] for a message of `key` that begins to wait. `opened` collects the

@@ -60,7 +60,7 @@ async fn many_light_keys_fill_every_slot_also_after_a_restart_and_under_a_limit_
 }
 
 #[tokio::test(start_paused = true)]
-async fn keys_at_their_limit_do_not_get_a_lane_for_every_priority() {
+async fn keys_at_their_limit_in_every_priority_take_few_lanes_and_hold_up_no_new_key() {
     const KEYS: usize = 2000;
     let test = small_server();
     let settings = QueueSettings { max_in_flight_per_key: NonZeroU32::new(1), ..QueueSettings::default() };
@@ -80,8 +80,28 @@ async fn keys_at_their_limit_do_not_get_a_lane_for_every_priority() {
         }
         let lanes = test.wait_until(&queue, |_| true).await.waiting_keys;
         assert!(lanes < 5 * KEYS as u64, "{lanes} lanes");
+        test.publish_with_keys(&queue, std::iter::once(KEYS as u128), Duration(0)).await;
+        test.rig.publish(&queue, &["no key"]).await;
+        test.settle_all(&queue, &test.fill_slots(&queue, 2).await, Settlement::Ack).await;
         test.settle_all(&queue, &held, Settlement::Ack).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn heavy_keys_that_share_lanes_in_many_priorities_all_reach_their_limit() {
+    const KEYS: u128 = 700;
+    let test = small_server();
+    let settings = QueueSettings { max_in_flight_per_key: NonZeroU32::new(1), ..QueueSettings::default() };
+    let queue = test.rig.create(settings).await;
+    for priority in bbq_types::Priority::descending().take(5) {
+        let message = |number: u128| {
+            let envelope =
+                Envelope { fairness_key: Some((1000 + number / 10).into()), priority, ..Envelope::default() };
+            Content::new(&envelope, b"m")
+        };
+        test.rig.handle.publish(queue.clone(), (0..10 * KEYS).map(message).collect()).await.unwrap();
+    }
+    test.fill_slots(&queue, KEYS as usize).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -101,6 +121,28 @@ async fn lanes_that_only_hold_scheduled_messages_do_not_shrink_the_batches_of_a_
         batches += 1;
         assert!(batches <= 20, "only {delivered} messages in {batches} batches");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_on_disk_gets_its_turn_at_a_single_slot_beside_a_key_in_memory() {
+    let mut test = small_server();
+    let queue = test.rig.create(QueueSettings::default()).await;
+    test.publish_with_keys(&queue, std::iter::repeat_n(0, 30_000), Duration(0)).await;
+    test.check_bounds(&queue).await;
+    test.restart(0).await;
+    test.publish_with_keys(&queue, std::iter::repeat_n(1, 100), Duration(0)).await;
+    let mut from_disk = 0;
+    for _ in 0..40 {
+        let held = test.fill_slots(&queue, 1).await;
+        from_disk += usize::from(held[0].receipt.sequence.0 <= 30_000);
+        // A slow job, during which the broker may give up what it has read.
+        for _ in 0..4 {
+            advance(3000).await;
+            test.wait_until(&queue, |_| true).await;
+        }
+        test.settle_all(&queue, &held, Settlement::Ack).await;
+    }
+    assert!(from_disk >= 15, "{from_disk} of 40");
 }
 
 /// The first few messages of each burst stay in the common lane, and only those are ahead of the light key.
