@@ -130,9 +130,9 @@ async fn a_key_on_disk_gets_its_turn_at_a_single_slot_beside_a_key_in_memory() {
     test.publish_with_keys(&queue, std::iter::repeat_n(0, 30_000), Duration(0)).await;
     test.check_bounds(&queue).await;
     test.restart(0).await;
-    test.publish_with_keys(&queue, std::iter::repeat_n(1, 100), Duration(0)).await;
     let mut from_disk = 0;
     for _ in 0..40 {
+        test.publish_with_keys(&queue, std::iter::once(1), Duration(0)).await;
         let held = test.fill_slots(&queue, 1).await;
         from_disk += usize::from(held[0].receipt.sequence.0 <= 30_000);
         // A slow job, during which the broker may give up what it has read.
