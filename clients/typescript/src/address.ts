@@ -1,8 +1,6 @@
-// The addresses of servers: parsing of URLs, and resolution of host names.
+// The addresses of servers, parsed from their URLs.
 //
 // Invariant: an address without TLS is on this machine.
-
-import dns from "node:dns/promises";
 
 import { BbqError } from "./error.js";
 
@@ -51,21 +49,4 @@ export function parseAddress(url: string): Address {
 function refuseCredentials(url: string): void {
   if (url.includes("@") && !url.startsWith("unix:"))
     throw new BbqError("PROFILE", "a URL cannot carry credentials; set a token instead");
-}
-
-/** Running lookups are shared, because each one occupies a thread of Node's small pool. */
-const lookups = new Map<string, Promise<string[]>>();
-
-/** The current IP addresses of a name, alternating between the families (RFC 8305, section 4). */
-export function resolveHost(host: string): Promise<string[]> {
-  const lookup = lookups.get(host) ?? lookUp(host).finally(() => lookups.delete(host));
-  lookups.set(host, lookup);
-  return lookup;
-}
-
-async function lookUp(host: string): Promise<string[]> {
-  const all = await dns.lookup(host, { all: true });
-  const preferred = all.filter(({ family }) => family === all[0]?.family);
-  const others = all.filter(({ family }) => family !== all[0]?.family);
-  return all.flatMap((_, index) => [preferred[index], others[index]]).flatMap((one) => one?.address ?? []);
 }

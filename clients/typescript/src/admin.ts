@@ -2,11 +2,18 @@
 //
 // Its unary calls get the same deadlines, retries and errors as all other calls of the client.
 
-import { create, type DescField, type JsonObject, type MessageInitShape, toJson } from "@bufbuild/protobuf";
-import { type CallOptions, type Client, createClient, makeAnyClient } from "@connectrpc/connect";
+import {
+  create,
+  type DescField,
+  type DescMethodServerStreaming,
+  type DescMethodUnary,
+  type JsonObject,
+  type MessageInitShape,
+  type MessageShape,
+  toJson,
+} from "@bufbuild/protobuf";
 
 import type { Connection } from "./connection.js";
-import { Deadline, type Timeout } from "./deadline.js";
 import { BbqError, rootMessage, invalidArgument, withCallerStack } from "./error.js";
 import { AdminService, type WatchStatsResponse } from "./gen/bbq/v1/admin_service_pb.js";
 import {
@@ -17,34 +24,33 @@ import {
   type QueueSettings as WireSettings,
   QueueSettingsSchema,
 } from "./gen/bbq/v1/queue_pb.js";
-import { namespaceHeaders, requestNamespace } from "./namespace.js";
-import { duration } from "./time.js";
+import { duration, now } from "./time.js";
 import { isRecord } from "./validation.js";
 
-/** All calls of AdminService, as generated. */
-export type AdminClient = Client<typeof AdminService>;
+type Methods = typeof AdminService.method;
+type Request<Name extends keyof Methods> = MessageInitShape<Methods[Name]["input"]>;
+type Response<Name extends keyof Methods> = MessageShape<Methods[Name]["output"]>;
 
-/** Creates the AdminService client for a connection. Its streams have no deadline. */
-export function adminClient(connection: Connection, timeout: Timeout): AdminClient {
-  const generated = createClient(AdminService, connection.transport);
-  const calls = makeAnyClient(AdminService, (method) => {
-    if (method.methodKind === "unary")
-      return (request: never) =>
-        withCallerStack(connection.unary(method, request, { deadline: new Deadline(timeout) }));
-    const stream = generated[method.localName as "watchStats"];
-    const responses = (request: never, options?: CallOptions) => {
-      const headers = new Headers(options?.headers);
-      for (const header of Object.entries(namespaceHeaders(requestNamespace(method, request))))
-        headers.set(...header);
-      return connection.runStream(
-        (signal) => stream(request, { ...options, headers, signal }),
-        options?.signal,
-      );
-    };
-    if (method !== AdminService.method.watchStats) return responses;
-    return (request: never, options?: CallOptions) => withoutHeartbeats(responses(request, options));
-  });
-  return calls as AdminClient;
+/** All calls of AdminService, as generated. A stream has no deadline; it runs until `signal` aborts. */
+export type AdminClient = {
+  [Name in keyof Methods]: Methods[Name]["methodKind"] extends "unary"
+    ? (request: Request<Name>) => Promise<Response<Name>>
+    : (request: Request<Name>, options?: { signal?: AbortSignal }) => AsyncIterable<Response<Name>>;
+};
+
+/** Creates the AdminService client for a connection. */
+export function adminClient(connection: Connection, timeoutMs: number): AdminClient {
+  const unary = (method: DescMethodUnary) => (request: never) =>
+    withCallerStack(connection.unary(method, request, now() + timeoutMs));
+  const stream =
+    (method: DescMethodServerStreaming) => (request: never, options?: { signal?: AbortSignal }) =>
+      connection.stream(method, request, options?.signal);
+  const calls = Object.values(AdminService.method).map((method) => [
+    method.localName,
+    method.methodKind === "unary" ? unary(method) : stream(method),
+  ]);
+  const client = Object.fromEntries(calls) as AdminClient;
+  return { ...client, watchStats: (...args) => withoutHeartbeats(client.watchStats(...args)) };
 }
 
 /** Drops the heartbeats, which have no timestamp. */

@@ -1,33 +1,39 @@
 // The client: the entry point of the public API.
 //
-// It creates publishers, subscriptions and workers, and tracks the first two so that `close` can shut them
-// down in order. They call the server through a `QueueStub` and never refer back to the client.
+// It creates publishers, subscriptions and workers, and tracks what `close` has to wait for. They call the
+// server through a `QueueStub` and never refer back to the client.
 
 import { type AdminClient, adminClient, ensureQueue, type QueueSettings } from "./admin.js";
-import { Coalescer } from "./coalescer.js";
+import { Batchers } from "./batcher.js";
 import { Connection } from "./connection.js";
-import { Deadline } from "./deadline.js";
-import { Delivery } from "./delivery.js";
+import { Delivery, directSettler } from "./delivery.js";
 import { closed, type ReceiptFailure, withCallerStack } from "./error.js";
 import type { Consumer, FailureGroup, Schedule } from "./gen/bbq/v1/admin_service_pb.js";
 import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
 import type { Handler } from "./handlers.js";
-import { checkTarget, type Publishable, type Published, type Target, wireMessages } from "./message.js";
+import {
+  checkTarget,
+  type Publishable,
+  type Published,
+  published,
+  type Target,
+  wireMessages,
+} from "./message.js";
 import { allPages, checkFilter, type FailureFilter, mergeGroups } from "./pages.js";
 import { findProfile, type Profile, profileFor } from "./profile.js";
 import { Publisher, type PublisherOptions } from "./publisher.js";
 import { ensureSchedule, type ScheduleSettings } from "./schedules.js";
-import { Settler } from "./settler.js";
-import { checkNack, checkTransaction, type Nack, QueueStub, type Transaction } from "./stub.js";
-import { defaultConsumerName, type Prefetcher, type SubscribeOptions, Subscription } from "./subscription.js";
-import { duration, waitUpTo } from "./time.js";
+import { defaultConsumerName, type SubscribeOptions } from "./session.js";
+import { checkNack, checkTransaction, type Nack, QueueStub, type Transaction, wireLease } from "./stub.js";
+import { Subscription } from "./subscription.js";
+import { duration } from "./time.js";
 import * as tracing from "./tracing.js";
 import { checkArgumentCount, checkReceipts, checkShape, type Shape } from "./validation.js";
-import { work, type WorkOptions } from "./worker.js";
+import { Worker, type WorkOptions } from "./worker.js";
 
 const { method } = QueueService;
 
-/** How long a call may go without progress by default, including retries. */
+/** How long a call may take by default, including retries. */
 export const DEADLINE_MS = 30_000;
 /** How long `close` waits for pending publishes, settlements and transactions. */
 const FLUSH_TIMEOUT_MS = 10_000;
@@ -66,29 +72,22 @@ const RECEIVE_OPTIONS: Shape<ReceiveOptions> = {
 };
 const BINDING: Shape<Binding> = { pattern: "a string", attributes: "an object with string values" };
 
-/** What `close` has to wait for. Shared by all clients of a connection. */
-class Shared {
-  readonly settlers = new Set<Settler>();
-  readonly publishers = new Set<Publisher>();
-  readonly subscriptions = new Set<Subscription>();
-  /** The client's own running calls that publish or settle. */
-  readonly writes = new Set<Promise<unknown>>();
-  isClosing = false;
-
-  constructor(readonly coalescer: Coalescer) {}
+/** What the clients of a connection share, besides their stubs' state. */
+interface Shared {
+  readonly batchers: Batchers;
+  readonly subscriptions: Set<Subscription>;
+  readonly workers: Set<Worker>;
 }
 
 /**
  * A client of one server or cluster. Create it with `Client.connect()`.
  *
- * A call that fails with a transient error is retried with backoff and jitter until its deadline: 30 s
- * without progress, or the value of `withDeadline`. The server deduplicates retried publishes. A failed call
+ * A call that fails with a transient error is retried with backoff and jitter until its deadline: 30 s,
+ * or the value of `withDeadline`. The server deduplicates retried publishes. A failed call
  * throws a `BbqError`.
  */
 export class Client implements AsyncDisposable {
   #admin: AdminClient | undefined;
-  /** By queue. Not shared, so that a settlement has the deadline of the client that received its message. */
-  readonly #settlers = new Map<string, Settler>();
 
   private constructor(
     private readonly stub: QueueStub,
@@ -114,18 +113,18 @@ export class Client implements AsyncDisposable {
   /** Like `connect`, but returns immediately and connects on the first call. */
   static connectLazily(profile: Profile | string = findProfile()): Client {
     const connection = new Connection(typeof profile === "string" ? profileFor(profile) : profile);
-    const stub = new QueueStub(connection, { ms: DEADLINE_MS, limits: "stall" });
-    return new Client(stub, new Shared(new Coalescer(stub)));
+    const stub = new QueueStub(connection, DEADLINE_MS);
+    return new Client(stub, { batchers: new Batchers(stub), subscriptions: new Set(), workers: new Set() });
   }
 
   /** Connects now, unless it is connected. Waits up to `waitMs` (default 30 s), then throws UNAVAILABLE. */
   waitUntilConnected(waitMs = DEADLINE_MS): Promise<void> {
-    return withCallerStack(this.stub.connection.connectWithRetries(waitMs));
+    return withCallerStack(this.stub.connection.waitUntilConnected(waitMs));
   }
 
   /** Returns a client that shares this connection and whose calls end after `deadlineMs` at the latest. */
   withDeadline(deadlineMs: number): Client {
-    return new Client(this.stub.withDeadline(deadlineMs), this.shared);
+    return new Client(this.stub.withTimeout(deadlineMs), this.shared);
   }
 
   /** The profile's URL. */
@@ -135,7 +134,7 @@ export class Client implements AsyncDisposable {
 
   /** All calls of AdminService, as generated. Their types are in `bbq-client/proto`. */
   get admin(): AdminClient {
-    this.#admin ??= adminClient(this.stub.connection, this.stub.timeout);
+    this.#admin ??= adminClient(this.stub.connection, this.stub.timeoutMs);
     return this.#admin;
   }
 
@@ -147,16 +146,18 @@ export class Client implements AsyncDisposable {
   async publish(to: Target, message: Publishable): Promise<Published> {
     checkArgumentCount(arguments, 2);
     checkTarget(to);
-    if (this.shared.isClosing) throw closed("client");
-    return await this.shared.coalescer.publish(to, message, this.stub.timeout);
+    this.#checkOpen();
+    return await this.shared.batchers.publish(to, message, this.stub.deadline());
   }
 
   /** Publishes atomically and in order: up to 10,000 messages, within the server's `limits.request_bytes`. */
   async publishAll(to: Target, messages: Publishable[]): Promise<Published[]> {
     checkArgumentCount(arguments, 2);
     const wires = wireMessages(to, messages);
+    this.#checkOpen();
     const span = tracing.send(to, wires, true);
-    return span.endWith(this.#write([], () => span.run(() => this.stub.publish(to, wires))));
+    const stored = span.run(() => this.stub.publish(to, wires, "atomic"));
+    return (await span.endWith(withCallerStack(stored))).map(published);
   }
 
   /** Publishes one message to a topic. The result's `routed` lists the queues that got it; maybe none. */
@@ -173,7 +174,7 @@ export class Client implements AsyncDisposable {
 
   /** Creates a publisher that batches automatically. */
   publisher(to: Target, options?: PublisherOptions): Publisher {
-    return new Publisher(this.stub, this.shared.publishers, to, options);
+    return new Publisher(this.stub, to, options);
   }
 
   /**
@@ -184,29 +185,49 @@ export class Client implements AsyncDisposable {
    * is retried after the queue's backoff; see also `Permanent`, `RetryAfter` and `Snooze`. `job.signal`
    * aborts when the lease is lost or the grace period ends; the handler's outcome then settles nothing.
    */
-  work(queue: string, handler: Handler, options: WorkOptions = {}): Promise<void> {
-    const subscribe = (subscribeOptions: SubscribeOptions, prefetcher?: Prefetcher) =>
-      new Subscription(this.#settler(queue), this.shared.subscriptions, subscribeOptions, prefetcher);
-    return withCallerStack(work(subscribe, queue, handler, options));
+  work(queue: string, handler: Handler, options?: WorkOptions): Promise<void>;
+  /**
+   * Works on several queues, each with its own handler: `work({ mails: sendMail, reports: buildReport })`.
+   * They share the `concurrency`. If one subscription fails for good, the worker stops and throws that error.
+   */
+  work(handlers: Record<string, Handler>, options?: WorkOptions): Promise<void>;
+  async work(first: string | Record<string, Handler>, ...rest: unknown[]): Promise<void> {
+    const handlers = typeof first === "string" ? { [first]: rest.shift() as Handler } : first;
+    const [options = {}] = rest as [WorkOptions?];
+    this.#checkOpen();
+    const worker = new Worker(this.stub, handlers, options);
+    this.shared.workers.add(worker);
+    try {
+      await withCallerStack(worker.finished);
+    } finally {
+      this.shared.workers.delete(worker);
+    }
   }
 
   /** Returns the queue's deliveries as an async iterator, for `for await`. */
   subscribe(queue: string, options: SubscribeOptions = {}): Subscription {
-    return new Subscription(this.#settler(queue), this.shared.subscriptions, options);
+    return new Subscription(this.stub, queue, options, this.shared.subscriptions);
   }
 
   /** Long-polls for messages, and may return none. Their leases are not extended automatically. */
   async receive(queue: string, options: ReceiveOptions = {}): Promise<Delivery[]> {
     checkShape("the receive options", options, RECEIVE_OPTIONS);
     const { maxMessages = 1, waitMs = 0, consumerName = defaultConsumerName(), leaseDurationMs } = options;
-    const lease = leaseDurationMs === undefined ? {} : { leaseDuration: duration(leaseDurationMs) };
-    const request = { queue, maxMessages, wait: duration(waitMs), consumerName, ...lease };
+    const request = {
+      queue,
+      maxMessages,
+      wait: duration(waitMs),
+      consumerName,
+      ...wireLease(leaseDurationMs),
+    };
     const span = tracing.receive(queue);
     const receive = async () => {
-      const { connection, timeout } = this.stub;
-      const deadline = new Deadline({ ...timeout, ms: timeout.ms + waitMs });
-      const response = await connection.unary(method.receive, request, { deadline });
-      const settler = this.#settler(queue);
+      const response = await this.stub.connection.unary(
+        method.receive,
+        request,
+        this.stub.deadline() + waitMs,
+      );
+      const settler = directSettler(this.stub, queue);
       const deliveries = response.deliveries.map((delivery) => new Delivery(delivery, settler));
       span.recordDeliveries(deliveries);
       return deliveries;
@@ -217,18 +238,18 @@ export class Client implements AsyncDisposable {
   /** Acks messages by receipt. Returns the receipts that the server rejected. */
   async ack(queue: string, receipts: string[]): Promise<ReceiptFailure[]> {
     checkReceipts(receipts);
+    this.#checkOpen();
     const span = tracing.settleAll("ack", queue, receipts.length);
-    const ack = () => span.run(() => this.stub.ack(queue, receipts));
-    return span.endWith(this.#write([{ queue, receipts }], ack));
+    return span.endWith(withCallerStack(span.run(() => this.stub.ack(queue, receipts))));
   }
 
   /** Nacks messages by receipt. Returns the receipts that the server rejected. */
   async nack(queue: string, receipts: string[], options: Nack = {}): Promise<ReceiptFailure[]> {
     checkReceipts(receipts);
     checkNack(options);
+    this.#checkOpen();
     const span = tracing.settleAll("nack", queue, receipts.length);
-    const nack = () => span.run(() => this.stub.nack(queue, receipts, options));
-    return span.endWith(this.#write([{ queue, receipts }], nack));
+    return span.endWith(withCallerStack(span.run(() => this.stub.nack(queue, receipts, options))));
   }
 
   /** Extends leases from now, by default by the queue's lease duration. Returns the rejected receipts. */
@@ -239,7 +260,8 @@ export class Client implements AsyncDisposable {
   /** Acks and publishes atomically across the queues of one namespace. Returns each publish's results. */
   async transact(transaction: Transaction): Promise<Published[][]> {
     checkTransaction(transaction);
-    return this.#write(transaction.acks ?? [], () => this.stub.transact(transaction));
+    this.#checkOpen();
+    return withCallerStack(this.stub.transact(transaction));
   }
 
   /** Creates the queue, or updates those of the given settings that differ. */
@@ -259,17 +281,13 @@ export class Client implements AsyncDisposable {
 
   /** All topics that the caller may see, ordered by name. */
   async listTopics(): Promise<Topic[]> {
-    const topics: Topic[] = [];
-    let pageToken = "";
-    do {
-      const page = await this.admin.listTopics({ pageToken });
-      for (const { name, bindings } of page.topics) {
-        const plain = bindings.map(({ queue, pattern, attributes }) => ({ queue, pattern, attributes }));
-        topics.push({ name, bindings: plain });
-      }
-      pageToken = page.nextPageToken;
-    } while (pageToken !== "");
-    return topics;
+    const pages = await allPages((pageToken) => this.admin.listTopics({ pageToken }));
+    return pages
+      .flatMap((page) => page.topics)
+      .map(({ name, bindings }) => ({
+        name,
+        bindings: bindings.map(({ queue, pattern, attributes }) => ({ queue, pattern, attributes })),
+      }));
   }
 
   /** Binds a queue to a topic. Without `binding`, the queue gets all of the topic's messages. */
@@ -341,42 +359,31 @@ export class Client implements AsyncDisposable {
   /**
    * Shuts down this client and all clients that share its connection.
    *
-   * Closes subscriptions, waits up to 10 s for the publishes, acks, nacks and transactions that have
-   * started, then cancels all calls. Later calls fail with CANCELLED. Throws, after closing, if a message
-   * pending in a publisher failed.
+   * Stops its workers, with their grace period. Then closes subscriptions, waits up to 10 s for the publishes,
+   * acks, nacks and transactions that have started, and cancels all calls. Later calls fail with CANCELLED.
+   * Throws, after closing, if a message pending in a publisher failed.
    */
   async close(): Promise<void> {
-    const { coalescer, publishers, settlers, subscriptions, writes } = this.shared;
-    this.shared.isClosing = true;
-    const published = Promise.all([...publishers].map((publisher) => publisher.drain()));
-    const flushed = [...settlers].map((settler) => settler.flush());
-    await Promise.all([
-      waitUpTo(Promise.allSettled([published, coalescer.flush(), ...flushed, ...writes]), FLUSH_TIMEOUT_MS),
-      ...[...subscriptions].map((subscription) => subscription.closeAfter(FLUSH_TIMEOUT_MS)),
-    ]);
-    this.stub.connection.close();
-    // Closing the connection has failed all messages that were still pending.
-    const failed = (await published).find((error) => error !== undefined);
-    if (failed !== undefined) throw failed;
+    const { subscriptions, workers } = this.shared;
+    const { connection, writes } = this.stub;
+    // First, because their handlers may still publish.
+    if (workers.size > 0) await Promise.allSettled([...workers].map((worker) => worker.stop()));
+    writes.isClosing = true;
+    const closing = [...subscriptions].map((subscription) => subscription.closeWithin(FLUSH_TIMEOUT_MS));
+    await Promise.all([writes.finished(FLUSH_TIMEOUT_MS), ...closing]);
+    // This fails all writes that are left.
+    connection.close();
+    await writes.finished(Infinity);
+    const { failure } = writes;
+    writes.failure = undefined;
+    if (failure !== undefined) throw failure;
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
     await this.close();
   }
 
-  /** Starts a call that `close` waits for, unless that has begun. Subscriptions wait if it `settles`. */
-  #write<T>(settles: { queue: string; receipts: string[] }[], start: () => Promise<T>): Promise<T> {
-    const call = this.shared.isClosing ? Promise.reject(closed("client")) : start();
-    const forget = () => this.shared.writes.delete(call);
-    this.shared.writes.add(call);
-    for (const { queue, receipts } of settles) void this.#settler(queue).track(call, receipts);
-    call.then(forget, forget);
-    return withCallerStack(call);
-  }
-
-  #settler(queue: string): Settler {
-    const settler = this.#settlers.get(queue) ?? new Settler(this.stub, this.shared.settlers, queue);
-    this.#settlers.set(queue, settler);
-    return settler;
+  #checkOpen(): void {
+    if (this.stub.writes.isClosing) throw closed("client");
   }
 }

@@ -1,285 +1,321 @@
-// The connection, and calls on it with deadlines, retries and backoff.
+// Calls to the server, with deadlines and retries. channels.ts chooses where they go.
 //
-// A failed call is retried until its deadline where that is safe. Its error says whether it had an effect.
+// A failed call is repeated until its deadline if the server asks for that, or after a transport failure.
 //
-// Invariant: a call that is not idempotent is retried only if the server certainly did not process it, or
-// still recognizes the retry by its sequence number or transaction id.
+// Invariant: a call that may have had an effect is repeated only if it is idempotent.
 
 import {
   create,
   type DescMessage,
+  type DescMethod,
   type DescMethodServerStreaming,
   type DescMethodUnary,
+  fromBinary,
   type MessageInitShape,
   type MessageShape,
   toBinary,
 } from "@bufbuild/protobuf";
 import { MethodOptions_IdempotencyLevel as Idempotency } from "@bufbuild/protobuf/wkt";
-import type { Interceptor, Transport } from "@connectrpc/connect";
-import { createGrpcTransport } from "@connectrpc/connect-node";
-import { setMaxListeners } from "node:events";
-import { setTimeout as sleep } from "node:timers/promises";
+import { Metadata, type StatusObject } from "@grpc/grpc-js";
 
 import { parseAddresses } from "./address.js";
+import { type Channel, Channels } from "./channels.js";
 import { Credentials } from "./credentials.js";
-import { Attempts, Deadline, type Progress } from "./deadline.js";
-import {
-  BbqError,
-  closed,
-  closedDuringCall,
-  deadlineExceeded,
-  invalidArgument,
-  deadlineBeforeSend,
-} from "./error.js";
-import { HANDSHAKE_TIMEOUT_MS, type Http2Connection } from "./http2.js";
-import { namespaceHeaders, requestNamespace } from "./namespace.js";
-import { Nodes } from "./nodes.js";
+import { BbqError, closed, deadlineBeforeSend, deadlineExceeded, invalidArgument } from "./error.js";
+import { AdminService } from "./gen/bbq/v1/admin_service_pb.js";
+import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
+import { NAMESPACE_HEADER, requestNamespace } from "./namespace.js";
 import { checkProfile, type Profile } from "./profile.js";
-import { openStream } from "./stream.js";
-import { Backoff, TIMER_MAX_MS } from "./time.js";
+import { statusError } from "./status.js";
+import { after, Backoff, now } from "./time.js";
 import { injectHeaders } from "./tracing.js";
-import { RESPONSE_MAX, UnaryCall } from "./unary.js";
 
-/** How long a call may be retried. */
-export interface CallLimits {
-  /** For all attempts together. */
-  deadline: Deadline;
-  /** How long the server deduplicates retries. Without it, the method's `idempotency_level` decides. */
-  retryWindowMs?: number;
-  /** Lets the caller watch the call, and withdraw it. */
-  attempts?: Attempts | undefined;
+/** The calls that the server deduplicates by their producer's sequence number. */
+const NUMBERED = new Set<DescMethod>([QueueService.method.publish, QueueService.method.transact]);
+/** The server does so for 10 minutes. The margin covers transit. */
+const NUMBERED_WINDOW_MS = 9 * 60_000;
+/** The calls that are idempotent if NOT_FOUND from a repeat counts as success. */
+const DELETES = new Set<DescMethod>(
+  (["deleteQueue", "deleteTopic", "deleteBinding", "deleteSchedule", "revokeToken"] as const).map(
+    (name) => AdminService.method[name],
+  ),
+);
+/** With less time left than this, a deadline counts as passed. */
+const ATTEMPT_TIME_MIN_MS = 20;
+
+/** A request that is ready to be sent, any number of times. */
+interface Encoded<O extends DescMessage> {
+  method: DescMethod & { output: O };
+  namespace: string;
+  bytes: Buffer;
 }
 
-/** `grpc-timeout` has at most eight digits. */
-const GRPC_TIMEOUT_MAX = 99_999_999;
+/** Closes the channel of a client that was dropped without `close`. */
+const dropped = new FinalizationRegistry<Channels>((channels) => channels.close());
 
 /** A client's connection to a server or cluster. It reconnects on demand. */
 export class Connection {
   readonly url: string;
-  /** Used only for the streams of generated clients; see unary.ts and stream.ts. */
-  readonly transport: Transport;
-  readonly #nodes: Nodes;
   readonly #credentials: Credentials;
-  readonly #closing = new AbortController();
-  /** Ends each running `#within`. A listener on `#closing` per call would be much slower. */
-  readonly #waits = new Set<() => void>();
+  readonly #channels: Channels;
+  /** Cancels each running call and wait. A listener on one AbortSignal per call would be much slower. */
+  readonly #running = new Set<() => void>();
+  #hasAnswered = false;
+  #isClosed = false;
 
+  /** Throws PROFILE if the profile is unusable. */
   constructor(profile: Profile) {
-    const addresses = parseAddresses(profile.url);
+    // First, because other errors quote the URL, and this one refuses a URL with a password.
+    parseAddresses(profile.url);
     checkProfile(profile);
     this.url = profile.url;
-    // Every call that pauses before a retry listens to it.
-    setMaxListeners(Infinity, this.#closing.signal);
     this.#credentials = new Credentials({ ...profile });
-    this.#nodes = new Nodes(addresses, this.#credentials);
-    const authorize: Interceptor = (next) => (request) => {
-      const token = this.#credentials.token();
-      if (token !== undefined) request.header.set("authorization", `Bearer ${token}`);
-      return next(request);
-    };
-    this.transport = createGrpcTransport({
-      baseUrl: this.#nodes.authority,
-      sessionManager: this.#nodes,
-      interceptors: [authorize],
-      readMaxBytes: RESPONSE_MAX,
-      // Compression costs small messages more than it saves.
-      acceptCompression: [],
-    });
+    this.#channels = new Channels(profile, this.#credentials);
+    dropped.register(this, this.#channels);
   }
 
-  get isConnected(): boolean {
-    return this.#nodes.current !== undefined;
+  /** Why the client is not connected, if it has tried. */
+  get failure(): BbqError | undefined {
+    return this.#channels.failure;
   }
 
   /** Connects, with retries for up to `waitMs`, because the server may still be starting. */
-  async connectWithRetries(waitMs: number): Promise<void> {
-    const end = performance.now() + waitMs;
-    // The last attempt may run to its end, so that its error is known.
-    const deadline = new Deadline({ ms: waitMs + 2 * HANDSHAKE_TIMEOUT_MS, limits: "stall" });
-    await this.#connect(deadline, (error) => error.transient && performance.now() < end);
-  }
-
-  /** Returns the connection, and waits for one if necessary. Throws the latest failure when it gives up. */
-  async #connect(deadline: Deadline, goOnAfter: (error: BbqError) => boolean): Promise<Http2Connection> {
-    let failure: BbqError | undefined;
-    for (;;) {
-      this.#checkOpen();
-      const { current } = this.#nodes;
-      if (current !== undefined) return current;
-      let stopWaiting = () => {};
-      const connected = new Promise<"connected" | "failed">((resolve) => {
-        stopWaiting = this.#nodes.connect((error) => {
-          failure = error;
-          if (error !== undefined && goOnAfter(error)) return;
-          stopWaiting();
-          resolve(error === undefined ? "connected" : "failed");
-        });
-      });
-      const outcome = await this.#within(connected, deadline);
-      stopWaiting();
-      this.#checkOpen();
-      if (outcome !== "connected") throw failure ?? deadlineBeforeSend(`no connection to ${this.url}`);
-    }
-  }
-
-  /** Waits for `work`, until the deadline has passed or the connection is closed. */
-  #within<T>(work: Promise<T>, deadline: Deadline, progress?: Progress): Promise<T | "timeout"> {
-    return new Promise((resolve, reject) => {
-      const end = () => {
-        stopTimer();
-        this.#waits.delete(end);
-        resolve("timeout");
-      };
-      const stopTimer = deadline.onExpiry(end, progress);
-      this.#waits.add(end);
-      void work.then(resolve, reject).then(end);
-      if (this.#closing.signal.aborted) end();
-    });
-  }
-
-  /** Makes a unary call, with retries until its deadline where they are safe. */
-  async unary<I extends DescMessage, O extends DescMessage>(
-    method: DescMethodUnary<I, O>,
-    request: MessageInitShape<I>,
-    { deadline, retryWindowMs, attempts = new Attempts() }: CallLimits,
-  ): Promise<MessageShape<O>> {
-    const windowMs = retryWindowMs ?? (method.idempotency === Idempotency.IDEMPOTENCY_UNKNOWN ? 0 : Infinity);
-    const backoff = new Backoff();
-    const namespace = requestNamespace(method, request);
-    const isInWindow = (at: number) =>
-      attempts.uncertainSince === undefined || at - attempts.uncertainSince < windowMs;
-    const goOnAfter = (error: BbqError) => (attempts.failure = error).transient;
-    for (;;) {
-      let started = performance.now();
+  async waitUntilConnected(waitMs: number): Promise<void> {
+    const deadline = now() + waitMs;
+    for (const backoff = new Backoff(); ;) {
       try {
-        const connection = await this.#connect(deadline, goOnAfter);
-        started = performance.now();
-        if (attempts.isWithdrawn || !isInWindow(started))
-          throw deadlineBeforeSend(`no connection to ${this.url}`);
-        const call = new UnaryCall(this.#nodes, connection, method, namespace);
-        attempts.started(call);
-        return await this.#attempt(call, request, deadline);
+        // The last attempt runs to its end, so that its error is known.
+        return void (await this.#connect(Infinity));
       } catch (reason) {
-        const error = this.#convertError(reason, method.input, request);
-        attempts.failed(error, started);
-        deadline.credit(attempts);
-        const delay = backoff.delayWithin(deadline.leftMs, error);
-        if (!error.transient || delay === undefined || !isInWindow(performance.now() + delay)) {
-          if (method.idempotency === Idempotency.NO_SIDE_EFFECTS) throw error;
-          throw error.withOutcome(
-            retryWindowMs === undefined ? "changed" : "stored",
-            attempts.uncertainSince !== undefined,
-          );
-        }
-        const options = { signal: this.#closing.signal, ref: deadline.mode === "foreground" };
-        await sleep(delay, undefined, options).catch(() => {});
+        const error = BbqError.from(reason);
+        if (!this.#shouldRepeat(error) || now() >= deadline) throw error;
+        await this.pause(Math.min(backoff.next(error), deadline - now()));
       }
     }
   }
 
-  async #attempt<I extends DescMessage, O extends DescMessage>(
-    call: UnaryCall<I, O>,
+  /** Makes a unary call, and repeats it until `deadline` where that is safe. */
+  async unary<I extends DescMessage, O extends DescMessage>(
+    method: DescMethodUnary<I, O>,
     request: MessageInitShape<I>,
-    deadline: Deadline,
+    deadline: number,
   ): Promise<MessageShape<O>> {
-    const headers = this.#headers(call.namespace);
-    const leftMs = Math.max(Math.ceil(deadline.leftMs), 1);
-    if (deadline.isAbsolute && leftMs <= GRPC_TIMEOUT_MAX) headers["grpc-timeout"] = `${leftMs}m`;
-    injectHeaders(headers);
-    try {
-      const response = await this.#within(call.send(request, headers), deadline, call);
-      if (response === "timeout") throw deadlineExceeded();
-      this.#credentials.accepted();
-      return response;
-    } catch (error) {
-      call.cancel();
-      throw error;
+    const encoded = encode(method, request);
+    const windowMs = repeatWindowMs(method);
+    /** The start of the first attempt that may have had an effect. */
+    let uncertainSince = Infinity;
+    for (const backoff = new Backoff(); ;) {
+      const startedAt = now();
+      try {
+        const until = Math.min(deadline, uncertainSince + windowMs);
+        return await this.#send(this.#channels.ready ?? (await this.#connect(until)), encoded, until);
+      } catch (reason) {
+        const error = BbqError.from(reason);
+        if (error.code === "NOT_FOUND" && DELETES.has(method) && uncertainSince < Infinity)
+          return create(method.output);
+        if (!error.unprocessed) uncertainSince = Math.min(uncertainSince, startedAt);
+        const leftMs = Math.min(deadline, uncertainSince + windowMs) - now() - ATTEMPT_TIME_MIN_MS;
+        if (!this.#shouldRepeat(error) || leftMs <= (error.retryAfterMs ?? 0)) {
+          if (method.idempotency === Idempotency.NO_SIDE_EFFECTS) throw error;
+          const outcome = error.with({ unprocessed: uncertainSince === Infinity });
+          throw outcome.withOutcome(NUMBERED.has(method) ? "stored" : "changed");
+        }
+        // Shortened near the deadline, so that there is time for another attempt.
+        await this.pause(Math.min(backoff.next(error), (leftMs + (error.retryAfterMs ?? 0)) / 2));
+      }
     }
   }
 
-  #headers(namespace: string): Record<string, string> {
-    const headers = namespaceHeaders(namespace);
-    const token = this.#credentials.token();
-    if (token !== undefined) headers["authorization"] = `Bearer ${token}`;
-    return headers;
+  /** Makes one attempt of a call that tests the connection: without an answer by `deadline`, it is left. */
+  async probe<I extends DescMessage, O extends DescMessage>(
+    method: DescMethodUnary<I, O>,
+    request: MessageInitShape<I>,
+    deadline: number,
+    signal: AbortSignal,
+  ): Promise<MessageShape<O>> {
+    const encoded = encode(method, request);
+    const channel = this.#channels.ready ?? (await this.#connect(deadline, signal));
+    try {
+      return await this.#send(channel, encoded, deadline, signal);
+    } catch (reason) {
+      if (BbqError.from(reason).code === "DEADLINE_EXCEEDED") this.#channels.abandon(channel);
+      throw reason;
+    }
   }
 
-  /** Opens a server stream within `deadlineMs`. The stream then runs until `signal` aborts. */
-  async open<I extends DescMessage, O extends DescMessage>(
+  /** Runs a server stream, without retries, until it ends or `signal` aborts. */
+  async *stream<I extends DescMessage, O extends DescMessage>(
     method: DescMethodServerStreaming<I, O>,
     request: MessageInitShape<I>,
-    signal: AbortSignal,
-    deadlineMs: number,
-  ): Promise<AsyncIterable<MessageShape<O>>> {
-    const timeout = new AbortController();
-    const timer = setTimeout(() => timeout.abort(deadlineExceeded()), Math.min(deadlineMs, TIMER_MAX_MS));
-    const combined = AbortSignal.any([signal, this.#closing.signal, timeout.signal]);
+    signal?: AbortSignal,
+  ): AsyncIterable<MessageShape<O>> {
+    const { namespace, bytes } = encode(method, request);
+    const channel = this.#channels.ready ?? (await this.#connect(Infinity, signal));
+    const metadata = this.#metadata(namespace);
+    const call = channel.client.makeServerStreamRequest(
+      path(method),
+      same,
+      decoder(method.output),
+      bytes,
+      metadata,
+    );
+    // Cancelling emits an error, possibly after the loop below has stopped listening.
+    call.on("error", () => {}).on("metadata", (headers) => this.#channels.discover(headers));
+    const forget = this.#onCancel(() => call.cancel(), signal);
     try {
-      await this.#connect(new Deadline({ ms: deadlineMs, limits: "total" }), () => false);
-      const headers = this.#headers(requestNamespace(method, request));
-      const responses = await openStream(this.#nodes, method, request, headers, combined);
-      this.#credentials.accepted();
-      return this.#convertErrors(responses);
-    } catch (reason) {
-      const error = this.#convertError(reason, method.input, request);
-      throw timeout.signal.aborted && !error.unprocessed ? deadlineExceeded(reason) : error;
+      for await (const response of call) {
+        this.#answered();
+        yield response;
+      }
+    } catch (status) {
+      throw this.#failed(channel, status as StatusObject, Infinity, signal);
     } finally {
-      clearTimeout(timer);
+      forget();
+      call.cancel();
     }
+  }
+
+  /** Waits for `ms`, or until the connection is closed or `signal` aborts. */
+  async pause(ms: number, signal?: AbortSignal): Promise<void> {
+    if (ms > 0) await this.#within(new Promise(() => {}), ms, signal);
   }
 
   /** Cancels all calls and closes. */
   close(): void {
-    this.#closing.abort(closedDuringCall());
-    for (const end of this.#waits) end();
-    this.#nodes.close();
+    this.#isClosed = true;
+    for (const cancel of this.#running) cancel();
+    this.#channels.close();
   }
 
-  /** Runs a stream of a generated client until `signal` aborts or the connection is closed. */
-  async *runStream<T>(
-    start: (signal: AbortSignal) => AsyncIterable<T>,
+  /** Throws if one attempt on each address fails, or at `deadline`. */
+  async #connect(deadline: number, signal?: AbortSignal): Promise<Channel> {
+    if (this.#isClosed) throw closed("client");
+    const channel = await this.#within(this.#channels.connect(), deadline - now(), signal);
+    if (this.#isClosed) throw closed("client");
+    if (signal?.aborted) throw new BbqError("CANCELLED", "the call was cancelled", { unprocessed: true });
+    if (channel === undefined) throw this.failure ?? deadlineBeforeSend(`no connection to ${this.url}`);
+    return channel;
+  }
+
+  #send<O extends DescMessage>(
+    channel: Channel,
+    { method, namespace, bytes }: Encoded<O>,
+    deadline: number,
     signal?: AbortSignal,
-  ): AsyncIterable<T> {
-    await this.connectWithRetries(0);
-    const combined =
-      signal === undefined ? this.#closing.signal : AbortSignal.any([signal, this.#closing.signal]);
-    yield* this.#convertErrors(start(combined));
+  ): Promise<MessageShape<O>> {
+    return new Promise((resolve, reject) => {
+      const options = { deadline: Date.now() + Math.ceil(deadline - now()) };
+      const onEnd = (status: StatusObject | null, response?: MessageShape<O>) => {
+        forget();
+        if (status !== null) return reject(this.#failed(channel, status, deadline, signal));
+        this.#answered();
+        resolve(response!);
+      };
+      const metadata = this.#metadata(namespace);
+      const decode = decoder(method.output);
+      const call = channel.client.makeUnaryRequest(
+        path(method),
+        same,
+        decode,
+        bytes,
+        metadata,
+        options,
+        onEnd,
+      );
+      call.on("metadata", (headers) => this.#channels.discover(headers));
+      const forget = this.#onCancel(() => call.cancel(), signal);
+    });
   }
 
-  async *#convertErrors<T>(responses: AsyncIterable<T>): AsyncIterable<T> {
-    try {
-      yield* responses;
-    } catch (reason) {
-      throw this.#convertError(reason);
-    }
+  #metadata(namespace: string): Metadata {
+    const headers: Record<string, string> = {};
+    const token = this.#credentials.token();
+    if (token !== undefined) headers["authorization"] = `Bearer ${token}`;
+    if (namespace !== "") headers[NAMESPACE_HEADER] = namespace;
+    injectHeaders(headers);
+    return Metadata.fromHttp2Headers(headers);
   }
 
-  /** Converts a failure for the caller. With the request, it also detects one that cannot be encoded. */
-  #convertError<I extends DescMessage>(reason: unknown, input?: I, request?: MessageInitShape<I>): BbqError {
-    const error = this.#credentials.review(BbqError.from(reason));
-    if (error.code === "UNAUTHENTICATED" && error.awaitsCredential && this.#credentials.isBoundToConnection)
-      this.#nodes.current?.retire();
-    if (this.#closing.signal.aborted)
-      return error.unprocessed ? closed("client", reason) : closedDuringCall(reason);
-    // Connect reports an encoding error like a broken connection, so encode again to tell them apart.
-    const mayBeEncoding = error.code === "UNAVAILABLE" || error.code === "INTERNAL";
-    return (
-      (mayBeEncoding && input !== undefined && request !== undefined && encodingError(input, request)) ||
-      error
-    );
+  #answered(): void {
+    this.#hasAnswered = true;
+    this.#credentials.accepted();
   }
 
-  #checkOpen(): void {
-    if (this.#closing.signal.aborted) throw closed("client");
+  /** Converts the status of a failed attempt, and leaves the channel if another may do better. */
+  #failed(channel: Channel, status: StatusObject, deadline: number, signal?: AbortSignal): BbqError {
+    if (this.#isClosed) return new BbqError("CANCELLED", "the client was closed during the call");
+    if (signal?.aborted) return new BbqError("CANCELLED", "the call was cancelled");
+    const error = this.#credentials.review(statusError(status, channel.address.url));
+    if (error.transport !== undefined && deadline - now() < ATTEMPT_TIME_MIN_MS)
+      return deadlineExceeded(status);
+    if (status.metadata !== undefined) this.#channels.discover(status.metadata);
+    if (error.awaitsCredential && this.#credentials.isBoundToConnection) this.#channels.abandon(channel);
+    if (error.transport !== undefined || error.reason === "NO_LEADER" || error.reason === "DRAINING")
+      this.#channels.moveOn(channel);
+    return error;
+  }
+
+  /** A certificate that has never worked is not waited for. */
+  #shouldRepeat(error: BbqError): boolean {
+    const isRefusedHandshake = error.transport === "misconfigured" && error.unprocessed;
+    return error.awaitsCredential || (error.transient && (this.#hasAnswered || !isRefusedHandshake));
+  }
+
+  /** Waits for `work`. Returns undefined after `ms`, or when the connection is closed or `signal` aborts. */
+  #within<T>(work: Promise<T>, ms: number, signal?: AbortSignal): Promise<T | undefined> {
+    let cleanUp = () => {};
+    return new Promise<T | undefined>((resolve, reject) => {
+      const stopTimer = after(ms, () => resolve(undefined));
+      const forget = this.#onCancel(() => resolve(undefined), signal);
+      cleanUp = () => {
+        stopTimer();
+        forget();
+      };
+      work.then(resolve, reject);
+    }).finally(() => cleanUp());
+  }
+
+  /** Calls `cancel` when the connection is closed or `signal` aborts, unless the result is called first. */
+  #onCancel(cancel: () => void, signal?: AbortSignal): () => void {
+    if (this.#isClosed || signal?.aborted) cancel();
+    this.#running.add(cancel);
+    signal?.addEventListener("abort", cancel);
+    return () => {
+      this.#running.delete(cancel);
+      signal?.removeEventListener("abort", cancel);
+    };
   }
 }
 
-/** The error from encoding the request, if any. */
-function encodingError<I extends DescMessage>(input: I, request: MessageInitShape<I>): BbqError | undefined {
+/** For how long a call may be repeated after an attempt with an unknown outcome. */
+function repeatWindowMs(method: DescMethod): number {
+  if (NUMBERED.has(method)) return NUMBERED_WINDOW_MS;
+  return method.idempotency !== Idempotency.IDEMPOTENCY_UNKNOWN || DELETES.has(method) ? Infinity : 0;
+}
+
+/** Throws INVALID_ARGUMENT if the request cannot be encoded. */
+function encode<I extends DescMessage, O extends DescMessage>(
+  method: DescMethod & { input: I; output: O },
+  request: MessageInitShape<I>,
+): Encoded<O> {
   try {
-    toBinary(input, create(input, request));
-    return undefined;
+    const { buffer, byteOffset, length } = toBinary<I>(method.input, create<I>(method.input, request));
+    const bytes = Buffer.from(buffer, byteOffset, length);
+    return { method, namespace: requestNamespace(method, request), bytes };
   } catch (error) {
-    return invalidArgument(error);
+    throw invalidArgument(error);
   }
+}
+
+function decoder<O extends DescMessage>(output: O): (bytes: Buffer) => MessageShape<O> {
+  // A copy, because message bodies are views of it, and a Buffer may be part of Node's shared pool.
+  return (bytes) => fromBinary(output, new Uint8Array(bytes));
+}
+
+function same(bytes: Buffer): Buffer {
+  return bytes;
+}
+
+function path({ parent, name }: DescMethod): string {
+  return `/${parent.typeName}/${name}`;
 }

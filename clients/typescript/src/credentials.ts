@@ -10,6 +10,7 @@ import { existsSync, readFileSync } from "node:fs";
 import { createSecureContext, type SecureContext } from "node:tls";
 
 import { BbqError, CLIENT_CERTIFICATE_REFUSED, rootMessage } from "./error.js";
+import { now } from "./time.js";
 
 /** How long a token is cached before its file is read again. */
 const TOKEN_AGE_MAX_MS = 1_000;
@@ -76,26 +77,26 @@ export class Credentials {
     else if (error.code === "UNAUTHENTICATED" && this.#wasAccepted) file = this.#identityFile;
     if (file === undefined || error.awaitsCredential) return error;
     this.#token.expire();
-    if (performance.now() - this.#warnedAt >= WARNING_INTERVAL_MS) {
-      this.#warnedAt = performance.now();
+    if (now() - this.#warnedAt >= WARNING_INTERVAL_MS) {
+      this.#warnedAt = now();
       console.error(`bbq: waiting for ${file} to be renewed: ${error.message}`);
     }
-    return error.with({ permanent: false, awaitsCredential: true });
+    return error.with({ awaitsCredential: true });
   }
 }
 
 /** The result of `read`. The first read may throw; after that a failure keeps the last value. */
 class Cached<T> {
   #value: T;
-  #readAt = performance.now();
+  #readAt = now();
 
   constructor(private readonly read: () => T) {
     this.#value = read();
   }
 
   get(ageMaxMs: number): T {
-    if (performance.now() - this.#readAt < ageMaxMs) return this.#value;
-    this.#readAt = performance.now();
+    if (now() - this.#readAt < ageMaxMs) return this.#value;
+    this.#readAt = now();
     try {
       this.#value = this.read();
     } catch {

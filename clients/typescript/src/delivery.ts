@@ -4,23 +4,39 @@
 
 import { timestampDate } from "@bufbuild/protobuf/wkt";
 
-import { type BbqError, ReceiptError, withCallerStack } from "./error.js";
-import { stackTrace } from "./failure.js";
+import { type BbqError, deadlineExceeded, ReceiptError, withCallerStack } from "./error.js";
 import type { Delivery as WireDelivery } from "./gen/bbq/v1/message_pb.js";
 import { parseJson } from "./json.js";
-import { clampLease, type Leases } from "./leases.js";
 import { type Publishable, type Published, type Target, wireMessages } from "./message.js";
-import type { Settler } from "./settler.js";
 import { checkNack, type Nack, type QueueStub } from "./stub.js";
+import { waitUpTo } from "./time.js";
 import { settle, type Span } from "./tracing.js";
 import { checkArgumentCount } from "./validation.js";
-import { Watched } from "./watched.js";
 
 const UTF8 = new TextDecoder();
 
-/** Where a delivery's settlement goes: to the server, or to a test's record. */
-export interface Settlements extends Pick<Settler, "queue" | "settle" | "track"> {
-  readonly stub: Pick<QueueStub, "extend" | "transact">;
+/** Where a delivery's settlement goes: into a session's heartbeat, a call of its own, or a test's record. */
+export interface Settler {
+  readonly queue: string;
+  readonly stub: Pick<QueueStub, "extend" | "transact" | "timeoutMs">;
+  /** Acks, or nacks if there is a `nack`. Rejects with a `ReceiptError` if the receipt is stale. */
+  settle(receipt: string, nack: Nack | undefined, span: Span): Promise<void>;
+  /** Stops renewing the delivery's lease. */
+  release(delivery: Delivery): void;
+}
+
+/** Settles each delivery with an Ack or Nack call. */
+export function directSettler(stub: QueueStub, queue: string): Settler {
+  return {
+    queue,
+    stub,
+    async settle(receipt, nack, span) {
+      const call = () => (nack ? stub.nack(queue, [receipt], nack) : stub.ack(queue, [receipt]));
+      const [failure] = await span.run(call);
+      if (failure !== undefined) throw new ReceiptError(failure);
+    },
+    release() {},
+  };
 }
 
 /**
@@ -49,22 +65,18 @@ export class Delivery {
   readonly publishedAt: Date | undefined;
   /** When the lease was due to expire at delivery, by the server's clock. */
   readonly leaseExpiresAt: Date | undefined;
+  /** The latest settlement, even if it has failed. */
   #settlement: Promise<void> | undefined;
-  #failedSettlement: Watched<void> | undefined;
+  #isSettled = false;
   #aborter: AbortController | undefined;
   #cancelled: BbqError | undefined;
-  /** @internal When a subscription buffered it, by `performance.now()`. */
-  receivedAt = 0;
-  /** @internal Whether a subscription has yielded it. */
-  isStarted = false;
   /** @internal Called when `signal` aborts. */
   onCancel: ((reason: BbqError) => void) | undefined;
 
   /** @internal */
   constructor(
     wire: WireDelivery,
-    private readonly settler: Settlements,
-    private readonly leases?: Leases<Delivery>,
+    private readonly settler: Settler,
   ) {
     this.body = wire.message?.body ?? new Uint8Array();
     this.attributes = wire.message?.attributes ?? {};
@@ -112,27 +124,29 @@ export class Delivery {
 
   /**
    * Removes the message from the queue. Rejects with a `ReceiptError` if the message was redelivered or
-   * dead-lettered. If the promise is not awaited, the ack is still sent, and a failure is logged.
+   * dead-lettered. If the promise is not awaited, the ack is still sent, and a failure is ignored.
    *
    * Only the first settlement counts: a later one has the same outcome. After a failure other than a
-   * rejected receipt, the delivery can be settled again.
+   * rejected receipt, the delivery can be settled again. A subscription keeps sending an ack or nack whose
+   * deadline has passed.
    */
   ack(): Promise<void> {
-    return this.#settle("ack", (span) => withCallerStack(this.settler.settle(this.receipt, undefined, span)));
+    return this.#settle("ack", (span) =>
+      this.#withDeadline(this.settler.settle(this.receipt, undefined, span)),
+    );
   }
 
   /** Requeues the message after `delayMs`, by default the queue's backoff. See `ack`. */
   nack(options: Nack = {}): Promise<void> {
     checkNack(options);
-    return this.#settle("nack", (span) => withCallerStack(this.settler.settle(this.receipt, options, span)));
+    return this.#settle("nack", (span) =>
+      this.#withDeadline(this.settler.settle(this.receipt, options, span)),
+    );
   }
 
-  /** @internal Acks or nacks for a worker, which needs no stack and reports failures itself. */
+  /** @internal Acks or nacks for a worker, which waits without a deadline and needs no stack. */
   settleForWorker(nack: Nack | undefined): Promise<void> {
-    if (this.receipt === "") return Promise.resolve();
-    if (this.#settlement !== undefined) return this.#settlement;
-    const span = settle(nack ? "nack" : "ack", this);
-    return (this.#settlement = this.#follow(span.endWith(this.settler.settle(this.receipt, nack, span))));
+    return this.#settle(nack ? "nack" : "ack", (span) => this.settler.settle(this.receipt, nack, span));
   }
 
   /** Requeues the message after `delayMs`, without counting the attempt. See `ack`. */
@@ -163,7 +177,9 @@ export class Delivery {
     checkArgumentCount(arguments, 3);
     let results: Published[] = [];
     const settled = this.#ackAndPublish({ topic, routingKey }, messages, (all) => (results = all));
-    return settled instanceof Watched ? settled.map(() => results) : settled.then(() => results);
+    const published = settled.then(() => results);
+    published.catch(() => {});
+    return published;
   }
 
   #ackAndPublish(
@@ -176,9 +192,9 @@ export class Delivery {
     wireMessages(to, batch);
     const publishes = [{ to, messages: batch }];
     const acks = this.receipt === "" ? [] : [{ queue: this.queue, receipts: [this.receipt] }];
-    const commit = () => {
-      const committed = this.settler.stub.transact({ acks, publishes });
-      return withCallerStack(this.track(committed.then(([results = []]) => void onResults(results))));
+    const commit = async () => {
+      const [results = []] = await withCallerStack(this.settler.stub.transact({ acks, publishes }));
+      onResults(results);
     };
     return this.receipt === "" ? commit() : this.#settle("ack", commit);
   }
@@ -186,29 +202,20 @@ export class Delivery {
   /** Extends the lease to `leaseDurationMs` from now: 1 s to 12 h. Throws `ReceiptError` if it is lost. */
   async extend(leaseDurationMs: number): Promise<void> {
     if (this.receipt === "") return;
-    const sentAt = performance.now();
-    const extended = this.settler.stub.extend(this.queue, [this.receipt], leaseDurationMs);
-    await withCallerStack(
-      extended.then(([failure]) => {
-        if (failure !== undefined) throw new ReceiptError(failure);
-      }),
+    const [failure] = await withCallerStack(
+      this.settler.stub.extend(this.queue, [this.receipt], leaseDurationMs),
     );
-    this.leases?.renew(this.receipt, sentAt, clampLease(leaseDurationMs));
+    if (failure !== undefined) throw new ReceiptError(failure);
   }
 
   /** Whether an ack or nack is pending or complete. */
   get settled(): boolean {
-    return this.#settlement !== undefined;
+    return this.#isSettled;
   }
 
-  /** @internal The pending or completed settlement, if any. */
+  /** @internal The latest settlement, even if it has failed. */
   get settlement(): Promise<void> | undefined {
     return this.#settlement;
-  }
-
-  /** @internal A failed settlement that nobody has awaited or replaced. */
-  get unseenFailure(): Promise<void> | undefined {
-    return this.settled || this.#failedSettlement?.isWatched ? undefined : this.#failedSettlement;
   }
 
   /** @internal The reason with which `signal` aborted, if it did. */
@@ -224,50 +231,28 @@ export class Delivery {
     this.#aborter?.abort(reason);
   }
 
-  /** @internal Aborts `signal`, unless a settlement ends the lease itself and reports its own failure. */
-  lose(reason: BbqError): void {
-    if (!this.settled) this.cancel(reason);
-  }
-
-  /** @internal Makes closing keep the lease until `settled` ends. */
-  track(settled: Promise<void>): Promise<void> {
-    return this.settler.track(settled, [this.receipt]);
-  }
-
-  /** @internal Stops extending the lease. */
-  abandon(): void {
-    this.leases?.held.delete(this.receipt);
-  }
-
   #settle(operation: "ack" | "nack", begin: (span: Span) => Promise<void>): Promise<void> {
     if (this.receipt === "") return Promise.resolve();
-    if (this.#settlement !== undefined) return this.#settlement;
+    if (this.#isSettled) return this.#settlement!;
     const span = settle(operation, this);
-    const outcome = this.#follow(span.endWith(begin(span)));
-    const settlement = Watched.of(outcome);
-    outcome.catch((error: unknown) => {
-      this.#failedSettlement = settlement;
-      if (!settlement.isWatched) logFailure(error, this);
-    });
-    return (this.#settlement = settlement);
-  }
-
-  /** The lease is extended until the settlement succeeds or the receipt turns out to be stale. */
-  #follow(outcome: Promise<void>): Promise<void> {
-    outcome.then(
-      () => this.abandon(),
+    this.#isSettled = true;
+    this.#settlement = span.endWith(begin(span));
+    // This also handles the rejection for a caller that does not await it.
+    this.#settlement.then(
+      () => this.settler.release(this),
       (error: BbqError) => {
-        if (error instanceof ReceiptError || error.reason === "STALE_RECEIPT") this.abandon();
-        else this.#settlement = undefined;
+        if (error instanceof ReceiptError || error.reason === "STALE_RECEIPT") this.settler.release(this);
+        else this.#isSettled = false;
       },
     );
-    return outcome;
+    return this.#settlement;
   }
-}
 
-/** Writes the failure to standard error, with its stack trace. */
-export function logFailure(error: unknown, { queue, sequence, attempt, cancelled }: Delivery): void {
-  let text = stackTrace(error);
-  if (cancelled && error === cancelled) text += "; a handler that ignores `job.signal` keeps running";
-  console.error(`bbq: message ${sequence} of ${queue}, attempt ${attempt}: ${text}`);
+  #withDeadline(settled: Promise<void>): Promise<void> {
+    // The margin lets a call that has the same deadline report its own, more precise error.
+    const ended = waitUpTo(settled, this.settler.stub.timeoutMs + 50);
+    return withCallerStack(
+      ended.then((isInTime) => (isInTime ? settled : Promise.reject(deadlineExceeded()))),
+    );
+  }
 }

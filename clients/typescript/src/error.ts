@@ -1,11 +1,6 @@
 // Errors: one class, `BbqError`, with a code.
 //
-// This module converts gRPC statuses, connection failures and rejected receipts into it. Every error says
-// whether the call may have had an effect.
-
-import { Code, ConnectError } from "@connectrpc/connect";
-
-import { ErrorInfoSchema, RetryInfoSchema } from "./gen/google/rpc/error_details_pb.js";
+// Every error says whether the call may have had an effect. status.ts converts gRPC's errors.
 
 /** The gRPC status codes, plus `PROFILE` for an unusable profile and `RECEIPT` for a rejected receipt. */
 export type ErrorCode =
@@ -28,47 +23,18 @@ export type ErrorCode =
   | "PROFILE"
   | "RECEIPT";
 
-/** Connect spells its codes in PascalCase, and `Canceled` with one L. */
-function codeName(code: Code): ErrorCode {
-  const name = Code[code].replace(/\B(?=[A-Z])/g, "_").toUpperCase();
-  return code === Code.Canceled ? "CANCELLED" : (name as ErrorCode);
-}
-
-/** The codes that imply that the server did not process the call. */
-const UNPROCESSED_CODES = new Set<ErrorCode>([
-  "INVALID_ARGUMENT",
-  "NOT_FOUND",
-  "ALREADY_EXISTS",
-  "PERMISSION_DENIED",
-  "RESOURCE_EXHAUSTED",
-  "FAILED_PRECONDITION",
-  "ABORTED",
-  "OUT_OF_RANGE",
-  "UNIMPLEMENTED",
-  "UNAUTHENTICATED",
-]);
-
-/** Error reasons that a single message of a batch, or the batch's size, can cause. */
-const PER_MESSAGE_REASONS = new Set([
-  "PRIORITY_NOT_SUPPORTED",
-  "ORDERING_KEY_NOT_SUPPORTED",
-  "FAIRNESS_KEY_NOT_SUPPORTED",
-  "DEDUPLICATION_DISABLED",
-  "LIMIT_EXCEEDED",
-  "REQUEST_TOO_LARGE",
-  "TOO_MANY_DELAYED_MESSAGES",
-  "TOO_MANY_DEDUPLICATION_IDS",
-]);
-
-/** Error reasons that say that the messages did not all fit. Fewer or smaller ones may. */
-const NO_ROOM_REASONS = new Set(["QUEUE_FULL", "QUOTA_EXCEEDED", "DISK_LOW"]);
+/**
+ * A failure that is not an answer of BBQ. `down` passes by itself: a lost connection, or a proxy's 502.
+ * `misconfigured` probably needs a person: an untrusted certificate, a 404, or a server that is not gRPC.
+ */
+export type TransportFailure = "down" | "misconfigured";
 
 /** The optional fields of a `BbqError`. */
 export interface ErrorDetails {
   reason?: string | undefined;
   retryAfterMs?: number | undefined;
   unprocessed?: boolean | undefined;
-  permanent?: boolean | undefined;
+  transport?: TransportFailure | undefined;
   awaitsCredential?: boolean | undefined;
   cause?: unknown;
 }
@@ -83,8 +49,8 @@ export class BbqError extends Error {
   readonly retryAfterMs: number | undefined;
   /** True if the call certainly had no effect; false if it may have had one. */
   readonly unprocessed: boolean;
-  /** @internal Whether a retry would fail in the same way, regardless of the code. */
-  readonly permanent: boolean;
+  /** @internal Set if the failure is not an answer of BBQ. */
+  readonly transport: TransportFailure | undefined;
   /** @internal Whether the server refused a credential whose file may yet be renewed. */
   readonly awaitsCredential: boolean;
 
@@ -94,7 +60,7 @@ export class BbqError extends Error {
     this.reason = details.reason;
     this.retryAfterMs = details.retryAfterMs;
     this.unprocessed = details.unprocessed ?? false;
-    this.permanent = details.permanent ?? false;
+    this.transport = details.transport;
     this.awaitsCredential = details.awaitsCredential ?? false;
   }
 
@@ -103,44 +69,21 @@ export class BbqError extends Error {
     return ["UNAVAILABLE", "DEADLINE_EXCEEDED", "ABORTED", "RESOURCE_EXHAUSTED"].includes(this.code);
   }
 
-  /** @internal Whether the client should retry automatically. */
+  /** @internal Whether the client repeats the call, provided that this is safe. */
   get transient(): boolean {
-    if (this.awaitsCredential) return true;
-    return !this.permanent && (this.code === "UNAVAILABLE" || this.retryAfterMs !== undefined);
+    return this.transport !== undefined || this.retryAfterMs !== undefined || this.awaitsCredential;
   }
 
-  /** @internal Whether some messages of the batch may have caused this, so that bisecting it can help. */
-  get mayBePerMessage(): boolean {
-    if (this.code === "INVALID_ARGUMENT") return this.reason !== "NAMESPACE_MISMATCH";
-    return PER_MESSAGE_REASONS.has(this.reason ?? "");
-  }
-
-  /** @internal Whether a part of the batch might have fit. */
-  get isNoRoom(): boolean {
-    return NO_ROOM_REASONS.has(this.reason ?? "");
-  }
-
-  /**
-   * @internal The call's final error, whose message says whether the call had an effect. `uncertain` is
-   * true if any attempt may have been processed.
-   */
-  withOutcome(done: "stored" | "changed", uncertain: boolean): BbqError {
-    // The server replays the outcome of a processed attempt, so a rejection covers all attempts. The
-    // exceptions are an error that arises before the check for duplicates, and an exhausted limit: an earlier
-    // attempt may arrive late, and find room.
-    const coversAllAttempts =
-      !this.transient &&
-      !["UNAUTHENTICATED", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED"].includes(this.code) &&
-      UNPROCESSED_CODES.has(this.code);
-    const unprocessed = this.unprocessed && (coversAllAttempts || !uncertain);
-    const effect = unprocessed ? `nothing was ${done}` : `it is not known whether anything was ${done}`;
-    return this.with({ unprocessed }, `${this.message}; ${effect}`);
+  /** @internal The call's final error, whose message says whether the call had an effect. */
+  withOutcome(done: "stored" | "changed"): BbqError {
+    const effect = this.unprocessed ? `nothing was ${done}` : `it is not known whether anything was ${done}`;
+    return this.with({}, `${this.message}; ${effect}`);
   }
 
   /** @internal A copy with other details. */
   with(changes: ErrorDetails, message = this.message): BbqError {
-    const { reason, retryAfterMs, unprocessed, permanent, awaitsCredential, cause } = this;
-    const details = { reason, retryAfterMs, unprocessed, permanent, awaitsCredential, cause };
+    const { reason, retryAfterMs, unprocessed, transport, awaitsCredential, cause } = this;
+    const details = { reason, retryAfterMs, unprocessed, transport, awaitsCredential, cause };
     return new BbqError(this.code, message, { ...details, ...changes });
   }
 
@@ -149,36 +92,9 @@ export class BbqError extends Error {
     return this.with({});
   }
 
-  /** Converts any thrown value, such as an error of the generated clients. */
+  /** Converts any thrown value. */
   static from(error: unknown): BbqError {
-    if (error instanceof BbqError) return error;
-    if (!(error instanceof ConnectError))
-      return new BbqError("INTERNAL", rootMessage(error), { cause: error });
-    const code = codeName(error.code);
-    const message = error.rawMessage || code;
-    if (error.metadata.has("grpc-status")) {
-      const reason = error.findDetails(ErrorInfoSchema)[0]?.reason;
-      const delay = error.findDetails(RetryInfoSchema)[0]?.retryDelay;
-      const unprocessed = UNPROCESSED_CODES.has(code) || ["DRAINING", "NO_LEADER"].includes(reason ?? "");
-      const retryAfterMs = delay && Number(delay.seconds) * 1000 + delay.nanos / 1e6;
-      return new BbqError(code, message, { reason, retryAfterMs, unprocessed, cause: error });
-    }
-    // Without a gRPC status, the error originated on the client's side.
-    if (error.code === Code.DeadlineExceeded) return deadlineExceeded(error);
-    if (message.includes("REFUSED_STREAM")) {
-      return new BbqError("UNAVAILABLE", "the server refused the stream", {
-        unprocessed: true,
-        cause: error,
-      });
-    }
-    // Node.js reports the streams of a broken connection as cancelled. Only the message tells them apart.
-    const reset = error.code === Code.Canceled && message.startsWith("http/2 stream closed");
-    const broken = error.code !== Code.Canceled && error.cause !== undefined;
-    if (reset || broken || message.includes("missing status")) {
-      const detail = rootMessage(error.cause ?? message);
-      return new BbqError("UNAVAILABLE", `the connection was lost: ${detail}`, { cause: error });
-    }
-    return new BbqError(code, message, { cause: error });
+    return error instanceof BbqError ? error : new BbqError("INTERNAL", rootMessage(error), { cause: error });
   }
 }
 
@@ -217,11 +133,7 @@ export class ReceiptError extends BbqError {
 
   constructor({ receipt, reason }: ReceiptFailure) {
     const detail = RECEIPT_FAILURES[reason] ?? "unknown reason";
-    super("RECEIPT", `receipt ${receipt} was rejected: ${detail}`, {
-      reason,
-      unprocessed: true,
-      permanent: true,
-    });
+    super("RECEIPT", `receipt ${receipt} was rejected: ${detail}`, { reason, unprocessed: true });
     this.receipt = receipt;
   }
 
@@ -246,56 +158,28 @@ export function withStackOf(caller: Error, error: BbqError): BbqError {
   return copy;
 }
 
-/** The consumer has lost the lease of a message: for the server's `reason`, or else by the local clock. */
-export function leaseLost(reason?: ReceiptFailureReason): BbqError {
-  const detail = reason === undefined ? "it could not be extended in time" : RECEIPT_FAILURES[reason];
-  return new BbqError("ABORTED", `the lease was lost: ${detail}`, { reason, permanent: true });
+/** The server has ended the lease of a message that the consumer still holds. */
+export function leaseLost(reason: ReceiptFailureReason): BbqError {
+  return new BbqError("ABORTED", `the lease was lost: ${RECEIPT_FAILURES[reason]}`, { reason });
 }
-
-/** The cause of a failed connection attempt. */
-export type ConnectFailure = "network" | "server certificate" | "client certificate";
 
 /** The `reason` of an error if the server refused the client's certificate in the TLS handshake. */
 export const CLIENT_CERTIFICATE_REFUSED = "CLIENT_CERTIFICATE_REFUSED";
 
-/** A connection attempt failed. The message includes a remedy where one is known. */
-export function connectError(url: string, cause: unknown, failure: ConnectFailure): BbqError {
-  const detail = rootMessage(cause);
-  let hint = "";
-  if (/ECONNREFUSED|ENOENT/.test(detail)) hint = "; is the server running? start it with `bbq serve`";
-  if (detail.startsWith("no response")) hint = "; is the server running there?";
-  if (failure === "server certificate")
-    hint = "; it is for another host, or its CA is not trusted: check BBQ_CA_FILE or the profile's `ca`";
-  if (failure === "client certificate") hint = "; the server needs a valid `client_certificate`";
-  return new BbqError("UNAVAILABLE", `cannot reach ${url}: ${detail}${hint}`, {
-    reason: failure === "client certificate" ? CLIENT_CERTIFICATE_REFUSED : undefined,
-    unprocessed: true,
-    permanent: failure !== "network",
-    cause,
-  });
+/** An argument is invalid or cannot be encoded, such as a priority of 1.5. Nothing was sent. */
+export function invalidArgument(cause: unknown): BbqError {
+  const message = `invalid argument: ${rootMessage(cause)}`;
+  return new BbqError("INVALID_ARGUMENT", message, { unprocessed: true, cause });
+}
+
+/** The client or publisher was closed before the call. Nothing was sent. */
+export function closed(what: "client" | "publisher"): BbqError {
+  return new BbqError("CANCELLED", `the ${what} was closed`, { unprocessed: true });
 }
 
 /** The deadline passed before anything was sent. */
 export function deadlineBeforeSend(what: string): BbqError {
   return new BbqError("DEADLINE_EXCEEDED", `${what} before the deadline`, { unprocessed: true });
-}
-
-/** An argument is invalid or cannot be encoded, such as a priority of 1.5. Nothing was sent. */
-export function invalidArgument(cause: unknown): BbqError {
-  return new BbqError("INVALID_ARGUMENT", `invalid argument: ${rootMessage(cause)}`, {
-    unprocessed: true,
-    permanent: true,
-    cause,
-  });
-}
-
-/** The client or publisher was closed before the call. Nothing was sent. */
-export function closed(what: "client" | "publisher", cause?: unknown): BbqError {
-  return new BbqError("CANCELLED", `the ${what} was closed`, { unprocessed: true, permanent: true, cause });
-}
-
-export function closedDuringCall(cause?: unknown): BbqError {
-  return new BbqError("CANCELLED", "the client was closed during the call", { permanent: true, cause });
 }
 
 export function deadlineExceeded(cause?: unknown): BbqError {

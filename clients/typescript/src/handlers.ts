@@ -15,7 +15,6 @@ import type { Delivery } from "./delivery.js";
 import { invalidArgument } from "./error.js";
 import { isError } from "./failure.js";
 import { isThenable } from "./validation.js";
-import { Watched } from "./watched.js";
 
 /** Processes a message. It is acked on return and nacked on a throw, unless it is settled or cancelled. */
 export type Handler = (job: Delivery) => unknown;
@@ -48,33 +47,22 @@ function wrap(inner: Run, middleware: Middleware): Run {
   if (typeof middleware !== "function" || middleware.length > 2 || types.isGeneratorFunction(middleware))
     throw invalidArgument("a middleware must be a function like async (job, next) => { await next(); }");
   return async (job) => {
-    const calls: { result: Watched<void>; isRunning: boolean }[] = [];
+    const running = new Set<Promise<void>>();
     const next = () => {
-      const result = Watched.of(inner(job).finally(() => (call.isRunning = false)));
-      const call = { result, isRunning: true };
-      calls.push(call);
-      return result;
+      const call: Promise<void> = inner(job).finally(() => running.delete(call));
+      running.add(call);
+      return call;
     };
     await runToEnd(() => middleware(job, next), job);
-    // A middleware that has not seen the handler's end cannot have overruled it.
-    const unseen = calls.filter(({ result, isRunning }) => isRunning || !result.isWatched);
-    await Promise.all(unseen.map(({ result }) => result));
+    // A middleware that has not waited for the handler's end cannot have overruled it.
+    await Promise.all(running);
   };
 }
 
 async function runToEnd(handler: Handler, job: Delivery): Promise<void> {
-  // A settlement that the handler started without awaiting is part of its work.
-  const earlier = job.settlement;
   const result = await handler(job);
   if (isError(result)) throw result;
-  // Read the settlement first, because a delivery forgets one that fails in the meantime.
-  const { settlement } = job;
-  if (result !== undefined) {
-    await search({ value: result, inObject: false }, new Set());
-    if (settlement !== earlier) await settlement;
-  }
-  if (job.settlement !== earlier) await job.settlement;
-  if (job.unseenFailure !== undefined) await job.unseenFailure;
+  if (result !== undefined) await search({ value: result, inObject: false }, new Set());
 }
 
 /** Throws INVALID_ARGUMENT if the end of a call to `handler` would not be the end of its work. */

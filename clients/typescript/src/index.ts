@@ -20,6 +20,7 @@ export type { FailureFilter } from "./pages.js";
 export { findProfile, loadProfile, type Profile, PROFILE_PATH, PROFILE_VARIABLE } from "./profile.js";
 export type { Publisher, PublisherOptions } from "./publisher.js";
 export type { ScheduleSettings } from "./schedules.js";
+export type { SubscribeOptions } from "./session.js";
 export type { Nack, Transaction } from "./stub.js";
-export type { SubscribeOptions, Subscription } from "./subscription.js";
+export type { Subscription } from "./subscription.js";
 export type { WorkOptions } from "./worker.js";

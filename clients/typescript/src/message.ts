@@ -14,9 +14,6 @@ import { bodyHint, checkShape, isRecord, type Shape, typeName } from "./validati
 
 /** An upper bound on the bytes that the tags and lengths of a message and its body add to a request. */
 const FRAME_BYTES = 12;
-/** The size at which messages that are batched automatically are split into another call. */
-export const CALL_MESSAGES_MAX = 1_000;
-export const CALL_BYTES_MAX = 1024 * 1024;
 
 /** A message to publish. */
 export interface Message {
@@ -153,13 +150,9 @@ export function wireTarget(to: Target): Pick<PublishRequest, "target" | "routing
   return { target: { case: "topic", value: to.topic }, routingKey: to.routingKey ?? "" };
 }
 
-/** Converts the results of a publish to plain objects. */
-export function published(results: PublishResult[]): Published[] {
-  return results.map(({ sequence, duplicate, routed }) => ({
-    sequence,
-    duplicate,
-    routed: routed.map(({ queue, sequence }) => ({ queue, sequence })),
-  }));
+/** Converts the result of a stored message to a plain object. */
+export function published({ sequence, duplicate, routed }: PublishResult): Published {
+  return { sequence, duplicate, routed: routed.map(({ queue, sequence }) => ({ queue, sequence })) };
 }
 
 /** Checks a message and copies it into a protobuf message. */

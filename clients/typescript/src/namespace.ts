@@ -7,7 +7,7 @@ import type { DescMethod } from "@bufbuild/protobuf";
 
 import { AdminService } from "./gen/bbq/v1/admin_service_pb.js";
 
-const NAMESPACE_HEADER = "bbq-namespace";
+export const NAMESPACE_HEADER = "bbq-namespace";
 
 /** The fields in which requests name a queue, topic or schedule. Nothing has checked their types yet. */
 interface Names {
@@ -29,11 +29,6 @@ export function namespaceOf(name: unknown): string {
 export function requestNamespace(method: DescMethod, request: unknown): string {
   // The name of a token may contain a slash too.
   return method === AdminService.method.createToken ? "" : namespaceOf(firstName(request as Names));
-}
-
-/** The headers that route a call to the cluster of `namespace`. */
-export function namespaceHeaders(namespace: string): Record<string, string> {
-  return namespace === "" ? {} : { [NAMESPACE_HEADER]: namespace };
 }
 
 function firstName(request: Names | undefined): unknown {

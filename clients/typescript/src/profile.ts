@@ -18,6 +18,7 @@ export const PROFILE_PATH = "bbq-data/client.toml";
 /** The environment variable that names a profile file. */
 export const PROFILE_VARIABLE = "BBQ_PROFILE";
 
+const TRANSPORTS = ["auto", "http2", "http3"] as const;
 const TWO_TOKENS = "the profile has both `token` and `token_file`; remove one";
 
 /** How to reach a server. Certificates and keys are inline PEM or file paths. */
@@ -39,6 +40,8 @@ export interface Profile {
   clientKey?: string;
   /** This client speaks only HTTP/2, so `auto` means `http2` and `http3` is an error. */
   transport?: "auto" | "http2" | "http3";
+  /** Whether to dial the other nodes that a cluster names too. Default: false, so only `url` is dialled. */
+  discovery?: boolean;
 }
 
 const KEYS: Record<string, keyof Profile> = {
@@ -49,7 +52,9 @@ const KEYS: Record<string, keyof Profile> = {
   client_certificate: "clientCertificate",
   client_key: "clientKey",
   transport: "transport",
+  discovery: "discovery",
 };
+const FILE_KEYS: (keyof Profile)[] = ["ca", "tokenFile", "clientCertificate", "clientKey"];
 
 /** Reads a profile from a TOML file. Paths in it are relative to the file. Throws PROFILE if invalid. */
 export function loadProfile(path: string): Profile {
@@ -62,12 +67,13 @@ export function loadProfile(path: string): Profile {
       `${(error as Error).message.split("\n")[0]}; \`bbq serve\` writes a profile into its data directory`,
     );
   }
-  const profile: Record<string, string> = {};
+  const profile: Record<string, unknown> = {};
   for (const [key, value] of Object.entries(table)) {
     const name = KEYS[key];
     if (name === undefined) throw invalid(`unknown key \`${key}\``);
-    if (typeof value !== "string") throw invalid(`\`${key}\` must be a string`);
-    const isFile = name !== "url" && name !== "token" && name !== "transport" && !isPem(value);
+    const type = name === "discovery" ? "boolean" : "string";
+    if (typeof value !== type) throw invalid(`\`${key}\` must be a ${type}`);
+    const isFile = typeof value === "string" && FILE_KEYS.includes(name) && !isPem(value);
     profile[name] = isFile ? resolve(dirname(path), value) : value;
   }
   if (profile["url"] === undefined) throw invalid("`url` is missing");
@@ -79,8 +85,9 @@ export function loadProfile(path: string): Profile {
  * Finds the profile of this program. Throws PROFILE if there is none, or if it or a variable is invalid.
  *
  * The base is the file at `path`, else the one in `BBQ_PROFILE`, else nothing if `BBQ_URL` is set, else
- * `./bbq-data/client.toml`. `BBQ_URL`, `BBQ_CA_FILE`, and `BBQ_TOKEN` or `BBQ_TOKEN_FILE` then replace those
- * fields. With a `path`, only `BBQ_TOKEN_FILE` does. An empty variable counts as unset.
+ * `./bbq-data/client.toml`. `BBQ_URL`, `BBQ_CA_FILE`, `BBQ_TRANSPORT`, `BBQ_DISCOVERY`, and `BBQ_TOKEN` or
+ * `BBQ_TOKEN_FILE` then replace those fields. With a `path`, only `BBQ_TOKEN_FILE` does. An empty variable
+ * counts as unset.
  */
 export function findProfile(path?: string): Profile {
   const override = (name: string) => (path === undefined ? variable(name) : undefined);
@@ -109,6 +116,11 @@ export function findProfile(path?: string): Profile {
     delete profile.token;
     profile.tokenFile = resolve(tokenFile);
   }
+  const transport = override("BBQ_TRANSPORT");
+  if (transport !== undefined) profile.transport = oneOf("BBQ_TRANSPORT", transport, TRANSPORTS);
+  const discovery = override("BBQ_DISCOVERY");
+  if (discovery !== undefined)
+    profile.discovery = oneOf("BBQ_DISCOVERY", discovery, ["true", "false"]) === "true";
   return profile;
 }
 
@@ -132,6 +144,11 @@ function variable(name: string): string | undefined {
   return process.env[name]?.trim() || undefined;
 }
 
+function oneOf<T extends string>(name: string, value: string, choices: readonly T[]): T {
+  if (choices.includes(value as T)) return value as T;
+  throw new BbqError("PROFILE", `${name} is \`${value}\`; it must be one of ${choices.join(", ")}`);
+}
+
 /** Adds the name of a variable or key to the error of `use`. */
 function naming<T>(name: string, use: () => T): T {
   try {
@@ -144,8 +161,8 @@ function naming<T>(name: string, use: () => T): T {
 /** Throws PROFILE unless this client can use the profile's settings together. */
 export function checkProfile(profile: Profile): void {
   const invalid = (problem: string) => new BbqError("PROFILE", `the profile for ${profile.url}: ${problem}`);
-  if (profile.transport === "http3")
-    throw invalid('Node.js has no HTTP/3; use transport = "auto" or "http2"');
+  if (oneOf("`transport`", profile.transport ?? "auto", TRANSPORTS) === "http3")
+    throw invalid('Node.js has no HTTP/3; set `transport` or BBQ_TRANSPORT to "auto" or "http2"');
   if ((profile.clientCertificate === undefined) !== (profile.clientKey === undefined))
     throw invalid("it needs both `client_certificate` and `client_key`, or neither");
   if (profile.token !== undefined && profile.tokenFile !== undefined) throw invalid(TWO_TOKENS);

@@ -1,19 +1,18 @@
 // The unary calls of QueueService that change state: publish, ack, nack, extend and transact.
 //
 // Clients, publishers, subscriptions and deliveries all make these calls through a `QueueStub`. It numbers
-// publishes for deduplication and splits long lists of receipts.
+// publishes and transactions for deduplication, and counts the running calls for `Client.close`.
 
 import { randomBytes } from "node:crypto";
 
 import type { Connection } from "./connection.js";
-import { type Attempts, Deadline, type Timeout } from "./deadline.js";
-import { BbqError, type ReceiptFailure, type ReceiptFailureReason, deadlineBeforeSend } from "./error.js";
+import { BbqError, invalidArgument, type ReceiptFailure, type ReceiptFailureReason } from "./error.js";
 import {
   type Message as WireMessage,
   type ReceiptFailure as WireFailure,
   ReceiptFailureReason as Reason,
 } from "./gen/bbq/v1/message_pb.js";
-import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
+import { type PublishResult, QueueService } from "./gen/bbq/v1/queue_service_pb.js";
 import {
   type Publishable,
   type Published,
@@ -22,18 +21,15 @@ import {
   wireMessages,
   wireTarget,
 } from "./message.js";
-import { namespaceOf } from "./namespace.js";
-import { duration } from "./time.js";
+import { requestNamespace } from "./namespace.js";
+import { Condition, duration, now } from "./time.js";
 import * as tracing from "./tracing.js";
 import { checkReceipts, checkShape, type Shape, truncate } from "./validation.js";
 
 const { method } = QueueService;
 
-/**
- * The server deduplicates a publish for 10 minutes and a transaction for an hour. The margin covers transit.
- */
-const PUBLISH_RETRY_WINDOW_MS = 9 * 60_000;
-const TRANSACTION_RETRY_WINDOW_MS = 55 * 60_000;
+/** The number of calls that the server remembers per producer. */
+const UNCONFIRMED_MAX = 10_000;
 /** The server's limit on the receipts of one request. */
 export const RECEIPTS_MAX = 10_000;
 /** The server's limits on a nack's delay and reason. */
@@ -60,8 +56,6 @@ export interface Transaction {
   acks?: { queue: string; receipts: string[] }[];
   /** The messages to publish. */
   publishes?: { to: Target; messages: Publishable[] }[];
-  /** Set it to repeat the same transaction safely within an hour. At most 256 bytes. Default: random. */
-  transactionId?: string;
 }
 
 const NACK: Shape<Nack> = {
@@ -71,15 +65,16 @@ const NACK: Shape<Nack> = {
   unstarted: "a boolean",
   snooze: "a boolean",
 };
-const TRANSACTION: Shape<Transaction> = {
-  acks: "an array",
-  publishes: "an array",
-  transactionId: "a string",
-};
+const TRANSACTION: Shape<Transaction> = { acks: "an array", publishes: "an array" };
 
-/** Throws INVALID_ARGUMENT for an unknown key or a wrong type. */
+/** Throws INVALID_ARGUMENT if the server would. In a heartbeat, an invalid nack would fail all others too. */
 export function checkNack(options: Nack): void {
   checkShape("the nack options", options, NACK);
+  const { deadLetter, unstarted, snooze, delayMs = 0 } = options;
+  if ([deadLetter, unstarted, snooze].filter(Boolean).length > 1)
+    throw invalidArgument("a nack can have only one of `deadLetter`, `unstarted` and `snooze`");
+  if (delayMs > 0 && (deadLetter || unstarted))
+    throw invalidArgument("a nack with `deadLetter` or `unstarted` cannot have a `delayMs`");
 }
 
 /** Throws INVALID_ARGUMENT for an unknown key or a wrong type. Does not check the messages. */
@@ -94,96 +89,125 @@ export function checkTransaction(transaction: Transaction): void {
   }
 }
 
-/** Makes calls with one deadline. The stubs that `withDeadline` derives share the producer ids. */
+/** The publishes and settlements that `Client.close` waits for. */
+export class Writes {
+  /** Set by `Client.close`. The application can then start no more. */
+  isClosing = false;
+  /** An error of a publisher's message that failed while closing. */
+  failure: BbqError | undefined;
+  #running = 0;
+  readonly #changed = new Condition();
+
+  begin(): void {
+    this.#running += 1;
+  }
+
+  end(): void {
+    this.#running -= 1;
+    this.#changed.notify();
+  }
+
+  async track<T>(call: Promise<T>): Promise<T> {
+    this.begin();
+    try {
+      return await call;
+    } finally {
+      this.end();
+    }
+  }
+
+  async finished(timeoutMs: number): Promise<void> {
+    await this.#changed.until(() => this.#running === 0, timeoutMs);
+  }
+}
+
+/** Makes calls with one timeout. The stubs that `withTimeout` derives share everything else. */
 export class QueueStub {
   constructor(
     readonly connection: Connection,
-    readonly timeout: Timeout,
-    private readonly producers = new Producers(),
+    readonly timeoutMs: number,
+    readonly writes = new Writes(),
+    /** By namespace, because each namespace may be served by another cluster. */
+    private readonly producers = new Map<string, Producer>(),
   ) {}
 
-  withDeadline(deadlineMs: number): QueueStub {
-    return new QueueStub(this.connection, { ms: deadlineMs, limits: "total" }, this.producers);
+  withTimeout(timeoutMs: number): QueueStub {
+    return new QueueStub(this.connection, timeoutMs, this.writes, this.producers);
   }
 
   /** The deadline of a call that starts now. */
-  deadline(): Deadline {
-    return new Deadline(this.timeout);
+  deadline(): number {
+    return now() + this.timeoutMs;
   }
 
-  /** Publishes atomically. */
+  /** Returns one result per message. Only `independent` results can hold errors. */
   async publish(
     to: Target,
     messages: WireMessage[],
+    mode: "atomic" | "independent",
     deadline = this.deadline(),
-    attempts?: Attempts,
-  ): Promise<Published[]> {
+  ): Promise<PublishResult[]> {
     if (messages.length === 0) return [];
-    const { target, routingKey } = wireTarget(to);
-    const producer = this.producers.of(namespaceOf(target.value));
-    const sequence = await producer.begin(deadline.leftMs);
-    try {
-      const request = {
-        target,
-        routingKey,
-        messages,
-        producerId: producer.id,
-        requestSequence: BigInt(sequence),
-        firstUnconfirmedSequence: BigInt(producer.firstUnconfirmed),
-      };
-      const limits = { deadline, retryWindowMs: PUBLISH_RETRY_WINDOW_MS, attempts };
-      const { results } = await this.connection.unary(method.publish, request, limits);
-      if (results.length === messages.length) return published(results);
-    } finally {
-      producer.end(sequence);
-    }
+    const request = { ...wireTarget(to), messages, independent: mode === "independent" };
+    const { results } = await this.#numbered(requestNamespace(method.publish, request), (numbers) =>
+      this.connection.unary(method.publish, { ...request, ...numbers }, deadline),
+    );
+    if (results.length === messages.length) return results;
     throw new BbqError("INTERNAL", "the publish response does not have one result per message");
   }
 
   ack(queue: string, receipts: string[]): Promise<ReceiptFailure[]> {
-    return inChunks(receipts, (chunk) =>
-      this.connection.unary(method.ack, { queue, receipts: chunk }, { deadline: this.deadline() }),
-    );
+    const call = (receipts: string[]) =>
+      this.connection.unary(method.ack, { queue, receipts }, this.deadline());
+    return this.writes.track(inChunks(receipts, call));
   }
 
   nack(queue: string, receipts: string[], nack: Nack): Promise<ReceiptFailure[]> {
-    const { deadLetter = false, reason = "", unstarted = false, snooze = false, delayMs = NaN } = nack;
-    const clamped = Math.min(Math.max(delayMs, 0), DELAY_MAX_MS);
-    const delay = Number.isNaN(clamped) ? {} : { delay: duration(clamped) };
-    const cut = truncate(reason, REASON_BYTES_MAX);
-    const request = { queue, deadLetter, reason: cut, unstarted, snooze, ...delay };
-    return inChunks(receipts, (chunk) =>
-      this.connection.unary(method.nack, { ...request, receipts: chunk }, { deadline: this.deadline() }),
-    );
+    const request = { queue, ...wireNack(nack) };
+    const call = (receipts: string[]) =>
+      this.connection.unary(method.nack, { ...request, receipts }, this.deadline());
+    return this.writes.track(inChunks(receipts, call));
   }
 
   extend(queue: string, receipts: string[], leaseDurationMs?: number): Promise<ReceiptFailure[]> {
-    const lease = leaseDurationMs === undefined ? {} : { leaseDuration: duration(leaseDurationMs) };
-    return inChunks(receipts, (chunk) =>
-      this.connection.unary(
-        method.extend,
-        { queue, receipts: chunk, ...lease },
-        { deadline: this.deadline() },
-      ),
+    const request = { queue, ...wireLease(leaseDurationMs) };
+    return inChunks(receipts, (receipts) =>
+      this.connection.unary(method.extend, { ...request, receipts }, this.deadline()),
     );
   }
 
   /** The caller has run `checkTransaction`. */
-  async transact(transaction: Transaction): Promise<Published[][]> {
-    const { acks = [], publishes = [], transactionId } = transaction;
+  async transact({ acks = [], publishes = [] }: Transaction): Promise<Published[][]> {
     const batches = publishes.map(({ to, messages }) => ({ to, messages: wireMessages(to, messages) }));
     const spans = batches.map(({ to, messages }) => tracing.send(to, messages, true));
-    const request = {
-      acks: acks.map(({ queue, receipts }) => ({ queue, receipts: [...receipts] })),
-      publishes: batches.map(({ to, messages }) => ({ ...wireTarget(to), messages })),
-      transactionId: transactionId || randomBytes(16).toString("hex"),
-    };
-    const limits = { deadline: this.deadline(), retryWindowMs: TRANSACTION_RETRY_WINDOW_MS };
-    const call = () => this.connection.unary(method.transact, request, limits);
+    const request = { acks, publishes: batches.map(({ to, messages }) => ({ ...wireTarget(to), messages })) };
+    const call = () =>
+      this.#numbered(requestNamespace(method.transact, request), (numbers) =>
+        this.connection.unary(method.transact, { ...request, ...numbers }, this.deadline()),
+      );
     const response = spans[0]?.run(call) ?? call();
     for (const span of spans) void span.endWith(response);
-    return (await response).publishes.map((publish) => published(publish.results));
+    return (await response).publishes.map(({ results }) => results.map(published));
   }
+
+  #numbered<T>(namespace: string, call: (numbers: ProducerNumbers) => Promise<T>): Promise<T> {
+    let producer = this.producers.get(namespace);
+    if (producer === undefined || producer.isFull) this.producers.set(namespace, (producer = new Producer()));
+    return this.writes.track(producer.number(call));
+  }
+}
+
+/** The fields of a NackRequest that say what happens to its messages. */
+export function wireNack(nack: Nack) {
+  const { deadLetter = false, reason = "", unstarted = false, snooze = false, delayMs = NaN } = nack;
+  const clamped = Math.min(Math.max(delayMs, 0), DELAY_MAX_MS);
+  const delay = Number.isNaN(clamped) ? {} : { delay: duration(clamped) };
+  return { deadLetter, reason: truncate(reason, REASON_BYTES_MAX), unstarted, snooze, ...delay };
+}
+
+/** A request's `lease_duration`. Without it, the queue's applies. */
+export function wireLease(leaseDurationMs: number | undefined) {
+  return leaseDurationMs === undefined ? {} : { leaseDuration: duration(leaseDurationMs) };
 }
 
 /** Converts the server's receipt failures to plain objects. */
@@ -204,89 +228,41 @@ async function inChunks(
   return failed;
 }
 
-/** The number of calls that the server remembers per producer. */
-const UNCONFIRMED_MAX = 10_000;
-/** How long the server remembers an idle producer. */
-const PRODUCER_IDLE_MS = 10 * 60_000;
-
-/** One producer per namespace, so that calls to a lost cluster do not fill the window of another. */
-export class Producers {
-  /** The least recently used first. */
-  readonly #byNamespace = new Map<string, { producer: Producer; usedAt: number }>();
-
-  /** Also drops the producers that the server has forgotten. */
-  of(namespace: string): Producer {
-    const now = performance.now();
-    const producer = this.#byNamespace.get(namespace)?.producer ?? new Producer();
-    this.#byNamespace.delete(namespace);
-    for (const [name, other] of this.#byNamespace) {
-      if (now - other.usedAt < PRODUCER_IDLE_MS) break;
-      if (other.producer.isIdle) this.#byNamespace.delete(name);
-    }
-    this.#byNamespace.set(namespace, { producer, usedAt: now });
-    return producer;
-  }
+interface ProducerNumbers {
+  producerId: string;
+  requestSequence: bigint;
+  firstUnconfirmedSequence: bigint;
 }
 
-/**
- * Numbers the Publish calls to a namespace, so that the server can deduplicate retries.
- *
- * A call keeps its number across attempts. The numbers from the first unconfirmed call to the newest never
- * span more than the server remembers.
- */
-export class Producer {
-  readonly id = randomBytes(16).toString("hex");
-  #last = 0;
+/** Numbers calls, so that the server can deduplicate their retries. */
+class Producer {
+  readonly #id = randomBytes(16).toString("hex");
+  #next = 1;
   /** In ascending order. */
   readonly #unconfirmed = new Set<number>();
-  readonly #waiting = new Set<(sequence: number) => void>();
 
-  /** Only tests pass a smaller limit. */
-  constructor(private readonly unconfirmedMax = UNCONFIRMED_MAX) {}
-
-  get isIdle(): boolean {
-    return this.#unconfirmed.size === 0;
+  /** Whether another call would make the server forget one that is still being retried. */
+  get isFull(): boolean {
+    return this.#next - this.#firstUnconfirmed >= UNCONFIRMED_MAX;
   }
 
-  /** The lowest sequence number that may still be retried. */
-  get firstUnconfirmed(): number {
-    const [first = this.#last + 1] = this.#unconfirmed;
-    return first;
-  }
-
-  /** Assigns the next sequence number, waiting while too many are unconfirmed. Pair it with `end`. */
-  async begin(timeoutMs: number): Promise<number> {
-    if (this.#waiting.size === 0 && !this.#isFull()) return this.#next();
-    return new Promise((resolve, reject) => {
-      const timer = setTimeout(() => {
-        this.#waiting.delete(begin);
-        reject(deadlineBeforeSend(`${this.unconfirmedMax} earlier publishes were not confirmed`));
-      }, timeoutMs);
-      const begin = (call: number) => {
-        clearTimeout(timer);
-        resolve(call);
-      };
-      this.#waiting.add(begin);
-    });
-  }
-
-  /** Records that the call will not be retried. */
-  end(call: number): void {
-    this.#unconfirmed.delete(call);
-    for (const begin of this.#waiting) {
-      if (this.#isFull()) break;
-      this.#waiting.delete(begin);
-      begin(this.#next());
+  /** Gives `call` the next sequence number, for all of its attempts. */
+  async number<T>(call: (numbers: ProducerNumbers) => Promise<T>): Promise<T> {
+    const sequence = this.#next++;
+    this.#unconfirmed.add(sequence);
+    try {
+      return await call({
+        producerId: this.#id,
+        requestSequence: BigInt(sequence),
+        firstUnconfirmedSequence: BigInt(this.#firstUnconfirmed),
+      });
+    } finally {
+      this.#unconfirmed.delete(sequence);
     }
   }
 
-  #isFull(): boolean {
-    return this.#last + 1 - this.firstUnconfirmed >= this.unconfirmedMax;
-  }
-
-  #next(): number {
-    this.#last += 1;
-    this.#unconfirmed.add(this.#last);
-    return this.#last;
+  get #firstUnconfirmed(): number {
+    const [first = this.#next] = this.#unconfirmed;
+    return first;
   }
 }

@@ -1,7 +1,7 @@
 /**
  * Helpers for tests of code that uses BBQ: deliveries that need no server, and a throw-away server.
  *
- * Nothing here reads `BBQ_URL`, `BBQ_PROFILE`, `BBQ_TOKEN`, `BBQ_TOKEN_FILE` or `BBQ_CA_FILE`, so a test
+ * Nothing here reads `BBQ_URL`, `BBQ_PROFILE` or the other variables of a profile, so a test
  * cannot reach a real server by accident.
  */
 
@@ -13,7 +13,7 @@ import { createInterface } from "node:readline";
 import type { Readable, Writable } from "node:stream";
 
 import { Client } from "./client.js";
-import { Delivery, type Settlements } from "./delivery.js";
+import { Delivery, type Settler } from "./delivery.js";
 import { BbqError, rootMessage } from "./error.js";
 import { DeliverySchema } from "./gen/bbq/v1/message_pb.js";
 import { type Handler, type Middleware, withMiddleware } from "./handlers.js";
@@ -22,7 +22,7 @@ import { loadProfile } from "./profile.js";
 import type { Nack, Transaction } from "./stub.js";
 import { waitUpTo } from "./time.js";
 import { checkShape, type Shape } from "./validation.js";
-import { Jobs } from "./worker.js";
+import { runJob } from "./worker.js";
 
 /** How long a server may take to start, and to stop before it is killed. */
 const SERVER_TIMEOUT_MS = 60_000;
@@ -85,10 +85,11 @@ export class TestDelivery extends Delivery {
   }
 }
 
-class Recorder implements Settlements {
+class Recorder implements Settler {
   outcome: Outcome = { kind: "unsettled" };
 
   readonly stub = {
+    timeoutMs: Infinity,
     extend: async () => [],
     transact: async ({ publishes = [] }: Transaction) => {
       const published = publishes.flatMap(({ to, messages }) =>
@@ -112,9 +113,7 @@ class Recorder implements Settlements {
     else this.outcome = { kind: "nacked", reason, ...delay };
   }
 
-  track<T>(settled: Promise<T>): Promise<T> {
-    return settled;
-  }
+  release(): void {}
 }
 
 /**
@@ -127,9 +126,7 @@ export async function runHandler(
   options: { middleware?: Middleware[]; onError?: (error: unknown, job: Delivery) => void } = {},
 ): Promise<Outcome> {
   checkShape("the options of runHandler", options, { middleware: "an array", onError: "a function" });
-  const jobs = new Jobs(withMiddleware(handler, options.middleware), options.onError ?? (() => {}));
-  await jobs.handle(job);
-  await jobs.settled();
+  await runJob(withMiddleware(handler, options.middleware), job, options.onError ?? (() => {}));
   return job.outcome;
 }
 

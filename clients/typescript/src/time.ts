@@ -1,11 +1,30 @@
-// Time: conversion of protobuf durations, waiting with a timeout, and backoff between retries.
+// Time: the clock, protobuf durations, waiting, and backoff between retries. All times are milliseconds.
 //
-// All times are milliseconds.
+// The client imports its clock and timers from Node's modules, so that a test's fake timers do not stop it.
 
 import { create } from "@bufbuild/protobuf";
 import { type Duration, DurationSchema } from "@bufbuild/protobuf/wkt";
+import { performance } from "node:perf_hooks";
+import { clearTimeout, setTimeout } from "node:timers";
 
 import { type BbqError, invalidArgument } from "./error.js";
+
+/** The longest delay that `setTimeout` supports. */
+const TIMER_MAX_MS = 2 ** 31 - 1;
+const BACKOFF_MIN_MS = 100;
+const BACKOFF_MAX_MS = 1_000;
+
+/** The monotonic clock. Deadlines are points on it. */
+export function now(): number {
+  return performance.now();
+}
+
+/** Calls `callback` after `ms`, unless the result is called first. A delay of over 24 days never ends. */
+export function after(ms: number, callback: () => void): () => void {
+  if (ms > TIMER_MAX_MS) return () => {};
+  const timer = setTimeout(callback, Math.max(Math.ceil(ms), 0));
+  return () => clearTimeout(timer);
+}
 
 /** Converts to a protobuf Duration. Throws INVALID_ARGUMENT unless `ms` is a finite number. */
 export function duration(ms: number): Duration {
@@ -21,48 +40,50 @@ export function durationMs(duration: Duration | undefined): number {
 
 /** Waits up to `ms` for the promise to resolve or reject. Returns whether it did. */
 export function waitUpTo(promise: Promise<unknown>, ms: number): Promise<boolean> {
-  // On the hot path of cluster calls. Aborting a timer by a signal would build two errors with stack traces.
   return new Promise((resolve) => {
-    const timer = setTimeout(resolve, Math.max(ms, 0), false);
+    const stopTimer = after(ms, () => resolve(false));
     const settled = () => {
-      clearTimeout(timer);
+      stopTimer();
       resolve(true);
     };
     promise.then(settled, settled);
   });
 }
 
-/** The longest delay that `setTimeout` supports. */
-export const TIMER_MAX_MS = 2 ** 31 - 1;
+/** A condition variable: lets tasks wait until some state has changed. */
+export class Condition {
+  readonly #waiters = new Set<() => void>();
 
-/** The longest time between two attempts to reconnect, by how long the outage has lasted. */
-export function reconnectIntervalMs(outageMs: number): number {
-  return outageMs < 30_000 ? 500 : 2_000;
-}
-
-const INITIAL_MS = 100;
-const MAX_MS = 2_000;
-/** A call is not retried with less time left than this. */
-const ATTEMPT_TIME_MIN_MS = 50;
-
-/**
- * Exponential backoff with full jitter, as docs/protocol.md specifies: the bound doubles from 0.1 s to 2 s.
- */
-export class Backoff {
-  /** `bound` is that of the first delay. */
-  constructor(private bound = INITIAL_MS) {}
-
-  /** The next delay in milliseconds, including the server's `retryAfterMs`. */
-  delay(error: BbqError, jitterMaxMs = MAX_MS): number {
-    const jittered = Math.random() * Math.min(this.bound, jitterMaxMs);
-    this.bound = Math.min(this.bound * 2 || INITIAL_MS, MAX_MS);
-    return (error.retryAfterMs ?? 0) + jittered;
+  notify(): void {
+    for (const check of this.#waiters) check();
   }
 
-  /** Like `delay`, but leaves time for a retry within `leftMs`; undefined if there is too little. */
-  delayWithin(leftMs: number, error: BbqError): number | undefined {
-    const retryAfterMs = error.retryAfterMs ?? 0;
-    const delay = Math.min(this.delay(error), (leftMs + retryAfterMs) / 2);
-    return leftMs - retryAfterMs > ATTEMPT_TIME_MIN_MS ? delay : undefined;
+  /** Waits up to `ms` until `holds`, which is checked now and at each `notify`. Returns whether it does. */
+  async until(holds: () => boolean, ms = Infinity): Promise<boolean> {
+    if (holds()) return true;
+    return new Promise((resolve) => {
+      const end = (result: boolean) => {
+        stopTimer();
+        this.#waiters.delete(check);
+        resolve(result);
+      };
+      const check = () => holds() && end(true);
+      const stopTimer = after(ms, () => end(false));
+      this.#waiters.add(check);
+    });
+  }
+}
+
+/** The pauses between the attempts of a call; see "Retries" in docs/protocol.md. */
+export class Backoff {
+  #failures = 0;
+
+  /** Full jitter from 100 ms to 1 s, plus the server's `retryAfterMs`. */
+  next(error: BbqError): number {
+    this.#failures += 1;
+    // A proxy that recycles its connections must not cost a pause.
+    if (this.#failures === 1 && error.transport !== undefined) return 0;
+    const bound = Math.min(BACKOFF_MIN_MS * 2 ** (this.#failures - 1), BACKOFF_MAX_MS);
+    return (error.retryAfterMs ?? 0) + Math.random() * bound;
   }
 }

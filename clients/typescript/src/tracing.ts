@@ -107,7 +107,7 @@ export class Span {
   }
 }
 
-const NO_SPAN = new Span();
+export const NO_SPAN = new Span();
 
 /**
  * Starts a send span, and injects its context into each message that does not carry one. `isBatch` is true

@@ -1,50 +1,56 @@
-// Workers: call a handler for each message, with bounded concurrency and graceful shutdown.
+// Workers: call a handler for each message of one or more queues, with shared slots and graceful shutdown.
 //
 // Invariants:
+// - A handler owns its slot until it returns, even if it was cancelled.
 // - A message is acked only after its handler, and the work that the handler returned, has finished.
 // - The worker does not settle the message of a cancelled handler, which may have returned unfinished.
-// - A cancelled handler does not count towards `concurrency`.
 // - Every handler failure and every cancellation is reported to `onError`.
 
-import { setTimeout as sleep } from "node:timers/promises";
+import { setImmediate as nextTurn } from "node:timers/promises";
 
-import { type Delivery, logFailure } from "./delivery.js";
+import type { Delivery } from "./delivery.js";
 import { BbqError, invalidArgument } from "./error.js";
-import { forgetAtExit, reportAtExit } from "./exit.js";
-import { describe, nackFor } from "./failure.js";
+import { forgetAtExit, reportAtExit, type Unfinished } from "./exit.js";
+import { nackFor, stackTrace } from "./failure.js";
 import { type Handler, type Middleware, type Run, withMiddleware } from "./handlers.js";
-import type { Nack } from "./stub.js";
-import {
-  type Prefetcher,
-  SUBSCRIBE_OPTIONS,
-  type SubscribeOptions,
-  type Subscription,
-} from "./subscription.js";
-import { Backoff, waitUpTo } from "./time.js";
-import { process as processing, type Span } from "./tracing.js";
-import { checkShape, type Shape } from "./validation.js";
+import { type Owner, Session, SUBSCRIBE_OPTIONS, type SubscribeOptions } from "./session.js";
+import type { Nack, QueueStub } from "./stub.js";
+import { after, Condition, now } from "./time.js";
+import { process as processing } from "./tracing.js";
+import { checkShape, isRecord, type Shape } from "./validation.js";
 
 const CONCURRENCY = 8;
 const GRACE_MS = 25_000;
 /** How long cancelled handlers get to return before their messages are requeued anyway. */
-const CLEANUP_TIMEOUT_MS = 1_000;
+const CLEANUP_TIMEOUT_MS = 2_000;
 const IN_FLIGHT_MAX = 10_000;
+/** How many messages the server may send beyond `maxInFlight`. It chooses the number. */
+const PREFETCH_MAX = 1_000;
+/** How often the server is told about a change in the busy slots, at most. */
+const SLOTS_CHECK_MS = 50;
+/** How long the worker starts handlers without giving the event loop a turn. */
+const TURN_MAX_MS = 10;
+
+type OnError = (error: unknown, job: Delivery) => void;
 
 /** Options of `Client.work`. */
 export interface WorkOptions extends Omit<SubscribeOptions, "signal" | "autoExtend"> {
-  /** How many handlers run at once, not counting cancelled ones. Default: 8. */
+  /** How many handlers run at once, for all queues together. Default: 8. */
   concurrency?: number;
   /**
-   * A hard limit on the unsettled messages, including buffered ones: 1 to 10,000. Default: `concurrency`,
-   * plus up to 1,000 that the server prefetches while jobs are fast. Those are returned after waiting 50 ms.
+   * A hard limit on each queue's unsettled messages, including buffered ones: 1 to 10,000. Default:
+   * `concurrency`, plus up to 1,000 that the server prefetches while jobs are fast.
    */
   maxInFlight?: number;
   /** Stops the worker. Default: SIGTERM and SIGINT stop it. */
   signal?: AbortSignal;
-  /** How long running handlers may take after the worker is stopped. Default: 25 s. */
+  /**
+   * How long running handlers may take after the worker is stopped. Default: 25 s. The worker also fails if
+   * cancelled handlers hold all of its slots for this long.
+   */
   graceMs?: number;
   /** Receives handler errors, lost leases and failed settlements. Default: they go to standard error. */
-  onError?: (error: unknown, job: Delivery) => void;
+  onError?: OnError;
   /** Wrappers around the handler, the first outermost. Default: none. */
   middleware?: Middleware[];
 }
@@ -56,176 +62,201 @@ const OPTIONS: Shape<WorkOptions> = {
   middleware: "an array",
 };
 
-/** Handles messages until the worker is stopped. Throws the error that ends the subscription, if any. */
-export async function work(
-  subscribe: (options: SubscribeOptions, prefetcher?: Prefetcher) => Subscription,
-  queue: string,
-  handler: Handler,
-  options: WorkOptions,
-): Promise<void> {
-  checkShape("the worker options", options, OPTIONS);
-  const { signal, graceMs = GRACE_MS, onError = logFailure, middleware, ...rest } = options;
-  const jobs = new Jobs(withMiddleware(handler, middleware), onError);
-  const concurrency = options.concurrency ?? CONCURRENCY;
-  if (!Number.isInteger(concurrency) || concurrency < 1)
-    throw invalidArgument(`concurrency is ${concurrency}; it must be 1 or more`);
-  const maxInFlight = options.maxInFlight ?? Math.min(concurrency, IN_FLIGHT_MAX);
-  const prefetcher =
-    options.maxInFlight === undefined ? { room: () => concurrency - jobs.leased } : undefined;
-  const subscription = subscribe({ ...rest, concurrency, maxInFlight }, prefetcher);
-  subscription.outlivesClose = true;
-  subscription.onOutage = (error) =>
-    console.error(`bbq: the worker of ${queue} is waiting for the server: ${describe(error)}`);
-  const unfinished = {
-    describeLoss: () => (jobs.running > 0 ? `${jobs.running} handlers of ${queue} are running` : undefined),
-  };
-  reportAtExit(unfinished);
-  const stopListening = onStop(signal, () => subscription.drain());
-  const finished = Promise.allSettled([jobs.run(subscription, concurrency)]);
-  await subscription.waitUntilClosed();
-  const end = performance.now() + graceMs;
-  if (!(await waitUpTo(finished, graceMs))) {
-    subscription.stop();
-    jobs.cancel();
-    await waitUpTo(finished, CLEANUP_TIMEOUT_MS);
-  }
-  await waitUpTo(jobs.settled(), end - performance.now());
-  await subscription.close();
-  subscription.discard();
-  stopListening();
-  forgetAtExit(unfinished);
-  if (subscription.error !== undefined) throw subscription.error;
-}
-
-/** The running handlers of a worker, and their settlements. */
-export class Jobs {
+export class Worker implements Owner, Unfinished {
+  /** Settles when the worker has stopped. Rejects with the error that stopped it, if any. */
+  readonly finished: Promise<void>;
+  readonly changed = new Condition();
+  readonly maxPrefetch: number;
+  readonly #concurrency: number;
+  readonly #graceMs: number;
+  readonly #onError: OnError;
+  readonly #queues: { session: Session; run: Run }[];
   readonly #running = new Set<Delivery>();
-  /** Those of `#running` that are not cancelled. */
-  readonly #active = new Set<Delivery>();
-  #onChange = () => {};
-  /** The number of pending settlements. */
-  #settling = 0;
-  #onSettled = () => {};
+  #isStopping = false;
+  /** Set once not even at-most-once messages are started. */
+  #isGraceOver = false;
+  /** Set once cancelled handlers have held all slots for the grace period. */
+  #stuck: BbqError | undefined;
+  #stopSlotsTimer: (() => void) | undefined;
+  #stopStuckTimer: (() => void) | undefined;
 
-  constructor(
-    private readonly handler: Run,
-    private readonly onError: (error: unknown, job: Delivery) => void,
-  ) {}
+  /** Starts to work. Throws INVALID_ARGUMENT for an unusable handler or option. */
+  constructor(stub: QueueStub, handlers: Record<string, Handler>, options: WorkOptions) {
+    checkShape("the worker options", options, OPTIONS);
+    const { signal, graceMs = GRACE_MS, onError = logFailure, middleware, ...rest } = options;
+    const { concurrency = CONCURRENCY, maxInFlight = Math.min(concurrency, IN_FLIGHT_MAX) } = options;
+    if (!Number.isInteger(concurrency) || concurrency < 1)
+      throw invalidArgument(`concurrency is ${concurrency}; it must be 1 or more`);
+    if (!isRecord(handlers) || Object.keys(handlers).length === 0)
+      throw invalidArgument("pass a queue and a handler, or an object with a handler for each queue");
+    const runs = Object.entries(handlers).map(([queue, one]) => ({
+      queue,
+      run: withMiddleware(one, middleware),
+    }));
+    this.maxPrefetch = options.maxInFlight === undefined ? PREFETCH_MAX : 0;
+    this.#concurrency = concurrency;
+    this.#graceMs = graceMs;
+    this.#onError = onError;
+    const subscribe = (queue: string) =>
+      new Session(stub, queue, { ...rest, concurrency, maxInFlight }, this);
+    this.#queues = runs.map(({ queue, run }) => ({ session: subscribe(queue), run }));
+    this.finished = this.#work(signal);
+  }
 
-  /**
-   * Starts handlers until the subscription ends, then waits for them. One loop starts them all, so that no
-   * message is taken while an earlier handler blocks the event loop.
-   */
-  async run(subscription: Subscription, concurrency: number): Promise<void> {
-    const nextChange = () => new Promise<void>((resolve) => (this.#onChange = resolve));
-    try {
-      for (let next = await subscription.take(); !next.done; next = await subscription.take()) {
-        void this.handle(next.value);
-        while (this.#active.size >= concurrency) await nextChange();
-      }
-    } finally {
-      while (this.#running.size > 0) await nextChange();
+  /** Starts to stop, and returns `finished`. */
+  stop(): Promise<void> {
+    this.#isStopping = true;
+    this.changed.notify();
+    return this.finished;
+  }
+
+  busySlots(session: Session): number {
+    let busy = 0;
+    for (const job of this.#running) if (job.queue !== session.queue || !session.holds(job)) busy += 1;
+    return busy;
+  }
+
+  describeLoss(): string | undefined {
+    const queues = this.#queues.map(({ session }) => session.queue).join(", ");
+    return this.#running.size > 0 ? `${this.#running.size} handlers of ${queues} are running` : undefined;
+  }
+
+  async #work(signal: AbortSignal | undefined): Promise<void> {
+    const sessions = this.#queues.map(({ session }) => session);
+    const failure = () => this.#stuck ?? sessions.find(({ error }) => error !== undefined)?.error;
+    const stopListening = onStop(signal, () => void this.stop());
+    reportAtExit(this);
+    void this.#startHandlers();
+    await this.changed.until(() => this.#isStopping || failure() !== undefined);
+
+    for (const session of sessions) session.drain();
+    const isIdle = (session: Session) => session.isDrained && session.nextArrival === Infinity;
+    // Stuck handlers have had their grace period.
+    const graceMs = this.#stuck === undefined ? this.#graceMs : 0;
+    await this.changed.until(() => this.#running.size === 0 && sessions.every(isIdle), graceMs);
+
+    this.#isGraceOver = true;
+    const reason = new BbqError("CANCELLED", "the worker is stopping, and its grace period has ended");
+    for (const job of this.#running) job.cancel(reason);
+    if (!(await this.changed.until(() => this.#running.size === 0, CLEANUP_TIMEOUT_MS)))
+      console.error(`bbq: the worker has stopped, but the handlers of ${this.#describeRunning()} still run`);
+
+    await Promise.all(sessions.map((session) => session.leave()));
+    this.#stopSlotsTimer?.();
+    this.#stopStuckTimer?.();
+    this.changed.notify();
+    stopListening();
+    forgetAtExit(this);
+    const error = failure();
+    if (error !== undefined) throw error;
+  }
+
+  /** One loop starts all handlers, so that none inherits the async context of another. */
+  async #startHandlers(): Promise<void> {
+    let turnAt = now();
+    while (!this.#isGraceOver) {
+      const queue = this.#nextQueue();
+      const job = queue?.session.take();
+      if (queue !== undefined && job !== undefined) void this.#handle(queue.session, queue.run, job);
+      else await this.changed.until(() => this.#isGraceOver || this.#nextQueue() !== undefined);
+      // Handlers that never wait for I/O would otherwise hold up heartbeats, recalls and signals.
+      if (now() - turnAt < TURN_MAX_MS) continue;
+      await nextTurn();
+      turnAt = now();
     }
   }
 
-  /** Runs the handler on one delivery, and starts its settlement. Never rejects. */
-  handle(job: Delivery): Promise<void> {
-    const span = processing(job);
-    return span.endWith(span.run(() => this.#handle(span, job)));
+  /** The queue with the oldest message that may start, if a slot is free. */
+  #nextQueue(): { session: Session; run: Run } | undefined {
+    if (this.#running.size >= this.#concurrency) return undefined;
+    const oldest = this.#queues.reduce((a, b) => (b.session.nextArrival < a.session.nextArrival ? b : a));
+    return oldest.session.nextArrival < Infinity ? oldest : undefined;
   }
 
-  /** The number of running handlers, including cancelled ones. */
-  get running(): number {
-    return this.#running.size;
-  }
-
-  /**
-   * The number of running handlers that hold a lease. For one that has settled its message and runs on, the
-   * server sends another, and would send it again at once if it were returned.
-   */
-  get leased(): number {
-    return [...this.#active].filter((job) => !job.settled).length;
-  }
-
-  /** Aborts the signals of all running handlers. */
-  cancel(): void {
-    const reason = new BbqError("CANCELLED", "the worker is stopping, and its grace period has ended");
-    for (const job of this.#running) job.cancel(reason);
-  }
-
-  /** Waits for all pending settlements. For one caller at a time. */
-  async settled(): Promise<void> {
-    while (this.#settling > 0) await new Promise<void>((resolve) => (this.#onSettled = resolve));
-  }
-
-  async #handle(span: Span, job: Delivery): Promise<void> {
+  async #handle(session: Session, run: Run, job: Delivery): Promise<void> {
     this.#running.add(job);
-    this.#active.add(job);
-    job.onCancel = (reason) => {
-      this.#active.delete(job);
-      this.#onChange();
-      this.#report(reason, job);
-    };
+    this.#watchSlots();
+    await runJob(run, job, this.#onError);
+    this.#running.delete(job);
+    this.#stopStuckTimer?.();
+    this.#stopStuckTimer = undefined;
+    this.#watchSlots();
+    session.release(job);
+  }
+
+  /** Checks the slots every 50 ms while handlers run, and once more after the last has returned. */
+  #watchSlots(): void {
+    if (this.#stopSlotsTimer !== undefined || this.#isGraceOver) return;
+    this.#stopSlotsTimer = after(SLOTS_CHECK_MS, () => {
+      this.#stopSlotsTimer = undefined;
+      for (const { session } of this.#queues) session.reportBusySlots();
+      const cancelled = [...this.#running].filter((job) => job.cancelled !== undefined);
+      if (cancelled.length >= this.#concurrency)
+        this.#stopStuckTimer ??= after(Math.max(this.#graceMs, CLEANUP_TIMEOUT_MS), () =>
+          this.#failAsStuck(),
+        );
+      if (this.#running.size > 0) this.#watchSlots();
+    });
+  }
+
+  #failAsStuck(): void {
+    const problem = `all slots are held by cancelled handlers that do not return: ${this.#describeRunning()}`;
+    this.#stuck = new BbqError(
+      "ABORTED",
+      `${problem}; make them observe \`job.signal\`, and restart the process`,
+    );
+    this.changed.notify();
+  }
+
+  #describeRunning(): string {
+    return [...this.#running].map(({ sequence, queue }) => `message ${sequence} of ${queue}`).join(", ");
+  }
+}
+
+/** Runs a handler on one delivery, and starts its settlement. Never rejects. */
+export function runJob(run: Run, job: Delivery, onError: OnError): Promise<void> {
+  const span = processing(job);
+  const report = (error: unknown) => reportSafely(onError, error, job);
+  job.onCancel = report;
+  const handle = async () => {
     let nack: Nack | undefined;
     try {
-      await this.handler(job);
+      await run(job);
+      // A settlement that the handler has started is part of its work, even if it did not await it.
+      if (job.settlement !== undefined) await job.settlement;
     } catch (error) {
       nack = nackFor(error);
       if (!nack.snooze) span.fail(error);
-      if (!nack.snooze && job.cancelled === undefined) this.#report(error, job);
+      if (!nack.snooze && job.cancelled === undefined) report(error);
       // If a settlement of the handler's own is pending and fails, the message still needs the nack.
-      await job.settlement?.catch((failure: unknown) => failure !== error && this.#report(failure, job));
+      if (job.settled)
+        await job.settlement?.catch((failure: unknown) => failure !== error && report(failure));
     }
-    this.#running.delete(job);
-    this.#active.delete(job);
-    this.#onChange();
-    if (job.settled) return;
-    if (job.cancelled !== undefined) return job.abandon();
-    // Settle in the background, so that the next message can start.
-    void this.#untilSettled(job, nack);
-  }
+    job.onCancel = undefined;
+    // In the background, so that the next message can start.
+    if (!job.settled && job.cancelled === undefined) job.settleForWorker(nack).catch(report);
+  };
+  return span.endWith(span.run(handle));
+}
 
-  /** Retries for as long as the server is unavailable, so that finished work is not repeated. */
-  async #untilSettled(job: Delivery, nack: Nack | undefined): Promise<void> {
-    this.#settling += 1;
-    let endRetries: (() => void) | undefined;
-    for (let backoff: Backoff | undefined; ;) {
-      try {
-        await job.settleForWorker(nack);
-        break;
-      } catch (error) {
-        const isUnavailable =
-          error instanceof BbqError &&
-          !error.permanent &&
-          (error.awaitsCredential || ["UNAVAILABLE", "DEADLINE_EXCEEDED"].includes(error.code));
-        if (!isUnavailable) {
-          this.#report(error, job);
-          // Let the lease expire, so that the message is redelivered.
-          job.abandon();
-          break;
-        }
-        // No call is pending during the backoff, but closing must still keep the lease.
-        if (endRetries === undefined) void job.track(new Promise((resolve) => (endRetries = resolve)));
-        await sleep((backoff ??= new Backoff()).delay(error));
-      }
-    }
-    endRetries?.();
-    this.#settling -= 1;
-    if (this.#settling === 0) this.#onSettled();
+function reportSafely(onError: OnError, error: unknown, job: Delivery): void {
+  const failed = (callbackError: unknown) => {
+    logFailure(error, job);
+    logFailure(callbackError, job);
+  };
+  try {
+    // An async callback that rejects would end the process.
+    Promise.resolve(onError(error, job)).catch(failed);
+  } catch (callbackError) {
+    failed(callbackError);
   }
+}
 
-  #report(error: unknown, job: Delivery): void {
-    const failed = (callbackError: unknown) => {
-      logFailure(error, job);
-      logFailure(callbackError, job);
-    };
-    try {
-      // An async callback that rejects would end the process.
-      Promise.resolve(this.onError(error, job)).catch(failed);
-    } catch (callbackError) {
-      failed(callbackError);
-    }
-  }
+/** Writes the failure to standard error, with its stack trace. */
+function logFailure(error: unknown, { queue, sequence, attempt, cancelled }: Delivery): void {
+  let text = stackTrace(error);
+  if (cancelled && error === cancelled) text += "; a handler that ignores `job.signal` keeps its slot";
+  console.error(`bbq: message ${sequence} of ${queue}, attempt ${attempt}: ${text}`);
 }
 
 const SIGNALS = ["SIGTERM", "SIGINT"] as const;

@@ -133,9 +133,7 @@ export type Delivery = Message$1<"bbq.v1.Delivery"> & {
   publishedAt?: Timestamp | undefined;
 
   /**
-   * When the lease expires unless it is extended, on the server's clock. While a stream with a session holds
-   * 256 KiB or more, the server renews leases that were never extended, for as long as those bytes would take
-   * at 128 kbit/s. Unset in AT_MOST_ONCE queues.
+   * When the lease expires unless it is extended, on the server's clock. Unset in AT_MOST_ONCE queues.
    *
    * @generated from field: google.protobuf.Timestamp lease_expires_at = 5;
    */

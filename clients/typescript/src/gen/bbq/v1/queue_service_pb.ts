@@ -2,8 +2,8 @@
 // @generated from file bbq/v1/queue_service.proto (package bbq.v1, syntax proto3)
 /* eslint-disable */
 
-import type { GenFile, GenMessage, GenService } from "@bufbuild/protobuf/codegenv2";
-import { fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
+import type { GenEnum, GenFile, GenMessage, GenService } from "@bufbuild/protobuf/codegenv2";
+import { enumDesc, fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
 import type { Delivery, Message as Message$1, ReceiptFailure } from "./message_pb.js";
 import { file_bbq_v1_message } from "./message_pb.js";
 import type { Duration } from "@bufbuild/protobuf/wkt";
@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/queue_service.proto.
  */
 export const file_bbq_v1_queue_service: GenFile = /*@__PURE__*/
-  fileDesc("ChpiYnEvdjEvcXVldWVfc2VydmljZS5wcm90bxIGYmJxLnYxIscBCg5QdWJsaXNoUmVxdWVzdBIPCgVxdWV1ZRgBIAEoCUgAEg8KBXRvcGljGAIgASgJSAASEwoLcm91dGluZ19rZXkYAyABKAkSIQoIbWVzc2FnZXMYBCADKAsyDy5iYnEudjEuTWVzc2FnZRITCgtwcm9kdWNlcl9pZBgFIAEoCRIYChByZXF1ZXN0X3NlcXVlbmNlGAYgASgEEiIKGmZpcnN0X3VuY29uZmlybWVkX3NlcXVlbmNlGAcgASgEQggKBnRhcmdldCI5Cg9QdWJsaXNoUmVzcG9uc2USJgoHcmVzdWx0cxgBIAMoCzIVLmJicS52MS5QdWJsaXNoUmVzdWx0IlsKDVB1Ymxpc2hSZXN1bHQSEAoIc2VxdWVuY2UYASABKAQSEQoJZHVwbGljYXRlGAIgASgIEiUKBnJvdXRlZBgDIAMoCzIVLmJicS52MS5Sb3V0ZWRNZXNzYWdlIjAKDVJvdXRlZE1lc3NhZ2USDQoFcXVldWUYASABKAkSEAoIc2VxdWVuY2UYAiABKAQi/gEKEFN1YnNjcmliZVJlcXVlc3QSDQoFcXVldWUYASABKAkSFQoNbWF4X2luX2ZsaWdodBgCIAEoDRIbChNtYXhfaW5fZmxpZ2h0X2J5dGVzGAMgASgEEjEKDmxlYXNlX2R1cmF0aW9uGAQgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhUKDWNvbnN1bWVyX25hbWUYBSABKAkSEwoLY29uY3VycmVuY3kYBiABKA0SDwoHc2Vzc2lvbhgHIAEoCRIQCghyZWNlaXB0cxgIIAMoCRIPCgdjbG9zaW5nGAkgASgIEhQKDG1heF9wcmVmZXRjaBgKIAEoDSJfChFTdWJzY3JpYmVSZXNwb25zZRIkCgpkZWxpdmVyaWVzGAEgAygLMhAuYmJxLnYxLkRlbGl2ZXJ5EiQKBGxvc3QYAiADKAsyFi5iYnEudjEuUmVjZWlwdEZhaWx1cmUiqAEKDlJlY2VpdmVSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhQKDG1heF9tZXNzYWdlcxgCIAEoDRInCgR3YWl0GAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEjEKDmxlYXNlX2R1cmF0aW9uGAQgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhUKDWNvbnN1bWVyX25hbWUYBSABKAkiNwoPUmVjZWl2ZVJlc3BvbnNlEiQKCmRlbGl2ZXJpZXMYASADKAsyEC5iYnEudjEuRGVsaXZlcnkiLQoKQWNrUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIQCghyZWNlaXB0cxgCIAMoCSI3CgtBY2tSZXNwb25zZRIoCghmYWlsdXJlcxgBIAMoCzIWLmJicS52MS5SZWNlaXB0RmFpbHVyZSKgAQoLTmFja1JlcXVlc3QSDQoFcXVldWUYASABKAkSEAoIcmVjZWlwdHMYAiADKAkSKAoFZGVsYXkYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SEwoLZGVhZF9sZXR0ZXIYBCABKAgSDgoGcmVhc29uGAUgASgJEhEKCXVuc3RhcnRlZBgGIAEoCBIOCgZzbm9vemUYByABKAgiOAoMTmFja1Jlc3BvbnNlEigKCGZhaWx1cmVzGAEgAygLMhYuYmJxLnYxLlJlY2VpcHRGYWlsdXJlImMKDUV4dGVuZFJlcXVlc3QSDQoFcXVldWUYASABKAkSEAoIcmVjZWlwdHMYAiADKAkSMQoObGVhc2VfZHVyYXRpb24YAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24iOgoORXh0ZW5kUmVzcG9uc2USKAoIZmFpbHVyZXMYASADKAsyFi5iYnEudjEuUmVjZWlwdEZhaWx1cmUidgoPVHJhbnNhY3RSZXF1ZXN0EiAKBGFja3MYASADKAsyEi5iYnEudjEuQWNrUmVxdWVzdBIpCglwdWJsaXNoZXMYAiADKAsyFi5iYnEudjEuUHVibGlzaFJlcXVlc3QSFgoOdHJhbnNhY3Rpb25faWQYAyABKAkiPgoQVHJhbnNhY3RSZXNwb25zZRIqCglwdWJsaXNoZXMYASADKAsyFy5iYnEudjEuUHVibGlzaFJlc3BvbnNlMrQDCgxRdWV1ZVNlcnZpY2USOgoHUHVibGlzaBIWLmJicS52MS5QdWJsaXNoUmVxdWVzdBoXLmJicS52MS5QdWJsaXNoUmVzcG9uc2USQgoJU3Vic2NyaWJlEhguYmJxLnYxLlN1YnNjcmliZVJlcXVlc3QaGS5iYnEudjEuU3Vic2NyaWJlUmVzcG9uc2UwARI6CgdSZWNlaXZlEhYuYmJxLnYxLlJlY2VpdmVSZXF1ZXN0GhcuYmJxLnYxLlJlY2VpdmVSZXNwb25zZRIzCgNBY2sSEi5iYnEudjEuQWNrUmVxdWVzdBoTLmJicS52MS5BY2tSZXNwb25zZSIDkAICEjYKBE5hY2sSEy5iYnEudjEuTmFja1JlcXVlc3QaFC5iYnEudjEuTmFja1Jlc3BvbnNlIgOQAgISPAoGRXh0ZW5kEhUuYmJxLnYxLkV4dGVuZFJlcXVlc3QaFi5iYnEudjEuRXh0ZW5kUmVzcG9uc2UiA5ACAhI9CghUcmFuc2FjdBIXLmJicS52MS5UcmFuc2FjdFJlcXVlc3QaGC5iYnEudjEuVHJhbnNhY3RSZXNwb25zZUJDCgZiYnEudjFCEVF1ZXVlU2VydmljZVByb3RvUAFaJGJicS5pbnRlcm5hbC9jbGllbnQvZ2VuL2JicS92MTtiYnF2MWIGcHJvdG8z", [file_bbq_v1_message, file_google_protobuf_duration]);
+  fileDesc("ChpiYnEvdjEvcXVldWVfc2VydmljZS5wcm90bxIGYmJxLnYxItwBCg5QdWJsaXNoUmVxdWVzdBIPCgVxdWV1ZRgBIAEoCUgAEg8KBXRvcGljGAIgASgJSAASEwoLcm91dGluZ19rZXkYAyABKAkSIQoIbWVzc2FnZXMYBCADKAsyDy5iYnEudjEuTWVzc2FnZRITCgtwcm9kdWNlcl9pZBgFIAEoCRIYChByZXF1ZXN0X3NlcXVlbmNlGAYgASgEEiIKGmZpcnN0X3VuY29uZmlybWVkX3NlcXVlbmNlGAcgASgEEhMKC2luZGVwZW5kZW50GAggASgIQggKBnRhcmdldCI5Cg9QdWJsaXNoUmVzcG9uc2USJgoHcmVzdWx0cxgBIAMoCzIVLmJicS52MS5QdWJsaXNoUmVzdWx0IoABCg1QdWJsaXNoUmVzdWx0EhAKCHNlcXVlbmNlGAEgASgEEhEKCWR1cGxpY2F0ZRgCIAEoCBIlCgZyb3V0ZWQYAyADKAsyFS5iYnEudjEuUm91dGVkTWVzc2FnZRIjCgVlcnJvchgEIAEoCzIULmJicS52MS5QdWJsaXNoRXJyb3IipAEKDFB1Ymxpc2hFcnJvchIMCgRjb2RlGAEgASgFEg8KB21lc3NhZ2UYAiABKAkSDgoGcmVhc29uGAMgASgJEjQKCG1ldGFkYXRhGAQgAygLMiIuYmJxLnYxLlB1Ymxpc2hFcnJvci5NZXRhZGF0YUVudHJ5Gi8KDU1ldGFkYXRhRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASIwCg1Sb3V0ZWRNZXNzYWdlEg0KBXF1ZXVlGAEgASgJEhAKCHNlcXVlbmNlGAIgASgEIqQCChBTdWJzY3JpYmVSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhUKDW1heF9pbl9mbGlnaHQYAiABKA0SGwoTbWF4X2luX2ZsaWdodF9ieXRlcxgDIAEoBBIxCg5sZWFzZV9kdXJhdGlvbhgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIVCg1jb25zdW1lcl9uYW1lGAUgASgJEhMKC2NvbmN1cnJlbmN5GAYgASgNEg8KB3Nlc3Npb24YByABKAkSEAoIcmVjZWlwdHMYCCADKAkSDwoHY2xvc2luZxgJIAEoCBIUCgxtYXhfcHJlZmV0Y2gYCiABKA0SJAoGc3RhdHVzGAsgASgLMhQuYmJxLnYxLldvcmtlclN0YXR1cyJhCgxXb3JrZXJTdGF0dXMSIgoFc3RhdGUYASABKA4yEy5iYnEudjEuV29ya2VyU3RhdGUSEgoKYnVzeV9zbG90cxgCIAEoDRIZChF1bmxlYXNlZF9tZXNzYWdlcxgDIAEoDSJ/ChFTdWJzY3JpYmVSZXNwb25zZRIkCgpkZWxpdmVyaWVzGAEgAygLMhAuYmJxLnYxLkRlbGl2ZXJ5EiQKBGxvc3QYAiADKAsyFi5iYnEudjEuUmVjZWlwdEZhaWx1cmUSDgoGbnVtYmVyGAMgASgEEg4KBnJlY2FsbBgEIAEoCCLTAQoQSGVhcnRiZWF0UmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIPCgdzZXNzaW9uGAIgASgJEg4KBm51bWJlchgDIAEoBBIkCgZzdGF0dXMYBCABKAsyFC5iYnEudjEuV29ya2VyU3RhdHVzEhUKDWxhc3RfcmVzcG9uc2UYBSABKAQSDAoEYWNrcxgGIAMoCRIiCgVuYWNrcxgHIAMoCzITLmJicS52MS5OYWNrUmVxdWVzdBIgCgdyZW5ld2FsGAggASgLMg8uYmJxLnYxLlJlbmV3YWwiTgoHUmVuZXdhbBIQCghyZWNlaXB0cxgBIAMoCRIxCg5sZWFzZV9kdXJhdGlvbhgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiK9AQoRSGVhcnRiZWF0UmVzcG9uc2USKAoIZmFpbHVyZXMYASADKAsyFi5iYnEudjEuUmVjZWlwdEZhaWx1cmUSMQoObGVhc2VfZHVyYXRpb24YAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLgoLcmVuZXdfYWZ0ZXIYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SGwoTdW5sZWFzZWRfaW5fdHJhbnNpdBgEIAEoDSKoAQoOUmVjZWl2ZVJlcXVlc3QSDQoFcXVldWUYASABKAkSFAoMbWF4X21lc3NhZ2VzGAIgASgNEicKBHdhaXQYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMQoObGVhc2VfZHVyYXRpb24YBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFQoNY29uc3VtZXJfbmFtZRgFIAEoCSI3Cg9SZWNlaXZlUmVzcG9uc2USJAoKZGVsaXZlcmllcxgBIAMoCzIQLmJicS52MS5EZWxpdmVyeSItCgpBY2tSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhAKCHJlY2VpcHRzGAIgAygJIjcKC0Fja1Jlc3BvbnNlEigKCGZhaWx1cmVzGAEgAygLMhYuYmJxLnYxLlJlY2VpcHRGYWlsdXJlIqABCgtOYWNrUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIQCghyZWNlaXB0cxgCIAMoCRIoCgVkZWxheRgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhITCgtkZWFkX2xldHRlchgEIAEoCBIOCgZyZWFzb24YBSABKAkSEQoJdW5zdGFydGVkGAYgASgIEg4KBnNub296ZRgHIAEoCCI4CgxOYWNrUmVzcG9uc2USKAoIZmFpbHVyZXMYASADKAsyFi5iYnEudjEuUmVjZWlwdEZhaWx1cmUiYwoNRXh0ZW5kUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIQCghyZWNlaXB0cxgCIAMoCRIxCg5sZWFzZV9kdXJhdGlvbhgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiI6Cg5FeHRlbmRSZXNwb25zZRIoCghmYWlsdXJlcxgBIAMoCzIWLmJicS52MS5SZWNlaXB0RmFpbHVyZSLJAQoPVHJhbnNhY3RSZXF1ZXN0EiAKBGFja3MYASADKAsyEi5iYnEudjEuQWNrUmVxdWVzdBIpCglwdWJsaXNoZXMYAiADKAsyFi5iYnEudjEuUHVibGlzaFJlcXVlc3QSEwoLcHJvZHVjZXJfaWQYBCABKAkSGAoQcmVxdWVzdF9zZXF1ZW5jZRgFIAEoBBIiChpmaXJzdF91bmNvbmZpcm1lZF9zZXF1ZW5jZRgGIAEoBBIWCg50cmFuc2FjdGlvbl9pZBgDIAEoCSI+ChBUcmFuc2FjdFJlc3BvbnNlEioKCXB1Ymxpc2hlcxgBIAMoCzIXLmJicS52MS5QdWJsaXNoUmVzcG9uc2UqegoLV29ya2VyU3RhdGUSHAoYV09SS0VSX1NUQVRFX1VOU1BFQ0lGSUVEEAASGAoUV09SS0VSX1NUQVRFX1dPUktJTkcQARIZChVXT1JLRVJfU1RBVEVfRFJBSU5JTkcQAhIYChRXT1JLRVJfU1RBVEVfTEVBVklORxADMvsDCgxRdWV1ZVNlcnZpY2USOgoHUHVibGlzaBIWLmJicS52MS5QdWJsaXNoUmVxdWVzdBoXLmJicS52MS5QdWJsaXNoUmVzcG9uc2USQgoJU3Vic2NyaWJlEhguYmJxLnYxLlN1YnNjcmliZVJlcXVlc3QaGS5iYnEudjEuU3Vic2NyaWJlUmVzcG9uc2UwARI6CgdSZWNlaXZlEhYuYmJxLnYxLlJlY2VpdmVSZXF1ZXN0GhcuYmJxLnYxLlJlY2VpdmVSZXNwb25zZRIzCgNBY2sSEi5iYnEudjEuQWNrUmVxdWVzdBoTLmJicS52MS5BY2tSZXNwb25zZSIDkAICEjYKBE5hY2sSEy5iYnEudjEuTmFja1JlcXVlc3QaFC5iYnEudjEuTmFja1Jlc3BvbnNlIgOQAgISPAoGRXh0ZW5kEhUuYmJxLnYxLkV4dGVuZFJlcXVlc3QaFi5iYnEudjEuRXh0ZW5kUmVzcG9uc2UiA5ACAhJFCglIZWFydGJlYXQSGC5iYnEudjEuSGVhcnRiZWF0UmVxdWVzdBoZLmJicS52MS5IZWFydGJlYXRSZXNwb25zZSIDkAICEj0KCFRyYW5zYWN0EhcuYmJxLnYxLlRyYW5zYWN0UmVxdWVzdBoYLmJicS52MS5UcmFuc2FjdFJlc3BvbnNlQkMKBmJicS52MUIRUXVldWVTZXJ2aWNlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxYgZwcm90bzM", [file_bbq_v1_message, file_google_protobuf_duration]);
 
 /**
  * @generated from message bbq.v1.PublishRequest
@@ -84,6 +84,16 @@ export type PublishRequest = Message<"bbq.v1.PublishRequest"> & {
    * @generated from field: uint64 first_unconfirmed_sequence = 7;
    */
   firstUnconfirmedSequence: bigint;
+
+  /**
+   * If true, each message is stored or refused as if it had been published alone, and a refusal is in its
+   * result's `error`. A refused message also refuses the later ones with its `ordering_key`. The call itself
+   * fails only for a reason that applies to every message. A retry with the same `request_sequence` returns
+   * the same refusals. Not allowed in a transaction.
+   *
+   * @generated from field: bool independent = 8;
+   */
+  independent: boolean;
 };
 
 /**
@@ -139,6 +149,13 @@ export type PublishResult = Message<"bbq.v1.PublishResult"> & {
    * @generated from field: repeated bbq.v1.RoutedMessage routed = 3;
    */
   routed: RoutedMessage[];
+
+  /**
+   * Set if the message of an `independent` publish was not stored. The other fields are then unset.
+   *
+   * @generated from field: bbq.v1.PublishError error = 4;
+   */
+  error?: PublishError | undefined;
 };
 
 /**
@@ -147,6 +164,48 @@ export type PublishResult = Message<"bbq.v1.PublishResult"> & {
  */
 export const PublishResultSchema: GenMessage<PublishResult> = /*@__PURE__*/
   messageDesc(file_bbq_v1_queue_service, 2);
+
+/**
+ * Why one message was refused: the error that a publish of it alone would have had.
+ *
+ * @generated from message bbq.v1.PublishError
+ */
+export type PublishError = Message<"bbq.v1.PublishError"> & {
+  /**
+   * The number of the gRPC status code, such as 8 for RESOURCE_EXHAUSTED.
+   *
+   * @generated from field: int32 code = 1;
+   */
+  code: number;
+
+  /**
+   * The explanation, for people.
+   *
+   * @generated from field: string message = 2;
+   */
+  message: string;
+
+  /**
+   * As in `google.rpc.ErrorInfo`, such as `QUEUE_FULL`; see docs/errors.md.
+   *
+   * @generated from field: string reason = 3;
+   */
+  reason: string;
+
+  /**
+   * As in `google.rpc.ErrorInfo`.
+   *
+   * @generated from field: map<string, string> metadata = 4;
+   */
+  metadata: { [key: string]: string };
+};
+
+/**
+ * Describes the message bbq.v1.PublishError.
+ * Use `create(PublishErrorSchema)` to create a new message.
+ */
+export const PublishErrorSchema: GenMessage<PublishError> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_queue_service, 3);
 
 /**
  * A queue that received a message published to a topic.
@@ -174,7 +233,7 @@ export type RoutedMessage = Message<"bbq.v1.RoutedMessage"> & {
  * Use `create(RoutedMessageSchema)` to create a new message.
  */
 export const RoutedMessageSchema: GenMessage<RoutedMessage> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_queue_service, 3);
+  messageDesc(file_bbq_v1_queue_service, 4);
 
 /**
  * @generated from message bbq.v1.SubscribeRequest
@@ -264,12 +323,20 @@ export type SubscribeRequest = Message<"bbq.v1.SubscribeRequest"> & {
   /**
    * How many messages the server may send beyond `max_in_flight` while the consumer settles quickly. It sends
    * enough to cover the round trip and about 15 ms of work, and only when no other consumer has room within
-   * its `max_in_flight`. The consumer should nack a message as `unstarted` once it has waited 50 ms for a
-   * handler, which also resets the prefetch. The sum is cut to `limits.in_flight_messages`. 0 means none.
+   * its `max_in_flight`. See also `SubscribeResponse.recall`. The sum is cut to `limits.in_flight_messages`. 0
+   * means none.
    *
    * @generated from field: uint32 max_prefetch = 10;
    */
   maxPrefetch: number;
+
+  /**
+   * Requires `session`. Set by a consumer that calls Heartbeat. Its stream begins with a response without
+   * deliveries. LEAVING is not allowed here.
+   *
+   * @generated from field: bbq.v1.WorkerStatus status = 11;
+   */
+  status?: WorkerStatus | undefined;
 };
 
 /**
@@ -277,11 +344,49 @@ export type SubscribeRequest = Message<"bbq.v1.SubscribeRequest"> & {
  * Use `create(SubscribeRequestSchema)` to create a new message.
  */
 export const SubscribeRequestSchema: GenMessage<SubscribeRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_queue_service, 4);
+  messageDesc(file_bbq_v1_queue_service, 5);
 
 /**
- * An empty response is a heartbeat. It is sent after `limits.stream_heartbeat_ms` without traffic, so that
- * proxies keep the stream open.
+ * How much a worker can take from one queue.
+ *
+ * @generated from message bbq.v1.WorkerStatus
+ */
+export type WorkerStatus = Message<"bbq.v1.WorkerStatus"> & {
+  /**
+   * Required.
+   *
+   * @generated from field: bbq.v1.WorkerState state = 1;
+   */
+  state: WorkerState;
+
+  /**
+   * The worker's slots that are taken by handlers of other queues, or by handlers whose lease is lost. They are
+   * subtracted from `max_in_flight`. If that leaves none, the worker still gets one message to wait for the next
+   * free slot, unless another consumer can start it.
+   *
+   * @generated from field: uint32 busy_slots = 2;
+   */
+  busySlots: number;
+
+  /**
+   * The messages of an AT_MOST_ONCE queue that the worker has received and not finished. They count towards
+   * `max_in_flight` and `concurrency`, so that the worker gets only what it can start.
+   *
+   * @generated from field: uint32 unleased_messages = 3;
+   */
+  unleasedMessages: number;
+};
+
+/**
+ * Describes the message bbq.v1.WorkerStatus.
+ * Use `create(WorkerStatusSchema)` to create a new message.
+ */
+export const WorkerStatusSchema: GenMessage<WorkerStatus> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_queue_service, 6);
+
+/**
+ * An empty response is sent after `limits.stream_heartbeat_ms` without traffic, so that proxies keep the stream
+ * open.
  *
  * @generated from message bbq.v1.SubscribeResponse
  */
@@ -299,6 +404,22 @@ export type SubscribeResponse = Message<"bbq.v1.SubscribeResponse"> & {
    * @generated from field: repeated bbq.v1.ReceiptFailure lost = 2;
    */
   lost: ReceiptFailure[];
+
+  /**
+   * For `HeartbeatRequest.last_response`. Opaque, and increasing within a stream. 0 in a response without
+   * deliveries, and in a stream that was opened without `status`.
+   *
+   * @generated from field: uint64 number = 3;
+   */
+  number: bigint;
+
+  /**
+   * If true, messages have waited about 50 ms for a slot. The consumer should nack as `unstarted` all that it
+   * has not started. Sent only to a stream that was opened with `status`.
+   *
+   * @generated from field: bool recall = 4;
+   */
+  recall: boolean;
 };
 
 /**
@@ -306,7 +427,148 @@ export type SubscribeResponse = Message<"bbq.v1.SubscribeResponse"> & {
  * Use `create(SubscribeResponseSchema)` to create a new message.
  */
 export const SubscribeResponseSchema: GenMessage<SubscribeResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_queue_service, 5);
+  messageDesc(file_bbq_v1_queue_service, 7);
+
+/**
+ * @generated from message bbq.v1.HeartbeatRequest
+ */
+export type HeartbeatRequest = Message<"bbq.v1.HeartbeatRequest"> & {
+  /**
+   * The queue name.
+   *
+   * @generated from field: string queue = 1;
+   */
+  queue: string;
+
+  /**
+   * The `SubscribeRequest.session`. Required.
+   *
+   * @generated from field: string session = 2;
+   */
+  session: string;
+
+  /**
+   * Starts at 1 and increases with each heartbeat of the session. The server ignores the `status` and
+   * `last_response` of a heartbeat that a later one has overtaken.
+   *
+   * @generated from field: uint64 number = 3;
+   */
+  number: bigint;
+
+  /**
+   * Required.
+   *
+   * @generated from field: bbq.v1.WorkerStatus status = 4;
+   */
+  status?: WorkerStatus | undefined;
+
+  /**
+   * The latest `SubscribeResponse.number` other than 0 that the current stream has brought, or 0.
+   *
+   * @generated from field: uint64 last_response = 5;
+   */
+  lastResponse: bigint;
+
+  /**
+   * The receipts to ack. Acks, nacks and renewals may total 20,000 receipts.
+   *
+   * @generated from field: repeated string acks = 6;
+   */
+  acks: string[];
+
+  /**
+   * At most 1,000 nacks. Their `queue` is ignored.
+   *
+   * @generated from field: repeated bbq.v1.NackRequest nacks = 7;
+   */
+  nacks: NackRequest[];
+
+  /**
+   * Set to renew leases, at the latest after `HeartbeatResponse.renew_after`, even if the worker holds none.
+   *
+   * @generated from field: bbq.v1.Renewal renewal = 8;
+   */
+  renewal?: Renewal | undefined;
+};
+
+/**
+ * Describes the message bbq.v1.HeartbeatRequest.
+ * Use `create(HeartbeatRequestSchema)` to create a new message.
+ */
+export const HeartbeatRequestSchema: GenMessage<HeartbeatRequest> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_queue_service, 8);
+
+/**
+ * Renews the leases that a worker holds, and those of the deliveries after `last_response`, which are still on
+ * their way to it. No lease is shortened.
+ *
+ * @generated from message bbq.v1.Renewal
+ */
+export type Renewal = Message<"bbq.v1.Renewal"> & {
+  /**
+   * The receipts of the messages that the worker has not settled.
+   *
+   * @generated from field: repeated string receipts = 1;
+   */
+  receipts: string[];
+
+  /**
+   * As in `ExtendRequest`.
+   *
+   * @generated from field: google.protobuf.Duration lease_duration = 2;
+   */
+  leaseDuration?: Duration | undefined;
+};
+
+/**
+ * Describes the message bbq.v1.Renewal.
+ * Use `create(RenewalSchema)` to create a new message.
+ */
+export const RenewalSchema: GenMessage<Renewal> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_queue_service, 9);
+
+/**
+ * @generated from message bbq.v1.HeartbeatResponse
+ */
+export type HeartbeatResponse = Message<"bbq.v1.HeartbeatResponse"> & {
+  /**
+   * The receipts that had no effect. All others succeeded.
+   *
+   * @generated from field: repeated bbq.v1.ReceiptFailure failures = 1;
+   */
+  failures: ReceiptFailure[];
+
+  /**
+   * How long the renewed leases last, and those of later deliveries. Measure it from the sending of the request.
+   * Set if the request had a `renewal`.
+   *
+   * @generated from field: google.protobuf.Duration lease_duration = 2;
+   */
+  leaseDuration?: Duration | undefined;
+
+  /**
+   * When to send the next `renewal`, measured in the same way: a third of `lease_duration`, and at most 20 s.
+   * Set if the request had a `renewal`.
+   *
+   * @generated from field: google.protobuf.Duration renew_after = 3;
+   */
+  renewAfter?: Duration | undefined;
+
+  /**
+   * The messages of an AT_MOST_ONCE queue in the responses after `last_response`. A draining worker should not
+   * leave until this is 0, because they cannot be delivered again.
+   *
+   * @generated from field: uint32 unleased_in_transit = 4;
+   */
+  unleasedInTransit: number;
+};
+
+/**
+ * Describes the message bbq.v1.HeartbeatResponse.
+ * Use `create(HeartbeatResponseSchema)` to create a new message.
+ */
+export const HeartbeatResponseSchema: GenMessage<HeartbeatResponse> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_queue_service, 10);
 
 /**
  * @generated from message bbq.v1.ReceiveRequest
@@ -353,7 +615,7 @@ export type ReceiveRequest = Message<"bbq.v1.ReceiveRequest"> & {
  * Use `create(ReceiveRequestSchema)` to create a new message.
  */
 export const ReceiveRequestSchema: GenMessage<ReceiveRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_queue_service, 6);
+  messageDesc(file_bbq_v1_queue_service, 11);
 
 /**
  * @generated from message bbq.v1.ReceiveResponse
@@ -372,7 +634,7 @@ export type ReceiveResponse = Message<"bbq.v1.ReceiveResponse"> & {
  * Use `create(ReceiveResponseSchema)` to create a new message.
  */
 export const ReceiveResponseSchema: GenMessage<ReceiveResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_queue_service, 7);
+  messageDesc(file_bbq_v1_queue_service, 12);
 
 /**
  * @generated from message bbq.v1.AckRequest
@@ -398,7 +660,7 @@ export type AckRequest = Message<"bbq.v1.AckRequest"> & {
  * Use `create(AckRequestSchema)` to create a new message.
  */
 export const AckRequestSchema: GenMessage<AckRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_queue_service, 8);
+  messageDesc(file_bbq_v1_queue_service, 13);
 
 /**
  * @generated from message bbq.v1.AckResponse
@@ -417,7 +679,7 @@ export type AckResponse = Message<"bbq.v1.AckResponse"> & {
  * Use `create(AckResponseSchema)` to create a new message.
  */
 export const AckResponseSchema: GenMessage<AckResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_queue_service, 9);
+  messageDesc(file_bbq_v1_queue_service, 14);
 
 /**
  * @generated from message bbq.v1.NackRequest
@@ -483,7 +745,7 @@ export type NackRequest = Message<"bbq.v1.NackRequest"> & {
  * Use `create(NackRequestSchema)` to create a new message.
  */
 export const NackRequestSchema: GenMessage<NackRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_queue_service, 10);
+  messageDesc(file_bbq_v1_queue_service, 15);
 
 /**
  * @generated from message bbq.v1.NackResponse
@@ -502,7 +764,7 @@ export type NackResponse = Message<"bbq.v1.NackResponse"> & {
  * Use `create(NackResponseSchema)` to create a new message.
  */
 export const NackResponseSchema: GenMessage<NackResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_queue_service, 11);
+  messageDesc(file_bbq_v1_queue_service, 16);
 
 /**
  * @generated from message bbq.v1.ExtendRequest
@@ -536,7 +798,7 @@ export type ExtendRequest = Message<"bbq.v1.ExtendRequest"> & {
  * Use `create(ExtendRequestSchema)` to create a new message.
  */
 export const ExtendRequestSchema: GenMessage<ExtendRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_queue_service, 12);
+  messageDesc(file_bbq_v1_queue_service, 17);
 
 /**
  * @generated from message bbq.v1.ExtendResponse
@@ -555,7 +817,7 @@ export type ExtendResponse = Message<"bbq.v1.ExtendResponse"> & {
  * Use `create(ExtendResponseSchema)` to create a new message.
  */
 export const ExtendResponseSchema: GenMessage<ExtendResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_queue_service, 13);
+  messageDesc(file_bbq_v1_queue_service, 18);
 
 /**
  * @generated from message bbq.v1.TransactRequest
@@ -578,11 +840,29 @@ export type TransactRequest = Message<"bbq.v1.TransactRequest"> & {
   publishes: PublishRequest[];
 
   /**
-   * Makes the transaction idempotent: at most 256 bytes; empty disables this. The same request with the same
-   * ID returns the original result for an hour, or less if the caller uses very many IDs. A different request
-   * fails with TRANSACTION_ID_REUSED. IDs are scoped to the token name, so they survive token rotation. With
-   * an ID, the messages may go to at most 1,000 queues; each switch of queue between consecutive messages
-   * counts, and so does each duplicate.
+   * Makes the transaction idempotent, as in `PublishRequest`. A producer's publishes and transactions share
+   * one series of sequence numbers.
+   *
+   * @generated from field: string producer_id = 4;
+   */
+  producerId: string;
+
+  /**
+   * As in `PublishRequest`.
+   *
+   * @generated from field: uint64 request_sequence = 5;
+   */
+  requestSequence: bigint;
+
+  /**
+   * As in `PublishRequest`.
+   *
+   * @generated from field: uint64 first_unconfirmed_sequence = 6;
+   */
+  firstUnconfirmedSequence: bigint;
+
+  /**
+   * To be removed.
    *
    * @generated from field: string transaction_id = 3;
    */
@@ -594,7 +874,7 @@ export type TransactRequest = Message<"bbq.v1.TransactRequest"> & {
  * Use `create(TransactRequestSchema)` to create a new message.
  */
 export const TransactRequestSchema: GenMessage<TransactRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_queue_service, 14);
+  messageDesc(file_bbq_v1_queue_service, 19);
 
 /**
  * @generated from message bbq.v1.TransactResponse
@@ -613,7 +893,49 @@ export type TransactResponse = Message<"bbq.v1.TransactResponse"> & {
  * Use `create(TransactResponseSchema)` to create a new message.
  */
 export const TransactResponseSchema: GenMessage<TransactResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_queue_service, 15);
+  messageDesc(file_bbq_v1_queue_service, 20);
+
+/**
+ * The stage of a worker's life.
+ *
+ * @generated from enum bbq.v1.WorkerState
+ */
+export enum WorkerState {
+  /**
+   * Not allowed.
+   *
+   * @generated from enum value: WORKER_STATE_UNSPECIFIED = 0;
+   */
+  UNSPECIFIED = 0,
+
+  /**
+   * It takes new messages.
+   *
+   * @generated from enum value: WORKER_STATE_WORKING = 1;
+   */
+  WORKING = 1,
+
+  /**
+   * It keeps its leases, and gets no new messages on this stream.
+   *
+   * @generated from enum value: WORKER_STATE_DRAINING = 2;
+   */
+  DRAINING = 2,
+
+  /**
+   * It ends its session. Its remaining messages are ready at once, no attempt is counted, and its stream ends
+   * with OK.
+   *
+   * @generated from enum value: WORKER_STATE_LEAVING = 3;
+   */
+  LEAVING = 3,
+}
+
+/**
+ * Describes the enum bbq.v1.WorkerState.
+ */
+export const WorkerStateSchema: GenEnum<WorkerState> = /*@__PURE__*/
+  enumDesc(file_bbq_v1_queue_service, 0);
 
 /**
  * The data plane, for producers and consumers.
@@ -625,8 +947,9 @@ export const TransactResponseSchema: GenMessage<TransactResponse> = /*@__PURE__*
  */
 export const QueueService: GenService<{
   /**
-   * Stores messages atomically and in order. The response confirms that they are as durable as the queue's
-   * `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a quota or the disk is full.
+   * Stores messages in order, and atomically unless they are `independent`. The response confirms that they
+   * are as durable as the queue's `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a quota
+   * or the disk is full.
    *
    * @generated from rpc bbq.v1.QueueService.Publish
    */
@@ -688,6 +1011,18 @@ export const QueueService: GenService<{
     methodKind: "unary";
     input: typeof ExtendRequestSchema;
     output: typeof ExtendResponseSchema;
+  },
+  /**
+   * A worker's one call beside its Subscribe stream: it settles messages, renews leases and reports how much
+   * the worker can take. Optional; Ack, Nack and Extend do the same for simple consumers. A session has one
+   * heartbeat in flight, and repeats it until it is answered. It works while the session has no stream.
+   *
+   * @generated from rpc bbq.v1.QueueService.Heartbeat
+   */
+  heartbeat: {
+    methodKind: "unary";
+    input: typeof HeartbeatRequestSchema;
+    output: typeof HeartbeatResponseSchema;
   },
   /**
    * Acks and publishes atomically across the queues and topics of one namespace. Fails with ABORTED

@@ -1,0 +1,214 @@
+// Puts single messages into shared Publish calls, for `Client.publish` and for `Publisher`.
+//
+// The calls are `independent`, so the server gives each message its own result.
+//
+// Invariants:
+// - A message waits for the answer to another call for at most 2 ms, unless its order or a limit requires it.
+// - Two calls in flight never have the same ordering key.
+// - A message whose error says that nothing was stored is never sent afterwards.
+
+import { BbqError, deadlineBeforeSend, deadlineExceeded, withStackOf } from "./error.js";
+import { forgetAtExit, reportAtExit, type Unfinished } from "./exit.js";
+import type { Message as WireMessage } from "./gen/bbq/v1/message_pb.js";
+import {
+  copyTarget,
+  describeTarget,
+  encodedBytes,
+  type Publishable,
+  type Published,
+  published,
+  type Target,
+  wireMessage,
+} from "./message.js";
+import { refusalError } from "./status.js";
+import type { QueueStub } from "./stub.js";
+import { after, now } from "./time.js";
+import { send, withContextOf } from "./tracing.js";
+
+/** How long a message waits for an answer before it is sent beside the calls in flight. */
+const WAIT_MAX_MS = 2;
+/** A call that ends this soon after a message's deadline is waited for, because its error says more. */
+const DEADLINE_SLACK_MS = 50;
+
+export interface BatchLimits {
+  callMessagesMax: number;
+  /** A larger message is sent alone. */
+  callBytesMax: number;
+  callsInFlight: number;
+}
+
+export const DEFAULT_LIMITS: BatchLimits = {
+  callMessagesMax: 1_000,
+  callBytesMax: 256 * 1024,
+  callsInFlight: 64,
+};
+
+/** A message, and the caller that waits for its result. */
+interface Entry {
+  readonly message: WireMessage;
+  readonly bytes: number;
+  /** Without one, the stub's timeout starts when the message is sent. */
+  readonly deadline: number | undefined;
+  readonly resolve: (published: Published) => void;
+  readonly reject: (error: BbqError) => void;
+  readonly stopTimer: (() => void) | undefined;
+  /** Set once it is in a call. */
+  callDeadline: number | undefined;
+}
+
+/** The batchers of `Client.publish`. A target without pending messages has none. */
+export class Batchers {
+  readonly #byTarget = new Map<string, Batcher>();
+
+  constructor(private readonly stub: QueueStub) {}
+
+  publish(to: Target, message: Publishable, deadline: number): Promise<Published> {
+    const wire = wireMessage(message);
+    const bytes = encodedBytes(wire);
+    const key = typeof to === "string" ? `queue ${to}` : JSON.stringify([to.topic, to.routingKey ?? ""]);
+    let batcher = this.#byTarget.get(key);
+    if (batcher === undefined) {
+      batcher = new Batcher(this.stub, to, DEFAULT_LIMITS, () => this.#byTarget.delete(key));
+      this.#byTarget.set(key, batcher);
+    }
+    return batcher.publish(wire, bytes, deadline);
+  }
+}
+
+/** The pending messages for one target. */
+export class Batcher implements Unfinished {
+  readonly #to: Target;
+  /** The messages that are in no call yet, in the order of their arrival. */
+  readonly #waiting = new Set<Entry>();
+  #callsInFlight = 0;
+  #messagesInFlight = 0;
+  readonly #keysInFlight = new Set<string>();
+  #isIdle = true;
+  #isFlushDue = false;
+  #stopWaiting: (() => void) | undefined;
+
+  constructor(
+    private readonly stub: QueueStub,
+    to: Target,
+    private readonly limits: BatchLimits,
+    private readonly onIdle = () => {},
+  ) {
+    this.#to = copyTarget(to);
+  }
+
+  /** Resolves when the message is confirmed. */
+  async publish(message: WireMessage, bytes: number, deadline?: number): Promise<Published> {
+    const span = send(this.#to, [message], false);
+    // A stack costs more than all else that is done per message, so only the first of a burst records one.
+    // The others get theirs when they fail: V8 then lists the functions that await the result.
+    const caller = this.#isIdle ? new Error() : undefined;
+    try {
+      const result = await this.#add(message, bytes, deadline);
+      span.endWithSequence(result.sequence);
+      return result;
+    } catch (error) {
+      span.end(error);
+      throw withStackOf(caller ?? new Error(), BbqError.from(error));
+    }
+  }
+
+  describeLoss(): string | undefined {
+    const count = this.#waiting.size + this.#messagesInFlight;
+    if (count === 0) return undefined;
+    return `${count} messages for ${describeTarget(this.#to)} may not be stored; await close() before exiting`;
+  }
+
+  #add(message: WireMessage, bytes: number, deadline: number | undefined): Promise<Published> {
+    if (this.#isIdle) {
+      this.#isIdle = false;
+      this.stub.writes.begin();
+      reportAtExit(this);
+    }
+    if (this.#callsInFlight === 0) this.#flushAfterTurn();
+    else this.#stopWaiting ??= after(WAIT_MAX_MS, () => this.#flush());
+    return new Promise((resolve, reject) => {
+      const stopTimer =
+        deadline === undefined ? undefined : after(deadline - now(), () => this.#expire(entry));
+      const entry: Entry = { message, bytes, deadline, resolve, reject, stopTimer, callDeadline: undefined };
+      this.#waiting.add(entry);
+    });
+  }
+
+  /** Lets the callers that run in this turn of the event loop join the call first. */
+  #flushAfterTurn(): void {
+    if (this.#isFlushDue) return;
+    this.#isFlushDue = true;
+    process.nextTick(() => {
+      this.#isFlushDue = false;
+      this.#flush();
+    });
+  }
+
+  /** Sends the waiting messages, as far as the limits and their ordering keys allow. */
+  #flush(): void {
+    this.#stopWaiting?.();
+    this.#stopWaiting = undefined;
+    while (this.#callsInFlight < this.limits.callsInFlight) {
+      const batch = this.#nextBatch();
+      if (batch.length === 0) break;
+      void this.#send(batch);
+    }
+    if (this.#isIdle || this.#callsInFlight > 0) return;
+    this.#isIdle = true;
+    forgetAtExit(this);
+    this.onIdle();
+    this.stub.writes.end();
+  }
+
+  #nextBatch(): Entry[] {
+    const batch: Entry[] = [];
+    let bytes = 0;
+    for (const entry of this.#waiting) {
+      if (this.#keysInFlight.has(entry.message.orderingKey)) continue;
+      bytes += entry.bytes;
+      const isFull = batch.length >= this.limits.callMessagesMax || bytes > this.limits.callBytesMax;
+      if (isFull && batch.length > 0) break;
+      batch.push(entry);
+      this.#waiting.delete(entry);
+    }
+    return batch;
+  }
+
+  /** Makes one call, and gives each entry its result. Never rejects. */
+  async #send(batch: Entry[]): Promise<void> {
+    const messages = batch.map((entry) => entry.message);
+    const keys = messages.map((message) => message.orderingKey).filter((key) => key !== "");
+    const fromNow = this.stub.deadline();
+    const deadline = Math.max(...batch.map((entry) => entry.deadline ?? fromNow));
+    for (const entry of batch) entry.callDeadline = deadline;
+    for (const key of keys) this.#keysInFlight.add(key);
+    this.#callsInFlight += 1;
+    this.#messagesInFlight += batch.length;
+    try {
+      const call = () => this.stub.publish(this.#to, messages, "independent", deadline);
+      const results = await withContextOf(messages[0]!, call);
+      for (const [index, result] of results.entries()) {
+        if (result.error === undefined) batch[index]!.resolve(published(result));
+        else batch[index]!.reject(refusalError(result.error));
+      }
+    } catch (error) {
+      for (const entry of batch) entry.reject(BbqError.from(error));
+    }
+    for (const entry of batch) entry.stopTimer?.();
+    for (const key of keys) this.#keysInFlight.delete(key);
+    this.#callsInFlight -= 1;
+    this.#messagesInFlight -= batch.length;
+    this.#flushAfterTurn();
+  }
+
+  #expire(entry: Entry): void {
+    if (this.#waiting.delete(entry)) {
+      const error =
+        this.stub.connection.failure ?? deadlineBeforeSend("earlier publishes were not confirmed");
+      entry.reject(error.withOutcome("stored"));
+    } else if (entry.callDeadline! - entry.deadline! > DEADLINE_SLACK_MS) {
+      // The call goes on for its other messages, and may still store this one.
+      entry.reject(deadlineExceeded().withOutcome("stored"));
+    }
+  }
+}

@@ -1,0 +1,518 @@
+// A consumer's session on one queue: a Subscribe stream that brings messages, and a Heartbeat that settles
+// them, renews their leases and says how much more the consumer can take. See docs/protocol.md.
+//
+// Invariants:
+// - One heartbeat is in flight. A settlement stays pending until a heartbeat with it is answered.
+// - A leased message starts only while the last renewal is known to be in effect.
+// - Only the server ends a lease. Nothing is cancelled because the server is out of reach.
+// - An at-most-once message that has arrived is started, or counted in a warning. It cannot be returned.
+
+import { randomBytes } from "node:crypto";
+import { hostname } from "node:os";
+import { basename } from "node:path";
+
+import { Delivery, directSettler, type Settler } from "./delivery.js";
+import { BbqError, invalidArgument, leaseLost, ReceiptError, type ReceiptFailure } from "./error.js";
+import { QueueService, type SubscribeResponse, WorkerState } from "./gen/bbq/v1/queue_service_pb.js";
+import { failures, type Nack, type QueueStub, RECEIPTS_MAX, wireLease, wireNack } from "./stub.js";
+import { after, Backoff, type Condition, durationMs, now } from "./time.js";
+import { NO_SPAN, type Span } from "./tracing.js";
+import { type Shape, truncate } from "./validation.js";
+
+const { method } = QueueService;
+
+/** How long the server may take to answer a heartbeat, or to send the first response of a stream. */
+const ANSWER_TIMEOUT_MS = 10_000;
+/** The settlements of one heartbeat. They keep it below 1 MiB, which is nginx's default limit. */
+const SETTLEMENTS_MAX = 5_000;
+const NACK_GROUPS_MAX = 250;
+/** A stream that has lasted this long resets the backoff. */
+const STABLE_STREAM_MS = 1_000;
+/** An outage is logged once it has lasted this long. */
+const OUTAGE_LOG_MS = 3_000;
+/** How long draining waits for the server, if the queue has never delivered an at-most-once message. */
+const DRAIN_CONFIRMATION_MS = 1_000;
+/** How long `leave` tries to reach the server. */
+const LEAVE_TIMEOUT_MS = 2_000;
+/** The server's limit on a consumer's name. */
+const NAME_BYTES_MAX = 128;
+
+/** Options of `Client.subscribe`. */
+export interface SubscribeOptions {
+  /** The maximum number of unsettled messages: 1 to 10,000. Default: 100. */
+  maxInFlight?: number;
+  /** The maximum size of the unsettled messages. Default: 16 MiB. One message always fits. */
+  maxInFlightBytes?: number;
+  /** How many messages you work on at once. Default: 1. */
+  concurrency?: number;
+  /** The lease duration: 1 s to 12 h. Default: the queue's setting. */
+  leaseDurationMs?: number;
+  /** The name that `bbq leases` shows, at most 128 bytes. Default: `PROGRAM@HOST:PID`. */
+  consumerName?: string;
+  /** Whether leases are extended until their messages are settled. Default: true. */
+  autoExtend?: boolean;
+  /** Closes the subscription when it aborts. */
+  signal?: AbortSignal;
+}
+
+/** The runtime types of `SubscribeOptions`. */
+export const SUBSCRIBE_OPTIONS: Shape<SubscribeOptions> = {
+  maxInFlight: "a number",
+  maxInFlightBytes: "a number",
+  concurrency: "a number",
+  leaseDurationMs: "a number",
+  consumerName: "a string",
+  autoExtend: "a boolean",
+  signal: "an AbortSignal",
+};
+
+/** The worker or subscription that takes a session's messages. */
+export interface Owner {
+  /** Notified whenever a message may have become startable, or the session has drained or failed. */
+  readonly changed: Condition;
+  /** How many messages the server may send beyond `maxInFlight`. */
+  readonly maxPrefetch: number;
+  /** The slots that are taken by work that `session` has no lease for. */
+  busySlots(session: Session): number;
+}
+
+/** A message that has not started. `arrival` orders the messages of all sessions. */
+interface Waiting {
+  delivery: Delivery;
+  arrival: number;
+}
+let arrivals = 0;
+
+/** An ack, or a nack, that the server has not answered yet. */
+interface Settlement {
+  receipt: string;
+  nack: Nack | undefined;
+  /** Unset if the session itself returns an unstarted message. Ending the session has the same effect. */
+  result?: { span: Span; promise: Promise<void>; resolve(): void; reject(error: BbqError): void };
+}
+
+/** One Subscribe call. */
+class Stream {
+  readonly aborter = new AbortController();
+  /** When its first response arrived. */
+  openedAt: number | undefined;
+  lastResponse = 0n;
+  /** Whether the server has confirmed that it sends no more, and that no at-most-once message is under way. */
+  isDrained = false;
+}
+
+export class Session implements Settler {
+  /** The error that has ended the stream or the heartbeats for good. The owner then stops the session. */
+  error: BbqError | undefined;
+  readonly #id = randomBytes(16).toString("hex");
+  #state = WorkerState.WORKING;
+  /** Aborts when the session has ended. */
+  readonly #ended = new AbortController();
+  #stream: Stream | undefined;
+  #hasOpened = false;
+
+  #waiting: Waiting[] = [];
+  /** The leased messages that have started and have no ack or nack, by receipt. */
+  readonly #started = new Map<string, Delivery>();
+  readonly #pending = new Map<string, Settlement>();
+  /** The at-most-once messages that are waiting or running. */
+  readonly #unleased = new Set<Delivery>();
+  #isAtMostOnce = false;
+  #hasDrainTimedOut = false;
+
+  /** Until when the leases of the waiting messages certainly last. */
+  #validUntil = 0;
+  #heartbeatNumber = 0n;
+  #isHeartbeatDue = false;
+  #isRenewalDue = false;
+  #isBeating = false;
+  #reportedBusySlots = 0;
+  #stopRenewalTimer = () => {};
+  #stopDrainTimer = () => {};
+
+  /** Opens the stream, in the background. */
+  constructor(
+    readonly stub: QueueStub,
+    readonly queue: string,
+    private readonly options: SubscribeOptions,
+    private readonly owner: Owner,
+  ) {
+    // Deferred, so that the owner is fully constructed when it is asked for its busy slots.
+    queueMicrotask(() => void this.#readStreams());
+  }
+
+  /** The `arrival` of the message that `take` would return. Infinity if none may start now. */
+  get nextArrival(): number {
+    const [first] = this.#waiting;
+    const mayStart = first !== undefined && (first.delivery.receipt === "" || now() < this.#validUntil);
+    return mayStart ? first.arrival : Infinity;
+  }
+
+  /** Starts the oldest waiting message, if it may start. The owner must settle or `release` it. */
+  take(): Delivery | undefined {
+    if (this.nextArrival === Infinity) return undefined;
+    const { delivery } = this.#waiting.shift()!;
+    if (delivery.receipt !== "") this.#started.set(delivery.receipt, delivery);
+    return delivery;
+  }
+
+  settle(receipt: string, nack: Nack | undefined, span: Span): Promise<void> {
+    if (this.#state === WorkerState.LEAVING)
+      return directSettler(this.stub, this.queue).settle(receipt, nack, span);
+    // The caller of an earlier settlement has stopped waiting, but that one still counts.
+    const earlier = this.#pending.get(receipt)?.result;
+    if (earlier !== undefined) return earlier.promise;
+    let resolve!: () => void;
+    let reject!: (error: BbqError) => void;
+    const promise = new Promise<void>((...callbacks) => ([resolve, reject] = callbacks));
+    this.#started.delete(receipt);
+    this.#pending.set(receipt, { receipt, nack, result: { span, promise, resolve, reject } });
+    this.#requestHeartbeat();
+    return promise;
+  }
+
+  /** Forgets a started message: its lease is left to expire, or if it has none, its credit is returned. */
+  release(delivery: Delivery): void {
+    this.#started.delete(delivery.receipt);
+    if (this.#unleased.delete(delivery)) this.#requestHeartbeat();
+    this.owner.changed.notify();
+  }
+
+  /** Whether the server counts `delivery` against this session's credit. */
+  holds(delivery: Delivery): boolean {
+    const { receipt } = delivery;
+    return receipt === ""
+      ? this.#unleased.has(delivery)
+      : this.#started.has(receipt) || this.#pending.has(receipt);
+  }
+
+  /** Sends a heartbeat if the owner's busy slots have changed since the last one. */
+  reportBusySlots(): void {
+    if (this.owner.busySlots(this) !== this.#reportedBusySlots) this.#requestHeartbeat();
+  }
+
+  /** Takes no more leased messages, and returns the waiting ones. The started ones keep their leases. */
+  drain(): void {
+    if (this.#state !== WorkerState.WORKING) return;
+    this.#state = WorkerState.DRAINING;
+    this.#returnWaiting();
+    this.#requestHeartbeat();
+    this.#stopDrainTimer = after(DRAIN_CONFIRMATION_MS, () => {
+      this.#hasDrainTimedOut = true;
+      this.owner.changed.notify();
+    });
+  }
+
+  /** Whether leaving now would lose neither a result nor an at-most-once message that is under way. */
+  get isDrained(): boolean {
+    for (const { result } of this.#pending.values()) if (result !== undefined) return false;
+    // Such a message is being acked by a transaction.
+    for (const delivery of this.#started.values()) if (delivery.settled) return false;
+    const mayDeliver = this.#stream !== undefined && !this.#stream.isDrained;
+    return !mayDeliver || (this.#hasDrainTimedOut && !this.#isAtMostOnce);
+  }
+
+  /** The number of started messages that have a lease and are not being settled. */
+  get unsettled(): number {
+    return [...this.#started.values()].filter((delivery) => !delivery.settled).length;
+  }
+
+  /** Ends the session. The server requeues its unsettled messages without counting an attempt. */
+  async leave(): Promise<void> {
+    this.#state = WorkerState.LEAVING;
+    const reason = this.error ?? new BbqError("CANCELLED", "the subscription was closed");
+    for (const delivery of this.#started.values()) if (!delivery.settled) delivery.cancel(reason);
+    if (this.#hasOpened) {
+      this.#requestHeartbeat();
+      await this.owner.changed.until(() => !this.#isBeating, LEAVE_TIMEOUT_MS);
+    }
+    // Only now, because to the server a cancelled stream looks like a crash.
+    this.#ended.abort();
+    this.#stream?.aborter.abort();
+    this.#stopRenewalTimer();
+    this.#stopDrainTimer();
+
+    const results = [...this.#pending.values()].flatMap(({ result }) => result ?? []);
+    const unsent = new BbqError(
+      "UNAVAILABLE",
+      "the session ended before the server confirmed the settlement",
+    );
+    for (const { reject } of results) reject(unsent);
+    if (results.length > 0) this.#log(`${results.length} results are lost, so their messages may run again`);
+    const { length } = this.#waiting.splice(0);
+    if (length > 0) this.#log(`discarded ${length} at-most-once messages that were received but not handled`);
+  }
+
+  /** Opens the stream again and again, until the session leaves or the error is final. */
+  async #readStreams(): Promise<void> {
+    let outage = { since: now(), backoff: new Backoff(), isLogged: false };
+    while (this.#state !== WorkerState.LEAVING) {
+      const stream = (this.#stream = new Stream());
+      const error = await this.#read(stream);
+      this.#stream = undefined;
+      // The next stream does not list them, so the server requeues them.
+      this.#waiting = this.#waiting.filter(({ delivery }) => delivery.receipt === "");
+      this.owner.changed.notify();
+      if (this.#isLeaving) return;
+      const needsPerson = !this.#hasOpened && error.transport === "misconfigured" && !error.awaitsCredential;
+      if (needsPerson || !error.transient) return this.#fail(error);
+
+      if (now() - (stream.openedAt ?? Infinity) >= STABLE_STREAM_MS)
+        outage = { since: now(), backoff: new Backoff(), isLogged: false };
+      if (!outage.isLogged && !error.awaitsCredential && now() - outage.since >= OUTAGE_LOG_MS) {
+        outage.isLogged = true;
+        this.#log(`waiting for the server: ${error.message}`);
+      }
+      await this.stub.connection.pause(outage.backoff.next(error), this.#ended.signal);
+    }
+  }
+
+  /** Reads one stream to its end, and returns why it ended. */
+  async #read(stream: Stream): Promise<BbqError> {
+    const { aborter } = stream;
+    const stopTimer = after(ANSWER_TIMEOUT_MS, () => aborter.abort());
+    try {
+      const responses = this.stub.connection.stream(
+        method.subscribe,
+        this.#subscribeRequest(),
+        aborter.signal,
+      );
+      for await (const response of responses) {
+        if (stream.openedAt === undefined) {
+          stopTimer();
+          stream.openedAt = now();
+          this.#hasOpened = true;
+          this.#requestRenewal();
+        }
+        if (response.number > 0n) stream.lastResponse = response.number;
+        this.#receive(response);
+      }
+      return new BbqError("UNAVAILABLE", "the server ended the subscription", { transport: "down" });
+    } catch (error) {
+      if (!aborter.signal.aborted) return BbqError.from(error);
+      return new BbqError("UNAVAILABLE", `no response within ${ANSWER_TIMEOUT_MS / 1_000} s`, {
+        transport: "down",
+      });
+    } finally {
+      stopTimer();
+    }
+  }
+
+  #subscribeRequest() {
+    const { options } = this;
+    return {
+      queue: this.queue,
+      session: this.#id,
+      status: this.#status(this.#state),
+      receipts: [...this.#started.keys(), ...this.#pending.keys()].slice(0, RECEIPTS_MAX),
+      concurrency: options.concurrency ?? 1,
+      consumerName: options.consumerName ?? defaultConsumerName(),
+      maxInFlight: options.maxInFlight ?? 0,
+      maxInFlightBytes: byteLimit(options.maxInFlightBytes),
+      maxPrefetch: this.owner.maxPrefetch,
+      ...wireLease(options.leaseDurationMs),
+    };
+  }
+
+  #receive({ deliveries, lost, recall }: SubscribeResponse): void {
+    for (const wire of deliveries) {
+      const delivery = new Delivery(wire, this);
+      this.#waiting.push({ delivery, arrival: arrivals++ });
+      if (wire.receipt !== "") continue;
+      this.#isAtMostOnce = true;
+      this.#unleased.add(delivery);
+    }
+    for (const failure of failures(lost)) {
+      const isRenewed = this.options.autoExtend !== false || !this.#started.has(failure.receipt);
+      if (failure.reason === "EXPIRED" && isRenewed) {
+        // A renewal restores the lease, unless another consumer has got the message.
+        this.#validUntil = 0;
+        this.#requestRenewal();
+      } else this.#lose(failure);
+    }
+    if (recall || this.#state !== WorkerState.WORKING) this.#returnWaiting();
+    // The answer to this heartbeat says whether more messages are under way.
+    if (this.#state === WorkerState.DRAINING && deliveries.length > 0) this.#requestHeartbeat();
+    this.owner.changed.notify();
+  }
+
+  #lose({ receipt, reason }: ReceiptFailure): void {
+    const started = this.#started.get(receipt);
+    if (started !== undefined) {
+      this.#started.delete(receipt);
+      // A transaction ends the lease itself, and reports its own failure.
+      if (!started.settled) started.cancel(leaseLost(reason));
+      return;
+    }
+    const index = this.#waiting.findIndex(({ delivery }) => delivery.receipt === receipt);
+    if (index < 0) return;
+    this.#waiting.splice(index, 1);
+    // This refunds the attempt, unless another consumer has the message by now.
+    if (reason === "EXPIRED" || reason === "TIMED_OUT") this.#returnUnstarted(receipt);
+  }
+
+  #returnWaiting(): void {
+    for (const { delivery } of this.#waiting)
+      if (delivery.receipt !== "") this.#returnUnstarted(delivery.receipt);
+    this.#waiting = this.#waiting.filter(({ delivery }) => delivery.receipt === "");
+  }
+
+  #returnUnstarted(receipt: string): void {
+    if (this.#isLeaving) return;
+    this.#pending.set(receipt, { receipt, nack: { unstarted: true } });
+    this.#requestHeartbeat();
+  }
+
+  #requestRenewal(): void {
+    this.#isRenewalDue = true;
+    this.#requestHeartbeat();
+  }
+
+  #requestHeartbeat(): void {
+    // The first response of a stream requests one too.
+    if (!this.#hasOpened || this.#ended.signal.aborted) return;
+    this.#isHeartbeatDue = true;
+    if (!this.#isBeating) void this.#sendHeartbeats();
+  }
+
+  /** Sends one heartbeat after another, for as long as one is due. */
+  async #sendHeartbeats(): Promise<void> {
+    this.#isBeating = true;
+    let backoff = new Backoff();
+    while (!this.#ended.signal.aborted) {
+      // The handlers that end in this turn of the event loop share the heartbeat.
+      await new Promise((resolve) => process.nextTick(resolve));
+      if (!this.#isHeartbeatDue && this.#pending.size === 0) break;
+      const error = await this.#beat();
+      this.owner.changed.notify();
+      if (error === undefined) backoff = new Backoff();
+      // A session that holds nothing need not wait for a server that is down.
+      else if (this.#isLeaving && this.#started.size + this.#pending.size === 0) break;
+      else await this.stub.connection.pause(backoff.next(error), this.#ended.signal);
+    }
+    this.#isBeating = false;
+    this.owner.changed.notify();
+  }
+
+  /** Sends one heartbeat and applies its answer. Returns the error if it has to be repeated. */
+  async #beat(): Promise<BbqError | undefined> {
+    const { settlements, acks, nacks } = nextSettlements(this.#pending.values());
+    // LEAVING would requeue the messages whose settlements did not fit.
+    const state =
+      this.#isLeaving && settlements.length < this.#pending.size ? WorkerState.DRAINING : this.#state;
+    const renews = this.#isRenewalDue && !this.#isLeaving;
+    const stream = this.#stream?.openedAt === undefined ? undefined : this.#stream;
+    const request = {
+      queue: this.queue,
+      session: this.#id,
+      number: ++this.#heartbeatNumber,
+      status: this.#status(state),
+      lastResponse: stream?.lastResponse ?? 0n,
+      acks,
+      nacks,
+      ...(renews ? { renewal: this.#renewal() } : {}),
+    };
+    this.#isHeartbeatDue = this.#isRenewalDue = false;
+    const sentAt = now();
+    const span = settlements[0]?.result?.span ?? NO_SPAN;
+    try {
+      const response = await span.run(() =>
+        this.stub.connection.probe(method.heartbeat, request, sentAt + ANSWER_TIMEOUT_MS, this.#ended.signal),
+      );
+      const rejected = new Map(failures(response.failures).map((failure) => [failure.receipt, failure]));
+      for (const { receipt, result } of settlements) {
+        const failure = rejected.get(receipt);
+        this.#pending.delete(receipt);
+        if (failure === undefined) result?.resolve();
+        else result?.reject(new ReceiptError(failure));
+      }
+      for (const failure of rejected.values()) this.#lose(failure);
+      if (renews) {
+        this.#validUntil = sentAt + durationMs(response.leaseDuration);
+        this.#renewAt(sentAt + durationMs(response.renewAfter));
+      }
+      if (stream !== undefined && state === WorkerState.DRAINING)
+        stream.isDrained = response.unleasedInTransit === 0;
+      return undefined;
+    } catch (reason) {
+      const error = BbqError.from(reason);
+      if (this.#ended.signal.aborted) return undefined;
+      const isMissed = error.code === "DEADLINE_EXCEEDED";
+      // The stream is on the connection that was just given up.
+      if (isMissed) stream?.aborter.abort();
+      if (isMissed || error.transient) {
+        this.#isHeartbeatDue = true;
+        this.#isRenewalDue ||= renews;
+        return error;
+      }
+      for (const { receipt, result } of settlements) {
+        this.#pending.delete(receipt);
+        result?.reject(error);
+      }
+      this.#fail(error);
+      return undefined;
+    }
+  }
+
+  #status(state: WorkerState) {
+    this.#reportedBusySlots = this.owner.busySlots(this);
+    return { state, busySlots: this.#reportedBusySlots, unleasedMessages: this.#unleased.size };
+  }
+
+  #renewal() {
+    const waiting = this.#waiting.map(({ delivery }) => delivery.receipt).filter((receipt) => receipt !== "");
+    const started = this.options.autoExtend === false ? [] : this.#started.keys();
+    return { receipts: [...started, ...waiting], ...wireLease(this.options.leaseDurationMs) };
+  }
+
+  #renewAt(time: number): void {
+    this.#stopRenewalTimer();
+    if (!this.#isLeaving) this.#stopRenewalTimer = after(time - now(), () => this.#requestRenewal());
+  }
+
+  get #isLeaving(): boolean {
+    return this.#state === WorkerState.LEAVING;
+  }
+
+  #fail(error: BbqError): void {
+    // An error that comes while stopping does not turn a clean stop into a failure.
+    if (this.#state === WorkerState.WORKING) this.error ??= error;
+    this.owner.changed.notify();
+  }
+
+  #log(text: string): void {
+    console.error(`bbq: the consumer of ${this.queue}: ${text}`);
+  }
+}
+
+/** The oldest settlements that fit into one heartbeat, and its fields for them. Equal nacks form a group. */
+function nextSettlements(pending: Iterable<Settlement>) {
+  const settlements: Settlement[] = [];
+  const acks: string[] = [];
+  const groups = new Map<string, ReturnType<typeof wireNack> & { receipts: string[] }>();
+  for (const settlement of pending) {
+    if (settlements.length === SETTLEMENTS_MAX || groups.size === NACK_GROUPS_MAX) break;
+    settlements.push(settlement);
+    const { receipt, nack } = settlement;
+    if (nack === undefined) {
+      acks.push(receipt);
+      continue;
+    }
+    const key = [nack.delayMs, nack.deadLetter, nack.unstarted, nack.snooze, nack.reason].join();
+    if (!groups.has(key)) groups.set(key, { ...wireNack(nack), receipts: [] });
+    groups.get(key)!.receipts.push(receipt);
+  }
+  return { settlements, acks, nacks: [...groups.values()] };
+}
+
+/** `PROGRAM@HOST:PID`, where the program is the script's base name. Long parts are cut. */
+export function defaultConsumerName(): string {
+  const suffix = `@${truncate(hostname(), NAME_BYTES_MAX / 2)}:${process.pid}`;
+  const program = basename(process.argv[1] || process.execPath);
+  return truncate(program, NAME_BYTES_MAX - Buffer.byteLength(suffix)) + suffix;
+}
+
+function byteLimit(count = 0): bigint {
+  if (!Number.isInteger(count)) throw invalidArgument(`maxInFlightBytes is ${count}; it must be an integer`);
+  return BigInt(count);
+}
