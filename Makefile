@@ -39,6 +39,7 @@ BUF := $(BBQ_TOOLS)/buf-$(call pin,package-lock.json)/bin/buf
 GRPCURL := $(BBQ_TOOLS)/grpcurl-$(call pin,go.mod go.sum)/bin/grpcurl
 CARGO_DENY := $(BBQ_TOOLS)/cargo-deny-$(call pin,requirements.txt)/bin/cargo-deny
 PROMTOOL := $(BBQ_TOOLS)/promtool-system/bin/promtool
+NGINX := $(BBQ_TOOLS)/nginx-system/bin/nginx
 ENVOY := $(BBQ_TOOLS)/envoy-$(call pin,envoy.txt)/bin/envoy
 HELM := $(BBQ_TOOLS)/helm-$(call pin,helm.txt)/bin/helm
 VALIDATE := $(BBQ_TOOLS)/kubernetes-validate-$(call pin,kubernetes-validate.txt)/bin/kubernetes-validate
@@ -46,6 +47,7 @@ VALIDATE := $(BBQ_TOOLS)/kubernetes-validate-$(call pin,kubernetes-validate.txt)
 # Tests that run these tools read their paths from the environment.
 export BBQ_TEST_BUF := $(BUF)
 export BBQ_TEST_GRPCURL := $(GRPCURL)
+export BBQ_TEST_NGINX := $(NGINX)
 export BBQ_TEST_PROMTOOL := $(PROMTOOL)
 
 STEP := @tools/step
@@ -105,7 +107,7 @@ ifeq ($(ONLY),)
 	$(STEP) 'history checker' cargo test --locked --package bbq-harness
 endif
 
-test-interop: $(DEBUG_BINARY) $(SCENARIOS_BINARY) $(BUF) $(GRPCURL) $(PROMTOOL) ## The five clients, the web page and third-party tools; needs root, Go, Node.js, Python, Java and Maven
+test-interop: $(DEBUG_BINARY) $(SCENARIOS_BINARY) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) ## The five clients, the web page and third-party tools; needs root, Go, Node.js, Python, Java and Maven
 	$(STEP) 'Debian packages' clients/examples/install
 	$(STEP) 'interop' $(TEST) $(INTEROP) --test interop -- --skip ::slow:: $(ONLY)
 ifeq ($(ONLY),)
@@ -114,7 +116,7 @@ ifeq ($(ONLY),)
 	$(STEP) 'stored data, tutorial' tests/release/run $(DEBUG_BINARY) --quick
 endif
 
-test-full: $(DEBUG_BINARY) $(SCENARIOS_BINARY) $(BUF) $(GRPCURL) $(PROMTOOL) $(ENVOY) ## `cargo test`, test-faults and test-interop at full size and with their slow tests; ONLY=clients:: for some
+test-full: $(DEBUG_BINARY) $(SCENARIOS_BINARY) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(ENVOY) ## `cargo test`, test-faults and test-interop at full size and with their slow tests; ONLY=clients:: for some
 	$(STEP) 'Debian packages' clients/examples/install
 	$(STEP) 'all tests' env BBQ_ACCEPTANCE=1 BBQ_CLIENTS=full BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) \
 		$(TEST) $(PACKAGES) --no-fail-fast -- --skip clients::network:: $(ONLY)
@@ -195,5 +197,5 @@ endif
 $(SCENARIOS_BINARY): FORCE
 	$(STEP) 'build: interop' cargo build $(INTEROP) --bin bbq-scenarios --test interop
 
-$(BUF) $(GRPCURL) $(PROMTOOL) $(CARGO_DENY) $(ENVOY) $(HELM) $(VALIDATE):
+$(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(CARGO_DENY) $(ENVOY) $(HELM) $(VALIDATE):
 	$(STEP) 'tool: $(@F)' tools/install $(@F) $(@:/bin/$(@F)=)

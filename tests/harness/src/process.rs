@@ -150,6 +150,13 @@ impl Captured {
         }
     }
 
+    /// Like [`Self::until`], but also returns the output if it ends first.
+    pub async fn until_or_end(&self, label: &str, condition: impl Fn(&str) -> bool) -> String {
+        let mut output = self.output.clone();
+        drop(within(&format!("{label} of {}", self.label), output.wait_for(|text| condition(text))).await);
+        self.text()
+    }
+
     /// Waits until the output contains `text`, and returns it.
     pub async fn contains(&self, text: &str) -> String {
         self.until(&format!("{text:?}"), |output| output.contains(text)).await

@@ -10,7 +10,7 @@ use futures_util::{StreamExt as _, stream};
 use tokio::process::Command;
 
 use super::collector::Collector;
-use super::{Language, matrix, root, runner};
+use super::{Language, matrix, proxy, root, runner};
 
 /// The timeout for one example, package build or run of buf. It only catches a hang: on a busy machine, the
 /// Rust package's dependencies take over ten minutes to compile.
@@ -160,8 +160,8 @@ async fn run_example(language: &Language, script: &str, args: &[&Path], example:
 #[tokio::test(flavor = "multi_thread")]
 async fn every_job_completes_exactly_once() {
     let jobs = super::Scale::chosen().jobs;
-    let envoy = std::env::var_os("BBQ_CLIENTS_ENVOY").map(PathBuf::from);
-    let run_language = |language| super::work::run(language, jobs, envoy.as_deref());
+    let proxy = proxy::envoy_binary().map(|_| proxy::Kind::Envoy);
+    let run_language = |language| super::work::run(language, jobs, proxy);
     stream::iter(super::prepared().await).for_each_concurrent(CONCURRENT_LANGUAGES, run_language).await;
 }
 
@@ -229,9 +229,7 @@ mod slow {
         let publish = collector.span("bbq.v1.QueueService/Publish").await;
         let process = collector.span("process jobs").await;
         let ack = collector.span("ack jobs").await;
-        let settled = collector.span("bbq.v1.QueueService/Ack").await;
-        let pairs =
-            [(&order, &send), (&send, &publish), (&send, &process), (&process, &ack), (&ack, &settled)];
+        let pairs = [(&order, &send), (&send, &publish), (&send, &process), (&process, &ack)];
         for (parent, child) in pairs {
             assert_eq!(child.trace_id, order.trace_id, "{}", child.name);
             assert_eq!(

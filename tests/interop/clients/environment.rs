@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use super::Language;
+use super::{Language, PROFILE_VARIABLES};
 
 /// Nothing listens on this port.
 const DEAD_URL: &str = "https://127.0.0.1:1";
@@ -86,13 +86,12 @@ impl Servers {
         let other = ("BBQ_PROFILE", self.profile("other.toml", &other));
         let all = [remote_url.clone(), remote_ca.clone(), remote_token.clone()];
         let padded = all.clone().map(|(name, value)| (name, format!(" {value}\n")));
-        let empty = ["BBQ_PROFILE", "BBQ_URL", "BBQ_CA_FILE", "BBQ_TOKEN", "BBQ_TOKEN_FILE"];
         let two_urls = ("BBQ_URL", format!("{},{DEAD_URL}", url(remote)));
         let local_url = ("BBQ_URL", url(local));
         let invalid_url = ("BBQ_URL", "ftp://127.0.0.1:1".to_owned());
         let missing_ca = ("BBQ_CA_FILE", "/no/such/ca.pem".to_owned());
         vec![
-            ("empty-is-unset", empty.map(|name| (name, String::new())).into(), Local),
+            ("empty-is-unset", PROFILE_VARIABLES.map(|name| (name, String::new())).into(), Local),
             ("trimmed", padded.into(), Remote),
             ("two-urls-and-a-file", vec![two_urls, remote_ca.clone(), token_file.clone()], Remote),
             ("all-replace-a-profile", [&all[..], &[other]].concat(), Remote),
@@ -104,6 +103,7 @@ impl Servers {
             ("two-secrets", [&all[..], &[token_file]].concat(), Failure("BBQ_TOKEN_FILE")),
             ("missing-ca", vec![remote_url, missing_ca, remote_token.clone()], Failure("BBQ_CA_FILE")),
             ("invalid-url", vec![invalid_url, remote_ca, remote_token], Failure("BBQ_URL")),
+            ("invalid-transport", vec![("BBQ_TRANSPORT", "smoke".into())], Failure("BBQ_TRANSPORT")),
         ]
     }
 

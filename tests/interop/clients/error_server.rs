@@ -1,18 +1,19 @@
-//! A server that fails every Publish with the error reason that the queue name selects.
+//! A server that fails every Publish in the way that the queue name selects.
 //!
-//! The clients' `errors` scenario uses it to check that each reason reaches the application unchanged.
+//! The clients' `errors` scenario uses it to check that each reason reaches the application unchanged, and
+//! that a call is repeated after exactly the right answers.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bbq_api::proto::publish_request::Target;
 use bbq_api::proto::queue_service_server::{QueueService, QueueServiceServer};
 use bbq_api::proto::{
-    AckRequest, AckResponse, ExtendRequest, ExtendResponse, NackRequest, NackResponse, PublishRequest,
-    PublishResponse, ReceiveRequest, ReceiveResponse, SubscribeRequest, SubscribeResponse, TransactRequest,
-    TransactResponse,
+    AckRequest, AckResponse, ExtendRequest, ExtendResponse, HeartbeatRequest, HeartbeatResponse, NackRequest,
+    NackResponse, PublishRequest, PublishResponse, ReceiveRequest, ReceiveResponse, SubscribeRequest,
+    SubscribeResponse, TransactRequest, TransactResponse,
 };
 use bbq_api::reason::{Reason, code_name};
 use bbq_client::Profile;
@@ -28,8 +29,11 @@ use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-/// The RetryInfo delay. It exceeds the calls' deadline, so that no client retries.
-const RETRY: Duration = Duration::from_secs(30);
+/// A delay in `RetryInfo` that exceeds the calls' deadline, so that no client repeats the call.
+const LONG_WAIT: Duration = Duration::from_secs(30);
+const SHORT_WAIT: Duration = Duration::from_millis(10);
+/// A reason that is in no client's list.
+const NEW_REASON: &str = "NEW_REASON";
 
 /// Dropping it stops the server.
 pub struct ErrorServer {
@@ -37,13 +41,21 @@ pub struct ErrorServer {
     _serving: JoinSet<()>,
 }
 
-/// A row of the error table.
-#[derive(Clone)]
-struct Row {
+/// An error of BBQ.
+#[derive(Clone, Copy)]
+struct Refusal {
     code: Code,
-    code_name: String,
-    reason: Option<String>,
+    reason: &'static str,
     retry: Option<Duration>,
+}
+
+/// The answers to the publishes to one queue.
+struct Case {
+    queue: String,
+    /// An answer that the client must repeat its call after.
+    first: Option<Status>,
+    /// The answer that the application must get.
+    last: Refusal,
 }
 
 impl ErrorServer {
@@ -57,7 +69,7 @@ impl ErrorServer {
         let endpoint =
             quic::endpoint(pair.udp, &identity, &QuicSettings::default(), &quic::ResetKey::random())
                 .expect("an endpoint");
-        let routes = Routes::new(QueueServiceServer::new(Rows(by_queue()))).prepare();
+        let routes = Routes::new(QueueServiceServer::new(Answers::new())).prepare();
         let routes = tower::util::MapRequest::new(routes, |request: http::Request<tonic::body::Body>| {
             if let Some(slot) = request.extensions().get::<Arc<ConnectionSlot>>() {
                 slot.authenticate(&bbq_types::Owner::UnixSocket);
@@ -90,69 +102,87 @@ impl ErrorServer {
 
     /// The cases for a runner to try.
     pub fn cases(&self) -> Value {
-        let case = |row: Row| {
+        let describe = |Case { queue, last, .. }| {
             json!({
-                "queue": row.queue(),
-                "code": row.code_name,
-                "reason": row.reason,
-                "retry_ms": row.retry.map(|retry| u64::try_from(retry.as_millis()).expect("the value fits")),
+                "queue": queue,
+                "code": code_name(last.code),
+                "reason": last.reason,
+                "retry_ms": last.retry.map(|retry| u64::try_from(retry.as_millis()).expect("the value fits")),
             })
         };
-        rows().into_iter().map(case).collect()
+        cases().into_iter().map(describe).collect()
     }
 }
 
-impl Row {
-    fn queue(&self) -> String {
-        format!("{}.{}", self.code_name, self.reason.as_deref().unwrap_or("none"))
+impl Refusal {
+    fn new(code: Code, reason: &'static str) -> Self {
+        Self { code, reason, retry: None }
     }
 
-    fn status(&self) -> Status {
-        let message = format!("refused as {}", self.queue());
-        let Some(reason) = &self.reason else { return Status::new(self.code, message) };
-        let mut details = ErrorDetails::with_error_info(reason, "bbq.v1", HashMap::new());
+    fn status(self) -> Status {
+        self.status_from("bbq.v1")
+    }
+
+    fn status_from(self, domain: &str) -> Status {
+        let metadata = HashMap::from([("applied".to_owned(), "no".to_owned())]);
+        let mut details = ErrorDetails::with_error_info(self.reason, domain, metadata);
         if self.retry.is_some() {
             details.set_retry_info(self.retry);
         }
-        Status::with_error_details(self.code, message, details)
+        Status::with_error_details(self.code, format!("refused as {}", self.reason), details)
     }
 }
 
-fn by_queue() -> HashMap<String, Row> {
-    rows().into_iter().map(|row| (row.queue(), row)).collect()
-}
-
-/// One row per reason, plus the two codes that the gRPC layer sends without a reason.
-fn rows() -> Vec<Row> {
-    let row = |code, reason: Option<&str>, has_retry_info: bool| Row {
-        code,
-        code_name: code_name(code).to_owned(),
-        reason: reason.map(str::to_owned),
-        retry: has_retry_info.then_some(RETRY),
-    };
-    // Clients retry UNAVAILABLE until their deadline unless RetryInfo asks for a longer wait, so every such
-    // row gets one. The real server omits it only when it ends a stream.
-    let specs = Reason::ALL.iter().map(|reason| reason.spec());
-    let rows = specs.map(|spec| {
-        row(spec.code, Some(spec.name), spec.retry_ms.is_some() || spec.code == Code::Unavailable)
+fn cases() -> Vec<Case> {
+    let known = Reason::ALL.iter().map(|reason| reason.spec());
+    let known = known.map(|spec| Refusal {
+        retry: spec.retry_ms.map(|_| LONG_WAIT),
+        ..Refusal::new(spec.code, spec.name)
     });
-    let rows: Vec<Row> =
-        rows.chain([Code::Unimplemented, Code::Internal].map(|code| row(code, None, false))).collect();
-    let codes: std::collections::BTreeSet<&str> = rows.iter().map(|row| row.code_name.as_str()).collect();
+    let new =
+        [Code::Unavailable, Code::Unimplemented, Code::Internal].map(|code| Refusal::new(code, NEW_REASON));
+    let not_repeated = |last: Refusal| Case {
+        queue: format!("{}.{}", code_name(last.code), last.reason),
+        first: None,
+        last,
+    };
+    let mut cases: Vec<Case> = known.chain(new).map(not_repeated).collect();
+
+    let not_yet = Refusal { retry: Some(SHORT_WAIT), ..Refusal::new(Code::FailedPrecondition, NEW_REASON) };
+    let repeated = [
+        ("short-retry-info", not_yet.status()),
+        ("bare-not-found", Status::not_found("no route")),
+        ("bare-unimplemented", Status::unimplemented("no route")),
+        ("bare-internal", Status::internal("the proxy has failed")),
+        ("other-domain", Refusal::new(Code::PermissionDenied, "DENIED").status_from("proxy.example.com")),
+    ];
+    for (queue, first) in repeated {
+        let last = Refusal::new(Code::NotFound, "QUEUE_NOT_FOUND");
+        cases.push(Case { queue: queue.to_owned(), first: Some(first), last });
+    }
+    let codes: BTreeSet<&str> = cases.iter().map(|case| code_name(case.last.code)).collect();
     assert_eq!(codes.len(), 12, "update the number of codes in scenarios.md: {codes:?}");
-    rows
+    cases
 }
 
-struct Rows(HashMap<String, Row>);
+/// The answers that each queue has yet to give.
+struct Answers(Mutex<HashMap<String, VecDeque<Status>>>);
+
+impl Answers {
+    fn new() -> Self {
+        let answers = |case: Case| (case.queue, case.first.into_iter().chain([case.last.status()]).collect());
+        Self(Mutex::new(cases().into_iter().map(answers).collect()))
+    }
+}
 
 #[tonic::async_trait]
-impl QueueService for Rows {
+impl QueueService for Answers {
     async fn publish(&self, request: Request<PublishRequest>) -> Result<Response<PublishResponse>, Status> {
         let Some(Target::Queue(queue)) = request.into_inner().target else {
             return Err(Status::internal("no queue"));
         };
-        let row = self.0.get(&*queue);
-        Err(row.map_or_else(|| Status::internal(format!("no case {queue}")), Row::status))
+        let answer = self.0.lock().unwrap().get_mut(&*queue).and_then(VecDeque::pop_front);
+        Err(answer.unwrap_or_else(|| Refusal::new(Code::Internal, "REPEATED_IN_ERROR").status()))
     }
 
     type SubscribeStream = tokio_stream::Empty<Result<SubscribeResponse, Status>>;
@@ -177,6 +207,10 @@ impl QueueService for Rows {
     }
 
     async fn extend(&self, _: Request<ExtendRequest>) -> Result<Response<ExtendResponse>, Status> {
+        Err(Status::unimplemented("this server refuses publishes"))
+    }
+
+    async fn heartbeat(&self, _: Request<HeartbeatRequest>) -> Result<Response<HeartbeatResponse>, Status> {
         Err(Status::unimplemented("this server refuses publishes"))
     }
 

@@ -1,6 +1,9 @@
 //! The conformance host: builds each language's client and runs its scenarios against a server per transport.
 //!
 //! `clients/conformance/scenarios.md` defines the protocol between the host and the runners.
+//!
+//! `BBQ_CLIENTS_ONLY` limits the tests to some clients, as in `go,java`. `BBQ_CLIENTS_CHECKOUT` takes the
+//! clients from another checkout, for example to see a scenario fail on an earlier version.
 
 #![allow(clippy::must_use_candidate, reason = "test code")]
 
@@ -8,29 +11,42 @@ mod all_languages;
 pub mod collector;
 mod credentials;
 mod environment;
-pub mod envoy;
 pub mod error_server;
 pub mod life_cycle;
 mod matrix;
 mod network;
 pub mod pair;
 mod programs;
+mod proxy;
 pub mod runner;
 pub mod tcp_only;
 pub mod work;
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use bbq_harness::{root, scaled};
+use bbq_client::Profile;
+use bbq_harness::scaled;
 use tokio::process::Command;
 use tokio::sync::OnceCell;
 
 /// The timeout for fetching and building a client on a busy machine.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// A client. `name` is its directory under `clients/`.
+/// The variables that lead a client to its server.
+const PROFILE_VARIABLES: [&str; 7] = [
+    "BBQ_PROFILE",
+    "BBQ_URL",
+    "BBQ_CA_FILE",
+    "BBQ_TOKEN",
+    "BBQ_TOKEN_FILE",
+    "BBQ_TRANSPORT",
+    "BBQ_DISCOVERY",
+];
+
+/// A client, or another worker that has a runner.
 pub struct Language {
     pub name: &'static str,
     /// The transports it supports.
@@ -52,11 +68,16 @@ impl Language {
 /// All clients, in the column order of the results table.
 pub static LANGUAGES: [Language; 5] = [
     Language::new("rust", &["h3", "h2"]),
-    Language::new("python", &["h3", "h2"]),
+    Language::new("python", &["h2"]),
     Language::new("go", &["h3", "h2"]),
     Language::new("typescript", &["h2"]),
     Language::new("java", &["h2"]),
 ];
+
+/// The example in `clients/examples/ruby`. It has only the scripted worker.
+static RUBY: Language = Language::new("ruby", &["h2"]);
+/// `bbq subscribe --exec`. It has only the scripted worker.
+static EXEC: Language = Language::new("exec", &["h3", "h2"]);
 
 /// The scenarios of `scenarios.md`. `true` marks one that disrupts the server and so must run alone.
 pub const SCENARIOS: [(&str, bool); 26] = [
@@ -123,18 +144,33 @@ impl Scale {
     }
 }
 
-/// The languages in which a test is repeated: those listed in `BBQ_CLIENTS_ONLY`, or else all.
-pub fn chosen() -> Vec<&'static Language> {
-    let only = std::env::var("BBQ_CLIENTS_ONLY").unwrap_or_default();
-    if only.is_empty() {
-        return LANGUAGES.iter().collect();
+/// The comma-separated words of an environment variable.
+fn words_of(variable: &str) -> Option<Vec<String>> {
+    let text = std::env::var(variable).ok().filter(|text| !text.is_empty())?;
+    Some(text.split(',').map(ToOwned::to_owned).collect())
+}
+
+fn all_workers() -> impl Iterator<Item = &'static Language> {
+    LANGUAGES.iter().chain([&RUBY, &EXEC])
+}
+
+/// The workers listed in `BBQ_CLIENTS_ONLY`, or else all.
+fn chosen_workers() -> Vec<&'static Language> {
+    match words_of("BBQ_CLIENTS_ONLY") {
+        Some(names) => names.iter().map(|name| named(name)).collect(),
+        None => all_workers().collect(),
     }
-    only.split(',').map(named).collect()
+}
+
+/// The languages in which a test is repeated: the clients among the [`chosen_workers`].
+pub fn chosen() -> Vec<&'static Language> {
+    let is_client = |worker: &&Language| LANGUAGES.iter().any(|client| client.name == worker.name);
+    chosen_workers().into_iter().filter(is_client).collect()
 }
 
 /// Panics if there is no such client.
 fn named(name: &str) -> &'static Language {
-    let language = LANGUAGES.iter().find(|language| language.name == name);
+    let language = all_workers().find(|language| language.name == name);
     language.unwrap_or_else(|| panic!("there is no client {name}"))
 }
 
@@ -152,13 +188,7 @@ impl Language {
     pub async fn prepare(&self) {
         let prepare = async || {
             let (code, printed) = self.script("prepare", &[], None, PREPARE_TIMEOUT).await;
-            assert_eq!(
-                code,
-                Some(0),
-                "clients/{}/conformance/prepare:
-{printed}",
-                self.name
-            );
+            assert_eq!(code, Some(0), "{}/conformance/prepare:\n{printed}", self.directory().display());
         };
         self.prepared.get_or_init(prepare).await;
     }
@@ -203,7 +233,11 @@ impl Language {
     }
 
     pub fn directory(&self) -> PathBuf {
-        root().join("clients").join(self.name)
+        match self.name {
+            "ruby" => root().join("clients/examples/ruby"),
+            "exec" => bbq_harness::root().join("tests/interop/clients/exec"),
+            name => root().join("clients").join(name),
+        }
     }
 }
 
@@ -211,7 +245,7 @@ impl Language {
 /// that could lead it to the developer's own server.
 pub fn script_command(script: &Path) -> Command {
     let mut command = Command::new(script);
-    for variable in ["BBQ_PROFILE", "BBQ_URL", "BBQ_CA_FILE", "BBQ_TOKEN", "BBQ_TOKEN_FILE"] {
+    for variable in PROFILE_VARIABLES {
         command.env_remove(variable);
     }
     command.current_dir(target()).env("BBQ_CLIENTS_TARGET", target());
@@ -221,10 +255,21 @@ pub fn script_command(script: &Path) -> Command {
     command
 }
 
+/// A profile with the credentials of `admin`, and `address` as its only one. It does not ask for discovery.
+fn profile_at(address: SocketAddr, admin: &Profile) -> Profile {
+    Profile { ca: admin.ca.clone(), token: admin.token.clone(), ..Profile::new(format!("https://{address}")) }
+}
+
+/// The checkout whose clients are tested.
+fn root() -> PathBuf {
+    std::env::var_os("BBQ_CLIENTS_CHECKOUT").map_or_else(|| bbq_harness::root().to_owned(), PathBuf::from)
+}
+
 /// The directory for the clients' downloads and build output.
 pub fn target() -> PathBuf {
-    let target = std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
-    let target = root().join(target).join("clients");
+    let cargo = PathBuf::from(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()));
+    let target = std::env::var_os("BBQ_CLIENTS_TARGET").map_or_else(|| cargo.join("clients"), PathBuf::from);
+    let target = root().join(target);
     std::fs::create_dir_all(&target).expect("the target directory can be written");
     target
 }

@@ -1,9 +1,11 @@
-//! A two-node cluster, and a client profile that lists only the follower.
+//! A two-node cluster, and a client profile that lists only the follower and asks for discovery.
 
 use std::path::PathBuf;
 
 use bbq_client::Profile;
 use bbq_harness::{Server, Setup};
+
+use super::profile_at;
 
 pub struct Pair {
     leader: Server,
@@ -14,7 +16,7 @@ impl Pair {
     pub async fn start() -> Self {
         let leader = Server::start().await;
         let follower = Setup::new().args(&["--join", &leader.join_token().await]).start().await;
-        let profile = Profile { url: format!("https://{}", follower.address), ..leader.profile() };
+        let profile = Profile { discovery: true, ..profile_at(follower.address, &leader.profile()) };
         let pair = Self { leader, follower };
         profile.save(pair.profile_path()).expect("the directory can be written");
         pair

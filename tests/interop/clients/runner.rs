@@ -152,7 +152,7 @@ async fn serve_runner(child: &mut Child, server: &Shared) -> Result<(), String> 
 async fn proxy_to(server: &Shared) -> Result<TcpOnly, String> {
     let slot = server.read().await;
     let server = slot.as_ref().ok_or("the server is not running")?;
-    Ok(TcpOnly::closed(server.address, server.profile()).await)
+    Ok(TcpOnly::closed(server.address, &server.profile()).await)
 }
 
 async fn control_server(action: &str, shared: &Shared) -> Result<(), String> {

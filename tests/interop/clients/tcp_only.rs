@@ -2,6 +2,8 @@
 //! UDP.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bbq_client::Profile;
 use tempfile::TempDir;
@@ -9,6 +11,8 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+
+use super::profile_at;
 
 /// Dropping it stops the proxy.
 pub struct TcpOnly {
@@ -21,11 +25,12 @@ pub struct TcpOnly {
     forwarding: JoinSet<()>,
     /// A change closes the current connections.
     closes: watch::Sender<()>,
+    accepted: Arc<AtomicUsize>,
 }
 
 impl TcpOnly {
-    /// Creates a closed proxy to `server`, and a copy of `profile` that points at it.
-    pub async fn closed(server: SocketAddr, profile: Profile) -> Self {
+    /// Creates a closed proxy to `server`, and a profile for it with the credentials of `admin`.
+    pub async fn closed(server: SocketAddr, admin: &Profile) -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let (tcp, udp) = loop {
             let tcp = TcpSocket::new_v4().expect("a socket");
@@ -35,8 +40,7 @@ impl TcpOnly {
                 break (tcp, udp);
             }
         };
-        let profile =
-            Profile { url: format!("https://{}", tcp.local_addr().expect("the socket is bound")), ..profile };
+        let profile = profile_at(tcp.local_addr().expect("the socket is bound"), admin);
         let proxy = Self {
             directory,
             server,
@@ -44,6 +48,7 @@ impl TcpOnly {
             _silent: udp,
             forwarding: JoinSet::new(),
             closes: watch::Sender::new(()),
+            accepted: Arc::default(),
         };
         profile.save(proxy.profile_path()).expect("the directory can be written");
         proxy
@@ -57,8 +62,18 @@ impl TcpOnly {
     pub fn open(&mut self) {
         if let Some(socket) = self.closed.take() {
             let listener = socket.listen(128).expect("the socket is bound");
-            self.forwarding.spawn(forward(listener, self.server, self.closes.clone()));
+            self.forwarding.spawn(forward(
+                listener,
+                self.server,
+                self.closes.clone(),
+                Arc::clone(&self.accepted),
+            ));
         }
+    }
+
+    /// How many connections it has accepted.
+    pub fn accepted(&self) -> usize {
+        self.accepted.load(Ordering::SeqCst)
     }
 
     /// Closes the current connections on both sides. New ones are still forwarded.
@@ -67,10 +82,16 @@ impl TcpOnly {
     }
 }
 
-async fn forward(listener: TcpListener, server: SocketAddr, closes: watch::Sender<()>) {
+async fn forward(
+    listener: TcpListener,
+    server: SocketAddr,
+    closes: watch::Sender<()>,
+    accepted: Arc<AtomicUsize>,
+) {
     let mut connections = JoinSet::new();
     while let Ok((mut client, _)) = listener.accept().await {
         let mut closed = closes.subscribe();
+        accepted.fetch_add(1, Ordering::SeqCst);
         connections.spawn(async move {
             if let Ok(mut server) = TcpStream::connect(server).await {
                 // When either side closes, so does the other.

@@ -9,15 +9,15 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use bbq_client::{Client, Message, proto};
+use bbq_client::{Client, Message, Profile, Transport, proto};
 use bbq_harness::process::Process;
 use bbq_harness::waiting::poll_until_some;
 use bbq_harness::{Server, TIMEOUT, eventually, within};
 use rustix::process::Signal;
 use tokio::time::Instant;
 
-use super::envoy::{Envoy, HEARTBEATS};
-use super::{Language, runner};
+use super::proxy::{IDLE_TIMEOUT, Kind, Proxy, STREAM_HEARTBEATS};
+use super::{Language, profile_at, runner};
 
 /// Every job with a multiple of this number fails its first attempt.
 const FAILING: usize = 20;
@@ -133,17 +133,19 @@ async fn bodies(client: &Client, queue: &str) -> Vec<String> {
     }
 }
 
-/// Runs the scenario over the client's first transport, or through Envoy.
-pub async fn run(language: &Language, jobs: usize, envoy: Option<&Path>) {
-    let mut server = Server::start_with(if envoy.is_some() { &HEARTBEATS } else { &[] }).await;
+/// Runs the scenario over the client's first transport, or through a proxy.
+pub async fn run(language: &Language, jobs: usize, proxy: Option<Kind>) {
+    let mut server = Server::start_with(&["--set", STREAM_HEARTBEATS]).await;
     let client = server.client().await;
     set_up(&client, jobs).await;
-    let envoy = match envoy {
-        Some(binary) => Some(Envoy::start(binary, &server).await),
+    let proxy = match proxy {
+        Some(kind) => Some(Proxy::start(kind, &server, server.address).await),
         None => None,
     };
-    let profile = envoy.as_ref().map_or_else(|| server.profile_path(), Envoy::profile_path);
-    let transport = if envoy.is_some() { "h2" } else { language.transports[0] };
+    let profile = server.data().join("worker.toml");
+    let address = proxy.as_ref().map_or(server.address, Proxy::address);
+    profile_at(address, &server.profile()).save(&profile).unwrap();
+    let transport = if proxy.is_some() { "h2" } else { language.transports[0] };
     let mut workers = Workers { language, transport, profile: &profile, running: Vec::new(), crashes: 0 };
     workers.running.extend((0..WORKERS).map(|_| workers.start()).collect::<Vec<_>>());
     let all = (jobs - 1) as u64;
@@ -196,9 +198,22 @@ pub async fn run(language: &Language, jobs: usize, envoy: Option<&Path>) {
     let attempts = 3..=5 + restarts.len();
     assert!(attempts.contains(&workers.crashes), "{}: {} workers crashed", language.name, workers.crashes);
     server.until_counts(QUEUE, 0, 0).await;
-    if let Some(envoy) = envoy {
-        envoy.keeps_a_long_job(&client).await;
+    if proxy.is_some() {
+        a_job_outlasts_the_idle_timeout(&client, &profile).await;
     }
+}
+
+/// Checks that a worker behind the proxy of `profile` keeps a long job.
+async fn a_job_outlasts_the_idle_timeout(direct: &Client, profile: &Path) {
+    direct.create_queue("quiet", proto::QueueSettings::default()).await.unwrap();
+    direct.publish("quiet", "a long job").await.unwrap();
+    let profile = Profile { transport: Transport::Http2, ..Profile::load(profile).unwrap() };
+    let worker = within("a connection", Client::connect(profile)).await.unwrap();
+    let mut subscription = within("a subscription", worker.subscribe("quiet").start()).await.unwrap();
+    let job = within("the job", subscription.next()).await.unwrap().unwrap();
+    let others = within("a response", direct.receive("quiet", 1, 2 * IDLE_TIMEOUT, None)).await.unwrap();
+    assert_eq!(others.len(), 0, "another consumer got the job");
+    job.ack().await.unwrap();
 }
 
 /// Runs the thumbnail worker from `page`, then the page's commands.

@@ -21,7 +21,7 @@ use futures_util::stream::{self, StreamExt as _};
 
 use self::run::Run;
 use self::scenarios::{QUICK, SCENARIOS, Scenario};
-use super::Language;
+use super::{Language, words_of};
 use crate::namespaces::Network;
 
 /// How many scenarios run at the same time. They spend most of their time waiting.
@@ -58,12 +58,6 @@ async fn every_client_copes_with_a_bad_network() {
     let has_passed = outcomes.iter().all(|(_, outcome)| matches!(outcome, Outcome::Passed(_)));
     assert!(has_passed, "the details are above:\n{table}");
     println!("\n{table}");
-}
-
-/// The comma-separated words of an environment variable.
-fn words_of(variable: &str) -> Option<Vec<String>> {
-    let text = std::env::var(variable).ok().filter(|text| !text.is_empty())?;
-    Some(text.split(',').map(ToOwned::to_owned).collect())
 }
 
 fn chosen_scenarios() -> Vec<&'static Scenario> {

@@ -70,18 +70,13 @@ impl<'a> Run<'a> {
         self.admin = Client::connect_lazily(&profile).unwrap();
     }
 
-    /// The command of a client that runs `concurrency` handlers, or with 0 only publishes.
+    /// The command of a client that runs `concurrency` handlers, or with 0 only publishes. It asks for
+    /// discovery, as it would with the profile of `bbq serve`.
     pub fn command(&self, concurrency: u32) -> Command {
         let path = self.network.scratch().join("client.toml");
         Profile { url: self.url.clone(), ..self.cluster.profile.clone() }.save(&path).unwrap();
-        let mut command = self.language.command("run");
-        command
-            .args(["--scenario", "scripted", "--transport", self.transport, "--queue", JOBS])
-            .args(["--messages", "0", "--subscriptions", &concurrency.to_string()])
-            .env("BBQ_PROFILE", path);
-        for variable in ["BBQ_URL", "BBQ_CA_FILE", "BBQ_TOKEN", "BBQ_TOKEN_FILE"] {
-            command.env_remove(variable);
-        }
+        let mut command = self.language.scripted(self.transport, JOBS, concurrency);
+        command.env("BBQ_PROFILE", path).env("BBQ_DISCOVERY", "true");
         command
     }
 
