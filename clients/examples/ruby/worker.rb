@@ -1,6 +1,10 @@
 # A complete worker on generated gRPC code alone. docs/other-languages.md shows how to use it.
+#
+# One loop owns all state. The stream, the handlers, the signals and a timer only put events into its inbox.
+# A handler keeps its slot until it returns, and its result is kept until the server has answered.
 require "securerandom"
 require "google/protobuf/well_known_types"
+require "google/rpc/error_details_pb"
 require "bbq/v1/queue_service_services_pb"
 
 class Worker
@@ -9,89 +13,260 @@ class Worker
   # Raise it to choose fields of the Nack: `Nack.new("busy", snooze: true, delay: { seconds: 5 })`.
   class Nack < StandardError
     attr_reader :fields
-    def initialize(reason, **fields) = (super(reason); @fields = fields)
+
+    def initialize(reason, **fields)
+      super(reason)
+      @fields = fields
+    end
   end
 
-  def initialize(address, ca, token, queue, concurrency)
-    args = { "grpc.keepalive_time_ms" => 10_000, "grpc.max_receive_message_length" => -1,
-             "grpc.initial_reconnect_backoff_ms" => 200, "grpc.max_reconnect_backoff_ms" => 1000 }
-    @stub = QueueService::Stub.new(address, GRPC::Core::ChannelCredentials.new(ca), channel_args: args)
-    @metadata, @queue, @concurrency = { "authorization" => "Bearer #{token}" }, queue, concurrency
-    @session, @jobs, @closing = SecureRandom.hex(16), {}, false
+  # Raised in a handler whose lease is lost, or that outlasts the grace period. Its message is not settled.
+  class Cancelled < Exception; end
+
+  Job = Struct.new(:delivery, :thread, :cancelled_at)
+
+  CHANNEL_ARGS = {
+    "grpc.keepalive_time_ms" => 5000,
+    "grpc.keepalive_timeout_ms" => 5000,
+    "grpc.http2.max_pings_without_data" => 0,
+    # A session waits only 3 s for its worker to reconnect.
+    "grpc.initial_reconnect_backoff_ms" => 100,
+    "grpc.max_reconnect_backoff_ms" => 1000,
+    "grpc.max_receive_message_length" => -1
+  }.freeze
+
+  # `ca` is PEM text. `grace` is how many seconds running handlers get when the worker stops.
+  def initialize(address, ca, token, queue, concurrency: 8, grace: 25)
+    @stub = QueueService::Stub.new(address, GRPC::Core::ChannelCredentials.new(ca), channel_args: CHANNEL_ARGS)
+    @metadata = { "authorization" => "Bearer #{token}" }
+    @queue = queue
+    @concurrency = concurrency
+    @grace = grace
+    @session = SecureRandom.hex(16)
+    @inbox = Thread::Queue.new
+    @state = :WORKER_STATE_WORKING
+    @waiting = [] # deliveries without a slot
+    @running = [] # jobs
+    @acks = []
+    @nacks = []
+    @heartbeats = 0
+    @heartbeat_at = 0
+    @valid_until = 0 # The leases are certain until then.
   end
 
   # Calls the block for each message, each on its own thread, until SIGTERM or SIGINT.
+  # Raises if the subscription fails for good, or if cancelled handlers hold every slot for the grace period.
   def run(&handler)
-    signals = Thread::Queue.new
-    %w[TERM INT].each { |name| trap(name) { signals << name } }
-    reader = Thread.new { read(handler) }.tap { _1.abort_on_exception = true }
-    signals.pop
-    @closing = true
-    @stream&.cancel # The reader subscribes again, and asks for no new messages.
-    sleep 0.05 until @jobs.empty?
-    reader.kill.join
-    subscribe(deadline: Time.now + 2).execute.to_a # Closing without receipts ends the session.
+    @handler = handler
+    traps = %w[TERM INT].to_h { |signal| [signal, trap(signal) { post { stop } }] }
+    timer = Thread.new { loop { sleep 0.1; post {} } }
+    subscribe
+    step until @stop_at && (drained? || now > @stop_at)
+    @running.each { |job| cancel(job) }
+    @running.each { |job| job.thread.join([job.cancelled_at + 2 - now, 0].max) }
+    leave
+    raise @error if @error
+  ensure
+    timer&.kill
+    @stream&.cancel
+    traps&.each { |signal, previous| trap(signal, previous) }
   end
 
   private
 
-  def subscribe(**options)
-    request = SubscribeRequest.new(queue: @queue, session: @session, receipts: @jobs.keys, closing: @closing,
-                                   max_in_flight: @concurrency, concurrency: @concurrency)
-    @stub.subscribe(request, metadata: @metadata, return_op: true, **options)
+  # Lets the loop run the block.
+  def post(&event) = @inbox << event
+
+  def step
+    @inbox.pop.call
+    @inbox.pop.call until @inbox.empty?
+    hand_back if @stop_at
+    start(@waiting.shift) while can_start?
+    check_slots
+    heartbeat if now >= @heartbeat_at
   end
 
-  def read(handler)
-    (@stream = subscribe).execute.each do |response|
-      response.lost.each { |lost| cancel(@jobs[lost.receipt]) }
-      response.deliveries.each { |delivery| start(delivery, handler) if held?(delivery) } unless @closing
+  # The stream
+
+  def subscribe
+    # The server requeues the session's messages that the request does not list.
+    @waiting.reject! { |delivery| leased?(delivery) }
+    @last_response = 0
+    request = SubscribeRequest.new(queue: @queue, session: @session, status:, concurrency: @concurrency,
+                                   max_in_flight: @concurrency, receipts: held + @acks + @nacks.flat_map { _1.receipts.to_a })
+    stream = @stream = @stub.subscribe(request, metadata: @metadata, return_op: true)
+    Thread.new do
+      stream.execute.each { |response| post { receive(response) } }
+      post { reopen(nil) }
+    rescue GRPC::BadStatus => error
+      post { reopen(error) }
+    rescue GRPC::Core::CallError # The library reports a proxy's HTML page like this.
+      stream.cancel
+      post { reopen(nil) }
     end
-  rescue GRPC::Unavailable, GRPC::Cancelled, GRPC::Internal, GRPC::Unknown
-    sleep 0.2
-    retry
   end
 
-  # A delivery that is late by our wall clock, as after a freeze, may be somebody else's by now. Extend tells.
-  def held?(delivery)
-    delivery.receipt.empty? || delivery.lease_expires_at.to_f - Time.now.to_f >= delivery.lease_remaining.to_f / 2 ||
-      call(now + delivery.lease_duration.to_f, delivery, :extend, ExtendRequest, { lease_duration: delivery.lease_duration })
+  def reopen(error)
+    return stop(error) if error && !retryable?(error)
+
+    warn "#{@queue}: the stream has ended; subscribing again: #{error&.details}" if @open
+    # Only the first attempt after a stream that worked is immediate.
+    pause = @open ? 0 : rand(0.1..0.5)
+    @open = false
+    Thread.new { sleep pause; post { subscribe } }
   end
 
-  def start(delivery, handler)
-    job = @jobs[delivery.receipt] = Thread.new do
-      handler.call(delivery)
-      [:ack, AckRequest, {}]
-    rescue StandardError => error
-      warn "#{@queue}: message #{delivery.sequence} failed at attempt #{delivery.attempt}: #{error.message}"
-      [:nack, NackRequest, { reason: error.message.scrub, **(error.is_a?(Nack) ? error.fields : {}) }]
+  def receive(response)
+    heartbeat_now unless @open
+    @open = @connected = true
+    @last_response = response.number unless response.number.zero?
+    @waiting.concat(response.deliveries.to_a)
+    response.lost.each do |failure|
+      next lose(failure) unless failure.reason == :RECEIPT_FAILURE_REASON_EXPIRED
+
+      # A renewal restores the lease, unless another worker has the message by then.
+      @valid_until = 0
+      heartbeat_now
     end
-    Thread.new { supervise(job, delivery).then { @jobs.delete(delivery.receipt) } }
+    hand_back if response.recall
   end
 
-  # Extends the lease until the job ends, then settles it. Kills the job once the lease may be somebody else's.
-  def supervise(job, delivery)
-    lease = delivery.lease_duration.to_f
-    ends_at = now + delivery.lease_remaining.to_f
-    until job.join([lease / 3, ends_at - now].min)
-      sent_at = now
-      break cancel(job) unless call(ends_at, delivery, :extend, ExtendRequest, { lease_duration: delivery.lease_duration })
-      ends_at = sent_at + lease
+  # BBQ's errors say whether to retry. Any other is from the network or a proxy.
+  def retryable?(error)
+    details = error.to_rpc_status&.details || []
+    from_bbq = details.any? { |detail| detail.unpack(Google::Rpc::ErrorInfo)&.domain == "bbq.v1" }
+    return details.any? { |detail| detail.is(Google::Rpc::RetryInfo) } if from_bbq
+
+    @connected || error.is_a?(GRPC::Unavailable)
+  end
+
+  # Heartbeats
+
+  def heartbeat_now = @heartbeat_at = 0
+
+  # Settles, renews and reports in one call. Returns whether the server has answered.
+  def heartbeat(timeout: 10)
+    sent_at = now
+    request = HeartbeatRequest.new(queue: @queue, session: @session, number: @heartbeats += 1, status:,
+                                   last_response: @last_response, acks: @acks, nacks: @nacks, renewal: { receipts: held })
+    response = @stub.heartbeat(request, metadata: @metadata, deadline: Time.now + timeout)
+    @connected = true
+    @acks = []
+    @nacks = []
+    @valid_until = sent_at + response.lease_duration.to_f
+    @heartbeat_at = sent_at + response.renew_after.to_f
+    @in_transit = response.unleased_in_transit
+    response.failures.each { |failure| lose(failure) }
+    post {} # Waiting messages may start now.
+    true
+  rescue GRPC::BadStatus => error
+    stop(error) unless retryable?(error)
+    @heartbeat_at = now + rand(0.1..0.5)
+    false
+  end
+
+  def status
+    unleased = (@waiting + @running.map(&:delivery)).count { |delivery| !leased?(delivery) }
+    WorkerStatus.new(state: @state, busy_slots: @running.count(&:cancelled_at), unleased_messages: unleased)
+  end
+
+  # The receipts of the leases to keep.
+  def held = (@waiting + @running.reject(&:cancelled_at).map(&:delivery)).select { leased?(_1) }.map(&:receipt)
+
+  def nack(delivery, **fields)
+    @nacks << NackRequest.new(receipts: [delivery.receipt], **fields)
+    heartbeat_now
+  end
+
+  # Returns the leased messages that have not started. An at-most-once message cannot go back.
+  def hand_back
+    leased, @waiting = @waiting.partition { |delivery| leased?(delivery) }
+    leased.each { |delivery| nack(delivery, unstarted: true) }
+  end
+
+  def lose(failure)
+    @running.each { |job| cancel(job) if job.delivery.receipt == failure.receipt }
+    lost, @waiting = @waiting.partition { |delivery| delivery.receipt == failure.receipt }
+    lost.each { |delivery| nack(delivery, unstarted: true) }
+  end
+
+  # Handlers
+
+  def can_start? = @waiting.any? && @running.size < @concurrency && (now < @valid_until || !leased?(@waiting.first))
+
+  def start(delivery)
+    job = Job.new(delivery)
+    @running << job
+    # The thread inherits this mask, so that a cancellation can only interrupt the handler itself.
+    job.thread = Thread.handle_interrupt(Cancelled => :never) do
+      Thread.new do
+        Thread.handle_interrupt(Cancelled => :immediate) { @handler.call(delivery) }
+        post { finish(job, nil) }
+      rescue Exception => error
+        post { finish(job, error) }
+      end
     end
-    settled = !job[:cancelled] && job.value && call(now + lease, delivery, *job.value)
-    warn "#{@queue}: the lease of message #{delivery.sequence} was lost; a job that resists the kill keeps running" unless settled
   end
 
-  # An `ensure` can turn the kill into a normal return, which must not ack unfinished work.
-  def cancel(job) = job&.alive? && job.tap { _1[:cancelled] = true }.kill
+  def finish(job, error)
+    @running.delete_if { _1.equal?(job) }
+    heartbeat_now
+    delivery = job.delivery
+    warn "#{@queue}: message #{delivery.sequence} failed at attempt #{delivery.attempt}: #{error.message}" if error
+    # A cancelled handler may have returned normally without finishing its work.
+    return if job.cancelled_at || !leased?(delivery)
+    return @acks << delivery.receipt unless error
 
-  # Retries a call until `ends_at`. Returns whether the server accepted the receipt.
-  def call(ends_at, delivery, name, type, fields)
-    request = type.new(queue: @queue, receipts: [delivery.receipt], **fields)
-    @stub.public_send(name, request, metadata: @metadata, deadline: Time.now + (ends_at - now)).failures.empty?
-  rescue GRPC::BadStatus
-    sleep 0.2
-    now < ends_at ? retry : false
+    nack(delivery, reason: error.message.scrub, **(error.is_a?(Nack) ? error.fields : {}))
   end
+
+  def cancel(job)
+    return if job.cancelled_at
+
+    job.cancelled_at = now
+    job.thread.raise(Cancelled, "it was cancelled")
+    heartbeat_now
+  end
+
+  def check_slots
+    stuck = @running.select { |job| job.cancelled_at && now > job.cancelled_at + @grace }
+    return if stuck.size < @concurrency
+
+    sequences = stuck.map { |job| job.delivery.sequence }.join(", ")
+    stop(RuntimeError.new("#{@queue}: every slot is held by a handler that ignores its cancellation: messages #{sequences}"))
+    @stop_at = now
+  end
+
+  # Stopping
+
+  def stop(error = nil)
+    @error ||= error
+    return if @stop_at
+
+    @stop_at = now + @grace
+    @state = :WORKER_STATE_DRAINING
+    @in_transit = nil
+    heartbeat_now
+  end
+
+  def drained?
+    return false if @waiting.any? || @running.any?
+    return true if @error # Further heartbeats may never succeed.
+
+    # At-most-once messages that are still on their way would be lost.
+    @acks.empty? && @nacks.empty? && (@in_transit == 0 || !@open)
+  end
+
+  # Ends the session, which makes its remaining messages ready without counting an attempt.
+  def leave
+    @state = :WORKER_STATE_LEAVING
+    return if heartbeat(timeout: 2)
+
+    lost = @acks.size + @nacks.size
+    warn "#{@queue}: #{lost} results did not reach the server; their messages will be delivered again" if lost > 0
+  end
+
+  def leased?(delivery) = !delivery.receipt.empty?
 
   def now = Process.clock_gettime(Process::CLOCK_MONOTONIC)
 end
