@@ -23,9 +23,9 @@ static_resources:
                     - name: bbq
                       domains: ["*"]
                       routes:
-                        # These are safe to retry. Remove Publish if one of your clients sends no
-                        # `producer_id`.
-                        - match: { safe_regex: { regex: '/bbq\.v1\.QueueService/(Publish|Ack|Nack|Extend)' } }
+                        # These are safe to retry. Remove Publish and Transact if one of your clients sends
+                        # no `producer_id`.
+                        - match: { safe_regex: { regex: '/bbq\.v1\.QueueService/(Publish|Transact|Ack|Nack|Extend|Heartbeat)' } }
                           route:
                             cluster: bbq
                             timeout: 0s

@@ -41,9 +41,9 @@ static_resources:
                         # A client tests its connection, which must not depend on one cluster. Any response will do.
                         - match: { prefix: /, headers: [{ name: bbq-probe, present_match: true }] }
                           direct_response: { status: 204 }
-                        # These are safe to retry. Remove Publish if one of your clients sends no `producer_id`.
+                        # These are safe to retry. Remove Publish and Transact if one of your clients sends no `producer_id`.
                         - match:
-                            safe_regex: &idempotent { regex: '/bbq\.v1\.QueueService/(Publish|Ack|Nack|Extend)' }
+                            safe_regex: &idempotent { regex: '/bbq\.v1\.QueueService/(Publish|Transact|Ack|Nack|Extend|Heartbeat)' }
                             headers: &shop [{ name: bbq-namespace, string_match: { exact: shop } }] # YOURS
                           route:
                             cluster: second
