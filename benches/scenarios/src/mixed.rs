@@ -23,6 +23,8 @@ use tokio::time::{Instant, interval};
 
 const SMALL_BODY: &[u8] = &[b'x'; 100];
 const SMALL_INTERVAL: Duration = Duration::from_millis(20);
+/// On a link with heavy loss, an upload takes longer than the default deadline.
+const DEADLINE: Duration = Duration::from_secs(600);
 const TIME_TO_LIVE: Duration = Duration::from_secs(1);
 
 /// Measure small publishes beside large uploads on the same connection
@@ -49,7 +51,7 @@ impl Mixed {
     pub(super) async fn run(&self, global: &GlobalArgs, output: &mut Output) -> Result<()> {
         let target =
             BenchServer::open(&crate::server_binary()?, &self.target_args, global, Vec::new()).await?;
-        let client = target.connect().await?;
+        let client = target.connect().await?.with_deadline(DEADLINE);
         target.create_queue(&client, &self.queue).await?;
         let started = Instant::now();
         let confirmed = Cell::new(0);
