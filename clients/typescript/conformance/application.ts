@@ -210,11 +210,8 @@ async function exit({ client, queue }: Task): Promise<void> {
     const publisher = Client.connectLazily().publisher("${queue}", { callMessagesMax: 100 });
     for (let i = 0; i < 1000; i++) await publisher.send(String(i));`;
   const run = async (end: string) => (await node("--input-type=module", "--eval", program + end)).stderr;
-  const complaint = await run("");
-  const { ready } = (await client.admin.getQueue({ name: queue })).queue!.stats!;
-  // A flush gives up after 10 s without a confirmation, which an overloaded machine can reach.
-  const unconfirmed = Number(/(\d+) messages for/.exec(complaint)?.[1] ?? 0);
-  assert(Number(ready) + unconfirmed >= 1_000, `${ready} are stored, and it said: ${complaint}`);
+  assert.equal(await run(""), "");
+  await untilCounts(client, queue, 1_000, 0);
   assert.match(await run("process.exit();"), new RegExp(`1000 messages for ${queue} may not be stored`));
 }
 

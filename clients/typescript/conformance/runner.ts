@@ -16,7 +16,8 @@ try {
     throw new Error(`this client does not speak ${values.transport}`);
   const scenario = { ...WORKERS, ...SCENARIOS, ...APPLICATION_SCENARIOS }[values.scenario];
   if (scenario === undefined) throw new Error(`there is no scenario ${values.scenario}`);
-  const client = Client.connectLazily({ ...findProfile(), transport: "http2" });
+  const transport = values.transport === "h2" ? { transport: "http2" as const } : {};
+  const client = Client.connectLazily({ ...findProfile(), ...transport });
   const { queue, messages, subscriptions } = values;
   const task = { client, queue, messages: Number(messages), subscriptions: Number(subscriptions) };
   await scenario(task).finally(() => client.close());
@@ -24,7 +25,7 @@ try {
   process.stdin.destroy();
 } catch (error) {
   console.error(error);
-  writeLine({ result: "failed", why: String(error).split("\n")[0] });
+  if (!(values.scenario in WORKERS)) writeLine({ result: "failed", why: String(error).split("\n")[0] });
   process.exitCode = 1;
   process.stdin.destroy();
 }

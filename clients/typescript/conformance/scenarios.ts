@@ -431,7 +431,8 @@ async function work({ client, queue }: Task): Promise<void> {
 
 /** A worker whose handlers the test host steers through standard input. */
 async function scripted({ client, queue, subscriptions: concurrency }: Task): Promise<void> {
-  const waiting = new Map<string, (command: string[]) => void>();
+  /** The handlers that wait for a line, oldest first. */
+  const waiting = new Set<{ sequence: string; hear: (command: string[]) => void }>();
   const publish = ([id, bytes]: string[]) =>
     client.publish(`${queue}-out`, randomBytes(Number(bytes))).then(
       () => console.log(`published ${id}`),
@@ -441,7 +442,7 @@ async function scripted({ client, queue, subscriptions: concurrency }: Task): Pr
     for await (const line of responses) {
       const [first = "", ...rest] = line.split(" ");
       if (first === "publish") void publish(rest);
-      else waiting.get(first)?.(rest);
+      else [...waiting].find(({ sequence }) => sequence === first)?.hear(rest);
     }
     process.exit(0);
   })();
@@ -452,15 +453,24 @@ async function scripted({ client, queue, subscriptions: concurrency }: Task): Pr
   if (concurrency === 0) return void (await once(process, "SIGTERM"));
   const handle = async ({ sequence, attempt, signal }: Delivery) => {
     const [verb, ...rest] = await new Promise<string[]>((resolve) => {
+      let isStubborn = false;
+      const end = (command: string[]) => {
+        signal.removeEventListener("abort", onAbort);
+        waiting.delete(handler);
+        resolve(command);
+      };
       const onAbort = () => {
         console.log(`cancelled ${sequence}`);
-        resolve(["ok"]);
+        if (!isStubborn) end(["ok"]);
       };
+      const hear = (command: string[]) => {
+        if (command[0] !== "stubborn") return end(command);
+        isStubborn = true;
+        console.log(`stubborn ${sequence}`);
+      };
+      const handler = { sequence: String(sequence), hear };
       signal.addEventListener("abort", onAbort);
-      waiting.set(String(sequence), (command) => {
-        signal.removeEventListener("abort", onAbort);
-        resolve(command);
-      });
+      waiting.add(handler);
       console.log(`start ${sequence} ${attempt}`);
     });
     if (verb === "fail") throw new Error(rest.join(" "));
@@ -468,7 +478,9 @@ async function scripted({ client, queue, subscriptions: concurrency }: Task): Pr
     if (verb === "retry-after") throw new RetryAfter(Number(rest[0]));
     if (verb === "snooze") throw new Snooze(Number(rest[0]));
   };
-  await client.work(queue, handle, { concurrency });
+  const handlers = Object.fromEntries(queue.split(",").map((name) => [name, handle]));
+  const grace = process.env["BBQ_SCRIPTED_GRACE_MS"];
+  await client.work(handlers, { concurrency, ...(grace ? { graceMs: Number(grace) } : {}) });
 }
 
 async function flowControl({ client, queue }: Task): Promise<void> {

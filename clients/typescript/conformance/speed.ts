@@ -1,4 +1,5 @@
-// Drains a queue of 1 KiB messages in each consumption mode. Prints the rate and the client's CPU time.
+// Drains a queue of 1 KiB messages in each consumption mode, and publishes from 16 tasks.
+// Prints the rate and the client's CPU time.
 //
 // Usage: speed [--messages 2000] [--only receive]
 
@@ -38,6 +39,13 @@ const modes: Record<string, Drain> = {
   "work-publish": (queue, count) =>
     work(queue, count, (job) => job.ackAndPublish(`${queue}-results`, "done")),
   work: (queue, count) => work(queue, count, () => {}),
+  async publish(queue, count) {
+    const body = randomBytes(1024);
+    const task = async () => {
+      while (count-- > 0) await client.publish(`${queue}-results`, body);
+    };
+    await Promise.all(Array.from({ length: 16 }, task));
+  },
 };
 
 function work(queue: string, count: number, handler: Handler): Promise<void> {
@@ -68,7 +76,7 @@ async function measure(drain: Drain, count: number): Promise<string> {
 }
 
 for (const [name, drain] of Object.entries(modes)) {
-  if (!name.includes(values.only)) continue;
+  if (values.only !== "" && name !== values.only) continue;
   // Warm up the JIT compiler.
   await measure(drain, Number(values.messages));
   console.log(name.padEnd(16), await measure(drain, Number(values.messages)));

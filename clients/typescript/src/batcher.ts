@@ -79,7 +79,7 @@ export class Batchers {
 export class Batcher implements Unfinished {
   readonly #to: Target;
   /** The messages that are in no call yet, in the order of their arrival. */
-  readonly #waiting = new Set<Entry>();
+  #waiting = new Set<Entry>();
   #callsInFlight = 0;
   #messagesInFlight = 0;
   readonly #keysInFlight = new Set<string>();
@@ -184,17 +184,23 @@ export class Batcher implements Unfinished {
     for (const key of keys) this.#keysInFlight.add(key);
     this.#callsInFlight += 1;
     this.#messagesInFlight += batch.length;
+    const leftOver = new Set<Entry>();
     try {
       const call = () => this.stub.publish(this.#to, messages, "independent", deadline);
       const results = await withContextOf(messages[0]!, call);
       for (const [index, result] of results.entries()) {
-        if (result.error === undefined) batch[index]!.resolve(published(result));
-        else batch[index]!.reject(refusalError(result.error));
+        const entry = batch[index]!;
+        // A topic limits the copies that one call makes. The first message would not fit alone either.
+        const fitsNextCall = result.error?.reason === "BATCH_FULL" && index > 0;
+        if (fitsNextCall && (entry.deadline ?? Infinity) > now() + DEADLINE_SLACK_MS) leftOver.add(entry);
+        else if (result.error === undefined) entry.resolve(published(result));
+        else entry.reject(refusalError(result.error));
       }
     } catch (error) {
       for (const entry of batch) entry.reject(BbqError.from(error));
     }
-    for (const entry of batch) entry.stopTimer?.();
+    for (const entry of batch) if (!leftOver.has(entry)) entry.stopTimer?.();
+    if (leftOver.size > 0) this.#waiting = new Set([...leftOver, ...this.#waiting]);
     for (const key of keys) this.#keysInFlight.delete(key);
     this.#callsInFlight -= 1;
     this.#messagesInFlight -= batch.length;

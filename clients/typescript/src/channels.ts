@@ -150,7 +150,7 @@ export class Channels {
 
   #open(address: Address): Channel {
     const { socket, authority } = address;
-    const target = "path" in socket ? `unix:${socket.path}` : `dns:${authority}`;
+    const target = grpcTarget(address);
     const options: grpc.ChannelOptions = { ...OPTIONS, "grpc.default_authority": authority };
     if ("path" in socket || !address.isSecure)
       return { address, client: new grpc.Client(target, grpc.credentials.createInsecure(), options) };
@@ -199,6 +199,13 @@ export class Channels {
       .then((error) => this.credentials.review(error))
       .finally(() => socket.destroy());
   }
+}
+
+function grpcTarget({ socket, authority }: Address): string {
+  if ("path" in socket) return `unix:${socket.path}`;
+  const family = isIP(socket.host);
+  // `dns:` takes IP addresses too, but then needs `setImmediate`, which a test's fake timers stop.
+  return family === 0 ? `dns:${authority}` : `ipv${family}:${authority}`;
 }
 
 /** Connects a channel. Unlike `waitForReady`, it gives up at the first failure. */

@@ -2,8 +2,6 @@
 //
 // Invariant: nothing here throws, whatever was thrown: any value, hostile getters, proxies, cyclic causes.
 
-import { dirname } from "node:path";
-import { fileURLToPath } from "node:url";
 import { inspect, types } from "node:util";
 
 import { BbqError } from "./error.js";
@@ -122,15 +120,11 @@ function framesOf(thrown: unknown): string[] {
   return lines.filter((line) => /^\s+at /.test(line)).map((line) => `  ${line.trim()}`);
 }
 
-/** Where the client's frames point, with and without source maps. In a bundle they cannot be told apart. */
-const OWN_DIRECTORIES = orElse<string[]>([], () => {
-  if (!import.meta.url.endsWith("/dist/src/failure.js")) return [];
-  const files = [import.meta.url, new URL("../../src/failure.ts", import.meta.url).href];
-  return files.flatMap((file) => [file, fileURLToPath(file)]).map((file) => `${dirname(file)}/`);
-});
+/** Where the client's own frames point. Unknown in a bundle, where they cannot be told apart. */
+const OWN_DIRECTORY = /([^( ]+\/)failure\.[jt]s:/.exec(framesOf(new Error())[0] ?? "")?.[1];
 
 function isApplicationFrame(frame: string): boolean {
-  return !/[( ]node:/.test(frame) && !OWN_DIRECTORIES.some((directory) => frame.includes(directory));
+  return !/[( ]node:/.test(frame) && (OWN_DIRECTORY === undefined || !frame.includes(OWN_DIRECTORY));
 }
 
 /** The error, followed by its causes, breadth first. */

@@ -1,10 +1,9 @@
 // OpenTelemetry spans and context propagation; see "Tracing" in docs/protocol.md.
 //
-// Everything here is a no-op unless `@opentelemetry/api` is installed and has a provider or a propagator.
+// Everything here is a no-op until the application registers a provider or a propagator.
 // Background work, such as extending leases, has no spans.
 
-import { createRequire } from "node:module";
-
+import * as api from "@opentelemetry/api";
 import type { Attributes, Context, Link, SpanContext, SpanKind } from "@opentelemetry/api";
 
 /** The server's limits per message. */
@@ -23,23 +22,11 @@ interface Incoming {
   readonly sequence: bigint;
 }
 
-const api = load();
-
-/** Uses `require`, because an optional `import` needs top-level await, which CommonJS cannot load. */
-function load(): typeof import("@opentelemetry/api") | undefined {
-  try {
-    return createRequire(import.meta.url)("@opentelemetry/api") as typeof import("@opentelemetry/api");
-  } catch {
-    return undefined;
-  }
-}
-
-const tracer = api?.trace.getTracer("bbq-client");
-const noProvider = api && new api.ProxyTracerProvider().getDelegate();
+const tracer = api.trace.getTracer("bbq-client");
+const noProvider = new api.ProxyTracerProvider().getDelegate();
 
 /** Whether spans would be neither recorded nor propagated. An application may register either at any time. */
 function isOff(): boolean {
-  if (api === undefined) return true;
   const provider = api.trace.getTracerProvider();
   const hasNoProvider = provider instanceof api.ProxyTracerProvider && provider.getDelegate() === noProvider;
   return hasNoProvider && api.propagation.fields().length === 0;
@@ -49,13 +36,13 @@ function isOff(): boolean {
 export class Span {
   readonly #context: Context | undefined;
 
-  constructor(context?: unknown) {
-    this.#context = context as Context | undefined;
+  constructor(context?: Context) {
+    this.#context = context;
   }
 
   /** Calls `work` with this span as the current one. */
   run<T>(work: () => T): T {
-    return api === undefined || this.#context === undefined ? work() : api.context.with(this.#context, work);
+    return this.#context === undefined ? work() : api.context.with(this.#context, work);
   }
 
   /** Ends the span with the promise's outcome. `sequence` extracts the message id from the result. */
@@ -81,7 +68,7 @@ export class Span {
 
   /** Marks the span as failed without ending it. */
   fail(error: unknown): void {
-    if (api === undefined || this.#span === undefined) return;
+    if (this.#span === undefined) return;
     let [type, message]: [string, string] = [typeof error, ""];
     try {
       if (error instanceof Error)
@@ -103,7 +90,7 @@ export class Span {
   }
 
   get #span() {
-    return this.#context && api?.trace.getSpan(this.#context);
+    return this.#context && api.trace.getSpan(this.#context);
   }
 }
 
@@ -114,7 +101,7 @@ export const NO_SPAN = new Span();
  * for the batch APIs, even with a single message.
  */
 export function send(to: string | { topic: string }, messages: Outgoing[], isBatch: boolean): Span {
-  if (api === undefined || isOff()) return NO_SPAN;
+  if (isOff()) return NO_SPAN;
   const existing = messages.map(({ attributes }) => creationContext(attributes));
   const kind =
     existing.length === 0 || existing.includes(undefined) ? api.SpanKind.PRODUCER : api.SpanKind.CLIENT;
@@ -131,12 +118,12 @@ export function send(to: string | { topic: string }, messages: Outgoing[], isBat
 
 /** Starts the span of a Receive call. */
 export function receive(queue: string): Span {
-  return api === undefined ? NO_SPAN : new Span(start(api.SpanKind.CLIENT, "receive", "receive", queue));
+  return isOff() ? NO_SPAN : new Span(start(api.SpanKind.CLIENT, "receive", "receive", queue));
 }
 
 /** Starts the span of an ack or nack by receipts. */
 export function settleAll(operation: "ack" | "nack", queue: string, count: number): Span {
-  if (api === undefined) return NO_SPAN;
+  if (isOff()) return NO_SPAN;
   return new Span(
     start(api.SpanKind.CLIENT, "settle", operation, queue, { "messaging.batch.message_count": count }),
   );
@@ -144,38 +131,36 @@ export function settleAll(operation: "ack" | "nack", queue: string, count: numbe
 
 /** Records that a subscription yielded a message to the application. */
 export function recordReceive(message: Incoming): void {
-  if (api !== undefined) messageSpan(api.SpanKind.CLIENT, "receive", "receive", message).end();
+  messageSpan(api.SpanKind.CLIENT, "receive", "receive", message).end();
 }
 
 /** Starts the span of a worker's handler. */
 export function process(message: Incoming): Span {
-  return api === undefined ? NO_SPAN : messageSpan(api.SpanKind.CONSUMER, "process", "process", message);
+  return messageSpan(api.SpanKind.CONSUMER, "process", "process", message);
 }
 
 /** Starts the span of a delivery's ack or nack. */
 export function settle(operation: "ack" | "nack", message: Incoming): Span {
-  return api === undefined ? NO_SPAN : messageSpan(api.SpanKind.CLIENT, "settle", operation, message);
+  return messageSpan(api.SpanKind.CLIENT, "settle", operation, message);
 }
 
 /** Calls `work` in a message's context alone. A shared call belongs to the trace of its first message. */
 export function withContextOf<T>({ attributes }: Outgoing, work: () => T): T {
-  return api === undefined || isOff()
-    ? work()
-    : api.context.with(api.propagation.extract(api.ROOT_CONTEXT, attributes), work);
+  return isOff() ? work() : api.context.with(api.propagation.extract(api.ROOT_CONTEXT, attributes), work);
 }
 
 /** Adds the current context to the headers of a call. */
 export function injectHeaders(headers: Carrier): void {
-  api?.propagation.inject(api.context.active(), headers);
+  api.propagation.inject(api.context.active(), headers);
 }
 
 /** Starts a span linked to the message's send span, which is also its parent if no span is current. */
 function messageSpan(kind: SpanKind, type: string, name: string, message: Incoming): Span {
   if (isOff()) return NO_SPAN;
-  const active = api!.context.active();
+  const active = api.context.active();
   const parent =
-    api!.trace.getSpanContext(active) === undefined
-      ? api!.propagation.extract(active, message.attributes)
+    api.trace.getSpanContext(active) === undefined
+      ? api.propagation.extract(active, message.attributes)
       : active;
   const attributes = { "messaging.message.id": String(message.sequence) };
   return new Span(
@@ -191,7 +176,7 @@ function start(
   destination: string,
   extra: Attributes = {},
   links: Link[] = [],
-  parent: Context = api!.context.active(),
+  parent: Context = api.context.active(),
 ): Context {
   const attributes = {
     "messaging.system": "bbq",
@@ -200,15 +185,15 @@ function start(
     "messaging.destination.name": destination,
     ...extra,
   };
-  return api!.trace.setSpan(
+  return api.trace.setSpan(
     parent,
-    tracer!.startSpan(`${name} ${destination}`, { kind, attributes, links }, parent),
+    tracer.startSpan(`${name} ${destination}`, { kind, attributes, links }, parent),
   );
 }
 
 /** The context of the span that sent a message, if the attributes carry one. */
 function creationContext(attributes: Readonly<Carrier>): SpanContext | undefined {
-  return api!.trace.getSpanContext(api!.propagation.extract(api!.ROOT_CONTEXT, attributes));
+  return api.trace.getSpanContext(api.propagation.extract(api.ROOT_CONTEXT, attributes));
 }
 
 function links(contexts: (SpanContext | undefined)[]): Link[] {

@@ -1,16 +1,16 @@
 // Rotation of tokens and certificates while a client runs.
 
-import { Code, type HandlerContext } from "@connectrpc/connect";
 import assert from "node:assert/strict";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import type { Http2SecureServer } from "node:http2";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { test } from "node:test";
 
-import type { PublishRequest } from "../src/gen/bbq/v1/queue_service_pb.js";
-import { Client, findProfile, loadProfile } from "../src/index.js";
+import { Client, findProfile } from "../src/index.js";
 import { SECOND, type Identity, FIRST } from "./certificates.js";
-import { connect, published, serve, serveSecurely, statusError } from "./server.js";
+import { Permission } from "../src/proto.js";
+import { profile, Proxy, server, TIMEOUT, until } from "./server.js";
 
 const directory = mkdtempSync(join(tmpdir(), "bbq-credentials-"));
 process.once("exit", () => rmSync(directory, { recursive: true }));
@@ -20,13 +20,11 @@ function write(name: string, text: string): string {
   return join(directory, name);
 }
 
-function recordTokens(sent: (string | null)[]) {
-  return {
-    publish(request: PublishRequest, { requestHeader }: HandlerContext) {
-      sent.push(requestHeader.get("authorization"));
-      return published(request);
-    },
-  };
+/** Creates a token that may do everything. */
+async function createToken(name: string) {
+  const grants = [{ permission: Permission.ADMIN, queuePattern: "*" }];
+  const { secret, token } = await server.client.admin.createToken({ name, grants });
+  return { secret, revoke: () => server.client.admin.revokeToken({ id: token!.id }) };
 }
 
 test("a profile has one usable token", (context) => {
@@ -45,25 +43,18 @@ test("a profile has one usable token", (context) => {
   }
 });
 
-test("a token file is read again after a second", async (context) => {
-  let now = 0;
-  context.mock.method(performance, "now", () => now);
-  const sent: string[] = [];
-  const url = await serve(context, recordTokens(sent));
-  write("token", "old\n");
-  const client = await connect(
-    context,
-    loadProfile(write("client.toml", `url = "${url}"\ntoken_file = "token"`)),
-  );
-  for (const text of ["new", "new", ""]) {
-    write("token", text);
-    await client.publish("q", "x");
-    now += 1_001;
-  }
-  assert.deepEqual(sent, ["Bearer old", "Bearer new", "Bearer new"]);
+test("a token file is read again while the client runs", TIMEOUT, async (context) => {
+  const proxy = await Proxy.start(context);
+  const client = await proxy.connect({ tokenFile: write("token", `${profile.token}\n`) });
+  const { secret } = await createToken("newer");
+  write("token", secret);
+  await until(async () => {
+    await client.listTopics();
+    return proxy.calls.at(-1)!.headers.authorization === `Bearer ${secret}`;
+  });
 });
 
-test("a new connection has the last good certificates", async (context) => {
+test("a new connection has the last good certificates", TIMEOUT, async (context) => {
   // One certificate serves as the server's, the client's and their CA.
   const mutual = (identity: Identity) => ({ ...identity, ca: identity.cert, requestCert: true });
   const files = ({ cert, key }: Identity) => ({
@@ -71,37 +62,44 @@ test("a new connection has the last good certificates", async (context) => {
     clientCertificate: write("chain", cert),
     clientKey: write("key", key),
   });
-  const sent: string[] = [];
-  const { url, rotate } = await serveSecurely(context, mutual(FIRST), recordTokens(sent));
-  const client = await connect(context, { url, ...files(FIRST) });
-  await client.publish("q", "x");
+  const proxy = await Proxy.start(context, mutual(FIRST));
+  const client = await proxy.connect(files(FIRST));
+  await client.listTopics();
   for (const identity of [SECOND, { ...SECOND, key: FIRST.key }, { cert: "", key: "" }]) {
     files(identity);
-    rotate(mutual(SECOND));
-    await client.publish("q", "x");
+    (proxy.listener as Http2SecureServer).setSecureContext(mutual(SECOND));
+    proxy.dropConnections();
+    await client.listTopics();
   }
-  assert.deepEqual(sent, [null, null, null, null]);
 });
 
-test("a refused token is waited for only if it is in a file and was once accepted", async (context) => {
-  const { mock: log } = context.mock.method(console, "error", () => {});
-  let [valid, refusals] = ["old", 0];
-  const url = await serve(context, {
-    ack(_, { requestHeader }) {
-      if (requestHeader.get("authorization") === `Bearer ${valid}`) return {};
-      refusals += 1;
-      if (refusals === 5) write("late", valid);
-      throw statusError(Code.Unauthenticated, "BAD_TOKEN");
-    },
+test("a server that wants a client certificate is not waited for", TIMEOUT, async (context) => {
+  const { url } = await Proxy.start(context, {
+    ...FIRST,
+    ca: FIRST.cert,
+    requestCert: true,
+    rejectUnauthorized: true,
   });
-  const profile = { url, tokenFile: write("late", "old") };
-  const [file, literal] = [await connect(context, profile), await connect(context, { url, token: "old" })];
-  const neverAccepted = await connect(context, profile);
-  for (const client of [file, literal]) await client.ack("q", ["r"]);
-  valid = "new";
-  for (const client of [literal, neverAccepted])
-    await assert.rejects(client.ack("q", ["r"]), { reason: "BAD_TOKEN" });
-  await file.ack("q", ["r"]);
-  assert.equal(refusals, 5);
-  assert.equal(log.callCount(), 1);
+  const connecting = Client.connect({ url, ca: FIRST.cert }, { waitMs: 600_000 });
+  await assert.rejects(connecting, { reason: "CLIENT_CERTIFICATE_REFUSED" });
 });
+
+test(
+  "a refused token is waited for only if it is in a file and was once accepted",
+  TIMEOUT,
+  async (context) => {
+    const { mock: log } = context.mock.method(console, "error", () => {});
+    const [proxy, old] = [await Proxy.start(context), await createToken("old")];
+    const tokenFile = write("late", old.secret);
+    const [file, neverAccepted] = [await proxy.connect({ tokenFile }), await proxy.connect({ tokenFile })];
+    const literal = await proxy.connect({ token: old.secret });
+    for (const client of [file, literal]) await client.listTopics();
+    await old.revoke();
+    for (const client of [literal, neverAccepted])
+      await assert.rejects(client.listTopics(), { code: "UNAUTHENTICATED" });
+    const waiting = file.listTopics();
+    await until(() => log.callCount() === 1);
+    write("late", profile.token!);
+    await waiting;
+  },
+);

@@ -1,62 +1,97 @@
-// Programs that end without closing their client.
+// The client as a part of a process: exits, dropped clients, pauses and fake timers.
 
 import assert from "node:assert/strict";
-import { execFile } from "node:child_process";
+import { once } from "node:events";
 import { test } from "node:test";
-import { promisify } from "node:util";
 
-import { Code } from "@connectrpc/connect";
+import { createQueue, NOWHERE, peek, profile, runProgram, setUp, TIMEOUT, until } from "./server.js";
 
-import { published, serve, serveStreams, statusError, Streams } from "./server.js";
-
-const TIMEOUT = { timeout: 120_000 };
-/** Make the wait at exit, the only timer of 10 s, end at once or never. */
-const flushTimeout = (ms: number) => `
-  const real = setTimeout;
-  globalThis.setTimeout = (run, ms, ...rest) => real(run, ms === 10_000 ? ${ms} : ms, ...rest);`;
-const [IMPATIENT, PATIENT] = [flushTimeout(1), flushTimeout(1e9)];
-
-async function run(url: string, program: string) {
-  const prelude = `
-    import { Client } from ${JSON.stringify(new URL("../src/index.js", import.meta.url))};
-    const client = Client.connectLazily("${url}").withDeadline(600_000);
-    const publisher = client.publisher("q", { callMessagesMax: 2 });`;
-  return promisify(execFile)(process.execPath, ["--input-type=module", "--eval", prelude + program]);
-}
-
-test("a normal exit flushes a publisher, and says nothing", TIMEOUT, async (context) => {
-  let stored = 0;
-  const url = await serve(context, {
-    publish: (request) => ((stored += request.messages.length), published(request)),
-  });
-  const { stderr } = await run(url, `${PATIENT} for (let i = 0; i < 9; i++) await publisher.send("x");`);
-  assert.deepEqual([stored, stderr], [9, ""]);
+test("an idle client lets the process end, and prints nothing", TIMEOUT, async () => {
+  const queue = await createQueue();
+  const { stderr } = await runProgram(`
+    await client.publish("${queue}", "x");
+    await (await client.receive("${queue}"))[0].ack();
+    globalThis.kept = client;`);
+  assert.equal(stderr, "");
 });
 
-test("the flush at exit is bounded, and reports what it leaves", TIMEOUT, async (context) => {
-  const url = await serveStreams(context, () => {});
-  const { stderr } = await run(url, `${IMPATIENT} for (let i = 0; i < 9; i++) publisher.publish("x");`);
-  assert.match(stderr, /^bbq: the process is exiting, and 9 messages for q may not be stored/);
+test("a normal exit flushes a publisher", TIMEOUT, async () => {
+  const queue = await createQueue();
+  const { stderr } = await runProgram(`
+    const publisher = client.publisher("${queue}", { callMessagesMax: 2 });
+    for (let i = 0; i < 9; i++) await publisher.send("x");`);
+  assert.deepEqual([(await peek(queue)).length, stderr], [9, ""]);
 });
 
-test("failures that nobody has seen are reported at exit", TIMEOUT, async (context) => {
-  const refuse = () => Promise.reject(statusError(Code.NotFound, "QUEUE_NOT_FOUND"));
-  const program = `${IMPATIENT}
+test("a publisher's failures that no flush has thrown are reported at exit", TIMEOUT, async () => {
+  const { stderr } = await runProgram(`
+    const publisher = client.publisher("none");
     await publisher.send("flushed");
     await publisher.flush().catch(() => {});
     await publisher.send("unseen");
-    publisher.publish("unseen");
-    await publisher.publish("awaited").catch(() => {});
-    console.log("an awaited publish keeps the process running");`;
-  const { stdout, stderr } = await run(await serve(context, { publish: refuse }), program);
-  assert.match(stdout, /keeps the process running/);
-  assert.match(stderr, /and 2 messages for q may not be stored \(rejected: QUEUE_NOT_FOUND/);
+    publisher.publish("unseen");`);
+  assert.match(stderr, /^bbq: the process is exiting, and 2 messages for none have failed \(.*none/);
 });
 
-test("a handler that ends the process does not do so silently", TIMEOUT, async (context) => {
-  const streams = new Streams();
-  const url = await serve(context, { subscribe: streams.subscribe, extend: () => ({}) });
-  const ended = run(url, `await client.work("q", (job) => { job.ack(); process.exit(); });`);
-  (await streams.next()).deliver("a");
-  assert.match((await ended).stderr, /1 handlers of q are running\n.*1 acks or nacks for q are unconfirmed/);
+test("`process.exit` reports running handlers and unconfirmed messages", TIMEOUT, async () => {
+  const queue = await createQueue();
+  const { stderr } = await runProgram(`
+    await client.publish("${queue}", "x");
+    await client.work("${queue}", () => { client.publish("out", "x"); process.exit(); });`);
+  assert.match(stderr, /1 handlers of \S+ are running\n.*1 messages for out may not be stored/);
+});
+
+test("a worker without a server keeps the process running until it is stopped", TIMEOUT, async () => {
+  const program = `
+    await client.work("q", () => {}, { signal: AbortSignal.timeout(1_500) });
+    console.log("stopped");`;
+  assert.equal((await runProgram(program, { url: NOWHERE })).stdout, "stopped\n");
+});
+
+test("100 clients that are dropped without `close` leave no connection", TIMEOUT, async (context) => {
+  const { proxy, client, queue } = await setUp(context);
+  await client.close();
+  const program = runProgram(
+    `const use = () => Client.connectLazily(profile).publish("${queue}", "x");
+    await Promise.all(Array.from({ length: 100 }, use));
+    const collecting = setInterval(gc, 100);
+    process.stdin.on("end", () => clearInterval(collecting)).resume();`,
+    { url: proxy.url, token: profile.token! },
+  );
+  await until(() => proxy.connections > 100 && proxy.calls.length >= 100 && proxy.sessions.size === 0);
+  assert.equal(program.child.exitCode, null);
+  program.child.stdin!.end();
+  await program;
+});
+
+test(
+  "a process that was frozen, and lost its connection meanwhile, publishes again",
+  TIMEOUT,
+  async (context) => {
+    const { proxy, queue } = await setUp(context);
+    const program = runProgram(
+      `await client.publish("${queue}", "before");
+    process.stdout.write("frozen", () => {
+      process.kill(process.pid, "SIGSTOP");
+      client.publish("${queue}", "after");
+    });`,
+      { url: proxy.url, token: profile.token! },
+    );
+    await once(program.child.stdout!, "data");
+    proxy.dropConnections();
+    await until(() => program.child.kill("SIGCONT") === false || program.child.exitCode !== null);
+    await program;
+    assert.deepEqual(await peek(queue), ["before", "after"]);
+  },
+);
+
+test("a test's fake timers do not stop the client", TIMEOUT, async () => {
+  const queue = await createQueue();
+  await runProgram(`
+    (await import("node:test")).mock.timers.enable();
+    await client.publishAll("${queue}", ["a", "b"]);
+    const stop = new AbortController();
+    await client.work("${queue}", (job) => job.text() === "b" && stop.abort(), { signal: stop.signal });
+    await client.close();`);
+  assert.deepEqual(await peek(queue), []);
 });

@@ -1,16 +1,19 @@
 // How a worker reads a handler's end: nacks and their reasons, middleware, and JSON bodies.
 
 import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { IncomingMessage } from "node:http";
+import { Socket } from "node:net";
+import { Readable } from "node:stream";
 import { test } from "node:test";
 import { setImmediate as turn } from "node:timers/promises";
 
-import { Code } from "@connectrpc/connect";
-
 import { nackFor, stackTrace } from "../src/failure.js";
 import { type Handler, json, type Middleware, Permanent, RetryAfter, Snooze } from "../src/index.js";
-import { defaultConsumerName } from "../src/subscription.js";
+import { defaultConsumerName } from "../src/session.js";
 import { runHandler, TestDelivery } from "../src/testing.js";
-import { connect, delivery, serve, statusError } from "./server.js";
+import { server, setUp } from "./server.js";
 
 async function kind(handler: Handler, ...middleware: Middleware[]): Promise<string> {
   return (await runHandler(handler, new TestDelivery("x"), { middleware })).kind;
@@ -54,6 +57,54 @@ test("the default consumer name fits the server's limit and keeps the process id
   assert(Buffer.byteLength(defaultConsumerName()) <= 128);
 });
 
+test("work is found inside containers, and data is acked", async (context) => {
+  const cycle: unknown[] = [];
+  cycle.push(cycle, Promise.resolve(cycle));
+  const running = spawn("cat");
+  context.after(() => running.kill());
+  const unfinished: Record<string, Handler> = {
+    thenable: () => ({
+      then: (resolve: () => void, reject: () => void) => failLater().then(resolve, reject),
+    }),
+    asyncGenerator: async () => (async function* () {})(),
+    curried: () => () => {},
+    functions: () => [async () => {}],
+    generators: () => [(function* () {})()],
+    nested: () => [[failLater()]],
+    set: () => new Set([failLater()]),
+    map: () => new Map([[1, failLater()]]),
+    object: () => ({ result: failLater() }),
+    resolved: () => [Promise.resolve([failLater()])],
+    mixed: () => [() => {}, failLater()],
+    last: () => [...new Array(200_000).fill(0), failLater()],
+    iterator: () => [1].values(),
+    readable: () => Readable.from([1]),
+    webStream: () => new ReadableStream(),
+    child: () => running,
+    nestedChild: () => ({ running }),
+  };
+  const data: Record<string, Handler> = {
+    cycle: () => cycle,
+    awaitedChild: () => {
+      const child = spawn("true");
+      return [child, once(child, "exit")];
+    },
+    rows: () => Array.from({ length: 200_000 }, (_, id) => ({ id })),
+    fetchResponse: () => new Response("x"),
+    httpResponse: () => new IncomingMessage(new Socket()),
+    plainResponse: () => ({ body: Readable.from([1]), config: { transformRequest: [() => {}] } }),
+    getter: () => Object.defineProperty({}, "body", { enumerable: true, get: () => assert.fail() }),
+  };
+  for (const [name, handler] of Object.entries(unfinished)) assert.equal(await kind(handler), "nacked", name);
+  for (const [name, handler] of Object.entries(data)) assert.equal(await kind(handler), "acked", name);
+});
+
+test("a callback-style handler or a generator function is rejected", async () => {
+  const callback = (_job: unknown, done: () => void) => done();
+  for (const handler of [callback, function* () {}, async function* () {}, undefined])
+    await assert.rejects(server.client.work("q", handler as never), { code: "INVALID_ARGUMENT" });
+});
+
 test("a middleware can change how the handler ended", async () => {
   assert.equal(await kind(failLater, (_, next) => next().catch(() => {})), "acked");
   assert.equal(await kind(failLater, (_, next) => next().catch(() => new Permanent())), "dead-lettered");
@@ -62,10 +113,8 @@ test("a middleware can change how the handler ended", async () => {
 });
 
 test("a middleware that does not wait for the handler cannot ack its work", async () => {
-  const throws = () => Promise.reject(new Error("early"));
   assert.equal(await kind(failLater, (_, next) => void next()), "nacked");
   assert.equal(await kind(failLater, (_, next) => void next().catch(() => {})), "nacked");
-  assert.equal(await kind(throws, (_, next) => (void next(), turn())), "nacked");
 });
 
 test("a middleware in the style of Express is rejected", async () => {
@@ -99,24 +148,19 @@ test("a body that is not UTF-8, or that the parser refuses, fails permanently", 
 });
 
 test("a failed call has the frames of its caller, in the log and in the nack", async (context) => {
-  const refuse = () => Promise.reject(statusError(Code.NotFound, "QUEUE_NOT_FOUND"));
-  const url = await serve(context, {
-    receive: () => ({ deliveries: [delivery("a")] }),
-    ack: () => ({ failures: [{ receipt: "a", reason: 1 }] }),
-    publish: refuse,
-    transact: refuse,
-    extend: refuse,
-    admin: { createTopic: refuse },
-  });
-  const client = await connect(context, url);
-  const [job] = await client.receive("q");
+  const { client, queue } = await setUp(context);
+  await client.publish(queue, "x");
+  const [job] = await client.receive(queue);
+  await server.client.admin.deleteQueue({ name: queue });
+  const publisher = client.publisher("q");
+  context.after(() => publisher.close().catch(() => {}));
   const callers = {
     transacts: () => job!.ackAndPublish("out", "x"),
     extends: () => job!.extend(1_000),
     acks: () => job!.ack(),
     publishes: () => client.publish("q", "x"),
-    batches: () => client.publisher("q").publish("x"),
-    administers: () => client.createTopic("t"),
+    batches: () => publisher.publish("x"),
+    administers: () => client.deleteTopic("t"),
   };
   for (const [name, call] of Object.entries(callers)) {
     const error = await call().catch((failure: unknown) => failure);

@@ -18,6 +18,6 @@ test("there are no import cycles", () => {
     for (const imported of importsOf(module)) visit(imported, [...path, module]);
     checked.add(module);
   };
-  visit("index", []);
+  for (const entry of ["index", "testing"]) visit(entry, []);
   assert(checked.has("stub"));
 });

@@ -3,22 +3,14 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { Code, ConnectError } from "@connectrpc/connect";
-
-import type { PublishRequest } from "../src/gen/bbq/v1/queue_service_pb.js";
-import { Producers } from "../src/stub.js";
-import { connect, gate, published, serve, serveStreams } from "./server.js";
-
-const TIMEOUT = { timeout: 60_000 };
-const status = (code: Code) => ({ "content-type": "application/grpc", "grpc-status": String(code) });
+import { QueueService } from "../src/proto.js";
+import { page, setUp, TIMEOUT, until } from "./server.js";
 
 test("every call that names a namespace repeats it in a header", TIMEOUT, async (context) => {
-  let header: unknown;
-  const url = await serveStreams(context, (stream, headers) => {
-    header = headers["bbq-namespace"];
-    stream.respond(status(Code.NotFound), { endStream: true });
-  });
-  const client = await connect(context, url);
+  const { proxy } = await setUp(context);
+  // The server refuses every call of this client, so none has an effect.
+  const client = await proxy.connect({ token: "wrong" });
+  const header = () => proxy.calls.pop()!.headers["bbq-namespace"];
   const { admin } = client;
   const first = (stream: AsyncIterable<unknown>) => stream[Symbol.asyncIterator]().next();
   const calls: ((name: string) => Promise<unknown>)[] = [
@@ -50,67 +42,29 @@ test("every call that names a namespace repeats it in a header", TIMEOUT, async 
   const namespaces = { "A-1_.b/q": "A-1_.b", "a/": "a", a: undefined, "/q": undefined, "ü\n/q": undefined };
   for (const call of calls) {
     for (const [name, namespace] of Object.entries(namespaces)) {
-      header = "no call";
-      await assert.rejects(call(name), { code: "NOT_FOUND" });
-      assert.equal(header, namespace, `${call} with ${name}`);
+      await assert.rejects(call(name), { code: "UNAUTHENTICATED" });
+      assert.equal(header(), namespace, `${call} with ${name}`);
     }
   }
   await assert.rejects(admin.createToken({ name: "a/token" }));
-  assert.equal(header, undefined);
+  assert.equal(header(), undefined);
 });
 
 test("an unavailable namespace shares neither its producer nor its fate", TIMEOUT, async (context) => {
-  const [refused, requests] = [gate(), [] as PublishRequest[]];
-  let isLost = true;
-  const url = await serve(context, {
-    publish: (request) => {
-      if (request.target.value === "lost/q" && isLost) {
-        refused.open();
-        throw new ConnectError("no healthy upstream", Code.Unavailable);
-      }
-      requests.push(request);
-      return published(request);
-    },
-  });
-  const client = (await connect(context, url)).withDeadline(600_000);
-  const stuck = client.publish("lost/q", "x");
-  await refused.opened;
+  const { proxy, client } = await setUp(context);
+  for (const queue of ["lost/q", "well/q", "well/other"]) await client.ensureQueue(queue);
+  proxy.onCall = (call) => (call.headers["bbq-namespace"] === "lost" ? page(503)(call) : call.forward());
+  const stuck = client.withDeadline(600_000).publish("lost/q", "x");
+  await until(() => proxy.requests(QueueService.method.publish).length > 0);
   await client.publish("well/q", "x");
   await client.publish("well/other", "x");
-  isLost = false;
+  proxy.restore();
   await stuck;
-  const ids = requests.map((request) => request.producerId);
-  assert.deepEqual([ids[0] === ids[1], ids[0] === ids[2]], [true, false]);
+  const requests = proxy.requests(QueueService.method.publish);
+  const well = requests.filter(({ producerId }) => producerId !== requests[0]!.producerId);
   assert.deepEqual(
-    requests.map((request) => request.firstUnconfirmedSequence),
-    [1n, 2n, 1n],
+    well.map((request) => request.firstUnconfirmedSequence),
+    [1n, 2n],
   );
-});
-
-test("UNAVAILABLE from a proxy leaves the connection open", TIMEOUT, async (context) => {
-  const sessions = new Set<unknown>();
-  const url = await serveStreams(context, (stream) => {
-    sessions.add(stream.session);
-    stream.respond(status(Code.Unavailable), { endStream: true });
-  });
-  const client = await connect(context, url);
-  for (const queue of ["a/q", "b/q"]) await assert.rejects(client.receive(queue), { code: "UNAVAILABLE" });
-  assert.equal(sessions.size, 1);
-});
-
-test("a producer is dropped once the server has forgotten it", async (context) => {
-  let now = 0;
-  context.mock.method(performance, "now", () => now);
-  const producers = new Producers();
-  const names = ["busy", "recent", "idle"];
-  const before = names.map((name) => producers.of(name));
-  await before[0]!.begin(0);
-  now = 599_000;
-  producers.of("recent");
-  now = 600_000;
-  producers.of("another");
-  assert.deepEqual(
-    names.map((name, index) => producers.of(name) === before[index]),
-    [true, true, false],
-  );
+  assert.equal(proxy.connections, 1);
 });

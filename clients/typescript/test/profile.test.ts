@@ -58,6 +58,18 @@ test("PEM text in BBQ_CA_FILE is refused, and not quoted", (context) => {
   assert.throws(() => findProfile(), { message: /^BBQ_CA_FILE: expected a path(?![^]*secret)/ });
 });
 
+test("the transport and discovery come from the profile or from variables", (context) => {
+  const environment = process.env;
+  context.after(() => void (process.env = environment));
+  const BBQ_PROFILE = writeProfile('url = "https://a"\ntransport = "http3"\ndiscovery = true\n');
+  process.env = { BBQ_PROFILE };
+  assert.deepEqual(findProfile(), { url: "https://a", transport: "http3", discovery: true });
+  process.env = { BBQ_PROFILE, BBQ_TRANSPORT: "http2", BBQ_DISCOVERY: "false" };
+  assert.deepEqual(findProfile(), { url: "https://a", transport: "http2", discovery: false });
+  process.env = { BBQ_PROFILE, BBQ_TRANSPORT: "quic" };
+  assert.throws(() => findProfile(), /BBQ_TRANSPORT is `quic`/);
+});
+
 test("a secret in the wrong place is not echoed", () => {
   const hides = (text: RegExp) => (error: unknown) => text.test(`${error}`) && !/AAAA/.test(inspect(error));
   for (const tokenFile of [`bbq_0123_${"A".repeat(43)}`, `eyJ${"A".repeat(300)}.e30.c2ln`])

@@ -1,213 +1,159 @@
-// Publishing: batching, isolation of invalid messages, and closing.
+// Publishing: how single messages share calls, and the ordered publisher.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 
-import { Code } from "@connectrpc/connect";
+import { Client, type Published } from "../src/index.js";
+import { QueueService } from "../src/proto.js";
+import { type Call, createQueue, peek, type Proxy, setUp, slowLink, TIMEOUT, until } from "./server.js";
 
-import { Client } from "../src/client.js";
-import { encodedBytes, wireMessage } from "../src/message.js";
-import { bodies, gate, outcomes, published, statusError, serve } from "./server.js";
+const numbers = (count: number) => Array.from({ length: count }, (_, index) => String(index));
 
-for (const [code, reason] of [
-  [Code.InvalidArgument, "DELAY_NOT_SUPPORTED"],
-  [Code.FailedPrecondition, "PRIORITY_NOT_SUPPORTED"],
-  [Code.FailedPrecondition, "ORDERING_KEY_NOT_SUPPORTED"],
-  [Code.FailedPrecondition, "FAIRNESS_KEY_NOT_SUPPORTED"],
-  [Code.FailedPrecondition, "DEDUPLICATION_DISABLED"],
-  [Code.ResourceExhausted, "LIMIT_EXCEEDED"],
-  [Code.ResourceExhausted, "REQUEST_TOO_LARGE"],
-  [Code.ResourceExhausted, "TOO_MANY_DELAYED_MESSAGES"],
-] as const) {
-  test(`a message rejected with ${reason} fails alone, and the others keep their order`, async (context) => {
-    const stored: string[] = [];
-    const url = await serve(context, {
-      publish: (request) => {
-        if (bodies(request).includes("bad")) throw statusError(code, reason);
-        stored.push(...bodies(request));
-        return published(request, stored.length - request.messages.length + 1);
-      },
-    });
-    const client = await Client.connect(url);
-    const publisher = client.publisher("q");
-    const confirmations = ["a", "b", "bad", "d", "e"].map((body) => publisher.publish(body));
-    assert.deepEqual(await outcomes(confirmations), ["1", "2", reason, "3", "4"]);
-    assert.deepEqual(stored, ["a", "b", "d", "e"]);
-    await assert.rejects(publisher.flush(), { reason });
-    await client.close();
-  });
+/** The bodies in each Publish call so far. */
+function calls(proxy: Proxy): string[][] {
+  const requests = proxy.requests(QueueService.method.publish);
+  return requests.map(({ messages }) => messages.map(({ body }) => Buffer.from(body).toString()));
 }
 
-test("an error about the whole batch is not bisected", async (context) => {
-  let calls = 0;
-  const url = await serve(context, {
-    publish: () => {
-      calls += 1;
-      throw statusError(Code.ResourceExhausted, "QUEUE_FULL");
-    },
-  });
-  const client = await Client.connect(url);
-  const publisher = client.publisher("q");
-  assert.deepEqual(await outcomes(["a", "b"].map((body) => publisher.publish(body))), [
-    "QUEUE_FULL",
-    "QUEUE_FULL",
-  ]);
-  assert.equal(calls, 1);
-  await client.close();
+/** Holds back the next `count` Publish calls. The result forwards them. */
+function hold(proxy: Proxy, count = 1): () => void {
+  const held: Call[] = [];
+  proxy.intercept("Publish", (call) => held.push(call), count);
+  return () => held.forEach((call) => void call.forward());
+}
+
+/** Each message's sequence number, or the reason or code of its error. */
+async function outcomes(confirmations: Promise<Published>[]): Promise<string[]> {
+  const settled = await Promise.allSettled(confirmations);
+  return settled.map((one) =>
+    one.status === "fulfilled" ? String(one.value.sequence) : (one.reason.reason ?? one.reason.code),
+  );
+}
+
+test("concurrent publishes share a call, and each has its own outcome", TIMEOUT, async (context) => {
+  const { proxy, client, queue } = await setUp(context, { maxMessages: 2 });
+  const messages = ["a", { body: "b", deduplicationId: "b" }, { body: "c", priority: 1.5 }, "d", "e"];
+  const results = await outcomes(messages.map((message) => client.publish(queue, message)));
+  assert.deepEqual(results, ["1", "DEDUPLICATION_DISABLED", "INVALID_ARGUMENT", "2", "QUEUE_FULL"]);
+  assert.deepEqual(calls(proxy), [["a", "b", "d", "e"]]);
 });
 
-test("an unencodable message fails alone and is never sent", async (context) => {
-  const calls: string[][] = [];
-  const url = await serve(context, {
-    publish: (request) => {
-      calls.push(bodies(request));
-      return published(request);
-    },
-  });
-  const client = await Client.connect(url);
-  const publisher = client.publisher("q");
-  const confirmations = [
-    publisher.publish("a"),
-    publisher.publish({ body: "b", priority: 1.5 }),
-    publisher.publish({ body: "c", delayMs: NaN }),
-    publisher.publish("d"),
-  ];
-  assert.deepEqual(await outcomes(confirmations), ["1", "INVALID_ARGUMENT", "INVALID_ARGUMENT", "2"]);
-  assert.deepEqual(calls, [["a", "d"]]);
-  const invalid = { code: "INVALID_ARGUMENT", unprocessed: true };
-  await assert.rejects(client.publish("q", { body: "e", priority: -1 }), invalid);
-  await assert.rejects(client.receive("q", { maxMessages: 0.5 }), invalid);
-  await assert.rejects(client.admin.listQueues({ pageSize: -1 }), invalid);
-  await client.close();
+test("a shared call has at most 1,000 messages and 256 KiB", TIMEOUT, async (context) => {
+  const { proxy, client, queue } = await setUp(context);
+  await Promise.all(numbers(1_001).map((body) => client.publish(queue, body)));
+  await Promise.all([100, 100, 100, 300].map((kib) => client.publish(queue, new Uint8Array(kib * 1024))));
+  const sizes = calls(proxy).map((call) => call.length);
+  assert.deepEqual(
+    sizes.sort((a, b) => a - b),
+    [1, 1, 1, 2, 1_000],
+  );
 });
 
-test("the byte limit counts the encoded message", async (context) => {
-  const message = { body: "body", attributes: { ключ: "значение", emoji: "🔥🍖" }, orderingKey: "漢字" };
-  const bytes = encodedBytes(wireMessage(message));
-  assert(bytes >= 4 + 8 + 16 + 5 + 8 + 6, `${bytes} is less than its texts take in UTF-8`);
-  assert(encodedBytes(wireMessage({ body: "", fairnessKey: "k".repeat(200) })) > 200);
-  const counts: number[] = [];
-  const url = await serve(context, {
-    publish: (request) => {
-      counts.push(request.messages.length);
-      return published(request);
-    },
-  });
-  const client = await Client.connect(url);
-  const publisher = client.publisher("q", { callBytesMax: 3 * bytes });
-  await Promise.all(Array.from({ length: 7 }, () => publisher.publish(message)));
-  assert.deepEqual(counts, [3, 3, 1]);
-  await client.close();
-});
+test(
+  "a publish on a link of 100 ms takes one round trip, beside other publishes",
+  TIMEOUT,
+  async (context) => {
+    const [client, queue] = [await Client.connect(await slowLink(context, 100)), await createQueue()];
+    context.after(() => client.close());
+    const latency = async () => {
+      const start = performance.now();
+      await client.publish(queue, "x");
+      return performance.now() - start;
+    };
+    // A second publish that waited for the answer to the first would take at least 1.7 times as long.
+    await until(async () => {
+      const [first, second] = await Promise.all([latency(), sleep(30).then(latency)]);
+      context.diagnostic(`alone ${first.toFixed()} ms, beside it ${second.toFixed()} ms`);
+      return second < 150;
+    });
+  },
+);
 
-test("closing the client flushes publishers and rejects later messages", async (context) => {
-  // With mock timers, the close timeout never fires.
-  context.mock.timers.enable({ apis: ["setTimeout"] });
-  const { opened, open } = gate();
-  const arrived = gate();
-  const stored: string[] = [];
-  const url = await serve(context, {
-    publish: async (request) => {
-      arrived.open();
-      await opened;
-      stored.push(...bodies(request));
-      return published(request);
-    },
-  });
-  const client = await Client.connect(url);
-  const publisher = client.withDeadline(600_000).publisher("q", { callMessagesMax: 2 });
-  for (const body of ["a", "b", "c", "d", "e"]) void publisher.publish(body);
-  const closing = client.close();
-  await arrived.opened;
-  await assert.rejects(publisher.publish("late"), { code: "CANCELLED", message: "the client was closed" });
-  await assert.rejects(publisher.send("late"), { code: "CANCELLED" });
-  open();
-  await closing;
-  assert.deepEqual(stored, ["a", "b", "c", "d", "e"]);
-  const closed = { code: "CANCELLED", message: /^the client was closed/, unprocessed: true };
-  await assert.rejects(client.publish("q", "late"), closed);
-  await assert.rejects(client.publisher("q").publish("late"), closed);
-  await assert.rejects(client.subscribe("q").next(), closed);
-  await assert.rejects(client.admin.getQueue({ name: "q" }), closed);
-  const reports = client.admin.watchStats({ name: "q" } as never)[Symbol.asyncIterator]();
-  await assert.rejects(reports.next(), closed);
-});
+test(
+  "a call without an answer holds up only the messages with its ordering keys",
+  TIMEOUT,
+  async (context) => {
+    const { proxy, client, queue } = await setUp(context, { ordering: "by-key" });
+    const release = hold(proxy);
+    const publish = (body: string) => client.publish(queue, { body, orderingKey: body[0]! });
+    const first = publish("a1");
+    await until(() => calls(proxy).length === 1);
+    const second = publish("a2");
+    await publish("b1");
+    release();
+    await Promise.all([first, second]);
+    assert.deepEqual(calls(proxy), [["a1"], ["b1"], ["a2"]]);
+  },
+);
 
-test("closing the client throws if a pending message fails", async (context) => {
-  context.mock.timers.enable({ apis: ["setTimeout"] });
-  const url = await serve(context, {
-    publish: () => {
-      throw statusError(Code.NotFound, "QUEUE_NOT_FOUND");
-    },
-  });
-  const client = await Client.connect(url);
-  const publisher = client.publisher("q");
-  await assert.rejects(publisher.publish("awaited"), { reason: "QUEUE_NOT_FOUND" });
-  void publisher.publish("a");
-  await assert.rejects(client.close(), { reason: "QUEUE_NOT_FOUND" });
-  const other = await Client.connect(url);
-  await assert.rejects(other.publisher("q").publish("awaited"), { reason: "QUEUE_NOT_FOUND" });
-  await other.close();
-});
+test(
+  "each message keeps its own deadline, and one that expires unsent is never sent",
+  TIMEOUT,
+  async (context) => {
+    const { proxy, client, queue } = await setUp(context, { ordering: "by-key" });
+    const release = hold(proxy);
+    const publish = (body: string, ms: number) =>
+      client.withDeadline(ms).publish(queue, { body, orderingKey: "k" });
+    const patient = publish("patient", 600_000);
+    await assert.rejects(publish("shared", 300), { code: "DEADLINE_EXCEEDED", unprocessed: false });
+    await assert.rejects(publish("unsent", 50), { code: "DEADLINE_EXCEEDED", unprocessed: true });
+    release();
+    await patient;
+    await publish("last", 600_000);
+    assert.deepEqual(calls(proxy), [["patient", "shared"], ["last"]]);
+  },
+);
 
-test("concurrent publishes share a call, and each has its own outcome", async (context) => {
-  const calls: string[][] = [];
-  let capacity = 3;
-  const url = await serve(context, {
-    publish: (request) => {
-      calls.push(bodies(request));
-      if (request.messages.length > capacity) throw statusError(Code.ResourceExhausted, "QUEUE_FULL");
-      capacity -= request.messages.length;
-      return published(request, 3 - capacity);
-    },
-  });
-  const client = await Client.connect(url);
-  assert.deepEqual(await outcomes(["a", "b"].map((body) => client.publish("q", body))), ["2", "3"]);
-  assert.deepEqual(await outcomes(["c", "d"].map((body) => client.publish("q", body))), ["3", "QUEUE_FULL"]);
-  assert.deepEqual(calls, [["a", "b"], ["c", "d"], ["c"], ["d"]]);
-  await assert.rejects(client.publish("q", { body: "e", priority: 1.5 }), {
-    code: "INVALID_ARGUMENT",
-    unprocessed: true,
-  });
-  await client.close();
-});
-
-test("closing a publisher flushes it, and leaves the client open", async (context) => {
-  const url = await serve(context, { publish: (request) => published(request) });
-  const client = await Client.connect(url);
-  const publisher = client.publisher("q");
-  let confirmed = false;
-  void publisher.publish("a").then(() => (confirmed = true));
+test("a publisher has one call in flight, and keeps the order around a refusal", TIMEOUT, async (context) => {
+  const { proxy, client, queue } = await setUp(context);
+  const release = hold(proxy);
+  const publisher = client.publisher(queue, { callMessagesMax: 2 });
+  const results = outcomes(
+    ["a", "b", { body: "c", deduplicationId: "c" }, "d"].map((one) => publisher.publish(one)),
+  );
+  await client.publish(await createQueue(), "other");
+  release();
+  await assert.rejects(publisher.flush(), { reason: "DEDUPLICATION_DISABLED" });
+  assert.deepEqual(await results, ["1", "2", "DEDUPLICATION_DISABLED", "3"]);
+  assert.deepEqual(calls(proxy), [["a", "b"], ["other"], ["c", "d"]]);
   await publisher.close();
-  assert(confirmed);
-  await assert.rejects(publisher.publish("late"), {
-    code: "CANCELLED",
-    message: "the publisher was closed",
-    unprocessed: true,
-  });
-  assert.equal((await client.publish("q", "b")).sequence, 1n);
-  await client.close();
+  await assert.rejects(publisher.send("late"), /the publisher was closed/);
 });
 
-test("closing the client waits for each kind of write that has started", async (context) => {
-  const url = await serve(context, {
-    publish: (request) => published(request),
-    ack: () => ({}),
-    nack: () => ({}),
-    transact: () => ({}),
-  });
-  context.mock.timers.enable({ apis: ["setTimeout"] });
-  const writes: ((client: Client) => Promise<unknown>)[] = [
-    (client) => client.withDeadline(600_000).publish("q", "a"),
-    (client) => client.publishAll("q", ["a"]),
-    (client) => client.ack("q", ["a"]),
-    (client) => client.nack("q", ["a"]),
-    (client) => client.transact({}),
-  ];
-  for (const write of writes) {
-    const client = await Client.connect(url);
-    const [started, closing] = [write(client), client.close()];
-    await assert.rejects(write(client), { code: "CANCELLED", unprocessed: true });
-    await Promise.all([started, closing]);
-  }
+test("`send` waits while too many messages are unconfirmed", TIMEOUT, async (context) => {
+  const { proxy, client, queue } = await setUp(context);
+  const release = hold(proxy);
+  const publisher = client.publisher(queue, { unconfirmedMax: 2 });
+  await publisher.send("a");
+  let hasReturned = false;
+  const sent = publisher.send("b").then(() => (hasReturned = true));
+  await until(() => calls(proxy).length === 1);
+  assert(!hasReturned);
+  release();
+  await sent;
+});
+
+test("closing the client waits for what has started, and refuses the rest", TIMEOUT, async (context) => {
+  const { client, queue } = await setUp(context);
+  const publisher = client.publisher(queue);
+  void publisher.publish("a");
+  void client.publish(queue, "b");
+  void client.publishAll(queue, ["c"]);
+  void client.transact({ publishes: [{ to: queue, messages: ["d"] }] });
+  void client.publisher("none").publish("fails");
+  await assert.rejects(client.close(), { reason: "QUEUE_NOT_FOUND" });
+  assert.deepEqual((await peek(queue)).sort(), ["a", "b", "c", "d"]);
+  await assert.rejects(publisher.send("late"), /the client was closed/);
+  await assert.rejects(client.publish(queue, "late"), { code: "CANCELLED", unprocessed: true });
+});
+
+test("messages to a topic with many queues do not fail for sharing a call", TIMEOUT, async (context) => {
+  const { proxy, client } = await setUp(context);
+  await client.createTopic("wide");
+  for (const _ of numbers(21)) await client.createBinding("wide", await createQueue());
+  const results = await Promise.all(numbers(1_000).map((body) => client.publishToTopic("wide", "", body)));
+  const positions = results.map(({ routed }) => String(routed[0]!.sequence - 1n));
+  assert.deepEqual(positions, numbers(1_000));
+  assert.equal(calls(proxy).length, 2);
 });

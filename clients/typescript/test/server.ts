@@ -1,237 +1,225 @@
-// An in-process HTTP/2 server on loopback, whose responses the tests script.
+// The tests' surroundings: the real server, a proxy that records and disturbs calls, and a slow link.
+//
+// Each test file starts one server, from `BBQ_BINARY`. Each test has its own queue and proxy.
 
-import { create, type MessageInitShape } from "@bufbuild/protobuf";
-import { Code, ConnectError, type ServiceImpl } from "@connectrpc/connect";
-import { connectNodeAdapter } from "@connectrpc/connect-node";
+import { type DescMethod, fromBinary, type MessageShape } from "@bufbuild/protobuf";
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
 import { once } from "node:events";
-import { createSecureServer, createServer, type IncomingHttpHeaders } from "node:http2";
-import type { Http2SecureServer, Http2Server, ServerHttp2Session, ServerHttp2Stream } from "node:http2";
-import type { AddressInfo } from "node:net";
-import type { TestContext } from "node:test";
+import { readFileSync } from "node:fs";
+import http2, { type IncomingHttpHeaders, type ServerHttp2Session, type ServerHttp2Stream } from "node:http2";
+import net, { type AddressInfo } from "node:net";
+import { after, type TestContext } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { promisify } from "node:util";
 
-import { Client } from "../src/client.js";
-import { AdminService } from "../src/gen/bbq/v1/admin_service_pb.js";
-import {
-  type PublishRequest,
-  PublishResponseSchema,
-  QueueService,
-  type SubscribeRequest,
-  type SubscribeResponseSchema,
-} from "../src/gen/bbq/v1/queue_service_pb.js";
-import { ErrorInfoSchema } from "../src/gen/google/rpc/error_details_pb.js";
-import type { Published } from "../src/message.js";
-import type { Profile } from "../src/profile.js";
-import { duration } from "../src/time.js";
-import type { Identity } from "./certificates.js";
+import { isPem } from "../src/credentials.js";
+import { Client, loadProfile, type Profile, type QueueSettings } from "../src/index.js";
+import { TestServer } from "../src/testing.js";
 
-type Calls = Partial<ServiceImpl<typeof QueueService>> & {
-  admin?: Partial<ServiceImpl<typeof AdminService>>;
-};
-type Response = MessageInitShape<typeof SubscribeResponseSchema>;
+export const TIMEOUT = { timeout: 120_000 };
 
-const clients = new WeakMap<TestContext, Client[]>();
+export const server = await TestServer.start();
+after(() => server.stop());
+export const profile = loadProfile(server.profile);
+const token = profile.token!;
+let queues = 0;
 
-/** A client that is closed when the test ends, before its server is. */
-export async function connect(context: TestContext, profile: Profile | string): Promise<Client> {
-  const client = await Client.connect(profile);
-  clients.set(context, [...(clients.get(context) ?? []), client]);
-  return client;
+/** Creates a queue with an unused name. */
+export async function createQueue(settings: QueueSettings = {}): Promise<string> {
+  const name = `queue-${++queues}`;
+  await server.client.ensureQueue(name, settings);
+  return name;
 }
 
-/**
- * Serves `calls` without TLS until the test ends, and returns the URL. The first `draining` calls fail with
- * UNAVAILABLE and the given headers.
- */
-export async function serve(context: TestContext, calls: Calls, draining = 0, headers = {}): Promise<string> {
-  const respond = adapter(calls);
-  let left = draining;
-  const server = createServer((request, response) => {
-    left -= 1;
-    // A trailers-only response, as the real server sends it.
-    const end = {
-      "content-type": "application/grpc",
-      "grpc-status": "14",
-      "grpc-message": "the server is going away",
-      ...headers,
+/** A new queue, and a client that reaches the server through a proxy. */
+export async function setUp(context: TestContext, settings: QueueSettings = {}) {
+  const proxy = await Proxy.start(context);
+  return { proxy, client: await proxy.connect(), queue: await createQueue(settings) };
+}
+
+/** A call that the proxy has received. */
+export interface Call {
+  method: string;
+  headers: IncomingHttpHeaders;
+  /** The request, with gRPC's prefix. */
+  body: Buffer;
+  stream: ServerHttp2Stream;
+  /** Passes the call to the server, and by default its response to the client. */
+  forward(to?: "client" | "nobody"): Promise<void>;
+}
+
+export class Proxy {
+  readonly calls: Call[] = [];
+  /** The open connections. */
+  readonly sessions = new Set<ServerHttp2Session>();
+  connections = 0;
+  /** Decides what happens to each call. */
+  onCall: (call: Call) => unknown = (call) => call.forward();
+  /** Added to the headers of forwarded responses. */
+  responseHeaders: Record<string, string> = {};
+  url = "";
+  readonly #clients: Client[] = [];
+  readonly #upstream = http2
+    .connect(server.url, { ca: isPem(profile.ca!) ? profile.ca : readFileSync(profile.ca!) })
+    .on("error", () => {});
+
+  private constructor(readonly listener: http2.Http2Server | http2.Http2SecureServer) {}
+
+  /** Listens until the test ends, with TLS if there are `tls` options. */
+  static async start(context: TestContext, tls?: http2.SecureServerOptions, port = 0): Promise<Proxy> {
+    const listener = (tls ? http2.createSecureServer(tls) : http2.createServer()) as http2.Http2Server;
+    const proxy = new Proxy(listener);
+    listener.on("stream", (stream, headers) => void proxy.#receive(stream, headers));
+    listener.on("session", (session) => {
+      proxy.connections += 1;
+      proxy.sessions.add(session.on("close", () => proxy.sessions.delete(session)));
+    });
+    await once(listener.listen(port, "127.0.0.1"), "listening");
+    proxy.url = `${tls ? "https" : "http"}://127.0.0.1:${(listener.address() as AddressInfo).port}`;
+    context.after(async () => {
+      proxy.restore();
+      await Promise.all(proxy.#clients.map((client) => client.close()));
+      proxy.stop();
+      proxy.#upstream.destroy();
+    });
+    return proxy;
+  }
+
+  /** A client that is closed before the proxy is. */
+  async connect(changes: Partial<Profile> = {}): Promise<Client> {
+    const client = await Client.connect({
+      url: this.url,
+      ...(changes.tokenFile ? {} : { token }),
+      ...changes,
+    });
+    this.#clients.push(client);
+    return client;
+  }
+
+  /** Handles the next `count` calls of `method` with `handle`, and forwards all others. */
+  intercept(method: string, handle: (call: Call) => unknown, count = Infinity): void {
+    this.onCall = (call) => (call.method === method && count-- > 0 ? handle(call) : call.forward());
+  }
+
+  restore(): void {
+    this.onCall = (call) => call.forward();
+  }
+
+  /** The requests of one method so far. */
+  requests<M extends DescMethod>(method: M): MessageShape<M["input"]>[] {
+    const calls = this.calls.filter((call) => call.method === method.name);
+    return calls.map(({ body }) => fromBinary<M["input"]>(method.input, body.subarray(5)));
+  }
+
+  dropConnections(): void {
+    for (const session of this.sessions) session.destroy();
+  }
+
+  stop(): void {
+    this.listener.close();
+    this.dropConnections();
+  }
+
+  async #receive(stream: ServerHttp2Stream, headers: IncomingHttpHeaders): Promise<void> {
+    const chunks: Buffer[] = [];
+    stream.on("error", () => {}).on("data", (chunk: Buffer) => chunks.push(chunk));
+    await new Promise((resolve) => stream.on("end", resolve));
+    const method = String(headers[":path"]).split("/")[2]!;
+    const call: Call = {
+      method,
+      headers,
+      body: Buffer.concat(chunks),
+      stream,
+      forward: (to) => this.#forward(call, to),
     };
-    if (left >= 0) request.stream.respond(end, { endStream: true });
-    else respond(request, response);
-  });
-  const { port } = await listening(context, server);
-  return `http://127.0.0.1:${port}`;
+    this.calls.push(call);
+    this.onCall(call);
+  }
+
+  #forward({ headers, body, stream }: Call, to = "client"): Promise<void> {
+    const upstream = this.#upstream.request({ ...headers, ":scheme": "https" }).on("error", () => {});
+    upstream.end(body);
+    stream.on("close", () => upstream.close(http2.constants.NGHTTP2_CANCEL));
+    upstream.on("response", (response) => {
+      if (to === "nobody" || stream.destroyed || stream.closed) return void upstream.resume();
+      const endStream = "grpc-status" in response;
+      stream.respond({ ...response, ...this.responseHeaders }, { endStream, waitForTrailers: !endStream });
+      if (endStream) return void upstream.resume();
+      let trailers = {};
+      upstream.on("trailers", (received) => (trailers = received));
+      upstream.pipe(stream.on("wantTrailers", () => stream.sendTrailers(trailers)));
+    });
+    return new Promise((resolve) => upstream.on("close", resolve));
+  }
 }
 
-/**
- * Serves with TLS. `rotate` switches the certificate and drops all connections; `connections` counts them.
- */
-export async function serveSecurely(context: TestContext, identity: Identity, calls: Calls) {
-  const server = createSecureServer(identity, adapter(calls));
-  let count = 0;
-  server.on("connection", () => (count += 1));
-  const { port, dropConnections } = await listening(context, server);
-  const rotate = (other: Identity) => {
-    server.setSecureContext(other);
-    dropConnections();
+/** Answers a call with a proxy's error page. */
+export function page(status: number): (call: Call) => void {
+  return ({ stream }) => {
+    stream.respond({ ":status": status, "content-type": "text/html" });
+    stream.end(`<html><body><h1>${status}</h1></body></html>`);
   };
-  return { url: `https://127.0.0.1:${port}`, rotate, connections: () => count };
 }
 
-/** Serves without TLS. `reset` ends the newest call with RST_STREAM INTERNAL_ERROR. */
-export async function serveWithResets(context: TestContext, calls: Calls) {
-  const server = createServer(adapter(calls));
-  let reset = () => {};
-  server.on("stream", (stream) => (reset = () => stream.destroy(new Error("reset"))));
-  const { port } = await listening(context, server);
-  return { url: `http://127.0.0.1:${port}`, reset: () => reset() };
+/** Lets the server apply a call, and resets the client's stream instead of answering. */
+export async function loseAnswer(call: Call): Promise<void> {
+  await call.forward("nobody");
+  call.stream.close(http2.constants.NGHTTP2_INTERNAL_ERROR);
 }
 
-/** Serves without TLS, and leaves each stream to the test. */
-export async function serveStreams(
-  context: TestContext,
-  respond: (stream: ServerHttp2Stream, headers: IncomingHttpHeaders) => void,
-): Promise<string> {
-  const server = createServer().on("stream", (stream, headers) => {
-    respond(stream.on("error", () => {}).resume(), headers);
-  });
-  const { port } = await listening(context, server);
-  return `http://127.0.0.1:${port}`;
-}
-
-function adapter({ admin = {}, ...calls }: Calls) {
-  return connectNodeAdapter({
-    routes: (router) => router.service(QueueService, calls).service(AdminService, admin),
-  });
-}
-
-/** The Subscribe streams that clients open. */
-export class Streams {
-  readonly #opened: Stream[] = [];
-  readonly #waiting: ((stream: Stream) => void)[] = [];
-
-  /** The handler of the Subscribe call. */
-  readonly subscribe = (
-    request: SubscribeRequest,
-    { signal }: { signal: AbortSignal },
-  ): AsyncIterable<Response> => {
-    const stream = new Stream(request, signal);
-    const waiting = this.#waiting.shift();
-    if (waiting === undefined) this.#opened.push(stream);
-    else waiting(stream);
-    return stream.responses();
-  };
-
-  /** The next stream that a client opens. */
-  async next(): Promise<Stream> {
-    return this.#opened.shift() ?? new Promise((resolve) => this.#waiting.push(resolve));
-  }
-}
-
-/** A first attempt whose receipt is also its body. */
-export function delivery(receipt: string, leaseMs = 600_000) {
-  const message = { body: new TextEncoder().encode(receipt) };
-  const lease = duration(leaseMs);
-  return { receipt, sequence: 1n, attempt: 1, message, leaseRemaining: lease, leaseDuration: lease };
-}
-
-/** One Subscribe stream, scripted by the test. */
-export class Stream {
-  readonly #responses: (Response | ConnectError)[] = [];
-  #more = gate();
-  /** Resolves when the client cancels the stream. */
-  readonly cancelled: Promise<void>;
-
-  constructor(
-    readonly request: SubscribeRequest,
-    signal: AbortSignal,
-  ) {
-    this.cancelled = new Promise((resolve) => signal.addEventListener("abort", () => resolve()));
-    void this.cancelled.then(() => this.#more.open());
-  }
-
-  /** Sends a response, or ends the stream with an error. */
-  send(respond: Response | ConnectError): void {
-    this.#responses.push(respond);
-    this.#more.open();
-  }
-
-  /** Delivers messages with these receipts, which are also their bodies. */
-  deliver(...receipts: string[]): void {
-    this.send({ deliveries: receipts.map((receipt) => delivery(receipt)) });
-  }
-
-  async *responses(): AsyncIterable<Response> {
-    // Connect sends the headers only with the first message.
-    yield {};
-    if (this.request.closing && this.request.receipts.length === 0) return;
-    let isCancelled = false;
-    void this.cancelled.then(() => (isCancelled = true));
-    while (!isCancelled) {
-      const respond = this.#responses.shift();
-      if (respond instanceof ConnectError) throw respond;
-      if (respond !== undefined) yield respond;
-      else await this.#more.opened;
-      if (this.#responses.length === 0) this.#more = gate();
+/** A profile for the server, behind a link that delays each direction by half of `roundTripMs`. */
+export async function slowLink(context: TestContext, roundTripMs: number): Promise<Profile> {
+  const listener = net.createServer({ noDelay: true }, (near) => {
+    const far = net.connect({ host: "127.0.0.1", port: Number(new URL(server.url).port), noDelay: true });
+    for (const [from, to] of [
+      [near, far],
+      [far, near],
+    ] as const) {
+      from.on("error", () => {}).unref();
+      from.on("data", (data) => setTimeout(() => to.write(data), roundTripMs / 2));
+      from.on("close", () => setTimeout(() => to.destroy(), roundTripMs / 2));
     }
+  });
+  await once(listener.listen(0, "127.0.0.1"), "listening");
+  context.after(() => listener.close());
+  return { ...profile, url: `https://127.0.0.1:${(listener.address() as AddressInfo).port}` };
+}
+
+/** A URL at which nothing listens. */
+export const NOWHERE = "http://127.0.0.1:1";
+
+/** Runs a program with a lazy `client` of `target`. Rejects unless it ends by itself, with exit code 0. */
+export function runProgram(program: string, target: Profile = profile) {
+  const prelude = `
+    import { Client } from ${JSON.stringify(new URL("../src/index.js", import.meta.url))};
+    const profile = ${JSON.stringify(target)};
+    const client = Client.connectLazily(profile);`;
+  const args = ["--expose-gc", "--input-type=module", "--eval", prelude + program];
+  return promisify(execFile)(process.execPath, args, { timeout: 60_000 });
+}
+
+/** Polls until the condition holds. */
+export async function until(condition: () => unknown): Promise<void> {
+  const deadline = performance.now() + 60_000;
+  while (!(await condition())) {
+    assert(performance.now() < deadline, `it never happened: ${condition}`);
+    await sleep(10);
   }
 }
 
-async function listening(
-  context: TestContext,
-  server: Http2Server | Http2SecureServer,
-): Promise<{ port: number; dropConnections: () => void }> {
-  const sessions = new Set<ServerHttp2Session>();
-  (server as Http2Server).on("session", (session) => sessions.add(session));
-  server.listen(0, "127.0.0.1");
-  await once(server, "listening");
-  const dropConnections = () => {
-    for (const session of sessions) session.destroy();
-  };
-  context.after(async () => {
-    await Promise.all((clients.get(context) ?? []).map((client) => client.close()));
-    dropConnections();
-    server.close();
-  });
-  return { port: (server.address() as AddressInfo).port, dropConnections };
-}
-
-/** A gRPC status with this `ErrorInfo` reason. */
-export function statusError(code: Code, reason: string): ConnectError {
-  const detail = { desc: ErrorInfoSchema, value: { reason, domain: "bbq.v1" } };
-  return new ConnectError(`rejected: ${reason}`, code, undefined, [detail]);
-}
-
-/** The bodies of a publish. */
-export function bodies(request: PublishRequest): string[] {
-  return request.messages.map((message) => new TextDecoder().decode(message.body));
-}
-
-/** The response to a publish, with sequence numbers from `first`. */
-export function published(
-  request: PublishRequest,
-  first = 1,
-): MessageInitShape<typeof PublishResponseSchema> {
-  return create(PublishResponseSchema, {
-    results: request.messages.map((_, index) => ({ sequence: BigInt(first + index) })),
+/** Polls until the queue has these numbers of messages. */
+export function untilCounts(name: string, wanted: { ready: number; leased: number }): Promise<void> {
+  return until(async () => {
+    const { ready, leased } = (await server.client.admin.getQueue({ name })).queue!.stats!;
+    return Number(ready) === wanted.ready && Number(leased) === wanted.leased;
   });
 }
 
-/** Each message's sequence number, or the reason or code of its error. */
-export async function outcomes(confirmations: Promise<Published>[]): Promise<string[]> {
-  const settled = await Promise.allSettled(confirmations);
-  return settled.map((one) =>
-    one.status === "fulfilled" ? String(one.value.sequence) : (one.reason.reason ?? one.reason.code),
-  );
-}
-
-/** Stops `performance.now()` at 0, and `setTimeout` with it. The result advances both. */
-export function mockTime(context: TestContext): (ms: number) => void {
-  let now = 0;
-  context.mock.method(performance, "now", () => now);
-  context.mock.timers.enable({ apis: ["setTimeout"] });
-  return (ms) => {
-    now += ms;
-    context.mock.timers.tick(ms);
-  };
+/** The bodies of a queue's messages, without consuming them. */
+export async function peek(queue: string): Promise<string[]> {
+  const { messages } = await server.client.admin.peekMessages({ queue, pageSize: 100 });
+  return messages.map(({ message }) => Buffer.from(message?.body ?? "").toString());
 }
 
 /** A promise and its resolver. */

@@ -3,7 +3,6 @@
 import assert from "node:assert/strict";
 import { beforeEach, test, type TestContext } from "node:test";
 
-import type { HandlerContext } from "@connectrpc/connect";
 import { context as current, SpanKind, trace } from "@opentelemetry/api";
 import {
   InMemorySpanExporter,
@@ -12,10 +11,9 @@ import {
   SimpleSpanProcessor,
 } from "@opentelemetry/sdk-trace-node";
 
-import type { PublishRequest, TransactRequest } from "../src/gen/bbq/v1/queue_service_pb.js";
-import { connect, delivery, published, serve, Streams } from "./server.js";
+import { QueueService } from "../src/proto.js";
+import { server, setUp, TIMEOUT, until } from "./server.js";
 
-const TIMEOUT = { timeout: 60_000 };
 const TRACE = "0af7651916cd43dd8448eb211c80319c";
 const SPAN = "b7ad6b7169203331";
 const REMOTE_PARENT = `00-${TRACE}-${SPAN}-01`;
@@ -26,14 +24,10 @@ beforeEach(() => exporter.reset());
 
 /** The one span with this name, once it has ended. */
 async function finished(name: string): Promise<ReadableSpan> {
-  for (;;) {
-    const found = exporter.getFinishedSpans().filter((span) => span.name === name);
-    if (found.length > 0) {
-      assert.equal(found.length, 1, name);
-      return found[0]!;
-    }
-    await new Promise((resolve) => setImmediate(resolve));
-  }
+  const found = () => exporter.getFinishedSpans().filter((span) => span.name === name);
+  await until(() => found().length > 0);
+  assert.equal(found().length, 1, name);
+  return found()[0]!;
 }
 
 /** The span as a W3C `traceparent` header. */
@@ -44,37 +38,24 @@ function header(span: ReadableSpan): string {
 
 const parent = (span: ReadableSpan) => span.parentSpanContext?.spanId;
 
-/** A client, and the requests that its server receives. */
+/** A client, the empty queues `q` and `next`, and what the server receives. */
 async function served(context: TestContext) {
-  const streams = new Streams();
-  const requests: PublishRequest[] = [];
-  const transactions: TransactRequest[] = [];
-  const traces: Record<string, string | null> = {};
-  const record = ({ method, requestHeader }: HandlerContext) =>
-    void (traces[method.name] = requestHeader.get("traceparent"));
-  const url = await serve(context, {
-    subscribe: streams.subscribe,
-    publish: (request, call) => {
-      record(call);
-      requests.push(request);
-      return published(request);
-    },
-    ack: (_, call) => (record(call), {}),
-    nack: (_, call) => (record(call), {}),
-    transact: (request, call) => {
-      record(call);
-      transactions.push(request);
-      return { publishes: [{ results: [{ sequence: 1n }] }] };
-    },
-  });
-  return { client: await connect(context, url), streams, requests, transactions, traces };
+  const { proxy, client } = await setUp(context);
+  for (const name of ["q", "next"]) {
+    await server.client.ensureQueue(name, { maxAttempts: 1 });
+    context.after(() => server.client.admin.deleteQueue({ name }));
+  }
+  return {
+    client,
+    requests: () => proxy.requests(QueueService.method.publish),
+    transactions: () => proxy.requests(QueueService.method.transact),
+    traces: (method: string) =>
+      proxy.calls.filter((call) => call.method === method).map(({ headers }) => headers["traceparent"]),
+  };
 }
 
-const traced = (receipt: string) => ({
-  deliveries: [
-    { ...delivery(receipt), sequence: 7n, message: { attributes: { traceparent: REMOTE_PARENT } } },
-  ],
-});
+const publishTraced = (body: string) =>
+  server.client.publish("q", { body, attributes: { traceparent: REMOTE_PARENT } });
 
 test("a message carries the span that sent it", TIMEOUT, async (context) => {
   const { client, requests, traces } = await served(context);
@@ -90,8 +71,11 @@ test("a message carries the span that sent it", TIMEOUT, async (context) => {
     "messaging.destination.name": "q",
     "messaging.message.id": "1",
   });
-  assert.deepEqual({ ...requests[0]!.messages[0]!.attributes }, { color: "red", traceparent: header(send) });
-  assert.equal(traces["Publish"], header(send));
+  assert.deepEqual(
+    { ...requests()[0]!.messages[0]!.attributes },
+    { color: "red", traceparent: header(send) },
+  );
+  assert.deepEqual(traces("Publish"), [header(send)]);
 });
 
 test(
@@ -111,24 +95,23 @@ test(
       [SPAN],
     );
     assert.equal(send.attributes["messaging.batch.message_count"], 3);
-    const carried = requests[0]!.messages.map(({ attributes }) => attributes["traceparent"]);
+    const carried = requests()[0]!.messages.map(({ attributes }) => attributes["traceparent"]);
     assert.deepEqual(carried, [REMOTE_PARENT, header(send), undefined]);
   },
 );
 
 test("a handler runs in the trace of its message", TIMEOUT, async (context) => {
-  const { client, streams, transactions, traces } = await served(context);
+  const { client, transactions, traces } = await served(context);
   const stop = new AbortController();
   const done = client.work(
     "q",
     async (job) => {
-      if (job.receipt === "bad") throw new Error("no such picture");
+      if (job.text() === "bad") throw new Error("no such picture");
       await job.ackAndPublish("next", "y");
     },
     { signal: stop.signal, onError: () => {} },
   );
-  const stream = await streams.next();
-  stream.send(traced("good"));
+  await publishTraced("good");
   const [worked, ack, send] = [
     await finished("process q"),
     await finished("ack q"),
@@ -140,24 +123,26 @@ test("a handler runs in the trace of its message", TIMEOUT, async (context) => {
   );
   assert.deepEqual([parent(ack), parent(send)], [worked.spanContext().spanId, worked.spanContext().spanId]);
   assert.deepEqual([ack.kind, ack.attributes["messaging.operation.type"]], [SpanKind.CLIENT, "settle"]);
-  assert.equal(transactions[0]!.publishes[0]!.messages[0]!.attributes["traceparent"], header(send));
-  assert.equal(traces["Transact"], header(send));
+  assert.equal(transactions()[0]!.publishes[0]!.messages[0]!.attributes["traceparent"], header(send));
+  assert.deepEqual(traces("Transact"), [header(send)]);
 
   exporter.reset();
-  stream.send(traced("bad"));
+  await publishTraced("bad");
   const [failed, nack] = [await finished("process q"), await finished("nack q")];
   assert.deepEqual([failed.status.message, failed.attributes["error.type"]], ["no such picture", "Error"]);
-  assert.deepEqual([parent(nack), traces["Nack"]], [failed.spanContext().spanId, header(nack)]);
+  assert.equal(parent(nack), failed.spanContext().spanId);
+  assert(traces("Heartbeat").includes(header(nack)));
   stop.abort();
   await done;
 });
 
 test("a subscription records receive spans", TIMEOUT, async (context) => {
-  const { client, streams } = await served(context);
+  const { client } = await served(context);
   const subscription = client.subscribe("q");
-  (await streams.next()).send(traced("a"));
+  await publishTraced("a");
   const { value: job } = await subscription.next();
   await job.ack();
+  await subscription.close();
   for (const name of ["receive q", "ack q"]) {
     const span = await finished(name);
     assert.deepEqual([span.kind, span.spanContext().traceId, span.links.length], [SpanKind.CLIENT, TRACE, 1]);

@@ -5,24 +5,18 @@ import { test, type TestContext } from "node:test";
 import { runInNewContext } from "node:vm";
 
 import { Client } from "../src/client.js";
-import type { PublishRequest } from "../src/gen/bbq/v1/queue_service_pb.js";
 import type { Message, Target } from "../src/message.js";
-import { bodies, connect, published, serve } from "./server.js";
+import { QueueService } from "../src/proto.js";
+import { peek, server, setUp } from "./server.js";
 
-/** A client and a delivery. `sent` logs what reaches the server after that. */
-async function setUp(context: TestContext) {
-  const sent: string[] = [];
-  const url = await serve(context, {
-    receive: () => ({ deliveries: [{ receipt: "r1", sequence: 1n, attempt: 1 }] }),
-    publish: (request) => (sent.push(...bodies(request)), published(request)),
-    transact: () => (sent.push("transact"), {}),
-    ack: () => (sent.push("ack"), {}),
-    nack: () => (sent.push("nack"), {}),
-  });
-  const client = await connect(context, url);
-  const [job] = await client.receive("q");
+/** A client and a delivery. `sent` has the calls that reach the server after that. */
+async function withDelivery(context: TestContext) {
+  const { proxy, client, queue } = await setUp(context);
+  await client.publish(queue, "x");
+  const [job] = await client.receive(queue);
+  proxy.calls.length = 0;
   // Untyped, as in JavaScript.
-  return { client: client as any, job: job as any, sent, url };
+  return { proxy, client: client as any, job: job as any, sent: proxy.calls, url: proxy.url };
 }
 
 const rejects = (call: () => unknown, message: RegExp) =>
@@ -69,13 +63,15 @@ const INVALID_MESSAGES: [unknown, RegExp][] = [
 ];
 
 test("an invalid message is rejected by every way to publish", async (context) => {
-  const { client, job, sent } = await setUp(context);
+  const { client, job, sent } = await withDelivery(context);
+  const publisher = client.publisher("q");
+  context.after(() => publisher.close().catch(() => {}));
   const ways = [
     (message: unknown) => client.publish("q", message),
     (message: unknown) => client.publish({ topic: "t" }, message),
     (message: unknown) => client.publishAll("q", ["valid", message]),
-    (message: unknown) => client.publisher("q").publish(message),
-    (message: unknown) => client.publisher("q").send(message),
+    (message: unknown) => publisher.publish(message),
+    (message: unknown) => publisher.send(message),
     (message: unknown) => client.transact({ publishes: [{ to: "q", messages: [message] }] }),
     (message: unknown) => job.ackAndPublish("q", [message]),
   ];
@@ -88,7 +84,9 @@ test("an invalid message is rejected by every way to publish", async (context) =
 });
 
 test("invalid targets, batches and options are rejected", async (context) => {
-  const { client, job, sent, url } = await setUp(context);
+  const { client, job, sent, url } = await withDelivery(context);
+  const publisher = client.publisher("q");
+  context.after(() => publisher.close().catch(() => {}));
   const cases: [() => unknown, RegExp][] = [
     [() => client.publish({ queue: "q" }, "x"), /unknown key `queue`/],
     [() => client.publish({ topic: "t", routingkey: "k" }, "x"), /unknown key `routingkey`/],
@@ -98,8 +96,8 @@ test("invalid targets, batches and options are rejected", async (context) => {
     [() => client.publishAll("q", new Array(1)), /got undefined/],
     [() => client.publish("q", "x", { delayMs: 5 }), /too many arguments.*\{ body, /],
     [() => client.publishAll("q", ["x"], { delayMs: 5 }), /too many arguments/],
-    [() => client.publisher("q").publish("x", { delayMs: 5 }), /too many arguments/],
-    [() => client.publisher("q").send("x", { delayMs: 5 }), /too many arguments/],
+    [() => publisher.publish("x", { delayMs: 5 }), /too many arguments/],
+    [() => publisher.send("x", { delayMs: 5 }), /too many arguments/],
     [() => job.ackAndPublish("q", "x", "y"), /too many arguments/],
     [() => client.publisher("q", { batchSize: 5 }), /unknown key `batchSize`/],
     [() => client.transact({ publish: [] }), /unknown key `publish`/],
@@ -111,6 +109,7 @@ test("invalid targets, batches and options are rejected", async (context) => {
     [() => client.receive("q", { wait: 5 }), /unknown key `wait`/],
     [() => client.subscribe("q", { prefetch: 5 }), /unknown key `prefetch`/],
     [() => client.work("q", () => {}, { concurency: 5 }), /unknown key `concurency`/],
+    [() => client.work({}), /a handler for each queue/],
     [() => client.createBinding("t", "q", "orders.*"), /must be an object, got a string/],
     [() => client.deleteBinding("t", "q", { routingKey: "k" }), /unknown key `routingKey`/],
     [() => Client.connect(url, { timeout: 5 } as never), /unknown key `timeout`/],
@@ -120,35 +119,25 @@ test("invalid targets, batches and options are rejected", async (context) => {
 });
 
 test("empty bodies, buffers, class instances and values of another realm are published", async (context) => {
-  const { client, sent } = await setUp(context);
+  const { client, queue } = await setUp(context, { ordering: "fifo" });
   class Order {
     body = "d";
   }
   const foreign = runInNewContext("[new Uint8Array([98]), { body: 'c', attributes: { k: 'v' } }]");
-  await client.publishAll("q", [
+  await client.publishAll(queue, [
     "",
     Buffer.from("a"),
     ...foreign,
     new Order(),
-    { body: "", delayMs: undefined },
+    { body: "", delayMs: undefined } as never,
   ]);
-  await client.publisher("q", { callsInFlight: undefined }).publish("e");
-  assert.deepEqual(sent, ["", "a", "b", "c", "d", "", "e"]);
+  await client.publisher(queue, { callsInFlight: undefined } as never).publish("e");
+  assert.deepEqual(await peek(queue), ["", "a", "b", "c", "d", "", "e"]);
 });
 
 test("every way to publish copies its arguments before it returns", async (context) => {
-  const sent: string[] = [];
-  const record = (request: PublishRequest) => {
-    sent.push(`${request.routingKey} ${bodies(request)} ${request.messages[0]!.attributes["key"]}`);
-    return published(request);
-  };
-  const url = await serve(context, {
-    receive: () => ({ deliveries: [{ receipt: "r1", sequence: 1n, attempt: 1 }] }),
-    publish: record,
-    transact: ({ publishes }) => ({ publishes: publishes.map(record) }),
-  });
-  const client = await connect(context, url);
-  const [job] = await client.receive("q");
+  const { proxy, client, job } = await withDelivery(context);
+  await server.client.createTopic("t");
   const calls: ((to: Target, message: Message) => Promise<unknown>)[] = [
     (to, message) => client.publish(to, message),
     (to, message) => client.publishAll(to, [message]),
@@ -168,5 +157,10 @@ test("every way to publish copies its arguments before it returns", async (conte
     message.attributes.key = to.routingKey = "new";
     await confirmed;
   }
+  const { publish, transact } = QueueService.method;
+  const sent = [...proxy.requests(publish), ...proxy.requests(transact).flatMap((one) => one.publishes)].map(
+    ({ routingKey, messages: [first] }) =>
+      `${routingKey} ${Buffer.from(first!.body)} ${first!.attributes["key"]}`,
+  );
   assert.deepEqual(sent, new Array(calls.length).fill("old old old"));
 });
