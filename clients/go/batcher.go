@@ -1,174 +1,287 @@
 package bbq
 
+// Single messages share Publish calls, for [Client.Publish] and for [Publisher]. The calls are `independent`,
+// so the server gives each message its own result.
+//
+// Invariants:
+//   - A message waits for the answer to another call for at most 2 ms, unless its order or a limit requires it.
+//   - Two calls in flight never have the same ordering key.
+//   - A message whose error says that nothing was stored is never sent afterwards.
+
 import (
+	"bytes"
+	"context"
+	"maps"
+	"runtime"
 	"slices"
 	"sync"
 	"time"
+
+	"go.opentelemetry.io/otel/trace"
+	"google.golang.org/protobuf/proto"
+
+	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-// batcher groups items into calls, in the order of put. There is no linger time: a batch is sent as soon as a
-// call slot is free, and the next batch fills while it is in flight.
-type batcher[Item, Result any] struct {
-	// call sends a batch and returns one outcome per item.
-	call func([]Item) []outcome[Result]
-	// The limits of a batch, which always has at least one item. A bytesMax of 0 means no limit.
-	itemsMax, bytesMax int
-	size               func(Item) int
-	// callsMax is how many calls may be in flight; 0 means one.
-	callsMax int
-	// gather runs before each call, so that more items can join it. It may be nil.
-	gather func()
+// batchWaitMax is how long a message waits for an answer before it is sent beside the calls in flight.
+const batchWaitMax = 2 * time.Millisecond
 
-	mutex   sync.Mutex
-	waiting []entry[Item, Result]
-	// running is the number of goroutines that make calls.
-	running int
-	// taken counts the accepted items, and sent those that have been put into a batch.
-	taken, sent uint64
-	// inFlight holds the index of the first item of each running call.
-	inFlight []uint64
-	flushes  []flush
-	// enough is signalled when the number of waiting items reaches awaited.
-	enough  chan struct{}
-	awaited int
+// batchLimits bound a batcher's calls. A message above callBytes is sent alone.
+type batchLimits struct{ callMessages, callBytes, calls int }
+
+var defaultBatchLimits = batchLimits{callMessages: 1_000, callBytes: 256 << 10, calls: 64}
+
+// target is a queue, or a topic with a routing key.
+type target struct {
+	name, routingKey string
+	isTopic          bool
 }
 
-type outcome[Result any] struct {
-	result Result
-	err    error
+func (t target) request(messages []*bbqv1.Message) *bbqv1.PublishRequest {
+	if t.isTopic {
+		return toTopic(t.name, t.routingKey, messages)
+	}
+	return toQueue(t.name, messages)
 }
 
-type entry[Item, Result any] struct {
-	item Item
-	size int
-	done func(outcome[Result])
+// entry is a message in a batcher.
+type entry struct {
+	message *bbqv1.Message
+	size    int
+	span    trace.SpanContext
+	// deadline is that of the caller who waits. It is zero for a message of a Publisher, whose deadline starts
+	// with its call.
+	deadline time.Time
+	// finish is called once if the message is put into a call, without the batcher's mutex.
+	finish func(*bbqv1.PublishResult, error)
+	// call is nil while the message waits. The batcher's mutex guards it.
+	call *batchCall
 }
 
-// flush is a waiter whose done is closed when the first `taken` items have an outcome.
-type flush struct {
-	taken uint64
-	done  chan struct{}
+// newEntry copies the body and attributes, because the caller may reuse them before the call has ended.
+func newEntry(ctx context.Context, message *bbqv1.Message) *entry {
+	message.Body = bytes.Clone(message.GetBody())
+	message.Attributes = maps.Clone(message.GetAttributes())
+	// The size includes the message's tag, and its length of up to 4 bytes.
+	return &entry{message: message, size: proto.Size(message) + 5, span: trace.SpanContextFromContext(ctx)}
 }
 
-// put queues an item. done is called with its outcome.
-func (b *batcher[Item, Result]) put(item Item, done func(outcome[Result])) { b.putAll(done, item) }
+// batchCall is one call in flight.
+type batchCall struct {
+	entries []*entry
+	ctx     context.Context
+	cancel  context.CancelCauseFunc
+	// wanted counts the entries whose caller has not given up. The batcher's mutex guards it.
+	wanted int
+	// callers counts those that have not returned yet.
+	callers sync.WaitGroup
+}
 
-// putAll queues items at once, so that only the limits of a batch separate them.
-func (b *batcher[Item, Result]) putAll(done func(outcome[Result]), items ...Item) {
+// batcher has the pending messages for one target.
+type batcher struct {
+	client *Client
+	target target
+	limits batchLimits
+	// onIdle is called with the mutex held when nothing is pending any more. It may be nil.
+	onIdle func()
+
+	mutex         *sync.Mutex
+	waiting       []*entry
+	callsInFlight int
+	keysInFlight  map[string]bool
+	// timer runs flush after batchWaitMax; nil if it is not set.
+	timer *time.Timer
+}
+
+// batchers has the batchers of [Client.Publish]. A target without pending messages has none.
+type batchers struct {
+	// mutex is also that of each batcher.
+	mutex    sync.Mutex
+	byTarget map[target]*batcher
+}
+
+// publishOne publishes a message in a call that it may share with others.
+func (c *Client) publishOne(
+	ctx context.Context, to target, message *bbqv1.Message,
+) (*bbqv1.PublishResult, error) {
+	defer c.writes.begin().Done()
+	ctx, cancel := withDeadline(ctx, Deadline)
+	defer cancel()
+	if ctx.Err() != nil {
+		return nil, unsentError(ctx, nil).ofPublish()
+	}
+	var result *bbqv1.PublishResult
+	done := make(chan error, 1)
+	own := newEntry(ctx, message)
+	own.deadline, _ = ctx.Deadline()
+	own.finish = func(published *bbqv1.PublishResult, err error) {
+		result = published
+		done <- err
+	}
+
+	c.batchers.mutex.Lock()
+	b := c.batchers.byTarget[to]
+	if b == nil {
+		b = &batcher{client: c, target: to, limits: defaultBatchLimits, mutex: &c.batchers.mutex,
+			onIdle: func() { delete(c.batchers.byTarget, to) }}
+		c.batchers.byTarget[to] = b
+	}
+	b.add(own)
+	c.batchers.mutex.Unlock()
+
+	var err error
+	select {
+	case err = <-done:
+	case <-ctx.Done():
+		if failure := b.giveUp(ctx, own); failure != nil {
+			return nil, failure.ofPublish()
+		}
+		err = <-done
+	}
+	own.call.callers.Done()
+	return result, err
+}
+
+// giveUp returns the error of a message whose context has ended. If no other message needs its call, it
+// cancels that and returns nil instead, because the call's error says whether anything was sent.
+func (b *batcher) giveUp(ctx context.Context, own *entry) *Error {
 	b.mutex.Lock()
 	defer b.mutex.Unlock()
-	for _, item := range items {
-		entry := entry[Item, Result]{item: item, done: done}
-		if b.bytesMax > 0 {
-			entry.size = b.size(item)
+	if own.call == nil {
+		i := slices.Index(b.waiting, own)
+		b.waiting = slices.Delete(b.waiting, i, i+1)
+		return unsentError(ctx, b.client.connection.lastFailure())
+	}
+	own.call.wanted--
+	if own.call.wanted == 0 {
+		own.call.cancel(ctx.Err())
+		return nil
+	}
+	own.call.callers.Done()
+	return contextError(ctx)
+}
+
+// add queues a message. The caller holds the mutex.
+func (b *batcher) add(one *entry) {
+	b.waiting = append(b.waiting, one)
+	if b.callsInFlight == 0 {
+		b.flush()
+	} else if b.timer == nil && b.callsInFlight < b.limits.calls {
+		b.timer = time.AfterFunc(batchWaitMax, func() {
+			b.mutex.Lock()
+			defer b.mutex.Unlock()
+			b.flush()
+		})
+	}
+}
+
+// flush sends the waiting messages, as far as the limits and their ordering keys allow. The caller holds the
+// mutex.
+func (b *batcher) flush() {
+	if b.timer != nil {
+		b.timer.Stop()
+		b.timer = nil
+	}
+	for b.callsInFlight < b.limits.calls {
+		call := b.nextCall()
+		if call == nil {
+			return
 		}
-		b.waiting = append(b.waiting, entry)
-		b.taken++
-		if len(b.waiting) == b.awaited {
-			notify(b.enough)
+		b.callsInFlight++
+		go b.run(call)
+	}
+}
+
+// nextCall takes the oldest messages that may be sent now. It returns nil if there are none.
+func (b *batcher) nextCall() *batchCall {
+	var entries []*entry
+	size, kept := 0, b.waiting[:0]
+	for i, one := range b.waiting {
+		if b.keysInFlight[one.message.GetOrderingKey()] {
+			kept = append(kept, one)
+			continue
 		}
-		if b.running < max(b.callsMax, 1) {
-			b.running++
-			go b.run()
-		}
-	}
-}
-
-// count returns the number of items that are not in a batch yet.
-func (b *batcher[Item, Result]) count() int {
-	b.mutex.Lock()
-	defer b.mutex.Unlock()
-	return len(b.waiting)
-}
-
-// await blocks until count items are waiting or bound has passed.
-func (b *batcher[Item, Result]) await(count int, bound time.Duration) {
-	enough := make(chan struct{}, 1)
-	b.mutex.Lock()
-	b.awaited, b.enough = count, enough
-	b.mutex.Unlock()
-	if b.count() < count {
-		waitAll(bound, enough)
-	}
-}
-
-// flushed returns a channel that is closed when every item put so far has an outcome.
-func (b *batcher[Item, Result]) flushed() <-chan struct{} {
-	done := make(chan struct{})
-	b.mutex.Lock()
-	defer b.mutex.Unlock()
-	if b.firstPending() == b.taken {
-		close(done)
-	} else {
-		b.flushes = append(b.flushes, flush{b.taken, done})
-	}
-	return done
-}
-
-func (b *batcher[Item, Result]) run() {
-	for first, batch := b.next(); batch != nil; first, batch = b.next() {
-		items := make([]Item, len(batch))
-		for i, entry := range batch {
-			items[i] = entry.item
-		}
-		for i, outcome := range b.call(items) {
-			batch[i].done(outcome)
-		}
-		b.complete(first)
-	}
-}
-
-// firstPending returns the index of the first item without an outcome.
-func (b *batcher[Item, Result]) firstPending() uint64 {
-	if len(b.inFlight) == 0 {
-		return b.sent
-	}
-	return slices.Min(b.inFlight)
-}
-
-// complete records the end of the call whose first item has this index.
-func (b *batcher[Item, Result]) complete(first uint64) {
-	b.mutex.Lock()
-	defer b.mutex.Unlock()
-	i := slices.Index(b.inFlight, first)
-	b.inFlight = slices.Delete(b.inFlight, i, i+1)
-	for firstPending := b.firstPending(); len(b.flushes) > 0 && b.flushes[0].taken <= firstPending; {
-		close(b.flushes[0].done)
-		b.flushes = b.flushes[1:]
-	}
-}
-
-// next takes the next batch and returns it with the index of its first item. If nothing is waiting it returns
-// nil, and the calling goroutine must exit.
-func (b *batcher[Item, Result]) next() (uint64, []entry[Item, Result]) {
-	if b.gather != nil {
-		b.gather()
-	}
-	b.mutex.Lock()
-	defer b.mutex.Unlock()
-	if len(b.waiting) == 0 {
-		b.running--
-		return 0, nil
-	}
-	count := batchLength(b.waiting, b.itemsMax, b.bytesMax,
-		func(e entry[Item, Result]) int { return e.size })
-	batch := b.waiting[:count:count]
-	b.waiting = b.waiting[count:]
-	first := b.sent
-	b.inFlight = append(b.inFlight, first)
-	b.sent += uint64(count)
-	return first, batch
-}
-
-// batchLength returns how many of the waiting items fit a batch: at least one. A bytesMax of 0 is no limit.
-func batchLength[Item any](waiting []Item, itemsMax, bytesMax int, size func(Item) int) int {
-	count, bytes := 0, 0
-	for count < len(waiting) && count < itemsMax {
-		bytes += size(waiting[count])
-		if count > 0 && bytesMax > 0 && bytes > bytesMax {
+		size += one.size
+		if len(entries) > 0 && (len(entries) == b.limits.callMessages || size > b.limits.callBytes) {
+			kept = append(kept, b.waiting[i:]...)
 			break
 		}
-		count++
+		entries = append(entries, one)
 	}
-	return count
+	clear(b.waiting[len(kept):])
+	b.waiting = kept
+	if len(entries) == 0 {
+		return nil
+	}
+	// The call belongs to the trace of its first message.
+	ctx := trace.ContextWithSpanContext(context.Background(), entries[0].span)
+	call := &batchCall{entries: entries, wanted: len(entries)}
+	call.ctx, call.cancel = context.WithCancelCause(ctx)
+	for _, one := range entries {
+		one.call = call
+		if !one.deadline.IsZero() {
+			call.callers.Add(1)
+		}
+		if key := one.message.GetOrderingKey(); key != "" {
+			if b.keysInFlight == nil {
+				b.keysInFlight = map[string]bool{}
+			}
+			b.keysInFlight[key] = true
+		}
+	}
+	return call
+}
+
+// run makes a call, and then starts the next ones.
+func (b *batcher) run(call *batchCall) {
+	defer call.cancel(nil)
+	ctx := call.ctx
+	last := slices.MaxFunc(call.entries, func(a, b *entry) int { return a.deadline.Compare(b.deadline) })
+	if !last.deadline.IsZero() {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithDeadline(ctx, last.deadline)
+		defer cancel()
+	}
+	for unsent := call.entries; len(unsent) > 0; {
+		unsent = b.send(ctx, unsent)
+	}
+	// The callers may publish again at once. If they missed the next call, they would split into groups that
+	// take turns.
+	call.callers.Wait()
+	runtime.Gosched()
+
+	b.mutex.Lock()
+	defer b.mutex.Unlock()
+	for _, one := range call.entries {
+		delete(b.keysInFlight, one.message.GetOrderingKey())
+	}
+	b.callsInFlight--
+	b.flush()
+	if b.callsInFlight == 0 && b.onIdle != nil {
+		b.onIdle()
+	}
+}
+
+// send makes one request and gives each message its result. It returns those that need another request,
+// because the earlier ones made as many copies as one request to a topic may.
+func (b *batcher) send(ctx context.Context, entries []*entry) (unsent []*entry) {
+	messages := make([]*bbqv1.Message, len(entries))
+	for i, one := range entries {
+		messages[i] = one.message
+	}
+	request := b.target.request(messages)
+	request.Independent = true
+	results, err := b.client.publish(ctx, request)
+	for i, one := range entries {
+		if err != nil {
+			one.finish(nil, err)
+		} else if refusal := results[i].GetError(); refusal == nil {
+			one.finish(results[i], nil)
+		} else if refusal.GetReason() == "BATCH_FULL" && i > 0 {
+			unsent = append(unsent, one)
+		} else {
+			one.finish(nil, refusalError(refusal))
+		}
+	}
+	return unsent
 }

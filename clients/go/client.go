@@ -8,7 +8,7 @@ package bbq
 import (
 	"cmp"
 	"context"
-	"net/http"
+	"runtime"
 	"sync"
 	"time"
 	"weak"
@@ -19,20 +19,17 @@ import (
 	"bbq.internal/client/gen/bbq/v1/bbqv1connect"
 )
 
-// closeSettlements is how long a closing subscription waits for pending acks and nacks before it returns the
-// other messages, and closeTimeout how long it waits for its session to end. They are variables so that tests
-// do not depend on speed.
-var closeSettlements, closeTimeout = 2 * time.Second, 2 * time.Second
-
-// closeWrites is how long Close waits for unconfirmed publishes, settlements and transactions. Abandoning one
-// can lose a message. It is a variable so that a test can shorten it.
-var closeWrites = 10 * time.Second
+// closeTimeout is how long Close waits for unconfirmed publishes, settlements and transactions. Abandoning one
+// can lose a message.
+const closeTimeout = 10 * time.Second
 
 // Client is a client of one server or cluster. It is safe for concurrent use.
 //
-// A call whose context has no deadline times out after [Deadline] without progress. Until then, transient
-// failures are retried where that is safe. It is safe for publishes, because the server deduplicates them.
-// A call that still fails returns an *[Error].
+// A call whose context has no deadline times out after [Deadline]. Until then, transient failures are retried
+// where that is safe. It is safe for publishes, because the server deduplicates them. A call that still fails
+// returns an *[Error].
+//
+// A client that is dropped without [Client.Close] closes its connection when it is garbage collected.
 type Client struct {
 	// Queues, Admin and Cluster are the generated clients, for calls that have no method here. They use the
 	// same token, deadline, retries and error type.
@@ -40,25 +37,20 @@ type Client struct {
 	Admin   bbqv1connect.AdminServiceClient
 	Cluster bbqv1connect.ClusterServiceClient
 
+	// sessions is like Queues, but repeats no call.
+	sessions   bbqv1connect.QueueServiceClient
 	connection *connection
-	producers  *producers
-	outboxes   outboxes
-	ctx        context.Context
-	cancel     context.CancelCauseFunc
-	// cancelPolls ends long polls and all streams but those of subscriptions.
-	cancelPolls context.CancelFunc
-	writes      writes
-	// closing is closed when Close begins.
-	closing       chan struct{}
-	subscriptions sync.Map
-	// publishers is a set of weak.Pointer[Publisher].
-	publishers sync.Map
-
-	mutex    sync.Mutex
-	closed   bool
-	settlers map[string]*batcher[tracedSettlement, struct{}]
-	// workers tracks the running calls of Work.
-	workers sync.WaitGroup
+	producers  producers
+	batchers   batchers
+	// writes counts the running publishes, acks, nacks and transactions, and workers the calls of Work.
+	writes, workers *tasks
+	// closing ends when Close begins.
+	closing     context.Context
+	markClosing context.CancelFunc
+	// endPolls cancels the running calls of Receive.
+	endPolls context.CancelFunc
+	// subscriptions is a set of *Subscription, and publishers of weak.Pointer[Publisher].
+	subscriptions, publishers sync.Map
 }
 
 // Connect connects with the profile that [FindProfile] loads. It retries until the context's deadline, or for
@@ -77,38 +69,42 @@ func (p *Profile) Connect(ctx context.Context) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := connection.wait(ctx); err != nil {
+	client := newClient()
+	client.connection = connection
+	calls := &interceptor{connection: connection, writes: client.writes}
+	calls.polls, client.endPolls = context.WithCancel(context.Background())
+	if err := calls.waitUntilConnected(ctx); err != nil {
 		connection.close()
 		return nil, err
 	}
-	return newClient(connection), nil
+	// The interceptor is reachable for as long as the client or one of its generated clients is.
+	runtime.AddCleanup(calls, func(closeConnection func()) { go closeConnection() }, connection.close)
+
+	// Each attempt replaces this address by that of its channel.
+	address := connection.configured[0].String()
+	protocol := connect.WithClientOptions(connect.WithGRPC(), connect.WithAcceptCompression("gzip", nil, nil))
+	retrying := connect.WithInterceptors(calls)
+	client.Queues = bbqv1connect.NewQueueServiceClient(calls, address, protocol, retrying)
+	client.Admin = bbqv1connect.NewAdminServiceClient(calls, address, protocol, retrying)
+	client.Cluster = bbqv1connect.NewClusterServiceClient(calls, address, protocol, retrying)
+	client.sessions = bbqv1connect.NewQueueServiceClient(calls, address, protocol,
+		connect.WithInterceptors(heartbeatInterceptor{calls}))
+	return client, nil
 }
 
-func newClient(connection *connection) *Client {
-	client := &Client{connection: connection, closing: make(chan struct{}),
-		settlers: map[string]*batcher[tracedSettlement, struct{}]{}}
-	client.writes.running = new(sync.WaitGroup)
-	client.ctx, client.cancel = context.WithCancelCause(context.Background())
-	client.producers = newProducers(client.ctx.Done())
-	client.outboxes.byTarget = map[target]*outbox{}
-	polls, cancelPolls := context.WithCancel(client.ctx)
-	client.cancelPolls = cancelPolls
-	interceptor := interceptor{ctx: client.ctx, polls: polls, writes: &client.writes,
-		credentials: connection.credentials, retire: connection.retire}
-	options := []connect.ClientOption{connect.WithGRPC(), connect.WithInterceptors(interceptor),
-		connect.WithAcceptCompression("gzip", nil, nil)}
-	transport := &http.Client{Transport: connection}
-	address := connection.nodes[0].String()
-	client.Queues = bbqv1connect.NewQueueServiceClient(transport, address, options...)
-	client.Admin = bbqv1connect.NewAdminServiceClient(transport, address, options...)
-	client.Cluster = bbqv1connect.NewClusterServiceClient(transport, address, options...)
+// newClient returns a client without a connection.
+func newClient() *Client {
+	client := &Client{writes: newTasks(), workers: newTasks()}
+	client.producers.byNamespace = map[string]*producer{}
+	client.batchers.byTarget = map[target]*batcher{}
+	client.closing, client.markClosing = context.WithCancel(context.Background())
 	return client
 }
 
-// Close stops all workers gracefully and waits for them, and ends long polls and streams. It then waits up to
-// 10 s for the publishes, acks, nacks and transactions that any goroutine has started, and closes all
-// subscriptions like [Subscription.Close], also in a panic. Finally it cancels all calls and closes the
-// connection. Later calls fail with an error that wraps [ErrClosed].
+// Close stops all workers gracefully, waits for them, and ends long polls. It then waits up to 10 s for the
+// publishes, acks, nacks and transactions that any goroutine has started, and closes all subscriptions like
+// [Subscription.Close], also in a panic. Finally it cancels all calls and closes the connection. Later calls
+// fail with an error that wraps [ErrClosed].
 //
 // Close returns the first error of a [Publisher]'s message that was still unconfirmed, and logs how many
 // there were.
@@ -118,33 +114,29 @@ func (c *Client) Close() error {
 		defer panic(value)
 		panicked = newPanicError(value)
 	}
-	c.mutex.Lock()
-	if !c.closed {
-		c.closed = true
-		close(c.closing)
-	}
-	c.mutex.Unlock()
-	c.workers.Wait()
+	c.markClosing()
+	// Handlers may still make calls.
+	<-c.workers.ended()
+	c.endPolls()
 	publishers := c.stopPublishers()
-	c.drainSubscriptions(panicked)
-	pending := append(c.settlements(), c.writes.ended())
+	subscriptions := c.stopSubscriptions(panicked)
+	pending := []<-chan struct{}{c.writes.ended()}
 	for _, publisher := range publishers {
-		pending = append(pending, publisher.batcher.flushed())
+		pending = append(pending, publisher.unconfirmed.ended())
 	}
-	c.cancelPolls()
-	waitAll(closeWrites, pending...)
-	c.closeSubscriptions()
-	c.cancel(errClientClosed)
+	waitAll(closeTimeout, pending...)
+	for _, subscription := range subscriptions {
+		<-subscription.ended
+	}
+	c.connection.close()
+	// What is still pending fails now, and must be logged before the program ends.
+	for _, ended := range pending {
+		<-ended
+	}
 	var failed error
 	for _, publisher := range publishers {
-		// The context is cancelled, so any unconfirmed messages fail now.
-		<-publisher.batcher.flushed()
 		failed = cmp.Or(failed, publisher.takeFailed())
-		publisher.logUnconfirmed(publisher.abandoned.Swap(0), errClientClosed)
 	}
-	// Settlements fail now too, and must be logged before the program ends.
-	waitAll(closeTimeout, c.settlements()...)
-	c.connection.close()
 	return failed
 }
 
@@ -165,76 +157,18 @@ func (c *Client) stopPublishers() []*Publisher {
 	return publishers
 }
 
-// drainSubscriptions stops all deliveries, but keeps the leases that pending acks and transactions need.
-func (c *Client) drainSubscriptions(panicked *PanicError) {
+// stopSubscriptions begins to close all subscriptions, and returns them.
+func (c *Client) stopSubscriptions(panicked *PanicError) []*Subscription {
+	var subscriptions []*Subscription
 	for each := range c.subscriptions.Range {
 		subscription, _ := each.(*Subscription)
 		if panicked != nil {
 			subscription.nackTaken(panicked)
 		}
-		subscription.drain()
+		subscription.markClosed()
+		subscriptions = append(subscriptions, subscription)
 	}
-}
-
-// closeSubscriptions ends all sessions in parallel.
-func (c *Client) closeSubscriptions() {
-	var closing sync.WaitGroup
-	for each := range c.subscriptions.Range {
-		subscription, _ := each.(*Subscription)
-		closing.Go(subscription.abandon)
-	}
-	closing.Wait()
-}
-
-// writes counts the running publishes, acks, nacks and transactions.
-type writes struct {
-	mutex sync.Mutex
-	// running is replaced by ended, so that later writes do not prolong the wait.
-	running *sync.WaitGroup
-}
-
-// begin adds a write, which must call Done on the result.
-func (w *writes) begin() *sync.WaitGroup {
-	w.mutex.Lock()
-	defer w.mutex.Unlock()
-	w.running.Add(1)
-	return w.running
-}
-
-// ended returns a channel that is closed when the writes that run now have ended.
-func (w *writes) ended() <-chan struct{} {
-	w.mutex.Lock()
-	defer w.mutex.Unlock()
-	earlier, done := w.running, make(chan struct{})
-	w.running = new(sync.WaitGroup)
-	w.running.Go(func() {
-		earlier.Wait()
-		close(done)
-	})
-	return done
-}
-
-// settlements returns channels that are closed when the pending acks and nacks have an outcome.
-func (c *Client) settlements() (flushed []<-chan struct{}) {
-	c.mutex.Lock()
-	defer c.mutex.Unlock()
-	for _, settler := range c.settlers {
-		flushed = append(flushed, settler.flushed())
-	}
-	return flushed
-}
-
-// waitAll waits up to bound for all channels to be closed, and reports whether they were.
-func waitAll(bound time.Duration, all ...<-chan struct{}) bool {
-	over := time.After(bound)
-	for _, one := range all {
-		select {
-		case <-one:
-		case <-over:
-			return false
-		}
-	}
-	return true
+	return subscriptions
 }
 
 // Receive long-polls for up to wait (at most 60 s) and returns up to count messages (at most 1,000), or none.

@@ -1,87 +1,62 @@
 package bbq
 
-// The choice of the link that calls use, and its replacement.
+// The channel that gets a client's calls, and the choice of its address and transport.
 //
 // Invariants:
-//   - A search runs only while there is no usable link and somebody waits for one.
-//   - A silent link is closed only after a new one has answered, because the server gives a session just 3 s
-//     once it sees its connection close.
+//   - New calls use one channel at a time. An earlier one is closed when its last call ends.
+//   - Only the profile's addresses are dialled, unless it asks for discovery.
+//   - Nothing here refers to the Client, so that one which is dropped can be collected.
 
 import (
 	"context"
-	"errors"
-	"log/slog"
 	"maps"
-	"math/rand/v2"
-	"net"
 	"net/http"
 	"net/url"
 	"slices"
 	"strings"
 	"sync"
 	"time"
-
-	"connectrpc.com/connect"
 )
 
 const (
-	// A search starts an attempt at least every attemptInterval, and after searchUrgency at least every
-	// attemptIntervalLate.
-	attemptInterval     = 400 * time.Millisecond
-	attemptIntervalLate = 2 * time.Second
-	searchUrgency       = 30 * time.Second
-	// failureGrace is how long the rest of an attempt may take before its first failure is reported.
-	failureGrace = time.Second
-	// The delay before a link over HTTP/2 tries HTTP/3 doubles from upgradeDelayMin to upgradeDelayMax. It is
-	// reset once HTTP/3 has worked for upgradeDelayMax.
-	upgradeDelayMin = 5 * time.Second
-	upgradeDelayMax = time.Minute
-
-	// leaderHeader is the response header that names the leader. It is empty if the node cannot reach one.
-	leaderHeader = "Bbq-Leader"
+	// failureShared is how long all callers share a failure to connect, so that many of them cause no more
+	// attempts than one.
+	failureShared = 100 * time.Millisecond
 	// nodesHeader is the response header that lists all nodes of a cluster, as comma-separated host:port.
 	nodesHeader = "Bbq-Nodes"
 	// discoveredMax is the most addresses accepted from that header.
 	discoveredMax = 16
 )
 
-// connection is the http.RoundTripper that sends requests to the server, or to the current node of a cluster.
+// channel is a connection to one node.
+type channel struct {
+	conn
+	to *url.URL
+	// calls counts the running calls. The connection's mutex guards it.
+	calls int
+}
+
+// connection is a client's way to its server or cluster. It connects on demand.
 type connection struct {
-	dialer
-	profile Profile
-	ctx     context.Context
-	cancel  context.CancelFunc
+	credentials *credentials
+	configured  []*url.URL
+	// ctx ends when the connection is closed.
+	ctx    context.Context
+	cancel context.CancelFunc
 
 	mutex sync.Mutex
-	// nodes has the profile's nodes (the first `configured`), followed by discovered ones. Copy-on-write.
+	// nodes has the configured addresses, followed by the discovered ones. It is replaced, never modified.
 	nodes      []*url.URL
-	configured int
 	advertised string
-	// lastUsed is the node of the latest link. A search begins with the one after it.
-	lastUsed string
-	// links has all open links, including retired ones.
-	links   map[*link]struct{}
-	current *link
-	// isSuspect is set while the current link is silent. heard is its counter from when that began.
-	isSuspect    bool
-	heard        uint64
-	search       *search
-	upgradeDelay time.Duration
-}
-
-// search is a series of overlapping attempts to connect. The connection's mutex guards it.
-type search struct {
-	cancel context.CancelFunc
-	// waiters counts the callers that wait. isWanted is set if there was one since the latest attempt began.
-	waiters  int
-	isWanted bool
-	next     *verdict
-}
-
-// verdict is the next failure of a search, or nil if the search ends first. It is valid once done is closed.
-type verdict struct {
-	done    chan struct{}
-	failure *Error
+	// lastNode and lastTransport are those of the latest channel.
+	lastNode, lastTransport string
+	current                 *channel
+	open                    map[*channel]struct{}
+	// dialing is closed when the running round of attempts ends; nil if there is none.
+	dialing chan struct{}
+	// failure is why the latest attempt failed, unless it succeeded. failedAt is when its round ended.
+	failure  *Error
+	failedAt time.Time
 }
 
 func newConnection(profile *Profile) (*connection, error) {
@@ -93,328 +68,190 @@ func newConnection(profile *Profile) (*connection, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &connection{
-		dialer:  dialer{credentials, profile.Transport, headStart, net.DefaultResolver.LookupNetIP},
-		profile: *profile, nodes: nodes, configured: len(nodes), links: map[*link]struct{}{},
-		upgradeDelay: upgradeDelayMin,
-	}
+	c := &connection{credentials: credentials, configured: nodes, nodes: nodes, open: map[*channel]struct{}{}}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	return c, nil
 }
 
-// RoundTrip implements http.RoundTripper.
-func (c *connection) RoundTrip(request *http.Request) (*http.Response, error) {
-	attempt := attemptOf(request.Context())
-	for claimed := false; ; claimed = true {
-		link, err := c.connect(request.Context())
-		if err != nil {
-			return nil, err
-		}
-		if !claimed && !attempt.claim() {
-			return nil, &Error{Code: connect.CodeCanceled, Message: errWithdrawn.Error(), unprocessed: true,
-				permanent: true, cause: errWithdrawn}
-		}
-		attempt.link.Store(link)
-		response, err := link.send(attempt.meterRequest(request))
-		if errors.Is(err, errUnusable) {
-			c.retire(link)
-			continue
-		}
-		if err == nil {
-			c.applyHeaders(link, response.Header)
-			attempt.meterResponse(response)
-		}
-		return response, err
-	}
-}
-
-// connect returns the current link, or waits for a new one or for the next failure to connect.
-func (c *connection) connect(ctx context.Context) (*link, error) {
+// acquire returns the channel for one call, which must release it. It fails if one attempt on each address
+// fails, or when ctx ends.
+func (c *connection) acquire(ctx context.Context) (*channel, *Error) {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
+	if c.current != nil && !c.current.isUsable() {
+		c.retire(c.current)
+	}
 	for {
-		if c.ctx.Err() != nil {
-			return nil, errClientClosed
-		}
-		if c.current != nil && c.current.isClosed() {
-			c.setCurrent(nil)
-		}
-		if c.current != nil && !c.isSuspect {
+		switch {
+		case c.ctx.Err() != nil:
+			return nil, closedError("the client is closed")
+		case ctx.Err() != nil:
+			return nil, unsentError(ctx, c.failure)
+		case c.current != nil:
+			c.current.calls++
 			return c.current, nil
+		case c.failure != nil && time.Since(c.failedAt) < failureShared:
+			return nil, new(*c.failure)
+		case c.dialing == nil:
+			c.dialing = make(chan struct{})
+			go c.dialNodes()
 		}
-		search := c.startSearch()
-		next := search.next
-		search.waiters++
+		dialing := c.dialing
 		c.mutex.Unlock()
 		select {
-		case <-next.done:
+		case <-dialing:
 		case <-ctx.Done():
 		}
 		c.mutex.Lock()
-		search.waiters--
-		if search.isWanted = true; ctx.Err() != nil {
-			return nil, dialError{ctx.Err()}
-		} else if next.failure != nil {
-			return nil, next.failure
-		}
 	}
 }
 
-// wait connects, retrying until the context's deadline or for 30 s.
-func (c *connection) wait(ctx context.Context) error {
-	ctx, cancel := withDeadline(ctx, Deadline)
-	defer cancel()
-	for before := (*Error)(nil); ; {
-		_, err := c.connect(ctx)
-		if err == nil {
-			return nil
-		}
-		failure := toError(ctx, err).after(before)
-		if ctx.Err() != nil || !(failure.isTransient() || c.credentials.awaitsRenewal(failure)) {
-			return failure
-		}
-		if before == nil {
-			slog.Warn("bbq: cannot connect yet, retrying", "error", failure)
-		}
-		before = failure
-	}
-}
-
-// startSearch returns the running search, or starts one. The caller holds the mutex.
-func (c *connection) startSearch() *search {
-	if c.search == nil {
-		ctx, cancel := context.WithCancel(c.ctx)
-		c.search = &search{cancel: cancel, next: &verdict{done: make(chan struct{})}}
-		go c.runSearch(ctx, c.search)
-	}
-	return c.search
-}
-
-// endSearch cancels the attempts and wakes the waiters. The caller holds the mutex.
-func (c *connection) endSearch() {
-	if c.search != nil {
-		c.search.cancel()
-		close(c.search.next.done)
-		c.search = nil
-	}
-}
-
-func (c *connection) runSearch(ctx context.Context, search *search) {
-	for began := time.Now(); ; {
-		go c.attempt(ctx, search)
-		interval := attemptInterval
-		if time.Since(began) > searchUrgency {
-			interval = attemptIntervalLate
-		}
-		if sleep(ctx, interval-rand.N(interval/4)) != nil {
-			return
-		}
-		c.mutex.Lock()
-		if c.search == search && search.waiters == 0 && !search.isWanted && !c.isSuspect {
-			c.endSearch()
-		}
-		search.isWanted = false
-		c.mutex.Unlock()
-		if ctx.Err() != nil {
-			return
-		}
-	}
-}
-
-// attempt races all nodes once. It reports its most telling failure when all have failed, or earlier if the
-// rest is slow, because UDP never reports a closed port.
-func (c *connection) attempt(ctx context.Context, search *search) {
+// dialNodes tries each node once, beginning after the last one used, until one connects.
+func (c *connection) dialNodes() {
 	c.mutex.Lock()
-	first := slices.IndexFunc(c.nodes, func(node *url.URL) bool { return node.Host == c.lastUsed }) + 1
-	nodes := slices.Concat(c.nodes[first:], c.nodes[:first])
+	first := indexOfNode(c.nodes, c.lastNode) + 1
+	nodes, lastTransport := slices.Concat(c.nodes[first:], c.nodes[:first]), c.lastTransport
 	c.mutex.Unlock()
-	var best, reported *Error
-	var grace *time.Timer
-	report := func() {
+	defer func() {
 		c.mutex.Lock()
 		defer c.mutex.Unlock()
-		if c.search == search && best != reported {
-			search.next.failure, reported = best, best
-			close(search.next.done)
-			search.next = &verdict{done: make(chan struct{})}
+		close(c.dialing)
+		c.dialing, c.failedAt = nil, time.Now()
+	}()
+	var reported *Error
+	for _, node := range nodes {
+		for _, transport := range c.transports(node, lastTransport) {
+			opened, failure := dial(c.ctx, c.credentials, node, transport)
+			if failure == nil {
+				c.adopt(&channel{conn: opened, to: node}, transport)
+				return
+			}
+			// A certificate error proves that a server is there, and TCP says more than silence over UDP.
+			if reported == nil || failure.kind == misconfigured ||
+				(reported.kind != misconfigured && transport == transportHTTP2) {
+				reported = failure
+			}
+			c.mutex.Lock()
+			c.failure = reported
+			c.mutex.Unlock()
 		}
 	}
-	link := c.dialAny(ctx, nodes, len(nodes) > 1, func(failure *Error) {
-		c.mutex.Lock()
-		defer c.mutex.Unlock()
-		if grace == nil {
-			best, grace = failure, time.AfterFunc(failureGrace, report)
-		} else if failure.insight > best.insight {
-			best = failure
-		}
-	})
-	if link == nil {
-		report()
-		return
+}
+
+// transports returns those to try for a node, in order.
+func (c *connection) transports(node *url.URL, lastWorked string) []string {
+	switch chosen := c.credentials.profile.Transport; {
+	case node.Scheme == "http":
+		return []string{transportHTTP2}
+	case chosen == transportHTTP2, chosen == transportHTTP3:
+		return []string{chosen}
+	case lastWorked == transportHTTP2:
+		return []string{transportHTTP2, transportHTTP3}
+	default:
+		return []string{transportHTTP3, transportHTTP2}
 	}
+}
+
+func (c *connection) adopt(opened *channel, transport string) {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	if c.search == search && c.isSuspect && c.current.heard() != c.heard && !c.current.isClosed() {
-		c.isSuspect = false
-		c.endSearch()
+	c.current, c.failure = opened, nil
+	c.lastNode, c.lastTransport = opened.to.Host, transport
+	c.open[opened] = struct{}{}
+	if c.ctx.Err() != nil {
+		c.retire(opened)
 	}
-	if c.search != search {
-		go link.close()
-		return
-	}
-	if c.current != nil {
-		// Its calls fail, and are retried on the new link.
-		go c.current.abandon()
-	}
-	c.setCurrent(link)
 }
 
-// setCurrent replaces the current link by a new one, or by nil. The caller holds the mutex.
-func (c *connection) setCurrent(link *link) {
-	if old := c.current; old != nil {
-		old.retire()
-		if old.protocol == overHTTP3 && time.Since(old.openedAt) >= upgradeDelayMax {
-			c.upgradeDelay = upgradeDelayMin
-		}
-	}
-	if c.current, c.isSuspect = link, false; link == nil {
-		return
-	}
-	c.endSearch()
-	c.lastUsed, c.links[link] = link.to.Host, struct{}{}
-	go c.watch(link)
-	if link.protocol != c.protocols(link.to)[0] {
-		go c.upgrade(link)
-	}
-	c.quicken()
-}
-
-// retire makes new calls use another link, in a cluster to the next node. Running calls go on.
-func (c *connection) retire(link *link) {
+// lastFailure returns why the client is not connected, or nil.
+func (c *connection) lastFailure() *Error {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	if c.current == link {
-		c.setCurrent(nil)
-	}
+	return c.failure
 }
 
-func (c *connection) watch(link *link) {
-	link.watch(func(isSilent bool) {
-		c.mutex.Lock()
-		defer c.mutex.Unlock()
-		switch isCurrent := c.current == link; {
-		case c.ctx.Err() != nil:
-		case isSilent && (!link.hasCalls() || (!isCurrent && c.current != nil)):
-			go link.abandon()
-		case isSilent && !isCurrent:
-			c.startSearch().isWanted = true
-		case isSilent && !c.isSuspect:
-			c.isSuspect, c.heard = true, link.heard()
-			c.startSearch()
-		case !isSilent && isCurrent && c.isSuspect:
-			c.isSuspect = false
-			c.endSearch()
-		}
-	})
-	c.retire(link)
+// release ends a call.
+func (c *connection) release(used *channel) {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	delete(c.links, link)
-}
-
-// upgrade tries HTTP/3 for as long as a link over HTTP/2 is the current one.
-func (c *connection) upgrade(old *link) {
-	for {
-		c.mutex.Lock()
-		delay := c.upgradeDelay
-		c.mutex.Unlock()
-		waitAll(delay, old.done())
-		c.mutex.Lock()
-		isCurrent, isCluster := c.current == old && !old.isClosed(), len(c.nodes) > 1
-		if isCurrent {
-			c.upgradeDelay = min(2*delay, upgradeDelayMax)
-		}
-		c.mutex.Unlock()
-		if !isCurrent {
-			return
-		}
-		c.supersede(old, route{old.to, overHTTP3, isCluster})
+	used.calls--
+	if used != c.current {
+		c.retire(used)
 	}
 }
 
-// quicken replaces a link that was opened before the other nodes were known, because a connection's ping
-// interval cannot be changed. The caller holds the mutex.
-func (c *connection) quicken() {
-	if old := c.current; old != nil && !old.isCluster && len(c.nodes) > 1 {
-		go c.supersede(old, route{old.to, old.protocol, true})
-	}
-}
-
-// supersede tries to replace a working link by a better one. Its calls finish, and its subscriptions move.
-func (c *connection) supersede(old *link, route route) {
-	link := c.dial(c.ctx, route, func(*Error) {})
-	if link == nil {
-		return
-	}
+// abandon makes the next call connect anew, to the next address.
+func (c *connection) abandon(used *channel) {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	if c.current != old {
-		go link.close()
-		return
-	}
-	c.setCurrent(link)
-	old.supersede()
+	c.retire(used)
 }
 
+// moveOn abandons a channel if there is another address to go to.
+func (c *connection) moveOn(used *channel) {
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	if len(c.nodes) > 1 {
+		c.retire(used)
+	}
+}
+
+// retire gives a channel no more calls, and closes it if it has none. The caller holds the mutex.
+func (c *connection) retire(used *channel) {
+	if c.current == used {
+		c.current = nil
+	}
+	if _, isOpen := c.open[used]; isOpen && used.calls == 0 {
+		delete(c.open, used)
+		go used.close()
+	}
+}
+
+// close ends all calls.
 func (c *connection) close() {
 	c.mutex.Lock()
 	c.cancel()
-	c.endSearch()
-	c.current, c.isSuspect = nil, false
-	links := slices.Collect(maps.Keys(c.links))
+	channels := slices.Collect(maps.Keys(c.open))
+	clear(c.open)
+	c.current = nil
 	c.mutex.Unlock()
-	for _, link := range links {
-		link.close()
+	for _, one := range channels {
+		_ = one.close()
 	}
 }
 
-// applyHeaders applies the cluster headers of a response.
-func (c *connection) applyHeaders(link *link, header http.Header) {
-	advertised := header.Get(nodesHeader)
-	if advertised != "" {
-		c.discover(advertised)
-	}
-	if leader := header.Values(leaderHeader); len(leader) > 0 && leader[0] == "" {
-		// A lone address that names no nodes is a proxy. Its link may serve other namespaces' clusters.
-		if advertised != "" || c.hasSeveralNodes() {
-			c.retire(link)
-		}
+// pause waits for the delay, or until ctx ends or the connection is closed.
+func (c *connection) pause(ctx context.Context, delay time.Duration) {
+	select {
+	case <-time.After(delay):
+	case <-ctx.Done():
+	case <-c.ctx.Done():
 	}
 }
 
-func (c *connection) hasSeveralNodes() bool {
-	c.mutex.Lock()
-	defer c.mutex.Unlock()
-	return len(c.nodes) > 1
-}
-
-// discover replaces the previously discovered nodes with those in the nodes header.
-func (c *connection) discover(advertised string) {
-	c.mutex.Lock()
-	defer c.mutex.Unlock()
-	if advertised == c.advertised || c.nodes[0].Scheme != "https" {
+// discover replaces the discovered nodes with those in a response's headers.
+func (c *connection) discover(header http.Header) {
+	profile := &c.credentials.profile
+	// Without TLS, nothing would authenticate the other nodes.
+	if !profile.Discovery || c.configured[0].Scheme != "https" {
 		return
 	}
-	c.advertised = advertised
-	nodes := slices.Clone(c.nodes[:c.configured])
-	list := strings.Split(advertised, ",")
-	for _, host := range list[:min(len(list), discoveredMax)] {
-		address, err := c.profile.address("https://" + strings.TrimSpace(host))
-		if err == nil &&
-			!slices.ContainsFunc(nodes, func(node *url.URL) bool { return node.Host == address.Host }) {
+	advertised := header.Get(nodesHeader)
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	if advertised == "" || advertised == c.advertised {
+		return
+	}
+	nodes, hosts := slices.Clone(c.configured), strings.Split(advertised, ",")
+	for _, host := range hosts[:min(len(hosts), discoveredMax)] {
+		address, err := profile.address("https://" + strings.TrimSpace(host))
+		if err == nil && indexOfNode(nodes, address.Host) < 0 {
 			nodes = append(nodes, address)
 		}
 	}
-	c.nodes = nodes
-	c.quicken()
+	c.nodes, c.advertised = nodes, advertised
+}
+
+func indexOfNode(nodes []*url.URL, host string) int {
+	return slices.IndexFunc(nodes, func(node *url.URL) bool { return node.Host == host })
 }

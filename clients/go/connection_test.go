@@ -3,284 +3,219 @@ package bbq
 import (
 	"context"
 	"errors"
-	"io"
-	"net"
 	"net/http"
-	"net/http/httptest"
-	"net/url"
-	"strings"
+	"os"
+	"runtime"
+	"runtime/debug"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"connectrpc.com/connect"
-	"golang.org/x/net/http2"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
 func TestPlaintextIsAllowedOnlyOnLoopback(t *testing.T) {
-	for _, url := range []string{"http://example.com", "http://10.0.0.1:6789",
-		"http://127.0.0.1.example.com"} {
-		if _, err := (&Profile{URL: url, Token: "secret"}).Connect(t.Context()); err == nil ||
-			!strings.Contains(err.Error(), "in the clear") {
-			t.Fatal(url, err)
-		}
-	}
-	for _, url := range []string{"http://127.0.0.1:1", "http://localhost", "http://[::1]:1",
-		"http://127.1.2.3"} {
-		if _, err := (&Profile{URL: url}).addresses(); err != nil {
-			t.Fatal(err)
-		}
-	}
+	says(t, errorOf((&Profile{URL: "http://example.com"}).Connect(t.Context())), "in the clear")
+	says(t, errorOf((&Profile{URL: nowhere, Transport: "http3"}).Connect(t.Context())), "needs https")
 }
 
-func TestConnectFailsWithoutAServer(t *testing.T) {
-	for _, transport := range []string{"http2", "auto"} {
-		_, err := dualStack(t,
-			&Profile{URL: "https://127.0.0.1:1", Transport: transport}).connect(t.Context())
-		own, ok := errors.AsType[*Error](err)
-		if !ok || own.Code != connect.CodeUnavailable || !own.Unprocessed() ||
-			!strings.Contains(own.Message, "is the server running") {
-			t.Fatal(transport, err)
-		}
-	}
-}
-
-func TestAProgramMayStartBeforeItsServer(t *testing.T) {
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	address := listener.Addr().String()
-	_ = listener.Close()
-	logs, ended := logged(t), make(chan error, 1)
-	go func() {
-		client, err := (&Profile{URL: "http://" + address}).Connect(t.Context())
-		if err == nil {
-			err = client.Close()
-		}
-		ended <- err
-	}()
-	until(t, "it is told", func() bool { return logs.lines("is the server running") == 1 })
-	if listener, err = net.Listen("tcp", address); err != nil {
-		t.Fatal(err)
-	}
-	over := httptest.NewUnstartedServer(newServer().handler())
-	_ = over.Listener.Close()
-	over.Listener = listener
-	over.Config.Protocols = new(http.Protocols)
-	over.Config.Protocols.SetUnencryptedHTTP2(true)
-	over.Start()
-	defer over.Close()
-	if err := <-ended; err != nil {
-		t.Fatal(err)
-	}
-}
-
-func TestConnectErrorNamesTheCause(t *testing.T) {
+func TestConnectWaitsForAServerAndThenNamesTheCause(t *testing.T) {
+	logged(t)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
-	_, err := (&Profile{URL: "http://127.0.0.1:1"}).Connect(ctx)
-	if CodeOf(err) != connect.CodeUnavailable || !strings.Contains(err.Error(), "is the server running") {
-		t.Fatal(err)
+	_, err := (&Profile{URL: nowhere}).Connect(ctx)
+	is(t, "the context", ctx.Err(), context.DeadlineExceeded)
+	is(t, "the code", CodeOf(err), connect.CodeUnavailable)
+	says(t, err, nowhere, "bbq serve")
+}
+
+func TestAnUntrustedCertificateFailsAtOnceAndBeatsARefusedConnection(t *testing.T) {
+	for _, transport := range []string{transportHTTP2, transportHTTP3} {
+		logs := logged(t)
+		other, _ := selfSigned()
+		profile := &Profile{URL: serverProfile.URL + ",https://127.0.0.1:1", CA: other, Transport: transport}
+		says(t, errorOf(profile.Connect(t.Context())), "the profile's `ca`")
+		is(t, "retries", logs.lines("retrying"), 0)
 	}
 }
 
-func TestAnUntrustedServerCertificateIsAPermanentError(t *testing.T) {
-	profile, serveHTTP3 := newServer().serveTLS(t)
-	t.Cleanup(serveHTTP3())
-	// Without `ca`, the system's roots are used.
-	profile.CA = ""
-	for _, transport := range []string{"http2", "http3", "auto"} {
+func TestATransportFailureLeadsToTheNextAddress(t *testing.T) {
+	first, second := newProxy(t), newProxy(t)
+	client := connected(t, &Profile{URL: nowhere + "," + first.url + "," + second.url,
+		Token: serverProfile.Token})
+	queue := newQueue(t, client)
+	first.on("Publish", answer(http.StatusNotFound))
+	must(client.Publish(t.Context(), queue, Message{}))
+	is(t, "calls of the first", len(first.seen("Publish")), 1)
+	is(t, "calls of the second", len(second.seen("Publish")), 1)
+}
+
+func TestAStreamWithoutAResponseLeadsToTheNextAddress(t *testing.T) {
+	logged(t)
+	first, second := newProxy(t), newProxy(t)
+	client := connected(t, &Profile{URL: first.url + "," + second.url, Token: serverProfile.Token})
+	queue := newQueue(t, client)
+	fill(t, client, queue, "a")
+	first.hold("Subscribe")
+	next(t, client.Subscribe(t.Context(), queue))
+}
+
+func TestOnlyDiscoveryAddsAddresses(t *testing.T) {
+	for discovery, expected := range map[bool][]string{false: {"a:1"}, true: {"a:1", "c:3"}} {
+		connection := must(newConnection(&Profile{URL: "https://a:1", Discovery: discovery}))
+		connection.discover(http.Header{nodesHeader: {"b:2"}})
+		connection.discover(http.Header{nodesHeader: {"c:3, a:1,:"}})
+		var hosts []string
+		for _, node := range connection.nodes {
+			hosts = append(hosts, node.Host)
+		}
+		same(t, "the nodes", hosts, expected)
+	}
+}
+
+func TestAfterALostAnswerOnlyIdempotentCallsAreRepeated(t *testing.T) {
+	proxy, client := proxied(t)
+	ctx, queue := t.Context(), newQueue(t, client)
+	for _, method := range []string{"Publish", "Transact", "PurgeQueue", "DeleteQueue"} {
+		proxy.once(method, call.loseAnswer)
+	}
+	is(t, "the sequence", must(client.Publish(ctx, queue, Message{})).Sequence, 1)
+	check(must(client.Receive(ctx, queue, 1, 0))[0].AckAndPublish(ctx, queue, Message{}))
+	counts(t, client, queue, 1, 0)
+
+	_, err := client.Admin.PurgeQueue(ctx, &bbqv1.PurgeQueueRequest{Name: queue})
+	says(t, err, "502")
+	failure, _ := errors.AsType[*Error](err)
+	is(t, "the code", failure.Code, connect.CodeUnavailable)
+	is(t, "unprocessed", failure.Unprocessed(), false)
+	is(t, "purges", len(proxy.seen("PurgeQueue")), 1)
+
+	must(client.Admin.DeleteQueue(ctx, &bbqv1.DeleteQueueRequest{Name: queue}))
+	_, err = client.Admin.DeleteQueue(ctx, &bbqv1.DeleteQueueRequest{Name: queue})
+	is(t, "a second delete", CodeOf(err), connect.CodeNotFound)
+}
+
+func TestAnUnknownOutcomeStaysUnknownAfterARefusedRepeat(t *testing.T) {
+	proxy, client := proxied(t)
+	says(t, errorOf(client.Publish(t.Context(), "missing", Message{})), "; nothing was stored")
+	proxy.once("Publish", answer(http.StatusBadGateway))
+	says(t, errorOf(client.Publish(t.Context(), "missing", Message{})), "it is not known")
+}
+
+func TestGoAwayCostsNoRepeat(t *testing.T) {
+	proxy, client := proxied(t)
+	queue := newQueue(t, client)
+	// net/http's server turns this header into a GOAWAY.
+	proxy.on("Receive", func(c call) {
+		c.writer.Header().Set("Connection", "close")
+		c.forward()
+	})
+	for range 20 {
+		used := client.connection.current
+		// Receive is never repeated once it has been sent.
+		must(client.Receive(t.Context(), queue, 1, 0))
+		until(t, "GOAWAY has arrived", func() bool { return !used.isUsable() })
+		must(client.Publish(t.Context(), queue, Message{}))
+	}
+	is(t, "publishes", len(proxy.seen("Publish")), 20)
+}
+
+// A call that crosses a GOAWAY is such a failure.
+func TestOnlyTheFirstRepeatAfterATransportFailureIsImmediate(t *testing.T) {
+	var retries backoff
+	failure, later := transportFailure(serverDown, "", nil), time.Now().Add(time.Millisecond)
+	is(t, "the first pause", retries.next(failure, later), 0)
+	var total time.Duration
+	for range 100 {
+		total += retries.next(failure, later)
+	}
+	is(t, "whether later ones pause", total > time.Second, true)
+	is(t, "the bound", retries.bound, time.Second)
+}
+
+func TestMoreStreamsThanAConnectionAllowsUseAnother(t *testing.T) {
+	proxy, client := proxied(t)
+	var open atomic.Int64
+	proxy.on("Subscribe", func(c call) {
+		open.Add(1)
+		defer open.Add(-1)
+		<-c.request.Context().Done()
+	})
+	// net/http's server allows 250.
+	for range 260 {
+		client.Subscribe(t.Context(), "q")
+	}
+	until(t, "all are open", func() bool { return open.Load() == 260 })
+}
+
+// resources counts goroutines, and on Linux open files.
+func resources() (goroutines, files int) {
+	entries, _ := os.ReadDir("/proc/self/fd")
+	return runtime.NumGoroutine(), len(entries)
+}
+
+func TestClientsLeakNothingWhetherClosedOrDropped(t *testing.T) {
+	queue := newQueue(t, direct(t))
+	use := func(transport string) *Client {
+		profile := serverProfile
 		profile.Transport = transport
-		since := time.Now()
-		_, err := profile.Connect(t.Context())
-		own, ok := errors.AsType[*Error](err)
-		if !ok || !own.permanent || !strings.Contains(own.Message, "the profile's `ca`") {
-			t.Fatal(transport, err)
+		client := must(profile.Connect(t.Context()))
+		must(client.Publish(t.Context(), queue, Message{}))
+		must(must(client.Publisher(queue).Publish(t.Context(), Message{})).Wait(t.Context()))
+		subscription := client.Subscribe(t.Context(), queue)
+		check(next(t, subscription).Ack(t.Context()))
+		subscription.Close()
+		return client
+	}
+	goroutinesBefore, filesBefore := resources()
+	isClean := func() bool {
+		goroutines, files := resources()
+		return goroutines <= goroutinesBefore && files <= filesBefore
+	}
+	defer debug.SetGCPercent(debug.SetGCPercent(-1))
+	for _, transport := range []string{transportHTTP2, transportHTTP3} {
+		check(use(transport).Close())
+		until(t, "a closed client has left nothing", isClean)
+		for range 10 {
+			use(transport)
 		}
-		if took := time.Since(since); took > bound {
-			t.Fatal(transport, took)
-		}
+		until(t, "dropped clients have left nothing", func() bool {
+			runtime.GC()
+			return isClean()
+		})
 	}
 }
 
-func TestARefusedStreamIsRetried(t *testing.T) {
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = listener.Close() }()
-	var requests atomic.Int32
-	go func() {
-		for {
-			conn, err := listener.Accept()
-			if err != nil {
-				return
-			}
-			go refuse(conn, func() http2.ErrCode {
-				if requests.Add(1) < 3 {
-					return http2.ErrCodeRefusedStream
-				}
-				return http2.ErrCodeInternal
-			})
-		}
-	}()
-	connection := dualStack(t, &Profile{URL: "http://" + listener.Addr().String()})
-	client := newClient(connection)
-	t.Cleanup(func() { _ = client.Close() })
-	ctx, cancel := context.WithTimeout(t.Context(), bound)
-	defer cancel()
-	// Without a sequence number, it is retried only while it was certainly not processed.
-	_, err = client.Queues.Publish(ctx, &bbqv1.PublishRequest{})
-	own, ok := errors.AsType[*Error](err)
-	if !ok || own.Unprocessed() || requests.Load() != 3 {
-		t.Fatal(requests.Load(), err)
-	}
+func TestAGeneratedClientOutlivesItsDroppedClient(t *testing.T) {
+	client := must(new(serverProfile).Connect(t.Context()))
+	admin, collected := client.Admin, make(chan struct{})
+	defer client.connection.close()
+	runtime.AddCleanup(client, func(done chan struct{}) { close(done) }, collected)
+	runtime.GC()
+	receive(t, collected)
+	must(admin.ListQueues(t.Context(), new(bbqv1.ListQueuesRequest)))
 }
 
-func TestOnlyTheProbeHasTheHeaderThatAProxyAnswers(t *testing.T) {
-	server := newServer().handler()
-	url := listening(t, http.HandlerFunc(func(response http.ResponseWriter, request *http.Request) {
-		if isMarked := request.Header.Get("bbq-probe") != ""; isMarked != (request.URL.Path == "/") {
-			t.Errorf("%s has the header: %t", request.URL.Path, isMarked)
-		}
-		server.ServeHTTP(response, request)
-	}))
-	client := connected(t, &Profile{URL: url})
-	if _, err := client.Queues.Publish(t.Context(), &bbqv1.PublishRequest{}); err != nil {
-		t.Fatal(err)
-	}
-}
-
-// refuse answers the first request on a connection, which is the probe, and resets all others.
-func refuse(conn net.Conn, with func() http2.ErrCode) {
-	defer func() { _ = conn.Close() }()
-	if _, err := io.CopyN(io.Discard, conn, int64(len(http2.ClientPreface))); err != nil {
-		return
-	}
-	framer := http2.NewFramer(conn, conn)
-	_ = framer.WriteSettings()
-	for {
-		frame, err := framer.ReadFrame()
-		if err != nil {
-			return
-		}
-		if frame, ok := frame.(*http2.SettingsFrame); ok && !frame.IsAck() {
-			_ = framer.WriteSettingsAck()
-		}
-		if frame.Header().StreamID == 1 {
-			// 0x88 is ":status: 200" in HPACK's static table.
-			_ = framer.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: []byte{0x88},
-				EndStream: true, EndHeaders: true})
-		} else if frame.Header().Flags.Has(http2.FlagDataEndStream) && frame.Header().StreamID != 0 {
-			_ = framer.WriteRSTStream(frame.Header().StreamID, with())
-		}
-	}
-}
-
-func TestARefusedStreamIsUnprocessed(t *testing.T) {
-	for code, unprocessed := range map[string]bool{"REFUSED_STREAM": true, "INTERNAL_ERROR": false} {
-		reset := connect.NewError(connect.CodeUnavailable,
-			errors.New("stream error: stream ID 3; "+code+"; received from peer"))
-		if own := toError(t.Context(), reset); own.Unprocessed() != unprocessed {
-			t.Fatal(code, own)
-		}
-	}
-}
-
-// dualStack returns a connection that may use HTTP/3 or HTTP/2.
-func dualStack(t *testing.T, profile *Profile) *connection {
-	t.Helper()
-	connection, err := newConnection(profile)
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(connection.close)
-	return connection
-}
-
-// overUDP reports whether the connection is HTTP/3; HTTP/2 is tried after the head start.
-func (c *connection) overUDP(t *testing.T, headStart time.Duration) bool {
-	t.Helper()
-	c.headStart = headStart
-	ctx, cancel := context.WithTimeout(t.Context(), bound)
-	defer cancel()
-	link, err := c.connect(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return link.protocol == overHTTP3
-}
-
-func TestHTTP2IsKeptNoLongerThanItsConnection(t *testing.T) {
-	profile, serveHTTP3 := newServer().serveTLS(t)
-	connection := dualStack(t, profile)
-	connection.upgradeDelay = time.Hour
-	if connection.overUDP(t, 0) {
-		t.Fatal("connected over HTTP/3, which the server does not offer")
-	}
-	t.Cleanup(serveHTTP3())
-	if connection.overUDP(t, bound) {
-		t.Fatal("the HTTP/2 connection was replaced while alive")
-	}
-	must(connection.connect(t.Context())).close()
-	if !connection.overUDP(t, bound) {
-		t.Fatal("HTTP/2 is kept for ever")
-	}
-}
-
-func TestHTTP2TakesOverWhenHTTP3IsLost(t *testing.T) {
-	profile, serveHTTP3 := newServer().serveTLS(t)
-	stop := serveHTTP3()
-	connection := dualStack(t, profile)
-	if !connection.overUDP(t, bound) {
-		t.Fatal("HTTP/3 was not preferred")
-	}
-	link := must(connection.connect(t.Context()))
-	stop()
-	until(t, "the connection is gone", link.isClosed)
-	if connection.overUDP(t, 0) {
-		t.Fatal("connected over HTTP/3, which the server no longer offers")
-	}
-}
-
-func TestFailedAttemptsChooseNoLink(t *testing.T) {
-	// A closed port outside the ephemeral range, so that no other test gets it.
-	connection := dualStack(t, &Profile{URL: "https://127.0.0.1:1"})
-	if link, err := connection.connect(t.Context()); err == nil || connection.current != nil {
-		t.Fatal(link, err)
-	}
-	canceled, cancel := context.WithCancel(t.Context())
-	cancel()
-	if _, err := connection.connect(canceled); err == nil {
-		t.Fatal("connect succeeded with a cancelled context")
-	}
-	if connection.current != nil {
-		t.Fatal("a failed attempt chose a link")
-	}
-}
-
-func TestACancelledCallerDoesNotEndTheSharedAttempt(t *testing.T) {
-	profile, _ := newServer().serveTLS(t)
-	connection := dualStack(t, profile)
-	connection.headStart = 0
-	canceled, cancel := context.WithCancel(t.Context())
-	cancel()
-	_, left := connection.connect(canceled)
-	link, err := connection.connect(t.Context())
-	if left == nil || err != nil || link.protocol != overHTTP2 {
-		t.Fatal(left, err)
-	}
-}
-
-func TestOnlyAProfileThatForcesHTTP3IsAdvisedToUseAuto(t *testing.T) {
-	route := route{to: &url.URL{Host: "a"}, protocol: overHTTP3}
-	for transport, isAdvised := range map[string]bool{"": false, "auto": false, "http3": true} {
-		message := (&dialer{transport: transport}).unreachable(route, context.DeadlineExceeded).Message
-		if strings.Contains(message, "auto") != isAdvised {
-			t.Error(transport, message)
+func TestCloseEndsLongPollsWaitsForWritesAndFailsLaterCalls(t *testing.T) {
+	proxy, client := proxied(t)
+	ctx, queue := t.Context(), newQueue(t, client)
+	release := proxy.hold("Publish")
+	polled := background(t, func() error { return errorOf(client.Receive(ctx, queue, 1, time.Minute)) })
+	published := background(t, func() error { return errorOf(client.Publish(ctx, queue, Message{})) })
+	proxy.sees(t, 1, "Receive")
+	proxy.sees(t, 1, "Publish")
+	closed := background(t, client.Close)
+	is(t, "the poll has ended", errors.Is(polled(), ErrClosed), true)
+	release()
+	check(errors.Join(published(), closed()))
+	for i, err := range []error{
+		errorOf(client.Publish(ctx, queue, Message{})), errorOf(client.Subscribe(ctx, queue).Next(ctx)),
+		client.Work(ctx, queue, func(context.Context, *Delivery) error { return nil }),
+	} {
+		if !errors.Is(err, ErrClosed) {
+			t.Error(i, err)
 		}
 	}
 }

@@ -34,10 +34,8 @@ var errTokenAsPath = errors.New("the token file's name looks like a token, and t
 // An unusable file is an error in newCredentials. After that, the last good content stays in use.
 type credentials struct {
 	profile Profile
-	// wasAccepted is set once the server has accepted the credentials. An open stream shows that too, but
-	// only for as long as it is open: over HTTP/3, the server sends headers before a rejection.
+	// wasAccepted is set once the server has accepted the credentials.
 	wasAccepted atomic.Bool
-	openStreams atomic.Int64
 
 	mutex    sync.Mutex
 	token    string
@@ -77,7 +75,7 @@ func (c *credentials) tokenAt(now time.Time) string {
 }
 
 // tls rereads the certificates and returns the configuration for a new connection.
-func (c *credentials) tls(host, protocol string) *tls.Config {
+func (c *credentials) tls(host string) *tls.Config {
 	config, err := c.profile.tls()
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
@@ -85,14 +83,13 @@ func (c *credentials) tls(host, protocol string) *tls.Config {
 		c.config = config
 	}
 	config = c.config.Clone()
-	config.ServerName, config.NextProtos = host, []string{protocol}
+	config.ServerName = host
 	return config
 }
 
-// observe notes how a call has ended; failure is nil after a success.
+// observe notes an answer from BBQ; failure is nil after a success.
 func (c *credentials) observe(failure *Error) {
-	if failure == nil || (failure.Reason != "" && failure.Code != connect.CodeUnauthenticated) ||
-		failure.Reason == "TOKEN_REVOKED" {
+	if failure == nil || failure.Code != connect.CodeUnauthenticated || failure.Reason == "TOKEN_REVOKED" {
 		c.wasAccepted.Store(true)
 	}
 }
@@ -105,10 +102,10 @@ func (c *credentials) hasCertificateFile() bool {
 // awaitsRenewal reports whether a failure is about credentials whose file may yet be renewed, and warns if
 // so. A token that was never accepted is more likely wrong than late.
 func (c *credentials) awaitsRenewal(failure *Error) bool {
-	isRenewable := c.hasCertificateFile() && isClientCertificateError(failure.cause)
+	isRenewable := c.hasCertificateFile() && errors.Is(failure, errCertificateRefused)
 	if failure.Code == connect.CodeUnauthenticated {
 		isRenewable = (c.profile.TokenFile != "" || (c.profile.Token == "" && c.hasCertificateFile())) &&
-			(c.wasAccepted.Load() || c.openStreams.Load() > 0)
+			c.wasAccepted.Load()
 	}
 	if !isRenewable {
 		return false

@@ -1,7 +1,6 @@
 package bbq
 
 import (
-	"context"
 	"crypto/ed25519"
 	"crypto/rand"
 	"crypto/tls"
@@ -22,25 +21,9 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-func must[T any](value T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return value
-}
-
 func writeFile(directory, name, text string) string {
 	path := filepath.Join(directory, name)
 	return must(path, os.WriteFile(path, []byte(text), 0o600))
-}
-
-// recordingAuthorization returns a handler that stores the authorization header of the last call.
-func recordingAuthorization(authorization *atomic.Value) http.Handler {
-	handler := newServer().handler()
-	return http.HandlerFunc(func(response http.ResponseWriter, request *http.Request) {
-		authorization.Store(request.Header.Get("Authorization"))
-		handler.ServeHTTP(response, request)
-	})
 }
 
 func TestAProfileHasOneUsableToken(t *testing.T) {
@@ -59,17 +42,32 @@ func TestAProfileHasOneUsableToken(t *testing.T) {
 }
 
 func TestATokenFileIsReadAgain(t *testing.T) {
-	var sent atomic.Value
 	directory := t.TempDir()
-	writeFile(directory, "token", "old\n")
-	client := connected(t, must(LoadProfile(writeFile(directory, "client.toml",
-		"token_file = 'token'\nurl = '"+listening(t, recordingAuthorization(&sent))+"'"))))
+	credentials := must(newCredentials(&Profile{TokenFile: writeFile(directory, "token", "old\n")}))
+	now := time.Now()
 	for _, text := range []string{"new\n", ""} {
 		writeFile(directory, "token", text)
-		client.connection.credentials.readAt = time.Now().Add(-2 * tokenAgeMax)
-		if _, err := client.Publish(t.Context(), "q", Message{}); err != nil || sent.Load() != "Bearer new" {
-			t.Fatal(sent.Load(), err)
+		now = now.Add(2 * tokenAgeMax)
+		is(t, "the token", credentials.tokenAt(now), "new")
+	}
+}
+
+func TestAClientCertificateNeedsItsKey(t *testing.T) {
+	certificate, key := selfSigned()
+	for _, profile := range []Profile{{ClientCertificate: certificate}, {ClientKey: key}} {
+		says(t, errorOf(profile.tls()), "must be set together")
+	}
+}
+
+// pair binds TCP and UDP to the same port number.
+func pair() (net.Listener, net.PacketConn) {
+	for {
+		tcp := must(net.Listen("tcp", "127.0.0.1:0"))
+		// Another process may have this UDP port.
+		if udp, err := net.ListenPacket("udp", tcp.Addr().String()); err == nil {
+			return tcp, udp
 		}
+		_ = tcp.Close()
 	}
 }
 
@@ -84,11 +82,11 @@ func selfSigned() (certificate, key string) {
 			&pem.Block{Type: "PRIVATE KEY", Bytes: must(x509.MarshalPKCS8PrivateKey(private))}))
 }
 
-func TestANewConnectionHasTheLastGoodCertificates(t *testing.T) {
+func TestANewConnectionHasTheLastGoodCertificatesAndARefusalIsNamed(t *testing.T) {
 	for _, transport := range []string{"http2", "http3"} {
 		t.Run(transport, func(t *testing.T) {
 			directory := t.TempDir()
-			tcp, udp := pair(t)
+			tcp, udp := pair()
 			profile := &Profile{URL: "https://" + tcp.Addr().String(), Transport: transport}
 			var current atomic.Pointer[tls.Config]
 			// One certificate serves as the server's, the client's and their CA.
@@ -107,31 +105,31 @@ func TestANewConnectionHasTheLastGoodCertificates(t *testing.T) {
 				writeFile(directory, "key", key)
 			}
 			renew()
-			var sent atomic.Value
 			config := &tls.Config{GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config,
 				error) {
 				return current.Load(), nil
 			}}
-			overTCP, overUDP := &http.Server{Handler: recordingAuthorization(&sent)},
-				&http3.Server{Handler: recordingAuthorization(&sent), TLSConfig: config}
+			overTCP, overUDP := &http.Server{Handler: new(admin).handler()},
+				&http3.Server{Handler: new(admin).handler(), TLSConfig: config}
 			go func() { _ = overTCP.Serve(tls.NewListener(tcp, config)) }()
 			go func() { _ = overUDP.Serve(udp) }()
 			t.Cleanup(func() { _, _, _ = overTCP.Close(), overUDP.Close(), udp.Close() })
 			client := connected(t, profile)
 			for _, change := range []func(){renew, renewHalf} {
 				change()
-				client.connection.retire(must(client.connection.connect(t.Context())))
-				if _, err := client.Publish(t.Context(), "q", Message{}); err != nil || sent.Load() != "" {
-					t.Fatal(sent.Load(), err)
-				}
+				client.connection.abandon(client.connection.current)
+				must(client.ListSchedules(t.Context(), ""))
 			}
+			refused := *profile
+			refused.ClientCertificate, refused.ClientKey = selfSigned()
+			says(t, errorOf(refused.Connect(t.Context())), "`client_certificate`")
 		})
 	}
 }
 
 func TestTheEnvironmentReplacesFieldsButNeverRedirectsTheDefaultToken(t *testing.T) {
 	t.Chdir(t.TempDir())
-	must(0, os.Mkdir("bbq-data", 0o700))
+	check(os.Mkdir("bbq-data", 0o700))
 	writeFile("bbq-data", "client.toml", "url = 'https://default'\ntoken = 'admin'")
 	writeFile(".", "named.toml", "url = 'https://named'\ntoken = 'own'")
 	writeFile(".", "broken.toml", "token = secret")
@@ -141,6 +139,8 @@ func TestTheEnvironmentReplacesFieldsButNeverRedirectsTheDefaultToken(t *testing
 		"BBQ_URL=https://a,https://b":              "https://a,https://b ",
 		"BBQ_PROFILE=named.toml;BBQ_URL=https://a": "https://a own",
 		"BBQ_PROFILE=broken.toml":                  "BBQ_PROFILE: broken.toml: line 1",
+		"BBQ_TRANSPORT=quic":                       "BBQ_TRANSPORT: ",
+		"BBQ_DISCOVERY=yes":                        "BBQ_DISCOVERY: ",
 		"BBQ_URL=a":                                "BBQ_URL: ",
 		"BBQ_CA_FILE=missing":                      "BBQ_CA_FILE: ",
 		"BBQ_CA_FILE=-----BEGIN secret":            "BBQ_CA_FILE: it must be the path",
@@ -148,7 +148,7 @@ func TestTheEnvironmentReplacesFieldsButNeverRedirectsTheDefaultToken(t *testing
 		"BBQ_TOKEN=secret;BBQ_TOKEN_FILE=f":        "both BBQ_TOKEN and BBQ_TOKEN_FILE",
 	} {
 		for _, name := range []string{profileVariable, urlVariable, caVariable, tokenVariable,
-			tokenFileVariable} {
+			tokenFileVariable, transportVariable, discoveryVariable} {
 			t.Setenv(name, "")
 		}
 		for setting := range strings.SplitSeq(settings, ";") {
@@ -165,32 +165,23 @@ func TestTheEnvironmentReplacesFieldsButNeverRedirectsTheDefaultToken(t *testing
 }
 
 func TestOnlyATokenFileThatWasOnceAcceptedIsWaitedFor(t *testing.T) {
-	var valid atomic.Value
-	logs, server, directory := logged(t), newServer(), t.TempDir()
-	server.onPublish = func(ctx context.Context, _ []*bbqv1.Message) error {
-		call, _ := connect.CallInfoForHandlerContext(ctx)
-		if call.RequestHeader().Get("Authorization") != valid.Load() {
-			return rejection(connect.CodeUnauthenticated, "BAD_TOKEN")
-		}
-		return nil
+	logs, directory := logged(t), t.TempDir()
+	profile := serverProfile
+	profile.Token, profile.TokenFile = "", writeFile(directory, "token", "wrong")
+	client := connected(t, &profile)
+	use := func(token string) {
+		writeFile(directory, "token", token)
+		client.connection.credentials.readAt = time.Time{}
 	}
-	client := connected(t,
-		&Profile{URL: listening(t, server.handler()), TokenFile: writeFile(directory, "token", "old")})
-	publish := func() error {
-		_, err := client.Publish(t.Context(), "q", Message{})
-		return err
-	}
-	if err := publish(); CodeOf(err) != connect.CodeUnauthenticated || len(server.calls) != 1 {
-		t.Fatal(err)
-	}
-	valid.Store("Bearer old")
-	must(0, publish())
-	valid.Store("Bearer new")
-	ended := make(chan error, 1)
-	go func() { ended <- publish() }()
+	list := func() error { return errorOf(client.Admin.ListQueues(t.Context(), new(bbqv1.ListQueuesRequest))) }
+	is(t, "the code", CodeOf(list()), connect.CodeUnauthenticated)
+	use(serverProfile.Token)
+	check(list())
+	use("wrong")
+	wait := background(t, list)
 	until(t, "it warns", func() bool { return logs.lines("until their file is renewed") > 0 })
-	writeFile(directory, "token", "new")
-	must(0, <-ended)
+	writeFile(directory, "token", serverProfile.Token)
+	check(wait())
 }
 
 func TestAMisplacedSecretIsNotEchoed(t *testing.T) {

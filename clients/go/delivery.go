@@ -36,29 +36,47 @@ type Delivery struct {
 	LeaseExpiresAt time.Time
 
 	client *Client
-	// leases is nil for a delivery from Receive.
-	leases *leases
-	// transactor is nil unless a worker runs several handlers concurrently.
-	transactor *transactor
-	batchUntil time.Time
-	// bufferedAt is when a subscription received the delivery.
-	bufferedAt time.Time
+	// session is nil for a delivery from Receive. Its owner's lock guards arrivedAt and hasCredit.
+	session   *session
+	arrivedAt time.Time
+	// hasCredit is set while the server counts a started message against the session's limit.
+	hasCredit bool
 
+	// mutex may be taken while the session's lock is held, but not the other way round.
 	mutex   sync.Mutex
-	settled *settleResult
+	settled *settlement
 	// lost is why the lease was lost, or nil.
 	lost error
 	// cancel cancels the handler; nil outside a worker.
-	cancel func(cause error)
+	cancel      context.CancelCauseFunc
+	isCancelled bool
 }
 
-// settleResult is the outcome of settling a delivery. err is valid once done is closed.
-type settleResult struct {
+// settlement is an ack, a nack or a transaction of one delivery.
+type settlement struct {
+	receipt     string
+	disposition disposition
+	// span is the one that waits for the answer.
+	span trace.SpanContext
+	// job and the fields below are unset if a session returns an unstarted message.
+	job *Delivery
+	// onOutcome is called before done is closed.
+	onOutcome func(error)
+	// err is valid once done is closed.
 	done chan struct{}
 	err  error
 }
 
-func (c *Client) delivery(queue string, wire *bbqv1.Delivery, leases *leases) *Delivery {
+// isResult reports whether the settlement is the outcome of some work.
+func (s *settlement) isResult() bool { return s.job != nil }
+
+func (s *settlement) finish(err error) {
+	s.onOutcome(err)
+	s.err = err
+	close(s.done)
+}
+
+func (c *Client) delivery(queue string, wire *bbqv1.Delivery, session *session) *Delivery {
 	message := wire.GetMessage()
 	return &Delivery{
 		Message: Message{
@@ -77,28 +95,25 @@ func (c *Client) delivery(queue string, wire *bbqv1.Delivery, leases *leases) *D
 		PublishedAt:    fromTimestamp(wire.GetPublishedAt()),
 		LeaseExpiresAt: fromTimestamp(wire.GetLeaseExpiresAt()),
 		client:         c,
-		leases:         leases,
+		session:        session,
 	}
 }
+
+func (d *Delivery) isLeased() bool { return d.Receipt != "" }
 
 // Ack removes the message from the queue. It returns a *[ReceiptError] if the receipt is no longer valid.
 //
 // Only the first settlement of a delivery is sent; any later one returns its outcome. While the server is
-// unreachable the ack is retried in the background, even after this call has timed out, until the client is
-// closed.
+// unreachable, a worker or subscription repeats the ack for as long as it lives, even after this call has timed
+// out. A delivery from [Client.Receive] can be settled again if the call fails.
 func (d *Delivery) Ack(ctx context.Context) error { return d.settle(ctx, disposition{ack: true}) }
 
-// AckLater is [Delivery.Ack] without waiting for the server. That lets a loop's acks be batched, which is
-// many times faster.
+// AckLater is [Delivery.Ack] without waiting for the server. That lets a subscription send many acks in one
+// call, which is many times faster.
 //
 // A failure is logged with [log/slog], and the message may be redelivered. It is also redelivered if the
-// process exits before the ack is sent. A pending ack outlives its subscription, and closing the client
-// waits up to 10 s for it.
-func (d *Delivery) AckLater(ctx context.Context) {
-	if d.Receipt != "" {
-		d.startSettlement(ctx, disposition{ack: true}, func(err error) { d.logUnsettled(ctx, err) })
-	}
-}
+// process exits before the ack is sent. Closing the client waits up to 10 s for it.
+func (d *Delivery) AckLater(ctx context.Context) { d.settleLater(ctx, disposition{ack: true}) }
 
 // Nack returns the message for another attempt after the queue's backoff, or after a [Delay]. See
 // [Delivery.Ack] for errors and retries.
@@ -142,7 +157,7 @@ func (d *Delivery) AckAndPublishToTopic(
 }
 
 // Extend makes the lease end this long from now: 1 s to 12 h, or 0 for the queue's lease duration. It is for
-// deliveries from [Client.Receive]; a subscription's next extension overrides it.
+// deliveries from [Client.Receive]. A subscription renews its leases by itself.
 func (d *Delivery) Extend(ctx context.Context, lease time.Duration) error {
 	if d.Receipt == "" {
 		return nil
@@ -157,7 +172,7 @@ func (d *Delivery) Extend(ctx context.Context, lease time.Duration) error {
 // Settled reports whether this delivery has been settled, or a settlement is in flight.
 func (d *Delivery) Settled() bool { return d.settlement() != nil }
 
-func (d *Delivery) settlement() *settleResult {
+func (d *Delivery) settlement() *settlement {
 	d.mutex.Lock()
 	defer d.mutex.Unlock()
 	return d.settled
@@ -171,87 +186,119 @@ func (d *Delivery) Lost() bool {
 	return d.lost != nil && d.settled == nil
 }
 
+// claim makes a settlement the one that counts, and returns nil. If there is one already, it returns that.
+func (d *Delivery) claim(own *settlement) *settlement {
+	d.mutex.Lock()
+	defer d.mutex.Unlock()
+	if d.settled != nil {
+		return d.settled
+	}
+	d.settled = own
+	return nil
+}
+
+// unclaim lets the delivery be settled again after a call has failed.
+func (d *Delivery) unclaim() {
+	d.mutex.Lock()
+	defer d.mutex.Unlock()
+	d.settled = nil
+	d.cancelIfLost()
+}
+
 func (d *Delivery) settle(ctx context.Context, disposition disposition) error {
-	if d.Receipt == "" {
+	if !d.isLeased() {
 		return nil
 	}
 	ctx, cancel := withDeadline(ctx, Deadline)
 	defer cancel()
-	settled := d.startSettlement(ctx, disposition, nil)
+	settled, needsCall := d.startSettlement(ctx, disposition, func(error) {})
+	if needsCall {
+		d.callSettlement(ctx, settled)
+		return settled.err
+	}
 	select {
 	case <-settled.done:
 		return settled.err
 	case <-ctx.Done():
-		return toError(ctx, ctx.Err())
+		return contextError(ctx)
 	}
 }
 
-// startSettlement queues a settlement unless there is one already, and returns the one that counts. onOutcome
-// may be nil. It is called once: with the outcome if this call queued the settlement, and else with nil.
+// settleLater settles in the background, and logs a failure.
+func (d *Delivery) settleLater(ctx context.Context, disposition disposition) {
+	if !d.isLeased() {
+		return
+	}
+	settled, needsCall := d.startSettlement(ctx, disposition, func(err error) {
+		// A session that ends logs all of its unconfirmed results in one line.
+		if err != nil && err != errUnconfirmed {
+			log(ctx, slog.LevelWarn, "bbq: a message was not settled, and may be redelivered", d, err)
+		}
+	})
+	if needsCall {
+		write := d.client.writes.begin()
+		go func() {
+			defer write.Done()
+			d.callSettlement(context.WithoutCancel(ctx), settled)
+		}()
+	}
+}
+
+// startSettlement returns the settlement that counts. A new one goes to the session if there still is one,
+// and otherwise needs a call. onOutcome is called only for a new one.
 func (d *Delivery) startSettlement(
 	ctx context.Context, disposition disposition, onOutcome func(error),
-) *settleResult {
-	d.mutex.Lock()
-	defer d.mutex.Unlock()
-	if d.settled != nil {
-		if onOutcome != nil {
-			onOutcome(nil)
-		}
-		return d.settled
+) (_ *settlement, needsCall bool) {
+	own := &settlement{receipt: d.Receipt, disposition: disposition, job: d, done: make(chan struct{})}
+	if earlier := d.claim(own); earlier != nil {
+		return earlier, false
 	}
-	current := &settleResult{done: make(chan struct{})}
-	d.settled = current
 	_, span := startDeliverySpan(ctx, trace.SpanKindClient, "settle", disposition.name(), d)
-	item := tracedSettlement{settlement{d.Receipt, disposition}, span.SpanContext()}
-	d.client.settler(d.Queue).put(item, func(outcome outcome[struct{}]) {
-		span.end(outcome.err)
-		// The lease was extended until now, while the response was pending.
-		d.leases.release(d.Receipt)
-		if onOutcome != nil {
-			onOutcome(outcome.err)
-		}
-		current.err = outcome.err
-		close(current.done)
-	})
-	return current
+	own.span = span.SpanContext()
+	own.onOutcome = func(err error) {
+		span.end(err)
+		onOutcome(err)
+	}
+	return own, d.session == nil || !d.session.settle(d, own)
 }
 
-func (d *Delivery) logUnsettled(ctx context.Context, err error) {
-	if err != nil {
-		log(ctx, slog.LevelWarn, "bbq: a message was not settled, and may be redelivered", d, err)
+// callSettlement settles with a plain Ack or Nack.
+func (d *Delivery) callSettlement(ctx context.Context, own *settlement) {
+	if own.span.IsValid() {
+		ctx = trace.ContextWithSpanContext(ctx, own.span)
 	}
+	failed, err := d.client.settle(ctx, d.Queue, []string{d.Receipt}, own.disposition)
+	if err != nil {
+		d.unclaim()
+	} else if len(failed) > 0 {
+		err = failed[0]
+	}
+	own.finish(err)
 }
 
 func (d *Delivery) transact(
 	ctx context.Context, publish *bbqv1.PublishRequest,
 ) (*bbqv1.PublishResponse, error) {
-	current := &settleResult{done: make(chan struct{})}
-	d.mutex.Lock()
-	if d.settled != nil {
-		d.mutex.Unlock()
+	own := &settlement{done: make(chan struct{})}
+	if d.claim(own) != nil {
 		return nil, errSettled
 	}
-	d.settled = current
-	d.mutex.Unlock()
-	request := &bbqv1.TransactRequest{Publishes: []*bbqv1.PublishRequest{publish}, TransactionId: randomID()}
-	if d.Receipt != "" {
+	request := &bbqv1.TransactRequest{Publishes: []*bbqv1.PublishRequest{publish}}
+	if d.isLeased() {
 		request.Acks = []*bbqv1.AckRequest{{Queue: d.Queue, Receipts: []string{d.Receipt}}}
 	}
 	response, err := d.callTransact(ctx, request)
 	if errors.Is(err, ErrLeaseLost) {
 		d.markLost(err)
 	}
-	if err == nil || errors.Is(err, ErrLeaseLost) {
-		d.leases.release(d.Receipt)
-	}
 	if err != nil {
-		d.mutex.Lock()
-		d.settled = nil
-		d.cancelIfLost()
-		d.mutex.Unlock()
+		d.unclaim()
 	}
-	current.err = err
-	close(current.done)
+	if d.session != nil && d.isLeased() {
+		d.session.endTransaction(d, err)
+	}
+	own.err = err
+	close(own.done)
 	return response, err
 }
 
@@ -267,35 +314,41 @@ func (d *Delivery) callTransact(
 		_, acking := startDeliverySpan(ctx, trace.SpanKindClient, "settle", "ack", d)
 		defer func() { acking.end(err) }()
 	}
-	if d.transactor != nil && time.Now().Before(d.batchUntil) && isBatchable(request) {
-		return d.transactor.transact(callCtx, request)
+	response, err := d.client.transact(callCtx, request)
+	if len(response.GetPublishes()) == 0 {
+		return nil, err
 	}
-	response, err := d.client.Queues.Transact(callCtx, request)
-	return publishAt(response, 0), err
+	return response.GetPublishes()[0], err
 }
 
 // onLoss registers the function that cancels the handler when the lease is lost.
-func (d *Delivery) onLoss(cancel func(cause error)) {
+func (d *Delivery) onLoss(cancel context.CancelCauseFunc) {
 	d.mutex.Lock()
 	defer d.mutex.Unlock()
 	d.cancel = cancel
 	d.cancelIfLost()
 }
 
-// markLost marks the lease as lost, and reports whether a handler or a settlement is using the delivery.
-func (d *Delivery) markLost(cause error) (isInUse bool) {
+func (d *Delivery) markLost(cause error) {
 	d.mutex.Lock()
 	defer d.mutex.Unlock()
 	if d.lost == nil {
 		d.lost = cause
 		d.cancelIfLost()
 	}
-	return d.cancel != nil || d.settled != nil
 }
 
 // cancelIfLost spares a handler that has settled its message, because the settlement itself ends the lease.
 func (d *Delivery) cancelIfLost() {
-	if d.lost != nil && d.settled == nil && d.cancel != nil {
+	if d.lost != nil && d.settled == nil && d.cancel != nil && !d.isCancelled {
+		d.isCancelled = true
 		d.cancel(d.lost)
 	}
+}
+
+// wasCancelled reports whether the handler was cancelled because the lease is lost.
+func (d *Delivery) wasCancelled() bool {
+	d.mutex.Lock()
+	defer d.mutex.Unlock()
+	return d.isCancelled
 }

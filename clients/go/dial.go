@@ -1,258 +1,269 @@
 package bbq
 
-// Finding the server. One attempt races the nodes of a cluster, for each node its protocols, and for each
-// protocol the node's addresses (RFC 8305). Names are resolved anew for every attempt.
+// Opening one HTTP/2 or HTTP/3 connection, and explaining why that failed. Names are resolved and certificates
+// are read anew for each one. No proxy is used.
 
 import (
 	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
+	"fmt"
 	"net"
 	"net/http"
-	"net/netip"
+	"net/http/httptrace"
 	"net/url"
-	"strconv"
-	"strings"
+	"slices"
+	"sync/atomic"
 	"syscall"
 	"time"
 
-	"connectrpc.com/connect"
 	"github.com/quic-go/quic-go"
+	"github.com/quic-go/quic-go/http3"
+
+	"bbq.internal/client/h3"
+)
+
+// The values of [Profile.Transport].
+const (
+	transportAuto  = "auto"
+	transportHTTP2 = "http2"
+	transportHTTP3 = "http3"
 )
 
 const (
-	// connectTimeout bounds the handshake with one address.
-	connectTimeout = 5 * time.Second
-	// headStart is how long a node, protocol or address is tried before the next one starts beside it.
-	headStart = 300 * time.Millisecond
+	// handshakeTimeout bounds one attempt to connect.
+	handshakeTimeout = 5 * time.Second
+	// UDP does not report a closed port, so a QUIC handshake gets quicTimeout, or only quicFallbackTimeout if
+	// there is another IP address or transport to try.
+	quicTimeout         = 3 * time.Second
+	quicFallbackTimeout = time.Second
+	// Together these end a silent HTTP/2 connection within 10 s.
+	pingInterval = 4 * time.Second
+	pingTimeout  = 5 * time.Second
+	// probeHeader lets a proxy in front of several clusters answer a request itself.
+	probeHeader = "Bbq-Probe"
 )
 
-// protocol is an ALPN identifier.
-type protocol string
-
-const (
-	overHTTP3 protocol = "h3"
-	overHTTP2 protocol = "h2"
+var (
+	errNotSent            = errors.New("the connection accepts no more calls")
+	errNoHTTP2            = errors.New("the server does not offer HTTP/2")
+	errCertificateRefused = errors.New("the server refused the profile's `client_certificate`: " +
+		"it may be missing, expired, revoked or from another authority")
 )
 
-// dialer opens links.
-type dialer struct {
-	credentials *credentials
-	// transport is the profile's setting.
-	transport string
-	headStart time.Duration
-	resolve   func(ctx context.Context, network, host string) ([]netip.Addr, error)
+// conn is an HTTP/2 or HTTP/3 connection.
+type conn interface {
+	// RoundTrip returns errNotSent if the server certainly has not processed the request.
+	http.RoundTripper
+	// isUsable reports whether the library would accept another call.
+	isUsable() bool
+	// close ends all calls. It returns the error that had ended the connection before, if there is one.
+	close() error
 }
 
-// protocols returns those that the profile allows for a node, the preferred one first.
-func (d *dialer) protocols(to *url.URL) []protocol {
+// dial connects to one node over one transport.
+func dial(ctx context.Context, credentials *credentials, to *url.URL, transport string) (conn, *Error) {
+	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
+	defer cancel()
+	var wantsCertificate atomic.Bool
+	config := credentials.tls(to.Hostname())
+	config.GetClientCertificate = func(request *tls.CertificateRequestInfo) (*tls.Certificate, error) {
+		wantsCertificate.Store(true)
+		if len(config.Certificates) > 0 && request.SupportsCertificate(&config.Certificates[0]) == nil {
+			return &config.Certificates[0], nil
+		}
+		return new(tls.Certificate), nil
+	}
+	var opened conn
+	var err error
 	switch {
-	case d.transport == "http2" || to.Scheme == "http":
-		return []protocol{overHTTP2}
-	case d.transport == "http3":
-		return []protocol{overHTTP3}
+	case transport == transportHTTP2:
+		opened, err = dialHTTP2(ctx, to, config)
+	case credentials.profile.Transport == transportHTTP3:
+		opened, err = dialHTTP3(ctx, to, config, quicTimeout)
 	default:
-		return []protocol{overHTTP3, overHTTP2}
+		opened, err = dialHTTP3(ctx, to, config, quicFallbackTimeout)
 	}
+	if err == nil && wantsCertificate.Load() {
+		err = probe(ctx, opened, to)
+	}
+	if err == nil {
+		return opened, nil
+	}
+	if wantsCertificate.Load() && isTLSAlert(err) {
+		err = fmt.Errorf("%w; %w", err, errCertificateRefused)
+	}
+	return nil, unreachable(to, transport, err)
 }
 
-// dialAny returns the first link to any of the nodes, or nil. It may call failed concurrently.
-func (d *dialer) dialAny(ctx context.Context, nodes []*url.URL, isCluster bool, failed func(*Error)) *link {
-	return race(ctx, d.headStart, nodes, func(ctx context.Context, to *url.URL) *link {
-		return race(ctx, d.headStart, d.protocols(to), func(ctx context.Context, protocol protocol) *link {
-			return d.dial(ctx, route{to, protocol, isCluster}, failed)
-		})
-	})
+// probe waits for any response, because in TLS 1.3 the server refuses a certificate only after the client's
+// handshake. It closes the connection if none comes.
+func probe(ctx context.Context, opened conn, to *url.URL) error {
+	request := &http.Request{Method: http.MethodGet, URL: to.JoinPath("/"),
+		Header: http.Header{probeHeader: {"1"}}}
+	response, err := opened.RoundTrip(request.WithContext(ctx))
+	if err == nil {
+		_ = response.Body.Close()
+		return nil
+	}
+	if cause := opened.close(); isTLSAlert(cause) {
+		return cause
+	}
+	return err
 }
 
-// dial returns the first link to any address of one node, or nil.
-func (d *dialer) dial(ctx context.Context, route route, failed func(*Error)) *link {
-	addresses, err := d.addresses(ctx, route.to)
-	if err != nil && ctx.Err() == nil {
-		failed(d.unreachable(route, err))
-	}
-	return race(ctx, d.headStart, addresses, func(ctx context.Context, address netip.AddrPort) *link {
-		link, err := d.dialAddress(ctx, route, address)
-		if err != nil && ctx.Err() == nil {
-			failed(d.unreachable(route, err))
-		}
-		return link
-	})
-}
-
-// addresses resolves a node's name, and alternates between the address families (RFC 8305, section 4).
-func (d *dialer) addresses(ctx context.Context, to *url.URL) ([]netip.AddrPort, error) {
-	port, err := strconv.ParseUint(to.Port(), 10, 16)
-	if err != nil {
-		return nil, err
-	}
-	// The resolver would drop the zone of a literal.
-	if literal, err := netip.ParseAddr(to.Hostname()); err == nil {
-		return []netip.AddrPort{netip.AddrPortFrom(literal.Unmap(), uint16(port))}, nil
-	}
-	found, err := d.resolve(ctx, "ip", to.Hostname())
-	var first, other, all []netip.AddrPort
-	for _, ip := range found {
-		address := netip.AddrPortFrom(ip.Unmap(), uint16(port))
-		if ip.Unmap().Is4() == found[0].Unmap().Is4() {
-			first = append(first, address)
-		} else {
-			other = append(other, address)
-		}
-	}
-	for len(first)+len(other) > 0 {
-		if len(first) > 0 {
-			all, first = append(all, first[0]), first[1:]
-		}
-		first, other = other, first
-	}
-	return all, err
-}
-
-// probeHeader lets a proxy in front of several clusters answer a probe itself, so that one cluster which
-// hangs does not keep the client from the others.
-const probeHeader = "bbq-probe"
-
-// dialAddress connects and sends a request, because only a response shows that the server has accepted the
-// client's certificate. Any response will do.
-func (d *dialer) dialAddress(ctx context.Context, route route, address netip.AddrPort) (*link, error) {
-	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
-	defer cancel()
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, route.to.String()+"/", nil)
-	if err != nil {
-		return nil, err
-	}
-	request.Header.Set(probeHeader, "1")
-	var config *tls.Config
-	if route.to.Scheme == "https" {
-		config = d.credentials.tls(route.to.Hostname(), string(route.protocol))
-	}
-	dial := dialHTTP2
-	if route.protocol == overHTTP3 {
-		dial = dialHTTP3
-	}
-	wire, err := dial(ctx, address, config, route)
-	if err != nil {
-		return nil, err
-	}
-	response, err := wire.RoundTrip(request)
-	if err != nil {
-		err = cmp.Or(wire.cause(), err)
-		wire.close()
-		return nil, err
-	}
-	_ = response.Body.Close()
-	return newLink(wire, route), nil
-}
-
-// race tries the candidates in order and returns the first link, or nil. The next candidate starts after the
-// head start, or as soon as one fails.
-func race[T any](
-	ctx context.Context, headStart time.Duration, candidates []T, try func(context.Context, T) *link,
-) *link {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	results := make(chan *link)
-	for running := 0; running+len(candidates) > 0; {
-		var next <-chan time.Time
-		if len(candidates) > 0 {
-			go func(candidate T) {
-				link := try(ctx, candidate)
-				select {
-				case results <- link:
-				case <-ctx.Done():
-					if link != nil {
-						link.close()
-					}
-				}
-			}(candidates[0])
-			running, candidates, next = running+1, candidates[1:], time.After(headStart)
-		}
-		select {
-		case link := <-results:
-			if running--; link != nil {
-				return link
-			}
-		case <-next:
-		case <-ctx.Done():
-			return nil
-		}
-	}
-	return nil
-}
-
-// insight ranks failures to connect by how much they tell about the cause.
-type insight int
-
-const (
-	// UDP times out even if the port is closed.
-	timedOutOverUDP insight = iota + 1
-	timedOutOverTCP
-	// An address of a family that this host lacks fails this way, whatever the server does.
-	noRoute
-	answered
-	certificateRejected
-)
-
-// unreachable converts a failure to connect to an *Error with a remedy.
-func (d *dialer) unreachable(route route, cause error) *Error {
-	problem, hint, insight := cause.Error(), "", answered
-	_, isDNS := errors.AsType[*net.DNSError](cause)
-	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](cause)
-	switch {
-	case isDNS:
-		insight = noRoute
-	case isClientCertificateError(cause):
-		hint, insight = clientCertificateHint, certificateRejected
-	case isUntrusted:
-		hint, insight = "; the profile's `ca` (or BBQ_CA_FILE) did not sign this server's certificate, "+
-			"or the certificate does not name this host", certificateRejected
-	case strings.Contains(problem, "refused"):
-		hint = "; is the server running? start it with `bbq serve`"
-	case isTimeout(cause) && route.protocol == overHTTP3:
-		problem, insight = "no answer over UDP within "+connectTimeout.String(), timedOutOverUDP
-		if hint = silenceHint; d.transport == "http3" {
-			hint += " if UDP is blocked, transport = \"auto\" in the profile falls back to HTTP/2"
-		}
-	case isTimeout(cause):
-		problem, insight = "no answer over TCP within "+connectTimeout.String(), timedOutOverTCP
-		hint = silenceHint
-	case errors.Is(cause, syscall.ENETUNREACH), errors.Is(cause, syscall.EADDRNOTAVAIL),
-		errors.Is(cause, syscall.EAFNOSUPPORT):
-		insight = noRoute
-	}
-	return &Error{
-		Code:        connect.CodeUnavailable,
-		Message:     "cannot reach " + route.to.String() + ": " + problem + hint,
-		unprocessed: true,
-		permanent:   insight == certificateRejected,
-		insight:     insight,
-		cause:       cause,
-	}
-}
-
-const silenceHint = "; is the server running and reachable?"
-
-const clientCertificateHint = "; the server refused the profile's `client_certificate`: " +
-	"it may be missing, expired, revoked or from another authority"
-
-// isClientCertificateError reports whether the server rejected the client's certificate.
-func isClientCertificateError(err error) bool {
-	if err == nil || !strings.Contains(err.Error(), "certificate") {
-		return false
-	}
+// isTLSAlert reports whether the server has aborted the TLS handshake.
+func isTLSAlert(err error) bool {
 	if closed, ok := errors.AsType[*quic.TransportError](err); ok {
 		return closed.Remote && closed.ErrorCode.IsCryptoError()
 	}
-	// crypto/tls has no public type for an alert that it receives.
-	return strings.Contains(err.Error(), "remote error: tls:")
+	failed, ok := errors.AsType[*net.OpError](err)
+	return ok && failed.Op == "remote error"
 }
 
-func isTimeout(err error) bool {
-	timeout, ok := errors.AsType[interface {
-		error
-		Timeout() bool
-	}](err)
-	return errors.Is(err, context.DeadlineExceeded) || (ok && timeout.Timeout())
+// unreachable converts a failure to connect to an *Error with a remedy.
+func unreachable(to *url.URL, transport string, cause error) *Error {
+	problem, kind := cause.Error(), serverDown
+	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](cause)
+	_, isNotTLS := errors.AsType[tls.RecordHeaderError](cause)
+	network, isNetwork := errors.AsType[net.Error](cause)
+	switch isTimeout := isNetwork && network.Timeout(); {
+	case isUntrusted:
+		kind = misconfigured
+		problem += "; the profile's `ca` (or BBQ_CA_FILE) did not sign this server's certificate, " +
+			"or the certificate does not name this host"
+	case isNotTLS, errors.Is(cause, errNoHTTP2), errors.Is(cause, errCertificateRefused):
+		kind = misconfigured
+	case errors.Is(cause, syscall.ECONNREFUSED):
+		problem += "; is the server running? start it with `bbq serve`"
+	case isTimeout && transport == transportHTTP3:
+		problem = "no answer over UDP; is the server running and reachable? if UDP is blocked, " +
+			"the transports auto and http2 use TCP"
+	case isTimeout:
+		problem += "; is the server running and reachable?"
+	}
+	failure := transportFailure(kind, "cannot reach "+to.String()+": "+problem, cause)
+	failure.unprocessed = true
+	return failure
+}
+
+type http2Conn struct {
+	client *http.ClientConn
+	// secure is nil in plaintext.
+	secure *tls.Conn
+}
+
+func dialHTTP2(ctx context.Context, to *url.URL, config *tls.Config) (conn, error) {
+	config.NextProtos = []string{"h2"}
+	c := new(http2Conn)
+	transport := &http.Transport{
+		Protocols:          new(http.Protocols),
+		HTTP2:              &http.HTTP2Config{SendPingTimeout: pingInterval, PingTimeout: pingTimeout},
+		DisableCompression: true,
+		DialTLSContext: func(ctx context.Context, network, address string) (net.Conn, error) {
+			socket, err := (&tls.Dialer{Config: config}).DialContext(ctx, network, address)
+			if err != nil {
+				return nil, err
+			}
+			c.secure = socket.(*tls.Conn)
+			if c.secure.ConnectionState().NegotiatedProtocol != "h2" {
+				_ = socket.Close()
+				return nil, errNoHTTP2
+			}
+			return socket, nil
+		},
+	}
+	transport.Protocols.SetHTTP2(true)
+	transport.Protocols.SetUnencryptedHTTP2(true)
+	var err error
+	c.client, err = transport.NewClientConn(ctx, to.Scheme, to.Host)
+	return c, err
+}
+
+func (c *http2Conn) RoundTrip(request *http.Request) (*http.Response, error) {
+	if c.client.Reserve() != nil {
+		return nil, errNotSent
+	}
+	return c.client.RoundTrip(request)
+}
+
+// isUsable is false after GOAWAY, and at the server's limit of concurrent calls.
+func (c *http2Conn) isUsable() bool { return c.client.Available() > 0 }
+
+func (c *http2Conn) close() error {
+	_ = c.client.Close()
+	if c.secure == nil {
+		return nil
+	}
+	// net/http may report only that the connection is closed. crypto/tls remembers why.
+	_, err := c.secure.Read(make([]byte, 1))
+	return err
+}
+
+type http3Conn struct {
+	quic   *quic.Conn
+	client *http3.ClientConn
+}
+
+// dialHTTP3 tries the name's IP addresses in turn, IPv4 first as quic-go does. The last one gets lastTimeout.
+func dialHTTP3(
+	ctx context.Context, to *url.URL, config *tls.Config, lastTimeout time.Duration,
+) (conn, error) {
+	config.NextProtos = []string{http3.NextProtoH3}
+	port, err := net.LookupPort("udp", to.Port())
+	if err != nil {
+		return nil, err
+	}
+	ips, err := net.DefaultResolver.LookupIPAddr(ctx, to.Hostname())
+	slices.SortStableFunc(ips, func(a, b net.IPAddr) int {
+		return cmp.Compare(len(b.IP.To4()), len(a.IP.To4()))
+	})
+	for i, ip := range ips {
+		timeout := quicFallbackTimeout
+		if i == len(ips)-1 {
+			timeout = lastTimeout
+		}
+		var opened *quic.Conn
+		opened, err = dialQUIC(ctx, &net.UDPAddr{IP: ip.IP, Zone: ip.Zone, Port: port}, config, timeout)
+		if err == nil {
+			return &http3Conn{opened, h3.NewTransport(config).NewClientConn(opened)}, nil
+		}
+		if _, hasAnswered := errors.AsType[*quic.TransportError](err); hasAnswered {
+			break
+		}
+	}
+	return nil, err
+}
+
+// dialQUIC connects from a socket that is closed with the connection.
+func dialQUIC(
+	ctx context.Context, to *net.UDPAddr, config *tls.Config, timeout time.Duration,
+) (*quic.Conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	return quic.DialAddr(ctx, to.String(), config, h3.QUICConfig())
+}
+
+func (c *http3Conn) RoundTrip(request *http.Request) (*http.Response, error) {
+	// After GOAWAY, quic-go fails before it writes the headers. It has no public error for that.
+	var isSent atomic.Bool
+	trace := &httptrace.ClientTrace{WroteHeaders: func() { isSent.Store(true) }}
+	ctx := httptrace.WithClientTrace(request.Context(), trace)
+	response, err := c.client.RoundTrip(request.WithContext(ctx))
+	if err == nil || ctx.Err() != nil {
+		return response, err
+	}
+	reset, isReset := errors.AsType[*http3.Error](err)
+	if !isSent.Load() || (isReset && reset.ErrorCode == http3.ErrCodeRequestRejected) {
+		return nil, fmt.Errorf("%w: %w", errNotSent, err)
+	}
+	return nil, err
+}
+
+func (c *http3Conn) isUsable() bool { return c.quic.Context().Err() == nil }
+
+func (c *http3Conn) close() error {
+	_ = c.quic.CloseWithError(quic.ApplicationErrorCode(http3.ErrCodeNoError), "")
+	return context.Cause(c.quic.Context())
 }

@@ -1,14 +1,20 @@
 package bbq
 
+// The errors of the package, and the conversion of a failed call.
+//
+// Invariant: an answer is BBQ's only if it has an ErrorInfo of BBQ's domain. Anything else comes from a proxy
+// or a library, and is a transport failure with an unknown outcome.
+
 import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
+	"net/url"
 	"strings"
 	"time"
 
 	"connectrpc.com/connect"
-	"github.com/quic-go/quic-go/http3"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/protobuf/proto"
 
@@ -45,7 +51,8 @@ type Snooze time.Duration
 // Error returns a text with the delay.
 func (s Snooze) Error() string { return "snooze for " + time.Duration(s).String() }
 
-// Error is the failure of a call.
+// Error is the failure of a call. A lost connection, or an answer that is not from BBQ, such as the error page
+// of a proxy, has the code Unavailable and no Reason.
 type Error struct {
 	// Code is the gRPC status code, such as connect.CodeNotFound.
 	Code connect.Code
@@ -59,26 +66,33 @@ type Error struct {
 
 	// unprocessed means that the call certainly had no effect; stores, that the call publishes messages.
 	unprocessed, stores bool
-	// permanent means that a retry would fail in the same way, whatever the code.
-	permanent bool
-	// insight is set only for a failure to connect.
-	insight insight
-	cause   error
+	kind                failureKind
+	cause               error
 }
+
+// failureKind says whether a failure may pass.
+type failureKind int
+
+const (
+	// A final failure would happen again.
+	final failureKind = iota
+	// transient is an error of BBQ with a RetryInfo.
+	transient
+	// serverDown is a transport failure such as a refused connection or a proxy's 502.
+	serverDown
+	// misconfigured is a transport failure that probably needs a person, such as a bad certificate or a 404.
+	misconfigured
+)
+
+// errorDomain is that of BBQ's ErrorInfo.
+const errorDomain = "bbq.v1"
 
 var (
 	errSubscriptionClosed = fmt.Errorf("the subscription is %w", ErrClosed)
 	errLeft               = fmt.Errorf("%w (the subscription has ended)", ErrLeaseLost)
-	errPublisherClosed    = closedError("the publisher is closed")
-	errClientClosed       = closedError("the client is closed")
-	// errWithdrawn is the connection's refusal to send an attempt that was withdrawn.
-	errWithdrawn = errors.New("the request was withdrawn")
+	errUnconfirmed        = transportFailure(serverDown,
+		"the subscription ended before the server confirmed the settlement", nil)
 )
-
-func closedError(message string) *Error {
-	return &Error{Code: connect.CodeCanceled, Message: message, unprocessed: true, permanent: true,
-		cause: ErrClosed}
-}
 
 // Error returns Message and, for a publish, whether anything was stored.
 func (e *Error) Error() string {
@@ -98,32 +112,15 @@ func (e *Error) Unwrap() error { return e.cause }
 // Unprocessed reports whether the call certainly had no effect.
 func (e *Error) Unprocessed() bool { return e.unprocessed }
 
-// isTransient reports whether a retry may succeed.
-func (e *Error) isTransient() bool {
-	return !e.permanent &&
-		(e.Code == connect.CodeUnavailable || (e.Code == connect.CodeResourceExhausted && e.RetryAfter > 0))
-}
+func (e *Error) isTransport() bool { return e.kind == serverDown || e.kind == misconfigured }
 
-// after explains a timeout by the failure before it, which may be nil. A failure to connect says more than
-// the timeout, and replaces it.
-func (e *Error) after(before *Error) *Error {
-	if e.Code != connect.CodeDeadlineExceeded || before == nil {
-		return e
-	}
-	if e.unprocessed && before.insight > 0 {
-		unreachable := *before
-		unreachable.unprocessed = true
-		return &unreachable
-	}
-	explained := *e
-	explained.Message += "; the previous attempt failed: " + before.Message
-	return &explained
-}
+// isUnanswered reports whether the deadline has passed without an answer from BBQ.
+func (e *Error) isUnanswered() bool { return e.Code == connect.CodeDeadlineExceeded && e.Reason == "" }
 
-// endsSubscription reports whether reopening a stream that failed with this error would fail again.
-func (e *Error) endsSubscription() bool {
-	return e.permanent ||
-		(isRejection(e.Code) && e.Code != connect.CodeResourceExhausted && e.Code != connect.CodeAborted)
+// ofPublish makes the error say whether anything was stored.
+func (e *Error) ofPublish() *Error {
+	e.stores = true
+	return e
 }
 
 // ReceiptError means that the server rejected a receipt, so the message was not settled or its lease not
@@ -156,81 +153,109 @@ func CodeOf(err error) connect.Code {
 	return connect.CodeUnknown
 }
 
-// isRejection reports whether the server uses this code only for calls that changed nothing.
-func isRejection(code connect.Code) bool {
-	switch code {
-	case connect.CodeInvalidArgument, connect.CodeNotFound, connect.CodeAlreadyExists,
-		connect.CodePermissionDenied, connect.CodeResourceExhausted, connect.CodeFailedPrecondition,
-		connect.CodeAborted, connect.CodeOutOfRange, connect.CodeUnimplemented, connect.CodeUnauthenticated:
-		return true
+func closedError(message string) *Error {
+	return &Error{Code: connect.CodeCanceled, Message: message, unprocessed: true, cause: ErrClosed}
+}
+
+func transportFailure(kind failureKind, message string, cause error) *Error {
+	return &Error{Code: connect.CodeUnavailable, Message: message, kind: kind, cause: cause}
+}
+
+func deadlineError() *Error {
+	return &Error{Code: connect.CodeDeadlineExceeded, Message: "no response within the deadline",
+		kind: serverDown, cause: context.DeadlineExceeded}
+}
+
+// contextError returns the error of a call whose context has ended.
+func contextError(ctx context.Context) *Error {
+	switch cause := context.Cause(ctx); {
+	case ctx.Err() == context.DeadlineExceeded, cause == context.DeadlineExceeded:
+		return deadlineError()
+	case cause == ErrClosed:
+		return &Error{Code: connect.CodeCanceled, Message: "the client was closed", cause: ErrClosed}
 	default:
-		return false
+		return &Error{Code: connect.CodeCanceled, Message: "the call was cancelled", cause: context.Canceled}
 	}
 }
 
-// dialError is a failure to connect, so the request was not sent.
-type dialError struct{ error }
-
-func (e dialError) Unwrap() error { return e.error }
-
-// toError converts any error to a new *Error, which the caller may modify.
-func toError(ctx context.Context, err error) *Error {
-	if e, ok := errors.AsType[*Error](err); ok {
-		copied := *e
-		return &copied
+// unsentError returns the error of a call whose context ended before it was sent. A failure to connect, which
+// may be nil, says more than a timeout and replaces it.
+func unsentError(ctx context.Context, connectFailure *Error) *Error {
+	failure := contextError(ctx)
+	if failure.Code == connect.CodeDeadlineExceeded && connectFailure != nil {
+		return new(*connectFailure)
 	}
-	_, unsent := errors.AsType[dialError](err)
-	if errors.Is(context.Cause(ctx), ErrClosed) {
-		return &Error{Code: connect.CodeCanceled, Message: "the client was closed", unprocessed: unsent,
-			permanent: true, cause: ErrClosed}
-	}
-	e := &Error{Code: connect.CodeOf(err), Message: err.Error(), cause: err}
-	wire, ok := errors.AsType[*connect.Error](err)
-	if ok {
-		e.Message = strings.Join(strings.Fields(wire.Message()), " ")
-		e.details(wire)
-	}
-	if ok && connect.IsWireError(err) {
-		e.unprocessed = isRejection(e.Code) || e.Reason == "DRAINING" || e.Reason == "NO_LEADER"
-		return e
-	}
-	reset, wasReset := errors.AsType[*http3.Error](err)
-	// net/http has no error type for REFUSED_STREAM, nor for a stream that a GOAWAY excludes.
-	refused := strings.Contains(err.Error(), "; REFUSED_STREAM;") ||
-		strings.Contains(err.Error(), "graceful shutdown GOAWAY")
-	e.unprocessed = unsent || refused || (wasReset && reset.ErrorCode == http3.ErrCodeRequestRejected)
-	switch {
-	case e.Code == connect.CodeInternal && errors.Is(err, proto.Error):
-		// The request could not be encoded. connect uses InvalidArgument for an undecodable response.
-		e.Code, e.unprocessed, e.permanent = connect.CodeInvalidArgument, true, true
-	case e.Code == connect.CodeInvalidArgument && errors.Is(err, proto.Error):
-		e.Code = connect.CodeInternal
-	case errors.Is(ctx.Err(), context.Canceled) && !errors.Is(context.Cause(ctx), errBudgetSpent):
-		e.Code, e.cause, e.Message = connect.CodeCanceled, context.Canceled, "the call was cancelled"
-	case ctx.Err() != nil, e.Code == connect.CodeDeadlineExceeded && !unsent:
-		e.Code, e.cause, e.Message = connect.CodeDeadlineExceeded, context.DeadlineExceeded,
-			"no response within the deadline"
-	case e.Code != connect.CodeResourceExhausted:
-		// The server sent no status: the connection failed or broke, or the stream was reset.
-		e.Code = connect.CodeUnavailable
-	}
-	return e
+	failure.unprocessed = true
+	return failure
 }
 
-func (e *Error) details(wire *connect.Error) {
-	for _, detail := range wire.Details() {
-		value, err := detail.Value()
-		if err != nil {
-			continue
+// refusalError returns the error of a message that an independent publish has refused.
+func refusalError(refusal *bbqv1.PublishError) *Error {
+	return &Error{Code: connect.Code(refusal.GetCode()), Message: refusal.GetMessage(),
+		Reason: refusal.GetReason(), unprocessed: true, stores: true}
+}
+
+// notGRPC returns the error for a response such as a proxy's error page.
+func notGRPC(from *url.URL, response *http.Response) *Error {
+	kind := misconfigured
+	switch response.StatusCode {
+	case http.StatusTooManyRequests, http.StatusBadGateway, http.StatusServiceUnavailable,
+		http.StatusGatewayTimeout:
+		kind = serverDown
+	}
+	return transportFailure(kind, fmt.Sprintf("no answer from BBQ at %s: HTTP status %d, content type %q",
+		from, response.StatusCode, response.Header.Get("Content-Type")), nil)
+}
+
+// callError converts an error of connect to a new *Error, which the caller may modify.
+func callError(from *url.URL, err error) *Error {
+	if own, ok := errors.AsType[*Error](err); ok {
+		return new(*own)
+	}
+	code, kind := connect.CodeOf(err), serverDown
+	if status, ok := errors.AsType[*connect.Error](err); ok && connect.IsWireError(err) {
+		if answer := serverError(status); answer != nil {
+			return answer
 		}
+		switch code {
+		case connect.CodeUnavailable, connect.CodeCanceled, connect.CodeInternal, connect.CodeDeadlineExceeded:
+		default:
+			kind = misconfigured
+		}
+	} else if code == connect.CodeInternal && errors.Is(err, proto.Error) {
+		// The request could not be encoded. connect uses InvalidArgument for an undecodable response.
+		return &Error{Code: connect.CodeInvalidArgument, Message: err.Error(), unprocessed: true, cause: err}
+	}
+	failure := transportFailure(kind, fmt.Sprintf("no answer from BBQ at %s: %v", from, err), err)
+	failure.unprocessed = errors.Is(err, errNotSent)
+	return failure
+}
+
+// serverError returns nil if the status is not from BBQ.
+func serverError(status *connect.Error) *Error {
+	e := &Error{Code: status.Code(), Message: strings.Join(strings.Fields(status.Message()), " "),
+		cause: status}
+	for _, detail := range status.Details() {
+		// A detail that cannot be decoded is nil.
+		value, _ := detail.Value()
 		switch value := value.(type) {
 		case *errdetails.ErrorInfo:
-			e.Reason = value.GetReason()
-			if e.Reason == "STALE_RECEIPT" {
-				e.cause = ErrLeaseLost
+			if value.GetDomain() == errorDomain {
+				e.Reason = value.GetReason()
+				e.unprocessed = value.GetMetadata()["applied"] == "no"
 			}
 		case *errdetails.RetryInfo:
-			e.RetryAfter = value.GetRetryDelay().AsDuration()
+			e.kind, e.RetryAfter = transient, value.GetRetryDelay().AsDuration()
 		}
 	}
+	switch {
+	case e.Reason == "":
+		return nil
+	case e.Reason == "STALE_RECEIPT":
+		e.cause = ErrLeaseLost
+	case e.Code == connect.CodeDeadlineExceeded:
+		// The server's timer may fire just before the caller's.
+		e.cause = context.DeadlineExceeded
+	}
+	return e
 }

@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"connectrpc.com/connect"
+
+	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
 // hostile is an error whose methods run the test's code.
@@ -59,30 +61,41 @@ func TestAReasonHasTheApplicationsFramesInnermostFirstAndThenTheCauses(t *testin
 	}
 }
 
+// workOnce works on one message, and returns the reason of its dead letter, or "" if it was acked.
+func workOnce(t *testing.T, handler Handler, options ...WorkOption) string {
+	client := direct(t)
+	queue := newQueue(t, client, MaxAttempts(1))
+	fill(t, client, queue, "a")
+	end := begin(t, client, queue, handler, options...)
+	counts(t, client, queue, 0, 0)
+	end()
+	// The queue for dead letters is created with the first one.
+	page, _ := client.Admin.PeekMessages(t.Context(), &bbqv1.PeekMessagesRequest{Queue: queue + ".dead"})
+	if len(page.GetMessages()) == 0 {
+		return ""
+	}
+	return page.GetMessages()[0].GetLastFailure().GetError()
+}
+
 func TestMiddlewareSeesAndChangesTheHandlersRealEnd(t *testing.T) {
-	server := newServer()
+	logged(t)
 	tag := func(name string) Middleware {
 		return func(ctx context.Context, job *Delivery, next Handler) error {
 			return Permanent(fmt.Sprint(name, " saw ", next(ctx, job)))
 		}
 	}
-	working := begin(t, server.serve(t), func(context.Context, *Delivery) error {
+	reason := workOnce(t, func(context.Context, *Delivery) error {
 		runtime.Goexit()
 		return nil
 	}, tag("outer"), tag("inner"))
-	server.deliver("a")
-	server.hasOnly(t,
-		`dead-letter "bbq.Permanent: outer saw inner saw runtime.Goexit: the handler ended its goroutine" a`)
-	working.end(t)
+	is(t, "the reason", reason,
+		"bbq.Permanent: outer saw inner saw runtime.Goexit: the handler ended its goroutine")
 }
 
 func TestAMiddlewareThatSkipsTheHandlerAcks(t *testing.T) {
-	server := newServer()
 	skip := Middleware(func(context.Context, *Delivery, Handler) error { return nil })
-	working := begin(t, server.serve(t), func(context.Context, *Delivery) error { return Permanent("ran") }, skip)
-	server.deliver("a")
-	server.hasOnly(t, "ack a")
-	working.end(t)
+	handler := func(context.Context, *Delivery) error { return Permanent("ran") }
+	is(t, "the reason", workOnce(t, handler, skip), "")
 }
 
 func TestTheDefaultConsumerNameIsAlwaysValid(t *testing.T) {
@@ -93,14 +106,13 @@ func TestTheDefaultConsumerNameIsAlwaysValid(t *testing.T) {
 }
 
 func TestWhatIsNotJSONFailsEveryWayOfPublishing(t *testing.T) {
-	ctx, client, message := t.Context(), newServer().serve(t), JSON(math.NaN())
+	ctx, client, message := t.Context(), direct(t), JSON(math.NaN())
 	job := &Delivery{client: client}
-	second := func(_ any, err error) error { return err }
 	for i, err := range []error{
-		second(client.Publish(ctx, "q", message)), second(client.PublishAll(ctx, "q", Message{}, message)),
-		second(client.PublishToTopic(ctx, "t", "", message)),
-		second(client.Publisher("q").Publish(ctx, message)),
-		job.AckAndPublish(ctx, "q", message), second(job.AckAndPublishToTopic(ctx, "t", "", message)),
+		errorOf(client.Publish(ctx, "q", message)), errorOf(client.PublishAll(ctx, "q", Message{}, message)),
+		errorOf(client.PublishToTopic(ctx, "t", "", message)),
+		errorOf(client.Publisher("q").Publish(ctx, message)),
+		job.AckAndPublish(ctx, "q", message), errorOf(job.AckAndPublishToTopic(ctx, "t", "", message)),
 	} {
 		if CodeOf(err) != connect.CodeInvalidArgument || !strings.Contains(err.Error(), "NaN") {
 			t.Error(i, err)
@@ -138,14 +150,11 @@ func TestNullAndInvalidValuesArePermanentFailures(t *testing.T) {
 }
 
 func TestAFailureAfterAnAckPromisesNoRetry(t *testing.T) {
-	server, logs := newServer(), logged(t)
-	working := begin(t, server.serve(t), func(ctx context.Context, job *Delivery) error {
+	logs := logged(t)
+	reason := workOnce(t, func(ctx context.Context, job *Delivery) error {
 		return errors.Join(job.Ack(ctx), errors.New("late"))
 	})
-	server.deliver("a")
-	server.hasOnly(t, "ack a")
-	working.end(t)
-	if logs.lines("after its own ack") != 1 || logs.lines("retried") != 0 {
-		t.Fatal(logs.text.String())
+	if reason != "" || logs.lines("after its own ack") != 1 || logs.lines("retried") != 0 {
+		t.Fatal(reason, logs.text.String())
 	}
 }

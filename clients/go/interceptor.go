@@ -1,12 +1,20 @@
 package bbq
 
+// What every call of the generated clients gets: a channel, headers, a deadline, retries and typed errors.
+// docs/protocol.md specifies the retries.
+//
+// Invariant: a call that may have had an effect is repeated only if it is idempotent.
+
 import (
 	"context"
 	"errors"
 	"io"
+	"log/slog"
 	"math"
 	"math/rand/v2"
 	"net/http"
+	"strings"
+	"sync/atomic"
 	"time"
 
 	"connectrpc.com/connect"
@@ -15,273 +23,354 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
-	"bbq.internal/client/gen/bbq/v1/bbqv1connect"
 )
+
+// Deadline is the timeout of a call whose context has no deadline, retries included.
+const Deadline = 30 * time.Second
 
 const (
 	forever = time.Duration(math.MaxInt64)
-	// The server deduplicates a publish for 10 minutes and a transaction for an hour. These windows leave a
-	// margin for transit.
-	publishWindow     = 9 * time.Minute
-	transactionWindow = 55 * time.Minute
-	// A retry needs more than this much time before the deadline.
-	attemptMin = 50 * time.Millisecond
+	// The server deduplicates a producer's requests for 10 minutes. This leaves a margin for transit.
+	producerWindow = 9 * time.Minute
+	// With less time left than this, a deadline counts as passed.
+	attemptMin = 20 * time.Millisecond
+	// The upper bound of the jitter between attempts doubles from backoffMin to backoffMax.
+	backoffMin = 100 * time.Millisecond
+	backoffMax = time.Second
 )
 
-// interceptor gives every call the token and the namespace header, and converts failures to [Error]. Unary
-// calls also get a deadline, and retries where they are safe.
+// withDeadline applies limit unless ctx already has a deadline.
+func withDeadline(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
+	if _, ok := ctx.Deadline(); ok {
+		return ctx, func() {}
+	}
+	return context.WithTimeout(ctx, limit)
+}
+
+// interceptor is the connect.Interceptor and the connect.HTTPClient of the generated clients. It acquires a
+// channel for each attempt, and passes it to Do in the context.
 type interceptor struct {
-	credentials *credentials
-	// retire makes new calls use another link.
-	retire func(*link)
-	// ctx is the client's context. Cancelling it cancels all calls.
-	ctx context.Context
-	// polls ends before ctx, for the calls that Close does not wait for.
-	polls  context.Context
-	writes *writes
+	connection *connection
+	// writes counts the calls that Close waits for.
+	writes *tasks
+	// polls ends when Close cancels the long polls.
+	polls context.Context
+	// hasAnswered is set once BBQ has answered a call.
+	hasAnswered atomic.Bool
 }
 
-// lifetime returns the context whose end cancels a call. A subscription ends its streams by itself.
-func (c interceptor) lifetime(spec connect.Spec) context.Context {
-	isStream := spec.StreamType != connect.StreamTypeUnary
-	if spec.Procedure == bbqv1connect.QueueServiceReceiveProcedure ||
-		(isStream && spec.Procedure != bbqv1connect.QueueServiceSubscribeProcedure) {
-		return c.polls
+// route is the channel of an attempt, or why it has none.
+type route struct {
+	channel *channel
+	failure *Error
+}
+
+type routeKey struct{}
+
+// Do sends a request on its attempt's channel.
+func (i *interceptor) Do(request *http.Request) (*http.Response, error) {
+	route, _ := request.Context().Value(routeKey{}).(route)
+	if route.channel == nil {
+		return nil, route.failure
 	}
-	return c.ctx
+	to := route.channel.to
+	request.URL.Scheme, request.URL.Host, request.Host = to.Scheme, to.Host, ""
+	response, err := route.channel.RoundTrip(request)
+	if err != nil {
+		return nil, err
+	}
+	if response.StatusCode != http.StatusOK ||
+		!strings.HasPrefix(response.Header.Get("Content-Type"), "application/grpc") {
+		_ = response.Body.Close()
+		return nil, notGRPC(to, response)
+	}
+	i.connection.discover(response.Header)
+	return response, nil
 }
 
-// callContext derives a context that is also cancelled when the client closes.
-func (c interceptor) callContext(ctx context.Context, spec connect.Spec) (context.Context, func()) {
-	ctx, cancel := context.WithCancelCause(ctx)
-	stop := context.AfterFunc(c.lifetime(spec), func() { cancel(errClientClosed) })
-	return ctx, func() {
-		stop()
-		cancel(nil)
+// waitUntilConnected retries until the context's deadline or for 30 s, because the server may be starting.
+func (i *interceptor) waitUntilConnected(ctx context.Context) error {
+	ctx, cancel := withDeadline(ctx, Deadline)
+	defer cancel()
+	var retries backoff
+	for hasWarned := false; ; hasWarned = true {
+		started := time.Now()
+		channel, failure := i.connection.acquire(ctx)
+		if failure == nil {
+			i.connection.release(channel)
+			return nil
+		}
+		if ctx.Err() != nil || !i.mayPass(failure) {
+			return failure
+		}
+		if !hasWarned {
+			slog.Warn("bbq: cannot connect yet, retrying", "error", failure)
+		}
+		i.connection.pause(ctx, retries.next(failure, started))
 	}
 }
 
-func (c interceptor) authorize(header http.Header) {
-	if token := c.credentials.tokenAt(time.Now()); token != "" {
-		header.Set("Authorization", "Bearer "+token)
-	}
-}
-
-func (c interceptor) WrapUnary(next connect.UnaryFunc) connect.UnaryFunc {
+func (i *interceptor) WrapUnary(next connect.UnaryFunc) connect.UnaryFunc {
 	return func(ctx context.Context, request connect.AnyRequest) (connect.AnyResponse, error) {
 		limit := Deadline
 		switch message := request.Any().(type) {
 		case *bbqv1.ReceiveRequest:
 			limit += message.GetWait().AsDuration()
+			var cancel context.CancelCauseFunc
+			ctx, cancel = context.WithCancelCause(ctx)
+			defer cancel(nil)
+			defer context.AfterFunc(i.polls, func() { cancel(ErrClosed) })()
 		case *bbqv1.PublishRequest, *bbqv1.AckRequest, *bbqv1.NackRequest, *bbqv1.TransactRequest:
-			defer c.writes.begin().Done()
+			defer i.writes.begin().Done()
 		}
 		ctx, cancel := withDeadline(ctx, limit)
 		defer cancel()
-		if c.lifetime(request.Spec()).Err() != nil {
-			return nil, errClientClosed
-		}
-		ctx, done := c.callContext(ctx, request.Spec())
-		defer done()
-		setNamespace(request.Header(), request.Any())
-		otel.GetTextMapPropagator().Inject(ctx, propagation.HeaderCarrier(request.Header()))
-		response, err := c.retry(ctx, request, next)
-		if err != nil {
-			err.stores = stores(request)
-			return nil, err
-		}
-		return response, nil
-	}
-}
-
-// batchedKey marks the context of a call that batches several callers' transactions. Its rejections are not
-// retried, because a queue may never have space for the whole batch.
-type batchedKey struct{}
-
-// retry repeats a call until it succeeds, fails permanently, or has no time left for another attempt.
-func (c interceptor) retry(
-	ctx context.Context, request connect.AnyRequest, next connect.UnaryFunc,
-) (connect.AnyResponse, *Error) {
-	window, retries := deduplicationWindow(request), newBackoff()
-	// The start time of the first failed attempt that may have taken effect.
-	var firstUnknownAt time.Time
-	shared := sharedCallOf(ctx)
-	before := shared.previousFailure()
-	for {
-		started := time.Now()
-		attemptCtx, attempt := withAttempt(ctx)
-		shared.beginAttempt(attempt)
-		c.authorize(request.Header())
-		response, err := next(attemptCtx, request)
-		if err == nil {
-			shared.endAttempt(nil)
-			c.credentials.observe(nil)
+		response, failure := i.retry(ctx, request, next)
+		if failure == nil {
 			return response, nil
 		}
-		failure := toError(ctx, err)
-		c.observe(failure, attempt)
-		failure.unprocessed = attempt.withdraw() || failure.unprocessed
-		failure = failure.after(before)
-		if !failure.unprocessed && firstUnknownAt.IsZero() {
-			firstUnknownAt = started
+		switch request.Any().(type) {
+		case *bbqv1.PublishRequest, *bbqv1.TransactRequest:
+			failure.stores = true
 		}
-		failure.unprocessed = firstUnknownAt.IsZero()
-		shared.endAttempt(failure)
-		awaitsRenewal := c.credentials.awaitsRenewal(failure)
-		if isRejection(failure.Code) && !awaitsRenewal && ctx.Value(batchedKey{}) != nil {
-			return nil, failure
-		}
-		delay, ok := retries.before(deadlineOf(ctx), failure)
-		if !ok || ctx.Err() != nil || !(failure.isTransient() || awaitsRenewal) ||
-			(!failure.unprocessed && time.Since(firstUnknownAt)+delay > window) {
-			return nil, failure
-		}
-		if err := sleep(ctx, delay); err != nil {
-			ended := toError(ctx, err)
-			ended.unprocessed = failure.unprocessed
-			return nil, ended
-		}
-		before = failure
+		return nil, failure
 	}
 }
 
-// observe learns from a failure whether the credentials are accepted.
-func (c interceptor) observe(failure *Error, attempt *attempt) {
-	c.credentials.observe(failure)
-	if failure.Code == connect.CodeUnauthenticated && c.credentials.hasCertificateFile() {
-		// Only a new connection can present a renewed certificate.
-		c.retire(attempt.link.Load())
+// retry repeats a call until it succeeds, must not be repeated, or has no time left for another attempt.
+func (i *interceptor) retry(
+	ctx context.Context, request connect.AnyRequest, next connect.UnaryFunc,
+) (connect.AnyResponse, *Error) {
+	deadline, _ := ctx.Deadline()
+	var retries backoff
+	// uncertainSince is the start of the first attempt that may have had an effect.
+	var uncertainSince time.Time
+	for {
+		started := time.Now()
+		response, _, failure := i.attempt(ctx, request, next)
+		if failure == nil {
+			return response, nil
+		}
+		if failure.Code == connect.CodeNotFound && !uncertainSince.IsZero() {
+			if deleted := deleteResponse(request); deleted != nil {
+				return deleted, nil
+			}
+		}
+		if !failure.unprocessed && uncertainSince.IsZero() {
+			uncertainSince = started
+		}
+		left := time.Until(deadline) - attemptMin
+		if !uncertainSince.IsZero() {
+			left = min(left, repeatWindow(request)-time.Since(uncertainSince))
+		}
+		if left <= failure.RetryAfter || !i.mayPass(failure) {
+			failure.unprocessed = uncertainSince.IsZero()
+			return nil, failure
+		}
+		// The pause is shortened near the deadline, so that there is time for another attempt.
+		i.connection.pause(ctx, min(retries.next(failure, started), (left+failure.RetryAfter)/2))
 	}
 }
 
-// deduplicationWindow returns how long a request can be repeated without taking effect twice.
-func deduplicationWindow(request connect.AnyRequest) time.Duration {
-	if request.Spec().IdempotencyLevel != connect.IdempotencyUnknown {
+// mayPass reports whether a failure is worth waiting out. A certificate that has never worked is not.
+func (i *interceptor) mayPass(failure *Error) bool {
+	if i.connection.credentials.awaitsRenewal(failure) {
+		return true
+	}
+	isRefusedHandshake := failure.kind == misconfigured && failure.unprocessed
+	return failure.kind != final && (i.hasAnswered.Load() || !isRefusedHandshake)
+}
+
+// attempt sends a request once. The channel is nil if it found none.
+func (i *interceptor) attempt(
+	ctx context.Context, request connect.AnyRequest, next connect.UnaryFunc,
+) (connect.AnyResponse, *channel, *Error) {
+	channel, failure := i.connection.acquire(ctx)
+	if failure != nil {
+		return nil, nil, failure
+	}
+	defer i.connection.release(channel)
+	i.authorize(request.Header())
+	setNamespace(request.Header(), request.Any())
+	otel.GetTextMapPropagator().Inject(ctx, propagation.HeaderCarrier(request.Header()))
+	response, err := next(context.WithValue(ctx, routeKey{}, route{channel: channel}), request)
+	if err != nil {
+		return nil, channel, i.failed(ctx, channel, err)
+	}
+	i.answered(nil)
+	return response, channel, nil
+}
+
+func (i *interceptor) authorize(header http.Header) {
+	if token := i.connection.credentials.tokenAt(time.Now()); token != "" {
+		header.Set("Authorization", "Bearer "+token)
+	}
+}
+
+// answered records an answer from BBQ; failure is nil after a success.
+func (i *interceptor) answered(failure *Error) {
+	i.hasAnswered.Store(true)
+	i.connection.credentials.observe(failure)
+}
+
+// failed converts the error of an attempt, and leaves its channel if another may do better.
+func (i *interceptor) failed(ctx context.Context, used *channel, err error) *Error {
+	failure := callError(used.to, err)
+	deadline, hasDeadline := ctx.Deadline()
+	switch {
+	case failure.Reason != "":
+		i.answered(failure)
+		if failure.Reason == "NO_LEADER" || failure.Reason == "DRAINING" {
+			i.connection.moveOn(used)
+		}
+		if failure.Code == connect.CodeUnauthenticated && i.connection.credentials.hasCertificateFile() {
+			// Only a new connection can present a renewed certificate.
+			i.connection.abandon(used)
+		}
+	case failure.kind == final:
+		// The request could not be encoded.
+	case i.connection.ctx.Err() != nil:
+		failure = closedError("the client was closed during the call")
+		failure.unprocessed = false
+	case context.Cause(ctx) == errStreamUnanswered:
+		i.connection.abandon(used)
+	case ctx.Err() != nil:
+		failure = contextError(ctx)
+	case hasDeadline && time.Until(deadline) < attemptMin:
+		// A proxy's or the server's timer has fired just before ours.
+		failure = deadlineError()
+	case errors.Is(err, errNotSent):
+		i.connection.abandon(used)
+	default:
+		i.connection.moveOn(used)
+	}
+	return failure
+}
+
+// repeatWindow returns how long a request may be repeated after an attempt with an unknown outcome.
+func repeatWindow(request connect.AnyRequest) time.Duration {
+	if request.Spec().IdempotencyLevel != connect.IdempotencyUnknown || deleteResponse(request) != nil {
 		return forever
 	}
-	switch message := request.Any().(type) {
-	case *bbqv1.PublishRequest:
-		if message.GetProducerId() != "" {
-			return publishWindow
-		}
-	case *bbqv1.TransactRequest:
-		if message.GetTransactionId() != "" {
-			return transactionWindow
-		}
+	numbered, ok := request.Any().(interface{ GetProducerId() string })
+	if ok && numbered.GetProducerId() != "" {
+		return producerWindow
 	}
 	return 0
 }
 
-// stores reports whether a request publishes messages.
-func stores(request connect.AnyRequest) bool {
+// deleteResponse returns the response to a call for which NotFound from a repeat means success, or nil.
+func deleteResponse(request connect.AnyRequest) connect.AnyResponse {
 	switch request.Any().(type) {
-	case *bbqv1.PublishRequest, *bbqv1.TransactRequest:
-		return true
+	case *bbqv1.DeleteQueueRequest:
+		return connect.NewResponse(new(bbqv1.DeleteQueueResponse))
+	case *bbqv1.DeleteTopicRequest:
+		return connect.NewResponse(new(bbqv1.DeleteTopicResponse))
+	case *bbqv1.DeleteBindingRequest:
+		return connect.NewResponse(new(bbqv1.DeleteBindingResponse))
+	case *bbqv1.DeleteScheduleRequest:
+		return connect.NewResponse(new(bbqv1.DeleteScheduleResponse))
+	case *bbqv1.RevokeTokenRequest:
+		return connect.NewResponse(new(bbqv1.RevokeTokenResponse))
 	default:
-		return false
+		return nil
 	}
 }
 
-func (c interceptor) WrapStreamingClient(next connect.StreamingClientFunc) connect.StreamingClientFunc {
+// heartbeatInterceptor makes one attempt, and abandons a channel that gives no answer by the deadline.
+type heartbeatInterceptor struct{ *interceptor }
+
+func (i heartbeatInterceptor) WrapUnary(next connect.UnaryFunc) connect.UnaryFunc {
+	return func(ctx context.Context, request connect.AnyRequest) (connect.AnyResponse, error) {
+		response, channel, failure := i.attempt(ctx, request, next)
+		if failure == nil {
+			return response, nil
+		}
+		if channel != nil && failure.isUnanswered() {
+			i.connection.abandon(channel)
+		}
+		return nil, failure
+	}
+}
+
+func (i *interceptor) WrapStreamingClient(next connect.StreamingClientFunc) connect.StreamingClientFunc {
 	return func(ctx context.Context, spec connect.Spec) connect.StreamingClientConn {
-		ctx, done := c.callContext(ctx, spec)
-		conn := next(ctx, spec)
-		c.authorize(conn.RequestHeader())
-		return &stream{StreamingClientConn: conn, interceptor: c, ctx: ctx, attempt: attemptOf(ctx),
-			done: done}
+		ctx, cancel := context.WithCancel(ctx)
+		channel, failure := i.connection.acquire(ctx)
+		if failure == nil {
+			context.AfterFunc(ctx, func() { i.connection.release(channel) })
+		}
+		route := route{channel, failure}
+		conn := next(context.WithValue(ctx, routeKey{}, route), spec)
+		i.authorize(conn.RequestHeader())
+		return &stream{StreamingClientConn: conn, interceptor: i, route: route, ctx: ctx, cancel: cancel}
 	}
 }
 
-func (c interceptor) WrapStreamingHandler(next connect.StreamingHandlerFunc) connect.StreamingHandlerFunc {
+func (i *interceptor) WrapStreamingHandler(next connect.StreamingHandlerFunc) connect.StreamingHandlerFunc {
 	return next
 }
 
-// stream converts a server stream's failures to [Error] and filters out its heartbeats.
+// stream is a server stream whose failures are an [Error]. It is not repeated.
 type stream struct {
 	connect.StreamingClientConn
-	interceptor interceptor
+	interceptor *interceptor
+	route       route
 	ctx         context.Context
-	attempt     *attempt
-	done        func()
-	// started is set once a message has been received.
-	started bool
+	// cancel releases the channel.
+	cancel context.CancelFunc
 }
 
 // Send sends the headers too, because a server stream has one request.
 func (s *stream) Send(request any) error {
 	setNamespace(s.RequestHeader(), request)
-	return s.StreamingClientConn.Send(request)
-}
-
-func (s *stream) CloseResponse() error {
-	defer s.done()
-	return s.StreamingClientConn.CloseResponse()
-}
-
-func (s *stream) receiveOne(message any) error {
-	defer s.attempt.endMessage()
-	return s.StreamingClientConn.Receive(message)
+	return s.convert(s.StreamingClientConn.Send(request))
 }
 
 func (s *stream) Receive(message any) error {
-	err := s.receiveOne(message)
-	for err == nil && isHeartbeat(message) {
-		err = s.receiveOne(message)
+	for {
+		if err := s.StreamingClientConn.Receive(message); err != nil {
+			defer s.cancel()
+			return s.convert(err)
+		}
+		s.interceptor.answered(nil)
+		// An empty one only keeps proxies from closing the stream.
+		if stats, ok := message.(*bbqv1.WatchStatsResponse); !ok || proto.Size(stats) > 0 {
+			return nil
+		}
 	}
-	if err == nil {
-		s.interceptor.credentials.observe(nil)
-		s.started = true
-		return nil
-	}
-	if errors.Is(err, io.EOF) {
+}
+
+func (s *stream) CloseResponse() error {
+	defer s.cancel()
+	return s.StreamingClientConn.CloseResponse()
+}
+
+func (s *stream) convert(err error) error {
+	switch {
+	case err == nil, errors.Is(err, io.EOF):
 		return err
-	}
-	failure := toError(s.ctx, err)
-	failure.unprocessed = failure.unprocessed && !s.started
-	s.interceptor.observe(failure, s.attempt)
-	s.done()
-	return failure
-}
-
-// isHeartbeat reports whether a message is empty, sent only to keep proxies from closing the stream.
-func isHeartbeat(message any) bool {
-	switch message := message.(type) {
-	case *bbqv1.SubscribeResponse:
-		return proto.Size(message) == 0
-	case *bbqv1.WatchStatsResponse:
-		return proto.Size(message) == 0
+	case s.route.failure != nil:
+		return s.route.failure
 	default:
-		return false
+		return s.interceptor.failed(s.ctx, s.route.channel, err)
 	}
 }
 
-// backoff is exponential backoff with full jitter from 100 ms to 2 s, added to the delay that the server
-// requests. docs/protocol.md specifies it.
+// backoff is exponential backoff with full jitter. The zero value is ready for the first failure.
 type backoff struct{ bound time.Duration }
 
-func newBackoff() *backoff { return &backoff{bound: 100 * time.Millisecond} }
-
-func (b *backoff) after(failed *Error) time.Duration {
-	if failed.insight > 0 {
-		// The retry waits for the connection, which paces its own attempts.
-		return 0
+// next returns the pause after a failed attempt that began at started.
+func (b *backoff) next(failure *Error, started time.Time) time.Duration {
+	if b.bound == 0 {
+		b.bound = backoffMin
+		if failure.isTransport() {
+			// A proxy's GOAWAY should cost no pause.
+			return 0
+		}
 	}
-	jittered := rand.N(b.bound)
-	b.bound = min(2*b.bound, 2*time.Second)
-	return failed.RetryAfter + jittered
-}
-
-// before returns a delay that leaves time for a retry before end, or false if too little time is left.
-func (b *backoff) before(end time.Time, failed *Error) (time.Duration, bool) {
-	left := time.Until(end) - failed.RetryAfter
-	return min(b.after(failed), failed.RetryAfter+left/2), left > attemptMin
-}
-
-func sleep(ctx context.Context, delay time.Duration) error {
-	select {
-	case <-time.After(delay):
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
+	jitter := rand.N(b.bound)
+	b.bound = min(2*b.bound, backoffMax)
+	// An attempt that took long has been a pause already.
+	return failure.RetryAfter + max(jitter-time.Since(started), 0)
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"reflect"
 	"time"
+	"unicode/utf8"
 
 	"connectrpc.com/connect"
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -118,13 +119,28 @@ func fromWire(wire *bbqv1.Message) Message {
 	}
 }
 
+// check finds what cannot be encoded, which would fail the other messages of a call too.
+func (m Message) check() error {
+	if m.invalid != nil {
+		return fmt.Errorf("cannot encode a message as JSON: %w", m.invalid)
+	}
+	isValid := utf8.ValidString(m.OrderingKey) && utf8.ValidString(m.FairnessKey) &&
+		utf8.ValidString(m.DeduplicationID)
+	for name, value := range m.Attributes {
+		isValid = isValid && utf8.ValidString(name) && utf8.ValidString(value)
+	}
+	if !isValid {
+		return errors.New("a message's keys and attributes must be valid UTF-8; put other bytes into its body")
+	}
+	return nil
+}
+
 func toProtos(messages ...Message) ([]*bbqv1.Message, error) {
 	protos := make([]*bbqv1.Message, len(messages))
 	for i, message := range messages {
-		if message.invalid != nil {
-			return nil, &Error{Code: connect.CodeInvalidArgument, unprocessed: true, stores: true,
-				permanent: true, cause: message.invalid,
-				Message: "cannot encode a message as JSON: " + message.invalid.Error()}
+		if err := message.check(); err != nil {
+			return nil, &Error{Code: connect.CodeInvalidArgument, Message: err.Error(), unprocessed: true,
+				stores: true, cause: err}
 		}
 		protos[i] = message.wire()
 	}

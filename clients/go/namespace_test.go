@@ -1,12 +1,7 @@
 package bbq
 
 import (
-	"context"
-	"net/http"
-	"path"
-	"sync"
 	"testing"
-	"time"
 
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
@@ -49,58 +44,14 @@ func TestOnlyACompleteAndValidNamespaceIsSent(t *testing.T) {
 }
 
 func TestCallsAndStreamsSendTheNamespaceHeader(t *testing.T) {
-	server := newServer()
-	var seen sync.Map
-	handler := server.handler()
-	client := connected(t, &Profile{URL: listening(t, http.HandlerFunc(
-		func(response http.ResponseWriter, request *http.Request) {
-			seen.Store(path.Base(request.URL.Path), request.Header.Values("bbq-namespace"))
-			handler.ServeHTTP(response, request)
-		}))})
-	server.deliver("a")
-	is(t, "the ack", next(t, client.Subscribe(t.Context(), "shop/q")).Ack(t.Context()), nil)
-	_ = client.CreateTopic(t.Context(), "mail/t")
-	must(client.Publish(t.Context(), "q", Message{}))
+	proxy, client := proxied(t)
+	check(client.EnsureQueue(t.Context(), "shop/q"))
+	fill(t, client, "shop/q", "a")
+	check(next(t, client.Subscribe(t.Context(), "shop/q")).Ack(t.Context()))
+	check(client.CreateTopic(t.Context(), "plain"))
 	for method, expected := range map[string][]string{
-		"Subscribe": {"shop"}, "Ack": {"shop"}, "CreateTopic": {"mail"}, "Publish": nil,
+		"Publish": {"shop"}, "Subscribe": {"shop"}, "Heartbeat": {"shop"}, "CreateTopic": nil,
 	} {
-		values, _ := seen.Load(method)
-		same(t, method, values.([]string), expected)
+		same(t, method, proxy.seen(method)[0].request.Header.Values("bbq-namespace"), expected)
 	}
-}
-
-func TestALostClusterBehindAProxyDoesNotTouchAnotherNamespace(t *testing.T) {
-	server, refused := newServer(), make(chan struct{}, 1)
-	handler := server.handler()
-	client := connected(t, &Profile{URL: listening(t, http.HandlerFunc(
-		func(response http.ResponseWriter, request *http.Request) {
-			if request.Header.Get(namespaceHeader) != "lost" {
-				handler.ServeHTTP(response, request)
-				return
-			}
-			response.Header()[leaderHeader] = []string{""}
-			response.Header().Set("Content-Type", "application/grpc")
-			response.Header().Set("Grpc-Status", "14")
-			notify(refused)
-		}))})
-	link := client.link(t)
-	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
-	defer cancel()
-	go func() { _, _ = client.Publish(ctx, "lost/q", Message{}) }()
-	soon(t, "a retry", func() { _, _ = <-refused, <-refused })
-	must(client.Publish(t.Context(), "well/a", Message{}))
-	must(client.Publish(t.Context(), "well/b", Message{}))
-	is(t, "the link", client.link(t), link)
-	is(t, "the producer", server.calls[1].GetProducerId(), server.calls[0].GetProducerId())
-	is(t, "the start of the window", server.calls[1].GetFirstUnconfirmedSequence(), 2)
-	is(t, "the sequence", server.calls[1].GetRequestSequence(), 2)
-}
-
-func TestOnlyIdleProducersAreDropped(t *testing.T) {
-	producers, start := newProducers(nil), time.Now()
-	producers.of("idle", start)
-	busy := producers.of("busy", start)
-	producers.of("busy", start.Add(producerIdleMax/2))
-	is(t, "the busy one", producers.of("busy", start.Add(producerIdleMax+time.Second)), busy)
-	is(t, "producers", len(producers.byNamespace), 1)
 }

@@ -7,8 +7,6 @@ import (
 	"path/filepath"
 	"sync"
 	"time"
-
-	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
 // WorkOption is an option of [Client.Work].
@@ -28,14 +26,15 @@ type ReceiveOption interface {
 	forReceive()
 }
 
-// GraceTime is how long running handlers may continue after [Client.Work] is stopped: 25 s by default.
+// GraceTime is how long running handlers may continue after [Client.Work] is stopped: 25 s by default. The
+// worker also fails if cancelled handlers hold all of its slots for this long, or for 2 s if that is longer.
 type GraceTime time.Duration
 
 // Concurrency is how many messages are processed at once: by default 8 for [Client.Work] and 1 for
 // [Client.Subscribe]; 0 means 1.
 type Concurrency uint32
 
-// MaxInFlight is the most messages leased at once, up to 10,000. The default, 0, means 100 for
+// MaxInFlight is the most messages leased from one queue, up to 10,000. The default, 0, means 100 for
 // [Client.Subscribe]. For [Client.Work] it means the [Concurrency] and a prefetch of up to 1,000, which the
 // server sizes by how long the jobs take. Any other value is a hard limit, and turns the prefetch off.
 type MaxInFlight uint32
@@ -100,16 +99,3 @@ func formatConsumerName(program, host string, pid int) string {
 }
 
 func (o consumerOptions) consumerName() string { return cmp.Or(o.name, defaultConsumerName()) }
-
-func (o consumerOptions) subscribe(queue string) *bbqv1.SubscribeRequest {
-	return &bbqv1.SubscribeRequest{
-		Queue:            queue,
-		MaxInFlight:      o.inFlight,
-		MaxPrefetch:      o.prefetch,
-		MaxInFlightBytes: o.inFlightBytes,
-		LeaseDuration:    duration(o.lease),
-		ConsumerName:     o.consumerName(),
-		Concurrency:      o.concurrency,
-		Session:          randomID(),
-	}
-}

@@ -32,8 +32,12 @@ type Profile struct {
 	// ClientCertificate and ClientKey are for mutual TLS, as paths or PEM text.
 	ClientCertificate string `toml:"client_certificate"`
 	ClientKey         string `toml:"client_key"`
-	// Transport is auto, http3 or http2. The default, auto, tries HTTP/3 and falls back to HTTP/2.
+	// Transport is auto, http3 or http2. The default, auto, tries HTTP/3, and HTTP/2 after a failure or 1 s
+	// without a handshake. It then keeps the transport that last worked.
 	Transport string `toml:"transport"`
+	// Discovery lets the client also connect to the other nodes that a cluster names. By default it dials
+	// only the addresses in URL.
+	Discovery bool `toml:"discovery"`
 }
 
 const (
@@ -43,6 +47,8 @@ const (
 	caVariable        = "BBQ_CA_FILE"
 	tokenVariable     = "BBQ_TOKEN"
 	tokenFileVariable = "BBQ_TOKEN_FILE"
+	transportVariable = "BBQ_TRANSPORT"
+	discoveryVariable = "BBQ_DISCOVERY"
 	defaultPort       = "6789"
 )
 
@@ -89,8 +95,8 @@ func LoadProfile(path string) (*Profile, error) {
 
 // FindProfile returns the profile of the environment. It starts from the file that BBQ_PROFILE names, else
 // from nothing if BBQ_URL is set, else from ./bbq-data/client.toml; so that file's token never goes to
-// another server. Then BBQ_URL, BBQ_CA_FILE, and BBQ_TOKEN or BBQ_TOKEN_FILE replace their fields. Values are
-// trimmed, and an empty one counts as unset.
+// another server. Then BBQ_URL, BBQ_CA_FILE, BBQ_TRANSPORT, BBQ_DISCOVERY (true or false), and BBQ_TOKEN or
+// BBQ_TOKEN_FILE replace their fields. Values are trimmed, and an empty one counts as unset.
 func FindProfile() (*Profile, error) {
 	profile, err := baseProfile()
 	if err != nil {
@@ -103,6 +109,7 @@ func FindProfile() (*Profile, error) {
 		name  string
 		apply func(value string) error
 	}{
+		{transportVariable, profile.setTransport}, {discoveryVariable, profile.setDiscovery},
 		{urlVariable, profile.setURL}, {caVariable, profile.setCAFile},
 		{tokenVariable, profile.setToken}, {tokenFileVariable, profile.setTokenFile},
 	} {
@@ -141,6 +148,28 @@ func (p *Profile) setURL(url string) error {
 	return err
 }
 
+func (p *Profile) setTransport(transport string) error {
+	p.Transport = transport
+	return p.checkTransport()
+}
+
+func (p *Profile) checkTransport() error {
+	switch p.Transport {
+	case "", transportAuto, transportHTTP2, transportHTTP3:
+		return nil
+	default:
+		return fmt.Errorf("transport is %q; it may be auto, http3 or http2", p.Transport)
+	}
+}
+
+func (p *Profile) setDiscovery(value string) error {
+	if value != "true" && value != "false" {
+		return fmt.Errorf("it is %q; it may be true or false", value)
+	}
+	p.Discovery = value == "true"
+	return nil
+}
+
 func (p *Profile) setCAFile(path string) (err error) {
 	if inline(path) {
 		return errors.New("it must be the path of a file, not PEM text; write the text to a file")
@@ -175,6 +204,9 @@ func (p *Profile) addresses() ([]*url.URL, error) {
 	if strings.Contains(p.URL, "@") {
 		return nil, errUserInfo
 	}
+	if err := p.checkTransport(); err != nil {
+		return nil, err
+	}
 	var addresses []*url.URL
 	for one := range strings.SplitSeq(p.URL, ",") {
 		address, err := p.address(strings.TrimSpace(one))
@@ -194,14 +226,8 @@ func (p *Profile) address(one string) (*url.URL, error) {
 	if parsed.Scheme == "http" && !isLoopback(parsed.Hostname()) {
 		return nil, fmt.Errorf("%s would send everything in the clear: use https, http is for loopback", one)
 	}
-	switch p.Transport {
-	case "", "auto", "http2":
-	case "http3":
-		if parsed.Scheme == "http" {
-			return nil, fmt.Errorf("%s cannot speak HTTP/3, which needs https", one)
-		}
-	default:
-		return nil, fmt.Errorf("transport is %q; it may be auto, http3 or http2", p.Transport)
+	if parsed.Scheme == "http" && p.Transport == transportHTTP3 {
+		return nil, fmt.Errorf("%s cannot speak HTTP/3, which needs https", one)
 	}
 	port := parsed.Port()
 	if port == "" {

@@ -24,9 +24,9 @@ type Published struct {
 // Publish publishes one message and returns once it is confirmed. The caller may then reuse its Body and
 // Attributes, also after an error.
 //
-// Concurrent publishes to one queue share calls: those that arrive while one is in flight go into the next.
-// Each keeps its own result, deadline and span. A message gets a call of its own if it has 64 KiB or more, or
-// once it has waited for 1 s or half of its deadline.
+// Concurrent publishes to one queue share calls. A message waits up to 2 ms for the answer to an earlier call,
+// or for as long as a call with its OrderingKey is in flight. Each keeps its own result, deadline and span.
+// Headers from [connect.NewClientContext] are not sent; [Client.PublishAll] sends them.
 func (c *Client) Publish(ctx context.Context, queue string, message Message) (Published, error) {
 	protos, err := toProtos(message)
 	if err != nil {
@@ -48,15 +48,8 @@ func (c *Client) PublishAll(ctx context.Context, queue string, messages ...Messa
 		return nil, err
 	}
 	ctx, span := startSend(ctx, queue, protos, true)
-	published, err := c.publishToQueue(ctx, queue, protos)
+	results, err := c.publish(ctx, toQueue(queue, protos))
 	span.end(err)
-	return published, err
-}
-
-func (c *Client) publishToQueue(
-	ctx context.Context, queue string, messages []*bbqv1.Message,
-) ([]Published, error) {
-	results, err := c.publish(ctx, toQueue(queue, messages))
 	if err != nil {
 		return nil, err
 	}
@@ -79,18 +72,10 @@ func (c *Client) publish(ctx context.Context, request *bbqv1.PublishRequest) ([]
 	if len(request.GetMessages()) == 0 {
 		return nil, nil
 	}
-	// Close must also wait for a call that has no sequence number yet.
-	defer c.writes.begin().Done()
-	ctx, cancel := withDeadline(ctx, Deadline)
-	defer cancel()
-	producer := c.producers.of(namespaceOf(request), time.Now())
-	sequence, first, err := producer.begin(ctx)
-	if err != nil {
-		return nil, err
-	}
-	defer producer.end(sequence)
-	request.ProducerId = producer.id
-	request.RequestSequence, request.FirstUnconfirmedSequence = sequence, first
+	number := c.producers.begin(namespaceOf(request), time.Now())
+	defer c.producers.end(number)
+	request.ProducerId = number.producer.id
+	request.RequestSequence, request.FirstUnconfirmedSequence = number.sequence, number.firstUnconfirmed
 	response, err := c.Queues.Publish(ctx, request)
 	if err != nil {
 		return nil, err
@@ -102,108 +87,75 @@ func (c *Client) publish(ctx context.Context, request *bbqv1.PublishRequest) ([]
 	return response.GetResults(), nil
 }
 
-// unconfirmedMax is the widest span of unconfirmed sequence numbers. The server remembers no more outcomes
-// than this.
-const unconfirmedMax = 10_000
+func (c *Client) transact(
+	ctx context.Context, request *bbqv1.TransactRequest,
+) (*bbqv1.TransactResponse, error) {
+	number := c.producers.begin(namespaceOf(request), time.Now())
+	defer c.producers.end(number)
+	request.ProducerId = number.producer.id
+	request.RequestSequence, request.FirstUnconfirmedSequence = number.sequence, number.firstUnconfirmed
+	return c.Queues.Transact(ctx, request)
+}
 
-// producerIdleMax is how long the server remembers a producer after its last request.
-const producerIdleMax = 10 * time.Minute
+const (
+	// unconfirmedMax is the widest span of unconfirmed sequence numbers that the server accepts.
+	unconfirmedMax = 10_000
+	// producerIdleMax is how long the server remembers a producer after its last request.
+	producerIdleMax = 10 * time.Minute
+)
 
-// producers has a producer for each namespace, because each may be on another cluster. A call that is stuck
-// in one must not use up the window of the others.
+// producers numbers publishes and transactions, so that the server can deduplicate retries. Each namespace has
+// its own producer, because each may be on another cluster.
 type producers struct {
-	closed <-chan struct{}
-
+	// mutex also guards each producer.
 	mutex       sync.Mutex
-	byNamespace map[string]usedProducer
+	byNamespace map[string]*producer
 	sweptAt     time.Time
 }
 
-type usedProducer struct {
-	producer *producer
-	usedAt   time.Time
+type producer struct {
+	id     string
+	usedAt time.Time
+	// first is the lowest unconfirmed sequence number, and next the one to assign next.
+	first, next uint64
+	// completed holds the finished sequence numbers above first.
+	completed map[uint64]bool
 }
 
-func newProducers(closed <-chan struct{}) *producers {
-	return &producers{closed: closed, byNamespace: map[string]usedProducer{}}
+// requestNumber identifies a request and its retries.
+type requestNumber struct {
+	producer                   *producer
+	sequence, firstUnconfirmed uint64
 }
 
-// of returns the producer of a namespace, and drops idle ones. A running call keeps the one that it has.
-func (p *producers) of(namespace string, now time.Time) *producer {
+// begin numbers a request, and drops idle producers. A running call keeps the one that it has.
+func (p *producers) begin(namespace string, now time.Time) requestNumber {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
 	if now.Sub(p.sweptAt) > producerIdleMax {
 		p.sweptAt = now
 		maps.DeleteFunc(p.byNamespace,
-			func(_ string, used usedProducer) bool { return now.Sub(used.usedAt) > producerIdleMax })
+			func(_ string, one *producer) bool { return now.Sub(one.usedAt) > producerIdleMax })
 	}
-	producer := p.byNamespace[namespace].producer
-	if producer == nil {
-		producer = newProducer(p.closed)
+	current := p.byNamespace[namespace]
+	if current == nil || current.next-current.first >= unconfirmedMax {
+		current = &producer{id: randomID(), first: 1, next: 1, completed: map[uint64]bool{}}
+		p.byNamespace[namespace] = current
 	}
-	p.byNamespace[namespace] = usedProducer{producer, now}
-	return producer
-}
-
-// producer assigns sequence numbers to Publish calls, so that the server can deduplicate retries.
-type producer struct {
-	id string
-	// closed unblocks begin when the client closes.
-	closed <-chan struct{}
-
-	mutex sync.Mutex
-	// first is the lowest unconfirmed sequence number, and next the one to assign next.
-	first, next uint64
-	// completed holds the finished sequence numbers above first.
-	completed map[uint64]struct{}
-	// moved is closed when first advances; nil if there is no waiter.
-	moved chan struct{}
-}
-
-func newProducer(closed <-chan struct{}) *producer {
-	return &producer{id: randomID(), closed: closed, first: 1, next: 1, completed: map[uint64]struct{}{}}
-}
-
-// begin waits until the window has space, and returns a new sequence number and the lowest unconfirmed one.
-func (p *producer) begin(ctx context.Context) (sequence, first uint64, err error) {
-	for {
-		p.mutex.Lock()
-		if p.next-p.first < unconfirmedMax {
-			defer p.mutex.Unlock()
-			p.next++
-			return p.next - 1, p.first, nil
-		}
-		if p.moved == nil {
-			p.moved = make(chan struct{})
-		}
-		moved := p.moved
-		p.mutex.Unlock()
-		select {
-		case <-moved:
-		case <-p.closed:
-			return 0, 0, errClientClosed
-		case <-ctx.Done():
-			return 0, 0, toError(ctx, dialError{ctx.Err()})
-		}
-	}
+	current.usedAt = now
+	current.next++
+	return requestNumber{current, current.next - 1, current.first}
 }
 
 // end records that a call has finished and will not be retried.
-func (p *producer) end(sequence uint64) {
+func (p *producers) end(number requestNumber) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
-	p.completed[sequence] = struct{}{}
-	before := p.first
-	for {
-		if _, ok := p.completed[p.first]; !ok {
-			break
-		}
-		delete(p.completed, p.first)
-		p.first++
-	}
-	if p.first > before && p.moved != nil {
-		close(p.moved)
-		p.moved = nil
+	used := number.producer
+	used.completed[number.sequence] = true
+	for used.completed[used.first] {
+		delete(used.completed, used.first)
+		used.first++
 	}
 }
 

@@ -3,9 +3,11 @@ package bbq
 import (
 	"context"
 	"errors"
-	"strings"
+	"fmt"
+	"net/http"
+	"runtime"
+	"strconv"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"connectrpc.com/connect"
@@ -13,130 +15,225 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-func TestARetriedPublishKeepsItsSequenceNumber(t *testing.T) {
-	server := newServer()
-	server.onPublish = func(_ context.Context, messages []*bbqv1.Message) error {
-		if string(messages[0].GetBody()) == "b" && len(server.calls) == 2 {
-			return connect.NewError(connect.CodeUnavailable, errors.New("stored, but nobody knows"))
-		}
-		return nil
-	}
-	client := server.serve(t)
-	for _, body := range []string{"a", "b", "c"} {
-		if _, err := client.Publish(t.Context(), "q", Message{Body: []byte(body)}); err != nil {
-			t.Fatal(err)
-		}
-	}
-	var calls []uint64
-	for _, call := range server.calls {
-		if call.GetProducerId() != server.calls[0].GetProducerId() || len(call.GetProducerId()) != 32 {
-			t.Fatalf("the producer is %q", call.GetProducerId())
-		}
-		if call.GetFirstUnconfirmedSequence() != call.GetRequestSequence() {
-			t.Fatalf("while %d was open, %d was the first", call.GetRequestSequence(),
-				call.GetFirstUnconfirmedSequence())
-		}
-		calls = append(calls, call.GetRequestSequence())
-	}
-	if len(calls) != 4 || calls[0] != 1 || calls[1] != 2 || calls[2] != 2 || calls[3] != 3 {
-		t.Fatal(calls)
-	}
+func publishing(t *testing.T, ctx context.Context, client *Client, queue string, message Message) func() error {
+	return background(t, func() error { return errorOf(client.Publish(ctx, queue, message)) })
 }
 
-func TestPublishBlocksWhileTooManyCallsAreUnconfirmed(t *testing.T) {
-	closed := make(chan struct{})
-	producer := newProducer(closed)
-	begin := func(ctx context.Context) (uint64, uint64) {
-		call, first, err := producer.begin(ctx)
-		if err != nil {
-			t.Fatal(err)
+// batches returns the bodies of each Publish call.
+func (p *proxy) batches() (batches []string) {
+	for _, c := range p.seen("Publish") {
+		var bodies []byte
+		for _, message := range decode(c, new(bbqv1.PublishRequest)).GetMessages() {
+			bodies = append(bodies, message.GetBody()...)
 		}
-		return call, first
+		batches = append(batches, string(bodies))
 	}
-	for range unconfirmedMax {
-		begin(t.Context())
-	}
-	producer.end(2)
-	canceled, cancel := context.WithCancel(t.Context())
-	cancel()
-	if _, _, err := producer.begin(canceled); err == nil || !err.(*Error).Unprocessed() {
-		t.Fatal("the window advanced although the first call is unconfirmed")
-	}
-	started := make(chan [2]uint64)
-	go func() {
-		call, first := begin(t.Context())
-		started <- [2]uint64{call, first}
-	}()
-	producer.end(1)
-	if is := <-started; is != [2]uint64{unconfirmedMax + 1, 3} {
-		t.Fatal(is)
-	}
-	for range 1 {
-		begin(t.Context())
-	}
-	close(closed)
-	if _, _, err := producer.begin(t.Context()); !errors.Is(err, ErrClosed) {
-		t.Fatal(err)
-	}
+	return batches
 }
 
-func TestAnErrorSaysWhetherAnythingWasStored(t *testing.T) {
-	server := newServer()
-	var refused error
+// waits waits until this many messages of Client.Publish are in no call.
+func waits(t *testing.T, client *Client, queue string, count int) {
+	t.Helper()
+	until(t, "the messages wait", func() bool {
+		client.batchers.mutex.Lock()
+		defer client.batchers.mutex.Unlock()
+		return len(client.batchers.byTarget[target{name: queue}].waiting) == count
+	})
+}
+
+func TestAPublishOnASlowLinkTakesOneRoundTrip(t *testing.T) {
+	proxy, client := proxied(t)
+	queue, release := newQueue(t, client), proxy.hold("Publish")
+	var results []func() error
+	for i := range 10 {
+		results = append(results, publishing(t, t.Context(), client, queue, Message{}))
+		// It is sent although no earlier call has been answered.
+		proxy.sees(t, i+1, "Publish")
+	}
+	release()
+	for _, wait := range results {
+		check(wait())
+	}
+	counts(t, client, queue, 10, 0)
+}
+
+func TestAKeyWaitsForItsEarlierCallAndThenSharesOne(t *testing.T) {
+	proxy, client := proxied(t)
+	queue, release := newQueue(t, client, ByKey), proxy.hold("Publish")
 	ctx, cancel := context.WithCancel(t.Context())
+	publish := func(ctx context.Context, body, key string) func() error {
+		return publishing(t, ctx, client, queue, Message{Body: []byte(body), OrderingKey: key})
+	}
+	a := publish(t.Context(), "a", "k")
+	proxy.sees(t, 1, "Publish")
+	b := publish(t.Context(), "b", "k")
+	waits(t, client, queue, 1)
+	cancelled := publish(ctx, "x", "k")
+	waits(t, client, queue, 2)
+	c := publish(t.Context(), "c", "k")
+	waits(t, client, queue, 3)
+	other := publish(t.Context(), "o", "other")
+	proxy.sees(t, 2, "Publish")
+	cancel()
+	says(t, cancelled(), "cancelled; nothing was stored")
+	release()
+	check(errors.Join(a(), b(), c(), other()))
+	same(t, "the calls", proxy.batches(), []string{"a", "o", "bc"})
+}
+
+func TestACallerThatGivesUpDoesNotFailTheOthersOfItsCall(t *testing.T) {
+	proxy, client := proxied(t)
+	queue, releaseFirst := newQueue(t, client, ByKey), proxy.hold("Publish")
+	message := Message{OrderingKey: "k"}
+	first := publishing(t, t.Context(), client, queue, message)
+	proxy.sees(t, 1, "Publish")
+	ctx, cancel := context.WithCancel(t.Context())
+	leaves := publishing(t, ctx, client, queue, message)
+	stays := publishing(t, t.Context(), client, queue, message)
+	waits(t, client, queue, 2)
+	releaseSecond := proxy.hold("Publish")
+	releaseFirst()
+	proxy.sees(t, 2, "Publish")
+	cancel()
+	says(t, leaves(), "it is not known")
+	releaseSecond()
+	check(errors.Join(first(), stays()))
+}
+
+func TestAPublishThatFoundNoConnectionStoredNothing(t *testing.T) {
+	_, client := proxied(t)
+	client.connection.nodes = must((&Profile{URL: nowhere}).addresses())
+	client.connection.abandon(client.connection.current)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
-	server.onPublish = func(ctx context.Context, _ []*bbqv1.Message) error {
-		if refused != nil {
-			return refused
-		}
-		cancel()
-		<-ctx.Done()
-		return ctx.Err()
-	}
-	client := server.serve(t)
-	refused = rejection(connect.CodeResourceExhausted, "QUEUE_FULL")
-	_, err := client.Publish(t.Context(), "q", Message{})
-	if own, ok := errors.AsType[*Error](err); !ok || !own.Unprocessed() ||
-		!strings.HasSuffix(err.Error(), "; nothing was stored") {
-		t.Fatal(err)
-	}
-	refused = nil
-	_, err = client.Publish(ctx, "q", Message{})
-	if own, ok := errors.AsType[*Error](err); !ok || own.Unprocessed() ||
-		!strings.Contains(err.Error(), "not known whether anything was stored") {
-		t.Fatal(err)
-	}
+	says(t, errorOf(client.Publish(ctx, "q", Message{})), "cannot reach", "; nothing was stored")
 }
 
-// The second attempt is rejected, but the first may have taken effect.
-func TestAnUnknownOutcomeStaysUnknownAfterARejectedRetry(t *testing.T) {
-	server := newServer()
-	server.onPublish = func(context.Context, []*bbqv1.Message) error {
-		if len(server.calls) == 1 {
-			return connect.NewError(connect.CodeUnavailable, errors.New("stored, but nobody knows"))
-		}
-		return rejection(connect.CodeNotFound, "QUEUE_NOT_FOUND")
+// sendTogether makes a publisher send one message, and then the others in as few calls as it can.
+func sendTogether(t *testing.T, proxy *proxy, publisher *Publisher, messages ...Message) []*Confirmation {
+	release := proxy.hold("Publish")
+	defer release()
+	var confirmations []*Confirmation
+	for _, message := range messages {
+		confirmations = append(confirmations, must(publisher.Publish(t.Context(), message)))
 	}
-	_, err := server.serve(t).Publish(t.Context(), "q", Message{})
-	if own, ok := errors.AsType[*Error](err); !ok || own.Unprocessed() || own.Reason != "QUEUE_NOT_FOUND" {
-		t.Fatal(err)
-	}
+	return confirmations
 }
 
-func TestAPublishIsRetriedOnlyWithinTheDeduplicationWindow(t *testing.T) {
-	lost := func(ctx context.Context, _ connect.AnyRequest) (connect.AnyResponse, error) {
-		attemptOf(ctx).claim()
-		return nil, connect.NewError(connect.CodeUnavailable, errors.New("the connection was lost"))
+func TestARefusedMessageFailsAloneAndIsNotSentAgain(t *testing.T) {
+	logs := logged(t)
+	proxy, client := proxied(t)
+	publisher := client.Publisher(newQueue(t, client))
+	sent := sendTogether(t, proxy, publisher,
+		text("a"), text("b"), Message{Body: []byte("x"), DeduplicationID: "x"}, text("c"))
+	_, err := sent[2].Wait(t.Context())
+	refusal, _ := errors.AsType[*Error](err)
+	is(t, "the refusal", fmt.Sprint(refusal.Code, " ", refusal.Reason, " ", refusal.Unprocessed()),
+		"failed_precondition DEDUPLICATION_DISABLED true")
+	is(t, "the next sequence", must(sent[3].Wait(t.Context())).Sequence, 3)
+	is(t, "the first flush", publisher.Flush(t.Context()), err)
+	is(t, "the second flush", publisher.Flush(t.Context()), nil)
+	same(t, "the calls", proxy.batches(), []string{"a", "bxc"})
+	is(t, "log lines", logs.lines("not confirmed"), 1)
+}
+
+func TestAPublisherKeepsItsOrderAndItsLimits(t *testing.T) {
+	proxy, client := proxied(t)
+	publisher := client.Publisher(newQueue(t, client), MaxCallMessages(2), MaxCallBytes(30))
+	large := "a body that is larger than one call"
+	sent := sendTogether(t, proxy, publisher,
+		text("a"), text("b"), text("c"), text("d"), text(large), text("e"))
+	check(client.Close())
+	for i, confirmation := range sent {
+		is(t, "the sequence", must(confirmation.Wait(t.Context())).Sequence, uint64(i+1))
 	}
-	synctest.Test(t, func(t *testing.T) {
-		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
-		defer cancel()
-		started := time.Now()
-		_, err := interceptor{credentials: new(credentials)}.retry(ctx,
-			connect.NewRequest(&bbqv1.PublishRequest{ProducerId: "p"}), lost)
-		if took := time.Since(started); err == nil || took > publishWindow ||
-			took < publishWindow-5*time.Second {
-			t.Fatal(took, err)
+	same(t, "the calls", proxy.batches(), []string{"a", "bc", "d", large, "e"})
+	is(t, "closed", errors.Is(errorOf(publisher.Publish(t.Context(), Message{})), ErrClosed), true)
+}
+
+func TestAPublisherBlocksAtItsWindowAndCopiesItsMessages(t *testing.T) {
+	proxy, client := proxied(t)
+	publisher, release := client.Publisher(newQueue(t, client), MaxUnconfirmed(2)), proxy.hold("Publish")
+	body := []byte("a")
+	for _, letter := range []byte("bc") {
+		must(publisher.Publish(t.Context(), Message{Body: body}))
+		body[0] = letter
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
+	defer cancel()
+	is(t, "a third", CodeOf(errorOf(publisher.Publish(ctx, Message{}))), connect.CodeDeadlineExceeded)
+	release()
+	check(publisher.Close(t.Context()))
+	same(t, "the calls", proxy.batches(), []string{"a", "b"})
+}
+
+func TestAnUnreferencedPublisherIsReleased(t *testing.T) {
+	client := direct(t)
+	client.Publisher("q")
+	until(t, "it is forgotten", func() bool {
+		runtime.GC()
+		for range client.publishers.Range {
+			return false
+		}
+		return true
+	})
+}
+
+func TestAMessageThatCannotBeEncodedFailsBeforeItJoinsACall(t *testing.T) {
+	_, err := direct(t).Publisher("q").Publish(t.Context(), Message{Attributes: map[string]string{"a": "\xff"}})
+	is(t, "the code", CodeOf(err), connect.CodeInvalidArgument)
+}
+
+func TestMessagesBeyondTheCopiesOfOneCallGoIntoAnother(t *testing.T) {
+	proxy, client := proxied(t)
+	check(client.CreateTopic(t.Context(), "wide"))
+	for range 21 {
+		check(client.CreateBinding(t.Context(), "wide", Binding{Queue: newQueue(t, client), Pattern: "#"}))
+	}
+	b := &batcher{client: client, target: target{name: "wide", isTopic: true}, limits: defaultBatchLimits,
+		mutex: &client.batchers.mutex}
+	results := make(chan error, 1000)
+	b.mutex.Lock()
+	for range cap(results) {
+		b.waiting = append(b.waiting, &entry{message: new(bbqv1.Message),
+			finish: func(_ *bbqv1.PublishResult, err error) { results <- err }})
+	}
+	b.flush()
+	b.mutex.Unlock()
+	for range cap(results) {
+		check(receive(t, results))
+	}
+	is(t, "calls", len(proxy.seen("Publish")), 2)
+}
+
+func TestAStuckNamespaceDoesNotHoldBackAnother(t *testing.T) {
+	proxy, client := proxied(t)
+	check(client.EnsureQueue(t.Context(), "well/q"))
+	proxy.on("Publish", func(c call) {
+		if c.request.Header.Get(namespaceHeader) == "well" {
+			c.forward()
+		} else {
+			c.writer.WriteHeader(http.StatusServiceUnavailable)
 		}
 	})
+	publishing(t, t.Context(), client, "lost/q", Message{})
+	proxy.sees(t, 2, "Publish")
+	used := client.connection.current
+	fill(t, client, "well/q", "a", "b")
+	is(t, "the channel", client.connection.current, used)
+	number := client.producers.begin("well", time.Now())
+	is(t, "the start of the window", number.firstUnconfirmed, 3)
+}
+
+func TestAProducerIsReplacedWhenItsWindowIsFullOrItWasIdle(t *testing.T) {
+	producers, now := &newClient().producers, time.Now()
+	stuck := producers.begin("", now)
+	for i := 2; i <= unconfirmedMax; i++ {
+		number := producers.begin("", now)
+		is(t, strconv.Itoa(i), number, requestNumber{stuck.producer, uint64(i), 1})
+		producers.end(number)
+	}
+	is(t, "the sequence after a full window", producers.begin("", now).sequence, 1)
+	producers.begin("other", now.Add(producerIdleMax+time.Second))
+	is(t, "producers", len(producers.byNamespace), 1)
 }

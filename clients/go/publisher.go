@@ -1,18 +1,12 @@
 package bbq
 
 import (
-	"bytes"
 	"context"
-	"errors"
 	"log/slog"
-	"maps"
 	"runtime"
 	"sync"
-	"sync/atomic"
+	"time"
 	"weak"
-
-	"connectrpc.com/connect"
-	"google.golang.org/protobuf/proto"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
@@ -23,11 +17,11 @@ type PublisherOption interface{ limit(limits *limits) }
 type (
 	// MaxCallMessages is the most messages per call: 1,000 by default.
 	MaxCallMessages int
-	// MaxCallBytes is the most encoded bytes per call: 1 MiB by default. A larger message is sent in a call
+	// MaxCallBytes is the most encoded bytes per call: 256 KiB by default. A larger message is sent in a call
 	// of its own.
 	MaxCallBytes int
-	// MaxCalls is the most concurrent calls: 1 by default. More than one hides the round trip but gives up
-	// ordering between calls.
+	// MaxCalls is the most concurrent calls: 1 by default. More than one hides the round trip but keeps
+	// the order only among messages with the same OrderingKey.
 	MaxCalls int
 	// MaxUnconfirmed is how many messages may be unconfirmed before [Publisher.Publish] waits: 10,000 by
 	// default.
@@ -35,14 +29,15 @@ type (
 )
 
 const (
-	callMessagesDefault = 1_000
-	callBytesDefault    = 1 << 20
+	unconfirmedDefault = 10_000
+	// failureLogInterval is the least time between two log lines about a publisher's failures.
+	failureLogInterval = time.Second
 )
 
-// sizeInRequest includes the message's tag, and its length of up to 4 bytes.
-func sizeInRequest(message *bbqv1.Message) int { return proto.Size(message) + 5 }
-
-type limits struct{ callMessages, callBytes, calls, unconfirmed int }
+type limits struct {
+	batchLimits
+	unconfirmed int
+}
 
 func (m MaxCallMessages) limit(limits *limits) { limits.callMessages = max(int(m), 1) }
 func (m MaxCallBytes) limit(limits *limits)    { limits.callBytes = max(int(m), 1) }
@@ -50,56 +45,50 @@ func (m MaxCalls) limit(limits *limits)        { limits.calls = max(int(m), 1) }
 func (m MaxUnconfirmed) limit(limits *limits)  { limits.unconfirmed = max(int(m), 1) }
 
 // Publisher batches messages for one queue. With one call in flight, they are stored in the order of Publish.
-// If the server rejects a batch because of one message, the batch is bisected so that only that message
-// fails. Failures are also logged with [log/slog]. It is safe for concurrent use.
+// A message that the server refuses fails alone, or with the later ones of its OrderingKey in the same call.
+// Failures are also logged with [log/slog]. It is safe for concurrent use.
 //
 // Go runs nothing at exit, so a program must wait for [Publisher.Close] or [Client.Close] before it ends.
 // Otherwise its unconfirmed messages are lost.
 type Publisher struct {
-	client  *Client
-	queue   string
-	batcher *batcher[*bbqv1.Message, Published]
-	window  chan struct{}
-	closing chan struct{}
+	client *Client
+	queue  string
+	// window has an element for each unconfirmed message.
+	window      chan struct{}
+	unconfirmed *tasks
+	closing     chan struct{}
 
-	mutex  sync.Mutex
-	closed bool
+	// mutex is also that of the batcher.
+	mutex   sync.Mutex
+	batcher batcher
+	closed  bool
+	// failed is the first error since the last flush.
 	failed error
-	// abandoned counts the messages that were unconfirmed when the client closed.
-	abandoned atomic.Int64
+	// unlogged counts the failures since loggedAt.
+	unlogged int
+	loggedAt time.Time
 }
 
 // Confirmation is the pending result of one message. The message is published whether or not the caller waits
 // for it.
 type Confirmation struct {
-	// done is closed after outcome was set.
-	done    chan struct{}
-	outcome outcome[Published]
-}
-
-// messageReasons are the reasons, besides any InvalidArgument, that may blame a single message of a batch.
-var messageReasons = map[string]bool{
-	"PRIORITY_NOT_SUPPORTED": true, "ORDERING_KEY_NOT_SUPPORTED": true, "DEDUPLICATION_DISABLED": true,
-	"FAIRNESS_KEY_NOT_SUPPORTED": true, "LIMIT_EXCEEDED": true, "REQUEST_TOO_LARGE": true,
-	"TOO_MANY_DELAYED_MESSAGES": true, "TOO_MANY_DEDUPLICATION_IDS": true,
+	// done is closed after the other fields were set.
+	done      chan struct{}
+	published Published
+	err       error
 }
 
 // Publisher returns a publisher that batches messages for one queue.
 func (c *Client) Publisher(queue string, options ...PublisherOption) *Publisher {
-	limits := limits{callMessages: callMessagesDefault, callBytes: callBytesDefault, calls: 1,
-		unconfirmed: 10_000}
+	limits := limits{defaultBatchLimits, unconfirmedDefault}
+	limits.calls = 1
 	for _, option := range options {
 		option.limit(&limits)
 	}
 	publisher := &Publisher{client: c, queue: queue, window: make(chan struct{}, limits.unconfirmed),
-		closing: make(chan struct{})}
-	publisher.batcher = &batcher[*bbqv1.Message, Published]{
-		call:     publisher.call,
-		itemsMax: limits.callMessages,
-		bytesMax: limits.callBytes,
-		callsMax: limits.calls,
-		size:     sizeInRequest,
-	}
+		unconfirmed: newTasks(), closing: make(chan struct{})}
+	publisher.batcher = batcher{client: c, target: target{name: queue}, limits: limits.batchLimits,
+		mutex: &publisher.mutex}
 	// The reference is weak, so that a publisher that is dropped without Close does not leak.
 	reference := weak.Make(publisher)
 	c.publishers.Store(reference, nil)
@@ -113,7 +102,6 @@ func (c *Client) Publisher(queue string, options ...PublisherOption) *Publisher 
 //
 // Body and Attributes are copied, so the caller may reuse them as soon as Publish returns.
 func (p *Publisher) Publish(ctx context.Context, message Message) (*Confirmation, error) {
-	message.Body, message.Attributes = bytes.Clone(message.Body), maps.Clone(message.Attributes)
 	protos, err := toProtos(message)
 	if err != nil {
 		return nil, err
@@ -121,31 +109,37 @@ func (p *Publisher) Publish(ctx context.Context, message Message) (*Confirmation
 	select {
 	case p.window <- struct{}{}:
 	case <-p.closing:
-		return nil, errPublisherClosed
+		return nil, closedError("the publisher is closed")
 	case <-ctx.Done():
-		return nil, toError(ctx, ctx.Err())
+		return nil, unsentError(ctx, nil)
 	}
+	ctx, span := startSend(ctx, p.queue, protos, false)
+	confirmation := &Confirmation{done: make(chan struct{})}
+	queued := newEntry(ctx, protos[0])
+
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
 	if p.closed {
 		<-p.window
-		return nil, errPublisherClosed
+		err := closedError("the publisher is closed")
+		span.end(err)
+		return nil, err
 	}
-	confirmation := &Confirmation{done: make(chan struct{})}
-	_, span := startSend(ctx, p.queue, protos, false)
-	p.batcher.put(protos[0], func(outcome outcome[Published]) {
-		if outcome.err == nil {
-			span.setMessageID(outcome.result.Sequence)
+	unconfirmed := p.unconfirmed.begin()
+	queued.finish = func(result *bbqv1.PublishResult, err error) {
+		if err == nil {
+			span.setMessageID(result.GetSequence())
+		} else {
+			// First, so that a caller who sees the error and closes the client does not get it twice.
+			p.fail(err)
 		}
-		span.end(outcome.err)
-		// Record the failure first, so that a caller who sees it and closes the client does not get it twice.
-		if outcome.err != nil {
-			p.fail(outcome.err)
-		}
-		confirmation.outcome = outcome
+		span.end(err)
+		confirmation.published, confirmation.err = toPublished(result), err
 		close(confirmation.done)
 		<-p.window
-	})
+		unconfirmed.Done()
+	}
+	p.batcher.add(queued)
 	return confirmation, nil
 }
 
@@ -153,9 +147,9 @@ func (p *Publisher) Publish(ctx context.Context, message Message) (*Confirmation
 func (c *Confirmation) Wait(ctx context.Context) (Published, error) {
 	select {
 	case <-c.done:
-		return c.outcome.result, c.outcome.err
+		return c.published, c.err
 	case <-ctx.Done():
-		return Published{}, toError(ctx, ctx.Err())
+		return Published{}, contextError(ctx)
 	}
 }
 
@@ -163,10 +157,10 @@ func (c *Confirmation) Wait(ctx context.Context) (Published, error) {
 // flush.
 func (p *Publisher) Flush(ctx context.Context) error {
 	select {
-	case <-p.batcher.flushed():
+	case <-p.unconfirmed.ended():
 		return p.takeFailed()
 	case <-ctx.Done():
-		return toError(ctx, ctx.Err())
+		return contextError(ctx)
 	}
 }
 
@@ -185,61 +179,39 @@ func (p *Publisher) stop() {
 	}
 }
 
+// fail records a failure. It also logs it, because the program may not look, as with `defer client.Close()`.
 func (p *Publisher) fail(err error) {
 	p.mutex.Lock()
-	defer p.mutex.Unlock()
 	if p.failed == nil {
 		p.failed = err
 	}
+	p.unlogged++
+	isDue := time.Since(p.loggedAt) >= failureLogInterval
+	p.mutex.Unlock()
+	if isDue {
+		p.logFailures(err)
+	}
 }
 
+// takeFailed returns the first error since the last flush.
 func (p *Publisher) takeFailed() error {
 	p.mutex.Lock()
-	defer p.mutex.Unlock()
 	failed := p.failed
 	p.failed = nil
+	p.mutex.Unlock()
+	p.logFailures(failed)
 	return failed
 }
 
-func (p *Publisher) call(messages []*bbqv1.Message) []outcome[Published] {
-	// The call belongs to the trace of its first message.
-	published, err := p.client.publishToQueue(contextOf(p.client.ctx, messages[0].GetAttributes()), p.queue,
-		messages)
-	outcomes := make([]outcome[Published], len(messages))
-	if err == nil {
-		for i := range outcomes {
-			outcomes[i].result = published[i]
-		}
-		return outcomes
+func (p *Publisher) logFailures(err error) {
+	p.mutex.Lock()
+	count := p.unlogged
+	if count > 0 {
+		p.unlogged, p.loggedAt = 0, time.Now()
 	}
-	if len(messages) > 1 && isCausedByMessage(err) {
-		// Publish is atomic, so nothing was stored and both halves can be sent, in order.
-		half := len(messages) / 2
-		return append(p.call(messages[:half]), p.call(messages[half:])...)
-	}
-	for i := range outcomes {
-		outcomes[i].err = err
-	}
-	if errors.Is(err, ErrClosed) {
-		p.abandoned.Add(int64(len(messages)))
-	} else {
-		p.logUnconfirmed(int64(len(messages)), err)
-	}
-	return outcomes
-}
-
-// logUnconfirmed reports a loss that the program may not look for, as with `defer client.Close()`.
-func (p *Publisher) logUnconfirmed(count int64, err error) {
+	p.mutex.Unlock()
 	if count > 0 {
 		slog.Error("bbq: messages were not confirmed, and may not be stored",
 			"queue", p.queue, "count", count, "error", err)
 	}
-}
-
-// isCausedByMessage reports whether a batch may be split and sent again. After an attempt with an unknown
-// outcome, an exhausted limit does not allow that: the attempt may still arrive, and find room.
-func isCausedByMessage(err error) bool {
-	own, ok := errors.AsType[*Error](err)
-	return ok && (own.Code == connect.CodeInvalidArgument || messageReasons[own.Reason]) &&
-		(own.unprocessed || own.Code != connect.CodeResourceExhausted)
 }

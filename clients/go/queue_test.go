@@ -2,11 +2,14 @@ package bbq
 
 import (
 	"context"
+	"errors"
+	"net/http"
 	"slices"
 	"testing"
 	"time"
 
 	"connectrpc.com/connect"
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -23,11 +26,23 @@ type admin struct {
 	updated  []string
 }
 
+func (a *admin) handler() http.Handler {
+	_, handler := bbqv1connect.NewAdminServiceHandler(a)
+	return handler
+}
+
+func (a *admin) serve(t *testing.T) *Client {
+	return connected(t, &Profile{URL: listening(t, a.handler())})
+}
+
 func (a *admin) CreateQueue(
 	_ context.Context, request *bbqv1.CreateQueueRequest,
 ) (*bbqv1.CreateQueueResponse, error) {
 	if a.settings != nil && !proto.Equal(a.settings, request.GetSettings()) {
-		return nil, rejection(connect.CodeAlreadyExists, "QUEUE_EXISTS")
+		err := connect.NewError(connect.CodeAlreadyExists, errors.New("it exists"))
+		err.AddDetail(must(connect.NewErrorDetail(
+			&errdetails.ErrorInfo{Reason: "QUEUE_EXISTS", Domain: errorDomain})))
+		return nil, err
 	}
 	a.settings = request.GetSettings()
 	return &bbqv1.CreateQueueResponse{}, nil
@@ -63,9 +78,8 @@ func TestEnsureQueueCreatesOrUpdatesTheQueue(t *testing.T) {
 		{nil, nil},
 		{existing, []string{"dead_letter_queue", "paused", "retry_backoff"}},
 	} {
-		server, admin := newServer(), &admin{settings: of.there}
-		server.admin = admin
-		client := server.serve(t)
+		admin := &admin{settings: of.there}
+		client := admin.serve(t)
 		for range 2 {
 			if err := client.EnsureQueue(t.Context(), "q", wanted...); err != nil {
 				t.Fatal(err)
@@ -81,9 +95,8 @@ func TestEnsureQueueCreatesOrUpdatesTheQueue(t *testing.T) {
 }
 
 func TestNoLimitAndNoBackoffAreSentExplicitlyAndRecognised(t *testing.T) {
-	server, admin := newServer(), new(admin)
-	server.admin = admin
-	client := server.serve(t)
+	admin := new(admin)
+	client := admin.serve(t)
 	for range 2 {
 		if err := client.EnsureQueue(t.Context(), "q", MaxAttempts(0), RetryBackoff{}); err != nil {
 			t.Fatal(err)
@@ -99,12 +112,11 @@ func TestNoLimitAndNoBackoffAreSentExplicitlyAndRecognised(t *testing.T) {
 
 func TestEnsureQueueLeavesAnUnchangedRateLimitAndCircuitBreakerAlone(t *testing.T) {
 	second := durationpb.New(time.Second)
-	server, admin := newServer(), &admin{settings: &bbqv1.QueueSettings{Paused: true,
+	admin := &admin{settings: &bbqv1.QueueSettings{Paused: true,
 		RateLimit: &bbqv1.RateLimit{Messages: 5, Period: second, Burst: 1},
 		CircuitBreaker: &bbqv1.CircuitBreaker{Failures: 3, MaxProbeInterval: second,
 			MaxOpen: durationpb.New(time.Hour)}}}
-	server.admin = admin
-	err := server.serve(t).EnsureQueue(t.Context(), "q", RateLimit{Messages: 5}, CircuitBreaker{Failures: 3})
+	err := admin.serve(t).EnsureQueue(t.Context(), "q", RateLimit{Messages: 5}, CircuitBreaker{Failures: 3})
 	is(t, "the error", err, nil)
 	same(t, "updated", admin.updated, nil)
 }

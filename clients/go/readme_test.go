@@ -9,7 +9,8 @@ import (
 	"testing"
 )
 
-// The README's commands install this checkout into an empty directory, and its programs compile there.
+// The README's commands install this checkout into an empty directory, and its programs compile there. The
+// last one, which uses only generated code, also runs.
 func TestTheReadmeWorksAsPrinted(t *testing.T) {
 	page, err := os.ReadFile("README.md")
 	if err != nil {
@@ -26,8 +27,8 @@ func TestTheReadmeWorksAsPrinted(t *testing.T) {
 		shell.Dir = directory
 		// The dependencies' checksums were already verified when this module was built.
 		shell.Env = append(os.Environ(), "GOFLAGS=", "GONOSUMDB=*", "CGO_ENABLED=0")
-		if attributesOf, err := shell.CombinedOutput(); err != nil {
-			t.Fatalf("%s\n%v: %s", command, err, attributesOf)
+		if output, err := shell.CombinedOutput(); err != nil {
+			t.Fatalf("%s\n%v: %s", command, err, output)
 		}
 	}
 	install := blocks(string(page), "sh")
@@ -36,7 +37,7 @@ func TestTheReadmeWorksAsPrinted(t *testing.T) {
 	}
 	run(strings.ReplaceAll(install[0], "/path/to/this/checkout/clients/go", here))
 	programs := blocks(string(page), "go")
-	if len(programs) != 3 {
+	if len(programs) != 4 {
 		t.Fatalf("%d programs", len(programs))
 	}
 	for i, program := range programs {
@@ -50,6 +51,14 @@ func TestTheReadmeWorksAsPrinted(t *testing.T) {
 		}
 		run("go vet ./" + name)
 	}
+	client := direct(t)
+	check(client.EnsureQueue(t.Context(), "jobs"))
+	t.Setenv(urlVariable, serverProfile.URL)
+	t.Setenv(tokenVariable, serverProfile.Token)
+	ca := must(serverProfile.pem("ca", serverProfile.CA))
+	t.Setenv(caVariable, writeFile(directory, "ca.pem", string(ca)))
+	run(`test "$(go run ./program3)" = hello`)
+	counts(t, client, "jobs", 0, 0)
 }
 
 // blocks returns the page's fenced code blocks in one language.

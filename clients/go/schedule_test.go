@@ -19,10 +19,8 @@ func (a *admin) ListSchedules(
 }
 
 func TestListSchedulesReadsAllPages(t *testing.T) {
-	server := newServer()
-	server.admin = new(admin)
 	var names []string
-	for _, schedule := range must(server.serve(t).ListSchedules(t.Context(), "q")) {
+	for _, schedule := range must(new(admin).serve(t).ListSchedules(t.Context(), "q")) {
 		names = append(names, schedule.Name)
 	}
 	same(t, "the names", names, []string{"q", "q2"})

@@ -1,409 +1,94 @@
 package bbq
 
+// What the tests share: one real server, a proxy that watches or disturbs the calls to it, and assertions.
+// The conformance host has the scenarios that kill servers or need nginx, Envoy or a bad network.
+
 import (
+	"bytes"
+	"cmp"
 	"context"
-	"crypto/tls"
-	"encoding/pem"
-	"errors"
+	"encoding/json"
 	"fmt"
-	"net"
+	"io"
+	stdlog "log"
+	"log/slog"
 	"net/http"
 	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"os"
+	"os/exec"
 	"path"
 	"runtime"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
-	"connectrpc.com/connect"
-	"github.com/quic-go/quic-go"
-	"github.com/quic-go/quic-go/http3"
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
-	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/proto"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
-	"bbq.internal/client/gen/bbq/v1/bbqv1connect"
 )
 
 // The timeout for events that must happen. A passing test never waits this long.
 const bound = time.Minute
 
-// streamReset in outgoing ends a subscription with RST_STREAM INTERNAL_ERROR, as Envoy does when it loses the
-// server.
-var streamReset = &bbqv1.SubscribeResponse{}
+const nowhere = "http://127.0.0.1:1"
 
-// server is a fake QueueService that accepts every call unless a test overrides its behavior.
-type server struct {
-	bbqv1connect.UnimplementedQueueServiceHandler
+// serverProfile is the administrator's profile of the real server.
+var serverProfile Profile
 
-	admin bbqv1connect.AdminServiceHandler
-
-	mutex     sync.Mutex
-	published [][]string
-	// calls records every Publish request, including failed ones.
-	calls   []*bbqv1.PublishRequest
-	settled []string
-	// extended records the extensions, and leaves what had been settled whenever a session was left.
-	extended []string
-	leaves   [][]string
-	onExtend func(context.Context) error
-	// extendFailures are the failures in every response to Extend.
-	extendFailures []*bbqv1.ReceiptFailure
-	// rejectsAcks makes every ack fail for this reason.
-	rejectsAcks bbqv1.ReceiptFailureReason
-	// subscribed records the other Subscribe requests, in order.
-	subscribed []*bbqv1.SubscribeRequest
-	onPublish  func(context.Context, []*bbqv1.Message) error
-	onReceive  func(context.Context)
-	onSettle   func(context.Context) error
-	onTransact func(*bbqv1.TransactRequest) error
-	received   *bbqv1.ReceiveRequest
-	// outgoing feeds the subscriptions. nil ends one, and an error in refusing ends them all.
-	outgoing chan *bbqv1.SubscribeResponse
-	// traces records the trace of each call, by method name.
-	traces   map[string]string
-	refusing error
-	// replace ends the latest stream of each session.
-	replace map[string]context.CancelFunc
-	// acceptsUDP filters the datagrams to the server. It may be nil.
-	acceptsUDP func(size int, from net.Addr) bool
+func TestMain(m *testing.M) {
+	server := exec.Command(cmp.Or(os.Getenv("BBQ_BINARY"), "bbq"), "serve", "--ephemeral")
+	stdin, stdout := must(server.StdinPipe()), must(server.StdoutPipe())
+	check(server.Start())
+	var ready struct{ Profile string }
+	check(json.NewDecoder(stdout).Decode(&ready))
+	serverProfile = *must(LoadProfile(ready.Profile))
+	m.Run()
+	check(stdin.Close())
+	check(server.Wait())
 }
 
-func newServer() *server {
-	return &server{
-		admin:    bbqv1connect.UnimplementedAdminServiceHandler{},
-		outgoing: make(chan *bbqv1.SubscribeResponse, 1000),
-		traces:   map[string]string{},
-		replace:  map[string]context.CancelFunc{},
+var queues atomic.Int64
+
+// newQueue creates a queue with a name of its own.
+func newQueue(t *testing.T, client *Client, settings ...QueueSetting) string {
+	name := fmt.Sprint("q", queues.Add(1))
+	check(client.EnsureQueue(t.Context(), name, settings...))
+	return name
+}
+
+func fill(t *testing.T, client *Client, queue string, bodies ...string) {
+	for _, body := range bodies {
+		must(client.PublishAll(t.Context(), queue, text(body)))
 	}
 }
 
-func (s *server) Publish(ctx context.Context, request *bbqv1.PublishRequest) (*bbqv1.PublishResponse, error) {
-	s.trace(ctx)
-	s.mutex.Lock()
-	s.calls = append(s.calls, request)
-	s.mutex.Unlock()
-	if s.onPublish != nil {
-		if err := s.onPublish(ctx, request.GetMessages()); err != nil {
-			return nil, err
-		}
-	}
-	response := &bbqv1.PublishResponse{}
-	var bodies []string
-	for i, message := range request.GetMessages() {
-		bodies = append(bodies, string(message.GetBody()))
-		response.Results = append(response.Results, &bbqv1.PublishResult{Sequence: uint64(i + 1)})
-	}
-	s.mutex.Lock()
-	defer s.mutex.Unlock()
-	s.published = append(s.published, bodies)
-	return response, nil
-}
+func text(body string) Message { return Message{Body: []byte(body)} }
 
-func (s *server) Subscribe(
-	ctx context.Context, request *bbqv1.SubscribeRequest,
-	stream *connect.ServerStream[bbqv1.SubscribeResponse],
-) error {
-	s.mutex.Lock()
-	if replace := s.replace[request.GetSession()]; replace != nil {
-		replace()
-	}
-	replaced, replace := context.WithCancel(context.Background())
-	s.replace[request.GetSession()] = replace
-	if request.GetClosing() && len(request.GetReceipts()) == 0 {
-		defer s.mutex.Unlock()
-		s.leaves = append(s.leaves, slices.Clone(s.settled))
-		return nil
-	}
-	s.subscribed = append(s.subscribed, request)
-	refusing := s.refusing
-	s.mutex.Unlock()
-	if refusing != nil {
-		return refusing
-	}
-	// Send the response headers as soon as the subscription is open.
-	if err := stream.Send(nil); err != nil {
-		return err
-	}
-	outgoing := s.outgoing
-	if request.GetClosing() {
-		outgoing = nil
-	}
-	for {
-		select {
-		case response := <-outgoing:
-			if response == streamReset {
-				panic(http.ErrAbortHandler)
-			}
-			if response == nil {
-				return connect.NewError(connect.CodeUnavailable, errors.New("going away"))
-			}
-			if err := stream.Send(response); err != nil {
-				return err
-			}
-		case <-replaced.Done():
-			return rejection(connect.CodeAborted, "SESSION_TAKEN")
-		case <-ctx.Done():
-			return ctx.Err()
-		}
-	}
-}
-
-func (s *server) subscriptions() []*bbqv1.SubscribeRequest {
-	s.mutex.Lock()
-	defer s.mutex.Unlock()
-	return slices.Clone(s.subscribed)
-}
-
-// leftAfter waits until a session is left, and checks what had been settled by then, in any order.
-func (s *server) leftAfter(t *testing.T, expected ...string) {
+// counts waits until a queue has these numbers of ready and leased messages.
+func counts(t *testing.T, client *Client, queue string, ready, leased uint64) {
 	t.Helper()
-	var leaves [][]string
-	until(t, "the session is left", func() bool {
-		s.mutex.Lock()
-		defer s.mutex.Unlock()
-		leaves = s.leaves
-		return len(leaves) > 0
+	until(t, fmt.Sprint(ready, " are ready and ", leased, " leased"), func() bool {
+		response := must(client.Admin.GetQueue(t.Context(), &bbqv1.GetQueueRequest{Name: queue}))
+		stats := response.GetQueue().GetStats()
+		return stats.GetReady() == ready && stats.GetLeased() == leased
 	})
-	slices.Sort(expected)
-	same(t, "settled before leaving", slices.Sorted(slices.Values(leaves[0])), expected)
 }
 
-func (s *server) extensions() []string {
-	s.mutex.Lock()
-	defer s.mutex.Unlock()
-	return slices.Clone(s.extended)
-}
+// direct returns a client of the real server.
+func direct(t *testing.T) *Client { return connected(t, new(serverProfile)) }
 
-func (s *server) Receive(ctx context.Context, request *bbqv1.ReceiveRequest) (*bbqv1.ReceiveResponse, error) {
-	if s.onReceive != nil {
-		s.onReceive(ctx)
-	}
-	s.mutex.Lock()
-	defer s.mutex.Unlock()
-	s.received = request
-	return &bbqv1.ReceiveResponse{}, nil
-}
-
-func (s *server) Ack(ctx context.Context, request *bbqv1.AckRequest) (*bbqv1.AckResponse, error) {
-	response := &bbqv1.AckResponse{}
-	if s.rejectsAcks != 0 {
-		failure := &bbqv1.ReceiptFailure{Receipt: request.GetReceipts()[0], Reason: s.rejectsAcks}
-		response.Failures = append(response.Failures, failure)
-	}
-	return response, s.settle(ctx, "ack", request.GetReceipts())
-}
-
-func (s *server) Nack(ctx context.Context, request *bbqv1.NackRequest) (*bbqv1.NackResponse, error) {
-	how := "nack"
-	if request.GetDeadLetter() {
-		how = "dead-letter"
-	}
-	if request.GetSnooze() {
-		how = "snooze"
-	}
-	if request.GetDelay() != nil {
-		how += " for " + request.GetDelay().AsDuration().String()
-	}
-	if request.GetUnstarted() {
-		how = "unstarted"
-	}
-	if request.GetReason() != "" {
-		firstLine, _, _ := strings.Cut(request.GetReason(), "\n")
-		how += fmt.Sprintf(" %q", firstLine)
-	}
-	return &bbqv1.NackResponse{}, s.settle(ctx, how, request.GetReceipts())
-}
-
-func (s *server) Extend(ctx context.Context, request *bbqv1.ExtendRequest) (*bbqv1.ExtendResponse, error) {
-	s.mutex.Lock()
-	for _, receipt := range request.GetReceipts() {
-		s.extended = append(s.extended, receipt+" by "+request.GetLeaseDuration().AsDuration().String())
-	}
-	s.mutex.Unlock()
-	if s.onExtend != nil {
-		if err := s.onExtend(ctx); err != nil {
-			return nil, err
-		}
-	}
-	return &bbqv1.ExtendResponse{Failures: s.extendFailures}, nil
-}
-
-func (s *server) Transact(
-	ctx context.Context, request *bbqv1.TransactRequest,
-) (*bbqv1.TransactResponse, error) {
-	if s.onTransact != nil {
-		if err := s.onTransact(request); err != nil {
-			return nil, err
-		}
-	}
-	how := "ack"
-	for _, publish := range request.GetPublishes() {
-		how += " and publish " + string(publish.GetMessages()[0].GetBody()) + " to " + publish.GetQueue() +
-			publish.GetTopic()
-	}
-	return &bbqv1.TransactResponse{}, s.settle(ctx, how, request.GetAcks()[0].GetReceipts())
-}
-
-// trace records the trace that a call belongs to.
-func (s *server) trace(ctx context.Context) {
-	call, _ := connect.CallInfoForHandlerContext(ctx)
-	s.mutex.Lock()
-	defer s.mutex.Unlock()
-	s.traces[path.Base(call.Spec().Procedure)] = call.RequestHeader().Get("traceparent")
-}
-
-func (s *server) settle(ctx context.Context, how string, receipts []string) error {
-	s.trace(ctx)
-	if s.onSettle != nil {
-		if err := s.onSettle(ctx); err != nil {
-			return err
-		}
-	}
-	s.mutex.Lock()
-	defer s.mutex.Unlock()
-	for _, receipt := range receipts {
-		s.settled = append(s.settled, how+" "+receipt)
-	}
-	return nil
-}
-
-func (s *server) settlements() []string {
-	s.mutex.Lock()
-	defer s.mutex.Unlock()
-	return slices.Clone(s.settled)
-}
-
-// has waits for a settlement.
-func (s *server) has(t *testing.T, settlement string) {
-	t.Helper()
-	until(t, settlement, func() bool { return slices.Contains(s.settlements(), settlement) })
-}
-
-// hasOnly waits for these settlements in any order, and checks that there are no others.
-func (s *server) hasOnly(t *testing.T, expected ...string) {
-	t.Helper()
-	slices.Sort(expected)
-	until(t, strings.Join(expected, ", "), func() bool { return len(s.settlements()) >= len(expected) })
-	settled := s.settlements()
-	slices.Sort(settled)
-	same(t, "settled", settled, expected)
-}
-
-// deliver sends one response; an empty receipt is a message of an at-most-once queue.
-func (s *server) deliver(receipts ...string) { s.deliverFor(time.Hour, receipts...) }
-
-func (s *server) deliverFor(lease time.Duration, receipts ...string) {
-	response := &bbqv1.SubscribeResponse{}
-	for i, receipt := range receipts {
-		response.Deliveries = append(response.Deliveries, &bbqv1.Delivery{
-			Receipt: receipt, Sequence: uint64(i), Message: &bbqv1.Message{Body: []byte(receipt)},
-			LeaseRemaining: durationpb.New(lease), LeaseDuration: durationpb.New(lease),
-		})
-	}
-	s.outgoing <- response
-}
-
-// markLost tells the consumer that it has lost a lease.
-func (s *server) markLost(receipt, reason string) {
-	number := bbqv1.ReceiptFailureReason_value["RECEIPT_FAILURE_REASON_"+reason]
-	lost := &bbqv1.ReceiptFailure{Receipt: receipt, Reason: bbqv1.ReceiptFailureReason(number)}
-	s.outgoing <- &bbqv1.SubscribeResponse{Lost: []*bbqv1.ReceiptFailure{lost}}
-}
-
-func rejection(code connect.Code, reason string) error {
-	err := connect.NewError(code, errors.New("refused as "+reason))
-	detail, failed := connect.NewErrorDetail(&errdetails.ErrorInfo{Reason: reason, Domain: "bbq.v1"})
-	if failed != nil {
-		return failed
-	}
-	err.AddDetail(detail)
-	return err
-}
-
-// serve runs the server over plaintext HTTP/2 until the test ends, and returns a client.
-func (s *server) serve(t *testing.T) *Client {
-	t.Helper()
-	return connected(t, &Profile{URL: listening(t, s.handler())})
-}
-
-// listening serves a handler over plaintext HTTP/2 and returns its URL.
-func listening(t *testing.T, handler http.Handler) string {
-	t.Helper()
-	over := httptest.NewUnstartedServer(handler)
-	over.Config.Protocols = new(http.Protocols)
-	over.Config.Protocols.SetUnencryptedHTTP2(true)
-	over.Start()
-	t.Cleanup(over.Close)
-	return over.URL
-}
-
-func (s *server) handler() http.Handler {
-	mux := http.NewServeMux()
-	mux.Handle(bbqv1connect.NewQueueServiceHandler(s))
-	mux.Handle(bbqv1connect.NewAdminServiceHandler(s.admin))
-	return mux
-}
-
-// pair binds TCP and UDP to the same port number.
-func pair(t *testing.T) (net.Listener, net.PacketConn) {
-	t.Helper()
-	for {
-		tcp, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			t.Fatal(err)
-		}
-		// Another process may have this UDP port.
-		if udp, err := net.ListenPacket("udp", tcp.Addr().String()); err == nil {
-			t.Cleanup(func() { _ = udp.Close() })
-			return tcp, udp
-		}
-		_ = tcp.Close()
-	}
-}
-
-// serveTLS runs the server over HTTP/2 with TLS. Calling the returned function, at most once, adds HTTP/3 on
-// the same port. Until then UDP gets no response.
-func (s *server) serveTLS(t *testing.T) (*Profile, func() (stop func())) {
-	t.Helper()
-	tcp, udp := pair(t)
-	if s.acceptsUDP != nil {
-		udp = filteredConn{udp, s.acceptsUDP}
-	}
-	over := httptest.NewUnstartedServer(s.handler())
-	_ = over.Listener.Close()
-	over.Listener = tcp
-	over.EnableHTTP2 = true
-	over.StartTLS()
-	t.Cleanup(over.Close)
-	ca := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: over.Certificate().Raw})
-	serveHTTP3 := func() func() {
-		config := http3.ConfigureTLSConfig(&tls.Config{Certificates: over.TLS.Certificates})
-		over := &http3.Server{Handler: s.handler(), TLSConfig: config,
-			QUICConfig: &quic.Config{MaxIdleTimeout: time.Hour}}
-		go func() { _ = over.Serve(udp) }()
-		return func() {
-			_ = over.Close()
-			_ = udp.Close()
-		}
-	}
-	return &Profile{URL: over.URL, CA: string(ca)}, serveHTTP3
-}
-
-// openClients counts the clients from connected, each of which has goroutines while it is open.
+// openClients counts the clients from connected.
 var openClients int
 
 // connected returns a client that is closed, and checked for leaked goroutines, when the test ends.
 func connected(t *testing.T, profile *Profile) *Client {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), bound)
-	defer cancel()
-	client, err := profile.Connect(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
+	client := must(profile.Connect(t.Context()))
 	openClients++
 	t.Cleanup(func() {
 		_ = client.Close()
@@ -419,54 +104,240 @@ func goroutines() string {
 	stacks := make([]byte, 1<<20)
 	stacks = stacks[:runtime.Stack(stacks, true)]
 	_, file, _, _ := runtime.Caller(0)
-	here := strings.TrimSuffix(file, "server_test.go")
 	var ours []string
 	for stack := range strings.SplitSeq(string(stacks), "\n\n") {
-		if strings.Contains(stack, here) && !strings.Contains(stack, "_test.go") {
+		if strings.Contains(stack, path.Dir(file)+"/") && !strings.Contains(stack, "_test.go") {
 			ours = append(ours, stack)
 		}
 	}
 	return strings.Join(ours, "\n\n")
 }
 
-func next(t *testing.T, subscription *Subscription) *Delivery {
+// call is a request at the proxy.
+type call struct {
+	method  string
+	request *http.Request
+	body    []byte
+	writer  http.ResponseWriter
+	proxy   *proxy
+}
+
+// forward passes the call on to the real server.
+func (c call) forward() { c.proxy.upstream.ServeHTTP(c.writer, c.request) }
+
+// loseAnswer lets the call take effect, and answers with an error page.
+func (c call) loseAnswer() {
+	c.proxy.upstream.ServeHTTP(httptest.NewRecorder(), c.request)
+	c.writer.WriteHeader(http.StatusBadGateway)
+}
+
+func decode[M proto.Message](c call, message M) M {
+	check(proto.Unmarshal(c.body[5:], message))
+	return message
+}
+
+// proxy accepts plaintext HTTP/2 in front of the real server.
+type proxy struct {
+	url      string
+	upstream *httputil.ReverseProxy
+
+	mutex sync.Mutex
+	calls []call
+	hooks map[string]func(call)
+}
+
+func newProxy(t *testing.T) *proxy {
+	p := &proxy{hooks: map[string]func(call){}}
+	transport := &http.Transport{TLSClientConfig: must(serverProfile.tls()), ForceAttemptHTTP2: true}
+	t.Cleanup(transport.CloseIdleConnections)
+	p.upstream = httputil.NewSingleHostReverseProxy(must(url.Parse(serverProfile.URL)))
+	p.upstream.Transport, p.upstream.ErrorLog = transport, stdlog.New(io.Discard, "", 0)
+	p.url = listening(t, p)
+	return p
+}
+
+// proxied returns a new proxy and a client of it.
+func proxied(t *testing.T) (*proxy, *Client) {
+	p := newProxy(t)
+	return p, connected(t, &Profile{URL: p.url, Token: serverProfile.Token})
+}
+
+func (p *proxy) ServeHTTP(writer http.ResponseWriter, request *http.Request) {
+	body, err := io.ReadAll(request.Body)
+	if err != nil {
+		return
+	}
+	request.Body = io.NopCloser(bytes.NewReader(body))
+	c := call{path.Base(request.URL.Path), request, body, writer, p}
+	p.mutex.Lock()
+	p.calls = append(p.calls, c)
+	hook := p.hooks[c.method]
+	p.mutex.Unlock()
+	if hook == nil {
+		hook = call.forward
+	}
+	hook(c)
+}
+
+// on replaces the handling of a method. A nil hook forwards.
+func (p *proxy) on(method string, hook func(call)) {
+	p.mutex.Lock()
+	defer p.mutex.Unlock()
+	p.hooks[method] = hook
+}
+
+// once replaces the handling of the next call of a method.
+func (p *proxy) once(method string, hook func(call)) {
+	p.on(method, func(c call) {
+		p.on(method, nil)
+		hook(c)
+	})
+}
+
+// hold keeps the calls of a method at the proxy until the result is called.
+func (p *proxy) hold(method string) (release func()) {
+	released := make(chan struct{})
+	p.on(method, func(c call) {
+		select {
+		case <-released:
+			c.forward()
+		case <-c.request.Context().Done():
+		}
+	})
+	return func() { close(released) }
+}
+
+func (p *proxy) seen(method string) []call {
+	p.mutex.Lock()
+	defer p.mutex.Unlock()
+	return slices.DeleteFunc(slices.Clone(p.calls), func(c call) bool { return c.method != method })
+}
+
+// sees waits for this many calls of a method.
+func (p *proxy) sees(t *testing.T, count int, method string) {
 	t.Helper()
+	until(t, fmt.Sprint(count, " calls of ", method), func() bool { return len(p.seen(method)) >= count })
+}
+
+func answer(status int) func(call) { return func(c call) { c.writer.WriteHeader(status) } }
+
+// listening serves a handler over plaintext HTTP/2 and returns its URL.
+func listening(t *testing.T, handler http.Handler) string {
+	server := httptest.NewUnstartedServer(handler)
+	server.Config.Protocols = new(http.Protocols)
+	server.Config.Protocols.SetUnencryptedHTTP2(true)
+	server.Start()
+	t.Cleanup(server.Close)
+	return server.URL
+}
+
+// background runs do on a goroutine. The result waits for its error.
+func background(t *testing.T, do func() error) (wait func() error) {
+	ended := make(chan error, 1)
+	go func() { ended <- do() }()
+	return func() error { return receive(t, ended) }
+}
+
+// begin starts a worker. The result stops it, and checks that it ends without an error.
+func begin(t *testing.T, client *Client, queue string, handler Handler, options ...WorkOption) (end func()) {
+	ctx, stop := context.WithCancel(t.Context())
+	wait := background(t, func() error { return client.Work(ctx, queue, handler, options...) })
+	return func() {
+		stop()
+		check(wait())
+	}
+}
+
+func receive[T any](t *testing.T, from <-chan T) (value T) {
+	t.Helper()
+	select {
+	case value = <-from:
+	case <-time.After(bound):
+		t.Fatalf("nothing within %v\n%s", bound, goroutines())
+	}
+	return value
+}
+
+func next(t *testing.T, subscription *Subscription) *Delivery {
 	ctx, cancel := context.WithTimeout(t.Context(), bound)
 	defer cancel()
-	delivery, err := subscription.Next(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return delivery
+	return must(subscription.Next(ctx))
 }
 
 func until(t *testing.T, what string, fact func() bool) {
 	t.Helper()
-	for end := time.Now().Add(bound); !fact(); time.Sleep(time.Millisecond) {
+	for end := time.Now().Add(bound); !fact(); time.Sleep(5 * time.Millisecond) {
 		if time.Now().After(end) {
 			t.Fatalf("timed out waiting until %s\n%s", what, goroutines())
 		}
 	}
 }
 
-// soon fails the test if do does not return within the timeout.
-func soon(t *testing.T, what string, do func()) {
+func check(err error) {
+	if err != nil {
+		panic(err)
+	}
+}
+
+func must[T any](value T, err error) T {
+	check(err)
+	return value
+}
+
+func errorOf(_ any, err error) error { return err }
+
+func is[Value comparable](t *testing.T, what string, actual, expected Value) {
 	t.Helper()
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		do()
-	}()
-	select {
-	case <-done:
-	case <-time.After(bound):
-		t.Fatalf("%s: not within %v", what, bound)
+	if actual != expected {
+		t.Fatalf("%s: %v, not %v", what, actual, expected)
 	}
 }
 
 func same(t *testing.T, what string, actual, expected []string) {
 	t.Helper()
 	if !slices.Equal(actual, expected) {
-		t.Fatalf("%s: %s, not %s", what, strings.Join(actual, ", "), strings.Join(expected, ", "))
+		t.Fatalf("%s: %q, not %q", what, actual, expected)
 	}
+}
+
+// says checks that there is an error with these parts in its text.
+func says(t *testing.T, err error, parts ...string) {
+	t.Helper()
+	for _, part := range parts {
+		if err == nil || !strings.Contains(err.Error(), part) {
+			t.Fatalf("the error lacks %q: %v", part, err)
+		}
+	}
+}
+
+type logs struct {
+	mutex sync.Mutex
+	text  strings.Builder
+}
+
+func (l *logs) Write(line []byte) (int, error) {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	return l.text.Write(line)
+}
+
+// logged collects the log until the test ends.
+func logged(t *testing.T) *logs {
+	logs, before := new(logs), slog.Default()
+	slog.SetDefault(slog.New(slog.NewTextHandler(logs, nil)))
+	t.Cleanup(func() { slog.SetDefault(before) })
+	return logs
+}
+
+// lines counts the log lines that contain word.
+func (l *logs) lines(word string) int {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	count := 0
+	for line := range strings.Lines(l.text.String()) {
+		if strings.Contains(line, word) {
+			count++
+		}
+	}
+	return count
 }

@@ -1,14 +1,13 @@
 package bbq
 
+// Acks and nacks: their options, and the plain calls that settle or extend by receipt.
+
 import (
 	"context"
-	"runtime"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
-	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
@@ -21,8 +20,6 @@ const (
 	reasonBytesMax = 1024
 	// delayMax is the server's limit on the delay of a nack.
 	delayMax = 30 * 24 * time.Hour
-	// settleTimeout is how long a settlement is retried: the longest possible lease.
-	settleTimeout = 12 * time.Hour
 )
 
 // NackOption is an option of [Delivery.Nack] and [Client.Nack].
@@ -47,19 +44,8 @@ func (s Snooze) nack(disposition *disposition) {
 }
 func (r Reason) nack(disposition *disposition) { disposition.reason = truncateReason(string(r)) }
 
-// settlement is an ack or nack of one receipt.
-type settlement struct {
-	receipt     string
-	disposition disposition
-}
-
-// tracedSettlement is a settlement with the span that waits for it.
-type tracedSettlement struct {
-	settlement
-	span trace.SpanContext
-}
-
-// disposition is an ack, or a nack with its options. Settlements with equal dispositions share a call.
+// disposition is an ack, or a nack with its options. Every way to make one gives a valid nack, because an
+// invalid one would fail its whole heartbeat.
 type disposition struct {
 	ack bool
 	// unstarted means that processing never began, so the attempt does not count.
@@ -77,6 +63,16 @@ func nackDisposition(options []NackOption) disposition {
 		option.nack(&disposition)
 	}
 	return disposition
+}
+
+// nackRequest returns a request without a queue and receipts.
+func (d disposition) nackRequest() *bbqv1.NackRequest {
+	request := &bbqv1.NackRequest{DeadLetter: d.deadLetter, Reason: d.reason, Unstarted: d.unstarted,
+		Snooze: d.snooze}
+	if d.delayed {
+		request.Delay = durationpb.New(d.delay)
+	}
+	return request
 }
 
 func truncateReason(text string) string { return truncate(text, reasonBytesMax) }
@@ -138,11 +134,8 @@ func (c *Client) settle(
 			response, err := c.Queues.Ack(ctx, &bbqv1.AckRequest{Queue: queue, Receipts: part})
 			return response.GetFailures(), err
 		}
-		request := &bbqv1.NackRequest{Queue: queue, Receipts: part, DeadLetter: disposition.deadLetter,
-			Reason: disposition.reason, Unstarted: disposition.unstarted, Snooze: disposition.snooze}
-		if disposition.delayed {
-			request.Delay = durationpb.New(disposition.delay)
-		}
+		request := disposition.nackRequest()
+		request.Queue, request.Receipts = queue, part
 		response, err := c.Queues.Nack(ctx, request)
 		return response.GetFailures(), err
 	})
@@ -163,59 +156,4 @@ func inChunks(
 		}
 	}
 	return failed, nil
-}
-
-// settler returns the batcher for the acks and nacks of one queue.
-func (c *Client) settler(queue string) *batcher[tracedSettlement, struct{}] {
-	c.mutex.Lock()
-	defer c.mutex.Unlock()
-	settler, ok := c.settlers[queue]
-	if !ok {
-		settle := func(batch []tracedSettlement) []outcome[struct{}] { return c.settleAll(queue, batch) }
-		// Without yielding, the first ack is sent by itself, and the acks of runnable handlers wait a whole
-		// round trip.
-		settler = &batcher[tracedSettlement, struct{}]{call: settle, itemsMax: receiptsMax,
-			gather: runtime.Gosched}
-		c.settlers[queue] = settler
-	}
-	return settler
-}
-
-func (c *Client) settleAll(queue string, batch []tracedSettlement) []outcome[struct{}] {
-	groups := map[disposition][]string{}
-	// A call belongs to the trace of its first receipt.
-	spans := map[disposition]trace.SpanContext{}
-	for _, settlement := range batch {
-		if len(groups[settlement.disposition]) == 0 {
-			spans[settlement.disposition] = settlement.span
-		}
-		groups[settlement.disposition] = append(groups[settlement.disposition], settlement.receipt)
-	}
-	ctx, cancel := context.WithTimeout(c.ctx, settleTimeout)
-	defer cancel()
-	var mutex sync.Mutex
-	var running sync.WaitGroup
-	failed := map[settlement]error{}
-	for disposition, receipts := range groups {
-		running.Go(func() {
-			errs, err := c.settle(trace.ContextWithSpanContext(ctx, spans[disposition]), queue, receipts,
-				disposition)
-			mutex.Lock()
-			defer mutex.Unlock()
-			for _, failure := range errs {
-				failed[settlement{failure.Receipt, disposition}] = failure
-			}
-			if err != nil {
-				for _, receipt := range receipts {
-					failed[settlement{receipt, disposition}] = err
-				}
-			}
-		})
-	}
-	running.Wait()
-	outcomes := make([]outcome[struct{}], len(batch))
-	for i, tracedSettlement := range batch {
-		outcomes[i].err = failed[tracedSettlement.settlement]
-	}
-	return outcomes
 }

@@ -12,18 +12,17 @@ import (
 func init() {
 	testhook.Attach = func(job any, queues bbqv1connect.QueueServiceClient) error {
 		delivery := job.(*Delivery)
-		delivery.client = &Client{Queues: queues, ctx: context.Background(),
-			settlers: map[string]*batcher[tracedSettlement, struct{}]{}}
+		delivery.client = newClient()
+		delivery.client.Queues = queues
 		return delivery.invalid
 	}
 	testhook.Flush = func(job any) {
-		delivery := job.(*Delivery)
-		<-delivery.client.settler(delivery.Queue).flushed()
+		<-job.(*Delivery).client.writes.ended()
 	}
 	testhook.Process = func(ctx context.Context, job, handler, middleware any) error {
 		wrapped, err := wrap(handler.(Handler), middleware.([]Middleware))
 		if err == nil {
-			(&worker{handler: wrapped, ctx: ctx}).process(job.(*Delivery), func() {})
+			process(ctx, job.(*Delivery), wrapped)
 		}
 		return err
 	}

@@ -8,7 +8,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/propagation"
@@ -63,35 +62,38 @@ func attributesOf(span tracetest.SpanStub) string {
 	return strings.Join(attributesOf, " ")
 }
 
-func is[Value comparable](t *testing.T, what string, actual, expected Value) {
-	t.Helper()
-	if actual != expected {
-		t.Fatalf("%s: %v, not %v", what, actual, expected)
+// traced returns a queue with these messages, which carry another process's trace context.
+func traced(t *testing.T, client *Client, bodies ...string) string {
+	queue := newQueue(t, client)
+	for _, body := range bodies {
+		must(client.PublishAll(t.Context(), queue,
+			Message{Body: []byte(body), Attributes: map[string]string{"traceparent": elsewhere}}))
 	}
+	exporting().Reset()
+	return queue
 }
 
-// deliverTraced delivers a message that carries another process's trace context.
-func (s *server) deliverTraced(receipt string) {
-	s.outgoing <- &bbqv1.SubscribeResponse{Deliveries: []*bbqv1.Delivery{{
-		Receipt: receipt, Sequence: 7, Attempt: 1, LeaseRemaining: duration(time.Hour),
-		LeaseDuration: duration(time.Hour),
-		Message:       &bbqv1.Message{Attributes: map[string]string{"traceparent": elsewhere}},
-	}}}
+// traces returns the traceparent header of each call of a method.
+func (p *proxy) traces(method string) (traces []string) {
+	for _, c := range p.seen(method) {
+		traces = append(traces, c.request.Header.Get("traceparent"))
+	}
+	return traces
 }
 
 func TestAMessageCarriesTheSpanThatSentIt(t *testing.T) {
 	exporting().Reset()
-	server := newServer()
-	client := server.serve(t)
+	proxy, client := proxied(t)
+	one, many := newQueue(t, client), newQueue(t, client)
 	ctx, order := otel.Tracer("application").Start(t.Context(), "order")
 	attributes := map[string]string{"color": "red"}
-	publisher := client.Publisher("many")
+	publisher := client.Publisher(many)
 	for queue, publish := range map[string]func(Message) error{
-		"one": func(message Message) error {
-			_, err := client.Publish(ctx, "one", message)
+		one: func(message Message) error {
+			_, err := client.Publish(ctx, one, message)
 			return err
 		},
-		"many": func(message Message) error {
+		many: func(message Message) error {
 			_, err := publisher.Publish(ctx, message)
 			return errors.Join(err, publisher.Flush(ctx))
 		},
@@ -104,77 +106,75 @@ func TestAMessageCarriesTheSpanThatSentIt(t *testing.T) {
 		is(t, "the kind", send.SpanKind, trace.SpanKindProducer)
 		is(t, "the attributes", attributesOf(send),
 			"destination.name="+queue+" message.id=1 operation.name=send operation.type=send system=bbq")
-		carried := server.calls[len(server.calls)-1].GetMessages()[0].GetAttributes()
+		carried := must(client.Receive(ctx, queue, 1, 0))[0].Attributes
 		is(t, "what the message carries", fmt.Sprint(carried),
 			fmt.Sprint(map[string]string{"color": "red", "traceparent": header(send)}))
-		is(t, "the trace of the call", server.traces["Publish"], header(send))
+		is(t, "the trace of the call", slices.Contains(proxy.traces("Publish"), header(send)), true)
 	}
 	is(t, "the application's own map", len(attributes), 1)
 }
 
 func TestAContextOfTheApplicationIsKeptAndLinked(t *testing.T) {
 	exporting().Reset()
-	server := newServer()
+	proxy, client := proxied(t)
+	queue := newQueue(t, client)
 	full := map[string]string{}
 	for i := range attributesMax {
 		full[fmt.Sprint(i)] = ""
 	}
-	_, err := server.serve(t).PublishAll(t.Context(), "q",
+	_, err := client.PublishAll(t.Context(), queue,
 		Message{Attributes: map[string]string{"traceparent": elsewhere}}, Message{},
 		Message{Attributes: full})
 	if err != nil {
 		t.Fatal(err)
 	}
-	send := finished(t, "send q")
+	send := finished(t, "send "+queue)
 	var carried []string
-	for _, message := range server.calls[0].GetMessages() {
+	for _, message := range decode(proxy.seen("Publish")[0], new(bbqv1.PublishRequest)).GetMessages() {
 		carried = append(carried, message.GetAttributes()["traceparent"])
 	}
 	same(t, "what the messages carry", carried, []string{elsewhere, header(send), ""})
 	is(t, "links", len(send.Links), 1)
 	is(t, "the link", send.Links[0].SpanContext.SpanID().String(), strings.Split(elsewhere, "-")[2])
 	is(t, "the attributes", attributesOf(send),
-		"batch.message_count=3 destination.name=q operation.name=send operation.type=send system=bbq")
+		"batch.message_count=3 destination.name="+queue+" operation.name=send operation.type=send system=bbq")
 }
 
 func TestAHandlerWorksWithinTheTraceOfItsMessage(t *testing.T) {
-	exporting().Reset()
-	server := newServer()
-	working := begin(t, server.serve(t), func(ctx context.Context, job *Delivery) error {
-		if job.Receipt == "a" {
-			return job.AckAndPublish(ctx, "next", Message{})
+	logged(t)
+	proxy, client := proxied(t)
+	results, queue := newQueue(t, client), traced(t, client, "a")
+	handler := func(ctx context.Context, job *Delivery) error {
+		if string(job.Body) == "a" {
+			return job.AckAndPublish(ctx, results, Message{})
 		}
 		return errors.New("no such picture")
-	})
-	server.deliverTraced("a")
-	process, ack, send := finished(t, "process q"), finished(t, "ack q"), finished(t, "send next")
+	}
+	end := begin(t, client, queue, handler)
+	process, ack, send := finished(t, "process "+queue), finished(t, "ack "+queue), finished(t, "send "+results)
 	is(t, "the parent", process.Parent.SpanID().String(), strings.Split(elsewhere, "-")[2])
 	is(t, "the link", process.Links[0].SpanContext.SpanID(), process.Parent.SpanID())
 	is(t, "the kind", process.SpanKind, trace.SpanKindConsumer)
 	is(t, "the parent of the ack", ack.Parent.SpanID(), process.SpanContext.SpanID())
 	is(t, "the parent of the publish", send.Parent.SpanID(), process.SpanContext.SpanID())
 	is(t, "the attributes", attributesOf(ack),
-		"destination.name=q message.id=7 operation.name=ack operation.type=settle system=bbq")
-	is(t, "the trace of the call", server.traces["Transact"], header(send))
+		"destination.name="+queue+" message.id=1 operation.name=ack operation.type=settle system=bbq")
+	is(t, "the trace of the call", proxy.traces("Transact")[0], header(send))
+	end()
 
-	exporting().Reset()
-	server.deliverTraced("b")
-	process, nack := finished(t, "process q"), finished(t, "nack q")
+	queue = traced(t, client, "b")
+	defer begin(t, client, queue, handler)()
+	process, nack := finished(t, "process "+queue), finished(t, "nack "+queue)
 	is(t, "the status", process.Status.Description, "no such picture")
 	is(t, "the parent of the nack", nack.Parent.SpanID(), process.SpanContext.SpanID())
-	is(t, "the trace of the call", server.traces["Nack"], header(nack))
-	working.end(t)
+	is(t, "the trace of the call", slices.Contains(proxy.traces("Heartbeat"), header(nack)), true)
 }
 
 func TestManualConsumptionRecordsReceiveSpans(t *testing.T) {
-	exporting().Reset()
-	server := newServer()
-	subscription := server.serve(t).Subscribe(t.Context(), "q")
-	server.deliverTraced("a")
-	if err := next(t, subscription).Ack(t.Context()); err != nil {
-		t.Fatal(err)
-	}
-	for _, name := range []string{"receive q", "ack q"} {
+	client := direct(t)
+	queue := traced(t, client, "a")
+	check(next(t, client.Subscribe(t.Context(), queue)).Ack(t.Context()))
+	for _, name := range []string{"receive " + queue, "ack " + queue} {
 		span := finished(t, name)
 		is(t, "the trace", span.SpanContext.TraceID().String(), strings.Split(elsewhere, "-")[1])
 		is(t, "links", len(span.Links), 1)

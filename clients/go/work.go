@@ -1,20 +1,35 @@
 package bbq
 
+// Workers: a handler for each message of one or more queues, with shared slots and a graceful stop.
+//
+// Invariants:
+//   - A handler owns its slot until it returns, even if it was cancelled.
+//   - The worker does not settle the message of a cancelled handler, which may have returned unfinished.
+
 import (
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
+	"slices"
+	"strings"
 	"sync"
 	"time"
 
+	"connectrpc.com/connect"
 	"go.opentelemetry.io/otel/trace"
 )
 
 const (
 	concurrencyDefault = 8
 	graceDefault       = 25 * time.Second
-	// How long handlers get to finish after their contexts are cancelled.
-	cancelTimeout = time.Second
+	// cleanupTimeout is how long cancelled handlers get to return before their messages are requeued anyway.
+	cleanupTimeout = 2 * time.Second
+	// prefetchMax is the most messages that the server may send to a worker beyond its concurrency.
+	prefetchMax = 1000
+	// slotsInterval is how often the server is told about a change in the busy slots, at most.
+	slotsInterval = 50 * time.Millisecond
 )
 
 // errGraceOver is the cause of a handler's context when the grace period ends.
@@ -29,153 +44,235 @@ var errGraceOver = errors.New("the worker is stopping and its grace period has e
 // nothing more. [Middleware] runs around the handler.
 //
 // The next handler starts as soon as one returns, without waiting for the ack's confirmation. While jobs are
-// fast, the server sends more than the [Concurrency]. Once one of those has waited 50 ms for a handler, Work
-// returns all that it cannot start, without using an attempt. [MaxInFlight] sets a fixed limit instead.
+// fast, the server sends more than the [Concurrency]. If those wait for a handler, the server asks for them
+// back, which costs no attempt. [MaxInFlight] sets a fixed limit instead.
 //
-// If the lease is lost, the handler's context is cancelled. A cancelled handler's result settles nothing,
-// even if it is nil: the message is redelivered, unless the handler has settled it itself. It no longer
-// counts towards the [Concurrency], even if it keeps running.
+// If the server says that a lease is lost, the handler's context is cancelled. A cancelled handler's result
+// settles nothing, even if it is nil: the message is redelivered, unless the handler has settled it itself. It
+// keeps its slot until it returns. No handler is cancelled because the server is out of reach, and its result
+// is sent when the server is back.
 //
 // When ctx ends or the client is closed, Work accepts no more messages and returns those that no handler has
-// started. Running handlers get the [GraceTime] to finish. Then their contexts are cancelled, their messages
-// are returned too, and Work returns nil. No returned message loses an attempt. Messages of an [AtMostOnce]
-// queue cannot be returned, so Work goes on handling them for the GraceTime, and logs how many were left.
+// started. Running handlers get the [GraceTime] to finish. Then their contexts are cancelled, they get 2 s to
+// return, their messages are returned too, and Work returns nil. No returned message loses an attempt.
+// Messages of an [AtMostOnce] queue cannot be returned, so Work still starts those that it has.
 //
-// Work survives lost connections and server restarts. It returns an error if the handler is nil, the queue
-// does not exist, or the token may not consume from it.
+// Work survives lost connections and server restarts. It stops in the same way and returns an error if the
+// queue does not exist, the token may not consume from it, the address has never led to BBQ, or cancelled
+// handlers have held all slots for the GraceTime. A nil handler is an error too.
 func (c *Client) Work(ctx context.Context, queue string, handler Handler, options ...WorkOption) error {
+	return c.WorkQueues(ctx, map[string]Handler{queue: handler}, options...)
+}
+
+// WorkQueues is [Client.Work] for several queues, with a handler for each. They share the slots of one
+// [Concurrency], and messages start in the order of their arrival. If one queue fails for good, the whole
+// worker stops and returns that error.
+func (c *Client) WorkQueues(ctx context.Context, handlers map[string]Handler, options ...WorkOption) error {
 	opts := consumerOptions{concurrency: concurrencyDefault, grace: graceDefault}
 	for _, option := range options {
 		option.apply(&opts)
 	}
-	handler, err := wrap(handler, opts.middleware)
-	if err != nil {
-		return err
-	}
 	if opts.inFlight == 0 {
-		opts.inFlight, opts.prefetch = opts.concurrency, prefetchMax
+		opts.inFlight, opts.prefetch = min(opts.concurrency, receiptsMax), prefetchMax
 	}
-	c.mutex.Lock()
-	if c.closed {
-		c.mutex.Unlock()
-		return errClientClosed
+	if len(handlers) == 0 {
+		return errors.New("a worker needs at least one queue")
 	}
-	c.workers.Add(1)
-	c.mutex.Unlock()
-	defer c.workers.Done()
+	w := &worker{options: opts, handlers: map[string]Handler{}, running: map[*Delivery]struct{}{}}
+	for queue, handler := range handlers {
+		wrapped, err := wrap(handler, opts.middleware)
+		if err != nil {
+			return err
+		}
+		w.handlers[queue] = wrapped
+	}
+	defer c.workers.begin().Done()
+	if c.closing.Err() != nil {
+		return closedError("the client is closed")
+	}
 
 	// Handlers keep the values of ctx but must outlive it by the grace period.
-	handlerCtx, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
-	defer cancel(nil)
-	worker := &worker{subscription: c.subscribe(context.WithoutCancel(ctx), queue, opts), handler: handler,
-		ctx: handlerCtx}
-	if opts.concurrency > 1 {
-		worker.transactor = newTransactor(c)
+	w.ctx, w.cancelHandlers = context.WithCancelCause(context.WithoutCancel(ctx))
+	ctx, w.requestStop = context.WithCancel(ctx)
+	defer w.requestStop()
+	w.Lock()
+	for queue := range handlers {
+		w.sessions = append(w.sessions, newSession(c, queue, opts, w))
 	}
-	finished := make(chan struct{})
-	go worker.run(opts.concurrency, finished)
+	w.Unlock()
 	select {
 	case <-ctx.Done():
-	case <-c.closing:
-	case <-worker.subscription.ended:
+	case <-c.closing.Done():
 	}
-	worker.subscription.drain()
-	if !waitAll(opts.grace, finished) {
-		cancel(errGraceOver)
-		waitAll(cancelTimeout, finished)
-	}
-	worker.subscription.Close()
-	if failure := worker.subscription.failure.Load(); failure != nil {
-		return failure
-	}
-	return nil
+	return w.stop()
 }
 
-// worker is the state of one call of [Client.Work].
+// worker is the state of one call of [Client.WorkQueues], and the owner of its sessions.
 type worker struct {
-	subscription *Subscription
-	handler      Handler
-	transactor   *transactor
-	// settling counts the results of handlers that the server has not confirmed yet.
-	settling sync.WaitGroup
-	// Cancelling ctx cancels all handlers.
-	ctx context.Context
+	options  consumerOptions
+	handlers map[string]Handler
+	// ctx is the parent of the handlers' contexts. Once it has ended, no handler starts.
+	ctx            context.Context
+	cancelHandlers context.CancelCauseFunc
+	requestStop    context.CancelFunc
+
+	monitor
+	sessions []*session
+	running  map[*Delivery]struct{}
+	// failure is the error that has stopped the worker, or nil.
+	failure error
+	// isWatching is set while checkSlots is scheduled.
+	isWatching bool
+	// stuckSince is since when cancelled handlers have held all slots, or zero.
+	stuckSince time.Time
 }
 
-// run starts a handler for each message until the subscription stops. It closes finished once all have ended
-// and their settlements have an outcome.
-func (w *worker) run(concurrency uint32, finished chan<- struct{}) {
-	defer close(finished)
-	defer w.awaitSettlements()
-	var running sync.WaitGroup
-	defer running.Wait()
-	for slots := make(chan struct{}, concurrency); ; {
-		if slots <- struct{}{}; w.ctx.Err() != nil {
-			return
+// stop drains the sessions, waits for the handlers and leaves.
+func (w *worker) stop() error {
+	w.Lock()
+	for _, session := range w.sessions {
+		session.drain()
+	}
+	grace := w.options.grace
+	if w.isStuck() {
+		// The handlers have had their grace period.
+		grace = 0
+	}
+	isBusy := func(s *session) bool { return !s.isDrained() || s.peek() != nil }
+	w.waitFor(grace, func() bool { return len(w.running) == 0 && !slices.ContainsFunc(w.sessions, isBusy) })
+	w.cancelHandlers(errGraceOver)
+	w.waitFor(cleanupTimeout, func() bool { return len(w.running) == 0 })
+	stillRunning, failure := w.describeRunning(), w.failure
+	w.Unlock()
+	if stillRunning != "" {
+		slog.Error("bbq: the worker has stopped, but cancelled handlers still run", "messages", stillRunning)
+	}
+	var left sync.WaitGroup
+	for _, session := range w.sessions {
+		left.Go(session.leave)
+	}
+	left.Wait()
+	return failure
+}
+
+// changed starts the oldest messages, as long as slots are free.
+func (w *worker) changed() {
+	for len(w.running) < int(w.options.concurrency) && w.ctx.Err() == nil {
+		var oldest *Delivery
+		for _, session := range w.sessions {
+			if job := session.peek(); job != nil && (oldest == nil || job.arrivedAt.Before(oldest.arrivedAt)) {
+				oldest = job
+			}
 		}
-		job, err := w.subscription.next(w.ctx)
-		if err != nil {
-			return
+		if oldest == nil {
+			break
 		}
-		running.Go(func() { w.process(job, sync.OnceFunc(func() { <-slots })) })
+		oldest.session.take()
+		w.running[oldest] = struct{}{}
+		w.watchSlots()
+		go w.handle(oldest, w.handlers[oldest.Queue])
+	}
+	w.broadcast()
+}
+
+func (w *worker) busySlots(s *session) (busy uint32) {
+	for job := range w.running {
+		if job.session != s || !job.hasCredit {
+			busy++
+		}
+	}
+	return busy
+}
+
+func (w *worker) fail(err error) {
+	w.failure = cmp.Or(w.failure, err)
+	w.requestStop()
+}
+
+// handle runs a handler and frees its slot. It takes the lock.
+func (w *worker) handle(job *Delivery, handler Handler) {
+	process(w.ctx, job, handler)
+	w.Lock()
+	defer w.Unlock()
+	delete(w.running, job)
+	w.stuckSince = time.Time{}
+	job.session.release(job)
+	w.changed()
+}
+
+// watchSlots schedules checkSlots, which runs while handlers do and once more after the last has returned.
+func (w *worker) watchSlots() {
+	if !w.isWatching && w.ctx.Err() == nil {
+		w.isWatching = true
+		time.AfterFunc(slotsInterval, w.checkSlots)
 	}
 }
 
-func (w *worker) awaitSettlements() {
-	settled := make(chan struct{})
-	go func() {
-		w.settling.Wait()
-		close(settled)
-	}()
-	select {
-	case <-settled:
-	case <-w.ctx.Done():
+// checkSlots reports busy slots, and fails the worker if it is stuck. It takes the lock.
+func (w *worker) checkSlots() {
+	w.Lock()
+	defer w.Unlock()
+	w.isWatching = false
+	for _, session := range w.sessions {
+		session.reportBusySlots()
+	}
+	cancelled := 0
+	for job := range w.running {
+		if job.wasCancelled() {
+			cancelled++
+		}
+	}
+	if cancelled == int(w.options.concurrency) && w.stuckSince.IsZero() {
+		w.stuckSince = time.Now()
+	}
+	if w.isStuck() && w.failure == nil {
+		w.fail(&Error{Code: connect.CodeAborted,
+			Message: "all slots are held by cancelled handlers that do not return: " + w.describeRunning() +
+				"; make them watch their context, and restart the process"})
+	}
+	if len(w.running) > 0 {
+		w.watchSlots()
 	}
 }
 
-// process frees its slot as soon as the lease is lost, because the server then sends another message.
-func (w *worker) process(job *Delivery, freeSlot func()) {
-	defer freeSlot()
-	ctx, span := startDeliverySpan(w.ctx, trace.SpanKindConsumer, "process", "process", job)
+func (w *worker) isStuck() bool {
+	return !w.stuckSince.IsZero() && time.Since(w.stuckSince) >= max(w.options.grace, cleanupTimeout)
+}
+
+func (w *worker) describeRunning() string {
+	var names []string
+	for job := range w.running {
+		names = append(names, fmt.Sprintf("message %d of %s", job.Sequence, job.Queue))
+	}
+	slices.Sort(names)
+	return strings.Join(names, ", ")
+}
+
+// process runs a handler on one delivery, and starts its settlement.
+func process(ctx context.Context, job *Delivery, handler Handler) {
+	ctx, span := startDeliverySpan(ctx, trace.SpanKindConsumer, "process", "process", job)
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	job.transactor, job.batchUntil = w.transactor, time.Now().Add(batchWindow)
 	job.onLoss(func(cause error) {
-		what := "bbq: a lease was lost, so its handler is cancelled; if it ignores that, it keeps running"
-		log(ctx, slog.LevelWarn, what, job, cause)
 		cancel(cause)
-		freeSlot()
+		// The log's handler is the application's code, which must not run under the session's lock.
+		what := "bbq: a lease was lost, so its handler is cancelled; it keeps its slot until it returns"
+		go log(ctx, slog.LevelWarn, what, job, cause)
 	})
 	var failure *report
-	if err := w.handler(ctx, job); err != nil {
+	if err := handler(ctx, job); err != nil {
 		failure = newReport(err)
 		span.setError(failure.spanType, failure.message)
 	}
 	span.End()
-	w.settle(ctx, job, failure)
-}
-
-// settle reports a handler's result to the server, without waiting for the response.
-func (w *worker) settle(ctx context.Context, job *Delivery, failure *report) {
-	disposition := disposition{ack: true}
-	if ctx.Err() != nil {
+	switch {
+	case ctx.Err() != nil:
 		log(ctx, slog.LevelWarn, "bbq: a cancelled handler ended, and its result is ignored", job, failure)
-		if !job.Settled() {
-			// The server has taken the message back, or will when the lease expires or the session ends.
-			job.leases.release(job.Receipt)
-		}
-		return
-	} else if failure != nil {
-		disposition = handleFailure(ctx, job, failure)
+	case failure != nil:
+		job.settleLater(ctx, handleFailure(ctx, job, failure))
+	default:
+		job.settleLater(ctx, disposition{ack: true})
 	}
-	if job.Receipt == "" || job.Settled() {
-		return
-	}
-	w.settling.Add(1)
-	job.startSettlement(ctx, disposition, func(err error) {
-		job.logUnsettled(ctx, err)
-		w.settling.Done()
-	})
 }
 
 // handleFailure logs a handler's error and chooses the nack for it.

@@ -39,6 +39,7 @@ var scenarios = map[string]func(*fixture){
 	"exit":            exit,
 }
 
+// These processes are steered from outside, and report no result.
 var workers = map[string]func(*fixture) error{"work": work, "scripted": scripted, "exit-child": exitChild}
 
 func main() {
@@ -50,10 +51,12 @@ func main() {
 	flag.IntVar(&fixture.subscriptions, "subscriptions", 0, "how many subscriptions")
 	flag.Parse()
 	if err := run(&fixture, *scenario, *transport); err != nil {
-		say(map[string]string{"result": "failed", "why": oneLine(err)})
+		fmt.Fprintln(os.Stderr, err)
+		if workers[*scenario] == nil {
+			say(map[string]string{"result": "failed", "why": oneLine(err)})
+		}
 		os.Exit(1)
 	}
-	// These processes are steered from outside, and report no result.
 	if workers[*scenario] == nil {
 		say(map[string]string{"result": "passed"})
 	}
@@ -72,7 +75,9 @@ func run(fixture *fixture, scenario, transport string) (err error) {
 		}
 	}()
 	fixture.profile = *get(bbq.FindProfile())
-	fixture.profile.Transport = map[string]string{"h3": "http3", "h2": "http2", "auto": "auto"}[transport]
+	if chosen, ok := map[string]string{"h3": "http3", "h2": "http2"}[transport]; ok {
+		fixture.profile.Transport = chosen
+	}
 	if worker := workers[scenario]; worker != nil {
 		return worker(fixture)
 	}

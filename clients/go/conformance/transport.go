@@ -32,12 +32,12 @@ func auto(w *fixture) {
 	}
 	own := w.profile
 	own.Transport = "auto"
-	// On a busy machine HTTP/3 may use up its head start and lose the race.
+	// On a busy machine the HTTP/3 handshake may take more than its second.
 	for end := time.Now().Add(bound); ; {
 		if transportUsed, _ := w.transportUsed(&own); transportUsed == "h3" {
 			break
 		}
-		same("whether HTTP/3 may still win", time.Now().Before(end), true)
+		same("whether HTTP/3 may still connect", time.Now().Before(end), true)
 	}
 }
 

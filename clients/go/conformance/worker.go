@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"os/signal"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -57,10 +58,61 @@ func work(w *fixture) error {
 	return w.untilSignal(func(ctx context.Context) error { return w.client.Work(ctx, w.queue, handler) })
 }
 
+// script passes the lines of standard input to the handlers that wait for them.
+type script struct {
+	mutex sync.Mutex
+	// waiting has the handlers in the order of their start.
+	waiting []*scriptedHandler
+}
+
+type scriptedHandler struct {
+	sequence   string
+	commands   chan string
+	isStubborn bool
+}
+
+func (s *script) tell(sequence, command string) {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	i := slices.IndexFunc(s.waiting, func(one *scriptedHandler) bool { return one.sequence == sequence })
+	switch {
+	case i < 0:
+	case command == "stubborn":
+		s.waiting[i].isStubborn = true
+		fmt.Println("stubborn", sequence)
+	default:
+		s.waiting[i].commands <- command
+		s.waiting = slices.Delete(s.waiting, i, i+1)
+	}
+}
+
+func (s *script) handle(ctx context.Context, job *bbq.Delivery) error {
+	own := &scriptedHandler{sequence: strconv.FormatUint(job.Sequence, 10), commands: make(chan string, 1)}
+	s.mutex.Lock()
+	s.waiting = append(s.waiting, own)
+	fmt.Println("start", own.sequence, job.Attempt)
+	s.mutex.Unlock()
+	select {
+	case command := <-own.commands:
+		return result(command)
+	case <-ctx.Done():
+	}
+	s.mutex.Lock()
+	isStubborn := own.isStubborn
+	if !isStubborn {
+		s.waiting = slices.DeleteFunc(s.waiting, func(one *scriptedHandler) bool { return one == own })
+	}
+	fmt.Println("cancelled", own.sequence)
+	s.mutex.Unlock()
+	if isStubborn {
+		return result(<-own.commands)
+	}
+	return nil
+}
+
 // scripted is a worker whose handlers end as the lines on standard input say.
 func scripted(w *fixture) error {
-	// waiting maps a sequence to the channel of its handler.
-	var waiting sync.Map
+	var script script
 	connected := make(chan struct{})
 	go func() {
 		for {
@@ -74,23 +126,18 @@ func scripted(w *fixture) error {
 					<-connected
 					w.publishRandom(command)
 				}()
-			} else if handler, ok := waiting.LoadAndDelete(sequence); ok {
-				handler.(chan string) <- command
+			} else {
+				script.tell(sequence, command)
 			}
 		}
 	}()
-	handler := func(ctx context.Context, job *bbq.Delivery) error {
-		sequence, commands := strconv.FormatUint(job.Sequence, 10), make(chan string, 1)
-		waiting.Store(sequence, commands)
-		defer waiting.CompareAndDelete(sequence, commands)
-		fmt.Println("start", sequence, job.Attempt)
-		select {
-		case command := <-commands:
-			return result(command)
-		case <-ctx.Done():
-			fmt.Println("cancelled", sequence)
-			return nil
-		}
+	handlers := map[string]bbq.Handler{}
+	for queue := range strings.SplitSeq(w.queue, ",") {
+		handlers[queue] = script.handle
+	}
+	options := []bbq.WorkOption{bbq.Concurrency(w.subscriptions)}
+	if grace := os.Getenv("BBQ_SCRIPTED_GRACE_MS"); grace != "" {
+		options = append(options, bbq.GraceTime(milliseconds(grace)))
 	}
 	return w.untilSignal(func(ctx context.Context) error {
 		close(connected)
@@ -99,7 +146,7 @@ func scripted(w *fixture) error {
 			<-ctx.Done()
 			return nil
 		}
-		return w.client.Work(ctx, w.queue, handler, bbq.Concurrency(w.subscriptions))
+		return w.client.WorkQueues(ctx, handlers, options...)
 	})
 }
 

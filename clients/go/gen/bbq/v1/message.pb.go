@@ -227,9 +227,7 @@ type Delivery struct {
 	Attempt uint32 `protobuf:"varint,3,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// When the server first accepted the message. Dead-lettering and redrive do not change it.
 	PublishedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=published_at,json=publishedAt,proto3" json:"published_at,omitempty"`
-	// When the lease expires unless it is extended, on the server's clock. While a stream with a session holds
-	// 256 KiB or more, the server renews leases that were never extended, for as long as those bytes would take
-	// at 128 kbit/s. Unset in AT_MOST_ONCE queues.
+	// When the lease expires unless it is extended, on the server's clock. Unset in AT_MOST_ONCE queues.
 	LeaseExpiresAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=lease_expires_at,json=leaseExpiresAt,proto3" json:"lease_expires_at,omitempty"`
 	// The message as published.
 	Message *Message `protobuf:"bytes,6,opt,name=message,proto3" json:"message,omitempty"`

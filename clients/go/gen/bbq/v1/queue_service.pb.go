@@ -22,6 +22,64 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// The stage of a worker's life.
+type WorkerState int32
+
+const (
+	// Not allowed.
+	WorkerState_WORKER_STATE_UNSPECIFIED WorkerState = 0
+	// It takes new messages.
+	WorkerState_WORKER_STATE_WORKING WorkerState = 1
+	// It keeps its leases, and gets no new messages on this stream.
+	WorkerState_WORKER_STATE_DRAINING WorkerState = 2
+	// It ends its session. Its remaining messages are ready at once, no attempt is counted, and its stream ends
+	// with OK.
+	WorkerState_WORKER_STATE_LEAVING WorkerState = 3
+)
+
+// Enum value maps for WorkerState.
+var (
+	WorkerState_name = map[int32]string{
+		0: "WORKER_STATE_UNSPECIFIED",
+		1: "WORKER_STATE_WORKING",
+		2: "WORKER_STATE_DRAINING",
+		3: "WORKER_STATE_LEAVING",
+	}
+	WorkerState_value = map[string]int32{
+		"WORKER_STATE_UNSPECIFIED": 0,
+		"WORKER_STATE_WORKING":     1,
+		"WORKER_STATE_DRAINING":    2,
+		"WORKER_STATE_LEAVING":     3,
+	}
+)
+
+func (x WorkerState) Enum() *WorkerState {
+	p := new(WorkerState)
+	*p = x
+	return p
+}
+
+func (x WorkerState) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (WorkerState) Descriptor() protoreflect.EnumDescriptor {
+	return file_bbq_v1_queue_service_proto_enumTypes[0].Descriptor()
+}
+
+func (WorkerState) Type() protoreflect.EnumType {
+	return &file_bbq_v1_queue_service_proto_enumTypes[0]
+}
+
+func (x WorkerState) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use WorkerState.Descriptor instead.
+func (WorkerState) EnumDescriptor() ([]byte, []int) {
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{0}
+}
+
 type PublishRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The destination. Required.
@@ -47,8 +105,14 @@ type PublishRequest struct {
 	// the results of earlier requests, and rejects their retries with SEQUENCE_TOO_OLD. Must be at most
 	// `request_sequence`, and less than 10,000 below it. 0 means 1.
 	FirstUnconfirmedSequence uint64 `protobuf:"varint,7,opt,name=first_unconfirmed_sequence,json=firstUnconfirmedSequence,proto3" json:"first_unconfirmed_sequence,omitempty"`
-	unknownFields            protoimpl.UnknownFields
-	sizeCache                protoimpl.SizeCache
+	// If true, each message is stored or refused as if it had been published alone, and a refusal is in its
+	// result's `error`. A refused message also refuses the later ones with its `ordering_key`. The call itself
+	// fails only for a reason that applies to every message. A retry with the same `request_sequence` returns
+	// the same refusals. If a topic's messages would make too many copies for one call, the last ones get
+	// BATCH_FULL; send them again in a new request. Not allowed in a transaction.
+	Independent   bool `protobuf:"varint,8,opt,name=independent,proto3" json:"independent,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PublishRequest) Reset() {
@@ -141,6 +205,13 @@ func (x *PublishRequest) GetFirstUnconfirmedSequence() uint64 {
 	return 0
 }
 
+func (x *PublishRequest) GetIndependent() bool {
+	if x != nil {
+		return x.Independent
+	}
+	return false
+}
+
 type isPublishRequest_Target interface {
 	isPublishRequest_Target()
 }
@@ -214,7 +285,9 @@ type PublishResult struct {
 	// that of the original.
 	Duplicate bool `protobuf:"varint,2,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
 	// For a publish to a topic, the queues that received the message. Empty if no binding matched.
-	Routed        []*RoutedMessage `protobuf:"bytes,3,rep,name=routed,proto3" json:"routed,omitempty"`
+	Routed []*RoutedMessage `protobuf:"bytes,3,rep,name=routed,proto3" json:"routed,omitempty"`
+	// Set if the message of an `independent` publish was not stored. The other fields are then unset.
+	Error         *PublishError `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -270,6 +343,86 @@ func (x *PublishResult) GetRouted() []*RoutedMessage {
 	return nil
 }
 
+func (x *PublishResult) GetError() *PublishError {
+	if x != nil {
+		return x.Error
+	}
+	return nil
+}
+
+// Why one message was refused: the error that a publish of it alone would have had.
+type PublishError struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of the gRPC status code, such as 8 for RESOURCE_EXHAUSTED.
+	Code int32 `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`
+	// The explanation, for people.
+	Message string `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
+	// As in `google.rpc.ErrorInfo`, such as `QUEUE_FULL`; see docs/errors.md.
+	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	// As in `google.rpc.ErrorInfo`.
+	Metadata      map[string]string `protobuf:"bytes,4,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PublishError) Reset() {
+	*x = PublishError{}
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PublishError) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PublishError) ProtoMessage() {}
+
+func (x *PublishError) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PublishError.ProtoReflect.Descriptor instead.
+func (*PublishError) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *PublishError) GetCode() int32 {
+	if x != nil {
+		return x.Code
+	}
+	return 0
+}
+
+func (x *PublishError) GetMessage() string {
+	if x != nil {
+		return x.Message
+	}
+	return ""
+}
+
+func (x *PublishError) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *PublishError) GetMetadata() map[string]string {
+	if x != nil {
+		return x.Metadata
+	}
+	return nil
+}
+
 // A queue that received a message published to a topic.
 type RoutedMessage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -283,7 +436,7 @@ type RoutedMessage struct {
 
 func (x *RoutedMessage) Reset() {
 	*x = RoutedMessage{}
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[3]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -295,7 +448,7 @@ func (x *RoutedMessage) String() string {
 func (*RoutedMessage) ProtoMessage() {}
 
 func (x *RoutedMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[3]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -308,7 +461,7 @@ func (x *RoutedMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoutedMessage.ProtoReflect.Descriptor instead.
 func (*RoutedMessage) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{3}
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *RoutedMessage) GetQueue() string {
@@ -365,16 +518,19 @@ type SubscribeRequest struct {
 	Closing bool `protobuf:"varint,9,opt,name=closing,proto3" json:"closing,omitempty"`
 	// How many messages the server may send beyond `max_in_flight` while the consumer settles quickly. It sends
 	// enough to cover the round trip and about 15 ms of work, and only when no other consumer has room within
-	// its `max_in_flight`. The consumer should nack a message as `unstarted` once it has waited 50 ms for a
-	// handler, which also resets the prefetch. The sum is cut to `limits.in_flight_messages`. 0 means none.
-	MaxPrefetch   uint32 `protobuf:"varint,10,opt,name=max_prefetch,json=maxPrefetch,proto3" json:"max_prefetch,omitempty"`
+	// its `max_in_flight`. See also `SubscribeResponse.recall`. The sum is cut to `limits.in_flight_messages`. 0
+	// means none.
+	MaxPrefetch uint32 `protobuf:"varint,10,opt,name=max_prefetch,json=maxPrefetch,proto3" json:"max_prefetch,omitempty"`
+	// Requires `session`. Set by a consumer that calls Heartbeat. Its stream begins with a response without
+	// deliveries. LEAVING is not allowed here.
+	Status        *WorkerStatus `protobuf:"bytes,11,opt,name=status,proto3" json:"status,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SubscribeRequest) Reset() {
 	*x = SubscribeRequest{}
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[4]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -386,7 +542,7 @@ func (x *SubscribeRequest) String() string {
 func (*SubscribeRequest) ProtoMessage() {}
 
 func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[4]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -399,7 +555,7 @@ func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeRequest.ProtoReflect.Descriptor instead.
 func (*SubscribeRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{4}
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SubscribeRequest) GetQueue() string {
@@ -472,21 +628,101 @@ func (x *SubscribeRequest) GetMaxPrefetch() uint32 {
 	return 0
 }
 
-// An empty response is a heartbeat. It is sent after `limits.stream_heartbeat_ms` without traffic, so that
-// proxies keep the stream open.
+func (x *SubscribeRequest) GetStatus() *WorkerStatus {
+	if x != nil {
+		return x.Status
+	}
+	return nil
+}
+
+// How much a worker can take from one queue.
+type WorkerStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Required.
+	State WorkerState `protobuf:"varint,1,opt,name=state,proto3,enum=bbq.v1.WorkerState" json:"state,omitempty"`
+	// The worker's slots that are taken by handlers of other queues, or by handlers whose lease is lost. They are
+	// subtracted from `max_in_flight`. If that leaves none, the worker still gets one message to wait for the next
+	// free slot, unless another consumer can start it.
+	BusySlots uint32 `protobuf:"varint,2,opt,name=busy_slots,json=busySlots,proto3" json:"busy_slots,omitempty"`
+	// The messages of an AT_MOST_ONCE queue that the worker has received and not finished. They count towards
+	// `max_in_flight` and `concurrency`, so that the worker gets only what it can start.
+	UnleasedMessages uint32 `protobuf:"varint,3,opt,name=unleased_messages,json=unleasedMessages,proto3" json:"unleased_messages,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
+func (x *WorkerStatus) Reset() {
+	*x = WorkerStatus{}
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WorkerStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WorkerStatus) ProtoMessage() {}
+
+func (x *WorkerStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WorkerStatus.ProtoReflect.Descriptor instead.
+func (*WorkerStatus) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *WorkerStatus) GetState() WorkerState {
+	if x != nil {
+		return x.State
+	}
+	return WorkerState_WORKER_STATE_UNSPECIFIED
+}
+
+func (x *WorkerStatus) GetBusySlots() uint32 {
+	if x != nil {
+		return x.BusySlots
+	}
+	return 0
+}
+
+func (x *WorkerStatus) GetUnleasedMessages() uint32 {
+	if x != nil {
+		return x.UnleasedMessages
+	}
+	return 0
+}
+
+// An empty response is sent after `limits.stream_heartbeat_ms` without traffic, so that proxies keep the stream
+// open.
 type SubscribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// New deliveries. Their encoded size is below 4 MiB unless a single message is larger.
 	Deliveries []*Delivery `protobuf:"bytes,1,rep,name=deliveries,proto3" json:"deliveries,omitempty"`
 	// Unsettled deliveries whose lease the consumer has lost. It should stop processing them.
-	Lost          []*ReceiptFailure `protobuf:"bytes,2,rep,name=lost,proto3" json:"lost,omitempty"`
+	Lost []*ReceiptFailure `protobuf:"bytes,2,rep,name=lost,proto3" json:"lost,omitempty"`
+	// For `HeartbeatRequest.last_response`. Opaque, and increasing within a stream. 0 in a response without
+	// deliveries, and in a stream that was opened without `status`.
+	Number uint64 `protobuf:"varint,3,opt,name=number,proto3" json:"number,omitempty"`
+	// If true, messages have waited about 50 ms for a slot. The consumer should nack as `unstarted` all that it
+	// has not started. Sent only to a stream that was opened with `status`.
+	Recall        bool `protobuf:"varint,4,opt,name=recall,proto3" json:"recall,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SubscribeResponse) Reset() {
 	*x = SubscribeResponse{}
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[5]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -498,7 +734,7 @@ func (x *SubscribeResponse) String() string {
 func (*SubscribeResponse) ProtoMessage() {}
 
 func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[5]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -511,7 +747,7 @@ func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeResponse.ProtoReflect.Descriptor instead.
 func (*SubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{5}
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SubscribeResponse) GetDeliveries() []*Delivery {
@@ -526,6 +762,260 @@ func (x *SubscribeResponse) GetLost() []*ReceiptFailure {
 		return x.Lost
 	}
 	return nil
+}
+
+func (x *SubscribeResponse) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *SubscribeResponse) GetRecall() bool {
+	if x != nil {
+		return x.Recall
+	}
+	return false
+}
+
+type HeartbeatRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// The `SubscribeRequest.session`. Required.
+	Session string `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	// Starts at 1 and increases with each heartbeat of the session. The server ignores the `status` and
+	// `last_response` of a heartbeat that a later one has overtaken.
+	Number uint64 `protobuf:"varint,3,opt,name=number,proto3" json:"number,omitempty"`
+	// Required.
+	Status *WorkerStatus `protobuf:"bytes,4,opt,name=status,proto3" json:"status,omitempty"`
+	// The latest `SubscribeResponse.number` other than 0 that the current stream has brought, or 0.
+	LastResponse uint64 `protobuf:"varint,5,opt,name=last_response,json=lastResponse,proto3" json:"last_response,omitempty"`
+	// The receipts to ack. Acks, nacks and renewals may total 20,000 receipts.
+	Acks []string `protobuf:"bytes,6,rep,name=acks,proto3" json:"acks,omitempty"`
+	// At most 1,000 nacks. Their `queue` is ignored.
+	Nacks []*NackRequest `protobuf:"bytes,7,rep,name=nacks,proto3" json:"nacks,omitempty"`
+	// Set to renew leases, at the latest after `HeartbeatResponse.renew_after`, even if the worker holds none.
+	Renewal       *Renewal `protobuf:"bytes,8,opt,name=renewal,proto3" json:"renewal,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HeartbeatRequest) Reset() {
+	*x = HeartbeatRequest{}
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HeartbeatRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HeartbeatRequest) ProtoMessage() {}
+
+func (x *HeartbeatRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HeartbeatRequest.ProtoReflect.Descriptor instead.
+func (*HeartbeatRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *HeartbeatRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *HeartbeatRequest) GetSession() string {
+	if x != nil {
+		return x.Session
+	}
+	return ""
+}
+
+func (x *HeartbeatRequest) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *HeartbeatRequest) GetStatus() *WorkerStatus {
+	if x != nil {
+		return x.Status
+	}
+	return nil
+}
+
+func (x *HeartbeatRequest) GetLastResponse() uint64 {
+	if x != nil {
+		return x.LastResponse
+	}
+	return 0
+}
+
+func (x *HeartbeatRequest) GetAcks() []string {
+	if x != nil {
+		return x.Acks
+	}
+	return nil
+}
+
+func (x *HeartbeatRequest) GetNacks() []*NackRequest {
+	if x != nil {
+		return x.Nacks
+	}
+	return nil
+}
+
+func (x *HeartbeatRequest) GetRenewal() *Renewal {
+	if x != nil {
+		return x.Renewal
+	}
+	return nil
+}
+
+// Renews the leases that a worker holds, and those of the deliveries after `last_response`, which are still on
+// their way to it. No lease is shortened.
+type Renewal struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The receipts of the messages that the worker has not settled.
+	Receipts []string `protobuf:"bytes,1,rep,name=receipts,proto3" json:"receipts,omitempty"`
+	// As in `ExtendRequest`.
+	LeaseDuration *durationpb.Duration `protobuf:"bytes,2,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Renewal) Reset() {
+	*x = Renewal{}
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Renewal) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Renewal) ProtoMessage() {}
+
+func (x *Renewal) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Renewal.ProtoReflect.Descriptor instead.
+func (*Renewal) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *Renewal) GetReceipts() []string {
+	if x != nil {
+		return x.Receipts
+	}
+	return nil
+}
+
+func (x *Renewal) GetLeaseDuration() *durationpb.Duration {
+	if x != nil {
+		return x.LeaseDuration
+	}
+	return nil
+}
+
+type HeartbeatResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The receipts that had no effect. All others succeeded.
+	Failures []*ReceiptFailure `protobuf:"bytes,1,rep,name=failures,proto3" json:"failures,omitempty"`
+	// How long the renewed leases last, and those of later deliveries. Measure it from the sending of the request.
+	// Set if the request had a `renewal`.
+	LeaseDuration *durationpb.Duration `protobuf:"bytes,2,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
+	// When to send the next `renewal`, measured in the same way: a third of `lease_duration`, and at most 20 s.
+	// Set if the request had a `renewal`.
+	RenewAfter *durationpb.Duration `protobuf:"bytes,3,opt,name=renew_after,json=renewAfter,proto3" json:"renew_after,omitempty"`
+	// The messages of an AT_MOST_ONCE queue in the responses after `last_response`. A draining worker should not
+	// leave until this is 0, because they cannot be delivered again.
+	UnleasedInTransit uint32 `protobuf:"varint,4,opt,name=unleased_in_transit,json=unleasedInTransit,proto3" json:"unleased_in_transit,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *HeartbeatResponse) Reset() {
+	*x = HeartbeatResponse{}
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HeartbeatResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HeartbeatResponse) ProtoMessage() {}
+
+func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HeartbeatResponse.ProtoReflect.Descriptor instead.
+func (*HeartbeatResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *HeartbeatResponse) GetFailures() []*ReceiptFailure {
+	if x != nil {
+		return x.Failures
+	}
+	return nil
+}
+
+func (x *HeartbeatResponse) GetLeaseDuration() *durationpb.Duration {
+	if x != nil {
+		return x.LeaseDuration
+	}
+	return nil
+}
+
+func (x *HeartbeatResponse) GetRenewAfter() *durationpb.Duration {
+	if x != nil {
+		return x.RenewAfter
+	}
+	return nil
+}
+
+func (x *HeartbeatResponse) GetUnleasedInTransit() uint32 {
+	if x != nil {
+		return x.UnleasedInTransit
+	}
+	return 0
 }
 
 type ReceiveRequest struct {
@@ -546,7 +1036,7 @@ type ReceiveRequest struct {
 
 func (x *ReceiveRequest) Reset() {
 	*x = ReceiveRequest{}
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[6]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -558,7 +1048,7 @@ func (x *ReceiveRequest) String() string {
 func (*ReceiveRequest) ProtoMessage() {}
 
 func (x *ReceiveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[6]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -571,7 +1061,7 @@ func (x *ReceiveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReceiveRequest.ProtoReflect.Descriptor instead.
 func (*ReceiveRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{6}
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ReceiveRequest) GetQueue() string {
@@ -619,7 +1109,7 @@ type ReceiveResponse struct {
 
 func (x *ReceiveResponse) Reset() {
 	*x = ReceiveResponse{}
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[7]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -631,7 +1121,7 @@ func (x *ReceiveResponse) String() string {
 func (*ReceiveResponse) ProtoMessage() {}
 
 func (x *ReceiveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[7]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -644,7 +1134,7 @@ func (x *ReceiveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReceiveResponse.ProtoReflect.Descriptor instead.
 func (*ReceiveResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{7}
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ReceiveResponse) GetDeliveries() []*Delivery {
@@ -666,7 +1156,7 @@ type AckRequest struct {
 
 func (x *AckRequest) Reset() {
 	*x = AckRequest{}
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[8]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -678,7 +1168,7 @@ func (x *AckRequest) String() string {
 func (*AckRequest) ProtoMessage() {}
 
 func (x *AckRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[8]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -691,7 +1181,7 @@ func (x *AckRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AckRequest.ProtoReflect.Descriptor instead.
 func (*AckRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{8}
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *AckRequest) GetQueue() string {
@@ -718,7 +1208,7 @@ type AckResponse struct {
 
 func (x *AckResponse) Reset() {
 	*x = AckResponse{}
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[9]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -730,7 +1220,7 @@ func (x *AckResponse) String() string {
 func (*AckResponse) ProtoMessage() {}
 
 func (x *AckResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[9]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -743,7 +1233,7 @@ func (x *AckResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AckResponse.ProtoReflect.Descriptor instead.
 func (*AckResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{9}
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *AckResponse) GetFailures() []*ReceiptFailure {
@@ -780,7 +1270,7 @@ type NackRequest struct {
 
 func (x *NackRequest) Reset() {
 	*x = NackRequest{}
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[10]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -792,7 +1282,7 @@ func (x *NackRequest) String() string {
 func (*NackRequest) ProtoMessage() {}
 
 func (x *NackRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[10]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -805,7 +1295,7 @@ func (x *NackRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NackRequest.ProtoReflect.Descriptor instead.
 func (*NackRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{10}
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *NackRequest) GetQueue() string {
@@ -867,7 +1357,7 @@ type NackResponse struct {
 
 func (x *NackResponse) Reset() {
 	*x = NackResponse{}
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[11]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -879,7 +1369,7 @@ func (x *NackResponse) String() string {
 func (*NackResponse) ProtoMessage() {}
 
 func (x *NackResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[11]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -892,7 +1382,7 @@ func (x *NackResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NackResponse.ProtoReflect.Descriptor instead.
 func (*NackResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{11}
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *NackResponse) GetFailures() []*ReceiptFailure {
@@ -917,7 +1407,7 @@ type ExtendRequest struct {
 
 func (x *ExtendRequest) Reset() {
 	*x = ExtendRequest{}
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[12]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -929,7 +1419,7 @@ func (x *ExtendRequest) String() string {
 func (*ExtendRequest) ProtoMessage() {}
 
 func (x *ExtendRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[12]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -942,7 +1432,7 @@ func (x *ExtendRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExtendRequest.ProtoReflect.Descriptor instead.
 func (*ExtendRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{12}
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ExtendRequest) GetQueue() string {
@@ -976,7 +1466,7 @@ type ExtendResponse struct {
 
 func (x *ExtendResponse) Reset() {
 	*x = ExtendResponse{}
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[13]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -988,7 +1478,7 @@ func (x *ExtendResponse) String() string {
 func (*ExtendResponse) ProtoMessage() {}
 
 func (x *ExtendResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[13]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1001,7 +1491,7 @@ func (x *ExtendResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExtendResponse.ProtoReflect.Descriptor instead.
 func (*ExtendResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{13}
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ExtendResponse) GetFailures() []*ReceiptFailure {
@@ -1019,19 +1509,20 @@ type TransactRequest struct {
 	// The messages to publish, without a `producer_id`. Messages and receipts total at most 10,000
 	// (`limits.batch_items`).
 	Publishes []*PublishRequest `protobuf:"bytes,2,rep,name=publishes,proto3" json:"publishes,omitempty"`
-	// Makes the transaction idempotent: at most 256 bytes; empty disables this. The same request with the same
-	// ID returns the original result for an hour, or less if the caller uses very many IDs. A different request
-	// fails with TRANSACTION_ID_REUSED. IDs are scoped to the token name, so they survive token rotation. With
-	// an ID, the messages may go to at most 1,000 queues; each switch of queue between consecutive messages
-	// counts, and so does each duplicate.
-	TransactionId string `protobuf:"bytes,3,opt,name=transaction_id,json=transactionId,proto3" json:"transaction_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// Makes the transaction idempotent, as in `PublishRequest`. A producer's publishes and transactions share
+	// one series of sequence numbers.
+	ProducerId string `protobuf:"bytes,4,opt,name=producer_id,json=producerId,proto3" json:"producer_id,omitempty"`
+	// As in `PublishRequest`.
+	RequestSequence uint64 `protobuf:"varint,5,opt,name=request_sequence,json=requestSequence,proto3" json:"request_sequence,omitempty"`
+	// As in `PublishRequest`.
+	FirstUnconfirmedSequence uint64 `protobuf:"varint,6,opt,name=first_unconfirmed_sequence,json=firstUnconfirmedSequence,proto3" json:"first_unconfirmed_sequence,omitempty"`
+	unknownFields            protoimpl.UnknownFields
+	sizeCache                protoimpl.SizeCache
 }
 
 func (x *TransactRequest) Reset() {
 	*x = TransactRequest{}
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[14]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1043,7 +1534,7 @@ func (x *TransactRequest) String() string {
 func (*TransactRequest) ProtoMessage() {}
 
 func (x *TransactRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[14]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1056,7 +1547,7 @@ func (x *TransactRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransactRequest.ProtoReflect.Descriptor instead.
 func (*TransactRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{14}
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *TransactRequest) GetAcks() []*AckRequest {
@@ -1073,11 +1564,25 @@ func (x *TransactRequest) GetPublishes() []*PublishRequest {
 	return nil
 }
 
-func (x *TransactRequest) GetTransactionId() string {
+func (x *TransactRequest) GetProducerId() string {
 	if x != nil {
-		return x.TransactionId
+		return x.ProducerId
 	}
 	return ""
+}
+
+func (x *TransactRequest) GetRequestSequence() uint64 {
+	if x != nil {
+		return x.RequestSequence
+	}
+	return 0
+}
+
+func (x *TransactRequest) GetFirstUnconfirmedSequence() uint64 {
+	if x != nil {
+		return x.FirstUnconfirmedSequence
+	}
+	return 0
 }
 
 type TransactResponse struct {
@@ -1090,7 +1595,7 @@ type TransactResponse struct {
 
 func (x *TransactResponse) Reset() {
 	*x = TransactResponse{}
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[15]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1102,7 +1607,7 @@ func (x *TransactResponse) String() string {
 func (*TransactResponse) ProtoMessage() {}
 
 func (x *TransactResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_service_proto_msgTypes[15]
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1115,7 +1620,7 @@ func (x *TransactResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransactResponse.ProtoReflect.Descriptor instead.
 func (*TransactResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{15}
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *TransactResponse) GetPublishes() []*PublishResponse {
@@ -1129,7 +1634,7 @@ var File_bbq_v1_queue_service_proto protoreflect.FileDescriptor
 
 const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1abbq/v1/queue_service.proto\x12\x06bbq.v1\x1a\x14bbq/v1/message.proto\x1a\x1egoogle/protobuf/duration.proto\"\xa2\x02\n" +
+	"\x1abbq/v1/queue_service.proto\x12\x06bbq.v1\x1a\x14bbq/v1/message.proto\x1a\x1egoogle/protobuf/duration.proto\"\xc4\x02\n" +
 	"\x0ePublishRequest\x12\x16\n" +
 	"\x05queue\x18\x01 \x01(\tH\x00R\x05queue\x12\x16\n" +
 	"\x05topic\x18\x02 \x01(\tH\x00R\x05topic\x12\x1f\n" +
@@ -1139,17 +1644,27 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\vproducer_id\x18\x05 \x01(\tR\n" +
 	"producerId\x12)\n" +
 	"\x10request_sequence\x18\x06 \x01(\x04R\x0frequestSequence\x12<\n" +
-	"\x1afirst_unconfirmed_sequence\x18\a \x01(\x04R\x18firstUnconfirmedSequenceB\b\n" +
+	"\x1afirst_unconfirmed_sequence\x18\a \x01(\x04R\x18firstUnconfirmedSequence\x12 \n" +
+	"\vindependent\x18\b \x01(\bR\vindependentB\b\n" +
 	"\x06target\"B\n" +
 	"\x0fPublishResponse\x12/\n" +
-	"\aresults\x18\x01 \x03(\v2\x15.bbq.v1.PublishResultR\aresults\"x\n" +
+	"\aresults\x18\x01 \x03(\v2\x15.bbq.v1.PublishResultR\aresults\"\xa4\x01\n" +
 	"\rPublishResult\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12\x1c\n" +
 	"\tduplicate\x18\x02 \x01(\bR\tduplicate\x12-\n" +
-	"\x06routed\x18\x03 \x03(\v2\x15.bbq.v1.RoutedMessageR\x06routed\"A\n" +
+	"\x06routed\x18\x03 \x03(\v2\x15.bbq.v1.RoutedMessageR\x06routed\x12*\n" +
+	"\x05error\x18\x04 \x01(\v2\x14.bbq.v1.PublishErrorR\x05error\"\xd1\x01\n" +
+	"\fPublishError\x12\x12\n" +
+	"\x04code\x18\x01 \x01(\x05R\x04code\x12\x18\n" +
+	"\amessage\x18\x02 \x01(\tR\amessage\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\x12>\n" +
+	"\bmetadata\x18\x04 \x03(\v2\".bbq.v1.PublishError.MetadataEntryR\bmetadata\x1a;\n" +
+	"\rMetadataEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"A\n" +
 	"\rRoutedMessage\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
-	"\bsequence\x18\x02 \x01(\x04R\bsequence\"\xf7\x02\n" +
+	"\bsequence\x18\x02 \x01(\x04R\bsequence\"\xa5\x03\n" +
 	"\x10SubscribeRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\"\n" +
 	"\rmax_in_flight\x18\x02 \x01(\rR\vmaxInFlight\x12-\n" +
@@ -1161,12 +1676,38 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\breceipts\x18\b \x03(\tR\breceipts\x12\x18\n" +
 	"\aclosing\x18\t \x01(\bR\aclosing\x12!\n" +
 	"\fmax_prefetch\x18\n" +
-	" \x01(\rR\vmaxPrefetch\"q\n" +
+	" \x01(\rR\vmaxPrefetch\x12,\n" +
+	"\x06status\x18\v \x01(\v2\x14.bbq.v1.WorkerStatusR\x06status\"\x85\x01\n" +
+	"\fWorkerStatus\x12)\n" +
+	"\x05state\x18\x01 \x01(\x0e2\x13.bbq.v1.WorkerStateR\x05state\x12\x1d\n" +
+	"\n" +
+	"busy_slots\x18\x02 \x01(\rR\tbusySlots\x12+\n" +
+	"\x11unleased_messages\x18\x03 \x01(\rR\x10unleasedMessages\"\xa1\x01\n" +
 	"\x11SubscribeResponse\x120\n" +
 	"\n" +
 	"deliveries\x18\x01 \x03(\v2\x10.bbq.v1.DeliveryR\n" +
 	"deliveries\x12*\n" +
-	"\x04lost\x18\x02 \x03(\v2\x16.bbq.v1.ReceiptFailureR\x04lost\"\xdf\x01\n" +
+	"\x04lost\x18\x02 \x03(\v2\x16.bbq.v1.ReceiptFailureR\x04lost\x12\x16\n" +
+	"\x06number\x18\x03 \x01(\x04R\x06number\x12\x16\n" +
+	"\x06recall\x18\x04 \x01(\bR\x06recall\"\x97\x02\n" +
+	"\x10HeartbeatRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x18\n" +
+	"\asession\x18\x02 \x01(\tR\asession\x12\x16\n" +
+	"\x06number\x18\x03 \x01(\x04R\x06number\x12,\n" +
+	"\x06status\x18\x04 \x01(\v2\x14.bbq.v1.WorkerStatusR\x06status\x12#\n" +
+	"\rlast_response\x18\x05 \x01(\x04R\flastResponse\x12\x12\n" +
+	"\x04acks\x18\x06 \x03(\tR\x04acks\x12)\n" +
+	"\x05nacks\x18\a \x03(\v2\x13.bbq.v1.NackRequestR\x05nacks\x12)\n" +
+	"\arenewal\x18\b \x01(\v2\x0f.bbq.v1.RenewalR\arenewal\"g\n" +
+	"\aRenewal\x12\x1a\n" +
+	"\breceipts\x18\x01 \x03(\tR\breceipts\x12@\n" +
+	"\x0elease_duration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\"\xf5\x01\n" +
+	"\x11HeartbeatResponse\x122\n" +
+	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\x12@\n" +
+	"\x0elease_duration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\x12:\n" +
+	"\vrenew_after\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\n" +
+	"renewAfter\x12.\n" +
+	"\x13unleased_in_transit\x18\x04 \x01(\rR\x11unleasedInTransit\"\xdf\x01\n" +
 	"\x0eReceiveRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12!\n" +
 	"\fmax_messages\x18\x02 \x01(\rR\vmaxMessages\x12-\n" +
@@ -1199,20 +1740,29 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\breceipts\x18\x02 \x03(\tR\breceipts\x12@\n" +
 	"\x0elease_duration\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\"D\n" +
 	"\x0eExtendResponse\x122\n" +
-	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\"\x96\x01\n" +
+	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\"\xf9\x01\n" +
 	"\x0fTransactRequest\x12&\n" +
 	"\x04acks\x18\x01 \x03(\v2\x12.bbq.v1.AckRequestR\x04acks\x124\n" +
-	"\tpublishes\x18\x02 \x03(\v2\x16.bbq.v1.PublishRequestR\tpublishes\x12%\n" +
-	"\x0etransaction_id\x18\x03 \x01(\tR\rtransactionId\"I\n" +
+	"\tpublishes\x18\x02 \x03(\v2\x16.bbq.v1.PublishRequestR\tpublishes\x12\x1f\n" +
+	"\vproducer_id\x18\x04 \x01(\tR\n" +
+	"producerId\x12)\n" +
+	"\x10request_sequence\x18\x05 \x01(\x04R\x0frequestSequence\x12<\n" +
+	"\x1afirst_unconfirmed_sequence\x18\x06 \x01(\x04R\x18firstUnconfirmedSequence\"I\n" +
 	"\x10TransactResponse\x125\n" +
-	"\tpublishes\x18\x01 \x03(\v2\x17.bbq.v1.PublishResponseR\tpublishes2\xb4\x03\n" +
+	"\tpublishes\x18\x01 \x03(\v2\x17.bbq.v1.PublishResponseR\tpublishes*z\n" +
+	"\vWorkerState\x12\x1c\n" +
+	"\x18WORKER_STATE_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14WORKER_STATE_WORKING\x10\x01\x12\x19\n" +
+	"\x15WORKER_STATE_DRAINING\x10\x02\x12\x18\n" +
+	"\x14WORKER_STATE_LEAVING\x10\x032\xfb\x03\n" +
 	"\fQueueService\x12:\n" +
 	"\aPublish\x12\x16.bbq.v1.PublishRequest\x1a\x17.bbq.v1.PublishResponse\x12B\n" +
 	"\tSubscribe\x12\x18.bbq.v1.SubscribeRequest\x1a\x19.bbq.v1.SubscribeResponse0\x01\x12:\n" +
 	"\aReceive\x12\x16.bbq.v1.ReceiveRequest\x1a\x17.bbq.v1.ReceiveResponse\x123\n" +
 	"\x03Ack\x12\x12.bbq.v1.AckRequest\x1a\x13.bbq.v1.AckResponse\"\x03\x90\x02\x02\x126\n" +
 	"\x04Nack\x12\x13.bbq.v1.NackRequest\x1a\x14.bbq.v1.NackResponse\"\x03\x90\x02\x02\x12<\n" +
-	"\x06Extend\x12\x15.bbq.v1.ExtendRequest\x1a\x16.bbq.v1.ExtendResponse\"\x03\x90\x02\x02\x12=\n" +
+	"\x06Extend\x12\x15.bbq.v1.ExtendRequest\x1a\x16.bbq.v1.ExtendResponse\"\x03\x90\x02\x02\x12E\n" +
+	"\tHeartbeat\x12\x18.bbq.v1.HeartbeatRequest\x1a\x19.bbq.v1.HeartbeatResponse\"\x03\x90\x02\x02\x12=\n" +
 	"\bTransact\x12\x17.bbq.v1.TransactRequest\x1a\x18.bbq.v1.TransactResponseBC\n" +
 	"\x06bbq.v1B\x11QueueServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
 
@@ -1228,66 +1778,87 @@ func file_bbq_v1_queue_service_proto_rawDescGZIP() []byte {
 	return file_bbq_v1_queue_service_proto_rawDescData
 }
 
-var file_bbq_v1_queue_service_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_bbq_v1_queue_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_bbq_v1_queue_service_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_bbq_v1_queue_service_proto_goTypes = []any{
-	(*PublishRequest)(nil),      // 0: bbq.v1.PublishRequest
-	(*PublishResponse)(nil),     // 1: bbq.v1.PublishResponse
-	(*PublishResult)(nil),       // 2: bbq.v1.PublishResult
-	(*RoutedMessage)(nil),       // 3: bbq.v1.RoutedMessage
-	(*SubscribeRequest)(nil),    // 4: bbq.v1.SubscribeRequest
-	(*SubscribeResponse)(nil),   // 5: bbq.v1.SubscribeResponse
-	(*ReceiveRequest)(nil),      // 6: bbq.v1.ReceiveRequest
-	(*ReceiveResponse)(nil),     // 7: bbq.v1.ReceiveResponse
-	(*AckRequest)(nil),          // 8: bbq.v1.AckRequest
-	(*AckResponse)(nil),         // 9: bbq.v1.AckResponse
-	(*NackRequest)(nil),         // 10: bbq.v1.NackRequest
-	(*NackResponse)(nil),        // 11: bbq.v1.NackResponse
-	(*ExtendRequest)(nil),       // 12: bbq.v1.ExtendRequest
-	(*ExtendResponse)(nil),      // 13: bbq.v1.ExtendResponse
-	(*TransactRequest)(nil),     // 14: bbq.v1.TransactRequest
-	(*TransactResponse)(nil),    // 15: bbq.v1.TransactResponse
-	(*Message)(nil),             // 16: bbq.v1.Message
-	(*durationpb.Duration)(nil), // 17: google.protobuf.Duration
-	(*Delivery)(nil),            // 18: bbq.v1.Delivery
-	(*ReceiptFailure)(nil),      // 19: bbq.v1.ReceiptFailure
+	(WorkerState)(0),            // 0: bbq.v1.WorkerState
+	(*PublishRequest)(nil),      // 1: bbq.v1.PublishRequest
+	(*PublishResponse)(nil),     // 2: bbq.v1.PublishResponse
+	(*PublishResult)(nil),       // 3: bbq.v1.PublishResult
+	(*PublishError)(nil),        // 4: bbq.v1.PublishError
+	(*RoutedMessage)(nil),       // 5: bbq.v1.RoutedMessage
+	(*SubscribeRequest)(nil),    // 6: bbq.v1.SubscribeRequest
+	(*WorkerStatus)(nil),        // 7: bbq.v1.WorkerStatus
+	(*SubscribeResponse)(nil),   // 8: bbq.v1.SubscribeResponse
+	(*HeartbeatRequest)(nil),    // 9: bbq.v1.HeartbeatRequest
+	(*Renewal)(nil),             // 10: bbq.v1.Renewal
+	(*HeartbeatResponse)(nil),   // 11: bbq.v1.HeartbeatResponse
+	(*ReceiveRequest)(nil),      // 12: bbq.v1.ReceiveRequest
+	(*ReceiveResponse)(nil),     // 13: bbq.v1.ReceiveResponse
+	(*AckRequest)(nil),          // 14: bbq.v1.AckRequest
+	(*AckResponse)(nil),         // 15: bbq.v1.AckResponse
+	(*NackRequest)(nil),         // 16: bbq.v1.NackRequest
+	(*NackResponse)(nil),        // 17: bbq.v1.NackResponse
+	(*ExtendRequest)(nil),       // 18: bbq.v1.ExtendRequest
+	(*ExtendResponse)(nil),      // 19: bbq.v1.ExtendResponse
+	(*TransactRequest)(nil),     // 20: bbq.v1.TransactRequest
+	(*TransactResponse)(nil),    // 21: bbq.v1.TransactResponse
+	nil,                         // 22: bbq.v1.PublishError.MetadataEntry
+	(*Message)(nil),             // 23: bbq.v1.Message
+	(*durationpb.Duration)(nil), // 24: google.protobuf.Duration
+	(*Delivery)(nil),            // 25: bbq.v1.Delivery
+	(*ReceiptFailure)(nil),      // 26: bbq.v1.ReceiptFailure
 }
 var file_bbq_v1_queue_service_proto_depIdxs = []int32{
-	16, // 0: bbq.v1.PublishRequest.messages:type_name -> bbq.v1.Message
-	2,  // 1: bbq.v1.PublishResponse.results:type_name -> bbq.v1.PublishResult
-	3,  // 2: bbq.v1.PublishResult.routed:type_name -> bbq.v1.RoutedMessage
-	17, // 3: bbq.v1.SubscribeRequest.lease_duration:type_name -> google.protobuf.Duration
-	18, // 4: bbq.v1.SubscribeResponse.deliveries:type_name -> bbq.v1.Delivery
-	19, // 5: bbq.v1.SubscribeResponse.lost:type_name -> bbq.v1.ReceiptFailure
-	17, // 6: bbq.v1.ReceiveRequest.wait:type_name -> google.protobuf.Duration
-	17, // 7: bbq.v1.ReceiveRequest.lease_duration:type_name -> google.protobuf.Duration
-	18, // 8: bbq.v1.ReceiveResponse.deliveries:type_name -> bbq.v1.Delivery
-	19, // 9: bbq.v1.AckResponse.failures:type_name -> bbq.v1.ReceiptFailure
-	17, // 10: bbq.v1.NackRequest.delay:type_name -> google.protobuf.Duration
-	19, // 11: bbq.v1.NackResponse.failures:type_name -> bbq.v1.ReceiptFailure
-	17, // 12: bbq.v1.ExtendRequest.lease_duration:type_name -> google.protobuf.Duration
-	19, // 13: bbq.v1.ExtendResponse.failures:type_name -> bbq.v1.ReceiptFailure
-	8,  // 14: bbq.v1.TransactRequest.acks:type_name -> bbq.v1.AckRequest
-	0,  // 15: bbq.v1.TransactRequest.publishes:type_name -> bbq.v1.PublishRequest
-	1,  // 16: bbq.v1.TransactResponse.publishes:type_name -> bbq.v1.PublishResponse
-	0,  // 17: bbq.v1.QueueService.Publish:input_type -> bbq.v1.PublishRequest
-	4,  // 18: bbq.v1.QueueService.Subscribe:input_type -> bbq.v1.SubscribeRequest
-	6,  // 19: bbq.v1.QueueService.Receive:input_type -> bbq.v1.ReceiveRequest
-	8,  // 20: bbq.v1.QueueService.Ack:input_type -> bbq.v1.AckRequest
-	10, // 21: bbq.v1.QueueService.Nack:input_type -> bbq.v1.NackRequest
-	12, // 22: bbq.v1.QueueService.Extend:input_type -> bbq.v1.ExtendRequest
-	14, // 23: bbq.v1.QueueService.Transact:input_type -> bbq.v1.TransactRequest
-	1,  // 24: bbq.v1.QueueService.Publish:output_type -> bbq.v1.PublishResponse
-	5,  // 25: bbq.v1.QueueService.Subscribe:output_type -> bbq.v1.SubscribeResponse
-	7,  // 26: bbq.v1.QueueService.Receive:output_type -> bbq.v1.ReceiveResponse
-	9,  // 27: bbq.v1.QueueService.Ack:output_type -> bbq.v1.AckResponse
-	11, // 28: bbq.v1.QueueService.Nack:output_type -> bbq.v1.NackResponse
-	13, // 29: bbq.v1.QueueService.Extend:output_type -> bbq.v1.ExtendResponse
-	15, // 30: bbq.v1.QueueService.Transact:output_type -> bbq.v1.TransactResponse
-	24, // [24:31] is the sub-list for method output_type
-	17, // [17:24] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	23, // 0: bbq.v1.PublishRequest.messages:type_name -> bbq.v1.Message
+	3,  // 1: bbq.v1.PublishResponse.results:type_name -> bbq.v1.PublishResult
+	5,  // 2: bbq.v1.PublishResult.routed:type_name -> bbq.v1.RoutedMessage
+	4,  // 3: bbq.v1.PublishResult.error:type_name -> bbq.v1.PublishError
+	22, // 4: bbq.v1.PublishError.metadata:type_name -> bbq.v1.PublishError.MetadataEntry
+	24, // 5: bbq.v1.SubscribeRequest.lease_duration:type_name -> google.protobuf.Duration
+	7,  // 6: bbq.v1.SubscribeRequest.status:type_name -> bbq.v1.WorkerStatus
+	0,  // 7: bbq.v1.WorkerStatus.state:type_name -> bbq.v1.WorkerState
+	25, // 8: bbq.v1.SubscribeResponse.deliveries:type_name -> bbq.v1.Delivery
+	26, // 9: bbq.v1.SubscribeResponse.lost:type_name -> bbq.v1.ReceiptFailure
+	7,  // 10: bbq.v1.HeartbeatRequest.status:type_name -> bbq.v1.WorkerStatus
+	16, // 11: bbq.v1.HeartbeatRequest.nacks:type_name -> bbq.v1.NackRequest
+	10, // 12: bbq.v1.HeartbeatRequest.renewal:type_name -> bbq.v1.Renewal
+	24, // 13: bbq.v1.Renewal.lease_duration:type_name -> google.protobuf.Duration
+	26, // 14: bbq.v1.HeartbeatResponse.failures:type_name -> bbq.v1.ReceiptFailure
+	24, // 15: bbq.v1.HeartbeatResponse.lease_duration:type_name -> google.protobuf.Duration
+	24, // 16: bbq.v1.HeartbeatResponse.renew_after:type_name -> google.protobuf.Duration
+	24, // 17: bbq.v1.ReceiveRequest.wait:type_name -> google.protobuf.Duration
+	24, // 18: bbq.v1.ReceiveRequest.lease_duration:type_name -> google.protobuf.Duration
+	25, // 19: bbq.v1.ReceiveResponse.deliveries:type_name -> bbq.v1.Delivery
+	26, // 20: bbq.v1.AckResponse.failures:type_name -> bbq.v1.ReceiptFailure
+	24, // 21: bbq.v1.NackRequest.delay:type_name -> google.protobuf.Duration
+	26, // 22: bbq.v1.NackResponse.failures:type_name -> bbq.v1.ReceiptFailure
+	24, // 23: bbq.v1.ExtendRequest.lease_duration:type_name -> google.protobuf.Duration
+	26, // 24: bbq.v1.ExtendResponse.failures:type_name -> bbq.v1.ReceiptFailure
+	14, // 25: bbq.v1.TransactRequest.acks:type_name -> bbq.v1.AckRequest
+	1,  // 26: bbq.v1.TransactRequest.publishes:type_name -> bbq.v1.PublishRequest
+	2,  // 27: bbq.v1.TransactResponse.publishes:type_name -> bbq.v1.PublishResponse
+	1,  // 28: bbq.v1.QueueService.Publish:input_type -> bbq.v1.PublishRequest
+	6,  // 29: bbq.v1.QueueService.Subscribe:input_type -> bbq.v1.SubscribeRequest
+	12, // 30: bbq.v1.QueueService.Receive:input_type -> bbq.v1.ReceiveRequest
+	14, // 31: bbq.v1.QueueService.Ack:input_type -> bbq.v1.AckRequest
+	16, // 32: bbq.v1.QueueService.Nack:input_type -> bbq.v1.NackRequest
+	18, // 33: bbq.v1.QueueService.Extend:input_type -> bbq.v1.ExtendRequest
+	9,  // 34: bbq.v1.QueueService.Heartbeat:input_type -> bbq.v1.HeartbeatRequest
+	20, // 35: bbq.v1.QueueService.Transact:input_type -> bbq.v1.TransactRequest
+	2,  // 36: bbq.v1.QueueService.Publish:output_type -> bbq.v1.PublishResponse
+	8,  // 37: bbq.v1.QueueService.Subscribe:output_type -> bbq.v1.SubscribeResponse
+	13, // 38: bbq.v1.QueueService.Receive:output_type -> bbq.v1.ReceiveResponse
+	15, // 39: bbq.v1.QueueService.Ack:output_type -> bbq.v1.AckResponse
+	17, // 40: bbq.v1.QueueService.Nack:output_type -> bbq.v1.NackResponse
+	19, // 41: bbq.v1.QueueService.Extend:output_type -> bbq.v1.ExtendResponse
+	11, // 42: bbq.v1.QueueService.Heartbeat:output_type -> bbq.v1.HeartbeatResponse
+	21, // 43: bbq.v1.QueueService.Transact:output_type -> bbq.v1.TransactResponse
+	36, // [36:44] is the sub-list for method output_type
+	28, // [28:36] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_queue_service_proto_init() }
@@ -1305,13 +1876,14 @@ func file_bbq_v1_queue_service_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_queue_service_proto_rawDesc), len(file_bbq_v1_queue_service_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   16,
+			NumEnums:      1,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_bbq_v1_queue_service_proto_goTypes,
 		DependencyIndexes: file_bbq_v1_queue_service_proto_depIdxs,
+		EnumInfos:         file_bbq_v1_queue_service_proto_enumTypes,
 		MessageInfos:      file_bbq_v1_queue_service_proto_msgTypes,
 	}.Build()
 	File_bbq_v1_queue_service_proto = out.File

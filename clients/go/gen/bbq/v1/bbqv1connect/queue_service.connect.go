@@ -45,14 +45,17 @@ const (
 	QueueServiceNackProcedure = "/bbq.v1.QueueService/Nack"
 	// QueueServiceExtendProcedure is the fully-qualified name of the QueueService's Extend RPC.
 	QueueServiceExtendProcedure = "/bbq.v1.QueueService/Extend"
+	// QueueServiceHeartbeatProcedure is the fully-qualified name of the QueueService's Heartbeat RPC.
+	QueueServiceHeartbeatProcedure = "/bbq.v1.QueueService/Heartbeat"
 	// QueueServiceTransactProcedure is the fully-qualified name of the QueueService's Transact RPC.
 	QueueServiceTransactProcedure = "/bbq.v1.QueueService/Transact"
 )
 
 // QueueServiceClient is a client for the bbq.v1.QueueService service.
 type QueueServiceClient interface {
-	// Stores messages atomically and in order. The response confirms that they are as durable as the queue's
-	// `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a quota or the disk is full.
+	// Stores messages in order, and atomically unless they are `independent`. The response confirms that they
+	// are as durable as the queue's `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a quota
+	// or the disk is full.
 	Publish(context.Context, *v1.PublishRequest) (*v1.PublishResponse, error)
 	// Streams leased messages. Without a `session`, the stream owns the leases: when it ends, its unsettled
 	// messages are ready at once and the attempt counts, unless the server ended the stream. With a session,
@@ -68,6 +71,10 @@ type QueueServiceClient interface {
 	// Resets leases to expire `lease_duration` from now. An Ack, Nack or Extend that arrives after the lease has
 	// expired still counts, unless the message was leased again or dead-lettered.
 	Extend(context.Context, *v1.ExtendRequest) (*v1.ExtendResponse, error)
+	// A worker's one call beside its Subscribe stream: it settles messages, renews leases and reports how much
+	// the worker can take. Optional; Ack, Nack and Extend do the same for simple consumers. A session has one
+	// heartbeat in flight, and repeats it until it is answered. It works while the session has no stream.
+	Heartbeat(context.Context, *v1.HeartbeatRequest) (*v1.HeartbeatResponse, error)
 	// Acks and publishes atomically across the queues and topics of one namespace. Fails with ABORTED
 	// (STALE_RECEIPT) if any receipt is no longer valid. If it has acks and a queue, a quota or the disk is
 	// full, the error has a `RetryInfo`: wait and retry instead of nacking.
@@ -124,6 +131,13 @@ func NewQueueServiceClient(httpClient connect.HTTPClient, baseURL string, opts .
 			connect.WithIdempotency(connect.IdempotencyIdempotent),
 			connect.WithClientOptions(opts...),
 		),
+		heartbeat: connect.NewClient[v1.HeartbeatRequest, v1.HeartbeatResponse](
+			httpClient,
+			baseURL+QueueServiceHeartbeatProcedure,
+			connect.WithSchema(queueServiceMethods.ByName("Heartbeat")),
+			connect.WithIdempotency(connect.IdempotencyIdempotent),
+			connect.WithClientOptions(opts...),
+		),
 		transact: connect.NewClient[v1.TransactRequest, v1.TransactResponse](
 			httpClient,
 			baseURL+QueueServiceTransactProcedure,
@@ -141,6 +155,7 @@ type queueServiceClient struct {
 	ack       *connect.Client[v1.AckRequest, v1.AckResponse]
 	nack      *connect.Client[v1.NackRequest, v1.NackResponse]
 	extend    *connect.Client[v1.ExtendRequest, v1.ExtendResponse]
+	heartbeat *connect.Client[v1.HeartbeatRequest, v1.HeartbeatResponse]
 	transact  *connect.Client[v1.TransactRequest, v1.TransactResponse]
 }
 
@@ -194,6 +209,15 @@ func (c *queueServiceClient) Extend(ctx context.Context, req *v1.ExtendRequest) 
 	return nil, err
 }
 
+// Heartbeat calls bbq.v1.QueueService.Heartbeat.
+func (c *queueServiceClient) Heartbeat(ctx context.Context, req *v1.HeartbeatRequest) (*v1.HeartbeatResponse, error) {
+	response, err := c.heartbeat.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
 // Transact calls bbq.v1.QueueService.Transact.
 func (c *queueServiceClient) Transact(ctx context.Context, req *v1.TransactRequest) (*v1.TransactResponse, error) {
 	response, err := c.transact.CallUnary(ctx, connect.NewRequest(req))
@@ -205,8 +229,9 @@ func (c *queueServiceClient) Transact(ctx context.Context, req *v1.TransactReque
 
 // QueueServiceHandler is an implementation of the bbq.v1.QueueService service.
 type QueueServiceHandler interface {
-	// Stores messages atomically and in order. The response confirms that they are as durable as the queue's
-	// `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a quota or the disk is full.
+	// Stores messages in order, and atomically unless they are `independent`. The response confirms that they
+	// are as durable as the queue's `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a quota
+	// or the disk is full.
 	Publish(context.Context, *v1.PublishRequest) (*v1.PublishResponse, error)
 	// Streams leased messages. Without a `session`, the stream owns the leases: when it ends, its unsettled
 	// messages are ready at once and the attempt counts, unless the server ended the stream. With a session,
@@ -222,6 +247,10 @@ type QueueServiceHandler interface {
 	// Resets leases to expire `lease_duration` from now. An Ack, Nack or Extend that arrives after the lease has
 	// expired still counts, unless the message was leased again or dead-lettered.
 	Extend(context.Context, *v1.ExtendRequest) (*v1.ExtendResponse, error)
+	// A worker's one call beside its Subscribe stream: it settles messages, renews leases and reports how much
+	// the worker can take. Optional; Ack, Nack and Extend do the same for simple consumers. A session has one
+	// heartbeat in flight, and repeats it until it is answered. It works while the session has no stream.
+	Heartbeat(context.Context, *v1.HeartbeatRequest) (*v1.HeartbeatResponse, error)
 	// Acks and publishes atomically across the queues and topics of one namespace. Fails with ABORTED
 	// (STALE_RECEIPT) if any receipt is no longer valid. If it has acks and a queue, a quota or the disk is
 	// full, the error has a `RetryInfo`: wait and retry instead of nacking.
@@ -274,6 +303,13 @@ func NewQueueServiceHandler(svc QueueServiceHandler, opts ...connect.HandlerOpti
 		connect.WithIdempotency(connect.IdempotencyIdempotent),
 		connect.WithHandlerOptions(opts...),
 	)
+	queueServiceHeartbeatHandler := connect.NewUnaryHandlerSimple(
+		QueueServiceHeartbeatProcedure,
+		svc.Heartbeat,
+		connect.WithSchema(queueServiceMethods.ByName("Heartbeat")),
+		connect.WithIdempotency(connect.IdempotencyIdempotent),
+		connect.WithHandlerOptions(opts...),
+	)
 	queueServiceTransactHandler := connect.NewUnaryHandlerSimple(
 		QueueServiceTransactProcedure,
 		svc.Transact,
@@ -294,6 +330,8 @@ func NewQueueServiceHandler(svc QueueServiceHandler, opts ...connect.HandlerOpti
 			queueServiceNackHandler.ServeHTTP(w, r)
 		case QueueServiceExtendProcedure:
 			queueServiceExtendHandler.ServeHTTP(w, r)
+		case QueueServiceHeartbeatProcedure:
+			queueServiceHeartbeatHandler.ServeHTTP(w, r)
 		case QueueServiceTransactProcedure:
 			queueServiceTransactHandler.ServeHTTP(w, r)
 		default:
@@ -327,6 +365,10 @@ func (UnimplementedQueueServiceHandler) Nack(context.Context, *v1.NackRequest) (
 
 func (UnimplementedQueueServiceHandler) Extend(context.Context, *v1.ExtendRequest) (*v1.ExtendResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.QueueService.Extend is not implemented"))
+}
+
+func (UnimplementedQueueServiceHandler) Heartbeat(context.Context, *v1.HeartbeatRequest) (*v1.HeartbeatResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.QueueService.Heartbeat is not implemented"))
 }
 
 func (UnimplementedQueueServiceHandler) Transact(context.Context, *v1.TransactRequest) (*v1.TransactResponse, error) {

@@ -1,0 +1,246 @@
+package bbq
+
+// A session's heartbeats, which settle its messages, renew their leases and say how much more it can take.
+//
+// Invariants:
+//   - One heartbeat is in flight, and none before the first response of the first stream.
+//   - A settlement stays pending until a heartbeat with it is answered, or the session has left.
+//   - A receipt whose settlement is pending is not renewed, so a failure is about one or the other.
+
+import (
+	"context"
+	"runtime"
+	"slices"
+	"time"
+
+	"go.opentelemetry.io/otel/trace"
+
+	bbqv1 "bbq.internal/client/gen/bbq/v1"
+)
+
+// These keep a heartbeat below 1 MiB, which is nginx's default limit.
+const (
+	settlementsMax = 5_000
+	nackGroupsMax  = 250
+)
+
+// heartbeat is a request, and what is needed to apply its answer.
+type heartbeat struct {
+	request *bbqv1.HeartbeatRequest
+	sentAt  time.Time
+	// settlements is the start of the session's pending ones.
+	settlements []*settlement
+	// stream is the one that was open when the request was made, or nil.
+	stream *sessionStream
+}
+
+func (s *session) requestHeartbeat() {
+	s.isHeartbeatDue = true
+	select {
+	case s.wake <- struct{}{}:
+	default:
+	}
+}
+
+func (s *session) requestRenewal() {
+	s.isRenewalDue = true
+	s.requestHeartbeat()
+}
+
+// reportBusySlots sends a heartbeat if the owner's busy slots have changed since the last one.
+func (s *session) reportBusySlots() {
+	if s.owner.busySlots(s) != s.reportedBusySlots {
+		s.requestHeartbeat()
+	}
+}
+
+func (s *session) status(state bbqv1.WorkerState) *bbqv1.WorkerStatus {
+	s.reportedBusySlots = s.owner.busySlots(s)
+	return &bbqv1.WorkerStatus{State: state, BusySlots: s.reportedBusySlots, UnleasedMessages: s.unleased}
+}
+
+// runHeartbeats sends each heartbeat that is due, until the session has left. It takes the lock.
+func (s *session) runHeartbeats() {
+	defer close(s.heartbeatsEnded)
+	renewal := time.NewTimer(forever)
+	defer renewal.Stop()
+	var retries backoff
+	for s.ctx.Err() == nil {
+		select {
+		case <-s.wake:
+		case <-renewal.C:
+			s.owner.Lock()
+			s.requestRenewal()
+			s.owner.Unlock()
+		case <-s.ctx.Done():
+			return
+		}
+		// This lets the handlers that are about to end share the heartbeat.
+		runtime.Gosched()
+		beat := s.nextHeartbeat()
+		if beat == nil {
+			continue
+		}
+		isLast := beat.request.GetStatus().GetState() == leaving
+		response, failure := s.send(beat)
+		if s.ctx.Err() != nil && failure != nil {
+			return
+		}
+		credentials := s.client.connection.credentials
+		if failure == nil || (failure.kind == final && !credentials.awaitsRenewal(failure)) {
+			s.conclude(beat, response, failure)
+			if isLast {
+				return
+			}
+			if response.GetRenewAfter() != nil {
+				renewal.Reset(time.Until(beat.sentAt.Add(response.GetRenewAfter().AsDuration())))
+			}
+			retries = backoff{}
+			continue
+		}
+		holdsNothing := s.prepareRepeat(beat, failure)
+		pause := retries.next(failure, beat.sentAt)
+		if isLast && holdsNothing && pause > 0 {
+			// Such a session need not wait for a server that is down.
+			return
+		}
+		s.client.connection.pause(s.ctx, pause)
+	}
+}
+
+// nextHeartbeat returns nil if none is due. It takes the lock.
+func (s *session) nextHeartbeat() *heartbeat {
+	s.owner.Lock()
+	defer s.owner.Unlock()
+	if !s.hasOpened || !s.isHeartbeatDue {
+		return nil
+	}
+	s.heartbeatNumber++
+	request := &bbqv1.HeartbeatRequest{Queue: s.queue, Session: s.id, Number: s.heartbeatNumber}
+	beat := &heartbeat{request: request, sentAt: time.Now(), settlements: addSettlements(request, s.pending)}
+	state := s.state
+	if state == leaving && len(beat.settlements) < len(s.pending) {
+		// Leaving would requeue the messages whose settlements did not fit.
+		state = draining
+	}
+	request.Status = s.status(state)
+	if s.stream != nil && !s.stream.openedAt.IsZero() {
+		beat.stream = s.stream
+		request.LastResponse = s.stream.lastResponse
+	}
+	if s.isRenewalDue && s.state != leaving {
+		request.Renewal = s.renewal()
+	}
+	s.isHeartbeatDue, s.isRenewalDue = false, false
+	return beat
+}
+
+// addSettlements adds the oldest settlements that fit to a request, and returns them. Equal nacks form a
+// group.
+func addSettlements(request *bbqv1.HeartbeatRequest, pending []*settlement) []*settlement {
+	groups := map[disposition]*bbqv1.NackRequest{}
+	count := 0
+	for ; count < min(len(pending), settlementsMax) && len(groups) < nackGroupsMax; count++ {
+		one := pending[count]
+		if one.disposition.ack {
+			request.Acks = append(request.Acks, one.receipt)
+			continue
+		}
+		group := groups[one.disposition]
+		if group == nil {
+			group = one.disposition.nackRequest()
+			groups[one.disposition] = group
+			request.Nacks = append(request.Nacks, group)
+		}
+		group.Receipts = append(group.Receipts, one.receipt)
+	}
+	return slices.Clone(pending[:count])
+}
+
+func (s *session) renewal() *bbqv1.Renewal {
+	renewal := &bbqv1.Renewal{LeaseDuration: duration(s.options.lease)}
+	for receipt := range s.started {
+		renewal.Receipts = append(renewal.Receipts, receipt)
+	}
+	for _, job := range s.waiting {
+		if job.isLeased() {
+			renewal.Receipts = append(renewal.Receipts, job.Receipt)
+		}
+	}
+	return renewal
+}
+
+// send makes one attempt, in the trace of the first settlement. The caller does not hold the lock.
+func (s *session) send(beat *heartbeat) (*bbqv1.HeartbeatResponse, *Error) {
+	ctx, cancel := context.WithTimeout(s.ctx, answerTimeout)
+	defer cancel()
+	if len(beat.settlements) > 0 {
+		ctx = trace.ContextWithSpanContext(ctx, beat.settlements[0].span)
+	}
+	response, err := s.client.sessions.Heartbeat(ctx, beat.request)
+	if err != nil {
+		return nil, callError(s.client.connection.configured[0], err)
+	}
+	return response, nil
+}
+
+// prepareRepeat makes the content of a failed heartbeat due again. It takes the lock.
+func (s *session) prepareRepeat(beat *heartbeat, failure *Error) (holdsNothing bool) {
+	s.owner.Lock()
+	defer s.owner.Unlock()
+	if failure.isUnanswered() && beat.stream != nil {
+		// The stream is on the channel that has just been abandoned.
+		beat.stream.cancel(nil)
+	}
+	s.isRenewalDue = s.isRenewalDue || beat.request.GetRenewal() != nil
+	s.requestHeartbeat()
+	return len(s.started) == 0 && len(s.pending) == 0
+}
+
+// conclude applies a heartbeat's response, or its final failure. It takes the lock.
+func (s *session) conclude(beat *heartbeat, response *bbqv1.HeartbeatResponse, failure *Error) {
+	rejected := map[string]*ReceiptError{}
+	for _, one := range response.GetFailures() {
+		rejected[one.GetReceipt()] = receiptError(one)
+	}
+	// This logs and ends spans, so it runs without the lock.
+	for _, one := range beat.settlements {
+		switch rejection := rejected[one.receipt]; {
+		case !one.isResult():
+		case failure != nil:
+			one.finish(failure)
+		case rejection != nil:
+			one.finish(rejection)
+		default:
+			one.finish(nil)
+		}
+		delete(rejected, one.receipt)
+	}
+
+	s.owner.Lock()
+	defer s.owner.Unlock()
+	defer s.owner.changed()
+	for _, one := range beat.settlements {
+		if one.isResult() {
+			one.job.hasCredit = false
+		}
+	}
+	s.pending = slices.Delete(s.pending, 0, len(beat.settlements))
+	if len(s.pending) > 0 {
+		s.requestHeartbeat()
+	}
+	if failure != nil {
+		s.fail(failure)
+		return
+	}
+	for _, rejection := range rejected {
+		s.lose(rejection)
+	}
+	// If another renewal has become due meanwhile, a lease may have expired since this one.
+	if beat.request.GetRenewal() != nil && !s.isRenewalDue {
+		s.validUntil = beat.sentAt.Add(response.GetLeaseDuration().AsDuration())
+	}
+	if beat.stream != nil && beat.request.GetStatus().GetState() == draining {
+		beat.stream.isDrained = response.GetUnleasedInTransit() == 0
+	}
+}

@@ -1,0 +1,410 @@
+package bbq
+
+// A consumer's session on one queue: the Subscribe stream that brings messages, and the messages that the
+// consumer holds. heartbeat.go settles and renews them. docs/protocol.md specifies both.
+//
+// Invariants:
+//   - A leased message starts only while the last renewal is known to be in effect.
+//   - Only the server ends a lease. Nothing is cancelled because the server is out of reach.
+//   - An at-most-once message that has arrived is started, or counted in a warning. It cannot be returned.
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	bbqv1 "bbq.internal/client/gen/bbq/v1"
+)
+
+const (
+	// answerTimeout is how long the server may take to answer a heartbeat, or to begin a stream.
+	answerTimeout = 10 * time.Second
+	// A stream that has lasted stableStream resets the backoff.
+	stableStream = time.Second
+	// An outage is logged once it has lasted outageWarning.
+	outageWarning = 3 * time.Second
+	// drainConfirmation is how long draining waits for the server, if the queue has never delivered an
+	// at-most-once message.
+	drainConfirmation = time.Second
+	// leaveTimeout is how long a leaving session tries to reach the server.
+	leaveTimeout = 2 * time.Second
+
+	working  = bbqv1.WorkerState_WORKER_STATE_WORKING
+	draining = bbqv1.WorkerState_WORKER_STATE_DRAINING
+	leaving  = bbqv1.WorkerState_WORKER_STATE_LEAVING
+)
+
+// errStreamUnanswered is the cause with which a session cancels a stream that has no first response.
+var errStreamUnanswered = errors.New("the stream got no response")
+
+// owner is the worker or subscription that takes a session's messages. Its lock guards all of its sessions,
+// and is held when its other methods are called.
+type owner interface {
+	sync.Locker
+	// changed is called whenever a message may have become startable, or the session may have drained.
+	changed()
+	// busySlots counts the slots that are taken by work for which the session holds no credit.
+	busySlots(s *session) uint32
+	// fail reports the error that has ended the stream or the heartbeats for good. The owner then stops.
+	fail(err error)
+}
+
+// sessionStream is one Subscribe call.
+type sessionStream struct {
+	cancel context.CancelCauseFunc
+	// openedAt is when the first response arrived, or zero.
+	openedAt     time.Time
+	lastResponse uint64
+	// isDrained is set once the server has confirmed that no at-most-once message is under way or will be sent.
+	isDrained bool
+}
+
+// session's methods need the owner's lock, unless they say that they take it.
+type session struct {
+	client  *Client
+	queue   string
+	id      string
+	options consumerOptions
+	owner   owner
+	// ctx ends when the session has left.
+	ctx    context.Context
+	cancel context.CancelFunc
+	// wake tells the heartbeat loop that a heartbeat is due.
+	wake chan struct{}
+	// These are closed when the two loops have returned.
+	streamsEnded, heartbeatsEnded chan struct{}
+
+	state bbqv1.WorkerState
+	// stream is nil between two streams.
+	stream    *sessionStream
+	hasOpened bool
+	// drainTimer sets hasDrainTimedOut.
+	drainTimer       *time.Timer
+	hasDrainTimedOut bool
+
+	// waiting has the messages that have not started, oldest first.
+	waiting []*Delivery
+	// started has the leased messages that have started and have no ack or nack, by receipt.
+	started map[string]*Delivery
+	// pending has the settlements that the server has not answered, oldest first.
+	pending []*settlement
+	// unleased counts the at-most-once messages that are waiting or running.
+	unleased     uint32
+	isAtMostOnce bool
+
+	// validUntil is how long the leases of the waiting messages certainly last.
+	validUntil                   time.Time
+	heartbeatNumber              uint64
+	isHeartbeatDue, isRenewalDue bool
+	reportedBusySlots            uint32
+}
+
+// newSession opens the stream in the background. The caller holds the owner's lock, and must call leave.
+func newSession(client *Client, queue string, options consumerOptions, owner owner) *session {
+	s := &session{client: client, queue: queue, id: randomID(), options: options, owner: owner,
+		wake: make(chan struct{}, 1), streamsEnded: make(chan struct{}), heartbeatsEnded: make(chan struct{}),
+		state: working, started: map[string]*Delivery{}}
+	s.ctx, s.cancel = context.WithCancel(context.Background())
+	go s.runStreams()
+	go s.runHeartbeats()
+	return s
+}
+
+// peek returns the oldest waiting message if it may start now, or nil.
+func (s *session) peek() *Delivery {
+	if len(s.waiting) == 0 || (s.waiting[0].Receipt != "" && !time.Now().Before(s.validUntil)) {
+		return nil
+	}
+	return s.waiting[0]
+}
+
+// take starts the message that peek has returned. The owner must settle or release it.
+func (s *session) take() *Delivery {
+	job := s.waiting[0]
+	s.waiting[0] = nil
+	s.waiting = s.waiting[1:]
+	job.hasCredit = true
+	if job.Receipt != "" {
+		s.started[job.Receipt] = job
+	}
+	return job
+}
+
+// release forgets a started message. Its lease is left to expire, or if it has none, its credit is returned.
+func (s *session) release(job *Delivery) {
+	job.hasCredit = false
+	if job.Receipt != "" {
+		delete(s.started, job.Receipt)
+		return
+	}
+	s.unleased--
+	s.requestHeartbeat()
+}
+
+// settle queues a settlement for the next heartbeat. It reports false if it is too late for that. It takes
+// the lock.
+func (s *session) settle(job *Delivery, result *settlement) bool {
+	s.owner.Lock()
+	defer s.owner.Unlock()
+	if s.state == leaving {
+		return false
+	}
+	delete(s.started, job.Receipt)
+	s.pending = append(s.pending, result)
+	s.requestHeartbeat()
+	return true
+}
+
+// endTransaction records the outcome of a transaction that acks a started message. It takes the lock.
+func (s *session) endTransaction(job *Delivery, err error) {
+	s.owner.Lock()
+	defer s.owner.Unlock()
+	if err == nil || errors.Is(err, ErrLeaseLost) {
+		s.release(job)
+	}
+	s.owner.changed()
+}
+
+// drain stops new deliveries, and returns the waiting leased messages. The started ones keep their leases.
+func (s *session) drain() {
+	s.state = draining
+	s.returnWaiting()
+	s.requestHeartbeat()
+	s.drainTimer = time.AfterFunc(drainConfirmation, func() {
+		s.owner.Lock()
+		defer s.owner.Unlock()
+		s.hasDrainTimedOut = true
+		s.owner.changed()
+	})
+}
+
+// isDrained reports whether leaving now would lose neither a result nor an at-most-once message under way.
+func (s *session) isDrained() bool {
+	if slices.ContainsFunc(s.pending, (*settlement).isResult) {
+		return false
+	}
+	for _, job := range s.started {
+		// A transaction is acking it.
+		if job.Settled() {
+			return false
+		}
+	}
+	return s.stream == nil || s.stream.isDrained || (s.hasDrainTimedOut && !s.isAtMostOnce)
+}
+
+// leave ends a draining session. The server requeues its unsettled messages without counting an attempt. It
+// takes the lock.
+func (s *session) leave() {
+	s.owner.Lock()
+	s.state = leaving
+	s.drainTimer.Stop()
+	for _, job := range s.started {
+		job.markLost(errLeft)
+	}
+	if s.stream != nil && s.stream.openedAt.IsZero() {
+		// It could arrive after the last heartbeat, and begin the session again.
+		s.stream.cancel(nil)
+	}
+	hasOpened := s.hasOpened
+	s.requestHeartbeat()
+	s.owner.Unlock()
+	if hasOpened {
+		waitAll(leaveTimeout, s.heartbeatsEnded)
+	}
+	// Only now, because to the server a cancelled stream looks like a crash.
+	s.cancel()
+	<-s.heartbeatsEnded
+	<-s.streamsEnded
+
+	s.owner.Lock()
+	results := slices.DeleteFunc(s.pending, func(one *settlement) bool { return !one.isResult() })
+	discarded := len(s.waiting)
+	s.pending, s.waiting = nil, nil
+	s.owner.Unlock()
+	for _, result := range results {
+		result.finish(errUnconfirmed)
+	}
+	if len(results) > 0 {
+		slog.Warn("bbq: results were not confirmed before the stop, so their messages may run again",
+			"queue", s.queue, "count", len(results))
+	}
+	if discarded > 0 {
+		slog.Warn("bbq: at-most-once messages were received but not handled before the stop, and are lost",
+			"queue", s.queue, "count", discarded)
+	}
+}
+
+// runStreams opens the stream again and again, until the session leaves or the error is final. It takes the
+// lock.
+func (s *session) runStreams() {
+	defer close(s.streamsEnded)
+	var retries backoff
+	for outageSince, hasWarned := time.Now(), false; ; {
+		started := time.Now()
+		s.owner.Lock()
+		if s.state == leaving {
+			s.owner.Unlock()
+			return
+		}
+		ctx, cancel := context.WithCancelCause(s.ctx)
+		stream, request := &sessionStream{cancel: cancel}, s.subscribeRequest()
+		s.stream = stream
+		s.owner.Unlock()
+
+		failure := s.read(ctx, stream, request)
+		cancel(nil)
+		awaitsRenewal := s.client.connection.credentials.awaitsRenewal(failure)
+
+		s.owner.Lock()
+		s.stream = nil
+		// The next stream does not list them, so the server requeues them.
+		s.waiting = slices.DeleteFunc(s.waiting, (*Delivery).isLeased)
+		isFinal := !awaitsRenewal && (failure.kind == final || (failure.kind == misconfigured && !s.hasOpened))
+		if isFinal {
+			s.fail(failure)
+		}
+		isOver := isFinal || s.state == leaving
+		s.owner.changed()
+		s.owner.Unlock()
+		if isOver {
+			return
+		}
+
+		if !stream.openedAt.IsZero() && time.Since(stream.openedAt) >= stableStream {
+			retries, outageSince, hasWarned = backoff{}, time.Now(), false
+		}
+		if !hasWarned && !awaitsRenewal && time.Since(outageSince) >= outageWarning {
+			hasWarned = true
+			slog.Warn("bbq: subscription interrupted, reconnecting", "queue", s.queue, "error", failure)
+		}
+		s.client.connection.pause(s.ctx, retries.next(failure, started))
+	}
+}
+
+func (s *session) subscribeRequest() *bbqv1.SubscribeRequest {
+	var receipts []string
+	for receipt := range s.started {
+		receipts = append(receipts, receipt)
+	}
+	for _, one := range s.pending {
+		receipts = append(receipts, one.receipt)
+	}
+	return &bbqv1.SubscribeRequest{
+		Queue:            s.queue,
+		Session:          s.id,
+		Status:           s.status(s.state),
+		Receipts:         receipts[:min(len(receipts), receiptsMax)],
+		Concurrency:      s.options.concurrency,
+		MaxInFlight:      s.options.inFlight,
+		MaxPrefetch:      s.options.prefetch,
+		MaxInFlightBytes: s.options.inFlightBytes,
+		LeaseDuration:    duration(s.options.lease),
+		ConsumerName:     s.options.consumerName(),
+	}
+}
+
+// read reads one stream to its end, and returns why it ended. It takes the lock.
+func (s *session) read(ctx context.Context, stream *sessionStream, request *bbqv1.SubscribeRequest) *Error {
+	timeout := time.AfterFunc(answerTimeout, func() { stream.cancel(errStreamUnanswered) })
+	defer timeout.Stop()
+	responses, err := s.client.sessions.Subscribe(ctx, request)
+	if err == nil {
+		for responses.Receive() {
+			timeout.Stop()
+			s.owner.Lock()
+			s.receive(stream, responses.Msg())
+			s.owner.Unlock()
+		}
+		err = responses.Err()
+		_ = responses.Close()
+	}
+	switch {
+	case ctx.Err() != nil:
+		return transportFailure(serverDown, "no answer within "+answerTimeout.String(), err)
+	case err == nil:
+		return transportFailure(serverDown, "the server ended the subscription", nil)
+	default:
+		return callError(s.client.connection.configured[0], err)
+	}
+}
+
+func (s *session) receive(stream *sessionStream, response *bbqv1.SubscribeResponse) {
+	now := time.Now()
+	if stream.openedAt.IsZero() {
+		stream.openedAt = now
+		s.hasOpened = true
+		s.requestRenewal()
+	}
+	stream.lastResponse = max(stream.lastResponse, response.GetNumber())
+	for _, wire := range response.GetDeliveries() {
+		job := s.client.delivery(s.queue, wire, s)
+		job.arrivedAt = now
+		s.waiting = append(s.waiting, job)
+		if !job.isLeased() {
+			s.isAtMostOnce = true
+			s.unleased++
+		}
+	}
+	for _, failure := range response.GetLost() {
+		if failure.GetReason() == bbqv1.ReceiptFailureReason_RECEIPT_FAILURE_REASON_EXPIRED {
+			// A renewal restores the lease, unless another consumer has got the message.
+			s.validUntil = time.Time{}
+			s.requestRenewal()
+		} else {
+			s.lose(receiptError(failure))
+		}
+	}
+	if response.GetRecall() || s.state != working {
+		s.returnWaiting()
+	}
+	if s.state == draining && len(response.GetDeliveries()) > 0 {
+		// The answer says whether more messages are under way.
+		s.requestHeartbeat()
+	}
+	s.owner.changed()
+}
+
+// lose gives up a message whose lease the server has ended.
+func (s *session) lose(failure *ReceiptError) {
+	if job := s.started[failure.Receipt]; job != nil {
+		s.release(job)
+		job.markLost(failure)
+		return
+	}
+	i := slices.IndexFunc(s.waiting, func(job *Delivery) bool { return job.Receipt == failure.Receipt })
+	if i < 0 {
+		return
+	}
+	s.waiting = slices.Delete(s.waiting, i, i+1)
+	if failure.Reason == "EXPIRED" || failure.Reason == "TIMED_OUT" {
+		// This refunds the attempt, unless another consumer has the message by now.
+		s.returnUnstarted(failure.Receipt)
+	}
+}
+
+func (s *session) returnWaiting() {
+	for _, job := range s.waiting {
+		if job.isLeased() {
+			s.returnUnstarted(job.Receipt)
+		}
+	}
+	s.waiting = slices.DeleteFunc(s.waiting, (*Delivery).isLeased)
+}
+
+func (s *session) returnUnstarted(receipt string) {
+	// Leaving has the same effect.
+	if s.state != leaving {
+		s.pending = append(s.pending, &settlement{receipt: receipt, disposition: disposition{unstarted: true}})
+		s.requestHeartbeat()
+	}
+}
+
+// fail does not turn a stop that has been requested into a failure.
+func (s *session) fail(failure *Error) {
+	if s.state == working {
+		s.owner.fail(failure)
+	}
+}
