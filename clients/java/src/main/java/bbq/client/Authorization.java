@@ -95,7 +95,7 @@ final class Authorization implements ClientInterceptor {
   /** Returns {@code error}, marked as transient if it refuses a credential that may yet be renewed. */
   CallException allowingRenewal(CallException error) {
     String renewable = null;
-    if (error.isClientCertificateRefused()) {
+    if (error.source() == CallException.Source.TLS_REFUSAL) {
       renewable = certificateFile;
     } else if (error.code() == Status.Code.UNAUTHENTICATED && wasAccepted) {
       renewable = token() == null ? certificateFile : file;

@@ -1,74 +1,60 @@
 package bbq.client;
 
 import io.grpc.ChannelCredentials;
-import io.grpc.netty.shaded.io.grpc.netty.GrpcSslContexts;
-import io.grpc.netty.shaded.io.grpc.netty.NettySslContextChannelCredentials;
-import io.grpc.netty.shaded.io.netty.buffer.ByteBufAllocator;
-import io.grpc.netty.shaded.io.netty.handler.ssl.SslContext;
-import io.grpc.netty.shaded.io.netty.handler.ssl.SslContextBuilder;
+import io.grpc.TlsChannelCredentials;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.io.InputStream;
 import java.nio.charset.StandardCharsets;
 import java.security.GeneralSecurityException;
-import java.security.PrivateKey;
+import java.security.KeyFactory;
+import java.security.PublicKey;
 import java.security.Signature;
-import java.security.cert.X509Certificate;
+import java.security.cert.Certificate;
+import java.security.cert.CertificateFactory;
+import java.security.spec.PKCS8EncodedKeySpec;
+import java.util.ArrayList;
+import java.util.Base64;
 import java.util.List;
-import javax.net.ssl.SSLEngine;
-import javax.net.ssl.SSLSessionContext;
+import java.util.regex.Pattern;
 
 /**
- * A TLS context that rereads the profile's certificate files for each new connection. Changed files get a new
- * delegate context, because the old one could resume a session and so present the old certificate.
+ * The profile's certificates, whose files are read again for each new channel.
  *
- * <p>Unusable files are an error in {@link #credentials}. After that, the last good ones stay in use.
+ * <p>Unusable files are an error in the constructor. After that, the last good ones stay in use.
  */
-final class Certificates extends SslContext {
-  private record PemFiles(String ca, String chain, String key) {}
-
+final class Certificates {
   private final Profile profile;
-  private PemFiles pems;
-  private volatile SslContext context;
+  private ChannelCredentials credentials;
 
   Certificates(Profile profile) {
     this.profile = profile;
+    credentials = read();
   }
 
-  ChannelCredentials credentials() {
-    current();
-    return NettySslContextChannelCredentials.create(this);
-  }
-
-  private synchronized SslContext current() {
+  synchronized ChannelCredentials current() {
     try {
-      PemFiles now = new PemFiles(Profile.pem(profile.ca()), Profile.pem(profile.clientCertificate()),
-          Profile.pem(profile.clientKey()));
-      if (!now.equals(pems)) {
-        context = build(now);
-        pems = now;
-      }
+      credentials = read();
     } catch (ProfileException unusable) {
-      if (context == null) {
-        throw unusable;
-      }
+      // A file may be in the middle of being replaced.
     }
-    return context;
+    return credentials;
   }
 
-  private static SslContext build(PemFiles pems) {
+  /** gRPC would parse the files only when it builds a channel, and never compares the key with its chain. */
+  private ChannelCredentials read() {
     try {
-      SslContextBuilder tls = GrpcSslContexts.forClient();
-      if (pems.ca() != null) {
-        tls.trustManager(stream(pems.ca()));
+      TlsChannelCredentials.Builder tls = TlsChannelCredentials.newBuilder();
+      if (profile.ca() != null) {
+        String ca = Profile.pem(profile.ca());
+        certificates("`ca`", ca);
+        tls.trustManager(stream(ca));
       }
-      if (pems.chain() != null) {
-        X509Certificate[] chain = toX509Certificates(stream(pems.chain()));
-        PrivateKey key = toPrivateKey(stream(pems.key()), null);
-        if (!matches(key, chain[0])) {
-          throw new ProfileException("`client_key` is not the key of `client_certificate`");
-        }
-        tls.keyManager(key, chain);
+      if (profile.clientCertificate() != null) {
+        String chain = Profile.pem(profile.clientCertificate());
+        String key = Profile.pem(profile.clientKey());
+        checkKey(key, certificates("`client_certificate`", chain).get(0).getPublicKey());
+        tls.keyManager(stream(chain), stream(key));
       }
       return tls.build();
     } catch (IOException | GeneralSecurityException | IllegalArgumentException error) {
@@ -76,52 +62,40 @@ final class Certificates extends SslContext {
     }
   }
 
-  private static boolean matches(PrivateKey key, X509Certificate certificate)
-      throws GeneralSecurityException {
-    Signature signature = Signature.getInstance(switch (key.getAlgorithm()) {
+  private static List<Certificate> certificates(String field, String pem) throws GeneralSecurityException {
+    List<Certificate> all = new ArrayList<>();
+    for (byte[] block : blocks(field, pem, "CERTIFICATE")) {
+      all.add(CertificateFactory.getInstance("X.509").generateCertificate(new ByteArrayInputStream(block)));
+    }
+    return all;
+  }
+
+  private static void checkKey(String pem, PublicKey publicKey) throws GeneralSecurityException {
+    PKCS8EncodedKeySpec encoded = new PKCS8EncodedKeySpec(blocks("`client_key`", pem, "PRIVATE KEY").get(0));
+    Signature signature = Signature.getInstance(switch (publicKey.getAlgorithm()) {
       case "RSA" -> "SHA256withRSA";
       case "EC", "ECDSA" -> "SHA256withECDSA";
-      default -> key.getAlgorithm();
+      default -> publicKey.getAlgorithm();
     });
-    signature.initSign(key);
+    signature.initSign(KeyFactory.getInstance(publicKey.getAlgorithm()).generatePrivate(encoded));
     byte[] signed = signature.sign();
-    signature.initVerify(certificate.getPublicKey());
-    return signature.verify(signed);
+    signature.initVerify(publicKey);
+    if (!signature.verify(signed)) {
+      throw new ProfileException("`client_key` is not the key of `client_certificate`");
+    }
+  }
+
+  /** Decodes the PEM blocks with this label (RFC 7468). There must be at least one. */
+  private static List<byte[]> blocks(String field, String pem, String label) {
+    List<byte[]> blocks = Pattern.compile("-----BEGIN " + label + "-----([^-]*)-----END").matcher(pem)
+        .results().map(block -> Base64.getMimeDecoder().decode(block.group(1))).toList();
+    if (blocks.isEmpty()) {
+      throw new IllegalArgumentException(field + " has no complete block -----BEGIN " + label + "-----");
+    }
+    return blocks;
   }
 
   private static InputStream stream(String pem) {
     return new ByteArrayInputStream(pem.getBytes(StandardCharsets.UTF_8));
-  }
-
-  @Override
-  public SSLEngine newEngine(ByteBufAllocator allocator) {
-    return current().newEngine(allocator);
-  }
-
-  @Override
-  public SSLEngine newEngine(ByteBufAllocator allocator, String host, int port) {
-    return current().newEngine(allocator, host, port);
-  }
-
-  @Override
-  public boolean isClient() {
-    return true;
-  }
-
-  @Override
-  public List<String> cipherSuites() {
-    return context.cipherSuites();
-  }
-
-  @Override
-  @SuppressWarnings("deprecation")
-  public io.grpc.netty.shaded.io.netty.handler.ssl.ApplicationProtocolNegotiator
-      applicationProtocolNegotiator() {
-    return context.applicationProtocolNegotiator();
-  }
-
-  @Override
-  public SSLSessionContext sessionContext() {
-    return context.sessionContext();
   }
 }

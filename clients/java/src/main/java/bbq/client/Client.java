@@ -1,11 +1,8 @@
 package bbq.client;
 
-import static bbq.client.Outstanding.futures;
 import static bbq.client.Tracing.TRACING;
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
-import bbq.client.Connection.RetryPolicy;
-import bbq.client.Deadline.Timeout;
-import bbq.v1.AckRequest;
 import bbq.v1.AdminServiceGrpc;
 import bbq.v1.AdminServiceGrpc.AdminServiceBlockingStub;
 import bbq.v1.Binding;
@@ -16,14 +13,12 @@ import bbq.v1.CreateTopicRequest;
 import bbq.v1.DeleteBindingRequest;
 import bbq.v1.DeleteScheduleRequest;
 import bbq.v1.DeleteTopicRequest;
-import bbq.v1.ExtendRequest;
 import bbq.v1.GetQueueRequest;
 import bbq.v1.GetScheduleRequest;
 import bbq.v1.ListSchedulesRequest;
 import bbq.v1.ListSchedulesResponse;
 import bbq.v1.ListTopicsRequest;
 import bbq.v1.ListTopicsResponse;
-import bbq.v1.NackRequest;
 import bbq.v1.PublishRequest;
 import bbq.v1.PublishResponse;
 import bbq.v1.QueueServiceGrpc;
@@ -35,57 +30,37 @@ import bbq.v1.TransactRequest;
 import bbq.v1.UpdateQueueRequest;
 import bbq.v1.UpdateScheduleRequest;
 import com.google.protobuf.FieldMask;
-import io.grpc.MethodDescriptor;
+import io.grpc.Deadline;
 import io.grpc.Status;
 import io.grpc.StatusRuntimeException;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
-import java.util.Map;
 import java.util.Objects;
-import java.util.Optional;
-import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.ExecutionException;
-import java.util.concurrent.TimeUnit;
-import java.util.concurrent.TimeoutException;
 import java.util.function.Function;
 import java.util.function.Supplier;
 
 /**
  * A client of one server or cluster. Thread-safe.
  *
- * <p>Each call fails after 30 s without progress; see {@link #withDeadline}. Until then, a failed call is
+ * <p>Each call fails after 30 s; see {@link #withDeadline}. Until then, a failed call is
  * retried with backoff and jitter where that is safe. The server deduplicates retries, so a message is stored
  * once. A call that still fails throws {@link CallException}, which says whether anything was stored.
+ *
+ * <p>A client that is dropped without {@link #close} releases its connection when it is garbage collected.
  */
 @SuppressWarnings("overloads") // See Handler.Async.
 public final class Client implements AutoCloseable {
-  /** The default deadline of a call. It is renewed while a large request or response is moving. */
+  /** The default deadline of a call, retries included. */
   public static final Duration DEADLINE = Duration.ofSeconds(30);
-  /** The server's limit on receipts in one Ack, Nack or Extend call. */
-  private static final int RECEIPTS_MAX = 10_000;
-  /** How long {@code close} waits for unconfirmed writes. Abandoning one can lose a message. */
-  private static final Duration CLOSE_WRITES = Duration.ofSeconds(10);
-  /**
-   * How long a closing subscription waits for pending acks and nacks before it returns the other messages,
-   * and how long it waits for its session to end.
-   */
-  static final Duration CLOSE_TIMEOUT = Duration.ofSeconds(2);
-  /** The deadline of a worker's acks and nacks: the longest lease, so that they outlast an outage. */
-  private static final Duration WORKER_SETTLE_DEADLINE = Duration.ofHours(12);
-  /** How long {@code close} waits for cancelled publishes to report their failure. */
-  private static final Duration CLOSE_CANCELLED = Duration.ofSeconds(1);
 
   private final Connection connection;
   private final Producers producers;
-  private final PublishBatcher batcher;
-  private final Timeout timeout;
+  private final Batcher batcher;
+  private final Duration timeout;
   private final Outstanding outstanding;
-  /** Keyed by queue name. Each client has its own, so that settlements use this client's deadline. */
-  private final Map<String, Settler> settlers = new ConcurrentHashMap<>();
 
-  private Client(Connection connection, Producers producers, PublishBatcher batcher, Timeout timeout,
+  private Client(Connection connection, Producers producers, Batcher batcher, Duration timeout,
       Outstanding outstanding) {
     this.connection = connection;
     this.producers = producers;
@@ -115,8 +90,8 @@ public final class Client implements AutoCloseable {
   public static Client connect(Profile profile, Duration wait) {
     Client client = connectLazily(profile);
     try {
-      client.connection.connect(wait);
-    } catch (CallException unreachable) {
+      client.connection.waitUntilConnected(Waits.deadline(wait));
+    } catch (RuntimeException unreachable) {
       client.close();
       throw unreachable;
     }
@@ -125,28 +100,22 @@ public final class Client implements AutoCloseable {
 
   /** Returns a client that connects on its first call. */
   public static Client connectLazily(Profile profile) {
-    return connectLazily(profile, PublishBatcher.WAIT_MAX);
-  }
-
-  /** The same, with another limit on how long a publish waits to share a call. */
-  static Client connectLazily(Profile profile, Duration shareWait) {
     Connection connection = new Connection(profile);
-    Producers producers = new Producers(connection, System::nanoTime);
-    PublishBatcher batcher = new PublishBatcher(connection, producers, shareWait);
-    return new Client(connection, producers, batcher, Timeout.DEFAULT, new Outstanding());
+    Producers producers = new Producers(connection);
+    Batcher batcher = new Batcher(connection, producers, Batcher.Limits.DEFAULT, DEADLINE);
+    Outstanding outstanding = new Outstanding();
+    connection.whenDropped(outstanding::release);
+    return new Client(connection, producers, batcher, DEADLINE, outstanding);
   }
 
-  /**
-   * Returns a client that shares this connection and gives each call this deadline, retries included. Unlike
-   * the default one, it also ends a call that is still moving.
-   */
+  /** Returns a client that shares this connection and gives each call this deadline, retries included. */
   public Client withDeadline(Duration other) {
-    return new Client(connection, producers, batcher, Timeout.absolute(other), outstanding);
+    return new Client(connection, producers, batcher, Objects.requireNonNull(other, "deadline"), outstanding);
   }
 
   /** Returns the profile's URL. */
   public String url() {
-    return connection.url;
+    return connection.url();
   }
 
   /**
@@ -270,9 +239,9 @@ public final class Client implements AutoCloseable {
   /**
    * Publishes one message, waits for the confirmation, and returns the message's sequence number.
    *
-   * <p>Concurrent publishes to one queue share a call: while one is in flight, the messages of other threads
-   * collect for the next. Each keeps its own result, deadline and span. A message gets a call of its own if
-   * it has 64 KiB or more, or once it has waited for 1 s or half of its deadline.
+   * <p>Concurrent publishes to one queue share calls: while one is in flight, the messages of other threads
+   * collect for at most 2 ms. Each keeps its own result, deadline and span. A message with an ordering key
+   * waits while an earlier call with that key is in flight.
    */
   public long publish(String queue, Message message) {
     return publishOne(PublishRequest.newBuilder().setQueue(queue), message).sequence();
@@ -317,7 +286,7 @@ public final class Client implements AutoCloseable {
     Tracing.Span span = TRACING.send(destination(request), messages, false);
     return span.during(() -> {
       Message traced = span.injectInto(messages).get(0);
-      Published published = storing(() -> batcher.publish(request.build(), traced, span, timeout.start()));
+      Published published = storing(() -> batcher.publish(request.build(), traced, deadline()));
       if (!request.hasTopic()) {
         span.setMessageId(published.sequence());
       }
@@ -327,23 +296,23 @@ public final class Client implements AutoCloseable {
 
   private List<Published> publishAll(PublishRequest.Builder request, List<Message> messages) {
     Tracing.Span span = TRACING.send(destination(request), messages, true);
-    return span.during(() -> publishInSpan(request, span.injectInto(messages)));
+    return span.during(() -> {
+      if (messages.isEmpty()) {
+        return List.of();
+      }
+      span.injectInto(messages).forEach(message -> request.addMessages(message.wire()));
+      return storing(() -> producers.publish(request, deadline())).stream().map(Published::of).toList();
+    });
   }
 
   static String destination(PublishRequest.Builder request) {
     return request.hasTopic() ? request.getTopic() : request.getQueue();
   }
 
-  /** Publishes without starting a span; the caller has already started one. */
-  List<Published> publishInSpan(PublishRequest.Builder request, List<Message> messages) {
-    messages.forEach(message -> request.addMessages(message.wire()));
-    return storing(() -> producers.publish(request, timeout.start(), error -> {}));
-  }
-
   /** Runs a publish that {@code close} waits for, and whose error says whether anything was stored. */
   private <R> R storing(Supplier<R> publish) {
     try {
-      return connection.writing(publish);
+      return outstanding.writing(publish);
     } catch (CallException error) {
       throw error.withStorageOutcome();
     }
@@ -357,31 +326,19 @@ public final class Client implements AutoCloseable {
   /** Returns a publisher that batches messages for one queue. */
   public Publisher publisher(String queue, Publisher.Options options) {
     Objects.requireNonNull(queue, "queue");
-    return new Publisher(this, outstanding, queue, options, connection.calls);
+    Batcher own = new Batcher(connection, producers, options.limits(), timeout);
+    return new Publisher(own, outstanding, queue, options);
   }
 
   /**
-   * Settles and publishes atomically across the queues of one namespace. If the request has a transaction id,
-   * repeating it within an hour returns the first outcome. Otherwise the client generates an id, which covers
-   * only the retries of this call.
+   * Acks and publishes atomically across the queues of one namespace. Unless the request has a producer id,
+   * the client gives it its own, so that the retries of this call are applied once.
    */
   public List<PublishResponse> transact(TransactRequest request) {
-    TransactRequest withId =
-        request.getTransactionId().isEmpty()
-            ? request.toBuilder().setTransactionId(RandomId.generate()).build() : request;
-    try {
-      return connection
-          .unary(QueueServiceGrpc.getTransactMethod(), withId, RetryPolicy.TRANSACTION, timeout.start())
-          .getPublishesList();
-    } catch (CallException error) {
-      throw error.withStorageOutcome();
-    }
+    return storing(() -> producers.transact(request, deadline()));
   }
 
-  /**
-   * Runs a worker with default options: 8 concurrent handlers, until SIGTERM, SIGINT or an interrupt of this
-   * thread.
-   */
+  /** Like {@link #work(String, Handler, WorkOptions)}, with default options: 8 concurrent handlers. */
   public void work(String queue, Handler handler) {
     work(queue, handler, new WorkOptions());
   }
@@ -399,20 +356,33 @@ public final class Client implements AutoCloseable {
   /**
    * Runs {@code handler} for each message of a queue, and blocks until the worker is stopped.
    *
-   * <p>On a stop the worker accepts no more messages, returns those that no handler has started, and gives
-   * running handlers the grace period to finish. Then it interrupts them and returns their messages too. No
-   * returned message loses an attempt. The worker survives lost connections and server restarts.
+   * <p>The JVM's shutdown, an interrupt of this thread and {@link #close} all stop it in the same way. It
+   * accepts no more messages, returns those that no handler has started, and gives running handlers the grace
+   * period to finish. Then it interrupts them and returns their messages too. No returned message loses an
+   * attempt. The worker survives lost connections and server restarts.
    *
-   * @throws CallException on a permanent error, such as a missing queue or a token that may not consume from
-   *     it
+   * @throws CallException after such a stop, on a permanent error such as a missing queue or a token that may
+   *     not consume from it; or with {@code ABORTED} if cancelled handlers hold all slots for the grace
+   *     period
    */
   public void work(String queue, Handler handler, WorkOptions options) {
-    // A null handler would fail, and so use up, every attempt of every message.
-    Objects.requireNonNull(handler, "handler");
-    Settler settler = newSettler(queue, withDeadline(WORKER_SETTLE_DEADLINE));
-    Subscription subscription = new Subscription(
-        this, connection, settler, options.subscription(), options.maxPrefetch(), outstanding.subscriptions);
-    Worker worker = new Worker(settler, subscription, new Transactor(connection, timeout), handler, options);
+    work(new QueueHandlers().on(queue, handler), options);
+  }
+
+  /** Like {@link #work(QueueHandlers, WorkOptions)}, with default options. */
+  public void work(QueueHandlers handlers) {
+    work(handlers, new WorkOptions());
+  }
+
+  /**
+   * Like {@link #work(String, Handler, WorkOptions)}, for several queues that share the worker's concurrency.
+   * A permanent error of one queue stops the whole worker.
+   */
+  public void work(QueueHandlers handlers, WorkOptions options) {
+    if (handlers.byQueue().isEmpty()) {
+      throw new IllegalArgumentException("a worker needs at least one queue; add it with QueueHandlers.on");
+    }
+    Worker worker = new Worker(connection, this::plainCalls, handlers, options);
     outstanding.workers.add(worker);
     try {
       worker.run();
@@ -428,8 +398,7 @@ public final class Client implements AutoCloseable {
 
   /** Opens a subscription, a stream of leased messages that reconnects by itself. */
   public Subscription subscribe(String queue, SubscribeOptions options) {
-    return new Subscription(this, connection, settler(queue), options, 0, outstanding.subscriptions)
-        .open(timeout.start());
+    return new Subscription(connection, plainCalls(queue), options, outstanding).open(deadline());
   }
 
   /**
@@ -443,16 +412,17 @@ public final class Client implements AutoCloseable {
 
   /** Like {@link #receive(String, int, Duration)}, with access to every field of the request. */
   public List<Delivery> receive(ReceiveRequest request) {
-    Deadline deadline = timeout.plus(Times.duration(request.getWait())).start();
+    Deadline deadline =
+        deadline().offset(NANOSECONDS.convert(Times.duration(request.getWait())), NANOSECONDS);
     ReceiveRequest named =
         request.toBuilder().setConsumerName(ConsumerName.orDefault(request.getConsumerName())).build();
-    Settler settler = settler(request.getQueue());
+    PlainCalls origin = plainCalls(request.getQueue());
     Tracing.Span span = TRACING.receive(request.getQueue());
     return span.during(() -> {
-      List<Delivery> deliveries = connection
+      List<Delivery> deliveries = outstanding
           .polling(() -> connection.unary(QueueServiceGrpc.getReceiveMethod(), named, deadline))
           .getDeliveriesList().stream()
-          .map(wire -> new Delivery(wire, settler, null))
+          .map(wire -> new Delivery(wire, origin))
           .toList();
       span.recordReceived(deliveries);
       return deliveries;
@@ -461,34 +431,14 @@ public final class Client implements AutoCloseable {
 
   /** Acks messages by receipt. Returns the receipts that failed; all others succeeded. */
   public List<ReceiptFailure> ack(String queue, List<String> receipts) {
-    return TRACING.settleAll("ack", queue, receipts.size()).during(() -> ackInSpan(queue, receipts));
-  }
-
-  List<ReceiptFailure> ackInSpan(String queue, List<String> receipts) {
-    AckRequest.Builder request = AckRequest.newBuilder().setQueue(queue);
-    return inChunks(receipts, chunk ->
-        unary(QueueServiceGrpc.getAckMethod(), request.clone().addAllReceipts(chunk).build())
-            .getFailuresList());
+    return TRACING.settleAll("ack", queue, receipts.size())
+        .during(() -> outstanding.writing(() -> plainCalls(queue).ack(receipts)));
   }
 
   /** Nacks messages by receipt. Returns the receipts that failed; all others succeeded. */
   public List<ReceiptFailure> nack(String queue, List<String> receipts, Nack how) {
-    return TRACING.settleAll("nack", queue, receipts.size()).during(() -> nackInSpan(queue, receipts, how));
-  }
-
-  List<ReceiptFailure> nackInSpan(String queue, List<String> receipts, Nack how) {
-    NackRequest.Builder request = NackRequest.newBuilder()
-        .setQueue(queue)
-        .setDeadLetter(how.deadLetter())
-        .setReason(how.reason())
-        .setUnstarted(how.unstarted())
-        .setSnooze(how.snooze());
-    if (how.delay() != null) {
-      request.setDelay(Times.wire(how.delay()));
-    }
-    return inChunks(receipts, chunk ->
-        unary(QueueServiceGrpc.getNackMethod(), request.clone().addAllReceipts(chunk).build())
-            .getFailuresList());
+    return TRACING.settleAll("nack", queue, receipts.size())
+        .during(() -> outstanding.writing(() -> plainCalls(queue).nack(receipts, how)));
   }
 
   /**
@@ -496,13 +446,7 @@ public final class Client implements AutoCloseable {
    * failed.
    */
   public List<ReceiptFailure> extend(String queue, List<String> receipts, Duration lease) {
-    ExtendRequest.Builder request = ExtendRequest.newBuilder().setQueue(queue);
-    if (lease != null) {
-      request.setLeaseDuration(Times.wire(lease));
-    }
-    return inChunks(receipts, chunk ->
-        unary(QueueServiceGrpc.getExtendMethod(), request.clone().addAllReceipts(chunk).build())
-            .getFailuresList());
+    return plainCalls(queue).extend(receipts, lease);
   }
 
   /**
@@ -519,101 +463,27 @@ public final class Client implements AutoCloseable {
   }
 
   /**
-   * Ends long polls and deliveries, and waits up to 10 s for the publishes, acks, nacks and transactions that
-   * any thread has started. Then it closes all subscriptions like {@link Subscription#close}, which
-   * interrupts the handlers of workers, cancels all calls and closes the connection. Later calls fail with
+   * Stops the workers, with their grace period, and ends long polls and deliveries. Then it waits up to 10 s
+   * for the publishes, acks, nacks and transactions that any thread has started, closes all subscriptions
+   * like {@link Subscription#close}, cancels all calls and closes the connection. Later calls fail with
    * {@code CANCELLED}, also on clients from {@link #withDeadline}.
    *
    * @throws BbqException after closing, if a message accepted by a {@link Publisher} was not confirmed
    */
   @Override
   public void close() {
-    close(CLOSE_WRITES);
+    outstanding.close(connection);
   }
 
-  /** Like {@link #close()}, with a custom timeout for unconfirmed writes. */
-  void close(Duration writesMax) {
-    outstanding.beginClose();
-    List<Publisher> publishers = List.copyOf(outstanding.publishers);
-    publishers.forEach(publisher -> publisher.stopAccepting("client"));
-    List<Optional<BbqException>> before = publishers.stream().map(Publisher::lastFailure).toList();
-    SerialRunner.handOff();
-    List<CompletableFuture<Void>> pending = new ArrayList<>(connection.beginClose());
-    outstanding.settlers.forEach(settler -> pending.add(settler.flush()));
-    publishers.forEach(publisher -> pending.add(publisher.whenDrained()));
-    if (!pending.stream().allMatch(CompletableFuture::isDone)) {
-      // The sessions stay, because acks and transactions need their leases.
-      outstanding.subscriptions.forEach(Subscription::drain);
-      awaitQuietly(writesMax, pending.toArray(CompletableFuture[]::new));
-    }
-    CompletableFuture.allOf(futures(outstanding.subscriptions, Subscription::leave)).join();
-    connection.close();
-    awaitQuietly(CLOSE_CANCELLED, futures(publishers, Publisher::whenDrained));
-    outstanding.losses().forEach(loss -> Log.warn("the client is closed, and " + loss));
-    for (int i = 0; i < publishers.size(); i++) {
-      Optional<BbqException> lastFailure = publishers.get(i).lastFailure();
-      if (!lastFailure.equals(before.get(i))) {
-        throw lastFailure.orElseThrow();
-      }
-    }
+  private Deadline deadline() {
+    return Waits.deadline(timeout);
   }
 
-  /** Waits for all futures or the timeout, ignoring failures. An interrupt ends the wait and stays set. */
-  static void awaitQuietly(Duration timeout, CompletableFuture<?>... all) {
-    try {
-      CompletableFuture.allOf(all).get(timeout.toNanos(), TimeUnit.NANOSECONDS);
-    } catch (InterruptedException interrupted) {
-      Thread.currentThread().interrupt();
-    } catch (ExecutionException | TimeoutException late) {
-      // Callers inspect the futures if they need the outcome.
-    }
-  }
-
-  boolean isClosed() {
-    return connection.isClosed();
-  }
-
-  /** Waits for a result, and rethrows a failure without its {@code ExecutionException} wrapper. */
-  static <T> T await(CompletableFuture<T> future) {
-    SerialRunner.handOff();
-    try {
-      return future.get();
-    } catch (InterruptedException interrupted) {
-      throw Connection.interrupted();
-    } catch (ExecutionException failed) {
-      Throwable cause = failed.getCause();
-      if (cause instanceof RuntimeException error) {
-        throw error;
-      }
-      if (cause instanceof TimeoutException) {
-        throw new CallException(Status.Code.DEADLINE_EXCEEDED, "no response before the deadline");
-      }
-      throw new IllegalStateException(cause);
-    }
-  }
-
-  private <Q, R> R unary(MethodDescriptor<Q, R> method, Q request) {
-    return connection.unary(method, request, timeout.start());
+  private PlainCalls plainCalls(String queue) {
+    return new PlainCalls(connection, producers, outstanding, queue, timeout);
   }
 
   private static Binding binding(String queue, String pattern) {
     return Binding.newBuilder().setQueue(queue).setPattern(pattern).build();
-  }
-
-  private static List<ReceiptFailure> inChunks(
-      List<String> receipts, Function<List<String>, List<ReceiptFailure>> call) {
-    List<ReceiptFailure> failures = new ArrayList<>();
-    for (int start = 0; start < receipts.size(); start += RECEIPTS_MAX) {
-      failures.addAll(call.apply(receipts.subList(start, Math.min(start + RECEIPTS_MAX, receipts.size()))));
-    }
-    return failures;
-  }
-
-  private Settler settler(String queue) {
-    return settlers.computeIfAbsent(queue, name -> newSettler(name, this));
-  }
-
-  private Settler newSettler(String queue, Client settling) {
-    return new Settler(this, settling, outstanding.settlers, queue, connection.calls);
   }
 }

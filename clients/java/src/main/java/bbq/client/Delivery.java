@@ -4,7 +4,6 @@ import static bbq.client.Tracing.TRACING;
 
 import bbq.v1.AckRequest;
 import bbq.v1.PublishRequest;
-import bbq.v1.PublishResponse;
 import bbq.v1.ReceiptFailure;
 import bbq.v1.TransactRequest;
 import com.fasterxml.jackson.core.type.TypeReference;
@@ -25,23 +24,17 @@ import java.util.function.Consumer;
 public final class Delivery {
   private final bbq.v1.Delivery wire;
   private final Origin origin;
-  /** Null if the message came from {@code receive}. */
-  private final Leases leases;
   /** The settlement that counts. It is replaced only if its call failed. */
   private volatile CompletableFuture<Void> settlement;
-  /** Null unless a worker runs several handlers concurrently. */
-  private Transactor transactor;
-  private long batchUntil;
   /** Why the lease has ended, or null. It is lost only if no settlement is the cause. */
   private String leaseEnd;
   private boolean isLost;
   /** Cancels the handler; null outside a worker. */
   private Consumer<String> onLost;
 
-  Delivery(bbq.v1.Delivery wire, Origin origin, Leases leases) {
+  Delivery(bbq.v1.Delivery wire, Origin origin) {
     this.wire = wire;
     this.origin = origin;
-    this.leases = leases;
   }
 
   /** Returns the message as it was published. */
@@ -126,10 +119,10 @@ public final class Delivery {
    * call itself failed, the message can be settled again.
    *
    * @throws ReceiptException if the receipt is no longer valid
-   * @throws CallException if the call failed
+   * @throws CallException if the call failed. After {@code DEADLINE_EXCEEDED}, a subscription goes on trying
    */
   public void ack() {
-    Client.await(ackAsync());
+    Waits.result(settle(Optional.empty()), origin.settlementDeadline());
   }
 
   /** Returns the message for another attempt after the queue's backoff, and waits for the response. */
@@ -139,7 +132,7 @@ public final class Delivery {
 
   /** Nacks the message as {@code how} specifies, and waits for the response. Throws like {@link #ack}. */
   public void nack(Nack how) {
-    Client.await(nackAsync(how));
+    Waits.result(settle(Optional.of(how)), origin.settlementDeadline());
   }
 
   /** Postpones the message by {@code delay} without counting the attempt, and waits for the response. */
@@ -152,14 +145,17 @@ public final class Delivery {
     nack(Nack.toDeadLetters(reason));
   }
 
-  /** Like {@link #ack}, but does not wait. Concurrent acks are batched. */
+  /**
+   * Like {@link #ack}, but does not wait. A subscription batches its acks. The callbacks of these futures run
+   * one after another, so one must not wait for another such future.
+   */
   public CompletableFuture<Void> ackAsync() {
-    return settle("ack", Optional.empty());
+    return forApplication(settle(Optional.empty()));
   }
 
   /** Like {@link #nack(Nack)}, but does not wait. */
   public CompletableFuture<Void> nackAsync(Nack how) {
-    return settle("nack", Optional.of(how));
+    return forApplication(settle(Optional.of(how)));
   }
 
   /** Atomically acks this message and publishes another one to a queue. */
@@ -193,14 +189,14 @@ public final class Delivery {
     }
     try {
       Published published =
-          sending.during(() -> Published.of(transact(request.build(), sending).getResults(0)));
+          sending.during(() -> Published.of(origin.transact(request.build()).getResults(0)));
       done.complete(null);
-      release();
+      releaseLease();
       return published;
     } catch (CallException error) {
       done.completeExceptionally(error);
-      if (error.isStaleReceipt()) {
-        release();
+      if (error.hasReason("STALE_RECEIPT")) {
+        releaseLease();
         markLost("its lease is lost: " + error.getMessage());
       } else {
         cancelIfLost();
@@ -209,20 +205,9 @@ public final class Delivery {
     }
   }
 
-  private PublishResponse transact(TransactRequest request, Tracing.Span span) {
-    boolean inBatchWindow = transactor != null && System.nanoTime() - batchUntil < 0;
-    return inBatchWindow && Transactor.isBatchable(request)
-        ? transactor.transact(request, span) : origin.transact(request);
-  }
-
-  void batchTransactionsWith(Transactor shared, Duration within) {
-    transactor = shared;
-    batchUntil = System.nanoTime() + within.toNanos();
-  }
-
   /**
    * Makes the lease end {@code lease} from now: 1 s to 12 h. It is for messages from {@code receive}; a
-   * subscription's next extension overrides it.
+   * subscription extends its leases by itself.
    *
    * @throws ReceiptException if the receipt is no longer valid
    */
@@ -251,16 +236,6 @@ public final class Delivery {
     return isLost;
   }
 
-  /** Returns the latest settlement, or null. */
-  CompletableFuture<Void> settlement() {
-    return settlement;
-  }
-
-  /** Whether a handler or a settlement is using the delivery. */
-  synchronized boolean isInUse() {
-    return onLost != null || isSettled();
-  }
-
   /** Records why the lease has ended. */
   synchronized void markLost(String why) {
     leaseEnd = leaseEnd == null ? why : leaseEnd;
@@ -270,7 +245,7 @@ public final class Delivery {
   /** Sets the callback that gets the reason for a lost lease. It runs immediately if that has happened. */
   synchronized void onLost(Consumer<String> callback) {
     onLost = callback;
-    if (isLost) {
+    if (isLost && callback != null) {
       callback.accept(leaseEnd);
     }
   }
@@ -285,35 +260,51 @@ public final class Delivery {
     }
   }
 
-  private CompletableFuture<Void> settle(String name, Optional<Nack> how) {
+  /** Starts an ack if {@code nack} is empty, else a nack. The future completes on the thread of the call. */
+  CompletableFuture<Void> settle(Optional<Nack> nack) {
     if (receipt().isEmpty()) {
       return CompletableFuture.completedFuture(null);
     }
-    CompletableFuture<Void> started;
+    CompletableFuture<Void> result = new CompletableFuture<>();
     synchronized (this) {
       if (isSettled()) {
         return settlement;
       }
-      Tracing.Span span = TRACING.settle(name, this);
-      started = origin.settle(receipt(), how, span);
-      span.endWith(started);
-      settlement = started;
+      settlement = result;
     }
-    // Keep extending the lease until the response arrives.
-    started.whenComplete((done, error) -> release());
-    return started;
+    Tracing.Span span = TRACING.settle(nack.isEmpty() ? "ack" : "nack", this);
+    span.endWith(result);
+    // Outside this object's lock, which a session takes while it holds its own.
+    origin.settle(new Settlement(receipt(), nack, span, result));
+    return result;
   }
 
-  /** Stops extending the lease. */
-  void release() {
-    if (leases != null) {
-      leases.release(receipt());
+  /** Returns a copy whose callbacks cannot hold up the thread that sends settlements. */
+  private CompletableFuture<Void> forApplication(CompletableFuture<Void> result) {
+    if (result.isDone()) {
+      return result.copy();
+    }
+    CompletableFuture<Void> copy = new CompletableFuture<>();
+    result.whenCompleteAsync((done, error) -> {
+      if (error == null) {
+        copy.complete(null);
+      } else {
+        copy.completeExceptionally(error);
+      }
+    }, origin.callbacks());
+    return copy;
+  }
+
+  /** An at-most-once message has no lease, and keeps its credit until its handler returns. */
+  private void releaseLease() {
+    if (!receipt().isEmpty()) {
+      origin.release(this);
     }
   }
 
   /** Whether the settlement's call failed, as opposed to the server rejecting the receipt. */
   private static boolean hasCallFailed(CompletableFuture<Void> settlement) {
-    if (!settlement.isCompletedExceptionally() || settlement.isCancelled()) {
+    if (!settlement.isCompletedExceptionally()) {
       return false;
     }
     return settlement.handle((done, error) -> error instanceof CallException).join();

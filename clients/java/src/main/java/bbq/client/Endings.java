@@ -172,7 +172,6 @@ final class Endings {
     if (delivery.isLost()) {
       // The server has taken the message back, or will when the lease expires or the session ends.
       log(delivery, "ended after it was cancelled, so its outcome is ignored", failure);
-      delivery.release();
       return;
     }
     Nack nack = failure == null ? null : Nack.forFailure(failure);
@@ -183,7 +182,7 @@ final class Endings {
       log(delivery, nack.deadLetter() ? "failed permanently" : "failed", failure);
     }
     // If the handler has settled the message itself, this returns the outcome of that settlement.
-    (nack == null ? delivery.ackAsync() : delivery.nackAsync(nack)).whenComplete((done, error) -> {
+    delivery.settle(Optional.ofNullable(nack)).whenComplete((done, error) -> {
       if (error != null && error != failure) {
         log(delivery, "was handled, but not settled, and may be redelivered: " + error, null);
       }

@@ -1,18 +1,12 @@
 package bbq.client;
 
-import io.grpc.netty.shaded.io.netty.channel.epoll.Epoll;
-import io.grpc.netty.shaded.io.netty.channel.unix.DomainSocketAddress;
+import java.net.Inet6Address;
 import java.net.InetAddress;
-import java.net.InetSocketAddress;
-import java.net.SocketAddress;
 import java.net.URI;
 import java.net.UnknownHostException;
-import java.util.ArrayDeque;
-import java.util.ArrayList;
+import java.nio.file.Path;
 import java.util.Arrays;
-import java.util.Deque;
 import java.util.List;
-import java.util.concurrent.atomic.AtomicLong;
 
 /**
  * One URL of a server, parsed. It is resolved again for every new connection, and never goes through a proxy.
@@ -23,7 +17,6 @@ record Endpoint(Scheme scheme, String host, int port) {
   enum Scheme { HTTPS, HTTP, UNIX }
 
   private static final int PORT = 6789;
-  private static final AtomicLong LOOKUPS = new AtomicLong();
 
   /** Parses comma-separated URLs. Throws {@link ProfileException} if one is invalid. */
   static List<Endpoint> parseAll(String urls) {
@@ -38,7 +31,7 @@ record Endpoint(Scheme scheme, String host, int port) {
 
   static Endpoint parse(String url) {
     if (url.startsWith("unix:")) {
-      if (!Epoll.isAvailable()) {
+      if (!System.getProperty("os.name").equals("Linux")) {
         throw invalid(url, "Unix sockets need Linux; use http://127.0.0.1:port");
       }
       return new Endpoint(Scheme.UNIX, url.replaceFirst("^unix:(//)?", ""), 0);
@@ -76,43 +69,26 @@ record Endpoint(Scheme scheme, String host, int port) {
     return scheme == Scheme.UNIX ? "localhost" : host + ":" + port;
   }
 
-  /** Blocks for a lookup, and returns the addresses with alternating families (RFC 8305, section 4). */
-  List<SocketAddress> resolve() throws UnknownHostException {
-    if (scheme == Scheme.UNIX) {
-      return List.of(new DomainSocketAddress(host));
-    }
-    InetAddress[] found = lookUp();
-    Deque<InetAddress> preferred = new ArrayDeque<>();
-    Deque<InetAddress> others = new ArrayDeque<>();
-    Arrays.stream(found).distinct()
-        .forEach(address -> (address.getClass() == found[0].getClass() ? preferred : others).add(address));
-    List<SocketAddress> ordered = new ArrayList<>();
-    while (!preferred.isEmpty() || !others.isEmpty()) {
-      for (Deque<InetAddress> family : List.of(preferred, others)) {
-        if (!family.isEmpty()) {
-          ordered.add(new InetSocketAddress(family.poll(), port));
-        }
-      }
-    }
-    return ordered;
+  boolean isSecure() {
+    return scheme == Scheme.HTTPS;
   }
 
-  /**
-   * The JVM caches an answer for 30 s and a failure for 10 s, and only a process-wide setting changes that.
-   * Its cache is case-sensitive whereas DNS is not (RFC 4343), so each lookup spells the name differently.
-   */
-  private InetAddress[] lookUp() throws UnknownHostException {
-    StringBuilder spelling = new StringBuilder();
-    long bits = host.startsWith("[") ? 0 : LOOKUPS.getAndIncrement();
-    for (char letter : host.toCharArray()) {
-      spelling.append((bits & 1) == 1 ? Character.toUpperCase(letter) : letter);
-      bits >>>= Character.isLowerCase(letter) ? 1 : 0;
+  String url() {
+    return scheme == Scheme.UNIX ? "unix:" + host : (isSecure() ? "https://" : "http://") + authority();
+  }
+
+  /** Blocks for a lookup, and returns a gRPC target for each address. */
+  List<String> targets() throws UnknownHostException {
+    if (scheme == Scheme.UNIX) {
+      return List.of("unix://" + Path.of(host).toAbsolutePath().toUri().getRawPath());
     }
-    try {
-      return InetAddress.getAllByName(spelling.toString());
-    } catch (UnknownHostException unknown) {
-      // Some resolvers, such as musl's, match the hosts file case-sensitively.
-      return InetAddress.getAllByName(host);
-    }
+    return Arrays.stream(InetAddress.getAllByName(host)).distinct().map(this::target).toList();
+  }
+
+  private String target(InetAddress address) {
+    String literal = address.getHostAddress();
+    // The brackets and the sign before an IPv6 zone are escaped, because this is the path of a URI.
+    String escaped = address instanceof Inet6Address ? "%5B" + literal.replace("%", "%25") + "%5D" : literal;
+    return "dns:///" + escaped + ":" + port;
   }
 }

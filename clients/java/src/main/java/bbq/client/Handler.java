@@ -14,6 +14,7 @@ public interface Handler {
    *
    * <p>The thread is interrupted if the lease is lost, or if the worker's grace period ends. Returning or
    * throwing then settles nothing: the message is redelivered, unless the handler has settled it itself.
+   * The handler keeps its slot until it returns.
    */
   void handle(Delivery job) throws Exception;
 

@@ -9,10 +9,9 @@ import io.grpc.Status;
 import java.time.Duration;
 import java.util.List;
 import java.util.Optional;
-import java.util.concurrent.CompletableFuture;
 
 /**
- * Gives {@link bbq.client.testing} access to this package. It is not API, and may change in any release.
+ * Gives {@code bbq.client.testing} access to this package. It is not API, and may change in any release.
  *
  * @hidden
  */
@@ -31,7 +30,7 @@ public final class Internal {
   /** Builds a delivery of {@code message} whose calls go to {@code recorder}. */
   public static Delivery delivery(
       String queue, bbq.v1.Delivery.Builder wire, Message message, Recorder recorder) {
-    return new Delivery(wire.setMessage(message.wire()).build(), new Recording(queue, recorder), null);
+    return new Delivery(wire.setMessage(message.wire()).build(), new Recording(queue, recorder));
   }
 
   /** Runs a handler and settles its message as a worker does. Returns what it has thrown, or null. */
@@ -44,9 +43,9 @@ public final class Internal {
 
   private record Recording(String queue, Recorder recorder) implements Origin {
     @Override
-    public CompletableFuture<Void> settle(String receipt, Optional<Nack> how, Tracing.Span span) {
-      recorder.settle(how);
-      return CompletableFuture.completedFuture(null);
+    public void settle(Settlement settlement) {
+      recorder.settle(settlement.nack());
+      settlement.complete(null);
     }
 
     @Override

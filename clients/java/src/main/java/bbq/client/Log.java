@@ -18,23 +18,13 @@ final class Log {
 
   /** Logs a warning, with the stack trace of {@code error} unless that is null. */
   static void warn(String message, Throwable error) {
-    if (!isExiting()) {
+    if (!Threads.isJvmExiting()) {
       LOGGER.log(Level.WARNING, message, error);
       return;
     }
     System.err.println("bbq: " + message);
     if (error != null) {
       error.printStackTrace();
-    }
-  }
-
-  /** The JVM reveals its shutdown only by refusing to change the hooks. This thread is not one. */
-  private static boolean isExiting() {
-    try {
-      Runtime.getRuntime().removeShutdownHook(Thread.currentThread());
-      return false;
-    } catch (IllegalStateException exiting) {
-      return true;
     }
   }
 }

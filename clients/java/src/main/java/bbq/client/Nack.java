@@ -1,7 +1,9 @@
 package bbq.client;
 
+import bbq.v1.NackRequest;
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
+import java.util.stream.Stream;
 
 /**
  * The options of a nack, which returns messages to their queue.
@@ -20,12 +22,24 @@ public record Nack(Duration delay, boolean deadLetter, String reason, boolean un
   /** The server's limit on the delay. */
   private static final Duration DELAY_MAX = Duration.ofDays(30);
 
-  /** Clamps the delay and truncates the reason, so that neither can make the call fail. */
+  /**
+   * Clamps the delay and truncates the reason, so that neither can make the call fail.
+   *
+   * @throws IllegalArgumentException if more than one of {@code deadLetter}, {@code unstarted} and
+   *     {@code snooze} is set, or one of the first two with a positive delay
+   */
   public Nack {
     if (delay != null) {
       delay = delay.isNegative() ? Duration.ZERO : delay.compareTo(DELAY_MAX) > 0 ? DELAY_MAX : delay;
     }
     reason = reason == null ? "" : truncate(reason, REASON_BYTES_MAX);
+    // The server would refuse the whole heartbeat that carries such a nack.
+    if (Stream.of(deadLetter, unstarted, snooze).filter(isSet -> isSet).count() > 1) {
+      throw new IllegalArgumentException("a nack may set only one of deadLetter, unstarted and snooze");
+    }
+    if ((deadLetter || unstarted) && delay != null && !delay.isZero()) {
+      throw new IllegalArgumentException("a nack with deadLetter or unstarted cannot have a delay");
+    }
   }
 
   /** Retries after the queue's backoff. */
@@ -51,6 +65,13 @@ public record Nack(Duration delay, boolean deadLetter, String reason, boolean un
   /** Returns messages whose processing never began, without counting the attempt. */
   public static Nack notStarted() {
     return new Nack(null, false, "", true, false);
+  }
+
+  /** Returns a request without a queue and receipts. */
+  NackRequest.Builder wire() {
+    NackRequest.Builder request = NackRequest.newBuilder()
+        .setDeadLetter(deadLetter).setReason(reason).setUnstarted(unstarted).setSnooze(snooze);
+    return delay == null ? request : request.setDelay(Times.wire(delay));
   }
 
   /** Maps a handler's exception to a nack. The outermost instruction among it and its causes applies. */

@@ -22,6 +22,7 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
 import java.util.function.Supplier;
 
 /**
@@ -170,8 +171,8 @@ final class OpenTelemetryTracing extends Tracing {
   }
 
   @Override
-  Runnable withCurrentContext(Runnable work) {
-    return Context.current().wrap(work);
+  Executor withCurrentContext(Executor executor) {
+    return Context.current().wrap(executor);
   }
 
   @Override
@@ -245,8 +246,8 @@ final class OpenTelemetryTracing extends Tracing {
    */
   private static final class ContextInterceptor implements ClientInterceptor {
     @Override
-    public <Q,
-        R> ClientCall<Q, R> interceptCall(MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
+    public <Q, R> ClientCall<Q, R> interceptCall(
+        MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
       ClientCall<Q, R> call = next.newCall(method, options);
       if (method.getType() != MethodDescriptor.MethodType.UNARY || !GlobalOpenTelemetry.isSet()) {
         return call;

@@ -1,34 +1,41 @@
 package bbq.client;
 
+import io.grpc.Context;
+import io.grpc.Deadline;
 import java.time.Duration;
 import java.util.ArrayList;
-import java.util.Collection;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.function.Function;
+import java.util.function.Supplier;
 
 /**
- * The unfinished work of one connection, which {@link Client#close} drains. Until then, a shutdown hook
- * flushes it when the JVM exits, and reports on standard error what may be lost.
+ * The unfinished work of one connection, which {@link Client#close} drains. Until then, a shutdown hook stops
+ * the workers and flushes the rest when the JVM exits, and reports on standard error what may be lost.
  *
- * <p>The hook closes nothing, because the hooks of a framework run beside it and may still use the client.
+ * <p>The hook closes nothing, because the hooks of a framework run beside it and may still use the client. It
+ * refers to the connection only through unfinished work, so an idle client can be garbage collected.
  */
 final class Outstanding {
-  /** How long the hook waits for confirmations. */
-  private static final Duration EXIT_TIMEOUT = Duration.ofSeconds(10);
+  /** How long closing and the hook wait for unconfirmed writes. Abandoning one can lose a message. */
+  private static final Duration WRITES_TIMEOUT = Duration.ofSeconds(10);
+  /** How long closing waits for cancelled publishes to report their failure. */
+  private static final Duration CANCELLED_TIMEOUT = Duration.ofSeconds(1);
 
   /** Those that are busy or open; each adds and removes itself. */
-  final Set<Settler> settlers = ConcurrentHashMap.newKeySet();
   final Set<Publisher> publishers = ConcurrentHashMap.newKeySet();
   final Set<Subscription> subscriptions = ConcurrentHashMap.newKeySet();
   final Set<Worker> workers = ConcurrentHashMap.newKeySet();
+  /** The other publishes, acks, nacks and transactions. */
+  private final Set<CompletableFuture<?>> writes = ConcurrentHashMap.newKeySet();
+  private final Set<Context.CancellableContext> polls = ConcurrentHashMap.newKeySet();
   /** By queue, the number of a publisher's messages whose failure no {@code flush} has thrown yet. */
   private final Map<String, Integer> unreported = new ConcurrentHashMap<>();
   private final Thread hook = new Thread(this::onExit, "bbq-exit");
+  private volatile boolean isClosing;
 
   Outstanding() {
     try {
@@ -38,12 +45,33 @@ final class Outstanding {
     }
   }
 
-  /** Removes the hook. If the JVM is exiting already, it waits for the workers that the hook stops. */
-  void beginClose() {
+  /** Runs a write that closing waits for. */
+  <R> R writing(Supplier<R> write) {
+    CompletableFuture<Void> ended = new CompletableFuture<>();
+    track(ended);
     try {
-      Runtime.getRuntime().removeShutdownHook(hook);
-    } catch (IllegalStateException exiting) {
-      CompletableFuture.allOf(futures(workers, Worker::onExit)).join();
+      return write.get();
+    } finally {
+      ended.complete(null);
+    }
+  }
+
+  /** Makes closing wait for a write in the background. */
+  void track(CompletableFuture<?> write) {
+    writes.add(write);
+    write.whenComplete((result, error) -> writes.remove(write));
+  }
+
+  /** Runs a long poll that closing cancels first, so that it leases no more messages. */
+  <R> R polling(Supplier<R> poll) {
+    Context.CancellableContext context = Context.current().withCancellation();
+    Context previous = context.attach();
+    polls.add(context);
+    try {
+      return poll.get();
+    } finally {
+      polls.remove(context);
+      context.detachAndCancel(previous, null);
     }
   }
 
@@ -53,45 +81,77 @@ final class Outstanding {
     unreported.remove(queue, 0);
   }
 
-  private void onExit() {
-    CompletableFuture.allOf(futures(workers, Worker::onExit)).join();
-    Deadline deadline = Deadline.after(EXIT_TIMEOUT);
-    // Other threads, and the callbacks of futures, may add work meanwhile.
-    while (isBusy() && !deadline.hasPassed()) {
-      Client.awaitQuietly(deadline.left(), futures(publishers, Publisher::whenDrained));
-      Client.awaitQuietly(deadline.left(), futures(settlers, Settler::flush));
+  /** Whether publishers must refuse new messages. */
+  boolean isClosing() {
+    return isClosing;
+  }
+
+  /** Implements {@link Client#close}. */
+  void close(Connection connection) {
+    // Handlers may still publish, so the workers go first.
+    Worker.stopAll(List.copyOf(workers));
+    isClosing = true;
+    List<Publisher> busy = List.copyOf(publishers);
+    List<?> failuresBefore = busy.stream().map(Publisher::lastFailure).toList();
+    polls.forEach(poll -> poll.cancel(null));
+    // The sessions stay, because acks and transactions need their leases.
+    subscriptions.forEach(Subscription::drain);
+    Waits.untilAllDone(unconfirmed(), Waits.deadline(WRITES_TIMEOUT));
+    Subscription.closeAll(List.copyOf(subscriptions));
+    connection.close();
+    Deadline cancelled = Waits.deadline(CANCELLED_TIMEOUT);
+    busy.forEach(publisher -> publisher.awaitResults(cancelled));
+    release();
+    for (int i = 0; i < busy.size(); i++) {
+      if (!busy.get(i).lastFailure().equals(failuresBefore.get(i))) {
+        throw busy.get(i).lastFailure().orElseThrow();
+      }
     }
-    losses().forEach(loss -> Log.warn("at exit, " + loss));
   }
 
-  private boolean isBusy() {
-    return publishers.stream().anyMatch(publisher -> publisher.unconfirmed() > 0)
-        || settlers.stream().anyMatch(settler -> settler.unconfirmed() > 0);
+  /** Removes the hook of a client that is closed or unreachable, and logs what it would have. */
+  void release() {
+    try {
+      if (Runtime.getRuntime().removeShutdownHook(hook)) {
+        logLosses("the client has ended, and ");
+      }
+    } catch (IllegalStateException exiting) {
+      // The hook is running.
+    }
   }
 
-  /** Describes, for each queue, what is unconfirmed or has failed unnoticed. */
-  List<String> losses() {
-    Map<String, Integer> messages = new TreeMap<>();
-    publishers.forEach(publisher -> messages.merge(publisher.queue(), publisher.unconfirmed(), Integer::sum));
-    unreported.forEach((queue, count) -> messages.merge(queue, count, Integer::sum));
-    List<String> losses = new ArrayList<>();
+  private void onExit() {
+    Worker.stopAll(workers.stream().filter(Worker::onExit).toList());
+    Deadline deadline = Waits.deadline(WRITES_TIMEOUT);
+    // Other threads, and the callbacks of futures, may add work meanwhile.
+    do {
+      List<Publisher> busy = List.copyOf(publishers);
+      Waits.untilAllDone(unconfirmed(), deadline);
+      busy.forEach(publisher -> publisher.awaitResults(deadline));
+    } while (!unconfirmed().isEmpty() && !deadline.isExpired());
+    logLosses("at exit, ");
+  }
+
+  private List<CompletableFuture<?>> unconfirmed() {
+    List<CompletableFuture<?>> all = new ArrayList<>(writes);
+    publishers.forEach(publisher -> all.addAll(publisher.unconfirmed()));
+    subscriptions.forEach(subscription -> all.addAll(subscription.unconfirmed()));
+    return all;
+  }
+
+  /** Logs what is unconfirmed or has failed unnoticed. */
+  private void logLosses(String when) {
+    Map<String, Integer> messages = new TreeMap<>(unreported);
+    publishers.forEach(one -> messages.merge(one.queue(), one.unconfirmed().size(), Integer::sum));
     messages.forEach((queue, count) -> {
       if (count > 0) {
-        losses.add(count + " messages for the queue " + queue + " were not confirmed and may not be stored"
-            + "; Publisher.close() waits for them and throws their error");
+        Log.warn(when + count + " messages for the queue " + queue + " were not confirmed and may not be "
+            + "stored; Publisher.close() waits for them and throws their error");
       }
     });
-    for (Settler settler : settlers) {
-      int count = settler.unconfirmed();
-      if (count > 0) {
-        losses.add(count + " acks or nacks for the queue " + settler.queue()
-            + " were not confirmed, so their messages may be delivered again");
-      }
+    int others = writes.size() + subscriptions.stream().mapToInt(one -> one.unconfirmed().size()).sum();
+    if (others > 0) {
+      Log.warn(when + others + " publishes, acks or nacks were not confirmed and may have had no effect");
     }
-    return losses;
-  }
-
-  static <T> CompletableFuture<?>[] futures(Collection<T> all, Function<T, CompletableFuture<Void>> future) {
-    return all.stream().map(future).toArray(CompletableFuture[]::new);
   }
 }

@@ -1,9 +1,12 @@
 package bbq.client;
 
-import bbq.client.Connection.RetryPolicy;
 import bbq.v1.PublishRequest;
+import bbq.v1.PublishResponse;
 import bbq.v1.PublishResult;
 import bbq.v1.QueueServiceGrpc;
+import bbq.v1.TransactRequest;
+import com.google.protobuf.MessageOrBuilder;
+import io.grpc.Deadline;
 import io.grpc.Status;
 import java.time.Duration;
 import java.util.Iterator;
@@ -11,16 +14,12 @@ import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.TreeSet;
-import java.util.concurrent.TimeUnit;
-import java.util.function.Consumer;
-import java.util.function.LongSupplier;
 
 /**
- * Makes the Publish calls of one connection idempotent, by giving each a producer id and a sequence number.
- * Each namespace has its own producer, because a proxy may send it to its own cluster, and a call that is
- * stuck there must not use up the window of the others.
+ * Makes Publish and Transact calls idempotent, by giving each a producer id and a sequence number. Each
+ * namespace has its own producer, because a proxy may send it to its own cluster.
  *
- * <p>Invariant: a retry keeps its producer id and sequence number, so the server stores its messages once.
+ * <p>Invariant: a retry keeps its producer id and sequence number, so the server applies it once.
  */
 final class Producers {
   /** The widest span of unconfirmed sequence numbers. The server remembers no more outcomes than this. */
@@ -28,84 +27,77 @@ final class Producers {
   /** The server forgets a producer after this long without a request, so a new one then costs it nothing. */
   private static final Duration IDLE_MAX = Duration.ofMinutes(10);
 
+  /** The numbers of one call. */
+  private record Ticket(Producer producer, long sequence, long firstUnconfirmed) {}
+
+  private static final class Producer {
+    final String id = RandomId.generate();
+    final TreeSet<Long> unconfirmed = new TreeSet<>();
+    long lastSequence;
+    long usedAt;
+
+    boolean isFull() {
+      return !unconfirmed.isEmpty() && lastSequence + 1 - unconfirmed.first() >= UNCONFIRMED_MAX;
+    }
+  }
+
   private final Connection connection;
-  /** In nanoseconds. */
-  private final LongSupplier clock;
   /** Keyed by namespace, least recently used first. A call keeps its producer even if that is dropped. */
   private final Map<String, Producer> producers = new LinkedHashMap<>(16, 0.75f, true);
 
-  Producers(Connection connection, LongSupplier clock) {
+  Producers(Connection connection) {
     this.connection = connection;
-    this.clock = clock;
   }
 
-  /** Makes one Publish call. {@code onRetry} gets each failure after which the call goes on. */
-  List<Published> publish(
-      PublishRequest.Builder request, Deadline deadline, Consumer<CallException> onRetry) {
-    if (request.getMessagesCount() == 0) {
-      return List.of();
-    }
-    Producer producer = producer(Namespaces.of(request));
-    long sequence = producer.begin(deadline.end());
+  /** Makes one Publish call, and returns one result for each message. */
+  List<PublishResult> publish(PublishRequest.Builder request, Deadline deadline) {
+    Ticket ticket = begin(request);
     try {
-      request.setProducerId(producer.id).setRequestSequence(sequence)
-          .setFirstUnconfirmedSequence(producer.firstUnconfirmed());
-      List<PublishResult> results = connection
-          .unary(QueueServiceGrpc.getPublishMethod(), request.build(), RetryPolicy.PUBLISH, deadline, onRetry)
-          .getResultsList();
+      request.setProducerId(ticket.producer().id).setRequestSequence(ticket.sequence())
+          .setFirstUnconfirmedSequence(ticket.firstUnconfirmed());
+      List<PublishResult> results =
+          connection.unary(QueueServiceGrpc.getPublishMethod(), request.build(), deadline).getResultsList();
       if (results.size() != request.getMessagesCount()) {
         throw new CallException(
             Status.Code.INTERNAL, "the server's response does not have one result per message");
       }
-      return results.stream().map(Published::of).toList();
+      return results;
     } finally {
-      producer.end(sequence);
+      end(ticket);
     }
   }
 
-  private synchronized Producer producer(String namespace) {
-    long now = clock.getAsLong();
+  /** Makes one Transact call. A request that has a producer id keeps it. */
+  List<PublishResponse> transact(TransactRequest request, Deadline deadline) {
+    if (!request.getProducerId().isEmpty()) {
+      return connection.unary(QueueServiceGrpc.getTransactMethod(), request, deadline).getPublishesList();
+    }
+    Ticket ticket = begin(request);
+    try {
+      TransactRequest numbered = request.toBuilder().setProducerId(ticket.producer().id)
+          .setRequestSequence(ticket.sequence()).setFirstUnconfirmedSequence(ticket.firstUnconfirmed())
+              .build();
+      return transact(numbered, deadline);
+    } finally {
+      end(ticket);
+    }
+  }
+
+  private synchronized Ticket begin(MessageOrBuilder request) {
+    long now = System.nanoTime();
     Iterator<Producer> oldest = producers.values().iterator();
     while (oldest.hasNext() && now - oldest.next().usedAt > IDLE_MAX.toNanos()) {
       oldest.remove();
     }
-    Producer producer = producers.computeIfAbsent(namespace, key -> new Producer());
+    // A call that is stuck must not hold up later ones, so they get a new producer.
+    Producer producer = producers.compute(Namespaces.of(request),
+        (namespace, known) -> known == null || known.isFull() ? new Producer() : known);
     producer.usedAt = now;
-    return producer;
+    producer.unconfirmed.add(++producer.lastSequence);
+    return new Ticket(producer, producer.lastSequence, producer.unconfirmed.first());
   }
 
-  /** A producer id and its window of unconfirmed sequence numbers. */
-  private static final class Producer {
-    final String id = RandomId.generate();
-    /** Guarded by the lock of {@code Producers}. */
-    long usedAt;
-    private final TreeSet<Long> unconfirmed = new TreeSet<>();
-    private long last;
-
-    /** Waits until the window has space, and allocates the next sequence number. */
-    synchronized long begin(long end) {
-      while (!unconfirmed.isEmpty() && last + 1 - unconfirmed.first() >= UNCONFIRMED_MAX) {
-        long left = end - System.nanoTime();
-        if (left <= 0) {
-          throw CallException.tooManyCalls(UNCONFIRMED_MAX);
-        }
-        try {
-          TimeUnit.NANOSECONDS.timedWait(this, left);
-        } catch (InterruptedException interrupted) {
-          throw Connection.interrupted().unsent();
-        }
-      }
-      unconfirmed.add(++last);
-      return last;
-    }
-
-    synchronized long firstUnconfirmed() {
-      return unconfirmed.first();
-    }
-
-    synchronized void end(long sequence) {
-      unconfirmed.remove(sequence);
-      notifyAll();
-    }
+  private synchronized void end(Ticket ticket) {
+    ticket.producer().unconfirmed.remove(ticket.sequence());
   }
 }

@@ -22,10 +22,11 @@ import java.util.function.Function;
  * @param clientKey the private key of that certificate, in PKCS #8
  * @param transport {@code auto} or {@code http2}; this client rejects {@code http3}
  * @param tokenFile the path of a file that contains the token, instead of {@code token}
+ * @param discovery whether the other nodes that a cluster names are dialled too; false by default
  */
 public record Profile(
     String url, String ca, String token, String clientCertificate, String clientKey, String transport,
-        String tokenFile) {
+    String tokenFile, boolean discovery) {
   /** The default path for {@link #find}, where {@code bbq serve} writes its profile. */
   public static final String PATH = "bbq-data/client.toml";
 
@@ -36,6 +37,8 @@ public record Profile(
   private static final String CA_VARIABLE = "BBQ_CA_FILE";
   private static final String TOKEN_VARIABLE = "BBQ_TOKEN";
   private static final String TOKEN_FILE_VARIABLE = "BBQ_TOKEN_FILE";
+  private static final String TRANSPORT_VARIABLE = "BBQ_TRANSPORT";
+  private static final String DISCOVERY_VARIABLE = "BBQ_DISCOVERY";
   private static final Set<String> PATH_KEYS = Set.of("ca", "client_certificate", "client_key", "token_file");
   private static final Set<String> TEXT_KEYS = Set.of("url", "token", "transport");
 
@@ -46,7 +49,13 @@ public record Profile(
     }
   }
 
-  /** Creates a profile without a token file. */
+  /** Creates a profile without discovery. */
+  public Profile(String url, String ca, String token, String clientCertificate, String clientKey,
+      String transport, String tokenFile) {
+    this(url, ca, token, clientCertificate, clientKey, transport, tokenFile, false);
+  }
+
+  /** Creates a profile without a token file and without discovery. */
   public Profile(
       String url, String ca, String token, String clientCertificate, String clientKey, String transport) {
     this(url, ca, token, clientCertificate, clientKey, transport, null);
@@ -59,16 +68,21 @@ public record Profile(
 
   /** Returns a copy with this token, or with none if null. */
   public Profile withToken(String other) {
-    return new Profile(url, ca, other, clientCertificate, clientKey, transport);
+    return new Profile(url, ca, other, clientCertificate, clientKey, transport, null, discovery);
   }
 
   /** Returns a copy that reads its token from this file. */
   public Profile withTokenFile(String file) {
-    return new Profile(url, ca, null, clientCertificate, clientKey, transport, file);
+    return new Profile(url, ca, null, clientCertificate, clientKey, transport, file, discovery);
+  }
+
+  /** Returns a copy that also dials the other nodes of a cluster, or only the addresses in its URL. */
+  public Profile withDiscovery(boolean discovers) {
+    return new Profile(url, ca, token, clientCertificate, clientKey, transport, tokenFile, discovers);
   }
 
   Profile withUrl(String other) {
-    return new Profile(other, ca, token, clientCertificate, clientKey, transport, tokenFile);
+    return new Profile(other, ca, token, clientCertificate, clientKey, transport, tokenFile, discovery);
   }
 
   /**
@@ -88,6 +102,12 @@ public record Profile(
     }
     for (Map.Entry<String, JsonNode> entry : table.properties()) {
       String key = entry.getKey();
+      if (key.equals("discovery")) {
+        if (!entry.getValue().isBoolean()) {
+          throw new ProfileException(path + ": `discovery` must be true or false, without quotes");
+        }
+        continue;
+      }
       if (!PATH_KEYS.contains(key) && !TEXT_KEYS.contains(key)) {
         throw new ProfileException(path + ": unknown key `" + key + "`");
       }
@@ -106,14 +126,15 @@ public record Profile(
         file(table, "client_certificate", base),
         file(table, "client_key", base),
         text(table, "transport", "auto"),
-        file(table, "token_file", base));
+        file(table, "token_file", base),
+        table.path("discovery").booleanValue());
   }
 
   /**
    * Finds the profile from the environment. It starts with the file that {@code BBQ_PROFILE} names, else with
    * nothing if {@code BBQ_URL} is set, else with {@code ./bbq-data/client.toml}. Then {@code BBQ_URL},
-   * {@code BBQ_CA_FILE}, and {@code BBQ_TOKEN} or {@code BBQ_TOKEN_FILE} replace those fields. Values are
-   * trimmed, and an empty one counts as unset.
+   * {@code BBQ_CA_FILE}, {@code BBQ_TRANSPORT}, {@code BBQ_DISCOVERY}, and {@code BBQ_TOKEN} or
+   * {@code BBQ_TOKEN_FILE} replace those fields. Values are trimmed, and an empty one counts as unset.
    *
    * @throws ProfileException if there is no profile, a variable is invalid, or both token variables are set
    */
@@ -145,9 +166,11 @@ public record Profile(
         .or(() -> url.map(value -> of(value, null, null)))
         .orElseGet(Profile::loadDefault);
     String ca = variable(environment, CA_VARIABLE, Profile::checkedCaFile).orElse(base.ca);
-    Profile profile = new Profile(
-        url.orElse(base.url), ca, base.token, base.clientCertificate, base.clientKey, base.transport,
-        base.tokenFile);
+    String transport =
+        variable(environment, TRANSPORT_VARIABLE, Profile::checkedTransport).orElse(base.transport);
+    boolean discovery = variable(environment, DISCOVERY_VARIABLE, Profile::parseFlag).orElse(base.discovery);
+    Profile profile = new Profile(url.orElse(base.url), ca, base.token, base.clientCertificate,
+        base.clientKey, transport, base.tokenFile, discovery);
     return variable(environment, TOKEN_VARIABLE, Profile::checkedToken).map(profile::withToken)
         .or(() -> tokenFile.map(profile::withTokenFile))
         .orElse(profile);
@@ -188,6 +211,20 @@ public record Profile(
       throw new ProfileException(path + " contains no certificate in PEM format");
     }
     return path;
+  }
+
+  static String checkedTransport(String transport) {
+    if (!Set.of("auto", "http2", "http3").contains(transport)) {
+      throw new ProfileException("the transport is `" + transport + "`; it must be auto, http2 or http3");
+    }
+    return transport;
+  }
+
+  private static boolean parseFlag(String value) {
+    if (!Set.of("true", "false").contains(value)) {
+      throw new ProfileException("it is `" + value + "`; it must be true or false");
+    }
+    return value.equals("true");
   }
 
   private static String checkedToken(String token) {

@@ -4,6 +4,7 @@ import bbq.v1.WatchStatsResponse;
 import io.grpc.CallOptions;
 import io.grpc.Channel;
 import io.grpc.ClientCall;
+import io.grpc.Deadline;
 import io.grpc.ForwardingClientCall.SimpleForwardingClientCall;
 import io.grpc.ForwardingClientCallListener.SimpleForwardingClientCallListener;
 import io.grpc.Metadata;
@@ -11,7 +12,6 @@ import io.grpc.MethodDescriptor;
 import io.grpc.MethodDescriptor.MethodType;
 import io.grpc.Status;
 import java.time.Duration;
-import java.util.concurrent.TimeUnit;
 
 /**
  * A channel for the generated blocking stubs that gives unary calls the client's deadline and retries.
@@ -19,16 +19,16 @@ import java.util.concurrent.TimeUnit;
  */
 final class RetryingChannel extends Channel {
   private final Connection connection;
-  private final Deadline.Timeout timeout;
+  private final Duration timeout;
 
-  RetryingChannel(Connection connection, Deadline.Timeout timeout) {
+  RetryingChannel(Connection connection, Duration timeout) {
     this.connection = connection;
     this.timeout = timeout;
   }
 
   @Override
   public String authority() {
-    return connection.url;
+    return connection.url();
   }
 
   @Override
@@ -36,8 +36,9 @@ final class RetryingChannel extends Channel {
     if (method.getType() == MethodType.UNARY) {
       return new UnaryCall<>(method, options);
     }
-    Transport transport = connection.awaitTransport(timeout.start());
-    return new Stream<>(connection.channel(transport).newCall(method, options));
+    Deadline deadline = Waits.deadline(timeout);
+    connection.waitUntilConnected(deadline);
+    return new Stream<>(connection.withHeaders(connection.connect(deadline)).newCall(method, options));
   }
 
   /** Runs the whole call, with its retries, on the stub's thread in {@code halfClose}. */
@@ -64,9 +65,7 @@ final class RetryingChannel extends Channel {
 
     @Override
     public void halfClose() {
-      Deadline deadline = options.getDeadline() == null
-          ? timeout.start()
-          : Deadline.after(Duration.ofNanos(options.getDeadline().timeRemaining(TimeUnit.NANOSECONDS)));
+      Deadline deadline = options.getDeadline() == null ? Waits.deadline(timeout) : options.getDeadline();
       try {
         R response = connection.unary(method, request, deadline);
         listener.onHeaders(new Metadata());

@@ -1,5 +1,6 @@
 package bbq.client;
 
+import bbq.v1.SubscribeRequest;
 import java.time.Duration;
 
 /**
@@ -43,5 +44,14 @@ public record SubscribeOptions(
   /** Returns a copy with this consumer name. */
   public SubscribeOptions consumerName(String name) {
     return new SubscribeOptions(maxInFlight, maxInFlightBytes, concurrency, lease, name);
+  }
+
+  SubscribeRequest.Builder wire() {
+    SubscribeRequest.Builder request = SubscribeRequest.newBuilder()
+        .setMaxInFlight(maxInFlight)
+        .setMaxInFlightBytes(maxInFlightBytes)
+        .setConcurrency(concurrency)
+        .setConsumerName(ConsumerName.orDefault(consumerName));
+    return lease == null ? request : request.setLeaseDuration(Times.wire(lease));
   }
 }

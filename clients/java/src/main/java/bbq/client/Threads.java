@@ -1,25 +1,87 @@
 package bbq.client;
 
+import java.time.Duration;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Future;
+import java.util.concurrent.ScheduledThreadPoolExecutor;
+import java.util.concurrent.SynchronousQueue;
+import java.util.concurrent.ThreadFactory;
+import java.util.concurrent.ThreadPoolExecutor;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicInteger;
+
 /**
- * Starts handler threads. They are virtual from Java 24 on, where {@code synchronized} no longer pins them.
+ * The background threads, which all clients share. They are daemons and end when they are idle, so a client
+ * owns no thread that it could leak.
  */
 final class Threads {
+  private static final long IDLE_SECONDS = 10;
+  /** From this version on, {@code synchronized} no longer pins a virtual thread. */
   private static final int VIRTUAL_SINCE = 24;
+  private static final ExecutorService CALLS = pool(named("bbq-call", Threads::platformThread));
+  private static final ScheduledThreadPoolExecutor TIMER =
+      new ScheduledThreadPoolExecutor(1, named("bbq-timer", Threads::platformThread));
+
+  static {
+    TIMER.setRemoveOnCancelPolicy(true);
+    TIMER.setKeepAliveTime(IDLE_SECONDS, TimeUnit.SECONDS);
+    TIMER.allowCoreThreadTimeOut(true);
+  }
 
   private Threads() {}
 
-  static void start(String name, Runnable work) {
-    if (Runtime.version().feature() < VIRTUAL_SINCE) {
-      Thread thread = new Thread(work, name);
-      thread.setDaemon(true);
-      thread.start();
-      return;
-    }
+  /** Runs a task that may block. */
+  static void run(Runnable task) {
+    CALLS.execute(task);
+  }
+
+  /** Schedules a task that must not block. */
+  static Future<?> after(Duration delay, Runnable task) {
+    return TIMER.schedule(task, delay.toNanos(), TimeUnit.NANOSECONDS);
+  }
+
+  /** Returns a pool for a worker's handlers. Its threads have the caller's context class loader. */
+  static ExecutorService forHandlers() {
+    boolean hasVirtualThreads = Runtime.version().feature() >= VIRTUAL_SINCE;
+    return pool(named("bbq-handler", hasVirtualThreads ? virtualThreads() : Threads::platformThread));
+  }
+
+  /** The JVM reveals its shutdown only by refusing to change the hooks. This thread is not one. */
+  static boolean isJvmExiting() {
     try {
-      Thread.class.getMethod("startVirtualThread", Runnable.class).invoke(null, (Runnable) () -> {
-        Thread.currentThread().setName(name);
-        work.run();
-      });
+      Runtime.getRuntime().removeShutdownHook(Thread.currentThread());
+      return false;
+    } catch (IllegalStateException exiting) {
+      return true;
+    }
+  }
+
+  private static ExecutorService pool(ThreadFactory factory) {
+    return new ThreadPoolExecutor(
+        0, Integer.MAX_VALUE, IDLE_SECONDS, TimeUnit.SECONDS, new SynchronousQueue<>(), factory);
+  }
+
+  private static ThreadFactory named(String name, ThreadFactory factory) {
+    ClassLoader loader = Thread.currentThread().getContextClassLoader();
+    AtomicInteger count = new AtomicInteger();
+    return task -> {
+      Thread thread = factory.newThread(task);
+      thread.setName(name + "-" + count.incrementAndGet());
+      thread.setDaemon(true);
+      thread.setContextClassLoader(loader);
+      return thread;
+    };
+  }
+
+  /** The thread inherits no thread-local values from whoever happens to need it first. */
+  private static Thread platformThread(Runnable task) {
+    return new Thread(null, task, "bbq", 0, false);
+  }
+
+  private static ThreadFactory virtualThreads() {
+    try {
+      Object builder = Thread.class.getMethod("ofVirtual").invoke(null);
+      return (ThreadFactory) Class.forName("java.lang.Thread$Builder").getMethod("factory").invoke(builder);
     } catch (ReflectiveOperationException missing) {
       throw new IllegalStateException("this Java has no virtual threads", missing);
     }

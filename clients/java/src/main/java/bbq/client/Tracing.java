@@ -3,6 +3,7 @@ package bbq.client;
 import io.grpc.Channel;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
 import java.util.function.Supplier;
 
 /**
@@ -94,9 +95,9 @@ class Tracing {
     return NONE;
   }
 
-  /** Wraps {@code work} so that another thread runs it in this thread's context. */
-  Runnable withCurrentContext(Runnable work) {
-    return work;
+  /** Returns an executor whose tasks run in the context that is current now. */
+  Executor withCurrentContext(Executor executor) {
+    return executor;
   }
 
   /** Returns a channel that adds the current context to call headers. */

@@ -1,5 +1,6 @@
 package bbq.client;
 
+import bbq.v1.SubscribeRequest;
 import java.time.Duration;
 import java.util.List;
 import java.util.stream.Stream;
@@ -7,18 +8,18 @@ import java.util.stream.Stream;
 /**
  * The options of a worker: {@code new WorkOptions().concurrency(20)}.
  *
- * @param concurrency how many handlers run at once; 8 by default
- * @param maxInFlight the most messages leased at once, running or buffered. 0, the default, means
- *     {@code concurrency} plus a prefetch of up to 1,000, which the server sizes by how long the jobs take;
- *     a message that has waited 50 ms for a handler then goes back to the queue without losing an attempt
+ * @param concurrency how many handlers run at once, for all queues together; 8 by default
+ * @param maxInFlight the most messages of each queue that are leased at once, running or buffered. 0, the
+ *     default, means {@code concurrency} plus up to 1,000 that the server prefetches while jobs are fast
  * @param lease how long the worker may be disconnected before its messages are redelivered: 1 s to 12 h; null
  *     means the queue's lease duration
  * @param consumerName the name shown by {@code bbq leases}; at most 128 bytes. Empty means
  *     {@code PROGRAM@HOST:PID}
- * @param grace how long running handlers may continue after a stop; 25 s by default
- * @param stopsOnSignals whether SIGTERM and SIGINT stop the worker; true by default. A worker on the main
- *     thread catches them, and any other leaves them to the JVM and stops during its shutdown. Interrupting
- *     the thread that called {@code work} always stops it
+ * @param grace how long running handlers may continue after a stop; 25 s by default. The worker also fails if
+ *     cancelled handlers hold all of its slots for this long
+ * @param stopsOnSignals whether the JVM's shutdown, as after SIGTERM or SIGINT, stops the worker and waits
+ *     for it; true by default. Interrupting the thread in {@code work} or closing the client always
+ *     stops it
  * @param middleware wrappers around the handler, of which the first is outermost; none by default
  */
 @SuppressWarnings("overloads") // See Handler.Async.
@@ -26,6 +27,7 @@ public record WorkOptions(
     int concurrency, int maxInFlight, Duration lease, String consumerName, Duration grace,
     boolean stopsOnSignals, List<Middleware> middleware) {
   private static final int PREFETCH_MAX = 1_000;
+  private static final int IN_FLIGHT_MAX = 10_000;
 
   /** Throws {@link IllegalArgumentException} if {@code concurrency} is below 1. */
   public WorkOptions {
@@ -65,7 +67,7 @@ public record WorkOptions(
     return new WorkOptions(concurrency, maxInFlight, lease, consumerName, time, stopsOnSignals, middleware);
   }
 
-  /** Returns a copy that handles signals, or leaves them to the application. */
+  /** Returns a copy that stops when the JVM shuts down, or leaves that to the application. */
   public WorkOptions stopsOnSignals(boolean stops) {
     return new WorkOptions(concurrency, maxInFlight, lease, consumerName, grace, stops, middleware);
   }
@@ -81,12 +83,9 @@ public record WorkOptions(
     return middleware((Middleware) inner);
   }
 
-  SubscribeOptions subscription() {
-    int inFlight = maxInFlight > 0 ? maxInFlight : concurrency;
-    return new SubscribeOptions(inFlight, 0, concurrency, lease, consumerName);
-  }
-
-  int maxPrefetch() {
-    return maxInFlight > 0 ? 0 : PREFETCH_MAX;
+  SubscribeRequest.Builder wire() {
+    int inFlight = maxInFlight > 0 ? maxInFlight : Math.min(concurrency, IN_FLIGHT_MAX);
+    return new SubscribeOptions(inFlight, 0, concurrency, lease, consumerName).wire()
+        .setMaxPrefetch(maxInFlight > 0 ? 0 : PREFETCH_MAX);
   }
 }

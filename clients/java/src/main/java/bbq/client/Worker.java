@@ -1,215 +1,297 @@
 package bbq.client;
 
-import static bbq.client.Subscription.FOREVER;
 import static bbq.client.Tracing.TRACING;
 
+import io.grpc.Deadline;
+import io.grpc.Status;
 import java.time.Duration;
 import java.util.Arrays;
+import java.util.Collections;
+import java.util.LinkedHashMap;
+import java.util.LinkedHashSet;
 import java.util.List;
-import java.util.Optional;
+import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.Executor;
+import java.util.concurrent.ExecutorService;
+import java.util.function.Function;
+import java.util.stream.Collectors;
 
 /**
- * Implements {@link Client#work}: a pool of threads that take messages and run the handler until a stop. A
- * thread whose handler is cancelled leaves the pool, and a new one takes its place at once.
+ * Implements {@link Client#work}: runs a handler for each message of one or more queues, in shared slots.
  *
- * <p>Invariants: when {@code run} returns, every message is settled or returned, provided that the server was
- * reachable. An interrupt meant for one message never reaches the handler of the next.
+ * <p>Invariants: a handler owns its slot until it returns, even if it was cancelled. The worker does not
+ * settle the message of a cancelled handler. An interrupt meant for one message never reaches the handler of
+ * the next. Every way to stop gives the handlers the same grace period.
  */
-final class Worker {
-  /** How long handlers get to finish after being interrupted. */
-  private static final Duration INTERRUPT_TIMEOUT = Duration.ofSeconds(1);
+final class Worker implements Session.Owner {
+  /** How long cancelled handlers get to return before their messages are requeued anyway. */
+  private static final Duration CLEANUP_TIMEOUT = Duration.ofSeconds(2);
+  /** How often the server is told about a change in the busy slots, at most. */
+  private static final Duration SLOTS_CHECK = Duration.ofMillis(50);
   private static final String EXIT = "java.lang.Runtime.exit";
 
-  private final Subscription subscription;
-  private final Transactor transactor;
-  private final Handler handler;
   private final WorkOptions options;
-  private final Settler settler;
-  private final Set<Attempt> attempts = ConcurrentHashMap.newKeySet();
-  /** Each completes when its thread ends. */
-  private final Set<CompletableFuture<?>> threads = ConcurrentHashMap.newKeySet();
-  private final AtomicInteger threadCount = new AtomicInteger();
-  private final Runnable taking = TRACING.withCurrentContext(this::take);
-  /** Completes on a stop request, or with the error that has ended the subscription. */
-  private final CompletableFuture<Void> stopping = new CompletableFuture<>();
+  private final Map<Session, Handler> handlers = new LinkedHashMap<>();
+  private final ExecutorService pool = Threads.forHandlers();
+  private final Executor threads = TRACING.withCurrentContext(pool);
   private final CompletableFuture<Void> stopped = new CompletableFuture<>();
-  private final boolean isOnMainThread = Signals.isMainThread();
-  private boolean isInterrupted;
+  /** Guards the fields below and the sessions. Only the thread in {@link #run} waits on it. */
+  private final Object lock = new Object();
+  private final Set<Attempt> running = new LinkedHashSet<>();
+  /** Whether a handler has run since the last check of the slots. */
+  private boolean isCheckDue;
+  /** When the worker fails as stuck; null unless cancelled handlers hold all slots. */
+  private Deadline stuckAt;
+  private boolean isStopping;
+  /** Set once not even at-most-once messages are started. */
+  private boolean isGraceOver;
+  private CallException failure;
 
-  Worker(Settler settler, Subscription subscription, Transactor transactor, Handler handler,
-      WorkOptions options) {
-    this.settler = settler;
-    this.subscription = subscription;
-    this.transactor = transactor;
-    this.handler = Endings.wrap(handler, options.middleware());
+  Worker(
+      Connection connection, Function<String, PlainCalls> plain, QueueHandlers queues, WorkOptions options) {
     this.options = options;
+    queues.byQueue().forEach((queue, handler) -> handlers.put(
+        new Session(connection, plain.apply(queue), options.wire(), this, lock),
+        Endings.wrap(handler, options.middleware())));
   }
 
-  /** Blocks until the worker has stopped. Throws the error that ended the subscription, if any. */
+  /** Blocks until the worker has stopped. Throws the error that has stopped it, if any. */
   void run() {
-    Runnable stop = () -> stopping.complete(null);
-    if (options.stopsOnSignals()) {
-      Signals.add(stop);
-    }
     try {
-      subscription.openInBackground();
-      for (int started = 0; started < options.concurrency(); started++) {
-        startThread();
+      synchronized (lock) {
+        // The shutdown hook does not know a worker that starts after it.
+        isStopping |= options.stopsOnSignals() && Threads.isJvmExiting();
+        if (!isStopping) {
+          handlers.keySet().forEach(Session::open);
+        }
+        superviseUntilStop();
+        drain();
       }
-      await(FOREVER, stopping);
-      subscription.drain();
-      Deadline grace = Deadline.after(options.grace());
-      CompletableFuture<?>[] running = threads.toArray(CompletableFuture[]::new);
-      await(grace.left(), running);
-      subscription.stopHandingOut();
-      attempts.forEach(Attempt::endGrace);
-      await(INTERRUPT_TIMEOUT, running);
-      // Finished work that is not acked would be done again, so it gets the rest of the grace period.
-      await(grace.left(), settler.flush());
+      Session.leaveAll(List.copyOf(handlers.keySet()));
     } finally {
-      subscription.close();
-      if (options.stopsOnSignals()) {
-        Signals.remove(stop);
-      }
+      pool.shutdown();
       stopped.complete(null);
-      if (isInterrupted) {
-        Thread.currentThread().interrupt();
+    }
+    if (failure != null) {
+      throw failure;
+    }
+  }
+
+  /** Stops workers side by side, and waits for them even if the thread is interrupted. */
+  static void stopAll(List<Worker> workers) {
+    workers.forEach(Worker::requestStop);
+    workers.forEach(worker -> worker.stopped.join());
+  }
+
+  private void requestStop() {
+    synchronized (lock) {
+      isStopping = true;
+      // A handler that closes the client cannot return before the worker has stopped.
+      running.removeIf(attempt -> attempt.thread == Thread.currentThread());
+      lock.notifyAll();
+    }
+  }
+
+  /** Reacts to the JVM's shutdown, and returns whether that should stop this worker. */
+  boolean onExit() {
+    synchronized (lock) {
+      List<Attempt> exiting = running.stream().filter(Attempt::failIfExiting).toList();
+      exiting.forEach(running::remove);
+      isStopping |= !exiting.isEmpty();
+      return isStopping || options.stopsOnSignals();
+    }
+  }
+
+  @Override
+  public void changed() {
+    for (Session session : handlers.keySet()) {
+      if (failure == null && session.fatalError() != null) {
+        failure = session.fatalError();
+        isStopping = true;
       }
     }
-    if (stopping.isCompletedExceptionally()) {
-      Client.await(stopping);
+    for (Attempt attempt = nextAttempt(); attempt != null; attempt = nextAttempt()) {
+      Attempt first = attempt;
+      threads.execute(() -> runSlot(first));
+    }
+    if (isStopping) {
+      lock.notifyAll();
     }
   }
 
-  /**
-   * Reacts to the JVM's shutdown, and returns what that should wait for. A worker that has left the signals
-   * to the JVM stops now.
-   */
-  CompletableFuture<Void> onExit() {
-    // A handler that has called System.exit never ends, so its worker would only wait in vain.
-    boolean isCalledByHandler = attempts.stream().filter(Attempt::failIfExiting).count() > 0;
-    if (isCalledByHandler || isOnMainThread || !options.stopsOnSignals()) {
-      return CompletableFuture.completedFuture(null);
+  @Override
+  public int busySlots(Session session) {
+    int busy = 0;
+    for (Attempt attempt : running) {
+      busy += attempt.session == session && session.holds(attempt.delivery) ? 0 : 1;
     }
-    stopping.complete(null);
-    return stopped;
+    return busy;
   }
 
-  /** An interrupt ends only this wait, and is restored when {@code run} returns. */
-  private void await(Duration timeout, CompletableFuture<?>... all) {
-    Client.awaitQuietly(timeout, all);
-    isInterrupted |= Thread.interrupted();
-  }
-
-  private void startThread() {
-    CompletableFuture<Void> ended = new CompletableFuture<>();
-    threads.add(ended);
-    Threads.start("bbq-" + settler.queue() + "-" + threadCount.incrementAndGet(), () -> {
-      taking.run();
-      threads.remove(ended);
-      ended.complete(null);
-    });
-  }
-
-  private void take() {
+  /** Checks the slots every 50 ms while handlers run, and once more after the last has returned. */
+  private void superviseUntilStop() {
     try {
-      for (var next = next(); next.isPresent(); next = next()) {
-        Delivery delivery = next.get();
-        Tracing.Span span = TRACING.process(delivery);
-        if (!span.within(() -> handle(delivery, span))) {
-          return;
+      while (!isStopping) {
+        Waits.until(lock, () -> isStopping || isCheckDue, Waits.NEVER);
+        if (!Waits.until(lock, () -> isStopping, Waits.deadline(SLOTS_CHECK))) {
+          isCheckDue = !running.isEmpty();
+          handlers.keySet().forEach(Session::reportBusySlots);
+          failIfStuck();
         }
       }
-      stopping.complete(null);
-    } catch (RuntimeException | Error ended) {
-      stopping.completeExceptionally(ended);
+    } catch (InterruptedException interrupted) {
+      isStopping = true;
+      Thread.currentThread().interrupt();
     }
   }
 
-  /** Ignores interrupts between two handlers, such as that of a timer which the first has left behind. */
-  private Optional<Delivery> next() {
-    while (true) {
+  private void failIfStuck() {
+    if (running.size() < options.concurrency() || !running.stream().allMatch(one -> one.delivery.isLost())) {
+      stuckAt = null;
+    } else if (stuckAt == null) {
+      // Even without a grace period, a handler gets time to clean up.
+      stuckAt = Waits.deadline(Collections.max(List.of(options.grace(), CLEANUP_TIMEOUT)));
+    } else if (stuckAt.isExpired()) {
+      isStopping = true;
+      failure = new CallException(Status.Code.ABORTED, "all slots are held by cancelled handlers that do not "
+          + "return: " + describeRunning() + "; make them react to interrupts, and restart the process");
+    }
+  }
+
+  /** Gives the handlers their grace period, and then cancels them. */
+  private void drain() {
+    handlers.keySet().forEach(Session::drain);
+    // Stuck handlers have had their grace period.
+    boolean isStuck = stuckAt != null && stuckAt.isExpired();
+    Waits.uninterruptibly(lock, this::isIdle, Waits.deadline(isStuck ? Duration.ZERO : options.grace()));
+    isGraceOver = true;
+    running.forEach(Attempt::endGrace);
+    if (!Waits.uninterruptibly(lock, running::isEmpty, Waits.deadline(CLEANUP_TIMEOUT))) {
+      Log.warn("the worker has stopped, but the handlers of " + describeRunning() + " still run");
+    }
+  }
+
+  private boolean isIdle() {
+    return running.isEmpty() && handlers.keySet().stream().allMatch(Session::isDrained);
+  }
+
+  /** Gives a free slot to the oldest message that may start. Returns null if either is missing. */
+  private Attempt nextAttempt() {
+    if (isGraceOver || running.size() >= options.concurrency()) {
+      return null;
+    }
+    Session oldest = null;
+    for (Session session : handlers.keySet()) {
+      if (isStopping) {
+        // No leased message may start after a stop, even before the thread in `run` has woken.
+        session.drain();
+      }
+      if (session.canStart() && (oldest == null || session.nextArrival() < oldest.nextArrival())) {
+        oldest = session;
+      }
+    }
+    if (oldest == null) {
+      return null;
+    }
+    Attempt attempt = new Attempt(oldest, oldest.take());
+    running.add(attempt);
+    if (!isCheckDue) {
+      isCheckDue = true;
+      lock.notifyAll();
+    }
+    return attempt;
+  }
+
+  /** Runs one handler after another on this thread, for as long as messages wait. */
+  private void runSlot(Attempt first) {
+    for (Attempt attempt = first; attempt != null;) {
       try {
-        Optional<Delivery> next = subscription.take(FOREVER);
-        Thread.interrupted();
-        return next;
-      } catch (CallException ended) {
-        if (!Thread.interrupted()) {
-          throw ended;
+        attempt.run();
+      } catch (RuntimeException | Error unexpected) {
+        Endings.log(attempt.delivery, "was not settled, and may be redelivered", unexpected);
+      }
+      synchronized (lock) {
+        attempt.session.release(attempt.delivery);
+        running.remove(attempt);
+        stuckAt = null;
+        attempt = nextAttempt();
+        if (isStopping) {
+          lock.notifyAll();
         }
       }
     }
   }
 
-  /** Returns whether this thread is still in the pool. */
-  private boolean handle(Delivery delivery, Tracing.Span span) {
-    if (options.concurrency() > 1) {
-      delivery.batchTransactionsWith(transactor, Transactor.BATCH_WINDOW);
-    }
-    Attempt attempt = new Attempt(delivery);
-    attempts.add(attempt);
-    delivery.onLost(why -> {
-      String what = "is cancelled, because " + why + "; a handler that ignores that keeps running";
-      Endings.log(delivery, what, null);
-      attempt.interrupt();
-    });
-    Throwable failure = Endings.run(handler, delivery);
-    boolean isInPool = attempt.end();
-    attempts.remove(attempt);
-    span.end(failure);
-    Endings.settle(delivery, failure);
-    return isInPool;
+  private String describeRunning() {
+    return running.stream().map(one -> "message " + one.delivery.sequence() + " of " + one.delivery.queue())
+        .collect(Collectors.joining(", "));
   }
 
-  /** One run of the handler on the current thread. */
+  /** One run of a handler. */
   private final class Attempt {
-    private final Delivery delivery;
-    /** Null once the handler has ended or was interrupted. */
-    private volatile Thread thread = Thread.currentThread();
+    final Session session;
+    final Delivery delivery;
+    /** Null unless the handler is running. */
+    volatile Thread thread;
 
-    Attempt(Delivery delivery) {
+    Attempt(Session session, Delivery delivery) {
+      this.session = session;
       this.delivery = delivery;
     }
 
-    /** Interrupts the handler even if it has settled its message. */
-    void endGrace() {
-      delivery.markLost("the worker's grace period has ended");
-      interrupt();
-    }
-
-    /** If the handler is inside {@code System.exit}, nacks its message and returns true. */
-    boolean failIfExiting() {
-      Thread running = thread;
-      StackTraceElement[] stack = running == null ? new StackTraceElement[0] : running.getStackTrace();
-      List<StackTraceElement> fromExit = Arrays.stream(stack)
-          .dropWhile(frame -> !(frame.getClassName() + "." + frame.getMethodName()).equals(EXIT))
-          .toList();
-      if (!fromExit.isEmpty()) {
-        Throwable failure = new IllegalStateException("the handler called System.exit");
-        failure.setStackTrace(fromExit.toArray(StackTraceElement[]::new));
+    void run() {
+      Tracing.Span span = TRACING.process(delivery);
+      span.within(() -> {
+        setThread(Thread.currentThread());
+        delivery.onLost(why -> {
+          Endings.log(
+              delivery, "is cancelled, because " + why + "; it keeps its slot until it returns", null);
+          interrupt();
+        });
+        Throwable failure = Endings.run(handlers.get(session), delivery);
+        delivery.onLost(null);
+        setThread(null);
+        span.end(failure);
         Endings.settle(delivery, failure);
-      }
-      return !fromExit.isEmpty();
+        return null;
+      });
     }
 
-    synchronized void interrupt() {
+    /** Also clears an interrupt that was meant for an earlier handler. */
+    private synchronized void setThread(Thread current) {
+      thread = current;
+      Thread.interrupted();
+    }
+
+    private synchronized void interrupt() {
       if (thread != null) {
         thread.interrupt();
-        thread = null;
-        startThread();
       }
     }
 
-    /** Prevents later interrupts on behalf of this message. Returns false if there has been one. */
-    synchronized boolean end() {
-      Thread.interrupted();
-      boolean wasRunning = thread != null;
-      thread = null;
-      return wasRunning;
+    void endGrace() {
+      delivery.markLost("the worker's grace period has ended");
+      // A handler that has settled its message cannot lose it, but must stop too.
+      if (!delivery.isLost()) {
+        interrupt();
+      }
+    }
+
+    /** If the handler is inside {@code System.exit}, which never returns, nacks its message. */
+    boolean failIfExiting() {
+      Thread current = thread;
+      StackTraceElement[] stack = current == null ? new StackTraceElement[0] : current.getStackTrace();
+      StackTraceElement[] fromExit = Arrays.stream(stack)
+          .dropWhile(frame -> !(frame.getClassName() + "." + frame.getMethodName()).equals(EXIT))
+          .toArray(StackTraceElement[]::new);
+      if (fromExit.length > 0) {
+        Throwable failure = new IllegalStateException("the handler called System.exit");
+        failure.setStackTrace(fromExit);
+        Endings.settle(delivery, failure);
+      }
+      return fromExit.length > 0;
     }
   }
 }

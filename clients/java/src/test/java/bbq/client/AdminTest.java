@@ -11,8 +11,6 @@ import bbq.v1.CreateQueueRequest;
 import bbq.v1.CreateQueueResponse;
 import bbq.v1.CreateTokenRequest;
 import bbq.v1.CreateTokenResponse;
-import bbq.v1.DeleteQueueRequest;
-import bbq.v1.DeleteQueueResponse;
 import bbq.v1.GetQueueRequest;
 import bbq.v1.GetQueueResponse;
 import bbq.v1.ListSchedulesRequest;
@@ -30,7 +28,6 @@ import io.grpc.Context;
 import io.grpc.Grpc;
 import io.grpc.InsecureServerCredentials;
 import io.grpc.Status;
-import io.grpc.protobuf.StatusProto;
 import io.grpc.stub.StreamObserver;
 import java.time.Duration;
 import java.util.Iterator;
@@ -47,7 +44,6 @@ import org.junit.jupiter.api.Timeout;
 class AdminTest extends AdminServiceImplBase {
   private static final WatchStatsRequest WATCH = WatchStatsRequest.getDefaultInstance();
   private static final GetQueueRequest GET = GetQueueRequest.getDefaultInstance();
-  private static final DeleteQueueRequest DELETE = DeleteQueueRequest.getDefaultInstance();
   private static final CreateTokenRequest CREATE = CreateTokenRequest.getDefaultInstance();
   private final java.util.Queue<String> made = new ConcurrentLinkedQueue<>();
   /** The errors of the next calls, in order. Calls succeed once it is empty. */
@@ -79,10 +75,10 @@ class AdminTest extends AdminServiceImplBase {
   @Test
   void aNonIdempotentCallIsRetriedOnlyIfUnprocessed() {
     failures.add(full());
-    client.admin(calls -> calls.deleteQueue(DELETE));
+    client.admin(calls -> calls.createToken(CREATE));
     failures.add(Status.UNAVAILABLE.asRuntimeException());
-    fails(Status.Code.UNAVAILABLE, calls -> calls.deleteQueue(DELETE));
-    assertEquals(List.of("delete", "delete", "delete"), List.copyOf(made));
+    fails(Status.Code.UNAVAILABLE, calls -> calls.createToken(CREATE));
+    assertEquals(List.of("create", "create", "create"), List.copyOf(made));
   }
 
   @Test
@@ -153,7 +149,7 @@ class AdminTest extends AdminServiceImplBase {
 
   @Override
   public void createQueue(CreateQueueRequest request, StreamObserver<CreateQueueResponse> answer) {
-    failures.add(bbq.client.Server.rejection(Status.Code.ALREADY_EXISTS, "QUEUE_EXISTS"));
+    failures.add(Fixtures.rejection(Status.Code.ALREADY_EXISTS, "QUEUE_EXISTS"));
     answer("create", answer, null);
   }
 
@@ -179,11 +175,6 @@ class AdminTest extends AdminServiceImplBase {
   }
 
   @Override
-  public void deleteQueue(DeleteQueueRequest request, StreamObserver<DeleteQueueResponse> answer) {
-    answer("delete", answer, DeleteQueueResponse.getDefaultInstance());
-  }
-
-  @Override
   public void createToken(CreateTokenRequest request, StreamObserver<CreateTokenResponse> answer) {
     answer("create", answer, CreateTokenResponse.getDefaultInstance());
   }
@@ -206,9 +197,7 @@ class AdminTest extends AdminServiceImplBase {
 
   /** A retryable rejection. */
   private static Throwable full() {
-    return StatusProto.toStatusRuntimeException(com.google.rpc.Status.newBuilder()
-        .setCode(Status.Code.RESOURCE_EXHAUSTED.value())
-        .addDetails(Any.pack(RetryInfo.getDefaultInstance()))
-        .build());
+    Any retryNow = Any.pack(RetryInfo.getDefaultInstance());
+    return Fixtures.rejection(Status.Code.RESOURCE_EXHAUSTED, "TOO_MANY_CALLS", retryNow);
   }
 }

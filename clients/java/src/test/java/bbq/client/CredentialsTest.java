@@ -1,18 +1,19 @@
 package bbq.client;
 
+import static bbq.client.Fixtures.until;
 import static org.junit.jupiter.api.Assertions.assertEquals;
-import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
-import io.grpc.Status;
+import io.grpc.ServerCredentials;
+import io.grpc.TlsServerCredentials;
+import java.io.File;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.TimeUnit;
-import javax.net.ssl.SSLException;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.io.TempDir;
@@ -38,10 +39,9 @@ class CredentialsTest {
   void aTokenFileIsReadAgainAfterASecond() throws Exception {
     write("token", "old\n");
     Profile profile = Profile.load(Path.of(write("client.toml", "url = 'https://a'\ntoken_file = 'token'")));
-    try (Server server = Server.open(); Client client =
-        Client.connect(profile.withUrl("http://127.0.0.1:" + server.port()))) {
-      client.publish("q", "x");
-      assertEquals("Bearer old", server.authorization);
+    try (Relay relay = new Relay(); Client client = Client.connect(profile.withUrl(relay.url()))) {
+      client.listTopics();
+      assertEquals("Bearer old", relay.calls("ListTopics").get(0).header("authorization"));
     }
     long before = System.nanoTime();
     Authorization authorization = new Authorization(profile);
@@ -54,54 +54,41 @@ class CredentialsTest {
 
   @Test
   void aNewConnectionHasTheLastGoodCertificates() throws Exception {
-    try (Server old = Server.mutual("ours"); Server renewed = Server.mutual("another"); Proxy proxy =
-        new Proxy(old.port());
-        Client client = Client.connect(files("ours", "ours").withUrl("https://127.0.0.1:" + proxy.port()))) {
-      client.publish("q", "x");
-      for (String key : List.of("another", "ours")) {
-        files("another", key);
-        proxy.switchTo(renewed.port());
-        client.publish("q", "x");
-      }
-      assertEquals(2, renewed.publishes.size());
-      assertNull(renewed.authorization);
+    try (Relay relay = new Relay(mutual("ours"));
+        Client client = Client.connect(files("ours", "ours").withUrl("https://127.0.0.1:" + relay.port()))) {
+      client.listTopics();
+      files("another", "another");
+      relay.goAway(mutual("another"));
+      until("the old connection is closed", () -> relay.openConnections.get() == 0);
+      client.listTopics();
     }
+    Certificates certificates = new Certificates(files("ours", "ours"));
+    var good = certificates.current();
+    Profile mismatched = files("another", "ours");
+    assertEquals(good, certificates.current());
+    assertThrows(ProfileException.class, () -> new Certificates(mismatched));
   }
 
   @Test
-  void aRefusedClientCertificateIsNamed() {
-    var alert =
-        new SSLException("error:10000415:SSL routines:OPENSSL_internal:SSLV3_ALERT_CERTIFICATE_EXPIRED");
-    String said = CallException.from(Status.UNAVAILABLE.withCause(alert).asRuntimeException()).getMessage();
-    assertTrue(said.contains("`client_certificate`") && !said.contains("`ca`"), said);
+  void aRefusedClientCertificateIsNamed() throws IOException {
+    try (Relay relay = new Relay(mutual("ours"))) {
+      Profile without = Profile.of("https://127.0.0.1:" + relay.port(), Fixtures.pem("ours.pem"), null);
+      String said = assertThrows(CallException.class, () -> Client.connect(without)).getMessage();
+      assertTrue(said.contains("`client_certificate`") && !said.contains("`ca`"), said);
+    }
   }
 
-  @Test
-  void aRefusedTokenIsAwaitedOnlyIfItComesFromAFileAndHasBeenAccepted() throws Exception {
-    Throwable refused = Server.rejection(Status.Code.UNAUTHENTICATED, "BAD_TOKEN");
-    try (Server server = Server.scripted()) {
-      Profile literal = Profile.of("http://127.0.0.1:" + server.port(), null, "t");
-      try (Client client = Client.connect(literal)) {
-        client.publish("q", "x");
-        server.failures.add(refused);
-        assertThrows(CallException.class, () -> client.publish("q", "x"));
-      }
-      try (Client client = Client.connect(literal.withTokenFile(write("token", "t")))) {
-        server.failures.add(refused);
-        assertThrows(CallException.class, () -> client.publish("q", "x"));
-        Subscription subscription = client.subscribe("q");
-        server.failures.addAll(List.of(refused, refused));
-        client.publish("q", "x");
-        Server.takeNext(server.streams).answer().onError(refused);
-        Server.takeNext(server.streams).deliver("r1");
-        assertEquals("r1", subscription.next().orElseThrow().text());
-      }
-    }
+  /** A server with this certificate, which requires the same one from clients. */
+  private ServerCredentials mutual(String name) throws IOException {
+    File chain = new File(write("server.pem", Fixtures.pem(name + ".pem")));
+    File key = new File(write("server.key", Fixtures.pem(name + ".key")));
+    return TlsServerCredentials.newBuilder().keyManager(chain, key).trustManager(chain)
+        .clientAuth(TlsServerCredentials.ClientAuth.REQUIRE).build();
   }
 
   private Profile files(String certificate, String key) throws IOException {
-    String chain = write("chain", Server.pem(certificate + ".pem"));
-    return new Profile("https://a", chain, null, chain, write("key", Server.pem(key + ".key")), "auto");
+    String chain = write("chain", Fixtures.pem(certificate + ".pem"));
+    return new Profile("https://a", chain, null, chain, write("key", Fixtures.pem(key + ".key")), "auto");
   }
 
   private String write(String name, String text) throws IOException {

@@ -8,6 +8,7 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.util.List;
 import java.util.Map;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
@@ -46,12 +47,23 @@ class ProfileTest {
   @Test
   void variablesReplaceTheFieldsOfAProfileButNotOfAnExplicitPath() throws IOException {
     Path path = Files.writeString(directory.resolve("p.toml"), "url = 'https://a'\ntoken_file = 'token'");
-    String ca = Files.writeString(directory.resolve("ca.pem"), Server.pem("ours.pem")).toString();
+    String ca = Files.writeString(directory.resolve("ca.pem"), Fixtures.pem("ours.pem")).toString();
     Map<String, String> environment = Map.of("BBQ_PROFILE", path.toString(), "BBQ_URL", " https://[::1]:1\n",
         "BBQ_TOKEN", "t\n", "BBQ_CA_FILE", ca, "BBQ_TOKEN_FILE", " ");
     assertEquals(Profile.of("https://[::1]:1", ca, "t"), Profile.find(environment));
     assertEquals(Profile.load(path), Profile.find(path, environment));
     assertEquals(Profile.of("https://b", null, null), Profile.find(Map.of("BBQ_URL", "https://b")));
+  }
+
+  @Test
+  void discoveryIsOptInAndTheVariablesWin() throws IOException {
+    assertFalse(load("url = 'https://a'").discovery());
+    assertTrue(load("url = 'https://a'\ndiscovery = true").withToken("t").discovery());
+    Profile found = Profile.find(Map.of("BBQ_PROFILE", directory.resolve("client.toml").toString(),
+        "BBQ_DISCOVERY", "false", "BBQ_TRANSPORT", "http2"));
+    assertEquals(List.of(false, "http2"), List.of(found.discovery(), found.transport()));
+    wrong("BBQ_DISCOVERY: ", () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_DISCOVERY", "yes")));
+    wrong("BBQ_TRANSPORT: ", () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_TRANSPORT", "quic")));
   }
 
   @Test

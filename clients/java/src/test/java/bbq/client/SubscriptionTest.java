@@ -1,71 +1,131 @@
 package bbq.client;
 
+import static bbq.client.Fixtures.admin;
+import static bbq.client.Fixtures.failureOf;
+import static bbq.client.Fixtures.newQueue;
+import static bbq.client.Fixtures.next;
+import static bbq.client.Fixtures.peek;
+import static bbq.client.Fixtures.until;
+import static bbq.client.Fixtures.untilCounts;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
-import bbq.client.Server.ServerStream;
-import bbq.v1.NackRequest;
-import bbq.v1.ReceiptFailureReason;
+import bbq.client.Relay.Call;
+import io.grpc.Status;
+import java.io.IOException;
 import java.time.Duration;
 import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import java.util.concurrent.BlockingQueue;
+import java.util.stream.Collectors;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 
-/** Tests which messages a subscription returns and keeps leased when its stream ends. */
+/** Tests subscriptions and the settlement of deliveries. */
 @Timeout(300)
 class SubscriptionTest {
-  private static final Duration BOUND = Duration.ofSeconds(60);
+  private final String queue = newQueue(new QueueSettings().retryBackoff(Duration.ZERO));
+  private Relay relay;
+  private Client client;
 
-  @Test
-  void aBufferedMessageWithALostLeaseIsSkippedAndRefundedIfItsTimeRanOut() throws Exception {
-    try (Server server = Server.scripted(); Client client = server.client()) {
-      Subscription subscription = client.subscribe("q");
-      ServerStream stream = Server.takeNext(server.streams);
-      stream.deliver("taken", "superseded", "expired", "timed out");
-      Delivery taken = subscription.next(BOUND).orElseThrow();
-      stream.lose("superseded");
-      stream.lose(ReceiptFailureReason.RECEIPT_FAILURE_REASON_EXPIRED, "taken", "expired");
-      assertEquals(List.of("expired"), Server.takeNext(server.nacks).getReceiptsList());
-      assertTrue(taken.isLost());
-      stream.lose(ReceiptFailureReason.RECEIPT_FAILURE_REASON_TIMED_OUT, "timed out");
-      NackRequest refund = Server.takeNext(server.nacks);
-      assertEquals(List.of("timed out"), refund.getReceiptsList());
-      assertTrue(refund.getUnstarted());
-      stream.deliver("new");
-      assertEquals("new", subscription.next(BOUND).orElseThrow().text());
-    }
+  @BeforeEach
+  void connect() throws IOException {
+    relay = new Relay();
+    client = relay.client();
+    admin().publishAll(queue, List.of(Message.of("a"), Message.of("b")));
+  }
+
+  @AfterEach
+  void close() {
+    client.close();
+    relay.close();
   }
 
   @Test
-  void closingTheSubscriptionOrTheClientLeavesTheSessionAndNacksNothing() throws Exception {
-    for (boolean closesClient : new boolean[] {false, true}) {
-      try (Server server = Server.scripted(); Client client = server.client()) {
-        Subscription subscription = client.subscribe("q");
-        ServerStream stream = Server.takeNext(server.streams);
-        stream.deliver("r1", "r2");
-        Delivery taken = subscription.next(BOUND).orElseThrow();
-        (closesClient ? client : subscription).close();
-        assertEquals(stream.request().getSession(), Server.takeNext(server.leaves).getSession());
-        assertTrue(taken.isLost());
-        assertTrue(subscription.next(BOUND).isEmpty());
-        assertTrue(server.nacks.isEmpty() && server.leaves.isEmpty() && server.streams.isEmpty());
-      }
-    }
+  void theFirstSettlementCounts() {
+    Delivery job = client.subscribe(queue).next().orElseThrow();
+    job.ackAsync();
+    job.nack();
+    assertTrue(job.isSettled());
+    assertEquals(1, peek(queue).size());
   }
 
   @Test
-  void anExceptionThatLeavesForEachUsesAnAttempt() throws Exception {
-    try (Server server = Server.scripted(); Client client = server.client()) {
-      try (Subscription subscription = client.subscribe("q")) {
-        Server.takeNext(server.streams).deliver("r1", "r2");
-        assertThrows(IllegalStateException.class, () -> subscription.forEach(job -> {
-          throw new IllegalStateException("poison");
-        }));
-      }
-      NackRequest nack = Server.takeNext(server.nacks);
-      assertEquals(List.of("r1"), nack.getReceiptsList());
-      assertEquals("java.lang.IllegalStateException: poison", nack.getReason().split("\n")[0]);
+  void aReceivedMessageMayBeSettledAgainIfTheCallFailed() {
+    Delivery job = client.receive(queue, 1, Duration.ofSeconds(60)).get(0);
+    relay.once("Ack", call -> call.fail(Fixtures.rejection(Status.Code.INTERNAL, "INTERNAL")));
+    assertThrows(CallException.class, job::ack);
+    job.ack();
+    untilCounts(queue, 1, 0);
+  }
+
+  @Test
+  void ackAndPublishIsAppliedOnceIfItsAnswerIsLost() {
+    String results = newQueue();
+    relay.once("Transact", Call::loseAnswer);
+    assertEquals(1, client.subscribe(queue).next().orElseThrow().ackAndPublish(results, "x").sequence());
+    assertEquals(List.of(1, 1), List.of(peek(queue).size(), peek(results).size()));
+  }
+
+  @Test
+  void aMissedHeartbeatReplacesTheStreamAndKeepsItsAck() throws Exception {
+    Subscription jobs = client.subscribe(queue);
+    Delivery first = jobs.next().orElseThrow();
+    Delivery second = jobs.next().orElseThrow();
+    relay.once("Heartbeat", unanswered -> {});
+    first.ackAsync().get();
+    until("there is a new stream", () -> relay.calls("Subscribe").size() > 1);
+    second.ack();
+    assertEquals(List.of(), peek(queue));
+  }
+
+  @Test
+  void aSettlementCallbackMayWaitForAnotherAck() throws Exception {
+    Subscription jobs = client.subscribe(queue);
+    Delivery first = jobs.next().orElseThrow();
+    Delivery second = jobs.next().orElseThrow();
+    BlockingQueue<Call> held = relay.hold("Heartbeat");
+    var done = first.ackAsync().thenRun(second::ack);
+    Call heartbeat = next(held);
+    relay.pass("Heartbeat");
+    heartbeat.forward();
+    done.get();
+    untilCounts(queue, 0, 0);
+  }
+
+  @Test
+  void anExceptionThatLeavesForEachUsesAnAttemptAndClosingUsesNone() {
+    try (Subscription jobs = client.subscribe(queue)) {
+      assertThrows(IllegalStateException.class, () -> jobs.forEach(job -> {
+        throw new IllegalStateException("poison");
+      }));
     }
+    untilCounts(queue, 2, 0);
+    assertEquals(Map.of("a", 2, "b", 1), client.receive(queue, 2, Duration.ZERO).stream()
+        .collect(Collectors.toMap(Delivery::text, Delivery::attempt)));
+  }
+
+  @Test
+  void closingFailsAnAckThatTheServerNeverGets() {
+    Subscription jobs = client.subscribe(queue);
+    Delivery job = jobs.next().orElseThrow();
+    relay.hold("Heartbeat");
+    var acked = job.ackAsync();
+    jobs.close();
+    assertEquals(Status.Code.UNAVAILABLE, failureOf(acked).code());
+    assertEquals(Optional.empty(), jobs.next());
+  }
+
+  @Test
+  void aNackIsCheckedAndClampedBeforeItCanFailAHeartbeat() {
+    assertThrows(IllegalArgumentException.class, () -> new Nack(null, true, "", false, true));
+    assertThrows(IllegalArgumentException.class,
+        () -> new Nack(Duration.ofSeconds(1), false, "", true, false));
+    assertEquals(Duration.ofDays(30), Nack.after(Duration.ofDays(400)).delay());
+    assertEquals("x" + "ä".repeat(511), Nack.toDeadLetters("x" + "ä".repeat(600)).reason());
   }
 }

@@ -1,9 +1,11 @@
 package bbq.client;
 
+import static bbq.client.Fixtures.admin;
+import static bbq.client.Fixtures.newQueue;
+import static bbq.client.Fixtures.peek;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 
-import bbq.v1.SubscribeResponse;
 import io.opentelemetry.api.GlobalOpenTelemetry;
 import io.opentelemetry.api.common.AttributeKey;
 import io.opentelemetry.api.trace.SpanKind;
@@ -14,7 +16,6 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.TreeMap;
-import java.util.stream.Collectors;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
@@ -32,19 +33,20 @@ class TracingTest {
   @RegisterExtension
   static final OpenTelemetryExtension SPANS = OpenTelemetryExtension.create();
 
-  private Server server;
+  private final String queue = newQueue(new QueueSettings().retryBackoff(Duration.ofMinutes(1)));
+  private Relay relay;
   private Client client;
 
   @BeforeEach
   void begin() throws Exception {
-    server = Server.scripted();
-    client = server.client();
+    relay = new Relay();
+    client = relay.client();
   }
 
   @AfterEach
   void end() {
     client.close();
-    server.close();
+    relay.close();
   }
 
   /** Waits for the span with this name to end, and returns it. */
@@ -74,30 +76,35 @@ class TracingTest {
     return attributesOf;
   }
 
-  private static void deliver(Server.ServerStream stream, String receipt) {
-    bbq.v1.Delivery delivery = Server.delivery(receipt, Duration.ofMinutes(10)).toBuilder()
-        .setMessage(Message.of(receipt).attribute("traceparent", REMOTE_PARENT).wire())
-        .build();
-    stream.answer().onNext(SubscribeResponse.newBuilder().addDeliveries(delivery).build());
+  /** Publishes a message that another process has traced; the spans so far are forgotten. */
+  private static void publishTraced(String queue, String body) {
+    SPANS.clearSpans();
+    admin().publish(queue, Message.of(body).attribute("traceparent", REMOTE_PARENT));
+  }
+
+  private static List<String> storedContexts(String queue) {
+    return peek(queue).stream()
+        .map(one -> one.getMessage().getAttributesOrDefault("traceparent", "none")).toList();
   }
 
   @Test
   void aMessageCarriesTheSpanThatSentIt() throws Exception {
+    List<String> queues = List.of(newQueue(), newQueue());
     var order = GlobalOpenTelemetry.getTracer("application").spanBuilder("order").startSpan();
     try (Scope current = order.makeCurrent()) {
-      client.publish("one", Message.of("x").attribute("color", "red"));
-      client.publisher("many").publish("y").join();
+      client.publish(queues.get(0), Message.of("x").attribute("color", "red"));
+      client.publisher(queues.get(1)).publish("y").join();
     }
-    for (String queue : List.of("one", "many")) {
-      SpanData send = span("send " + queue);
+    for (String name : queues) {
+      SpanData send = span("send " + name);
       assertEquals(order.getSpanContext().getSpanId(), send.getParentSpanId());
       assertEquals(SpanKind.PRODUCER, send.getKind());
       Map<String, String> attributesOf = attributesOf(send);
       assertFalse(attributesOf.remove("message.id").isEmpty());
-      assertEquals(Map.of("operation.type", "send", "operation.name", "send", "destination.name", queue),
+      assertEquals(Map.of("operation.type", "send", "operation.name", "send", "destination.name", name),
           attributesOf);
-      assertEquals(header(send), server.messages.remove().getAttributesOrThrow("traceparent"));
-      assertEquals(header(send), server.traces.remove());
+      assertEquals(List.of(header(send)), storedContexts(name));
+      assertEquals(header(send), relay.calls("Publish").get(queues.indexOf(name)).header("traceparent"));
     }
   }
 
@@ -108,30 +115,28 @@ class TracingTest {
       full = full.attribute("key " + i, "");
     }
     client.publishAll(
-        "q", List.of(Message.of("x").attribute("traceparent", REMOTE_PARENT), Message.of("y"), full));
-    SpanData send = span("send q");
+        queue, List.of(Message.of("x").attribute("traceparent", REMOTE_PARENT), Message.of("y"), full));
+    SpanData send = span("send " + queue);
     assertEquals(
         List.of(SPAN), send.getLinks().stream().map(link -> link.getSpanContext().getSpanId()).toList());
     assertEquals("3", attributesOf(send).get("batch.message_count"));
-    String carried = server.messages.stream().map(
-        message -> message.getAttributesOrDefault("traceparent", "none")).collect(Collectors.joining(" "));
-    assertEquals(REMOTE_PARENT + " " + header(send) + " none", carried);
+    assertEquals(List.of(REMOTE_PARENT, header(send), "none"), storedContexts(queue));
   }
 
   @Test
   void aHandlerWorksWithinTheTraceOfItsMessage() throws Exception {
-    Thread working = new Thread(() -> client.work("q", job -> {
+    String next = newQueue();
+    Thread working = new Thread(() -> client.work(queue, job -> {
       if (job.text().equals("bad")) {
         throw new IllegalStateException("no such picture");
       }
-      job.ackAndPublish("next", "y");
+      job.ackAndPublish(next, "y");
     }, new WorkOptions().stopsOnSignals(false)));
     working.start();
-    Server.ServerStream stream = Server.takeNext(server.streams);
-    deliver(stream, "good");
-    SpanData process = span("process q");
-    SpanData ack = span("ack q");
-    SpanData send = span("send next");
+    publishTraced(queue, "good");
+    SpanData process = span("process " + queue);
+    SpanData ack = span("ack " + queue);
+    SpanData send = span("send " + next);
     assertEquals(SPAN, process.getParentSpanId());
     assertEquals(SPAN, process.getLinks().get(0).getSpanContext().getSpanId());
     assertEquals(List.of(SpanKind.CONSUMER, SpanKind.CLIENT, SpanKind.PRODUCER),
@@ -139,13 +144,11 @@ class TracingTest {
     assertEquals(List.of(process.getSpanId(), process.getSpanId()),
         List.of(ack.getParentSpanId(), send.getParentSpanId()));
     assertEquals("settle", attributesOf(ack).get("operation.type"));
-    assertEquals(header(send),
-        server.transactions.remove().getPublishes(0).getMessages(0).getAttributesOrThrow("traceparent"));
+    assertEquals(List.of(header(send)), storedContexts(next));
 
-    SPANS.clearSpans();
-    deliver(stream, "bad");
-    SpanData failed = span("process q");
-    SpanData nack = span("nack q");
+    publishTraced(queue, "bad");
+    SpanData failed = span("process " + queue);
+    SpanData nack = span("nack " + queue);
     assertEquals("no such picture", failed.getStatus().getDescription());
     assertEquals(
         "java.lang.IllegalStateException", failed.getAttributes().get(AttributeKey.stringKey("error.type")));
@@ -156,11 +159,11 @@ class TracingTest {
 
   @Test
   void manualConsumptionRecordsReceiveSpans() throws Exception {
-    try (Subscription subscription = client.subscribe("q")) {
-      deliver(Server.takeNext(server.streams), "a");
+    try (Subscription subscription = client.subscribe(queue)) {
+      publishTraced(queue, "a");
       subscription.next().orElseThrow().ack();
     }
-    for (String name : List.of("receive q", "ack q")) {
+    for (String name : List.of("receive " + queue, "ack " + queue)) {
       SpanData span = span(name);
       assertEquals(TRACE, span.getTraceId());
       assertEquals(1, span.getLinks().size());

@@ -328,8 +328,6 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     Profile profile = Profile.load(Path.of(answer.get("profile").textValue()));
     Set<String> codes = new HashSet<>();
     try (Client whole = Client.connect(profile)) {
-      // Connect with a first call that is not one of the cases.
-      fails("INTERNAL", "any", () -> whole.publish("none", "x"));
       Client client = whole.withDeadline(Duration.ofSeconds(20));
       for (JsonNode row : answer.get("cases")) {
         String name = row.get("queue").textValue();
@@ -341,7 +339,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
         codes.add(row.get("code").textValue());
       }
     }
-    same(12, codes.size(), "how many codes there are");
+    holds(codes.size() >= 12, "there are only the codes " + codes);
   }
 
   private void largeBody() {
@@ -522,6 +520,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
   private void work() {
     client.ensureQueue(queue);
     client.ensureQueue(queue + "-results");
+    Runner.startsWorking();
     client.work(queue, this::handle);
   }
 

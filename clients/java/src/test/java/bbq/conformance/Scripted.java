@@ -4,46 +4,53 @@ import bbq.client.Client;
 import bbq.client.Delivery;
 import bbq.client.Permanent;
 import bbq.client.Profile;
+import bbq.client.QueueHandlers;
 import bbq.client.RetryAfter;
 import bbq.client.Snooze;
 import bbq.client.WorkOptions;
 import java.io.IOException;
 import java.time.Duration;
-import java.util.Map;
-import java.util.Optional;
+import java.util.Queue;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.ThreadLocalRandom;
+import java.util.concurrent.atomic.AtomicBoolean;
 
 /** The scenario {@code scripted}: a worker and publisher that obeys the lines on standard input. */
 final class Scripted {
   private final Host host;
   private final String queue;
   private final CompletableFuture<Client> connected = new CompletableFuture<>();
-  /** The command that each running handler waits for, keyed by sequence. */
-  private final Map<String, CompletableFuture<String>> waiting = new ConcurrentHashMap<>();
+  /** The handlers that wait for a line, oldest first. */
+  private final Queue<Waiting> waiting = new ConcurrentLinkedQueue<>();
+
+  private record Waiting(String sequence, CompletableFuture<String> command, AtomicBoolean isStubborn) {}
 
   Scripted(Host host, String queue) {
     this.host = host;
     this.queue = queue;
   }
 
-  void run(int concurrency) throws InterruptedException {
+  void run(Profile profile, int concurrency) throws InterruptedException {
     inBackground(() -> {
       host.lines().map(line -> line.split(" ", 2)).forEach(this::dispatch);
       Runtime.getRuntime().halt(0);
     });
-    Profile found = Profile.find();
-    Profile profile = new Profile(found.url(), found.ca(), found.token(), found.clientCertificate(),
-        found.clientKey(), "http2", found.tokenFile());
     try (Client client = Client.connect(profile, Duration.ofHours(1))) {
       System.err.println("ready");
       connected.complete(client);
       if (concurrency == 0) {
         new CountDownLatch(1).await();
       }
-      client.work(queue, this::handle, new WorkOptions().concurrency(concurrency));
+      QueueHandlers handlers = new QueueHandlers();
+      for (String name : queue.split(",")) {
+        handlers = handlers.on(name, this::handle);
+      }
+      WorkOptions options = new WorkOptions().concurrency(concurrency);
+      String grace = System.getenv("BBQ_SCRIPTED_GRACE_MS");
+      Runner.startsWorking();
+      client.work(handlers, grace == null ? options : options.grace(milliseconds(grace)));
     }
   }
 
@@ -51,9 +58,17 @@ final class Scripted {
     if (words[0].equals("publish")) {
       String[] arguments = words[1].split(" ");
       inBackground(() -> publish(arguments[0], Integer.parseInt(arguments[1])));
-    } else {
-      Optional.ofNullable(waiting.remove(words[0])).ifPresent(job -> job.complete(words[1]));
+      return;
     }
+    waiting.stream().filter(job -> job.sequence().equals(words[0])).findFirst().ifPresent(job -> {
+      if (words[1].equals("stubborn")) {
+        job.isStubborn().set(true);
+        host.say("stubborn " + job.sequence());
+      } else {
+        waiting.remove(job);
+        job.command().complete(words[1]);
+      }
+    });
   }
 
   private void publish(String id, int bytes) {
@@ -69,15 +84,19 @@ final class Scripted {
 
   private void handle(Delivery job) throws Exception {
     String sequence = String.valueOf(job.sequence());
-    CompletableFuture<String> command = new CompletableFuture<>();
-    waiting.put(sequence, command);
+    Waiting own = new Waiting(sequence, new CompletableFuture<>(), new AtomicBoolean());
+    waiting.add(own);
     host.say("start " + sequence + " " + job.attempt());
     try {
-      obey(command.get().split(" ", 2));
+      own.command().get();
     } catch (InterruptedException cancelled) {
-      waiting.remove(sequence, command);
+      if (!own.isStubborn().get()) {
+        waiting.remove(own);
+        own.command().complete("ok");
+      }
       host.say("cancelled " + sequence);
     }
+    obey(own.command().join().split(" ", 2));
   }
 
   private static void obey(String[] command) throws IOException {

@@ -1,0 +1,659 @@
+package bbq.client;
+
+import static bbq.v1.ReceiptFailureReason.RECEIPT_FAILURE_REASON_EXPIRED;
+import static bbq.v1.ReceiptFailureReason.RECEIPT_FAILURE_REASON_TIMED_OUT;
+import static bbq.v1.WorkerState.WORKER_STATE_DRAINING;
+import static bbq.v1.WorkerState.WORKER_STATE_LEAVING;
+import static bbq.v1.WorkerState.WORKER_STATE_WORKING;
+
+import bbq.v1.HeartbeatRequest;
+import bbq.v1.HeartbeatResponse;
+import bbq.v1.NackRequest;
+import bbq.v1.PublishResponse;
+import bbq.v1.QueueServiceGrpc;
+import bbq.v1.ReceiptFailure;
+import bbq.v1.Renewal;
+import bbq.v1.SubscribeRequest;
+import bbq.v1.SubscribeResponse;
+import bbq.v1.TransactRequest;
+import bbq.v1.WorkerState;
+import bbq.v1.WorkerStatus;
+import io.grpc.Context;
+import io.grpc.Deadline;
+import io.grpc.ManagedChannel;
+import io.grpc.Status;
+import io.grpc.StatusRuntimeException;
+import io.grpc.stub.StreamObserver;
+import java.time.Duration;
+import java.util.ArrayDeque;
+import java.util.ArrayList;
+import java.util.Deque;
+import java.util.HashMap;
+import java.util.HashSet;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
+import java.util.concurrent.Future;
+import java.util.concurrent.atomic.AtomicLong;
+
+/**
+ * A consumer's session on one queue: a Subscribe stream that brings messages, and a Heartbeat that settles
+ * them, renews their leases and says how much more the consumer can take. See docs/protocol.md.
+ *
+ * <p>Invariants: one heartbeat is in flight, and a settlement stays pending until a heartbeat with it is
+ * answered. A leased message starts only while the last renewal is known to be in effect. Only the server
+ * ends a lease; nothing is cancelled because the server is out of reach.
+ *
+ * <p>The owner's lock guards all state. The methods that only the owner calls expect it to be held.
+ */
+final class Session implements Origin {
+  /** How long the server may take to answer a heartbeat, or to send the first response of a stream. */
+  private static final Duration ANSWER_TIMEOUT = Duration.ofSeconds(10);
+  /** The settlements of one heartbeat. They keep it below 1 MiB, which is nginx's default limit. */
+  private static final int SETTLEMENTS_MAX = 5_000;
+  private static final int NACK_GROUPS_MAX = 250;
+  /** A stream that has lasted this long resets the backoff. */
+  private static final Duration STABLE_STREAM = Duration.ofSeconds(1);
+  /** An outage is logged once it has lasted this long. */
+  private static final Duration OUTAGE_UNLOGGED = Duration.ofSeconds(3);
+  /** How long draining waits for the server, if the queue has never delivered an at-most-once message. */
+  private static final Duration DRAIN_CONFIRMATION = Duration.ofSeconds(1);
+  /** How long leaving tries to reach the server. */
+  private static final Duration LEAVE_TIMEOUT = Duration.ofSeconds(2);
+  private static final Optional<Nack> UNSTARTED = Optional.of(Nack.notStarted());
+  private static final AtomicLong ARRIVALS = new AtomicLong();
+
+  /** The worker or subscription that takes a session's messages. Its methods are called under its lock. */
+  interface Owner {
+    /** A message may have become startable, or the session may have opened, drained or failed. */
+    void changed();
+
+    /** Returns the number of slots that are taken by work that {@code session} has no lease for. */
+    int busySlots(Session session);
+  }
+
+  /** A message that has not started. {@code arrival} orders the messages of all sessions. */
+  private record Waiting(Delivery delivery, long arrival) {}
+
+  /** One heartbeat. {@code stream} is null unless one had had its first response when it was sent. */
+  private record Beat(HeartbeatRequest request, List<Settlement> settlements, Stream stream, long sentAt) {}
+
+  /** A series of attempts to open a stream. */
+  private static final class Outage {
+    final Backoff backoff = new Backoff();
+    final Deadline logAt = Waits.deadline(OUTAGE_UNLOGGED);
+    boolean isLogged;
+  }
+
+  private final Connection connection;
+  private final PlainCalls plain;
+  /** The fields that all streams of this session have in common. */
+  private final SubscribeRequest subscription;
+  private final Owner owner;
+  private final Object lock;
+  private final Executor callbacks = new LimitedExecutor(1);
+  /** The context of all calls. It is cancelled when the session has ended. */
+  private final Context.CancellableContext calls = Context.ROOT.withCancellation();
+
+  private WorkerState state = WORKER_STATE_WORKING;
+  /** Null between two streams. */
+  private Stream stream;
+  private boolean hasOpened;
+  private Outage outage = new Outage();
+  /** Why the latest stream has ended. */
+  private CallException streamError;
+  /** The error that has ended the stream or the heartbeats for good. */
+  private CallException fatalError;
+
+  private final Deque<Waiting> waiting = new ArrayDeque<>();
+  /** The leased messages that have started and have no ack or nack, by receipt. */
+  private final Map<String, Delivery> started = new HashMap<>();
+  private final Map<String, Settlement> pending = new LinkedHashMap<>();
+  /** The at-most-once messages that are waiting or running. */
+  private final Set<Delivery> unleased = new HashSet<>();
+  private boolean isAtMostOnce;
+  private boolean hasDrainTimedOut;
+
+  /** Until when, by {@code System.nanoTime}, the leases of the waiting messages certainly last. */
+  private long validUntil = System.nanoTime();
+  private long heartbeatNumber;
+  private boolean isHeartbeatDue;
+  private boolean isRenewalDue;
+  private boolean isBeating;
+  private int reportedBusySlots;
+  private Future<?> renewalTimer = CompletableFuture.completedFuture(null);
+
+  Session(
+      Connection connection, PlainCalls plain, SubscribeRequest.Builder options, Owner owner, Object lock) {
+    this.connection = connection;
+    this.plain = plain;
+    this.owner = owner;
+    this.lock = lock;
+    subscription = options.setQueue(plain.queue()).setSession(RandomId.generate()).build();
+  }
+
+  // The owner's side
+
+  /** Opens the stream in the background, and again whenever it ends. */
+  void open() {
+    Threads.run(calls.wrap(this::openStream));
+  }
+
+  boolean hasOpened() {
+    return hasOpened;
+  }
+
+  boolean hasEnded() {
+    return calls.isCancelled();
+  }
+
+  /** Returns the error after which the owner must stop the session, or null. */
+  CallException fatalError() {
+    return fatalError;
+  }
+
+  /** Returns why the latest stream has ended, or null. */
+  CallException streamError() {
+    return streamError;
+  }
+
+  /** Whether {@link #take} has a message. */
+  boolean canStart() {
+    Waiting first = waiting.peek();
+    return first != null && (!isLeased(first.delivery()) || System.nanoTime() - validUntil < 0);
+  }
+
+  /** Orders the next message among those of other sessions. Requires {@link #canStart}. */
+  long nextArrival() {
+    return waiting.element().arrival();
+  }
+
+  /** Starts the oldest message, which the owner must settle or release. Requires {@link #canStart}. */
+  Delivery take() {
+    Delivery delivery = waiting.remove().delivery();
+    if (isLeased(delivery)) {
+      started.put(delivery.receipt(), delivery);
+    }
+    return delivery;
+  }
+
+  /** Whether the server counts {@code delivery} against this session's credit. */
+  boolean holds(Delivery delivery) {
+    String receipt = delivery.receipt();
+    return started.containsKey(receipt) || pending.containsKey(receipt) || unleased.contains(delivery);
+  }
+
+  /** Sends a heartbeat if the owner's busy slots have changed since the last one. */
+  void reportBusySlots() {
+    if (owner.busySlots(this) != reportedBusySlots) {
+      requestHeartbeat();
+    }
+  }
+
+  /** Returns the results of the application's pending settlements. Leaving does the work of the others. */
+  List<CompletableFuture<Void>> unconfirmed() {
+    return pending.values().stream().filter(settlement -> settlement.nack() != UNSTARTED)
+        .map(Settlement::result).toList();
+  }
+
+  /** Takes no more leased messages, and returns the waiting ones. The started ones keep their leases. */
+  void drain() {
+    if (state != WORKER_STATE_WORKING) {
+      return;
+    }
+    state = WORKER_STATE_DRAINING;
+    returnWaiting();
+    requestHeartbeat();
+    Threads.after(DRAIN_CONFIRMATION, () -> {
+      synchronized (lock) {
+        hasDrainTimedOut = true;
+        owner.changed();
+      }
+    });
+  }
+
+  /** Whether leaving now would lose neither a result nor an at-most-once message that is under way. */
+  boolean isDrained() {
+    boolean mayDeliver = stream != null && !stream.isDrained && (isAtMostOnce || !hasDrainTimedOut);
+    // A started message counts as settled while a transaction acks it.
+    return !mayDeliver && unconfirmed().isEmpty() && started.values().stream().noneMatch(Delivery::isSettled);
+  }
+
+  /**
+   * Ends sessions, side by side. The server requeues their unsettled messages without counting an attempt.
+   * The caller must not hold their locks.
+   */
+  static void leaveAll(List<Session> sessions) {
+    Deadline deadline = Waits.deadline(LEAVE_TIMEOUT);
+    sessions.forEach(Session::leave);
+    sessions.forEach(session -> session.end(deadline));
+  }
+
+  private void leave() {
+    synchronized (lock) {
+      if (state != WORKER_STATE_LEAVING) {
+        state = WORKER_STATE_LEAVING;
+        started.values().forEach(delivery -> delivery.markLost("its subscription was closed"));
+        requestHeartbeat();
+      }
+    }
+  }
+
+  private void end(Deadline deadline) {
+    List<CompletableFuture<Void>> lost;
+    int discarded;
+    synchronized (lock) {
+      Waits.uninterruptibly(lock, () -> !isBeating, deadline);
+      // Only now, because to the server a cancelled stream looks like a crash.
+      calls.cancel(null);
+      renewalTimer.cancel(false);
+      lost = unconfirmed();
+      discarded = waiting.size();
+      pending.clear();
+      waiting.clear();
+      owner.changed();
+    }
+    if (!lost.isEmpty()) {
+      log(lost.size() + " acks or nacks are lost, so their messages may be delivered again");
+      CallException error =
+          CallException.outage("the session ended before the server confirmed the settlement");
+      lost.forEach(result -> result.completeExceptionally(error));
+    }
+    if (discarded > 0) {
+      log("discarded " + discarded + " at-most-once messages that were received but not handled");
+    }
+  }
+
+  // The deliveries' side
+
+  @Override
+  public String queue() {
+    return plain.queue();
+  }
+
+  @Override
+  public void settle(Settlement settlement) {
+    synchronized (lock) {
+      if (state != WORKER_STATE_LEAVING) {
+        // A heartbeat's failures would not tell a renewal of this receipt from its settlement.
+        started.remove(settlement.receipt());
+        pending.put(settlement.receipt(), settlement);
+        requestHeartbeat();
+        return;
+      }
+    }
+    plain.settle(settlement);
+  }
+
+  @Override
+  public PublishResponse transact(TransactRequest request) {
+    return plain.transact(request);
+  }
+
+  @Override
+  public List<ReceiptFailure> extend(String receipt, Duration lease) {
+    return plain.extend(receipt, lease);
+  }
+
+  /** Forgets a started message: its lease is left to expire, or if it has none, its credit is returned. */
+  @Override
+  public void release(Delivery delivery) {
+    synchronized (lock) {
+      if (started.remove(delivery.receipt()) != null) {
+        owner.changed();
+      } else if (unleased.remove(delivery)) {
+        requestHeartbeat();
+      }
+    }
+  }
+
+  @Override
+  public Deadline settlementDeadline() {
+    return plain.deadline();
+  }
+
+  @Override
+  public Executor callbacks() {
+    return callbacks;
+  }
+
+  // The stream
+
+  private void openStream() {
+    ManagedChannel channel;
+    try {
+      channel = connection.connect(Waits.NEVER);
+    } catch (RuntimeException error) {
+      onStreamEnd(error instanceof CallException known
+          ? known : new CallException(Status.Code.INTERNAL, "cannot open a channel: " + error));
+      return;
+    }
+    Stream opening;
+    SubscribeRequest request;
+    synchronized (lock) {
+      if (state == WORKER_STATE_LEAVING) {
+        return;
+      }
+      opening = new Stream(channel);
+      stream = opening;
+      List<String> receipts = new ArrayList<>(started.keySet());
+      receipts.addAll(pending.keySet());
+      request = subscription.toBuilder().setStatus(status(state))
+          .addAllReceipts(receipts.subList(0, Math.min(receipts.size(), PlainCalls.RECEIPTS_MAX))).build();
+    }
+    opening.context.run(
+        () -> QueueServiceGrpc.newStub(connection.withHeaders(channel)).subscribe(request, opening));
+  }
+
+  /** One Subscribe call. */
+  private final class Stream implements StreamObserver<SubscribeResponse> {
+    final ManagedChannel channel;
+    final Context.CancellableContext context = calls.withCancellation();
+    final Future<?> answerTimer = Threads.after(ANSWER_TIMEOUT, this::abort);
+    /** Null before the first response. */
+    Deadline stableAt;
+    long lastResponse;
+    /** Whether the server has confirmed that it sends no more, and that nothing unleased is under way. */
+    boolean isDrained;
+
+    Stream(ManagedChannel channel) {
+      this.channel = channel;
+    }
+
+    void abort() {
+      context.cancel(null);
+    }
+
+    @Override
+    public void onNext(SubscribeResponse response) {
+      synchronized (lock) {
+        if (stableAt == null) {
+          stableAt = Waits.deadline(STABLE_STREAM);
+          answerTimer.cancel(false);
+          connection.answered();
+          hasOpened = true;
+          requestRenewal();
+        }
+        lastResponse = response.getNumber() == 0 ? lastResponse : response.getNumber();
+        receive(response);
+      }
+    }
+
+    @Override
+    public void onError(Throwable error) {
+      if (context.isCancelled()) {
+        // The next heartbeat decides whether the channel is at fault.
+        end(CallException.outage("no response within " + ANSWER_TIMEOUT.toSeconds() + " s"));
+      } else {
+        // The generated stub reports every failure as this type.
+        end(connection.failed(channel, (StatusRuntimeException) error, Waits.NEVER));
+      }
+    }
+
+    @Override
+    public void onCompleted() {
+      end(CallException.outage("the server ended the subscription"));
+    }
+
+    private void end(CallException error) {
+      answerTimer.cancel(false);
+      abort();
+      synchronized (lock) {
+        if (stableAt != null && stableAt.isExpired()) {
+          outage = new Outage();
+        }
+        onStreamEnd(error);
+      }
+    }
+  }
+
+  private void onStreamEnd(CallException error) {
+    synchronized (lock) {
+      stream = null;
+      streamError = error;
+      // The next stream does not list them, so the server requeues them.
+      waiting.removeIf(one -> isLeased(one.delivery()));
+      if (!error.isTransient() || (!hasOpened && error.needsPerson())) {
+        fail(error);
+      } else if (state != WORKER_STATE_LEAVING) {
+        // A refused credential has its own warning.
+        boolean isLogged = outage.isLogged || error.source() == CallException.Source.STALE_CREDENTIAL;
+        if (!isLogged && outage.logAt.isExpired()) {
+          outage.isLogged = true;
+          log("waiting for the server: " + error.getMessage());
+        }
+        Threads.after(outage.backoff.next(error), this::open);
+      }
+      owner.changed();
+    }
+  }
+
+  private void receive(SubscribeResponse response) {
+    for (bbq.v1.Delivery wire : response.getDeliveriesList()) {
+      Delivery delivery = new Delivery(wire, this);
+      waiting.add(new Waiting(delivery, ARRIVALS.getAndIncrement()));
+      if (!isLeased(delivery)) {
+        isAtMostOnce = true;
+        unleased.add(delivery);
+      }
+    }
+    for (ReceiptFailure failure : response.getLostList()) {
+      if (failure.getReason() == RECEIPT_FAILURE_REASON_EXPIRED) {
+        // A renewal restores the lease, unless another consumer has got the message.
+        validUntil = System.nanoTime();
+        requestRenewal();
+      } else {
+        lose(failure);
+      }
+    }
+    if (response.getRecall() || state != WORKER_STATE_WORKING) {
+      returnWaiting();
+    }
+    // The answer to this heartbeat says whether more messages are under way.
+    if (state == WORKER_STATE_DRAINING && response.getDeliveriesCount() > 0) {
+      requestHeartbeat();
+    }
+    owner.changed();
+  }
+
+  private void lose(ReceiptFailure failure) {
+    String receipt = failure.getReceipt();
+    Delivery running = started.remove(receipt);
+    if (running != null) {
+      running.markLost("its lease is lost: " + ReceiptException.explain(failure.getReason()));
+      return;
+    }
+    boolean wasWaiting = waiting.removeIf(one -> one.delivery().receipt().equals(receipt));
+    boolean ranOut = failure.getReason() == RECEIPT_FAILURE_REASON_EXPIRED
+        || failure.getReason() == RECEIPT_FAILURE_REASON_TIMED_OUT;
+    if (wasWaiting && ranOut) {
+      // This refunds the attempt, unless another consumer has the message by now.
+      returnUnstarted(receipt);
+    }
+  }
+
+  private void returnWaiting() {
+    waitingReceipts().forEach(this::returnUnstarted);
+    waiting.removeIf(one -> isLeased(one.delivery()));
+  }
+
+  private void returnUnstarted(String receipt) {
+    if (state != WORKER_STATE_LEAVING) {
+      settle(new Settlement(receipt, UNSTARTED, Tracing.NONE, new CompletableFuture<>()));
+    }
+  }
+
+  private List<String> waitingReceipts() {
+    return waiting.stream().map(Waiting::delivery).filter(Session::isLeased).map(Delivery::receipt).toList();
+  }
+
+  // The heartbeats
+
+  private void requestRenewal() {
+    synchronized (lock) {
+      if (state != WORKER_STATE_LEAVING) {
+        isRenewalDue = true;
+        requestHeartbeat();
+      }
+    }
+  }
+
+  private void requestHeartbeat() {
+    // The first response of a stream requests one too.
+    if (!hasOpened || hasEnded()) {
+      return;
+    }
+    isHeartbeatDue = true;
+    if (!isBeating) {
+      isBeating = true;
+      Threads.run(calls.wrap(this::sendHeartbeats));
+    }
+  }
+
+  /** Sends one heartbeat after another, for as long as one is due. */
+  private void sendHeartbeats() {
+    Backoff backoff = new Backoff();
+    for (Beat beat = nextBeat(); beat != null; beat = nextBeat()) {
+      try {
+        onAnswer(beat, send(beat));
+        backoff = new Backoff();
+      } catch (CallException error) {
+        if (onFailure(beat, error)) {
+          connection.pause(backoff.next(error));
+        }
+      }
+    }
+  }
+
+  /** The call belongs to the trace of its first settlement. */
+  private HeartbeatResponse send(Beat beat) {
+    Tracing.Span span = beat.settlements().isEmpty() ? Tracing.NONE : beat.settlements().get(0).span();
+    Deadline deadline = Waits.deadline(ANSWER_TIMEOUT);
+    return span.within(
+        () -> connection.probe(QueueServiceGrpc.getHeartbeatMethod(), beat.request(), deadline));
+  }
+
+  /** Returns null, and ends the series, if no heartbeat is due. */
+  private Beat nextBeat() {
+    synchronized (lock) {
+      if (hasEnded() || (!isHeartbeatDue && pending.isEmpty())) {
+        isBeating = false;
+        if (state == WORKER_STATE_LEAVING) {
+          lock.notifyAll();
+        }
+        return null;
+      }
+      HeartbeatRequest.Builder request =
+          HeartbeatRequest.newBuilder().setQueue(queue()).setSession(subscription.getSession());
+      List<Settlement> settlements = addSettlements(request);
+      // LEAVING would requeue the messages whose settlements did not fit.
+      boolean mustStay = state == WORKER_STATE_LEAVING && settlements.size() < pending.size();
+      Stream opened = stream != null && stream.stableAt != null ? stream : null;
+      request.setNumber(++heartbeatNumber)
+          .setStatus(status(mustStay ? WORKER_STATE_DRAINING : state))
+          .setLastResponse(opened == null ? 0 : opened.lastResponse);
+      if (isRenewalDue && state != WORKER_STATE_LEAVING) {
+        request.setRenewal(renewal());
+      }
+      isHeartbeatDue = false;
+      isRenewalDue = false;
+      return new Beat(request.build(), settlements, opened, System.nanoTime());
+    }
+  }
+
+  /** Adds the oldest settlements that fit, and returns them. Equal nacks form a group. */
+  private List<Settlement> addSettlements(HeartbeatRequest.Builder request) {
+    List<Settlement> settlements = new ArrayList<>();
+    Map<Nack, NackRequest.Builder> groups = new LinkedHashMap<>();
+    for (Settlement settlement : pending.values()) {
+      if (settlements.size() == SETTLEMENTS_MAX || groups.size() == NACK_GROUPS_MAX) {
+        break;
+      }
+      settlements.add(settlement);
+      if (settlement.nack().isEmpty()) {
+        request.addAcks(settlement.receipt());
+      } else {
+        groups.computeIfAbsent(settlement.nack().get(), Nack::wire).addReceipts(settlement.receipt());
+      }
+    }
+    groups.values().forEach(request::addNacks);
+    return settlements;
+  }
+
+  private Renewal.Builder renewal() {
+    Renewal.Builder renewal =
+        Renewal.newBuilder().addAllReceipts(started.keySet()).addAllReceipts(waitingReceipts());
+    return subscription.hasLeaseDuration()
+        ? renewal.setLeaseDuration(subscription.getLeaseDuration()) : renewal;
+  }
+
+  private WorkerStatus status(WorkerState reported) {
+    reportedBusySlots = owner.busySlots(this);
+    return WorkerStatus.newBuilder().setState(reported).setBusySlots(reportedBusySlots)
+        .setUnleasedMessages(unleased.size()).build();
+  }
+
+  private void onAnswer(Beat beat, HeartbeatResponse response) {
+    Map<String, ReceiptFailure> failures = new HashMap<>();
+    response.getFailuresList().forEach(failure -> failures.put(failure.getReceipt(), failure));
+    // First, so that a rejection is logged before a drained worker lets the process exit.
+    beat.settlements().forEach(settlement -> settlement.complete(failures.remove(settlement.receipt())));
+    synchronized (lock) {
+      beat.settlements().forEach(settlement -> pending.remove(settlement.receipt(), settlement));
+      failures.values().forEach(this::lose);
+      if (beat.request().hasRenewal() && !hasEnded()) {
+        validUntil = beat.sentAt() + Times.duration(response.getLeaseDuration()).toNanos();
+        long elapsed = System.nanoTime() - beat.sentAt();
+        Duration delay = Times.duration(response.getRenewAfter()).minusNanos(elapsed);
+        renewalTimer.cancel(false);
+        renewalTimer = Threads.after(delay, this::requestRenewal);
+      }
+      if (beat.stream() != null && beat.request().getStatus().getState() == WORKER_STATE_DRAINING) {
+        beat.stream().isDrained = response.getUnleasedInTransit() == 0;
+      }
+      owner.changed();
+    }
+  }
+
+  /** Returns whether the heartbeat is to be repeated. */
+  private boolean onFailure(Beat beat, CallException error) {
+    boolean isMissed = error.code() == Status.Code.DEADLINE_EXCEEDED;
+    if (isMissed && beat.stream() != null) {
+      // The stream is on the connection that was just given up.
+      beat.stream().abort();
+    }
+    synchronized (lock) {
+      if (isMissed || error.isTransient()) {
+        // A session that holds nothing need not wait for a server that is down.
+        boolean isLeaving = beat.request().getStatus().getState() == WORKER_STATE_LEAVING;
+        isHeartbeatDue = !isLeaving || !started.isEmpty() || !pending.isEmpty();
+        isRenewalDue |= beat.request().hasRenewal();
+        return isHeartbeatDue;
+      }
+      beat.settlements().forEach(settlement -> pending.remove(settlement.receipt(), settlement));
+      fail(error);
+      owner.changed();
+    }
+    beat.settlements().forEach(settlement -> settlement.result().completeExceptionally(error));
+    return false;
+  }
+
+  /** An error that comes while stopping does not turn a clean stop into a failure. */
+  private void fail(CallException error) {
+    if (state == WORKER_STATE_WORKING && fatalError == null) {
+      fatalError = error;
+    }
+  }
+
+  private static boolean isLeased(Delivery delivery) {
+    return !delivery.receipt().isEmpty();
+  }
+
+  private void log(String text) {
+    Log.warn("the consumer of " + queue() + ": " + text);
+  }
+}

@@ -1,0 +1,22 @@
+package bbq.client;
+
+import bbq.v1.ReceiptFailure;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+
+/**
+ * An ack or a nack of one message.
+ *
+ * @param nack empty for an ack
+ * @param result fails with a {@link ReceiptException} or a {@link CallException}
+ */
+record Settlement(String receipt, Optional<Nack> nack, Tracing.Span span, CompletableFuture<Void> result) {
+  /** Completes the result with the server's answer; {@code failure} is null on success. */
+  void complete(ReceiptFailure failure) {
+    if (failure == null) {
+      result.complete(null);
+    } else {
+      result.completeExceptionally(new ReceiptException(failure));
+    }
+  }
+}

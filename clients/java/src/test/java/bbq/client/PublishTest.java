@@ -1,0 +1,172 @@
+package bbq.client;
+
+import static bbq.client.Fixtures.admin;
+import static bbq.client.Fixtures.failureOf;
+import static bbq.client.Fixtures.inBackground;
+import static bbq.client.Fixtures.newQueue;
+import static bbq.client.Fixtures.next;
+import static bbq.client.Fixtures.until;
+import static bbq.client.Fixtures.untilCounts;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import bbq.client.Relay.Call;
+import bbq.v1.PublishRequest;
+import java.io.IOException;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.CompletableFuture;
+import java.util.stream.IntStream;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+
+/** Tests how single messages share calls, through {@code publish} and through a {@link Publisher}. */
+@Timeout(300)
+class PublishTest {
+  private final String queue = newQueue();
+  private Relay relay;
+  private Client client;
+
+  @BeforeEach
+  void connect() throws IOException {
+    relay = new Relay();
+    client = relay.client().withDeadline(Duration.ofHours(1));
+  }
+
+  @AfterEach
+  void close() {
+    client.close();
+    relay.close();
+  }
+
+  /** So on a link with long round trips, each takes one. */
+  @Test
+  void aPublishDoesNotWaitForTheAnswerToAnother() throws Exception {
+    BlockingQueue<Call> held = relay.hold("Publish");
+    List<CompletableFuture<Long>> results = new ArrayList<>();
+    List<Call> inFlight = new ArrayList<>();
+    for (int i = 0; i < 10; i++) {
+      results.add(inBackground(() -> client.publish(queue, "x")));
+      inFlight.add(next(held));
+    }
+    inFlight.forEach(Call::forward);
+    assertEquals(10, results.stream().map(CompletableFuture::join).distinct().count());
+  }
+
+  @Test
+  void aMessageWaitsOnlyForItsOwnOrderingKeyAndIsNotSentOnceItsCallerHasGivenUp() throws Exception {
+    String ordered = newQueue(new QueueSettings().ordering(QueueSettings.Ordering.BY_KEY));
+    BlockingQueue<Call> held = relay.hold("Publish");
+    var first = inBackground(() -> client.publish(ordered, Message.of("a1").orderingKey("a")));
+    Call firstCall = next(held);
+    relay.pass("Publish");
+    client.publish(ordered, Message.of("b1").orderingKey("b"));
+    Message second = Message.of("a2").orderingKey("a");
+    Client impatient = client.withDeadline(Duration.ofMillis(200));
+    CallException error = assertThrows(CallException.class, () -> impatient.publish(ordered, second));
+    assertTrue(error.isUnprocessed());
+    firstCall.forward();
+    first.get();
+    client.publish(ordered, Message.of("a3").orderingKey("a"));
+    assertEquals(List.of(List.of("a1"), List.of("b1"), List.of("a3")), sentBodies());
+  }
+
+  @Test
+  void aPublisherKeepsItsOrderAndARefusedMessageFailsAlone() throws Exception {
+    BlockingQueue<Call> held = relay.hold("Publish");
+    Publisher publisher = client.publisher(queue);
+    publisher.publish("1");
+    Call first = next(held);
+    publisher.publish("2");
+    var refused = publisher.publish(Message.of("bad").deduplicationId("not enabled"));
+    var last = publisher.publish("3");
+    relay.pass("Publish");
+    first.forward();
+    assertEquals(3, last.get().sequence());
+    assertEquals(Optional.of("DEDUPLICATION_DISABLED"), failureOf(refused).reason());
+    assertTrue(failureOf(refused).isUnprocessed());
+    assertEquals(List.of(List.of("1"), List.of("2", "bad", "3")), sentBodies());
+    assertThrows(CallException.class, publisher::flush);
+    publisher.close();
+    assertThrows(CallException.class, () -> publisher.publish("late"));
+  }
+
+  @Test
+  void aCallHasAtMost256KibibytesOrOneMessage() throws Exception {
+    BlockingQueue<Call> held = relay.hold("Publish");
+    try (Publisher publisher = client.publisher(queue)) {
+      for (int kibibytes : new int[] {1, 100, 100, 100, 300, 1}) {
+        publisher.publish(Message.of(new byte[kibibytes * 1024]));
+      }
+      Call first = next(held);
+      relay.pass("Publish");
+      first.forward();
+    }
+    assertEquals(List.of(1, 2, 1, 1, 1), sentBodies().stream().map(List::size).toList());
+  }
+
+  @Test
+  void messagesThatMakeTooManyCopiesForOneCallGoIntoTheNext() throws Exception {
+    String topic = queue + "-topic";
+    admin().createTopic(topic);
+    for (int i = 0; i < 21; i++) {
+      admin().createBinding(topic, newQueue(), "");
+    }
+    Connection connection = new Connection(Profile.of(relay.url(), null, null));
+    Batcher.Limits oneCall = new Batcher.Limits(1_000, 256 * 1024, 1);
+    Batcher batcher = new Batcher(connection, new Producers(connection), oneCall, Duration.ofHours(1));
+    PublishRequest destination = PublishRequest.newBuilder().setTopic(topic).build();
+    BlockingQueue<Call> held = relay.hold("Publish");
+    var results =
+        IntStream.range(0, 1_001).mapToObj(i -> batcher.submit(destination, Message.of(""))).toList();
+    Call first = next(held);
+    relay.pass("Publish");
+    first.forward();
+    results.forEach(result -> assertEquals(21, result.join().routed().size()));
+    assertEquals(3, relay.calls("Publish").size());
+    connection.close();
+  }
+
+  @Test
+  void aCallbackMayPublishIntoAFullWindowAndCloseThePublisher() throws Exception {
+    BlockingQueue<Call> held = relay.hold("Publish");
+    Publisher publisher = client.publisher(queue, new Publisher.Options(10, 1_000, 1, 2));
+    var done = publisher.publish("first").thenRun(() -> {
+      IntStream.range(0, 5).forEach(i -> publisher.publish("more"));
+      publisher.close();
+    });
+    Call first = next(held);
+    relay.pass("Publish");
+    first.forward();
+    done.get();
+    untilCounts(queue, 6, 0);
+  }
+
+  @Test
+  void closingTheClientFlushesItsPublishersAndThrowsTheirFailure() throws Exception {
+    Client own = relay.client();
+    BlockingQueue<Call> held = relay.hold("Publish");
+    Publisher publisher = own.publisher(queue + "-none");
+    publisher.publish("x");
+    Call call = next(held);
+    var closed = CompletableFuture.runAsync(own::close, Threads::run);
+    until("the publisher refuses messages", () -> inBackground(() -> publisher.publish("y"))
+        .handle((accepted, refused) -> refused != null).join());
+    relay.pass("Publish");
+    call.forward();
+    assertEquals(Optional.of("QUEUE_NOT_FOUND"), failureOf(closed).reason());
+  }
+
+  private List<List<String>> sentBodies() {
+    return relay.calls("Publish").stream()
+        .map(call -> call.request(PublishRequest.parser()).getMessagesList().stream()
+            .map(message -> message.getBody().toStringUtf8()).toList())
+        .toList();
+  }
+}
