@@ -138,7 +138,7 @@ export class Session implements Settler {
     private readonly owner: Owner,
   ) {
     // Deferred, so that the owner is fully constructed when it is asked for its busy slots.
-    queueMicrotask(() => void this.#readStreams());
+    process.nextTick(() => void this.#readStreams());
   }
 
   /** The `arrival` of the message that `take` would return. Infinity if none may start now. */
