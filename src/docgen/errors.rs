@@ -13,22 +13,27 @@ const HEADER: &str = "\
 
 An error has a gRPC code, a human-readable message, and a `google.rpc.ErrorInfo` with the domain `bbq.v1` and
 one of the reasons below. Reasons are stable, so branch on them and not on the message.
-[The protocol](protocol.md) says which calls are safe to retry, and which errors have no reason.
+[The protocol](protocol.md#errors) says when to repeat a call.
 
-The details column lists the keys that `ErrorInfo.metadata` can have, where `key` is the setting behind a
+`ErrorInfo.metadata` always has `applied`: `no` if the call certainly changed nothing, otherwise `unknown`. Read
+it from the error, because a call that works in steps, such as Redrive, reports `unknown` with any reason.
+
+The details column lists the other keys that `ErrorInfo.metadata` can have, where `key` is the setting behind a
 limit, and whether the error has a `RetryInfo`. An error about one field also has a `BadRequest`.
 
-| reason | code | meaning | what to do | details |
-|---|---|---|---|---|
+| reason | code | applied | meaning | what to do | details |
+|---|---|---|---|---|---|
 ";
 
 #[test]
 fn the_errors_page_is_current() {
     let row = |reason: &Reason| {
-        let Spec { name, code, retry_ms, metadata, meaning, action } = reason.spec();
+        let Spec { name, code, applied, retry_ms, metadata, meaning, action } = reason.spec();
         let keys = metadata.iter().map(|key| format!("`{key}`"));
         let details: Vec<_> = keys.chain(retry_ms.map(|_| "RetryInfo".to_owned())).collect();
-        format!("| `{name}` | {} | {meaning} | {action} | {} |\n", code_name(code), details.join(", "))
+        let code = code_name(code);
+        let applied = applied.as_str();
+        format!("| `{name}` | {code} | {applied} | {meaning} | {action} | {} |\n", details.join(", "))
     };
     let rows: String = Reason::ALL.iter().map(row).collect();
     check_or_update("docs/errors.md", &format!("{HEADER}{rows}"));

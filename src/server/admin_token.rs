@@ -142,7 +142,12 @@ impl AdminTokenIssuer {
             let grant = Grant { permission: Permission::Admin, queues: QueuePattern::All };
             let plan = table.plan_create("admin", vec![grant], None, now())?;
             let token = Some(plan.result.1.expose().to_owned());
-            let profile = Profile { ca: self.ca.clone(), token, ..Profile::new(https_url(self.address)) };
+            let profile = Profile {
+                ca: self.ca.clone(),
+                token,
+                discovery: true,
+                ..Profile::new(https_url(self.address))
+            };
             save_profile(&profile, &path)?;
             anyhow::Ok(plan)
         };

@@ -67,7 +67,7 @@ impl Caller {
             return Ok(());
         }
         let permission_names: Vec<_> = any_of.iter().map(|permission| permission.as_str()).collect();
-        Err(status::denied(self.principal.name(), &permission_names, Some(("topic", name))))
+        Err(status::denied(self.principal.name(), &permission_names, Some(("topic", name))).into())
     }
 
     /// The queue patterns of the caller's grants: a name, `prefix*`, or empty for all queues.
@@ -118,7 +118,7 @@ impl Caller {
             self.audit.set_object(object);
         }
         let allowed = self.principal.allows(Permission::Admin, None);
-        if allowed { Ok(()) } else { Err(status::denied(self.principal.name(), &["admin"], None)) }
+        if allowed { Ok(()) } else { Err(status::denied(self.principal.name(), &["admin"], None).into()) }
     }
 }
 

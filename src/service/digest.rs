@@ -10,7 +10,7 @@ use bbq_types::{Content, first_128_bits};
 use ring::digest::{Context, SHA256};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::proto::AckRequest;
+use super::proto::{AckRequest, PublishRequest};
 
 /// A hash function, with the encoding of its input.
 trait Digest {
@@ -62,32 +62,34 @@ pub(super) fn of_id(texts: &[&str]) -> u128 {
     first_128_bits(sha256.finish().as_ref())
 }
 
-/// The hash that tells a retry from another transaction with the same `transaction_id`.
-pub(super) fn of_transaction(acks: &[AckRequest], parts: &[Part]) -> u128 {
-    let mut sha256 = Context::new(&SHA256);
-    sha256.count(acks.len());
-    for ack in acks {
-        sha256.value(ack.queue.as_bytes());
-        sha256.count(ack.receipts.len());
-        for receipt in &ack.receipts {
-            sha256.value(receipt.as_bytes());
-        }
-    }
-    sha256.count(parts.len());
-    for part in parts {
-        sha256.part(part);
-    }
-    first_128_bits(sha256.finish().as_ref())
-}
-
 /// A checksum that reports a producer's bug of using one `request_sequence` for two requests.
 ///
 /// It runs over every published byte, so it is fast rather than collision resistant. Nothing else depends on
 /// it: the token name, the producer id and the sequence identify the request, and the broker checks that a
 /// stored result fits the request that it answers.
-pub(super) fn checksum_of_publish(part: &Part) -> u64 {
+pub(super) fn checksum_of_publish(request: &PublishRequest, part: &Part) -> u64 {
     let mut xxh3 = Xxh3::new();
+    xxh3.value(if request.independent { b"independent" } else { b"atomic" });
     xxh3.part(part);
+    xxh3.digest()
+}
+
+/// Like [`checksum_of_publish`].
+pub(super) fn checksum_of_transaction(acks: &[AckRequest], parts: &[Part]) -> u64 {
+    let mut xxh3 = Xxh3::new();
+    xxh3.value(b"transaction");
+    xxh3.count(acks.len());
+    for ack in acks {
+        xxh3.value(ack.queue.as_bytes());
+        xxh3.count(ack.receipts.len());
+        for receipt in &ack.receipts {
+            xxh3.value(receipt.as_bytes());
+        }
+    }
+    xxh3.count(parts.len());
+    for part in parts {
+        xxh3.part(part);
+    }
     xxh3.digest()
 }
 
@@ -115,16 +117,16 @@ mod tests {
     #[test]
     fn transactions_that_divide_the_same_bytes_differently_have_different_hashes() {
         let hashes = [
-            of_transaction(&[], &[part("q", &["ab"])]),
-            of_transaction(&[], &[part("q", &["a", "b"])]),
-            of_transaction(&[], &[part("q", &["ab", ""])]),
-            of_transaction(&[], &[part("qa", &["b"])]),
-            of_transaction(&[], &[part("q", &["a"]), part("q", &["b"])]),
-            of_transaction(&[ack("q", &["ab"])], &[]),
-            of_transaction(&[ack("q", &["a", "b"])], &[]),
-            of_transaction(&[ack("q", &["a", "q", "b"])], &[]),
-            of_transaction(&[ack("q", &["a"]), ack("q", &["b"])], &[]),
-            of_transaction(&[ack("q", &["a"])], &[part("q", &["b"])]),
+            checksum_of_transaction(&[], &[part("q", &["ab"])]),
+            checksum_of_transaction(&[], &[part("q", &["a", "b"])]),
+            checksum_of_transaction(&[], &[part("q", &["ab", ""])]),
+            checksum_of_transaction(&[], &[part("qa", &["b"])]),
+            checksum_of_transaction(&[], &[part("q", &["a"]), part("q", &["b"])]),
+            checksum_of_transaction(&[ack("q", &["ab"])], &[]),
+            checksum_of_transaction(&[ack("q", &["a", "b"])], &[]),
+            checksum_of_transaction(&[ack("q", &["a", "q", "b"])], &[]),
+            checksum_of_transaction(&[ack("q", &["a"]), ack("q", &["b"])], &[]),
+            checksum_of_transaction(&[ack("q", &["a"])], &[part("q", &["b"])]),
         ];
         assert_eq!(HashSet::from(hashes).len(), hashes.len());
     }

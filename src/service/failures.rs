@@ -9,6 +9,7 @@
 use std::cmp::Reverse;
 use std::collections::HashMap;
 
+use bbq_api::reason::maybe_applied;
 use bbq_broker::{MessageMove, MessageState, PageRequest, PeekedMessage};
 use bbq_types::{DeliveryStatus, QueueName, REASON_TIME_TO_LIVE, Sequence};
 use prost::Message as _;
@@ -269,7 +270,11 @@ impl Services {
         caller: &Caller,
         request: proto::RetryFailuresRequest,
     ) -> Result<proto::RetryFailuresResponse, Status> {
-        let mut scan = Scan::start(self, caller, &request.queue, request.filter, &request.page_token).await?;
+        let scan = Scan::start(self, caller, &request.queue, request.filter, &request.page_token).await?;
+        Self::retry_matches(caller, scan).await.map_err(|status| maybe_applied(&status))
+    }
+
+    async fn retry_matches(caller: &Caller, mut scan: Scan) -> Result<proto::RetryFailuresResponse, Status> {
         let mut promoted = 0;
         let mut redriven = 0;
         while let Some((place, holder, matches)) = scan.step().await? {
@@ -310,7 +315,14 @@ impl Services {
                 InvalidField::new("filter", "select the messages to delete by group_id or search").into()
             );
         }
-        let mut scan = Scan::start(self, caller, &request.queue, request.filter, &request.page_token).await?;
+        let scan = Scan::start(self, caller, &request.queue, request.filter, &request.page_token).await?;
+        Self::delete_matches(caller, scan).await.map_err(|status| maybe_applied(&status))
+    }
+
+    async fn delete_matches(
+        caller: &Caller,
+        mut scan: Scan,
+    ) -> Result<proto::DeleteFailuresResponse, Status> {
         let mut deleted = 0;
         while let Some((_, holder, matches)) = scan.step().await? {
             let selected: Vec<_> = matches.iter().map(|found| to_selected_message(&found.peeked)).collect();

@@ -14,6 +14,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
+use bbq_api::reason::maybe_applied;
 use bbq_broker::{
     BrokerError, MessageMove, MessageState, MoveResult, Page, PageRequest, PeekedMessage, QueueView,
     dead_letter_source,
@@ -125,7 +126,8 @@ impl Services {
         };
         Ok(Box::pin(try_unfold(Some(run), |run| async {
             match run {
-                Some(run) => run.step().await.map(Some),
+                // A step can fail after it or an earlier one has moved messages.
+                Some(run) => run.step().await.map(Some).map_err(|status| maybe_applied(&status)),
                 None => Ok(None),
             }
         })))

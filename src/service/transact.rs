@@ -1,21 +1,17 @@
 //! `Transact`: atomic acks and publishes across the queues and topics of one namespace.
 //!
-//! The request is validated and hashed here, and then submitted to the broker as one command. The hash lets
-//! the engine distinguish a retry from a different request with the same `transaction_id`.
-
-use std::sync::Arc;
+//! The request is validated here, and then submitted to the broker as one command. A producer's sequence
+//! numbers make it idempotent, exactly like a publish.
 
 use bbq_broker::{BrokerError, Part, Receipts, Submission, Target};
-use bbq_types::{IdempotencyKey, SmallList, TransactionId, TransactionName, split_u128};
+use bbq_types::{ProducerRequest, QueueName, SmallList};
 use tonic::Status;
 
 use super::caller::{Caller, Permission};
 use super::proto::{AckRequest, PublishRequest, TransactRequest, TransactResponse};
+use super::queue_service::ProducerFields;
 use super::status::InvalidField;
-use super::{Services, digest, queue_service, status, validate};
-
-/// The maximum length of a transaction ID, in bytes.
-const TRANSACTION_ID_BYTES_MAX: usize = 256;
+use super::{RequestLimits, Services, digest, queue_service, status, validate};
 
 impl Services {
     pub(super) async fn transact_all(
@@ -23,28 +19,37 @@ impl Services {
         caller: &Caller,
         request: TransactRequest,
     ) -> Result<TransactResponse, Status> {
-        let TransactRequest { acks, publishes, transaction_id } = request;
-        self.check_transaction_limits(&acks, &publishes, &transaction_id)?;
+        let TransactRequest { acks, publishes, producer_id, request_sequence, first_unconfirmed_sequence } =
+            request;
+        let producer_fields = ProducerFields {
+            id: &producer_id,
+            request_sequence,
+            first_unconfirmed: first_unconfirmed_sequence,
+        };
+        let producer_request = producer_fields.parse(caller)?;
+        // Bounds the work of authorization. The exact limit follows.
+        check_item_count(&acks, &publishes, &self.limits.for_repeats())
+            .or_else(|_| check_item_count(&acks, &publishes, &self.limits))?;
         let mut namespace = TransactionNamespace(None);
-        let mut validated_acks = Vec::with_capacity(acks.len());
+        let mut queues = Vec::with_capacity(acks.len());
         for (index, ack) in acks.iter().enumerate() {
-            validated_acks.push(self.validate_ack(caller, index, ack, &mut namespace)?);
+            queues.push(self.authorize_ack(caller, index, ack, &mut namespace)?);
         }
-        let mut parts = SmallList::with_capacity(publishes.len());
+        let mut targets = SmallList::with_capacity(publishes.len());
         for (index, publish) in publishes.iter().enumerate() {
-            parts.push(self.validate_publish(caller, index, publish, &mut namespace)?);
+            targets.push(self.authorize_part(caller, index, publish, &mut namespace)?);
         }
-        let id = (!transaction_id.is_empty()).then(|| {
-            let name = TransactionName {
-                namespace: namespace.0.clone().unwrap_or_default(),
-                owner: caller.principal.name().to_owned(),
-                id: transaction_id,
-            };
-            IdempotencyKey::Transaction(TransactionId {
-                name: Arc::new(name),
-                request_hash: split_u128(digest::of_transaction(&acks, &parts)),
-            })
-        });
+        let parse = |limits: &RequestLimits| {
+            check_item_count(&acks, &publishes, limits)?;
+            let validated_acks = parse_acks(&queues, &acks, limits)?;
+            let parts = parse_parts(&targets, &publishes, limits)?;
+            let id = producer_request.clone().map(|producer_request| ProducerRequest {
+                request_hash: digest::checksum_of_transaction(&acks, &parts),
+                ..producer_request
+            });
+            Ok(((validated_acks, parts), id))
+        };
+        let ((validated_acks, parts), id) = self.parse_unless_repeated(parse).await?;
         // The messages were copied. Consuming `publishes` frees the request's buffer before the wait.
         let counts: SmallList<_> = publishes.into_iter().map(|publish| publish.messages.len()).collect();
         let results = self.broker.submit(Submission { id, acks: validated_acks, parts }).await;
@@ -55,55 +60,29 @@ impl Services {
         Ok(TransactResponse { publishes })
     }
 
-    /// Checks the limits that apply to the transaction as a whole.
-    fn check_transaction_limits(
-        &self,
-        acks: &[AckRequest],
-        publishes: &[PublishRequest],
-        id: &str,
-    ) -> Result<(), InvalidField> {
-        if acks.is_empty() && publishes.is_empty() {
-            return Err(InvalidField::new("publishes", "at least one publish or ack is required"));
-        }
-        validate::max_len("transaction_id", id, TRANSACTION_ID_BYTES_MAX)?;
-        let receipts: usize = acks.iter().map(|ack| ack.receipts.len()).sum();
-        let messages: usize = publishes.iter().map(|publish| publish.messages.len()).sum();
-        let items = receipts + messages;
-        let limit = self.limits.batch_items;
-        if items > limit {
-            let problem = format!(
-                "has {messages} messages and {receipts} receipts, {items} items in total; the limit is \
-                 {limit} (limits.batch_items); send smaller transactions"
-            );
-            return Err(InvalidField::over_limit("publishes", problem));
-        }
-        Ok(())
-    }
-
-    fn validate_ack(
+    fn authorize_ack(
         &mut self,
         caller: &Caller,
         index: usize,
         ack: &AckRequest,
         namespace: &mut TransactionNamespace,
-    ) -> Result<Receipts, Status> {
+    ) -> Result<QueueName, Status> {
         let prefix_field = |invalid: InvalidField| invalid.within(&format!("acks[{index}]"));
         let queue = validate::queue_name("queue", &ack.queue).map_err(prefix_field)?;
         namespace.require_same(queue.namespace(), queue.as_str(), &format!("acks[{index}].queue"))?;
         self.authorize(caller, &[Permission::Consume], &queue)?;
-        let receipts = validate::receipts(&ack.receipts, &self.limits).map_err(prefix_field)?;
-        Ok((queue, receipts))
+        Ok(queue)
     }
 
-    fn validate_publish(
+    fn authorize_part(
         &mut self,
         caller: &Caller,
         index: usize,
         publish: &PublishRequest,
         namespace: &mut TransactionNamespace,
-    ) -> Result<Part, Status> {
+    ) -> Result<Target, Status> {
         let prefix_field = |invalid: InvalidField| invalid.within(&format!("publishes[{index}]"));
-        queue_service::reject_producer_fields(publish).map_err(prefix_field)?;
+        reject_fields_of_a_call(publish).map_err(prefix_field)?;
         let target = queue_service::parse_target(publish).map_err(prefix_field)?;
         let (target_namespace, name, kind) = match &target {
             Target::Queue(queue) => (queue.namespace(), queue.as_str(), "queue"),
@@ -111,8 +90,70 @@ impl Services {
         };
         namespace.require_same(target_namespace, name, &format!("publishes[{index}].{kind}"))?;
         self.authorize_publish(caller, &target)?;
-        Ok(queue_service::parse_messages(target, publish, &self.limits).map_err(prefix_field)?)
+        Ok(target)
     }
+}
+
+/// Checks the number of receipts and messages in the transaction as a whole.
+fn check_item_count(
+    acks: &[AckRequest],
+    publishes: &[PublishRequest],
+    limits: &RequestLimits,
+) -> Result<(), InvalidField> {
+    if acks.is_empty() && publishes.is_empty() {
+        return Err(InvalidField::new("publishes", "at least one publish or ack is required"));
+    }
+    let receipts: usize = acks.iter().map(|ack| ack.receipts.len()).sum();
+    let messages: usize = publishes.iter().map(|publish| publish.messages.len()).sum();
+    let items = receipts + messages;
+    let limit = limits.batch_items;
+    if items > limit {
+        let problem = format!(
+            "has {messages} messages and {receipts} receipts, {items} items in total; the limit is {limit} \
+             (limits.batch_items); send smaller transactions"
+        );
+        return Err(InvalidField::over_limit("publishes", problem));
+    }
+    Ok(())
+}
+
+/// Rejects the fields that only a Publish call can honour.
+fn reject_fields_of_a_call(publish: &PublishRequest) -> Result<(), InvalidField> {
+    if publish.independent {
+        return Err(InvalidField::new("independent", "a transaction is atomic; leave it unset"));
+    }
+    if ProducerFields::from(publish) != ProducerFields::default() {
+        return Err(InvalidField::new("producer_id", "set the producer fields on the transaction instead"));
+    }
+    Ok(())
+}
+
+fn parse_acks(
+    queues: &[QueueName],
+    acks: &[AckRequest],
+    limits: &RequestLimits,
+) -> Result<Vec<Receipts>, InvalidField> {
+    let mut parsed = Vec::with_capacity(acks.len());
+    for (index, (queue, ack)) in queues.iter().zip(acks).enumerate() {
+        let receipts = validate::receipts(&ack.receipts, limits)
+            .map_err(|invalid| invalid.within(&format!("acks[{index}]")))?;
+        parsed.push((queue.clone(), receipts));
+    }
+    Ok(parsed)
+}
+
+fn parse_parts(
+    targets: &[Target],
+    publishes: &[PublishRequest],
+    limits: &RequestLimits,
+) -> Result<SmallList<Part>, InvalidField> {
+    let mut parts = SmallList::with_capacity(publishes.len());
+    for (index, (target, publish)) in targets.iter().zip(publishes).enumerate() {
+        let (part, _) = queue_service::parse_messages(target.clone(), publish, limits)
+            .map_err(|invalid| invalid.within(&format!("publishes[{index}]")))?;
+        parts.push(part);
+    }
+    Ok(parts)
 }
 
 /// The namespace of a transaction, set by the first queue or topic in the request.
@@ -143,7 +184,7 @@ fn transact_error(caller: &Caller, error: BrokerError, acks: &[AckRequest]) -> S
         BrokerError::Stale { queue, ack, receipt, why } => {
             let receipt_text =
                 acks.get(*ack).and_then(|ack| ack.receipts.get(*receipt)).map_or("", String::as_str);
-            status::stale_receipt(queue.as_str(), receipt_text, *why, &error.to_string())
+            status::stale_receipt(queue.as_str(), receipt_text, *why, &error.to_string()).into()
         }
         // Tell the worker to wait for capacity. Without a retry delay, the worker would nack its message,
         // immediately receive it again, and fail again.

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 
 use bbq_api::bounds::{self, FIELDS_MAX, STRING_BYTES_MAX, Unbounded};
 use bbq_api::{ATTRIBUTE_BYTES_MAX, is_server_attribute};
-use bbq_broker::PageRequest;
+use bbq_broker::{BrokerError, PageRequest, Refusal};
 use bbq_types::{
     Attributes, Content, DELAY_MAX, DeduplicationId, Duration, Envelope, FairnessKey, LEASE_MAX, LEASE_MIN,
     OrderingKey, PackedAttributes, Priority, QueueName, RETRY_DELAY_MAX, Receipt, ReceiptFailure, RoutingKey,
@@ -53,6 +53,60 @@ pub(super) fn messages(
     limits: &RequestLimits,
 ) -> Result<(Vec<Content>, Vec<PackedAttributes>), InvalidField> {
     item_count("messages", messages.len(), limits.batch_items)?;
+    stored_forms(0, messages, limits)
+}
+
+/// The messages of an independent publish.
+pub(super) struct EachMessage {
+    /// One for each message. They do not depend on the limits, so that a retry has the same checksum on every
+    /// node.
+    pub(super) contents: Vec<Content>,
+    pub(super) attributes: Vec<PackedAttributes>,
+    pub(super) invalid: Vec<Refusal>,
+}
+
+/// Like [`messages`], but an invalid message is listed instead of failing the call.
+pub(super) fn each_message(messages: &[Bytes], limits: &RequestLimits) -> Result<EachMessage, InvalidField> {
+    item_count("messages", messages.len(), limits.batch_items)?;
+    if let Ok((contents, attributes)) = stored_forms(0, messages, limits) {
+        return Ok(EachMessage { contents, attributes, invalid: Vec::new() });
+    }
+    let widest_limits = limits.for_repeats();
+    let mut each = EachMessage { contents: Vec::new(), attributes: Vec::new(), invalid: Vec::new() };
+    for (index, encoded) in (0..).zip(messages) {
+        let validate = |limits| stored_forms(index as usize, std::slice::from_ref(encoded), limits);
+        let (content, attributes) = validate(limits).unwrap_or_else(|invalid| {
+            each.invalid.push((index, BrokerError::InvalidMessage(invalid)));
+            validate(&widest_limits)
+                .unwrap_or_else(|_| (vec![ordering_key_only(encoded)], vec![PackedAttributes::default()]))
+        });
+        each.contents.extend(content);
+        each.attributes.extend(attributes);
+    }
+    Ok(each)
+}
+
+/// Stands in for a message that no limit would allow. Its key must still hold back later messages.
+fn ordering_key_only(encoded: &Bytes) -> Content {
+    /// The one field of [`proto::Message`] that is needed. The others are skipped, whatever their size.
+    #[derive(prost::Message)]
+    struct Keyed {
+        #[prost(string, tag = "3")]
+        ordering_key: String,
+    }
+    let key = Keyed::decode(encoded.clone()).unwrap_or_default().ordering_key;
+    let key = hash_id("ordering_key", &key, ORDERING_KEY_MAX).unwrap_or_default().map(OrderingKey::from);
+    let mut buffer = Vec::new();
+    Envelope { key, ..Envelope::default() }.encode(&mut buffer);
+    Content(buffer.into())
+}
+
+/// `first_index` is the position of the first of `messages` in its request, for errors.
+fn stored_forms(
+    first_index: usize,
+    messages: &[Bytes],
+    limits: &RequestLimits,
+) -> Result<(Vec<Content>, Vec<PackedAttributes>), InvalidField> {
     let mut contents = Vec::with_capacity(messages.len());
     let mut attributes = Vec::new();
     let mut rest = messages;
@@ -68,7 +122,7 @@ pub(super) fn messages(
         let mut buffer = Vec::with_capacity(run.iter().map(Bytes::len).sum());
         let mut sizes = SmallList::<usize>::new();
         for encoded in run {
-            let index = contents.len() + sizes.len();
+            let index = first_index + contents.len() + sizes.len();
             let decoded = decode_message(index, encoded, limits)?;
             let start = buffer.len();
             parse_envelope(index, &decoded)?.encode(&mut buffer);

@@ -11,11 +11,10 @@ use bbq_broker::{
 };
 use bbq_client::{Message, proto};
 use bbq_harness::workload::link::{CallResult, Failure, LeaseInfo, Link, Received, Settle};
-use bbq_harness::workload::queues::name;
+use bbq_harness::workload::queues::{QUEUES, name};
 use bbq_types::{
-    Attributes, Content, DeduplicationId, Envelope, IdempotencyKey, OrderingKey, Priority, ProducerId,
-    ProducerName, ProducerRequest, QueueSettings, Receipt, Retry, RoutingKey, Sequence, SettingsField,
-    TransactionId, TransactionName,
+    Attributes, Content, DeduplicationId, Envelope, OrderingKey, Priority, ProducerId, ProducerName,
+    ProducerRequest, QueueSettings, Receipt, Retry, RoutingKey, Sequence, SettingsField,
 };
 use futures_util::StreamExt as _;
 use prost::Message as _;
@@ -53,13 +52,42 @@ impl Client {
             done = self.call(self.handle.submit(submission.clone())).await;
         }
         done?.map(Vec::from_iter).map_err(|error| {
-            if let BrokerError::Draining = error {
+            if let BrokerError::Draining | BrokerError::StoppedDuringCall = error {
                 self.report_violation(
                     "a publish failed with Draining although no drain was started".to_owned(),
                 );
             }
             if is_first { failure(error) } else { Failure::Unknown(error.to_string()) }
         })
+    }
+
+    /// The only request of a new producer.
+    fn new_producer_request(&self) -> ProducerRequest {
+        let id = ProducerId([0, self.shared.workload.number()]);
+        let producer = ProducerName { owner: "simulated".into(), id };
+        ProducerRequest { producer, request_sequence: 1, first_unconfirmed_sequence: 1, request_hash: 0 }
+    }
+
+    /// Retries like [`Self::submit`]. A refusal is certain even after a retry, because it is retained.
+    async fn publish_independently(&self, id: Option<ProducerRequest>, part: Part) -> Vec<CallResult<u64>> {
+        let count = part.messages.len();
+        let attempt = || self.call(self.handle.publish_independently(id.clone(), part.clone(), Vec::new()));
+        let mut done = attempt().await;
+        while done.is_err() && id.is_some() {
+            self.sleep_up_to(8).await;
+            done = attempt().await;
+        }
+        match done.and_then(|result| result.map_err(|error| Failure::Unknown(error.to_string()))) {
+            Ok((result, refused)) => {
+                let sequences = self.sequences(vec![result], count - refused.len());
+                let mut results: Vec<_> = sequences.into_iter().map(Ok).collect();
+                for (index, error) in refused {
+                    results.insert(index as usize, Err(Failure::Refused(error.to_string())));
+                }
+                results
+            }
+            Err(failure) => vec![Err(failure); count],
+        }
     }
 
     fn sequences(&self, results: Vec<PartResult>, each: usize) -> Vec<u64> {
@@ -220,21 +248,13 @@ impl Link for Client {
         Ok(bytes)
     }
 
-    /// Some publishes are idempotent, each as the only request of a new producer.
+    /// Some publishes are idempotent, and some are independent.
     async fn publish(&self, queue: &str, messages: Vec<Message>) -> Vec<CallResult<u64>> {
         let count = messages.len();
-        let id = self.draw(|rng| rng.random_ratio(1, 4)).then(|| {
-            let producer = ProducerName {
-                owner: "simulated".into(),
-                id: ProducerId([0, self.shared.workload.number()]),
-            };
-            IdempotencyKey::Producer(ProducerRequest {
-                producer,
-                request_sequence: 1,
-                first_unconfirmed_sequence: 1,
-                request_hash: 0,
-            })
-        });
+        let id = self.draw(|rng| rng.random_ratio(1, 4)).then(|| self.new_producer_request());
+        if QUEUES.iter().any(|(known, _)| *known == queue) && self.draw(|rng| rng.random_ratio(1, 2)) {
+            return self.publish_independently(id, part(Target::Queue(name(queue)), messages)).await;
+        }
         let parts = [part(Target::Queue(name(queue)), messages)].into();
         match self.submit(Submission { id, acks: Vec::new(), parts }).await {
             Ok(results) => self.sequences(results, count).into_iter().map(Ok).collect(),
@@ -252,15 +272,11 @@ impl Link for Client {
 
     async fn transact(
         &self,
-        id: Option<String>,
         (from, receipts): (&str, &[Receipt]),
         (queues, message): (&[&str], Message),
     ) -> CallResult<Vec<u64>> {
-        let id = id.map(|id| TransactionName { namespace: String::new(), owner: "worker".to_owned(), id });
         let submission = Submission {
-            id: id.map(|name| {
-                IdempotencyKey::Transaction(TransactionId { name: name.into(), request_hash: [0; 2] })
-            }),
+            id: self.draw(|rng| rng.random_ratio(1, 2)).then(|| self.new_producer_request()),
             acks: vec![(name(from), receipts.iter().copied().map(Ok).collect())],
             parts: queues
                 .iter()

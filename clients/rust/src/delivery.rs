@@ -11,7 +11,6 @@ use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
 use crate::leases::LeaseGuard;
-use crate::producer::random_id;
 use crate::proto::publish_request::Target;
 use crate::settle::{AckHandle, Disposition, Settlement, Settler};
 use crate::testing::Recording;
@@ -266,7 +265,7 @@ impl Delivery {
         let acks = if self.handle.receipt.is_empty() { Vec::new() } else { vec![ack] };
         let ack_span =
             (!acks.is_empty()).then(|| spans::start_settle("ack", self.queue(), &self.handle.trace));
-        let request = proto::TransactRequest { acks, publishes: vec![publish], transaction_id: random_id() };
+        let request = proto::TransactRequest { acks, publishes: vec![publish], ..Default::default() };
         self.handle.start_settling();
         let result = send_span.instrument(self.source.transact(request)).await;
         send_span.end(&result);

@@ -69,10 +69,6 @@ impl Producer {
         Self { id: random_id().into(), window: Arc::default(), window_advanced: Arc::default() }
     }
 
-    pub(crate) fn id(&self) -> &str {
-        &self.id
-    }
-
     /// Assigns the next sequence number, waiting while the window of unconfirmed requests is full.
     ///
     /// Cancel safe.
@@ -105,6 +101,12 @@ impl Window {
         self.last_sequence = sequence;
         self.unconfirmed.insert(sequence);
         Some((sequence, first_unconfirmed))
+    }
+}
+
+impl PendingRequest {
+    pub(crate) fn producer_id(&self) -> &str {
+        &self.producer.id
     }
 }
 

@@ -38,6 +38,10 @@ pub struct Profile {
     /// The HTTP version to use; [`Transport::Auto`] by default.
     #[serde(default)]
     pub transport: Transport,
+    /// Whether the client may also dial the cluster's nodes at the addresses that the server reports; false by
+    /// default. Leave it off behind a proxy, which those addresses would bypass.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub discovery: bool,
 }
 
 /// The HTTP version to use.
@@ -76,6 +80,7 @@ impl Profile {
             client_certificate: None,
             client_key: None,
             transport: Transport::default(),
+            discovery: false,
         }
     }
 
@@ -201,6 +206,7 @@ impl fmt::Debug for Profile {
             .field("client_certificate", &self.client_certificate)
             .field("client_key", &self.client_key.as_ref().map(|_| "..."))
             .field("transport", &self.transport)
+            .field("discovery", &self.discovery)
             .finish()
     }
 }
@@ -234,6 +240,7 @@ mod tests {
         assert_eq!(profile.ca, Some(Pem::File(directory.path().join("tls/ca.pem"))));
         assert_eq!(profile.token.as_deref(), Some("t"));
         assert_eq!(profile.transport, Transport::Auto);
+        assert!(!profile.discovery);
     }
 
     #[test]
@@ -260,6 +267,7 @@ mod tests {
             ca: Some(Pem::File(directory.path().join("ca.pem"))),
             token: Some("secret".into()),
             transport: Transport::Http2,
+            discovery: true,
             ..Profile::new("https://127.0.0.1:6789")
         };
         profile.save(&path).unwrap();

@@ -114,28 +114,29 @@ impl Client {
 
     /// Atomically acks and publishes across the queues of one namespace. Returns one response per publish.
     ///
-    /// Not cancel safe: if the future is dropped, the transaction may or may not have committed. It is safe
-    /// to repeat only with the same non-empty `transaction_id`.
+    /// Not cancel safe: if the future is dropped, the transaction may or may not have committed. The client
+    /// sets the producer fields unless `request` has a `producer_id`, so a retry is applied once.
     ///
     /// # Errors
     /// [`Error::Aborted`] if a receipt is stale, and those of [`Client::publish`].
     pub async fn transact(
         &self,
-        request: proto::TransactRequest,
+        mut request: proto::TransactRequest,
     ) -> Result<Vec<proto::PublishResponse>, Error> {
         let _unconfirmed = self.unconfirmed.token();
-        let policy = if request.transaction_id.is_empty() {
-            RetryPolicy::IfUnprocessed
-        } else {
-            RetryPolicy::TRANSACTION
-        };
+        let pending = self.begin_request(&self.rpc, request.namespace()).await?;
+        if request.producer_id.is_empty() {
+            request.producer_id = pending.producer_id().to_owned();
+            request.request_sequence = pending.sequence;
+            request.first_unconfirmed_sequence = pending.first_unconfirmed;
+        }
         let transact = |request: Request<_>| {
             let mut stub = self.rpc.queue_service();
             async move { stub.transact(request).await }
         };
         Ok(self
             .rpc
-            .call_with_retries(policy, request, transact)
+            .call_with_retries(RetryPolicy::PUBLISH, request, transact)
             .await
             .map_err(Error::with_storage_note)?
             .publishes)
@@ -173,15 +174,18 @@ impl Client {
         rpc: &Rpc,
         request: &mut proto::PublishRequest,
     ) -> Result<PendingRequest, Error> {
-        let producer = self.producers.of(request.namespace());
-        let pending =
-            tokio::time::timeout_at(rpc.deadline_at(), producer.begin_request()).await.map_err(|_| {
-                Error::unprocessed("timed out waiting to publish: 10,000 earlier publishes are unconfirmed")
-            })?;
-        request.producer_id = producer.id().to_owned();
+        let pending = self.begin_request(rpc, request.namespace()).await?;
+        request.producer_id = pending.producer_id().to_owned();
         request.request_sequence = pending.sequence;
         request.first_unconfirmed_sequence = pending.first_unconfirmed;
         Ok(pending)
+    }
+
+    async fn begin_request(&self, rpc: &Rpc, namespace: &str) -> Result<PendingRequest, Error> {
+        let producer = self.producers.of(namespace);
+        tokio::time::timeout_at(rpc.deadline_at(), producer.begin_request()).await.map_err(|_| {
+            Error::unprocessed("timed out waiting to publish: 10,000 earlier publishes are unconfirmed")
+        })
     }
 }
 

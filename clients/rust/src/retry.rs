@@ -25,8 +25,6 @@ impl RetryPolicy {
     /// The policy for Publish, which the server deduplicates for 10 minutes. One minute is left as a margin
     /// for transit.
     pub(crate) const PUBLISH: Self = Self::Deduplicated(Duration::from_secs(9 * 60));
-    /// The policy for a transaction with an id, which the server deduplicates for an hour.
-    pub(crate) const TRANSACTION: Self = Self::Deduplicated(Duration::from_secs(55 * 60));
 
     /// The policy that the proto files declare for `method`.
     pub(crate) fn for_method(method: &str) -> Self {
@@ -192,9 +190,7 @@ mod tests {
     async fn retries_stop_before_the_deduplication_window_ends() {
         let client = Client::connect_lazily(&Profile::new("http://127.0.0.1:1")).unwrap();
         let client = client.with_deadline(Duration::from_secs(3600));
-        for (policy, minutes) in
-            [(RetryPolicy::PUBLISH, 9), (RetryPolicy::TRANSACTION, 55), (RetryPolicy::Idempotent, 60)]
-        {
+        for (policy, minutes) in [(RetryPolicy::PUBLISH, 9), (RetryPolicy::Idempotent, 60)] {
             let started_at = Instant::now();
             let lost = |_: Request<()>| async {
                 Err::<Response<()>, _>(Status::unavailable("the connection was lost"))

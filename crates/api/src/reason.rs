@@ -18,15 +18,48 @@ pub const DOMAIN: &str = "bbq.v1";
 /// The maximum size of each text in an error. Errors quote requests, and clients limit the size of trailers.
 const TEXT_BYTES_MAX: usize = 1024;
 
+/// The key of [`Applied`] in `ErrorInfo.metadata`.
+const APPLIED_KEY: &str = "applied";
+
+/// Whether a failed call has changed anything. It describes one attempt, and not the responses that a stream
+/// sent before its error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Applied {
+    /// Certainly not, so any call can be repeated.
+    No,
+    /// It may have, in whole or in part.
+    Unknown,
+}
+
+impl Applied {
+    /// The value in `ErrorInfo.metadata`.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::No => "no",
+            Self::Unknown => "unknown",
+        }
+    }
+
+    /// Reads it from a status's details. `Unknown` if they do not say.
+    #[must_use]
+    pub fn from_status(status: &Status) -> Self {
+        let value = status.get_details_error_info().and_then(|mut info| info.metadata.remove(APPLIED_KEY));
+        if value.as_deref() == Some(Self::No.as_str()) { Self::No } else { Self::Unknown }
+    }
+}
+
 /// The properties of a [`Reason`].
 #[derive(Clone, Copy, Debug)]
 pub struct Spec {
     /// The value of `ErrorInfo.reason`.
     pub name: &'static str,
     pub code: Code,
+    /// Holds wherever the reason is raised, unless [`ApiError::maybe_applied`] overrides it.
+    pub applied: Applied,
     /// The delay in `RetryInfo`, in milliseconds. `None` if the error has no `RetryInfo` by default.
     pub retry_ms: Option<u64>,
-    /// The keys that `ErrorInfo.metadata` can have.
+    /// The keys that `ErrorInfo.metadata` can have besides `applied`.
     pub metadata: &'static [&'static str],
     pub meaning: &'static str,
     /// The recommended action for a client.
@@ -34,7 +67,7 @@ pub struct Spec {
 }
 
 macro_rules! reasons {
-    ($($variant:ident = $name:literal, $code:ident, $retry_ms:expr, $metadata:expr,
+    ($($variant:ident = $name:literal, $code:ident, $applied:ident, $retry_ms:expr, $metadata:expr,
         $meaning:literal => $action:literal;)+) => {
         /// The machine-readable cause of a failed call.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,6 +85,7 @@ macro_rules! reasons {
                     $(Self::$variant => Spec {
                         name: $name,
                         code: Code::$code,
+                        applied: Applied::$applied,
                         retry_ms: $retry_ms,
                         metadata: &$metadata,
                         meaning: $meaning,
@@ -63,171 +97,176 @@ macro_rules! reasons {
     };
 }
 
-// Variant = name, gRPC code, retry delay in milliseconds, metadata keys, meaning => what a client should do.
+// Variant = name, gRPC code, applied, retry delay in milliseconds, metadata keys, meaning => what a client
+// should do. Clients repeat a call only if it has a retry delay, so every brief condition needs one.
 reasons! {
-    InvalidField = "INVALID_FIELD", InvalidArgument, None, ["field"],
+    InvalidField = "INVALID_FIELD", InvalidArgument, No, None, ["field"],
         "A field is malformed or out of range." => "Fix the request.";
-    DelayTooLong = "DELAY_TOO_LONG", InvalidArgument, None, ["queue", "field"],
+    DelayTooLong = "DELAY_TOO_LONG", InvalidArgument, No, None, ["queue", "field"],
         "The message would expire before its delay, or the queue's, ends." => "Shorten the delay.";
-    DelayNotSupported = "DELAY_NOT_SUPPORTED", InvalidArgument, None, ["queue", "field"],
+    DelayNotSupported = "DELAY_NOT_SUPPORTED", InvalidArgument, No, None, ["queue", "field"],
         "The message has a delay, but the queue is FIFO or BY_KEY." => "Remove the delay.";
-    SequenceReused = "SEQUENCE_REUSED", InvalidArgument, None, [],
+    SequenceReused = "SEQUENCE_REUSED", InvalidArgument, No, None, [],
         "The producer used this `request_sequence` for a different request." => "Use a new sequence number.";
-    TransactionIdReused = "TRANSACTION_ID_REUSED", InvalidArgument, None, ["transaction_id"],
-        "A different transaction had this ID." => "Use a new ID.";
-    BadTimeout = "BAD_TIMEOUT", InvalidArgument, None, [],
+    BadTimeout = "BAD_TIMEOUT", InvalidArgument, No, None, [],
         "The `grpc-timeout` header is malformed." => "Fix the header.";
-    NamespaceMismatch = "NAMESPACE_MISMATCH", InvalidArgument, None, ["namespace"],
+    NamespaceMismatch = "NAMESPACE_MISMATCH", InvalidArgument, No, None, ["namespace"],
         "The `bbq-namespace` header is not the namespace of the request." => "Fix the header.";
-    DeadlineExceeded = "DEADLINE_EXCEEDED", DeadlineExceeded, None, [],
-        "The call's deadline passed. It may have been applied." => "Retry only if the call is idempotent.";
-    QueueNotFound = "QUEUE_NOT_FOUND", NotFound, None, ["queue"],
+    DeadlineExceeded = "DEADLINE_EXCEEDED", DeadlineExceeded, Unknown, Some(20), [],
+        "The call's deadline passed." => "Retry only if the call is idempotent.";
+    QueueNotFound = "QUEUE_NOT_FOUND", NotFound, No, None, ["queue"],
         "The queue does not exist." => "Create it, or fix the name.";
-    TopicNotFound = "TOPIC_NOT_FOUND", NotFound, None, ["topic"],
+    TopicNotFound = "TOPIC_NOT_FOUND", NotFound, No, None, ["topic"],
         "The topic does not exist." => "Create it, or fix the name.";
-    ScheduleNotFound = "SCHEDULE_NOT_FOUND", NotFound, None, ["schedule"],
+    ScheduleNotFound = "SCHEDULE_NOT_FOUND", NotFound, No, None, ["schedule"],
         "The schedule does not exist." => "Create it, or fix the name.";
-    BindingNotFound = "BINDING_NOT_FOUND", NotFound, None, ["topic", "queue"],
+    BindingNotFound = "BINDING_NOT_FOUND", NotFound, No, None, ["topic", "queue"],
         "The topic has no such binding." => "List the topic's bindings.";
-    TokenNotFound = "TOKEN_NOT_FOUND", NotFound, None, ["token"],
+    TokenNotFound = "TOKEN_NOT_FOUND", NotFound, No, None, ["token"],
         "No token has this ID." => "List the tokens.";
-    NodeNotFound = "NODE_NOT_FOUND", NotFound, None, ["node"],
+    NodeNotFound = "NODE_NOT_FOUND", NotFound, No, None, ["node"],
         "No node has this ID." => "List the nodes with GetCluster.";
-    QueueExists = "QUEUE_EXISTS", AlreadyExists, None, ["queue"],
+    QueueExists = "QUEUE_EXISTS", AlreadyExists, No, None, ["queue"],
         "The queue exists with different settings." => "Use UpdateQueue.";
-    ScheduleExists = "SCHEDULE_EXISTS", AlreadyExists, None, ["schedule"],
+    ScheduleExists = "SCHEDULE_EXISTS", AlreadyExists, No, None, ["schedule"],
         "The schedule exists with a different configuration." => "Use UpdateSchedule.";
-    PermissionMissing = "PERMISSION_MISSING", PermissionDenied, None, ["permission", "queue", "topic"],
+    PermissionMissing = "PERMISSION_MISSING", PermissionDenied, No, None, ["permission", "queue", "topic"],
         "The token lacks the permission. If no queue or topic is given, it lacks it on all of them."
             => "Use a token that has it.";
-    OriginNotAllowed = "ORIGIN_NOT_ALLOWED", PermissionDenied, None, [],
+    OriginNotAllowed = "ORIGIN_NOT_ALLOWED", PermissionDenied, No, None, [],
         "A web request has an unknown `Host` or `Origin`." => "Add the name to `tls.names`.";
-    LimitExceeded = "LIMIT_EXCEEDED", ResourceExhausted, None, ["field"],
+    LimitExceeded = "LIMIT_EXCEEDED", ResourceExhausted, No, None, ["field"],
         "A message is too large, or the request has too many items."
         => "Send smaller messages, or fewer per request.";
-    RequestTooLarge = "REQUEST_TOO_LARGE", ResourceExhausted, None, [],
+    RequestTooLarge = "REQUEST_TOO_LARGE", ResourceExhausted, No, None, [],
         "The request has too many bytes or fields." => "Split the request.";
-    QueueFull = "QUEUE_FULL", ResourceExhausted, None, ["queue"],
+    BatchFull = "BATCH_FULL", ResourceExhausted, No, None, [],
+        "The earlier messages of an `independent` publish to a topic have made as many copies as one call may."
+            => "Publish this message again at once, in a new request.";
+    QueueFull = "QUEUE_FULL", ResourceExhausted, No, None, ["queue"],
         "The queue has reached `max_messages` or `max_bytes`." => "Retry after consumers catch up.";
-    QuotaExceeded = "QUOTA_EXCEEDED", ResourceExhausted, None, ["namespace"],
+    QuotaExceeded = "QUOTA_EXCEEDED", ResourceExhausted, No, None, ["namespace"],
         "The namespace has reached its quota of queues, messages or bytes."
             => "Free capacity, or raise the quota.";
-    DiskLow = "DISK_LOW", ResourceExhausted, None,
+    DiskLow = "DISK_LOW", ResourceExhausted, No, None,
         ["free_bytes", "needed_bytes", "namespace", "held", "limit"],
         "The disk is nearly full, or the namespace has used its share of it. Consuming and deleting still work."
         => "Retry after space is freed.";
-    TooManyDelayedMessages = "TOO_MANY_DELAYED_MESSAGES", ResourceExhausted, None, ["queue", "limit", "key"],
+    TooManyDelayedMessages = "TOO_MANY_DELAYED_MESSAGES", ResourceExhausted, No, None, ["queue", "limit", "key"],
         "The namespace has used its share of delayed messages." => "Retry later, or raise `memory`.";
-    TooManyDeduplicationIds = "TOO_MANY_DEDUPLICATION_IDS", ResourceExhausted, None,
+    TooManyDeduplicationIds = "TOO_MANY_DEDUPLICATION_IDS", ResourceExhausted, No, None,
         ["queue", "limit", "key"],
         "The namespace has used its share of deduplication IDs." => "Retry later, or shorten the window.";
-    TooManyDeletedMessages = "TOO_MANY_DELETED_MESSAGES", ResourceExhausted, None, ["queue", "key"],
+    TooManyDeletedMessages = "TOO_MANY_DELETED_MESSAGES", ResourceExhausted, No, None, ["queue", "key"],
         "The server cannot track more deletions of messages that are still in the backlog."
         => "Consume or purge the queue.";
-    TooManyProducers = "TOO_MANY_PRODUCERS", ResourceExhausted, None, [],
+    TooManyProducers = "TOO_MANY_PRODUCERS", ResourceExhausted, No, None, [],
         "The caller has used its share of producer IDs." => "Reuse one `producer_id` per process.";
-    TooManyQueues = "TOO_MANY_QUEUES", ResourceExhausted, None, ["limit", "key"],
+    TooManyQueues = "TOO_MANY_QUEUES", ResourceExhausted, No, None, ["limit", "key"],
         "The namespace has used its share of queues." => "Delete some, or raise `memory`.";
-    TooManyTopics = "TOO_MANY_TOPICS", ResourceExhausted, None, ["limit", "key"],
+    TooManyTopics = "TOO_MANY_TOPICS", ResourceExhausted, No, None, ["limit", "key"],
         "The namespace has used its share of topics and bindings." => "Delete some, or raise `memory`.";
-    TooManySchedules = "TOO_MANY_SCHEDULES", ResourceExhausted, None, ["limit", "key"],
+    TooManySchedules = "TOO_MANY_SCHEDULES", ResourceExhausted, No, None, ["limit", "key"],
         "The namespace has used its share of schedules." => "Delete some, or raise `memory`.";
-    TooManyBindings = "TOO_MANY_BINDINGS", ResourceExhausted, None, ["topic"],
+    TooManyBindings = "TOO_MANY_BINDINGS", ResourceExhausted, No, None, ["topic"],
         "The topic has reached its limit of bindings." => "Delete some.";
-    TooManyTokens = "TOO_MANY_TOKENS", ResourceExhausted, None, [],
+    TooManyTokens = "TOO_MANY_TOKENS", ResourceExhausted, No, None, [],
         "The server has reached its limit of tokens." => "Revoke some.";
-    TooManyCalls = "TOO_MANY_CALLS", ResourceExhausted, Some(200), ["key", "caller", "held", "limit"],
+    TooManyCalls = "TOO_MANY_CALLS", ResourceExhausted, No, Some(200), ["key", "caller", "held", "limit"],
         "The caller has used its share or quota of concurrent calls." => "Retry after the delay.";
-    TooManyConnections = "TOO_MANY_CONNECTIONS", ResourceExhausted, Some(200),
+    TooManyConnections = "TOO_MANY_CONNECTIONS", ResourceExhausted, No, Some(200),
         ["key", "caller", "held", "limit"],
         "The caller has used its share of connections." => "Retry with fewer connections.";
-    TooManyUploads = "TOO_MANY_UPLOADS", ResourceExhausted, Some(200), ["key", "caller", "held", "limit"],
+    TooManyUploads = "TOO_MANY_UPLOADS", ResourceExhausted, No, Some(200), ["key", "caller", "held", "limit"],
         "The caller has used its share of request bytes in flight." => "Retry after the delay.";
-    MemoryLow = "MEMORY_LOW", ResourceExhausted, Some(500), ["used_bytes", "limit"],
+    MemoryLow = "MEMORY_LOW", ResourceExhausted, No, Some(500), ["used_bytes", "limit"],
         "The server uses nearly all of its memory. Consuming still works." => "Retry after the delay.";
-    TooManyReads = "TOO_MANY_READS", ResourceExhausted, Some(500), ["caller"],
+    TooManyReads = "TOO_MANY_READS", ResourceExhausted, No, Some(500), ["caller"],
         "The caller has too many concurrent calls that read topics or messages." => "Retry after the delay.";
-    PriorityNotSupported = "PRIORITY_NOT_SUPPORTED", FailedPrecondition, None, ["queue"],
+    PriorityNotSupported = "PRIORITY_NOT_SUPPORTED", FailedPrecondition, No, None, ["queue"],
         "The message has a priority, but the queue is FIFO or BY_KEY." => "Remove the priority.";
-    OrderingKeyNotSupported = "ORDERING_KEY_NOT_SUPPORTED", FailedPrecondition, None, ["queue"],
+    OrderingKeyNotSupported = "ORDERING_KEY_NOT_SUPPORTED", FailedPrecondition, No, None, ["queue"],
         "The message has an ordering key, but the queue is not BY_KEY." => "Remove the key.";
-    FairnessKeyNotSupported = "FAIRNESS_KEY_NOT_SUPPORTED", FailedPrecondition, None, ["queue"],
+    FairnessKeyNotSupported = "FAIRNESS_KEY_NOT_SUPPORTED", FailedPrecondition, No, None, ["queue"],
         "The message has a fairness key, but the queue is FIFO or BY_KEY." => "Remove the key.";
-    DeduplicationDisabled = "DEDUPLICATION_DISABLED", FailedPrecondition, None, ["queue"],
+    DeduplicationDisabled = "DEDUPLICATION_DISABLED", FailedPrecondition, No, None, ["queue"],
         "The message has a `deduplication_id`, but the queue has no deduplication window."
         => "Set `deduplication_window`.";
-    SequenceTooOld = "SEQUENCE_TOO_OLD", FailedPrecondition, None, [],
+    SequenceTooOld = "SEQUENCE_TOO_OLD", FailedPrecondition, Unknown, None, [],
         "`request_sequence` is below the producer's `first_unconfirmed_sequence`."
             => "Use a new sequence number.";
-    QueueNotEmpty = "QUEUE_NOT_EMPTY", FailedPrecondition, None, ["queue", "field"],
+    EarlierMessageRefused = "EARLIER_MESSAGE_REFUSED", FailedPrecondition, No, None, [],
+        "An earlier message of an `independent` publish has the same ordering key, and is invalid."
+            => "Fix or drop that message, and publish this one again.";
+    QueueNotEmpty = "QUEUE_NOT_EMPTY", FailedPrecondition, No, None, ["queue", "field"],
         "The setting can change only while the queue is empty." => "Drain or purge the queue first.";
-    QueueInUse = "QUEUE_IN_USE", FailedPrecondition, None, ["queue", "used_by"],
+    QueueInUse = "QUEUE_IN_USE", FailedPrecondition, No, None, ["queue", "used_by"],
         "The queue to delete is another queue's dead-letter queue." => "Update the other queue first.";
-    QueueBound = "QUEUE_BOUND", FailedPrecondition, None, ["queue", "topic", "pattern"],
+    QueueBound = "QUEUE_BOUND", FailedPrecondition, No, None, ["queue", "topic", "pattern"],
         "The queue to delete is bound to a topic." => "Delete the binding first.";
-    DeadLetterCycle = "DEAD_LETTER_CYCLE", FailedPrecondition, None, [],
+    DeadLetterCycle = "DEAD_LETTER_CYCLE", FailedPrecondition, No, None, [],
         "The dead-letter queues would form a cycle." => "Choose another dead-letter queue.";
-    LastAdminToken = "LAST_ADMIN_TOKEN", FailedPrecondition, None, ["token"],
+    LastAdminToken = "LAST_ADMIN_TOKEN", FailedPrecondition, No, None, ["token"],
         "This is the last ADMIN token that never expires." => "Create another one first.";
-    BackupRunning = "BACKUP_RUNNING", FailedPrecondition, None, [],
+    BackupRunning = "BACKUP_RUNNING", FailedPrecondition, No, None, [],
         "Another backup is in progress." => "Retry after it ends.";
-    ClusterNotReady = "CLUSTER_NOT_READY", FailedPrecondition, None, [],
+    ClusterNotReady = "CLUSTER_NOT_READY", FailedPrecondition, Unknown, None, [],
         "The cluster's state does not allow this change." => "Follow the error message.";
-    StaleReceipt = "STALE_RECEIPT", Aborted, None, ["queue", "receipt", "failure"],
-        "A receipt in the transaction is no longer valid. Nothing was applied."
+    StaleReceipt = "STALE_RECEIPT", Aborted, No, None, ["queue", "receipt", "failure"],
+        "A receipt in the transaction is no longer valid."
             => "Discard the result of that work.";
-    LabelChanged = "LABEL_CHANGED", Aborted, None, [],
-        "A label does not have its value in `expected_labels`. Nothing was applied."
+    LabelChanged = "LABEL_CHANGED", Aborted, No, None, [],
+        "A label does not have its value in `expected_labels`."
             => "Read the queue, and decide again.";
-    SessionTaken = "SESSION_TAKEN", Aborted, None, [],
+    SessionTaken = "SESSION_TAKEN", Aborted, No, None, [],
         "A newer stream took over this session." => "Stop using this stream.";
-    UploadStalled = "UPLOAD_STALLED", Aborted, None, [],
+    UploadStalled = "UPLOAD_STALLED", Aborted, No, Some(200), [],
         "No request data arrived for `limits.upload_idle_ms`." => "Send the request again.";
-    MethodNotFound = "METHOD_NOT_FOUND", Unimplemented, None, [],
+    MethodNotFound = "METHOD_NOT_FOUND", Unimplemented, No, None, [],
         "The web listener has no such RPC, or it is client-streaming. From CreateWebLogin: the node has no web page."
         => "Fix the path, or set `web.listen`.";
-    OutcomeUnknown = "OUTCOME_UNKNOWN", Internal, None, [],
-        "The server no longer knows whether this publish was stored. The retry stored nothing."
+    OutcomeUnknown = "OUTCOME_UNKNOWN", Internal, Unknown, None, [],
+        "The server no longer knows whether this publish or transaction was applied. The retry stored nothing."
             => "Publish again if a duplicate is acceptable.";
-    Internal = "INTERNAL", Internal, None, [],
+    Internal = "INTERNAL", Internal, Unknown, None, [],
         "A bug in the server." => "Report it.";
-    Draining = "DRAINING", Unavailable, Some(500), [],
-        "The server is shutting down. Nothing was applied." => "Retry, on another node if there is one.";
-    NoLeader = "NO_LEADER", Unavailable, Some(20), [],
-        "This node cannot reach a leader. Nothing was applied." => "Retry, on another node if there is one.";
-    LeaderChanged = "LEADER_CHANGED", Unavailable, Some(20), [],
-        "The leader changed or was lost during the call. It may have been applied."
+    Draining = "DRAINING", Unavailable, No, Some(500), [],
+        "The server is shutting down." => "Retry, on another node if there is one.";
+    NoLeader = "NO_LEADER", Unavailable, No, Some(20), [],
+        "This node cannot reach a leader." => "Retry, on another node if there is one.";
+    LeaderChanged = "LEADER_CHANGED", Unavailable, Unknown, Some(20), [],
+        "The leader changed or was lost during the call."
             => "Retry if the call is idempotent.";
-    ClusterBusy = "CLUSTER_BUSY", Unavailable, Some(500), [],
+    ClusterBusy = "CLUSTER_BUSY", Unavailable, Unknown, Some(500), [],
         "Another cluster change is in progress, or this one did not complete." => "Retry after the delay.";
-    StoreBehind = "STORE_BEHIND", Unavailable, Some(500), [],
+    StoreBehind = "STORE_BEHIND", Unavailable, No, Some(500), [],
         "Checkpoints are not keeping up with writes." => "Retry after the delay.";
-    StoreFailed = "STORE_FAILED", Unavailable, Some(500), [],
-        "The disk failed and the server is exiting. The call may have been applied."
+    StoreFailed = "STORE_FAILED", Unavailable, Unknown, Some(500), [],
+        "The disk failed and the server is exiting."
             => "Retry if the call is idempotent.";
-    StoreReadFailed = "STORE_READ_FAILED", Unavailable, Some(500), [],
+    StoreReadFailed = "STORE_READ_FAILED", Unavailable, No, Some(500), [],
         "A message could not be read from disk." => "Retry, and check the server log.";
-    BackupFailed = "BACKUP_FAILED", Unavailable, Some(500), [],
+    BackupFailed = "BACKUP_FAILED", Unavailable, No, Some(500), [],
         "The backup could not be created or read." => "Start a new backup.";
-    BackupStalled = "BACKUP_STALLED", Unavailable, Some(500), [],
+    BackupStalled = "BACKUP_STALLED", Unavailable, No, Some(500), [],
         "The client stopped reading the backup for 60 s." => "Start a new backup.";
-    TokenNotStored = "TOKEN_NOT_STORED", Unavailable, Some(500), [],
+    TokenNotStored = "TOKEN_NOT_STORED", Unavailable, Unknown, Some(500), [],
         "The token change could not be written or replicated." => "List the tokens, then retry.";
-    TokenExpired = "TOKEN_EXPIRED", Unavailable, Some(200), [],
+    TokenExpired = "TOKEN_EXPIRED", Unavailable, Unknown, Some(200), [],
         "The token expired during the call. A session keeps its leases." => "Retry with a new token.";
-    JwtKeysUnavailable = "JWT_KEYS_UNAVAILABLE", Unavailable, Some(200), [],
+    JwtKeysUnavailable = "JWT_KEYS_UNAVAILABLE", Unavailable, No, Some(200), [],
         "The JWT's key is unknown, and the issuer cannot be reached." => "Retry after the delay.";
-    MaxConnectionAge = "MAX_CONNECTION_AGE", Unavailable, None, [],
+    MaxConnectionAge = "MAX_CONNECTION_AGE", Unavailable, No, Some(20), [],
         "The stream's connection reached `limits.connection_age_ms`, or its certificate expired."
             => "Subscribe again on a new connection.";
-    NoToken = "NO_TOKEN", Unauthenticated, None, [],
+    NoToken = "NO_TOKEN", Unauthenticated, No, None, [],
         "The call has neither a single bearer token nor a client certificate that matches a token."
             => "Send a token.";
-    BadToken = "BAD_TOKEN", Unauthenticated, None, [],
+    BadToken = "BAD_TOKEN", Unauthenticated, No, None, [],
         "The token or JWT is invalid, expired or revoked." => "Use a valid token.";
-    TokenRevoked = "TOKEN_REVOKED", Unauthenticated, None, [],
+    TokenRevoked = "TOKEN_REVOKED", Unauthenticated, Unknown, None, [],
         "The token was valid when the call began, and has been revoked." => "Use another token.";
-    NoIdentity = "NO_IDENTITY", Unauthenticated, None, [],
+    NoIdentity = "NO_IDENTITY", Unauthenticated, No, None, [],
         "The call bypassed authentication, which is a bug in the server." => "Report it.";
 }
 
@@ -237,7 +276,7 @@ impl Reason {
         ApiError {
             reason: self,
             message: shortened(message.into()),
-            metadata: HashMap::new(),
+            metadata: HashMap::from([(APPLIED_KEY.to_owned(), self.spec().applied.as_str().to_owned())]),
             violation: None,
         }
     }
@@ -250,8 +289,13 @@ impl Reason {
     /// Reads the reason from a status's details.
     #[must_use]
     pub fn from_status(status: &Status) -> Option<Self> {
-        let info = status.get_details_error_info()?;
-        Self::ALL.iter().copied().find(|reason| reason.spec().name == info.reason)
+        Self::from_name(&status.get_details_error_info()?.reason)
+    }
+
+    /// The reason whose [`Spec::name`] is `name`.
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|reason| reason.spec().name == name)
     }
 }
 
@@ -267,10 +311,21 @@ pub struct ApiError {
 }
 
 impl ApiError {
+    #[must_use]
+    pub fn reason(&self) -> Reason {
+        self.reason
+    }
+
     /// Adds an entry to `ErrorInfo.metadata`. The key must be listed in the reason's [`Spec`].
     pub fn with(mut self, key: &str, value: impl Display) -> Self {
         debug_assert!(self.reason.spec().metadata.contains(&key), "{:?} does not list {key}", self.reason);
         self.metadata.insert(key.to_owned(), shortened(value.to_string()));
+        self
+    }
+
+    /// Sets `applied` to `unknown`, whatever the reason's [`Spec`] says.
+    pub fn maybe_applied(mut self) -> Self {
+        self.metadata.insert(APPLIED_KEY.to_owned(), Applied::Unknown.as_str().to_owned());
         self
     }
 
@@ -314,6 +369,30 @@ pub fn with_retry_delay(status: &Status, delay: Duration) -> Status {
     Status::with_error_details(status.code(), status.message(), details)
 }
 
+/// Like [`ApiError::maybe_applied`], for an error of a call whose earlier steps may have changed something.
+#[must_use]
+pub fn maybe_applied(status: &Status) -> Status {
+    let mut details = status.get_error_details();
+    if let Some(mut info) = details.error_info().cloned() {
+        info.metadata.insert(APPLIED_KEY.to_owned(), Applied::Unknown.as_str().to_owned());
+        details.set_error_info(info.reason, info.domain, info.metadata);
+    }
+    Status::with_error_details(status.code(), status.message(), details)
+}
+
+/// Converts the error of one message of an independent publish.
+#[must_use]
+pub fn publish_error(status: &Status) -> crate::proto::PublishError {
+    let info = status.get_details_error_info();
+    let (reason, metadata) = info.map(|info| (info.reason, info.metadata)).unwrap_or_default();
+    crate::proto::PublishError {
+        code: status.code().into(),
+        message: status.message().to_owned(),
+        reason,
+        metadata: metadata.into_iter().collect(),
+    }
+}
+
 /// The name of a status code in the gRPC specification.
 #[must_use]
 pub fn code_name(code: Code) -> &'static str {
@@ -342,6 +421,18 @@ pub fn code_name(code: Code) -> &'static str {
 mod tests {
     use super::*;
 
+    fn applied(status: &Status) -> String {
+        status.get_details_error_info().unwrap().metadata["applied"].clone()
+    }
+
+    #[test]
+    fn an_error_that_may_have_been_applied_keeps_its_other_details() {
+        let status = maybe_applied(&Reason::TooManyReads.error("text").with("caller", "me").into());
+        assert_eq!(applied(&status), "unknown");
+        assert_eq!(status.get_details_error_info().unwrap().metadata["caller"], "me");
+        assert!(status.get_details_retry_info().is_some());
+    }
+
     #[test]
     fn a_status_has_the_code_and_retry_delay_of_its_reason() {
         for &reason in Reason::ALL {
@@ -350,6 +441,7 @@ mod tests {
             assert_eq!((Reason::from_status(&status), status.code()), (Some(reason), spec.code));
             let delay = status.get_details_retry_info().and_then(|info| info.retry_delay);
             assert_eq!(delay, spec.retry_ms.map(Duration::from_millis), "{reason:?}");
+            assert_eq!(applied(&status), spec.applied.as_str());
         }
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bbq_types::{ReceiptFailure, SettingsError};
 use tonic::{Code, Status};
 
-use crate::reason::{self, Reason};
+use crate::reason::{self, ApiError, Reason};
 
 /// How long a worker should wait before it retries a transaction that failed for lack of capacity.
 const CAPACITY_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -56,15 +56,21 @@ impl From<SettingsError> for InvalidField {
 
 impl From<InvalidField> for Status {
     fn from(invalid: InvalidField) -> Self {
+        ApiError::from(invalid).into()
+    }
+}
+
+impl From<InvalidField> for ApiError {
+    fn from(invalid: InvalidField) -> Self {
         let InvalidField { field, problem, over_limit } = invalid;
         let reason = if over_limit { Reason::LimitExceeded } else { Reason::InvalidField };
-        reason.error(format!("{field}: {problem}")).with("field", &field).violation(field, problem).into()
+        reason.error(format!("{field}: {problem}")).with("field", &field).violation(field, problem)
     }
 }
 
 /// The error for a transaction that was aborted by a stale receipt. `receipt` is empty if the receipt's text
 /// is not known.
-pub fn stale_receipt(queue: &str, receipt: &str, failure: ReceiptFailure, message: &str) -> Status {
+pub fn stale_receipt(queue: &str, receipt: &str, failure: ReceiptFailure, message: &str) -> ApiError {
     let failure = match failure {
         ReceiptFailure::Superseded => "SUPERSEDED",
         ReceiptFailure::Expired => "EXPIRED",
@@ -76,7 +82,7 @@ pub fn stale_receipt(queue: &str, receipt: &str, failure: ReceiptFailure, messag
     let message =
         if receipt.is_empty() { message.to_owned() } else { format!("receipt {receipt}: {message}") };
     let error = Reason::StaleReceipt.error(message);
-    error.with("queue", queue).with("receipt", receipt).with("failure", failure).into()
+    error.with("queue", queue).with("receipt", receipt).with("failure", failure)
 }
 
 /// Adds `RetryInfo` to an error about a full queue, quota or disk.
@@ -93,14 +99,14 @@ pub fn redacted(status: &Status, message: String) -> Status {
 ///
 /// `object` is the kind (`queue` or `topic`) and the name of the object, or `None` for a server-wide
 /// permission.
-pub fn denied(caller: &str, any_of: &[&str], object: Option<(&str, &str)>) -> Status {
+pub fn denied(caller: &str, any_of: &[&str], object: Option<(&str, &str)>) -> ApiError {
     let on_object = object.map_or(String::new(), |(kind, name)| format!(" on {kind} {name}"));
     let permissions = any_of.join(" or ");
     let message =
         format!("token {caller} lacks the permission {permissions}{on_object}; use a token that has it");
     let (kind, name) = object.unwrap_or(("queue", ""));
     let first_permission = any_of.first().copied().unwrap_or_default();
-    Reason::PermissionMissing.error(message).with("permission", first_permission).with(kind, name).into()
+    Reason::PermissionMissing.error(message).with("permission", first_permission).with(kind, name)
 }
 
 pub fn no_caller() -> Status {
@@ -160,10 +166,11 @@ pub fn too_many_reads(caller: &str) -> Status {
 
 /// Ends a response whose client had stopped reading. It usually reaches the client only as a reset.
 pub fn evicted() -> Status {
-    Reason::TooManyReads.status(
+    let error = Reason::TooManyReads.error(
         "the response was dropped, because it was not being read and others were waiting for its memory; \
          read responses promptly, or raise the server's `memory`",
-    )
+    );
+    error.maybe_applied().into()
 }
 
 /// The error for a call that was not forwarded, because this node cannot reach a leader.

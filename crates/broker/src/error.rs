@@ -6,6 +6,8 @@
 
 use std::sync::Arc;
 
+use bbq_api::reason::Reason;
+use bbq_api::status::InvalidField;
 use bbq_raft::replica::RecoveryError;
 use bbq_store::ReadError;
 use bbq_types::{
@@ -268,22 +270,30 @@ pub enum BrokerError {
         describe_receipt_failure(*.why)
     )]
     Stale { queue: QueueName, ack: usize, receipt: usize, why: ReceiptFailure },
-    #[error("transaction_id {0:?} was already used for a different transaction; use a new, unique id")]
-    TransactionIdReused(String),
-    /// The result is too large to be stored for retries. It has one entry for each range of messages that
-    /// went to one queue, and one for each duplicate.
+    /// A message of an independent publish failed validation.
+    #[error("{}: {}", .0.field, .0.problem)]
+    InvalidMessage(InvalidField),
+    /// The value is the index of the earlier message.
     #[error(
-        "the transaction's result has {entries} entries, and at most {limit} can be stored for retries; \
-         make the transaction smaller, or leave transaction_id unset"
+        "an earlier message with the same ordering_key was refused (messages[{0}]), and this one must not \
+         overtake it; fix or drop that message, and publish this one again"
     )]
-    TransactionTooLarge { entries: usize, limit: usize },
+    EarlierMessageRefused(u32),
+    #[error(
+        "the earlier messages of this call have made as many copies as one call may \
+         (broker.routed_messages); publish this message again in a new request"
+    )]
+    BatchFull,
+    /// The retry of an independent publish. Only the reason of a refusal is retained.
+    #[error("the first attempt of this request refused the message. {} {}", .0.spec().meaning, .0.spec().action)]
+    RefusedBefore(Reason),
     #[error(
         "another stream took over this session and its messages; give each consumer its own random `session`"
     )]
     SessionTaken,
     #[error(
-        "request_sequence {0} of this producer was already used for a different publish; nothing was \
-         stored. Give each process its own producer_id, also after a fork, and each publish its own \
+        "request_sequence {0} of this producer was already used for a different request; nothing was \
+         stored. Give each process its own producer_id, also after a fork, and each request its own \
          request_sequence"
     )]
     SequenceReused(u64),
@@ -306,10 +316,13 @@ pub enum BrokerError {
     TooManyProducers { owner: String, producers: usize },
     #[error("the server is shutting down; connect again in a moment")]
     Draining,
+    /// The broker stopped after it had accepted the call. A cluster may yet commit its entry.
+    #[error("the server shut down during the call, which may have been applied; connect again in a moment")]
+    StoppedDuringCall,
     /// This node lost leadership. The call may or may not have been applied.
     #[error(
-        "the cluster's leader is changing; retry the call. A call with a deduplication, producer or \
-         transaction id is applied only once"
+        "the cluster's leader is changing; retry the call. A call with a deduplication or producer id \
+         is applied only once"
     )]
     LeaderChanged,
     #[error("the store failed and the server is stopping; fix the cause shown in the log, then restart")]

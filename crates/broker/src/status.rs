@@ -3,7 +3,7 @@
 //! Each error is mapped to a [`Reason`], which determines its code and retry delay. This file adds the
 //! metadata.
 
-use bbq_api::reason::Reason;
+use bbq_api::reason::{ApiError, Reason};
 use bbq_api::status::{InvalidField, denied, stale_receipt};
 use bbq_types::LabelError;
 use tonic::Status;
@@ -12,11 +12,17 @@ use crate::BrokerError;
 
 impl From<BrokerError> for Status {
     fn from(error: BrokerError) -> Self {
+        ApiError::from(error).into()
+    }
+}
+
+impl From<BrokerError> for ApiError {
+    fn from(error: BrokerError) -> Self {
         let message = error.to_string();
         let with_reason = |reason: Reason| reason.error(&message);
         let bad_delay = |reason| with_reason(reason).with("field", "delay").violation("delay", &message);
         let over_share = |reason| with_reason(reason).with("key", "memory");
-        let error = match error {
+        match error {
             BrokerError::NoQueue(queue) => with_reason(Reason::QueueNotFound).with("queue", queue),
             BrokerError::SettingsConflict(queue, _) | BrokerError::LabelConflict(queue, _) => {
                 with_reason(Reason::QueueExists).with("queue", queue)
@@ -25,7 +31,7 @@ impl From<BrokerError> for Status {
                 with_reason(Reason::QueueNotEmpty).with("queue", queue).with("field", field.name())
             }
             BrokerError::Denied { token, any_of, queue } => {
-                return denied(&token, &any_of, Some(("queue", queue.as_str())));
+                denied(&token, &any_of, Some(("queue", queue.as_str())))
             }
             BrokerError::Cycle(_) => with_reason(Reason::DeadLetterCycle),
             BrokerError::InUse { queue, by } => {
@@ -66,7 +72,7 @@ impl From<BrokerError> for Status {
                 over_share(Reason::TooManySchedules).with("limit", share.allowed)
             }
             BrokerError::Labels(LabelError::Unexpected(_)) => with_reason(Reason::LabelChanged),
-            BrokerError::Labels(_) => return InvalidField::new("labels", message).into(),
+            BrokerError::Labels(_) => InvalidField::new("labels", message).into(),
             BrokerError::DelayNotSupported(queue) => {
                 bad_delay(Reason::DelayNotSupported).with("queue", queue)
             }
@@ -100,9 +106,10 @@ impl From<BrokerError> for Status {
                 .with("queue", queue)
                 .with("topic", topic)
                 .with("pattern", pattern),
-            BrokerError::TransactionIdReused(id) => {
-                with_reason(Reason::TransactionIdReused).with("transaction_id", id)
-            }
+            BrokerError::InvalidMessage(invalid) => invalid.into(),
+            BrokerError::EarlierMessageRefused(_) => with_reason(Reason::EarlierMessageRefused),
+            BrokerError::BatchFull => with_reason(Reason::BatchFull),
+            BrokerError::RefusedBefore(reason) => with_reason(reason),
             BrokerError::SessionTaken => with_reason(Reason::SessionTaken),
             BrokerError::SequenceReused(_) => with_reason(Reason::SequenceReused),
             BrokerError::SequenceTooOld(_) => with_reason(Reason::SequenceTooOld),
@@ -110,24 +117,19 @@ impl From<BrokerError> for Status {
             BrokerError::OutcomeUnknown(_) => with_reason(Reason::OutcomeUnknown),
             BrokerError::TooManyProducers { .. } => with_reason(Reason::TooManyProducers),
             BrokerError::BackupRunning => with_reason(Reason::BackupRunning),
-            BrokerError::Settings(error) => return InvalidField::from(error).into(),
-            BrokerError::Stale { queue, why, .. } => return stale_receipt(queue.as_str(), "", why, &message),
-            BrokerError::TransactionTooLarge { .. } => {
-                return InvalidField::over_limit("publishes", message).into();
-            }
+            BrokerError::Settings(error) => InvalidField::from(error).into(),
+            BrokerError::Stale { queue, why, .. } => stale_receipt(queue.as_str(), "", why, &message),
             BrokerError::TooManyRoutedMessages { .. }
             | BrokerError::TooManyRoutedBytes { .. }
             | BrokerError::TooManySubQueues { .. }
-            | BrokerError::TooManyComparisons(_) => {
-                return InvalidField::over_limit("messages", message).into();
-            }
+            | BrokerError::TooManyComparisons(_) => InvalidField::over_limit("messages", message).into(),
             BrokerError::StoreBehind => with_reason(Reason::StoreBehind),
             BrokerError::Draining => with_reason(Reason::Draining),
+            BrokerError::StoppedDuringCall => with_reason(Reason::Draining).maybe_applied(),
             BrokerError::LeaderChanged => with_reason(Reason::LeaderChanged),
             BrokerError::StoreFailed => with_reason(Reason::StoreFailed),
             BrokerError::BackupFailed => with_reason(Reason::BackupFailed),
             BrokerError::ReadFailed => with_reason(Reason::StoreReadFailed),
-        };
-        error.into()
+        }
     }
 }

@@ -28,7 +28,6 @@ mod requeue;
 mod routing;
 mod sessions;
 mod topic;
-mod transactions;
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,7 +58,6 @@ pub use queue::{
 };
 use topic::Topics;
 pub use topic::{COMPARISONS_MAX, RouteBudget, RouteError, Topic};
-use transactions::Transactions;
 
 /// How many lease owners of deleted queues each command cleans up.
 const OWNERS_SWEPT_PER_COMMAND: usize = 256;
@@ -75,7 +73,6 @@ pub struct Engine {
     /// For each dead-letter queue, which need not exist, the queues that refer to it.
     dead_letter_sources: BTreeMap<QueueName, BTreeSet<QueueId>>,
     topics: Topics,
-    transactions: Transactions,
     producers: Producers,
     opaque_rows: OpaqueRows,
     /// The queues whose record changed since the last [`Self::take_dirty`].
@@ -207,7 +204,6 @@ impl Engine {
     pub fn dirty_count(&self) -> usize {
         self.dirty_queues.len()
             + self.topics.dirty_count()
-            + self.transactions.dirty_count()
             + self.producers.dirty_count()
             + self.opaque_rows.dirty_count()
     }
@@ -218,7 +214,6 @@ impl Engine {
         let queues = dirty_ids.iter().filter_map(|id| self.queues.get(id));
         let mut dirty: DirtyRecords = queues.map(|queue| queue.record().clone()).collect();
         self.topics.take_dirty(&mut dirty);
-        self.transactions.take_dirty(&mut dirty);
         self.producers.take_dirty(&mut dirty);
         self.take_dirty_rows(&mut dirty);
         dirty
@@ -231,7 +226,6 @@ impl Engine {
             queue.hash(hasher);
         }
         self.topics.hash(hasher);
-        self.transactions.hash(hasher);
         self.producers.hash(hasher);
         self.opaque_rows.hash(hasher);
     }
@@ -321,12 +315,9 @@ impl Engine {
         }
     }
 
-    /// Gives two thirds of the memory for retained results to producers, and the rest to transactions.
     fn limit_retained_results(&mut self, bytes: Option<u64>) {
         self.record.retained_bytes_max = bytes;
-        let third = bytes.unwrap_or(RETAINED_BYTES_MAX) / 3;
-        self.producers.set_limit(2 * third);
-        self.transactions.set_limit(third);
+        self.producers.set_limit(bytes.unwrap_or(RETAINED_BYTES_MAX));
     }
 
     fn start_epoch(&mut self, limit: u32, grace: Duration, effects: &mut Effects) -> Outcome {
@@ -385,7 +376,6 @@ impl Engine {
         }
         self.topics.verify(&self.queues);
         self.verify_memory();
-        self.transactions.verify();
         self.producers.verify();
         let deduplication_id_count =
             self.queues.values().map(|queue| queue.deduplication.len()).sum::<usize>();

@@ -111,7 +111,7 @@ pub struct StateMemory {
     pub queues: Footprint,
     /// Topics and bindings.
     pub topics: u64,
-    /// The results of producers' requests and of transactions, retained for retries.
+    /// The results of producers' requests, retained for retries.
     pub retained_results: u64,
     /// Access tokens and schedules.
     pub opaque_rows: u64,
@@ -217,7 +217,7 @@ impl Engine {
         StateMemory {
             queues: self.footprint,
             topics: self.topics.memory_bytes(),
-            retained_results: self.producers.bytes() + self.transactions.bytes(),
+            retained_results: self.producers.bytes(),
             opaque_rows: self.opaque_rows.memory_bytes(),
             lease_owners: self.lease_owners.len() as u64 * LEASE_OWNER_BYTES,
         }

@@ -236,7 +236,7 @@ impl Effects {
 pub enum PriorResult {
     /// It was already applied, with this result.
     Completed(PublishResult),
-    /// A different request already used this request sequence or transaction id.
+    /// A different request already used this request sequence.
     IdReused,
     /// The request is older than the oldest request for which the producer still awaits a response.
     SequenceTooOld,

@@ -59,7 +59,7 @@ fn eviction_rank(id: ProducerId, producer: &Producer) -> ProducerRank {
 
 impl Default for Producers {
     fn default() -> Self {
-        Self::new(RETAINED_BYTES_MAX / 3 * 2)
+        Self::new(RETAINED_BYTES_MAX)
     }
 }
 

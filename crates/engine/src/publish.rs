@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bbq_types::{
     Change, Content, DeduplicationId, DeliveryState, DeliveryStatus, Duration, Excess, FairnessKey, Fanout,
-    IdempotencyKey, LeaseRef, LimitExceeded, LimitUnit, Overflow, Priority, Publication, PublishResult,
-    Published, QueueId, QueueRecord, Sequence, SmallList, SubQueue, Timestamp, Transaction,
+    LeaseRef, LimitExceeded, LimitUnit, Overflow, Priority, ProducerRequest, Publication, PublishResult,
+    Published, QueueId, QueueRecord, Sequence, SmallList, SubQueue, Timestamp,
 };
 
 use super::outcome::{Effects, Outcome, PriorResult, PublishError, StaleAck};
@@ -28,11 +28,8 @@ pub(super) enum KeyLanes {
 impl Engine {
     /// Returns why a publication with this key must not be applied, or `None` if it is new.
     #[must_use]
-    pub fn prior_result(&self, id: &IdempotencyKey, now: Timestamp) -> Option<PriorResult> {
-        match id {
-            IdempotencyKey::Producer(request) => self.producers.prior_result(request),
-            IdempotencyKey::Transaction(id) => self.transactions.prior_result(id, now),
-        }
+    pub fn prior_result(&self, id: &ProducerRequest) -> Option<PriorResult> {
+        self.producers.prior_result(id)
     }
 
     /// The first invalid receipt in `acks`. Unlike a plain ack, a publication fails if an acked message no
@@ -122,7 +119,7 @@ impl Engine {
 
     fn check_publication(&self, publication: &Publication) -> Result<(), PublishError> {
         let Publication { id, acks, .. } = publication;
-        if let Some(prior) = id.as_ref().and_then(|id| self.prior_result(id, self.record.now)) {
+        if let Some(prior) = id.as_ref().and_then(|id| self.prior_result(id)) {
             return Err(PublishError::Idempotency(prior));
         }
         if let Some(stale) = self.find_stale_ack(acks) {
@@ -136,7 +133,7 @@ impl Engine {
         if let Err(reason) = self.check_publication(&publication) {
             return Outcome::PublishFailed(reason);
         }
-        let Publication { id, acks, messages, fanouts, uses_key_lanes } = publication;
+        let Publication { id, acks, messages, fanouts, uses_key_lanes, refusals } = publication;
         let key_lanes = if uses_key_lanes { KeyLanes::Use } else { KeyLanes::Avoid };
         for (queue, lease_refs) in acks {
             for LeaseRef { sequence, .. } in lease_refs {
@@ -145,15 +142,9 @@ impl Engine {
             }
         }
         let published = self.fan_out(messages, &fanouts, key_lanes, effects);
-        match id {
-            Some(IdempotencyKey::Producer(request)) => {
-                self.producers.record(request, PublishResult::new(&fanouts, &published), self.record.now);
-            }
-            Some(IdempotencyKey::Transaction(id)) => {
-                let transaction = Transaction::new(id, self.record.now, &fanouts, &published);
-                self.transactions.record(transaction, self.record.now);
-            }
-            None => {}
+        if let Some(request) = id {
+            let result = PublishResult::new(&fanouts, &published).with_refusals(refusals);
+            self.producers.record(request, result, self.record.now);
         }
         Outcome::Published(published)
     }
@@ -354,7 +345,7 @@ pub(super) fn initial_state(
     if ready_at <= now { state.into_ready(now) } else { state }
 }
 
-/// The approximate cost of pruning one transaction or producer, relative to pruning one deduplication id.
+/// The approximate cost of pruning one producer, relative to pruning one deduplication id.
 const RECORD_PRUNE_COST: usize = 16;
 
 /// The messages that a publish would store in one queue after duplicates are removed.
@@ -379,7 +370,8 @@ pub struct Deduplicated {
 
 impl Queue {
     /// Finds the duplicates among `messages` and assigns the others to sub-queues. Changes nothing.
-    pub(super) fn deduplicate(&self, messages: &[Content], now: Timestamp) -> Deduplicated {
+    #[must_use]
+    pub fn deduplicate(&self, messages: &[Content], now: Timestamp) -> Deduplicated {
         let window = self.record().settings.deduplication_window;
         let next = self.next_sequence();
         let mut result = Deduplicated {
@@ -455,9 +447,7 @@ impl Engine {
     /// Whether [`Command::Prune`](bbq_types::Command::Prune) has anything to remove at `now`.
     #[must_use]
     pub fn needs_pruning(&self, now: Timestamp) -> bool {
-        self.prune_schedule.first().is_some_and(|&(at, _)| at <= now)
-            || self.transactions.has_expired(now)
-            || self.producers.has_expired(now)
+        self.prune_schedule.first().is_some_and(|&(at, _)| at <= now) || self.producers.has_expired(now)
     }
 
     /// Updates a queue's entry in `prune_schedule` after its oldest id or its window changed.
@@ -491,7 +481,6 @@ impl Engine {
     pub(super) fn prune(&mut self, limit: u32) -> Outcome {
         let now = self.record.now;
         let mut budget = usize::try_from(limit).unwrap_or(usize::MAX);
-        self.transactions.prune(now, budget / RECORD_PRUNE_COST);
         self.producers.prune(now, budget / RECORD_PRUNE_COST);
         while budget > 0
             && let Some(&(_, id)) = self.prune_schedule.first().filter(|&&(at, _)| at <= now)

@@ -104,7 +104,6 @@ fn restore_engine(snapshot: Snapshot) -> Engine {
         Engine::restore(snapshot.engine, drain_and_free(snapshot.queues), drain_and_free(snapshot.tracked))
             .with_pages(snapshot.pages)
             .with_topics(snapshot.topics, snapshot.bindings)
-            .with_transactions(snapshot.transactions)
             .with_producers(snapshot.producers)
             .with_opaque_rows(drain_and_free(snapshot.opaque_rows));
     for (queue, sequence, id, at) in drain_and_free(snapshot.deduplication_ids) {
@@ -491,6 +490,7 @@ mod tests {
         fn publish(&mut self, content: &Content, count: u32) {
             let queue = self.replica.engine.queues_from("").next().unwrap().record().id;
             self.append(&Command::Publish(Publication {
+                refusals: Vec::new(),
                 id: None,
                 acks: Default::default(),
                 messages: (0..count).map(|_| content.clone()).collect(),

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bbq_api::local::{LocalClient, ResponseReader, decode, encode};
 use bbq_api::proto;
-use bbq_api::reason::Reason;
+use bbq_api::reason::{Applied, Reason};
 use bytes::Bytes;
 use http::{Extensions, Request, Uri};
 use http_body_util::Full;
@@ -102,15 +102,16 @@ impl Call {
             for name in ["traceparent", "tracestate"] {
                 self.headers.get(name).map(|value| request.headers_mut().insert(name, value.clone()));
             }
-            let error = match self.endpoint.client.call(request).await {
+            let status = match self.endpoint.client.call(request).await {
                 Ok(reader) => return Ok(reader),
-                Err(status) => Error::from(status),
+                Err(status) => status,
             };
-            let may_repeat = match error.reason {
-                Some(Reason::NoLeader | Reason::Draining) => true,
-                Some(Reason::LeaderChanged) => rpc.is_idempotent,
-                _ => false,
-            };
+            let is_safe = rpc.is_idempotent || Applied::from_status(&status) == Applied::No;
+            let error = Error::from(status);
+            // Other conditions are left to the retries of the SDK.
+            let is_failover =
+                matches!(error.reason, Some(Reason::NoLeader | Reason::Draining | Reason::LeaderChanged));
+            let may_repeat = is_safe && is_failover;
             if !may_repeat || started.elapsed() >= RETRY_WINDOW || self.endpoint.drain.has_begun() {
                 return Err(error);
             }

@@ -10,7 +10,7 @@ use crate::backup::fuzzing::RepairLevel;
 use crate::encoding::bitmap::Bitmap;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey, PageKey};
-use crate::encoding::{chunk, entry, opaque_row, page, page_bodies, producer, topic, transaction};
+use crate::encoding::{chunk, entry, opaque_row, page, page_bodies, producer, topic};
 use crate::state::deduplication;
 use crate::{backup, journal};
 
@@ -41,7 +41,7 @@ pub fn records(bytes: &[u8]) {
     if let Ok(page_key) = PageKey::decode(key) {
         pages(page_key, value);
     }
-    match tree_selector % 8 {
+    match tree_selector % 7 {
         0 => {
             if let Ok(key) = ChunkKey::decode(key) {
                 let value = chunk::with_checksum(value, key.first);
@@ -74,16 +74,7 @@ pub fn records(bytes: &[u8]) {
                 );
             }
         }
-        6 => _ = producer::decode_page(key, value).and_then(|page| producer::join_pages(vec![page])),
-        _ => {
-            if let Ok((serial_number, row)) = transaction::decode(key, value) {
-                let reencoded = transaction::encode(&row);
-                assert_eq!(
-                    transaction::decode(&transaction::key(serial_number), &reencoded),
-                    Ok((serial_number, row))
-                );
-            }
-        }
+        _ => _ = producer::decode_page(key, value).and_then(|page| producer::join_pages(vec![page])),
     }
 }
 

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Binding, BindingKey, ClockOffset, Content, DeduplicationId, DeliveryState, Epoch, PageEntry, PageId,
     PageRecord, Producer, ProducerName, QueueId, QueueRecord, RowKey, Sequence, SubQueue, Timestamp,
-    TopicName, Transaction,
+    TopicName,
 };
 
 /// A change to the messages of a queue. The store holds it in the memtable until the next checkpoint.
@@ -97,8 +97,6 @@ pub struct DirtyRecords {
     /// The creation time of each topic.
     pub topics: BTreeMap<TopicName, Option<Timestamp>>,
     pub bindings: BTreeMap<BindingKey, Option<Binding>>,
-    /// Keyed by commit order.
-    pub transactions: BTreeMap<u64, Option<Transaction>>,
     pub producers: BTreeMap<ProducerName, Option<Producer>>,
     /// The values of opaque rows.
     pub opaque_rows: BTreeMap<RowKey, Option<Bytes>>,
@@ -107,11 +105,10 @@ pub struct DirtyRecords {
 impl DirtyRecords {
     /// Adds `later`, whose records replace those with the same key.
     pub fn merge(&mut self, later: Self) {
-        let Self { queues, topics, bindings, transactions, producers, opaque_rows } = later;
+        let Self { queues, topics, bindings, producers, opaque_rows } = later;
         self.queues.extend(queues);
         self.topics.extend(topics);
         self.bindings.extend(bindings);
-        self.transactions.extend(transactions);
         self.producers.extend(producers);
         self.opaque_rows.extend(opaque_rows);
     }

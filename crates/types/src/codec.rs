@@ -14,8 +14,8 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
-    Content, DelayedRun, Fanout, PageEntry, Priority, PublishResult, Published, QueueName, RoutingPattern,
-    Sequence, SequenceSet, SmallList, StateList, SubQueue, Timestamp, TopicName,
+    Content, DelayedRun, Fanout, PageEntry, Priority, PublishResult, Published, QueueName, Refusals,
+    RoutingPattern, Sequence, SequenceSet, SmallList, StateList, SubQueue, Timestamp, TopicName,
 };
 
 /// Encodes each newtype as the value that its getter returns, and decodes it through its constructor.
@@ -70,20 +70,21 @@ impl<'de> Deserialize<'de> for SequenceSet {
     }
 }
 
-/// A list of fan-outs, each with its result. The run-length encoded form stays in memory, because a few
-/// damaged bytes of it could stand for billions of rows.
+/// A list of fan-outs, each with its result, and a list of refusals. The run-length encoded form stays in
+/// memory, because a few damaged bytes of it could stand for billions of rows.
 impl Serialize for PublishResult {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let (fanouts, published) = self.unpack();
-        serializer.collect_seq(fanouts.iter().zip(&published))
+        let pairs: Vec<_> = fanouts.iter().zip(&published).collect();
+        (pairs, self.refusals()).serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for PublishResult {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let pairs = Vec::<(Fanout, Published)>::deserialize(deserializer)?;
+        let (pairs, refusals) = <(Vec<(Fanout, Published)>, Vec<Refusals>)>::deserialize(deserializer)?;
         let (fanouts, published): (Vec<_>, Vec<_>) = pairs.into_iter().unzip();
-        Ok(Self::new(&fanouts, &published))
+        Ok(Self::new(&fanouts, &published).with_refusals(refusals))
     }
 }
 

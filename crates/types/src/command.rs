@@ -193,10 +193,10 @@ pub enum Command {
         /// In queue order.
         candidates: Vec<MessageRef>,
     },
-    /// Removes expired deduplication ids, transactions and producers.
+    /// Removes expired deduplication ids and producers.
     Prune {
-        /// The maximum number of deduplication ids to remove. The limit for transactions and for producers
-        /// is a fraction of this number.
+        /// The maximum number of deduplication ids to remove. The limit for producers is a fraction of
+        /// this number.
         limit: u32,
     },
     /// Leases messages to consumers. In an at-most-once queue, the messages are removed instead.
@@ -250,8 +250,8 @@ pub enum Command {
     Topic(TopicCommand),
     /// Writes and deletes opaque rows atomically: access tokens, schedules and labels.
     ChangeRows(Vec<RowChange>),
-    /// Sets the memory for the retained results of producers and transactions. Which results are evicted must
-    /// be the same on every node, so the leader's budget travels in the log.
+    /// Sets the memory for the retained results of producers. Which results are evicted must be the
+    /// same on every node, so the leader's budget travels in the log.
     LimitRetainedResults {
         bytes: u64,
     },

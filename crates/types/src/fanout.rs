@@ -31,6 +31,15 @@ pub struct Published {
     pub duplicates: Vec<(u32, Sequence)>,
 }
 
+/// The messages of an independent publish that were refused for one reason.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Refusals {
+    /// The name of the error reason in the API, such as `QUEUE_FULL`.
+    pub reason: String,
+    /// Ascending indexes into the request's messages.
+    pub indexes: Vec<u32>,
+}
+
 impl Fanout {
     /// Selects this range from `messages`. `None` if it is out of bounds.
     #[must_use]
@@ -66,6 +75,8 @@ pub struct PublishResult {
     fanouts: Runs<4>,
     /// One row per duplicate: `[index of the fan-out, index within it, sequence of the original message]`.
     duplicates: Runs<3>,
+    /// The fan-outs count only the messages that are not listed here.
+    refusals: Box<[Refusals]>,
 }
 
 impl PublishResult {
@@ -84,7 +95,21 @@ impl PublishResult {
         Self {
             fanouts: fanouts.iter().zip(published).map(to_row).collect(),
             duplicates: duplicates.collect(),
+            refusals: Box::default(),
         }
+    }
+
+    #[must_use]
+    pub fn with_refusals(self, mut refusals: Vec<Refusals>) -> Self {
+        for group in &mut refusals {
+            group.indexes.shrink_to_fit();
+        }
+        Self { refusals: refusals.into(), ..self }
+    }
+
+    #[must_use]
+    pub fn refusals(&self) -> &[Refusals] {
+        &self.refusals
     }
 
     /// The inverse of [`Self::new`].
@@ -110,7 +135,10 @@ impl PublishResult {
     /// The heap memory used, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.fanouts.bytes() + self.duplicates.bytes()
+        let bytes_of =
+            |group: &Refusals| size_of_val(group) + group.reason.len() + size_of_val(&*group.indexes);
+        let refusal_bytes: usize = self.refusals.iter().map(bytes_of).sum();
+        self.fanouts.bytes() + self.duplicates.bytes() + refusal_bytes as u64
     }
 }
 

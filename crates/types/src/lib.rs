@@ -44,7 +44,7 @@ pub use fair_share::{
     DEFAULT_QUOTA_KEY, FairShare, NamespaceQuota, NamespaceQuotas, TokenQuota, TokenQuotas,
     remaining_queue_share, remaining_share,
 };
-pub use fanout::{Fanout, PublishResult, Published, SmallList};
+pub use fanout::{Fanout, PublishResult, Published, Refusals, SmallList};
 pub use flow_control::{
     ArrivalTime, Circuit, CircuitBreaker, CircuitState, EndedAttempt, FailureCost, OpenCircuit, RateLimit,
 };
@@ -66,9 +66,8 @@ pub use page::{
     EntrySet, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn, PageKind, PageRecord, PageSummary,
 };
 pub use publication::{
-    CompletedRequest, IdempotencyKey, PRODUCER_BYTES, PRODUCER_RETENTION, Producer, ProducerId, ProducerName,
-    ProducerRequest, Publication, RETAINED_BYTES_MAX, TRANSACTION_ENTRIES_MAX, TRANSACTION_RETENTION,
-    Transaction, TransactionId, TransactionName, UNCONFIRMED_REQUESTS_MAX,
+    CompletedRequest, PRODUCER_BYTES, PRODUCER_RETENTION, Producer, ProducerId, ProducerName,
+    ProducerRequest, Publication, RETAINED_BYTES_MAX, UNCONFIRMED_REQUESTS_MAX,
 };
 pub use queue::{
     DeadLetterLog, DelayedRun, Priority, QueueOrigin, QueueRecord, SubQueue, SubQueueId, SubQueueRecord,

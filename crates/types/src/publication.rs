@@ -1,8 +1,8 @@
 //! Publications, and the records that make them idempotent.
 //!
-//! A [`Publication`] acks and stores messages in any number of queues, atomically. If it has an
-//! [`IdempotencyKey`], the engine retains its result in a [`Producer`] or a [`Transaction`]. A retry then
-//! gets the original result and stores nothing.
+//! A [`Publication`] acks and stores messages in any number of queues, atomically. If it has a
+//! [`ProducerRequest`], the engine retains its result in a [`Producer`]. A retry then gets the original result
+//! and stores nothing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -10,22 +10,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::message::split_u128;
-use super::{Content, Duration, Fanout, LeaseRef, PublishResult, Published, QueueId, SmallList, Timestamp};
-
-/// Identifies a publication across retries.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum IdempotencyKey {
-    /// A numbered request of an idempotent producer.
-    Producer(ProducerRequest),
-    /// A transaction with a caller-chosen id.
-    Transaction(TransactionId),
-}
+use super::{Content, Duration, Fanout, LeaseRef, PublishResult, QueueId, Refusals, SmallList, Timestamp};
 
 /// An atomic set of acks and new messages. Queue publishes, topic publishes and transactions all use it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Publication {
     /// The idempotency key. Set if the caller may retry the publication.
-    pub id: Option<IdempotencyKey>,
+    pub id: Option<ProducerRequest>,
     /// The messages to ack, by queue.
     pub acks: Vec<(QueueId, Vec<LeaseRef>)>,
     #[serde(deserialize_with = "crate::codec::contents_in_shared_buffers")]
@@ -37,6 +28,9 @@ pub struct Publication {
     /// Whether messages with a fairness key may join a lane for it. They are tracked from then on, so the
     /// leader turns this off while it has no memory for more pages.
     pub uses_key_lanes: bool,
+    /// The messages of the request that the leader refused and left out of `messages`. They are only retained
+    /// with the result.
+    pub refusals: Vec<Refusals>,
 }
 
 impl Publication {
@@ -101,12 +95,12 @@ pub const PRODUCER_RETENTION: Duration = Duration::seconds(10 * 60 + 1);
 /// reports that it will not retry it.
 pub const UNCONFIRMED_REQUESTS_MAX: u64 = 10_000;
 /// The most memory for retained results; see [`Command::LimitRetainedResults`](crate::Command). A single
-/// caller's share of it is enough for 200,000 producers with one request each, and for 70,000 transactions.
+/// caller's share of it is enough for 200,000 producers with one request each.
 pub const RETAINED_BYTES_MAX: u64 = 192 << 20;
 /// The memory charged for a producer's index entries, excluding its requests.
 pub const PRODUCER_BYTES: u64 = 180;
 /// The memory charged for a retained request, excluding its result.
-const REQUEST_BYTES: u64 = 72;
+const REQUEST_BYTES: u64 = 88;
 
 /// A 128-bit hash of the random id that a producer chose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -121,7 +115,7 @@ pub struct ProducerName {
     pub id: ProducerId,
 }
 
-/// Identifies one publish request of an idempotent producer.
+/// Identifies one publish or transaction of an idempotent producer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProducerRequest {
     pub producer: ProducerName,
@@ -167,68 +161,5 @@ impl CompletedRequest {
 impl From<u128> for ProducerId {
     fn from(hash: u128) -> Self {
         Self(split_u128(hash))
-    }
-}
-
-/// How long a transaction with an id is retained. It is evicted earlier if the caller exceeds its fair share
-/// of the memory for retained results.
-pub const TRANSACTION_RETENTION: Duration = Duration::seconds(60 * 60);
-/// The maximum number of fan-outs and duplicates in a retained transaction, so that it fits in one row of
-/// the store.
-pub const TRANSACTION_ENTRIES_MAX: usize = 1_000;
-/// The memory charged for a transaction's index entries, excluding its name and result.
-const TRANSACTION_BYTES: u64 = 360;
-
-/// The identity of a transaction. Ids are scoped to a namespace and a caller.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct TransactionName {
-    pub namespace: String,
-    /// The name of the caller's access token, which stays the same when the token is rotated.
-    pub owner: String,
-    /// The id that the caller chose.
-    pub id: String,
-}
-
-/// Identifies a transaction across retries.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct TransactionId {
-    #[serde(with = "crate::codec::shared")]
-    pub name: Arc<TransactionName>,
-    /// A hash of the request, which detects a different request that reuses the id.
-    pub request_hash: [u64; 2],
-}
-
-/// A committed transaction, retained to answer retries.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Transaction {
-    pub id: TransactionId,
-    pub committed_at: Timestamp,
-    pub result: PublishResult,
-}
-
-impl Transaction {
-    /// `published` holds the result of each of the `fanouts`.
-    #[must_use]
-    pub fn new(
-        id: TransactionId,
-        committed_at: Timestamp,
-        fanouts: &[Fanout],
-        published: &[Published],
-    ) -> Self {
-        Self { id, committed_at, result: PublishResult::new(fanouts, published) }
-    }
-
-    /// The memory charged for retaining this transaction.
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
-        let TransactionName { namespace, owner, id } = &*self.id.name;
-        let name_bytes = namespace.len() + owner.len() + id.len();
-        TRANSACTION_BYTES + name_bytes as u64 + self.result.bytes()
-    }
-
-    /// Whether [`TRANSACTION_RETENTION`] has not yet passed.
-    #[must_use]
-    pub fn is_retained(&self, now: Timestamp) -> bool {
-        self.committed_at.after(TRANSACTION_RETENTION) > now
     }
 }

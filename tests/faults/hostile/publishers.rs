@@ -1,4 +1,4 @@
-//! Publishers that try to evict other callers' transaction ids from the server's idempotency records.
+//! Publishers that try to evict other callers' transaction results from the server's idempotency records.
 
 use bbq_client::proto::publish_request::Target;
 use bbq_client::proto::{self, QueueSettings};
@@ -12,17 +12,21 @@ fn publish(queue: &str) -> proto::PublishRequest {
     proto::PublishRequest { target, messages: vec![message("x")], ..proto::PublishRequest::default() }
 }
 
+/// A transaction of a producer that confirms nothing.
+fn transaction(request_sequence: u64, publishes: Vec<proto::PublishRequest>) -> proto::TransactRequest {
+    proto::TransactRequest { publishes, producer_id: "p".to_owned(), request_sequence, ..Default::default() }
+}
+
 /// A payment is retried after another caller has made more transactions than the server can remember.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_callers_cannot_evict_a_transaction_id() {
+async fn other_callers_cannot_evict_the_result_of_a_transaction() {
     const TRANSACTIONS: usize = 260;
     const PUBLISHES: usize = 1000;
     attack("transactions of another caller", &[], async |server: &Server| {
         let (payer, _) = tenant(server, "payments").await;
         let pay = async || {
             let publishes = vec![publish("payments")];
-            let transaction_id = "payment 1".to_owned();
-            let request = proto::TransactRequest { publishes, transaction_id, ..Default::default() };
+            let request = transaction(1, publishes);
             payer.queues.clone().transact(request).await.unwrap().into_inner()
         };
         let paid = pay().await;
@@ -32,9 +36,7 @@ async fn other_callers_cannot_evict_a_transaction_id() {
         // Alternate the queues, because consecutive messages for one queue share one record.
         let publishes: Vec<_> = (0..PUBLISHES).map(|n| publish(["greedy", "greedy-2"][n % 2])).collect();
         let transactions = (0..TRANSACTIONS).map(async |number| {
-            let publishes = publishes.clone();
-            let transaction_id = number.to_string();
-            let request = proto::TransactRequest { publishes, transaction_id, ..Default::default() };
+            let request = transaction(number as u64 + 1, publishes.clone());
             greedy.queues.clone().transact(request).await.unwrap();
         });
         all(8, transactions).await;

@@ -268,6 +268,7 @@ async fn a_restart_creates_no_second_admin_token_and_restores_file_permissions()
 
     let mut server = Server::start().await;
     let profile = server.profile();
+    assert!(profile.discovery, "the profile must find the nodes that join later");
     assert!(server.stop().await.success());
     std::fs::set_permissions(server.profile_path(), std::fs::Permissions::from_mode(0o666)).unwrap();
     let mut server = server.restart().await;

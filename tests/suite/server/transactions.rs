@@ -36,12 +36,20 @@ fn to_queue(queue: &str, bodies: &[&str]) -> proto::PublishRequest {
     publish_to(Target::Queue(queue.to_owned()), "", bodies)
 }
 
+/// The first request of the producer `id`, or one without a producer if `id` is empty.
 fn request(
     id: &str,
     acks: Vec<proto::AckRequest>,
     publishes: Vec<proto::PublishRequest>,
 ) -> proto::TransactRequest {
-    proto::TransactRequest { acks, publishes, transaction_id: id.to_owned() }
+    let request_sequence = u64::from(!id.is_empty());
+    proto::TransactRequest {
+        acks,
+        publishes,
+        producer_id: id.to_owned(),
+        request_sequence,
+        ..Default::default()
+    }
 }
 
 fn by_pattern(queue: &str, pattern: &str) -> Binding {
@@ -144,7 +152,7 @@ async fn a_retry_with_a_new_token_of_the_same_name_is_stored_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_same_id_gives_the_first_outcome_again_across_kills() {
+async fn the_same_sequence_gives_the_first_outcome_again_across_kills() {
     let (mut server, client) = server_with_queues().await;
     client.publish("in", "a").await.unwrap();
     let receipts = receive(&client, "in", 1).await;
@@ -172,10 +180,8 @@ async fn the_same_id_gives_the_first_outcome_again_across_kills() {
     assert_eq!(bodies(&client, "out").await, ["x"]);
     let other =
         client.transact(request("job-1", Vec::new(), vec![to_queue("out", &["y"])])).await.unwrap_err();
-    assert_eq!(other.reason(), Some("TRANSACTION_ID_REUSED"), "{other}");
-    assert!(other.to_string().contains("job-1"), "{other}");
-    // Ids are scoped by namespace too, and a failed transaction does not use up its id.
-    client.transact(request("job-1", Vec::new(), vec![to_queue("n/q", &["y"])])).await.unwrap();
+    assert_eq!(other.reason(), Some("SEQUENCE_REUSED"), "{other}");
+    // A failed transaction does not use up its sequence number.
     let stale = request("job-2", vec![ack("in", &[&receipts[0]])], vec![to_queue("out", &["z"])]);
     assert!(matches!(client.transact(stale).await, Err(Error::Aborted(_))));
     client.transact(request("job-2", Vec::new(), vec![to_queue("out", &["z"])])).await.unwrap();
@@ -194,7 +200,11 @@ async fn an_invalid_field_is_rejected_with_its_path_and_nothing_is_applied() {
     let receipt = || vec![ack("in", &["1.1.1.1"])];
     for (field, bad) in [
         ("publishes", request("", Vec::new(), Vec::new())),
-        ("transaction_id", request(&"x".repeat(257), Vec::new(), vec![good()])),
+        ("producer_id", request(&"x".repeat(65), Vec::new(), vec![good()])),
+        (
+            "publishes[0].independent",
+            request("", Vec::new(), vec![proto::PublishRequest { independent: true, ..good() }]),
+        ),
         ("acks[0].queue", request("", vec![ack("a b", &["1.1.1.1"])], vec![good()])),
         ("acks[0].receipts", request("", vec![ack("in", &[])], vec![good()])),
         ("publishes[1].queue", request("", receipt(), vec![good(), to_queue("n/q", &["x"])])),

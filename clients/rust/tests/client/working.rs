@@ -371,7 +371,7 @@ async fn a_result_is_published_together_with_the_ack() {
     fake.stream().await.deliver([1]).await;
     let first = fake.transaction().await;
     let request = first.request.clone();
-    assert_eq!((request.transaction_id.len(), &request.acks[0].receipts[..]), (32, &["r1".to_owned()][..]));
+    assert_eq!((request.producer_id.len(), &request.acks[0].receipts[..]), (32, &["r1".to_owned()][..]));
     assert_eq!(request.publishes[0].target, Some(Target::Queue("results".into())));
     first.respond(Err(Status::unavailable("gone")));
     let again = fake.transaction().await;

@@ -13,9 +13,10 @@
 //!
 //! publish q MESSAGES                   see `syntax::parse_message`               full, c=b (a duplicate)
 //! send t a.b [+k=v] MESSAGES           publish to a topic                        a.q b.q, none
-//! request [owner/]p 5 3 publish|send   request 5 of producer p, which has        repeat a b, reused,
+//! each publish|send ...                an independent publish                    a.q b:QUEUE_FULL
+//! transact ack a#1 publish q c ...     a transaction                             c.q, stale a#1 gone
+//! request [owner/]p 5 3 ANY OF THOSE   request 5 of producer p, which has        repeat a b, reused,
 //!                                      confirmed all requests before 3           too-old
-//! transact x ack a#1 publish q c ...   a transaction with id x, or `-` for none  c.q, stale a#1 gone
 //!
 //! join q s [2 messages] [100 bytes]    open stream s with this credit
 //!          [8 concurrent]              and this concurrency
@@ -63,7 +64,7 @@ mod syntax;
 use bbq_types::{Duration, Retry};
 
 use self::admin::{binding, gone};
-use self::publish::{producer_request, transaction_id};
+use self::publish::producer_request;
 use self::script::{Outcome, Reply, Script};
 use self::server::Storage;
 use self::syntax::{error_name, number, parse_duration, split_words};
@@ -148,13 +149,14 @@ async fn run_line(script: &mut Script, words: &[&str]) -> Outcome {
         ["send", ..] => script.transact(None, words).await,
         ["request", producer, sequence, unconfirmed, rest @ ..] => {
             let id = Some(producer_request(producer, sequence, unconfirmed, rest));
-            if rest[0] == "publish" {
-                script.publish(id, rest).await
-            } else {
-                script.transact(id, rest).await
+            match rest {
+                ["publish", ..] => script.publish(id, rest).await,
+                ["each", part @ ..] => script.publish_each(id, part).await,
+                ["transact", parts @ ..] | parts => script.transact(id, parts).await,
             }
         }
-        ["transact", id, parts @ ..] => script.transact(transaction_id(id, parts), parts).await,
+        ["each", part @ ..] => script.publish_each(None, part).await,
+        ["transact", parts @ ..] => script.transact(None, parts).await,
 
         ["join", queue, name, credit @ ..] => script.join(queue, name, credit).await,
         ["delivered", queue] => Ok(script.delivered(queue)),

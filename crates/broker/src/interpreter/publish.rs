@@ -1,9 +1,7 @@
 //! The lines that publish: to a queue, to a topic, and in a transaction.
 
-use bbq_types::{
-    IdempotencyKey, PackedAttributes, ProducerName, ProducerRequest, QueueName, Sequence, TransactionId,
-    TransactionName,
-};
+use bbq_api::reason::ApiError;
+use bbq_types::{PackedAttributes, ProducerName, ProducerRequest, QueueName, Sequence};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::names::Place;
@@ -16,6 +14,20 @@ struct Stored {
     label: String,
     queue: QueueName,
     sequence: Sequence,
+}
+
+/// Whether the broker has applied a request before.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    First,
+    Repeat,
+}
+
+impl Attempt {
+    fn reply(self, shown: Vec<String>) -> Reply {
+        let prefix = if self == Self::Repeat { "repeat " } else { "" };
+        Reply::Required(format!("{prefix}{}", list(shown)))
+    }
 }
 
 /// Parses `publish q MESSAGES` or `send t KEY [+k=v] MESSAGES`, and returns the labels too.
@@ -59,26 +71,24 @@ fn stored(target: &Target, labels: Vec<String>, result: PartResult) -> Vec<Store
 }
 
 /// The key of request `sequence` of the producer `[owner/]id`, whose content is `words`.
-pub fn producer_request(producer: &str, sequence: &str, unconfirmed: &str, words: &[&str]) -> IdempotencyKey {
+pub fn producer_request(
+    producer: &str,
+    sequence: &str,
+    unconfirmed: &str,
+    words: &[&str],
+) -> ProducerRequest {
     let (owner, id) = producer.split_once('/').unwrap_or(("me", producer));
-    IdempotencyKey::Producer(ProducerRequest {
+    ProducerRequest {
         producer: ProducerName { owner: owner.into(), id: xxh3_128(id.as_bytes()).into() },
         request_sequence: number(sequence).into(),
         first_unconfirmed_sequence: number(unconfirmed).into(),
         request_hash: xxh3_64(words.join(" ").as_bytes()),
-    })
-}
-
-/// The key of the transaction `id`, whose content is `words`. The id `-` stands for none.
-pub fn transaction_id(id: &str, words: &[&str]) -> Option<IdempotencyKey> {
-    let name = TransactionName { namespace: String::new(), owner: "me".to_owned(), id: id.to_owned() };
-    let request_hash = [xxh3_64(words.join(" ").as_bytes()), 0];
-    (id != "-").then(|| IdempotencyKey::Transaction(TransactionId { name: name.into(), request_hash }))
+    }
 }
 
 impl Script {
     /// Publishes to one queue. The result lists only the duplicates.
-    pub(super) async fn publish(&mut self, id: Option<IdempotencyKey>, words: &[&str]) -> Outcome {
+    pub(super) async fn publish(&mut self, id: Option<ProducerRequest>, words: &[&str]) -> Outcome {
         let Reply::Required(text) = self.submit(id, words, |copy| copy.label.clone()).await? else {
             unreachable!("a submission always has a result")
         };
@@ -90,20 +100,65 @@ impl Script {
     }
 
     /// Submits any parts. The labels of the stored messages get `.queue` appended.
-    pub(super) async fn transact(&mut self, id: Option<IdempotencyKey>, words: &[&str]) -> Outcome {
+    pub(super) async fn transact(&mut self, id: Option<ProducerRequest>, words: &[&str]) -> Outcome {
         self.submit(id, words, |copy| format!("{}.{}", copy.label, copy.queue)).await
+    }
+
+    /// Publishes independently. The result lists the copies as for a transaction, and then the refusals.
+    pub(super) async fn publish_each(&mut self, id: Option<ProducerRequest>, words: &[&str]) -> Outcome {
+        let attempt = self.attempt(id.as_ref()).await?;
+        let (part, mut labels) = parse_part(words);
+        let target = part.target.clone();
+        let (result, refused) = self.handle().publish_independently(id, part, Vec::new()).await?;
+        let mut refusals = Vec::new();
+        for (index, error) in refused.into_iter().rev() {
+            let reason = ApiError::from(error).reason().spec().name;
+            refusals.push(format!("{}:{reason}", labels.remove(index as usize)));
+        }
+        let copies = stored(&target, labels, result);
+        let mut shown = self.show(copies, attempt, |copy| format!("{}.{}", copy.label, copy.queue));
+        shown.extend(refusals.into_iter().rev());
+        Ok(attempt.reply(shown))
+    }
+
+    async fn attempt(&mut self, id: Option<&ProducerRequest>) -> Result<Attempt, BrokerError> {
+        Ok(match id {
+            Some(id) if self.handle().is_repeat(id.clone()).await? => Attempt::Repeat,
+            Some(_) | None => Attempt::First,
+        })
+    }
+
+    /// Names new copies with `label_of`, and returns the text of each copy.
+    fn show(
+        &mut self,
+        mut copies: Vec<Stored>,
+        attempt: Attempt,
+        label_of: fn(&Stored) -> String,
+    ) -> Vec<String> {
+        copies.sort_by_key(|copy| self.names.queue(copy.queue.as_str()));
+        let mut shown = Vec::new();
+        for copy in copies {
+            let place = Place { queue: self.names.queue(copy.queue.as_str()), sequence: copy.sequence };
+            let label = label_of(&copy);
+            shown.push(match self.names.label(place) {
+                Some(original) if attempt == Attempt::Repeat => original.to_owned(),
+                Some(original) => format!("{label}={original}"),
+                None => {
+                    self.names.add_message(place, label.clone());
+                    label
+                }
+            });
+        }
+        shown
     }
 
     async fn submit(
         &mut self,
-        id: Option<IdempotencyKey>,
+        id: Option<ProducerRequest>,
         words: &[&str],
         label_of: fn(&Stored) -> String,
     ) -> Outcome {
-        let is_repeat = match &id {
-            Some(id) => self.handle().is_repeat(id.clone()).await?,
-            None => false,
-        };
+        let attempt = self.attempt(id.as_ref()).await?;
         let mut submission = Submission { id, ..Submission::default() };
         let mut receipts = Vec::new();
         let mut parts = Vec::new();
@@ -129,21 +184,8 @@ impl Script {
         };
         let mut shown = Vec::new();
         for ((target, labels), result) in parts.into_iter().zip(results) {
-            let mut copies = stored(&target, labels, result);
-            copies.sort_by_key(|copy| self.names.queue(copy.queue.as_str()));
-            for copy in copies {
-                let place = Place { queue: self.names.queue(copy.queue.as_str()), sequence: copy.sequence };
-                let label = label_of(&copy);
-                shown.push(match self.names.label(place) {
-                    Some(original) if is_repeat => original.to_owned(),
-                    Some(original) => format!("{label}={original}"),
-                    None => {
-                        self.names.add_message(place, label.clone());
-                        label
-                    }
-                });
-            }
+            shown.extend(self.show(stored(&target, labels, result), attempt, label_of));
         }
-        Ok(Reply::Required(format!("{}{}", if is_repeat { "repeat " } else { "" }, list(shown))))
+        Ok(attempt.reply(shown))
     }
 }

@@ -56,7 +56,7 @@ pub fn error_name(error: &BrokerError) -> String {
         BrokerError::InUse { .. } => "in-use",
         BrokerError::Full(..) => "full",
         BrokerError::DeduplicationDisabled(_) | BrokerError::DelayNotSupported(_) => "unsupported",
-        BrokerError::TransactionIdReused(_) | BrokerError::SequenceReused(_) => "reused",
+        BrokerError::SequenceReused(_) => "reused",
         BrokerError::SequenceTooOld(_) => "too-old",
         BrokerError::QueueBound { topic, .. } => return format!("bound to {topic}"),
         other => return other.to_string(),

@@ -103,7 +103,7 @@ fn a_late_call_on_a_dead_letter_fails_and_says_so() {
          ack a#1 b#1                    -> dead-lettered ok
          nack a#1                       -> dead-lettered
          extend 9s a#1                  -> dead-lettered
-         transact - ack a#1 publish q c -> stale a#1 dead-lettered",
+         transact ack a#1 publish q c   -> stale a#1 dead-lettered",
     );
 }
 

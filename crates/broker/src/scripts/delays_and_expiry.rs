@@ -178,7 +178,7 @@ fn delays_apply_to_topic_publishes_and_transactions() {
          bind t p -
          bind t q -
          send t a m~2s n             -> m.p n.p m.q n.q
-         transact - publish p x~1s y -> x.p y.p
+         transact publish p x~1s y   -> x.p y.p
          ready p                     -> n.p y.p
          advance 1s
          ready p                     -> n.p x.p y.p

@@ -9,6 +9,7 @@ mod delays_and_expiry;
 mod dispatch;
 mod fairness;
 mod forgotten_ids;
+mod independent;
 mod leases;
 mod limits;
 mod ordering;

@@ -240,12 +240,12 @@ fn a_transaction_acks_and_publishes_in_one_step() {
          bind t in done.#
          publish in a b
          lease in 2                                       -> a#1 b#1
-         transact - ack a#1 publish out c d send t done e -> c.out d.out e.in e.out
+         transact ack a#1 publish out c d send t done e   -> c.out d.out e.in e.out
          ready out                                        -> c.out d.out e.out
          ready in                                         -> e.in
          depth in                                         -> 1 ready 1 leased
-         transact - ack b#1                               -> none
-         transact - publish in f                          -> f.in
+         transact ack b#1                                 -> none
+         transact publish in f                            -> f.in
          restart                                          -> 0 released
          ready in                                         -> e.in f.in",
     );
@@ -261,12 +261,12 @@ fn one_stale_receipt_aborts_the_transaction() {
          advance 1s
          publish in c
          lease in                                 -> a#2
-         transact - ack b#1 ack a#1 publish out x -> stale a#1 superseded
+         transact ack b#1 ack a#1 publish out x   -> stale a#1 superseded
          ready out                                -> none
          ready in                                 -> b#1 c
-         transact - ack c#1 publish out x         -> stale c#1 invalid
-         transact - ack b#1 ack a#2 publish out y -> y.out
-         transact - ack a#2 publish out z         -> stale a#2 gone
+         transact ack c#1 publish out x           -> stale c#1 invalid
+         transact ack b#1 ack a#2 publish out y   -> y.out
+         transact ack a#2 publish out z           -> stale a#2 gone
          ready out                                -> y.out
          ready in                                 -> c",
     );
@@ -281,7 +281,7 @@ fn acking_a_removed_message_aborts_the_transaction() {
          publish in a
          lease in                         -> a#1
          ack a#1
-         transact - ack a#1 publish out x -> stale a#1 gone
+         transact ack a#1 publish out x   -> stale a#1 gone
          ready out                        -> none",
     );
 }
@@ -292,7 +292,7 @@ fn a_receipt_may_be_named_twice() {
         "queue q
          publish q a
          lease q                                    -> a#1
-         transact - ack a#1 a#1 ack a#1 publish q b -> b.q
+         transact ack a#1 a#1 ack a#1 publish q b   -> b.q
          depth q                                    -> 1 ready 0 leased",
     );
 }
@@ -305,11 +305,11 @@ fn acks_free_space_for_the_publishes_of_their_transaction() {
          publish in a b
          publish out x
          lease in 2                        -> a#1 b#1
-         transact - ack a#1 publish out c  -> full
+         transact ack a#1 publish out c    -> full
          depth in                          -> 0 ready 2 leased
-         transact - ack a#1 publish in c   -> c.in
-         transact - ack b#1 publish in d e -> full
-         transact - ack b#1 publish in d   -> d.in
+         transact ack a#1 publish in c     -> c.in
+         transact ack b#1 publish in d e   -> full
+         transact ack b#1 publish in d     -> d.in
          depth in                          -> 2 ready 0 leased",
     );
 }
@@ -320,20 +320,39 @@ fn a_retried_transaction_returns_its_original_result() {
         "queue in
          queue out
          publish in a
-         lease in                           -> a#1
-         transact x ack a#1 publish out b c -> b.out c.out
-         transact x ack a#1 publish out b c -> repeat b.out c.out
-         restart                            -> 0 released
-         transact x ack a#1 publish out b c -> repeat b.out c.out
-         transact x ack a#1 publish out d   -> reused
-         purge out                          -> 2 gone
-         advance 3599s
-         transact x ack a#1 publish out b c -> repeat b.out c.out
-         advance 1s
-         transact x ack a#1 publish out b c -> stale a#1 gone
-         transact x publish out d           -> d.out
-         transact x publish out d           -> repeat d.out
-         ready out                          -> d.out",
+         lease in                                       -> a#1
+         request p 1 1 transact ack a#1 publish out b c -> b.out c.out
+         request p 1 1 transact ack a#1 publish out b c -> repeat b.out c.out
+         restart                                        -> 0 released
+         request p 1 1 transact ack a#1 publish out b c -> repeat b.out c.out
+         request p 1 1 transact ack a#1 publish out d   -> reused
+         purge out                                      -> 2 gone
+         advance 599s
+         request p 1 1 transact ack a#1 publish out b c -> repeat b.out c.out
+         advance 6s
+         request p 1 1 transact ack a#1 publish out b c -> stale a#1 gone",
+    );
+}
+
+#[test]
+fn a_retried_transaction_that_only_acks_succeeds() {
+    check(
+        "queue q
+         publish q a
+         lease q                        -> a#1
+         request p 1 1 transact ack a#1 -> none
+         request p 1 1 transact ack a#1 -> repeat none",
+    );
+}
+
+#[test]
+fn transactions_and_publishes_share_their_sequence_numbers() {
+    check(
+        "queue q
+         request p 1 1 transact publish q a -> a.q
+         request p 1 1 publish q b          -> reused
+         request p 2 2 publish q b          -> ok
+         request p 1 1 transact publish q a -> too-old",
     );
 }
 
@@ -342,10 +361,10 @@ fn a_rejected_transaction_can_be_retried() {
     check(
         "queue q max:1
          publish q a
-         transact x publish q b -> full
-         purge q                -> 1 gone
-         transact x publish q b -> b.q
-         transact x publish q b -> repeat b.q",
+         request p 1 1 transact publish q b -> full
+         purge q                            -> 1 gone
+         request p 1 1 transact publish q b -> b.q
+         request p 1 1 transact publish q b -> repeat b.q",
     );
 }
 
@@ -357,7 +376,7 @@ fn a_deleted_queue_aborts_the_transaction() {
          publish in a
          lease in                         -> a#1
          delete out                       -> 0 gone
-         transact x ack a#1 publish out b -> no-queue
+         transact ack a#1 publish out b   -> no-queue
          depth in                         -> 0 ready 1 leased",
     );
 }

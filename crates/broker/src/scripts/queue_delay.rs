@@ -107,7 +107,7 @@ fn the_delay_holds_on_every_way_in() {
          topic t
          bind t q -
          send t x a             -> a.q
-         transact - publish q b -> b.q
+         transact publish q b   -> b.q
          ready q                -> none
          advance 1s
          lease q 9              -> a.q#1 b.q#1

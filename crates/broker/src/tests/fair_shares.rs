@@ -1,6 +1,6 @@
 //! Fair shares: however many queues one namespace uses, memory remains for the others.
 
-use bbq_types::{Attributes, IdempotencyKey, Ordering, Priority, TopicName, TransactionId, TransactionName};
+use bbq_types::{Attributes, Ordering, Priority, ProducerId, ProducerName, ProducerRequest, TopicName};
 
 use super::*;
 
@@ -140,25 +140,26 @@ async fn retained_results_are_evicted_to_fit_the_memory() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::with(dir.path(), &StoreOptions::default(), with_room_for(10, 0));
     let queue = rig.create(QueueSettings::default()).await;
-    let transact = async |rig: &Rig, id: u32| {
-        let name = TransactionName { namespace: String::new(), owner: "a".to_owned(), id: id.to_string() };
-        let id = Some(IdempotencyKey::Transaction(TransactionId { name: name.into(), request_hash: [0; 2] }));
+    let submit = async |rig: &Rig, request_sequence: u64| {
+        let producer = ProducerName { owner: "a".into(), id: ProducerId([1, 2]) };
+        let id =
+            ProducerRequest { producer, request_sequence, first_unconfirmed_sequence: 1, request_hash: 0 };
         let target = Target::Queue(queue.clone());
         let messages = vec![Content("m".into())];
         let part = Part { target, messages, attributes: Default::default() };
-        rig.handle.submit(Submission { id, acks: Vec::new(), parts: [part].into() }).await.unwrap();
-        rig.depth(&queue).await.ready
+        rig.handle.submit(Submission { id: Some(id), acks: Vec::new(), parts: [part].into() }).await.map(drop)
     };
-    for id in 0..50 {
-        transact(&rig, id).await;
+    for sequence in 1..=500 {
+        submit(&rig, sequence).await.unwrap();
     }
     rig.task.abort();
     let _ = rig.task.await;
 
     // The replay evicts the same results, although this server has more memory.
     let rig = Rig::open(dir.path());
-    assert_eq!(transact(&rig, 49).await, 50, "the newest result is retained");
-    assert_eq!(transact(&rig, 0).await, 51, "the oldest was evicted");
+    assert_eq!(submit(&rig, 500).await, Ok(()), "the newest result is retained");
+    assert_eq!(submit(&rig, 1).await, Err(BrokerError::OutcomeUnknown(1)), "the oldest was evicted");
+    assert_eq!(rig.depth(&queue).await.ready, 500);
     rig.stop().await;
 }
 
@@ -183,6 +184,22 @@ async fn deduplication_ids_draw_on_the_namespaces_share_also_after_a_restart() {
         rig.handle.delete(queue.clone()).await.unwrap();
     }
     assert!(fill(&rig.handle, &queues[1], with_id).await.0 >= ids);
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn an_independent_publish_stores_the_messages_without_an_id_beyond_the_share_of_ids() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = Rig::with(dir.path(), &StoreOptions::default(), with_room_for(40, 0));
+    let queue = rig.create(with_window()).await;
+    let envelopes = (0..5000).map(with_id).chain([Envelope::default()]);
+    let messages = envelopes.map(|envelope| Content::new(&envelope, b"m")).collect();
+    let part = Part { target: Target::Queue(queue.clone()), messages, attributes: Vec::new() };
+    let (_, refused) = rig.handle.publish_independently(None, part, Vec::new()).await.unwrap();
+    assert!(refused.iter().all(|(_, error)| matches!(error, BrokerError::TooManyDeduplicationIds { .. })));
+    let first = refused[0].0;
+    assert!(first > 0 && refused.iter().map(|(index, _)| *index).eq(first..5000));
+    assert_eq!(rig.depth(&queue).await.ready, u64::from(first) + 1);
     rig.stop().await;
 }
 

@@ -70,6 +70,9 @@ async fn below_the_reserve_only_calls_that_free_space_succeed() {
     let key: RoutingKey = "k".parse().unwrap();
     let parts = [one(Target::Topic(topic, key))].into();
     assert!(is_low(rig.handle.submit(Submission { parts, ..Submission::default() }).await));
+    let part = one(Target::Queue(queue.clone()));
+    let (_, refused) = rig.handle.publish_independently(None, part, Vec::new()).await.unwrap();
+    assert!(matches!(refused[..], [(0, BrokerError::DiskLow { .. })]), "{refused:?}");
     let held = rig.receive(&queue, 5).await;
     let [first, second, third, fourth, fifth] = &held[..] else { panic!("{held:?}") };
     let submission =

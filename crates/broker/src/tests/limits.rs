@@ -1,8 +1,8 @@
 //! Queue limits on every way in, and the limit on tracked messages.
 
 use bbq_types::{
-    Attributes, IdempotencyKey, Ordering, PackedAttributes, RoutingKey, SettingsField, TopicName,
-    TransactionId, TransactionName,
+    Attributes, Ordering, PackedAttributes, ProducerId, ProducerName, ProducerRequest, RoutingKey,
+    SettingsField, TopicName,
 };
 
 use super::*;
@@ -316,19 +316,24 @@ async fn a_throttled_queue_resumes_when_another_namespace_frees_capacity() {
 }
 
 #[tokio::test]
-async fn a_transaction_with_the_id_and_hash_of_another_but_other_parts_is_refused() {
+async fn a_transaction_with_the_sequence_and_hash_of_another_but_other_parts_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     let transact = async |part_sizes: &[usize]| {
-        let name = TransactionName { namespace: String::new(), owner: "a".to_owned(), id: "t".to_owned() };
-        let id = Some(IdempotencyKey::Transaction(TransactionId { name: name.into(), request_hash: [0; 2] }));
+        let producer = ProducerName { owner: "a".into(), id: ProducerId([1, 2]) };
+        let id = Some(ProducerRequest {
+            producer,
+            request_sequence: 1,
+            first_unconfirmed_sequence: 1,
+            request_hash: 0,
+        });
         let parts = part_sizes.iter().map(|&size| plain(Target::Queue(queue.clone()), size)).collect();
         rig.handle.submit(Submission { id, acks: Vec::new(), parts }).await
     };
     let original = transact(&[2]).await.unwrap();
     for part_sizes in [&[2, 1][..], &[1, 1], &[1], &[3], &[]] {
-        let refused = Err(BrokerError::TransactionIdReused("t".to_owned()));
+        let refused = Err(BrokerError::SequenceReused(1));
         assert_eq!(transact(part_sizes).await, refused, "{part_sizes:?}");
     }
     assert_eq!(transact(&[2]).await, Ok(original));

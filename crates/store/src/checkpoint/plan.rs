@@ -16,7 +16,7 @@ use super::{CheckpointError, page_bodies};
 use crate::encoding::chunk::{self, ChunkBuilder};
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey, PageKey};
-use crate::encoding::{bitmap, opaque_row, page, producer, to_u64, topic, transaction};
+use crate::encoding::{bitmap, opaque_row, page, producer, to_u64, topic};
 use crate::env::tree::{TransactionResult, TransactionalTree};
 use crate::memtable::{Delta, Memtable, PageChanges, SequenceRange, SubQueueChanges};
 use crate::state::blob_writer::BlobWriter;
@@ -37,7 +37,6 @@ pub(super) struct Plan {
     pub(super) paged_in: RowWrites,
     pub(super) topics: RowWrites,
     pub(super) bindings: RowWrites,
-    pub(super) transactions: RowWrites,
     pub(super) producers: RowWrites,
     pub(super) opaque_rows: RowWrites,
     /// Chunks before the cursor that have no live message left.
@@ -57,7 +56,7 @@ pub(super) struct Plan {
 impl Plan {
     /// Starts a plan with the rows that come straight from `dirty`.
     pub(super) fn new(state: &StateDb, dirty: &DirtyRecords) -> Result<Self, ReadError> {
-        let DirtyRecords { queues, topics, bindings, transactions, producers, opaque_rows } = dirty;
+        let DirtyRecords { queues, topics, bindings, producers, opaque_rows } = dirty;
         let queue_row =
             |record: &QueueRecord| (rows::queue_key(record.id).to_vec(), Some(rows::encode_queue(record)));
         Ok(Self {
@@ -69,10 +68,6 @@ impl Plan {
             bindings: bindings
                 .iter()
                 .map(|(key, binding)| (topic::binding_key(key), binding.as_ref().map(topic::encode_binding)))
-                .collect(),
-            transactions: transactions
-                .iter()
-                .map(|(key, value)| (transaction::key(*key), value.as_ref().map(transaction::encode)))
                 .collect(),
             producers: producer_writes(state, producers)?,
             opaque_rows: opaque_rows
@@ -145,7 +140,6 @@ pub(super) fn commit(
         &sweeps,
         &plan.topics,
         &plan.bindings,
-        &plan.transactions,
         &plan.producers,
         &plan.opaque_rows,
         &plan.records,

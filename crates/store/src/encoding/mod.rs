@@ -16,7 +16,6 @@ pub(crate) mod producer;
 pub(crate) mod record;
 pub(crate) mod rows;
 pub(crate) mod topic;
-pub(crate) mod transaction;
 
 use std::ops::Range;
 

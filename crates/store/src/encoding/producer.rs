@@ -1,4 +1,4 @@
-//! Rows of the `producers` tree, which make a producer's publish requests idempotent.
+//! Rows of the `producers` tree, which make a producer's publishes and transactions idempotent.
 //!
 //! An encoded producer is split into pages, one per row. `owner` is the name of the producer's access token.
 //!
@@ -73,7 +73,9 @@ pub(crate) fn join_pages(pages: Vec<ProducerPage>) -> Result<Vec<(ProducerName, 
 
 #[cfg(test)]
 mod tests {
-    use bbq_types::{CompletedRequest, Fanout, PublishResult, Published, QueueId, Sequence, Timestamp};
+    use bbq_types::{
+        CompletedRequest, Fanout, PublishResult, Published, QueueId, Refusals, Sequence, Timestamp,
+    };
 
     use super::*;
 
@@ -85,10 +87,11 @@ mod tests {
         let fanouts = [Fanout { queue: QueueId(300), from: 0, count: 2 }];
         let completed_request = |number| {
             let published = Published { first: Sequence(number), duplicates: vec![(1, Sequence(7))] };
+            let refusals = vec![Refusals { reason: "R".to_owned(), indexes: vec![0, 3] }];
             CompletedRequest {
                 request_sequence: number,
                 request_hash: 9,
-                result: PublishResult::new(&fanouts, &[published]),
+                result: PublishResult::new(&fanouts, &[published]).with_refusals(refusals),
             }
         };
         Producer {
@@ -104,7 +107,7 @@ mod tests {
         let row = (key(&name(), 0), encode(&producer(1)));
         let id = [0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2];
         assert_eq!(row.0, [&[2, b'm', b'e'][..], &id, &[0, 0]].concat());
-        let request = [5, 9, 1, 0xac, 2, 0, 2, 5, 1, 1, 7];
+        let request = [5, 9, 1, 0xac, 2, 0, 2, 5, 1, 1, 7, 1, 1, b'R', 2, 0, 3];
         assert_eq!(row.1, [&[3, 4, 0xac, 2, 1][..], &request].concat());
         assert_eq!(join_pages(vec![decode_page(&row.0, &row.1).unwrap()]), Ok(vec![(name(), producer(1))]));
         (0..row.1.len()).for_each(|cut| assert!(decode(&row.1[..cut]).is_err()));

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! key                value   meaning
-//! "sum"              u64     checksum of queues, topics, bindings, transactions, producers and opaque_rows
+//! "sum"              u64     checksum of queues, topics, bindings, producers and opaque_rows
 //! "sum", queue u32   u64     checksum of the queue's rows in records, page_records, paged and paged_in;
 //!                            omitted if 0
 //! "ids", queue u32   u64     checksum of the queue's live rows in the tree ids; omitted if 0
@@ -36,7 +36,7 @@ const IDS_TREE: &str = "ids";
 /// Either checksums or deltas to add to them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Checksums {
-    /// The checksum of the trees `queues`, `topics`, `bindings`, `transactions`, `producers` and `opaque_rows`.
+    /// The checksum of the trees `queues`, `topics`, `bindings`, `producers` and `opaque_rows`.
     metadata: u64,
     records: BTreeMap<QueueId, u64>,
     ids: BTreeMap<QueueId, u64>,
@@ -125,12 +125,11 @@ fn hash_row(tree: &str, key: &[u8], value: &[u8]) -> u64 {
 /// computed. A new database has no checksum rows yet and gets them here.
 pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -> Result<(), ReadError> {
     let mut computed = ids.clone();
-    let StateDb { topics, bindings, transactions, producers, .. } = state;
+    let StateDb { topics, bindings, producers, .. } = state;
     let trees = [
         ("queues", &state.queues),
         ("topics", topics),
         ("bindings", bindings),
-        ("transactions", transactions),
         ("producers", producers),
         ("opaque_rows", &state.opaque_rows),
     ];
@@ -160,7 +159,7 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -
     computed.ids.retain(|_, sum| *sum != 0);
     let Some(stored) = state.meta.get(SUM_KEY)? else { return initialize(state, &computed) };
     if decode_checksum(&stored) != computed.metadata {
-        return Err(mismatch_error("queues, topics, bindings, transactions, producers and opaque_rows"));
+        return Err(mismatch_error("queues, topics, bindings, producers and opaque_rows"));
     }
     compare_per_queue(
         "records, page_records, paged and paged_in",

@@ -27,11 +27,10 @@ use crate::env::tree::{self, TransactionResult, TransactionalTree};
 
 /// The trees that a checkpoint writes rows to. `queues` follows those of its messages, because deleting a
 /// queue's row also deletes the checksums of its other rows. The redo log refers to a tree by its index.
-const TREES: [&str; 11] = [
+const TREES: [&str; 10] = [
     "sweeps",
     "topics",
     "bindings",
-    "transactions",
     "producers",
     "opaque_rows",
     "records",
@@ -184,7 +183,6 @@ fn transact(
         &state.sweeps,
         &state.topics,
         &state.bindings,
-        &state.transactions,
         &state.producers,
         &state.opaque_rows,
         &state.records,
@@ -287,12 +285,12 @@ mod tests {
 
     #[test]
     fn rows_match_golden_bytes_and_round_trip() {
-        let rows = [Row { tree: 6, key: b"k", value: Some(b"vw") }, Row { tree: 10, key: b"q", value: None }];
+        let rows = [Row { tree: 6, key: b"k", value: Some(b"vw") }, Row { tree: 9, key: b"q", value: None }];
         let mut piece = Vec::new();
         rows.iter().for_each(|&row| encode_row(&mut piece, row));
-        assert_eq!(piece, b"\x06\x01k\x01\x02vw\x0a\x01q\x00");
+        assert_eq!(piece, b"\x06\x01k\x01\x02vw\x09\x01q\x00");
         assert_eq!(decode_rows(&piece), Ok(rows.to_vec()));
-        assert!(decode_rows(b"\x0b\x01q\x00").is_err());
+        assert!(decode_rows(b"\x0a\x01q\x00").is_err());
     }
 
     #[test]

@@ -13,7 +13,7 @@
 //! page_bodies                 encoding::page_bodies
 //! paged                       encoding::bitmap
 //! topics, bindings            encoding::topic
-//! transactions, producers     encoding::transaction, encoding::producer
+//! producers                   encoding::producer
 //! opaque_rows                 encoding::opaque_row
 //! ids                         state::deduplication
 //! ```
@@ -80,7 +80,6 @@ pub(crate) struct StateDb {
     pub(crate) sweeps: Tree,
     pub(crate) topics: Tree,
     pub(crate) bindings: Tree,
-    pub(crate) transactions: Tree,
     pub(crate) producers: Tree,
     pub(crate) opaque_rows: Tree,
     pub(crate) ids: Tree,
@@ -194,7 +193,6 @@ impl StateDb {
             sweeps: tree("sweeps")?,
             topics: tree("topics")?,
             bindings: tree("bindings")?,
-            transactions: tree("transactions")?,
             producers: tree("producers")?,
             opaque_rows: tree("opaque_rows")?,
             ids: tree("ids")?,
@@ -237,7 +235,7 @@ impl StateDb {
         Ok(trees)
     }
 
-    fn named_trees(&self) -> [(&'static str, &Tree); 17] {
+    fn named_trees(&self) -> [(&'static str, &Tree); 16] {
         [
             ("meta", &self.meta),
             ("queues", &self.queues),
@@ -252,7 +250,6 @@ impl StateDb {
             ("sweeps", &self.sweeps),
             ("topics", &self.topics),
             ("bindings", &self.bindings),
-            ("transactions", &self.transactions),
             ("producers", &self.producers),
             ("opaque_rows", &self.opaque_rows),
             ("ids", &self.ids),

@@ -11,7 +11,6 @@ use std::ops::Bound;
 use bbq_types::{
     Binding, BindingKey, DeduplicationId, DeliveryState, EngineRecord, LogId, PageRecord, Producer,
     ProducerName, QueueId, QueueRecord, RowKey, Sequence, SubQueue, SubQueueId, Timestamp, TopicName,
-    Transaction,
 };
 use bytes::Bytes;
 
@@ -20,7 +19,7 @@ use super::{REMOVALS_PER_FLUSH, StateDb, checksums, chunk_info, chunk_key, corru
 use crate::ReadError;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
-use crate::encoding::{Malformed, opaque_row, page, producer, topic, transaction};
+use crate::encoding::{Malformed, opaque_row, page, producer, topic};
 use crate::env::tree::Tree;
 
 /// A deduplication id with its message's queue and sequence, and the time of publishing.
@@ -44,8 +43,6 @@ pub struct Snapshot {
     /// All topics, by name, with the time when each was created.
     pub topics: Vec<(TopicName, Timestamp)>,
     pub bindings: Vec<(BindingKey, Binding)>,
-    /// The transactions whose results are retained for retries.
-    pub transactions: Vec<(u64, Transaction)>,
     /// The producers whose request results are retained for retries.
     pub producers: Vec<(ProducerName, Producer)>,
     /// Access tokens, schedules and labels. The records in `queues` do not have their labels yet.
@@ -101,7 +98,6 @@ pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
     let ids = ids.remove_stale_rows(state)?;
     let topics = decode_rows(&state.topics, "topics", topic::decode_topic)?;
     let bindings = decode_rows(&state.bindings, "bindings", topic::decode_binding)?;
-    let transactions = decode_rows(&state.transactions, "transactions", transaction::decode)?;
     let producers = producer::join_pages(decode_rows(&state.producers, "producers", producer::decode_page)?)
         .map_err(|malformed| ReadError::Damaged(format!("producers: {malformed}")))?;
     Ok(Snapshot {
@@ -113,7 +109,6 @@ pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
         pages,
         topics,
         bindings,
-        transactions,
         producers,
         opaque_rows: decode_rows(&state.opaque_rows, "opaque_rows", opaque_row::decode)?,
         deduplication_ids: ids,

@@ -74,7 +74,6 @@ pub trait Link: Clone + Send + Sync + 'static {
     /// Acks in one queue and publishes to others, atomically. Returns the sequence in each target queue.
     async fn transact(
         &self,
-        id: Option<String>,
         acks: (&str, &[Self::Receipt]),
         publish: (&[&str], Message),
     ) -> CallResult<Vec<u64>>;

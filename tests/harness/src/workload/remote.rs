@@ -243,7 +243,6 @@ impl Link for Remote {
 
     async fn transact(
         &self,
-        id: Option<String>,
         (from, received): (&str, &[Delivery]),
         (queues, message): (&[&str], Message),
     ) -> CallResult<Vec<u64>> {
@@ -256,7 +255,7 @@ impl Link for Remote {
         let request = proto::TransactRequest {
             acks: vec![proto::AckRequest { queue: self.name(from), receipts }],
             publishes: queues.iter().map(publish).collect(),
-            transaction_id: id.map(|id| self.name(&id)).unwrap_or_default(),
+            ..Default::default()
         };
         let published = self.classify(self.client.transact(request).await)?;
         Ok(published.iter().map(|it| it.results[0].sequence).collect())

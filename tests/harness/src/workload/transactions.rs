@@ -49,16 +49,15 @@ pub async fn transact(actor: Actor<impl Link>) {
             actor.sleep(PAST_LEASE_MS).await;
         }
         let (id, message) = fan_out_message(&actor, &leases);
-        let name = actor.one_in(2).then(|| id.0.to_string());
-        let (outcome, mut events) =
-            match actor.link.transact(name, (ORDERS, &receipts), (&TARGETS, message)).await {
-                Ok(sequences) => {
-                    let confirmed = |(queue, sequence)| Event::Confirmed { queue, id, sequence };
-                    (Outcome::Ok, TARGETS.into_iter().zip(sequences).map(confirmed).collect())
-                }
-                Err(Failure::Refused(_)) => (Outcome::Fail, vec![Event::PublishFailed { id }]),
-                Err(Failure::Unknown(_)) => continue,
-            };
+        let (outcome, mut events) = match actor.link.transact((ORDERS, &receipts), (&TARGETS, message)).await
+        {
+            Ok(sequences) => {
+                let confirmed = |(queue, sequence)| Event::Confirmed { queue, id, sequence };
+                (Outcome::Ok, TARGETS.into_iter().zip(sequences).map(confirmed).collect())
+            }
+            Err(Failure::Refused(_)) => (Outcome::Fail, vec![Event::PublishFailed { id }]),
+            Err(Failure::Unknown(_)) => continue,
+        };
         let verdict = Verdict::Ack;
         let at = actor.link.now();
         events.extend(leases.into_iter().map(|lease| Event::Settled { lease, verdict, outcome, at }));

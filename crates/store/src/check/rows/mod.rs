@@ -21,7 +21,7 @@ use crate::blobs::Pointer;
 use crate::encoding::chunk::{self, ContentLocation, Slot};
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
-use crate::encoding::{Malformed, opaque_row, producer, to_u64, topic, transaction};
+use crate::encoding::{Malformed, opaque_row, producer, to_u64, topic};
 use crate::env::tree::Tree;
 use crate::state::sweep::{Sweep, load_sweeps};
 use crate::state::{StateDb, checksums, deduplication};
@@ -135,7 +135,6 @@ impl RowChecker<'_, '_> {
                 self.add_damage(location, format!("the binding's queue {} does not exist", binding.queue.0));
             }
         }
-        self.decode_tree(&self.state.transactions, "transactions", transaction::decode)?;
         let producers = self.decode_tree(&self.state.producers, "producers", producer::decode_page)?;
         self.ok_or_report(|| "tree producers".to_owned(), producer::join_pages(producers));
         self.decode_tree(&self.state.opaque_rows, "opaque_rows", opaque_row::decode)?;

@@ -3,11 +3,11 @@ use std::sync::Arc;
 
 use bbq_types::{
     Attempt, Binding, CircuitBreaker, ClockOffset, Consumer, DeliveryMode, DeliveryState, DeliveryStatus,
-    Durability, Duration, Epoch, FairnessKey, Fanout, IdempotencyKey, LeaseCandidate, LeaseOwner,
-    LeaseOwnerId, LeaseRef, LeaseTerms, MessageRef, MoveEntry, MoveKind, MoveTarget, Ordering, OrderingKey,
-    Overflow, PageEntry, PageId, PageIn, PageSummary, Priority, ProducerId, ProducerName, ProducerRequest,
-    Publication, QueueId, QueueSettings, RateLimit, Retry, RetryBackoff, RowKey, Sequence, SessionId,
-    StreamEnd, SubQueue, TopicCommand, TransactionId, TransactionName,
+    Durability, Duration, Epoch, FairnessKey, Fanout, LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef,
+    LeaseTerms, MessageRef, MoveEntry, MoveKind, MoveTarget, Ordering, OrderingKey, Overflow, PageEntry,
+    PageId, PageIn, PageSummary, Priority, ProducerId, ProducerName, ProducerRequest, Publication, QueueId,
+    QueueSettings, RateLimit, Refusals, Retry, RetryBackoff, RowKey, Sequence, SessionId, StreamEnd,
+    SubQueue, TopicCommand,
 };
 
 use super::*;
@@ -83,9 +83,8 @@ fn queue_commands() -> Vec<Golden> {
 }
 
 fn publish_commands() -> Vec<Golden> {
-    let name = TransactionName { namespace: "n".into(), owner: "o".into(), id: "x".into() };
     let transaction = Publication {
-        id: Some(IdempotencyKey::Transaction(TransactionId { name: name.into(), request_hash: [4, 5] })),
+        id: None,
         acks: vec![(QUEUE, lease_refs())],
         messages: vec![content(b"hi")],
         fanouts: [7, 8]
@@ -93,6 +92,7 @@ fn publish_commands() -> Vec<Golden> {
             .into_iter()
             .collect(),
         uses_key_lanes: true,
+        refusals: Vec::new(),
     };
     let producer = ProducerName { owner: "o".into(), id: ProducerId([1, 2]) };
     let request =
@@ -100,25 +100,20 @@ fn publish_commands() -> Vec<Golden> {
     vec![
         (
             Command::Publish(Publication::to(QUEUE, vec![content(b"hi"), content(b"")])),
-            vec![10, 0, 0, 2, 2, b'h', b'i', 0, 1, 7, 0, 2, 0],
+            vec![10, 0, 0, 2, 2, b'h', b'i', 0, 1, 7, 0, 2, 0, 0],
         ),
         (
             Command::Publish(transaction),
-            [
-                &[10, 1, 1, 1, b'n', 1, b'o', 1, b'x', 4, 5][..],
-                &[1, 7, 1, 8, 2, 3],
-                &[1, 2, b'h', b'i'],
-                &[2, 7, 0, 1, 8, 0, 1],
-                &[1],
-            ]
-            .concat(),
+            [&[10, 0][..], &[1, 7, 1, 8, 2, 3], &[1, 2, b'h', b'i'], &[2, 7, 0, 1, 8, 0, 1], &[1, 0]]
+                .concat(),
         ),
         (
             Command::Publish(Publication {
-                id: Some(IdempotencyKey::Producer(request)),
+                id: Some(request),
+                refusals: vec![Refusals { reason: "R".to_owned(), indexes: vec![0, 3] }],
                 ..Publication::default()
             }),
-            vec![10, 1, 0, 1, b'o', 1, 2, 0xac, 2, 4, 9, 0, 0, 0, 0],
+            vec![10, 1, 1, b'o', 1, 2, 0xac, 2, 4, 9, 0, 0, 0, 0, 1, 1, b'R', 2, 0, 3],
         ),
     ]
 }

@@ -1,0 +1,287 @@
+//! Independent publishes: selects the messages that can be stored, and refuses the others one by one.
+//!
+//! A call is first checked as a whole, like an atomic one. Only if that fails are its messages admitted in
+//! order, each against the same limits and on top of those before it. The accepted ones then form an ordinary
+//! publication.
+//!
+//! Invariants:
+//! - No message overtakes a refused one with its ordering key, nor one for which its FIFO queue had no room.
+//! - The refusals are retained with the result, so a retry gets the same ones whatever has changed since.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use bbq_api::reason::{ApiError, Reason};
+use bbq_engine::{Queue, Removals};
+use bbq_types::{
+    Content, DeduplicationId, Fanout, LimitExceeded, LimitUnit, OrderingKey, Publication, QueueId, Refusals,
+    SmallList, Timestamp,
+};
+
+use super::checks::{
+    self, Load, check_call_size, check_demand, check_envelopes, demand_of, route_budget, route_topic,
+};
+use crate::accounts::Demand;
+use crate::batch::Batch;
+use crate::error::BrokerError;
+use crate::state::State;
+use crate::types::{PublishCall, Refusal, Target, TargetRange};
+
+/// The queues that a message goes to, or why it goes to none.
+type Route<'a> = Result<SmallList<&'a Queue>, BrokerError>;
+
+/// Like [`checks::prepare`], but removes the messages that cannot be stored from `call`, and returns their
+/// refusals. Those include `invalid`.
+pub(super) fn prepare(
+    state: &State,
+    batch: &Batch,
+    call: &mut PublishCall,
+    invalid: Vec<Refusal>,
+) -> Result<(Publication, Vec<Refusal>), BrokerError> {
+    if invalid.is_empty()
+        && let Ok(publication) = checks::prepare(state, batch, call)
+    {
+        return Ok((publication, Vec::new()));
+    }
+    let routes = route_each(state, call, invalid)?;
+    let mut admission = Admission::default();
+    let mut refused = Vec::new();
+    for ((index, message), route) in (0..).zip(&call.messages).zip(routes) {
+        match admission.admit(state, batch.now, index, message, route) {
+            Ok(()) => {}
+            // This passes by itself, so the client should repeat the whole call.
+            Err(BrokerError::StoreBehind) => return Err(BrokerError::StoreBehind),
+            Err(error) => refused.push((index, error)),
+        }
+    }
+    leave_out(call, &refused);
+    let publication = checks::prepare(state, batch, call)?;
+    Ok((Publication { refusals: pack(&refused), ..publication }, refused))
+}
+
+/// Routes each message of `call`. Fails if the target does not exist.
+fn route_each<'a>(
+    state: &'a State,
+    call: &PublishCall,
+    invalid: Vec<Refusal>,
+) -> Result<Vec<Route<'a>>, BrokerError> {
+    let mut routes: Vec<Route<'a>> = vec![Ok(SmallList::new()); call.messages.len()];
+    for (index, error) in invalid {
+        routes[index as usize] = Err(error);
+    }
+    let valid: Vec<usize> = (0..routes.len()).filter(|&index| routes[index].is_ok()).collect();
+    let TargetRange { target, attributes, .. } = &call.targets[0];
+    let (topic, key) = match target {
+        Target::Topic(topic, key) => (topic, key),
+        Target::Queue(name) => {
+            let queue = state.queue_by_name(name)?;
+            for index in valid {
+                routes[index] =
+                    check_envelopes(queue, &call.messages[index..=index]).map(|()| [queue].into());
+            }
+            return Ok(routes);
+        }
+    };
+    state.engine().topic(topic).ok_or_else(|| BrokerError::NoTopic(topic.clone()))?;
+    let attributes: Vec<_> = valid.iter().map(|&index| attributes[index].clone()).collect();
+    let route_prefix = |count: usize| {
+        let fanouts = route_topic(state, topic, key, &attributes[..count], &mut route_budget(state))?;
+        let messages = valid[..count].iter().map(|&index| call.messages[index].clone()).collect();
+        let publication = Publication { messages, fanouts: fanouts.into(), ..Publication::default() };
+        check_call_size(state, &publication).map(|_| publication.fanouts)
+    };
+    let (fanouts, excess) = longest_prefix(valid.len(), route_prefix);
+    for Fanout { queue, from, count } in fanouts {
+        let queue = state.engine().queue(queue);
+        for &index in &valid[from as usize..][..count as usize] {
+            if let Ok(queues) = &mut routes[index] {
+                queues.extend(queue);
+            }
+        }
+    }
+    if let Some((first, error)) = excess {
+        for &index in &valid[first..] {
+            routes[index] = Err(BrokerError::BatchFull);
+        }
+        // This message is too much for a call even alone.
+        if first == 0 {
+            routes[valid[0]] = Err(error);
+        }
+    }
+    Ok(routes)
+}
+
+/// Finds by bisection how many of `count` messages one call has the budget to route. Returns their fan-outs,
+/// and if that is not all of them, their number and the error for one more.
+fn longest_prefix(
+    count: usize,
+    route_prefix: impl Fn(usize) -> Result<SmallList<Fanout>, BrokerError>,
+) -> (SmallList<Fanout>, Option<(usize, BrokerError)>) {
+    let mut fanouts = SmallList::new();
+    let mut error = None;
+    let mut fitting = 0;
+    let mut failing = count + 1;
+    // Usually all of them fit.
+    let mut next = count;
+    while next > fitting {
+        match route_prefix(next) {
+            Ok(routed) => {
+                fitting = next;
+                fanouts = routed;
+            }
+            Err(exceeded) => {
+                failing = next;
+                error = Some(exceeded);
+            }
+        }
+        next = fitting.midpoint(failing);
+    }
+    (fanouts, error.map(|error| (fitting, error)))
+}
+
+/// A series of messages that must be stored in order.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Series {
+    Key(OrderingKey),
+    FifoQueue(QueueId),
+}
+
+/// The messages of one call that have been accepted and refused so far.
+#[derive(Default)]
+struct Admission {
+    loads: HashMap<QueueId, Load>,
+    deduplication_ids: HashSet<(QueueId, DeduplicationId)>,
+    /// The sum of the demands of `loads`.
+    demand: Demand,
+    /// The series that have a refused message, with the error for their later ones.
+    blocked: HashMap<Series, BrokerError>,
+}
+
+impl Admission {
+    /// Accepts or refuses the next message.
+    fn admit(
+        &mut self,
+        state: &State,
+        now: Timestamp,
+        index: u32,
+        message: &Content,
+        route: Route<'_>,
+    ) -> Result<(), BrokerError> {
+        let envelope = message.envelope().unwrap_or_default();
+        let key = envelope.key.map(Series::Key);
+        if let Err(error) = &route
+            && *error != BrokerError::BatchFull
+        {
+            self.block(key, &BrokerError::EarlierMessageRefused(index));
+            return Err(error.clone());
+        }
+        // This precedes `BatchFull`, which would invite the client to overtake the refused message.
+        if let Some(error) = key.and_then(|key| self.blocked.get(&key)) {
+            return Err(error.clone());
+        }
+        let queues = route?;
+        // A queue in which the message is a duplicate needs no room for it.
+        let is_in_call = |queue: &Queue| {
+            envelope.deduplication.is_some_and(|id| self.deduplication_ids.contains(&(queue.record().id, id)))
+        };
+        let copies: SmallList<_> = queues
+            .into_iter()
+            .filter(|queue| !is_in_call(queue))
+            .map(|queue| (queue, Load::from(&queue.deduplicate(std::slice::from_ref(message), now))))
+            .filter(|(_, load)| load.messages > 0)
+            .collect();
+        if let Err(error) = self.add(state, &copies) {
+            let fifo_queues = copies.iter().filter(|(queue, _)| queue.is_ordered() && !queue.is_by_key());
+            let series = fifo_queues.map(|(queue, _)| Series::FifoQueue(queue.record().id));
+            self.block(series.chain(key), &error);
+            return Err(error);
+        }
+        for (queue, _) in copies.iter().filter(|(_, load)| load.deduplication_ids > 0) {
+            self.deduplication_ids.extend(envelope.deduplication.map(|id| (queue.record().id, id)));
+        }
+        Ok(())
+    }
+
+    fn block(&mut self, series: impl IntoIterator<Item = Series>, error: &BrokerError) {
+        for series in series {
+            self.blocked.entry(series).or_insert_with(|| error.clone());
+        }
+    }
+
+    /// Counts all copies of one message, or none if they exceed a limit.
+    fn add(&mut self, state: &State, copies: &[(&Queue, Load)]) -> Result<(), BrokerError> {
+        let Some((first, _)) = copies.first() else { return Ok(()) };
+        state.check_disk_space()?;
+        let no_acks = Removals::default();
+        let mut demand = self.demand;
+        let mut loads = SmallList::new();
+        for &(queue, copy) in copies {
+            let id = queue.record().id;
+            if let Some(error) = self.blocked.get(&Series::FifoQueue(id)) {
+                return Err(error.clone());
+            }
+            let before = self.loads.get(&id).copied().unwrap_or_default();
+            let after = Load {
+                messages: before.messages + copy.messages,
+                bytes: before.bytes + copy.bytes,
+                deduplication_ids: before.deduplication_ids + copy.deduplication_ids,
+                delayed_messages: before.delayed_messages + copy.delayed_messages,
+            };
+            let old = demand_of(queue, &no_acks, before)?;
+            let new = demand_of(queue, &no_acks, after).map_err(|error| as_if_stored(error, before))?;
+            demand.added = demand.added - old.added + new.added;
+            demand.dropped = demand.dropped - old.dropped + new.dropped;
+            loads.push((id, after));
+        }
+        check_demand(state, first, &demand)?;
+        self.demand = demand;
+        self.loads.extend(loads);
+        Ok(())
+    }
+}
+
+/// Makes the error of a full queue count the `accepted` messages as held, and not as incoming.
+fn as_if_stored(mut error: BrokerError, accepted: Load) -> BrokerError {
+    if let BrokerError::Full(_, LimitExceeded { unit, current, incoming, .. }) = &mut error {
+        let amount = match unit {
+            LimitUnit::Messages => accepted.messages,
+            LimitUnit::Bytes => accepted.bytes,
+        };
+        *current += amount;
+        *incoming -= amount;
+    }
+    error
+}
+
+/// Removes the refused messages from a call that has one target.
+pub(super) fn leave_out(call: &mut PublishCall, refused: &[Refusal]) {
+    fn remove<T>(items: &mut Vec<T>, refused: &[Refusal]) {
+        let mut refused = refused.iter().map(|(index, _)| *index).peekable();
+        let mut indexes = 0..;
+        items.retain(|_| indexes.next().and_then(|index| refused.next_if_eq(&index)).is_none());
+    }
+    if let [target] = &mut call.targets[..] {
+        remove(&mut call.messages, refused);
+        remove(&mut target.attributes, refused);
+        target.count = u32::try_from(call.messages.len()).unwrap_or(target.count);
+    }
+}
+
+/// The form in which refusals are retained for retries.
+fn pack(refused: &[Refusal]) -> Vec<Refusals> {
+    let mut by_reason = BTreeMap::<_, Vec<_>>::new();
+    for (index, error) in refused {
+        by_reason.entry(ApiError::from(error.clone()).reason().spec().name).or_default().push(*index);
+    }
+    by_reason.into_iter().map(|(reason, indexes)| Refusals { reason: reason.to_owned(), indexes }).collect()
+}
+
+/// The inverse of [`pack`], but with generic texts.
+pub(super) fn unpack(refusals: &[Refusals]) -> Vec<Refusal> {
+    let mut refused = Vec::new();
+    for Refusals { reason, indexes } in refusals {
+        let reason = Reason::from_name(reason).unwrap_or(Reason::Internal);
+        refused.extend(indexes.iter().map(|&index| (index, BrokerError::RefusedBefore(reason))));
+    }
+    refused.sort_by_key(|(index, _)| *index);
+    refused
+}
