@@ -233,9 +233,7 @@ pub async fn run_page(language: &Language, page: &Path) {
         eventually("a dead letter", async || client.get_queue("resize.dead").await.ok()).await;
         server.until_counts("resize.dead", 1, 0).await;
     }
-    worker.signal(Signal::TERM);
-    let status = worker.wait().await;
-    assert_eq!(status.code(), Some(0), "{}: {worker:?}", language.name);
+    stop_program(language, &mut worker, Signal::TERM).await;
     server.until_counts("resize", 0, 0).await;
     let mut thumbnails = bodies(&client, "thumbnails").await;
     thumbnails.sort();
@@ -260,13 +258,20 @@ pub async fn run_readme(language: &Language) {
         let (mut worker, _source) = spawn_program(language, &program, &server);
         until_subscribed(&mut worker, &server, queue).await;
         server.until_counts(queue, 0, 0).await;
-        worker.signal(Signal::INT);
-        assert_eq!(worker.wait().await.code(), Some(0), "{}: {worker:?}", language.name);
+        stop_program(language, &mut worker, Signal::INT).await;
         let left = server.run(&["peek", queue, "--json"]).await.json();
         assert!(left.is_empty(), "{}: the job waits for a retry: {worker:?}", language.name);
         let queues = server.run(&["queue", "list"]).await.ok();
         assert!(!queues.contains(".dead"), "{}: the job failed: {worker:?}", language.name);
     }
+}
+
+/// Asserts a clean exit. A JVM runs its shutdown hooks, and then reports the signal in its exit code.
+async fn stop_program(language: &Language, worker: &mut Process, signal: Signal) {
+    worker.signal(signal);
+    let code = worker.wait().await.code();
+    let is_clean = code == Some(0) || language.name == "java" && code == Some(128 + signal.as_raw());
+    assert!(is_clean, "{}: exit code {code:?}: {worker:?}", language.name);
 }
 
 /// Waits until a worker from [`spawn_program`] has been compiled and consumes from `queue`.

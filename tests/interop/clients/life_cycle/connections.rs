@@ -111,7 +111,8 @@ pub async fn a_job_survives_closed_connections(run: &mut Run) {
     run.conclude(&mut worker).await;
 }
 
-/// Two workers are given the follower's address, and both are told the leader's. Then the follower stops.
+/// Two workers are given the follower's address, and both are told the leader's. Then the follower stops,
+/// and so does its proxy, as if access had been denied.
 pub async fn only_discovery_leads_to_other_nodes(run: &mut Run) {
     const CURIOUS: &str = "curious";
     /// Several of a client's longest pauses between attempts to connect.
@@ -131,6 +132,9 @@ pub async fn only_discovery_leads_to_other_nodes(run: &mut Run) {
 
     let follower = run.entry_node();
     run.cluster.stop(follower).await;
+    if let Some(proxy) = &mut run.proxy {
+        proxy.stop().await;
+    }
     run.jobs.publish(1).await;
     curious_jobs.publish(1).await;
     curious.starts(2, 1).await;
@@ -138,6 +142,9 @@ pub async fn only_discovery_leads_to_other_nodes(run: &mut Run) {
     plain.assert_quiet();
 
     run.cluster.restart(follower).await;
+    if let Some(proxy) = &mut run.proxy {
+        proxy.restart(Behaviour::Forward).await;
+    }
     plain.starts(2, 1).await;
     run.conclude(&mut plain).await;
 }
