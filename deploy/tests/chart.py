@@ -130,8 +130,8 @@ class Release:
         (root / "tools/kubectl").chmod(0o755)
         service = Relay(lambda: [pod.port for pod in self.pods if pod.ready_since and pod.is_in_service])
         self.scale(nodes)
-        self.profile = replace(Profile.load(root / "admin/client.toml"), url=f"https://{HOST}:{service.port}", transport="auto")
-        direct = replace(self.profile, url=",".join(f"https://{HOST}:{pod.port}" for pod in self.pods), transport="http2")
+        self.profile = replace(Profile.load(root / "admin/client.toml"), url=f"https://{HOST}:{service.port}")
+        direct = replace(self.profile, url=",".join(f"https://{HOST}:{pod.port}" for pod in self.pods))
         self.admin = cleanup.enter_context(Client.connect(direct))
         self.admin.ensure_queue("jobs")
 
@@ -180,7 +180,7 @@ class Release:
 
     def follower(self):
         nodes = self.admin.call(proto.GetClusterRequest()).nodes
-        voters = [node.address for node in nodes if node.role == proto.NodeRole.FOLLOWER]
+        voters = [node.address for node in nodes if node.role == proto.NODE_ROLE_FOLLOWER]
         return next(pod for pod in self.pods if f"{HOST}:{pod.port}" in voters)
 
     def roll(self):

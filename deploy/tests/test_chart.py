@@ -2,7 +2,6 @@
 
 import json
 import shutil
-from dataclasses import replace
 
 import pytest
 from application import Application
@@ -12,10 +11,9 @@ from chart import HELM, Release, render
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_a_rolling_restart_fails_no_call_and_loses_no_message(nodes, tmp_path, cleanup):
     release = Release(tmp_path, nodes, cleanup)
-    applications = [Application(release, replace(release.profile, transport=name), name, cleanup) for name in ("http2", "http3")]
+    application = Application(release, release.profile, "orders", cleanup)
     release.roll()
-    for application in applications:
-        application.handled_each_message_once()
+    application.handled_each_message_once()
 
 
 def assert_leads_with_message(release, pod, node_id):

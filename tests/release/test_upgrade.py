@@ -2,7 +2,6 @@
 
 import os
 import sys
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -26,7 +25,7 @@ def test_a_rolling_upgrade_fails_no_call_and_loses_no_message(shell):
     profile = Profile.load(shell.directory / "node-1/client.toml")
     admin = shell.enter_context(Client.connect(profile))
     release = SimpleNamespace(admin=admin, stats=lambda queue: admin.call(proto.GetQueueRequest(name=queue)).queue.stats)
-    applications = [Application(release, replace(profile, transport=name), name, shell) for name in ("http2", "http3")]
+    application = Application(release, profile, "orders", shell)
     for node in NODES:
         cluster.stop(node)
         cluster.start(node, BINARY)
@@ -34,9 +33,7 @@ def test_a_rolling_upgrade_fails_no_call_and_loses_no_message(shell):
         # Each version replicates to the other: the upgraded node leads, and then the next one to be stopped.
         for leader in (node, node % len(NODES) + 1):
             cluster.make_leader(leader)
-            for application in applications:
-                application.goes_on()
-    for application in applications:
-        application.handled_each_message_once()
+            application.goes_on()
+    application.handled_each_message_once()
     assert [job["body"] for job in shell.json("bbq peek backlog")] == ["before"]
     cluster.stop_and_check()

@@ -16,28 +16,35 @@ from scripted import scripted
 SCENARIOS = {each.__name__.replace("_", "-"): each for each in [*scenarios.ALL, *applications.ALL]}
 
 
-async def main() -> str:
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     for name in ("--scenario", "--transport", "--queue"):
         parser.add_argument(name, required=True)
     for name in ("--messages", "--subscriptions"):
         parser.add_argument(name, required=True, type=int)
-    args = parser.parse_args()
-    transport = {"h3": "http3", "h2": "http2", "auto": "auto"}[args.transport]
-    profile = replace(Profile.find(), transport=transport)
+    return parser.parse_args()
+
+
+async def main(args: argparse.Namespace) -> None:
+    profile = Profile.find()
+    if args.transport != "auto":
+        profile = replace(profile, transport={"h3": "http3", "h2": "http2"}[args.transport])
     if args.scenario == "scripted":
-        await scripted(profile, args.queue, args.subscriptions)
-        return "scripted"
+        return await scripted(profile, args.queue, args.subscriptions)
     async with AsyncClient.connect(profile) as client:
         await SCENARIOS[args.scenario](Harness(client, profile, args))
-    return str(args.scenario)
 
 
+def report(**result: str) -> None:
+    # A worker prints no result: the host checks its exit code.
+    if arguments.scenario not in ("work", "scripted"):
+        print(json.dumps(result), flush=True)
+
+
+arguments = parse_arguments()
 try:
-    # A worker prints no result: the host stops it with a signal and checks its exit code.
-    if asyncio.run(main()) not in ("work", "scripted"):
-        print(json.dumps({"result": "passed"}), flush=True)
+    asyncio.run(main(arguments))
 except Exception as error:
-    why = " ".join(f"{type(error).__name__}: {error}".split())
-    print(json.dumps({"result": "failed", "why": why}), flush=True)
+    report(result="failed", why=" ".join(f"{type(error).__name__}: {error}".split()))
     raise
+report(result="passed")

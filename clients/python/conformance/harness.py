@@ -14,7 +14,7 @@ from bbq_client import AsyncClient, AsyncDelivery, AsyncSubscription, BbqError, 
 from bbq_client.proto import CreateQueueRequest, GetQueueRequest, QueueSettings
 
 TIMEOUT = 60
-# An operation that takes fewer seconds did not wait for an idle timeout or for another transport.
+# An operation that takes fewer seconds did not wait for an idle timeout.
 PROMPTLY = 5
 # A lease that outlasts every scenario.
 LONG_LEASE = 600

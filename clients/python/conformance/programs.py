@@ -43,7 +43,8 @@ def new_queue(client: Client, name: str) -> str:
 
 
 def stats(client: Client, queue: str) -> proto.QueueStats:
-    return client.call(proto.GetQueueRequest(name=queue)).queue.stats
+    response: proto.GetQueueResponse = client.call(proto.GetQueueRequest(name=queue))
+    return response.queue.stats
 
 
 def run_child(function: Callable[[], object], context: Any = FORK) -> None:

@@ -30,7 +30,6 @@ from bbq_client.proto import (
     CreateTokenRequest,
     GetQueueRequest,
     Grant,
-    ListLeasesRequest,
     Ordering,
     Permission,
     TransactRequest,
@@ -306,13 +305,13 @@ async def refusals(harness: Harness) -> None:
     )
     await expect_error("other settings", harness.create(), "ALREADY_EXISTS", "QUEUE_EXISTS")
     await expect_error("a bad name", harness.create("bad name"), "INVALID_ARGUMENT", "INVALID_FIELD")
-    await harness.create(f"{queue}-fifo", ordering=Ordering.FIFO)
+    await harness.create(f"{queue}-fifo", ordering=Ordering.ORDERING_FIFO)
     urgent = client.publish(f"{queue}-fifo", Message(b"x", priority=5))
     await expect_error("a priority", urgent, "FAILED_PRECONDITION", "PRIORITY_NOT_SUPPORTED")
     twice = client.publish(queue, Message(b"x", deduplication_id="x"))
     await expect_error("a deduplication id", twice, "FAILED_PRECONDITION", "DEDUPLICATION_DISABLED")
     await expect_error("two", client.publish_all(queue, ["1", "2"]), "RESOURCE_EXHAUSTED", "QUEUE_FULL")
-    grant = Grant(permission=Permission.CONSUME, queue_pattern=queue)
+    grant = Grant(permission=Permission.PERMISSION_CONSUME, queue_pattern=queue)
     secret = (await client.call(CreateTokenRequest(name=queue, grants=[grant]))).secret
     for token, code, reason in (
         ("wrong", "UNAUTHENTICATED", "BAD_TOKEN"),
@@ -437,26 +436,6 @@ async def unicode(harness: Harness) -> None:
         await delivery.ack()
 
 
-async def auto(harness: Harness) -> None:
-    await harness.create()
-    response = await ask_host("port")
-    profile = replace(Profile.load(response["profile"]), transport="auto")
-    connecting = AsyncClient.connect(profile, wait=0)
-    await expect_error("connecting to a closed port", connecting, "UNAVAILABLE", None)
-    await ask_host("open-port")
-    async with asyncio.timeout(TIMEOUT):
-        # Repeat for busy machines. A client that waits for UDP first is slow every time.
-        took = float(TIMEOUT)
-        while took >= PROMPTLY:
-            transport, took = await probe_transport(harness, profile)
-            expect_equal("where UDP is blocked", transport, "h2")
-    own = replace(harness.profile, transport="auto")
-    async with asyncio.timeout(TIMEOUT):
-        # HTTP/3 has only a head start, which a busy machine may use up.
-        while (await probe_transport(harness, own))[0] != "h3":
-            pass
-
-
 async def node_lost(harness: Harness) -> None:
     response = await ask_host("cluster")
     profile = replace(Profile.load(response["profile"]), transport=harness.profile.transport)
@@ -472,19 +451,6 @@ async def node_lost(harness: Harness) -> None:
                     await ask_host("end-node")
 
 
-async def probe_transport(harness: Harness, profile: Profile) -> tuple[str, float]:
-    """Publishes and consumes over a new connection. Returns its transport and the time to connect."""
-    started = time.monotonic()
-    async with AsyncClient.connect(profile) as client:
-        took = time.monotonic() - started
-        await client.publish(harness.queue, "x")
-        async with client.subscribe(harness.queue, lease=LONG_LEASE) as subscription:
-            delivery = await next_delivery(subscription)
-            (lease,) = (await client.call(ListLeasesRequest(queue=harness.queue))).leases
-            await delivery.ack()
-            return lease.transport, took
-
-
 async def flow_control(harness: Harness) -> None:
     client, queue = harness.client, harness.queue
     limit, breaker = RateLimit(1000, burst=10), CircuitBreaker(5)
@@ -494,7 +460,7 @@ async def flow_control(harness: Harness) -> None:
     expect_equal("the rate limit", (rate.messages, rate.period.seconds, rate.burst), (1000, 1, 10))
     expect_equal("the limit per key", info.settings.max_in_flight_per_key, 1)
     expect_equal("the breaker's failures", info.settings.circuit_breaker.failures, 5)
-    expect_equal("the circuit", info.stats.circuit_state, CircuitState.CLOSED)
+    expect_equal("the circuit", info.stats.circuit_state, CircuitState.CIRCUIT_STATE_CLOSED)
 
     for body in ("a0", "a1", "a2", "a3", "a4", "b0"):
         await client.publish(queue, Message(body, fairness_key=body[0]))
@@ -558,7 +524,6 @@ ALL = [
     large_body,
     binary_bodies,
     unicode,
-    auto,
     node_lost,
     flow_control,
     work,

@@ -8,13 +8,15 @@ import os
 import signal
 import sys
 import threading
+from contextlib import suppress
 
 from bbq_client import AsyncClient, AsyncDelivery, BbqError, Permanent, Profile, RetryAfter, Snooze
 
 
 async def scripted(profile: Profile, queue: str, concurrency: int) -> None:
     loop = asyncio.get_running_loop()
-    waiting: dict[int, asyncio.Future[str]] = {}
+    # The lines for the handlers of each sequence, oldest handler first.
+    waiting: dict[int, list[asyncio.Queue[str]]] = {}
     connected: asyncio.Future[AsyncClient] = loop.create_future()
     publishing: set[asyncio.Task[None]] = set()
 
@@ -31,8 +33,8 @@ async def scripted(profile: Profile, queue: str, concurrency: int) -> None:
         if first == "publish":
             publishing.add(task := asyncio.create_task(publish(*rest.split())))
             task.add_done_callback(publishing.discard)
-        elif (future := waiting.pop(int(first), None)) and not future.done():
-            future.set_result(rest)
+        elif handlers := waiting.get(int(first)):
+            (handlers[0] if rest == "stubborn" else handlers.pop(0)).put_nowait(rest)
 
     def read_lines() -> None:
         # Not `sys.stdin`, whose lock a daemon thread must not hold when the interpreter exits.
@@ -41,13 +43,23 @@ async def scripted(profile: Profile, queue: str, concurrency: int) -> None:
         os._exit(0)
 
     async def handler(job: AsyncDelivery) -> None:
-        waiting[job.sequence] = future = loop.create_future()
+        lines: asyncio.Queue[str] = asyncio.Queue()
+        waiting.setdefault(job.sequence, []).append(lines)
         print("start", job.sequence, job.attempt, flush=True)
-        try:
-            verb, _, argument = (await future).partition(" ")
-        except asyncio.CancelledError:
-            print("cancelled", job.sequence, flush=True)
-            return
+        verb, is_stubborn = "stubborn", False
+        while verb == "stubborn":
+            try:
+                verb, _, argument = (await lines.get()).partition(" ")
+            except asyncio.CancelledError:
+                print("cancelled", job.sequence, flush=True)
+                if is_stubborn:
+                    continue
+                with suppress(ValueError):
+                    waiting[job.sequence].remove(lines)
+                return
+            if verb == "stubborn":
+                is_stubborn = True
+                print("stubborn", job.sequence, flush=True)
         match verb:
             case "fail":
                 raise RuntimeError(argument)
@@ -65,4 +77,17 @@ async def scripted(profile: Profile, queue: str, concurrency: int) -> None:
         if not concurrency:
             loop.add_signal_handler(signal.SIGTERM, stopped.set)
         print("ready", file=sys.stderr, flush=True)
-        await (client.work(queue, handler, concurrency=concurrency) if concurrency else stopped.wait())
+        grace = float(os.environ.get("BBQ_SCRIPTED_GRACE_MS", 25_000)) / 1000
+        try:
+            if concurrency:
+                await client.work(
+                    dict.fromkeys(queue.split(","), handler), concurrency=concurrency, grace=grace
+                )
+            else:
+                await stopped.wait()
+        except BbqError as error:
+            print(error, file=sys.stderr, flush=True)
+            os._exit(1)
+    # `asyncio.run` would wait for a stubborn handler.
+    if any(waiting.values()):
+        os._exit(0)

@@ -9,7 +9,6 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 
 from bbq_client import AsyncClient, AsyncDelivery, Client, Delivery, Profile, proto
 
@@ -38,7 +37,7 @@ def drain_blocking(profile: Profile, mode: str, queue: str, count: int) -> None:
         handled()
 
     ack = Delivery.ack_later if mode.endswith("later") else Delivery.ack
-    with Client.connect(profile) as client, measured(f"{profile.transport}/blocking/{mode}", count):
+    with Client.connect(profile) as client, measured(f"blocking/{mode}", count):
         if mode.startswith("receive"):
             for _ in range(count):
                 (job,) = client.receive(queue, wait=10)
@@ -66,7 +65,7 @@ async def drain_async(profile: Profile, mode: str, queue: str, count: int) -> No
             await job.ack()
 
     async with AsyncClient.connect(profile) as client:
-        with measured(f"{profile.transport}/async/{mode}", count):
+        with measured(f"async/{mode}", count):
             if mode.startswith("receive"):
                 for _ in range(count):
                     (job,) = await client.receive(queue, wait=10)
@@ -99,16 +98,15 @@ def filled_queue(profile: Profile, count: int) -> Iterator[str]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--messages", type=int, default=1000)
-    parser.add_argument("--only", default="", help="a substring of the cases to run, such as http3/blocking")
+    parser.add_argument("--only", default="", help="a substring of the cases to run, such as blocking/work")
     options, profile = parser.parse_args(), Profile.find()
-    http3, http2 = replace(profile, transport="http3"), replace(profile, transport="http2")
-    for variant, style, mode in itertools.product([http3, http2], ["blocking", "async"], MODES):
-        if options.only in f"{variant.transport}/{style}/{mode}":
-            with filled_queue(http2, options.messages) as queue:
+    for style, mode in itertools.product(["blocking", "async"], MODES):
+        if options.only in f"{style}/{mode}":
+            with filled_queue(profile, options.messages) as queue:
                 if style == "blocking":
-                    drain_blocking(variant, mode, queue, options.messages)
+                    drain_blocking(profile, mode, queue, options.messages)
                 else:
-                    asyncio.run(drain_async(variant, mode, queue, options.messages))
+                    asyncio.run(drain_async(profile, mode, queue, options.messages))
 
 
 if __name__ == "__main__":

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import socket
-import ssl
 import tempfile
 from dataclasses import replace
 from pathlib import Path
@@ -13,16 +11,47 @@ from typing import Any
 from unittest import IsolatedAsyncioTestCase, mock
 
 import grpc
-from aioquic.asyncio.server import serve
-from aioquic.h3.connection import H3_ALPN
-from aioquic.quic.configuration import QuicConfiguration
-from aioquic.tls import AlertBadCertificate
-from bbq_client import AsyncClient, ConnectFailed, DeadlineExceeded, Profile, ProfileError, Unauthenticated
-from bbq_client._channel import Channel
+from bbq_client import AsyncClient, Profile, ProfileError, Unauthenticated, proto
 from bbq_client._credentials import Credentials
+from bbq_client.proto.error_details_pb2 import ErrorInfo
+import datetime
+import ipaddress
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import NameOID
+from google.protobuf.any_pb2 import Any as Detail
+from google.rpc.status_pb2 import Status
 from grpc import aio
-from test_channel import certificate
-from fake_server import SERVER_OPTIONS, TIMEOUT, ClientTest, Code, StatusError, next_delivery
+from servers import TIMEOUT, ServerTest, next_delivery
+
+# The status with which BBQ refuses a certificate that it has no token for.
+_INFO = ErrorInfo(domain="bbq.v1", reason="BAD_TOKEN", metadata={"applied": "no"}).SerializeToString()
+REFUSAL = Status(details=[Detail(type_url="type.googleapis.com/google.rpc.ErrorInfo", value=_INFO)])
+
+
+def certificate(common_name: str) -> tuple[str, str]:
+    """A self-signed certificate for 127.0.0.1, and its key."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
+    now = datetime.datetime.now(datetime.timezone.utc)
+    signed = (
+        x509.CertificateBuilder()
+        .subject_name(name)
+        .issuer_name(name)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(now - datetime.timedelta(days=1))
+        .not_valid_after(now + datetime.timedelta(days=1))
+        .add_extension(
+            x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]), False
+        )
+        .sign(key, hashes.SHA256())
+    )
+    pem = serialization.Encoding.PEM
+    plain = serialization.NoEncryption()
+    private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, plain)
+    return signed.public_bytes(pem).decode(), private.decode()
 
 
 class Rotation(IsolatedAsyncioTestCase):
@@ -51,13 +80,16 @@ class Rotation(IsolatedAsyncioTestCase):
             self.authorization = dict(context.invocation_metadata()).get("authorization")
             self.peer, self.name = context.peer(), context.auth_context()["x509_common_name"]
             if self.name == self.unknown_names:
-                await context.abort(Code.UNAUTHENTICATED, "no token matches the client certificate")
+                details = (("grpc-status-details-bin", REFUSAL.SerializeToString()),)
+                await context.abort(
+                    grpc.StatusCode.UNAUTHENTICATED, "no token matches the certificate", details
+                )
             return b""
 
         methods = {"Receive": grpc.unary_unary_rpc_method_handler(receive)}
         server = aio.server(
             handlers=[grpc.method_handlers_generic_handler("bbq.v1.QueueService", methods)],
-            options=[*SERVER_OPTIONS, *options],
+            options=[*options],
         )
         port = server.add_secure_port(
             "127.0.0.1:0", grpc.dynamic_ssl_server_credentials(self.tls, lambda: self.tls, True)
@@ -94,7 +126,7 @@ class Rotation(IsolatedAsyncioTestCase):
                 await client.receive("q")
                 self.assertEqual(self.authorization, f"Bearer {sent}")
 
-    async def test_a_new_http2_connection_has_the_last_good_certificates(self) -> None:
+    async def test_a_new_connection_has_the_last_good_certificates(self) -> None:
         profile = replace(
             self.renew("old"), url=await self.serve(("grpc.max_connection_age_ms", 200)), transport="http2"
         )
@@ -118,112 +150,27 @@ class Rotation(IsolatedAsyncioTestCase):
             await client.receive("q")
         self.assertEqual(self.name, [b"new"])
 
-    async def test_a_new_http3_connection_trusts_the_renewed_authority(self) -> None:
-        configuration = QuicConfiguration(is_client=False, alpn_protocols=H3_ALPN)
-        server = await serve("127.0.0.1", 0, configuration=configuration)
-        self.addCleanup(server.close)
-        assert server._transport is not None
-        profile = replace(
-            self.renew("old"), url=f"https://127.0.0.1:{server._transport.get_extra_info('sockname')[1]}"
-        )
-        http3 = Channel(replace(profile, transport="http3"))
-        self.addAsyncCleanup(http3.close)
-        self.renew("new")
-        configuration.load_cert_chain(self.directory / "chain", self.directory / "key")
-        await http3.connect()
 
-    async def test_http2_names_a_refused_client_certificate(self) -> None:
-        profile = self.renew("any")
-        tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-        tls.load_cert_chain(self.directory / "chain", self.directory / "key")
-        tls.verify_mode = ssl.CERT_REQUIRED
-        tls.set_alpn_protocols(["h2"])
-        listener = self.enterContext(socket.create_server(("127.0.0.1", 0)))
-        listener.settimeout(TIMEOUT)
+class Renewal(ServerTest):
+    async def test_a_subscription_outlasts_its_token_but_a_new_client_fails_at_once(self) -> None:
+        file = Path(self.enterContext(tempfile.TemporaryDirectory()), "token")
+        grants = [proto.Grant(permission=proto.PERMISSION_CONSUME, queue_pattern=self.queue)]
 
-        # The servers of grpcio and asyncio close without an alert.
-        def reject() -> None:
-            connection = self.enterContext(
-                tls.wrap_socket(listener.accept()[0], server_side=True, do_handshake_on_connect=False)
-            )
-            self.assertRaises(ssl.SSLError, connection.do_handshake)
+        async def renew(name: str) -> str:
+            created = await self.client.call(proto.CreateTokenRequest(name=name, grants=grants))
+            file.write_text(created.secret)
+            return str(created.token.id)
 
-        profile = replace(profile, url=f"https://127.0.0.1:{listener.getsockname()[1]}")
-        http2 = Channel(replace(profile, transport="http2"))
-        self.addAsyncCleanup(http2.close)
-        with self.assertRaisesRegex(ConnectFailed, "`client_certificate`"):
-            await asyncio.gather(asyncio.to_thread(reject), http2.connect())
-
-    async def test_http3_names_a_refused_client_certificate(self) -> None:
-        profile = self.renew("any")
-        configuration = QuicConfiguration(is_client=False, alpn_protocols=H3_ALPN)
-        configuration.load_cert_chain(self.directory / "chain", self.directory / "key")
-        # aioquic's server cannot check a client's certificate.
-        self.enterContext(
-            mock.patch(
-                "aioquic.tls.Context._server_handle_finished", side_effect=AlertBadCertificate("unknown")
-            )
-        )
-        server = await serve("127.0.0.1", 0, configuration=configuration)
-        self.addCleanup(server.close)
-        assert server._transport is not None
-        profile = replace(profile, url=f"https://127.0.0.1:{server._transport.get_extra_info('sockname')[1]}")
-        http3 = Channel(replace(profile, transport="http3"))
-        self.addAsyncCleanup(http3.close)
-        connection = await http3.connect()
-        for _ in range(2):
-            with self.assertRaisesRegex(ConnectFailed, "`client_certificate`") as raised:
-                await connection.send("/any", b"").single_message()
-            self.assertTrue(raised.exception.is_unprocessed)
-
-
-class LateRenewal(ClientTest):
-    """The server refuses a token until its file is replaced."""
-
-    async def asyncSetUp(self) -> None:
-        await super().asyncSetUp()
-        self.file = Path(self.enterContext(tempfile.TemporaryDirectory()), "token")
-        self.file.write_text("first")
-        self.server.token = "first"
-
-    async def connect(self, **credential: Any) -> AsyncClient:
-        return await self.enterAsyncContext(AsyncClient.connect(replace(self.profile, **credential)))
-
-    async def test_a_subscription_and_a_call_wait_for_the_file(self) -> None:
-        client = await self.connect(token_file=str(self.file))
-        subscription = client.subscribe("q")
-        await self.until(lambda: subscription._is_open)
-        self.server.token = "second"
-        self.file.unlink()
-        with self.assertLogs("bbq_client", "WARNING") as logs:
-            self.server.outgoing.put_nowait(StatusError(Code.UNAUTHENTICATED, "BAD_TOKEN"))
-            publishing = asyncio.create_task(client.publish("q", "a"))
-            await self.until(lambda: self.server.tokens_refused.count("first") >= 3)
-            self.file.write_text("sec")
-            await self.until(lambda: "sec" in self.server.tokens_refused)
-        self.assertIn("renewed", logs.output[0])
-        self.file.write_text("second")
-        await asyncio.wait_for(publishing, TIMEOUT)
-        self.server.deliver("a")
-        await next_delivery(subscription)
-        await subscription.close()
-
-    async def test_a_call_waits_only_until_its_deadline(self) -> None:
-        client = await self.connect(token_file=str(self.file))
-        await client.publish("q", "a")
-        self.server.token = "second"
-        with self.assertRaises((Unauthenticated, DeadlineExceeded)):
-            await asyncio.wait_for(client.with_deadline(0.2).publish("q", "a"), TIMEOUT)
-
-    async def test_a_literal_token_and_one_that_never_worked_fail_at_once(self) -> None:
-        literal, unproven = await self.connect(token="first"), await self.connect(token_file=str(self.file))
-        await literal.publish("q", "a")
-        self.server.token = "second"
-        for client in (literal, unproven):
-            with self.assertRaises(Unauthenticated):
-                await client.publish("q", "a")
-            with self.assertRaises(Unauthenticated):
-                await next_delivery(client.subscribe("q"))
-            self.assertEqual(len(self.server.tokens_refused), 2)
-            await client.close()
-            self.server.tokens_refused.clear()
+        old = await renew(f"{self.queue}-old")
+        profile = replace(self.profile, token=None, token_file=str(file))
+        jobs = (await self.connect(profile)).subscribe(self.queue)
+        await self.until_counts(self.queue, consumers=1)
+        await self.client.publish(self.queue, "before")
+        await (await next_delivery(jobs)).ack()
+        await self.client.call(proto.RevokeTokenRequest(id=old))
+        await self.until_counts(self.queue, consumers=0)
+        with self.assertRaises(Unauthenticated):
+            await (await self.connect(profile)).receive(self.queue)
+        await renew(f"{self.queue}-new")
+        await self.client.publish(self.queue, "after")
+        self.assertEqual((await next_delivery(jobs)).body, b"after")

@@ -81,3 +81,19 @@ def test_a_token_in_place_of_its_file_is_not_echoed(token: str) -> None:
 def test_the_byte_order_mark_of_a_token_file_is_ignored() -> None:
     Path("token").write_text("secret\r\n", "utf-8-sig")
     assert Credentials(find(BBQ_TOKEN_FILE="token")).headers() == (("authorization", "Bearer secret"),)
+
+
+def test_variables_choose_the_transport_and_discovery() -> None:
+    Path("h3.toml").write_text('url = "https://a"\ntransport = "http3"\ndiscovery = true')
+    assert find(BBQ_PROFILE="h3.toml", BBQ_TRANSPORT="http2") == Profile(
+        "https://a", transport="http2", discovery=True
+    )
+    assert find(BBQ_PROFILE="h3.toml", BBQ_TRANSPORT="auto", BBQ_DISCOVERY="false") == Profile("https://a")
+    for variable, value, error in (
+        ("BBQ_PROFILE", "h3.toml", "no HTTP/3.*auto or http2"),
+        ("BBQ_TRANSPORT", "http3", "no HTTP/3.*auto or http2"),
+        ("BBQ_TRANSPORT", "udp", "BBQ_TRANSPORT.*udp"),
+        ("BBQ_DISCOVERY", "yes", "BBQ_DISCOVERY.*true or false"),
+    ):
+        with pytest.raises(ProfileError, match=error):
+            find(**{variable: value})

@@ -8,40 +8,55 @@ import functools
 import io
 import threading
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any
 
-from bbq_client import Client
-from fake_server import TIMEOUT, ClientTest, Code, StatusError
+from bbq_client import AsyncClient, Client, NotFound, proto
+from servers import TIMEOUT, ServerTest
 
 Handler = Callable[[Any], Any]
 
 
-class AsyncioClient(ClientTest):
-    async def work(self, handler: Handler) -> list[tuple[str, str]]:
-        """Runs `handler` on one job. Returns the server's log, to which `send` adds its own entry."""
-        self.server.settled.clear()
-        self.server.deliver("a")
-        working = asyncio.create_task(self.client.work("q", handler))
-        await self.until(lambda: working.done() or self.is_settled())
-        await asyncio.gather(*(worker.stop_and_wait() for worker in self.client._state.workers))
-        await working
-        await self.until(lambda: self.server.streams == 0)
-        return self.server.settled
-
-    def is_settled(self) -> bool:
-        return any(kind != "ran" for kind, _ in self.server.settled)
-
-    async def send(self, job: Any) -> None:
-        # A round trip to the server, which a premature ack would overtake.
-        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.client.publish("r", "x"), self.loop))
-        self.server.settled.append(("ran", job.receipt))
-
+class AsyncioClient(ServerTest):
     async def asyncSetUp(self) -> None:
         await super().asyncSetUp()
         self.loop = asyncio.get_running_loop()
+        self.queue = await self.new_queue(max_attempts=1)
+        self.log: list[str] = []
+
+    async def start(self, handler: Handler) -> tuple[asyncio.Task[None], Callable[[], Awaitable[None]]]:
+        """Returns a worker, and the function that stops it."""
+        client = await AsyncClient.connect(self.profile)
+        return asyncio.create_task(client.work(self.queue, handler)), client.close
+
+    async def work(self, handler: Handler) -> list[str]:
+        """Runs `handler` on one job. Returns what `send` has logged, followed by "ack" or the nack's reason."""
+        self.log.clear()
+        await self.client.publish(self.queue, "x")
+        working, stop = await self.start(handler)
+        try:
+            async with asyncio.timeout(TIMEOUT):
+                while not working.done() and await self.stored(self.queue):
+                    await asyncio.sleep(0.005)
+        finally:
+            await stop()
+        await working
+        dead = f"{self.queue}.dead"
+        with contextlib.suppress(NotFound):
+            for failed in await self.stored(dead):
+                await self.client.call(proto.PurgeQueueRequest(name=dead))
+                return [*self.log, failed.last_failure.error]
+        return [*self.log, "ack"]
+
+    async def send(self, job: Any) -> None:
+        # Round trips to the server, which a premature ack would overtake.
+        for _ in range(2):
+            stored = await asyncio.wrap_future(
+                asyncio.run_coroutine_threadsafe(self.stored(self.queue), self.loop)
+            )
+        self.log.append("ran" if stored else "ran after the ack")
 
     async def test_returned_work_finishes_before_the_ack(self) -> None:
         send, loop = self.send, self.loop
@@ -110,7 +125,7 @@ class AsyncioClient(ClientTest):
             "task that returns its container": returns_cycle,
         }
         outcomes = {name: list(await self.work(handler)) for name, handler in handlers.items()}
-        self.assertEqual(outcomes, dict.fromkeys(handlers, [("ran", "a"), ("ack", "a")]))
+        self.assertEqual(outcomes, dict.fromkeys(handlers, ["ran", "ack"]))
 
     async def test_returned_work_that_fails_or_cannot_run_is_nacked(self) -> None:
         async def fail() -> None:
@@ -148,8 +163,7 @@ class AsyncioClient(ClientTest):
         ]
         for handler, reason in cases:
             with self.assertLogs("bbq_client", "WARNING"):
-                self.assertEqual(await self.work(handler), [("nack", "a")], reason)
-            self.assertIn(reason, self.server.nacks[-1].reason)
+                self.assertIn(reason, (await self.work(handler))[-1])
 
     async def test_a_generator_function_is_rejected_before_subscribing(self) -> None:
         def generator(job: Any) -> Iterator[None]:
@@ -161,42 +175,39 @@ class AsyncioClient(ClientTest):
         handlers: list[Any] = [generator, async_generator, functools.partial(generator), None]
         handlers += [contextlib.contextmanager(generator), contextlib.asynccontextmanager(async_generator)]
         for handler in handlers:
-            with self.assertRaisesRegex(TypeError, "generator function|not callable"):
-                await self.work(handler)
-        self.assertEqual(self.server.subscribed, [])
+            with self.assertRaisesRegex(
+                TypeError, "generator function|not callable|pass a queue and a handler"
+            ):
+                await self.client.work(self.queue, handler)
 
     async def test_a_wrapped_coroutine_can_settle_its_job(self) -> None:
-        async def awaits(job: Any) -> None:
-            await job.ack_and_publish("r", "x")
+        async def awaits(job: Any, queue: str) -> None:
+            await job.ack_and_publish(queue, "x")
 
-        async def forgets_to_await(job: Any) -> None:
-            job.ack_and_publish("r", "x")
-
-        async def reject(request: Any) -> None:
-            raise StatusError(Code.NOT_FOUND, "QUEUE_NOT_FOUND")
+        async def forgets_to_await(job: Any, queue: str) -> None:
+            job.ack_and_publish(queue, "x")
 
         for settle in (awaits, forgets_to_await):
-            self.server.on_transact = None
-            self.assertEqual(await self.work(lambda job: settle(job)), [("transact", "a")])
-            self.server.on_transact = reject
+            out = await self.new_queue()
+            self.assertEqual(await self.work(lambda job: settle(job, out)), ["ack"])
+            self.assertEqual(len(await self.stored(out)), 1)
             with self.assertLogs("bbq_client", "WARNING"):
-                self.assertEqual(await self.work(lambda job: settle(job)), [("nack", "a")])
+                self.assertIn("NotFound", (await self.work(lambda job: settle(job, "missing")))[-1])
 
     async def test_a_returned_coroutine_is_cancelled_when_its_lease_is_lost(self) -> None:
-        started = threading.Event()
-
         async def hang() -> None:
-            started.set()
             try:
                 await asyncio.Event().wait()
             finally:
-                # With the blocking client, this runs in another thread than the server.
-                self.loop.call_soon_threadsafe(self.server.deliver, "b")
+                self.log.append("is lost" if jobs[0].is_lost else "is not lost")
 
-        working = asyncio.create_task(self.work(lambda job: hang() if job.receipt == "a" else None))
-        await self.until(lambda: started.is_set() or working.done())
-        self.server.lose("a")
-        self.assertEqual(await working, [("ack", "b")])
+        def handler(job: Any) -> Any:
+            jobs.append(job)
+            return hang()
+
+        jobs: list[Any] = []
+        await self.client.ensure_queue(self.queue, processing_timeout=1)
+        self.assertEqual((await self.work(handler))[0], "is lost")
 
     async def test_a_plain_value_is_acked(self) -> None:
         cycle: list[Any] = []
@@ -207,19 +218,11 @@ class AsyncioClient(ClientTest):
         rows = [{"id": index} for index in range(200_000)]
         # A database cursor is an iterator, too, and a file is also a context manager.
         for value in (7, "text", [1, 2], {"a": 1}, iter([1]), io.StringIO("x"), cycle, deep, rows):
-            self.assertEqual(await self.work(lambda job: value), [("ack", "a")])
+            self.assertEqual(await self.work(lambda job: value), ["ack"])
 
 
 class BlockingClient(AsyncioClient):
-    async def work(self, handler: Handler) -> list[tuple[str, str]]:
-        self.server.settled.clear()
-        self.server.deliver("a")
+    async def start(self, handler: Handler) -> tuple[asyncio.Task[None], Callable[[], Awaitable[None]]]:
         client = await asyncio.to_thread(Client.connect, self.profile)
-        working = asyncio.create_task(asyncio.to_thread(client.work, "q", handler))
-        try:
-            await self.until(lambda: working.done() or self.is_settled())
-        finally:
-            await asyncio.to_thread(client.close)
-        await asyncio.wait_for(working, TIMEOUT)
-        await self.until(lambda: self.server.streams == 0)
-        return self.server.settled
+        working = asyncio.create_task(asyncio.to_thread(client.work, self.queue, handler))
+        return working, lambda: asyncio.to_thread(client.close)

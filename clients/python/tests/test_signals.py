@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 from bbq_client._signals import stopped_by_signals
 from bbq_client.testing import AsyncRecordingDelivery, run_handler_async
-from fake_server import TIMEOUT
+from servers import TIMEOUT
 
 
 @pytest.fixture(autouse=True)

@@ -13,7 +13,7 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind
-from fake_server import ClientTest, next_delivery
+from servers import ServerTest, next_delivery, server
 
 # The provider can be set only once per process.
 exporter = InMemorySpanExporter()
@@ -40,9 +40,12 @@ def attributes_of(span: ReadableSpan) -> dict[str, Any]:
     }
 
 
-class Tracing(ClientTest):
+class Tracing(ServerTest):
     async def asyncSetUp(self) -> None:
         await super().asyncSetUp()
+        for queue in ("q", "next", "one", "many"):
+            await self.client.ensure_queue(queue, retry_backoff=600)
+            self.addCleanup(server().client.call, proto.DeleteQueueRequest(name=queue))
         exporter.clear()
 
     async def span(self, name: str) -> ReadableSpan:
@@ -51,31 +54,34 @@ class Tracing(ClientTest):
         (found,) = (span for span in exporter.get_finished_spans() if span.name == name)
         return found
 
-    def deliver(self, receipt: str, attributes: Mapping[str, str]) -> None:
-        message = proto.Message(body=receipt.encode(), attributes=dict(attributes))
-        delivery = proto.Delivery(receipt=receipt, sequence=7, attempt=1, message=message)
-        delivery.lease_remaining.seconds = 600
-        self.server.outgoing.put_nowait(proto.SubscribeResponse(deliveries=[delivery]))
+    async def deliver(self, attributes: Mapping[str, str]) -> None:
+        """Publishes without a span."""
+        message = proto.Message(attributes=attributes)
+        await self.client.call(proto.PublishRequest(queue="q", messages=[message]))
+
+    async def stored_attributes(self, queue: str) -> list[dict[str, str]]:
+        return [dict(each.message.attributes) for each in await self.stored(queue)]
 
     async def test_a_message_carries_the_span_that_sent_it(self) -> None:
+        proxy = await self.start_proxy()
+        client = await self.connect(proxy.profile)
         with tracer.start_as_current_span("order"):
-            await self.client.publish("q", Message(b"x", attributes={"color": "red"}))
+            await client.publish("q", Message(b"x", attributes={"color": "red"}))
         order, send = await self.span("order"), await self.span("send q")
         self.assertEqual((send.kind, send.parent), (SpanKind.PRODUCER, order.context))
         self.assertEqual(
             attributes_of(send),
             {"operation.type": "send", "operation.name": "send", "destination.name": "q", "message.id": "1"},
         )
-        (message,) = self.server.published[0].messages
-        self.assertEqual(dict(message.attributes), {"color": "red", "traceparent": header(send)})
-        self.assertEqual(self.server.traceparents, [("Publish", header(send))])
+        self.assertEqual(await self.stored_attributes("q"), [{"color": "red", "traceparent": header(send)}])
+        self.assertEqual([headers["traceparent"] for headers, _ in proxy.calls], [header(send)])
 
     async def test_a_context_set_by_the_application_is_kept_and_linked(self) -> None:
         await self.client.publish_all("q", [Message(b"x", attributes={"traceparent": REMOTE_PARENT}), "y"])
         send = await self.span("send q")
         self.assertEqual([f"{link.context.span_id:x}" for link in send.links], [REMOTE_PARENT.split("-")[2]])
         self.assertEqual((send.kind, attributes_of(send)["batch.message_count"]), (SpanKind.PRODUCER, 2))
-        carried = [message.attributes["traceparent"] for message in self.server.published[0].messages]
+        carried = [attributes["traceparent"] for attributes in await self.stored_attributes("q")]
         self.assertEqual(carried, [REMOTE_PARENT, header(send)])
 
     async def test_a_message_with_full_attributes_is_sent_without_a_context(self) -> None:
@@ -83,16 +89,14 @@ class Tracing(ClientTest):
         await self.client.publish_all(
             "q", [Message(b"x", attributes=full), Message(b"y", attributes={"long": "x" * 65_500})]
         )
-        self.assertFalse(
-            any("traceparent" in message.attributes for message in self.server.published[0].messages)
-        )
+        self.assertFalse(any("traceparent" in attributes for attributes in await self.stored_attributes("q")))
 
     async def test_a_handler_runs_in_the_trace_of_its_message(self) -> None:
         async def handler(job: AsyncDelivery) -> None:
             await job.ack_and_publish("next", "y")
 
         working = asyncio.create_task(self.client.work("q", handler))
-        self.deliver("a", {"traceparent": REMOTE_PARENT})
+        await self.deliver({"traceparent": REMOTE_PARENT})
         process, ack, send = (
             await self.span("process q"),
             await self.span("ack q"),
@@ -107,10 +111,9 @@ class Tracing(ClientTest):
         self.assertEqual((ack.parent.span_id, send.parent.span_id), (process.context.span_id,) * 2)
         self.assertEqual(
             attributes_of(ack),
-            {"operation.type": "settle", "operation.name": "ack", "destination.name": "q", "message.id": "7"},
+            {"operation.type": "settle", "operation.name": "ack", "destination.name": "q", "message.id": "1"},
         )
-        (publish,) = self.server.transacted[0].publishes
-        self.assertEqual(publish.messages[0].attributes["traceparent"], header(send))
+        self.assertEqual(await self.stored_attributes("next"), [{"traceparent": header(send)}])
         await self.client.close()
         await working
 
@@ -123,7 +126,7 @@ class Tracing(ClientTest):
 
         working = asyncio.create_task(self.client.work("q", handler))
         with self.assertLogs("bbq_client", "WARNING"):
-            self.deliver("a", {})
+            await self.deliver({})
             process, nack = await self.span("process q"), await self.span("nack q")
         self.assertEqual(seen, [process.context.span_id])
         self.assertEqual(
@@ -131,12 +134,11 @@ class Tracing(ClientTest):
             ("no such picture", "ValueError"),
         )
         self.assertEqual(nack.parent and nack.parent.span_id, process.context.span_id)
-        self.assertEqual(self.server.traceparents, [("Nack", header(nack))])
         await self.client.close()
         await working
 
     async def test_a_subscription_records_receive_spans(self) -> None:
-        self.deliver("a", {"traceparent": REMOTE_PARENT})
+        await self.deliver({"traceparent": REMOTE_PARENT})
         async with self.client.subscribe("q") as subscription:
             await (await next_delivery(subscription)).ack()
         for name in ("receive q", "ack q"):
@@ -158,4 +160,3 @@ class Tracing(ClientTest):
         for name in ("send one", "send many"):
             span = await self.span(name)
             self.assertEqual((span.parent, attributes_of(span)["message.id"]), (order.context, "1"))
-            self.assertIn(("Publish", header(span)), self.server.traceparents)

@@ -9,7 +9,7 @@ import pytest
 from bbq_client import Client, InvalidArgument, Message, proto
 from bbq_client.message import to_wire as message_to_wire
 from bbq_client.settings import RetryBackoff, Settings, differing, to_wire
-from fake_server import ClientTest, next_delivery
+from servers import ServerTest, next_delivery
 
 INVALID_MESSAGES: list[tuple[Any, str]] = [
     (None, "got None.*Message.json"),
@@ -28,62 +28,61 @@ INVALID_MESSAGES: list[tuple[Any, str]] = [
 ]
 
 
-class Validation(ClientTest):
+class Validation(ServerTest):
     async def test_an_invalid_message_is_rejected_by_every_way_to_publish(self) -> None:
-        self.server.deliver("a")
-        job = await next_delivery(self.client.subscribe("q"))
+        await self.client.publish(self.queue, "x")
+        job = await next_delivery(self.client.subscribe(self.queue))
         blocking = await asyncio.to_thread(Client.connect, self.profile)
         self.addCleanup(blocking.close)
         ways: list[Any] = [
-            lambda message: self.client.publish("q", message),
-            lambda message: self.client.publish_all("q", ["valid", message]),
+            lambda message: self.client.publish(self.queue, message),
+            lambda message: self.client.publish_all(self.queue, ["valid", message]),
             lambda message: self.client.publish_to_topic("t", "k", message),
             lambda message: self.client.publish_all_to_topic("t", "k", [message]),
-            self.client.publisher("q").publish,
-            lambda message: job.ack_and_publish("q", message),
+            self.client.publisher(self.queue).publish,
+            lambda message: job.ack_and_publish(self.queue, message),
             lambda message: job.ack_and_publish_to_topic("t", "k", message),
-            lambda message: asyncio.to_thread(blocking.publish, "q", message),
-            lambda message: asyncio.to_thread(blocking.publisher("q").publish, message),
+            lambda message: asyncio.to_thread(blocking.publish, self.queue, message),
+            lambda message: asyncio.to_thread(blocking.publisher(self.queue).publish, message),
         ]
         for publish in ways:
             for message, error in INVALID_MESSAGES:
                 with self.assertRaisesRegex(InvalidArgument, f"{error}.*nothing was stored"):
                     await publish(message)
-        self.assertEqual((self.server.published, self.server.transacted, job.is_settled), ([], [], False))
+        self.assertEqual((len(await self.stored(self.queue)), job.is_settled), (1, False))
 
     async def test_a_batch_must_be_a_list(self) -> None:
         batches: list[Any] = ["text", b"", bytearray(), Message(b"x"), {"order_id": 7}, None]
         for batch in batches:
             with self.assertRaisesRegex(TypeError, "list of messages"):
-                await self.client.publish_all("q", batch)
+                await self.client.publish_all(self.queue, batch)
         with self.assertRaisesRegex(TypeError, "list of receipts"):
-            await self.client.ack("q", "receipt")
-        self.assertEqual((self.server.published, self.server.settled), ([], []))
+            await self.client.ack(self.queue, "receipt")
 
     async def test_byte_buffers_and_empty_bodies_are_published(self) -> None:
         messages: list[Any] = [bytearray(b"a"), memoryview(b"abc")[1:], b"", ""]
-        await self.client.publish_all("q", messages)
+        await self.client.publish_all(self.queue, messages)
         self.assertEqual(
-            [message.body for message in self.server.published[0].messages], [b"a", b"bc", b"", b""]
+            [each.message.body for each in await self.stored(self.queue)], [b"a", b"bc", b"", b""]
         )
 
     async def test_a_message_with_a_str_body_is_sent_as_utf_8(self) -> None:
-        await self.client.publish("q", Message("ж", ordering_key="k"))
-        (message,) = self.server.published[0].messages
-        self.assertEqual((message.body, message.ordering_key), ("ж".encode(), "k"))
+        await self.client.publish(self.queue, Message("ж", fairness_key="k"))
+        (message,) = await self.client.receive(self.queue)
+        self.assertEqual((message.body, message.fairness_key), ("ж".encode(), "k"))
 
     async def test_a_misspelled_option_or_field_is_rejected(self) -> None:
         with self.assertRaisesRegex(TypeError, "unknown option 'leese'.*lease"):
-            self.client.subscribe("q", leese=5)  # type: ignore[call-arg]
+            self.client.subscribe(self.queue, leese=5)  # type: ignore[call-arg]
         with self.assertRaisesRegex(TypeError, "unknown option 'leese'"):
-            await self.client.work("q", print, leese=5)  # type: ignore[call-arg]
+            await self.client.work(self.queue, print, leese=5)  # type: ignore[call-arg]
         with self.assertRaises(AttributeError):
             Message(b"").dealy = 5  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize("ordering", ["by_key", "by-key", "BY_KEY"])
 def test_a_setting_may_be_spelled_as_on_the_command_line(ordering: str) -> None:
-    assert to_wire({"ordering": ordering}).ordering == proto.Ordering.BY_KEY  # type: ignore[typeddict-item]
+    assert to_wire({"ordering": ordering}).ordering == proto.ORDERING_BY_KEY  # type: ignore[typeddict-item]
 
 
 def test_an_unknown_setting_value_lists_the_known_ones() -> None:

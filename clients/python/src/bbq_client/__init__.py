@@ -1,7 +1,7 @@
 """The Python client of BBQ, a durable message queue.
 
 Start with `Client.connect()`, or with `AsyncClient.connect()` under asyncio. The client speaks gRPC over
-HTTP/3, and falls back to HTTP/2 where UDP is blocked. All durations are in seconds.
+HTTP/2. All durations are in seconds.
 """
 
 from . import proto

@@ -1,9 +1,11 @@
-"""Groups items into batches, so that many items share one call.
+"""Puts single messages into shared Publish calls, for `publish` and for publishers.
 
-A batch is sent as soon as a call is allowed, and the next one fills meanwhile. Only items that ask for it
-linger, and only until an item arrives that does not.
+The calls are `independent`, so the server gives each message its own result.
 
-Invariant: items enter calls in the order of `put`.
+Invariants:
+- A message waits for the answer to another call for at most 2 ms, unless its order or a limit requires it.
+- Two calls in flight never have the same ordering key.
+- A message whose error says that nothing was stored is never sent afterwards.
 """
 
 from __future__ import annotations
@@ -11,158 +13,191 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Generic, TypeVar
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import chain
+from typing import NamedTuple, Protocol
 
-from .errors import LoopStopped
+from . import _tracing, proto
+from ._rpc import Call
+from ._status import refusal_error
+from ._stub import Producer, QueueStub, results_of
+from ._tasks import Background
+from .errors import BbqError, DeadlineExceeded
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
+# Seconds that a message waits for an answer before it is sent beside the calls in flight.
+WAIT_MAX = 0.002
+# A call that ends this many seconds after a message's deadline is waited for, because its error says more.
+DEADLINE_SLACK = 0.05
+# An upper bound on the bytes that a message's tag and length add to a request.
+FRAMING_BYTES = 8
+
+# A queue, or a topic and a routing key. The unused parts are empty.
+Target = tuple[str, str, str]
 
 
-class Batcher(Generic[Item, Result]):
-    """Passes batches to `call`, which returns one result or exception per item.
+class Limits(NamedTuple):
+    call_messages_max: int = 1_000
+    # A larger message is sent alone.
+    call_bytes_max: float = 256 * 1024
+    calls_in_flight: int = 64
 
-    A batch has at least one item, and at most `items_max` items and `bytes_max` bytes (0: no limit).
-    At most `calls_max` calls run at once, and one that overlaps others starts at least `overlap_after`
-    seconds after the latest. `on_idle` is called when no items remain. A batcher that has an `on_idle` also
-    skips items whose future is already done, because their caller has stopped waiting.
-    """
+
+class Caller(Protocol):
+    """Gets the outcome of a message. A future is one."""
+
+    def done(self) -> bool: ...
+
+    def set_result(self, result: proto.PublishResult, /) -> None: ...
+
+    def set_exception(self, error: BbqError, /) -> None: ...
+
+
+class _Entry(NamedTuple):
+    message: proto.Message
+    # Infinite if the stub's timeout starts when the message is sent.
+    deadline: float
+    caller: Caller
+
+
+class Batcher:
+    """The pending messages for one target. `on_idle` is called whenever there are none left."""
 
     def __init__(
-        self,
-        call: Callable[[list[Item]], Awaitable[Sequence[Result | BaseException]]],
-        *,
-        items_max: int,
-        bytes_max: int = 0,
-        calls_max: int = 1,
-        overlap_after: float = 0,
-        on_idle: Callable[[], object] | None = None,
+        self, stub: QueueStub, target: Target, limits: Limits, on_idle: Callable[[], object] = lambda: None
     ) -> None:
-        self._call, self._on_idle = call, on_idle
-        self._loop = asyncio.get_running_loop()
-        self._items_max, self._bytes_max, self._calls_max = items_max, bytes_max, calls_max
-        self._waiting: deque[tuple[Item, int, asyncio.Future[Result]]] = deque()
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._overlap_after, self._overlap_at = overlap_after, 0.0
-        # When the most urgent waiting item has lingered long enough.
-        self._due_at = math.inf
-        self._timer: asyncio.TimerHandle | None = None
-        # Whether a task has been created, and has not yet taken its batch.
-        self._is_starting = False
-        # Items are numbered in order. These count the items that were put and that have left `_waiting`.
-        self._enqueued = self._dequeued = 0
-        # The futures of each running call, by the number of its first item.
-        self._in_flight: dict[int, list[asyncio.Future[Result]]] = {}
-        # Set and replaced whenever a call completes.
-        self._completed = asyncio.Event()
+        self._stub, self._target, self._limits, self._on_idle = stub, target, limits, on_idle
+        self._loop = stub.rpc.loop
+        self._waiting: deque[_Entry] = deque()
+        # The deadline and the messages of each call in flight.
+        self._calls: dict[Call, tuple[float, list[_Entry]]] = {}
+        self._keys_in_flight: set[str] = set()
+        self._is_idle = True
+        self._flush_handle: asyncio.Handle | None = None
+        self._expiry: asyncio.TimerHandle | None = None
 
-    def put(self, item: Item, size: int = 0, linger: float = 0) -> asyncio.Future[Result]:
-        """Enqueues an item, which may wait `linger` seconds for others. The future need not be awaited."""
-        future: asyncio.Future[Result] = self._loop.create_future()
-        self._waiting.append((item, size, future))
-        self._enqueued += 1
-        if (due_at := self._loop.time() + linger if linger else 0.0) < self._due_at:
-            self._due_at = due_at
-            self._start_if_allowed()
-        return future
-
-    def expedite(self) -> None:
-        """Lets the next call start without waiting for `overlap_after`."""
-        self._overlap_at = 0.0
-        self._start_if_allowed()
-
-    def _start_if_allowed(self) -> None:
-        if not self._waiting or self._is_starting or len(self._tasks) >= self._calls_max:
+    def add(self, message: proto.Message, deadline: float, caller: Caller) -> None:
+        """A message whose caller is done before it is put into a call is not sent."""
+        if self._is_idle:
+            self._is_idle = False
+            self._stub.writes.begin()
+        self._waiting.append(_Entry(message, deadline, caller))
+        self._expire_at(deadline)
+        if self._flush_handle is not None:
             return
-        at = max(self._due_at, self._overlap_at) if self._tasks else self._due_at
-        if at <= self._loop.time():
-            self._is_starting = True
-            self._tasks.add(task := self._loop.create_task(self._run()))
-            task.add_done_callback(self._on_done)
-        elif self._timer is None or at < self._timer.when():
-            if self._timer is not None:
-                self._timer.cancel()
-            self._timer = self._loop.call_at(at, self._on_timer)
+        if not self._calls:
+            # The callers that run in this iteration of the event loop join the call.
+            self._flush_handle = self._loop.call_soon(self._flush)
+        elif len(self._calls) < self._limits.calls_in_flight:
+            self._flush_handle = self._loop.call_later(WAIT_MAX, self._flush)
 
-    def _on_timer(self) -> None:
-        self._timer = None
-        self._start_if_allowed()
-
-    async def flushed(self) -> None:
-        """Waits until every item that was put before this call has its result."""
-        last = self._enqueued
-        if self._waiting:
-            self._due_at = 0.0
-            self._start_if_allowed()
-        while min(self._in_flight, default=self._dequeued) < last:
-            await self._completed.wait()
-
-    async def _run(self) -> None:
-        self._is_starting = False
-        while self._waiting and self._due_at <= self._loop.time():
-            first = self._dequeued
-            items, futures = self._next_batch()
-            self._in_flight[first] = futures
-            self._overlap_at = self._loop.time() + self._overlap_after
-            self._start_if_allowed()
-            try:
-                results = await self._call(items) if items else []
-            except Exception as error:
-                results = [error] * len(items)
-            self._resolve(first, futures, results)
-        self._remove(asyncio.current_task())
-
-    def _on_done(self, task: asyncio.Task[None]) -> None:
-        """Fails all items after a cancellation, which may come before the task has started."""
-        if task.cancelled():
-            self._is_starting = False
-            futures = [future for batch in self._in_flight.values() for future in batch]
-            futures += [future for _, _, future in self._waiting]
-            self._waiting.clear()
-            self._due_at = math.inf
-            self._dequeued = self._enqueued
-            self._in_flight.clear()
-            self._resolve(0, futures, [LoopStopped("the event loop stopped during the call")] * len(futures))
-            self._remove(task)
-
-    def _remove(self, task: asyncio.Task[None] | None) -> None:
-        self._tasks.discard(task)
-        if self._waiting:
-            self._start_if_allowed()
-        elif self._on_idle and not self._tasks:
+    def _flush(self) -> None:
+        """Sends the waiting messages, as far as the limits and their ordering keys allow."""
+        self._flush_handle = None
+        while len(self._calls) < self._limits.calls_in_flight and (batch := self._next_batch()):
+            self._start(batch)
+        if not self._calls and not self._is_idle:
+            self._is_idle = True
+            if self._expiry is not None:
+                self._expiry.cancel()
+                self._expiry = None
+            self._stub.writes.end()
             self._on_idle()
 
-    def _next_batch(self) -> tuple[list[Item], list[asyncio.Future[Result]]]:
-        items: list[Item] = []
-        futures: list[asyncio.Future[Result]] = []
-        total, waiting = 0, self._waiting
-        while waiting and len(items) < self._items_max:
-            item, size, future = waiting[0]
-            total += size
-            if items and total > self._bytes_max > 0:
-                break
-            waiting.popleft()
-            self._dequeued += 1
-            if self._on_idle is None or not future.done():
-                items.append(item)
-                futures.append(future)
-        if not waiting:
-            self._due_at = math.inf
-        return items, futures
-
-    def _resolve(
-        self, first: int, futures: list[asyncio.Future[Result]], results: Sequence[Result | BaseException]
-    ) -> None:
-        for future, result in zip(futures, results, strict=True):
-            if future.done():
+    def _next_batch(self) -> list[_Entry]:
+        batch: list[_Entry] = []
+        held_back: list[_Entry] = []
+        size, waiting = 0, self._waiting
+        while waiting and len(batch) < self._limits.call_messages_max:
+            entry = waiting.popleft()
+            if entry.caller.done():
                 continue
-            if isinstance(result, BaseException):
-                future.set_exception(result)
-                # Suppresses asyncio's warning: the failure also shows in `flush` or as a redelivery.
-                future.exception()
+            if self._keys_in_flight and entry.message.ordering_key in self._keys_in_flight:
+                held_back.append(entry)
+                continue
+            size += entry.message.ByteSize() + FRAMING_BYTES
+            if batch and size > self._limits.call_bytes_max:
+                held_back.append(entry)
+                break
+            batch.append(entry)
+        waiting.extendleft(reversed(held_back))
+        return batch
+
+    def _start(self, batch: list[_Entry]) -> None:
+        queue, topic, routing_key = self._target
+        messages = [entry.message for entry in batch]
+        if topic:
+            request = proto.PublishRequest(
+                topic=topic, routing_key=routing_key, messages=messages, independent=True
+            )
+        else:
+            request = proto.PublishRequest(queue=queue, messages=messages, independent=True)
+        deadline = max(entry.deadline for entry in batch)
+        if deadline == math.inf:
+            deadline = self._stub.deadline()
+        keys = {message.ordering_key for message in messages} - {""}
+        self._keys_in_flight |= keys
+        call = Call(self._stub.rpc, request, deadline)
+        self._calls[call] = deadline, batch
+        Background(partial(self._send, call, request, self._stub.number(request), keys))
+
+    async def _send(
+        self, call: Call, request: proto.PublishRequest, producer: Producer, keys: set[str]
+    ) -> None:
+        _, batch = self._calls[call]
+        try:
+            with _tracing.use_context(_tracing.context_of(batch[0].message)):
+                self._resolve(batch, results_of(request, await call.run()))
+        except BbqError as error:
+            for entry in batch:
+                if not entry.caller.done():
+                    entry.caller.set_exception(error.copy())
+        producer.confirm(request)
+        del self._calls[call]
+        self._keys_in_flight -= keys
+        if self._flush_handle is not None:
+            self._flush_handle.cancel()
+        # After the callers that were just woken, so that their next messages join the call.
+        self._flush_handle = self._loop.call_soon(self._flush)
+
+    def _resolve(self, batch: list[_Entry], results: Sequence[proto.PublishResult]) -> None:
+        left_over = []
+        for entry, result in zip(batch, results, strict=True):
+            if entry.caller.done():
+                continue
+            if not result.HasField("error"):
+                entry.caller.set_result(result)
+            elif result.error.reason == "BATCH_FULL" and entry is not batch[0]:
+                # Only the company of the others kept it out.
+                left_over.append(entry)
             else:
-                future.set_result(result)
-        self._in_flight.pop(first, None)
-        completed, self._completed = self._completed, asyncio.Event()
-        completed.set()
+                entry.caller.set_exception(refusal_error(result.error))
+        self._waiting.extendleft(reversed(left_over))
+
+    def _expire_at(self, deadline: float) -> None:
+        """One timer serves all messages, because a timer each would cost more than the rest of their way."""
+        if deadline < (math.inf if self._expiry is None else self._expiry.when()):
+            if self._expiry is not None:
+                self._expiry.cancel()
+            self._expiry = self._loop.call_at(deadline, self._expire)
+
+    def _expire(self) -> None:
+        self._expiry, now = None, self._loop.time()
+        unsent = self._stub.rpc.channel.failure or DeadlineExceeded(
+            "earlier publishes were not confirmed before the deadline", unprocessed=True
+        )
+        # The call goes on for its other messages, and may still store these.
+        unanswered = DeadlineExceeded("no response before the deadline")
+        sent = (
+            (entry, unanswered)
+            for deadline, batch in self._calls.values()
+            for entry in batch
+            if entry.deadline + DEADLINE_SLACK < deadline
+        )
+        for entry, error in chain(((entry, unsent) for entry in self._waiting), sent):
+            if entry.caller.done():
+                continue
+            if entry.deadline <= now:
+                entry.caller.set_exception(error.copy()._with_storage_outcome())
+            else:
+                self._expire_at(entry.deadline)

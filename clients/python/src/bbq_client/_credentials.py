@@ -8,18 +8,12 @@ from __future__ import annotations
 import codecs
 import os
 import re
-import secrets
 import ssl
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import cached_property
 from pathlib import Path
 from time import monotonic
-
-from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives import serialization
 
 from .errors import BbqError, ProfileError, Unauthenticated
 from .profile import Profile, pem
@@ -30,55 +24,41 @@ TOKEN_AGE_MAX = 1.0
 TOKEN_PATTERN = r"bbq_[\w-]{40}|eyJ[\w.-]{20}"
 
 
-class Certificates:
-    """The validated CA, client key and client certificate chain of a profile."""
-
-    def __init__(self, ca: bytes | None, key: bytes | None, chain: bytes | None) -> None:
-        self.ca, self.texts = ca, (ca, key, chain)
-        if (key is None) != (chain is None):
-            raise ProfileError("the profile needs both `client_certificate` and `client_key`, or neither")
-        try:
-            if ca is not None:
-                ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(
-                    cadata=ca.decode("ascii", "ignore")
-                )
-            self.chain = [] if chain is None else x509.load_pem_x509_certificates(chain)
-            self.key = None if key is None else serialization.load_pem_private_key(key, None)
-        except (ValueError, TypeError, ssl.SSLError, UnsupportedAlgorithm) as error:
-            raise ProfileError(f"a certificate or key of the profile cannot be used: {error}") from error
-        if self.key is not None and self.key.public_key() != self.chain[0].public_key():
-            raise ProfileError("`client_key` is not the key of `client_certificate`")
-
-    @cached_property
-    def context(self) -> ssl.SSLContext:
-        """The TLS settings for HTTP/2."""
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.set_alpn_protocols(["h2"])
-        context.hostname_checks_common_name = False
-        if self.ca is None:
+def _tls_context(
+    profile: Profile, ca: bytes | None, key: bytes | None, chain: bytes | None
+) -> ssl.SSLContext:
+    if (key is None) != (chain is None):
+        raise ProfileError("the profile needs both `client_certificate` and `client_key`, or neither")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.set_alpn_protocols(["h2"])
+    context.hostname_checks_common_name = False
+    try:
+        if ca is None:
             context.load_default_certs()
         else:
-            context.load_verify_locations(cadata=self.ca.decode("ascii", "ignore"))
-        if self.key is not None:
-            # `ssl` reads a key only from a file. It is encrypted, so that no secret reaches a disk.
-            pem, password = serialization.Encoding.PEM, secrets.token_hex(32).encode()
-            encryption = serialization.BestAvailableEncryption(password)
-            key = self.key.private_bytes(pem, serialization.PrivateFormat.PKCS8, encryption)
-            with _temporary_file() as path:
-                path.write_bytes(key + b"".join(each.public_bytes(pem) for each in self.chain))
-                context.load_cert_chain(path, password=password)
-        return context
+            context.load_verify_locations(cadata=ca.decode("ascii", "ignore"))
+        if profile.client_certificate and profile.client_key:
+            with as_file(profile.client_certificate) as chain_path, as_file(profile.client_key) as key_path:
+                # Without a password, OpenSSL would prompt for that of an encrypted key.
+                context.load_cert_chain(chain_path, key_path, password=lambda: "")
+    except (ValueError, OSError) as error:
+        raise ProfileError(f"a certificate or key of the profile cannot be used: {error}") from error
+    return context
 
 
 @contextmanager
-def _temporary_file() -> Iterator[Path]:
-    """In memory where possible, because a container may have no writable directory."""
-    if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
-        with open(os.memfd_create("bbq-client"), "rb") as file:
+def as_file(text: str) -> Iterator[Path]:
+    """`ssl` reads keys only from files. Inline PEM stays in memory where possible."""
+    if "-----BEGIN" not in text:
+        yield Path(text)
+    elif hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
+        with open(os.memfd_create("bbq-client"), "w") as file:
+            print(text, file=file, flush=True)
             yield Path(f"/proc/self/fd/{file.fileno()}")
     else:
         with tempfile.TemporaryDirectory() as directory:
-            yield Path(directory, "client.pem")
+            (path := Path(directory, "client.pem")).write_text(text)
+            yield path
 
 
 class Credentials:
@@ -88,15 +68,23 @@ class Credentials:
         self._profile = profile
         self._token = profile.token if profile.token_file is None else _read_token(profile.token_file)
         self._read_at = monotonic()
-        self._certificates = Certificates(*self._texts())
+        self._pems = self._read_pems()
+        self._tls = _tls_context(profile, *self._pems)
         # Whether the server has ever accepted this client.
         self.were_accepted = False
+
+    @property
+    def is_bound_to_connection(self) -> bool:
+        """Whether a certificate identifies the client, so that a renewed one needs a new connection."""
+        return self._profile.client_certificate is not None and not self._token
 
     def may_be_renewed(self, error: BbqError) -> bool:
         """Whether `error` refuses a credential that has worked before and whose file may yet be replaced."""
         profile = self._profile
-        has_certificate_file = "-----BEGIN" not in (profile.client_certificate or "-----BEGIN")
-        is_from_file = profile.token_file is not None or (has_certificate_file and not profile.token)
+        has_certificate_file = self.is_bound_to_connection and "-----BEGIN" not in (
+            profile.client_certificate or ""
+        )
+        is_from_file = profile.token_file is not None or has_certificate_file
         return isinstance(error, Unauthenticated) and is_from_file and self.were_accepted
 
     def read_token(self) -> None:
@@ -112,14 +100,14 @@ class Credentials:
             self.read_token()
         return (("authorization", f"Bearer {self._token}"),) if self._token else ()
 
-    def certificates(self) -> Certificates:
-        """Reads the files again. Returns the same object until they change."""
+    def tls(self) -> ssl.SSLContext:
+        """The settings for a new connection, from the current content of the files."""
         with suppress(ProfileError):
-            if (texts := self._texts()) != self._certificates.texts:
-                self._certificates = Certificates(*texts)
-        return self._certificates
+            if (pems := self._read_pems()) != self._pems:
+                self._tls, self._pems = _tls_context(self._profile, *pems), pems
+        return self._tls
 
-    def _texts(self) -> tuple[bytes | None, ...]:
+    def _read_pems(self) -> tuple[bytes | None, ...]:
         return tuple(
             pem(getattr(self._profile, key), key) for key in ("ca", "client_key", "client_certificate")
         )

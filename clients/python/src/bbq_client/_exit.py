@@ -6,7 +6,6 @@ within FLUSH_TIMEOUT, or counted in a line on standard error.
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import multiprocessing
 import multiprocessing.util
@@ -15,13 +14,14 @@ import sys
 import threading
 import time
 import traceback
-from _queue import Empty
 from contextlib import suppress
-from typing import Any, NoReturn
+from queue import Empty
+from typing import NoReturn
 
 from . import _process
 from ._native import Waiter
-from ._threads import Bridge, NativeLoop
+from ._tasks import has_foreign_tasks
+from ._threads import Bridge
 from .errors import Closed
 
 # Seconds that an exit, or the end of an event loop, waits for confirmations.
@@ -43,10 +43,10 @@ def flush(cause: BaseException | None = None) -> None:
                 with suppress(Closed):
                     Bridge(state.loop).start(state.finish(cause), finished.wake)
                     started += 1
-        if stopped := [state for state in stopped if state.has_backlog]:
-            loop = NativeLoop()
-            loop.run_until_complete(_send_backlogs(stopped))
-            loop.close()
+        for state in stopped:
+            # The application's own tasks must not go on at this point.
+            if not state.loop.is_closed() and not has_foreign_tasks(state.loop):
+                state.loop.run_until_complete(state.finish(cause))
         with suppress(Empty):
             for _ in range(started):
                 finished.wait(max(end - time.monotonic(), 0))
@@ -56,10 +56,6 @@ def flush(cause: BaseException | None = None) -> None:
     # A daemon thread must not be running Python code while the interpreter shuts down.
     for thread in list(process.threads.values()):
         thread.stop(max(end - time.monotonic(), CLOSE_TIMEOUT))
-
-
-async def _send_backlogs(states: list[Any]) -> None:
-    await asyncio.gather(*(state.send_backlog(FLUSH_TIMEOUT) for state in states))
 
 
 def end_forked_child(error: BaseException | None) -> NoReturn:

@@ -13,7 +13,7 @@ import sys
 from collections import deque
 from collections.abc import Iterable, MappingView
 from concurrent.futures import Future
-from contextlib import _GeneratorContextManagerBase, asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from itertools import chain
 from multiprocessing.process import BaseProcess
@@ -29,6 +29,8 @@ _COLLECTIONS = (list, tuple, set, frozenset, deque, MappingView)
 # All functions that one of these decorators returns share their code object.
 _DECORATORS: list[Any] = [contextmanager, asynccontextmanager]
 _CONTEXT_MANAGER_CODE = [decorator(lambda: None).__code__ for decorator in _DECORATORS]
+# The classes of what those functions return.
+_CONTEXT_MANAGERS = tuple(type(decorator(lambda: None)()) for decorator in _DECORATORS)
 
 
 def check_handler(handler: object, name: str) -> None:
@@ -46,6 +48,13 @@ def check_handler(handler: object, name: str) -> None:
 def is_async(handler: Any) -> bool:
     call = getattr(handler, "__call__", None)  # noqa: B004
     return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(call)
+
+
+def may_hold_work(result: object) -> bool:
+    """Whether `finish` has anything to do. It is cheap, and may be wrong only by saying yes."""
+    if type(result) in _SCALARS:
+        return False
+    return isinstance(result, BaseException) or bool(_find_work(result, {}))
 
 
 async def finish(result: object) -> None:
@@ -149,7 +158,7 @@ def _unfinished_kind(value: Any) -> str | None:
         return "an async generator"
     if isinstance(value, map | filter):
         return "a lazy iterator"
-    if isinstance(value, _GeneratorContextManagerBase):
+    if isinstance(value, _CONTEXT_MANAGERS):
         return "a context manager"
     if isinstance(value, Thread) and (value.ident is None or value.is_alive()):
         return "a thread"

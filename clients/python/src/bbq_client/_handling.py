@@ -23,9 +23,10 @@ from typing import Any, NamedTuple, TypeVar
 
 from . import _exit, _log, _signals, _tracing
 from ._failures import headline, nack_for
-from ._handlers import check_handler, finish, is_async
+from ._handlers import check_handler, finish, is_async, may_hold_work
 from ._threads import Bridge, HandlerThreads
 from .delivery import AsyncDelivery, Delivery
+from .message import Nack
 
 Result = TypeVar("Result")
 Call = Coroutine[Any, Any, Any]
@@ -54,63 +55,96 @@ def steps_of(handler: Handler, middleware: Sequence[Middleware]) -> list[Step]:
 
 
 class Handling:
-    """Handles one delivery, in a task of its own: a handler may cancel its task or change its context.
+    """Handles one delivery: call `run`, or `run_in_thread` and `settle`. `worker` is the task of `work`."""
 
-    `on_cancel` is called when the worker cancels the handler.
-    """
+    # The defaults are in the class, because one of these is created for each message.
+    _blocking_delivery: Delivery | None = None
+    # The number of threads and of `next` calls that are running.
+    _running = 0
+    _idle: asyncio.Future[None] | None = None
+    # The errors of `next` calls that ended after their middleware had returned. None until then.
+    _late_errors: list[BaseException] | None = None
+    # Whether this process is a child that one of these steps forked.
+    _has_forked = False
+    # Whether the steps ended without being cancelled, and then the nack, or None for an ack.
+    _has_result = False
+    _nack: Nack | None = None
+    _span = _tracing.NO_SPAN
 
     def __init__(
         self,
         steps: list[Step],
         delivery: AsyncDelivery,
         threads: HandlerThreads,
-        on_cancel: Callable[[], object] = lambda: None,
+        worker: asyncio.Task[Any] | None = None,
     ) -> None:
-        self._steps, self._delivery, self._threads = steps, delivery, threads
-        self._on_cancel = on_cancel
+        self._steps, self.delivery, self._threads, self._worker = steps, delivery, threads, worker
         # The tasks that a cancellation interrupts.
         self._tasks: set[asyncio.Task[Any]] = set()
         # The coroutines that steps got from the client, and may have forgotten to await.
         self._calls: list[Call] = []
-        self._blocking_delivery: Delivery | None = None
-        # The number of threads and of `next` calls that are running.
-        self._running = 0
-        self._idle: asyncio.Future[None] | None = None
-        # The errors of `next` calls that ended after their middleware had returned. None until then.
-        self._late_errors: list[BaseException] | None = None
-        # Whether this process is a child that one of these steps forked.
-        self._has_forked = False
+        delivery._on_cancel = self._cancel
 
     async def run(self) -> BaseException | None:
-        """Runs the steps and starts the settlement. Returns the exception that ended them, if any."""
-        delivery = self._delivery
-        delivery._on_cancel = self._cancel
+        """Runs the steps and starts the settlement. Returns the exception that ended them, if any.
+
+        It needs a task of its own, because a handler may cancel its task or change its context.
+        """
         _current.set(self)
-        try:
-            with _tracing.process(delivery) as span:
-                error = await self._capture(self._run_steps())
-                nack = None if error is None else nack_for(error)
-                if not delivery.is_lost:
-                    delivery._settle_later(nack)
-                if error is not None and not (nack and nack.snooze):
-                    span.fail(error)
-                    if not delivery.is_lost:
-                        _warn(delivery, "failed", headline(error), error)
-        finally:
-            delivery._on_cancel = None
-        if delivery.is_lost:
-            # A thread cannot be interrupted. Its lease is extended for as long as it runs.
+        with _tracing.process(self.delivery) as span:
+            error = await self._capture(self._run_steps())
+            self._record(error, span)
+            self.settle()
+        if self._running:
+            # The wait for a thread was cancelled, but a thread cannot be interrupted.
+            self.delivery.is_lost = True
             await self._until_idle()
-        elif self._running:
-            # A middleware has given up waiting for a thread.
-            delivery.is_lost = True
         return error
+
+    def run_in_thread(self) -> None:
+        """Runs steps that all block. The event loop is involved only if they return work."""
+        _current.set(self)
+        with _tracing.process(self.delivery) as span:
+            error = None
+            try:
+                result = self._call_here(0)
+                if self._calls or may_hold_work(result):
+                    error = self._threads.bridge.run(
+                        self._finish_on_loop(self._finish_result(result), result)
+                    )
+            except BaseException as raised:
+                error = raised
+            self._record(error, span)
+
+    def _record(self, error: BaseException | None, span: _tracing.Span) -> None:
+        delivery = self.delivery
+        delivery._on_cancel = None
+        self._has_result, self._span = not delivery.is_lost, span
+        # Under gevent, the other handlers go on in a forked child, and fail there.
+        if error is None or self._threads.bridge.process.is_inherited:
+            return
+        self._nack = nack_for(error)
+        if not self._nack.snooze:
+            span.fail(error)
+            if self._has_result:
+                _warn(delivery, "failed", headline(error), error)
+
+    def settle(self) -> None:
+        """Starts the ack or nack that the steps' ending asks for. Runs on the event loop."""
+        if not self._has_result:
+            return
+        if self._blocking_delivery is not None and self._blocking_delivery._is_acked:
+            # The handler's `ack_later` came first, but may still be on its way to the event loop.
+            self._nack = None
+        if self._span.context is None:
+            return self.delivery._settle_later(self._nack)
+        with _tracing.use_context(self._span.context):
+            self.delivery._settle_later(self._nack)
 
     def _cancel(self, why: str) -> None:
         for task in self._tasks:
             task.cancel()
-        self._on_cancel()
-        _warn(self._delivery, "is cancelled", f"{why}; a handler that ignores this keeps running")
+        _warn(self.delivery, "is cancelled", f"{why}; a handler that ignores this keeps its slot")
 
     async def _capture(self, work: Coroutine[Any, Any, None]) -> BaseException | None:
         """Returns the exception of `work`. Raised in a task, SystemExit would end the event loop."""
@@ -128,14 +162,24 @@ class Handling:
         finally:
             self._tasks.discard(task)
         if task.cancelling():
-            # Absorbs a cancellation that the handler requested, but did not wait for. And if `asyncio.run` is
-            # cancelling all tasks, this lets the worker mark the delivery as lost before it is settled.
+            if self._worker is not None and self._worker.cancelling():
+                # Something is cancelling all tasks, as `asyncio.run` does. That is not the message's fault.
+                self.delivery.is_lost = True
+            # Absorbs a cancellation that the handler requested, but did not wait for.
             with suppress(asyncio.CancelledError):
                 await asyncio.sleep(0)
         return error
 
     async def _run_steps(self) -> None:
         await self._call(0)
+        if self._calls or self._running:
+            await self._finish_calls()
+
+    async def _finish_result(self, result: object) -> None:
+        await finish(result)
+        await self._finish_calls()
+
+    async def _finish_calls(self) -> None:
         self._late_errors = []
         for call in self._calls:
             if inspect.getcoroutinestate(call) == inspect.CORO_CREATED:
@@ -153,7 +197,7 @@ class Handling:
         function, is_coroutine = self._steps[index]
         if is_coroutine:
             try:
-                result = await function(self._delivery, *self._next_argument(index))
+                result = await function(self.delivery, *self._next_argument(index))
             except BaseException as error:
                 self._end_if_forked(error)
                 raise
@@ -182,7 +226,7 @@ class Handling:
     def _call_here(self, index: int) -> Any:
         """Calls a blocking step in the current thread."""
         if self._blocking_delivery is None:
-            self._blocking_delivery = _HandlerDelivery(self._delivery, self._threads.bridge, self._calls)
+            self._blocking_delivery = _HandlerDelivery(self.delivery, self._threads.bridge, self._calls)
         try:
             result = self._steps[index].function(self._blocking_delivery, *self._next_argument(index))
         except BaseException as error:
@@ -205,18 +249,23 @@ class Handling:
         if bridge.is_on_loop:
             self._calls.append(call := self._call_next(index))
             return call
-        if not self._steps[index].is_async and (result := self._call_here(index)) is None:
+        if self._steps[index].is_async:
+            work = self._call(index)
+        elif may_hold_work(result := self._call_here(index)):
+            work = finish(result)
+        else:
             return None
-        if (error := bridge.run(self._continue_on_loop(index, result))) is not None:
+        if (error := bridge.run(self._finish_on_loop(work, result))) is not None:
             raise error
 
-    async def _continue_on_loop(self, index: int, result: Any) -> BaseException | None:
-        """Runs a step that is a coroutine function, or finishes the `result` of a blocking one."""
-        if self._delivery.is_lost:
+    async def _finish_on_loop(self, work: Coroutine[Any, Any, None], result: Any) -> BaseException | None:
+        """Runs `work` for a thread that waits. `result` is what a blocking step has returned, if any."""
+        if self.delivery.is_lost:
+            work.close()
             if inspect.iscoroutine(result):
                 result.close()
             return asyncio.CancelledError()
-        return await self._capture(self._call(index) if self._steps[index].is_async else finish(result))
+        return await self._capture(work)
 
     async def _call_next(self, index: int) -> None:
         self._running += 1

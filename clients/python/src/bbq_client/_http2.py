@@ -1,78 +1,79 @@
-"""HTTP/2 connections, on h2.
+"""One HTTP/2 connection that carries gRPC calls, on h2 and asyncio's TLS.
 
-TLS runs on memory buffers here, not in asyncio, which would hide both the arrival of partial records and how
-much waits to be sent.
+The client does not use grpcio, because that is not safe across a fork while a call is running, as a worker's
+always is: some children abort, or with GRPC_ENABLE_FORK_SUPPORT=1 the fork hangs.
 
 Invariants:
-- Large requests take turns frame by frame, and only while the socket takes more. So a small request or a
-  ping never waits behind a whole upload.
-- A ping follows each frame of a large request. Its answer shows end-to-end progress, also through a relay
-  that acknowledges TCP segments early.
+- Each call ends with a status, at the latest when its connection has been silent for 9 s.
+- Requests take turns frame by frame, so a heartbeat never waits behind a whole upload.
+- After `retire` or a GOAWAY, running calls may finish, and then the connection closes.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import socket
 import ssl
-import struct
-from collections import OrderedDict
+from collections import deque
 from contextlib import suppress
+from functools import partial
 from typing import Any, cast
 
 from h2 import events
 from h2.config import H2Configuration
-from h2.connection import H2Connection
+from h2.connection import ConnectionInputs, H2Connection, H2ConnectionStateMachine
 from h2.errors import ErrorCodes
-from h2.exceptions import ProtocolError
-from h2.settings import SettingCodes, Settings
-from hpack.hpack import Encoder, encode_integer
+from h2.exceptions import ProtocolError, TooManyStreamsError
+from h2.settings import SettingCodes
 
-from . import _process
-from ._connection import LARGE, UNREAD_MAX, Address, Connection, Headers, describe
-from ._credentials import Certificates
-from .errors import BbqError, Unavailable, client_certificate_error, server_certificate_error
+from . import _native, _process
+from ._grpc import Code, Headers, Response, Status, frame
+from ._threads import in_thread
 from .profile import Profile
 
+# Seconds from the first packet until the server has acknowledged the settings.
+HANDSHAKE_TIMEOUT = 5.0
+# While calls run, a ping is sent after this many seconds of silence, and must be answered within the timeout.
+KEEPALIVE_TIME, KEEPALIVE_TIMEOUT = 4.0, 5.0
 # Receive windows in bytes. Only those of the streams apply backpressure.
-STREAM_WINDOW = 4 * 1024 * 1024
+STREAM_WINDOW = 8 * 1024 * 1024
 CONNECTION_WINDOW = 256 * 1024 * 1024
-# A window is refilled after this many bytes.
-REFILL_AFTER = STREAM_WINDOW // 8
-# The largest frame that the server may send, and that this client sends (RFC 9113, section 4.2).
-RECEIVED_FRAME_MAX = 64 * 1024
-SENT_FRAME_MAX = 16 * 1024
-# The kernel takes no more while this many bytes wait to be sent (TCP_NOTSENT_LOWAT).
+# The largest frames that the server may send, and that this client sends (RFC 9113, section 4.2).
+RECEIVED_FRAME_MAX, SENT_FRAME_MAX = 64 * 1024, 16 * 1024
+# The bytes that may wait in asyncio, and again in the kernel, ahead of a new request.
 UNSENT_MAX = 32 * 1024
-TLS_RECORD_MAX = 16 * 1024
-STREAM_ID_MAX = 2**31 - 1
-# The payload of a ping: the stream whose frame it follows or 0, and the time in milliseconds modulo 2^32.
-PING = struct.Struct("!II")
+# A connection is retired well before its stream ids run out at 2^31.
+STREAM_ID_MAX = 2**30
+
+# At the level DEBUG, h2's header encoder logs each header, including the token.
+if logging.getLogger("hpack").level == logging.NOTSET:
+    logging.getLogger("hpack").setLevel(logging.INFO)
 
 
-class _LiteralEncoder(Encoder):
-    """Encodes headers as never-indexed literals (RFC 7541, section 6.2.3).
+class _GracefulStateMachine(H2ConnectionStateMachine):
+    """Stays open after a GOAWAY. h2 would refuse the responses of running calls (python-hyper/h2#1181)."""
 
-    hpack's own encoder is slow, and writes each header block to the debug log, including the token.
-    """
-
-    def encode(self, headers: Any, huffman: bool = False) -> bytes:
-        # An empty dynamic table suits every SETTINGS_HEADER_TABLE_SIZE.
-        block = bytearray(b"\x20")
-        for name, value in headers:
-            block += b"\x10%b%b%b%b" % (_length(name), name, _length(value), value)
-        return bytes(block)
+    def process_input(self, input_: ConnectionInputs) -> list[events.Event]:
+        return [] if input_ == ConnectionInputs.RECV_GOAWAY else super().process_input(input_)
 
 
-def _length(text: bytes) -> bytes:
-    return len(text).to_bytes() if len(text) < 127 else bytes(encode_integer(len(text), 7))
+class _Stream(Response):
+    # 0 until the request has started.
+    id = 0
+    # The received bytes that the flow-control windows have not been refilled by.
+    unacknowledged = 0
 
 
-class _H2(H2Connection):
-    """Works around two limits of h2."""
+class Connection(asyncio.Protocol):
+    """Create it with `connect`."""
 
-    def __init__(self) -> None:
-        super().__init__(
+    def __init__(self, node: Profile) -> None:
+        self.node = node
+        # Whether it takes new calls.
+        self.is_usable = True
+        self._loop = asyncio.get_running_loop()
+        self._h2 = H2Connection(
             H2Configuration(
                 validate_outbound_headers=False,
                 normalize_outbound_headers=False,
@@ -80,260 +81,257 @@ class _H2(H2Connection):
                 normalize_inbound_headers=False,
             )
         )
-        self.encoder = _LiteralEncoder()
-        self.local_settings = Settings(
-            initial_values={
+        self._h2.state_machine = _GracefulStateMachine()
+        self._transport: asyncio.Transport | None = None
+        # Its result is None after the handshake, or the reason why that failed.
+        self._handshake: asyncio.Future[Exception | None] = self._loop.create_future()
+        self.closed: asyncio.Future[None] = self._loop.create_future()
+        self._streams: dict[int, _Stream] = {}
+        # The requests that wait while the server's limit on streams is reached.
+        self._waiting: deque[tuple[_Stream, Headers, bytes]] = deque()
+        # The unsent rest of each started request.
+        self._uploads: dict[int, memoryview] = {}
+        self._is_paused = False
+        self._heard_at = 0.0
+        self._keepalive: asyncio.TimerHandle | None = None
+
+    @classmethod
+    async def connect(cls, node: Profile, tls: ssl.SSLContext | None) -> Connection:
+        """Raises OSError, which includes SSLError and TimeoutError."""
+        connection = cls(node)
+        try:
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT):
+                tcp = await _connect_tcp(node)
+                name = node.host.partition("%")[0] if tls else None
+                await connection._loop.create_connection(
+                    lambda: connection, sock=tcp, ssl=tls, server_hostname=name
+                )
+                if (error := await connection._handshake) is not None:
+                    raise error
+                if not connection.is_usable:
+                    raise ConnectionError("the server takes no calls on a new connection")
+        except BaseException:
+            connection.close("the handshake failed")
+            raise
+        return connection
+
+    def start(self, headers: Headers, message: bytes) -> Response:
+        """Starts a call. The connection must be usable."""
+        stream = _Stream(self._on_stream_end, self._acknowledge)
+        self._waiting.append((stream, headers, frame(message)))
+        if self._keepalive is None:
+            self._keepalive = self._loop.call_later(KEEPALIVE_TIME, self._check_silence)
+        self._send()
+        return stream
+
+    def retire(self) -> None:
+        """Takes no more calls, and closes when the running ones have ended."""
+        self.is_usable = False
+        while self._waiting:
+            self._waiting.popleft()[0].end(Status(Code.UNAVAILABLE, "the connection ended", is_refused=True))
+        if not self._streams:
+            self.close("it was retired")
+
+    def close(self, why: str) -> None:
+        """Ends all calls at once."""
+        transport, self._transport = self._transport, None
+        streams, self._streams = self._streams, {}
+        for stream in streams.values():
+            stream.end(Status(Code.UNAVAILABLE, f"the connection was lost: {why}"))
+        if self._keepalive is not None:
+            self._keepalive.cancel()
+        if self.is_usable:
+            self.retire()
+        if transport is not None:
+            # A graceful close would wait for a peer that may be silent.
+            transport.abort()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        self._transport.set_write_buffer_limits(high=UNSENT_MAX)
+        self._h2.initiate_connection()
+        self._h2.update_settings(
+            {
                 SettingCodes.ENABLE_PUSH: 0,
                 SettingCodes.INITIAL_WINDOW_SIZE: STREAM_WINDOW,
                 SettingCodes.MAX_FRAME_SIZE: RECEIVED_FRAME_MAX,
             }
         )
-        self.max_inbound_frame_size = RECEIVED_FRAME_MAX
-        self._sweep_at = 0
-
-    @property
-    def open_outbound_streams(self) -> int:
-        """h2 scans all streams for each new one, to count them and to drop the closed ones.
-
-        `Http2` enforces the limit itself, so an occasional scan is enough (python-hyper/h2#1184).
-        """
-        if len(self.streams) >= self._sweep_at:
-            self._sweep_at = 2 * super().open_outbound_streams + 16
-        return 0
-
-    def _receive_goaway_frame(self, frame: Any) -> tuple[list[Any], list[events.Event]]:
-        """h2 would refuse every later frame, although running calls may finish (python-hyper/h2#1181)."""
-        event = events.ConnectionTerminated()
-        event.last_stream_id = frame.last_stream_id
-        return [], [event]
-
-    def is_open(self, stream_id: int) -> bool:
-        """A stream may have closed by a later frame than the one whose event is being handled."""
-        return stream_id in self.streams and not self.streams[stream_id].closed
-
-
-class _Tls:
-    """The client's side of a TLS session, without I/O. Failures raise SSLError."""
-
-    def __init__(self, context: ssl.SSLContext, host: str) -> None:
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._session = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
-        self.is_ready = False
-
-    def decrypt(self, data: bytes) -> bytes:
-        """Advances the handshake, and returns the plaintext that `data` completes."""
-        self._incoming.write(data)
-        records = []
-        with suppress(ssl.SSLWantReadError, ssl.SSLZeroReturnError):
-            if not self.is_ready:
-                self._session.do_handshake()
-                self.is_ready = True
-            while record := self._session.read(TLS_RECORD_MAX):
-                records.append(record)
-        return b"".join(records)
-
-    def encrypt(self, data: bytes) -> bytes:
-        """Returns the bytes to send: those of the handshake, then `data`."""
-        if data:
-            self._session.write(data)
-        return self._outgoing.read()
-
-
-class Http2(Connection, asyncio.Protocol):
-    """One TCP connection."""
-
-    PROTOCOL = "TCP"
-    # Longer than for QUIC, because TCP needs at least 0.2 s to repeat a lost segment, and then doubles that.
-    SUSPECT_AFTER = 1.2
-
-    def __init__(self, node: Profile, certificates: Certificates) -> None:
-        super().__init__(node, certificates)
-        self._h2 = _H2()
-        self._tls: _Tls | None = None
-        self._next_stream_id = 1
-        # The requests that have not started, oldest first. They wait while the server's limit is reached.
-        self._waiting: OrderedDict[int, tuple[Headers, bytes]] = OrderedDict()
-        # The unsent rest of each started request, in the order of their turns.
-        self._uploads: OrderedDict[int, memoryview] = OrderedDict()
-        # The received bytes that each window has not been refilled by. Stream 0 is the connection.
-        self._consumed: dict[int, int] = {}
-        self._is_socket_full = False
-        self._smoothed_round_trip = 0.0
-
-    async def _open(self, address: Address) -> None:
-        if self.node.secure:
-            self._tls = _Tls(self.certificates.context, self.node.host.partition("%")[0])
-        tcp, started = _process.current().new_socket(address.family, socket.SOCK_STREAM), self._loop.time()
-        try:
-            tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            with suppress(AttributeError, OSError):
-                tcp.setsockopt(socket.IPPROTO_TCP, getattr(socket, "TCP_NOTSENT_LOWAT"), UNSENT_MAX)
-            await self._loop.sock_connect(tcp, address.sockaddr)
-        except BaseException:
-            tcp.close()
-            raise
-        self._smoothed_round_trip = self._loop.time() - started
-        self._h2.initiate_connection()
         self._h2.increment_flow_control_window(CONNECTION_WINDOW)
-        await self._loop.create_connection(lambda: self, sock=tcp)
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = transport
-        cast(asyncio.Transport, transport).set_write_buffer_limits(high=0)
-        if self._tls is not None:
-            self._tls.decrypt(b"")
-        self._flush_now()
+        self._flush()
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._transport = None
-        why = "the server closed it" if error is None else describe(error)
-        if self._tls is not None and self._tls.is_ready and not self._is_established:
-            # The server checks the client's certificate last, and its alert may be lost to a reset.
-            why += " after the TLS handshake; if that repeats, check the profile's `client_certificate`"
-        self._fail(why)
+        self._fail(error or ConnectionResetError("the server closed it"))
+        self.closed.set_result(None)
 
     def pause_writing(self) -> None:
-        self._is_socket_full = True
+        self._is_paused = True
 
     def resume_writing(self) -> None:
-        self._is_socket_full = False
-        self._flush_soon()
+        self._is_paused = False
+        self._loop.call_soon(self._send)
 
     def data_received(self, data: bytes) -> None:
-        if self.error is not None:
-            return
-        self._on_heard()
+        self._heard_at = self._loop.time()
         try:
-            for event in self._h2.receive_data(data if self._tls is None else self._tls.decrypt(data)):
-                self._on_event(event)
-        except ssl.SSLCertVerificationError as error:
-            self._write()
-            self._lose(server_certificate_error(self.node.address, error.verify_message))
-        except ssl.SSLError as error:
-            why = (error.reason or str(error)).lower().replace("_", " ")
-            if "alert" in why and ("certificate" in why or "unknown ca" in why) and not self._is_established:
-                self._lose(client_certificate_error(self.node.address, why))
-            else:
-                self._fail(f"TLS failed: {why}")
+            received = self._h2.receive_data(data)
         except ProtocolError as error:
-            self._fail(f"the server does not speak valid HTTP/2: {error}")
-        else:
-            self._flush_now()
+            return self._fail(ConnectionError(f"the server does not speak HTTP/2: {error}"))
+        for event in received:
+            self._on_event(event)
+        self._send()
 
     def _on_event(self, event: events.Event) -> None:
-        if isinstance(event, events.DataReceived):
-            self._refill(0, event.flow_controlled_length)
-            if response := self._responses.get(event.stream_id):
-                response.on_data(event.data)
-                self._refill(event.stream_id, event.flow_controlled_length)
-        elif isinstance(event, events.ResponseReceived | events.TrailersReceived):
-            if response := self._responses.get(event.stream_id):
-                response.on_headers(event.headers)
-        elif isinstance(event, events.StreamEnded):
-            self._finish(event.stream_id)
-        elif isinstance(event, events.StreamReset):
-            refused = event.error_code == ErrorCodes.REFUSED_STREAM
-            self._on_reset(event.stream_id, event.error_code, refused=refused)
-        elif isinstance(event, events.PingAckReceived):
-            stream_id, sent_at = PING.unpack(event.ping_data)
-            sample = (self._milliseconds() - sent_at) % 2**32 / 1000
-            self._smoothed_round_trip += (sample - self._smoothed_round_trip) / 8
-            if response := self._responses.get(stream_id):
-                response.on_progress()
-        elif isinstance(event, events.RemoteSettingsChanged):
-            self._on_established()
-        elif isinstance(event, events.ConnectionTerminated):
-            self._on_goaway(min(event.last_stream_id or 0, self._h2.highest_outbound_stream_id) + 1)
+        stream = self._streams.get(getattr(event, "stream_id", 0))
+        match event:
+            case events.DataReceived() if stream is not None:
+                stream.unacknowledged += event.flow_controlled_length
+                was_read = not stream.has_unread
+                stream.on_data(event.data)
+                if was_read:
+                    self._acknowledge(stream)
+            case events.DataReceived():
+                self._h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
+            case events.ResponseReceived() | events.TrailersReceived() if stream is not None:
+                stream.on_headers(event.headers)
+            case events.StreamEnded() if stream is not None:
+                stream.on_end_of_stream()
+            case events.StreamReset() if stream is not None:
+                is_refused = event.error_code == ErrorCodes.REFUSED_STREAM
+                why = f"the stream was reset with the code {int(event.error_code)}"
+                stream.end(Status(Code.UNAVAILABLE, why, is_refused=is_refused))
+            case events.SettingsAcknowledged() if SettingCodes.MAX_FRAME_SIZE in event.changed_settings:
+                if not self._handshake.done():
+                    self._handshake.set_result(None)
+            case events.ConnectionTerminated():
+                self.retire()
+                for stream in [
+                    each for each in self._streams.values() if each.id > (event.last_stream_id or 0)
+                ]:
+                    stream.end(Status(Code.UNAVAILABLE, "the server sent GOAWAY", is_refused=True))
 
-    def _refill(self, stream_id: int, received: int) -> None:
-        """Returns flow-control credit to the server, unless the stream's reader is behind."""
-        consumed = self._consumed[stream_id] = self._consumed.get(stream_id, 0) + received
-        if consumed < REFILL_AFTER:
+    def _fail(self, error: Exception) -> None:
+        if not self._handshake.done():
+            self._handshake.set_result(error)
+        self.close(str(error))
+
+    def _send(self) -> None:
+        """Sends as much as the limit on streams, the windows and the socket allow."""
+        if self._transport is None:
             return
-        if not stream_id or (self._responses[stream_id].unread <= UNREAD_MAX and self._h2.is_open(stream_id)):
-            self._consumed[stream_id] = 0
-            self._h2.increment_flow_control_window(consumed, stream_id or None)
-            self._flush_soon()
+        self._open_streams()
+        is_moving = True
+        while is_moving and self._uploads:
+            is_moving = False
+            for stream_id in list(self._uploads):
+                is_moving |= self._send_frame(stream_id)
+            self._flush()
+            is_moving &= not self._is_paused
+        self._flush()
 
-    def _on_read(self, stream_id: int) -> None:
-        self._refill(stream_id, 0)
-
-    def _start_stream(self, headers: Headers, body: bytes) -> int:
-        stream_id = self._next_stream_id
-        self._next_stream_id += 2
-        if self._next_stream_id > STREAM_ID_MAX:
-            self.alive = False
-            self.on_change(self)
-        self._waiting[stream_id] = headers, body
-        return stream_id
-
-    def _release_stream(self, stream_id: int, *, cancel: bool) -> None:
-        for state in (self._waiting, self._uploads, self._consumed):
-            state.pop(stream_id, None)
-        if self._h2.is_open(stream_id):
-            self._h2.reset_stream(stream_id, ErrorCodes.CANCEL)
-            self._flush_soon()
-
-    def _end(self, error: BbqError) -> None:
+    def _open_streams(self) -> None:
         while self._waiting:
-            unsent = self._responses.pop(self._waiting.popitem()[0])
-            unsent.end(Unavailable(error.message, unprocessed=True))
-        self._uploads.clear()
-        super()._end(error)
+            stream, headers, body = self._waiting[0]
+            if stream.status is None:
+                stream_id = self._h2.get_next_available_stream_id()
+                try:
+                    self._h2.send_headers(stream_id, headers)
+                except TooManyStreamsError:
+                    return
+                stream.id = stream_id
+                self._streams[stream_id], self._uploads[stream_id] = stream, memoryview(body)
+            self._waiting.popleft()
+            if stream.id > STREAM_ID_MAX:
+                self.retire()
 
-    def _ping(self, stream_id: int = 0) -> None:
-        self._h2.ping(PING.pack(stream_id, self._milliseconds()))
-        self._expect_answer()
-
-    def _milliseconds(self) -> int:
-        return int(self._loop.time() * 1000) % 2**32
-
-    def _round_trip(self) -> float:
-        return self._smoothed_round_trip
+    def _send_frame(self, stream_id: int) -> bool:
+        """Returns whether the stream could send."""
+        rest = self._uploads[stream_id]
+        size = min(len(rest), self._h2.local_flow_control_window(stream_id), SENT_FRAME_MAX)
+        is_last = size == len(rest)
+        if size <= 0 or (self._is_paused and not is_last):
+            return False
+        self._h2.send_data(stream_id, rest[:size], end_stream=is_last)
+        # Moved to the end, so that the others get the next window first.
+        del self._uploads[stream_id]
+        if not is_last:
+            self._uploads[stream_id] = rest[size:]
+        return True
 
     def _flush(self) -> None:
-        waiting, uploads = self._waiting, self._uploads
-        streams_max = self._h2.remote_settings.max_concurrent_streams
-        while waiting and len(self._responses) - len(waiting) < streams_max:
-            stream_id, (headers, body) = waiting.popitem(last=False)
-            self._h2.send_headers(stream_id, headers)
-            if len(body) <= LARGE:
-                self._send_frame(stream_id, memoryview(body))
-            else:
-                uploads[stream_id] = memoryview(body)
-        self._write()
-        # The number of uploads in a row that flow control has held back.
-        blocked = 0
-        while blocked < len(uploads) and not self._is_socket_full:
-            blocked = 0 if self._send_frame(*uploads.popitem(last=False)) else blocked + 1
-            self._write()
+        if (data := self._h2.data_to_send()) and self._transport and not self._transport.is_closing():
+            self._transport.write(data)
 
-    def _send_frame(self, stream_id: int, rest: memoryview) -> bool:
-        """Sends the next frame of a request, and queues the remainder. False if its window is empty."""
-        size = max(min(len(rest), SENT_FRAME_MAX, self._h2.local_flow_control_window(stream_id)), 0)
-        if size:
-            self._h2.send_data(stream_id, bytes(rest[:size]), end_stream=size == len(rest))
-        if size < len(rest):
-            self._uploads[stream_id] = rest[size:]
-            if size:
-                self._ping(stream_id)
-        return size > 0
+    def _acknowledge(self, stream: Any) -> None:
+        """Lets the server send as much again as the caller has read."""
+        if size := stream.unacknowledged:
+            stream.unacknowledged = 0
+            self._h2.acknowledge_received_data(size, stream.id)
+            self._flush()
 
-    def _write(self) -> None:
-        if self._tls is None:
-            data = self._h2.data_to_send()
+    def _on_stream_end(self, stream: Any) -> None:
+        if self._streams.pop(stream.id, None) is None:
+            return
+        is_uploading = self._uploads.pop(stream.id, None) is not None
+        if is_uploading or b"grpc-status" not in stream.headers:
+            # The server may have closed the stream already.
+            with suppress(ProtocolError):
+                self._h2.reset_stream(stream.id, ErrorCodes.CANCEL)
+            self._loop.call_soon(self._send)
+        self._acknowledge(stream)
+        if not self.is_usable and not self._streams:
+            self.close("it was retired")
+
+    def _check_silence(self) -> None:
+        now = self._loop.time()
+        if not self._streams:
+            self._keepalive = None
+        elif now < self._heard_at + KEEPALIVE_TIME:
+            self._keepalive = self._loop.call_at(self._heard_at + KEEPALIVE_TIME, self._check_silence)
         else:
-            try:
-                data = self._tls.encrypt(self._h2.data_to_send() if self._tls.is_ready else b"")
-            except ssl.SSLError as error:
-                return self._fail(f"TLS failed: {error}")
-        transport = cast(asyncio.Transport, self._transport)
-        if data and not transport.is_closing():
-            transport.write(data)
+            self._h2.ping(bytes(8))
+            self._flush()
+            self._keepalive = self._loop.call_later(KEEPALIVE_TIMEOUT, self._check_ping, now)
 
-    def _say_goodbye(self) -> None:
-        self._h2.close_connection()
-        self._write()
-        # A forked child may hold the socket too, so closing it would not send a FIN.
-        with suppress(OSError):
-            cast(asyncio.Transport, self._transport).write_eof()
+    def _check_ping(self, sent_at: float) -> None:
+        if self._heard_at < sent_at:
+            self.close(f"no answer to a ping within {KEEPALIVE_TIMEOUT:.0f} s")
+        else:
+            self._check_silence()
+
+
+async def _connect_tcp(node: Profile) -> socket.socket:
+    """Tries the host's addresses in turn."""
+    loop, process = asyncio.get_running_loop(), _process.current()
+    resolve = partial(
+        _native.original("socket", "getaddrinfo"), node.host, node.port, type=socket.SOCK_STREAM
+    )
+
+    def look_up() -> Any:
+        with process.delaying_forks():
+            return resolve()
+
+    try:
+        addresses = resolve(flags=socket.AI_NUMERICHOST)
+    except socket.gaierror:
+        addresses = await in_thread(loop, look_up)
+    errors: list[OSError] = []
+    for family, kind, _, _, address in addresses:
+        try:
+            async with asyncio.timeout(max(HANDSHAKE_TIMEOUT / len(addresses), 1)):
+                return await _connect_to(process.new_socket(family, kind), address)
+        except OSError as error:
+            errors.append(error)
+    raise errors[0]
+
+
+async def _connect_to(tcp: socket.socket, address: Any) -> socket.socket:
+    try:
+        tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        with suppress(AttributeError, OSError):
+            tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_MAX)
+        await asyncio.get_running_loop().sock_connect(tcp, address)
+    except BaseException:
+        tcp.close()
+        raise
+    return tcp

@@ -7,12 +7,12 @@ such a thread yields to other greenlets. This module never imports gevent.
 
 from __future__ import annotations
 
+import asyncio
 import sys
-from _queue import SimpleQueue
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
 Value = TypeVar("Value")
 
@@ -23,6 +23,10 @@ def original(module: str, name: str) -> Any:
     return get_original(module, name) if get_original else getattr(import_module(module), name)
 
 
+if TYPE_CHECKING:
+    from queue import SimpleQueue as SimpleQueue
+else:
+    SimpleQueue = original("queue", "SimpleQueue")
 new_lock = original("_thread", "allocate_lock")
 thread_id: Callable[[], int] = original("_thread", "get_ident")
 # The ids of the threads that `start_thread` started. No gevent hub runs in them.
@@ -40,6 +44,13 @@ def start_thread(function: Callable[[], object]) -> None:
             own_threads.discard(thread_id())
 
     original("_thread", "start_new_thread")(run, ())
+
+
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
 
 
 def is_patched() -> bool:

@@ -79,7 +79,7 @@ class Process:
         try:
             end = time.monotonic() + PAUSE_TIMEOUT
             loops = {loop for _, loop in list(self.states) if loop.is_running()} - self._late
-            paused = [self._pause_loop(loop) for loop in loops if loop is not asyncio._get_running_loop()]
+            paused = [self._pause_loop(loop) for loop in loops if loop is not _native.running_loop()]
             for locks in (paused, self._busy):
                 for lock in list(locks):
                     lock.acquire(timeout=max(end - time.monotonic(), 0))

@@ -1,419 +1,259 @@
-"""Calls with deadlines, retries and backoff.
+"""Calls to the server, with deadlines and retries; see "Errors" in docs/protocol.md.
 
-A failed call is retried until its deadline where that is safe. Its error says whether it had an effect.
+A failed call is repeated until its deadline if the server asks for that, or after a transport failure.
 
-Invariant: a call that is not idempotent is retried only if the server certainly did not process it, or
-still recognizes the retry by its sequence number or transaction id.
+Invariant: a call that may have had an effect is repeated only if it is idempotent.
 """
 
 from __future__ import annotations
 
 import asyncio
-import copy
 import math
 import random
-import secrets
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Any, Generic, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple
 
+from google.protobuf.descriptor_pb2 import MethodOptions
 from google.protobuf.message import DecodeError, Message
+from google.protobuf.message_factory import GetMessageClass
 
-from . import _connection, _log, _tracing
+from . import _grpc, _log, _tracing, proto
 from ._channel import Channel
-from ._connection import Connection
 from ._credentials import Credentials
+from ._grpc import Code, Status
+from ._http2 import Connection
 from ._namespaces import NAMESPACE_HEADER, namespace_of
-from ._schema import METHODS, Request, StreamRequest
-from .errors import (
-    NODES_HEADER,
-    BbqError,
-    Closed,
-    ConnectFailed,
-    DeadlineExceeded,
-    Internal,
-    PermissionDenied,
-    ResourceExhausted,
-    Unauthenticated,
-    Unavailable,
-)
+from ._status import status_error
+from .errors import BbqError, Closed, DeadlineExceeded, NotFound, Unauthenticated
 from .profile import Profile
-from .proto import PublishRequest, TransactRequest
+from .proto import admin_service_pb2, cluster_service_pb2, queue_service_pb2
 
-Response = TypeVar("Response", bound=Message)
-
-# These errors arise before the server checks for a duplicate, so they say nothing about earlier attempts.
-_BEFORE_DEDUPLICATION = (Unavailable, DeadlineExceeded, Unauthenticated, PermissionDenied)
-
-# The server deduplicates a publish for 10 minutes and a transaction for an hour. The margin covers transit.
-PUBLISH_RETRY_WINDOW = 9 * 60.0
-TRANSACTION_RETRY_WINDOW = 55 * 60.0
-# Seconds after which the server has forgotten an idle producer, so that the client can forget it too.
-PRODUCER_IDLE_MAX = 10 * 60.0
-# The maximum distance between a producer's first unconfirmed sequence number and its newest.
-UNCONFIRMED_MAX = 10_000
-# A call is not retried with less time left than this, in seconds.
-ATTEMPT_TIME_MIN = 0.05
-# Progress is recorded at most once in this many seconds.
-PROGRESS_INTERVAL = 0.02
+# The bounds of the backoff, in seconds.
+BACKOFF_MIN, BACKOFF_MAX = 0.1, 1.0
+# With fewer seconds left than this, a deadline counts as passed.
+ATTEMPT_TIME_MIN = 0.02
+# The server recognizes a producer's sequence number for 10 minutes. The margin covers transit.
+NUMBERED_WINDOW = 9 * 60.0
 # Seconds between warnings while the client waits for the server or for a renewed credential.
 WARN_EVERY = 10.0
-RENEWAL_WARNING = "%s; waiting for the credential's file to be renewed"
-# The largest number in a `grpc-timeout` header.
-GRPC_TIMEOUT_MAX = 99_999_999
+# The calls that are idempotent if NOT_FOUND from a repeat counts as success.
+_DELETES = (
+    proto.DeleteQueueRequest,
+    proto.DeleteTopicRequest,
+    proto.DeleteBindingRequest,
+    proto.DeleteScheduleRequest,
+    proto.RevokeTokenRequest,
+)
 
 
-class StallTimeout(float):
-    """A timeout in seconds whose clock stops while the call's request or response is moving.
-
-    A plain number is an absolute deadline.
-    """
-
-    def __add__(self, seconds: float) -> StallTimeout:
-        return StallTimeout(float(self) + seconds)
+class Method(NamedTuple):
+    path: str
+    response: type[Message]
+    idempotency: int
 
 
-class Deadline(NamedTuple):
-    """When a call ends, by the loop's clock. Unless `is_absolute`, progress postpones it."""
-
-    at: float
-    is_absolute: bool
-
-    @classmethod
-    def after(cls, timeout: float) -> Deadline:
-        return cls(asyncio.get_running_loop().time() + timeout, not isinstance(timeout, StallTimeout))
+# Each RPC has its own request type.
+METHODS = {
+    GetMessageClass(method.input_type): Method(
+        f"/bbq.v1.{service.name}/{method.name}",
+        GetMessageClass(method.output_type),
+        method.GetOptions().idempotency_level,
+    )
+    for module in (admin_service_pb2, cluster_service_pb2, queue_service_pb2)
+    for service in module.DESCRIPTOR.services_by_name.values()
+    for method in service.methods
+}
 
 
 class Backoff:
-    """Exponential backoff with full jitter, as docs/protocol.md specifies.
-
-    The bound doubles from 0.1 s to 2 s; `first` is that of the first delay. `retry_after` is added to each.
-    """
-
-    def __init__(self, first: float = 0.1) -> None:
-        self._bound = first
-
-    def delay_within(self, left: float, error: BbqError) -> float | None:
-        """Like `delay`, but leaves time for a retry within `left` seconds; None if there is too little."""
-        retry_after = error.retry_after or 0
-        delay = min(self.delay(error), (left + retry_after) / 2)
-        return delay if left - retry_after > ATTEMPT_TIME_MIN else None
-
-    def delay(self, error: BbqError, jitter_max: float = math.inf) -> float:
-        """The seconds to wait before retrying after `error`."""
-        if isinstance(error, ConnectFailed):
-            # The channel paces its connection attempts.
-            return 0
-        jittered = random.uniform(0, min(self._bound, jitter_max))
-        self._bound = min(self._bound * 2 or 0.1, 2.0)
-        return (error.retry_after or 0) + jittered
-
-
-class Producer:
-    """Numbers a client's Publish calls to one namespace, so that the server can deduplicate retries."""
+    """The pauses between the attempts of a call."""
 
     def __init__(self) -> None:
-        self._id = secrets.token_hex(16)
-        self._last = 0
-        # An ordered set, oldest first.
-        self._unconfirmed: dict[int, None] = {}
-        self._completed = asyncio.Event()
-        self._loop = asyncio.get_running_loop()
-        self._used_at = self._loop.time()
+        self._bound = 0.0
 
-    def is_idle_since(self, time: float) -> bool:
-        return not self._unconfirmed and self._used_at <= time
-
-    @asynccontextmanager
-    async def sequenced(self, request: PublishRequest) -> AsyncIterator[None]:
-        """Assigns the next sequence number, which counts as unconfirmed until the context exits."""
-        while self._unconfirmed and self._last + 1 - next(iter(self._unconfirmed)) >= UNCONFIRMED_MAX:
-            self._completed.clear()
-            await self._completed.wait()
-        self._last = sequence = self._last + 1
-        self._unconfirmed[sequence] = None
-        request.producer_id, request.request_sequence = self._id, sequence
-        request.first_unconfirmed_sequence = next(iter(self._unconfirmed))
-        try:
-            yield
-        finally:
-            del self._unconfirmed[sequence]
-            self._used_at = self._loop.time()
-            self._completed.set()
+    def next(self, error: BbqError) -> float:
+        """Full jitter from 0.1 s to 1 s, plus the server's `retry_after`."""
+        is_first, self._bound = not self._bound, min(self._bound * 2 or BACKOFF_MIN, BACKOFF_MAX)
+        # A proxy that recycles its connections must not cost a pause.
+        if is_first and error._is_transport_failure:
+            return 0
+        return (error.retry_after or 0) + random.uniform(0, self._bound)
 
 
 class Rpc:
-    """The channel and the producers that a client shares with the clients derived from it."""
+    """A client's calls on one event loop. Deadlines are times by the loop's clock."""
 
-    def __init__(self, profile: Profile, credentials: Credentials | None = None) -> None:
-        self.channel = Channel(profile, credentials)
-        # One per namespace, so that a call to a lost cluster does not use up the window of the others.
-        self._producers: dict[str, Producer] = {}
-        self._sweep_at = -math.inf
-        # When a large request or response last moved, by the loop's clock.
-        self.moved_at = -math.inf
+    def __init__(self, profile: Profile, credentials: Credentials) -> None:
+        self.channel, self.credentials = Channel(profile, credentials), credentials
+        self.loop = asyncio.get_running_loop()
         self._warn_at = -math.inf
 
-    def sequenced(self, request: PublishRequest) -> AbstractAsyncContextManager[None]:
-        """See `Producer.sequenced`."""
-        namespace = namespace_of(request)
-        if namespace not in self._producers:
-            self._drop_idle_producers()
-            self._producers[namespace] = Producer()
-        return self._producers[namespace].sequenced(request)
+    async def wait_until_connected(self, wait: float) -> None:
+        """Connects, with retries for up to `wait` seconds, because the server may still be starting."""
+        deadline, backoff = self.loop.time() + wait, Backoff()
+        while True:
+            try:
+                # The last attempt runs to its end, so that its error is known.
+                await self.channel.connect(math.inf)
+                return
+            except BbqError as error:
+                left = deadline - self.loop.time()
+                if left <= 0 or not self.should_repeat(error):
+                    raise
+                self.warn("%s; retrying for up to %.0f s", error, wait)
+                await self.channel.sleep(min(backoff.next(error), left))
 
-    def _drop_idle_producers(self) -> None:
-        if (now := asyncio.get_running_loop().time()) >= self._sweep_at:
-            self._sweep_at = now + PRODUCER_IDLE_MAX
-            self._producers = {
-                namespace: producer
-                for namespace, producer in self._producers.items()
-                if not producer.is_idle_since(now - PRODUCER_IDLE_MAX)
-            }
-
-    async def connect(self, wait: float) -> None:
-        """Waits up to `wait` seconds for the first connection. Closes the channel on failure."""
-        loop, backoff = asyncio.get_running_loop(), Backoff()
-        end = loop.time() + wait
+    async def probe(self, request: Message, deadline: float) -> Any:
+        """Sends a call once. If there is no answer by `deadline`, the connection is given up."""
+        connection = await self.channel.connect(deadline)
         try:
-            while True:
-                try:
-                    await self.channel.connect()
-                    return
-                except ConnectFailed as error:
-                    delay = backoff.delay_within(end - loop.time(), error)
-                    if delay is None:
-                        raise
-                    self.warn("%s; retrying for up to %.0f s", error, wait)
-                    await self.channel.sleep(delay)
-        except BaseException:
-            await self.channel.close()
+            return await Attempt(self, connection, request, deadline).single()
+        except DeadlineExceeded:
+            self.channel.abandon(connection)
             raise
+
+    def should_repeat(self, error: BbqError) -> bool:
+        """Whether a later attempt may succeed. A certificate that has never worked is not waited for."""
+        if error._is_transport_failure:
+            return self.credentials.were_accepted or not (error._needs_person and error.is_unprocessed)
+        return error.retry_after is not None or self.credentials.may_be_renewed(error)
 
     def warn(self, text: str, *arguments: object) -> None:
         """Logs a warning, unless this client has logged one recently."""
-        if (now := asyncio.get_running_loop().time()) >= self._warn_at:
+        if (now := self.loop.time()) >= self._warn_at:
             self._warn_at = now + WARN_EVERY
             _log.warning(text, *arguments)
 
-    async def call(self, request: Request[Response], timeout: float) -> Response:
-        """Makes a unary call, with retries for up to `timeout` seconds; see also `StallTimeout`."""
-        return await Call(self, request, Deadline.after(timeout)).run()
 
-    async def open(self, request: StreamRequest[Response]) -> Stream[Response]:
-        """Opens a stream, without retries, and returns when the server has accepted it."""
-        method, channel, namespace = METHODS[type(request)], self.channel, namespace_of(request)
-        connection = await channel.connect()
+class Attempt:
+    """A request that is sent once, and its responses."""
+
+    def __init__(self, rpc: Rpc, connection: Connection, request: Message, deadline: float) -> None:
+        self._rpc, self._connection, self._deadline = rpc, connection, deadline
+        self._method, node = METHODS[type(request)], connection.node
+        timeout = deadline - rpc.loop.time()
+        headers = _grpc.request_headers(node.scheme, node.authority, self._method.path, timeout)
+        metadata = [*rpc.credentials.headers(), *_tracing.headers()]
+        if namespace := namespace_of(request):
+            metadata.append((NAMESPACE_HEADER, namespace))
+        headers += [(name.lower().encode(), value.encode()) for name, value in metadata]
+        self._response = connection.start(headers, request.SerializeToString())
+
+    async def single(self) -> Any:
+        """The response of a unary call."""
+        timer = self._rpc.loop.call_at(self._deadline, self._response.expire)
         try:
-            encoded = request.SerializeToString()
-            response = connection.send(method.path, encoded, self._headers(namespace))
-            try:
-                await response.wait_for_headers()
-            except BaseException:
-                response.close()
-                raise
-            finally:
-                channel.update_nodes(response.header(NODES_HEADER))
-        except BbqError as error:
-            raise self._on_error(error, connection, namespace) from None
-        channel.on_served(namespace)
-        return Stream(self, connection, namespace, response, cast("type[Response]", method.response))
+            response = await self.next()
+            if response is None or await self.next() is not None:
+                raise self._on_failure(Status(Code.INTERNAL, "the call did not have exactly one response"))
+            return response
+        finally:
+            timer.cancel()
+            self.cancel()
 
-    def _headers(self, namespace: str) -> tuple[tuple[str, str], ...]:
-        """The headers that every call has."""
-        headers = self.channel.credentials.headers()
-        return (*headers, (NAMESPACE_HEADER, namespace)) if namespace else headers
+    async def next(self) -> Any:
+        """The next response, or None after the last."""
+        message = await self._response.read()
+        self._rpc.channel.discover(self._response.headers)
+        if message is None:
+            status = self._response.status
+            if status is not None and status.code != Code.OK:
+                raise self._on_failure(status)
+            return None
+        try:
+            response = self._method.response.FromString(message)
+        except DecodeError:
+            raise self._on_failure(Status(Code.INTERNAL, "cannot decode the response")) from None
+        self._rpc.credentials.were_accepted = True
+        return response
 
-    def _on_error(self, error: BbqError, connection: Connection, namespace: str) -> BbqError:
-        """Tells the channel what a call's error says about its connection. Returns the caller's error."""
-        if isinstance(error, Unavailable):
-            if self.channel.closed:
-                return Closed("the client was closed", unprocessed=error.is_unprocessed)
-            if error._is_leaderless or error.reason is None:
-                self.channel.fail_over(connection, namespace)
-        elif isinstance(error, Unauthenticated):
-            self.channel.on_unauthenticated(connection)
-        elif error.reason is not None and error.is_unprocessed and error.retry_after is None:
-            # The server authenticates a call before it judges the request.
-            self.channel.credentials.were_accepted = True
+    def cancel(self) -> None:
+        """Has no effect once the call has ended."""
+        self._response.cancel()
+
+    def give_up(self, why: str) -> None:
+        """Ends the call with a transport failure."""
+        self._response.end(Status(Code.UNAVAILABLE, why))
+
+    def _on_failure(self, status: Status) -> BbqError:
+        """Converts the status, and leaves the connection if another may do better."""
+        rpc, connection = self._rpc, self._connection
+        if rpc.channel.is_closed:
+            return Closed("the client was closed during the call", unprocessed=status.is_refused)
+        error = status_error(status, connection.node.address)
+        if error._is_transport_failure and self._deadline - rpc.loop.time() < ATTEMPT_TIME_MIN:
+            return DeadlineExceeded("no response before the deadline", unprocessed=status.is_refused)
+        if error._is_transport_failure or error.reason in ("NO_LEADER", "DRAINING"):
+            rpc.channel.move_on(connection)
+        elif isinstance(error, Unauthenticated) and rpc.credentials.may_be_renewed(error):
+            rpc.warn("%s; waiting for the credential's file to be renewed", error)
+            rpc.credentials.read_token()
+            if rpc.credentials.is_bound_to_connection:
+                rpc.channel.abandon(connection)
         return error
 
 
-class Call(Generic[Response]):
-    """One unary call, across all its attempts."""
+class Call:
+    """One unary call, across all its attempts. `run` may be called again after it was cancelled."""
 
-    def __init__(
-        self,
-        rpc: Rpc,
-        request: Request[Response],
-        deadline: Deadline,
-        rebuild: Callable[[], None] | None = None,
-    ) -> None:
-        """`rebuild` runs just before each attempt is sent, until one may have been processed.
+    def __init__(self, rpc: Rpc, request: Message, deadline: float) -> None:
+        if type(request) not in METHODS:
+            raise TypeError(f"{type(request).__name__} is not a request of `bbq_client.proto`")
+        self._rpc, self._request, self._deadline = rpc, request, deadline
+        self._method = METHODS[type(request)]
+        # The start of the first attempt that may have had an effect.
+        self._uncertain_since = math.inf
 
-        It may change the request, or raise to abandon the call.
-        """
-        self._rpc, self._request, self._rebuild = rpc, request, rebuild
-        self._namespace = namespace_of(request)
-        self._end, self._is_absolute = deadline
-        self._moved_at = 0.0
-        self._encoded = request.SerializeToString() if rebuild is None else b""
-        self._sent = False
-        # Whether an earlier attempt failed without proof that it had no effect.
-        self._maybe_processed = False
-        self._last_error: BbqError | None = None
+    @property
+    def is_uncertain(self) -> bool:
+        return self._uncertain_since < math.inf
 
-    async def run(self) -> Response:
-        """Retries until the call succeeds, fails permanently or runs out of time."""
-        method = METHODS[type(self._request)]
-        retry_window = math.inf if method.idempotent else _retry_window(self._request)
-        channel, loop = self._rpc.channel, asyncio.get_running_loop()
-        backoff = Backoff()
-        # The start of the first attempt that may have been processed.
-        uncertain_since = math.inf
+    async def run(self) -> Any:
+        """Repeats the call until it succeeds, fails for good or runs out of time."""
+        rpc, backoff = self._rpc, Backoff()
         while True:
-            started = loop.time()
             try:
-                return cast(Response, method.response.FromString(await self._attempt(method.path)))
-            except DecodeError:
-                error: BbqError = Internal("cannot decode the response")
-            except DeadlineExceeded as late:
-                # The previous attempt's error is more informative than a timeout.
-                error = copy.copy(self._last_error or self._connect_error() or late)
-                error.is_unprocessed = late.is_unprocessed
-            except BbqError as failed:
-                # Copied, because all calls that waited for a connection get the same error object.
-                error = copy.copy(failed)
-            self._sent = False
-            if not error.is_unprocessed:
-                self._maybe_processed = True
-                uncertain_since = min(uncertain_since, started)
-            elif self._maybe_processed and isinstance(error, _BEFORE_DEDUPLICATION):
-                # This attempt had no effect, but an earlier one may have.
-                error.is_unprocessed = False
-            delay = backoff.delay_within(self._end - loop.time(), error)
-            if (
-                not self._is_retryable(error)
-                or delay is None
-                or channel.closed
-                or loop.time() + delay - uncertain_since >= retry_window
-            ):
-                if isinstance(error, ResourceExhausted) and isinstance(self._request, PublishRequest):
-                    # An earlier attempt may arrive late, and find room.
-                    error.is_unprocessed = not self._maybe_processed
-                raise _with_outcome(error, self._request)
-            if isinstance(error, Unauthenticated):
-                self._rpc.warn(RENEWAL_WARNING, error)
-            self._last_error = error
-            await channel.sleep(delay)
+                return await self._attempt()
+            except BbqError as error:
+                if isinstance(error, NotFound) and isinstance(self._request, _DELETES) and self.is_uncertain:
+                    return self._method.response()
+                retry_after = error.retry_after or 0
+                left = self._last_moment() - rpc.loop.time() - ATTEMPT_TIME_MIN
+                if left <= retry_after or not self._should_repeat(error):
+                    raise self._with_outcome(error) from None
+                # Shortened near the deadline, so that there is time for another attempt.
+                pause = min(backoff.next(error), (left + retry_after) / 2)
+            await rpc.channel.sleep(pause)
 
-    def _is_retryable(self, error: BbqError) -> bool:
-        return (
-            isinstance(error, Unavailable)
-            or (error.is_unprocessed and error.retry_after is not None)
-            or self._rpc.channel.credentials.may_be_renewed(error)
-        )
-
-    def _connect_error(self) -> BbqError | None:
-        return None if self._sent else self._rpc.channel.connect_error
-
-    async def _attempt(self, path: str) -> bytes:
-        channel = self._rpc.channel
-        connection: Connection | None = None
-        if self._end <= asyncio.get_running_loop().time():
+    async def _attempt(self) -> Any:
+        deadline, before = self._last_moment(), self._uncertain_since
+        connection = await self._rpc.channel.connect(deadline)
+        if (now := self._rpc.loop.time()) >= deadline:
             raise DeadlineExceeded("the deadline passed before the call was sent", unprocessed=True)
+        self._uncertain_since = min(before, now)
         try:
-            async with asyncio.timeout_at(self._end) as timeout:
-                connection = await channel.connect()
-                if self._rebuild is not None and not self._maybe_processed:
-                    self._rebuild()
-                    self._encoded = self._request.SerializeToString()
-                response = connection.send(path, self._encoded, self._metadata())
-                self._sent, self._moved_at = True, asyncio.get_running_loop().time()
-                response.on_progress = lambda: self._on_progress(timeout)
-                try:
-                    message = await response.single_message()
-                finally:
-                    response.close()
-                    channel.update_nodes(response.header(NODES_HEADER))
-        except TimeoutError:
-            raise DeadlineExceeded("no response before the deadline", unprocessed=not self._sent) from None
+            return await Attempt(self._rpc, connection, self._request, deadline).single()
         except BbqError as error:
-            if connection is None:
-                raise
-            raise self._rpc._on_error(error, connection, self._namespace) from None
-        channel.on_served(self._namespace)
-        return message
+            if error.is_unprocessed:
+                self._uncertain_since = before
+            raise
 
-    def _metadata(self) -> tuple[tuple[str, str], ...]:
-        metadata = self._rpc._headers(self._namespace) + _tracing.headers()
-        milliseconds = (self._end - asyncio.get_running_loop().time()) * 1000
-        # The server cannot postpone a deadline. Without the header, cancelling the call ends it there.
-        if self._is_absolute and milliseconds <= GRPC_TIMEOUT_MAX:
-            metadata += (("grpc-timeout", f"{max(math.ceil(milliseconds), 1)}m"),)
-        return metadata
+    def _should_repeat(self, error: BbqError) -> bool:
+        return self._rpc.should_repeat(error)
 
-    def _on_progress(self, timeout: asyncio.Timeout) -> None:
-        now = asyncio.get_running_loop().time()
-        if now >= self._moved_at + PROGRESS_INTERVAL:
-            if not self._is_absolute and not timeout.expired():
-                self._end += now - self._moved_at
-                timeout.reschedule(self._end)
-            self._moved_at = self._rpc.moved_at = now
+    def _last_moment(self) -> float:
+        """Until when an attempt is safe, and within the deadline."""
+        if self._method.idempotency != MethodOptions.IDEMPOTENCY_UNKNOWN or isinstance(
+            self._request, _DELETES
+        ):
+            return self._deadline
+        window = NUMBERED_WINDOW if getattr(self._request, "producer_id", "") else 0
+        return min(self._deadline, self._uncertain_since + window)
 
-    def deadline_error(self) -> BbqError:
-        """The error for one caller whose deadline passes while the shared call continues."""
-        cause = self._last_error or self._connect_error()
-        error = copy.copy(cause) or DeadlineExceeded("no response before the deadline")
-        error.is_unprocessed = not (self._sent or self._maybe_processed)
-        return _with_outcome(error, self._request)
-
-
-class Stream(Generic[Response]):
-    """The decoded responses of a server stream."""
-
-    def __init__(
-        self,
-        rpc: Rpc,
-        connection: Connection,
-        namespace: str,
-        messages: _connection.Response,
-        response: type[Response],
-    ) -> None:
-        self._rpc, self._connection, self._namespace = rpc, connection, namespace
-        self._messages, self._response = messages, response
-
-    async def __aiter__(self) -> AsyncIterator[Response]:
-        try:
-            async for message in self._messages:
-                yield self._response.FromString(message)
-        except BbqError as error:
-            raise self._rpc._on_error(error, self._connection, self._namespace) from None
-
-    def when_moved(self, callback: Callable[[], None]) -> None:
-        """Calls `callback` when the client has a better connection. This stream goes on until it is ended."""
-        self._messages.when_moved(callback)
-
-    async def aclose(self) -> None:
-        """Cancels the stream unless it has ended."""
-        self._messages.close()
-
-
-def _retry_window(request: Any) -> float:
-    """For how many seconds the server recognizes a retry of `request`; 0 if it does not."""
-    if isinstance(request, PublishRequest) and request.producer_id:
-        return PUBLISH_RETRY_WINDOW
-    if isinstance(request, TransactRequest) and request.transaction_id:
-        return TRANSACTION_RETRY_WINDOW
-    return 0
-
-
-def _with_outcome(error: BbqError, request: Any) -> BbqError:
-    """Appends to the error's message whether the call had an effect."""
-    if isinstance(request, PublishRequest | TransactRequest):
-        error._append(
-            "nothing was stored" if error.is_unprocessed else "it is not known whether anything was stored"
-        )
-    elif not error.is_unprocessed:
-        error._append("it is not known whether the call had an effect")
-    return error
+    def _with_outcome(self, error: BbqError) -> BbqError:
+        """Says whether any of the attempts may have had an effect."""
+        error.is_unprocessed = not self.is_uncertain
+        if isinstance(self._request, proto.PublishRequest | proto.TransactRequest):
+            return error._with_storage_outcome()
+        if self.is_uncertain and self._method.idempotency != MethodOptions.NO_SIDE_EFFECTS:
+            error._append("it is not known whether the call had an effect")
+        return error

@@ -1,8 +1,8 @@
 """A client's state on one event loop of one process, and its shutdown.
 
-It ends in one of three ways: the client is closed, the loop ends (as after `asyncio.run`), or the process
-exits. The last two may find the client's tasks cancelled or suspended for good. Their *backlog*, the
-unconfirmed messages of publishers and the pending acks and nacks, is then sent on a new connection.
+It ends when the client is closed or garbage collected, when the loop ends (as after `asyncio.run`), or when
+the process exits. In each case its *backlog*, the unconfirmed messages of publishers and the pending acks and
+nacks, is sent or reported.
 """
 
 from __future__ import annotations
@@ -11,17 +11,17 @@ import asyncio
 import secrets
 import sys
 import weakref
-from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Iterable
+from collections import Counter, deque
+from collections.abc import AsyncGenerator, Awaitable
 from contextlib import suppress
-from dataclasses import dataclass, field
 from typing import Any
 
-from . import _exit, _log, _process
-from ._coalescer import Coalescers
+from . import _exit, _log, _process, proto
+from ._batcher import Batcher, Limits, Target
 from ._credentials import Credentials
 from ._rpc import Rpc
 from ._stub import QueueStub
+from ._tasks import Background
 from .errors import Closed
 from .profile import Profile
 from .publisher import AsyncPublisher, Pipeline
@@ -29,18 +29,51 @@ from .subscription import AsyncSubscription
 from .worker import Worker
 
 
-@dataclass
 class Identity:
-    """The state shared by a client and those derived from it. A pickled copy keeps the `id`."""
+    """What a client shares with those derived from it, and with its pickled copies in the same process.
 
-    profile: Profile
-    id: str = field(default_factory=lambda: secrets.token_hex(16))
-    is_closed: bool = False
-    # A forked child keeps them, because it may have dropped the privilege to read their files.
-    credentials: Credentials | None = None
+    When it is garbage collected, the client's connections and thread end.
+    """
 
-    def __getstate__(self) -> dict[str, object]:
-        return {**vars(self), "credentials": None}
+    def __init__(self, profile: Profile, id: str = "") -> None:
+        self.profile, self.id = profile, id or secrets.token_hex(16)
+        self.is_closed = False
+        # A forked child keeps them, because it may have dropped the privilege to read their files.
+        self.credentials: Credentials | None = None
+        _identities[self.id] = self
+        weakref.finalize(self, _release, self.id).atexit = False
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _unpickle, (self.profile, self.id)
+
+
+_identities: weakref.WeakValueDictionary[str, Identity] = weakref.WeakValueDictionary()
+# Keeps the latest copies alive, or each task of a process pool would connect anew.
+_unpickled: deque[Identity] = deque(maxlen=8)
+
+
+def _unpickle(profile: Profile, id: str) -> Identity:
+    identity = _identities.get(id) or Identity(profile, id)
+    if identity not in _unpickled:
+        _unpickled.append(identity)
+    return identity
+
+
+def _release(id: str) -> None:
+    """The garbage collector calls this in any thread and at any point, so it must not lock or wait."""
+    process = _process.current()
+    thread = process.threads.pop(id, None)
+    for (client, loop), state in list(process.states.items()):
+        if client == id and (thread is None or loop is not thread.loop):
+            try:
+                loop.call_soon_threadsafe(Background, state.finish)
+            except RuntimeError:
+                # The loop is closed.
+                del process.states[client, loop]
+    if thread is not None:
+        state = process.states.get((id, thread.loop))
+        with suppress(Closed):
+            thread.start(state.finish() if state else asyncio.sleep(0), lambda task: thread.stop_soon())
 
 
 class LoopState:
@@ -48,11 +81,12 @@ class LoopState:
 
     def __init__(self, identity: Identity) -> None:
         self.loop, self.process = asyncio.get_running_loop(), _process.current()
-        self._profile, self._key = identity.profile, (identity.id, self.loop)
+        self._key = identity.id, self.loop
+        identity.credentials = identity.credentials or Credentials(identity.profile)
         self.rpc = Rpc(identity.profile, identity.credentials)
-        identity.credentials = self.rpc.channel.credentials
         self.stub = QueueStub(self.rpc, _exit.FLUSH_TIMEOUT)
-        self.coalescers = Coalescers(self.rpc, self.stub.writes)
+        # The batchers of `publish`. A target without pending messages has none.
+        self._batchers: dict[Target, Batcher] = {}
         self.subscriptions: set[AsyncSubscription] = set()
         self.workers: set[Worker] = set()
         self.pipelines: weakref.WeakKeyDictionary[AsyncPublisher, Pipeline] = weakref.WeakKeyDictionary()
@@ -72,13 +106,26 @@ class LoopState:
             raise Closed("the client is closed", unprocessed=True)
         return state or LoopState(identity)
 
+    def publish(
+        self, target: Target, message: proto.Message, timeout: float
+    ) -> asyncio.Future[proto.PublishResult]:
+        self.stub.writes.check_open()
+        if (batcher := self._batchers.get(target)) is None:
+            batcher = self._batchers[target] = Batcher(
+                self.stub, target, Limits(), lambda: self._batchers.pop(target)
+            )
+        result: asyncio.Future[proto.PublishResult] = self.loop.create_future()
+        # A finite deadline, because the batcher takes an infinite one for a publisher's.
+        batcher.add(message, self.loop.time() + min(timeout, sys.maxsize), result)
+        return result
+
     async def _watch_loop(self) -> AsyncGenerator[None, None]:
         """asyncio has no hook for the end of a loop, but it closes async generators then."""
         try:
             yield
         finally:
             if not self._ended.is_set() and not self.process.is_inherited:
-                await self.finish(None)
+                await self.finish()
 
     def forget(self) -> None:
         """Unregisters this state, once its connection is closed."""
@@ -88,72 +135,52 @@ class LoopState:
         if not self._watcher.ag_running:
             _step(self._watcher.aclose())
 
-    async def close(self, cause: BaseException | None, timeout: float) -> None:
-        """See `AsyncClient.close`. `timeout` is for pending writes. Later callers only wait for the first."""
+    async def close(self, cause: BaseException | None) -> None:
+        """See `AsyncClient.close`. Later callers only wait for the first."""
         if self._is_closing:
             await self._ended.wait()
             return
         self._is_closing = True
         try:
-            await self._close(cause, timeout)
+            for worker in self.workers:
+                worker.stop()
+            pipelines = await self._shut_down(cause)
         finally:
             self._is_closing = False
-
-    async def _close(self, cause: BaseException | None, timeout: float) -> None:
-        await asyncio.gather(*(worker.stop_and_wait() for worker in self.workers))
-        publishing = [asyncio.ensure_future(pipeline.drain()) for pipeline in self._all_pipelines()]
-        leaving = [subscription._close(cause, timeout) for subscription in self.subscriptions]
-        end = self.loop.time() + timeout
-        await asyncio.gather(self.stub.flush_all_settlements(timeout), *leaving)
-        await _wait([*publishing, *self.stub.writes.close()], max(end - self.loop.time(), 0))
-        await self._close_channel()
-        # Closing the channel has failed all messages that were still pending.
-        outcomes = await asyncio.gather(*publishing)
-        await _wait([self.stub.settled()], _exit.CLOSE_TIMEOUT)
-        await self.send_backlog(end - self.loop.time())
         for line in self._describe_backlog():
             _log.warning("%s", line)
         self.forget()
-        for outcome in outcomes:
-            if outcome is not None:
-                raise outcome
+        for pipeline in pipelines:
+            if pipeline.closing_error is not None:
+                raise pipeline.closing_error
 
-    async def finish(self, cause: BaseException | None) -> None:
-        """Ends a client that was not closed: flushes, reports the rest, and does not wait for handlers."""
-        end = self.loop.time() + _exit.FLUSH_TIMEOUT
-        flushing = [pipeline.drain() for pipeline in self._all_pipelines()]
-        if await _wait([*flushing, self.stub.settled()], _exit.FLUSH_TIMEOUT):
-            await self.send_backlog(end - self.loop.time())
+    async def finish(self, cause: BaseException | None = None) -> None:
+        """Ends a client that was not closed: flushes, reports the rest, and gives handlers no grace."""
+        for worker in self.workers:
+            worker.abort()
+        await self._shut_down(cause)
         self.report_backlog()
-        # An exception elsewhere in the program is not the fault of a worker's messages.
-        leaving = [each._close(None if self.workers else cause) for each in self.subscriptions]
-        await _wait(leaving, max(end - self.loop.time(), _exit.CLOSE_TIMEOUT))
-        await self._close_channel()
         self.forget()
 
-    async def _close_channel(self) -> None:
-        """Fails the pending calls, and with them ends the subscriptions that still wait for settlements."""
+    async def _shut_down(self, cause: BaseException | None) -> set[Pipeline]:
+        """Returns the pipelines that it has closed."""
+        # First, because their handlers may still publish.
+        for worker in list(self.workers):
+            await worker.ended()
+        pipelines = self._all_pipelines()
+        for pipeline in pipelines:
+            pipeline.close()
+        leaving = [each._start_closing(cause, _exit.FLUSH_TIMEOUT) for each in self.subscriptions]
+        await self.stub.writes.close(_exit.FLUSH_TIMEOUT)
+        if leaving:
+            await asyncio.wait(leaving)
         await self.rpc.channel.close()
-        await _wait([each._close(None) for each in self.subscriptions], _exit.CLOSE_TIMEOUT)
+        # Closing the channel fails all that is still pending.
+        await self.stub.writes.close(_exit.CLOSE_TIMEOUT)
+        return pipelines
 
     def _all_pipelines(self) -> set[Pipeline]:
         return {*self.pipelines.values(), *self.busy_pipelines}
-
-    @property
-    def has_backlog(self) -> bool:
-        return bool(self.stub.unsettled) or any(each.has_backlog for each in self.busy_pipelines)
-
-    async def send_backlog(self, timeout: float) -> None:
-        """Sends the backlog on a new connection of the running loop, for up to `timeout` seconds."""
-        if timeout <= 0 or not self.has_backlog:
-            return
-        stub = QueueStub(Rpc(self._profile, self.rpc.channel.credentials), timeout)
-        sending = [pipeline.resend(stub) for pipeline in self.busy_pipelines]
-        tasks = [asyncio.ensure_future(each) for each in (*sending, self.stub.resettle(stub))]
-        await asyncio.wait(tasks, timeout=timeout)
-        # This ends the remaining calls.
-        await stub.rpc.channel.close()
-        await _wait(tasks, _exit.CLOSE_TIMEOUT)
 
     def report_backlog(self) -> None:
         """Writes to standard error, because logging may have been silenced or shut down. Thread-safe."""
@@ -162,7 +189,7 @@ class LoopState:
                 print(f"bbq_client: {line}", file=sys.stderr, flush=True)
 
     def _describe_backlog(self) -> list[str]:
-        """One line per queue and kind of loss. What is described once is not described again."""
+        """One line per queue and kind of loss."""
         unconfirmed: Counter[str] = Counter()
         errors: dict[str, BaseException] = {}
         for pipeline in self._all_pipelines():
@@ -170,22 +197,19 @@ class LoopState:
             unconfirmed[pipeline.queue] += count
             if error is not None:
                 errors.setdefault(pipeline.queue, error)
-        unsettled = Counter(queue for queue, _ in list(self.stub.unsettled))
-        self.stub.unsettled.clear()
+        unsettled = self.stub.writes.unsettled.copy()
+        self.stub.writes.unsettled.clear()
+        sessions = [each._session for each in list(self.subscriptions)]
+        for session in sessions + [session for worker in list(self.workers) for session in worker.sessions]:
+            unsettled[session.queue] += session.pending_results
         return [
             f"{queue}: {count} published messages were not confirmed, and may not be stored: "
             f"{errors.get(queue, 'the server did not answer in time')}"
             for queue, count in (+unconfirmed).items()
         ] + [
             f"{queue}: {count} acks or nacks were not confirmed, so their messages may be redelivered"
-            for queue, count in unsettled.items()
+            for queue, count in (+unsettled).items()
         ]
-
-
-async def _wait(awaitables: Iterable[Awaitable[object]], timeout: float) -> bool:
-    """Whether all have ended within `timeout` seconds. The others keep running."""
-    tasks = [asyncio.ensure_future(each) for each in awaitables]
-    return not tasks or not (await asyncio.wait(tasks, timeout=timeout))[1]
 
 
 def _step(awaitable: Awaitable[object]) -> None:

@@ -1,7 +1,7 @@
 """The unary calls of QueueService: publish, ack, nack, extend and transact.
 
-Clients, publishers, subscriptions and deliveries all call the server through a `QueueStub`. It splits long
-lists of receipts, and lets concurrent settlements and transactions share calls.
+A `QueueStub` numbers publishes and transactions so that they can be repeated, splits long lists of receipts,
+and lets concurrent transactions share a call.
 """
 
 from __future__ import annotations
@@ -9,132 +9,160 @@ from __future__ import annotations
 import asyncio
 import copy
 import secrets
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from . import _process, _tracing, proto
-from ._batcher import Batcher
-from ._rpc import Call, Deadline, Rpc
-from .errors import BbqError, Closed, DeadlineExceeded, Internal, ReceiptError
-from .message import Nack, Published, Seconds, duration
+from google.protobuf.message import Message as WireMessage
+
+from . import _process, proto
+from ._namespaces import namespace_of
+from ._rpc import Call, Rpc
+from ._tasks import Condition
+from .errors import BbqError, Closed, Internal, ReceiptError
+from .message import Nack, Seconds, duration
 
 # The server's limit on the receipts or messages of one call.
 ITEMS_MAX = 10_000
-# The maximum number of concurrent calls for a queue's settlements.
-CALLS_MAX = 4
-# Seconds that settlements wait for the call in flight, before they get a call beside it. A call costs as much
-# CPU time as a dozen jobs, so a fast worker must not start one for each handful of acks.
-OVERLAP_AFTER = 0.005
-# Seconds for which a settlement is retried, so that a server outage does not cause finished work to repeat.
-SETTLEMENT_DEADLINE = 600.0
+# The server's limit on the distance between a producer's first unconfirmed sequence number and its newest.
+UNCONFIRMED_MAX = 10_000
+# Beyond this many namespaces, the producers without unconfirmed calls are forgotten.
+PRODUCERS_MAX = 1_000
 # These two limits keep a shared transaction within about 1 MiB.
-SHARED_MAX = 64
-SHARED_BYTES_MAX = 16 * 1024
+SHARED_MAX, SHARED_BYTES_MAX = 64, 16 * 1024
 
-# A receipt, its nack (None for an ack), and its trace context.
-Settlement = tuple[str, Nack | None, Any]
-# A receipt, its publish, and a future: the response if the shared call committed, None to retry separately.
+Numbered = proto.PublishRequest | proto.TransactRequest
+# A receipt, its publish, and a future: the response if the shared call committed, None to go on alone.
 Member = tuple[str, proto.PublishRequest, asyncio.Future[proto.PublishResponse | None]]
 
 
 class Writes:
-    """The publishes, acks, nacks and transactions that the application waits for. So does closing."""
+    """Counts the publishes, acks, nacks and transactions that closing waits for. `with` encloses one."""
 
     def __init__(self) -> None:
-        # A future for the end of each, and the queues whose messages it settles.
-        self._running: dict[asyncio.Future[None], Sequence[str]] = {}
+        self._running = 0
+        self._changed = Condition()
         self._is_closed = False
+        # The acks and nacks without an answer that nobody waits for, by queue.
+        self.unsettled: Counter[str] = Counter()
 
     def check_open(self) -> None:
-        """Raises Closed after `close`."""
         if self._is_closed:
             raise Closed("the client is closed; nothing was stored", unprocessed=True)
 
-    def begin(self, *settled_queues: str) -> Callable[[], None]:
-        """Records the start of a write, and returns the function that records its end. See `check_open`."""
+    def begin(self) -> None:
+        self._running += 1
+
+    def end(self) -> None:
+        self._running -= 1
+        self._changed.notify()
+
+    def __enter__(self) -> None:
         self.check_open()
-        ended = asyncio.get_running_loop().create_future()
-        self._running[ended] = settled_queues
+        self.begin()
 
-        def end() -> None:
-            del self._running[ended]
-            if not ended.get_loop().is_closed():
-                ended.set_result(None)
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        self.end()
 
-        return end
-
-    @contextmanager
-    def track(self, *settled_queues: str) -> Iterator[None]:
-        """Encloses one write. See `begin`."""
-        end = self.begin(*settled_queues)
-        try:
-            yield
-        finally:
-            end()
-
-    def settling(self, queue: str) -> list[asyncio.Future[None]]:
-        """The ends of the running writes that settle messages of `queue`."""
-        return [ended for ended, queues in self._running.items() if queue in queues]
-
-    def close(self) -> list[asyncio.Future[None]]:
-        """Refuses further writes, and returns the ends of the running ones."""
+    async def close(self, timeout: float) -> None:
+        """Refuses further writes, and waits up to `timeout` seconds for the running ones."""
         self._is_closed = True
-        return list(self._running)
+        await self._changed.until(lambda: not self._running, timeout)
+
+
+class Producer:
+    """A series of sequence numbers, by which the server recognizes a repeated call."""
+
+    def __init__(self) -> None:
+        self._id, self._last = secrets.token_hex(16), 0
+        # An ordered set, oldest first.
+        self._unconfirmed: dict[int, None] = {}
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._unconfirmed
+
+    @property
+    def is_full(self) -> bool:
+        return self._last + 1 - next(iter(self._unconfirmed), self._last) >= UNCONFIRMED_MAX
+
+    def number(self, request: Numbered) -> None:
+        self._last += 1
+        self._unconfirmed[self._last] = None
+        request.producer_id, request.request_sequence = self._id, self._last
+        request.first_unconfirmed_sequence = next(iter(self._unconfirmed))
+
+    def confirm(self, request: Numbered) -> None:
+        del self._unconfirmed[request.request_sequence]
 
 
 class QueueStub:
-    """Makes calls with one deadline, in seconds. Copies share the connection and the batches."""
+    """Makes calls with one timeout, in seconds. Copies share everything else."""
 
-    def __init__(self, rpc: Rpc, deadline: float) -> None:
-        self.rpc, self.deadline, self.process = rpc, deadline, _process.current()
-        # Only queues with pending settlements have an entry.
-        self._settlers: dict[str, Batcher[Settlement, None]] = {}
-        # The settlements without a response, by queue and receipt. They outlive a cancelled batcher.
-        self.unsettled: dict[tuple[str, str], Nack | None] = {}
-        self._transactions = Transactions(rpc)
+    def __init__(self, rpc: Rpc, timeout: float) -> None:
+        self.rpc, self.timeout, self.process = rpc, timeout, _process.current()
         self.writes = Writes()
+        # Kept alive by whatever uses this stub, so that the connection is not closed under it.
+        self._owner: object = None
+        # One per namespace, because namespaces may be served by different clusters.
+        self._producers: dict[str, Producer] = {}
+        # The transactions of this iteration of the event loop that can share a call.
+        self._transactions: dict[object, list[Member]] = {}
+        # The event loop holds only weak references to tasks.
+        self._tasks: set[asyncio.Task[None]] = set()
 
-    def with_deadline(self, seconds: float) -> QueueStub:
+    def copy_for(self, owner: object, timeout: float) -> QueueStub:
         stub = copy.copy(self)
-        stub.deadline = seconds
+        stub._owner, stub.timeout = owner, timeout
         return stub
 
+    def deadline(self) -> float:
+        return self.rpc.loop.time() + self.timeout
+
+    def number(self, request: Numbered) -> Producer:
+        """Makes `request` idempotent. The caller must `confirm` it when it will not be sent again."""
+        namespace = namespace_of(request)
+        producer = self._producers.get(namespace)
+        if producer is None or producer.is_full:
+            if len(self._producers) >= PRODUCERS_MAX:
+                for idle in [name for name, other in self._producers.items() if other.is_idle]:
+                    del self._producers[idle]
+            producer = self._producers[namespace] = Producer()
+        producer.number(request)
+        return producer
+
+    @contextmanager
+    def _numbered(self, request: Numbered) -> Iterator[None]:
+        producer = self.number(request)
+        try:
+            yield
+        finally:
+            producer.confirm(request)
+
+    async def call(self, request: WireMessage, timeout: float) -> Any:
+        """Makes any unary call. A publish or transaction without a `producer_id` gets this client's."""
+        deadline = self.rpc.loop.time() + timeout
+        if not isinstance(request, Numbered | proto.AckRequest | proto.NackRequest):
+            return await Call(self.rpc, request, deadline).run()
+        with self.writes:
+            if not isinstance(request, Numbered) or request.producer_id:
+                return await Call(self.rpc, request, deadline).run()
+            with self._numbered(request := copy.copy(request)):
+                return await Call(self.rpc, request, deadline).run()
+
     async def publish(self, request: proto.PublishRequest) -> Sequence[proto.PublishResult]:
+        """Publishes atomically."""
         if not request.messages:
             return []
-        async with self.rpc.sequenced(request):
-            results = (await self.rpc.call(request, self.deadline)).results
-        if len(results) != len(request.messages):
-            raise Internal("the publish response does not have one result per message")
-        return results
+        with self.writes, self._numbered(request):
+            return results_of(request, await Call(self.rpc, request, self.deadline()).run())
 
-    async def publish_to_queue(self, queue: str, messages: Sequence[proto.Message]) -> list[Published]:
-        request = proto.PublishRequest(queue=queue, messages=messages)
-        return [Published(result.sequence, result.duplicate) for result in await self.publish(request)]
-
-    async def ack_and_publish(
-        self, queue: str, receipt: str, publish: proto.PublishRequest
-    ) -> Sequence[proto.PublishResult]:
-        with self.writes.track(queue):
-            return (await self._transactions.commit(queue, receipt, publish, self.deadline)).results
-
-    def ack(self, queue: str, receipts: Sequence[str]) -> Awaitable[list[ReceiptError]]:
-        return self._in_chunks(receipts, lambda chunk: proto.AckRequest(queue=queue, receipts=chunk))
-
-    def nack(self, queue: str, receipts: Sequence[str], nack: Nack) -> Awaitable[list[ReceiptError]]:
-        def request(chunk: Sequence[str]) -> proto.NackRequest:
-            return proto.NackRequest(
-                queue=queue,
-                receipts=chunk,
-                delay=duration(nack.delay),
-                dead_letter=nack.dead_letter,
-                reason=nack.reason,
-                unstarted=nack.unstarted,
-                snooze=nack.snooze,
-            )
-
-        return self._in_chunks(receipts, request)
+    def settle(self, queue: str, receipts: Sequence[str], nack: Nack | None) -> Awaitable[list[ReceiptError]]:
+        """Acks, or nacks if there is a `nack`."""
+        if nack is None:
+            return self._in_chunks(receipts, lambda chunk: proto.AckRequest(queue=queue, receipts=chunk))
+        return self._in_chunks(receipts, lambda chunk: nack_request(queue, chunk, nack))
 
     def extend(
         self, queue: str, receipts: Sequence[str], lease: Seconds | None
@@ -145,203 +173,105 @@ class QueueStub:
         )
 
     async def _in_chunks(
-        self, receipts: Sequence[str], request: Callable[[Sequence[str]], Any]
+        self, receipts: Sequence[str], request: Callable[[Sequence[str]], WireMessage]
     ) -> list[ReceiptError]:
         if isinstance(receipts, str):
             raise TypeError("expected a list of receipts, got str; put a single receipt in a list")
         failed: list[ReceiptError] = []
         for start in range(0, len(receipts), ITEMS_MAX):
-            response = await self.rpc.call(request(receipts[start : start + ITEMS_MAX]), self.deadline)
+            response = await Call(
+                self.rpc, request(receipts[start : start + ITEMS_MAX]), self.deadline()
+            ).run()
             failed += map(ReceiptError.of, response.failures)
         return failed
 
-    def settle(
-        self, queue: str, receipt: str, nack: Nack | None, trace: Any = None, linger: float = 0
-    ) -> asyncio.Future[None]:
-        """Enqueues an ack (`nack` is None) or a nack; see `Batcher.put`."""
-        settler = self._settlers.get(queue)
-        if settler is None:
-            # The batcher also serves other copies of this stub, so it must not inherit a short deadline.
-            stub = self.with_deadline(SETTLEMENT_DEADLINE)
-            settler = self._settlers[queue] = Batcher(
-                lambda batch: stub._settle_batch(queue, batch),
-                items_max=ITEMS_MAX,
-                calls_max=CALLS_MAX,
-                overlap_after=OVERLAP_AFTER,
-                on_idle=lambda: self._settlers.pop(queue),
-            )
-        self.unsettled[queue, receipt] = nack
-        settlement = settler.put((receipt, nack, trace), 0, linger)
-        if nack is not None and nack.unstarted:
-            # Other workers wait for this message, and the next handler may block the event loop for long.
-            settler.expedite()
-        return settlement
+    async def ack_and_publish(
+        self, queue: str, receipt: str, publish: proto.PublishRequest
+    ) -> Sequence[proto.PublishResult]:
+        """Acks and publishes atomically. `receipt` is empty for a message of an at-most-once queue.
 
-    async def settled(self) -> None:
-        """Waits for the pending settlements."""
-        for settler in list(self._settlers.values()):
-            await settler.flushed()
+        The transactions of one loop iteration share a call, which costs far more CPU time than a message. If
+        the server refuses that call, each goes on alone, so that a stale receipt fails only its own.
+        """
+        deadline = self.deadline()
+        with self.writes:
+            if receipt and publish.ByteSize() <= SHARED_BYTES_MAX:
+                key = queue, publish.queue, publish.topic, self.timeout
+                if key not in self._transactions:
+                    self.rpc.loop.call_soon(self._share, key, queue, deadline)
+                committed: asyncio.Future[proto.PublishResponse | None] = self.rpc.loop.create_future()
+                self._transactions.setdefault(key, []).append((receipt, publish, committed))
+                if (response := await committed) is not None:
+                    return response.results
+            (alone,) = await self._transact(Call, queue, [receipt] if receipt else [], [publish], deadline)
+            return alone.results
 
-    async def resettle(self, other: QueueStub) -> None:
-        """Sends the settlements that have no response through `other`. Repeating one is harmless."""
-        sent = {key: other.settle(*key, nack) for key, nack in self.unsettled.items()}
-        await other.settled()
-        for key, settlement in sent.items():
-            if isinstance(settlement.exception(), ReceiptError | None):
-                self.unsettled.pop(key, None)
-
-    async def wait_for_settlement(self, settlement: asyncio.Future[None]) -> None:
-        """Waits until the deadline, without cancelling the settlement."""
-        if not settlement.done():
-            await asyncio.wait({settlement}, timeout=self.deadline)
-        if not settlement.done():
-            raise DeadlineExceeded(
-                "no response before the deadline; the settlement continues in the background"
-            )
-        settlement.result()
-
-    async def flush_settlements(self, queue: str, timeout: float | None = None) -> None:
-        """Waits for the queue's pending settlements and transactions, for up to `timeout` seconds."""
-        settler = self._settlers.get(queue)
-        flushing = [asyncio.ensure_future(settler.flushed())] if settler else []
-        if pending := [*flushing, *self.writes.settling(queue)]:
-            await asyncio.wait(pending, timeout=timeout)
-        for task in flushing:
-            task.cancel()
-
-    async def flush_all_settlements(self, timeout: float) -> None:
-        await asyncio.gather(*(self.flush_settlements(queue, timeout) for queue in self._settlers))
-
-    def resume_settlements(self, queue: str) -> bool:
-        """Sends the queue's settlements again if their tasks were cancelled. Returns whether it did."""
-        if queue in self._settlers:
-            return False
-        for (name, receipt), nack in list(self.unsettled.items()):
-            if name == queue:
-                self.settle(queue, receipt, nack)
-        return queue in self._settlers
-
-    async def _settle_batch(self, queue: str, batch: list[Settlement]) -> list[BaseException | None]:
-        """Makes one call for the acks, and one for each distinct set of nack options."""
-        groups: dict[Nack | None, list[str]] = {}
-        # A call belongs to the trace of its first receipt.
-        traces: dict[Nack | None, Any] = {}
-        for receipt, nack, trace in batch:
-            groups.setdefault(nack, []).append(receipt)
-            traces.setdefault(nack, trace)
-
-        async def settle(nack: Nack | None, receipts: list[str]) -> dict[str, BbqError]:
-            try:
-                with _tracing.use_context(traces[nack]):
-                    call = self.ack(queue, receipts) if nack is None else self.nack(queue, receipts, nack)
-                    return {error.receipt: error for error in await call}
-            except BbqError as error:
-                return dict.fromkeys(receipts, error)
-
-        pending = [settle(*group) for group in groups.items()]
-        # `gather` costs a task and three loop iterations, so skip it for a single call.
-        outcomes = [await pending[0]] if len(pending) == 1 else await asyncio.gather(*pending)
-        failed = dict(zip(groups, outcomes, strict=True))
-        for receipt, _, _ in batch:
-            self.unsettled.pop((queue, receipt), None)
-        return [failed[nack].get(receipt) for receipt, nack, _ in batch]
-
-
-class SharedCall(Call[proto.TransactResponse]):
-    """A call for several transactions. It is retried only to resolve an unknown outcome."""
-
-    def _is_retryable(self, error: BbqError) -> bool:
-        # A full queue may never have space for all of them at once.
-        return (
-            self._maybe_processed
-            and error.reason not in ("QUEUE_FULL", "QUOTA_EXCEEDED")
-            and super()._is_retryable(error)
-        )
-
-
-class Transactions:
-    """Lets the `ack_and_publish` calls of one loop iteration share an RPC. None waits for an earlier RPC.
-
-    If the server rejects a shared call, each transaction is retried separately, so a stale receipt or an
-    invalid message fails only its own. A shared call that may have been processed is retried unchanged,
-    because the server deduplicates only an identical request.
-    """
-
-    def __init__(self, rpc: Rpc) -> None:
-        self._rpc = rpc
-        self._pending: dict[object, list[Member]] = {}
-        # The event loop holds only weak references to tasks.
-        self._tasks: set[asyncio.Task[None]] = set()
-
-    async def commit(
-        self, queue: str, receipt: str, publish: proto.PublishRequest, deadline: float
-    ) -> proto.PublishResponse:
-        """Acks and publishes atomically. `receipt` is empty for a message of an at-most-once queue."""
-        loop = asyncio.get_running_loop()
-        end = Deadline.after(deadline)
-        # The receipt makes a second commit impossible, even under another transaction id.
-        if receipt and publish.ByteSize() <= SHARED_BYTES_MAX:
-            key = queue, publish.queue, publish.topic, deadline, end.is_absolute
-            if key not in self._pending:
-                loop.call_soon(self._send, key, queue, end)
-            committed: asyncio.Future[proto.PublishResponse | None] = loop.create_future()
-            self._pending.setdefault(key, []).append((receipt, publish, committed))
-            if (response := await committed) is not None:
-                return response
-        request = _request(queue, [receipt] if receipt else [], [publish])
-        return _responses(request, await Call(self._rpc, request, end).run())[0]
-
-    def _send(self, key: object, queue: str, end: Deadline) -> None:
-        members = self._pending.pop(key)
+    def _share(self, key: object, queue: str, deadline: float) -> None:
+        members = [member for member in self._transactions.pop(key) if not member[2].cancelled()]
         if len(members) == 1:
-            _resolve(members, None)
-            return
+            return members[0][2].set_result(None)
         for start in range(0, len(members), SHARED_MAX):
-            task = asyncio.create_task(self._commit_shared(queue, members[start : start + SHARED_MAX], end))
+            task = asyncio.create_task(
+                self._commit_shared(queue, members[start : start + SHARED_MAX], deadline)
+            )
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _commit_shared(self, queue: str, members: list[Member], end: Deadline) -> None:
-        members = [
-            (receipt, publish, committed)
-            for receipt, publish, committed in members
-            if not committed.cancelled()
-        ]
-        if not members:
-            return
-        request = _request(
-            queue, [receipt for receipt, _, _ in members], [publish for _, publish, _ in members]
-        )
+    async def _commit_shared(self, queue: str, members: list[Member], deadline: float) -> None:
+        receipts, publishes, futures = zip(*members, strict=True)
+        outcomes: Sequence[proto.PublishResponse | BbqError | None]
+        outcomes = [Closed("the event loop stopped during the call")] * len(members)
         try:
-            responses = _responses(request, await SharedCall(self._rpc, request, end).run())
-        except Exception as error:
-            _resolve(members, None if isinstance(error, BbqError) and error.is_unprocessed else error)
-        except asyncio.CancelledError:
-            _resolve(members, Closed("the event loop stopped during the call"))
-            raise
-        else:
-            for member, response in zip(members, responses, strict=True):
-                _resolve([member], response)
+            outcomes = await self._transact(_SharedCall, queue, receipts, publishes, deadline)
+        except BbqError as error:
+            outcomes = [None if error.is_unprocessed else error] * len(members)
+        finally:
+            for future, outcome in zip(futures, outcomes, strict=True):
+                if future.done():
+                    continue
+                if isinstance(outcome, BbqError):
+                    future.set_exception(outcome.copy())
+                else:
+                    future.set_result(outcome)
+
+    async def _transact(
+        self,
+        call: type[Call],
+        queue: str,
+        receipts: Sequence[str],
+        publishes: Sequence[proto.PublishRequest],
+        deadline: float,
+    ) -> Sequence[proto.PublishResponse]:
+        acks = [proto.AckRequest(queue=queue, receipts=receipts)] if receipts else []
+        with self._numbered(request := proto.TransactRequest(acks=acks, publishes=publishes)):
+            response: proto.TransactResponse = await call(self.rpc, request, deadline).run()
+        if len(response.publishes) != len(publishes):
+            raise Internal("the transaction's response does not have one result per publish")
+        return response.publishes
 
 
-def _request(queue: str, receipts: list[str], publishes: list[proto.PublishRequest]) -> proto.TransactRequest:
-    acks = [proto.AckRequest(queue=queue, receipts=receipts)] if receipts else []
-    return proto.TransactRequest(acks=acks, publishes=publishes, transaction_id=secrets.token_hex(16))
+class _SharedCall(Call):
+    """Repeated only to resolve an unknown outcome: a full queue may never have room for all its members."""
+
+    def _should_repeat(self, error: BbqError) -> bool:
+        return self.is_uncertain and super()._should_repeat(error)
 
 
-def _responses(
-    request: proto.TransactRequest, response: proto.TransactResponse
-) -> Sequence[proto.PublishResponse]:
-    if len(response.publishes) != len(request.publishes):
-        raise Internal("the transaction's response does not have one result per publish")
-    return response.publishes
+def results_of(
+    request: proto.PublishRequest, response: proto.PublishResponse
+) -> Sequence[proto.PublishResult]:
+    if len(response.results) != len(request.messages):
+        raise Internal("the publish response does not have one result per message")
+    return response.results
 
 
-def _resolve(members: list[Member], outcome: proto.PublishResponse | Exception | None) -> None:
-    for _, _, committed in members:
-        if committed.done():
-            continue
-        if isinstance(outcome, Exception):
-            committed.set_exception(copy.copy(outcome))
-        else:
-            committed.set_result(outcome)
+def nack_request(queue: str, receipts: Sequence[str], nack: Nack) -> proto.NackRequest:
+    return proto.NackRequest(
+        queue=queue,
+        receipts=receipts,
+        delay=duration(nack.delay),
+        dead_letter=nack.dead_letter,
+        reason=nack.reason,
+        unstarted=nack.unstarted,
+        snooze=nack.snooze,
+    )

@@ -14,15 +14,15 @@ import contextvars
 import select
 import selectors
 import threading
-from _queue import Empty, SimpleQueue
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
+from queue import Empty
 from typing import Any, TypeVar
 
 from . import _log, _native, _process
-from ._native import Hub, Waiter
+from ._native import Hub, SimpleQueue, Waiter
 from .errors import Closed, LoopStopped
 
 Result = TypeVar("Result")
@@ -49,7 +49,7 @@ class Bridge:
     @property
     def is_on_loop(self) -> bool:
         """Whether the caller runs on the loop, and so must not wait for it."""
-        return asyncio._get_running_loop() is self.loop and not self.process.is_inherited
+        return _native.running_loop() is self.loop and not self.process.is_inherited
 
     def call_soon(self, function: Callable[..., object], *arguments: object) -> None:
         """Calls `function` on the loop, in order. The loop is woken once for many calls."""
@@ -155,16 +155,32 @@ def inherited_error() -> Closed:
     return Closed("this belongs to the parent process; after a fork, only clients and publishers can be used")
 
 
+class _NativeSelector(selectors.SelectSelector):
+    """Uses the unpatched `poll`, which unlike epoll has no kernel state that a forked child would share."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._new_poll = _native.original("select", "poll")
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        poll, keys = self._new_poll(), {key.fd: key for key in self.get_map().values()}
+        for descriptor, key in keys.items():
+            reads, writes = key.events & selectors.EVENT_READ, key.events & selectors.EVENT_WRITE
+            poll.register(descriptor, (reads and select.POLLIN) | (writes and select.POLLOUT))
+        ready = []
+        for descriptor, flags in poll.poll(None if timeout is None else max(timeout, 0) * 1000):
+            # An error or a hang-up counts as both.
+            reads = selectors.EVENT_READ if flags & ~select.POLLOUT else 0
+            writes = selectors.EVENT_WRITE if flags & ~select.POLLIN else 0
+            ready.append((keys[descriptor], (reads | writes) & keys[descriptor].events))
+        return ready
+
+
 class NativeLoop(asyncio.SelectorEventLoop):
     """An event loop that does not depend on gevent's hub, which never runs in the client's threads."""
 
     def __init__(self) -> None:
-        selector: Any = selectors.SelectSelector()
-        if hasattr(select, "poll"):
-            # Unlike epoll, poll has no state in the kernel that a forked child would share.
-            selector = selectors.PollSelector()
-            selector._selector = _native.original("select", "poll")()
-        super().__init__(selector)
+        super().__init__(_NativeSelector() if hasattr(select, "poll") else selectors.SelectSelector())
 
     async def getaddrinfo(self, host: Any, port: Any, **options: int) -> Any:
         resolve = _native.original("socket", "getaddrinfo")
@@ -263,6 +279,8 @@ class LoopThread(Bridge):
         self._is_stopped = True
         for notify in self._notifications:
             notify()
+        with self.process.lock:
+            self.loop.close()
         for waiter in list(self._waiters):
             waiter.wake(None)
 
@@ -271,12 +289,11 @@ class LoopThread(Bridge):
         waiter: Waiter[None] = Waiter()
         self._waiters.add(waiter)
         with suppress(Closed, Empty):
-            self.call_soon(self._stop)
+            self.call_soon(self.stop_soon)
             waiter.wait(timeout)
-            with self.process.lock:
-                self.loop.close()
 
-    def _stop(self) -> None:
+    def stop_soon(self) -> None:
+        """Like `stop`, on the loop and without waiting."""
         if self._stopping is None:
             self._stopping = self.loop.create_task(_cancel_all())
             self._stopping.add_done_callback(lambda task: self.loop.stop())

@@ -93,21 +93,18 @@ class Span:
         self.end(error)
 
 
-_NO_SPAN = Span()
+NO_SPAN = Span()
 
 
 def _is_enabled() -> bool:
     """Whether the application has set a tracer provider."""
-    # Without a provider, `get_tracer_provider` searches the environment, at 7 % of a fast job's cost.
-    if not _is_installed or getattr(trace, "_TRACER_PROVIDER", True) is None:
-        return False
-    return not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
+    return _is_installed and not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
 
 
 def send(destination: str, messages: Sequence[proto.Message], *, batch: bool = False) -> Span:
     """Starts a send span, and injects its context into each message that does not carry one."""
     if not _is_enabled():
-        return _NO_SPAN
+        return NO_SPAN
     existing = [_creation_context(message.attributes) for message in messages]
     span = _tracer.start_span(
         f"send {destination}",
@@ -128,7 +125,7 @@ def send(destination: str, messages: Sequence[proto.Message], *, batch: bool = F
 def call(kind: str, name: str, queue: str, count: int | None = None) -> Span:
     """Starts the span of a Receive call, or of an ack or nack by receipts."""
     if not _is_enabled():
-        return _NO_SPAN
+        return NO_SPAN
     attributes = _attributes(kind, name, queue, count)
     span = _tracer.start_span(f"{name} {queue}", kind=trace.SpanKind.CLIENT, attributes=attributes)
     return Span(trace.set_span_in_context(span))
@@ -143,7 +140,7 @@ def record_receive(delivery: Received) -> None:
 def process(delivery: Received) -> Span:
     """Starts the span of a worker's handler."""
     return (
-        _message_span(delivery, "process", "process", trace.SpanKind.CONSUMER) if _is_enabled() else _NO_SPAN
+        _message_span(delivery, "process", "process", trace.SpanKind.CONSUMER) if _is_enabled() else NO_SPAN
     )
 
 
@@ -152,7 +149,7 @@ def settle(operation: str, delivery: Received) -> Span:
     return (
         _message_span(delivery, "settle", operation, trace.SpanKind.CLIENT)
         if _is_enabled() and delivery.receipt
-        else _NO_SPAN
+        else NO_SPAN
     )
 
 

@@ -1,8 +1,8 @@
 """The blocking client, for programs without an event loop.
 
 It runs an `AsyncClient` on an event loop in a background thread, and each method waits for its async
-counterpart. Each process that uses a client starts its own thread. The documentation of arguments and errors
-is in `AsyncClient`.
+counterpart. Each process that uses a client starts its own thread, which ends when the client is closed or
+garbage collected. The documentation of arguments and errors is in `AsyncClient`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 import os
 import sys
-from collections.abc import AsyncIterator, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
@@ -19,10 +19,10 @@ from typing import Any, TypeVar, Unpack
 from google.protobuf.message import Message as WireMessage
 
 from . import _process, _tracing, proto
-from ._coalescer import Target
+from ._batcher import Target
 from ._handling import Handler, Middleware
 from ._native import Hub, relay
-from ._schema import Request, StreamRequest
+from ._session import ConsumerOptions, SubscribeOptions
 from ._signals import stopped_by_signals
 from ._threads import LoopThread, inherited_error
 from .client import BYTES_MAX, DEADLINE, AsyncClient
@@ -32,11 +32,10 @@ from .message import Message, Nack, Published, Seconds, routes, to_wire
 from .profile import Profile
 from .publisher import AsyncPublisher, Pipeline, closed_error
 from .settings import ScheduleSettings, Settings
-from .subscription import AsyncSubscription, ConsumerOptions, SubscribeOptions
+from .subscription import AsyncSubscription
 from .worker import GRACE, Worker
 
 Result = TypeVar("Result")
-Response = TypeVar("Response", bound=WireMessage)
 
 
 class Client:
@@ -129,11 +128,11 @@ class Client:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._close(error)
 
-    def call(self, request: Request[Response], *, deadline: float | None = None) -> Response:
+    def call(self, request: WireMessage, *, deadline: float | None = None) -> Any:
         """Makes any unary call of the API."""
         return self._run(self._client.call(request, deadline=deadline))
 
-    def stream(self, request: StreamRequest[Response]) -> Iterator[Response]:
+    def stream(self, request: WireMessage) -> Iterator[Any]:
         """Makes any server-streaming call of the API."""
         return self._iterate(self._client.stream(request))
 
@@ -206,8 +205,8 @@ class Client:
 
     def work(
         self,
-        queue: str,
-        handler: Handler,
+        queue: str | Mapping[str, Handler],
+        handler: Handler | None = None,
         *,
         concurrency: int = 8,
         grace: float = GRACE,
@@ -219,7 +218,7 @@ class Client:
         Under gevent the threads are greenlets. An async handler runs on the client's event loop and must not
         call this blocking client. See `AsyncClient.work`.
         """
-        worker = Worker(self._client._subscribe, queue, handler, middleware, concurrency, grace, options)
+        worker = Worker(queue, handler, middleware, concurrency, grace, options)
         thread = self._thread
         with stopped_by_signals(lambda: thread.call_soon(worker.stop)):
             thread.run(self._client._run(worker, thread, Hub.current()))
@@ -290,9 +289,7 @@ class Client:
         """Deletes a schedule, but not the messages that it has published. Raises NotFound."""
         self._run(self._client.delete_schedule(name))
 
-    def list_failures(
-        self, queue: str, *, group_id: str = "", search: str = ""
-    ) -> list[proto.FailureGroup]:
+    def list_failures(self, queue: str, *, group_id: str = "", search: str = "") -> list[proto.FailureGroup]:
         """Returns a queue's waiting retries and dead letters, grouped by error, largest group first."""
         return self._run(self._client.list_failures(queue, group_id=group_id, search=search))
 

@@ -8,40 +8,37 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import math
 import os
 import sys
-from collections.abc import AsyncIterator, Callable, Generator, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import Any, TypeVar, Unpack
+from collections.abc import AsyncIterator, Generator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Unpack
 
 from google.protobuf.message import Message as WireMessage
 
 from . import _process, _tracing, proto, settings
-from ._coalescer import PendingPublish, Target
+from ._batcher import Limits, Target
 from ._handling import Handler, Middleware
 from ._native import Hub
-from ._rpc import Rpc, StallTimeout, Stream
-from ._schema import Request, StreamRequest
+from ._rpc import Attempt
+from ._session import ConsumerOptions, SubscribeOptions
 from ._signals import stopped_by_signals
 from ._state import Identity, LoopState
 from ._stub import QueueStub
 from ._threads import Bridge
-from .delivery import AsyncDelivery
+from .delivery import AsyncDelivery, Settler
 from .errors import AlreadyExists, Closed, ReceiptError
 from .message import Message, Nack, Published, Seconds, all_to_wire, duration, routes, to_wire
 from .profile import Profile
-from .publisher import AsyncPublisher, Limits, Pipeline
-from .subscription import AsyncSubscription, ConsumerOptions, SubscribeOptions
+from .publisher import AsyncPublisher, Pipeline
+from .subscription import AsyncSubscription
 from .worker import GRACE, Worker
 
-Response = TypeVar("Response", bound=WireMessage)
-
 # The default deadline of a call, including retries, in seconds.
-DEADLINE = StallTimeout(30)
+DEADLINE = 30.0
 # The default size limit of a batch of published messages.
-BYTES_MAX = 1024 * 1024
-# Seconds that `close` waits for pending publishes, settlements and transactions.
-PUBLISHER_FLUSH_TIMEOUT = 10.0
+BYTES_MAX = 256 * 1024
 
 
 class AsyncClient:
@@ -70,14 +67,10 @@ class AsyncClient:
         return LoopState.of(self._identity)
 
     @property
-    def _rpc(self) -> Rpc:
-        return self._state.rpc
-
-    @property
     def _stub(self) -> QueueStub:
         shared, stub = self._state.stub, self._last_stub
         if stub is None or stub.rpc is not shared.rpc:
-            stub = self._last_stub = shared.with_deadline(self._deadline)
+            stub = self._last_stub = shared.copy_for(self._identity, self._deadline)
         return stub
 
     @classmethod
@@ -94,25 +87,22 @@ class AsyncClient:
     async def _connect(self, wait: float) -> None:
         state = self._state
         try:
-            await state.rpc.connect(wait)
+            await state.rpc.wait_until_connected(wait)
         except BaseException:
+            await state.rpc.channel.close()
             state.forget()
             raise
 
     @property
     def deadline(self) -> float:
-        """The seconds that a call may take, including retries.
-
-        Default: 30, not counting the time in which a large request or response is moving. A value that you
-        set is absolute.
-        """
+        """The seconds that a call may take, including retries. Default: 30."""
         return self._deadline
 
     @deadline.setter
     def deadline(self, seconds: float) -> None:
         self._deadline = seconds
         if self._last_stub is not None:
-            self._last_stub.deadline = seconds
+            self._last_stub = self._last_stub.copy_for(self._identity, seconds)
 
     def with_deadline(self, seconds: float) -> AsyncClient:
         """Returns a client that shares this connection and has another deadline for its calls."""
@@ -147,9 +137,9 @@ class AsyncClient:
                 own = state
             elif client == self._identity.id and loop.is_running():
                 with suppress(Closed):
-                    Bridge(loop).start(state.close(None, PUBLISHER_FLUSH_TIMEOUT), lambda task: None)
+                    Bridge(loop).start(state.close(None), lambda task: None)
         if own is not None:
-            await own.close(cause, PUBLISHER_FLUSH_TIMEOUT)
+            await own.close(cause)
 
     async def __aenter__(self) -> AsyncClient:
         return self
@@ -157,35 +147,28 @@ class AsyncClient:
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         await self._close(error)
 
-    async def call(self, request: Request[Response], *, deadline: float | None = None) -> Response:
-        """Makes any unary call of the API: `await client.call(proto.GetQueueRequest(name="jobs"))`."""
-        with self._track(request):
-            return await self._rpc.call(request, self.deadline if deadline is None else deadline)
+    async def call(self, request: WireMessage, *, deadline: float | None = None) -> Any:
+        """Makes any unary call of the API: `await client.call(proto.GetQueueRequest(name="jobs"))`.
 
-    def _track(self, request: object) -> AbstractContextManager[None]:
-        """Makes `close` wait for a request that publishes or settles."""
-        if isinstance(request, proto.PublishRequest):
-            return self._stub.writes.track()
-        if isinstance(request, proto.AckRequest | proto.NackRequest):
-            return self._stub.writes.track(request.queue)
-        if isinstance(request, proto.TransactRequest):
-            return self._stub.writes.track(*(ack.queue for ack in request.acks))
-        return nullcontext()
+        A publish or a transaction gets this client's `producer_id` unless it has one, so a retry is safe.
+        """
+        return await self._stub.call(request, self.deadline if deadline is None else deadline)
 
-    async def stream(self, request: StreamRequest[Response]) -> AsyncIterator[Response]:
+    async def stream(self, request: WireMessage) -> AsyncIterator[Any]:
         """Makes any server-streaming call of the API, without a deadline and without retries."""
-        stream: Stream[Response] = await self._rpc.open(request)
+        stub = self._stub
+        attempt = Attempt(stub.rpc, await stub.rpc.channel.connect(stub.deadline()), request, math.inf)
         try:
-            async for response in stream:
+            while (response := await attempt.next()) is not None:
                 yield response
         finally:
-            await stream.aclose()
+            attempt.cancel()
 
     async def publish(self, queue: str, message: Message | bytes | str) -> int:
         """Publishes one message, waits for the confirmation and returns its sequence number.
 
         Concurrent publishes to the same queue share calls, and each keeps its own result and deadline. A
-        message that is cancelled or expires before its call is sent is not stored.
+        message that is cancelled or expires before it is put into a call is not stored.
         """
         wire = to_wire(message)
         with _tracing.send(queue, [wire]) as span:
@@ -193,14 +176,15 @@ class AsyncClient:
             span.set_message_id(sequence)
         return sequence
 
-    def _enqueue(self, target: Target, message: proto.Message) -> PendingPublish:
-        return self._state.coalescers.publish(target, message, self._deadline)
+    def _enqueue(self, target: Target, message: proto.Message) -> asyncio.Future[proto.PublishResult]:
+        return self._state.publish(target, message, self._deadline)
 
     async def publish_all(self, queue: str, messages: Sequence[Message | bytes | str]) -> list[Published]:
         """Publishes up to 10,000 messages atomically and in order."""
         wires = all_to_wire(messages)
-        with self._stub.writes.track(), _tracing.send(queue, wires, batch=True):
-            return await self._stub.publish_to_queue(queue, wires)
+        with _tracing.send(queue, wires, batch=True):
+            results = await self._stub.publish(proto.PublishRequest(queue=queue, messages=wires))
+        return [Published(result.sequence, result.duplicate) for result in results]
 
     async def publish_to_topic(
         self, topic: str, routing_key: str, message: Message | bytes | str
@@ -218,7 +202,7 @@ class AsyncClient:
     ) -> list[dict[str, int]]:
         """Publishes to a topic atomically. Returns, per message, its sequence number in each queue."""
         wires = all_to_wire(messages)
-        with self._stub.writes.track(), _tracing.send(topic, wires, batch=True):
+        with _tracing.send(topic, wires, batch=True):
             request = proto.PublishRequest(topic=topic, routing_key=routing_key, messages=wires)
             return routes(await self._stub.publish(request))
 
@@ -239,31 +223,32 @@ class AsyncClient:
             calls_in_flight: More than 1 hides the round trip, but calls may overtake each other.
             unconfirmed_max: `publish` waits while this many messages are unconfirmed.
         """
-        limits = Limits(call_messages_max, call_bytes_max, calls_in_flight, unconfirmed_max)
-        return AsyncPublisher(self._pipeline_of, queue, limits)
+        limits = Limits(max(call_messages_max, 1), call_bytes_max or math.inf, max(calls_in_flight, 1))
+        return AsyncPublisher(self._pipeline_of, queue, limits, max(unconfirmed_max, 1))
 
     def _pipeline_of(self, publisher: AsyncPublisher) -> Pipeline:
         state = self._state
         if publisher not in state.pipelines:
-            pipeline = Pipeline(self._stub, publisher._queue, publisher._limits, state.busy_pipelines)
-            state.pipelines[publisher] = pipeline
+            state.stub.writes.check_open()
+            state.pipelines[publisher] = Pipeline(
+                self._stub,
+                publisher._queue,
+                publisher._limits,
+                publisher._unconfirmed_max,
+                state.busy_pipelines,
+            )
         return state.pipelines[publisher]
 
     def subscribe(self, queue: str, **options: Unpack[SubscribeOptions]) -> AsyncSubscription:
         """Returns an async iterator over a queue's deliveries. End it with `close` or `async with`."""
-        return self._subscribe(queue, options, 0)
-
-    def _subscribe(self, queue: str, options: SubscribeOptions, max_prefetch: int) -> AsyncSubscription:
         options["consumer_name"] = options.get("consumer_name") or self._consumer_name
-        subscriptions = self._state.subscriptions
-        subscription = AsyncSubscription(self._stub, queue, options, subscriptions.discard, max_prefetch)
-        subscriptions.add(subscription)
-        return subscription
+        self._stub.writes.check_open()
+        return AsyncSubscription(self._stub, queue, options, self._state.subscriptions)
 
     async def work(
         self,
-        queue: str,
-        handler: Handler,
+        queue: str | Mapping[str, Handler],
+        handler: Handler | None = None,
         *,
         concurrency: int = 8,
         grace: float = GRACE,
@@ -272,34 +257,40 @@ class AsyncClient:
     ) -> None:
         """Calls `handler` for each message, `concurrency` at a time, until SIGTERM, SIGINT or `close`.
 
+        For several queues, pass a dict from queue to handler. They share the `concurrency` slots.
+
         The message is acked once the handler has returned and any awaitable or future that it returned has
         finished. It is nacked if either raises; see `Permanent`, `RetryAfter` and `Snooze`. A handler that is
         not a coroutine function runs in a thread and gets a blocking `Delivery`.
 
-        Unless `max_in_flight` is set, the server sends fast jobs ahead, about 15 ms of work. A message that
-        has waited 50 ms for a handler is returned to the queue, without counting an attempt.
+        Unless `max_in_flight` is set, the server sends fast jobs ahead, about 15 ms of work. It recalls
+        those that wait too long for a slot, without counting an attempt.
 
         Each function in `middleware` is called with the delivery and `next`, the first one outermost.
         `next()` runs the rest, and raises what the handler or its returned work raises; a coroutine function
         awaits it. How the outermost one ends decides the settlement.
 
         A handler is cancelled when its lease is lost, and `grace` seconds after the worker was stopped. A
-        thread sees that in `is_lost`. From then on, it does not count towards `concurrency`, returning or
-        raising settles nothing, and the message is redelivered. Lost connections and server restarts do not
-        stop the worker. A stopping worker waits for its pending acks and nacks for the rest of `grace`.
+        thread sees that in `is_lost`. It keeps its slot until it returns, which then settles nothing. Lost
+        connections and server restarts neither cancel a handler nor stop the worker.
+
+        Cancelling `work` stops it like a signal, and cancelling it while it stops ends the grace period. It
+        stops and raises if a queue's subscription fails for good, or with Aborted if cancelled handlers have
+        held all slots for `grace` seconds.
 
         A signal stops the workers of all threads, provided that one worker runs in the main thread.
         """
-        worker = Worker(self._subscribe, queue, handler, middleware, concurrency, grace, options)
+        worker = Worker(queue, handler, middleware, concurrency, grace, options)
         bridge = Bridge(asyncio.get_running_loop())
         with stopped_by_signals(lambda: bridge.call_soon(worker.stop)):
             await self._run(worker, bridge, None)
 
     async def _run(self, worker: Worker, bridge: Bridge, hub: Hub | None) -> None:
+        self._stub.writes.check_open()
         workers = self._state.workers
         workers.add(worker)
         try:
-            await worker.run(bridge, hub)
+            await worker.run(self._stub, self._consumer_name, bridge, hub)
         finally:
             workers.discard(worker)
 
@@ -319,19 +310,20 @@ class AsyncClient:
         )
         with _tracing.call("receive", "receive", queue) as span:
             response = await self.call(request, deadline=self.deadline + request.wait.seconds + 1)
-            deliveries = [AsyncDelivery(queue, wire, self._stub, None) for wire in response.deliveries]
+            settler = Settler(self._stub)
+            deliveries = [AsyncDelivery(queue, wire, settler) for wire in response.deliveries]
             span.record_deliveries(deliveries)
         return deliveries
 
     async def ack(self, queue: str, receipts: Sequence[str]) -> list[ReceiptError]:
         """Acks messages by receipt. Returns an error for each receipt that the server rejected."""
-        with self._stub.writes.track(queue), _tracing.call("settle", "ack", queue, len(receipts)):
-            return await self._stub.ack(queue, receipts)
+        with self._stub.writes, _tracing.call("settle", "ack", queue, len(receipts)):
+            return await self._stub.settle(queue, receipts, None)
 
     async def nack(self, queue: str, receipts: Sequence[str], how: Nack = Nack()) -> list[ReceiptError]:
         """Nacks messages by receipt. Returns an error for each receipt that the server rejected."""
-        with self._stub.writes.track(queue), _tracing.call("settle", "nack", queue, len(receipts)):
-            return await self._stub.nack(queue, receipts, how)
+        with self._stub.writes, _tracing.call("settle", "nack", queue, len(receipts)):
+            return await self._stub.settle(queue, receipts, how)
 
     async def extend(
         self, queue: str, receipts: Sequence[str], lease: Seconds | None = None
@@ -363,14 +355,7 @@ class AsyncClient:
 
     async def list_topics(self) -> list[proto.Topic]:
         """Returns all topics with their bindings, ordered by name."""
-        topics: list[proto.Topic] = []
-        request = proto.ListTopicsRequest()
-        while True:
-            page = await self.call(request)
-            topics += page.topics
-            if not page.next_page_token:
-                return topics
-            request.page_token = page.next_page_token
+        return [topic for page in await self._all_pages(proto.ListTopicsRequest()) for topic in page.topics]
 
     async def create_binding(
         self, topic: str, queue: str, pattern: str = "", attributes: dict[str, str] | None = None
@@ -400,16 +385,19 @@ class AsyncClient:
         ResourceExhausted (TOO_MANY_SCHEDULES) at the server's limit.
         """
         spec = settings.schedule_to_wire(cron, queue, given)
+        response: proto.CreateScheduleResponse | proto.UpdateScheduleResponse
         try:
-            return (await self.call(proto.CreateScheduleRequest(name=name, spec=spec))).schedule
+            response = await self.call(proto.CreateScheduleRequest(name=name, spec=spec))
         except AlreadyExists:
             request = proto.UpdateScheduleRequest(name=name, spec=spec)
             request.update_mask.paths.extend(["cron", "queue", *given])
-            return (await self.call(request)).schedule
+            response = await self.call(request)
+        return response.schedule
 
     async def get_schedule(self, name: str) -> proto.Schedule:
         """Returns a schedule with its next runs. Raises NotFound (SCHEDULE_NOT_FOUND)."""
-        return (await self.call(proto.GetScheduleRequest(name=name))).schedule
+        response: proto.GetScheduleResponse = await self.call(proto.GetScheduleRequest(name=name))
+        return response.schedule
 
     async def list_schedules(self, queue: str = "") -> list[proto.Schedule]:
         """Returns the schedules of `queue`, by default all that the caller may manage, ordered by name."""
@@ -451,12 +439,11 @@ class AsyncClient:
         pages = await self._all_pages(proto.ListConsumersRequest(queue=queue))
         return [consumer for page in pages for consumer in page.consumers]
 
-    async def _all_pages(self, request: Request[Response]) -> list[Response]:
+    async def _all_pages(self, request: Any) -> list[Any]:
         """Repeats a request that has a `page_token` until its last page."""
-        paged: Any = request
-        pages: list[Any] = [await self.call(request)]
+        pages = [await self.call(request)]
         while pages[-1].next_page_token:
-            paged.page_token = pages[-1].next_page_token
+            request.page_token = pages[-1].next_page_token
             pages.append(await self.call(request))
         return pages
 

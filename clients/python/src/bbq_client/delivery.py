@@ -9,57 +9,78 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Protocol, TypeVar
+from functools import partial
+from typing import Any, TypeVar
 
 from . import _log, _tracing, proto
 from ._stub import QueueStub
+from ._tasks import Background
 from ._threads import Bridge, inherited_error
-from .errors import BbqError, Closed, FailedPrecondition, LoopStopped, ReceiptError
-from .message import Message, Nack, Received, Seconds, routes, seconds, to_wire
+from .errors import BbqError, Closed, DeadlineExceeded, FailedPrecondition, ReceiptError
+from .message import Message, Nack, Received, Seconds, routes, to_wire
 
 Result = TypeVar("Result")
 
-# The range to which the server clamps a lease, in seconds.
-LEASE_MIN, LEASE_MAX = 1.0, 12 * 3600.0
 
+class Settler:
+    """Settles deliveries with plain Ack and Nack calls. A session uses its heartbeats instead."""
 
-class LeaseHolder(Protocol):
-    """The subscription's record of its leases."""
+    def __init__(self, stub: QueueStub) -> None:
+        self.stub = stub
 
-    # Seconds for which a settlement that nobody waits for may wait for others.
-    linger: float
+    def settle(self, delivery: AsyncDelivery) -> None:
+        """Sends the delivery's ack or nack, and later calls its `_resolve`."""
+        self.stub.writes.begin()
+        self.stub.writes.unsettled[delivery.queue] += 1
+        Background(partial(self._call, delivery))
 
-    def renew(self, delivery: AsyncDelivery, sent_at: float, length: float) -> None: ...
+    def release(self, delivery: AsyncDelivery) -> None:
+        """Forgets a started delivery. Its lease is left to expire; without one, its credit is returned."""
 
-    def release(self, delivery: AsyncDelivery) -> None: ...
+    async def _call(self, delivery: AsyncDelivery) -> None:
+        errors: Sequence[BbqError]
+        try:
+            with _tracing.use_context(delivery._span.context):
+                errors = await self.stub.settle(delivery.queue, [delivery.receipt], delivery._nack)
+        except BbqError as error:
+            errors = [error]
+        # One that failed because the client was closed stays counted, for the report of the backlog.
+        if not (errors and isinstance(errors[0], Closed) and delivery._resolved is None):
+            self.stub.writes.unsettled[delivery.queue] -= 1
+        self.stub.writes.end()
+        delivery._resolve(errors[0] if errors else None)
 
 
 class AsyncDelivery(Received):
     """A message that is leased to this consumer until it is settled or the lease expires.
 
     A subscription extends the lease until the delivery is settled, unless `auto_extend` is False.
-    `is_lost` turns True when work on the message should stop, because another consumer may get it.
+
+    Attributes:
+        is_settled: Whether an ack or nack has been started on this object.
+        is_lost: Whether work on the message should stop, because another consumer may get it.
     """
 
-    def __init__(self, queue: str, wire: proto.Delivery, stub: QueueStub, holder: LeaseHolder | None) -> None:
-        super().__init__(queue, wire)
-        self._stub, self._holder = stub, holder
-        self._settlement: asyncio.Future[None] | None = None
-        self._nack: Nack | None = None
-        # When it arrived and when its lease expires, by the loop's clock.
-        self._arrived_at = self._expires_at = 0.0
-        # Whether it arrived late, and no Extend has confirmed its lease yet.
-        self._is_stale = False
-        self._is_started = self.is_lost = False
-        # Whether its worker is done with it.
-        self._is_abandoned = False
-        # Cancels the handler that is working on this delivery, and takes the reason.
-        self._on_cancel: Callable[[str], None] | None = None
+    # The defaults are in the class, because a worker creates many deliveries and changes little in each.
+    is_settled = is_lost = False
+    # Its place in the order in which messages arrived.
+    _arrival = 0
+    # The settlement: None for an ack.
+    _nack: Nack | None = None
+    _span = _tracing.NO_SPAN
+    # Whether the settlement has ended, and its error.
+    _is_resolved = False
+    _error: BbqError | None = None
+    # Exists only once somebody waits for the settlement.
+    _resolved: asyncio.Future[None] | None = None
+    # Whether its worker is done with it.
+    _is_abandoned = False
+    # Cancels the handler that is working on this delivery, and takes the reason.
+    _on_cancel: Callable[[str], None] | None = None
 
-    @property
-    def is_settled(self) -> bool:
-        """Whether an ack or nack has been started on this object."""
-        return self._settlement is not None
+    def __init__(self, queue: str, wire: proto.Delivery, settler: Settler) -> None:
+        super().__init__(queue, wire)
+        self._settler = settler
 
     async def ack(self) -> None:
         """Removes the message from the queue. Raises ReceiptError if it was redelivered or dead-lettered.
@@ -70,11 +91,12 @@ class AsyncDelivery(Received):
         await self._settle(None)
 
     def ack_later(self) -> None:
-        """Acks without waiting for the server, so that the acks of a loop share calls. Several times faster.
+        """Acks without waiting for the server. In a subscription, the acks of a loop then share calls.
 
         A failure is logged, and the message may be redelivered. Closing the subscription or the client, and a
         normal exit, wait a few seconds for pending acks.
         """
+        self._check_process()
         self._settle_later(None)
 
     async def nack(self, *, delay: Seconds | None = None, reason: str = "") -> None:
@@ -93,11 +115,8 @@ class AsyncDelivery(Received):
         """Extends the lease to `lease` seconds from now. Raises ReceiptError if it is lost."""
         self._check_process()
         if self.receipt:
-            now = asyncio.get_running_loop().time()
-            for failed in await self._stub.extend(self.queue, [self.receipt], lease):
+            for failed in await self._settler.stub.extend(self.queue, [self.receipt], lease):
                 raise failed
-            if self._holder is not None:
-                self._holder.renew(self, now, min(max(seconds(lease), LEASE_MIN), LEASE_MAX))
 
     async def ack_and_publish(self, queue: str, *messages: Message | bytes | str) -> None:
         """Atomically acks this message and publishes to `queue`. On failure the delivery stays unsettled."""
@@ -111,95 +130,92 @@ class AsyncDelivery(Received):
         return routes(await self._transact(publish))
 
     def _check_process(self) -> None:
-        if self._stub.process.is_inherited:
+        if self._settler.stub.process.is_inherited:
             raise inherited_error()
 
     async def _transact(self, publish: proto.PublishRequest) -> Sequence[proto.PublishResult]:
         self._check_process()
-        if self._settlement is not None:
+        if self.is_settled:
             raise FailedPrecondition("the message is already settled; nothing was stored")
-        settlement = self._settlement = asyncio.get_running_loop().create_future()
-        ack = _tracing.settle("ack", self)
+        # The lease is renewed meanwhile, because the transaction may fail.
+        self.is_settled, span = True, _tracing.settle("ack", self)
         try:
             with _tracing.send(publish.queue or publish.topic, publish.messages, batch=True):
-                results = await self._stub.ack_and_publish(self.queue, self.receipt, publish)
+                results = await self._settler.stub.ack_and_publish(self.queue, self.receipt, publish)
         except BaseException as error:
-            ack.end(error)
-            self._settlement = None
+            span.end(error)
+            self.is_settled = False
+            self._wake()
             if self._is_abandoned:
-                self._abandon()
+                self._settler.release(self)
             raise
-        ack.end()
-        settlement.set_result(None)
-        self._on_settled(settlement)
+        span.end()
+        self._resolve(None)
+        if self.receipt:
+            self._settler.release(self)
         return results
 
     async def _settle(self, nack: Nack | None) -> None:
-        if self.receipt:
-            await self._stub.wait_for_settlement(self._start_settlement(nack, self._on_settled))
+        self._check_process()
+        if self._error is not None and not isinstance(self._error, ReceiptError) and nack == self._nack:
+            self.is_settled, self._is_resolved, self._error = False, False, None
+        # It is repeated only if a transaction was under way, and failed.
+        while self.receipt and not self._is_resolved:
+            if self._resolved is None:
+                self._resolved = asyncio.get_running_loop().create_future()
+            resolved = self._resolved
+            self._settle_later(nack)
+            await asyncio.wait([resolved], timeout=self._settler.stub.timeout)
+            if not resolved.done():
+                raise DeadlineExceeded(
+                    "no response before the deadline; the settlement may still take effect"
+                )
+        if self._error is not None:
+            raise self._error.copy()
 
     def _settle_later(self, nack: Nack | None) -> None:
-        if self._settlement is None and self.receipt:
-            self._start_settlement(nack, self._on_settled_later, self._holder.linger if self._holder else 0)
+        if not self.is_settled and self.receipt:
+            self.is_settled, self._nack = True, nack
+            self._span = _tracing.settle("ack" if nack is None else "nack", self)
+            self._settler.settle(self)
 
-    def _on_settled_later(self, settlement: asyncio.Future[None]) -> None:
-        self._on_settled(settlement)
-        # After LoopStopped, the settlement is sent again when the client ends.
-        if (error := settlement.exception()) and not isinstance(error, LoopStopped):
+    def _resolve(self, error: BbqError | None) -> None:
+        """Records the outcome of the settlement."""
+        self._is_resolved, self._error = True, error
+        self._span.end(error)
+        if self._resolved is not None:
+            self._wake()
+        elif error is not None and not isinstance(error, Closed):
+            # Those that closing cuts off are reported together.
             _log_unsettled(self, error)
 
-    def _start_settlement(
-        self, nack: Nack | None, on_done: Callable[[asyncio.Future[None]], None], linger: float = 0
-    ) -> asyncio.Future[None]:
-        self._check_process()
-        settlement = self._settlement
-        if settlement is None or (nack == self._nack and _may_retry(settlement)):
-            self._nack = nack
-            span = _tracing.settle("ack" if nack is None else "nack", self)
-            settlement = self._stub.settle(self.queue, self.receipt, nack, span.context, linger)
-            self._settlement = settlement
-            span.end_with(settlement)
-            # The subscription keeps extending the lease until the settlement completes.
-            settlement.add_done_callback(on_done)
-        return settlement
-
-    def _on_settled(self, settlement: asyncio.Future[None]) -> None:
-        if self._holder is not None:
-            self._holder.release(self)
+    def _wake(self) -> None:
+        if self._resolved is not None:
+            self._resolved.set_result(None)
+            self._resolved = None
 
     def _abandon(self) -> None:
-        """Gives up the lease, as soon as no settlement needs it."""
+        """Gives up the message, as soon as no transaction needs its lease."""
         self._is_abandoned = True
-        if self._settlement is None and self._holder is not None:
-            self._holder.release(self)
-
-    @property
-    def _is_settling(self) -> bool:
-        return self._settlement is not None and not self._settlement.done()
+        if not self.is_settled or not self.receipt:
+            self._settler.release(self)
 
     def _lose(self, why: str) -> None:
-        # A settlement ends the lease itself, and reports its own failure.
-        if self._settlement is None:
+        # A transaction ends the lease itself, and reports its own failure.
+        if not self.is_settled:
             self._cancel(why)
 
     def _cancel(self, why: str) -> None:
         was_lost, self.is_lost = self.is_lost, True
-        if self._on_cancel is not None and not was_lost:
-            self._on_cancel(why)
+        # Read once, because the handler's thread may reset it.
+        if (on_cancel := self._on_cancel) is not None and not was_lost:
+            on_cancel(why)
 
 
 def _log_unsettled(delivery: Received, error: BaseException) -> None:
     _log.warning(
         "%s: cannot settle message %d, so it may be redelivered: %s", delivery.queue, delivery.sequence, error
     )
-
-
-def _may_retry(settlement: asyncio.Future[None]) -> bool:
-    """Whether the settlement failed for a reason other than a rejected receipt."""
-    if not settlement.done() or settlement.cancelled():
-        return settlement.done()
-    error = settlement.exception()
-    return isinstance(error, BbqError) and not isinstance(error, ReceiptError)
 
 
 class Delivery(Received):
@@ -209,6 +225,7 @@ class Delivery(Received):
 
     def __init__(self, delivery: AsyncDelivery, bridge: Bridge) -> None:
         self._wire, self.body, self.queue = delivery._wire, delivery.body, delivery.queue
+        self.receipt = delivery.receipt
         self._delivery, self._bridge = delivery, bridge
         # Covers the gap until the event loop runs the scheduled `ack_later`.
         self._is_acked = False

@@ -1,15 +1,9 @@
-"""The client's exceptions: one class per gRPC status code, and the permanent failures of handlers.
-
-This module also converts gRPC statuses and connection failures into those exceptions.
-"""
+"""The client's exceptions: one class per gRPC status code, and the permanent failures of handlers."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-from google.protobuf.any_pb2 import Any
-from google.protobuf.duration_pb2 import Duration
-from google.protobuf.message import DecodeError
+import copy
+from typing import Self
 
 from .proto import ReceiptFailure, ReceiptFailureReason
 
@@ -38,14 +32,6 @@ __all__ = [
 ]
 
 
-# The response header in which a node names the cluster's leader. It is empty if the node has none.
-LEADER_HEADER = "bbq-leader"
-# The response header that lists the addresses of all nodes.
-NODES_HEADER = "bbq-nodes"
-# The reasons with which UNAVAILABLE means that the server did not process the call.
-_UNPROCESSED_REASONS = frozenset({"DRAINING", "NO_LEADER"})
-
-
 class BbqError(Exception):
     """The base class of the client's errors.
 
@@ -60,10 +46,10 @@ class BbqError(Exception):
     code = "UNKNOWN"
     # Whether this class of error implies that the call had no effect.
     _implies_unprocessed = False
-    # Whether the error came from a node that has no leader.
-    _is_leaderless = False
-    # Of several failed connection attempts, the error with the highest value is reported.
-    _relevance = 0
+    # Whether the answer was not BBQ's, or there was none.
+    _is_transport_failure = False
+    # Whether that failure looks like a wrong address or certificate, and not like a server that is down.
+    _needs_person = False
 
     def __init__(
         self,
@@ -77,8 +63,17 @@ class BbqError(Exception):
         self.message = message
         self.reason = reason
         self.retry_after = retry_after
-        implied = self._implies_unprocessed or reason in _UNPROCESSED_REASONS
-        self.is_unprocessed = implied if unprocessed is None else unprocessed
+        self.is_unprocessed = self._implies_unprocessed if unprocessed is None else unprocessed
+
+    def copy(self) -> Self:
+        """A copy without the traceback, for another caller of a shared call."""
+        return copy.copy(self)
+
+    def _with_storage_outcome(self) -> Self:
+        self._append(
+            "nothing was stored" if self.is_unprocessed else "it is not known whether anything was stored"
+        )
+        return self
 
     def _append(self, text: str) -> None:
         self.message = f"{self.message}; {text}"
@@ -114,7 +109,7 @@ class FailedPrecondition(BbqError):
 
 
 class Aborted(BbqError):
-    """A transaction has a stale receipt, or an upload stalled."""
+    """A transaction has a stale receipt, an upload stalled, or all of a worker's slots are stuck."""
 
     code = "ABORTED"
     _implies_unprocessed = True
@@ -142,7 +137,7 @@ class PermissionDenied(BbqError):
 
 
 class Unavailable(BbqError):
-    """The server is unreachable, shutting down or without a leader."""
+    """The server is unreachable, shutting down or without a leader, or the answer was not BBQ's."""
 
     code = "UNAVAILABLE"
 
@@ -167,7 +162,7 @@ class DeadlineExceeded(BbqError):
 
 
 class Cancelled(BbqError):
-    """The server or a proxy cancelled the call."""
+    """The server cancelled the call."""
 
     code = "CANCELLED"
 
@@ -188,7 +183,7 @@ class Unimplemented(BbqError):
 
 
 class Internal(BbqError):
-    """The server or a proxy failed unexpectedly, or violated the protocol."""
+    """The server failed unexpectedly, or violated the protocol."""
 
     code = "INTERNAL"
 
@@ -217,8 +212,11 @@ class ReceiptError(BbqError):
 
     @classmethod
     def of(cls, failure: ReceiptFailure) -> ReceiptError:
-        """Converts a failure in an Ack, Nack or Extend response."""
-        return cls(failure.receipt, ReceiptFailureReason(failure.reason or ReceiptFailureReason.INVALID).name)
+        """Converts a failure in a response. A reason that this version does not know counts as INVALID."""
+        known = ReceiptFailureReason.DESCRIPTOR.values_by_number.get(failure.reason)
+        return cls(
+            failure.receipt, known.name.removeprefix("RECEIPT_FAILURE_REASON_") if known else "INVALID"
+        )
 
 
 class Permanent(Exception):
@@ -227,112 +225,3 @@ class Permanent(Exception):
 
 class InvalidJson(Permanent, ValueError):
     """A body is not JSON, or not of the expected type. Unless a handler catches it, it is `Permanent`."""
-
-
-_CLASSES: dict[int, type[BbqError]] = {
-    1: Cancelled,
-    3: InvalidArgument,
-    4: DeadlineExceeded,
-    5: NotFound,
-    6: AlreadyExists,
-    7: PermissionDenied,
-    8: ResourceExhausted,
-    9: FailedPrecondition,
-    10: Aborted,
-    11: InvalidArgument,
-    12: Unimplemented,
-    14: Unavailable,
-    16: Unauthenticated,
-}
-
-
-def from_status(code: int, message: str, details: bytes, leader: str | bytes | None = None) -> BbqError:
-    """Converts a gRPC status. `details` is `grpc-status-details-bin`, `leader` the `bbq-leader` header."""
-    reason, retry_after = _details(details)
-    kind = _CLASSES.get(code, Internal)
-    text = " ".join(message.split()) or kind.code
-    error = kind(text, reason=reason, retry_after=retry_after)
-    error._is_leaderless = leader is not None and not leader
-    return error
-
-
-def _details(status: bytes) -> tuple[str | None, float | None]:
-    """Extracts ErrorInfo's reason and RetryInfo's delay from an encoded google.rpc.Status."""
-    reason: str | None = None
-    retry_after: float | None = None
-    try:
-        for detail in (Any.FromString(value) for number, value in _fields(status) if number == 3):
-            first = next((value for number, value in _fields(detail.value) if number == 1), b"")
-            if detail.type_url.endswith("/google.rpc.ErrorInfo"):
-                reason = first.decode()
-            elif detail.type_url.endswith("/google.rpc.RetryInfo"):
-                delay = Duration.FromString(first)
-                retry_after = delay.seconds + delay.nanos / 1e9
-    except (ValueError, IndexError, DecodeError):
-        # Malformed details are ignored: the code and the message still describe the error.
-        pass
-    return reason, retry_after
-
-
-def _fields(message: bytes) -> Iterator[tuple[int, bytes]]:
-    """Yields the length-delimited fields of a protobuf message.
-
-    Parsed by hand, because registering the google.rpc types would clash with other packages that do.
-    """
-    offset = 0
-
-    def number() -> int:
-        nonlocal offset
-        value = shift = 0
-        while True:
-            byte = message[offset]
-            offset += 1
-            value |= (byte & 0x7F) << shift
-            shift += 7
-            if byte < 0x80:
-                return value
-
-    while offset < len(message):
-        key = number()
-        if key & 7 == 2:
-            end = number() + offset
-            yield key >> 3, message[offset:end]
-            offset = end
-        elif key & 7 == 0:
-            number()
-        else:
-            offset += 8 if key & 7 == 1 else 4
-
-
-def connect_error(address: str, why: str) -> BbqError:
-    """Converts the cause of a failed connection attempt into an error with a remedy."""
-    error = ConnectFailed(f"cannot reach {address}: {why}")
-    if why == "connection refused":
-        error._append("is the server running? start it with `bbq serve`")
-        error._relevance = 2
-    elif why.startswith("no response"):
-        error._append("is the server running there?")
-        error._relevance = 1
-    elif "TLS" in why or "HTTP/2" in why:
-        error._relevance = 3
-    return error
-
-
-def client_certificate_error(address: str, why: str) -> BbqError:
-    """The error for a server that refused the client's certificate. A renewed one may succeed."""
-    error = ConnectFailed(
-        f"cannot reach {address}: {why}; the server refused the profile's `client_certificate`: "
-        "it may be missing, expired, revoked or from another authority"
-    )
-    error._relevance = 4
-    return error
-
-
-def server_certificate_error(address: str, why: str) -> BbqError:
-    """The error for a server whose certificate is not trusted."""
-    error = CertificateError(
-        f"cannot reach {address}: certificate refused: {why}; it is for another host, or its CA is not "
-        "trusted: name the server's CA in BBQ_CA_FILE or the profile's `ca`"
-    )
-    error._relevance = 5
-    return error

@@ -193,17 +193,25 @@ class Nack:
         if self.delay is not None:
             delay = min(max(seconds(self.delay), 0), DELAY_MAX)
             object.__setattr__(self, "delay", None if math.isnan(delay) else delay)
+        if self.dead_letter + self.unstarted + self.snooze > 1:
+            raise InvalidArgument("a nack can have only one of dead_letter, unstarted and snooze")
+        if self.delay and (self.dead_letter or self.unstarted):
+            raise InvalidArgument("a nack with dead_letter or unstarted cannot have a delay")
 
 
 class Received:
-    """The read-only part of a delivery: `body`, `queue` and the properties below."""
+    """The read-only part of a delivery: `body`, `queue`, `receipt` and the properties below.
 
-    __slots__ = ("_wire", "body", "queue")
+    `receipt` is the opaque token that settles this delivery. It is empty in an at-most-once queue.
+    """
+
+    __slots__ = ("_wire", "body", "queue", "receipt")
 
     def __init__(self, queue: str, wire: proto.Delivery) -> None:
         self._wire = wire
         self.queue = queue
         self.body = wire.message.body
+        self.receipt = wire.receipt
 
     @overload
     def json(self, kind: type[Value]) -> Value: ...
@@ -242,11 +250,6 @@ class Received:
     def last_attempt(self) -> bool:
         """Whether this is the last attempt that the queue's `max_attempts` allows."""
         return self._wire.last_attempt
-
-    @property
-    def receipt(self) -> str:
-        """The opaque token that settles this delivery. Empty in an at-most-once queue."""
-        return self._wire.receipt
 
     @property
     def ordering_key(self) -> str:

@@ -13,8 +13,10 @@ import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields, replace
+from functools import cached_property
 from ipaddress import ip_address
 from pathlib import Path
+from typing import Any
 from urllib.parse import SplitResult, urlsplit
 
 from .errors import ProfileError
@@ -31,7 +33,8 @@ class Profile:
     defaults to 6789. For a cluster, separate the nodes' URLs with commas.
     `ca`, `client_certificate` and `client_key` are paths or inline PEM. Without `ca`, the system's root
     certificates are trusted.
-    `transport` is auto (HTTP/3, falling back to HTTP/2 where UDP is blocked), http3 or http2.
+    `transport` is auto or http2, which mean the same in this client.
+    With `discovery`, the client also dials the nodes that the cluster names. Otherwise only those in `url`.
     `token_file` is the path of a file with the token, as an alternative to `token`.
     All files may be replaced while a client runs. An invalid profile raises ProfileError.
     """
@@ -43,8 +46,13 @@ class Profile:
     client_key: str | None = field(default=None, repr=False)
     transport: str = "auto"
     token_file: str | None = None
+    discovery: bool = False
 
     def __post_init__(self) -> None:
+        if self.transport == "http3":
+            raise ProfileError("this client has no HTTP/3; set `transport` or BBQ_TRANSPORT to auto or http2")
+        if self.transport not in ("auto", "http2"):
+            raise ProfileError(f"transport is {self.transport!r}; it must be auto or http2")
         if self.token is not None and self.token_file is not None:
             raise ProfileError("the profile has both `token` and `token_file`; remove one")
         # Before it is split, because a password may contain a comma.
@@ -63,12 +71,8 @@ class Profile:
             raise ProfileError(
                 f"url is {url!r}; this client needs https://host:port or http://127.0.0.1:port"
             )
-        if self.transport not in ("auto", "http3", "http2"):
-            raise ProfileError(f"transport is {self.transport!r}; it must be auto, http3 or http2")
         if parts.scheme == "http" and not _is_loopback(parts.hostname):
             raise ProfileError(f"{url} would send everything in the clear: use https, http is for loopback")
-        if parts.scheme == "http" and self.transport == "http3":
-            raise ProfileError(f"{url} cannot speak HTTP/3, which needs https")
 
     @property
     def _urls(self) -> list[str]:
@@ -79,7 +83,7 @@ class Profile:
         """One profile per URL."""
         return [replace(self, url=url) for url in self._urls]
 
-    @property
+    @cached_property
     def _parts(self) -> SplitResult:
         """The parts of the first URL."""
         return urlsplit(self._urls[0])
@@ -93,19 +97,30 @@ class Profile:
         return self._parts.port or PORT
 
     @property
+    def scheme(self) -> str:
+        return self._parts.scheme
+
+    @property
     def secure(self) -> bool:
-        return self._parts.scheme == "https"
+        return self.scheme == "https"
+
+    @cached_property
+    def authority(self) -> str:
+        """The host and port of the first URL."""
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     @property
     def address(self) -> str:
         """The first URL, with an explicit port."""
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"{self._parts.scheme}://{host}:{self.port}"
+        return f"{self.scheme}://{self.authority}"
 
     @classmethod
     def load(cls, path: str | os.PathLike[str]) -> Profile:
         """Reads a profile from a TOML file; paths in it are relative to the file."""
-        path = Path(path)
+        return cls(**cls._read(Path(path)))
+
+    @classmethod
+    def _read(cls, path: Path) -> dict[str, Any]:
         try:
             values = tomllib.loads(path.read_text("utf-8"))
         except OSError as error:
@@ -114,24 +129,24 @@ class Profile:
             ) from error
         except ValueError as error:
             raise ProfileError(f"{path}: {error}") from error
-        known = {field.name for field in fields(cls)}
-        if wrong := [key for key, value in values.items() if key not in known or not isinstance(value, str)]:
-            raise ProfileError(f"{path}: {', '.join(wrong)}: unknown key, or the value is not a string")
+        kinds = {field.name: bool if field.name == "discovery" else str for field in fields(cls)}
+        if wrong := [key for key, value in values.items() if type(value) is not kinds.get(key)]:
+            raise ProfileError(f"{path}: {', '.join(wrong)}: unknown key, or a value of the wrong type")
         if "url" not in values:
             raise ProfileError(f"{path}: url is missing")
         for key in ("ca", "client_certificate", "client_key", "token_file"):
             if key in values and "-----BEGIN" not in values[key]:
                 values[key] = str(path.absolute().parent / values[key])
-        return cls(**values)
+        return values
 
     @classmethod
     def find(cls, explicit: str | os.PathLike[str] | None = None) -> Profile:
         """Finds the profile of this process. Raises ProfileError if there is none, or it is invalid.
 
         It starts from the file at `explicit`, else from the one that BBQ_PROFILE names, else from nothing if
-        BBQ_URL is set, else from ./bbq-data/client.toml. Then BBQ_URL, BBQ_CA_FILE, and BBQ_TOKEN or
-        BBQ_TOKEN_FILE replace those fields; with `explicit`, only BBQ_TOKEN_FILE does. Values are trimmed,
-        and an empty one counts as unset.
+        BBQ_URL is set, else from ./bbq-data/client.toml. Then BBQ_URL, BBQ_CA_FILE, BBQ_TRANSPORT,
+        BBQ_DISCOVERY, and BBQ_TOKEN or BBQ_TOKEN_FILE replace those fields; with `explicit`, only
+        BBQ_TOKEN_FILE does. Values are trimmed, and an empty one counts as unset.
         """
         token_file = _variable("BBQ_TOKEN_FILE")
         if token_file and _variable("BBQ_TOKEN"):
@@ -143,16 +158,19 @@ class Profile:
     def _from_environment(cls) -> Profile:
         """Checks each value now, because a later error could not name the variable."""
         path, url = _variable("BBQ_PROFILE"), _variable("BBQ_URL")
+        # The variable also replaces a file's transport that this client would refuse.
+        transport = _variable("BBQ_TRANSPORT")
+        replaced = {"transport": "auto"} if transport else {}
         if path:
             with _blaming("BBQ_PROFILE"):
-                profile = cls.load(path)
+                profile = cls(**cls._read(Path(path)) | replaced)
         elif not url:
             if not PROFILE_PATH.exists():
                 raise ProfileError(
                     f"there is no profile at ./{PROFILE_PATH}; start a server here with `bbq serve`, "
                     "set BBQ_URL and BBQ_TOKEN, or name a profile with BBQ_PROFILE"
                 )
-            profile = cls.load(PROFILE_PATH)
+            profile = cls(**cls._read(PROFILE_PATH) | replaced)
         if url:
             with _blaming("BBQ_URL"):
                 profile = replace(profile, url=url) if path else cls(url)
@@ -167,6 +185,13 @@ class Profile:
             if not re.fullmatch("[!-~]+", token):
                 raise ProfileError("BBQ_TOKEN has spaces, or characters other than printable ASCII")
             profile = replace(profile, token=token, token_file=None)
+        if transport:
+            with _blaming("BBQ_TRANSPORT"):
+                profile = replace(profile, transport=transport)
+        if discovery := _variable("BBQ_DISCOVERY"):
+            if discovery not in ("true", "false"):
+                raise ProfileError(f"BBQ_DISCOVERY is {discovery!r}; it must be true or false")
+            profile = replace(profile, discovery=discovery == "true")
         return profile
 
 

@@ -1,52 +1,27 @@
-"""Batched publishing.
+"""Ordered publishing in batches.
 
 `AsyncPublisher` is the public publisher. It has a `Pipeline` in each process and event loop that uses it.
 
-Invariants:
-- An invalid message fails alone. A rejected batch is bisected until that message is isolated.
-- A pipeline keeps each message until it is confirmed or has failed, even if its tasks are cancelled. It
-  counts the failures until a flush has raised one.
+Invariant: a pipeline counts each message until it is confirmed, and each failure until a flush raises one.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple
 
 from . import _tracing, proto
-from ._batcher import Batcher
+from ._batcher import Batcher, Limits
 from ._stub import QueueStub
-from .errors import BbqError, Closed, InvalidArgument, LoopStopped
+from ._tasks import Condition
+from .errors import BbqError, Closed
 from .message import Message, Published, to_wire
 
-# Error reasons that a single message of a batch can cause. So can any INVALID_ARGUMENT.
-_PER_MESSAGE_REASONS = frozenset(
-    {
-        "PRIORITY_NOT_SUPPORTED",
-        "ORDERING_KEY_NOT_SUPPORTED",
-        "FAIRNESS_KEY_NOT_SUPPORTED",
-        "DEDUPLICATION_DISABLED",
-        "LIMIT_EXCEEDED",
-        "REQUEST_TOO_LARGE",
-        "TOO_MANY_DELAYED_MESSAGES",
-        "TOO_MANY_DEDUPLICATION_IDS",
-    }
-)
-# An upper bound on the bytes that a message's tag and length add to a request.
-FRAMING_BYTES = 8
-
-
-class Limits(NamedTuple):
-    """See `AsyncClient.publisher`."""
-
-    call_messages_max: int = 1_000
-    call_bytes_max: int = 1024 * 1024
-    calls_in_flight: int = 1
-    unconfirmed_max: int = 10_000
+OnDone = Callable[[Published | BbqError], object]
 
 
 class AsyncPublisher:
@@ -56,9 +31,12 @@ class AsyncPublisher:
     starts empty: pending messages are sent by the parent alone.
     """
 
-    def __init__(self, find: Callable[[AsyncPublisher], Pipeline], queue: str, limits: Limits) -> None:
+    def __init__(
+        self, find: Callable[[AsyncPublisher], Pipeline], queue: str, limits: Limits, unconfirmed_max: int
+    ) -> None:
         """`find` returns this publisher's pipeline on the running loop."""
         self._find, self._queue, self._limits = find, queue, limits
+        self._unconfirmed_max = unconfirmed_max
         self._last: Pipeline | None = None
         self._is_closed = False
 
@@ -81,7 +59,8 @@ class AsyncPublisher:
         if self._is_closed or pipeline.is_closed:
             raise closed_error()
         span = _tracing.send(self._queue, [wire])
-        future = pipeline.put(wire)
+        future: asyncio.Future[Published] = asyncio.get_running_loop().create_future()
+        pipeline.put(wire, partial(_resolve, future))
         span.end_with(future)
         return future
 
@@ -106,30 +85,25 @@ class AsyncPublisher:
 class Pipeline:
     """A publisher's messages on one event loop. It is in `busy` while it has messages or failures."""
 
-    def __init__(self, stub: QueueStub, queue: str, limits: Limits, busy: set[Pipeline]) -> None:
-        self._stub, self.queue, self._limits, self._busy = stub, queue, limits, busy
-        self._loop = asyncio.get_running_loop()
-        self._permits = max(limits.unconfirmed_max, 1)
-        self._changed = asyncio.Event()
+    def __init__(
+        self, stub: QueueStub, queue: str, limits: Limits, unconfirmed_max: int, busy: set[Pipeline]
+    ) -> None:
+        self._stub, self.queue, self._unconfirmed_max, self._busy = stub, queue, unconfirmed_max, busy
+        self._loop = stub.rpc.loop
+        self._batcher = Batcher(stub, (queue, "", ""), limits)
+        self._changed = Condition()
         self.is_closed = False
         # Messages from other threads, each with the callback for its outcome. See `put_from_thread`.
-        self._inbox: deque[tuple[proto.Message, Callable[[Published | BaseException], object]]] = deque()
+        self._inbox: deque[tuple[proto.Message, OnDone]] = deque()
         self._is_scheduled = False
-        # The messages without an outcome by their id, in order.
-        self._unconfirmed: dict[int, proto.Message] = {}
-        # The requests without a response, and their messages.
-        self._in_flight: dict[int, tuple[proto.PublishRequest, list[proto.Message]]] = {}
+        # The number of messages so far, and the numbers of those without an outcome, oldest first.
+        self._count = 0
+        self._unconfirmed: dict[int, None] = {}
         # Since the last flush: the number of failed messages, and the first error.
         self._failed = 0
-        self._first_error: BaseException | None = None
-        # The first error since `drain` began.
-        self._drain_error: BaseException | None = None
-        self._batcher: Batcher[proto.Message, Published] = Batcher(
-            self._call,
-            items_max=max(limits.call_messages_max, 1),
-            bytes_max=limits.call_bytes_max,
-            calls_max=max(limits.calls_in_flight, 1),
-        )
+        self._first_error: BbqError | None = None
+        # The first error since `close`.
+        self.closing_error: BbqError | None = None
 
     @property
     def is_current(self) -> bool:
@@ -138,28 +112,18 @@ class Pipeline:
 
     @property
     def is_full(self) -> bool:
-        return self._permits <= len(self._inbox) and not self.is_closed
-
-    @property
-    def has_backlog(self) -> bool:
-        return bool(self._unconfirmed)
+        return len(self._unconfirmed) + len(self._inbox) >= self._unconfirmed_max and not self.is_closed
 
     async def wait_for_room(self) -> None:
-        while self.is_full:
-            self._changed.clear()
-            await self._changed.wait()
+        await self._changed.until(lambda: not self.is_full)
 
-    def put(self, message: proto.Message) -> asyncio.Future[Published]:
-        self._permits -= 1
-        self._unconfirmed[id(message)] = message
+    def put(self, message: proto.Message, on_done: OnDone) -> None:
+        self._count += 1
+        self._unconfirmed[self._count] = None
         self._busy.add(self)
-        future = self._batcher.put(message, message.ByteSize() + FRAMING_BYTES)
-        future.add_done_callback(self._on_result)
-        return future
+        self._batcher.add(message, math.inf, _Pending(self, self._count, on_done))
 
-    def put_from_thread(
-        self, message: proto.Message, on_done: Callable[[Published | BaseException], object]
-    ) -> bool:
+    def put_from_thread(self, message: proto.Message, on_done: OnDone) -> bool:
         """Like `put`, from any thread. The loop is woken once for many messages. False if it is closed."""
         self._inbox.append((message, on_done))
         if self.is_closed:
@@ -177,97 +141,38 @@ class Pipeline:
         self._is_scheduled = False
         with suppress(IndexError):
             while True:
-                message, on_done = self._inbox.popleft()
-                self.put(message).add_done_callback(partial(_pass_outcome, on_done))
+                self.put(*self._inbox.popleft())
 
     def close(self) -> None:
         """Stops accepting messages."""
-        self.is_closed = True
-        self._changed.set()
+        self.is_closed, self.closing_error = True, None
+        self._changed.notify()
         self._empty_inbox()
 
     async def flush(self) -> None:
         self._empty_inbox()
-        await self._batcher.flushed()
-        failed, self._first_error, self._failed = self._first_error, None, 0
+        last = self._count
+        await self._changed.until(lambda: next(iter(self._unconfirmed), math.inf) > last)
+        error, self._first_error, self._failed = self._first_error, None, 0
         self._leave_if_idle()
-        if failed is not None:
-            raise failed
+        if error is not None:
+            raise error
 
-    async def drain(self) -> BaseException | None:
-        """Closes, waits for the pending messages, and returns the first error among them."""
-        self._drain_error = None
-        self.close()
-        await self._batcher.flushed()
-        return self._drain_error
-
-    def take_losses(self) -> tuple[int, BaseException | None]:
+    def take_losses(self) -> tuple[int, BbqError | None]:
         """Forgets the messages that are unconfirmed or have failed. Returns their number, and an error."""
         count = len(self._inbox) + len(self._unconfirmed) + self._failed
         self._unconfirmed, self._failed = {}, 0
         return count, self._first_error
 
-    async def resend(self, stub: QueueStub) -> None:
-        """Sends the backlog through `stub`, after this pipeline's own tasks have stopped."""
-        self._first_error = self._first_error if self._failed else None
-        for request, messages in list(self._in_flight.values()):
-            try:
-                # The server recognizes the same request, and stores it only once.
-                await stub.rpc.call(request, stub.deadline)
-                self._record(messages, None)
-            except BbqError as error:
-                if not (error.is_unprocessed and may_be_one_message(error)):
-                    self._record(messages, error)
-        self._in_flight.clear()
-        other = Pipeline(stub, self.queue, self._limits, set())
-        sent = [(message, other.put(message)) for message in self._unconfirmed.values()]
-        await other.drain()
-        for message, future in sent:
-            self._record([message], future.exception())
-
-    def _on_result(self, future: asyncio.Future[Published]) -> None:
-        self._permits += 1
-        self._changed.set()
-        if not future.cancelled() and isinstance(error := future.exception(), LoopStopped):
-            self._first_error = self._first_error or error
-
-    async def _call(self, messages: list[proto.Message]) -> list[Published | BaseException]:
-        with _tracing.use_context(_tracing.context_of(messages[0])):
-            outcomes = await self._publish_bisecting(messages)
-        for message, outcome in zip(messages, outcomes, strict=True):
-            if isinstance(outcome, BaseException):
-                self._record([message], outcome)
-        return outcomes
-
-    async def _publish_bisecting(self, messages: list[proto.Message]) -> list[Published | BaseException]:
-        """Publishes a batch. If one message may have caused a rejection, retries each half separately."""
-        try:
-            return list(await self._publish(messages))
-        except Exception as error:
-            if len(messages) == 1 or not (isinstance(error, BbqError) and may_be_one_message(error)):
-                return [error] * len(messages)
-        # A publish is atomic, so nothing was stored. Sending the halves in turn keeps the order.
-        half = len(messages) // 2
-        return await self._publish_bisecting(messages[:half]) + await self._publish_bisecting(messages[half:])
-
-    async def _publish(self, messages: list[proto.Message]) -> list[Published]:
-        request = proto.PublishRequest(queue=self.queue, messages=messages)
-        self._in_flight[id(request)] = request, messages
-        try:
-            results = await self._stub.publish(request)
-        except Exception:
-            self._in_flight.pop(id(request), None)
-            raise
-        self._in_flight.pop(id(request), None)
-        self._record(messages, None)
-        return [Published(result.sequence, result.duplicate) for result in results]
-
-    def _record(self, messages: list[proto.Message], error: BaseException | None) -> None:
-        """Records that the messages are stored, or have failed with `error`."""
-        count = sum(self._unconfirmed.pop(id(message), None) is not None for message in messages)
+    def record(self, number: int, error: BbqError | None) -> None:
+        """Records that a message is stored, or has failed with `error`."""
+        if number not in self._unconfirmed:
+            return
+        del self._unconfirmed[number]
         if error is not None:
-            self._failed += count
-            self._first_error, self._drain_error = self._first_error or error, self._drain_error or error
+            self._failed += 1
+            self._first_error, self.closing_error = self._first_error or error, self.closing_error or error
+        self._changed.notify()
         self._leave_if_idle()
 
     def _leave_if_idle(self) -> None:
@@ -275,17 +180,36 @@ class Pipeline:
             self._busy.discard(self)
 
 
-def _pass_outcome(
-    on_done: Callable[[Published | BaseException], object], future: asyncio.Future[Published]
-) -> None:
-    on_done(future.exception() or future.result())
+class _Pending:
+    """The batcher's `Caller` for a publisher's message, which cannot be cancelled and has no deadline."""
+
+    __slots__ = ("_number", "_on_done", "_pipeline")
+
+    def __init__(self, pipeline: Pipeline, number: int, on_done: OnDone) -> None:
+        self._pipeline, self._number, self._on_done = pipeline, number, on_done
+
+    def done(self) -> bool:
+        return False
+
+    def set_result(self, result: proto.PublishResult) -> None:
+        self._pipeline.record(self._number, None)
+        self._on_done(Published(result.sequence, result.duplicate))
+
+    def set_exception(self, error: BbqError) -> None:
+        self._pipeline.record(self._number, error)
+        self._on_done(error)
+
+
+def _resolve(future: asyncio.Future[Published], outcome: Published | BbqError) -> None:
+    if future.cancelled():
+        return
+    if isinstance(outcome, BbqError):
+        future.set_exception(outcome)
+        # `flush` reports it too, so asyncio need not log it if the future is never awaited.
+        future.exception()
+    else:
+        future.set_result(outcome)
 
 
 def closed_error() -> Closed:
     return Closed("the publisher is closed; nothing was stored", unprocessed=True)
-
-
-def may_be_one_message(error: BbqError) -> bool:
-    """Whether a single message of a call can have caused `error`, and the others may be sent again."""
-    is_per_message = isinstance(error, InvalidArgument) or error.reason in _PER_MESSAGE_REASONS
-    return is_per_message and error.is_unprocessed

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import IntEnum
 from typing import Any, Literal, TypedDict
 
 from google.protobuf.field_mask_pb2 import FieldMask
@@ -144,9 +143,12 @@ def schedule_to_wire(cron: str, queue: str, settings: ScheduleSettings) -> proto
     return proto.ScheduleSpec(cron=cron, queue=queue, **fields)
 
 
-def _enum_value(setting: str, enum: type[IntEnum], value: str) -> int:
+def _enum_value(setting: str, enum: Any, value: str) -> int:
     """Looks up an enum value by name, ignoring case and accepting the CLI's hyphens."""
-    names = {name.lower(): member for name, member in enum.__members__.items() if member}
+    prefix = enum.Name(0).removesuffix("UNSPECIFIED")
+    names: dict[str, int] = {
+        name.removeprefix(prefix).lower(): number for name, number in enum.items() if number
+    }
     member = names.get(value.lower().replace("-", "_"))
     if member is None:
         raise ValueError(f"{setting} is {value!r}; it must be one of {', '.join(names)}")

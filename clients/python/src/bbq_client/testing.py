@@ -18,7 +18,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, Literal, TypedDict, Unpack
+from typing import Literal, TypedDict, Unpack
 
 from . import _process, proto
 from ._handling import Handler, Handling, Middleware, steps_of
@@ -27,9 +27,9 @@ from ._stub import QueueStub
 from ._threads import Bridge, HandlerThreads, LoopThread
 from .blocking import Client
 from .client import DEADLINE
-from .delivery import AsyncDelivery, Delivery
+from .delivery import AsyncDelivery, Delivery, Settler
 from .errors import ReceiptError
-from .message import Message, Nack, Received, Seconds, seconds, to_wire
+from .message import Message, Received, Seconds, seconds, to_wire
 from .profile import Profile
 
 __all__ = [
@@ -102,20 +102,7 @@ class _Recorder(QueueStub):
     """Stands in for the server, and accepts everything."""
 
     def __init__(self) -> None:
-        self.deadline, self.process, self.outcome = DEADLINE, _process.current(), Outcome()
-
-    def settle(
-        self, queue: str, receipt: str, nack: Nack | None, trace: Any = None, linger: float = 0
-    ) -> asyncio.Future[None]:
-        outcome = self.outcome
-        if nack is None:
-            outcome.kind = "acked"
-        else:
-            outcome.kind = "dead_lettered" if nack.dead_letter else "snoozed" if nack.snooze else "nacked"
-            outcome.reason, outcome.delay = nack.reason, None if nack.delay is None else seconds(nack.delay)
-        settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        settled.set_result(None)
-        return settled
+        self.timeout, self.process, self.outcome = DEADLINE, _process.current(), Outcome()
 
     async def ack_and_publish(
         self, queue: str, receipt: str, publish: proto.PublishRequest
@@ -127,6 +114,19 @@ class _Recorder(QueueStub):
     async def extend(self, queue: str, receipts: Sequence[str], lease: Seconds | None) -> list[ReceiptError]:
         self.outcome.extensions.append(seconds(lease or 0))
         return []
+
+
+class _RecordingSettler(Settler):
+    stub: _Recorder
+
+    def settle(self, delivery: AsyncDelivery) -> None:
+        outcome, nack = self.stub.outcome, delivery._nack
+        if nack is None:
+            outcome.kind = "acked"
+        else:
+            outcome.kind = "dead_lettered" if nack.dead_letter else "snoozed" if nack.snooze else "nacked"
+            outcome.reason, outcome.delay = nack.reason, None if nack.delay is None else seconds(nack.delay)
+        delivery._resolve(None)
 
 
 class AsyncRecordingDelivery(AsyncDelivery):
@@ -147,7 +147,7 @@ class AsyncRecordingDelivery(AsyncDelivery):
         wire.published_at.GetCurrentTime()
         wire.lease_expires_at.FromSeconds(int(time.time()) + LEASE)
         recorder = _Recorder()
-        super().__init__(options.get("queue", "test"), wire, recorder, None)
+        super().__init__(options.get("queue", "test"), wire, _RecordingSettler(recorder))
         self.outcome = recorder.outcome
 
 

@@ -1,49 +1,61 @@
-"""Workers: call a handler for each message, with bounded concurrency and graceful shutdown.
+"""Workers: call a handler for each message of one or more queues, with shared slots and graceful shutdown.
 
-A *slot* is a task that takes one message and handles it, as `_handling` describes.
+If all handlers and middleware block, a *slot* is a thread that takes one message after another by itself, and
+leaves the results for the event loop to collect. Otherwise it is a task that handles one message.
 
 Invariants:
-- Until the subscription ends, there are `concurrency` slots: a new one replaces each that ends.
-- A cancelled handler does not count towards `concurrency`: its slot is replaced at once.
-- A slot ends with its handler. It does not wait for the confirmation of the ack or nack.
+- A handler owns its slot until it returns, even if it was cancelled.
+- A slot does not wait for the confirmation of an ack or nack.
+- Every way to stop gives running handlers the same grace period.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
-from collections.abc import Callable, Sequence
-from functools import partial
+import math
+from collections import deque
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from time import monotonic
 from typing import cast
 
 from . import _log
 from ._handling import Handler, Handling, Middleware, steps_of
 from ._native import Hub
+from ._session import ConsumerOptions, Session, SubscribeOptions, check_options
+from ._stub import QueueStub
+from ._tasks import Condition
 from ._threads import Bridge, HandlerThreads
 from .delivery import AsyncDelivery
-from .subscription import PREFETCH_MAX, AsyncSubscription, ConsumerOptions, SubscribeOptions, check_options
+from .errors import Aborted, BbqError, Closed
 
 # The default grace period at shutdown, in seconds. Kubernetes sends SIGKILL after 30.
 GRACE = 25.0
-# Seconds that cancelled handlers get to clean up.
+# Seconds that cancelled handlers get to return before their messages are requeued anyway.
 CLEANUP_TIMEOUT = 2.0
+# The server's limit on `max_in_flight`.
+IN_FLIGHT_MAX = 10_000
+# How many messages the server may send beyond `max_in_flight`. It chooses the number.
+PREFETCH_MAX = 1_000
+# Seconds between checks of the slots while handlers run.
+SLOTS_CHECK = 0.05
+# Seconds after which a thread gives its slot back, so that under gevent other greenlets get their turn.
+TURN_MAX = 0.01
 
 
 class Worker:
-    """One run of `work`. `subscribe` is the client's `_subscribe`."""
+    """One run of `work`."""
 
     # These are set by `run`.
-    _subscription: AsyncSubscription
     _threads: HandlerThreads
     _context: contextvars.Context
-    # Whether the task of `run` is being cancelled.
-    _is_aborted: Callable[[], bool]
+    _task: asyncio.Task[object]
 
     def __init__(
         self,
-        subscribe: Callable[[str, SubscribeOptions, int], AsyncSubscription],
-        queue: str,
-        handler: Handler,
+        queue: str | Mapping[str, Handler],
+        handler: Handler | None,
         middleware: Sequence[Middleware],
         concurrency: int,
         grace: float,
@@ -51,115 +63,207 @@ class Worker:
     ) -> None:
         if concurrency < 1:
             raise ValueError(f"concurrency is {concurrency}; it must be at least 1")
-        self._steps = steps_of(handler, middleware)
-        check_options(options, SubscribeOptions.__annotations__)
-        self._subscribe, self._queue, self._grace = subscribe, queue, grace
-        self._concurrency, self._options = concurrency, options
+        if isinstance(queue, str) and handler is not None:
+            queue = {queue: handler}
+        elif handler is not None or not queue or not isinstance(queue, Mapping):
+            raise TypeError("pass a queue and a handler, or a dict with a handler for each queue")
+        check_options(options)
+        self._steps = {name: steps_of(each, middleware) for name, each in queue.items()}
+        self._is_threaded = not any(step.is_async for steps in self._steps.values() for step in steps)
+        self._concurrency, self._grace, self._options = concurrency, grace, options
+        self.max_prefetch = 0 if "max_in_flight" in options else PREFETCH_MAX
+        self.sessions: list[Session] = []
+        self._changed = Condition()
+        self._slots = 0
+        # The event loop holds only weak references to tasks.
+        self._tasks: set[asyncio.Task[None]] = set()
+        # Threads change these two, each time with one atomic operation.
         self._running: set[AsyncDelivery] = set()
-        self._slots: set[asyncio.Task[None]] = set()
-        # The slots of cancelled handlers that are still running.
-        self._replaced: set[asyncio.Task[None]] = set()
-        self._error: Exception | None = None
-        self._stopping = asyncio.Event()
-        self._ended = asyncio.Event()
+        self._finished: deque[Handling] = deque()
+        self._is_collection_due = False
+        # The running messages that their session did not hold at the last check of the slots.
+        self._unheld: set[AsyncDelivery] = set()
+        self._slots_timer: asyncio.TimerHandle | None = None
+        # Since when all slots have been held by cancelled handlers, and the error if that lasts too long.
+        self._stuck_since = math.inf
+        self._stuck: BbqError | None = None
+        self._is_stopping = self._is_grace_over = self._has_ended = False
 
-    async def run(self, bridge: Bridge, hub: Hub | None) -> None:
-        """Handles messages until it is stopped. Raises the error that ends the subscription, if any.
+    async def run(self, stub: QueueStub, consumer_name: str, bridge: Bridge, hub: Hub | None) -> None:
+        """Handles messages until it is stopped or cancelled. Raises the error that stopped it, if any.
 
         `bridge` leads to the running loop. With a `hub`, blocking handlers run in its greenlets.
         """
-        task, concurrency = asyncio.current_task(), self._concurrency
-        assert task is not None
-        cancellations = task.cancelling()
-        self._is_aborted = lambda: task.cancelling() > cancellations
         self._threads, self._context = HandlerThreads(bridge, hub), contextvars.copy_context()
-        options: SubscribeOptions = {"max_in_flight": concurrency, "concurrency": concurrency}
+        self._task = cast("asyncio.Task[object]", asyncio.current_task())
+        options: SubscribeOptions = {
+            "concurrency": self._concurrency,
+            "max_in_flight": min(self._concurrency, IN_FLIGHT_MAX),
+            "consumer_name": consumer_name,
+        }
         options.update(cast(SubscribeOptions, self._options))
-        max_prefetch = 0 if "max_in_flight" in self._options else PREFETCH_MAX
-        self._subscription = self._subscribe(self._queue, options, max_prefetch)
-        for _ in range(concurrency):
-            self._add_slot()
-        grace_left = 0.0
+        self.sessions = [Session(stub, queue, options, self) for queue in self._steps]
         try:
-            await self._stopping.wait()
-            grace_end = bridge.loop.time() + self._grace
-            self._subscription._drain()
-            await self._wait_for_slots(self._grace)
-            grace_left = grace_end - bridge.loop.time()
+            await self._changed.until(lambda: self._is_stopping or self._error())
         finally:
-            if not bridge.process.is_inherited:
-                await self._shut_down(grace_left)
-        if self._error is not None:
-            raise self._error
-
-    async def _shut_down(self, grace_left: float) -> None:
-        self.stop()
-        try:
-            self._subscription._stop_yielding()
-            for delivery in self._running:
-                delivery._cancel("the worker is stopping")
-            await self._wait_for_slots(CLEANUP_TIMEOUT)
-            for slot in self._slots | self._replaced:
-                slot.cancel()
-            # Finished work that is not acked would be done again, so it gets the rest of the grace period.
-            await self._subscription._close(None, grace_left)
-        finally:
-            self._threads.stop()
-            self._ended.set()
-
-    async def _wait_for_slots(self, timeout: float) -> None:
-        """Also waits for the slots that are added meanwhile."""
-        loop = asyncio.get_running_loop()
-        end = loop.time() + timeout
-        while (slots := self._slots | self._replaced) and loop.time() < end:
-            await asyncio.wait(slots, timeout=end - loop.time())
+            if bridge.is_on_loop:
+                await self._shut_down()
+        if (error := self._error()) is not None:
+            raise error
 
     def stop(self) -> None:
         """Starts a graceful shutdown."""
-        self._stopping.set()
+        self._is_stopping = True
+        self._changed.notify()
 
-    async def stop_and_wait(self) -> None:
+    def abort(self) -> None:
+        """Starts a shutdown without a grace period."""
+        self._is_grace_over = True
         self.stop()
-        await self._ended.wait()
 
-    def _add_slot(self) -> None:
-        is_needed = not self._stopping.is_set() or self._subscription._yields_after_drain
-        if is_needed and not self._is_aborted():
-            slot = self._threads.bridge.loop.create_task(self._work(), context=self._context.copy())
-            slot.add_done_callback(self._on_slot_done)
-            self._slots.add(slot)
+    async def ended(self) -> None:
+        await self._changed.until(lambda: self._has_ended)
 
-    def _replace(self, slot: asyncio.Task[None]) -> None:
-        self._replaced.add(slot)
-        self._renew(slot)
+    def _error(self) -> BbqError | None:
+        return self._stuck or next((session.error for session in self.sessions if session.error), None)
 
-    def _renew(self, slot: asyncio.Task[None]) -> None:
-        if slot in self._slots:
-            self._slots.discard(slot)
-            self._add_slot()
-
-    def _on_slot_done(self, slot: asyncio.Task[None]) -> None:
-        self._replaced.discard(slot)
-        self._renew(slot)
-        if not slot.cancelled() and isinstance(error := slot.exception(), Exception):
-            _log.warning("%s: cannot handle a message", self._queue, error=error)
-
-    async def _work(self) -> None:
+    async def _shut_down(self) -> None:
+        """A cancellation during the grace period ends that period."""
+        self._is_stopping = True
+        for session in self.sessions:
+            session.drain()
         try:
-            delivery = await self._subscription._take_next()
-        except Exception as error:
-            self._error, delivery = error, None
-        if delivery is None:
-            return self.stop()
-        slot = asyncio.current_task()
-        assert slot is not None
-        self._running.add(delivery)
-        try:
-            await Handling(self._steps, delivery, self._threads, partial(self._replace, slot)).run()
+            # Stuck handlers have had their grace period.
+            await self._changed.until(
+                lambda: self._is_grace_over or self._is_idle(), 0 if self._stuck else self._grace
+            )
         finally:
-            self._running.discard(delivery)
-            delivery._abandon()
-        # One loop iteration sooner than the done callback, and cheaper.
-        slot.remove_done_callback(self._on_slot_done)
-        self._replaced.discard(slot)
-        self._renew(slot)
+            try:
+                await self._cancel_handlers()
+                await asyncio.gather(*(session.leave() for session in self.sessions))
+            finally:
+                self._threads.stop()
+                self._has_ended = True
+                self._changed.notify()
+
+    def _is_idle(self) -> bool:
+        return not self._slots and all(each.is_drained and not each.startable for each in self.sessions)
+
+    async def _cancel_handlers(self) -> None:
+        self._is_grace_over = True
+        self._collect()
+        for delivery in list(self._running):
+            delivery._cancel("the worker is stopping, and its grace period has ended")
+        # The sessions must be left even if this wait is cancelled.
+        with suppress(asyncio.CancelledError):
+            await self._changed.until(lambda: not self._slots, CLEANUP_TIMEOUT)
+        if self._running:
+            _log.warning("the worker has stopped, but the handlers of %s still run", self._describe_running())
+
+    def on_change(self) -> None:
+        self._fill_slots()
+        if self._is_stopping or self._error():
+            self._changed.notify()
+
+    def busy_slots(self, session: Session) -> int:
+        return sum(job.queue != session.queue or job in self._unheld for job in list(self._running))
+
+    def _fill_slots(self) -> None:
+        if self._is_grace_over:
+            return
+        wanted = len(self._running)
+        for session in self.sessions:
+            wanted += session.startable
+        loop = self._threads.bridge.loop
+        while self._slots < wanted and self._slots < self._concurrency:
+            if self._is_threaded:
+                self._threads.start(self._work_in_thread, self._on_thread_done)
+            else:
+                task = loop.create_task(self._work_in_task(), context=self._context.copy())
+                task.add_done_callback(self._on_task_done)
+                self._tasks.add(task)
+            self._slots += 1
+        if self._slots and self._slots_timer is None:
+            self._slots_timer = loop.call_later(SLOTS_CHECK, self._check_slots)
+
+    def _take(self) -> Handling | None:
+        """Starts the oldest message that may start. Thread-safe."""
+        if self._is_grace_over:
+            return None
+        sessions = self.sessions
+        session = sessions[0] if len(sessions) == 1 else min(sessions, key=Session.next_arrival)
+        if (delivery := session.take()) is None:
+            return None
+        self._running.add(delivery)
+        return Handling(self._steps[delivery.queue], delivery, self._threads, self._task)
+
+    async def _work_in_task(self) -> None:
+        if (handling := self._take()) is not None:
+            try:
+                await handling.run()
+            finally:
+                self._running.discard(handling.delivery)
+                handling.delivery._abandon()
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        self._free_slot(None if task.cancelled() else task.exception())
+
+    def _work_in_thread(self) -> None:
+        bridge, turn_ends_at = self._threads.bridge, monotonic() + TURN_MAX
+        # Under gevent, a forked child inherits the slots.
+        while not bridge.process.is_inherited and (handling := self._take()) is not None:
+            try:
+                self._context.copy().run(handling.run_in_thread)
+            finally:
+                self._finished.append(handling)
+                self._running.discard(handling.delivery)
+            if monotonic() > turn_ends_at:
+                return
+            if not self._is_collection_due:
+                self._is_collection_due = True
+                with suppress(Closed):
+                    bridge.call_soon(self._collect)
+
+    def _on_thread_done(self, result: object, error: BaseException | None) -> None:
+        self._collect()
+        self._free_slot(error)
+
+    def _collect(self) -> None:
+        """Settles the messages that threads have finished."""
+        # Reset first, so that a result that is appended from now on schedules another run.
+        self._is_collection_due = False
+        while self._finished:
+            handling = self._finished.popleft()
+            handling.settle()
+            handling.delivery._abandon()
+
+    def _free_slot(self, error: BaseException | None) -> None:
+        if isinstance(error, Exception):
+            _log.warning("the worker cannot handle a message", error=error)
+        self._slots -= 1
+        self._stuck_since = math.inf
+        self._fill_slots()
+        if self._is_stopping:
+            self._changed.notify()
+
+    def _check_slots(self) -> None:
+        """Runs every 50 ms while slots are taken, and once more after that."""
+        self._slots_timer, running, now = None, list(self._running), monotonic()
+        if self._is_grace_over:
+            return
+        self._unheld = {job for job in running if not any(session.holds(job) for session in self.sessions)}
+        for session in self.sessions:
+            session.report_busy_slots()
+        if sum(job.is_lost for job in running) >= self._concurrency:
+            self._stuck_since = min(self._stuck_since, now)
+        # Without a grace period, a handler still gets the time to clean up.
+        if now - self._stuck_since >= max(self._grace, CLEANUP_TIMEOUT) and not self._is_stopping:
+            self._stuck = Aborted(
+                f"all slots are held by cancelled handlers that do not return: {self._describe_running()}; "
+                "make them check `is_lost` or pass on CancelledError, and restart the process"
+            )
+        self.on_change()
+
+    def _describe_running(self) -> str:
+        return ", ".join(f"message {job.sequence} of {job.queue}" for job in list(self._running))

@@ -1,0 +1,475 @@
+"""A consumer's session on one queue; see docs/protocol.md.
+
+A Subscribe stream brings messages. Heartbeats settle them, renew their leases, and say how much more the
+consumer can take. `take` and `next_arrival` may be called from any thread: whoever removes a message from its
+deque owns it. Everything else runs on the event loop.
+
+Invariants:
+- One heartbeat is in flight. A settlement stays pending until a heartbeat with it is answered.
+- A leased message starts only while the last renewal is known to be in effect.
+- Only the server ends a lease. Nothing is cancelled because the server is out of reach.
+- An at-most-once message that has arrived is started, or counted in a warning. It cannot be returned.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+import secrets
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from time import monotonic
+from typing import Protocol, TypedDict
+
+from . import _log, _process, _tracing, proto
+from ._rpc import Attempt, Backoff
+from ._status import transport_failure
+from ._stub import ITEMS_MAX, QueueStub, nack_request
+from ._tasks import Background, Condition
+from .delivery import AsyncDelivery, Settler
+from .errors import BbqError, Closed, DeadlineExceeded, ReceiptError
+from .message import Nack, Seconds, duration, seconds
+
+# Seconds that the server may take to answer a heartbeat, or to send the first response of a stream.
+ANSWER_TIMEOUT = 10.0
+# The settlements of one heartbeat. They keep it below 1 MiB, which is nginx's default limit.
+SETTLEMENTS_MAX, NACK_GROUPS_MAX = 5_000, 250
+# A stream that has lasted this many seconds resets the backoff.
+STABLE_STREAM = 1.0
+# An outage is logged once it has lasted this many seconds.
+OUTAGE_LOGGED_AFTER = 3.0
+# Seconds that draining waits for the server, if the queue has never delivered an at-most-once message.
+DRAIN_CONFIRMATION = 1.0
+# Seconds for which `leave` tries to reach the server.
+LEAVE_TIMEOUT = 2.0
+
+WORKING, DRAINING, LEAVING = (
+    proto.WORKER_STATE_WORKING,
+    proto.WORKER_STATE_DRAINING,
+    proto.WORKER_STATE_LEAVING,
+)
+_UNSTARTED = Nack(unstarted=True)
+# Orders the messages of all sessions.
+_arrivals = itertools.count()
+
+
+class ConsumerOptions(TypedDict, total=False):
+    """Options of `work` and `subscribe`."""
+
+    # The maximum number of unsettled messages per queue. Default: 100. In `work` it is `concurrency`, plus a
+    # prefetch of up to 1,000 while jobs are fast; a value that you set is a hard limit.
+    max_in_flight: int
+    # The maximum size of the unsettled messages. Default: 16 MiB.
+    max_in_flight_bytes: int
+    # The lease duration. Default: the queue's setting.
+    lease: Seconds
+    # The name that `bbq leases` and a message's last failure show. Default: PROGRAM@HOST:PID.
+    consumer_name: str
+
+
+class SubscribeOptions(ConsumerOptions, total=False):
+    """Options of `subscribe`."""
+
+    # Whether leases are extended until their messages are settled. Default: True.
+    auto_extend: bool
+    # How many messages the application works on at once. Default: 1. With 0, the server sends several
+    # messages of one order ahead.
+    concurrency: int
+
+
+def check_options(options: ConsumerOptions) -> None:
+    """Rejects unknown keyword arguments, which `**options` would accept silently."""
+    for name in options.keys() - (known := SubscribeOptions.__annotations__).keys():
+        raise TypeError(f"unknown option {name!r}; the options are {', '.join(known)}")
+
+
+class Owner(Protocol):
+    """The worker or subscription that takes a session's messages."""
+
+    # How many messages the server may send beyond `max_in_flight`.
+    max_prefetch: int
+
+    def on_change(self) -> None:
+        """Called when a message may have become startable, or the session may have drained or failed."""
+
+    def busy_slots(self, session: Session) -> int:
+        """The slots that are taken by work that `session` has no lease for."""
+
+
+class _Stream:
+    """A Subscribe call that has had its first response."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self.attempt, self.opened_at = attempt, monotonic()
+        self.last_response = 0
+        # Whether the server has confirmed that it sends no more, and that nothing is under way.
+        self.is_drained = False
+
+
+class Session(Settler):
+    """Opens its stream at once. The owner must `leave` it."""
+
+    def __init__(self, stub: QueueStub, queue: str, options: SubscribeOptions, owner: Owner) -> None:
+        super().__init__(stub)
+        self.queue, self._owner, self._rpc = queue, owner, stub.rpc
+        self._auto_extend, self._lease = options.get("auto_extend", True), duration(options.get("lease"))
+        self._request = proto.SubscribeRequest(
+            queue=queue,
+            session=secrets.token_hex(16),
+            max_in_flight=options.get("max_in_flight", 0),
+            max_in_flight_bytes=options.get("max_in_flight_bytes", 0),
+            max_prefetch=owner.max_prefetch,
+            lease_duration=self._lease,
+            consumer_name=options.get("consumer_name") or _process.consumer_name(),
+            concurrency=options.get("concurrency", 1),
+        )
+        # The error that has ended the stream or the heartbeats for good. The owner then stops the session.
+        self.error: BbqError | None = None
+        self._state = WORKING
+        self._stream: _Stream | None = None
+        self._is_subscribed = self._has_opened = self._is_at_most_once = self._has_drain_timed_out = False
+
+        # The messages that have not started, with and without a lease.
+        self._waiting: deque[AsyncDelivery] = deque()
+        self._waiting_unleased: deque[AsyncDelivery] = deque()
+        # The leased messages without an ack or nack, waiting or started, by receipt.
+        self._held: dict[str, AsyncDelivery] = {}
+        # The messages whose ack or nack the server has not answered, by receipt.
+        self._pending: dict[str, AsyncDelivery] = {}
+        # The at-most-once messages that are waiting or running.
+        self._unleased: set[AsyncDelivery] = set()
+
+        # Until when the leases of the waiting messages certainly last.
+        self._valid_until = 0.0
+        self._heartbeat_number = self._reported_busy_slots = 0
+        self._is_heartbeat_due = self._is_renewal_due = False
+        self._heartbeat_wanted = Condition()
+        self._renewal_timer: asyncio.TimerHandle | None = None
+        self._reader, self._beater = Background(self._read_streams), Background(self._send_heartbeats)
+
+    @property
+    def startable(self) -> int:
+        """The number of messages that `take` would return now."""
+        return len(self._waiting_unleased) + (len(self._waiting) if monotonic() < self._valid_until else 0)
+
+    def next_arrival(self) -> float:
+        """The place in the order of arrival of the message that `take` would return. Infinite if none."""
+        with suppress(IndexError):
+            return self._startable_messages()[0]._arrival
+        return math.inf
+
+    def take(self) -> AsyncDelivery | None:
+        """Starts the oldest waiting message, if it may start. The owner must settle or `release` it."""
+        try:
+            return self._startable_messages().popleft()
+        except IndexError:
+            return None
+
+    def _startable_messages(self) -> deque[AsyncDelivery]:
+        if self._waiting_unleased or monotonic() >= self._valid_until:
+            return self._waiting_unleased
+        return self._waiting
+
+    def settle(self, delivery: AsyncDelivery) -> None:
+        if self._state == LEAVING:
+            return super().settle(delivery)
+        self._held.pop(delivery.receipt, None)
+        self._pending[delivery.receipt] = delivery
+        self._request_heartbeat()
+
+    def release(self, delivery: AsyncDelivery) -> None:
+        if delivery.receipt:
+            self._held.pop(delivery.receipt, None)
+        elif delivery in self._unleased:
+            self._unleased.remove(delivery)
+            self._request_heartbeat()
+        if self._state == DRAINING:
+            self._owner.on_change()
+
+    def holds(self, delivery: AsyncDelivery) -> bool:
+        """Whether the server counts `delivery` against this session's credit."""
+        return (
+            delivery.receipt in self._held or delivery.receipt in self._pending or delivery in self._unleased
+        )
+
+    def unsettled(self) -> list[AsyncDelivery]:
+        """The leased messages that have started and are not being settled."""
+        waiting = set(self._waiting)
+        return [each for each in list(self._held.values()) if not each.is_settled and each not in waiting]
+
+    def report_busy_slots(self) -> None:
+        """Sends a heartbeat if the owner's busy slots have changed since the last one."""
+        if self._owner.busy_slots(self) != self._reported_busy_slots:
+            self._request_heartbeat()
+
+    def drain(self) -> None:
+        """Takes no more leased messages, and returns the waiting ones. The started ones keep their leases."""
+        if self._state == WORKING:
+            self._state = DRAINING
+            self._return_waiting()
+            self._request_heartbeat()
+            self._rpc.loop.call_later(DRAIN_CONFIRMATION, self._on_drain_timeout)
+
+    def _on_drain_timeout(self) -> None:
+        self._has_drain_timed_out = True
+        self._owner.on_change()
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether leaving now would lose neither a result nor an at-most-once message that is under way."""
+        # A message that is settled and still held is being acked by a transaction.
+        if self.pending_results or any(delivery.is_settled for delivery in self._held.values()):
+            return False
+        may_deliver = self._is_subscribed and not (self._stream and self._stream.is_drained)
+        return not may_deliver or (self._has_drain_timed_out and not self._is_at_most_once)
+
+    @property
+    def pending_results(self) -> int:
+        """Counts the unanswered acks and nacks, except of unstarted messages, which leaving returns too."""
+        return sum(delivery._nack is not _UNSTARTED for delivery in list(self._pending.values()))
+
+    async def leave(self) -> None:
+        """Ends the session. The server requeues its unsettled messages without counting an attempt."""
+        self._state = LEAVING
+        for delivery in self._held.values():
+            delivery._lose("the subscription was closed")
+        try:
+            if self._has_opened:
+                self._request_heartbeat()
+                await asyncio.wait([self._beater.ended], timeout=LEAVE_TIMEOUT)
+        finally:
+            # Only now, because to the server a cancelled stream looks like a crash.
+            self._reader.cancel()
+            self._beater.cancel()
+            if self._renewal_timer is not None:
+                self._renewal_timer.cancel()
+            self._report_losses()
+        await asyncio.wait([self._reader.ended, self._beater.ended])
+
+    def _report_losses(self) -> None:
+        if lost := self.pending_results:
+            _log.warning("%s: %d results are lost, so their messages may run again", self.queue, lost)
+        for delivery in self._pending.values():
+            delivery._resolve(Closed("the session ended before the server confirmed the settlement"))
+        self._pending.clear()
+        if count := len(list(_pop_all(self._waiting_unleased))):
+            _log.warning("%s: discarded %d at-most-once messages that were not handled", self.queue, count)
+
+    async def _read_streams(self) -> None:
+        """Opens the stream again and again, until the session leaves or the error is final."""
+        backoff, log_at = Backoff(), monotonic() + OUTAGE_LOGGED_AFTER
+        while self._state != LEAVING:
+            try:
+                await self._read_stream()
+                error = transport_failure("the server ended the subscription")
+            except BbqError as failure:
+                error = failure
+            finally:
+                stream, self._stream, self._is_subscribed = self._stream, None, False
+                # The next stream does not list them, so the server requeues them.
+                for delivery in _pop_all(self._waiting):
+                    del self._held[delivery.receipt]
+            if not self._rpc.should_repeat(error) or (error._needs_person and not self._has_opened):
+                return self._fail(error)
+            self._owner.on_change()
+            if stream is not None and monotonic() - stream.opened_at >= STABLE_STREAM:
+                backoff, log_at = Backoff(), monotonic() + OUTAGE_LOGGED_AFTER
+            if monotonic() >= log_at:
+                log_at = math.inf
+                _log.warning("%s: waiting for the server: %s", self.queue, error)
+            await self._rpc.channel.sleep(backoff.next(error))
+
+    async def _read_stream(self) -> None:
+        # The receipts are listed after connecting, which may take long.
+        connection = await self._rpc.channel.connect(math.inf)
+        if self._state == LEAVING:
+            return
+        receipts = [*self._held, *self._pending][:ITEMS_MAX]
+        request = proto.SubscribeRequest(receipts=receipts, status=self._status(self._state))
+        request.MergeFrom(self._request)
+        attempt, self._is_subscribed = Attempt(self._rpc, connection, request, math.inf), True
+        why = f"no response within {ANSWER_TIMEOUT:.0f} s"
+        timer = self._rpc.loop.call_later(ANSWER_TIMEOUT, attempt.give_up, why)
+        try:
+            while (response := await attempt.next()) is not None:
+                if self._stream is None:
+                    timer.cancel()
+                    self._stream, self._has_opened = _Stream(attempt), True
+                    self._request_renewal()
+                self._stream.last_response = response.number or self._stream.last_response
+                self._receive(response)
+        finally:
+            timer.cancel()
+            attempt.cancel()
+
+    def _receive(self, response: proto.SubscribeResponse) -> None:
+        arrived = [AsyncDelivery(self.queue, wire, self) for wire in response.deliveries]
+        for delivery in arrived:
+            delivery._arrival = next(_arrivals)
+            if not delivery.receipt:
+                self._is_at_most_once = True
+                self._unleased.add(delivery)
+                self._waiting_unleased.append(delivery)
+            elif self._state == WORKING:
+                self._held[delivery.receipt] = delivery
+                self._waiting.append(delivery)
+            else:
+                self._return_unstarted(delivery)
+        for lost in map(ReceiptError.of, response.lost):
+            if lost.why == "EXPIRED" and (self._auto_extend or self._held.get(lost.receipt) in self._waiting):
+                # A renewal restores the lease, unless another consumer has got the message.
+                self._valid_until = 0
+                self._request_renewal()
+            else:
+                self._lose(lost)
+        if response.recall:
+            self._return_waiting()
+        if arrived and self._state == DRAINING:
+            # The answer says whether more messages are under way.
+            self._request_heartbeat()
+        self._owner.on_change()
+
+    def _lose(self, failure: ReceiptError) -> None:
+        if (delivery := self._held.pop(failure.receipt, None)) is None:
+            return
+        try:
+            self._waiting.remove(delivery)
+        except ValueError:
+            return delivery._lose(f"its lease was lost: {failure.why}")
+        if failure.why in ("EXPIRED", "TIMED_OUT"):
+            # This refunds the attempt, unless another consumer has the message by now.
+            self._return_unstarted(delivery)
+
+    def _return_waiting(self) -> None:
+        for delivery in _pop_all(self._waiting):
+            del self._held[delivery.receipt]
+            self._return_unstarted(delivery)
+
+    def _return_unstarted(self, delivery: AsyncDelivery) -> None:
+        if self._state != LEAVING:
+            delivery._nack = _UNSTARTED
+            self.settle(delivery)
+
+    def _request_renewal(self) -> None:
+        self._is_renewal_due = True
+        self._request_heartbeat()
+
+    def _request_heartbeat(self) -> None:
+        if not self._is_heartbeat_due:
+            self._is_heartbeat_due = True
+            self._heartbeat_wanted.notify()
+        elif self._is_renewal_due:
+            # It may have been waiting for the first response.
+            self._heartbeat_wanted.notify()
+
+    async def _send_heartbeats(self) -> None:
+        """Sends one heartbeat after another, whenever one is due, until the session has left."""
+        backoff = Backoff()
+        while self._state != LEAVING or self._is_heartbeat_due:
+            await self._heartbeat_wanted.until(lambda: self._has_opened and self._is_heartbeat_due)
+            try:
+                await self._beat()
+                backoff = Backoff()
+            except BbqError as error:
+                # A session that holds nothing need not wait for a server that is down.
+                if self._state == LEAVING and not self._held and not self._pending:
+                    return
+                await self._rpc.channel.sleep(backoff.next(error))
+            self._owner.on_change()
+
+    async def _beat(self) -> None:
+        """Sends one heartbeat and applies its answer. Raises if it has to be repeated."""
+        request, settled = self._next_heartbeat()
+        stream, sent_at = self._stream, monotonic()
+        self._is_heartbeat_due, self._is_renewal_due = len(settled) < len(self._pending), False
+        try:
+            # The call belongs to the trace of its first settlement.
+            with _tracing.use_context(settled[0]._span.context if settled else None):
+                response = await self._rpc.probe(request, self._rpc.loop.time() + ANSWER_TIMEOUT)
+        except BaseException as error:
+            is_missed = isinstance(error, DeadlineExceeded)
+            if is_missed and stream is not None:
+                # It is on the connection that was just given up.
+                stream.attempt.give_up("a heartbeat was not answered")
+            if isinstance(error, BbqError) and not is_missed and not self._rpc.should_repeat(error):
+                for delivery in settled:
+                    self._resolve(delivery, error)
+                return self._fail(error)
+            self._is_heartbeat_due = True
+            self._is_renewal_due |= request.HasField("renewal")
+            raise
+
+        failures = {failure.receipt: ReceiptError.of(failure) for failure in response.failures}
+        for delivery in settled:
+            self._resolve(delivery, failures.get(delivery.receipt))
+        for failure in failures.values():
+            self._lose(failure)
+        if request.HasField("renewal"):
+            self._on_renewed(sent_at, response)
+        if stream is not None and request.status.state == DRAINING:
+            stream.is_drained = response.unleased_in_transit == 0
+
+    def _next_heartbeat(self) -> tuple[proto.HeartbeatRequest, list[AsyncDelivery]]:
+        """A heartbeat with the oldest settlements that fit, and their messages. Equal nacks form a group."""
+        settled: list[AsyncDelivery] = []
+        acks: list[str] = []
+        nacks: dict[Nack, list[str]] = {}
+        for receipt, delivery in itertools.islice(self._pending.items(), SETTLEMENTS_MAX):
+            if len(nacks) == NACK_GROUPS_MAX:
+                break
+            settled.append(delivery)
+            (acks if delivery._nack is None else nacks.setdefault(delivery._nack, [])).append(receipt)
+        # LEAVING would requeue the messages whose settlements did not fit.
+        state = DRAINING if self._state == LEAVING and len(settled) < len(self._pending) else self._state
+        self._heartbeat_number += 1
+        request = proto.HeartbeatRequest(
+            queue=self.queue,
+            session=self._request.session,
+            number=self._heartbeat_number,
+            status=self._status(state),
+            last_response=self._stream.last_response if self._stream else 0,
+            acks=acks,
+            nacks=[nack_request("", receipts, nack) for nack, receipts in nacks.items()],
+        )
+        if self._is_renewal_due and self._state != LEAVING:
+            renewed = (
+                list(self._held) if self._auto_extend else [each.receipt for each in list(self._waiting)]
+            )
+            request.renewal.CopyFrom(proto.Renewal(receipts=renewed, lease_duration=self._lease))
+            request.renewal.SetInParent()
+        return request, settled
+
+    def _status(self, state: proto.WorkerState) -> proto.WorkerStatus:
+        busy_slots = self._reported_busy_slots = self._owner.busy_slots(self)
+        return proto.WorkerStatus(state=state, busy_slots=busy_slots, unleased_messages=len(self._unleased))
+
+    def _resolve(self, delivery: AsyncDelivery, error: BbqError | None) -> None:
+        self._pending.pop(delivery.receipt, None)
+        if delivery._nack is not _UNSTARTED:
+            delivery._resolve(error)
+
+    def _on_renewed(self, sent_at: float, response: proto.HeartbeatResponse) -> None:
+        # A lease may have expired since, and then the next renewal decides.
+        if not self._is_renewal_due:
+            self._valid_until = sent_at + seconds(response.lease_duration)
+        if self._renewal_timer is not None:
+            self._renewal_timer.cancel()
+        delay = sent_at + seconds(response.renew_after) - monotonic()
+        self._renewal_timer = self._rpc.loop.call_later(delay, self._request_renewal)
+
+    def _fail(self, error: BbqError) -> None:
+        # An error that comes while stopping does not turn a clean stop into a failure.
+        if self._state == WORKING and self.error is None:
+            self.error = error
+        self._owner.on_change()
+
+
+def _pop_all(deliveries: deque[AsyncDelivery]) -> Iterator[AsyncDelivery]:
+    """Empties a deque from its end, so that threads that take from its front still go in order."""
+    taken = []
+    with suppress(IndexError):
+        while True:
+            taken.append(deliveries.pop())
+    return reversed(taken)

@@ -1,0 +1,83 @@
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from typing import ClassVar as _ClassVar, Mapping as _Mapping, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class ReceiptFailureReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    RECEIPT_FAILURE_REASON_UNSPECIFIED: _ClassVar[ReceiptFailureReason]
+    RECEIPT_FAILURE_REASON_SUPERSEDED: _ClassVar[ReceiptFailureReason]
+    RECEIPT_FAILURE_REASON_EXPIRED: _ClassVar[ReceiptFailureReason]
+    RECEIPT_FAILURE_REASON_GONE: _ClassVar[ReceiptFailureReason]
+    RECEIPT_FAILURE_REASON_INVALID: _ClassVar[ReceiptFailureReason]
+    RECEIPT_FAILURE_REASON_DEAD_LETTERED: _ClassVar[ReceiptFailureReason]
+    RECEIPT_FAILURE_REASON_TIMED_OUT: _ClassVar[ReceiptFailureReason]
+RECEIPT_FAILURE_REASON_UNSPECIFIED: ReceiptFailureReason
+RECEIPT_FAILURE_REASON_SUPERSEDED: ReceiptFailureReason
+RECEIPT_FAILURE_REASON_EXPIRED: ReceiptFailureReason
+RECEIPT_FAILURE_REASON_GONE: ReceiptFailureReason
+RECEIPT_FAILURE_REASON_INVALID: ReceiptFailureReason
+RECEIPT_FAILURE_REASON_DEAD_LETTERED: ReceiptFailureReason
+RECEIPT_FAILURE_REASON_TIMED_OUT: ReceiptFailureReason
+
+class Message(_message.Message):
+    __slots__ = ("body", "attributes", "ordering_key", "priority", "delay", "time_to_live", "deduplication_id", "fairness_key")
+    class AttributesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    BODY_FIELD_NUMBER: _ClassVar[int]
+    ATTRIBUTES_FIELD_NUMBER: _ClassVar[int]
+    ORDERING_KEY_FIELD_NUMBER: _ClassVar[int]
+    PRIORITY_FIELD_NUMBER: _ClassVar[int]
+    DELAY_FIELD_NUMBER: _ClassVar[int]
+    TIME_TO_LIVE_FIELD_NUMBER: _ClassVar[int]
+    DEDUPLICATION_ID_FIELD_NUMBER: _ClassVar[int]
+    FAIRNESS_KEY_FIELD_NUMBER: _ClassVar[int]
+    body: bytes
+    attributes: _containers.ScalarMap[str, str]
+    ordering_key: str
+    priority: int
+    delay: _duration_pb2.Duration
+    time_to_live: _duration_pb2.Duration
+    deduplication_id: str
+    fairness_key: str
+    def __init__(self, body: _Optional[bytes] = ..., attributes: _Optional[_Mapping[str, str]] = ..., ordering_key: _Optional[str] = ..., priority: _Optional[int] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., time_to_live: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., deduplication_id: _Optional[str] = ..., fairness_key: _Optional[str] = ...) -> None: ...
+
+class Delivery(_message.Message):
+    __slots__ = ("receipt", "sequence", "attempt", "published_at", "lease_expires_at", "message", "lease_remaining", "last_attempt", "lease_duration")
+    RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    PUBLISHED_AT_FIELD_NUMBER: _ClassVar[int]
+    LEASE_EXPIRES_AT_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    LEASE_REMAINING_FIELD_NUMBER: _ClassVar[int]
+    LAST_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    LEASE_DURATION_FIELD_NUMBER: _ClassVar[int]
+    receipt: str
+    sequence: int
+    attempt: int
+    published_at: _timestamp_pb2.Timestamp
+    lease_expires_at: _timestamp_pb2.Timestamp
+    message: Message
+    lease_remaining: _duration_pb2.Duration
+    last_attempt: bool
+    lease_duration: _duration_pb2.Duration
+    def __init__(self, receipt: _Optional[str] = ..., sequence: _Optional[int] = ..., attempt: _Optional[int] = ..., published_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., lease_expires_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., message: _Optional[_Union[Message, _Mapping]] = ..., lease_remaining: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., last_attempt: bool = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+
+class ReceiptFailure(_message.Message):
+    __slots__ = ("receipt", "reason")
+    RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    receipt: str
+    reason: ReceiptFailureReason
+    def __init__(self, receipt: _Optional[str] = ..., reason: _Optional[_Union[ReceiptFailureReason, str]] = ...) -> None: ...

@@ -1,0 +1,103 @@
+"""Single messages share calls, without waiting for each other or sharing their fate."""
+
+from __future__ import annotations
+
+import asyncio
+
+from bbq_client import Closed, DeadlineExceeded, FailedPrecondition, Message, NotFound
+from servers import ServerTest
+
+
+class Publishing(ServerTest):
+    async def test_concurrent_publishes_share_a_call(self) -> None:
+        proxy = await self.start_proxy()
+        client = await self.connect(proxy.profile)
+        sequences = await asyncio.gather(*(client.publish(self.queue, "x") for _ in range(20)))
+        self.assertEqual((sequences, len(proxy.calls)), (list(range(1, 21)), 1))
+
+    async def test_a_publish_takes_one_round_trip_while_others_are_in_flight(self) -> None:
+        proxy = await self.start_proxy()
+        client = await self.connect(proxy.profile)
+        proxy.answering.clear()
+        publishing = []
+        for _ in range(5):
+            publishing.append(asyncio.create_task(client.publish(self.queue, "x")))
+            await self.until(lambda: len(proxy.calls) == len(publishing))
+        proxy.answering.set()
+        await asyncio.gather(*publishing)
+
+    async def test_a_message_waits_for_the_call_with_its_ordering_key_and_is_not_sent_if_cancelled(
+        self,
+    ) -> None:
+        queue, proxy = await self.new_queue(ordering="by_key"), await self.start_proxy()
+        client = await self.connect(proxy.profile)
+
+        def publish(body: str) -> asyncio.Task[int]:
+            return asyncio.create_task(client.publish(queue, Message(body, ordering_key=body[0])))
+
+        proxy.answering.clear()
+        first = publish("a1")
+        await self.until(lambda: proxy.calls)
+        cancelled, later, other = publish("a2"), publish("a3"), publish("b1")
+        await self.until(lambda: len(proxy.calls) == 2)
+        cancelled.cancel()
+        proxy.answering.set()
+        await asyncio.gather(first, later, other)
+        calls = [[message.body for message in request.messages] for _, request in proxy.calls]
+        self.assertEqual(calls, [[b"a1"], [b"b1"], [b"a3"]])
+
+    async def test_each_caller_of_a_shared_call_keeps_its_deadline(self) -> None:
+        proxy = await self.start_proxy()
+        client = await self.connect(proxy.profile)
+        proxy.answering.clear()
+        patient = asyncio.create_task(client.publish(self.queue, "x"))
+        hasty = asyncio.create_task(client.with_deadline(0.2).publish(self.queue, "y"))
+        with self.assertRaises(DeadlineExceeded):
+            await hasty
+        proxy.answering.set()
+        self.assertEqual(await patient, 1)
+
+    async def test_a_refused_message_fails_alone(self) -> None:
+        messages = [Message("a"), Message("b", deduplication_id="needs a window"), Message("c")]
+        publishing = (self.client.publish(self.queue, message) for message in messages)
+        first, refused, last = await asyncio.gather(*publishing, return_exceptions=True)
+        assert isinstance(refused, FailedPrecondition)
+        self.assertEqual((first, last), (1, 2))
+        self.assertEqual((refused.reason, refused.is_unprocessed), ("DEDUPLICATION_DISABLED", True))
+
+    async def test_messages_with_too_many_copies_for_one_call_go_into_the_next(self) -> None:
+        for _ in range(21):
+            await self.client.create_binding(self.queue, await self.new_queue(durability="buffered"))
+        publishing = (self.client.publish_to_topic(self.queue, "k", "") for _ in range(1000))
+        self.assertEqual({len(routes) for routes in await asyncio.gather(*publishing)}, {21})
+
+    async def test_a_publisher_keeps_the_order_in_calls_of_limited_size(self) -> None:
+        proxy = await self.start_proxy()
+        client = await self.connect(proxy.profile)
+        async with client.publisher(self.queue) as publisher:
+            results = [await publisher.publish(bytes(size * 1024)) for size in (100, 100, 100, 300, 1)]
+        self.assertEqual([result.result().sequence for result in results], [1, 2, 3, 4, 5])
+        self.assertEqual([len(request.messages) for _, request in proxy.calls], [2, 1, 1, 1])
+
+    async def test_a_full_publisher_waits(self) -> None:
+        publisher = self.client.publisher(self.queue, unconfirmed_max=1)
+        first = await publisher.publish("x")
+        await publisher.publish("y")
+        self.assertTrue(first.done())
+
+    async def test_a_flush_raises_a_failure_once(self) -> None:
+        publisher = self.client.publisher("missing")
+        await publisher.publish("x")
+        with self.assertRaises(NotFound):
+            await publisher.flush()
+        await publisher.flush()
+
+    async def test_closing_waits_for_pending_messages_and_refuses_later_ones(self) -> None:
+        client = await self.connect(self.profile)
+        single = asyncio.create_task(client.publish(self.queue, "x"))
+        await client.publisher(self.queue).publish("y")
+        await client.close()
+        await single
+        self.assertEqual(len(await self.stored(self.queue)), 2)
+        with self.assertRaises(Closed):
+            await client.publish(self.queue, "z")
