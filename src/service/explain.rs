@@ -33,14 +33,18 @@ impl Services {
         queue: QueueName,
         sequence: u64,
     ) -> Result<proto::ExplainDeliveryResponse, Status> {
+        let view = self.broker.show(queue.clone()).await?;
         let mut target = None;
+        let mut expires_at = None;
         if sequence > 0 {
             let mut peeked = None;
             self.find_messages(&queue, vec![sequence], |found| peeked = Some(found)).await?;
             let Some(peeked) = peeked else {
-                return Ok(self.explain_missing(caller, &queue, sequence).await?.into());
+                return Ok(self.explain_missing(caller, &view, sequence).await?.into());
             };
-            let key = peeked.message.content.envelope().and_then(|envelope| envelope.key);
+            let envelope = peeked.message.content.envelope().unwrap_or_default();
+            let key = envelope.key;
+            expires_at = view.record.settings.expires_at(peeked.message.published_at, envelope.time_to_live);
             target = Some(ExplainTarget {
                 sequence: Sequence(sequence),
                 priority: peeked.sub_queue.priority(),
@@ -52,6 +56,8 @@ impl Services {
         let recent = self.broker.recent_past(queue.clone()).await?;
         let subject = Subject {
             queue: &queue,
+            view: &view,
+            expires_at,
             recent: &recent,
             message: target.map(|target| target.sequence),
             clock: self.broker.clock(),
@@ -60,10 +66,11 @@ impl Services {
         if target.is_none() {
             explained.explanation = first_line(&explained.explanation).to_owned();
         }
-        // What happened to other messages concerns this one only if it has cost the queue its workers.
+        // What happened to other messages concerns this one only if it takes up the queue's workers.
         let concerns_workers = matches!(
             explained.reason,
             proto::BlockedReason::NoConsumer
+                | proto::BlockedReason::Busy
                 | proto::BlockedReason::Crashing
                 | proto::BlockedReason::WorkerThrottled
         );
@@ -110,9 +117,10 @@ impl Services {
                 format!("`bbq explain --topic {topic} --routing-key {key:?}` shows the bindings."),
             );
         }
-        let view = self.broker.show(queue.clone()).await?;
-        if let Some(dead) =
-            self.visible_dead_letter_queue(caller, &view).await.filter(|dead| dead.depth.messages() > 0)
+        if let Some(dead) = self
+            .visible_dead_letter_queue(caller, subject.view)
+            .await
+            .filter(|dead| dead.depth.messages() > 0)
         {
             let text = format!(
                 "Its dead-letter queue {} holds {}.",
@@ -267,13 +275,13 @@ impl Services {
     async fn explain_missing(
         &self,
         caller: &Caller,
-        queue: &QueueName,
+        view: &QueueView,
         sequence: u64,
     ) -> Result<Explanation, Status> {
-        let view = self.broker.show(queue.clone()).await?;
+        let queue = &view.record.name;
         let next = view.record.next_sequence;
         if sequence < next.0
-            && let Some(explained) = self.explain_dead_letter(caller, &view, sequence).await?
+            && let Some(explained) = self.explain_dead_letter(caller, view, sequence).await?
         {
             return Ok(explained);
         }
@@ -289,7 +297,14 @@ impl Services {
             Explanation { reason: proto::BlockedReason::Gone, explanation, advice: String::new() };
         if sequence < next.0 {
             let recent = self.broker.recent_past(queue.clone()).await?;
-            let subject = Subject { queue, recent: &recent, message: None, clock: self.broker.clock() };
+            let subject = Subject {
+                queue,
+                view,
+                recent: &recent,
+                message: None,
+                expires_at: None,
+                clock: self.broker.clock(),
+            };
             subject.add_recent_events(&mut explained);
         }
         Ok(explained)
@@ -305,8 +320,11 @@ impl From<Explanation> for proto::ExplainDeliveryResponse {
 /// The queue or message that an explanation is about.
 struct Subject<'a> {
     queue: &'a QueueName,
+    view: &'a QueueView,
     recent: &'a RecentPast,
     message: Option<Sequence>,
+    /// When the time to live of `message` ends, if it has one and the caller has named it.
+    expires_at: Option<Timestamp>,
     clock: &'a ClockView,
 }
 
@@ -361,7 +379,7 @@ impl Subject<'_> {
             BlockedReason::Busy { consumers, leased, oldest } => (
                 proto::BlockedReason::Busy,
                 format!(
-                    "{} of queue {queue} {} reached the in-flight limit, with {leased} leased in total.{}",
+                    "{} of queue {queue} {} reached the in-flight limit of messages or bytes, with {leased} leased in total.{}",
                     pluralize(*consumers, "consumer"),
                     if *consumers == 1 { "has" } else { "have" },
                     oldest.as_ref().map_or_else(String::new, |(sequence, lease)| format!(
@@ -442,6 +460,9 @@ impl Subject<'_> {
                     self.describe_lease_expiry(lease)
                 ),
                 match lease.lease_owner {
+                    _ if self.view.record.settings.processing_timeout > Duration(0) => {
+                        "If its jobs need longer, raise the queue's processing_timeout."
+                    }
                     LeaseOwner::Stream(_) => {
                         "If the consumer hangs, kill it, and its messages are redelivered. With a \
                          processing_timeout, the queue ends such attempts by itself."
@@ -479,7 +500,7 @@ impl Subject<'_> {
                 return subject.explain_failed(*sequence, reason, failure, *crashes);
             }
             BlockedReason::Order { blocker, blocker_reason } => {
-                let blocker = Self { message: Some(*blocker), ..*self }.explain(blocker_reason);
+                let blocker = Self { message: Some(*blocker), expires_at: None, ..*self }.explain(blocker_reason);
                 let text = format!(
                     "{subject_text} is blocked because queue {queue} is ordered. {}",
                     blocker.explanation
@@ -520,7 +541,7 @@ impl Subject<'_> {
                     pluralize((*limit).into(), "message")
                 ),
                 format!(
-                    "`bbq leases {queue}` shows what is running. Raise max_in_flight_per_key; more workers will not help."
+                    "`bbq leases {queue}` shows who holds them, and until when. If those jobs are healthy, raise max_in_flight_per_key; more workers will not help."
                 ),
             ),
             BlockedReason::CircuitOpen { opened_at, times_out_at, failure, has_consumers, probe, next_probe_at } => (
@@ -629,6 +650,7 @@ impl Subject<'_> {
         let has_left = self.recent.events.iter().any(|it| matches!(it.last, QueueEvent::ConsumerLeft(_)));
         let (reason, advice) = match self.recent.last_failure() {
             Some((sequence, FailureKind::Crash)) => {
+                let sequence = Some(sequence).filter(|&it| self.message.is_none_or(|message| message == it));
                 (proto::BlockedReason::Crashing, crash_advice(queue, sequence))
             }
             Some((_, FailureKind::Timeout)) => (
@@ -640,6 +662,11 @@ impl Subject<'_> {
             _ if has_left => (
                 proto::BlockedReason::NoConsumer,
                 "Find out why the worker has stopped, and start it again.".to_owned(),
+            ),
+            _ if self.view.activity.acked > 0 => (
+                proto::BlockedReason::NoConsumer,
+                "Messages have been acked, so a worker may be between two polls. If none is, start one."
+                    .to_owned(),
             ),
             _ => (proto::BlockedReason::NoConsumer, "Start a worker.".to_owned()),
         };
@@ -663,7 +690,7 @@ impl Subject<'_> {
                      held it.",
                     explained.explanation
                 );
-                explained.advice = crash_advice(self.queue, sequence);
+                explained.advice = crash_advice(self.queue, Some(sequence));
                 if explained.reason == proto::BlockedReason::NoConsumer {
                     explained.reason = proto::BlockedReason::Crashing;
                 }
@@ -760,9 +787,10 @@ impl Subject<'_> {
 
     fn explain_delay(&self, subject_text: &str, until: Timestamp, cause: DelayCause) -> Explanation {
         let queue = self.queue;
+        let expires_first = self.expires_at.filter(|&at| at <= until);
         let remaining = self.remaining(until);
         let until = self.format_time(until);
-        let explanation = match cause {
+        let mut explanation = match cause {
             DelayCause::Own => format!("{subject_text} is delayed for another {remaining}, until {until}."),
             DelayCause::Queue(delay) => format!(
                 "{subject_text} is delayed for another {remaining}, until {until}, because queue {queue} \
@@ -776,6 +804,10 @@ impl Subject<'_> {
                 pluralize(attempts.into(), "attempt")
             ),
         };
+        if let Some(at) = expires_first {
+            explanation =
+                format!("{explanation} But its time to live ends before that, in {}.", self.remaining(at));
+        }
         let advice = self.message.map_or(String::new(), |sequence| {
             let promote = format!("`bbq message promote {queue} {sequence}` makes it ready now");
             match cause {
@@ -791,7 +823,7 @@ impl Subject<'_> {
                 }
                 DelayCause::Retry { attempts_max, .. } => format!(
                     "{promote}. The queue gives up after {}, but its circuit breaker repeats the last one until \
-                     another message succeeds, or for max_open.",
+                     another message succeeds. Once the failures have lasted for max_open, messages die again.",
                     pluralize(attempts_max.into(), "attempt")
                 ),
                 DelayCause::Own | DelayCause::Snooze => format!("{promote}."),
@@ -810,7 +842,11 @@ impl Subject<'_> {
     }
 
     fn describe_lease_expiry(&self, lease: &Lease) -> String {
-        format!("The lease expires in {} unless it is extended.", self.remaining(lease.deadline))
+        let remaining = self.remaining(lease.deadline);
+        if self.view.record.settings.processing_deadline(lease.granted_at) == Some(lease.deadline) {
+            return format!("The queue's processing_timeout ends the attempt in {remaining}.");
+        }
+        format!("The lease expires in {remaining} unless it is extended.")
     }
 
     fn remaining(&self, until: Timestamp) -> Duration {
@@ -822,11 +858,14 @@ impl Subject<'_> {
     }
 }
 
-fn crash_advice(queue: &QueueName, sequence: Sequence) -> String {
+/// `suspect` is the message that the explanation is about, if a crash has been recorded for it.
+fn crash_advice(queue: &QueueName, suspect: Option<Sequence>) -> String {
+    let advice =
+        "Find out why the workers died before you start them again: check their logs and memory limits.";
+    let Some(sequence) = suspect else { return advice.to_owned() };
     format!(
-        "Find out why the workers died before you start them again: check their logs and memory limits. Every \
-         message that a worker held is a suspect, so message {sequence} may be harmless. If the logs show that it \
-         kills them, remove it: `bbq message delete {queue} {sequence}`."
+        "{advice} Every message that a worker held is a suspect, so message {sequence} may be harmless. If the \
+         logs show that it kills them, remove it: `bbq message delete {queue} {sequence}`."
     )
 }
 

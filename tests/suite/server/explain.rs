@@ -125,6 +125,18 @@ async fn explain_names_what_the_workers_are_doing() {
     scene.publish("a").await;
     scene.expect(0, Reason::NoConsumer, &["has no consumers", "Start a worker."]).await;
 
+    let mut scene = Scene::new(&server, "between-polls", "").await;
+    scene.publish("a").await;
+    let request = proto::AckRequest { queue: scene.queue.clone(), receipts: scene.receive(1).await };
+    scene.raw.queues.ack(request).await.unwrap();
+    scene.publish("b").await;
+    scene.expect(0, Reason::NoConsumer, &["between two polls"]).await;
+
+    let mut scene = Scene::new(&server, "timeout", "--lease-duration 1h --processing-timeout 30m").await;
+    scene.publish("a").await;
+    scene.start_job("worker-1").await;
+    scene.expect(1, Reason::Leased, &["processing_timeout ends the attempt", "raise"]).await;
+
     let mut scene = Scene::new(&server, "worker-left", "").await;
     scene.connect("worker-1").await;
     scene.workers.clear();
@@ -311,6 +323,13 @@ async fn explain_remembers_what_has_just_happened() {
     let scene = Scene::new(&server, "expired", "--time-to-live 1s").await;
     scene.publish("a").await;
     scene.expect(0, Reason::Dropped, &["1 message expired", "time to live"]).await;
+
+    let mut scene = Scene::new(&server, "expires-first", "--time-to-live 10m").await;
+    scene.publish("a").await;
+    let receipts = scene.receive(1).await;
+    let delay = Some(prost_types::Duration { seconds: 3000, nanos: 0 });
+    scene.nack(receipts, proto::NackRequest { delay, ..Default::default() }).await;
+    scene.expect(1, Reason::Retrying, &["time to live ends before that"]).await;
 
     let scene = Scene::new(&server, "overflow", "--max-messages 1 --overflow drop-oldest").await;
     scene.publish("a").await;
