@@ -35,8 +35,12 @@ const SUBSCRIBE_PATH: &str = "/bbq.v1.QueueService/Subscribe";
 /// The calls that count as consumers.
 const CONSUMER_PATHS: [&str; 2] = [SUBSCRIBE_PATH, "/bbq.v1.QueueService/Receive"];
 /// The calls that end or extend leases.
-const SETTLING_PATHS: [&str; 3] =
-    ["/bbq.v1.QueueService/Ack", "/bbq.v1.QueueService/Nack", "/bbq.v1.QueueService/Extend"];
+const SETTLING_PATHS: [&str; 4] = [
+    "/bbq.v1.QueueService/Heartbeat",
+    "/bbq.v1.QueueService/Ack",
+    "/bbq.v1.QueueService/Nack",
+    "/bbq.v1.QueueService/Extend",
+];
 
 /// The most consumers on one connection. It carries 1,024 calls, so some are always left for their acks.
 const CONSUMERS_PER_CONNECTION: u64 = 1000;
@@ -158,7 +162,7 @@ struct Admission {
 /// publishes that wait for the disk can crowd out acks.
 #[derive(Debug)]
 struct CallPools {
-    /// Ack, Nack and Extend.
+    /// Ack, Nack, Extend and Heartbeat.
     settling: FairSemaphore<Owner>,
     /// The other unary calls.
     unary: FairSemaphore<Owner>,

@@ -21,10 +21,10 @@ macro_rules! methods {
 }
 
 /// Every RPC, with its required permissions.
-pub(super) const METHODS: [RequiredPermissions; 54] = methods! {
+pub(super) const METHODS: [RequiredPermissions; 55] = methods! {
     "bbq.v1.QueueService":
         PUBLISH { "Publish" }
-        CONSUME { "Subscribe" "Receive" "Ack" "Nack" "Extend" }
+        CONSUME { "Subscribe" "Receive" "Ack" "Nack" "Extend" "Heartbeat" }
         PUBLISH_OR_CONSUME { "Transact" };
     "bbq.v1.AdminService":
         NONE {

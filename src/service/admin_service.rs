@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use super::caller::{Caller, Permission, VIEW_PERMISSIONS};
 use super::proto::admin_service_server::AdminService;
-use super::response::{Heartbeats, ResponseStream};
+use super::response::{KeepAlive, ResponseStream};
 use super::selection::{Filter, Selection};
 use super::status::InvalidField;
 use super::tokens::grant_to_proto;
@@ -474,7 +474,7 @@ impl AdminService for Services {
     ) -> Result<Response<Self::WatchStatsStream>, Status> {
         let (services, caller) = self.for_caller(&request)?;
         let reports = services.stream_stats(caller, request.into_inner()).await?;
-        Ok(Response::new(Box::pin(Heartbeats::new(reports, self.limits.stream_heartbeat_ms))))
+        Ok(Response::new(Box::pin(KeepAlive::new(reports, self.limits.stream_heartbeat_ms))))
     }
 
     type BackupStream = ResponseStream<proto::BackupResponse>;

@@ -29,7 +29,7 @@ use super::{
 };
 
 /// The fuzzed RPCs. The first byte of an input indexes this list, so appending keeps the corpus valid.
-const CALLS: [&str; 42] = [
+const CALLS: [&str; 43] = [
     "QueueService/Publish",
     "QueueService/Ack",
     "QueueService/Nack",
@@ -72,6 +72,7 @@ const CALLS: [&str; 42] = [
     "AdminService/DeleteSchedule",
     "AdminService/GetStatsHistory",
     "AdminService/CreateWebLogin",
+    "QueueService/Heartbeat",
 ];
 
 /// The prefix of the names on which the test caller has no permission.

@@ -16,6 +16,7 @@ mod explain;
 mod failures;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
+mod heartbeat;
 mod overview;
 mod queue_service;
 mod queue_settings;

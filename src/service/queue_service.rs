@@ -13,14 +13,14 @@ use std::task::{Context, Poll, ready};
 
 use bbq_api::rejection::OnlyToResume;
 use bbq_broker::{
-    ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Delivery, Disconnect, FailedReceipt, Part,
-    PartResult, RESPONSE_BYTES_MAX, Settlement, Submission, Subscription, SubscriptionEvent, Target,
-    TopicResult,
+    BrokerError, ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Delivery, Disconnect, FailedReceipt,
+    Part, PartResult, RESPONSE_BYTES_MAX, Refusal, Settlement, Submission, Subscription, SubscriptionEvent,
+    Target, TopicResult,
 };
 use bbq_types::DisconnectCause;
 use bbq_types::{
-    Consumer, Duration, IdempotencyKey, LEASE_MAX, LEASE_MIN, ProducerName, ProducerRequest, RETRY_DELAY_MAX,
-    Receipt, ReceiptFailure as Failure, Retry, SessionId, UNCONFIRMED_REQUESTS_MAX, split_u128,
+    Consumer, Duration, LEASE_MAX, LEASE_MIN, ProducerName, ProducerRequest, RETRY_DELAY_MAX, Receipt,
+    ReceiptFailure as Failure, Retry, SessionId, UNCONFIRMED_REQUESTS_MAX, split_u128,
 };
 use futures_util::{Stream, stream};
 use tokio::time::{Sleep, sleep_until};
@@ -34,7 +34,7 @@ use super::proto::{
     PublishResponse, PublishResult, ReceiptFailure, ReceiveRequest, ReceiveResponse, SubscribeRequest,
     SubscribeResponse, TransactRequest, TransactResponse,
 };
-use super::response::{Heartbeats, keep_leases_at_end, with_body};
+use super::response::{KeepAlive, keep_leases_at_end, with_body};
 use super::status::InvalidField;
 use super::{RequestLimits, Services, digest, proto, sending, status, validate, wire};
 
@@ -60,7 +60,7 @@ impl QueueService for Services {
         }
         let deliveries = services.open_stream(&caller, request.into_inner()).await?;
         let unsent = Arc::clone(deliveries.subscription.counters());
-        let body = sending::deliveries(Heartbeats::new(deliveries, self.limits.stream_heartbeat_ms));
+        let body = sending::deliveries(KeepAlive::new(deliveries, self.limits.stream_heartbeat_ms));
         Ok(with_body(stream::empty(), |_| sending::evictable(body, unsent)))
     }
 
@@ -87,6 +87,14 @@ impl QueueService for Services {
         Ok(Response::new(ExtendResponse { failures }))
     }
 
+    async fn heartbeat(
+        &self,
+        request: Request<proto::HeartbeatRequest>,
+    ) -> Result<Response<proto::HeartbeatResponse>, Status> {
+        let (mut services, caller) = self.for_caller(&request)?;
+        services.apply_heartbeat(&caller, request.into_inner()).await.map(Response::new)
+    }
+
     async fn transact(
         &self,
         request: Request<TransactRequest>,
@@ -102,40 +110,52 @@ impl Services {
         caller: &Caller,
         request: PublishRequest,
     ) -> Result<PublishResponse, Status> {
-        let producer_request = parse_producer_request(caller, &request)?;
+        let producer_request = ProducerFields::from(&request).parse(caller)?;
         let target = parse_target(&request)?;
         self.authorize_publish(caller, &target)?;
         // Only a topic can fail because of a queue that the caller did not name.
         let is_topic = matches!(target, Target::Topic(..));
+        let to_status = |error: BrokerError| if is_topic { caller.redact(error) } else { error.into() };
         let parse = |limits: &RequestLimits| {
-            let part = parse_messages(target.clone(), &request, limits)?;
-            let id = producer_request.clone().map(|producer_request| {
-                let request_hash = digest::checksum_of_publish(&part);
-                IdempotencyKey::Producer(ProducerRequest { request_hash, ..producer_request })
+            let (part, invalid) = parse_messages(target.clone(), &request, limits)?;
+            let id = producer_request.clone().map(|producer_request| ProducerRequest {
+                request_hash: digest::checksum_of_publish(&request, &part),
+                ..producer_request
             });
-            Ok::<_, InvalidField>((part, id))
+            Ok(((part, invalid), id))
         };
-        let (part, id) = match parse(&self.limits) {
-            Ok(parsed) => parsed,
-            Err(error) if producer_request.is_none() => return Err(error.into()),
-            // A limit may have been lowered since the first attempt, or be lower on a new leader. A rejection
-            // would then make the client send stored messages again, in smaller requests.
-            Err(error) => match parse(&self.limits.for_repeats()) {
-                Ok((part, Some(id))) if self.broker.is_repeat(id.clone()).await? => (part, Some(id)),
-                _ => return Err(error.into()),
-            },
-        };
+        let ((part, invalid), id) = self.parse_unless_repeated(parse).await?;
+        let is_independent = request.independent;
         // The messages were copied. Free the request's buffer before the wait for the broker.
         drop(request);
         let count = part.messages.len();
-        let submission = Submission { id, acks: Vec::new(), parts: [part].into() };
-        let results = self.broker.submit(submission).await;
-        let results = results.map_err(|error| if is_topic { caller.redact(error) } else { error.into() })?;
-        Ok(results
-            .into_iter()
-            .map(|result| publish_response(caller, result, count))
-            .next()
-            .unwrap_or_default())
+        if !is_independent {
+            let submission = Submission { id, acks: Vec::new(), parts: [part].into() };
+            let result = self.broker.submit(submission).await.map_err(to_status)?.pop();
+            return Ok(result.map(|result| publish_response(caller, result, count)).unwrap_or_default());
+        }
+        let (result, refused) =
+            self.broker.publish_independently(id, part, invalid).await.map_err(to_status)?;
+        let accepted = publish_response(caller, result, count.saturating_sub(refused.len()));
+        Ok(with_refusals(accepted, refused, to_status))
+    }
+
+    /// Calls `parse` with the request limits, or with the widest ones for the retry of an applied request.
+    ///
+    /// A limit may have been lowered since the first attempt, or be lower on a new leader. A rejection would
+    /// then tell the client that stored messages were not stored.
+    pub(super) async fn parse_unless_repeated<T>(
+        &self,
+        parse: impl Fn(&RequestLimits) -> Result<(T, Option<ProducerRequest>), InvalidField>,
+    ) -> Result<(T, Option<ProducerRequest>), Status> {
+        let error = match parse(&self.limits) {
+            Ok(parsed) => return Ok(parsed),
+            Err(error) => error,
+        };
+        match parse(&self.limits.for_repeats()) {
+            Ok((parsed, Some(id))) if self.broker.is_repeat(id.clone()).await? => Ok((parsed, Some(id))),
+            _ => Err(error.into()),
+        }
     }
 
     pub(super) fn authorize_publish(&mut self, caller: &Caller, target: &Target) -> Result<(), Status> {
@@ -164,17 +184,43 @@ pub(super) fn parse_target(request: &PublishRequest) -> Result<Target, InvalidFi
 }
 
 /// Validates the messages of a publish. Attributes are kept only for a topic, whose bindings match on them.
+/// The invalid messages of an independent publish are returned as refusals.
 pub(super) fn parse_messages(
     target: Target,
     request: &PublishRequest,
     limits: &RequestLimits,
-) -> Result<Part, InvalidField> {
-    let (messages, attributes) = validate::messages(&request.messages, limits)?;
+) -> Result<(Part, Vec<Refusal>), InvalidField> {
+    let validate::EachMessage { contents, attributes, invalid } = if request.independent {
+        validate::each_message(&request.messages, limits)?
+    } else {
+        let (contents, attributes) = validate::messages(&request.messages, limits)?;
+        validate::EachMessage { contents, attributes, invalid: Vec::new() }
+    };
     let attributes = match target {
         Target::Queue(_) => Vec::new(),
         Target::Topic(..) => attributes,
     };
-    Ok(Part { target, messages, attributes })
+    Ok((Part { target, messages: contents, attributes }, invalid))
+}
+
+/// Inserts a result for each refused message among those of the accepted ones.
+fn with_refusals(
+    accepted: PublishResponse,
+    refused: Vec<Refusal>,
+    to_status: impl Fn(BrokerError) -> Status,
+) -> PublishResponse {
+    if refused.is_empty() {
+        return accepted;
+    }
+    let mut results = Vec::with_capacity(accepted.results.len() + refused.len());
+    let mut accepted = accepted.results.into_iter();
+    for (index, error) in refused {
+        results.extend(accepted.by_ref().take((index as usize).saturating_sub(results.len())));
+        let error = Some(bbq_api::reason::publish_error(&to_status(error)));
+        results.push(PublishResult { error, ..PublishResult::default() });
+    }
+    results.extend(accepted);
+    PublishResponse { results }
 }
 
 /// Builds the response for `count` published messages.
@@ -210,67 +256,72 @@ const PRODUCER_ID_BYTES_MAX: usize = 64;
 /// The highest `request_sequence`. The engine needs the number after it, to record that it was evicted.
 const REQUEST_SEQUENCE_MAX: u64 = u64::MAX - 1;
 
-/// Validates the idempotency fields of a publish. Returns `None` if there is no `producer_id`.
-///
-/// The request hash is left at 0, because it is computed from the validated messages.
-fn parse_producer_request(
-    caller: &Caller,
-    request: &PublishRequest,
-) -> Result<Option<ProducerRequest>, InvalidField> {
-    let &PublishRequest { request_sequence, first_unconfirmed_sequence: first_unconfirmed, .. } = request;
-    let id = request.producer_id.as_str();
-    if id.is_empty() {
-        return match (request_sequence, first_unconfirmed) {
-            (0, 0) => Ok(None),
-            (0, _) => Err(InvalidField::new(
-                "first_unconfirmed_sequence",
-                "requires producer_id and request_sequence",
-            )),
-            (_, _) => Err(InvalidField::new("request_sequence", "requires a producer_id")),
-        };
-    }
-    validate::max_len("producer_id", id, PRODUCER_ID_BYTES_MAX)?;
-    if request_sequence == 0 {
-        return Err(InvalidField::new("request_sequence", "must be at least 1 with a producer_id"));
-    }
-    if request_sequence > REQUEST_SEQUENCE_MAX {
-        let problem = format!("must be at most {REQUEST_SEQUENCE_MAX}; start at 1 with a new producer_id");
-        return Err(InvalidField::new("request_sequence", problem));
-    }
-    if first_unconfirmed > request_sequence {
-        let problem =
-            format!("must be at most request_sequence ({request_sequence}), got {first_unconfirmed}");
-        return Err(InvalidField::new("first_unconfirmed_sequence", problem));
-    }
-    if request_sequence - first_unconfirmed.max(1) >= UNCONFIRMED_REQUESTS_MAX {
-        let problem = format!(
-            "is {request_sequence} and first_unconfirmed_sequence is {}, but at most \
-             {UNCONFIRMED_REQUESTS_MAX} requests may be unconfirmed; wait for responses, then advance \
-             first_unconfirmed_sequence",
-            first_unconfirmed.max(1)
-        );
-        return Err(InvalidField::new("request_sequence", problem));
-    }
-    let owner = Arc::from(caller.principal.name());
-    let producer = ProducerName { owner, id: digest::of_id(&[id]).into() };
-    Ok(Some(ProducerRequest {
-        producer,
-        request_sequence,
-        first_unconfirmed_sequence: first_unconfirmed,
-        request_hash: 0,
-    }))
+/// The fields that make a publish or a transaction idempotent.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct ProducerFields<'a> {
+    pub(super) id: &'a str,
+    pub(super) request_sequence: u64,
+    pub(super) first_unconfirmed: u64,
 }
 
-/// Rejects the idempotency fields inside a transaction, where they would have no effect.
-pub(super) fn reject_producer_fields(request: &PublishRequest) -> Result<(), InvalidField> {
-    let PublishRequest { producer_id, request_sequence, first_unconfirmed_sequence, .. } = request;
-    if producer_id.is_empty() && (*request_sequence, *first_unconfirmed_sequence) == (0, 0) {
-        return Ok(());
+impl<'a> From<&'a PublishRequest> for ProducerFields<'a> {
+    fn from(request: &'a PublishRequest) -> Self {
+        Self {
+            id: &request.producer_id,
+            request_sequence: request.request_sequence,
+            first_unconfirmed: request.first_unconfirmed_sequence,
+        }
     }
-    Err(InvalidField::new(
-        "producer_id",
-        "the producer fields are not allowed in a transaction; set transaction_id instead",
-    ))
+}
+
+impl ProducerFields<'_> {
+    /// Returns `None` if there is no `producer_id`.
+    ///
+    /// The request hash is left at 0, because it is computed from the validated messages.
+    pub(super) fn parse(self, caller: &Caller) -> Result<Option<ProducerRequest>, InvalidField> {
+        let Self { id, request_sequence, first_unconfirmed } = self;
+        if id.is_empty() {
+            return match (request_sequence, first_unconfirmed) {
+                (0, 0) => Ok(None),
+                (0, _) => Err(InvalidField::new(
+                    "first_unconfirmed_sequence",
+                    "requires producer_id and request_sequence",
+                )),
+                (_, _) => Err(InvalidField::new("request_sequence", "requires a producer_id")),
+            };
+        }
+        validate::max_len("producer_id", id, PRODUCER_ID_BYTES_MAX)?;
+        if request_sequence == 0 {
+            return Err(InvalidField::new("request_sequence", "must be at least 1 with a producer_id"));
+        }
+        if request_sequence > REQUEST_SEQUENCE_MAX {
+            let problem =
+                format!("must be at most {REQUEST_SEQUENCE_MAX}; start at 1 with a new producer_id");
+            return Err(InvalidField::new("request_sequence", problem));
+        }
+        if first_unconfirmed > request_sequence {
+            let problem =
+                format!("must be at most request_sequence ({request_sequence}), got {first_unconfirmed}");
+            return Err(InvalidField::new("first_unconfirmed_sequence", problem));
+        }
+        if request_sequence - first_unconfirmed.max(1) >= UNCONFIRMED_REQUESTS_MAX {
+            let problem = format!(
+                "is {request_sequence} and first_unconfirmed_sequence is {}, but at most \
+             {UNCONFIRMED_REQUESTS_MAX} requests may be unconfirmed; wait for responses, then advance \
+             first_unconfirmed_sequence",
+                first_unconfirmed.max(1)
+            );
+            return Err(InvalidField::new("request_sequence", problem));
+        }
+        let owner = Arc::from(caller.principal.name());
+        let producer = ProducerName { owner, id: digest::of_id(&[id]).into() };
+        Ok(Some(ProducerRequest {
+            producer,
+            request_sequence,
+            first_unconfirmed_sequence: first_unconfirmed,
+            request_hash: 0,
+        }))
+    }
 }
 
 /// The default of `SubscribeRequest.max_in_flight`.
@@ -289,8 +340,8 @@ struct Deliveries {
     clock: ClockView,
     /// Fires when the connection reaches its maximum age.
     max_age_timer: Option<Pin<Box<Sleep>>>,
-    /// The receipts from the session's previous stream whose leases were lost. The first response lists them.
-    lost: Vec<ReceiptFailure>,
+    /// Lists the receipts from the session's previous stream whose leases were lost.
+    first_response: Option<SubscribeResponse>,
     disconnect: DisconnectCause,
     principal: Arc<dyn Principal>,
 }
@@ -343,6 +394,19 @@ impl Services {
         }
         let session = session_id(caller, &request.session)?;
         Arc::make_mut(&mut options.consumer).session = session;
+        if let Some(status) = request.status {
+            options.status = Some(parse_worker_status(status)?);
+            if session.is_none() {
+                return Err(
+                    InvalidField::new("status", "requires a session; set session to a random ID").into()
+                );
+            }
+            if status.state() == proto::WorkerState::Leaving {
+                return Err(
+                    InvalidField::new("status.state", "cannot be LEAVING; send that in a Heartbeat").into()
+                );
+            }
+        }
         if !request.receipts.is_empty() {
             if session.is_none() {
                 let problem =
@@ -356,12 +420,14 @@ impl Services {
         }
         let (subscription, failed) = self.broker.resume(queue, options).await?;
         let lost = receipt_failures(&failed, &request.receipts);
+        let first_response = (request.status.is_some() || !lost.is_empty())
+            .then(|| SubscribeResponse { lost, ..Default::default() });
         let max_age_timer = caller.stream_ends_at.map(|at| Box::pin(sleep_until(at)));
         Ok(Deliveries {
             subscription,
             clock: self.broker.clock().clone(),
             max_age_timer,
-            lost,
+            first_response,
             disconnect: caller.disconnect.clone(),
             principal: Arc::clone(&caller.principal),
         })
@@ -395,7 +461,7 @@ impl Services {
         let deliveries = deliveries.into_iter().map(|delivery| delivery_to_proto(delivery, clock)).collect();
         let unsent = lease_guard.counters().cloned().unwrap_or_default();
         let body =
-            sending::deliveries(stream::iter([Ok(SubscribeResponse { deliveries, lost: Vec::new() })]));
+            sending::deliveries(stream::iter([Ok(SubscribeResponse { deliveries, ..Default::default() })]));
         let body = keep_leases_at_end(body, lease_guard);
         Ok(with_body(ReceiveResponse::default(), |_| sending::evictable(body, unsent)))
     }
@@ -453,6 +519,7 @@ fn consumer_options(
     let lease_duration = validate::lease_duration("lease_duration", lease_duration)?;
     Ok(ConsumerOptions {
         prefetch_max: 0,
+        status: None,
         credit,
         lease_duration,
         consumer: Arc::new(consumer),
@@ -461,8 +528,26 @@ fn consumer_options(
     })
 }
 
+pub(super) fn parse_worker_status(
+    status: proto::WorkerStatus,
+) -> Result<bbq_broker::WorkerStatus, InvalidField> {
+    let state = match status.state() {
+        proto::WorkerState::Working => bbq_broker::WorkerState::Working,
+        proto::WorkerState::Draining => bbq_broker::WorkerState::Draining,
+        proto::WorkerState::Leaving => bbq_broker::WorkerState::Leaving,
+        proto::WorkerState::Unspecified => {
+            return Err(InvalidField::new("status.state", "must be WORKING, DRAINING or LEAVING"));
+        }
+    };
+    Ok(bbq_broker::WorkerStatus {
+        state,
+        busy_slots: status.busy_slots,
+        unleased_messages: status.unleased_messages,
+    })
+}
+
 /// Hashes the session ID with the token name, so that other callers cannot take over the session.
-fn session_id(caller: &Caller, id: &str) -> Result<Option<SessionId>, InvalidField> {
+pub(super) fn session_id(caller: &Caller, id: &str) -> Result<Option<SessionId>, InvalidField> {
     if id.is_empty() {
         return Ok(None);
     }
@@ -474,10 +559,8 @@ impl Stream for Deliveries {
     type Item = Result<SubscribeResponse, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if !self.lost.is_empty() {
-            let deliveries = Vec::new();
-            let lost = std::mem::take(&mut self.lost);
-            return Poll::Ready(Some(Ok(SubscribeResponse { deliveries, lost })));
+        if let Some(response) = self.first_response.take() {
+            return Poll::Ready(Some(Ok(response)));
         }
         if self.max_age_timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
             self.max_age_timer = None;
@@ -489,11 +572,13 @@ impl Stream for Deliveries {
             Ok(SubscriptionEvent::Deliveries(deliveries)) => {
                 let delivery = |delivery| delivery_to_proto(delivery, &self.clock);
                 let deliveries = deliveries.into_iter().map(delivery).collect();
-                Ok(SubscribeResponse { deliveries, lost: Vec::new() })
+                let number = self.subscription.last_number().0;
+                Ok(SubscribeResponse { deliveries, number, ..Default::default() })
             }
             Ok(SubscriptionEvent::Lost(lost)) => {
-                Ok(SubscribeResponse { deliveries: Vec::new(), lost: lost.iter().map(lost_lease).collect() })
+                Ok(SubscribeResponse { lost: lost.iter().map(lost_lease).collect(), ..Default::default() })
             }
+            Ok(SubscriptionEvent::Recall) => Ok(SubscribeResponse { recall: true, ..Default::default() }),
             Err(error) => Err(error.into()),
         }))
     }
@@ -543,7 +628,7 @@ fn lost_lease((receipt, error): &(Receipt, Failure)) -> proto::ReceiptFailure {
 }
 
 /// Pairs each failure with the receipt text from the request.
-fn receipt_failures(failed: &[FailedReceipt], receipts: &[String]) -> Vec<proto::ReceiptFailure> {
+pub(super) fn receipt_failures(failed: &[FailedReceipt], receipts: &[String]) -> Vec<proto::ReceiptFailure> {
     failed
         .iter()
         .map(|&(index, error)| proto::ReceiptFailure {
@@ -560,7 +645,7 @@ const SNOOZE_DEFAULT: Duration = Duration::seconds(1);
 
 /// A refused nack would leave its message to expire, so details that are out of range are corrected. Only a
 /// request that contradicts itself is refused.
-fn nack_settlement(request: &proto::NackRequest) -> Result<Settlement, InvalidField> {
+pub(super) fn nack_settlement(request: &proto::NackRequest) -> Result<Settlement, InvalidField> {
     let delay = request.delay.map(|delay| validate::clamped(delay, Duration(0), RETRY_DELAY_MAX));
     let retry = match (request.dead_letter, request.unstarted, request.snooze) {
         (false, false, false) => delay.map_or(Retry::Backoff, Retry::After),
@@ -604,7 +689,7 @@ mod tests {
 
     fn digest(request: &PublishRequest) -> u64 {
         let part = parse_messages(parse_target(request).unwrap(), request, &RequestLimits::default());
-        digest::checksum_of_publish(&part.unwrap())
+        digest::checksum_of_publish(request, &part.unwrap().0)
     }
 
     #[test]
@@ -642,6 +727,7 @@ mod tests {
             request(message(&Message { body: "y".into(), ..plain.clone() }, 0..20)),
             request(message(&Message { priority: 1, ..plain.clone() }, 0..20)),
             request(message(&plain, 0..19)),
+            PublishRequest { independent: true, ..original() },
             PublishRequest { target: Some(WireTarget::Topic("q".to_owned())), ..original() },
             PublishRequest { target: Some(WireTarget::Queue("p".to_owned())), ..original() },
             PublishRequest { messages: vec![message(&plain, 0..20).into(); 2], ..original() },

@@ -1,6 +1,6 @@
 //! Helpers for responses that outlive their handler.
 //!
-//! [`Heartbeats`] keeps idle streams open through proxies. [`attach_guards`] ties leases and permits to the
+//! [`KeepAlive`] keeps idle streams open through proxies. [`attach_guards`] ties leases and permits to the
 //! response body.
 //!
 //! Invariants: the leases of a Receive become final only after the transport has read the whole response.
@@ -71,18 +71,18 @@ pin_project! {
     /// Inserts an empty response whenever a stream has been idle for an interval.
     ///
     /// Proxies reset idle streams after a few minutes, which would end the subscription.
-    pub struct Heartbeats<S> {
+    pub struct KeepAlive<S> {
         #[pin]
         inner: S,
         interval: Duration,
         last_sent_at: Instant,
-        // `None` if heartbeats are disabled.
+        // `None` if keep-alives are disabled.
         timer: Option<Pin<Box<Sleep>>>,
     }
 }
 
-impl<S> Heartbeats<S> {
-    /// An `interval_ms` of 0 disables heartbeats.
+impl<S> KeepAlive<S> {
+    /// An `interval_ms` of 0 disables them.
     pub(super) fn new(inner: S, interval_ms: u64) -> Self {
         let interval = Duration::from_millis(interval_ms);
         let last_sent_at = Instant::now();
@@ -91,7 +91,7 @@ impl<S> Heartbeats<S> {
     }
 }
 
-impl<S, T> Stream for Heartbeats<S>
+impl<S, T> Stream for KeepAlive<S>
 where
     S: Stream<Item = Result<T, Status>>,
     T: Default,
@@ -130,7 +130,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_an_idle_stream_gets_heartbeats() {
         let (sender, inner) = mpsc::unbounded_channel::<Result<u32, Status>>();
-        let mut stream = Heartbeats::new(UnboundedReceiverStream::new(inner), 1000);
+        let mut stream = KeepAlive::new(UnboundedReceiverStream::new(inner), 1000);
         let start = Instant::now();
         assert_eq!(stream.next().await.unwrap().unwrap(), 0);
         assert_eq!(start.elapsed(), Duration::from_secs(1));

@@ -33,7 +33,7 @@ const DELIVERIES_FIELD: u32 = 1;
 const MESSAGE_FIELD: u32 = 6;
 
 /// Encodes `responses` as gRPC messages, followed by the status. It also serves for a `ReceiveResponse`,
-/// which has the same encoding as a `SubscribeResponse` without lost leases.
+/// which has the same encoding as a `SubscribeResponse` with only deliveries.
 pub(super) fn deliveries(
     responses: impl Stream<Item = Result<SubscribeResponse, Status>> + Send + Unpin + 'static,
 ) -> Body {
@@ -210,9 +210,9 @@ mod tests {
         };
         let sizes = [0, 1, CHUNK_BYTES - 20, CHUNK_BYTES, 5 * CHUNK_BYTES + 1, 0];
         let responses = [
-            SubscribeResponse { deliveries: sizes.map(delivery).into(), lost: Vec::new() },
+            SubscribeResponse { deliveries: sizes.map(delivery).into(), number: 7, ..Default::default() },
             SubscribeResponse::default(),
-            SubscribeResponse { deliveries: Vec::new(), lost: vec![ReceiptFailure::default()] },
+            SubscribeResponse { lost: vec![ReceiptFailure::default()], ..Default::default() },
         ];
         let items = responses.clone().map(Ok).into_iter().chain([Err(Status::aborted("the end"))]);
         let mut body = deliveries(futures_util::stream::iter(items));

@@ -67,6 +67,7 @@ pub fn consumer_options(messages: u32, lease_ms: u64) -> ConsumerOptions {
     ConsumerOptions {
         credit,
         prefetch_max: 0,
+        status: None,
         lease_duration,
         consumer: Arc::default(),
         concurrency: 0,

@@ -17,6 +17,7 @@ use super::admin::{peek, tokens, topics};
 use super::batch::{Batch, CHUNK_MESSAGES, Stage, prepare_response};
 use super::cron::CronIndex;
 use super::dispatch::Dispatcher;
+use super::dispatch::heartbeat;
 use super::dispatch::streams::{self, Streams};
 use super::dispatch::unsent::UnsentShares;
 use super::error::{BrokerError, Stopped};
@@ -247,6 +248,10 @@ impl Coordinator {
             Request::Settle { queue, receipts, settlement, reply } => {
                 prepare_response(reply, leases::settle(state, batch, &queue, &receipts, settlement))
             }
+            Request::Heartbeat { queue, heartbeat: beat, reply } => prepare_response(
+                reply,
+                heartbeat::apply(state, batch, self.streams.consumers_mut(), &queue, &beat),
+            ),
             Request::Create { queue, new, mode, reply } => {
                 prepare_response(reply, admin::create(state, batch, queue, new, mode))
             }
@@ -375,7 +380,7 @@ impl Coordinator {
                 prepare_response(reply, self.backups.start(&mut state.replica_mut().store, created_at, bytes))
             }
             Request::IsRepeat { id, reply } => {
-                let prior = state.engine().prior_result(&id, batch.now);
+                let prior = state.engine().prior_result(&id);
                 prepare_response(
                     reply,
                     Ok(matches!(prior, Some(PriorResult::Completed(_) | PriorResult::OutcomeUnknown))),

@@ -82,6 +82,12 @@ impl Names {
         match request {
             Request::Conditional(_, request) => self.add_request(state, request),
             Request::Settle { queue, receipts, .. } => self.add_receipts(state, queue, receipts),
+            Request::Heartbeat { queue, heartbeat, .. } => {
+                heartbeat
+                    .settlements
+                    .iter()
+                    .for_each(|(_, receipts)| self.add_receipts(state, queue, receipts));
+            }
             Request::Subscribe { queue, options, .. } => self.add_receipts(state, queue, &options.receipts),
             Request::MoveMessages { queue, messages, .. } => {
                 self.add(state, queue, among, messages.iter().map(|moved| moved.message.sequence));

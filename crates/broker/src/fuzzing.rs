@@ -1,16 +1,16 @@
 //! A stub broker for fuzzing the service layer.
 //!
 //! It asserts that every request that reaches it is within the bounds of `docs/api.md`, and executes
-//! none of them. Every call fails with `Draining`, except that looking up a queue returns an empty one.
+//! none of them. Every call fails as in a shutdown, except that looking up a queue returns an empty one.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
 use bbq_engine::Depth;
 use bbq_types::{
-    Attributes, Content, Credit, DEDUPLICATION_MAX, DELAY_MAX, Duration, IdempotencyKey, LEASE_MAX,
-    LEASE_MIN, QueueId, QueueName, QueueRecord, QueueSettings, RETRY_DELAY_MAX, Receipt, ReceiptFailure,
-    Retry, RetryBackoff, RoutingKey, RoutingPattern, Timestamp, TopicName,
+    Attributes, Content, Credit, DEDUPLICATION_MAX, DELAY_MAX, Duration, LEASE_MAX, LEASE_MIN, QueueId,
+    QueueName, QueueRecord, QueueSettings, RETRY_DELAY_MAX, Receipt, ReceiptFailure, Retry, RetryBackoff,
+    RoutingKey, RoutingPattern, Timestamp, TopicName,
 };
 use tokio::sync::mpsc;
 
@@ -18,7 +18,9 @@ use super::clock::ClockView;
 use super::inbox::{Handle, HandleState, Request, SharedInbox};
 use super::maintenance::attributes::dead_letter_source;
 use super::stats::{QueueMetrics, StatsPublisher};
-use super::types::{ConsumerOptions, NamedBinding, PublishCall, QueueView, Settlement, Target, TargetRange};
+use super::types::{
+    Atomicity, ConsumerOptions, NamedBinding, PublishCall, QueueView, Settlement, Target, TargetRange,
+};
 
 /// The largest response, in bytes.
 const RESPONSE_BYTES_MAX: u64 = 4 << 20;
@@ -82,7 +84,7 @@ impl Listener {
 
     fn check_publish(&mut self, call: PublishCall) {
         self.request_count += 1;
-        let PublishCall { id, acks, targets, messages, .. } = call;
+        let PublishCall { acks, targets, messages, atomicity, .. } = call;
         assert!(acks.len() + targets.len() > 0);
         let mut namespaces = Vec::new();
         let mut items = messages.len();
@@ -114,10 +116,14 @@ impl Listener {
         assert!(namespaces.iter().all(|namespace| *namespace == namespaces[0]));
         assert!((1..=self.bounds.items).contains(&items));
         assert_eq!(messages.is_empty(), targets.is_empty());
-        messages.iter().for_each(|content| self.check_message(content));
-        if let Some(IdempotencyKey::Transaction(id)) = id {
-            assert!((1..=256).contains(&id.name.id.len()));
-            assert_eq!(id.name.namespace, namespaces[0]);
+        let invalid = match &atomicity {
+            Atomicity::Atomic => &[][..],
+            Atomicity::Independent { invalid } => &invalid[..],
+        };
+        for (index, content) in (0..).zip(messages.iter()) {
+            if invalid.binary_search_by_key(&index, |(index, _)| *index).is_err() {
+                self.check_message(content);
+            }
         }
     }
 
@@ -144,6 +150,10 @@ impl Listener {
                 self.check_queue(&queue);
                 assert!((1..=self.bounds.items).contains(&receipts.len()));
                 check_settlement(&receipts, &kind);
+            }
+            Request::Heartbeat { queue, heartbeat, .. } => {
+                self.check_queue(&queue);
+                heartbeat.settlements.iter().for_each(|(kind, receipts)| check_settlement(receipts, kind));
             }
             Request::Create { queue, new: super::NewQueue { settings, .. }, .. } => {
                 self.check_settings(&queue, &settings);

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bbq_store::{Backup, ReadError};
 use bbq_types::{
-    Content, FairShare, IdempotencyKey, LeaseOwnerId, PackedAttributes, Published, QueueId, QueueName,
+    Content, FairShare, LeaseOwnerId, PackedAttributes, ProducerRequest, Published, QueueId, QueueName,
     QueueSettings, Receipt, ReceiptFailure, RoutingKey, RowChange, RowTable, ScheduleName, Sequence,
     SmallList, Timestamp, TopicName,
 };
@@ -28,6 +28,7 @@ use super::cron::row::{CronSchedule, NamedSchedule, ScheduleSpec};
 use super::dispatch::delivery::{
     Delivery, DeliveryBatch, LeaseGuard, OpenedStream, SendPermit, Subscription,
 };
+use super::dispatch::heartbeat::{Heartbeat, HeartbeatResult};
 use super::dispatch::unsent::UnsentShares;
 use super::error::BrokerError;
 use super::events::BrokerEvent;
@@ -35,9 +36,10 @@ use super::history::StatsHistory;
 use super::recent::RecentPast;
 use super::stats::{QueueMetrics, Watch};
 use super::types::{
-    ConsumerOptions, FailedReceipt, LeaseView, MessageMove, MessageState, MoveResult, NamedBinding, NewQueue,
-    Page, PageRequest, Part, PartResult, Patch, PeekedMessage, Precondition, PublishCall, QueueView, Reply,
-    RunMode, SelectedMessage, Settlement, Submission, Target, TargetRange, TopicView, UpdatedQueue, Waiting,
+    Atomicity, ConsumerOptions, FailedReceipt, LeaseView, MessageMove, MessageState, MoveResult,
+    NamedBinding, NewQueue, Page, PageRequest, Part, PartResult, Patch, PeekedMessage, Precondition,
+    PublishCall, QueueView, Refusal, Reply, RunMode, SelectedMessage, Settlement, Submission, Submitted,
+    Target, TargetRange, TopicView, UpdatedQueue, Waiting,
 };
 use crate::limits::{CallerName, Closed, Coalescer, FairSemaphore, Permit};
 
@@ -45,8 +47,9 @@ use crate::limits::{CallerName, Closed, Coalescer, FairSemaphore, Permit};
 /// dropped.
 ///
 /// Besides the errors that they list, all methods fail with [`BrokerError::Draining`],
-/// [`BrokerError::LeaderChanged`] or [`BrokerError::StoreFailed`] once the broker has stopped. Those that
-/// name a queue or topic fail with [`BrokerError::NoQueue`] or [`BrokerError::NoTopic`] if it does not exist.
+/// [`BrokerError::StoppedDuringCall`], [`BrokerError::LeaderChanged`] or [`BrokerError::StoreFailed`] once the
+/// broker has stopped. Those that name a queue or topic fail with [`BrokerError::NoQueue`] or
+/// [`BrokerError::NoTopic`] if it does not exist.
 #[derive(Clone)]
 pub struct Handle {
     shared: Arc<HandleState>,
@@ -134,6 +137,8 @@ requests! {
     Settle => pub fn settle(
         queue: QueueName, receipts: Vec<Result<Receipt, ReceiptFailure>>, settlement: Settlement
     ) -> Vec<FailedReceipt>;
+    /// Applies a worker's heartbeat. Safe to retry.
+    Heartbeat => pub fn heartbeat(queue: QueueName, heartbeat: Heartbeat) -> HeartbeatResult;
 
     /// Creates a queue, or validates its creation. Safe to retry; fails if it exists with other settings.
     Create => pub fn try_create(queue: QueueName, new: NewQueue, mode: RunMode) -> QueueView;
@@ -227,7 +232,7 @@ requests! {
     ) -> OpenedStream;
     Oldest => fn peek_oldest(queue: QueueName, among: Waiting) -> Page<PeekedMessage, Sequence>;
     /// Whether a publish with this key has been applied.
-    IsRepeat => pub fn is_repeat(id: IdempotencyKey) -> bool;
+    IsRepeat => pub fn is_repeat(id: ProducerRequest) -> bool;
     StartWatch => fn start_watch() -> Timestamp;
     StartBackup => fn start_backup() -> oneshot::Receiver<Result<Backup, ReadError>>;
 }
@@ -291,6 +296,34 @@ impl Handle {
     /// # Errors
     /// If a receipt is stale, a limit is exceeded, or the id was used for a different submission.
     pub async fn submit(&self, submission: Submission) -> Result<SmallList<PartResult>, BrokerError> {
+        Ok(self.submit_as(submission, Atomicity::Atomic).await?.parts)
+    }
+
+    /// Stores or refuses each message as if it had been published alone, in one command. `invalid` lists the
+    /// messages that are already refused, by ascending index; only their ordering keys are read.
+    ///
+    /// Returns the result of the accepted messages, and the refusals by ascending index. A retry with the same
+    /// `id` gets the same of both.
+    ///
+    /// # Errors
+    /// If the target does not exist, the store is behind, or the id was used for a different submission.
+    pub async fn publish_independently(
+        &self,
+        id: Option<ProducerRequest>,
+        part: Part,
+        invalid: Vec<Refusal>,
+    ) -> Result<(PartResult, Vec<Refusal>), BrokerError> {
+        let submission = Submission { id, acks: Vec::new(), parts: [part].into() };
+        let Submitted { mut parts, refused } =
+            self.submit_as(submission, Atomicity::Independent { invalid }).await?;
+        Ok((parts.pop().expect("each part has a result"), refused))
+    }
+
+    async fn submit_as(
+        &self,
+        submission: Submission,
+        atomicity: Atomicity,
+    ) -> Result<Submitted, BrokerError> {
         let Submission { id, acks, parts } = submission;
         let mut targets = SmallList::new();
         let mut messages = Vec::new();
@@ -309,8 +342,17 @@ impl Handle {
         let permit = self.shared.inbox.reserve(&self.caller, bytes).await.map_err(|_| self.stop_error())?;
         let (reply, response) = oneshot::channel();
         let preconditions = self.preconditions.clone();
-        let call =
-            PublishCall { id, preconditions, acks, targets, messages, reply, permit, has_given_way: false };
+        let call = PublishCall {
+            id,
+            preconditions,
+            acks,
+            targets,
+            messages,
+            atomicity,
+            reply,
+            permit,
+            has_given_way: false,
+        };
         self.shared.inbox.enqueue_publish(&self.caller, call).map_err(|_| self.stop_error())?;
         self.wait(response).await
     }
@@ -455,7 +497,10 @@ impl Handle {
     }
 
     async fn wait<T>(&self, response: oneshot::Receiver<Result<T, BrokerError>>) -> Result<T, BrokerError> {
-        response.await.unwrap_or_else(|_| Err(self.stop_error()))
+        response.await.unwrap_or_else(|_| match self.stop_error() {
+            BrokerError::Draining => Err(BrokerError::StoppedDuringCall),
+            other => Err(other),
+        })
     }
 
     fn stop_error(&self) -> BrokerError {

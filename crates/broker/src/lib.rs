@@ -69,6 +69,8 @@ pub use cron::{CronSchedule, MissedPolicy, NamedSchedule, ScheduleSpec, Timetabl
 pub use dispatch::delivery::{
     DELIVERY_OVERHEAD, Delivery, LeaseGuard, RESPONSE_BYTES_MAX, SendPermit, Subscription, SubscriptionEvent,
 };
+pub use dispatch::heartbeat::{Heartbeat, HeartbeatResult};
+pub use dispatch::progress::ResponseNumber;
 pub use dispatch::unsent::UnsentCounters;
 pub use error::{BrokerError, Stopped};
 pub use history::{HISTORY_INTERVAL, HistoryPoint, StatsHistory};
@@ -84,8 +86,8 @@ pub use task::{Broker, refresh_oldest_message_times, start, start_with_clock};
 pub use types::{
     CircuitView, ConsumerOptions, Disconnect, FailedReceipt, IfMissing, LeaseView, MessageMove, MessageState,
     MoveResult, NamedBinding, NewQueue, Page, PageRequest, Part, PartResult, Patch, PeekedMessage,
-    Precondition, QueueView, Receipts, Routed, RunMode, SelectedMessage, Settlement, Submission, Target,
-    TopicResult, TopicView, UpdatedQueue, Waiting,
+    Precondition, QueueView, Receipts, Refusal, Routed, RunMode, SelectedMessage, Settlement, Submission,
+    Target, TopicResult, TopicView, UpdatedQueue, Waiting, WorkerState, WorkerStatus,
 };
 
 #[cfg(test)]

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use bbq_engine::{Depth, Footprint};
 pub use bbq_types::Disconnect;
 use bbq_types::{
-    Attributes, Consumer, Content, Credit, DelayCause, DeliveryState, DeliveryStatus, Duration,
-    IdempotencyKey, Lease, PackedAttributes, Published, QueueName, QueueOrigin, QueueRecord, QueueSettings,
+    Attributes, Consumer, Content, Credit, DelayCause, DeliveryState, DeliveryStatus, Duration, Lease,
+    PackedAttributes, ProducerRequest, Published, QueueName, QueueOrigin, QueueRecord, QueueSettings,
     Receipt, ReceiptFailure, Retry, RoutingKey, RoutingPattern, Sequence, SettingsField, SmallList,
     StoredMessage, SubQueue, Timestamp, TopicName,
 };
@@ -56,6 +56,29 @@ pub struct ConsumerOptions {
     pub concurrency: u32,
     /// The receipts that the consumer still holds from an earlier stream of its session.
     pub receipts: Vec<Result<Receipt, ReceiptFailure>>,
+    /// Set for a stream whose session sends heartbeats.
+    pub status: Option<WorkerStatus>,
+}
+
+/// How much a worker can take from one queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WorkerStatus {
+    pub state: WorkerState,
+    /// The slots that handlers of other queues take, or handlers whose lease is lost.
+    pub busy_slots: u32,
+    /// The at-most-once messages that the worker has received and not finished.
+    pub unleased_messages: u32,
+}
+
+/// The stage of a worker's life.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum WorkerState {
+    #[default]
+    Working,
+    /// It keeps its leases, and its stream gets no new messages.
+    Draining,
+    /// It ends its session.
+    Leaving,
 }
 
 /// A snapshot of a queue's settings and depth.
@@ -308,7 +331,7 @@ pub type Receipts = (QueueName, Vec<Result<Receipt, ReceiptFailure>>);
 #[derive(Clone, Debug, Default)]
 pub struct Submission {
     /// The idempotency key, which makes retries safe.
-    pub id: Option<IdempotencyKey>,
+    pub id: Option<ProducerRequest>,
     pub acks: Vec<Receipts>,
     pub parts: SmallList<Part>,
 }
@@ -357,14 +380,36 @@ pub struct Routed {
     pub sequence: Sequence,
 }
 
+/// The index of a message in an independent publish, and why it was not stored.
+pub type Refusal = (u32, BrokerError);
+
+/// Whether one message can fail a [`PublishCall`].
+pub(crate) enum Atomicity {
+    Atomic,
+    /// The call has one target and no acks. `invalid` lists the messages that failed validation, by ascending
+    /// index.
+    Independent {
+        invalid: Vec<Refusal>,
+    },
+}
+
+/// The response to a [`PublishCall`].
+pub(crate) struct Submitted {
+    /// The results of the messages that were not refused.
+    pub(crate) parts: SmallList<PartResult>,
+    /// By ascending index.
+    pub(crate) refused: Vec<Refusal>,
+}
+
 /// A [`Submission`] in the inbox, with the messages of all parts in one vector.
 pub(crate) struct PublishCall {
-    pub(crate) id: Option<IdempotencyKey>,
+    pub(crate) id: Option<ProducerRequest>,
     pub(crate) preconditions: Vec<Precondition>,
     pub(crate) acks: Vec<Receipts>,
     pub(crate) targets: SmallList<TargetRange>,
     pub(crate) messages: Vec<Content>,
-    pub(crate) reply: Reply<SmallList<PartResult>>,
+    pub(crate) atomicity: Atomicity,
+    pub(crate) reply: Reply<Submitted>,
     pub(crate) permit: Permit<CallerName>,
     /// Whether the call is large, and has already let the other waiting publishes go first.
     pub(crate) has_given_way: bool,

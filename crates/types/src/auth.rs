@@ -132,7 +132,7 @@ impl From<CertificatePattern> for String {
 pub enum Permission {
     /// The Publish call.
     Publish,
-    /// Subscribe, Receive, Ack, Nack, Extend.
+    /// Subscribe, Receive, Ack, Nack, Extend, Heartbeat.
     Consume,
     /// `Publish` and `Consume`, plus managing queues and topics, peeking, and listing leases.
     Manage,

@@ -344,6 +344,7 @@ impl Run<'_> {
                 SubscriptionEvent::Deliveries(new) => {
                     deliveries.extend(new.into_iter().map(|it| (index, holder, it)));
                 }
+                SubscriptionEvent::Recall => unreachable!("these workers send no heartbeats"),
                 SubscriptionEvent::Lost(lost) => {
                     // An extension may be on its way already, so the worker does not always react in time.
                     for (receipt, why) in lost {
@@ -557,6 +558,7 @@ impl Run<'_> {
         let holder = worker.holder(id, &self.books[worker.options.queue].queue.settings, self.log.now);
         let session = holder.session.map(|session| SessionId([0, session]));
         let options = ConsumerOptions {
+            status: None,
             credit: Credit { messages: worker.options.credit, bytes: 1 << 20 },
             prefetch_max: 0,
             lease_duration: worker.options.lease.map(Duration),

@@ -13,14 +13,16 @@ use std::sync::Arc;
 
 use bbq_engine::{EndedLease, LeaseEnd};
 use bbq_types::{
-    Consumer, Duration, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, QueueId, Receipt, ReceiptFailure,
-    SessionId, Timestamp,
+    Consumer, Duration, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, QueueId, ReceiptFailure, SessionId,
+    Timestamp,
 };
 use tokio::sync::mpsc;
 
 use super::delivery::{Delivery, DeliveryBatch, SendState, StreamEvent, split_into_responses};
 
-use super::ring::{ConsumerRing, NewConsumer};
+use super::progress::{Progress, ResponseNumber};
+use super::ring::ConsumerRing;
+use super::slot::NewConsumer;
 
 use super::unsent::UnsentCounters;
 use crate::batch::{Batch, Outgoing, prepare_response};
@@ -30,8 +32,8 @@ use crate::state::{LeaseNotice, State};
 use crate::types::Reply;
 use crate::waits::Job;
 
-/// The leases of a stream that holds fewer bytes are never renewed; see `transit`.
-pub(super) const RENEWED_BYTES_MIN: u64 = 256 << 10;
+/// How long a message may wait for a slot before it is recalled, and the time between two checks.
+pub(super) const RECALL_AFTER: Duration = Duration(50);
 
 pub(super) struct ConnectedConsumer {
     pub(super) queue: QueueId,
@@ -41,6 +43,8 @@ pub(super) struct ConnectedConsumer {
     pub(super) connected_at: Timestamp,
     pub(super) unsent: Arc<UnsentCounters>,
     pub(super) channel: DeliveryChannel,
+    /// Set for a stream whose session sends heartbeats.
+    pub(super) progress: Option<Progress>,
 }
 
 /// Where a consumer's deliveries are sent. A stream's channel can be unbounded because credit bounds it.
@@ -69,7 +73,8 @@ pub(crate) struct Consumers {
     sessions: HashMap<(QueueId, SessionId), LeaseOwnerId>,
 
     pub(super) unsent_batches: UnsentBatches,
-    pub(super) transit_timers: StreamTimers,
+    /// The streams that hold more messages than they have slots for.
+    pub(super) recall_timers: StreamTimers,
     /// No later than the first deadline of each session's stream that holds prefetched messages.
     pub(super) prefetch_timers: StreamTimers,
 }
@@ -105,7 +110,7 @@ impl Consumers {
         let consumer = self.by_id.remove(&id)?;
         if let Some(session) = consumer.identity.session {
             self.sessions.remove(&(consumer.queue, session));
-            self.transit_timers.clear(id);
+            self.recall_timers.clear(id);
             self.prefetch_timers.clear(id);
         }
         if let Some(queue_consumers) = self.by_queue.get_mut(&consumer.queue) {
@@ -176,10 +181,15 @@ impl Consumers {
         self.by_queue.get(&queue).map(|queue_consumers| &queue_consumers.ring)
     }
 
-    /// The queue of a stream that has a session, and the size of all messages that it holds.
-    pub(super) fn held_bytes(&self, id: LeaseOwnerId) -> Option<(QueueId, u64)> {
-        let consumer = self.by_id.get(&id).filter(|consumer| consumer.identity.session.is_some())?;
-        Some((consumer.queue, self.ring(consumer.queue)?.held_bytes(id)?))
+    pub(super) fn progress_mut(&mut self, id: LeaseOwnerId) -> Option<&mut Progress> {
+        self.by_id.get_mut(&id)?.progress.as_mut()
+    }
+
+    /// Has a stream checked for messages to recall, if it holds more than it has slots for.
+    pub(super) fn watch_for_recall(&mut self, now: Timestamp, queue: QueueId, id: LeaseOwnerId) {
+        if self.ring(queue).is_some_and(|ring| ring.surplus(id).is_some()) {
+            self.recall_timers.set(id, now.after(RECALL_AFTER));
+        }
     }
 
     /// Adds deliveries for a consumer to the batch. This completes a Receive call, even with no deliveries.
@@ -191,21 +201,27 @@ impl Consumers {
         deliveries: Vec<Delivery>,
     ) {
         if let Some(deadline) = deliveries.first().and_then(|delivery| delivery.lease_expires_at)
-            && let Some((queue, held_bytes)) = self.held_bytes(id)
+            && let Some(consumer) = self.by_id.get(&id).filter(|it| it.identity.session.is_some())
         {
-            if held_bytes >= RENEWED_BYTES_MIN {
-                self.transit_timers.set(id, deadline);
-            }
+            let queue = consumer.queue;
             if self.ring(queue).is_some_and(|ring| ring.holds_prefetched(id)) {
                 self.prefetch_timers.set(id, deadline);
             }
+            self.watch_for_recall(batch.now, queue, id);
         }
-        let Some(ConnectedConsumer { channel, unsent, .. }) = self.by_id.get_mut(&id) else { return };
+        let Some(ConnectedConsumer { channel, unsent, progress, .. }) = self.by_id.get_mut(&id) else {
+            return;
+        };
         match channel {
             DeliveryChannel::Stream(stream) => {
                 for deliveries in self.unsent_batches.split_and_track(id, unsent, deliveries) {
-                    batch
-                        .send_after_commit(to_stream(stream.clone(), StreamEvent::DeliveryBatch(deliveries)));
+                    let number = progress.as_mut().map_or_else(ResponseNumber::default, |progress| {
+                        progress.on_response(batch.now, deliveries.unleased())
+                    });
+                    batch.send_after_commit(to_stream(
+                        stream.clone(),
+                        StreamEvent::DeliveryBatch(deliveries, number),
+                    ));
                 }
             }
             DeliveryChannel::Receive { .. } => {
@@ -239,7 +255,7 @@ impl Consumers {
             }
         }
         for (lease_owner, receipts) in lost {
-            self.notify_lost(batch, lease_owner, receipts);
+            self.notify(batch, lease_owner, StreamEvent::Lost(receipts));
         }
     }
 
@@ -286,10 +302,10 @@ impl Consumers {
         next
     }
 
-    /// Tells a connected stream that it has lost these leases.
-    fn notify_lost(&self, batch: &mut Batch, id: LeaseOwnerId, lost: Vec<(Receipt, ReceiptFailure)>) {
+    /// Sends an event to a consumer, if it is a connected stream.
+    pub(super) fn notify(&self, batch: &mut Batch, id: LeaseOwnerId, event: StreamEvent) {
         if let Some(DeliveryChannel::Stream(stream)) = self.by_id.get(&id).map(|consumer| &consumer.channel) {
-            batch.send_after_commit(to_stream(stream.clone(), StreamEvent::Lost(lost)));
+            batch.send_after_commit(to_stream(stream.clone(), event));
         }
     }
 
@@ -332,6 +348,12 @@ impl Consumers {
         }
     }
 
+    /// Ends a stream with OK. Does not release its leases.
+    pub(super) fn finish(&mut self, state: &mut State, id: LeaseOwnerId) {
+        self.unsent_batches.withdraw_all(id);
+        self.unregister(state, id);
+    }
+
     /// Fails every consumer with `error` immediately, bypassing the outbox. Called when the broker stops.
     pub(crate) fn close_all(&mut self, error: &BrokerError) {
         for (_, consumer) in self.by_id.drain() {
@@ -343,7 +365,7 @@ impl Consumers {
         }
         self.by_queue.clear();
         self.sessions.clear();
-        (self.transit_timers, self.prefetch_timers) = Default::default();
+        (self.recall_timers, self.prefetch_timers) = Default::default();
     }
 }
 

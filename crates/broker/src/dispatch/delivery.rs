@@ -18,6 +18,7 @@ use bbq_types::{
 use futures_util::Stream;
 use tokio::sync::mpsc;
 
+use super::progress::ResponseNumber;
 use super::unsent::UnsentCounters;
 use crate::error::BrokerError;
 use crate::events::BrokerEvent;
@@ -85,6 +86,11 @@ impl DeliveryBatch {
             Arc::new(SendState { state: AtomicU8::new(WAITING), lease_refs })
         });
         Self { deliveries, send_state, permit: SendPermit { unsent, credit: Credit { messages, bytes } } }
+    }
+
+    /// The number and size of the deliveries, if they have no leases.
+    pub(crate) fn unleased(&self) -> Option<Credit> {
+        self.send_state.is_none().then_some(self.permit.credit)
     }
 
     pub(crate) fn send_state(&self) -> Option<&Arc<SendState>> {
@@ -193,6 +199,8 @@ pub enum SubscriptionEvent {
     Deliveries(Vec<Delivery>),
     /// Leases that the consumer has lost, each with the reason.
     Lost(Vec<(Receipt, ReceiptFailure)>),
+    /// The worker should give back the messages that it has not started.
+    Recall,
 }
 
 /// The broker's response to a Subscribe request.
@@ -206,7 +214,8 @@ pub(crate) struct OpenedStream {
 /// An event from the broker task for a [`Subscription`].
 #[derive(Debug)]
 pub(crate) enum StreamEvent {
-    DeliveryBatch(DeliveryBatch),
+    DeliveryBatch(DeliveryBatch, ResponseNumber),
+    Recall,
     Lost(Vec<(Receipt, ReceiptFailure)>),
     End(BrokerError),
 }
@@ -258,6 +267,7 @@ pub struct Subscription {
     /// The permit of the most recently returned batch. It is released at the next poll, because the transport
     /// polls again only after it has taken that batch.
     last_permit: Option<SendPermit>,
+    last_number: ResponseNumber,
     unsent: Arc<UnsentCounters>,
     guard: LeaseGuard,
 }
@@ -268,12 +278,18 @@ impl Subscription {
         unsent: Arc<UnsentCounters>,
         guard: LeaseGuard,
     ) -> Self {
-        Self { receiver, last_permit: None, unsent, guard }
+        Self { receiver, last_permit: None, last_number: ResponseNumber::default(), unsent, guard }
     }
 
     #[must_use]
     pub fn counters(&self) -> &Arc<UnsentCounters> {
         &self.unsent
+    }
+
+    /// The number of the latest deliveries. Always 0 for a stream without heartbeats.
+    #[must_use]
+    pub fn last_number(&self) -> ResponseNumber {
+        self.last_number
     }
 
     fn release(&self, permit: SendPermit) {
@@ -297,18 +313,20 @@ impl Subscription {
             self.release(permit);
         }
         loop {
-            let batch = match ready!(self.receiver.poll_recv(cx)) {
+            let (batch, number) = match ready!(self.receiver.poll_recv(cx)) {
                 None => return Poll::Ready(None),
                 Some(StreamEvent::End(error)) => return Poll::Ready(Some(Err(error))),
                 Some(StreamEvent::Lost(receipts)) => {
                     return Poll::Ready(Some(Ok(SubscriptionEvent::Lost(receipts))));
                 }
-                Some(StreamEvent::DeliveryBatch(batch)) => batch,
+                Some(StreamEvent::Recall) => return Poll::Ready(Some(Ok(SubscriptionEvent::Recall))),
+                Some(StreamEvent::DeliveryBatch(batch, number)) => (batch, number),
             };
             let (deliveries, permit) = batch.try_send();
             match deliveries {
                 Some(deliveries) => {
                     self.last_permit = Some(permit);
+                    self.last_number = number;
                     return Poll::Ready(Some(Ok(SubscriptionEvent::Deliveries(deliveries))));
                 }
                 None => self.release(permit),
@@ -317,7 +335,7 @@ impl Subscription {
     }
 }
 
-/// Yields only the deliveries, one response at a time, and skips notifications of lost leases.
+/// Yields only the deliveries, one response at a time, and skips the other events.
 impl Stream for Subscription {
     type Item = Result<Vec<Delivery>, BrokerError>;
 
@@ -327,7 +345,7 @@ impl Stream for Subscription {
                 Some(Ok(SubscriptionEvent::Deliveries(deliveries))) => {
                     return Poll::Ready(Some(Ok(deliveries)));
                 }
-                Some(Ok(SubscriptionEvent::Lost(_))) => {}
+                Some(Ok(SubscriptionEvent::Lost(_) | SubscriptionEvent::Recall)) => {}
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 None => return Poll::Ready(None),
             }

@@ -2,8 +2,8 @@
 //!
 //! The [`Dispatcher`] runs passes over a queue until one finds nothing to do, and the queue then waits for the
 //! reason of that pass. `pass` decides, `lane` finds the messages, `ring` chooses their consumers, `read_ahead`
-//! fetches bodies from disk, `delivery` hands them to the transport, and `streams` handles consumers that
-//! connect or disconnect.
+//! fetches bodies from disk, `delivery` hands them to the transport, `streams` handles consumers that connect
+//! or disconnect, and `heartbeat` what workers report.
 //!
 //! Invariant: a queue with consumers is runnable, or waits for whatever ends its [`Blocked`] reason.
 
@@ -11,14 +11,16 @@ pub(super) mod blocked;
 mod buffer;
 pub(super) mod consumers;
 pub(super) mod delivery;
+pub(super) mod heartbeat;
 mod lane;
 mod pass;
 mod prefetch;
+pub(super) mod progress;
 mod read_ahead;
 pub(super) mod ring;
 mod selector;
+mod slot;
 pub(super) mod streams;
-mod transit;
 pub(super) mod unsent;
 mod workers;
 
@@ -30,6 +32,7 @@ use bbq_types::{Attempt, Command, Duration, LeaseTerms, QueueId, Receipt, Timest
 
 use self::blocked::Blocked;
 
+use self::buffer::Need;
 use self::consumers::Consumers;
 use self::delivery::Delivery;
 use self::lane::Sources;
@@ -109,6 +112,10 @@ impl Dispatcher {
             let (mut plan, blocked) = self.plan(state, batch, consumers, pager, id);
             needs.append(&mut plan.needs);
             plan.paged_lanes.iter().for_each(|&lane| pager.supply(id, lane));
+            if self.waits_for_first_read(id, &needs, &plan, consumers) {
+                consumers.ring_mut(id).into_iter().for_each(|ring| plan.unassign_all(ring));
+                break Blocked::Disk;
+            }
             if plan.is_empty() {
                 break blocked;
             }
@@ -136,6 +143,19 @@ impl Dispatcher {
         let wake_at = [grace_end, throttle_end, pause_end].into_iter().flatten().min();
         state.waits_mut().set_timer(Job::Dispatch, id, wake_at);
         blocked
+    }
+
+    /// Whether `plan` would complete a Receive call before anything has been read ahead for the queue. A buffer does
+    /// not outlast a long job, so such a worker would never get more than what happens to be in memory.
+    fn waits_for_first_read(
+        &self,
+        id: QueueId,
+        needs: &BTreeSet<Need>,
+        plan: &Plan,
+        consumers: &Consumers,
+    ) -> bool {
+        let is_polling = |&owner| consumers.ring(id).is_some_and(|ring| ring.is_polling(owner));
+        !needs.is_empty() && !self.read_ahead.has_buffer(id) && plan.owners.iter().any(is_polling)
     }
 
     fn warn_if_out_of_memory(&mut self, state: &State, now: Timestamp, id: QueueId, blocked: Blocked) {

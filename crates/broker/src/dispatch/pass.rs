@@ -54,6 +54,15 @@ impl Plan {
     pub(super) fn is_empty(&self) -> bool {
         self.candidates.is_empty() && self.expired.is_empty()
     }
+
+    /// Returns the credit of a plan that is not applied.
+    pub(super) fn unassign_all(&self, ring: &mut ConsumerRing) {
+        for candidate in &self.candidates {
+            if let Some(&owner) = candidate.terms_index.and_then(|index| self.owners.get(index as usize)) {
+                ring.unassign(owner, candidate.sequence, candidate.size);
+            }
+        }
+    }
 }
 
 /// The memory that a pass may use.

@@ -44,6 +44,11 @@ impl Prefetch {
         u32::try_from(self.parts / SCALE).unwrap_or(self.messages_max)
     }
 
+    /// The shortest time from a lease to its settlement so far: one round trip and one job.
+    pub(super) fn shortest_lease(&self) -> Option<Duration> {
+        Some(self.shortest_lease).filter(|&lease| lease < Duration(u64::MAX))
+    }
+
     /// Records a delivery after which the stream has `credit_left` messages of credit.
     pub(super) fn on_delivery(&mut self, credit_left: u32) {
         self.is_limiting = credit_left == 0;

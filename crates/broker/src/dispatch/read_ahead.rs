@@ -54,6 +54,10 @@ impl ReadAhead {
         self.queues.get(&queue).map_or(&self.empty, |it| &it.buffer)
     }
 
+    pub(super) fn has_buffer(&self, queue: QueueId) -> bool {
+        self.queues.contains_key(&queue)
+    }
+
     /// Changes a queue's buffer, creating it if necessary.
     fn update<T>(&mut self, queue: QueueId, change: impl FnOnce(&mut QueueBuffer) -> T) -> T {
         let entry = self.queues.entry(queue).or_default();

@@ -22,52 +22,13 @@ use std::sync::Arc;
 use bbq_engine::{EndedLease, LeaseEnd, Queue, RestoredLease};
 use bbq_types::{Consumer, Credit, Duration, Epoch, LeaseOwnerId, Sequence, Timestamp, WorkerId};
 
-use super::prefetch::Prefetch;
+use super::slot::{ConsumerSlot, NewConsumer, SlotPosition, Start, Surplus};
 use super::unsent::UnsentCounters;
 use super::workers::Workers;
+use crate::types::WorkerStatus;
 
 /// How many consumers are examined when searching for one that should take a retry or a suspect.
 const SCAN_MAX: usize = 64;
-
-/// A consumer that joins a [`ConsumerRing`].
-#[derive(Clone, Debug)]
-pub struct NewConsumer {
-    /// The most that it may hold at once. With zero messages, it gets no new ones.
-    pub limit: Credit,
-    /// The most messages that it may hold beyond `limit` while it settles quickly.
-    pub prefetch_max: u32,
-    /// How many messages it processes concurrently; 0 if undeclared.
-    pub concurrency: u32,
-    /// The credit that its resumed leases use.
-    pub held: Credit,
-    /// The suspects among its resumed leases.
-    pub suspects: Vec<Sequence>,
-    /// Whether it is a Receive call, which gets only one batch.
-    pub is_polling: bool,
-    pub identity: Arc<Consumer>,
-}
-
-impl NewConsumer {
-    /// A consumer that holds nothing yet.
-    #[must_use]
-    pub fn new(limit: Credit, concurrency: u32) -> Self {
-        Self {
-            limit,
-            prefetch_max: 0,
-            concurrency,
-            held: Credit::default(),
-            suspects: Vec::new(),
-            is_polling: false,
-            identity: Arc::default(),
-        }
-    }
-
-    /// A Receive call.
-    #[must_use]
-    pub fn polling(limit: Credit) -> Self {
-        Self { is_polling: true, ..Self::new(limit, 0) }
-    }
-}
 
 /// The consumers that are eligible for a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,8 +61,7 @@ pub struct ConsumerRing {
     /// Whether the queue has a single active consumer. Its failures don't throttle it, because the standby
     /// consumers would get nothing in its place.
     has_single_active: bool,
-    /// Whether consumers get only as many messages as they process concurrently.
-    limits_prefetch: bool,
+    start: Start,
     /// The single active consumer, once it has held leases. If this is `None`, the first consumer in
     /// `by_join_order` is the active one.
     active: Option<LeaseOwnerId>,
@@ -112,39 +72,22 @@ pub struct ConsumerRing {
 
 impl ConsumerRing {
     pub fn join(&mut self, lease_owner: LeaseOwnerId, consumer: NewConsumer, unsent: Arc<UnsentCounters>) {
-        let NewConsumer { limit, prefetch_max, concurrency, held, suspects, is_polling, identity } = consumer;
         // Streams without a session may share a name or a connection, and must not share a throttle.
-        let worker = match is_polling || identity.session.is_some() {
-            true => identity.worker_id(),
+        let worker = match consumer.is_polling || consumer.identity.session.is_some() {
+            true => consumer.identity.worker_id(),
             false => WorkerId::of(lease_owner),
         };
+        let mut slot = ConsumerSlot::new(&consumer, unsent, worker, self.next_join_index);
+        slot.update_limit(self.start);
         // A consumer that is shutting down does not take over the work of a throttled one.
-        if limit.messages > 0 {
+        if slot.requested_messages > 0 {
             self.workers.on_join(worker, lease_owner);
-        }
-        let mut slot = ConsumerSlot {
-            limit,
-            requested_messages: limit.messages,
-            prefetch: Prefetch::new(prefetch_max),
-            is_in_prefetching: false,
-            concurrency,
-            held,
-            unsent,
-            worker,
-            identity: identity.worker_id(),
-            is_stalled: false,
-            is_polling,
-            position: SlotPosition::Parked,
-            join_index: self.next_join_index,
-        };
-        if self.limits_prefetch {
-            slot.limit.messages = slot.messages_without_prefetch();
         }
         self.by_join_order.insert(slot.join_index, lease_owner);
         self.next_join_index += 1;
         self.slots.insert(lease_owner, slot);
-        if !suspects.is_empty() {
-            self.suspects.insert(lease_owner, suspects);
+        if !consumer.suspects.is_empty() {
+            self.suspects.insert(lease_owner, consumer.suspects);
         }
         self.readmit(lease_owner);
     }
@@ -152,18 +95,44 @@ impl ConsumerRing {
     /// Follows the queue's settings, which can change while consumers are connected.
     pub fn follow_settings(&mut self, queue: &Queue) {
         self.has_single_active = queue.settings().single_active_consumer;
-        let limits_prefetch =
-            queue.settings().processing_timeout > Duration(0) || queue.settings().rate_limit.is_some();
-        if std::mem::replace(&mut self.limits_prefetch, limits_prefetch) == limits_prefetch {
+        let start =
+            if queue.settings().processing_timeout > Duration(0) || queue.settings().rate_limit.is_some() {
+                Start::OnArrival
+            } else if queue.at_most_once() {
+                Start::OnArrivalIfReported
+            } else {
+                Start::Anytime
+            };
+        if std::mem::replace(&mut self.start, start) == start {
             return;
         }
         for lease_owner in self.by_join_order.values().copied().collect::<Vec<_>>() {
             if let Some(slot) = self.slots.get_mut(&lease_owner) {
-                slot.limit.messages =
-                    if limits_prefetch { slot.messages_without_prefetch() } else { slot.requested_messages };
+                slot.update_limit(start);
                 slot.prefetch.reset();
             }
             self.readmit(lease_owner);
+        }
+    }
+
+    /// Follows a worker's heartbeat. `in_transit` are the at-most-once messages that it has not received yet.
+    pub(super) fn set_status(&mut self, lease_owner: LeaseOwnerId, status: WorkerStatus, in_transit: Credit) {
+        // This takes the consumer out of `byte_limited`, where its key is about to change.
+        self.readmit(lease_owner);
+        let Some(slot) = self.slots.get_mut(&lease_owner) else { return };
+        slot.set_status(status, in_transit);
+        slot.update_limit(self.start);
+        if slot.requested_messages == 0 {
+            self.workers.on_leave(slot.worker, lease_owner, None);
+            self.readmit_woken();
+        }
+    }
+
+    /// Records that the message which was just assigned has no lease. Unless its consumer sends heartbeats, credit
+    /// then limits only the unsent deliveries.
+    pub(super) fn on_unleased(&mut self, lease_owner: LeaseOwnerId, size: u32) {
+        if !self.slots.get_mut(&lease_owner).is_some_and(|slot| slot.charge_unleased(size)) {
+            self.return_credit(lease_owner, size);
         }
     }
 
@@ -198,7 +167,7 @@ impl ConsumerRing {
         let Some(slot) = self.slots.get_mut(&lease_owner) else { return };
         match end {
             // A crash makes suspects of all that a consumer holds, so it should hold little while one is near.
-            LeaseEnd::Settled | LeaseEnd::Failed if !was_in_crash && !self.limits_prefetch => {
+            LeaseEnd::Settled | LeaseEnd::Failed if !was_in_crash && self.start != Start::OnArrival => {
                 slot.prefetch.on_settled(held_for);
             }
             LeaseEnd::Unstarted => slot.prefetch.on_returned(),
@@ -298,7 +267,7 @@ impl ConsumerRing {
 
     /// Puts a consumer back into the rotation because it may have credit again.
     pub fn readmit(&mut self, lease_owner: LeaseOwnerId) {
-        let Some(slot) = self.slots.get_mut(&lease_owner).filter(|slot| slot.limit.messages > 0) else {
+        let Some(slot) = self.slots.get_mut(&lease_owner).filter(|slot| slot.requested_messages > 0) else {
             return;
         };
         match slot.position {
@@ -532,7 +501,8 @@ impl ConsumerRing {
 
     /// Whether the consumer may hold several messages of one ordering group.
     fn may_hold_several_of_group(&self, lease_owner: LeaseOwnerId) -> bool {
-        !self.limits_prefetch && self.slots.get(&lease_owner).is_some_and(|slot| slot.concurrency == 0)
+        self.start != Start::OnArrival
+            && self.slots.get(&lease_owner).is_some_and(|slot| slot.concurrency == 0)
     }
 
     /// Updates the single active consumer, given the stream that holds the queue's leases. That stream keeps
@@ -579,10 +549,18 @@ impl ConsumerRing {
         self.slots.get(&lease_owner).map(|slot| (slot.requested_messages, slot.held))
     }
 
-    /// The size of all messages that a consumer holds.
-    #[must_use]
-    pub fn held_bytes(&self, lease_owner: LeaseOwnerId) -> Option<u64> {
-        self.slots.get(&lease_owner).map(|slot| slot.held.bytes)
+    /// See [`ConsumerSlot::surplus`].
+    pub(super) fn surplus(&self, lease_owner: LeaseOwnerId) -> Option<Surplus> {
+        self.slots.get(&lease_owner)?.surplus()
+    }
+
+    /// Whether some consumer could start a message at once.
+    pub(super) fn has_free_slot(&self) -> bool {
+        let is_free =
+            |slot: &ConsumerSlot| !slot.is_full() && self.workers.throttled_until(slot.worker).is_none();
+        let mut slots =
+            self.rotation.iter().take(SCAN_MAX).filter_map(|lease_owner| self.slots.get(lease_owner));
+        !self.has_single_active && slots.any(is_free)
     }
 
     /// Whether the consumer is a Receive call.
@@ -593,84 +571,6 @@ impl ConsumerRing {
 
     pub fn consumer_ids(&self) -> impl Iterator<Item = LeaseOwnerId> {
         self.slots.keys().copied()
-    }
-}
-
-/// The credit of one consumer. [`Self::credit`] bounds its leases, and its unsent deliveries.
-#[derive(Debug)]
-struct ConsumerSlot {
-    limit: Credit,
-    /// The consumer's own limit on messages. `limit` is lower while prefetching is limited.
-    requested_messages: u32,
-    prefetch: Prefetch,
-    /// Whether `ConsumerRing::prefetching` has an entry for the consumer, stale or not.
-    is_in_prefetching: bool,
-    /// How many messages the consumer processes concurrently; 0 if undeclared.
-    concurrency: u32,
-    held: Credit,
-    unsent: Arc<UnsentCounters>,
-    /// The worker whose health the consumer shares.
-    worker: WorkerId,
-    /// [`Consumer::worker_id`], by which its failures are recognized. Differs from `worker` for a stream
-    /// without a session.
-    identity: WorkerId,
-    /// A lease has expired or timed out, and the consumer has settled nothing since.
-    is_stalled: bool,
-    is_polling: bool,
-    position: SlotPosition,
-    join_index: u64,
-}
-
-/// Which collection of [`ConsumerRing`] a consumer is waiting in.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum SlotPosition {
-    Rotation,
-    Prefetching,
-    ByteLimited,
-    /// In no collection, until the consumer settles a message, its transport takes a batch or its pause ends.
-    Parked,
-}
-
-impl ConsumerSlot {
-    /// The most that the consumer may hold now.
-    fn credit(&self) -> Credit {
-        Credit { messages: self.limit.messages.saturating_add(self.prefetch.messages()), ..self.limit }
-    }
-
-    /// Whether any further message would be prefetched.
-    fn is_full(&self) -> bool {
-        self.held.messages >= self.limit.messages
-    }
-
-    fn has_message_credit(&self) -> bool {
-        self.held.messages < self.credit().messages
-    }
-
-    fn messages_without_prefetch(&self) -> u32 {
-        if self.concurrency == 0 {
-            self.requested_messages
-        } else {
-            self.requested_messages.min(self.concurrency)
-        }
-    }
-
-    fn has_byte_credit(&self, size: u32) -> bool {
-        self.held.messages == 0 || u64::from(size) <= self.free_bytes()
-    }
-
-    fn free_bytes(&self) -> u64 {
-        self.limit.bytes.saturating_sub(self.held.bytes)
-    }
-
-    fn fits(&self, size: u32) -> bool {
-        self.has_message_credit() && self.has_byte_credit(size) && self.unsent.fits(self.credit(), size)
-    }
-
-    fn charge(&mut self, size: u32) {
-        self.held.messages += 1;
-        self.held.bytes += u64::from(size);
-        self.unsent.add(size);
-        self.prefetch.on_delivery(self.credit().messages.saturating_sub(self.held.messages));
     }
 }
 

@@ -15,7 +15,7 @@ pub struct ConsumerSelector {
     candidates: Option<EligibleConsumers>,
     /// Whether the consumer that gets one message must also get the following ones.
     is_fifo: bool,
-    /// Whether the queue delivers without leases. If so, credit limits only unsent deliveries.
+    /// Whether the queue delivers without leases. See [`ConsumerRing::on_unleased`].
     at_most_once: bool,
     /// How many more messages the rate limit and the circuit breaker allow.
     allowance: u64,
@@ -106,7 +106,7 @@ impl ConsumerSelector {
         let lease_owner = ring.assign_among(candidates, size, previous)?;
         self.allowance -= 1;
         if self.at_most_once {
-            ring.return_credit(lease_owner, size);
+            ring.on_unleased(lease_owner, size);
         }
         Some(lease_owner)
     }

@@ -17,8 +17,9 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::consumers::{ConnectedConsumer, Consumers, DeliveryChannel, WithdrawnDeliveries};
 use super::delivery::{DeliveryBatch, OpenedStream};
-use super::ring::NewConsumer;
-use super::transit;
+use super::heartbeat::recall_waiting;
+use super::progress::Progress;
+use super::slot::NewConsumer;
 use super::unsent::{UnsentCounters, UnsentShares};
 use crate::batch::{Batch, CHUNK_MESSAGES, Outgoing, prepare_response};
 use crate::error::BrokerError;
@@ -87,6 +88,7 @@ impl Streams {
         let queue = self.resolve_queue_unless_draining(state, name)?;
         let mut slot = NewConsumer::new(options.credit, options.concurrency);
         slot.prefetch_max = options.prefetch_max;
+        slot.status = options.status;
         self.consumers.catch_up(state, batch);
         let failures = self.resume_session(state, batch, queue, lease_owner, options, &mut slot);
         // `slot` has the resumed leases already, so they must not be charged to the new stream again.
@@ -161,7 +163,7 @@ impl Streams {
             old_sessions_deadline,
             self.next_admission(),
             consumers.unsent_batches.next_deadline(),
-            consumers.transit_timers.next_deadline(),
+            consumers.recall_timers.next_deadline(),
             consumers.prefetch_timers.next_deadline(),
         ];
         deadlines.into_iter().flatten().min()
@@ -227,13 +229,12 @@ impl Streams {
         &mut self.consumers
     }
 
-    /// Deals with the deliveries that have not arrived, whose expiry would count as an attempt. Returns whether
+    /// Deals with the deliveries that have not started, whose expiry would count as an attempt. Returns whether
     /// none is left, so that leases may expire.
     pub(crate) fn protect_undelivered(&mut self, state: &mut State, batch: &mut Batch) -> bool {
         self.consumers.catch_up(state, batch);
-        self.withdraw_unsent(state, batch)
-            && transit::renew_leases(state, batch, &mut self.consumers)
-            && self.detach_stalled(state, batch)
+        recall_waiting(state, batch, &mut self.consumers);
+        self.withdraw_unsent(state, batch) && self.detach_stalled(state, batch)
     }
 
     /// Resolves the queue for a new consumer, unless the broker is draining.
@@ -398,5 +399,6 @@ fn new_consumer(
 ) -> ConnectedConsumer {
     let lease_duration = options.lease_duration;
     let identity = Arc::clone(&options.consumer);
-    ConnectedConsumer { queue, lease_duration, identity, connected_at, unsent, channel }
+    let progress = options.status.map(|_| Progress::default());
+    ConnectedConsumer { queue, lease_duration, identity, connected_at, unsent, channel, progress }
 }

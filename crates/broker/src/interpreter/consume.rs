@@ -19,6 +19,7 @@ fn options(name: &str, messages: u32) -> ConsumerOptions {
     ConsumerOptions {
         credit: Credit { messages, bytes: 16 << 20 },
         prefetch_max: 0,
+        status: None,
         lease_duration: None,
         consumer: Arc::new(Consumer { name: name.to_owned(), session, ..Consumer::default() }),
         concurrency: 0,

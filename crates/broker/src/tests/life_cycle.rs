@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use bbq_types::{Consumer, Ordering, RetryBackoff, SessionId};
+use bbq_types::{Consumer, Ordering, SessionId};
 
 use super::*;
 
@@ -100,51 +100,6 @@ impl Rig {
             stream = self.handle.subscribe(queue.clone(), worker(crashes, 8)).await.unwrap();
         }
         (crashes, acked)
-    }
-}
-
-/// 4 MB get 250 s to arrive, so a lease of a minute ends after five.
-#[tokio::test]
-async fn a_large_delivery_keeps_its_lease_while_it_may_be_in_transit() {
-    #[derive(Clone, Copy, Debug, PartialEq)]
-    enum Case {
-        InTransit,
-        Small,
-        Extended,
-        NoSession,
-        Silent,
-    }
-    for case in [Case::InTransit, Case::Small, Case::Extended, Case::NoSession, Case::Silent] {
-        let dir = tempfile::tempdir().unwrap();
-        let rig = open(dir.path(), RECONNECT_MINUTES);
-        // No redelivery hides the expiry.
-        let retry_backoff =
-            Some(RetryBackoff { initial: RetryBackoff::DEFAULT.max, ..RetryBackoff::DEFAULT });
-        let lease_duration = Duration(MINUTE_MS);
-        let queue =
-            rig.create(QueueSettings { lease_duration, retry_backoff, ..QueueSettings::default() }).await;
-        rig.publish(&queue, &[&"x".repeat(if case == Case::Small { 1000 } else { 4_000_000 })]).await;
-        let options = if case == Case::NoSession { consumer_options(1) } else { worker(1, 1) };
-        let mut stream = rig.handle.subscribe(queue.clone(), options).await.unwrap();
-        let receipt = deliveries(&mut stream).await[0].receipt;
-        if case == Case::Extended {
-            let extend = Settlement::Extend(Some(Duration(MINUTE_MS + 1)));
-            assert_eq!(rig.settle(&queue, receipt, extend).await, None);
-        } else if case == Case::Silent {
-            stream.disconnect(Disconnect::Silent);
-            assert_eq!(rig.leases_without_consumers(&queue).await, 1);
-        }
-        skip(2).await;
-        if case == Case::InTransit {
-            // Creating a queue writes an entry, which fires any timer that is due.
-            rig.handle.create("other".parse().unwrap(), QueueSettings::default()).await.unwrap();
-            assert_eq!(rig.depth(&queue).await.leased, 1);
-            skip(4).await;
-        }
-        // After a crash there is no backoff.
-        rig.wait_for_depth(&queue, (u64::from(case == Case::Silent), 0)).await;
-        drop(stream);
-        rig.stop().await;
     }
 }
 

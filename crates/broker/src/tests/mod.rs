@@ -28,6 +28,7 @@ mod expiry;
 mod failures;
 mod fair_shares;
 mod full_disk;
+mod heartbeat;
 mod life_cycle;
 mod limits;
 mod ordering;
@@ -144,6 +145,7 @@ fn consumer_options(messages: u32) -> ConsumerOptions {
     let credit = Credit { messages, bytes: 16 << 20 };
     ConsumerOptions {
         prefetch_max: 0,
+        status: None,
         credit,
         lease_duration: None,
         consumer: Arc::default(),

@@ -131,18 +131,39 @@ async fn a_key_on_disk_gets_its_turn_at_a_single_slot_beside_a_key_in_memory() {
     test.check_bounds(&queue).await;
     test.restart(0).await;
     let mut from_disk = 0;
+    let mut was_from_disk = false;
     for _ in 0..40 {
-        test.publish_with_keys(&queue, std::iter::once(1), Duration(0)).await;
+        if !was_from_disk {
+            test.publish_with_keys(&queue, std::iter::once(1), Duration(0)).await;
+        }
         let held = test.fill_slots(&queue, 1).await;
-        from_disk += usize::from(held[0].receipt.sequence.0 <= 30_000);
+        was_from_disk = held[0].receipt.sequence.0 <= 30_000;
+        from_disk += usize::from(was_from_disk);
         // A slow job, during which the broker may give up what it has read.
-        for _ in 0..4 {
+        for _ in 0..8 {
             advance(3000).await;
             test.wait_until(&queue, |_| true).await;
         }
         test.settle_all(&queue, &held, Settlement::Ack).await;
     }
-    assert!(from_disk >= 15, "{from_disk} of 40");
+    assert!(from_disk >= 18, "{from_disk} of 40");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_poller_gets_a_full_batch_although_only_its_first_message_is_in_memory() {
+    let test = small_server();
+    let queue = test.rig.create(QueueSettings::default()).await;
+    test.publish(&queue, [(1, 0); 1000]).await;
+    for _ in 0..10 {
+        test.publish(&queue, [(9, 0)]).await;
+        let held = test.rig.receive(&queue, 10).await;
+        assert_eq!(held.len(), 10);
+        test.settle_all(&queue, &held, Settlement::Ack).await;
+        for _ in 0..8 {
+            advance(3000).await;
+            test.wait_until(&queue, |_| true).await;
+        }
+    }
 }
 
 /// The first few messages of each burst stay in the common lane, and only those are ahead of the light key.

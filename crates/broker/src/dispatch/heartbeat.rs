@@ -1,0 +1,201 @@
+//! A worker's heartbeat: it settles messages, renews leases and says how much the worker can take.
+//!
+//! Invariants:
+//! - A lease is renewed only if the worker lists it or it is in transit (see `progress`), so a forgotten message expires.
+//! - An at-most-once delivery uses its worker's credit until a heartbeat shows that it is finished.
+//! - Repeating a heartbeat is harmless, and so is one that a later one has overtaken.
+
+use std::sync::Arc;
+
+use bbq_types::{
+    Command, Consumer, Duration, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, QueueId, QueueName, Receipt,
+    ReceiptFailure, SessionId, Timestamp,
+};
+
+use super::consumers::{Consumers, RECALL_AFTER};
+use super::delivery::StreamEvent;
+use super::progress::ResponseNumber;
+use crate::batch::Batch;
+use crate::error::BrokerError;
+use crate::leases::{lease_ref, settle};
+use crate::state::State;
+use crate::types::{FailedReceipt, Settlement, WorkerState, WorkerStatus};
+use crate::waits::Job;
+
+/// The most streams that one step checks for messages to recall.
+const RECALL_CHECKS_MAX: usize = 256;
+
+/// One heartbeat of a session.
+#[derive(Clone, Debug)]
+pub struct Heartbeat {
+    pub session: SessionId,
+    /// Increases with each heartbeat of the session.
+    pub number: u64,
+    pub status: WorkerStatus,
+    pub last_response: ResponseNumber,
+    /// Applied in this order. A [`Settlement::Extend`] is the renewal, which shortens no lease.
+    pub settlements: Vec<(Settlement, Vec<Result<Receipt, ReceiptFailure>>)>,
+}
+
+/// The answer to a [`Heartbeat`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HeartbeatResult {
+    /// The indexes count through the receipts of all settlements.
+    pub failures: Vec<FailedReceipt>,
+    /// The length of the renewed leases, if there was a renewal.
+    pub lease_duration: Option<Duration>,
+    /// The number of at-most-once messages in transit.
+    pub unleased_in_transit: u32,
+}
+
+/// Applies a heartbeat to the queue `name`.
+pub(crate) fn apply(
+    state: &mut State,
+    batch: &mut Batch,
+    consumers: &mut Consumers,
+    name: &QueueName,
+    heartbeat: &Heartbeat,
+) -> Result<HeartbeatResult, BrokerError> {
+    let queue = state.queue_by_name(name)?;
+    let id = queue.record().id;
+    let default_duration = queue.settings().lease_duration;
+    let stream = consumers.stream_of_session(id, heartbeat.session);
+    let mut result = HeartbeatResult::default();
+
+    let mut first_index = 0;
+    for (settlement, receipts) in &heartbeat.settlements {
+        let failures = if let &Settlement::Extend(duration) = settlement {
+            let duration = duration.unwrap_or(default_duration);
+            result.lease_duration = Some(duration);
+            let in_transit = stream.map(|stream| leases_in_transit(state, consumers, id, stream, heartbeat));
+            renew(state, batch, id, name, receipts, in_transit.unwrap_or_default(), duration)?
+        } else {
+            settle(state, batch, name, receipts, settlement.clone())?
+        };
+        result.failures.extend(failures.into_iter().map(|(index, failure)| (first_index + index, failure)));
+        first_index += receipts.len();
+    }
+    consumers.catch_up(state, batch);
+
+    if let Some(stream) = stream {
+        result.unleased_in_transit = update_credit(batch.now, consumers, id, stream, heartbeat);
+        state.waits_mut().make_runnable(Job::Dispatch, id);
+    }
+    if heartbeat.status.state == WorkerState::Leaving {
+        stream.into_iter().for_each(|stream| consumers.finish(state, stream));
+        end_session(state, batch, id, heartbeat.session);
+    }
+    Ok(result)
+}
+
+/// The leases of `stream` that its worker cannot know of yet.
+fn leases_in_transit(
+    state: &State,
+    consumers: &Consumers,
+    queue: QueueId,
+    stream: LeaseOwnerId,
+    heartbeat: &Heartbeat,
+) -> Vec<LeaseRef> {
+    let progress = consumers.consumer(stream).and_then(|consumer| consumer.progress.as_ref());
+    let Some(since) = progress.and_then(|it| it.in_transit_since(heartbeat.last_response)) else {
+        return Vec::new();
+    };
+    let leases = state.engine().stream_leases(queue, stream);
+    leases.filter(|(_, lease)| lease.granted_at >= since).map(|(lease_ref, _)| lease_ref).collect()
+}
+
+/// Extends the leases of `receipts` and those `in_transit`, unless they last longer already.
+fn renew(
+    state: &mut State,
+    batch: &mut Batch,
+    id: QueueId,
+    name: &QueueName,
+    receipts: &[Result<Receipt, ReceiptFailure>],
+    mut in_transit: Vec<LeaseRef>,
+    duration: Duration,
+) -> Result<Vec<FailedReceipt>, BrokerError> {
+    let queue = state.queue_by_name(name)?;
+    let deadline = batch.now.after(duration);
+    let lasts_longer = |lease_ref: LeaseRef| {
+        queue.delivery_state(lease_ref.sequence).is_some_and(|state| {
+            let is_same_attempt = state.attempt == lease_ref.attempt && state.epoch == lease_ref.epoch;
+            is_same_attempt && state.lease().is_some_and(|lease| lease.deadline >= deadline)
+        })
+    };
+    in_transit.retain(|&lease_ref| !lasts_longer(lease_ref));
+    let is_due = |(_, receipt): &(usize, Result<Receipt, _>)| !lease_ref(id, receipt).is_ok_and(lasts_longer);
+    let (indexes, due): (Vec<_>, Vec<_>) = receipts.iter().copied().enumerate().filter(is_due).unzip();
+
+    if !in_transit.is_empty() {
+        state.apply(batch, Command::Extend { queue: id, lease_refs: in_transit, duration });
+    }
+    let failures = settle(state, batch, name, &due, Settlement::Extend(Some(duration)))?;
+    Ok(failures.into_iter().map(|(position, failure)| (indexes[position], failure)).collect())
+}
+
+/// Passes the worker's status on to its queue's ring. Returns the number of at-most-once messages in transit.
+fn update_credit(
+    now: Timestamp,
+    consumers: &mut Consumers,
+    queue: QueueId,
+    stream: LeaseOwnerId,
+    heartbeat: &Heartbeat,
+) -> u32 {
+    let Some(progress) = consumers.progress_mut(stream) else { return 0 };
+    let is_latest = progress.on_heartbeat(heartbeat.number, heartbeat.last_response);
+    let in_transit = progress.unleased_in_transit();
+    if is_latest && let Some(ring) = consumers.ring_mut(queue) {
+        ring.set_status(stream, heartbeat.status, in_transit);
+        consumers.watch_for_recall(now, queue, stream);
+    }
+    in_transit.messages
+}
+
+/// Requeues all messages of a session without counting an attempt.
+fn end_session(state: &mut State, batch: &mut Batch, queue: QueueId, session: SessionId) {
+    if state.engine().has_session(queue, session) {
+        // No lease is transferred, so only the session of these terms matters.
+        let terms = LeaseTerms {
+            lease_owner: LeaseOwner::Stream(LeaseOwnerId(0)),
+            duration: Duration(0),
+            consumer: Arc::new(Consumer { session: Some(session), ..Consumer::default() }),
+        };
+        state.apply(batch, Command::Resume { queue, terms, lease_refs: Vec::new() });
+    }
+}
+
+/// Asks the workers whose messages have waited too long for a slot to give them back. Taking them back unasked
+/// would race with their start.
+pub(super) fn recall_waiting(state: &State, batch: &mut Batch, consumers: &mut Consumers) {
+    for _ in 0..RECALL_CHECKS_MAX {
+        let Some(stream) = consumers.recall_timers.pop_due(batch.now) else { break };
+        let Some(queue) = consumers.consumer(stream).map(|consumer| consumer.queue) else { continue };
+        if has_overdue_messages(state, consumers, queue, stream, batch.now) {
+            consumers.notify(batch, stream, StreamEvent::Recall);
+        }
+        consumers.watch_for_recall(batch.now, queue, stream);
+    }
+}
+
+fn has_overdue_messages(
+    state: &State,
+    consumers: &Consumers,
+    id: QueueId,
+    stream: LeaseOwnerId,
+    now: Timestamp,
+) -> bool {
+    let Some((queue, ring)) = state.engine().queue(id).zip(consumers.ring(id)) else { return false };
+    let Some(surplus) = ring.surplus(stream) else { return false };
+    let mut wait_max = Duration(RECALL_AFTER.0 + surplus.ack_delay.0);
+    if surplus.is_standby && !ring.has_free_slot() {
+        // This message keeps the queue's place at a worker that is busy with others. Nobody else could start it,
+        // so it returns only before it has lost much of its processing time.
+        let timeout = queue.settings().processing_timeout;
+        if timeout == Duration(0) {
+            return false;
+        }
+        wait_max = wait_max.max(Duration(timeout.0 / 10));
+    }
+    let leases = state.engine().stream_leases(id, stream);
+    leases.filter(|(_, lease)| now.since(lease.granted_at) >= wait_max).nth(surplus.slots as usize).is_some()
+}

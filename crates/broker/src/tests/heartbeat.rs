@@ -1,0 +1,250 @@
+//! Workers that send heartbeats, on a clock that only the test moves.
+
+use bbq_types::{Consumer, DeliveryMode, SessionId};
+use futures_util::FutureExt as _;
+use tempfile::TempDir;
+use tokio::time::Instant;
+
+use super::prefetch::hold_clock;
+use super::*;
+use crate::{Heartbeat, HeartbeatResult, ResponseNumber, SubscriptionEvent, WorkerState, WorkerStatus};
+
+const LEASE_MS: u64 = 3000;
+
+struct Test {
+    rig: Rig,
+    queue: QueueName,
+    _directory: TempDir,
+    _clock: std::sync::mpsc::Sender<()>,
+}
+
+struct Worker {
+    stream: Subscription,
+    session: SessionId,
+    number: u64,
+    status: WorkerStatus,
+    last_response: ResponseNumber,
+}
+
+impl Test {
+    async fn new(settings: QueueSettings, messages: usize) -> Self {
+        let clock = hold_clock();
+        let directory = tempfile::tempdir().unwrap();
+        let rig = Rig::on_paused_clock(
+            &FaultyDisk::default(),
+            directory.path(),
+            &BrokerSettings::default(),
+            Instant::now(),
+        );
+        let queue = rig.create(QueueSettings { lease_duration: Duration(LEASE_MS), ..settings }).await;
+        rig.publish(&queue, &vec!["m"; messages]).await;
+        Self { rig, queue, _directory: directory, _clock: clock }
+    }
+
+    async fn worker(&self, session: u64, concurrency: u32, status: WorkerStatus) -> Worker {
+        let session = SessionId([session, 0]);
+        let options = ConsumerOptions {
+            consumer: Arc::new(Consumer { session: Some(session), ..Consumer::default() }),
+            concurrency,
+            prefetch_max: 20,
+            status: Some(status),
+            lease_duration: None,
+            ..consumer_options(concurrency)
+        };
+        let stream = self.rig.handle.subscribe(self.queue.clone(), options).await.unwrap();
+        Worker { stream, session, number: 0, status, last_response: ResponseNumber::default() }
+    }
+
+    async fn beat(&self, worker: &mut Worker, settlements: &[(Settlement, &[Receipt])]) -> HeartbeatResult {
+        worker.number += 1;
+        let parse = |(settlement, receipts): &(Settlement, &[Receipt])| {
+            (settlement.clone(), receipts.iter().copied().map(Ok).collect())
+        };
+        let heartbeat = Heartbeat {
+            session: worker.session,
+            number: worker.number,
+            status: worker.status,
+            last_response: worker.last_response,
+            settlements: settlements.iter().map(parse).collect(),
+        };
+        self.rig.handle.heartbeat(self.queue.clone(), heartbeat).await.unwrap()
+    }
+
+    /// Moves the clock, and returns once the broker has dealt with what is due.
+    async fn advance(&self, ms: u64) {
+        tokio::time::advance(StdDuration::from_millis(ms)).await;
+        self.depth().await;
+    }
+
+    /// Asks twice, because the step that answers the first call can still deliver.
+    async fn depth(&self) -> Depth {
+        self.rig.depth(&self.queue).await;
+        self.rig.depth(&self.queue).await
+    }
+}
+
+impl Worker {
+    async fn take(&mut self, count: usize) -> Vec<Receipt> {
+        let mut receipts = Vec::new();
+        while receipts.len() < count {
+            receipts.extend(self.stream.next().await.unwrap().unwrap().iter().map(|it| it.receipt));
+        }
+        assert_eq!(receipts.len(), count);
+        self.last_response = self.stream.last_number();
+        receipts
+    }
+
+    /// Reads the events that have arrived.
+    fn was_recalled(&mut self) -> bool {
+        let mut next = || std::future::poll_fn(|cx| self.stream.poll_event(cx)).now_or_never().flatten();
+        std::iter::from_fn(&mut next).filter(|event| matches!(event, Ok(SubscriptionEvent::Recall))).count()
+            > 0
+    }
+}
+
+fn busy(busy_slots: u32) -> WorkerStatus {
+    WorkerStatus { busy_slots, ..WorkerStatus::default() }
+}
+
+const RENEW: Settlement = Settlement::Extend(None);
+
+#[tokio::test(start_paused = true)]
+async fn a_renewal_keeps_the_listed_leases_and_those_in_transit_but_no_forgotten_one() {
+    let test = Test::new(QueueSettings::default(), 2).await;
+    let mut worker = test.worker(1, 3, busy(0)).await;
+    let held = worker.take(2).await;
+    test.advance(10).await;
+    test.rig.publish(&test.queue, &["second response"]).await;
+    let listed = worker.take(1).await;
+    assert_eq!(test.beat(&mut worker, &[(Settlement::Ack, &held[..1])]).await, HeartbeatResult::default());
+
+    // The transport has taken the third response, but it doesn't arrive.
+    test.rig.publish(&test.queue, &["third response"]).await;
+    let last_response = worker.last_response;
+    let in_transit = worker.take(1).await;
+    worker.last_response = last_response;
+    for _ in 0..3 {
+        test.advance(LEASE_MS / 3 + 1).await;
+        let result = test.beat(&mut worker, &[(RENEW, &listed)]).await;
+        assert_eq!((result.failures, result.lease_duration), (vec![], Some(Duration(LEASE_MS))));
+    }
+    let page = PageRequest { from: Sequence(0), count: 10 };
+    let leases = test.rig.handle.leases(test.queue.clone(), page).await.unwrap().items;
+    assert_eq!(
+        leases.iter().map(|it| it.sequence).collect::<Vec<_>>(),
+        [listed[0].sequence, in_transit[0].sequence]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_renewal_shortens_no_lease_and_reports_each_failure_at_its_place() {
+    let test = Test::new(QueueSettings::default(), 3).await;
+    let mut worker = test.worker(1, 3, busy(0)).await;
+    let held = worker.take(3).await;
+    test.rig.settle(&test.queue, held[1], Settlement::Extend(Some(Duration(10 * LEASE_MS)))).await;
+    let result = test.beat(&mut worker, &[(Settlement::Ack, &held[2..]), (RENEW, &held[1..])]).await;
+    assert_eq!(result.failures, [(2, ReceiptFailure::Gone)]);
+    test.advance(LEASE_MS + 1).await;
+    assert_eq!(test.depth().await.leased, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_at_most_once_worker_gets_only_what_it_can_start() {
+    let settings = QueueSettings { delivery: DeliveryMode::AtMostOnce, ..QueueSettings::default() };
+    let test = Test::new(settings, 100).await;
+    let mut worker = test.worker(1, 4, busy(0)).await;
+    assert_eq!(test.depth().await.ready, 96);
+    assert_eq!(test.beat(&mut worker, &[]).await.unleased_in_transit, 4);
+    assert_eq!(test.depth().await.ready, 96);
+
+    worker.take(4).await;
+    // Polling again also tells the broker that the transport has taken the response.
+    assert!(!worker.was_recalled());
+    worker.status.unleased_messages = 3;
+    assert_eq!(test.beat(&mut worker, &[]).await.unleased_in_transit, 0);
+    // A repeat of that heartbeat frees no second slot.
+    test.depth().await;
+    worker.number -= 1;
+    assert_eq!(test.beat(&mut worker, &[]).await.unleased_in_transit, 1);
+    assert_eq!(test.depth().await.ready, 95);
+
+    worker.take(1).await;
+    worker.status = WorkerStatus { state: WorkerState::Draining, ..WorkerStatus::default() };
+    test.beat(&mut worker, &[]).await;
+    assert_eq!(test.depth().await.ready, 95);
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_slots_get_no_messages_whatever_an_overtaken_heartbeat_says() {
+    let test = Test::new(QueueSettings::default(), 100).await;
+    let mut worker = test.worker(1, 8, busy(6)).await;
+    assert_eq!(test.depth().await.leased, 2);
+    worker.number = 10;
+    worker.status = busy(5);
+    test.beat(&mut worker, &[]).await;
+    worker.number = 5;
+    worker.status = busy(0);
+    test.beat(&mut worker, &[]).await;
+    assert_eq!(test.depth().await.leased, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_standby_message_is_recalled_only_for_a_worker_that_can_start_it() {
+    let test = Test::new(QueueSettings::default(), 1).await;
+    let mut worker = test.worker(1, 2, busy(2)).await;
+    let held = worker.take(1).await;
+    test.advance(500).await;
+    assert!(!worker.was_recalled());
+
+    let mut idle = test.worker(2, 1, busy(0)).await;
+    test.advance(50).await;
+    assert!(worker.was_recalled());
+    test.beat(&mut worker, &[(nack(Retry::Unstarted), &held)]).await;
+    assert_eq!(idle.take(1).await[0].sequence, held[0].sequence);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_standby_message_is_recalled_before_it_has_lost_much_of_its_processing_time() {
+    let settings = QueueSettings { processing_timeout: Duration(2000), ..QueueSettings::default() };
+    let test = Test::new(settings, 1).await;
+    let mut worker = test.worker(1, 2, busy(2)).await;
+    worker.take(1).await;
+    test.advance(150).await;
+    assert!(!worker.was_recalled());
+    test.advance(50).await;
+    assert!(worker.was_recalled());
+}
+
+#[tokio::test(start_paused = true)]
+async fn prefetched_messages_are_recalled_once_they_have_waited() {
+    let test = Test::new(QueueSettings::default(), 100).await;
+    let mut worker = test.worker(1, 2, busy(0)).await;
+    let held = worker.take(2).await;
+    test.advance(1).await;
+    test.beat(&mut worker, &[(Settlement::Ack, &held)]).await;
+    worker.take(4).await;
+    test.advance(40).await;
+    assert!(!worker.was_recalled());
+    test.advance(60).await;
+    assert!(worker.was_recalled());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_drains_and_leaves_without_using_an_attempt() {
+    let test = Test::new(QueueSettings { max_attempts: 1, ..QueueSettings::default() }, 10).await;
+    let mut worker = test.worker(1, 3, busy(0)).await;
+    let held = worker.take(3).await;
+    worker.status.state = WorkerState::Draining;
+    test.beat(&mut worker, &[(Settlement::Ack, &held[..1])]).await;
+    worker.status.state = WorkerState::Working;
+    test.beat(&mut worker, &[]).await;
+    assert_eq!(test.depth().await.leased, 2, "a stream does not return from draining");
+
+    worker.status.state = WorkerState::Leaving;
+    for _ in 0..2 {
+        assert_eq!(test.beat(&mut worker, &[(Settlement::Ack, &held[1..2])]).await.failures, []);
+    }
+    assert!(worker.stream.next().await.is_none());
+    let depth = test.depth().await;
+    assert_eq!((depth.ready, depth.leased, depth.dead), (8, 0, 0));
+}
