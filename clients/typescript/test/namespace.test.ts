@@ -7,7 +7,9 @@ import { QueueService } from "../src/proto.js";
 import { page, setUp, TIMEOUT, until } from "./server.js";
 
 test("every call that names a namespace repeats it in a header", TIMEOUT, async (context) => {
-  const { proxy } = await setUp(context);
+  const { proxy, client: administrator } = await setUp(context);
+  // The server would close the proxy's connection if none of its calls had a valid token.
+  await administrator.listTopics();
   // The server refuses every call of this client, so none has an effect.
   const client = await proxy.connect({ token: "wrong" });
   const header = () => proxy.calls.pop()!.headers["bbq-namespace"];
