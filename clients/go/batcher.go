@@ -4,7 +4,7 @@ package bbq
 // so the server gives each message its own result.
 //
 // Invariants:
-//   - A message waits for the answer to another call for at most 2 ms, unless its order or a limit requires it.
+//   - A message waits for the answers to other calls for at most 2 ms, unless its order or a limit requires it.
 //   - Two calls in flight never have the same ordering key.
 //   - A message whose error says that nothing was stored is never sent afterwards.
 
@@ -256,7 +256,10 @@ func (b *batcher) run(call *batchCall) {
 		delete(b.keysInFlight, one.message.GetOrderingKey())
 	}
 	b.callsInFlight--
-	b.flush()
+	// While the timer runs, the callers of another call may still join. That merges groups which have split.
+	if b.callsInFlight == 0 || b.timer == nil {
+		b.flush()
+	}
 	if b.callsInFlight == 0 && b.onIdle != nil {
 		b.onIdle()
 	}
