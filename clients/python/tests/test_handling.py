@@ -7,6 +7,7 @@ import pickle
 import subprocess
 import sys
 import threading
+import time
 from contextlib import suppress
 from itertools import product
 from typing import Any
@@ -102,19 +103,19 @@ def test_blocking_middleware_shares_the_handlers_thread() -> None:
     assert run(lambda job: local.value, provide).kind == "acked"
 
 
-def test_a_middleware_can_give_up_on_a_thread() -> None:
-    release, jobs = threading.Event(), []
+def test_a_middleware_can_give_up_on_a_thread_which_keeps_its_slot() -> None:
+    ended: list[bool] = []
 
     def hang(job: Any) -> None:
-        release.wait()
+        while not job.is_lost:
+            time.sleep(0.001)
+        ended.append(job.is_settled)
 
     async def impatient(job: Any, next: Any) -> None:
-        jobs.append(job)
         async with asyncio.timeout(0):
             await next()
 
-    assert (run(hang, impatient).reason.split()[0], jobs[0].is_lost) == ("TimeoutError", True)
-    release.set()
+    assert (run(hang, impatient).reason.split()[0], ended) == ("TimeoutError", [True])
 
 
 def test_an_async_handler_can_be_tested_on_the_callers_loop() -> None:

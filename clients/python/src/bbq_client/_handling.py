@@ -137,7 +137,7 @@ class Handling:
             # The handler's `ack_later` came first, but may still be on its way to the event loop.
             self._nack = None
         if self._span.context is None:
-            return self.delivery._settle_later(self._nack)
+            return self.delivery._settle_untraced(self._nack)
         with _tracing.use_context(self._span.context):
             self.delivery._settle_later(self._nack)
 

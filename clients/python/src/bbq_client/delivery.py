@@ -175,8 +175,12 @@ class AsyncDelivery(Received):
 
     def _settle_later(self, nack: Nack | None) -> None:
         if not self.is_settled and self.receipt:
-            self.is_settled, self._nack = True, nack
             self._span = _tracing.settle("ack" if nack is None else "nack", self)
+            self._settle_untraced(nack)
+
+    def _settle_untraced(self, nack: Nack | None) -> None:
+        if not self.is_settled and self.receipt:
+            self.is_settled, self._nack = True, nack
             self._settler.settle(self)
 
     def _resolve(self, error: BbqError | None) -> None:

@@ -204,6 +204,11 @@ class Worker:
             finally:
                 self._running.discard(handling.delivery)
                 handling.delivery._abandon()
+        # The callback would cost another iteration of the event loop. It remains for a task that fails.
+        task = cast("asyncio.Task[None]", asyncio.current_task())
+        task.remove_done_callback(self._on_task_done)
+        self._tasks.discard(task)
+        self._free_slot(None)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
