@@ -43,12 +43,12 @@ ROWS = [
     Row("node", "bullmq", "defaults", "redis", "BullMQ, defaults, no fsync", "defaults", (7_000, 8_000)),
     Row(
         "python", "bbq-asyncio", "defaults", "bbq", "BBQ, asyncio",
-        "`AsyncClient` with defaults; HTTP/3 with TLS",
+        "`AsyncClient` with defaults; HTTP/2 with TLS",
         (12_000, 15_000),
     ),
     Row(
         "python", "bbq-threads", "defaults", "bbq", "BBQ, threads",
-        "`Client` with defaults; HTTP/3 with TLS",
+        "`Client` with defaults; HTTP/2 with TLS",
         (6_000, 10_000),
     ),
     Row(

@@ -161,4 +161,4 @@ class Tasks(ServerTest):
     async def test_a_contradictory_nack_is_refused_before_it_can_fail_a_heartbeat(self) -> None:
         for options in ({"dead_letter": True, "snooze": True}, {"unstarted": True, "delay": 1}):
             with self.assertRaises(InvalidArgument):
-                Nack(**options)  # type: ignore[arg-type]
+                Nack(**options)
