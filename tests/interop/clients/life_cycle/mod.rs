@@ -20,13 +20,13 @@ mod worker;
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;
-use std::time::Instant;
 
 use bbq_harness::process::Process;
 use bbq_harness::{Server, is_acceptance, scaled};
 use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use futures_util::stream::{self, StreamExt as _};
 use rustix::process::Signal;
+use tokio::time::Instant;
 
 use self::run::Run;
 use super::proxy::Kind;
