@@ -51,6 +51,10 @@ class Validation(ServerTest):
                     await publish(message)
         self.assertEqual((len(await self.stored(self.queue)), job.is_settled), (1, False))
 
+    async def test_a_queue_name_that_is_not_a_string_fails_its_caller(self) -> None:
+        with self.assertRaises(TypeError):
+            await self.client.publish(7, "x")  # type: ignore[arg-type]
+
     async def test_a_batch_must_be_a_list(self) -> None:
         batches: list[Any] = ["text", b"", bytearray(), Message(b"x"), {"order_id": 7}, None]
         for batch in batches:

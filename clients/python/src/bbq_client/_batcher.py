@@ -66,7 +66,13 @@ class Batcher:
     def __init__(
         self, stub: QueueStub, target: Target, limits: Limits, on_idle: Callable[[], object] = lambda: None
     ) -> None:
-        self._stub, self._target, self._limits, self._on_idle = stub, target, limits, on_idle
+        self._stub, self._limits, self._on_idle = stub, limits, on_idle
+        queue, topic, routing_key = target
+        # Built here, so that a name that cannot be encoded fails its caller.
+        if topic:
+            self._template = proto.PublishRequest(topic=topic, routing_key=routing_key, independent=True)
+        else:
+            self._template = proto.PublishRequest(queue=queue, independent=True)
         self._loop = stub.rpc.loop
         self._waiting: deque[_Entry] = deque()
         # The deadline and the messages of each call in flight.
@@ -124,14 +130,9 @@ class Batcher:
         return batch
 
     def _start(self, batch: list[_Entry]) -> None:
-        queue, topic, routing_key = self._target
         messages = [entry.message for entry in batch]
-        if topic:
-            request = proto.PublishRequest(
-                topic=topic, routing_key=routing_key, messages=messages, independent=True
-            )
-        else:
-            request = proto.PublishRequest(queue=queue, messages=messages, independent=True)
+        request = proto.PublishRequest(messages=messages)
+        request.MergeFrom(self._template)
         deadline = max(entry.deadline for entry in batch)
         if deadline == math.inf:
             deadline = self._stub.deadline()
