@@ -229,7 +229,8 @@ func dialHTTP3(
 		if err == nil {
 			return &http3Conn{opened, h3.NewTransport(config).NewClientConn(opened)}, nil
 		}
-		if _, hasAnswered := errors.AsType[*quic.TransportError](err); hasAnswered {
+		if closed, ok := errors.AsType[*quic.TransportError](err); ok && closed.ErrorCode.IsCryptoError() {
+			// The server is there. The silence of another address would hide this error.
 			break
 		}
 	}
