@@ -235,7 +235,7 @@ public final class CallException extends BbqException {
     return Optional.empty();
   }
 
-  /** Returns the status's description and the message of its innermost cause, in one line. */
+  /** Returns the status's description and its innermost cause, in one line. */
   private static String describe(Status status) {
     String description = Objects.requireNonNullElse(status.getDescription(), status.getCode().name());
     if (status.getCause() == null) {
@@ -244,7 +244,7 @@ public final class CallException extends BbqException {
     List<Throwable> causes = Failures.chain(status.getCause());
     Throwable innermost = causes.get(causes.size() - 1);
     // With a cause, further lines of the description only list Netty's handlers.
-    return description.lines().findFirst().orElse("") + ": " + Failures.message(innermost);
+    return description.lines().findFirst().orElse("") + ": " + Failures.headline(innermost);
   }
 
   private static boolean hasCause(Throwable failure, Class<? extends Throwable> type) {

@@ -43,6 +43,8 @@ import java.util.stream.Stream;
 final class Channels {
   /** From the first packet to the server's SETTINGS. */
   private static final Duration HANDSHAKE_TIMEOUT = Duration.ofSeconds(5);
+  /** The same for a client's first connection to its only address. A cold JVM loads TLS meanwhile. */
+  private static final Duration FIRST_HANDSHAKE_TIMEOUT = Duration.ofSeconds(10);
   /** How long all callers share a failure to connect, so that many cause no more attempts than one. */
   private static final Duration FAILURE_SHARED = Duration.ofMillis(100);
   /** The least that grpc-java allows. With the timeout, a silent connection is left after 13 s. */
@@ -180,7 +182,8 @@ final class Channels {
   }
 
   private boolean tryChannel(ManagedChannel channel, Address address, List<CallException> errors) {
-    Status status = handshake(channel);
+    boolean isFirst = lastConnected == null && addresses.size() == 1;
+    Status status = handshake(channel, isFirst ? FIRST_HANDSHAKE_TIMEOUT : HANDSHAKE_TIMEOUT);
     if (!status.isOk()) {
       abandon(channel);
       errors.add(CallException.connecting(address.endpoint().url(), status));
@@ -196,20 +199,13 @@ final class Channels {
   }
 
   private ManagedChannel open(Address address) {
-    Endpoint endpoint = address.endpoint();
-    ChannelCredentials credentials =
-        endpoint.isSecure() ? certificates.current() : InsecureChannelCredentials.create();
-    ManagedChannelBuilder<?> builder = Grpc.newChannelBuilder(address.target(), credentials)
-        .overrideAuthority(endpoint.authority())
-        .proxyDetector(target -> null)
-        .keepAliveTime(KEEP_ALIVE_SECONDS, SECONDS)
-        .keepAliveTimeout(KEEP_ALIVE_TIMEOUT_SECONDS, SECONDS)
-        .idleTimeout(IDLE_SECONDS, SECONDS)
-        .maxInboundMessageSize(RESPONSE_BYTES_MAX);
-    if (discovers) {
-      builder.intercept(new Discovery());
+    ManagedChannel channel;
+    try {
+      channel = build(address);
+    } catch (RuntimeException error) {
+      throw new CallException(Status.Code.FAILED_PRECONDITION, "grpc-java cannot build a channel: " + error
+          + "; if this is a fat jar, its build must merge the files in META-INF/services").unsent();
     }
-    ManagedChannel channel = builder.build();
     synchronized (this) {
       if (isClosed) {
         channel.shutdownNow();
@@ -221,16 +217,30 @@ final class Channels {
     return channel;
   }
 
+  private ManagedChannel build(Address address) {
+    Endpoint endpoint = address.endpoint();
+    ChannelCredentials credentials =
+        endpoint.isSecure() ? certificates.current() : InsecureChannelCredentials.create();
+    ManagedChannelBuilder<?> builder = Grpc.newChannelBuilder(address.target(), credentials)
+        .overrideAuthority(endpoint.authority())
+        .proxyDetector(target -> null)
+        .keepAliveTime(KEEP_ALIVE_SECONDS, SECONDS)
+        .keepAliveTimeout(KEEP_ALIVE_TIMEOUT_SECONDS, SECONDS)
+        .idleTimeout(IDLE_SECONDS, SECONDS)
+        .maxInboundMessageSize(RESPONSE_BYTES_MAX);
+    return (discovers ? builder.intercept(new Discovery()) : builder).build();
+  }
+
   /** Connects a channel. Unlike a call that waits for ready, it gives up at the first failure. */
-  private static Status handshake(ManagedChannel channel) {
-    Deadline deadline = Waits.deadline(HANDSHAKE_TIMEOUT);
+  private static Status handshake(ManagedChannel channel, Duration timeout) {
+    Deadline deadline = Waits.deadline(timeout);
     ConnectivityState state = channel.getState(true);
     while (state == ConnectivityState.IDLE || state == ConnectivityState.CONNECTING) {
       CompletableFuture<Void> changed = new CompletableFuture<>();
       channel.notifyWhenStateChanged(state, () -> changed.complete(null));
       if (!Waits.untilDone(changed, deadline)) {
         return Status.UNAVAILABLE.withDescription(
-            "no answer within " + HANDSHAKE_TIMEOUT.toSeconds() + " s; is the server running there?");
+            "no answer within " + timeout.toSeconds() + " s; is the server running there?");
       }
       state = channel.getState(false);
       if (state == ConnectivityState.IDLE) {
@@ -242,7 +252,7 @@ final class Channels {
     }
     try {
       // Only a call reveals why the channel could not connect. It fails without being sent.
-      AdminServiceGrpc.newBlockingStub(channel).withDeadline(Waits.deadline(HANDSHAKE_TIMEOUT))
+      AdminServiceGrpc.newBlockingStub(channel).withDeadline(Waits.deadline(timeout))
           .getServer(GetServerRequest.getDefaultInstance());
       return Status.OK;
     } catch (StatusRuntimeException error) {
