@@ -22,7 +22,9 @@ const OUTAGE: Duration = Duration::from_secs(5);
 
 /// A worker that is running the jobs 1 to 3, with short leases.
 async fn busy_worker(run: &Run, max_attempts: &str) -> Worker {
-    run.create(&["--lease-duration", SHORT_LEASE, "--max-attempts", max_attempts]).await;
+    // The backoff keeps a redelivery from overtaking the late ack of an expired lease.
+    let backoff = ["--retry-initial", "10m", "--retry-max", "10m"];
+    run.create(&[["--lease-duration", SHORT_LEASE, "--max-attempts", max_attempts], backoff].concat()).await;
     let mut worker = run.worker(3);
     run.jobs.until_consumers(1).await;
     run.jobs.publish(3).await;
