@@ -23,7 +23,7 @@ pub struct RequestLimits {
     /// calls.
     pub batch_items: usize,
     /// The idle time after which a stream sends an empty response to keep proxies from closing it, in
-    /// milliseconds. Default: 30 s. 0 disables heartbeats.
+    /// milliseconds. Default: 30 s. 0 sends none.
     pub stream_heartbeat_ms: u64,
     /// The maximum age of a connection, in milliseconds, with 10 % jitter. Reconnecting lets a load balancer
     /// rebalance long-lived streams. Default: 0, which means no limit.
