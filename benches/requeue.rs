@@ -8,7 +8,8 @@
 use std::io::Write as _;
 use std::time::Duration;
 
-use bbq_client::{Client, Delivery, Subscription, Transport, proto};
+use bbq_client::proto::queue_service_client::QueueServiceClient;
+use bbq_client::{Client, Transport, proto};
 use bbq_harness::{Server, eventually, within};
 use hdrhistogram::Histogram;
 use tokio::time::Instant;
@@ -41,15 +42,19 @@ impl Latencies {
     }
 }
 
-async fn subscribe(client: &Client) -> Subscription {
-    let builder = client.subscribe(QUEUE).max_in_flight(HELD).auto_extend(false).without_session();
-    within("subscribing", builder.start()).await.unwrap()
+type Stream = tonic::Streaming<proto::SubscribeResponse>;
+
+/// A stream without a session, so that cancelling it requeues its messages at once.
+async fn subscribe(client: &Client) -> Stream {
+    let request = proto::SubscribeRequest { queue: QUEUE.into(), max_in_flight: HELD, ..Default::default() };
+    let mut stub = QueueServiceClient::new(client.channel());
+    within("subscribing", stub.subscribe(request)).await.unwrap().into_inner()
 }
 
-async fn take(from: &mut Subscription) -> Vec<Delivery> {
+async fn take(from: &mut Stream) -> Vec<proto::Delivery> {
     let mut got = Vec::new();
-    for _ in 0..HELD {
-        got.push(within("a message", from.next()).await.unwrap().unwrap());
+    while got.len() < HELD as usize {
+        got.extend(within("a message", from.message()).await.unwrap().unwrap().deliveries);
     }
     got
 }
@@ -75,7 +80,7 @@ async fn requeue(transport: Transport) {
         holding.publish_all(QUEUE, messages.collect()).await.unwrap();
         let publish = started.elapsed();
         let mut first = subscribe(&holding).await;
-        let held = take(&mut first).await;
+        take(&mut first).await;
         let mut second = subscribe(&waiting).await;
 
         let started = Instant::now();
@@ -87,11 +92,9 @@ async fn requeue(transport: Transport) {
             publishes.add_duration(publish);
         }
 
-        assert!(again.iter().all(|delivery| delivery.attempt() == 2));
-        drop(held);
-        for ack in again.into_iter().map(Delivery::ack).collect::<Vec<_>>() {
-            ack.await.unwrap();
-        }
+        assert!(again.iter().all(|delivery| delivery.attempt == 2));
+        let receipts: Vec<_> = again.iter().map(|delivery| &delivery.receipt).collect();
+        assert_eq!(waiting.ack(QUEUE, &receipts).await, Ok(Vec::new()));
         drop(second);
         eventually("no consumer is left", async || (stats(&waiting).await.consumers == 0).then_some(()))
             .await;

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod cli;
+mod client;
 mod cluster;
 mod docs;
 mod server;

@@ -13,6 +13,7 @@ use bbq_cli::bench::TargetArgs;
 use bbq_cli::bench::report::{Report, latency_histogram, micros};
 use bbq_cli::bench::target::BenchServer;
 use bbq_cli::output::Output;
+use bbq_client::proto::{SubscribeRequest, queue_service_client::QueueServiceClient};
 use bbq_client::{Client, Message, Subscription};
 use clap::Args;
 use tokio::time::{Instant, timeout};
@@ -70,17 +71,23 @@ impl Cancel {
     }
 
     async fn measure_round(&self, first_client: &Client, second_client: &Client) -> Result<Duration> {
-        let holder = first_client.subscribe(&self.queue).max_in_flight(self.held).without_session();
-        let mut holder = holder.start().await?;
+        let request =
+            SubscribeRequest { queue: self.queue.clone(), max_in_flight: self.held, ..Default::default() };
+        let mut holder =
+            QueueServiceClient::new(first_client.channel()).subscribe(request).await?.into_inner();
         let messages = (0..self.held).map(|n| Message::new(n.to_string())).collect();
         first_client.publish_all(&self.queue, messages).await?;
-        let held = self.receive_all(&mut holder, 1).await?;
+        let mut held = 0;
+        while held < usize::try_from(self.held)? {
+            let response =
+                timeout(DELIVERY_TIMEOUT, holder.message()).await.context("no delivery in time")??;
+            held += response.context("the stream ended")?.deliveries.len();
+        }
         let mut successor = second_client.subscribe(&self.queue).max_in_flight(self.held).start().await?;
         let started = Instant::now();
         drop(holder);
         let redeliveries = self.receive_all(&mut successor, 2).await?;
         let elapsed = started.elapsed();
-        drop(held);
         for delivery in redeliveries {
             delivery.ack_later();
         }

@@ -6,15 +6,13 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use tonic::Streaming;
-
 use crate::message::proto_duration;
-use crate::rpc::call;
+use crate::rpc::{ResponseStream, admin_service, call};
 use crate::{Client, Error, proto};
 
 /// The responses of a server-streaming call. Dropping it cancels the call.
 pub struct Responses<T> {
-    stream: Streaming<T>,
+    stream: ResponseStream<T>,
     is_heartbeat: fn(&T) -> bool,
 }
 
@@ -218,8 +216,7 @@ impl Client {
             page_token: page.token,
             attributes: filter.attributes,
         };
-        let rpc = self.rpc.with_large_response();
-        let response = call!(rpc, admin_service, peek_messages, request).await?;
+        let response = call!(self.rpc, admin_service, peek_messages, request).await?;
         Ok(Page { items: response.messages, next_page_token: response.next_page_token })
     }
 
@@ -330,11 +327,8 @@ impl Client {
         &self,
         request: proto::RedriveMessagesRequest,
     ) -> Result<Responses<proto::RedriveMessagesResponse>, Error> {
-        let mut stub = self.rpc.admin_service();
-        Ok(Responses {
-            stream: self.rpc.open_stream(stub.redrive_messages(crate::namespace::request(request))).await?,
-            is_heartbeat: |_| false,
-        })
+        let open = |route, request| async move { admin_service(route).redrive_messages(request).await };
+        Ok(Responses { stream: self.rpc.open_stream(request, open).await?, is_heartbeat: |_| false })
     }
 
     /// Creates a topic. Succeeds if it already exists.
@@ -409,9 +403,9 @@ impl Client {
         &self,
         request: proto::WatchStatsRequest,
     ) -> Result<Responses<proto::WatchStatsResponse>, Error> {
-        let mut stub = self.rpc.admin_service();
+        let open = |route, request| async move { admin_service(route).watch_stats(request).await };
         Ok(Responses {
-            stream: self.rpc.open_stream(stub.watch_stats(crate::namespace::request(request))).await?,
+            stream: self.rpc.open_stream(request, open).await?,
             is_heartbeat: |report| report.at.is_none(),
         })
     }
@@ -421,9 +415,9 @@ impl Client {
     /// # Errors
     /// Those of any call.
     pub async fn backup(&self) -> Result<Responses<proto::BackupResponse>, Error> {
-        let mut stub = self.rpc.admin_service();
+        let open = |route, request| async move { admin_service(route).backup(request).await };
         Ok(Responses {
-            stream: self.rpc.open_stream(stub.backup(proto::BackupRequest {})).await?,
+            stream: self.rpc.open_stream(proto::BackupRequest {}, open).await?,
             is_heartbeat: |_| false,
         })
     }
@@ -438,7 +432,7 @@ impl<T> Responses<T> {
     /// The error that ended the call early.
     pub async fn next(&mut self) -> Result<Option<T>, Error> {
         loop {
-            match self.stream.message().await? {
+            match self.stream.next().await? {
                 Some(response) if (self.is_heartbeat)(&response) => {}
                 response => return Ok(response),
             }

@@ -8,20 +8,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::coalescer::Coalescer;
+use crate::batcher::Batchers;
 use crate::connection::Channel;
 use crate::producer::Producers;
-use crate::reader::LEAVE_TIMEOUT;
 use crate::rpc::Rpc;
-use crate::settle::SettlerRegistry;
 use crate::{Error, Profile, Protocol};
 
-/// The default deadline of a call, including its retries: 30 s. Time in which a large request or response
-/// makes progress does not count. See [`Client::with_deadline`].
+/// The default deadline of a call, including its retries: 30 s. See [`Client::with_deadline`].
 pub const DEADLINE: Duration = Duration::from_secs(30);
 
 /// How long [`Client::close`] waits for unconfirmed publishes. The timeout is generous, because giving up
@@ -34,9 +30,10 @@ const CLOSE_SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// # Deadlines and retries
 /// Each call has a deadline: [`DEADLINE`], or the one set with [`Client::with_deadline`]. Until then, a call
-/// that fails because the server is unreachable or busy is retried with exponential backoff and jitter. Calls
-/// that are not idempotent (deleting, purging, receiving, creating tokens) are retried only if the server
-/// certainly did not process them. Publishes are always retried, because the server deduplicates the retries.
+/// is retried with exponential backoff and jitter if the server asks for that, or if no answer of BBQ's
+/// arrives. Calls that are not idempotent (purging, receiving, creating tokens) are retried only if the server
+/// certainly did not process them. Publishes and transactions are always retried, because the server
+/// deduplicates the retries.
 ///
 /// # Errors of any call
 /// Any call can fail with [`Error::Connect`], [`Error::Certificate`], [`Error::Unavailable`],
@@ -46,15 +43,17 @@ const CLOSE_SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Client {
     pub(crate) rpc: Rpc,
     consumer_name: Arc<str>,
-    pub(crate) settlers: SettlerRegistry,
     pub(crate) producers: Producers,
-    pub(crate) coalescer: Coalescer,
-    /// Tracks the messages that publishers have accepted and the server has not yet confirmed.
-    pub(crate) unconfirmed: TaskTracker,
-    /// Tracks the tasks of the subscriptions, each until its session has ended.
+    pub(crate) batchers: Batchers,
+    /// Tracks the acks and nacks that have no answer yet.
+    pub(crate) unsettled: TaskTracker,
+    pub(crate) workers: TaskTracker,
+    /// Cancelled by `close`, to stop the workers.
+    pub(crate) stop_workers: CancellationToken,
+    /// Tracks the task of each session until it has ended.
     pub(crate) sessions: TaskTracker,
-    /// Cancelled by `close`, to end those sessions.
-    pub(crate) closing: CancellationToken,
+    /// Cancelled by `close`, to end the sessions of subscriptions.
+    pub(crate) end_sessions: CancellationToken,
 }
 
 impl Client {
@@ -66,7 +65,8 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Profile`] if the profile cannot be used, [`Error::Connect`] if the server cannot be reached,
-    /// [`Error::Certificate`] if its certificate is not accepted.
+    /// [`Error::Certificate`] if its certificate is not accepted, [`Error::Unauthenticated`] if it does not
+    /// accept the client's.
     pub async fn connect(profile: Profile) -> Result<Self, Error> {
         Self::connect_within(DEADLINE, profile).await
     }
@@ -79,13 +79,7 @@ impl Client {
     /// Those of [`Client::connect`].
     pub async fn connect_within(wait: Duration, profile: Profile) -> Result<Self, Error> {
         let client = Self::connect_lazily(&profile)?;
-        let deadline = Instant::now() + wait;
-        let mut result = client.rpc.channel.connect().await;
-        while matches!(result, Err(Error::Connect { .. })) && Instant::now() < deadline {
-            // The channel paces the attempts.
-            result = tokio::time::timeout_at(deadline, client.rpc.channel.connect()).await.unwrap_or(result);
-        }
-        result?;
+        client.rpc.with_deadline(wait).connect().await?;
         Ok(client)
     }
 
@@ -106,19 +100,19 @@ impl Client {
     /// [`Error::Profile`] if the profile cannot be used.
     pub fn connect_lazily(profile: &Profile) -> Result<Self, Error> {
         Ok(Self {
-            rpc: Rpc::new(Channel::new(profile)?),
+            rpc: Rpc { channel: Channel::new(profile)?, deadline: DEADLINE },
             consumer_name: "".into(),
-            settlers: SettlerRegistry::default(),
             producers: Producers::default(),
-            coalescer: Coalescer::default(),
-            unconfirmed: TaskTracker::new(),
+            batchers: Batchers::default(),
+            unsettled: TaskTracker::new(),
+            workers: TaskTracker::new(),
+            stop_workers: CancellationToken::new(),
             sessions: TaskTracker::new(),
-            closing: CancellationToken::new(),
+            end_sessions: CancellationToken::new(),
         })
     }
 
-    /// A clone whose calls have this deadline. Unlike the default, it also ends a transfer that is still
-    /// making progress. The clone shares the connection.
+    /// A clone whose calls have this deadline. The clone shares the connection.
     #[must_use]
     pub fn with_deadline(&self, deadline: Duration) -> Self {
         Self { rpc: self.rpc.with_deadline(deadline), ..self.clone() }
@@ -153,11 +147,18 @@ impl Client {
         self.rpc.channel.protocol()
     }
 
+    /// The client's connection, for generated stubs.
+    #[must_use]
+    pub fn channel(&self) -> Channel {
+        self.rpc.channel.clone()
+    }
+
     /// Closes the client and all its clones.
     ///
-    /// It waits up to 10 s for unconfirmed publishes and up to 1 s for pending settlements (acks and nacks),
-    /// and then up to 2 s for its subscriptions to return their messages, which counts no attempt. A process
-    /// that exits without closing may lose those publishes and settlements, and counts as a crash.
+    /// First it stops the client's workers, and gives their handlers the grace period. Then it waits up to
+    /// 10 s for unconfirmed publishes and up to 1 s for pending settlements (acks and nacks), and then up to
+    /// 2 s for its subscriptions to return their messages, which counts no attempt. A process that exits
+    /// without closing may lose those publishes and settlements, and counts as a crash.
     ///
     /// Afterwards every call and subscription fails with [`Error::Closed`], including those in progress. Each
     /// message's [`Confirmation`](crate::Confirmation) reports whether it was published.
@@ -169,12 +170,14 @@ impl Client {
 
     /// Like [`Client::close`], with your own timeouts for unconfirmed publishes and for pending settlements.
     pub async fn close_within(&self, publish_timeout: Duration, settle_timeout: Duration) {
+        self.stop_workers.cancel();
+        wait_until_empty(&self.workers).await;
         let _: (Result<(), _>, Result<(), _>) = tokio::join!(
-            tokio::time::timeout(publish_timeout, wait_until_empty(&self.unconfirmed)),
-            tokio::time::timeout(settle_timeout, wait_until_empty(&self.settlers.pending)),
+            tokio::time::timeout(publish_timeout, wait_until_empty(&self.producers.unconfirmed)),
+            tokio::time::timeout(settle_timeout, wait_until_empty(&self.unsettled)),
         );
-        self.closing.cancel();
-        let _ = tokio::time::timeout(LEAVE_TIMEOUT, wait_until_empty(&self.sessions)).await;
+        self.end_sessions.cancel();
+        wait_until_empty(&self.sessions).await;
         self.rpc.channel.close().await;
     }
 }

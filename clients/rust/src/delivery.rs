@@ -1,20 +1,19 @@
 //! [`Delivery`]: a received message, and the ways to settle it, that is, to ack or nack it.
 //!
-//! Invariant: a delivery is settled at most once, because every settling method consumes it. The `settle`
-//! module batches acks and nacks, and the `leases` module extends leases.
+//! Invariant: a delivery is settled at most once, because every settling method consumes it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use crate::leases::LeaseGuard;
 use crate::proto::publish_request::Target;
-use crate::settle::{AckHandle, Disposition, Settlement, Settler};
-use crate::testing::Recording;
-use crate::{Client, Error, Message, Nack, proto, spans};
+use crate::settlement::{AckHandle, Disposition, Settlement, Source};
+use crate::spans::MessageTrace;
+use crate::{Error, Message, Nack, proto, spans};
 
 /// A message that is leased to this consumer until it is settled (acked or nacked) or the lease expires.
 ///
@@ -25,95 +24,32 @@ use crate::{Client, Error, Message, Nack, proto, spans};
 /// A delivery from an at-most-once queue is already settled, so acking it does nothing.
 #[derive(Debug)]
 pub struct Delivery {
-    source: Source,
     handle: Arc<AckHandle>,
     last_attempt: bool,
     published_at: Option<SystemTime>,
     lease_expires_at: Option<SystemTime>,
     message: Message,
-}
-
-/// Where a delivery came from, and so where its settlement goes.
-#[derive(Clone, Debug)]
-pub(crate) enum Source {
-    Server(Arc<SourceQueue>),
-    Test(Recording),
-}
-
-impl Source {
-    pub(crate) fn queue(&self) -> &str {
-        match self {
-            Self::Server(source) => &source.queue,
-            Self::Test(recording) => recording.queue(),
-        }
-    }
-
-    fn settle(&self, disposition: Disposition, handle: Arc<AckHandle>) -> Settlement {
-        match self {
-            Self::Server(source) => source.settler.settle(disposition, handle),
-            Self::Test(recording) => {
-                recording.record_settlement(disposition);
-                Settlement::done()
-            }
-        }
-    }
-
-    pub(crate) fn settle_later(&self, disposition: Disposition, handle: Arc<AckHandle>) {
-        match self {
-            Self::Server(source) => source.settler.settle_later(disposition, handle),
-            Self::Test(recording) => recording.record_settlement(disposition),
-        }
-    }
-
-    async fn transact(&self, request: proto::TransactRequest) -> Result<Vec<proto::PublishResponse>, Error> {
-        match self {
-            Self::Server(source) => source.client.transact(request).await,
-            Self::Test(recording) => {
-                recording.record_transaction(request);
-                Ok(Vec::new())
-            }
-        }
-    }
-}
-
-impl From<Arc<SourceQueue>> for Source {
-    fn from(source: Arc<SourceQueue>) -> Self {
-        Self::Server(source)
-    }
-}
-
-/// The queue that deliveries came from, with the client and the [`Settler`] that settle them.
-pub(crate) struct SourceQueue {
-    pub(crate) client: Client,
-    pub(crate) queue: String,
-    pub(crate) settler: Settler,
-}
-
-impl SourceQueue {
-    pub(crate) fn new(client: Client, queue: &str) -> Self {
-        let settler = client.settlers.settler_for(&client.rpc, queue);
-        Self { client, queue: queue.to_owned(), settler }
-    }
-}
-
-impl std::fmt::Debug for SourceQueue {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SourceQueue").field("queue", &self.queue).finish_non_exhaustive()
-    }
+    /// Dropped with the delivery; see [`Delivery::dropped`].
+    drop_notice: Option<oneshot::Sender<()>>,
 }
 
 impl Delivery {
     pub(crate) fn new(
-        source: impl Into<Source>,
-        delivery: proto::Delivery,
-        lease: Option<LeaseGuard>,
+        source: Arc<dyn Source>,
+        mut delivery: proto::Delivery,
+        lost: CancellationToken,
     ) -> Self {
         let to_system_time = |time: prost_types::Timestamp| SystemTime::try_from(time).ok();
-        let published_at = delivery.published_at.and_then(to_system_time);
-        let lease_expires_at = delivery.lease_expires_at.and_then(to_system_time);
-        let last_attempt = delivery.last_attempt;
-        let (handle, message) = AckHandle::new(delivery, lease);
-        Self { source: source.into(), handle, last_attempt, published_at, lease_expires_at, message }
+        let message: Message = delivery.message.take().unwrap_or_default().into();
+        let trace = MessageTrace::new(delivery.sequence, &message.attributes);
+        Self {
+            handle: Arc::new(AckHandle::new(source, &delivery, trace, lost)),
+            last_attempt: delivery.last_attempt,
+            published_at: delivery.published_at.and_then(to_system_time),
+            lease_expires_at: delivery.lease_expires_at.and_then(to_system_time),
+            message,
+            drop_notice: None,
+        }
     }
 
     /// The message as it was published.
@@ -137,7 +73,7 @@ impl Delivery {
     /// The name of the queue that the message came from.
     #[must_use]
     pub fn queue(&self) -> &str {
-        self.source.queue()
+        self.handle.source.queue()
     }
 
     /// Identifies this delivery attempt. Any client can settle the message with it. Empty in an at-most-once
@@ -167,8 +103,9 @@ impl Delivery {
     }
 
     /// A token that is cancelled when work on the message should stop: the server has reported the lease as
-    /// lost, no extension has succeeded for a lease's length, or the subscription has ended. A worker drops
-    /// its handler's future then, so only blocking code and spawned tasks need to watch it.
+    /// lost, the worker's grace period is over, or the subscription has ended. It is never cancelled only
+    /// because the server is out of reach. A worker drops its handler's future then, so only blocking code and
+    /// spawned tasks need to watch it.
     #[must_use]
     pub fn lost(&self) -> CancellationToken {
         self.handle.lost.clone()
@@ -190,23 +127,23 @@ impl Delivery {
     /// Acknowledges the message, which deletes it. The ack is queued for sending before this returns; await
     /// the [`Settlement`] for its result.
     pub fn ack(self) -> Settlement {
-        self.settle(Disposition::Ack)
+        self.handle.settle(Disposition::Ack)
     }
 
     /// Like [`ack`](Self::ack), but only logs a failure.
     pub fn ack_later(self) {
-        self.settle_later(Disposition::Ack);
+        self.handle.settle_later(Disposition::Ack);
     }
 
     /// Requeues the message for another attempt, after the queue's retry backoff. Await the [`Settlement`]
     /// for the result.
     pub fn nack(self) -> Settlement {
-        self.settle(Disposition::Nack(Nack::new()))
+        self.handle.settle(Disposition::Nack(Nack::new()))
     }
 
     /// Like [`nack`](Self::nack), with options such as a delay or dead-lettering.
     pub fn nack_with(self, options: Nack) -> Settlement {
-        self.settle(Disposition::Nack(options))
+        self.handle.settle(Disposition::Nack(options))
     }
 
     /// Requeues the message after `delay`, without counting the attempt.
@@ -216,7 +153,7 @@ impl Delivery {
 
     /// Like [`nack_with`](Self::nack_with), but only logs a failure.
     pub fn nack_later(self, options: Nack) {
-        self.settle_later(Disposition::Nack(options));
+        self.handle.settle_later(Disposition::Nack(options));
     }
 
     /// Atomically acks this message and publishes another to `queue`, which must be in the same namespace.
@@ -266,15 +203,13 @@ impl Delivery {
         let ack_span =
             (!acks.is_empty()).then(|| spans::start_settle("ack", self.queue(), &self.handle.trace));
         let request = proto::TransactRequest { acks, publishes: vec![publish], ..Default::default() };
-        self.handle.start_settling();
-        let result = send_span.instrument(self.source.transact(request)).await;
+        let result = send_span.instrument(self.handle.source.transact(&self.handle.receipt, request)).await;
         send_span.end(&result);
         if let Some(ack_span) = ack_span {
             ack_span.end(&result);
         }
         let results = result?.into_iter().flat_map(|response| response.results);
         self.handle.mark_settled();
-        self.handle.release();
         Ok(results.flat_map(|result| result.routed).collect())
     }
 
@@ -285,12 +220,10 @@ impl Delivery {
     /// # Errors
     /// [`Error::Receipt`] if the lease is no longer held, and those of any call.
     pub async fn extend(&self, lease: Duration) -> Result<(), Error> {
-        let Source::Server(source) = &self.source else { return Ok(()) };
         if self.handle.receipt.is_empty() {
             return Ok(());
         }
-        let receipt = [&self.handle.receipt];
-        let failed = source.client.extend(&source.queue, &receipt, Some(lease)).await?;
+        let failed = self.handle.source.extend(&self.handle.receipt, lease).await?;
         let Some(failed) = failed.into_iter().next() else { return Ok(()) };
         self.handle.lost.cancel();
         Err(Error::Receipt { receipt: failed.receipt, reason: failed.reason })
@@ -306,17 +239,10 @@ impl Delivery {
         &self.handle
     }
 
-    pub(crate) fn source(&self) -> &Source {
-        &self.source
-    }
-
-    fn settle(self, disposition: Disposition) -> Settlement {
-        self.handle.mark_settled();
-        self.source.settle(disposition, self.handle)
-    }
-
-    fn settle_later(self, disposition: Disposition) {
-        self.handle.mark_settled();
-        self.source.settle_later(disposition, self.handle);
+    /// A future that resolves when this delivery has been dropped or consumed.
+    pub(crate) fn dropped(&mut self) -> impl Future<Output = ()> + use<> {
+        let (notice, dropped) = oneshot::channel();
+        self.drop_notice = Some(notice);
+        async { _ = dropped.await }
     }
 }

@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use crate::connection::target::Target;
-use crate::{Error, Pem, Profile};
+use crate::{Error, Pem, Profile, Transport};
 
 /// The default profile of [`Profile::find`], relative to the current directory. `bbq serve` writes it.
 pub const PROFILE_PATH: &str = "bbq-data/client.toml";
@@ -20,6 +20,8 @@ const URL: &str = "BBQ_URL";
 const CA_FILE: &str = "BBQ_CA_FILE";
 const TOKEN: &str = "BBQ_TOKEN";
 const TOKEN_FILE: &str = "BBQ_TOKEN_FILE";
+const TRANSPORT: &str = "BBQ_TRANSPORT";
+const DISCOVERY: &str = "BBQ_DISCOVERY";
 
 /// The base profile of [`Profile::find`], before variables replace single fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,6 +66,8 @@ impl Profile {
     /// | `BBQ_CA_FILE` | `ca` | no |
     /// | `BBQ_TOKEN` | `token` | no |
     /// | `BBQ_TOKEN_FILE` | `token_file` | yes |
+    /// | `BBQ_TRANSPORT` | `transport`: `auto`, `http2` or `http3` | no |
+    /// | `BBQ_DISCOVERY` | `discovery`: `true` or `false` | no |
     ///
     /// Values are trimmed, and an empty one counts as unset. [`Profile::load`] ignores all variables.
     ///
@@ -158,6 +162,21 @@ impl Environment<'_> {
             }
             (profile.token, profile.token_file) = (Some(token), None);
         }
+        profile.transport = match self.text(TRANSPORT).as_deref() {
+            None => profile.transport,
+            Some("auto") => Transport::Auto,
+            Some("http2") => Transport::Http2,
+            Some("http3") => Transport::Http3,
+            Some(other) => {
+                return Err(Error::Profile(format!(
+                    "{TRANSPORT} is {other:?}; it must be auto, http2 or http3"
+                )));
+            }
+        };
+        if let Some(value) = self.text(DISCOVERY) {
+            let invalid = |_| Error::Profile(format!("{DISCOVERY} is {value:?}; it must be true or false"));
+            profile.discovery = value.parse().map_err(invalid)?;
+        }
         Ok(())
     }
 }
@@ -198,6 +217,15 @@ mod tests {
     }
 
     #[test]
+    fn variables_choose_the_transport_and_ask_for_discovery() {
+        let url = (URL, "http://127.0.0.1:1");
+        let default = find(None, &[url]).unwrap();
+        assert_eq!((default.transport, default.discovery), (Transport::Auto, false));
+        let chosen = find(None, &[url, (TRANSPORT, "http2"), (DISCOVERY, "true")]).unwrap();
+        assert_eq!((chosen.transport, chosen.discovery), (Transport::Http2, true));
+    }
+
+    #[test]
     fn an_error_names_its_variable_and_no_token() {
         let url = (URL, "http://127.0.0.1:1");
         for (name, value) in [
@@ -207,6 +235,8 @@ mod tests {
             (PROFILE_VARIABLE, "/no/such/client.toml"),
             (TOKEN, "hush\nhush"),
             (TOKEN_FILE, "token"),
+            (TRANSPORT, "h2"),
+            (DISCOVERY, "yes"),
         ] {
             let error = find(None, &[(name, value), url, (TOKEN, "hush")]).unwrap_err().to_string();
             assert!(error.contains(name) && !error.contains("hush"), "{error}");

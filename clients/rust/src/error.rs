@@ -2,6 +2,8 @@
 //!
 //! Invariants:
 //! - An error's message is a single line.
+//! - A status is BBQ's answer only if it has an `ErrorInfo` of BBQ's domain. Anything else comes from a proxy
+//!   or a library, and is a transport failure with an unknown outcome.
 //! - An error is marked as unprocessed only if the server certainly did nothing. Retries depend on that.
 //! - An error created by the client passes through tonic's stubs unchanged, as the source of a `Status`.
 
@@ -10,23 +12,13 @@ use std::iter::successors;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::Request;
-use tonic::body::Body;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-/// The error reasons that blame a failed publish on individual messages or on the size of the batch. Reasons
-/// with the status code INVALID_ARGUMENT are not listed, because that code always has this meaning.
-const MESSAGE_SPECIFIC_REASONS: [&str; 8] = [
-    "PRIORITY_NOT_SUPPORTED",
-    "ORDERING_KEY_NOT_SUPPORTED",
-    "FAIRNESS_KEY_NOT_SUPPORTED",
-    "DEDUPLICATION_DISABLED",
-    "LIMIT_EXCEEDED",
-    "REQUEST_TOO_LARGE",
-    "TOO_MANY_DELAYED_MESSAGES",
-    "TOO_MANY_DEDUPLICATION_IDS",
-];
+use crate::proto;
+
+/// The domain of the server's `ErrorInfo`.
+const DOMAIN: &str = "bbq.v1";
 
 /// The details of a failed call, from the server's status or from the client itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +31,20 @@ pub struct CallError {
     pub retry_after: Option<Duration>,
     /// Whether it is certain that the server did nothing.
     pub(crate) unprocessed: bool,
+    pub(crate) origin: Origin,
+}
+
+/// Where a failure comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The server's answer, or a decision of the client.
+    Bbq,
+    /// A transport failure that passes by itself: the server is down, or the connection broke.
+    Outage,
+    /// A transport failure that usually needs a person, such as a proxy's 404.
+    Misconfiguration,
+    /// The server has rejected the client's certificate in the TLS handshake.
+    ClientCertificate,
 }
 
 /// Why an ack, nack or extension failed for one receipt.
@@ -75,7 +81,8 @@ pub enum Error {
     /// queue refers to.
     #[error("{}", .0.message)]
     FailedPrecondition(CallError),
-    /// The call conflicted with another, or a transaction contained a stale receipt.
+    /// The call conflicted with another, a transaction contained a stale receipt, or a worker's handlers are
+    /// stuck.
     #[error("{}", .0.message)]
     Aborted(CallError),
     /// A queue, a connection or the server is full.
@@ -87,8 +94,8 @@ pub enum Error {
     /// The token lacks the permission for this call on this resource.
     #[error("{}", .0.message)]
     PermissionDenied(CallError),
-    /// The server is shutting down or has no leader, or the connection was lost. The call may have taken
-    /// effect; see [`Error::is_unprocessed`].
+    /// The server is shutting down or has no leader, the connection was lost, or the answer was not BBQ's. The
+    /// call may have taken effect; see [`Error::is_unprocessed`].
     #[error("{}", .0.message)]
     Unavailable(CallError),
     /// The deadline passed. The call may have taken effect; see [`Error::is_unprocessed`].
@@ -100,7 +107,7 @@ pub enum Error {
     /// The server does not implement this call.
     #[error("{}", .0.message)]
     Unimplemented(CallError),
-    /// An internal error of the server, or a protocol violation by the server or a proxy.
+    /// An internal error of the server.
     #[error("{}", .0.message)]
     Internal(CallError),
     /// [`Client::close`](crate::Client::close) was called on the client or a clone of it.
@@ -114,7 +121,7 @@ pub enum Error {
         /// The cause, with a hint if one is known.
         reason: String,
     },
-    /// The TLS handshake failed because of a certificate. Retrying does not help.
+    /// The TLS handshake failed because the server's certificate was not accepted.
     #[error("cannot reach {url}: {reason}")]
     Certificate {
         /// The node's URL.
@@ -202,6 +209,14 @@ impl Error {
         self
     }
 
+    /// Adds the previous attempt's error to a timeout, which alone does not say why the call took so long.
+    pub(crate) fn after(mut self, previous: Option<&Self>) -> Self {
+        if let (Self::DeadlineExceeded(details), Some(previous)) = (&mut self, previous) {
+            details.message += &format!("; previous error: {previous}");
+        }
+        self
+    }
+
     /// The details of a failed call; `None` for connection, profile and receipt errors.
     #[must_use]
     pub fn details(&self) -> Option<&CallError> {
@@ -224,72 +239,85 @@ impl Error {
         }
     }
 
-    /// Whether a publish failed because of individual messages or the size of its batch. If so, a part of the
-    /// batch may succeed when it is sent separately.
-    pub(crate) fn is_message_specific(&self) -> bool {
-        let has_reason = self.reason().is_some_and(|reason| MESSAGE_SPECIFIC_REASONS.contains(&reason));
-        self.is_unprocessed() && (has_reason || matches!(self, Self::InvalidArgument(_)))
+    /// Whether the call got no answer from BBQ.
+    pub(crate) fn is_transport_failure(&self) -> bool {
+        match self {
+            Self::Connect { .. } | Self::Certificate { .. } => true,
+            _ => matches!(self.origin(), Origin::Outage | Origin::Misconfiguration),
+        }
+    }
+
+    pub(crate) fn origin(&self) -> Origin {
+        self.details().map_or(Origin::Bbq, |details| details.origin)
     }
 
     /// Clears the claim that the server did nothing, because an earlier attempt or part of the call may have
-    /// been processed. An exhausted limit does not rule that out: the attempt may arrive late, and find room.
+    /// been processed.
     pub(crate) fn mark_maybe_processed(mut self) -> Self {
-        if let Self::Connect { .. } = self {
-            return Self::unavailable(self.to_string());
-        }
-        if let Self::Unavailable(details)
-        | Self::DeadlineExceeded(details)
-        | Self::Unimplemented(details)
-        | Self::ResourceExhausted(details)
-        | Self::Unauthenticated(details)
-        | Self::PermissionDenied(details) = &mut self
-        {
-            details.unprocessed = false;
+        match &mut self {
+            Self::NotFound(details)
+            | Self::AlreadyExists(details)
+            | Self::InvalidArgument(details)
+            | Self::FailedPrecondition(details)
+            | Self::Aborted(details)
+            | Self::ResourceExhausted(details)
+            | Self::Unauthenticated(details)
+            | Self::PermissionDenied(details)
+            | Self::Unavailable(details)
+            | Self::DeadlineExceeded(details)
+            | Self::Cancelled(details)
+            | Self::Unimplemented(details)
+            | Self::Internal(details)
+            | Self::Closed(details) => details.unprocessed = false,
+            Self::Connect { .. } | Self::Certificate { .. } => return Self::unavailable(self.to_string()),
+            Self::Profile(_) | Self::Receipt { .. } => {}
         }
         self
     }
 
-    /// An error for a lost connection or a server that is shutting down. The call may have been processed.
+    /// A transport failure, such as a lost connection. The call may have been processed.
     pub(crate) fn unavailable(message: impl Into<String>) -> Self {
-        let message = message.into();
-        // In TLS 1.3, the server rejects our certificate only after our side of the handshake has completed.
-        match describe_certificate_rejection(&message) {
-            Some(message) if is_client_certificate_expired(&message) => Self::unprocessed(message),
-            Some(message) => {
-                Self::Unauthenticated(CallError { unprocessed: true, ..CallError::local(message) })
-            }
-            None => Self::Unavailable(CallError::local(message)),
-        }
+        Self::Unavailable(CallError { origin: Origin::Outage, ..CallError::local(message) })
     }
 
-    /// UNAVAILABLE for a call that the server certainly did not process.
+    /// A transport failure of a call that the server certainly did not process.
     pub(crate) fn unprocessed(message: impl Into<String>) -> Self {
-        Self::Unavailable(CallError { unprocessed: true, ..CallError::local(message) })
+        Self::Unavailable(CallError { origin: Origin::Outage, ..CallError::unprocessed(message) })
     }
 
-    /// An error for a deadline that passed before the call was sent. `previous` is the previous attempt's
-    /// error.
-    pub(crate) fn no_connection(deadline: Duration, previous: Option<&Self>) -> Self {
-        let previous = previous.map(|error| format!("; previous error: {error}")).unwrap_or_default();
-        let message = format!("no connection within {deadline:?}{previous}");
-        Self::DeadlineExceeded(CallError { unprocessed: true, ..CallError::local(message) })
+    /// A transport failure that usually needs a person.
+    pub(crate) fn misconfigured(message: String) -> Self {
+        Self::Unavailable(CallError { origin: Origin::Misconfiguration, ..CallError::local(message) })
     }
 
-    /// An error for a deadline that passed after the call was sent. `previous` is the previous attempt's
-    /// error.
-    pub(crate) fn no_response(deadline: Duration, previous: Option<&Self>) -> Self {
-        let previous = previous.map(|error| format!("; previous error: {error}")).unwrap_or_default();
-        Self::DeadlineExceeded(CallError::local(format!("no response within {deadline:?}{previous}")))
+    pub(crate) fn certificate_refused(message: String) -> Self {
+        Self::Unauthenticated(CallError {
+            origin: Origin::ClientCertificate,
+            ..CallError::unprocessed(message)
+        })
+    }
+
+    /// An error for a deadline that passed while the client was connecting.
+    pub(crate) fn no_connection(deadline: Duration) -> Self {
+        Self::DeadlineExceeded(CallError::unprocessed(format!("no connection within {deadline:?}")))
+    }
+
+    /// An error for a deadline that passed while a message waited for earlier calls.
+    pub(crate) fn not_sent(deadline: Duration) -> Self {
+        let message = format!("earlier publishes were not confirmed within {deadline:?}");
+        Self::DeadlineExceeded(CallError::unprocessed(message))
+    }
+
+    /// An error for a deadline that passed after the call was sent.
+    pub(crate) fn no_response(deadline: Duration) -> Self {
+        Self::DeadlineExceeded(CallError::local(format!("no response within {deadline:?}")))
     }
 
     /// An error for a call that was not sent because the client is closed.
     pub(crate) fn closed() -> Self {
-        Self::Closed(CallError {
-            unprocessed: true,
-            ..CallError::local(
-                "the client or one of its clones was closed; create a new one with `Client::connect`",
-            )
-        })
+        Self::Closed(CallError::unprocessed(
+            "the client or one of its clones was closed; create a new one with `Client::connect`",
+        ))
     }
 
     /// An error for a call that was in progress when the client was closed.
@@ -304,15 +332,39 @@ impl Error {
     /// The status that carries this error through tonic's generated clients.
     pub(crate) fn into_status(self) -> Status {
         let code = match &self {
-            Self::Connect { .. } | Self::Certificate { .. } | Self::Unavailable(_) => Code::Unavailable,
-            Self::Cancelled(_) | Self::Closed(_) => Code::Cancelled,
-            Self::ResourceExhausted(_) => Code::ResourceExhausted,
-            Self::DeadlineExceeded(_) => Code::DeadlineExceeded,
+            Self::Closed(_) => Code::Cancelled,
+            Self::Unauthenticated(_) => Code::Unauthenticated,
+            _ if self.is_transport_failure() => Code::Unavailable,
             _ => Code::Internal,
         };
         let mut status = Status::new(code, self.to_string());
         status.set_source(Arc::new(self));
         status
+    }
+
+    /// The error of one message of an `independent` publish.
+    pub(crate) fn from_refusal(refusal: proto::PublishError) -> Self {
+        let details =
+            CallError { reason: Some(refusal.reason), ..CallError::unprocessed(one_line(&refusal.message)) };
+        Self::with_code(refusal.code.into(), details).with_storage_note()
+    }
+
+    fn with_code(code: Code, details: CallError) -> Self {
+        match code {
+            Code::NotFound => Self::NotFound(details),
+            Code::AlreadyExists => Self::AlreadyExists(details),
+            Code::InvalidArgument | Code::OutOfRange => Self::InvalidArgument(details),
+            Code::FailedPrecondition => Self::FailedPrecondition(details),
+            Code::Aborted => Self::Aborted(details),
+            Code::ResourceExhausted => Self::ResourceExhausted(details),
+            Code::Unauthenticated => Self::Unauthenticated(details),
+            Code::PermissionDenied => Self::PermissionDenied(details),
+            Code::Unavailable => Self::Unavailable(details),
+            Code::DeadlineExceeded => Self::DeadlineExceeded(details),
+            Code::Cancelled => Self::Cancelled(details),
+            Code::Unimplemented => Self::Unimplemented(details),
+            Code::Ok | Code::Unknown | Code::Internal | Code::DataLoss => Self::Internal(details),
+        }
     }
 }
 
@@ -332,7 +384,18 @@ fn one_line(text: &str) -> String {
 impl CallError {
     /// Details for an error that originates in the client.
     pub(crate) fn local(message: impl Into<String>) -> Self {
-        Self { message: message.into(), reason: None, retry_after: None, unprocessed: false }
+        Self {
+            message: message.into(),
+            reason: None,
+            retry_after: None,
+            unprocessed: false,
+            origin: Origin::Bbq,
+        }
+    }
+
+    /// Like `local`, for a call that certainly had no effect.
+    pub(crate) fn unprocessed(message: impl Into<String>) -> Self {
+        Self { unprocessed: true, ..Self::local(message) }
     }
 }
 
@@ -349,9 +412,9 @@ impl std::fmt::Display for ReceiptFailure {
     }
 }
 
-impl From<crate::proto::ReceiptFailureReason> for ReceiptFailure {
-    fn from(reason: crate::proto::ReceiptFailureReason) -> Self {
-        use crate::proto::ReceiptFailureReason as Reason;
+impl From<proto::ReceiptFailureReason> for ReceiptFailure {
+    fn from(reason: proto::ReceiptFailureReason) -> Self {
+        use proto::ReceiptFailureReason as Reason;
         match reason {
             Reason::Superseded => Self::Superseded,
             Reason::Expired => Self::Expired,
@@ -363,89 +426,37 @@ impl From<crate::proto::ReceiptFailureReason> for ReceiptFailure {
     }
 }
 
-/// Why a connection returned no response.
-pub(crate) enum SendError {
-    /// The connection accepts no more calls. Nothing was sent, so the request can go to another connection.
-    Closing(Request<Body>),
-    Failed(Error),
-}
-
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
         if let Some(client_error) = wrapped_client_error(&status) {
             return client_error;
         }
+        let code = status.code();
+        let message =
+            one_line(if status.message().is_empty() { code.description() } else { status.message() });
         let details = status.get_error_details();
-        let mut details = CallError {
-            message: one_line(status.message()),
-            reason: details.error_info().map(|info| info.reason.clone()),
-            retry_after: details.retry_info().and_then(|info| info.retry_delay),
-            unprocessed: implies_unprocessed(status.code()),
+        let Some(info) = details.error_info().filter(|info| info.domain == DOMAIN) else {
+            let message = format!("no answer from BBQ: {message} ({code:?})");
+            return match code {
+                // gRPC gives these codes to a broken connection, a reset stream and a proxy's timeout.
+                Code::Unavailable | Code::Cancelled | Code::Internal | Code::DeadlineExceeded => {
+                    Self::unavailable(message)
+                }
+                _ => Self::misconfigured(message),
+            };
         };
-        details.unprocessed |= matches!(details.reason.as_deref(), Some("DRAINING" | "NO_LEADER"));
-        if details.message.is_empty() {
-            details.message = status.code().description().to_owned();
-        }
-        match status.code() {
-            Code::NotFound => Self::NotFound(details),
-            Code::AlreadyExists => Self::AlreadyExists(details),
-            Code::InvalidArgument | Code::OutOfRange => Self::InvalidArgument(details),
-            Code::FailedPrecondition => Self::FailedPrecondition(details),
-            Code::Aborted => Self::Aborted(details),
-            Code::ResourceExhausted => Self::ResourceExhausted(details),
-            Code::Unauthenticated => Self::Unauthenticated(details),
-            Code::PermissionDenied => Self::PermissionDenied(details),
-            Code::Unavailable => Self::Unavailable(details),
-            Code::DeadlineExceeded => Self::DeadlineExceeded(details),
-            Code::Cancelled => Self::Cancelled(details),
-            Code::Unimplemented => Self::Unimplemented(details),
-            Code::Ok | Code::Unknown | Code::Internal | Code::DataLoss => Self::Internal(details),
-        }
+        let details = CallError {
+            message,
+            reason: Some(info.reason.clone()),
+            retry_after: details.retry_info().map(|info| info.retry_delay.unwrap_or_default()),
+            unprocessed: info.metadata.get("applied").is_some_and(|applied| applied == "no"),
+            origin: Origin::Bbq,
+        };
+        Self::with_code(code, details)
     }
 }
 
 /// Recovers an error that the client wrapped with `into_status`. A status from the server has no source.
 fn wrapped_client_error(status: &Status) -> Option<Error> {
     successors(status.source(), |&error| error.source()).find_map(|error| error.downcast_ref()).cloned()
-}
-
-/// Whether the server returns `code` only before it has changed anything.
-fn implies_unprocessed(code: Code) -> bool {
-    match code {
-        Code::NotFound
-        | Code::AlreadyExists
-        | Code::InvalidArgument
-        | Code::OutOfRange
-        | Code::FailedPrecondition
-        | Code::Aborted
-        | Code::ResourceExhausted
-        | Code::Unauthenticated
-        | Code::PermissionDenied
-        | Code::Unimplemented => true,
-        Code::Ok
-        | Code::Cancelled
-        | Code::Unknown
-        | Code::DeadlineExceeded
-        | Code::Internal
-        | Code::Unavailable
-        | Code::DataLoss => false,
-    }
-}
-
-/// If `failure` is a TLS alert that rejects our certificate, returns it with a hint. By this point the alert
-/// is available only as text.
-pub(crate) fn describe_certificate_rejection(failure: &str) -> Option<String> {
-    let lowercase = failure.to_lowercase();
-    let is_from_server = lowercase.contains("received fatal alert") || lowercase.contains("aborted by peer");
-    (is_from_server && (lowercase.contains("certificate") || lowercase.contains("unknownca"))).then(|| {
-        format!(
-            "{failure}; the profile needs a `client_certificate` that is valid and that the server trusts"
-        )
-    })
-}
-
-/// Whether the server rejected our certificate as expired. A retry may succeed, once the file has been
-/// renewed.
-pub(crate) fn is_client_certificate_expired(failure: &str) -> bool {
-    describe_certificate_rejection(failure).is_some() && failure.to_lowercase().contains("expired")
 }

@@ -47,9 +47,8 @@ impl Client {
             filter: Some(filter),
             page_token: String::new(),
         };
-        let rpc = self.rpc.with_large_response();
         loop {
-            let page = call!(rpc, admin_service, list_failures, request.clone()).await?;
+            let page = call!(self.rpc, admin_service, list_failures, request).await?;
             groups.add(page.groups);
             if page.next_page_token.is_empty() {
                 return Ok(Failures {
@@ -75,7 +74,7 @@ impl Client {
         };
         let mut retried = Retried::default();
         loop {
-            let page = call!(self.rpc, admin_service, retry_failures, request.clone()).await;
+            let page = call!(self.rpc, admin_service, retry_failures, request).await;
             let page = page.map_err(|error| scan_error(error, &request.page_token))?;
             retried.promoted += page.promoted;
             retried.redriven += page.redriven;
@@ -100,7 +99,7 @@ impl Client {
         };
         let mut deleted = 0;
         loop {
-            let page = call!(self.rpc, admin_service, delete_failures, request.clone()).await;
+            let page = call!(self.rpc, admin_service, delete_failures, request).await;
             let page = page.map_err(|error| scan_error(error, &request.page_token))?;
             deleted += page.deleted;
             if page.next_page_token.is_empty() {

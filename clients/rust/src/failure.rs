@@ -5,9 +5,6 @@
 
 use std::{error::Error as StdError, fmt, time::Duration};
 
-use crate::report::Report;
-use crate::{Nack, panic};
-
 /// How far a chain of causes is followed. A faulty `source` can make it endless.
 const CAUSES_MAX: usize = 64;
 
@@ -101,67 +98,9 @@ impl Snooze {
     }
 }
 
-/// How a handler failed.
-pub(crate) struct Failure {
-    pub(crate) nack: Nack,
-    pub(crate) report: Report,
-}
-
-impl Failure {
-    /// Reads a handler's error. Its methods and its `Drop` are the application's code, so each may panic.
-    pub(crate) fn of(error: HandlerError) -> Self {
-        let action =
-            panic::catch(|| causes(&*error).find_map(<dyn StdError>::downcast_ref::<Action>).copied());
-        let report = panic::catch(|| Report::of(&*error)).unwrap_or_else(|_| Report::unprintable());
-        let _ = panic::catch(|| drop(error));
-        let nack = match action.ok().flatten() {
-            Some(Action::DeadLetter) => Nack::dead_letter(report.reason()),
-            Some(Action::RetryAfter(delay)) => Nack { reason: report.reason(), ..Nack::after(delay) },
-            Some(Action::Snooze(delay)) => Nack::snooze(delay),
-            None => Nack { reason: report.reason(), ..Nack::new() },
-        };
-        Self { nack, report }
-    }
-}
-
 /// `error`, its source, and so on.
 pub(crate) fn causes<'a>(
     error: &'a (dyn StdError + 'static),
 ) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
     std::iter::successors(Some(error), |&error| error.source()).take(CAUSES_MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use anyhow::Context as _;
-
-    use super::*;
-
-    fn nack_for(error: impl Into<HandlerError>) -> Nack {
-        let nack = Failure::of(error.into()).nack;
-        // `anyhow` adds frames if RUST_BACKTRACE is set.
-        Nack { reason: nack.reason.lines().next().unwrap_or_default().to_owned(), ..nack }
-    }
-
-    #[test]
-    fn a_wrapped_failure_still_decides_the_nack() {
-        let permanent = || Permanent::new("it is empty");
-        let dead_letter_nack = Nack::dead_letter("it is empty");
-        assert_eq!(nack_for(permanent()), dead_letter_nack);
-        assert_eq!(nack_for(anyhow::Error::from(permanent())), dead_letter_nack);
-        let wrapped = Err::<(), _>(permanent()).context("job 7").unwrap_err();
-        assert_eq!(nack_for(wrapped), Nack::dead_letter("job 7: it is empty"));
-        let retry_after = RetryAfter::new(Duration::from_secs(5), "busy");
-        assert_eq!(
-            nack_for(anyhow::Error::from(retry_after)),
-            Nack { reason: "busy".into(), ..Nack::after(Duration::from_secs(5)) }
-        );
-    }
-
-    #[test]
-    fn any_error_becomes_a_one_line_reason() {
-        assert_eq!(nack_for("no\n  luck"), Nack { reason: "no luck".into(), ..Nack::new() });
-        let io = std::io::Error::other(Permanent::new("deep inside"));
-        assert!(nack_for(io).dead_letter);
-    }
 }

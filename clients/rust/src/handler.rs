@@ -11,8 +11,9 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-use crate::failure::{Failure, HandlerError};
-use crate::settle::Disposition;
+use crate::failure::HandlerError;
+use crate::report::Failure;
+use crate::settlement::Disposition;
 use crate::{Delivery, panic, spans};
 
 type HandlerFuture = BoxFuture<'static, Result<(), HandlerError>>;
@@ -71,26 +72,20 @@ impl Next {
     pub fn run(self, delivery: Delivery) -> impl Future<Output = Result<(), HandlerError>> + Send + 'static {
         // A handler may panic before it even returns a future.
         let started = panic::catch(|| (self.0)(delivery));
-        async move {
-            let caught = match async { panic::catch_future(started?).await }.await {
-                Ok(result) => return result,
-                Err(caught) => caught,
-            };
-            Err(caught.resolve().await.into())
-        }
+        async move { panic::catch_future(started?).await? }
     }
 
     /// Starts the handler. The returned future completes it, and settles the message according to the result.
+    /// `shutdown` tells why the delivery was cancelled, if it is.
     pub(crate) fn handle(
         &self,
         delivery: Delivery,
         shutdown: &CancellationToken,
     ) -> impl Future<Output = ()> + Send + 'static + use<> {
         let handle = Arc::clone(delivery.handle());
-        let source = delivery.source().clone();
         let last_attempt = delivery.last_attempt();
         let shutdown = shutdown.clone();
-        let span = spans::start_process(source.queue(), &handle.trace);
+        let span = spans::start_process(handle.source.queue(), &handle.trace);
         let handler = span.enter(|| self.clone().run(delivery));
         async move {
             // If this future is dropped, notify the tasks that the handler has spawned.
@@ -100,11 +95,10 @@ impl Next {
                 biased;
                 result = span.instrument(handler) => Some(result),
                 () = handle.lost.cancelled() => None,
-                () = shutdown.cancelled() => None,
             };
             let disposition = match outcome {
                 Some(Ok(())) if !handle.lost.is_cancelled() => Disposition::Ack,
-                Some(Err(error)) if !handle.lost.is_cancelled() && !shutdown.is_cancelled() => {
+                Some(Err(error)) if !handle.lost.is_cancelled() => {
                     let Failure { nack, report } = Failure::of(error);
                     if !nack.snooze {
                         span.fail("handler", &report.summary());
@@ -114,7 +108,7 @@ impl Next {
                             (false, false) => "so the message will be redelivered",
                         };
                         let text = format!("the handler failed, {consequence}: {}", report.full());
-                        handle.warn(source.queue(), &text);
+                        handle.warn(&text);
                     }
                     Disposition::Nack(nack)
                 }
@@ -126,13 +120,13 @@ impl Next {
                         ("lease_lost", "the lease was lost")
                     };
                     span.fail(kind, &cause);
-                    return handle.warn(source.queue(), &format!("{cause}, so the handler was cancelled"));
+                    return handle.warn(&format!("{cause}, so the handler was cancelled"));
                 }
             };
             cancel_on_drop.disarm();
             span.finish();
             if !handle.is_settled() {
-                span.enter(|| source.settle_later(disposition, handle));
+                span.enter(|| handle.settle_later(disposition));
             }
         }
     }

@@ -28,7 +28,7 @@ impl Message {
     pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<Self, Error> {
         let invalid = |error| {
             let message = format!("cannot write {} as JSON: {error}", std::any::type_name::<T>());
-            Error::InvalidArgument(CallError { unprocessed: true, ..CallError::local(message) })
+            Error::InvalidArgument(CallError::unprocessed(message))
         };
         let mut body = Vec::new();
         let mut serializer = serde_json::Serializer::with_formatter(&mut body, DepthLimit(0));

@@ -18,6 +18,7 @@
 //! ```
 //!
 //! [`Client::work`] runs a handler for each message; [`Client::subscribe`] returns the messages as a stream.
+//! [`Channel`] gives plain generated stubs HTTP/3.
 //!
 //! The client speaks gRPC over HTTP/3, and falls back to HTTP/2 where UDP is blocked. It reconnects
 //! automatically, and subscriptions resume with the leases that they held. When [`Client::publish`] returns
@@ -29,8 +30,8 @@
 #![deny(missing_docs)]
 
 mod admin;
+mod batcher;
 mod client;
-mod coalescer;
 mod connection;
 mod delivery;
 mod ensure;
@@ -40,7 +41,6 @@ mod failed_messages;
 mod failure;
 mod handler;
 mod json;
-mod leases;
 mod message;
 mod namespace;
 #[cfg(not(feature = "opentelemetry"))]
@@ -50,26 +50,27 @@ mod producer;
 mod profile;
 mod publish;
 mod publisher;
-mod reader;
 mod receipts;
 mod receive;
 mod report;
 mod retry;
 mod rpc;
 mod schedule;
-mod settle;
+mod session;
+mod settlement;
 #[cfg(feature = "opentelemetry")]
 mod spans;
 #[cfg(not(feature = "opentelemetry"))]
 use no_spans as spans;
 mod subscription;
 pub mod testing;
-mod unsent;
+mod warnings;
 mod work;
+mod worker;
 
 pub use admin::{Page, PageRequest, Responses};
 pub use client::{Client, DEADLINE};
-pub use connection::Protocol;
+pub use connection::{Channel, Protocol};
 pub use delivery::Delivery;
 pub use ensure::EnsureQueue;
 pub use environment::{PROFILE_PATH, PROFILE_VARIABLE, ProfileSource};
@@ -86,7 +87,7 @@ pub use proto::{
 pub use publish::Published;
 pub use publisher::{Confirmation, Publisher, PublisherOptions};
 pub use receipts::{FailedReceipt, Nack};
-pub use settle::Settlement;
+pub use settlement::Settlement;
 pub use subscription::{SubscribeBuilder, Subscription};
 pub use tokio_util::sync::CancellationToken;
 pub use work::Work;

@@ -45,7 +45,7 @@ macro_rules! unnamed {
     ($($request:ident),+) => { $(impl Named for proto::$request {})+ };
 }
 
-named_by!(queue: SubscribeRequest, ReceiveRequest, AckRequest, NackRequest, ExtendRequest);
+named_by!(queue: SubscribeRequest, ReceiveRequest, AckRequest, NackRequest, ExtendRequest, HeartbeatRequest);
 named_by!(queue: PeekMessagesRequest, ListLeasesRequest, ListConsumersRequest, DeleteMessagesRequest);
 named_by!(queue: PromoteMessagesRequest, RedriveMessagesRequest, GetStatsHistoryRequest);
 named_by!(queue: ListFailuresRequest, RetryFailuresRequest, DeleteFailuresRequest, ListSchedulesRequest);
@@ -56,7 +56,7 @@ named_by!(topic: CreateBindingRequest, DeleteBindingRequest);
 named_by!(prefix: ListQueuesRequest);
 unnamed!(GetServerRequest, ListTopicsRequest, CreateTokenRequest, ListTokensRequest, RotateTokenRequest);
 unnamed!(RevokeTokenRequest, GetClusterRequest, InviteNodeRequest, TransferLeaderRequest, RemoveNodeRequest);
-unnamed!(RotateCaRequest, CreateWebLoginRequest);
+unnamed!(BackupRequest, RotateCaRequest, CreateWebLoginRequest);
 
 impl Named for proto::WatchStatsRequest {
     fn name(&self) -> &str {
@@ -86,9 +86,6 @@ impl Named for proto::TransactRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// The request of the tests that retry a call without a server.
-    impl Named for () {}
 
     fn header(message: impl Named) -> Option<String> {
         request(message).metadata().get(HEADER).map(|value| value.to_str().unwrap().to_owned())

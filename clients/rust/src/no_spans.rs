@@ -6,7 +6,7 @@ use tonic::metadata::MetadataMap;
 
 use crate::{Error, proto};
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Span;
 
 #[derive(Debug)]

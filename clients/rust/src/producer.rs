@@ -1,15 +1,17 @@
-//! Sequence numbers for publish requests, which let the server deduplicate retries, as with Kafka's
-//! idempotent producer.
+//! The Publish and Transact calls. Each request has a producer id and a sequence number, which let the server
+//! deduplicate retries, as with Kafka's idempotent producer.
 //!
 //! Invariant: a sequence number is never reused. Each request also carries the lowest sequence number that is
 //! still unconfirmed, so that the server can forget the results of all earlier requests.
 
-use std::{
-    collections::{BTreeSet, HashMap},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tokio::sync::Notify;
+use tokio_util::task::TaskTracker;
+
+use crate::namespace::Named as _;
+use crate::rpc::{Rpc, call};
+use crate::{Error, proto};
 
 /// The number of requests that the server remembers per producer, counted from the lowest unconfirmed
 /// sequence number.
@@ -21,33 +23,15 @@ const NAMESPACES_MAX: usize = 16;
 /// The producers of a client and its clones. Each namespace has its own, because it may be in another cluster:
 /// a request that is stuck there must not use up the window of the others.
 #[derive(Clone, Default)]
-pub(crate) struct Producers(Arc<Mutex<HashMap<String, Producer>>>);
-
-impl Producers {
-    pub(crate) fn of(&self, namespace: &str) -> Producer {
-        let mut producers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(producer) = producers.get(namespace) {
-            return producer.clone();
-        }
-        if producers.len() >= NAMESPACES_MAX {
-            // The server remembers each id for a while, so the new namespace takes over an idle producer.
-            let is_idle = |_: &String, producer: &mut Producer| Arc::strong_count(&producer.window) == 1;
-            let idle = producers.extract_if(is_idle).next();
-            if let Some((_, idle)) = idle {
-                return producers.entry(namespace.to_owned()).or_insert(idle).clone();
-            }
-        }
-        producers.entry(namespace.to_owned()).or_insert_with(Producer::new).clone()
-    }
+pub(crate) struct Producers {
+    by_namespace: Arc<Mutex<HashMap<String, Arc<Producer>>>>,
+    /// Tracks the messages that the client has accepted and the server has not yet confirmed.
+    pub(crate) unconfirmed: TaskTracker,
 }
 
-/// Assigns sequence numbers to publish requests.
-#[derive(Clone)]
-pub(crate) struct Producer {
-    id: Arc<str>,
-    window: Arc<Mutex<Window>>,
-    /// Notified when the lowest unconfirmed request completes.
-    window_advanced: Arc<Notify>,
+struct Producer {
+    id: String,
+    window: Mutex<Window>,
 }
 
 #[derive(Default)]
@@ -57,32 +41,83 @@ struct Window {
 }
 
 /// A request that may still be retried. Dropping it marks the request as complete.
-pub(crate) struct PendingRequest {
-    producer: Producer,
-    pub(crate) sequence: u64,
+struct PendingRequest {
+    producer: Arc<Producer>,
+    sequence: u64,
     /// The lowest unconfirmed sequence number when this request began.
-    pub(crate) first_unconfirmed: u64,
+    first_unconfirmed: u64,
+}
+
+impl Producers {
+    /// Numbers `request` and sends it. Returns one result per message.
+    pub(crate) async fn publish(
+        &self,
+        rpc: &Rpc,
+        request: &mut proto::PublishRequest,
+    ) -> Result<Vec<proto::PublishResult>, Error> {
+        let _unconfirmed = self.unconfirmed.token();
+        let pending = self.begin_request(request.namespace());
+        request.producer_id.clone_from(&pending.producer.id);
+        request.request_sequence = pending.sequence;
+        request.first_unconfirmed_sequence = pending.first_unconfirmed;
+        let response =
+            call!(rpc, queue_service, publish, *request).await.map_err(Error::with_storage_note)?;
+        if response.results.len() != request.messages.len() {
+            return Err(Error::internal(
+                "the server's response to a publish does not have one result per message",
+            ));
+        }
+        Ok(response.results)
+    }
+
+    /// Numbers `request`, unless the caller has, and sends it.
+    pub(crate) async fn transact(
+        &self,
+        rpc: &Rpc,
+        mut request: proto::TransactRequest,
+    ) -> Result<Vec<proto::PublishResponse>, Error> {
+        let _unconfirmed = self.unconfirmed.token();
+        let pending = self.begin_request(request.namespace());
+        if request.producer_id.is_empty() {
+            request.producer_id.clone_from(&pending.producer.id);
+            request.request_sequence = pending.sequence;
+            request.first_unconfirmed_sequence = pending.first_unconfirmed;
+        }
+        Ok(call!(rpc, queue_service, transact, request).await.map_err(Error::with_storage_note)?.publishes)
+    }
+
+    fn begin_request(&self, namespace: &str) -> PendingRequest {
+        let mut producers = self.by_namespace.lock().unwrap_or_else(PoisonError::into_inner);
+        let producer = match producers.get(namespace) {
+            Some(producer) if producer.has_room() => Arc::clone(producer),
+            _ => {
+                // The server remembers each id for a while, so many namespaces take over idle producers.
+                let is_crowded = producers.len() >= NAMESPACES_MAX;
+                let idle =
+                    producers.extract_if(|_, producer| is_crowded && Arc::strong_count(producer) == 1).next();
+                let producer = idle.map_or_else(Producer::new, |(_, idle)| idle);
+                producers.insert(namespace.to_owned(), Arc::clone(&producer));
+                producer
+            }
+        };
+        let mut window = producer.window();
+        window.last_sequence += 1;
+        let sequence = window.last_sequence;
+        let first_unconfirmed = window.unconfirmed.first().copied().unwrap_or(sequence);
+        window.unconfirmed.insert(sequence);
+        drop(window);
+        PendingRequest { producer, sequence, first_unconfirmed }
+    }
 }
 
 impl Producer {
-    fn new() -> Self {
-        Self { id: random_id().into(), window: Arc::default(), window_advanced: Arc::default() }
+    fn new() -> Arc<Self> {
+        Arc::new(Self { id: random_id(), window: Mutex::default() })
     }
 
-    /// Assigns the next sequence number, waiting while the window of unconfirmed requests is full.
-    ///
-    /// Cancel safe.
-    pub(crate) async fn begin_request(&self) -> PendingRequest {
-        loop {
-            let window_advanced = self.window_advanced.notified();
-            tokio::pin!(window_advanced);
-            // Register before checking, so that no notification is missed.
-            window_advanced.as_mut().enable();
-            if let Some((sequence, first_unconfirmed)) = self.window().try_assign_sequence() {
-                return PendingRequest { producer: self.clone(), sequence, first_unconfirmed };
-            }
-            window_advanced.await;
-        }
+    fn has_room(&self) -> bool {
+        let window = self.window();
+        window.unconfirmed.first().is_none_or(|first| window.last_sequence + 1 - first < WINDOW_MAX)
     }
 
     fn window(&self) -> MutexGuard<'_, Window> {
@@ -90,35 +125,9 @@ impl Producer {
     }
 }
 
-impl Window {
-    /// Returns the new sequence number and the lowest unconfirmed one, or `None` if the window is full.
-    fn try_assign_sequence(&mut self) -> Option<(u64, u64)> {
-        let sequence = self.last_sequence + 1;
-        let first_unconfirmed = self.unconfirmed.first().copied().unwrap_or(sequence);
-        if sequence - first_unconfirmed >= WINDOW_MAX {
-            return None;
-        }
-        self.last_sequence = sequence;
-        self.unconfirmed.insert(sequence);
-        Some((sequence, first_unconfirmed))
-    }
-}
-
-impl PendingRequest {
-    pub(crate) fn producer_id(&self) -> &str {
-        &self.producer.id
-    }
-}
-
 impl Drop for PendingRequest {
     fn drop(&mut self) {
-        let mut window = self.producer.window();
-        let was_first = window.unconfirmed.first() == Some(&self.sequence);
-        window.unconfirmed.remove(&self.sequence);
-        drop(window);
-        if was_first {
-            self.producer.window_advanced.notify_waiters();
-        }
+        self.producer.window().unconfirmed.remove(&self.sequence);
     }
 }
 
@@ -131,30 +140,25 @@ pub(crate) fn random_id() -> String {
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn many_namespaces_share_few_ids_but_never_that_of_a_pending_request() {
+    #[test]
+    fn many_namespaces_share_few_ids_but_never_that_of_a_pending_request() {
         let producers = Producers::default();
-        let stuck = producers.of("stuck").begin_request().await;
-        let ids: BTreeSet<_> = (0..1000).map(|number| producers.of(&number.to_string()).id).collect();
+        let stuck = producers.begin_request("stuck");
+        let id_in = |number: u32| producers.begin_request(&number.to_string()).producer.id.clone();
+        let ids: BTreeSet<_> = (0..1000).map(id_in).collect();
         assert!(ids.len() < NAMESPACES_MAX && !ids.contains(&stuck.producer.id), "{ids:?}");
     }
 
-    #[tokio::test]
-    async fn a_request_waits_while_the_window_is_full() {
-        let producer = Producer::new();
-        let first = producer.begin_request().await;
+    #[test]
+    fn a_full_window_starts_a_new_producer() {
+        let producers = Producers::default();
+        let stuck = producers.begin_request("");
         for sequence in 2..=WINDOW_MAX {
-            let request = producer.begin_request().await;
+            let request = producers.begin_request("");
             assert_eq!((request.sequence, request.first_unconfirmed), (sequence, 1));
         }
-        let waiting = tokio::spawn({
-            let producer = producer.clone();
-            async move { producer.begin_request().await }
-        });
-        tokio::task::yield_now().await;
-        assert!(!waiting.is_finished(), "the first request is still unconfirmed");
-        drop(first);
-        let next = waiting.await.unwrap();
-        assert_eq!((next.sequence, next.first_unconfirmed), (WINDOW_MAX + 1, WINDOW_MAX + 1));
+        let next = producers.begin_request("");
+        assert_eq!((next.sequence, next.first_unconfirmed), (1, 1));
+        assert_ne!(next.producer.id, stuck.producer.id);
     }
 }

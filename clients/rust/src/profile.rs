@@ -48,7 +48,7 @@ pub struct Profile {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Transport {
-    /// HTTP/3, with a fallback to HTTP/2 where UDP is blocked.
+    /// HTTP/3, or HTTP/2 after a failure or 1 s without a handshake. A client keeps the one that worked last.
     #[default]
     Auto,
     /// Only HTTP/3.

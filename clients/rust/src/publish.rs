@@ -1,21 +1,8 @@
-//! Publishing and transactions. Single messages share calls through `coalescer`, and `publisher` batches an
-//! ordered stream of them.
-//!
-//! Every Publish request carries a producer id and a sequence number, so the server stores its messages only
-//! once, no matter how often the request is retried.
+//! Publishing and transactions. Single messages share calls through `batcher`, and `producer` numbers the
+//! requests, so that the server stores their messages only once, however often they are retried.
 
-use tonic::Request;
-
-use crate::{
-    Client, Error, Message,
-    coalescer::Destination,
-    namespace::Named as _,
-    producer::PendingRequest,
-    proto::{self, publish_request::Target},
-    retry::RetryPolicy,
-    rpc::Rpc,
-    spans,
-};
+use crate::batcher::Destination;
+use crate::{Client, Error, Message, proto, spans};
 
 /// The result of publishing one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,14 +13,20 @@ pub struct Published {
     pub duplicate: bool,
 }
 
+impl Published {
+    pub(crate) fn of(result: &proto::PublishResult) -> Self {
+        Self { sequence: result.sequence, duplicate: result.duplicate }
+    }
+}
+
 impl Client {
     /// Publishes one message, waits until it is confirmed, and returns its sequence number in the queue.
     ///
     /// The call is retried until the deadline, and the message is stored only once. Not cancel safe: if the
     /// future is dropped, the message may or may not be published.
     ///
-    /// Concurrent publishes to one queue share calls, without a delay for a lone one. Each keeps its own
-    /// result, deadline and span.
+    /// Concurrent publishes to one queue share calls. A lone one is sent at once, and others wait at most
+    /// 2 ms, or for an earlier call with their ordering key. Each keeps its own result, deadline and span.
     ///
     /// # Errors
     /// [`Error::NotFound`] without such a queue, [`Error::InvalidArgument`] for an invalid message,
@@ -41,8 +34,7 @@ impl Client {
     pub async fn publish(&self, queue: &str, message: impl Into<Message>) -> Result<u64, Error> {
         let mut message = proto::Message::from(message.into());
         let span = spans::start_send(queue, std::slice::from_mut(&mut message), false);
-        let destination = Destination { target: Target::Queue(queue.to_owned()), routing_key: String::new() };
-        let published = span.instrument(self.publish_one(destination, message)).await;
+        let published = self.publish_one(Destination::queue(queue), message).await;
         span.end_publish(published.as_ref().map(|published| published.sequence));
         Ok(published?.sequence)
     }
@@ -60,9 +52,10 @@ impl Client {
         }
         let mut messages: Vec<proto::Message> = messages.into_iter().map(Into::into).collect();
         let span = spans::start_send(queue, &mut messages, true);
-        let published = span.instrument(self.publish_proto(queue, messages)).await;
-        span.end(&published);
-        published
+        let mut request = Destination::queue(queue).request(messages);
+        let results = span.instrument(self.producers.publish(&self.rpc, &mut request)).await;
+        span.end(&results);
+        Ok(results?.iter().map(Published::of).collect())
     }
 
     /// Publishes one message to a topic. Returns each queue that it was routed to, with its sequence number
@@ -80,9 +73,7 @@ impl Client {
     ) -> Result<Vec<proto::RoutedMessage>, Error> {
         let mut message = proto::Message::from(message.into());
         let span = spans::start_send(topic, std::slice::from_mut(&mut message), false);
-        let destination =
-            Destination { target: Target::Topic(topic.to_owned()), routing_key: routing_key.to_owned() };
-        let published = span.instrument(self.publish_one(destination, message)).await;
+        let published = self.publish_one(Destination::topic(topic, routing_key), message).await;
         span.end(&published);
         Ok(published?.routed)
     }
@@ -105,9 +96,8 @@ impl Client {
         }
         let mut messages: Vec<proto::Message> = messages.into_iter().map(Into::into).collect();
         let span = spans::start_send(topic, &mut messages, true);
-        let destination =
-            Destination { target: Target::Topic(topic.to_owned()), routing_key: routing_key.to_owned() };
-        let results = span.instrument(self.publish_request(&self.rpc, destination.request(messages))).await;
+        let mut request = Destination::topic(topic, routing_key).request(messages);
+        let results = span.instrument(self.producers.publish(&self.rpc, &mut request)).await;
         span.end(&results);
         Ok(results?.into_iter().map(|result| result.routed).collect())
     }
@@ -115,96 +105,22 @@ impl Client {
     /// Atomically acks and publishes across the queues of one namespace. Returns one response per publish.
     ///
     /// Not cancel safe: if the future is dropped, the transaction may or may not have committed. The client
-    /// sets the producer fields unless `request` has a `producer_id`, so a retry is applied once.
+    /// sets the producer fields unless `request` has a `producer_id`, so its retries are applied once.
     ///
     /// # Errors
     /// [`Error::Aborted`] if a receipt is stale, and those of [`Client::publish`].
     pub async fn transact(
         &self,
-        mut request: proto::TransactRequest,
+        request: proto::TransactRequest,
     ) -> Result<Vec<proto::PublishResponse>, Error> {
-        let _unconfirmed = self.unconfirmed.token();
-        let pending = self.begin_request(&self.rpc, request.namespace()).await?;
-        if request.producer_id.is_empty() {
-            request.producer_id = pending.producer_id().to_owned();
-            request.request_sequence = pending.sequence;
-            request.first_unconfirmed_sequence = pending.first_unconfirmed;
-        }
-        let transact = |request: Request<_>| {
-            let mut stub = self.rpc.queue_service();
-            async move { stub.transact(request).await }
-        };
-        Ok(self
-            .rpc
-            .call_with_retries(RetryPolicy::PUBLISH, request, transact)
-            .await
-            .map_err(Error::with_storage_note)?
-            .publishes)
+        self.producers.transact(&self.rpc, request).await
     }
 
-    /// Publishes messages that have already been converted to protobuf.
-    pub(crate) async fn publish_proto(
+    async fn publish_one(
         &self,
-        queue: &str,
-        messages: Vec<proto::Message>,
-    ) -> Result<Vec<Published>, Error> {
-        let destination = Destination { target: Target::Queue(queue.to_owned()), routing_key: String::new() };
-        let results = self.publish_request(&self.rpc, destination.request(messages)).await?;
-        let published = |result: proto::PublishResult| Published {
-            sequence: result.sequence,
-            duplicate: result.duplicate,
-        };
-        Ok(results.into_iter().map(published).collect())
+        destination: Destination,
+        message: proto::Message,
+    ) -> Result<proto::PublishResult, Error> {
+        self.batchers.publish(&self.rpc, &self.producers, destination, message).await
     }
-
-    /// Makes a call of its own for `request`. Returns one result per message.
-    pub(crate) async fn publish_request(
-        &self,
-        rpc: &Rpc,
-        mut request: proto::PublishRequest,
-    ) -> Result<Vec<proto::PublishResult>, Error> {
-        let _unconfirmed = self.unconfirmed.token();
-        let _pending = self.assign_sequence(rpc, &mut request).await?;
-        send(rpc, RetryPolicy::PUBLISH, request).await.map_err(Error::with_storage_note)
-    }
-
-    /// Sets the fields by which the server recognizes a retry, which is possible until the result is dropped.
-    pub(crate) async fn assign_sequence(
-        &self,
-        rpc: &Rpc,
-        request: &mut proto::PublishRequest,
-    ) -> Result<PendingRequest, Error> {
-        let pending = self.begin_request(rpc, request.namespace()).await?;
-        request.producer_id = pending.producer_id().to_owned();
-        request.request_sequence = pending.sequence;
-        request.first_unconfirmed_sequence = pending.first_unconfirmed;
-        Ok(pending)
-    }
-
-    async fn begin_request(&self, rpc: &Rpc, namespace: &str) -> Result<PendingRequest, Error> {
-        let producer = self.producers.of(namespace);
-        tokio::time::timeout_at(rpc.deadline_at(), producer.begin_request()).await.map_err(|_| {
-            Error::unprocessed("timed out waiting to publish: 10,000 earlier publishes are unconfirmed")
-        })
-    }
-}
-
-/// Sends a request that has its sequence number. Returns one result per message.
-pub(crate) async fn send(
-    rpc: &Rpc,
-    policy: RetryPolicy,
-    request: proto::PublishRequest,
-) -> Result<Vec<proto::PublishResult>, Error> {
-    let count = request.messages.len();
-    let publish = |request: Request<_>| {
-        let mut stub = rpc.queue_service();
-        async move { stub.publish(request).await }
-    };
-    let results = rpc.call_with_retries(policy, request, publish).await?.results;
-    if results.len() != count {
-        return Err(Error::internal(
-            "the server's response to a publish does not have one result per message",
-        ));
-    }
-    Ok(results)
 }

@@ -1,40 +1,33 @@
-//! [`Publisher`]: batches messages into Publish calls. There is no linger time: a batch is sent as soon as
-//! fewer than `calls_in_flight` calls are running, and the next batch fills in the meantime.
+//! [`Publisher`]: an ordered stream of messages, with a `batcher` of its own and a bound on memory.
 //!
 //! Invariants:
-//! - Messages are sent in the order of `publish`. With one call in flight, they are also stored in that
-//!   order.
+//! - With one call in flight, messages are stored in the order of `publish`.
 //! - At most `unconfirmed_max` messages are unconfirmed.
-//! - A batch that is rejected because of one message is bisected, so that only that message fails.
 
-use std::{
-    collections::VecDeque,
-    pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
-    task::{Context, Poll, ready},
-};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
-use futures_util::{StreamExt, stream::FuturesUnordered};
-use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::time::Instant;
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
-use crate::{
-    Client, Error, Message, Published, proto,
-    spans::{self, Span},
-    unsent::{self, ReportOnDrop, Unsent},
-};
+use crate::batcher::{Batcher, Caller, Destination, Entry, LIMITS, Limits};
+use crate::spans::{self, Span};
+use crate::warnings::{self, Unsent};
+use crate::{Client, Error, Message, Published, proto};
 
 /// The limits of a publisher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublisherOptions {
-    /// The maximum number of messages per call: 1 to 10,000, 1,000 by default. A failed call fails all its
-    /// messages.
+    /// The maximum number of messages per call: 1 to 10,000, 1,000 by default. A message that the server
+    /// refuses fails alone, or with the later ones of its ordering key in the same call.
     pub call_messages_max: usize,
-    /// The maximum number of bytes per call; 1 MiB by default. A larger message is sent in a call of its own.
+    /// The maximum number of bytes per call; 256 KiB by default. A larger message is sent alone.
     pub call_bytes_max: usize,
     /// The maximum number of concurrent calls; 1 by default. A higher value hides the round-trip time, but
-    /// batches may then be stored out of order.
+    /// then only messages with the same ordering key keep their order.
     pub calls_in_flight: usize,
     /// How many messages may be unconfirmed before `publish` waits; 10,000 by default. This bounds memory
     /// use.
@@ -49,12 +42,19 @@ pub struct PublisherOptions {
 /// are logged.
 #[derive(Clone)]
 pub struct Publisher {
-    queue: Arc<str>,
-    inbox: mpsc::UnboundedSender<QueuedMessage>,
+    shared: Arc<Shared>,
+    inbox: mpsc::UnboundedSender<Entry<Unconfirmed>>,
     unconfirmed_permits: Arc<Semaphore>,
     unconfirmed_max: u32,
-    first_error: Arc<Mutex<Option<Error>>>,
     pending: TaskTracker,
+}
+
+/// The part of a publisher that its messages refer to.
+struct Shared {
+    queue: String,
+    /// How long a call may take. It starts when the call is sent.
+    deadline: Duration,
+    first_error: Mutex<Option<Error>>,
     unsent: Unsent,
 }
 
@@ -68,9 +68,8 @@ pub struct Confirmation {
     result: oneshot::Receiver<Result<Published, Error>>,
 }
 
-struct QueuedMessage {
-    message: proto::Message,
-    bytes: usize,
+struct Unconfirmed {
+    publisher: Arc<Shared>,
     span: Span,
     result_sender: oneshot::Sender<Result<Published, Error>>,
     /// The message's share of `unconfirmed_max`, released with its confirmation.
@@ -79,19 +78,32 @@ struct QueuedMessage {
     _pending: TaskTrackerToken,
 }
 
-impl QueuedMessage {
-    /// Returns whether the message's `Confirmation` still exists.
-    fn complete(self, result: Result<Published, Error>) -> bool {
+impl Caller for Unconfirmed {
+    fn commit(&mut self, now: Instant) -> Option<Instant> {
+        Some(now + self.publisher.deadline)
+    }
+
+    fn poll_gone(&mut self, _: &mut Context<'_>) -> Poll<()> {
+        Poll::Pending
+    }
+
+    fn complete(self, result: Result<proto::PublishResult, Error>) -> Option<Error> {
+        let result = result.map(|result| Published::of(&result));
         self.span.end_publish(result.as_ref().map(|published| published.sequence));
-        self.result_sender.send(result).is_ok()
+        self.publisher.unsent.complete();
+        if let Err(error) = &result {
+            let mut first_error = self.publisher.first_error.lock().unwrap_or_else(PoisonError::into_inner);
+            first_error.get_or_insert_with(|| error.clone());
+        }
+        self.result_sender.send(result).err()?.err()
     }
 }
 
 impl Default for PublisherOptions {
     fn default() -> Self {
         Self {
-            call_messages_max: 1_000,
-            call_bytes_max: 1024 * 1024,
+            call_messages_max: LIMITS.call_messages,
+            call_bytes_max: LIMITS.call_bytes,
             calls_in_flight: 1,
             unconfirmed_max: 10_000,
         }
@@ -111,23 +123,34 @@ impl Client {
     pub fn publisher_with(&self, queue: impl Into<String>, options: PublisherOptions) -> Publisher {
         let unconfirmed_max = options.unconfirmed_max.max(1);
         let (inbox, entries) = mpsc::unbounded_channel();
-        let first_error = Arc::new(Mutex::new(None));
-        let queue: Arc<str> = queue.into().into();
-        let unsent = Unsent::default();
-        let sender = BatchSender {
-            report: unsent
-                .report_on_drop(format!("unconfirmed messages for queue {queue}, which may be lost")),
-            client: self.clone(),
-            queue: Arc::clone(&queue),
-            options,
-            first_error: Arc::clone(&first_error),
+        let queue = queue.into();
+        let batcher = Batcher {
+            rpc: self.rpc.clone(),
+            producers: self.producers.clone(),
+            destination: Destination::queue(&queue),
+            limits: Limits {
+                call_messages: options.call_messages_max,
+                call_bytes: options.call_bytes_max,
+                calls_in_flight: options.calls_in_flight.max(1),
+            },
         };
         // The task ends once every clone of the publisher is dropped and all messages are confirmed.
-        tokio::spawn(sender.run(entries));
-        let unconfirmed_permits =
-            Arc::new(Semaphore::new(usize::try_from(unconfirmed_max).unwrap_or(usize::MAX)));
-        let pending = self.unconfirmed.clone();
-        Publisher { queue, inbox, unconfirmed_permits, unconfirmed_max, first_error, pending, unsent }
+        tokio::spawn(batcher.run(entries, |_| {}));
+        let unsent = Unsent::new(format!("unconfirmed messages for queue {queue}, which may be lost"));
+        Publisher {
+            shared: Arc::new(Shared {
+                queue,
+                deadline: self.rpc.deadline,
+                first_error: Mutex::new(None),
+                unsent,
+            }),
+            inbox,
+            unconfirmed_permits: Arc::new(Semaphore::new(
+                usize::try_from(unconfirmed_max).unwrap_or(usize::MAX),
+            )),
+            unconfirmed_max,
+            pending: self.producers.unconfirmed.clone(),
+        }
     }
 }
 
@@ -141,16 +164,20 @@ impl Publisher {
         let (result_sender, result) = oneshot::channel();
         // The semaphore is never closed, so acquiring a permit cannot fail.
         if let Ok(permit) = Arc::clone(&self.unconfirmed_permits).acquire_owned().await {
-            let span = spans::start_send(&self.queue, std::slice::from_mut(&mut message), false);
-            let bytes = framed_size(message.encoded_len());
-            let _pending = self.pending.token();
-            self.unsent.add();
+            let queue = &self.shared.queue;
+            let caller = Unconfirmed {
+                publisher: Arc::clone(&self.shared),
+                span: spans::start_send(queue, std::slice::from_mut(&mut message), false),
+                result_sender,
+                _permit: permit,
+                _pending: self.pending.token(),
+            };
+            self.shared.unsent.add();
             // The permits bound the channel's length.
-            let entry = QueuedMessage { message, bytes, span, result_sender, _permit: permit, _pending };
-            if self.inbox.send(entry).is_err() {
+            if let Err(mpsc::error::SendError(entry)) = self.inbox.send(Entry { message, caller }) {
                 let error = Error::unprocessed("the runtime that created the publisher has stopped");
-                unsent::warn(&format!("a message for queue {} was not published: {error}", self.queue));
-                self.first_error.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(error);
+                warnings::warn(&format!("a message for queue {queue} was not published: {error}"));
+                entry.caller.complete(Err(error));
             }
         }
         Confirmation { result }
@@ -164,7 +191,7 @@ impl Publisher {
     /// The first error since the last flush.
     pub async fn flush(&self) -> Result<(), Error> {
         let _all_permits = self.unconfirmed_permits.acquire_many(self.unconfirmed_max).await;
-        let error = self.first_error.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let error = self.shared.first_error.lock().unwrap_or_else(PoisonError::into_inner).take();
         error.map_or(Ok(()), Err)
     }
 }
@@ -187,95 +214,5 @@ impl std::fmt::Debug for Publisher {
         f.debug_struct("Publisher")
             .field("available", &self.unconfirmed_permits.available_permits())
             .finish_non_exhaustive()
-    }
-}
-
-/// The size of a message in its request, including its tag and length prefix.
-pub(crate) fn framed_size(bytes: usize) -> usize {
-    1 + prost::length_delimiter_len(bytes) + bytes
-}
-
-/// The background task of a publisher, which collects messages into batches and sends them.
-struct BatchSender {
-    report: ReportOnDrop,
-    client: Client,
-    queue: Arc<str>,
-    options: PublisherOptions,
-    first_error: Arc<Mutex<Option<Error>>>,
-}
-
-impl BatchSender {
-    async fn run(self, mut inbox: mpsc::UnboundedReceiver<QueuedMessage>) {
-        let mut unsent = VecDeque::new();
-        let mut calls = FuturesUnordered::new();
-        let mut is_inbox_open = true;
-        while is_inbox_open || !unsent.is_empty() || !calls.is_empty() {
-            while let Ok(entry) = inbox.try_recv() {
-                unsent.push_back(entry);
-            }
-            while calls.len() < self.options.calls_in_flight.max(1) && !unsent.is_empty() {
-                calls.push(self.publish_batch(self.take_batch(&mut unsent)));
-            }
-            tokio::select! {
-                entry = inbox.recv(), if is_inbox_open => match entry {
-                    Some(entry) => unsent.push_back(entry),
-                    None => is_inbox_open = false,
-                },
-                Some(()) = calls.next() => {}
-            }
-        }
-    }
-
-    /// Takes the messages for the next call: always at least one.
-    fn take_batch(&self, unsent: &mut VecDeque<QueuedMessage>) -> Vec<QueuedMessage> {
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        while let Some(entry) = unsent.front()
-            && (batch.is_empty()
-                || (batch.len() < self.options.call_messages_max
-                    && bytes + entry.bytes <= self.options.call_bytes_max))
-        {
-            bytes += entry.bytes;
-            batch.extend(unsent.pop_front());
-        }
-        batch
-    }
-
-    /// Publishes a batch, bisecting it if the error is caused by individual messages.
-    async fn publish_batch(&self, batch: Vec<QueuedMessage>) {
-        let mut parts = vec![batch];
-        while let Some(mut part) = parts.pop() {
-            let messages: Vec<_> = part.iter().map(|entry| entry.message.clone()).collect();
-            // The call belongs to the trace of its first message.
-            let Some(trace) = messages.first().map(spans::context_of_message) else { continue };
-            match trace.instrument(self.client.publish_proto(&self.queue, messages)).await {
-                Ok(published) => {
-                    self.report.unsent().complete(part.len());
-                    for (entry, published) in part.into_iter().zip(published) {
-                        entry.complete(Ok(published));
-                    }
-                }
-                // A publish is atomic, so nothing was stored. Retry both halves, in order.
-                Err(error) if error.is_message_specific() && part.len() > 1 => {
-                    let second = part.split_off(part.len() / 2);
-                    parts.push(second);
-                    parts.push(part);
-                }
-                Err(error) => {
-                    self.first_error
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .get_or_insert_with(|| error.clone());
-                    self.report.unsent().complete(part.len());
-                    // Keeps `Client::close` waiting until the warning is out.
-                    let _pending = self.client.unconfirmed.token();
-                    let seen = part.into_iter().map(|entry| entry.complete(Err(error.clone())));
-                    let unseen = seen.filter(|is_seen| !is_seen).count();
-                    if unseen > 0 {
-                        unsent::warn(&format!("failed messages for queue {}: {unseen}; {error}", self.queue));
-                    }
-                }
-            }
-        }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::message::proto_duration;
 use crate::rpc::{Rpc, call};
-use crate::{Error, ReceiptFailure, proto};
+use crate::{CallError, Error, ReceiptFailure, proto};
 
 /// The maximum number of receipts in one call.
 pub(crate) const RECEIPTS_MAX: usize = 10_000;
@@ -26,7 +26,7 @@ pub struct FailedReceipt {
 }
 
 /// Options for a nack. The default requeues the message with the queue's retry backoff.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Nack {
     /// The delay before the next delivery, cut to 30 days; `None` for the queue's retry backoff.
     pub delay: Option<Duration>,
@@ -71,6 +71,30 @@ impl Nack {
     pub fn unstarted() -> Self {
         Self { unstarted: true, ..Self::default() }
     }
+
+    /// Checks what the server would refuse. One invalid nack would fail a whole heartbeat.
+    pub(crate) fn validate(&self) -> Result<(), Error> {
+        let kinds = [self.dead_letter, self.unstarted, self.snooze].into_iter().filter(|is_set| *is_set);
+        let is_delayed = self.delay.is_some_and(|delay| !delay.is_zero());
+        let problem = match kinds.count() {
+            2.. => "a nack may set only one of `dead_letter`, `unstarted` and `snooze`",
+            1 if is_delayed && !self.snooze => "a nack with `dead_letter` or `unstarted` may have no `delay`",
+            _ => return Ok(()),
+        };
+        Err(Error::InvalidArgument(CallError::unprocessed(problem)))
+    }
+
+    pub(crate) fn request(&self, queue: &str, receipts: Vec<String>) -> proto::NackRequest {
+        proto::NackRequest {
+            queue: queue.to_owned(),
+            receipts,
+            delay: self.delay.map(|delay| proto_duration(delay.min(DELAY_MAX))),
+            dead_letter: self.dead_letter,
+            reason: self.reason[..self.reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned(),
+            unstarted: self.unstarted,
+            snooze: self.snooze,
+        }
+    }
 }
 
 impl Rpc {
@@ -96,15 +120,7 @@ impl Rpc {
     ) -> Result<Vec<FailedReceipt>, Error> {
         let mut failed = Vec::new();
         for receipts in receipts.chunks(RECEIPTS_MAX) {
-            let request = proto::NackRequest {
-                queue: queue.to_owned(),
-                receipts: to_owned_strings(receipts),
-                delay: options.delay.map(|delay| proto_duration(delay.min(DELAY_MAX))),
-                dead_letter: options.dead_letter,
-                reason: options.reason[..options.reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned(),
-                unstarted: options.unstarted,
-                snooze: options.snooze,
-            };
+            let request = options.request(queue, to_owned_strings(receipts));
             let response = call!(self, queue_service, nack, request).await?;
             failed.extend(response.failures.into_iter().map(FailedReceipt::from));
         }

@@ -6,15 +6,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::delivery::SourceQueue;
+use futures_util::future::BoxFuture;
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+
 use crate::message::proto_duration;
 use crate::rpc::call;
+use crate::settlement::{Disposition, Pending, Source};
+use crate::warnings::Unsent;
 use crate::{Client, Delivery, Error, FailedReceipt, Nack, proto, spans};
 
 impl Client {
     /// Waits up to `wait` (at most 60 s) for messages, and returns up to `max` (at most 1,000), or none on a
     /// timeout. Each is leased for `lease`, or for the queue's default. The leases are not extended
-    /// automatically.
+    /// automatically. Settling a delivery makes a call of its own; [`Client::ack`] settles many at once.
     ///
     /// Not cancel safe: the messages of a lost response stay leased until their leases expire.
     ///
@@ -34,7 +39,7 @@ impl Client {
             lease_duration: lease.map(proto_duration),
             consumer_name: self.consumer_name(),
         };
-        let rpc = self.rpc.with_adjusted_deadline(self.rpc.deadline + wait).with_large_response();
+        let rpc = self.rpc.with_deadline(self.rpc.deadline.saturating_add(wait));
         let span = spans::start_receive(queue);
         let response = span.instrument(call!(rpc, queue_service, receive, request)).await;
         let deliveries = response.map(|response| self.wrap_deliveries(queue, response.deliveries));
@@ -49,8 +54,8 @@ impl Client {
         if deliveries.is_empty() {
             return Vec::new();
         }
-        let source = Arc::new(SourceQueue::new(self.clone(), queue));
-        let wrap = |delivery| Delivery::new(Arc::clone(&source), delivery, None);
+        let source: Arc<dyn Source> = Direct::new(self.clone(), queue);
+        let wrap = |delivery| Delivery::new(Arc::clone(&source), delivery, CancellationToken::new());
         deliveries.into_iter().map(wrap).collect()
     }
 
@@ -99,5 +104,70 @@ impl Client {
         lease: Option<Duration>,
     ) -> Result<Vec<FailedReceipt>, Error> {
         self.rpc.extend(queue, receipts, lease).await
+    }
+}
+
+/// The source of deliveries that are settled with plain Ack and Nack calls.
+pub(crate) struct Direct {
+    client: Client,
+    queue: String,
+    /// A delivery may be settled on a thread without a runtime.
+    runtime: Handle,
+    unsent: Unsent,
+}
+
+impl Direct {
+    pub(crate) fn new(client: Client, queue: &str) -> Arc<Self> {
+        let unsent = Unsent::new(format!(
+            "unconfirmed acks and nacks for queue {queue}, whose messages may be redelivered"
+        ));
+        Arc::new(Self { client, queue: queue.to_owned(), runtime: Handle::current(), unsent })
+    }
+
+    pub(crate) fn client(&self) -> &Client {
+        &self.client
+    }
+
+    async fn send(&self, pending: &Pending) -> Result<(), Error> {
+        let receipts = [&pending.receipt];
+        let failed = match &pending.disposition {
+            Disposition::Ack => self.client.rpc.ack(&self.queue, &receipts).await?,
+            Disposition::Nack(nack) => self.client.rpc.nack(&self.queue, &receipts, nack).await?,
+        };
+        let rejected = failed.into_iter().next();
+        rejected.map_or(Ok(()), |FailedReceipt { receipt, reason }| Err(Error::Receipt { receipt, reason }))
+    }
+}
+
+impl Source for Direct {
+    fn queue(&self) -> &str {
+        &self.queue
+    }
+
+    fn settle(self: Arc<Self>, pending: Pending) {
+        self.unsent.add();
+        let unsettled = self.client.unsettled.token();
+        self.runtime.clone().spawn(async move {
+            let result = pending.span.instrument(self.send(&pending)).await;
+            self.unsent.complete();
+            pending.complete(&self.queue, result);
+            drop(unsettled);
+        });
+    }
+
+    fn transact<'a>(
+        &'a self,
+        _: &'a str,
+        request: proto::TransactRequest,
+    ) -> BoxFuture<'a, Result<Vec<proto::PublishResponse>, Error>> {
+        Box::pin(self.client.producers.transact(&self.client.rpc, request))
+    }
+
+    fn extend<'a>(
+        &'a self,
+        receipt: &'a str,
+        lease: Duration,
+    ) -> BoxFuture<'a, Result<Vec<FailedReceipt>, Error>> {
+        Box::pin(async move { self.client.rpc.extend(&self.queue, &[receipt], Some(lease)).await })
     }
 }

@@ -1,14 +1,14 @@
-//! [`Report`]: the text of a handler's failure, for the log and for the nack.
+//! [`Failure`]: the nack that a handler's error leads to, and its text for the log and for the nack.
 //!
-//! The first line is `Type: message: cause: cause`. A stack follows if the failure has one: that of a panic,
-//! or the backtrace that `anyhow` records if `RUST_BACKTRACE` is set. The nack gets the application's frames,
-//! innermost first, because the server keeps only its first 1 KiB. The log gets everything.
+//! The first line is `Type: message: cause: cause`. A stack follows if the error has one, as `anyhow`'s
+//! have if `RUST_BACKTRACE` is set. The nack gets the application's frames, innermost first, because the
+//! server keeps only its first 1 KiB. The log gets everything.
 
 use std::error::Error as StdError;
 use std::path::Path;
 
 use crate::failure::{Action, causes};
-use crate::{Panic, Permanent, RetryAfter};
+use crate::{HandlerError, Nack, Panic, Permanent, RetryAfter, panic};
 
 /// How much of a message goes into a nack if causes or frames have to fit behind it, in bytes.
 const MESSAGE_BYTES_MAX: usize = 512;
@@ -26,11 +26,33 @@ const RUNTIME_FRAMES: [&str; 9] = [
     "rust_begin_unwind",
 ];
 
+/// How a handler failed.
+pub(crate) struct Failure {
+    pub(crate) nack: Nack,
+    pub(crate) report: Report,
+}
+
+impl Failure {
+    /// Reads a handler's error. Its methods and its `Drop` are the application's code, so each may panic.
+    pub(crate) fn of(error: HandlerError) -> Self {
+        let action =
+            panic::catch(|| causes(&*error).find_map(<dyn StdError>::downcast_ref::<Action>).copied());
+        let report = panic::catch(|| Report::of(&*error)).unwrap_or_else(|_| Report::unprintable());
+        let _ = panic::catch(|| drop(error));
+        let nack = match action.ok().flatten() {
+            Some(Action::DeadLetter) => Nack::dead_letter(report.reason()),
+            Some(Action::RetryAfter(delay)) => Nack { reason: report.reason(), ..Nack::after(delay) },
+            Some(Action::Snooze(delay)) => Nack::snooze(delay),
+            None => Nack { reason: report.reason(), ..Nack::new() },
+        };
+        Self { nack, report }
+    }
+}
+
 /// The description of one failure.
 pub(crate) struct Report {
     /// The messages of the error and its causes, each on one line. The first begins with the error's type.
     messages: Vec<String>,
-    location: Option<String>,
     backtrace: String,
 }
 
@@ -53,19 +75,14 @@ impl Report {
                 Some(_) | None => {}
             }
         }
-        let panic = causes(error).find_map(<dyn StdError>::downcast_ref::<Panic>);
-        let recorded = || debug.rsplit_once("Stack backtrace:\n").map(|(_, backtrace)| backtrace);
-        Self {
-            messages,
-            location: panic.and_then(Panic::location).map(str::to_owned),
-            backtrace: panic.map(Panic::backtrace).or_else(recorded).unwrap_or_default().to_owned(),
-        }
+        let backtrace = debug.rsplit_once("Stack backtrace:\n").map(|(_, backtrace)| backtrace);
+        Self { messages, backtrace: backtrace.unwrap_or_default().to_owned() }
     }
 
     /// The report of an error that [`Report::of`] cannot describe.
     pub(crate) fn unprintable() -> Self {
         let message = "the handler's error panicked while it was formatted".to_owned();
-        Self { messages: vec![message], location: None, backtrace: String::new() }
+        Self { messages: vec![message], backtrace: String::new() }
     }
 
     /// The first line.
@@ -75,14 +92,12 @@ impl Report {
 
     /// The text for the log.
     pub(crate) fn full(&self) -> String {
-        let location = self.location.as_ref().map(|location| format!("\n  at {location}"));
-        let text = format!("{}{}\n{}", self.summary(), location.unwrap_or_default(), self.backtrace);
-        text.trim_end().to_owned()
+        format!("{}\n{}", self.summary(), self.backtrace).trim_end().to_owned()
     }
 
     /// The reason of the nack.
     pub(crate) fn reason(&self) -> String {
-        let frames = self.location.iter().cloned().chain(application_frames(&self.backtrace));
+        let frames = application_frames(&self.backtrace).into_iter();
         let trace: String = frames.map(|frame| format!("\n  at {frame}")).collect();
         match &self.messages[..] {
             [message] if trace.is_empty() => message.clone(),
@@ -163,8 +178,39 @@ impl Frame<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use anyhow::Context as _;
+
     use super::*;
-    use crate::HandlerError;
+
+    fn nack_for(error: impl Into<HandlerError>) -> Nack {
+        let nack = Failure::of(error.into()).nack;
+        // `anyhow` adds frames if RUST_BACKTRACE is set.
+        Nack { reason: nack.reason.lines().next().unwrap_or_default().to_owned(), ..nack }
+    }
+
+    #[test]
+    fn a_wrapped_failure_still_decides_the_nack() {
+        let permanent = || Permanent::new("it is empty");
+        let dead_letter_nack = Nack::dead_letter("it is empty");
+        assert_eq!(nack_for(permanent()), dead_letter_nack);
+        assert_eq!(nack_for(anyhow::Error::from(permanent())), dead_letter_nack);
+        let wrapped = Err::<(), _>(permanent()).context("job 7").unwrap_err();
+        assert_eq!(nack_for(wrapped), Nack::dead_letter("job 7: it is empty"));
+        let retry_after = RetryAfter::new(Duration::from_secs(5), "busy");
+        assert_eq!(
+            nack_for(anyhow::Error::from(retry_after)),
+            Nack { reason: "busy".into(), ..Nack::after(Duration::from_secs(5)) }
+        );
+    }
+
+    #[test]
+    fn any_error_becomes_a_one_line_reason() {
+        assert_eq!(nack_for("no\n  luck"), Nack { reason: "no luck".into(), ..Nack::new() });
+        let io = std::io::Error::other(Permanent::new("deep inside"));
+        assert!(nack_for(io).dead_letter);
+    }
 
     fn reason(error: impl Into<HandlerError>) -> String {
         Report::of(error.into().as_ref()).reason()
@@ -187,8 +233,8 @@ mod tests {
 
     #[test]
     fn the_nack_has_only_the_frames_of_the_application() {
-        let backtrace = "   0: bbq_client::panic::install_hook::{{closure}}
-             at ./src/panic.rs:1:1
+        let backtrace = "   0: anyhow::error::<impl anyhow::Error>::msg
+             at ./src/error.rs:1:1
    1: core::panicking::panic_fmt
    2: shop::price::<shop::Euro>
              at /shop/src/shop.rs:7:5
@@ -200,9 +246,8 @@ mod tests {
    6: bbq_client::panic::catch
    7: shop::main";
         let messages = vec!["x".repeat(600)];
-        let location = Some("src/shop.rs:7:5".to_owned());
-        let report = Report { messages, location, backtrace: backtrace.to_owned() };
-        let trace = "\n  at src/shop.rs:7:5\n  at shop::price (/shop/src/shop.rs:7:5)\n  at shop::order";
+        let report = Report { messages, backtrace: backtrace.to_owned() };
+        let trace = "\n  at shop::price (/shop/src/shop.rs:7:5)\n  at shop::order";
         assert_eq!(report.reason(), "x".repeat(512) + trace);
         assert!(report.full().starts_with(&"x".repeat(600)) && report.full().ends_with(backtrace));
     }

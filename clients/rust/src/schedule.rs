@@ -1,7 +1,7 @@
 //! Schedules: the server publishes a message at the times of a cron expression.
 //!
-//! Every call on a schedule needs the MANAGE permission on its queue. All but [`Client::delete_schedule`] are
-//! idempotent, and are retried after a lost connection.
+//! Every call on a schedule needs the MANAGE permission on its queue. All are retried after a lost
+//! connection.
 
 use crate::admin::{collect_pages, require_field};
 use crate::proto::{self, Schedule, ScheduleSpec};
@@ -82,8 +82,7 @@ impl Client {
             page_token: page.token,
             queue: queue.to_owned(),
         };
-        let rpc = self.rpc.with_large_response();
-        let response = call!(rpc, admin_service, list_schedules, request).await?;
+        let response = call!(self.rpc, admin_service, list_schedules, request).await?;
         Ok(Page { items: response.schedules, next_page_token: response.next_page_token })
     }
 
@@ -129,8 +128,7 @@ impl Client {
         require_field(call!(self.rpc, admin_service, update_schedule, request).await?.schedule)
     }
 
-    /// Deletes a schedule. The messages that it has published stay. Calling it again after a lost response
-    /// returns [`Error::NotFound`].
+    /// Deletes a schedule. The messages that it has published stay.
     ///
     /// # Errors
     /// [`Error::NotFound`] without such a schedule, and those of any call.

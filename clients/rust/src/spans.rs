@@ -1,7 +1,7 @@
 //! OpenTelemetry spans, and trace context propagation in message attributes. See "Tracing" in
 //! docs/protocol.md.
 //!
-//! Background work such as extending leases has no span. Without the `opentelemetry` feature, `off.rs`
+//! Background work such as extending leases has no span. Without the `opentelemetry` feature, `no_spans.rs`
 //! replaces this module with no-ops.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +24,7 @@ const ATTRIBUTES_MAX: usize = 64;
 const ATTRIBUTE_BYTES_MAX: usize = 64 * 1024;
 
 /// The trace span of one operation. Dropping it also ends it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Span(Context);
 
 /// A delivered message's sequence number, and the trace context that it was published with.

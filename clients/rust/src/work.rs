@@ -1,9 +1,4 @@
-//! Workers: run a handler for each message, with bounded concurrency and graceful shutdown.
-//!
-//! Invariants:
-//! - No handler can end the worker; the `handler` module settles each message.
-//! - At shutdown, every unfinished message is requeued without counting an attempt.
-//! - A lost connection or a server restart never ends a worker.
+//! [`Work`]: the options of a worker, and the ways to stop it. The `worker` module runs it.
 
 use std::future::IntoFuture;
 use std::io;
@@ -12,31 +7,33 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt, stream};
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::handler::{Middleware, Next};
-use crate::{Client, Delivery, Error, HandlerError, SubscribeBuilder};
+use crate::message::proto_duration;
+use crate::receipts::RECEIPTS_MAX;
+use crate::rpc::TIMEOUT_MAX;
+use crate::worker::{Settings, Worker};
+use crate::{Client, Delivery, Error, HandlerError, proto};
 
-/// The default time for handlers to finish at shutdown. Together with `SETTLE_TIMEOUT`, it stays within
+/// The default time for handlers to finish at shutdown. With the 4 s that may follow it, it stays within
 /// Kubernetes' default termination grace period of 30 s.
 const DEFAULT_GRACE: Duration = Duration::from_secs(25);
-/// How long the last acks and nacks, and ending the session, may take after the handlers have ended.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The default number of concurrent handlers.
 const DEFAULT_CONCURRENCY: u32 = 8;
 /// The most messages that the server may prefetch, unless `max_in_flight` is set.
 const PREFETCH_MAX: u32 = 1000;
 
-/// A configured worker, created by [`Client::work`]. Await it to run it. It resolves to `Ok` after a graceful
-/// shutdown, or to the error that ended its [`Subscription`](crate::Subscription).
+/// A configured worker, created by [`Client::work`]. Await it to run it. It resolves to `Ok` after it has been
+/// stopped, or to the final error of any of its queues, such as [`Error::NotFound`].
 #[must_use = "the worker does not run until it is awaited"]
 pub struct Work {
-    subscribe: SubscribeBuilder,
-    handler: Next,
+    client: Client,
+    handlers: Vec<(String, Next)>,
     middleware: Middleware,
-    grace: Duration,
+    settings: Settings,
     until: Option<BoxFuture<'static, ()>>,
+    grace_until: Option<BoxFuture<'static, ()>>,
 }
 
 impl Client {
@@ -63,15 +60,25 @@ impl Client {
     /// | returns [`Permanent`](crate::Permanent) | is dead-lettered |
     /// | settles the delivery itself | stays settled that way; an error is only logged |
     ///
-    /// Each handler runs in its own task. Its future is dropped if the server reports the lease as lost, or
-    /// if no extension has succeeded for a lease's length. Blocking code and spawned tasks can watch
-    /// [`Delivery::lost`]. Once that is cancelled, the handler's result settles nothing, even if it is `Ok`.
+    /// # Cancellation
+    /// Each handler runs in its own task. Its future is dropped if the server reports the lease as lost, but
+    /// never because the server is out of reach: the result is then sent when the server is back. A cancelled
+    /// handler's result settles nothing, even if it is `Ok`.
     ///
-    /// The worker survives lost connections and server restarts. On SIGTERM or Ctrl-C, or when
-    /// [`until`](Work::until) resolves, it stops receiving, requeues prefetched messages, and lets running
-    /// handlers finish. After 25 s or a further Ctrl-C, it cancels the remaining handlers and requeues their
-    /// messages. None of this counts an attempt. Dropping the worker cancels the handlers immediately.
-    /// At-most-once messages cannot be requeued: it handles them in those 25 s, and logs how many are left.
+    /// Dropping a future does not stop the blocking code or the tasks that it has spawned. Move the
+    /// [`Delivery`] into them, and let them watch [`Delivery::lost`]: a cancelled handler keeps its slot until
+    /// its `Delivery` is dropped. If cancelled handlers hold all slots for the grace period, the worker fails
+    /// with [`Error::Aborted`], so that a supervisor can restart the process.
+    ///
+    /// # Stopping
+    /// The worker survives lost connections and server restarts. It stops on SIGTERM or Ctrl-C, when
+    /// [`until`](Work::until) resolves, when the client is closed, or after a final error. It then requeues
+    /// prefetched messages, and lets running handlers finish. After 25 s or a further Ctrl-C, it cancels the
+    /// remaining handlers and requeues their messages. None of this counts an attempt. At-most-once messages
+    /// cannot be requeued, so the worker takes only those that it can start.
+    ///
+    /// Dropping the worker's future stops it in the same way, but in the background. Await [`Client::close`]
+    /// to wait for that. If the runtime ends first, the handlers are dropped and their attempts count.
     pub fn work<F, T, E>(&self, queue: impl Into<String>, handler: F) -> Work
     where
         F: Fn(Delivery) -> T + Send + 'static,
@@ -79,40 +86,72 @@ impl Client {
         E: Into<HandlerError>,
     {
         Work {
-            subscribe: self.subscribe(queue).concurrency(DEFAULT_CONCURRENCY),
-            handler: Next::handler(handler),
+            client: self.clone(),
+            handlers: vec![(queue.into(), Next::handler(handler))],
             middleware: Middleware::default(),
-            grace: DEFAULT_GRACE,
+            settings: Settings {
+                request: proto::SubscribeRequest {
+                    consumer_name: self.consumer_name(),
+                    concurrency: DEFAULT_CONCURRENCY,
+                    ..Default::default()
+                },
+                grace: DEFAULT_GRACE,
+                messages_max: None,
+            },
             until: None,
+            grace_until: None,
         }
     }
 }
 
 impl Work {
-    /// The maximum number of handlers that run at once; 8 by default. 0 is treated as 1.
-    pub fn concurrency(mut self, messages: u32) -> Self {
-        self.subscribe = self.subscribe.concurrency(messages.max(1));
+    /// Also works on `queue`, with a handler of its own. All queues share the worker's slots, options and
+    /// middleware, and messages start in the order of their arrival. Naming a queue again replaces its handler.
+    ///
+    /// ```no_run
+    /// # use bbq_client::{Client, Delivery, Error};
+    /// # async fn resize(job: Delivery) -> Result<(), Error> { Ok(()) }
+    /// # async fn send(job: Delivery) -> Result<(), Error> { Ok(()) }
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// client.work("pictures", resize).queue("mails", send).concurrency(16).await
+    /// # }
+    /// ```
+    pub fn queue<F, T, E>(mut self, queue: impl Into<String>, handler: F) -> Self
+    where
+        F: Fn(Delivery) -> T + Send + 'static,
+        T: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<HandlerError>,
+    {
+        let queue = queue.into();
+        self.handlers.retain(|(name, _)| *name != queue);
+        self.handlers.push((queue, Next::handler(handler)));
         self
     }
 
-    /// A fixed limit on unsettled messages, running and prefetched together. By default the server prefetches
-    /// up to 1,000 messages while jobs are fast and none while they are slow, and the worker returns those
-    /// that have waited 50 ms for a handler.
+    /// The maximum number of handlers that run at once, for all queues together; 8 by default. 0 is treated as 1.
+    pub fn concurrency(mut self, messages: u32) -> Self {
+        self.settings.request.concurrency = messages.max(1);
+        self
+    }
+
+    /// A fixed limit on each queue's unsettled messages, running and prefetched together. By default the
+    /// server prefetches up to 1,000 messages while jobs are fast and none while they are slow, and recalls
+    /// those that have waited about 50 ms for a handler.
     pub fn max_in_flight(mut self, messages: u32) -> Self {
-        self.subscribe = self.subscribe.max_in_flight(messages);
+        self.settings.request.max_in_flight = messages;
         self
     }
 
     /// The duration of each lease, 1 s to 12 h; the queue's by default. It is extended while the handler
     /// runs.
     pub fn lease_duration(mut self, lease: Duration) -> Self {
-        self.subscribe = self.subscribe.lease_duration(lease);
+        self.settings.request.lease_duration = Some(proto_duration(lease));
         self
     }
 
     /// Sets the consumer name that `bbq leases` shows: at most 128 bytes, `PROGRAM@HOST:PID` by default.
     pub fn consumer_name(mut self, name: impl Into<String>) -> Self {
-        self.subscribe = self.subscribe.consumer_name(name);
+        self.settings.request.consumer_name = name.into();
         self
     }
 
@@ -143,7 +182,7 @@ impl Work {
 
     /// How long running handlers may take to finish at shutdown; 25 s by default.
     pub fn grace(mut self, grace: Duration) -> Self {
-        self.grace = grace;
+        self.settings.grace = grace.min(TIMEOUT_MAX);
         self
     }
 
@@ -155,57 +194,60 @@ impl Work {
         self
     }
 
+    /// Ends the grace period early when `interrupt` resolves, as a further Ctrl-C does. If the worker is not
+    /// stopping yet, that stops it.
+    pub fn grace_until(mut self, interrupt: impl Future<Output = ()> + Send + 'static) -> Self {
+        self.grace_until = Some(interrupt.boxed());
+        self
+    }
+
+    /// Starts only this many handlers, and stops once they have returned; no limit by default. 0 is treated
+    /// as 1. With one queue, the worker takes no more at-most-once messages than that. With several it may,
+    /// and then handles those too.
+    pub fn stop_after(mut self, messages: u64) -> Self {
+        self.settings.messages_max = Some(messages.max(1));
+        self
+    }
+
     async fn run(self) -> Result<(), Error> {
-        let Self { mut subscribe, handler, middleware, grace, until } = self;
-        let handler = middleware.around(handler);
+        let Self { client, handlers, middleware, mut settings, until, grace_until } = self;
+        if client.rpc.channel.is_closed() {
+            return Err(Error::closed());
+        }
+        let request = &mut settings.request;
+        if let Some(messages_max) = settings.messages_max.and_then(|max| u32::try_from(max).ok()) {
+            request.concurrency = request.concurrency.min(messages_max);
+        }
+        if request.max_in_flight == 0 {
+            request.max_in_flight = request.concurrency.min(u32::try_from(RECEIPTS_MAX).unwrap_or(u32::MAX));
+            request.max_prefetch = PREFETCH_MAX;
+        }
         let mut stop_requests = until.map_or_else(stop_on_signals, stop_once);
-        let concurrency = subscribe.request.concurrency;
-        if subscribe.request.max_in_flight == 0 {
-            subscribe = subscribe.max_in_flight(concurrency);
-            subscribe.request.max_prefetch = PREFETCH_MAX;
-        }
-        let mut subscription = subscribe.start_in_background();
-        let shutdown = CancellationToken::new();
-        // Dropping the set aborts the handlers.
-        let mut running = JoinSet::new();
-        let limit = usize::try_from(concurrency).unwrap_or(usize::MAX);
-        loop {
+        let stop = client.stop_workers.child_token();
+        let interrupt = CancellationToken::new();
+        let handlers =
+            handlers.into_iter().map(|(queue, handler)| (queue, middleware.clone().around(handler)));
+        let worker = Worker::new(&client, handlers, settings, stop.clone());
+        // The worker is a task of its own, so that it can stop gracefully after this future is dropped.
+        let task = client.workers.spawn(worker.run(interrupt.clone()));
+        let _stop_on_drop = stop.clone().drop_guard();
+        let follow_requests = async {
+            let repeated_request = async {
+                stop_requests.next().await;
+                stop.cancel();
+                stop_requests.next().await;
+            };
             tokio::select! {
-                biased;
-                _ = stop_requests.next() => break,
-                Some(_) = running.join_next() => {}
-                next = subscription.next_untraced(), if running.len() < limit => match next {
-                    Some(Ok(delivery)) => _ = running.spawn(handler.handle(delivery, &shutdown)),
-                    Some(Err(error)) => return Err(error),
-                    None => return Err(Error::closed()),
-                },
+                () = repeated_request => {}
+                () = grace_until.unwrap_or_else(|| std::future::pending().boxed()) => stop.cancel(),
             }
-        }
-        // At-most-once messages cannot be requeued, so those that the server has sent are still handled.
-        let all_finished = async {
-            let mut drained = std::pin::pin!(subscription.drain());
-            let mut is_drained = false;
-            loop {
-                tokio::select! {
-                    biased;
-                    Some(_) = running.join_next() => {}
-                    Some(Ok(delivery)) = subscription.next_untraced(), if running.len() < limit => {
-                        running.spawn(handler.handle(delivery, &shutdown));
-                    }
-                    () = &mut drained, if !is_drained => is_drained = true,
-                    () = std::future::ready(()), if is_drained && running.is_empty() => break,
-                }
-            }
+            interrupt.cancel();
+            std::future::pending().await
         };
         tokio::select! {
-            () = all_finished => {}
-            () = tokio::time::sleep(grace) => shutdown.cancel(),
-            _ = stop_requests.next() => shutdown.cancel(),
+            result = task => result.unwrap_or_else(|error| Err(Error::internal(format!("the worker failed: {error}")))),
+            never = follow_requests => never,
         }
-        while running.join_next().await.is_some() {}
-        // The server redelivers any message still unsettled once it notices that this consumer is gone.
-        let _ = tokio::time::timeout(SETTLE_TIMEOUT, subscription.close()).await;
-        Ok(())
     }
 }
 
@@ -220,8 +262,12 @@ impl IntoFuture for Work {
 
 impl std::fmt::Debug for Work {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let crate::proto::SubscribeRequest { queue, concurrency, .. } = &self.subscribe.request;
-        f.debug_struct("Work").field("queue", queue).field("concurrency", concurrency).finish_non_exhaustive()
+        let queues: Vec<_> = self.handlers.iter().map(|(queue, _)| queue).collect();
+        let concurrency = &self.settings.request.concurrency;
+        f.debug_struct("Work")
+            .field("queues", &queues)
+            .field("concurrency", concurrency)
+            .finish_non_exhaustive()
     }
 }
 

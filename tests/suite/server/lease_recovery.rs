@@ -71,12 +71,15 @@ async fn a_checkpoint_holds_leases_with_their_deadlines() {
         (checkpoints(&server).await >= before + 2).then_some(())
     })
     .await;
+    // The subscription has renewed its lease once, before it handed the message out.
+    let leases = client.leases(QUEUE, bbq_client::PageRequest::default()).await.unwrap().items;
     server.kill().await;
     drop(subscription);
     for (delivery, by_stream) in [(&received, false), (&streamed, true)] {
         let state = delivery_state(&server.data(), delivery.sequence());
         let lease = state.lease().expect("it is leased");
-        assert_eq!(lease.deadline.0, milliseconds(delivery.lease_expires_at().unwrap()));
+        let listed = leases.iter().find(|listed| listed.sequence == delivery.sequence()).unwrap();
+        assert_eq!(lease.deadline.0, milliseconds(listed.expires_at.unwrap().try_into().unwrap()));
         assert_eq!(matches!(lease.lease_owner, LeaseOwner::Stream(_)), by_stream);
         assert_eq!((state.attempt.0, state.uncounted), (1, 0));
     }

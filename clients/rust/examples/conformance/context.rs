@@ -36,7 +36,7 @@ impl Context {
         profile.transport = match value("--transport")?.as_str() {
             "h3" => Transport::Http3,
             "h2" => Transport::Http2,
-            "auto" => Transport::Auto,
+            "auto" => profile.transport,
             other => return Err(format!("no transport {other}").into()),
         };
         let context = Self {

@@ -191,6 +191,11 @@ pub async fn failure_report(context: &Context) -> Outcome {
         let failure = letter.last_failure.ok_or("no failure")?;
         expect_eq("the worker's name", &failure.consumer_name, &name)?;
         expect_eq("the first line", failure.error.lines().next(), Some(summary))?;
+        if is_panic {
+            // Only the message survives unwinding. The panic hook reports the place.
+            expect(log.contains(&format!("panicked at {}", file!())), "the log has no location", &log)?;
+            continue;
+        }
         let place = |part| failure.error.find(part).ok_or_else(|| format!("no {part} in {failure:?}"));
         expect(place("look_up_price")? < place("fail_twice")?, "the innermost frame is not first", &failure)?;
         expect(

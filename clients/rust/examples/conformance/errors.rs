@@ -46,11 +46,7 @@ pub async fn refusals(context: &Context) -> Outcome {
     context.create(QueueSettings { max_messages: 1, ..QueueSettings::default() }).await?;
     let none = format!("{queue}-none");
     refused("publish to none", client.publish(&none, "x").await, "NOT_FOUND", "QUEUE_NOT_FOUND")?;
-    // Over HTTP/3 the error is the subscription's first item.
-    let subscribed = match client.subscribe(&none).start().await {
-        Ok(mut subscription) => subscription.next().await.ok_or("it ended without an error")?.map(drop),
-        Err(error) => Err(error),
-    };
+    let subscribed = client.subscribe(&none).start().await;
     refused("subscribe to none", subscribed, "NOT_FOUND", "QUEUE_NOT_FOUND")?;
     let other = client.create_queue(queue, QueueSettings::default()).await;
     refused("other settings", other, "ALREADY_EXISTS", "QUEUE_EXISTS")?;

@@ -31,7 +31,7 @@ pub async fn auto(context: &Context) -> Outcome {
     tokio::time::timeout(TIMEOUT, connecting).await.map_err(|_| "HTTP/2 waits for HTTP/3")??;
     let own = Profile { transport: Transport::Auto, ..context.profile.clone() };
     let winning = async {
-        // On a busy machine HTTP/2 may win despite the head start, so retry.
+        // On a busy machine the handshake may take more than the second that it gets, so retry.
         while transport_used(context, &own).await?.0 != "h3" {}
         Ok(())
     };

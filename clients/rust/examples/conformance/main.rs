@@ -33,7 +33,10 @@ async fn main() -> ExitCode {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
     let (scenario, context) = match Context::from_args().await {
         Ok(given) => given,
-        Err(error) => return Host::failed(&*error),
+        Err(error) => {
+            eprintln!("{error}");
+            return Host::failed(&*error);
+        }
     };
     let outcome = match scenario.as_str() {
         "publish-consume" => consuming::publish_consume(&context).await,
@@ -71,6 +74,10 @@ async fn main() -> ExitCode {
     context.client.close().await;
     match outcome {
         Ok(()) if scenario == "scripted" => ExitCode::SUCCESS,
+        Err(error) if scenario == "scripted" => {
+            eprintln!("{error}");
+            ExitCode::FAILURE
+        }
         Ok(()) => Host::passed(),
         Err(error) => Host::failed(&*error),
     }

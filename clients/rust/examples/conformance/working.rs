@@ -1,12 +1,12 @@
 //! Worker processes.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bbq_client::{Client, Delivery, Error, HandlerError, Permanent, RetryAfter, Snooze};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::oneshot;
+use tokio::sync::mpsc;
 
 use crate::Outcome;
 use crate::context::Context;
@@ -37,8 +37,8 @@ async fn process(job: Delivery, results: &str) -> Result<(), HandlerError> {
     Ok(())
 }
 
-/// The handlers that wait for their line, by sequence.
-type Waiting = Arc<Mutex<HashMap<u64, oneshot::Sender<String>>>>;
+/// The handlers that wait for their line, by sequence, oldest first.
+type Waiting = Arc<Mutex<HashMap<u64, VecDeque<mpsc::UnboundedSender<String>>>>>;
 
 /// Works until SIGTERM, with handlers that do what standard input says, and publishes on request.
 pub async fn scripted(context: &Context) -> Outcome {
@@ -50,7 +50,15 @@ pub async fn scripted(context: &Context) -> Outcome {
             terminate.recv().await;
             return Ok(());
         }
-        let work = context.client.work(&context.queue, move |job| obey(job, Arc::clone(&waiting)));
+        let handler = move |job| obey(job, &waiting);
+        let mut queues = context.queue.split(',');
+        let mut work = context.client.work(queues.next().unwrap_or_default(), handler.clone());
+        for queue in queues {
+            work = work.queue(queue, handler.clone());
+        }
+        if let Ok(grace) = std::env::var("BBQ_SCRIPTED_GRACE_MS") {
+            work = work.grace(Duration::from_millis(grace.parse()?));
+        }
         Ok(work.concurrency(context.subscriptions.try_into()?).await?)
     };
     // `work` is polled first, so the worker listens for signals by the time that `ready` is written.
@@ -86,10 +94,13 @@ fn follow_input(context: &Context, waiting: Waiting) {
             if first == "publish" {
                 let (id, bytes) = rest.split_once(' ').unwrap();
                 runtime.spawn(publish(client.clone(), out.clone(), id.to_owned(), bytes.parse().unwrap()));
-            } else if let Ok(sequence) = first.parse::<u64>()
-                && let Some(handler) = waiting.lock().unwrap().remove(&sequence)
-            {
-                let _ = handler.send(rest.to_owned());
+            } else if let Ok(sequence) = first.parse::<u64>() {
+                let mut waiting = waiting.lock().unwrap();
+                let handlers = waiting.entry(sequence).or_default();
+                handlers.retain(|handler| !handler.is_closed());
+                if let Some(oldest) = handlers.front() {
+                    let _ = oldest.send(rest.to_owned());
+                }
             }
         }
         std::process::exit(0);
@@ -105,19 +116,40 @@ async fn publish(client: Client, queue: String, id: String, bytes: usize) {
     }
 }
 
-async fn obey(job: Delivery, waiting: Waiting) -> Result<(), HandlerError> {
-    let (sender, order) = oneshot::channel();
-    waiting.lock().unwrap().insert(job.sequence(), sender);
+/// The worker drops the future of a cancelled handler. So the line is awaited in a task that has the delivery,
+/// as blocking code would.
+fn obey(job: Delivery, waiting: &Waiting) -> impl Future<Output = Result<(), HandlerError>> + use<> {
+    let (sender, lines) = mpsc::unbounded_channel();
+    waiting.lock().unwrap().entry(job.sequence()).or_default().push_back(sender);
     println!("start {} {}", job.sequence(), job.attempt());
-    let mut report = ReportCancellation(Some(job.sequence()));
+    let order = tokio::spawn(wait_for_order(job, lines));
+    async move { execute(&order.await?) }
+}
+
+async fn wait_for_order(job: Delivery, mut lines: mpsc::UnboundedReceiver<String>) -> String {
     let lost = job.lost();
-    let Some(Ok(order)) = lost.run_until_cancelled(order).await else {
-        // If a redelivery has taken this handler's place, it is about to be cancelled.
-        lost.cancelled().await;
-        return Ok(());
-    };
-    report.0.take();
-    let (verb, argument) = order.split_once(' ').unwrap_or((&order, ""));
+    let mut is_stubborn = false;
+    let mut is_cancelled = false;
+    while is_stubborn || !is_cancelled {
+        tokio::select! {
+            Some(line) = lines.recv() => {
+                if line != "stubborn" {
+                    return line;
+                }
+                is_stubborn = true;
+                println!("stubborn {}", job.sequence());
+            }
+            () = lost.cancelled(), if !is_cancelled => {
+                is_cancelled = true;
+                println!("cancelled {}", job.sequence());
+            }
+        }
+    }
+    "ok".to_owned()
+}
+
+fn execute(order: &str) -> Result<(), HandlerError> {
+    let (verb, argument) = order.split_once(' ').unwrap_or((order, ""));
     let delay = || argument.parse().map(Duration::from_millis);
     match verb {
         "ok" => Ok(()),
@@ -125,16 +157,5 @@ async fn obey(job: Delivery, waiting: Waiting) -> Result<(), HandlerError> {
         "retry-after" => Err(RetryAfter::new(delay()?, "not now").into()),
         "snooze" => Err(Snooze::new(delay()?).into()),
         _ => Err(argument.into()),
-    }
-}
-
-/// Reports a handler that ends without an order, whether it returns or its future is dropped.
-struct ReportCancellation(Option<u64>);
-
-impl Drop for ReportCancellation {
-    fn drop(&mut self) {
-        if let Some(sequence) = self.0 {
-            println!("cancelled {sequence}");
-        }
     }
 }

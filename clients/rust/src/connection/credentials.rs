@@ -16,7 +16,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 
-use crate::error::describe_certificate_rejection;
+use crate::error::Origin;
 use crate::{Error, Pem, Profile};
 
 /// The least time between two warnings of the same kind.
@@ -232,9 +232,18 @@ impl Renewal {
 
     pub(crate) fn record_accepted(&self) {
         // Every call passes here, and a store would make their threads contend for the cache line.
-        if !self.was_accepted.load(Ordering::Relaxed) {
+        if !self.was_accepted() {
             self.was_accepted.store(true, Ordering::Relaxed);
         }
+    }
+
+    pub(crate) fn was_accepted(&self) -> bool {
+        self.was_accepted.load(Ordering::Relaxed)
+    }
+
+    /// Whether `error` may be cured by a renewed certificate, which only a new connection would present.
+    pub(crate) fn needs_new_connection_after(&self, error: &Error) -> bool {
+        self.is_certificate_in_file && matches!(error, Error::Unauthenticated(_))
     }
 
     /// Whether to retry after `error` in the hope of a renewed credential. If so, logs a warning.
@@ -243,13 +252,11 @@ impl Renewal {
             self.record_accepted();
         }
         let is_in_file = match error {
-            Error::Unauthenticated(details) if details.reason.is_some() => self.is_identity_in_file,
-            Error::Unauthenticated(_) | Error::Certificate { .. } => {
-                self.is_certificate_in_file && describe_certificate_rejection(&error.to_string()).is_some()
-            }
+            _ if error.origin() == Origin::ClientCertificate => self.is_certificate_in_file,
+            Error::Unauthenticated(_) => self.is_identity_in_file,
             _ => false,
         };
-        let is_awaited = is_in_file && self.was_accepted.load(Ordering::Relaxed);
+        let is_awaited = is_in_file && self.was_accepted();
         if is_awaited {
             self.warning.log(&format!("waiting for the credential to be renewed in its file: {error}"));
         }
@@ -267,22 +274,14 @@ fn proves_acceptance(error: &Error) -> bool {
 
 /// A warning that is logged at most once in `WARNING_INTERVAL`.
 #[derive(Default)]
-pub(crate) struct RateLimitedWarning(Mutex<Option<Instant>>);
+struct RateLimitedWarning(Mutex<Option<Instant>>);
 
 impl RateLimitedWarning {
-    /// Whether the warning may be logged now. If so, the interval begins anew.
-    pub(crate) fn is_due(&self) -> bool {
-        let mut logged_at = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_due = logged_at.is_none_or(|logged_at| logged_at.elapsed() >= WARNING_INTERVAL);
-        if is_due {
-            *logged_at = Some(Instant::now());
-        }
-        is_due
-    }
-
     fn log(&self, message: &str) {
-        if self.is_due() {
-            crate::unsent::warn(message);
+        let mut logged_at = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if logged_at.is_none_or(|logged_at| logged_at.elapsed() >= WARNING_INTERVAL) {
+            *logged_at = Some(Instant::now());
+            crate::warnings::warn(message);
         }
     }
 }

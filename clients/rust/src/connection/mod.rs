@@ -1,120 +1,148 @@
-//! [`Channel`]: the transport under the generated stubs. It holds the connection for new calls, and
-//! reconnects. `dial` makes connections, and `monitor` replaces those that fall silent or fell back to
-//! HTTP/2.
+//! [`Channel`]: the transport under the generated stubs. It holds one connection at a time, and moves to the
+//! next address when that one fails.
 //!
 //! Invariants:
-//! - One task reconnects for all waiting callers, and paces its attempts. So a caller may try again at once
-//!   after [`Error::Connect`].
-//! - A request that may have reached the server is never resent here; that is the retry policy's decision.
+//! - One task connects for all waiting callers.
+//! - A request is never resent here; that is the retry policy's decision.
+//! - Calls that are running on an abandoned connection may finish.
 //! - After `close`, no connection is made and every call fails.
 
 mod credentials;
 mod dial;
-mod established;
-mod h2;
-mod h3;
-mod monitor;
+mod handshake;
+mod http2;
+mod http3;
 mod nodes;
-mod socket;
 pub(crate) mod target;
-mod tcp_liveness;
 
-use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
-pub(crate) use credentials::RateLimitedWarning;
 use credentials::{Renewal, TokenSource};
-use dial::{Dialed, Dialer, Event, Purpose};
-pub use established::Protocol;
-use established::{CallBody, NodeConnection};
-pub(crate) use established::{CallProgress, Traffic};
-use http::header::AUTHORIZATION;
-use http::{Request, Response};
-use monitor::Http3Backoff;
+pub use dial::Protocol;
+use dial::{Connection, dial};
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::{HeaderValue, Request, Response, StatusCode};
 use nodes::Nodes;
+use target::Target;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::error::SendError;
 use crate::{Error, Profile};
 
-/// A tower service that sends calls over the current connection. Clones share the connection.
-#[derive(Clone)]
-pub(crate) struct Channel {
-    inner: Arc<ChannelInner>,
-}
+/// The least time between a failure to connect and the next attempt, however many callers are waiting.
+const DIAL_INTERVAL: Duration = Duration::from_millis(100);
+/// The response header that names the leader. It is empty if the node cannot reach one.
+const LEADER_HEADER: &str = "bbq-leader";
+/// The response header that lists all nodes, as comma-separated `host:port`.
+const NODES_HEADER: &str = "bbq-nodes";
 
-struct ChannelInner {
-    /// The profile's URL.
+/// A gRPC channel over HTTP/3 for stubs that tonic has generated: those in [`proto`](crate::proto), or your
+/// own. Use it wherever you would use `tonic::transport::Channel`.
+///
+/// ```no_run
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// use bbq_client::proto::{GetServerRequest, admin_service_client::AdminServiceClient};
+/// use bbq_client::{Channel, Profile};
+///
+/// let mut admin = AdminServiceClient::new(Channel::new(&Profile::find(None)?)?);
+/// println!("{:?}", admin.get_server(GetServerRequest {}).await?);
+/// # Ok(())
+/// # }
+/// ```
+///
+/// It connects on first use and again after a failure, and adds the profile's token to each call. It falls
+/// back to HTTP/2 as the profile's [`transport`](Profile::transport) allows. It has no deadlines or retries: a
+/// call fails with UNAVAILABLE if no address can be reached, or if the answer is not gRPC. Clones share the
+/// connection, which closes when the last clone and the last call are dropped.
+#[derive(Clone)]
+pub struct Channel(Arc<Shared>);
+
+struct Shared {
     url: String,
+    discovery: bool,
     token: TokenSource,
     renewal: Renewal,
-    nodes: Arc<Nodes>,
-    state: Mutex<ConnectionState>,
-    http3_backoff: Http3Backoff,
-    /// Cancelled by `close`, which fails the calls in progress and all later calls.
+    state: Mutex<State>,
+    /// Cancelled by `close`.
     closed: CancellationToken,
 }
 
-/// The state of the connection for new calls. Earlier connections stay open while they have calls.
-enum ConnectionState {
-    Disconnected,
-    /// Each waiting caller holds a clone of the receiver.
-    Connecting(watch::Receiver<Option<Outcome>>),
-    Connected(Arc<NodeConnection>),
+struct State {
+    nodes: Nodes,
+    /// The connection for new calls.
+    current: Option<Arc<Connection>>,
+    /// The task that connects, if it is running. It sends one result.
+    dialing: Option<watch::Receiver<Option<Dialed>>>,
+    /// The protocol that worked last, which is tried first.
+    protocol: Protocol,
+    /// When and why the last attempt to connect failed, unless it succeeded.
+    failure: Option<(Instant, Error)>,
 }
 
-/// How a connection attempt ended.
+type Dialed = Result<Arc<Connection>, Error>;
+
+/// An established connection of a channel. A call uses one route, so that its failure is blamed on the right
+/// connection.
 #[derive(Clone)]
-enum Outcome {
-    Connected(Arc<NodeConnection>),
-    Failed { started_at: Instant, error: Error },
+pub(crate) struct Route {
+    channel: Channel,
+    connection: Arc<Connection>,
 }
 
 impl Channel {
-    /// Validates `profile`. The channel connects on first use.
-    pub(crate) fn new(profile: &Profile) -> Result<Self, Error> {
-        let inner = ChannelInner {
+    /// A channel to the server in `profile`. It does not connect yet.
+    ///
+    /// # Errors
+    /// [`Error::Profile`] if the profile cannot be used.
+    pub fn new(profile: &Profile) -> Result<Self, Error> {
+        let nodes = Nodes::new(Target::all(profile)?);
+        let state = State { nodes, current: None, dialing: None, protocol: Protocol::Http3, failure: None };
+        Ok(Self(Arc::new(Shared {
             url: profile.url.clone(),
-            nodes: Arc::new(Nodes::new(profile)?),
+            discovery: profile.discovery,
             token: TokenSource::new(profile)?,
             renewal: Renewal::new(profile),
-            state: Mutex::new(ConnectionState::Disconnected),
-            http3_backoff: Http3Backoff::default(),
+            state: Mutex::new(state),
             closed: CancellationToken::new(),
-        };
-        Ok(Self { inner: Arc::new(inner) })
+        })))
     }
 
-    /// Connects if there is no connection.
-    pub(crate) async fn connect(&self) -> Result<(), Error> {
-        self.connection().await.map(drop)
+    /// The protocol of the connection. `None` while there is no connection.
+    #[must_use]
+    pub fn protocol(&self) -> Option<Protocol> {
+        self.state().current.as_ref().filter(|current| current.is_alive()).map(|current| current.protocol())
     }
 
-    /// The protocol of the connection. `None` if there is no connection.
-    pub(crate) fn protocol(&self) -> Option<Protocol> {
-        self.inner.protocol()
-    }
-
-    /// The profile's URL.
     pub(crate) fn url(&self) -> &str {
-        &self.inner.url
+        &self.0.url
+    }
+
+    /// Why the last attempt to connect failed, unless it succeeded.
+    pub(crate) fn failure(&self) -> Option<Error> {
+        self.state().failure.as_ref().map(|(_, error)| error.clone())
     }
 
     /// Records that the server has accepted the client's credentials.
     pub(crate) fn record_accepted(&self) {
-        self.inner.renewal.record_accepted();
+        self.0.renewal.record_accepted();
+    }
+
+    pub(crate) fn was_accepted(&self) -> bool {
+        self.0.renewal.was_accepted()
     }
 
     /// Whether `error` rejects a credential that may yet be renewed in its file. If so, it is logged.
     pub(crate) fn awaits_renewal(&self, error: &Error) -> bool {
-        let awaits_renewal = self.inner.renewal.is_awaited_after(error);
+        let awaits_renewal = self.0.renewal.is_awaited_after(error);
         if awaits_renewal {
-            self.inner.token.reload();
+            self.0.token.reload();
         }
         awaits_renewal
     }
@@ -123,187 +151,179 @@ impl Channel {
     ///
     /// Cancel safe: the channel is closed at the first poll.
     pub(crate) async fn close(&self) {
-        self.inner.closed.cancel();
-        let state = std::mem::replace(&mut *self.inner.state(), ConnectionState::Disconnected);
-        if let ConnectionState::Connected(connection) = state {
-            connection.transport.close().await;
+        self.0.closed.cancel();
+        let current = self.state().current.take();
+        if let Some(connection) = current {
+            connection.close().await;
         }
     }
 
-    /// Awaits the future. `None` if the client is closed first.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.0.closed.is_cancelled()
+    }
+
+    /// Awaits the future. `None` if the channel is closed first.
     pub(crate) async fn until_closed<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             // Checked first, so that a failure caused by the close is not reported as a lost connection.
             biased;
-            () = self.inner.closed.cancelled() => None,
+            () = self.0.closed.cancelled() => None,
             outcome = future => Some(outcome),
         }
     }
 
-    /// Returns the current connection if it is alive. Otherwise waits for a new one, or for the failure of an
-    /// attempt that starts after this call.
-    async fn connection(&self) -> Result<Arc<NodeConnection>, Error> {
-        let (mut outcomes, waiting_since) = {
-            let mut state = self.inner.state();
-            // `close` cancels the token before it takes the lock, so no attempt can start after it.
-            if self.inner.closed.is_cancelled() {
+    /// The current connection if it is alive, or else a new one. Fails if one attempt on each address does.
+    pub(crate) async fn route(&self) -> Result<Route, Error> {
+        let mut dialing = {
+            let mut state = self.state();
+            if self.is_closed() {
                 return Err(Error::closed());
             }
-            let mut outcomes = match &*state {
-                ConnectionState::Connected(current) if current.transport.is_alive() => {
-                    return Ok(Arc::clone(current));
+            match &state.current {
+                Some(current) if current.is_alive() => {
+                    return Ok(Route { channel: self.clone(), connection: Arc::clone(current) });
                 }
-                // The task is gone only if its runtime has stopped.
-                ConnectionState::Connecting(outcomes) if outcomes.has_changed().is_ok() => outcomes.clone(),
-                _ => self.inner.spawn_reconnect(&mut state),
-            };
-            outcomes.mark_unchanged();
-            (outcomes, Instant::now())
-        };
-        while self.until_closed(outcomes.changed()).await.ok_or_else(Error::closed)?.is_ok() {
-            let outcome = outcomes.borrow_and_update().clone();
-            match outcome {
-                Some(Outcome::Connected(connection)) => return Ok(connection),
-                Some(Outcome::Failed { started_at, error }) if started_at >= waiting_since => {
-                    return Err(error);
-                }
-                Some(Outcome::Failed { .. }) | None => {}
+                Some(_) => state.abandon(),
+                None => {}
             }
+            // The task is gone without a result only if its runtime has stopped.
+            let running = state.dialing.take().filter(|dialing| dialing.has_changed().is_ok());
+            state.dialing.insert(running.unwrap_or_else(|| self.spawn_dial())).clone()
+        };
+        let dialed = dialing.wait_for(Option::is_some).await.ok().and_then(|dialed| dialed.clone());
+        match dialed {
+            _ if self.is_closed() => Err(Error::closed()),
+            Some(dialed) => Ok(Route { channel: self.clone(), connection: dialed? }),
+            None => Err(Error::unprocessed("the tokio runtime stopped while the client was connecting")),
         }
-        Err(Error::unprocessed("the tokio runtime stopped while the client was connecting"))
     }
 
-    async fn send(&self, mut request: Request<Body>) -> Result<Response<Body>, Error> {
-        let progress = request.extensions_mut().remove::<CallProgress>().unwrap_or_default();
-        // A connection can start closing between `connection()` and `send()`. `send` then returns the
-        // request unsent, and the loop tries it on a new connection.
-        for _ in 0..3 {
-            let connection = self.connection().await?;
-            if let Some(authorization) = self.inner.token.header() {
-                request.headers_mut().insert(AUTHORIZATION, authorization);
-            }
-            progress.record_sent(&connection);
-            let sending = pin!(connection.transport.send(request));
-            let result = tokio::select! {
-                biased;
-                () = connection.aborted.cancelled() => return Err(connection.abort_error()),
-                result = sending => result,
-            };
-            request = match result {
-                Ok(response) => {
-                    if self.inner.nodes.process_cluster_headers(&connection.node, response.headers()) {
-                        self.inner.discard(&connection);
-                    }
-                    return Ok(response.map(|body| Body::new(CallBody::new(body, &connection, progress))));
-                }
-                Err(SendError::Failed(error)) => return Err(error),
-                Err(SendError::Closing(request)) => request,
-            };
+    /// Connects in a task, so that callers with short deadlines cannot keep a slow handshake from finishing.
+    fn spawn_dial(&self) -> watch::Receiver<Option<Dialed>> {
+        let (result, dialing) = watch::channel(None);
+        let channel = self.clone();
+        tokio::spawn(async move { result.send_replace(channel.until_closed(channel.dial()).await) });
+        dialing
+    }
+
+    async fn dial(&self) -> Dialed {
+        let failed_at = self.state().failure.as_ref().map(|(failed_at, _)| *failed_at);
+        if let Some(failed_at) = failed_at {
+            tokio::time::sleep_until(failed_at + DIAL_INTERVAL).await;
         }
-        Err(Error::unprocessed(format!(
-            "{} keeps closing new connections; it is probably shutting down",
-            self.url()
-        )))
+        let targets = self.state().nodes.in_order();
+        let protocol = self.state().protocol;
+        let dialed = dial(&targets, protocol).await.map(Arc::new);
+        let mut state = self.state();
+        state.dialing = None;
+        state.failure = dialed.as_ref().err().map(|error| (Instant::now(), error.clone()));
+        if let Ok(connection) = &dialed
+            && !self.is_closed()
+        {
+            tracing::debug!(url = connection.url(), protocol = ?connection.protocol(), "connected");
+            state.nodes.start_at(connection.url());
+            state.protocol = connection.protocol();
+            state.current = Some(Arc::clone(connection));
+        }
+        dialed
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl ChannelInner {
-    fn state(&self) -> MutexGuard<'_, ConnectionState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+impl State {
+    /// Gives up the current connection, so that the next call connects to the next address.
+    fn abandon(&mut self) {
+        self.current = None;
+        self.nodes.advance();
     }
+}
 
-    fn protocol(&self) -> Option<Protocol> {
-        match &*self.state() {
-            ConnectionState::Connected(current) if current.transport.is_alive() => {
-                Some(current.transport.protocol())
+impl Route {
+    /// Awaits a step of a call on this route. Leaves the connection if another may do better.
+    pub(crate) async fn outcome<T>(&self, step: impl Future<Output = Result<T, Status>>) -> Result<T, Error> {
+        let result = self.channel.until_closed(step).await.ok_or_else(Error::closed_during_call)?;
+        result.map_err(Error::from).inspect_err(|error| {
+            if self.channel.0.renewal.needs_new_connection_after(error) {
+                self.abandon();
+            } else if error.is_transport_failure() || matches!(error.reason(), Some("NO_LEADER" | "DRAINING"))
+            {
+                self.move_on();
             }
-            _ => None,
-        }
+        })
     }
 
-    /// Stops using `connection` for new calls.
-    fn discard(&self, connection: &Arc<NodeConnection>) {
-        let mut state = self.state();
+    /// Stops using the connection for new calls.
+    pub(crate) fn abandon(&self) {
+        let mut state = self.channel.state();
         // Another call may have replaced the connection already.
-        if state.is(connection) {
-            *state = ConnectionState::Disconnected;
+        if state.current.as_ref().is_some_and(|current| Arc::ptr_eq(current, &self.connection)) {
+            state.abandon();
         }
     }
 
-    /// Makes `dialed` the connection for new calls.
-    fn install(self: &Arc<Self>, state: &mut ConnectionState, dialed: Dialed) -> Arc<NodeConnection> {
-        tracing::debug!(url = dialed.node.url, protocol = ?dialed.transport.protocol(), "connected");
-        self.nodes.record_connected(&dialed.node);
-        let connection = Arc::new(NodeConnection::new(dialed, &self.closed));
-        monitor::spawn(self, &connection);
-        *state = ConnectionState::Connected(Arc::clone(&connection));
-        connection
-    }
-
-    /// Uses `dialed` instead of `old` for new calls, unless `old` has or is getting a successor already.
-    fn replace(self: &Arc<Self>, old: &Arc<NodeConnection>, dialed: Dialed) {
-        let mut state = self.state();
-        let has_successor = match &*state {
-            ConnectionState::Connected(current) => !state.is(old) && current.transport.is_alive(),
-            ConnectionState::Connecting(_) => true,
-            ConnectionState::Disconnected => false,
-        };
-        if !has_successor && !self.closed.is_cancelled() {
-            self.install(&mut state, dialed);
+    /// Abandons the connection if there is another address to go to.
+    pub(crate) fn move_on(&self) {
+        let has_others = self.channel.state().nodes.count() > 1;
+        if has_others {
+            self.abandon();
         }
     }
 
-    fn spawn_reconnect(self: &Arc<Self>, state: &mut ConnectionState) -> watch::Receiver<Option<Outcome>> {
-        if let ConnectionState::Connected(lost) = state {
-            // The node may be down, so try the others first.
-            self.nodes.try_last(&lost.node);
+    async fn send(self, mut request: Request<Body>) -> Result<Response<Body>, Error> {
+        if let Some(authorization) = self.channel.0.token.header() {
+            request.headers_mut().insert(AUTHORIZATION, authorization);
         }
-        let (sender, outcomes) = watch::channel(None);
-        *state = ConnectionState::Connecting(outcomes.clone());
-        tokio::spawn(self.closed.clone().run_until_cancelled_owned(Arc::clone(self).reconnect(sender)));
-        outcomes
-    }
-
-    /// Makes attempts until one succeeds or nobody waits. Those under way go on if their callers give up.
-    async fn reconnect(self: Arc<Self>, outcomes: watch::Sender<Option<Outcome>>) {
-        let mut dialer = Dialer::new();
-        loop {
-            let event = dialer.next().await;
-            let mut state = self.state();
-            if self.closed.is_cancelled() {
-                return;
-            }
-            match event {
-                // One receiver is that in `state`.
-                Event::Due if outcomes.receiver_count() > 1 => dialer.start(&self.nodes, Purpose::Connect),
-                Event::Due if dialer.has_attempts() => {}
-                Event::Due => {
-                    *state = ConnectionState::Disconnected;
-                    return;
-                }
-                Event::Failed { started_at, error } => {
-                    outcomes.send_replace(Some(Outcome::Failed { started_at, error }));
-                }
-                Event::Connected(dialed) => {
-                    outcomes.send_replace(Some(Outcome::Connected(self.install(&mut state, dialed))));
-                    return;
-                }
-            }
+        let response = self.connection.send(request).await;
+        let response = response.and_then(|response| require_grpc(response, self.connection.url()));
+        let response = response.inspect_err(|_| self.move_on())?;
+        if let Some(advertised) = response.headers().get(NODES_HEADER).filter(|_| self.channel.0.discovery) {
+            self.channel.state().nodes.learn(advertised);
         }
+        if response.headers().get(LEADER_HEADER).is_some_and(HeaderValue::is_empty) {
+            self.move_on();
+        }
+        Ok(response)
     }
 }
 
-impl ConnectionState {
-    /// Whether new calls use `connection`.
-    fn is(&self, connection: &Arc<NodeConnection>) -> bool {
-        matches!(self, Self::Connected(current) if Arc::ptr_eq(current, connection))
+/// Refuses a proxy's error page, whose body tonic would try to decode as messages.
+fn require_grpc(response: Response<Body>, url: &str) -> Result<Response<Body>, Error> {
+    let status = response.status();
+    let content_type = response.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let content_type = content_type.unwrap_or("none");
+    let has_messages = status == StatusCode::OK && content_type.starts_with("application/grpc");
+    if has_messages || response.headers().contains_key("grpc-status") {
+        return Ok(response);
     }
+    let message = format!("no answer from BBQ at {url}: HTTP status {status}, content type {content_type}");
+    // gRPC's mapping of HTTP statuses has these four for UNAVAILABLE.
+    Err(match status.as_u16() {
+        429 | 502..=504 => Error::unavailable(message),
+        _ => Error::misconfigured(format!("{message}; check the URL and the proxy's routes")),
+    })
 }
 
-impl tower_service::Service<Request<Body>> for Channel {
+impl tower::Service<Request<Body>> for Route {
     type Response = Response<Body>;
     type Error = Status;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Status>> + Send>>;
+    type Future = BoxFuture<'static, Result<Response<Body>, Status>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        self.clone().send(request).map(|result| result.map_err(Error::into_status)).boxed()
+    }
+}
+
+impl tower::Service<Request<Body>> for Channel {
+    type Response = Response<Body>;
+    type Error = Status;
+    type Future = BoxFuture<'static, Result<Response<Body>, Status>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
         Poll::Ready(Ok(()))
@@ -311,6 +331,13 @@ impl tower_service::Service<Request<Body>> for Channel {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let channel = self.clone();
-        Box::pin(async move { channel.send(request).await.map_err(Error::into_status) })
+        let response = async move { channel.route().await?.send(request).await };
+        response.map(|result| result.map_err(Error::into_status)).boxed()
+    }
+}
+
+impl std::fmt::Debug for Channel {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Channel").field("url", &self.0.url).finish_non_exhaustive()
     }
 }

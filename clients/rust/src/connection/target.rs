@@ -1,5 +1,4 @@
-//! [`Target`]: one server URL from the client's [`Profile`], parsed and validated, with its TLS settings and
-//! idle timeout.
+//! [`Target`]: one server URL from the client's [`Profile`], parsed and validated, with its TLS settings.
 //!
 //! Plaintext is allowed only on loopback and Unix sockets, because every call carries the bearer token.
 
@@ -7,7 +6,6 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use http::uri::Authority;
 
@@ -16,14 +14,6 @@ use crate::{Error, Profile, Transport};
 
 const DEFAULT_PORT: u16 = 6789;
 
-/// How long a standalone server may be silent before its connection counts as lost.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The idle timeout for a node of a cluster. It is short, because the client can fail over.
-const CLUSTER_IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
-
-/// The longest time that a connection is idle before the client pings the server.
-const KEEP_ALIVE_MAX: Duration = Duration::from_secs(2);
-
 /// Where to connect and how.
 #[derive(Clone)]
 pub(crate) struct Target {
@@ -31,8 +21,6 @@ pub(crate) struct Target {
     pub(crate) url: String,
     pub(crate) address: Address,
     pub(crate) transport: Transport,
-    /// How long the server may be silent before a QUIC connection counts as lost.
-    pub(crate) idle_timeout: Duration,
 }
 
 /// A parsed URL.
@@ -73,11 +61,7 @@ impl Target {
                 "the URL must not contain `user:password@`; use BBQ_TOKEN, or the profile's `token`".into(),
             ));
         }
-        let idle_timeout = if profile.url.contains(',') { CLUSTER_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
-        let parse_target = |url: &str| {
-            let target = Self::new(&Profile { url: url.trim().to_owned(), ..profile.clone() })?;
-            Ok(Self { idle_timeout, ..target })
-        };
+        let parse_target = |url: &str| Self::new(&Profile { url: url.trim().to_owned(), ..profile.clone() });
         profile.url.split(',').map(parse_target).collect()
     }
 
@@ -91,9 +75,9 @@ impl Target {
         } else {
             parse_network_url(profile)?
         };
-        let url = profile.url.clone();
-        let transport = profile.transport;
-        Ok(Self { url, address, transport, idle_timeout: IDLE_TIMEOUT })
+        let transport =
+            if matches!(address, Address::Tls { .. }) { profile.transport } else { Transport::Http2 };
+        Ok(Self { url: profile.url.clone(), address, transport })
     }
 
     /// A target for another node at `host_port` (`host:port`), with the same certificates. `None` if this
@@ -104,12 +88,7 @@ impl Target {
         let host = unbracketed(authority.host());
         let port = authority.port_u16()?;
         let address = Address::Tls { host, port, certificates: Arc::clone(certificates) };
-        Some(Self {
-            url: format!("https://{host_port}"),
-            address,
-            idle_timeout: CLUSTER_IDLE_TIMEOUT,
-            ..self.clone()
-        })
+        Some(Self { url: format!("https://{host_port}"), address, transport: self.transport })
     }
 
     /// Whether both targets use TLS and have the same host and port.
@@ -120,16 +99,6 @@ impl Target {
             }
             (Address::Tls { .. } | Address::Loopback { .. } | Address::Unix { .. }, _) => false,
         }
-    }
-
-    /// How long a connection is idle before the client pings the server.
-    pub(crate) fn keep_alive(&self) -> Duration {
-        self.idle_timeout.mul_f32(0.3).min(KEEP_ALIVE_MAX)
-    }
-
-    /// Switches to the idle timeout for a cluster.
-    pub(crate) fn use_cluster_timeout(&mut self) {
-        self.idle_timeout = CLUSTER_IDLE_TIMEOUT;
     }
 }
 

@@ -5,13 +5,13 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-use crate::delivery::Source;
 use crate::handler::Middleware;
 use crate::proto::publish_request::Target;
-use crate::settle::Disposition;
-use crate::{Delivery, HandlerError, Message, Nack, Next, proto};
+use crate::settlement::{Disposition, Pending, Source};
+use crate::{Delivery, Error, FailedReceipt, HandlerError, Message, Nack, Next, proto};
 
 /// Builds a [`Delivery`] for a test. By default it is attempt 1 of message 1 in the queue `test`.
 #[derive(Clone)]
@@ -144,7 +144,7 @@ impl TestDelivery {
     #[must_use]
     pub fn build(self) -> (Delivery, Recording) {
         let recording = Recording { queue: self.queue.into(), record: Arc::default() };
-        (Delivery::new(Source::Test(recording.clone()), self.delivery, None), recording)
+        (Delivery::new(Arc::new(recording.clone()), self.delivery, CancellationToken::new()), recording)
     }
 
     /// Runs `handler` with the code of a worker, which settles the delivery by the handler's result or panic.
@@ -185,11 +185,7 @@ impl Recording {
         self.record().published.clone()
     }
 
-    pub(crate) fn queue(&self) -> &str {
-        &self.queue
-    }
-
-    pub(crate) fn record_settlement(&self, disposition: Disposition) {
+    fn record_settlement(&self, disposition: Disposition) {
         self.record().outcome = match disposition {
             Disposition::Ack => Outcome::Acked,
             Disposition::Nack(Nack { dead_letter: true, reason, .. }) => Outcome::DeadLettered { reason },
@@ -200,7 +196,7 @@ impl Recording {
         };
     }
 
-    pub(crate) fn record_transaction(&self, transaction: proto::TransactRequest) {
+    fn record_transaction(&self, transaction: proto::TransactRequest) {
         let mut record = self.record();
         record.outcome = Outcome::Acked;
         for proto::PublishRequest { target, routing_key, messages, .. } in transaction.publishes {
@@ -219,5 +215,29 @@ impl Recording {
 
     fn record(&self) -> MutexGuard<'_, Record> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Source for Recording {
+    fn queue(&self) -> &str {
+        &self.queue
+    }
+
+    fn settle(self: Arc<Self>, pending: Pending) {
+        self.record_settlement(pending.disposition.clone());
+        pending.complete(&self.queue, Ok(()));
+    }
+
+    fn transact<'a>(
+        &'a self,
+        _: &'a str,
+        request: proto::TransactRequest,
+    ) -> BoxFuture<'a, Result<Vec<proto::PublishResponse>, Error>> {
+        self.record_transaction(request);
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
+    fn extend<'a>(&'a self, _: &'a str, _: Duration) -> BoxFuture<'a, Result<Vec<FailedReceipt>, Error>> {
+        Box::pin(async { Ok(Vec::new()) })
     }
 }

@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use bbq_client::{Client, Error, Transport};
 use tokio::net::TcpListener;
-use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, StatusExt};
+use tonic::Code;
 
 use crate::{
-    fake::{Certificate, Fake},
+    fake::{Certificate, Fake, refusal},
     within,
 };
 
@@ -116,11 +115,9 @@ async fn closing_cancels_a_call_that_waits_to_retry() {
     let client = fake.client(Transport::Http3).await;
     let patient = client.with_deadline(2 * HOUR);
     let publish = tokio::spawn(async move { patient.publish("q", "a").await });
-    let details = ErrorDetails::with_retry_info(Some(HOUR));
-    let full = Status::with_error_details(Code::ResourceExhausted, "full", details);
+    let full = refusal(Code::ResourceExhausted, "QUEUE_FULL", Some(HOUR));
     fake.publish().await.respond(Err(full));
     within(client.close_within(Duration::ZERO, Duration::ZERO)).await;
     let error = within(publish).await.unwrap().unwrap_err();
-    // The server's error, unless the client was closed before it arrived.
-    assert!(matches!(error, Error::ResourceExhausted(_) | Error::Closed(_)), "{error:?}");
+    assert!(matches!(error, Error::Closed(_)), "{error:?}");
 }

@@ -2,75 +2,60 @@
 
 use std::time::Duration;
 
-use bbq_client::{Error, Transport};
+use bbq_client::{Client, Error, Profile, Transport};
+use tokio::net::TcpListener;
 use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, StatusExt};
 
-use crate::{fake::Fake, within};
+use crate::fake::{Fake, published, refusal};
+use crate::within;
 
-async fn refused(transport: Transport, status: Status) -> Error {
-    let mut fake = Fake::start().await;
-    let client = fake.client(transport).await;
-    let publish = tokio::spawn(async move { client.publish("q", "a").await });
-    fake.publish().await.respond(Err(status));
-    within(publish).await.unwrap().unwrap_err()
-}
-
-/// Message, reason and retry delay arrive over both transports.
 #[tokio::test]
-async fn details_arrive() {
+async fn an_error_of_bbq_is_repeated_if_and_only_if_it_has_a_retry_delay() {
     for transport in [Transport::Http3, Transport::Http2] {
-        let mut details = ErrorDetails::new();
-        details
-            .set_error_info("QUEUE_FULL", "bbq", std::collections::HashMap::new())
-            .set_retry_info(Some(Duration::from_secs(3600)));
-        let status = Status::with_error_details(Code::ResourceExhausted, "queue \"q\" is full", details);
-        let error = refused(transport, status).await;
-        assert!(matches!(error, Error::ResourceExhausted(_)));
-        assert_eq!(error.to_string(), "queue \"q\" is full");
-        assert_eq!(error.reason(), Some("QUEUE_FULL"));
-        assert_eq!(error.retry_after(), Some(Duration::from_secs(3600)));
-        assert!(error.is_retryable());
+        let mut fake = Fake::start().await;
+        let client = fake.client(transport).await;
+        let receive = tokio::spawn(async move { client.receive("q", 1, Duration::ZERO, None).await });
+        fake.receive().await.respond(Err(refusal(Code::NotFound, "NOT_YET", Some(Duration::ZERO))));
+        fake.receive().await.respond(Err(refusal(Code::Unavailable, "NEVER", None)));
+        let error = within(receive).await.unwrap().unwrap_err();
+        assert!(matches!(error, Error::Unavailable(_)) && error.is_unprocessed(), "{error:?}");
+        assert_eq!((error.to_string().as_str(), error.reason()), ("two lines", Some("NEVER")));
     }
 }
 
-/// Each code has its variant.
 #[tokio::test]
-async fn codes_are_mapped() {
-    type Is = fn(&Error) -> bool;
-    let table: [(Code, Is); 12] = [
-        (Code::NotFound, |error| matches!(error, Error::NotFound(_))),
-        (Code::AlreadyExists, |error| matches!(error, Error::AlreadyExists(_))),
-        (Code::InvalidArgument, |error| matches!(error, Error::InvalidArgument(_))),
-        (Code::FailedPrecondition, |error| matches!(error, Error::FailedPrecondition(_))),
-        (Code::Aborted, |error| matches!(error, Error::Aborted(_))),
-        (Code::ResourceExhausted, |error| matches!(error, Error::ResourceExhausted(_))),
-        (Code::Unauthenticated, |error| matches!(error, Error::Unauthenticated(_))),
-        (Code::PermissionDenied, |error| matches!(error, Error::PermissionDenied(_))),
-        (Code::Unavailable, |error| matches!(error, Error::Unavailable(_))),
-        (Code::DeadlineExceeded, |error| matches!(error, Error::DeadlineExceeded(_))),
-        (Code::Cancelled, |error| matches!(error, Error::Cancelled(_))),
-        (Code::Unimplemented, |error| matches!(error, Error::Unimplemented(_))),
-    ];
+async fn any_other_status_is_a_transport_failure_that_only_an_idempotent_call_survives() {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Auto).await;
-    // A retry delay beyond the deadline, so that no code is retried.
-    let late = ErrorDetails::with_retry_info(Some(Duration::from_secs(3600)));
-    for (code, is) in table {
-        let publish = tokio::spawn({
-            let client = client.clone();
-            async move { client.publish("q", "a").await }
+    let answer = async {
+        fake.publish().await.respond(Err(Status::not_found("no route")));
+        fake.publish().await.respond(published(1, 1));
+        fake.receive().await.respond(Err(Status::not_found("no route")));
+    };
+    let calls =
+        async { (client.publish("q", "a").await, client.receive("q", 1, Duration::ZERO, None).await) };
+    let ((published, received), ()) = within(async { tokio::join!(calls, answer) }).await;
+    assert_eq!(published, Ok(1));
+    let error = received.unwrap_err();
+    assert!(matches!(error, Error::Unavailable(_)) && !error.is_unprocessed(), "{error:?}");
+}
+
+#[tokio::test]
+async fn a_proxys_page_is_not_read_as_grpc() {
+    for status in [200, 404, 502] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let profile = Profile::new(format!("http://{}", listener.local_addr().unwrap()));
+        tokio::spawn(async move {
+            let mut connection = h2::server::handshake(listener.accept().await.unwrap().0).await.unwrap();
+            while let Some(Ok((_request, mut respond))) = connection.accept().await {
+                let head = http::Response::builder().status(status).header("content-type", "text/html");
+                let mut body = respond.send_response(head.body(()).unwrap(), false).unwrap();
+                body.send_data("<html>sorry</html>".into(), true).unwrap();
+            }
         });
-        fake.publish().await.respond(Err(Status::with_error_details(code, "two\nlines", late.clone())));
-        let error = within(publish).await.unwrap().unwrap_err();
-        assert!(is(&error), "{code:?} became {error:?}");
-        assert!(error.to_string().starts_with("two lines"), "{error}");
-        let open = matches!(error, Error::Unavailable(_) | Error::DeadlineExceeded(_) | Error::Cancelled(_));
-        assert_eq!(error.is_unprocessed(), !open, "{error:?}");
-        assert_eq!(
-            error.to_string().ends_with("it is not known whether anything was stored"),
-            open,
-            "{error}"
-        );
+        let client = Client::connect_lazily(&profile).unwrap();
+        let error = within(client.receive("q", 1, Duration::ZERO, None)).await.unwrap_err();
+        assert!(matches!(error, Error::Unavailable(_)) && !error.is_unprocessed(), "{error:?}");
+        assert!(error.to_string().contains(&format!("HTTP status {status}")), "{error}");
     }
 }

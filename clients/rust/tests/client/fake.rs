@@ -5,19 +5,17 @@
 use std::{
     net::{SocketAddr, UdpSocket},
     pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering},
-    },
+    sync::Arc,
     time::Duration,
 };
 
 use bbq_client::{
     Client, Pem, Profile, Transport,
     proto::{
-        AckRequest, AckResponse, Delivery, ExtendRequest, ExtendResponse, Message, NackRequest, NackResponse,
-        PublishRequest, PublishResponse, PublishResult, ReceiptFailure, ReceiptFailureReason, ReceiveRequest,
-        ReceiveResponse, SubscribeRequest, SubscribeResponse, TransactRequest, TransactResponse,
+        AckRequest, AckResponse, Delivery, ExtendRequest, ExtendResponse, HeartbeatRequest,
+        HeartbeatResponse, Message, NackRequest, NackResponse, PublishRequest, PublishResponse,
+        PublishResult, ReceiveRequest, ReceiveResponse, SubscribeRequest, SubscribeResponse, TransactRequest,
+        TransactResponse,
     },
 };
 use futures_util::Stream;
@@ -29,11 +27,12 @@ use tokio::{
 };
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream, UnixListenerStream};
 use tonic::{
-    Request, Response, Status,
+    Code, Request, Response, Status,
     metadata::MetadataMap,
     service::Routes,
     transport::{Identity, Server, ServerTlsConfig},
 };
+use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::{http3, ports::non_ephemeral_address, within};
 
@@ -78,29 +77,12 @@ impl SubscribeCall {
         self.respond(SubscribeResponse { deliveries, ..Default::default() }).await;
     }
 
-    /// Reports these leases as lost.
-    pub async fn lose(&self, receipts: &[&str]) {
-        self.lose_because(ReceiptFailureReason::Superseded, receipts).await;
-    }
-
-    pub async fn lose_because(&self, reason: ReceiptFailureReason, receipts: &[&str]) {
-        let failure =
-            |receipt: &&str| ReceiptFailure { receipt: (*receipt).to_owned(), reason: reason.into() };
-        let lost = receipts.iter().map(failure).collect();
-        self.respond(SubscribeResponse { lost, ..Default::default() }).await;
-    }
-
     pub async fn respond(&self, response: SubscribeResponse) {
         within(self.responses.send(Ok(response))).await.unwrap();
     }
 
     pub async fn end(self, status: Status) {
         within(self.responses.send(Err(status))).await.unwrap();
-    }
-
-    /// Like `end`, for a stream that the client may have dropped already.
-    pub fn try_end(self, status: Status) {
-        let _ = self.responses.try_send(Err(status));
     }
 
     /// Resolves once the server's side of the stream was dropped.
@@ -119,11 +101,14 @@ pub fn delivery(sequence: u64) -> Delivery {
     }
 }
 
-/// A delivery with a lease of `lease`, of which `remaining` is left.
-pub fn leased(sequence: u64, lease: Duration, remaining: Duration) -> Delivery {
-    let lease_duration = lease.try_into().ok();
-    let lease_remaining = remaining.try_into().ok();
-    Delivery { lease_duration, lease_remaining, ..delivery(sequence) }
+/// An error of BBQ's own, for a call that it has not applied.
+pub fn refusal(code: Code, reason: &str, retry_after: Option<Duration>) -> Status {
+    let mut details =
+        ErrorDetails::with_error_info(reason, "bbq.v1", [("applied".to_owned(), "no".to_owned())]);
+    if retry_after.is_some() {
+        details.set_retry_info(retry_after);
+    }
+    Status::with_error_details(code, "two\nlines", details)
 }
 
 /// The test's handle to the server, with one queue of incoming calls per RPC.
@@ -132,14 +117,10 @@ pub struct Fake {
     pub publishes: mpsc::UnboundedReceiver<Call<PublishRequest, PublishResponse>>,
     pub receives: mpsc::UnboundedReceiver<Call<ReceiveRequest, ReceiveResponse>>,
     pub acks: mpsc::UnboundedReceiver<Call<AckRequest, AckResponse>>,
-    pub nacks: mpsc::UnboundedReceiver<Call<NackRequest, NackResponse>>,
-    pub extends: mpsc::UnboundedReceiver<Call<ExtendRequest, ExtendResponse>>,
     pub transactions: mpsc::UnboundedReceiver<Call<TransactRequest, TransactResponse>>,
     pub subscribes: mpsc::UnboundedReceiver<SubscribeCall>,
-    /// The Subscribe calls that end a session. The server answers them by itself.
-    pub leaves: mpsc::UnboundedReceiver<SubscribeRequest>,
-    /// How many of the next Subscribe calls fail with UNAVAILABLE, as during a drain.
-    pub rejected_subscribes: Arc<AtomicU32>,
+    /// The heartbeats with an ack or nack. The server answers the others by itself.
+    heartbeats: mpsc::UnboundedReceiver<Call<HeartbeatRequest, HeartbeatResponse>>,
     certificate: Certificate,
     endpoint: Option<quinn::Endpoint>,
     routes: Routes,
@@ -202,12 +183,6 @@ impl Fake {
         Self::start_at(Some(self.address), self.certificate.clone()).await
     }
 
-    /// Restarts the server with a new certificate, which no existing client trusts.
-    pub async fn restart_with_new_certificate(mut self) -> Self {
-        self.stop().await;
-        Self::start_at(Some(self.address), Certificate::new()).await
-    }
-
     /// Drops all connections and frees the port. Idempotent.
     pub async fn stop(&mut self) {
         self.close_udp().await;
@@ -257,23 +232,10 @@ impl Fake {
         let (publish, publishes) = mpsc::unbounded_channel();
         let (receive, receives) = mpsc::unbounded_channel();
         let (ack, acks) = mpsc::unbounded_channel();
-        let (nack, nacks) = mpsc::unbounded_channel();
-        let (extend, extends) = mpsc::unbounded_channel();
         let (transact, transactions) = mpsc::unbounded_channel();
         let (subscribe, subscribes) = mpsc::unbounded_channel();
-        let (leave, leaves) = mpsc::unbounded_channel();
-        let rejected_subscribes = Arc::<AtomicU32>::default();
-        let service = Service {
-            publish,
-            receive,
-            ack,
-            nack,
-            extend,
-            transact,
-            subscribe,
-            leave,
-            rejected_subscribes: Arc::clone(&rejected_subscribes),
-        };
+        let (heartbeat, heartbeats) = mpsc::unbounded_channel();
+        let service = Service { publish, receive, ack, transact, subscribe, heartbeat };
         let routes = Routes::new(QueueServiceServer::new(service)).prepare();
         tokio::spawn(http3::serve(endpoint.clone(), routes.clone()));
         let identity = Identity::from_pem(&certificate.pem, &certificate.key);
@@ -288,12 +250,9 @@ impl Fake {
             publishes,
             receives,
             acks,
-            nacks,
-            extends,
             transactions,
             subscribes,
-            leaves,
-            rejected_subscribes,
+            heartbeats,
             certificate,
             endpoint: Some(endpoint),
             routes,
@@ -335,20 +294,12 @@ impl Fake {
         within(self.acks.recv()).await.unwrap()
     }
 
-    pub async fn nack(&mut self) -> Call<NackRequest, NackResponse> {
-        within(self.nacks.recv()).await.unwrap()
-    }
-
-    pub async fn extend(&mut self) -> Call<ExtendRequest, ExtendResponse> {
-        within(self.extends.recv()).await.unwrap()
-    }
-
     pub async fn transaction(&mut self) -> Call<TransactRequest, TransactResponse> {
         within(self.transactions.recv()).await.unwrap()
     }
 
-    pub async fn leave(&mut self) -> SubscribeRequest {
-        within(self.leaves.recv()).await.unwrap()
+    pub async fn settling_heartbeat(&mut self) -> Call<HeartbeatRequest, HeartbeatResponse> {
+        within(self.heartbeats.recv()).await.unwrap()
     }
 
     pub async fn stream(&mut self) -> SubscribeCall {
@@ -377,12 +328,9 @@ struct Service {
     publish: Inbox<PublishRequest, PublishResponse>,
     receive: Inbox<ReceiveRequest, ReceiveResponse>,
     ack: Inbox<AckRequest, AckResponse>,
-    nack: Inbox<NackRequest, NackResponse>,
-    extend: Inbox<ExtendRequest, ExtendResponse>,
     transact: Inbox<TransactRequest, TransactResponse>,
     subscribe: mpsc::UnboundedSender<SubscribeCall>,
-    leave: mpsc::UnboundedSender<SubscribeRequest>,
-    rejected_subscribes: Arc<AtomicU32>,
+    heartbeat: Inbox<HeartbeatRequest, HeartbeatResponse>,
 }
 
 async fn forward<Q, A>(inbox: &Inbox<Q, A>, request: Request<Q>) -> Result<Response<A>, Status> {
@@ -405,19 +353,12 @@ impl QueueService for Service {
         request: Request<SubscribeRequest>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
         let request = request.into_inner();
-        if request.queue == "missing" {
-            return Err(Status::not_found("there is no queue \"missing\""));
-        }
-        let decrement = |left: u32| left.checked_sub(1);
-        if self.rejected_subscribes.fetch_update(Ordering::SeqCst, Ordering::SeqCst, decrement).is_ok() {
-            return Err(Status::unavailable("draining"));
+        if request.queue == "unrouted" {
+            return Err(Status::unimplemented("no route"));
         }
         let (responses, stream) = mpsc::channel(16);
-        if request.closing && request.receipts.is_empty() {
-            let _ = self.leave.send(request);
-        } else {
-            let _ = self.subscribe.send(SubscribeCall { request, responses });
-        }
+        responses.try_send(Ok(SubscribeResponse::default())).unwrap();
+        let _ = self.subscribe.send(SubscribeCall { request, responses });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
@@ -429,12 +370,27 @@ impl QueueService for Service {
         forward(&self.ack, request).await
     }
 
-    async fn nack(&self, request: Request<NackRequest>) -> Result<Response<NackResponse>, Status> {
-        forward(&self.nack, request).await
+    async fn nack(&self, _: Request<NackRequest>) -> Result<Response<NackResponse>, Status> {
+        Ok(Response::new(NackResponse::default()))
     }
 
-    async fn extend(&self, request: Request<ExtendRequest>) -> Result<Response<ExtendResponse>, Status> {
-        forward(&self.extend, request).await
+    async fn extend(&self, _: Request<ExtendRequest>) -> Result<Response<ExtendResponse>, Status> {
+        Ok(Response::new(ExtendResponse::default()))
+    }
+
+    async fn heartbeat(
+        &self,
+        request: Request<HeartbeatRequest>,
+    ) -> Result<Response<HeartbeatResponse>, Status> {
+        if !request.get_ref().acks.is_empty() || !request.get_ref().nacks.is_empty() {
+            forward(&self.heartbeat, request).await?;
+        }
+        let lease_duration = Duration::from_secs(600).try_into().ok();
+        Ok(Response::new(HeartbeatResponse {
+            lease_duration,
+            renew_after: lease_duration,
+            ..Default::default()
+        }))
     }
 
     async fn transact(

@@ -1,31 +1,24 @@
 //! Tests of the client against fake servers that each test controls, over real loopback sockets.
+//! Those that need the real server are in `tests/suite/client.rs` and `tests/interop/clients`.
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "tests")]
 
-mod at_most_once;
+mod batching;
 mod closing;
-mod coalescing;
 mod deadlines;
 mod errors;
-mod extending;
 mod fake;
-mod http2;
 mod http3;
-mod leaving;
+mod modules;
 mod ports;
 mod publisher;
 mod publishing;
 mod raw;
-mod reconnecting;
-mod relay;
 mod renewing;
-mod settling;
-mod silence;
-mod subscribing;
+mod sessions;
 #[cfg(feature = "opentelemetry")]
 mod tracing;
 mod transports;
-mod working;
 
 use std::time::Duration;
 

@@ -2,12 +2,11 @@
 
 use bbq_client::{Client, Error, Publisher, PublisherOptions, Transport, proto::AckResponse};
 use futures_util::{FutureExt, future::join_all};
-use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, StatusExt};
+use tonic::Code;
 
 use crate::{
     TIMEOUT,
-    fake::{Fake, published},
+    fake::{Fake, published, refusal},
     within,
 };
 
@@ -102,82 +101,6 @@ async fn publish_waits_while_too_many_messages_are_unconfirmed() {
     assert_eq!(within(second).await.unwrap().sequence, 2);
 }
 
-/// One bad message among good ones fails alone, and the order of the others stays.
-#[tokio::test]
-async fn a_rejected_message_fails_alone() {
-    let (mut fake, _client, publisher) = publisher(PublisherOptions::default()).await;
-    let held = within(publisher.publish("first")).await;
-    let call = fake.publish().await;
-    let mut confirmations = Vec::new();
-    for body in ["a", "b", "bad", "d", "e"] {
-        confirmations.push(within(publisher.publish(body)).await);
-    }
-    call.respond(published(1, 1));
-    within(held).await.unwrap();
-    let server = tokio::spawn(async move {
-        let mut stored = Vec::new();
-        while stored.len() < 4 {
-            let call = fake.publish().await;
-            let bodies = bodies(&call.request);
-            if bodies.iter().any(|body| body == "bad") {
-                call.respond(Err(Status::invalid_argument("message 0: it is bad")));
-            } else {
-                let first = u64::try_from(stored.len()).unwrap() + 2;
-                call.respond(published(first, bodies.len()));
-                stored.extend(bodies);
-            }
-        }
-        (fake, stored)
-    });
-    let results = within(join_all(confirmations)).await;
-    let (_fake, stored) = within(server).await.unwrap();
-    assert_eq!(stored, ["a", "b", "d", "e"]);
-    let sequences: Vec<Option<u64>> =
-        results.iter().map(|one| one.as_ref().ok().map(|one| one.sequence)).collect();
-    assert_eq!(sequences, [Some(2), Some(3), None, Some(4), Some(5)]);
-    assert!(
-        matches!(&results[2], Err(Error::InvalidArgument(error)) if error.message == "message 0: it is bad")
-    );
-}
-
-/// A batch is bisected for errors about individual messages, but not for errors about the queue.
-#[tokio::test]
-async fn the_error_reason_decides_whether_a_batch_is_bisected() {
-    for (code, reason, alone) in [
-        (Code::InvalidArgument, "DELAY_NOT_SUPPORTED", true),
-        (Code::FailedPrecondition, "PRIORITY_NOT_SUPPORTED", true),
-        (Code::FailedPrecondition, "ORDERING_KEY_NOT_SUPPORTED", true),
-        (Code::FailedPrecondition, "FAIRNESS_KEY_NOT_SUPPORTED", true),
-        (Code::FailedPrecondition, "DEDUPLICATION_DISABLED", true),
-        (Code::ResourceExhausted, "LIMIT_EXCEEDED", true),
-        (Code::ResourceExhausted, "REQUEST_TOO_LARGE", true),
-        (Code::ResourceExhausted, "TOO_MANY_DELAYED_MESSAGES", true),
-        (Code::ResourceExhausted, "TOO_MANY_DEDUPLICATION_IDS", true),
-        (Code::ResourceExhausted, "QUEUE_FULL", false),
-        (Code::NotFound, "QUEUE_NOT_FOUND", false),
-    ] {
-        let (mut fake, _client, publisher) = publisher(PublisherOptions::default()).await;
-        let held = within(publisher.publish("first")).await;
-        let call = fake.publish().await;
-        let both = [within(publisher.publish("good")).await, within(publisher.publish("bad")).await];
-        call.respond(published(1, 1));
-        within(held).await.unwrap();
-
-        let rejection =
-            || Status::with_error_details(code, "no", ErrorDetails::with_error_info(reason, "bbq.v1", []));
-        let call = fake.publish().await;
-        assert_eq!(bodies(&call.request), ["good", "bad"]);
-        call.respond(Err(rejection()));
-        if alone {
-            fake.publish().await.respond(published(2, 1));
-            fake.publish().await.respond(Err(rejection()));
-        }
-        let [good, bad] = within(join_all(both)).await.try_into().unwrap();
-        assert_eq!(good.is_ok(), alone, "{reason}: {good:?}");
-        assert_eq!(bad.unwrap_err().reason(), Some(reason));
-    }
-}
-
 /// This includes messages that are not yet in a call, and whose publisher has been dropped.
 #[tokio::test]
 async fn close_waits_for_queued_messages() {
@@ -214,7 +137,7 @@ async fn flush_waits_and_reports_the_first_error_once() {
     let _lost = within(publisher.publish("a")).await;
     let mut flush = Box::pin(publisher.flush());
     assert!((&mut flush).now_or_never().is_none(), "flushed before the response");
-    fake.publish().await.respond(Err(Status::not_found("there is no queue \"q\"")));
+    fake.publish().await.respond(Err(refusal(Code::NotFound, "QUEUE_NOT_FOUND", None)));
     assert!(matches!(within(flush).await, Err(Error::NotFound(_))));
     assert_eq!(within(publisher.flush()).await, Ok(()));
 }

@@ -1,12 +1,15 @@
 //! Tests against a raw HTTP/3 server, for behaviour that the stock h3 server cannot produce or observe.
 
+use std::time::Duration;
+
+use bbq_client::proto::{SubscribeRequest, queue_service_client::QueueServiceClient};
 use bbq_client::{Client, Error, Transport};
 use quinn::VarInt;
 
 use crate::{fake::Certificate, within};
 
-/// HEADERS with `:status` 200, from QPACK's static table.
-const HEADERS: [u8; 5] = [0x01, 0x03, 0x00, 0x00, 0xd9];
+/// HEADERS with `:status` 200 and gRPC's `content-type`, from QPACK's static table.
+const HEADERS: [u8; 24] = *b"\x01\x16\x00\x00\xd9\x5f\x1d\x10application/grpc";
 /// H3_REQUEST_CANCELLED.
 const CANCELLED: u32 = 0x10c;
 
@@ -68,43 +71,27 @@ impl Connection {
     }
 }
 
-/// Responds to one publish with these bytes and the end of the stream.
-async fn publish_with_response(bytes: &[u8]) -> (Result<u64, Error>, Client, Connection, Raw) {
+/// Responds to one Receive, which is not repeated, with these bytes and the end of the stream.
+async fn receive_with_response(bytes: &[u8]) -> (Result<usize, Error>, Client, Connection, Raw) {
     let raw = Raw::start();
     let (client, connection) = raw.connect().await;
-    let publish = client.publish("q", "hello");
+    let receive = client.receive("q", 1, Duration::ZERO, None);
     let respond = async {
         let (mut send, _) = connection.request().await;
         send.write_all(bytes).await.unwrap();
         send.finish().unwrap();
     };
-    let (result, ()) = within(async { tokio::join!(publish, respond) }).await;
-    (result, client, connection, raw)
-}
-
-/// Resets one publish with this code.
-async fn reset_with(code: u32) -> Error {
-    let raw = Raw::start();
-    let (client, connection) = raw.connect().await;
-    let publish = client.publish("q", "hello");
-    let reset = async {
-        loop {
-            let (mut send, _) = connection.request().await;
-            send.reset(VarInt::from_u32(code)).unwrap();
-        }
-    };
-    tokio::select! {
-        result = within(publish) => result.unwrap_err(),
-        () = reset => unreachable!(),
-    }
+    let (result, ()) = within(async { tokio::join!(receive, respond) }).await;
+    (result.map(|deliveries| deliveries.len()), client, connection, raw)
 }
 
 #[tokio::test]
 async fn dropped_idle_subscription_stops_its_stream() {
     let raw = Raw::start();
     let (client, connection) = raw.connect().await;
+    let mut stub = QueueServiceClient::new(client.channel());
     let (subscription, mut send) = within(async {
-        tokio::join!(client.subscribe("q").without_session().start(), async {
+        tokio::join!(stub.subscribe(SubscribeRequest::default()), async {
             let (mut send, _) = connection.request().await;
             send.write_all(&HEADERS).await.unwrap();
             send
@@ -148,32 +135,16 @@ async fn dropped_upload_is_reset() {
     assert_eq!(end, quinn::ReadToEndError::Read(quinn::ReadError::Reset(VarInt::from_u32(CANCELLED))));
 }
 
-/// The mapping is that of gRPC proposal G2.
 #[tokio::test]
-async fn resets_are_mapped() {
-    assert!(matches!(reset_with(0x10c).await, Error::Cancelled(_)));
-    assert!(matches!(reset_with(0x107).await, Error::ResourceExhausted(_)));
-    assert!(matches!(reset_with(0x101).await, Error::Internal(_)));
-}
-
-/// H3_REQUEST_REJECTED and H3_INTERNAL_ERROR are retried; other codes are not.
-#[tokio::test]
-async fn rejected_publish_is_retried() {
+async fn of_all_resets_only_request_rejected_proves_that_a_call_was_not_processed() {
     let raw = Raw::start();
     let (client, connection) = raw.connect().await;
-    let publish = tokio::spawn({
-        let client = client.clone();
-        async move { client.publish("q", "hello").await }
-    });
-    let (mut send, _) = connection.request().await;
-    send.reset(VarInt::from_u32(0x10b)).unwrap();
-    // The response of a proxy when it has lost its upstream connection.
-    let (mut send, _) = connection.request().await;
-    send.reset(VarInt::from_u32(0x102)).unwrap();
-    // Not retried.
-    let (mut send, _) = connection.request().await;
-    send.reset(VarInt::from_u32(0x101)).unwrap();
-    assert!(matches!(within(publish).await.unwrap(), Err(Error::Internal(_))));
+    let receive = tokio::spawn(async move { client.receive("q", 1, Duration::ZERO, None).await });
+    for code in [0x10b, 0x102] {
+        connection.request().await.0.reset(VarInt::from_u32(code)).unwrap();
+    }
+    let error = within(receive).await.unwrap().unwrap_err();
+    assert!(matches!(error, Error::Unavailable(_)) && !error.is_unprocessed(), "{error:?}");
 }
 
 /// The server may have stored it, and needs the same sequence number to deduplicate the retry.
@@ -198,15 +169,16 @@ async fn a_publish_is_retried_unchanged_after_a_lost_connection() {
 async fn goaway_moves_new_calls_and_spares_old_ones() {
     let raw = Raw::start();
     let (client, mut old) = raw.connect().await;
+    let mut stub = QueueServiceClient::new(client.channel());
     let (subscription, mut stream) = within(async {
-        tokio::join!(client.subscribe("q").start(), async {
+        tokio::join!(stub.subscribe(SubscribeRequest::default()), async {
             let (mut send, _) = old.request().await;
             send.write_all(&HEADERS).await.unwrap();
             send
         })
     })
     .await;
-    let mut subscription = subscription.unwrap();
+    let mut subscription = subscription.unwrap().into_inner();
     // GOAWAY for all from the second request on.
     old.control.write_all(&[0x07, 0x01, 0x04]).await.unwrap();
     let publish = tokio::spawn({
@@ -220,13 +192,12 @@ async fn goaway_moves_new_calls_and_spares_old_ones() {
             (mut send, _) = old.request() => send.reset(VarInt::from_u32(0x10b)).unwrap(),
         }
     };
-    let (mut send, _) = new.request().await;
-    send.reset(VarInt::from_u32(0x101)).unwrap();
-    assert!(matches!(within(publish).await.unwrap(), Err(Error::Internal(_))));
+    new.request().await;
+    publish.abort();
 
     // DATA with one SubscribeResponse { deliveries: [Delivery { sequence: 7 }] }.
     stream.write_all(&[0x00, 0x09, 0, 0, 0, 0, 4, 0x0a, 0x02, 0x10, 0x07]).await.unwrap();
-    assert_eq!(within(subscription.next()).await.unwrap().unwrap().sequence(), 7);
+    assert_eq!(within(subscription.message()).await.unwrap().unwrap().deliveries[0].sequence, 7);
 }
 
 /// A truncated DATA frame must be neither a panic nor a clean end.
@@ -234,10 +205,10 @@ async fn goaway_moves_new_calls_and_spares_old_ones() {
 async fn a_truncated_response_is_an_error() {
     let mut bytes = HEADERS.to_vec();
     bytes.extend([0x00, 0x10, 1, 2, 3]);
-    let (result, _client, connection, _raw) = publish_with_response(&bytes).await;
+    let (result, _client, connection, _raw) = receive_with_response(&bytes).await;
     let error = result.unwrap_err();
     assert!(
-        matches!(&error, Error::Internal(rejection) if rejection.message.contains("cut short")),
+        matches!(&error, Error::Unavailable(rejection) if rejection.message.contains("cut short")),
         "{error:?}"
     );
     assert_eq!(connection.quic.close_reason(), None, "one broken response does not close the connection");
@@ -245,8 +216,8 @@ async fn a_truncated_response_is_an_error() {
 
 #[tokio::test]
 async fn a_stream_without_a_response_fails_only_its_call() {
-    let (result, _client, connection, _raw) = publish_with_response(&[]).await;
-    assert!(matches!(result.unwrap_err(), Error::Internal(_)));
+    let (result, _client, connection, _raw) = receive_with_response(&[]).await;
+    assert!(matches!(result.unwrap_err(), Error::Unavailable(_)));
     assert_eq!(connection.quic.close_reason(), None);
 }
 
@@ -254,8 +225,8 @@ async fn a_stream_without_a_response_fails_only_its_call() {
 async fn empty_data_frames_are_ignored() {
     let mut bytes = HEADERS.to_vec();
     bytes.extend([0x00, 0x00]);
-    // One message: PublishResponse { results: [PublishResult { sequence: 7 }] }.
-    bytes.extend([0x00, 0x09, 0, 0, 0, 0, 4, 0x0a, 0x02, 0x08, 0x07]);
+    // One message: ReceiveResponse { deliveries: [Delivery { sequence: 7 }] }.
+    bytes.extend([0x00, 0x09, 0, 0, 0, 0, 4, 0x0a, 0x02, 0x10, 0x07]);
     bytes.extend([0x00, 0x00]);
     // Trailers: `grpc-status: 0`, both literal.
     bytes.extend([0x01, 0x10, 0x00, 0x00, 0x27, 0x04]);
@@ -264,8 +235,8 @@ async fn empty_data_frames_are_ignored() {
     let length = u8::try_from(2 + 2 + 11 + 2).unwrap();
     let at = bytes.len() - usize::from(length) - 1;
     bytes[at] = length;
-    let (result, ..) = publish_with_response(&bytes).await;
-    assert_eq!(result, Ok(7));
+    let (result, ..) = receive_with_response(&bytes).await;
+    assert_eq!(result, Ok(1));
 }
 
 /// They are rejected by their declared length, before they are read.
@@ -273,10 +244,10 @@ async fn empty_data_frames_are_ignored() {
 async fn oversized_headers_are_an_error() {
     let mut bytes = vec![0x01];
     bytes.extend(0x8100_0000_u32.to_be_bytes());
-    let (result, ..) = publish_with_response(&bytes).await;
+    let (result, ..) = receive_with_response(&bytes).await;
     let error = result.unwrap_err();
     assert!(
-        matches!(&error, Error::Internal(rejection) if rejection.message.contains("the limit is")),
+        matches!(&error, Error::Unavailable(rejection) if rejection.message.contains("the limit is")),
         "{error:?}"
     );
 }

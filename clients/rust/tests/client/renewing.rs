@@ -1,24 +1,17 @@
 //! Tokens that the server rejects: when the client waits for a new one, and when it fails.
 
-use std::collections::HashMap;
 use std::path::Path;
 
 use bbq_client::{Client, Profile, Transport};
 use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::{
-    fake::{Fake, published},
+    fake::{Fake, published, refusal},
     within,
 };
 
-fn bad_token(message: &str) -> Status {
-    unauthenticated("BAD_TOKEN", message)
-}
-
-fn unauthenticated(reason: &str, message: &str) -> Status {
-    let details = ErrorDetails::with_error_info(reason, "bbq", HashMap::new());
-    Status::with_error_details(Code::Unauthenticated, message, details)
+fn bad_token() -> Status {
+    refusal(Code::Unauthenticated, "BAD_TOKEN", None)
 }
 
 async fn client_with_token_file(fake: &Fake, file: &Path) -> Client {
@@ -43,10 +36,10 @@ async fn a_call_waits_for_its_token_file_to_be_renewed() {
     let publish = tokio::spawn(async move { client.publish("q", "b").await });
     let call = fake.publish().await;
     std::fs::remove_file(&file).unwrap();
-    call.respond(Err(bad_token("the token has expired")));
+    call.respond(Err(bad_token()));
     let call = fake.publish().await;
     std::fs::write(&file, "new").unwrap();
-    call.respond(Err(bad_token("the token has expired")));
+    call.respond(Err(bad_token()));
     let call = fake.publish().await;
     assert_eq!(call.metadata.get("authorization").unwrap(), "Bearer new");
     call.respond(published(2, 1));
@@ -59,8 +52,8 @@ async fn an_idle_subscription_outlasts_the_revocation_of_its_token_file() {
     let directory = tempfile::tempdir().unwrap();
     let client = client_with_token_file(&fake, &directory.path().join("token")).await;
     let mut subscription = within(client.subscribe("q").start()).await.unwrap();
-    fake.stream().await.end(unauthenticated("TOKEN_REVOKED", "token t was revoked")).await;
-    fake.stream().await.end(bad_token("the token is not valid")).await;
+    fake.stream().await.end(refusal(Code::Unauthenticated, "TOKEN_REVOKED", None)).await;
+    fake.stream().await.end(bad_token()).await;
     let stream = fake.stream().await;
     stream.deliver([1]).await;
     assert_eq!(within(subscription.next()).await.unwrap().unwrap().sequence(), 1);
@@ -75,7 +68,7 @@ async fn a_literal_token_or_one_that_was_never_accepted_fails_at_once() {
     let never_accepted = client_with_token_file(&fake, &directory.path().join("token")).await;
     for client in [literal, never_accepted] {
         let publish = tokio::spawn(async move { client.publish("q", "a").await });
-        fake.publish().await.respond(Err(bad_token("the token is not valid")));
+        fake.publish().await.respond(Err(bad_token()));
         assert_eq!(within(publish).await.unwrap().unwrap_err().reason(), Some("BAD_TOKEN"));
     }
 }

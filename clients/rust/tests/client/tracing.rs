@@ -4,7 +4,7 @@ use std::{sync::LazyLock, time::Duration};
 
 use bbq_client::{
     CancellationToken, Client, Delivery, HandlerError, Message, Transport,
-    proto::{AckResponse, NackResponse, PublishResponse, TransactResponse},
+    proto::{HeartbeatResponse, PublishResponse, TransactResponse},
 };
 use opentelemetry::context::FutureExt as _;
 use opentelemetry::{
@@ -166,9 +166,9 @@ async fn a_handler_works_within_the_trace_of_its_message() {
     assert_eq!(trace_of(&headers), header(&send));
 
     stream.send(vec![sent(2)]).await;
-    let call = fake.nack().await;
+    let call = fake.settling_heartbeat().await;
     let headers = call.metadata.clone();
-    call.respond(Ok(NackResponse::default()));
+    call.respond(Ok(HeartbeatResponse::default()));
     let nack = span("nack worked").await;
     assert_eq!(trace_of(&headers), header(&nack));
     let spans = EXPORTER.get_finished_spans().unwrap();
@@ -189,7 +189,7 @@ async fn a_subscription_creates_receive_and_ack_spans() {
     let stream = fake.stream().await;
     stream.send(vec![sent]).await;
     let acked = within(subscription.next()).await.unwrap().unwrap().ack();
-    fake.ack().await.respond(Ok(AckResponse::default()));
+    fake.settling_heartbeat().await.respond(Ok(HeartbeatResponse::default()));
     acked.await.unwrap();
     for name in ["receive taken", "ack taken"] {
         let span = span(name).await;

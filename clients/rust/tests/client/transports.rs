@@ -3,7 +3,6 @@
 use std::{net::UdpSocket, pin::pin, time::Duration};
 
 use bbq_client::{Client, Error, Pem, Profile, Protocol, Transport, proto::AckResponse};
-use tokio::{net::TcpListener, time::Instant};
 
 use crate::{
     fake::{Certificate, Fake, published},
@@ -13,7 +12,8 @@ use crate::{
 #[tokio::test]
 async fn auto_prefers_http3() {
     let fake = Fake::start().await;
-    assert_eq!(fake.client(Transport::Auto).await.protocol(), Some(Protocol::Http3));
+    // On a busy machine a handshake may take more than the second that it gets.
+    within(async { while fake.client(Transport::Auto).await.protocol() != Some(Protocol::Http3) {} }).await;
     assert_eq!(fake.client(Transport::Http2).await.protocol(), Some(Protocol::Http2));
 }
 
@@ -23,74 +23,11 @@ async fn auto_falls_back_to_http2_when_udp_is_blocked() {
     fake.close_udp().await;
     // A black hole: it receives packets and never replies.
     let _hole = UdpSocket::bind(fake.address).unwrap();
-    let client = within(async {
-        loop {
-            let start = Instant::now();
-            let client = fake.client(Transport::Auto).await;
-            assert_eq!(client.protocol(), Some(Protocol::Http2));
-            // A client that waited for the HTTP/3 attempt to time out would always take five seconds. A busy
-            // machine may be that slow once, so retry.
-            if start.elapsed() < Duration::from_secs(5) {
-                break client;
-            }
-        }
-    })
-    .await;
+    let client = fake.client(Transport::Auto).await;
+    assert_eq!(client.protocol(), Some(Protocol::Http2));
     let publish = tokio::spawn(async move { client.publish("q", "a").await });
     fake.publish().await.respond(published(1, 1));
     assert_eq!(within(publish).await.unwrap(), Ok(1));
-}
-
-#[tokio::test]
-async fn auto_prefers_http3_again_after_falling_back() {
-    let mut fake = Fake::start().await;
-    fake.close_udp().await;
-    let client = fake.client(Transport::Auto).await;
-    assert_eq!(client.protocol(), Some(Protocol::Http2));
-    within(async {
-        // On a busy machine HTTP/2 may win despite the head start, so retry.
-        while client.protocol() != Some(Protocol::Http3) {
-            fake = fake.restart().await;
-            let ack = tokio::spawn({
-                let client = client.clone();
-                async move { client.ack("q", &["r1"]).await }
-            });
-            fake.ack().await.respond(Ok(AckResponse::default()));
-            assert_eq!(ack.await.unwrap(), Ok(Vec::new()));
-        }
-    })
-    .await;
-}
-
-/// The HTTP/3 counterpart is in `raw`.
-#[tokio::test]
-async fn refused_publish_is_repeated_over_http2() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let client = Client::connect_lazily(&Profile::new(format!("http://{}", listener.local_addr().unwrap())));
-    let client = client.unwrap();
-    let publish = tokio::spawn(async move { client.publish("q", "a").await });
-    let mut reasons = [
-        h2::Reason::REFUSED_STREAM,
-        h2::Reason::REFUSED_STREAM,
-        h2::Reason::INTERNAL_ERROR,
-        h2::Reason::PROTOCOL_ERROR,
-    ]
-    .into_iter();
-    let serve = async {
-        loop {
-            let (tcp, _) = listener.accept().await.unwrap();
-            let mut connection = h2::server::handshake(tcp).await.unwrap();
-            while let Some(Ok((_request, mut respond))) = connection.accept().await {
-                respond.send_reset(reasons.next().expect("no more tries than that"));
-            }
-        }
-    };
-    let error = tokio::select! {
-        published = within(publish) => published.unwrap().unwrap_err(),
-        () = serve => unreachable!(),
-    };
-    assert!(matches!(error, Error::Internal(_)), "{error:?}");
-    assert_eq!(reasons.next(), None);
 }
 
 #[tokio::test]
@@ -146,25 +83,6 @@ async fn a_certificate_error_is_reported_rather_than_a_refusal_by_another_node()
     }
 }
 
-#[tokio::test]
-async fn a_misconfigured_node_does_not_end_a_client_whose_own_node_restarts() {
-    let impostor = Fake::start().await;
-    let mut own = Fake::start().await;
-    let url = format!("https://{},https://{}", own.address, impostor.address);
-    let client = within(Client::connect(Profile { url, ..own.profile(Transport::Http2) })).await.unwrap();
-    own.stop().await;
-    let error = within(async {
-        loop {
-            // Until the client has noticed the loss, a subscription starts and then resubscribes.
-            if let Err(error) = client.subscribe("q").start().await {
-                break error;
-            }
-        }
-    })
-    .await;
-    assert!(error.is_retryable() && error.to_string().contains("`ca`"), "{error:?}");
-}
-
 /// A Unix socket and loopback without TLS speak HTTP/2.
 #[tokio::test]
 async fn plain_transports_speak_http2() {
@@ -179,4 +97,28 @@ async fn plain_transports_speak_http2() {
         fake.publish().await.respond(published(1, 1));
         assert_eq!(within(publish).await.unwrap(), Ok(1));
     }
+}
+
+#[tokio::test]
+async fn auto_keeps_the_transport_that_last_worked() {
+    let mut fake = Fake::start().await;
+    fake.close_udp().await;
+    let client = fake.client(Transport::Auto).await;
+    let mut fake = fake.restart().await;
+    let answer = async { fake.ack().await.respond(Ok(AckResponse::default())) };
+    assert_eq!(within(async { tokio::join!(client.ack("q", &["r1"]), answer).0 }).await, Ok(Vec::new()));
+    assert_eq!(client.protocol(), Some(Protocol::Http2));
+}
+
+#[tokio::test]
+async fn a_transport_failure_moves_the_client_to_the_next_address() {
+    let mut nodes = [Fake::start().await, Fake::start().await];
+    let directory = tempfile::tempdir().unwrap();
+    let first = nodes[0].serve_plain(&directory.path().join("first")).await;
+    let second = nodes[1].serve_plain(&directory.path().join("second")).await;
+    let client = Client::connect_lazily(&Profile::new(format!("http://{first},http://{second}"))).unwrap();
+    let publish = tokio::spawn(async move { client.publish("q", "a").await });
+    nodes[0].publish().await.respond(Err(tonic::Status::unavailable("bad gateway")));
+    nodes[1].publish().await.respond(published(1, 1));
+    assert_eq!(within(publish).await.unwrap(), Ok(1));
 }

@@ -9,7 +9,6 @@ use std::future::poll_fn;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Context;
 use std::time::Duration;
 
@@ -23,13 +22,14 @@ use h3::error::Code;
 use http::{Request, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
-use quinn::{ConnectionError, VarInt};
+use quinn::{ConnectionError, TransportErrorCode, VarInt};
+use rustls::AlertDescription;
 use tonic::body::Body;
 
-use super::established::Traffic;
-use super::target::{Target, bracketed};
+use super::handshake::{CERTIFICATE_ALERTS, bad_client_certificate, bad_server_certificate, unreachable};
+use super::target::bracketed;
 use crate::Error;
-use crate::error::{CallError, SendError, root_cause};
+use crate::error::root_cause;
 
 /// The receive window of a stream, in bytes: enough for a full `SubscribeResponse`.
 const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
@@ -42,46 +42,46 @@ const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// The size limit for a response's headers, and for its trailers.
 const HEADER_BYTES_MAX: u64 = 64 * 1024;
 
-/// How long a reply may take before the connection is suspect: this long, or this many round trips if that is
-/// longer.
-const REPLY_TIMEOUT_MIN: Duration = Duration::from_millis(700);
-const REPLY_ROUND_TRIPS: u32 = 4;
-/// The longest time that the connection is idle before a ping. When a firewall starts to reject UDP, the
-/// server keeps a session's leases for 3 s. The ping, its timeout and the move to HTTP/2 must fit in that.
-const PING_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// Together they notice a silent connection within 10 s. A restarted server answers a ping with a reset, so
+/// frequent pings bring a subscription back while its session still waits.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
+/// The round-trip time that is assumed until one is measured. With the default of 333 ms, a lost first packet
+/// would be resent only when the client is about to fall back to HTTP/2.
+const INITIAL_RTT: Duration = Duration::from_millis(100);
 
 /// An established HTTP/3 connection.
-pub(crate) struct Connection {
+pub(super) struct Connection {
     /// The `h3` crate's handle. It tracks GOAWAY, and closes the connection when dropped.
     h3: SendRequest<ControlStreams, Bytes>,
     connection: quinn::Connection,
     endpoint: quinn::Endpoint,
     field_limit: FieldLimit,
     authority: String,
-    url: String,
-    /// How many pings and STREAM frames had been sent at the last `take_has_sent`.
-    frames_sent: AtomicU64,
+    pub(super) url: String,
 }
 
 impl Connection {
     /// Connects to `peer`, and checks the certificate for `host`. The caller applies the timeout.
-    pub(crate) async fn connect(
-        target: &Target,
+    pub(super) async fn connect(
+        url: &str,
         host: &str,
         peer: SocketAddr,
         tls: Arc<quinn::crypto::rustls::QuicClientConfig>,
     ) -> Result<Self, Error> {
-        let connect_error = |reason: String| Error::Connect { url: target.url.clone(), reason };
         let mut config = quinn::ClientConfig::new(tls);
-        config.transport_config(Arc::new(transport_config(target)));
-        let (endpoint, connection) = handshake(peer, host, config).await.map_err(connect_error)?;
+        config.transport_config(Arc::new(transport_config()));
+        let (endpoint, connection) = handshake(url, peer, host, config).await?;
         let field_limit = FieldLimit::default();
         let (mut driver, h3) = h3::client::builder()
             .send_grease(false)
             .max_field_section_size(HEADER_BYTES_MAX)
             .build(ControlStreams::new(&connection, &field_limit))
             .await
-            .map_err(|error| connect_error(error.to_string()))?;
+            .map_err(|error| match connection.close_reason() {
+                Some(cause) => handshake_error(url, &cause),
+                None => unreachable(url, error.to_string()),
+            })?;
         // The task ends with the connection, so it does not need to be tracked.
         tokio::spawn(async move {
             let end = driver.wait_idle().await;
@@ -93,43 +93,19 @@ impl Connection {
             connection,
             endpoint,
             authority: format!("{}:{}", bracketed(host), peer.port()),
-            url: target.url.clone(),
-            frames_sent: AtomicU64::new(0),
+            url: url.to_owned(),
         })
     }
 
     /// Whether the connection accepts new calls.
-    pub(crate) fn is_alive(&self) -> bool {
+    pub(super) fn is_alive(&self) -> bool {
         !self.h3.is_closing() && self.connection.close_reason().is_none()
-    }
-
-    /// Life is counted in frames, because quinn counts datagrams before it has authenticated them.
-    pub(crate) fn traffic(&self) -> Traffic {
-        let quinn::ConnectionStats { frame_rx: frames, udp_tx, .. } = self.connection.stats();
-        let heard = frames.acks + frames.stream + frames.ping + frames.immediate_ack + frames.crypto;
-        Traffic { heard, bytes_sent: udp_tx.bytes }
-    }
-
-    /// Whether a ping or data has been sent since the last call of this method. Retransmissions count, so it
-    /// becomes true again while they are unacknowledged.
-    pub(crate) fn take_has_sent(&self) -> bool {
-        let frames = self.connection.stats().frame_tx;
-        // quinn's loss probes are IMMEDIATE_ACK instead of PING if the server knows that frame.
-        let count = frames.ping + frames.immediate_ack + frames.stream;
-        self.frames_sent.swap(count, Ordering::Relaxed) != count
-    }
-
-    /// How long an acknowledgement may take before the connection is suspect. It follows the shortest round
-    /// trip, because a full queue or a frozen process inflates the average. A false suspicion costs only a
-    /// handshake.
-    pub(crate) fn reply_timeout(&self) -> Duration {
-        REPLY_TIMEOUT_MIN.max(REPLY_ROUND_TRIPS * self.connection.stats().path.min_rtt)
     }
 
     /// Closes the connection, and waits up to a second for the close to reach the server.
     ///
     /// Cancel safe: the connection is closed at the first poll.
-    pub(crate) async fn close(&self) {
+    pub(super) async fn close(&self) {
         bbq_http3::close(&self.connection, Code::H3_NO_ERROR, b"");
         let _ = tokio::time::timeout(Duration::from_secs(1), self.endpoint.wait_idle()).await;
     }
@@ -137,14 +113,14 @@ impl Connection {
     /// Makes one call.
     ///
     /// Cancel safe: dropping the future cancels the call on the wire.
-    pub(crate) async fn send(self: &Arc<Self>, request: Request<Body>) -> Result<Response<Body>, SendError> {
+    pub(super) async fn send(self: &Arc<Self>, request: Request<Body>) -> Result<Response<Body>, Error> {
         let header_section = fields::encode_request(&request, &self.authority, self.field_limit.bytes());
-        let header_section =
-            header_section.map_err(|error| SendError::Failed(Error::internal(error.to_string())))?;
+        let header_section = header_section.map_err(|error| Error::internal(error.to_string()))?;
         // If no stream can be opened, nothing was sent.
-        let Ok((send, recv)) = self.connection.open_bi().await else {
-            return Err(SendError::Closing(request));
-        };
+        let (send, recv) = self.connection.open_bi().await.map_err(|cause| {
+            certificate_error(&self.url, &cause)
+                .unwrap_or_else(|| Error::unprocessed(self.describe_loss(&cause)))
+        })?;
         let mut writer = FrameWriter::new(send);
         let mut frame_reader = FrameReader::new(recv);
         writer.push_headers(&header_section);
@@ -158,7 +134,7 @@ impl Connection {
             .await
         };
         let response = section.and_then(|section| fields::decode_response(section, HEADER_BYTES_MAX));
-        let response = response.map_err(|failure| SendError::Failed(self.call_error(failure)))?;
+        let response = response.map_err(|failure| self.call_error(failure))?;
         let connection = Arc::clone(self);
         let mut body_frames = Box::pin(stream::try_unfold((frame_reader, 0), next_frame));
         let body = stream::poll_fn(move |cx| {
@@ -170,55 +146,62 @@ impl Connection {
 
     /// Converts a stream's failure into the caller's error.
     fn call_error(&self, failure: ReadError) -> Error {
-        if let ReadError::Reset(code) = failure {
-            return reset_error(code);
+        match (&failure, self.connection.close_reason()) {
+            (ReadError::Reset(Code::H3_REQUEST_REJECTED), _) => {
+                Error::unprocessed("the server did not process the call (H3_REQUEST_REJECTED)")
+            }
+            (ReadError::Reset(code), _) => Error::unavailable(format!("the call was reset: {code}")),
+            // In TLS 1.3, the server rejects our certificate only after our side of the handshake is complete.
+            (ReadError::ConnectionLost, Some(cause)) => certificate_error(&self.url, &cause)
+                .unwrap_or_else(|| Error::unavailable(self.describe_loss(&cause))),
+            _ => {
+                failure.close_if_fatal(&self.connection);
+                Error::unavailable(format!("cannot read the response from {}: {failure}", self.url))
+            }
         }
-        if failure == ReadError::ConnectionLost {
-            let reason = self
-                .connection
-                .close_reason()
-                .map(|error| describe_connection_loss(&error))
-                .unwrap_or_default();
-            return Error::unavailable(format!("the connection to {} was lost: {reason}", self.url));
-        }
-        failure.close_if_fatal(&self.connection);
-        Error::internal(format!("cannot read the response from {}: {failure}", self.url))
+    }
+
+    fn describe_loss(&self, cause: &ConnectionError) -> String {
+        let reason = match cause {
+            ConnectionError::TimedOut => "the server stopped responding".into(),
+            ConnectionError::Reset => "the server no longer knows it, and has probably restarted".into(),
+            ConnectionError::ApplicationClosed(close)
+                if close.error_code == bbq_http3::quic_code(Code::H3_NO_ERROR) =>
+            {
+                "the server closed it".into()
+            }
+            cause => cause.to_string(),
+        };
+        format!("the connection to {} was lost: {reason}", self.url)
     }
 }
 
-/// Maps a RESET_STREAM code to an error, as gRPC proposal G2 describes.
-fn reset_error(code: Code) -> Error {
-    match code {
-        Code::H3_REQUEST_REJECTED => {
-            Error::unprocessed("the server did not process the call (H3_REQUEST_REJECTED)")
+fn handshake_error(url: &str, cause: &ConnectionError) -> Error {
+    certificate_error(url, cause).unwrap_or_else(|| unreachable(url, root_cause(cause)))
+}
+
+/// The error if either side has rejected the other's certificate.
+fn certificate_error(url: &str, cause: &ConnectionError) -> Option<Error> {
+    let alert = |code: TransportErrorCode| -> Option<AlertDescription> {
+        CERTIFICATE_ALERTS.into_iter().find(|alert| TransportErrorCode::crypto((*alert).into()) == code)
+    };
+    match cause {
+        ConnectionError::TransportError(ours) => {
+            Some(bad_server_certificate(url, alert(ours.code)?, &ours.reason))
         }
-        Code::H3_REQUEST_CANCELLED => Error::Cancelled(CallError::local("the server cancelled the call")),
-        Code::H3_EXCESSIVE_LOAD => Error::ResourceExhausted(CallError::local(
-            "the server is overloaded and ended the call (H3_EXCESSIVE_LOAD); slow down",
-        )),
-        Code::H3_INTERNAL_ERROR => Error::unavailable("the server or a proxy reset the call"),
-        code => Error::internal(format!("the server reset the call: {code}")),
+        ConnectionError::ConnectionClosed(theirs) => {
+            Some(bad_client_certificate(url, alert(theirs.error_code)?))
+        }
+        _ => None,
     }
 }
 
-fn describe_connection_loss(error: &ConnectionError) -> String {
-    match error {
-        ConnectionError::TimedOut => "the server stopped responding".into(),
-        ConnectionError::Reset => "the server no longer knows it, and has probably restarted".into(),
-        ConnectionError::ApplicationClosed(close)
-            if close.error_code == bbq_http3::quic_code(Code::H3_NO_ERROR) =>
-        {
-            "the server closed it".into()
-        }
-        error => error.to_string(),
-    }
-}
-
-fn transport_config(target: &Target) -> quinn::TransportConfig {
+fn transport_config() -> quinn::TransportConfig {
     let mut config = quinn::TransportConfig::default();
     config
-        .keep_alive_interval(Some(target.keep_alive().min(PING_INTERVAL_MAX)))
-        .max_idle_timeout(target.idle_timeout.try_into().ok())
+        .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
+        .max_idle_timeout(IDLE_TIMEOUT.try_into().ok())
+        .initial_rtt(INITIAL_RTT)
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
         .receive_window(VarInt::from_u32(CONNECTION_WINDOW))
         .max_concurrent_bidi_streams(VarInt::from_u32(0))
@@ -232,17 +215,19 @@ fn transport_config(target: &Target) -> quinn::TransportConfig {
 }
 
 async fn handshake(
+    url: &str,
     address: SocketAddr,
     host: &str,
     config: quinn::ClientConfig,
-) -> Result<(quinn::Endpoint, quinn::Connection), String> {
+) -> Result<(quinn::Endpoint, quinn::Connection), Error> {
     let wildcard_ip: IpAddr =
         if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let endpoint = UdpSocket::bind(SocketAddr::new(wildcard_ip, 0))
         .and_then(|socket| udp::endpoint(socket, SOCKET_BUFFER_BYTES, None))
-        .map_err(|error| error.to_string())?;
-    let connecting = endpoint.connect_with(config, address, host).map_err(|error| error.to_string())?;
-    let connection = connecting.await.map_err(|error| root_cause(&error))?;
+        .map_err(|error| unreachable(url, error.to_string()))?;
+    let connecting =
+        endpoint.connect_with(config, address, host).map_err(|error| unreachable(url, error.to_string()))?;
+    let connection = connecting.await.map_err(|cause| handshake_error(url, &cause))?;
     Ok((endpoint, connection))
 }
 

@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-use bbq_client::proto::{PublishRequest, PublishResponse};
-use bbq_client::{Client, Error, Transport};
+use bbq_client::proto::{PublishError, PublishRequest, PublishResponse};
+use bbq_client::{Client, Error, Message, Transport};
 use futures_util::{FutureExt as _, future::BoxFuture};
 use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, StatusExt as _};
 
-use crate::fake::{Call, Fake, published};
+use crate::fake::{Call, Fake, published, refusal};
 use crate::within;
 
 type Publish = BoxFuture<'static, Result<u64, Error>>;
 
-/// Queues a publish. It stays queued until it is sent, because only polling it again would withdraw it.
-fn queue(client: &Client, queue: &'static str, body: &'static str) -> Publish {
+/// Queues a publish. The tests have one thread, so it is not sent before they await something.
+fn queue(client: &Client, queue: &'static str, message: impl Into<Message>) -> Publish {
+    let message = message.into();
     let client = client.clone();
-    let mut publish = async move { client.publish(queue, body).await }.boxed();
+    let mut publish = async move { client.publish(queue, message).await }.boxed();
     assert!((&mut publish).now_or_never().is_none());
     publish
 }
@@ -42,53 +42,15 @@ async fn what_queues_up_during_a_call_goes_into_the_next_unless_it_is_cancelled(
 }
 
 #[tokio::test]
-async fn an_invalid_message_fails_alone() {
+async fn a_short_deadline_ends_only_its_own_publish() {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Auto).await;
-    let publishes = ["good", "bad"].map(|body| queue(&client, "q", body));
-    let call = fake.publish().await;
-    assert_eq!(bodies(&call), ["good", "bad"]);
-    call.respond(Err(Status::invalid_argument("bad")));
-    let [good, bad] = publishes.map(tokio::spawn);
-    for _ in 0..2 {
-        let call = fake.publish().await;
-        let response =
-            if bodies(&call) == ["good"] { published(1, 1) } else { Err(Status::invalid_argument("bad")) };
-        call.respond(response);
-    }
-    assert_eq!(within(good).await.unwrap(), Ok(1));
-    assert!(matches!(within(bad).await.unwrap(), Err(Error::InvalidArgument(_))));
-}
-
-/// The first attempt may still arrive, and would then store the messages a second time.
-#[tokio::test]
-async fn a_call_with_an_unknown_outcome_is_not_split_for_an_exhausted_limit() {
-    let mut fake = Fake::start().await;
-    let client = fake.client(Transport::Auto).await;
-    for reason in ["QUEUE_FULL", "TOO_MANY_DELAYED_MESSAGES"] {
-        let publishes = ["a", "b"].map(|body| queue(&client, "q", body));
-        fake.publish().await.respond(Err(Status::unavailable("lost")));
-        let details = ErrorDetails::with_error_info(reason, "bbq.v1", []);
-        fake.publish().await.respond(Err(Status::with_error_details(Code::ResourceExhausted, "no", details)));
-        for publish in publishes {
-            let error = within(publish).await.unwrap_err();
-            assert_eq!((error.reason(), error.is_unprocessed()), (Some(reason), false));
-        }
-    }
-}
-
-#[tokio::test]
-async fn a_short_deadline_ends_only_its_own_publish_and_the_request_is_repeated_unchanged() {
-    let mut fake = Fake::start().await;
-    let client = fake.client(Transport::Auto).await;
-    let hasty = queue(&client.with_deadline(Duration::from_secs(5)), "q", "a");
+    let hasty = queue(&client.with_deadline(Duration::from_secs(1)), "q", "a");
     let patient = queue(&client, "q", "b");
-    let unanswered = fake.publish().await;
+    let call = fake.publish().await;
     let error = within(hasty).await.unwrap_err();
     assert!(!error.is_unprocessed(), "{error:?}");
-    let repeated = fake.publish().await;
-    assert_eq!((&repeated.request, bodies(&repeated)), (&unanswered.request, vec!["a", "b"]));
-    repeated.respond(published(1, 2));
+    call.respond(published(1, 2));
     assert_eq!(within(patient).await, Ok(2));
 }
 
@@ -123,4 +85,49 @@ async fn each_namespace_has_its_header_and_its_own_producer() {
         pending.push((publish, call));
     }
     assert_eq!(producers.len(), 3);
+}
+
+#[tokio::test]
+async fn a_message_waits_for_the_call_with_its_ordering_key_and_is_not_sent_after_its_deadline() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Auto).await;
+    let keyed = |body| Message::new(body).ordering_key("k");
+    let _first = queue(&client, "q", keyed("a"));
+    let first_call = fake.publish().await;
+    let hasty = queue(&client.with_deadline(Duration::from_millis(10)), "q", keyed("x"));
+    let _others = [queue(&client, "q", keyed("b")), queue(&client, "q", "c")];
+    let other_call = fake.publish().await;
+    assert_eq!(bodies(&other_call), ["c"]);
+    assert!(within(hasty).await.unwrap_err().is_unprocessed());
+    first_call.respond(published(1, 1));
+    assert_eq!(bodies(&fake.publish().await), ["b"]);
+}
+
+#[tokio::test]
+async fn a_message_that_only_its_call_had_no_room_for_goes_into_the_next() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Auto).await;
+    let publishes = ["a", "b"].map(|body| queue(&client, "q", body));
+    let mut response = published(1, 2).unwrap();
+    response.results[1].error =
+        Some(PublishError { code: 8, reason: "BATCH_FULL".into(), ..Default::default() });
+    fake.publish().await.respond(Ok(response));
+    let call = fake.publish().await;
+    assert_eq!(bodies(&call), ["b"]);
+    call.respond(published(2, 1));
+    assert_eq!(within(futures_util::future::join_all(publishes)).await, [Ok(1), Ok(2)]);
+}
+
+/// The first attempt may still arrive, and find room.
+#[tokio::test]
+async fn a_refusal_after_an_unknown_outcome_leaves_it_unknown() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Auto).await;
+    let publishes = ["a", "b"].map(|body| queue(&client, "q", body));
+    fake.publish().await.respond(Err(Status::unavailable("lost")));
+    fake.publish().await.respond(Err(refusal(Code::ResourceExhausted, "DISK_LOW", None)));
+    for publish in publishes {
+        let error = within(publish).await.unwrap_err();
+        assert_eq!((error.reason(), error.is_unprocessed()), (Some("DISK_LOW"), false));
+    }
 }

@@ -1,0 +1,379 @@
+//! A consumer's session on one queue: a Subscribe stream that brings messages, and a Heartbeat that settles
+//! them, renews their leases and says how much more the consumer can take. See docs/protocol.md.
+//!
+//! `state` makes the decisions, and this module's task does the I/O.
+//!
+//! Invariants:
+//! - One heartbeat is in flight.
+//! - After its first response, a session never ends for a transport failure.
+//! - The stream is cancelled only after LEAVING, because to the server a cancelled stream looks like a crash.
+
+mod state;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use state::{Answered, Beat};
+pub(crate) use state::{Options, State};
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use crate::error::Origin;
+use crate::receive::Direct;
+use crate::retry::Backoff;
+use crate::rpc::{ResponseStream, Rpc, queue_service};
+use crate::settlement::{Pending, Source};
+use crate::{Client, Delivery, Error, FailedReceipt, proto, warnings};
+
+/// How long the server may take to answer a heartbeat, or to send the first response of a stream.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// A stream that has lasted this long resets the backoff.
+const STABLE_AFTER: Duration = Duration::from_secs(1);
+/// An outage is logged once it has lasted this long.
+const OUTAGE_LOG_AFTER: Duration = Duration::from_secs(3);
+/// How long leaving tries to reach the server.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The connection between a session and the worker or subscription that takes its messages.
+pub(crate) struct Owner {
+    /// Notified whenever a message may have become startable, or the session has drained or ended.
+    pub(crate) changed: Arc<Notify>,
+    /// The session cancels this when it has a final error.
+    pub(crate) failed: CancellationToken,
+    /// The owner cancels this to end the session.
+    pub(crate) leave: CancellationToken,
+    /// See [`Source::settlement_deadline`].
+    pub(crate) settlement_deadline: Option<Duration>,
+}
+
+pub(crate) struct Session {
+    /// Makes the calls that a heartbeat does not replace.
+    direct: Arc<Direct>,
+    /// Has the deadline of a heartbeat.
+    rpc: Rpc,
+    owner: Owner,
+    state: Mutex<State>,
+    /// Wakes the loop that sends heartbeats.
+    heartbeat_due: Notify,
+    /// Makes the loop that reads streams give up the current one.
+    heartbeat_missed: Notify,
+    /// Why the last stream has ended.
+    last_stream_error: Mutex<Option<Error>>,
+    ended: CancellationToken,
+}
+
+impl Session {
+    /// Opens a session in the background. The task ends when the session has.
+    pub(crate) fn spawn(client: &Client, options: Options, owner: Owner) -> (Arc<Self>, JoinHandle<()>) {
+        let queue = &options.request.queue;
+        let session = Arc::new(Self {
+            direct: Direct::new(client.clone(), queue),
+            rpc: client.rpc.with_deadline(ANSWER_TIMEOUT),
+            owner,
+            state: Mutex::new(State::new(options)),
+            heartbeat_due: Notify::new(),
+            heartbeat_missed: Notify::new(),
+            last_stream_error: Mutex::new(None),
+            ended: CancellationToken::new(),
+        });
+        let task = client.sessions.spawn(Task(Arc::clone(&session)).run());
+        (session, task)
+    }
+
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        read(&self.state())
+    }
+
+    /// Changes the state, and has a heartbeat sent if that calls for one.
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state();
+        let result = change(&mut state);
+        let is_due = state.is_heartbeat_due();
+        drop(state);
+        if is_due {
+            self.heartbeat_due.notify_one();
+        }
+        result
+    }
+
+    /// Starts the oldest waiting message, if it may start.
+    pub(crate) fn take(self: &Arc<Self>) -> Option<Delivery> {
+        let (delivery, lost) = self.state().take(Instant::now())?;
+        Some(Delivery::new(Arc::clone(self) as Arc<dyn Source>, delivery, lost))
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.ended.is_cancelled()
+    }
+
+    pub(crate) fn last_stream_error(&self) -> Option<Error> {
+        self.last_stream_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn fail(&self, error: Error) {
+        self.state().fail(error);
+        self.owner.failed.cancel();
+    }
+
+    fn report(&self, answered: Vec<Answered>) {
+        for answered in answered {
+            answered.report(self.queue());
+        }
+    }
+
+    /// Opens the stream again and again, until the session leaves or the error is final.
+    async fn read_streams(&self) {
+        let mut backoff = Backoff::default();
+        let mut log_at = Some(Instant::now() + OUTAGE_LOG_AFTER);
+        while !self.owner.leave.is_cancelled() {
+            let started = Instant::now();
+            let mut opened_at = None;
+            let Err(error) = self.read_stream(&mut opened_at).await;
+            self.state().end_stream();
+            self.owner.changed.notify_one();
+            if !self.should_reopen(&error) {
+                return self.fail(error);
+            }
+            if opened_at.is_some_and(|opened_at| opened_at.elapsed() >= STABLE_AFTER) {
+                backoff = Backoff::default();
+                log_at = Some(Instant::now() + OUTAGE_LOG_AFTER);
+            }
+            if log_at.take_if(|log_at| *log_at <= Instant::now()).is_some() {
+                warnings::warn(&format!("the consumer of {} waits for the server: {error}", self.queue()));
+            }
+            let delay = backoff.delay(&error, started.elapsed());
+            *self.last_stream_error.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+            self.owner.leave.run_until_cancelled(self.rpc.sleep(delay)).await;
+        }
+    }
+
+    fn should_reopen(&self, error: &Error) -> bool {
+        match error.origin() {
+            Origin::Misconfiguration => self.state().has_opened(),
+            // Nobody else knows the session, so one of our own abandoned requests has arrived late.
+            _ if error.reason() == Some("SESSION_TAKEN") => true,
+            _ => self.rpc.should_repeat(error),
+        }
+    }
+
+    /// Reads one stream to its end, and returns why it ended. Sets `opened_at` at its first response.
+    async fn read_stream(&self, opened_at: &mut Option<Instant>) -> Result<std::convert::Infallible, Error> {
+        let route = self.rpc.channel.route().await?;
+        if self.owner.leave.is_cancelled() {
+            return Err(Error::closed());
+        }
+        let request = self.state().begin_stream();
+        let first_response = async {
+            let subscribe = |route, request| async move { queue_service(route).subscribe(request).await };
+            let mut stream = ResponseStream::open(route.clone(), request, subscribe).await?;
+            Ok::<_, Error>((stream.next().await?, stream))
+        };
+        let silent = || Error::unavailable(format!("no response within {ANSWER_TIMEOUT:?}"));
+        let Ok(opened) = timeout_at(Instant::now() + ANSWER_TIMEOUT, first_response).await else {
+            route.move_on();
+            return Err(silent());
+        };
+        let (mut next, mut stream) = opened?;
+        let mut heartbeat_missed = std::pin::pin!(self.heartbeat_missed.notified());
+        while let Some(response) = next {
+            let now = Instant::now();
+            opened_at.get_or_insert(now);
+            self.rpc.channel.record_accepted();
+            self.update(|state| state.receive(response, now));
+            self.owner.changed.notify_one();
+            next = tokio::select! {
+                // What has arrived is read first, because at-most-once messages are not sent again.
+                biased;
+                next = stream.next() => next?,
+                () = &mut heartbeat_missed => return Err(silent()),
+            };
+        }
+        Err(Error::unavailable("the server ended the subscription"))
+    }
+
+    /// Sends one heartbeat after another, until the session has left.
+    async fn send_heartbeats(&self) {
+        let mut backoff = Backoff::default();
+        loop {
+            let sent_at = Instant::now();
+            let next = self.state().begin_heartbeat(sent_at);
+            let Some((beat, request)) = next else {
+                if self.state().is_leaving() {
+                    // No stream has had a response, so the server knows nothing of the session.
+                    return;
+                }
+                self.wait_until_due().await;
+                continue;
+            };
+            let result = self.send_heartbeat(&beat, request).await;
+            let answered = match result {
+                Ok(response) => self.state().complete_heartbeat(&beat, sent_at, response),
+                Err(error)
+                    if matches!(error, Error::DeadlineExceeded(_)) || self.rpc.should_repeat(&error) =>
+                {
+                    // A session that holds nothing need not wait for a server that is down.
+                    if beat.is_last() && !self.state().has_leases() {
+                        return;
+                    }
+                    self.state().repeat_heartbeat(&beat);
+                    let pause = self.rpc.sleep(backoff.delay(&error, sent_at.elapsed()));
+                    if self.state().is_leaving() {
+                        pause.await;
+                    } else {
+                        self.owner.leave.run_until_cancelled(pause).await;
+                    }
+                    continue;
+                }
+                Err(error) => {
+                    let answered = self.state().refuse_heartbeat(&beat, &error);
+                    self.fail(error);
+                    answered
+                }
+            };
+            backoff = Backoff::default();
+            self.report(answered);
+            self.owner.changed.notify_one();
+            if beat.is_last() {
+                return;
+            }
+        }
+    }
+
+    async fn wait_until_due(&self) {
+        let renew_at = self.state().renew_at();
+        tokio::select! {
+            biased;
+            // Handlers that are about to end share the heartbeat.
+            () = self.heartbeat_due.notified() => tokio::task::yield_now().await,
+            () = sleep_until(renew_at.unwrap_or_else(Instant::now)), if renew_at.is_some() => {}
+        }
+    }
+
+    /// Makes one attempt. Without an answer in time, it gives up the connection and the stream on it.
+    async fn send_heartbeat(
+        &self,
+        beat: &Beat,
+        request: proto::HeartbeatRequest,
+    ) -> Result<proto::HeartbeatResponse, Error> {
+        let route = self.rpc.channel.route().await?;
+        let heartbeat = |route, request| async move { queue_service(route).heartbeat(request).await };
+        let call = self.rpc.send(route.clone(), Instant::now() + ANSWER_TIMEOUT, request, heartbeat);
+        let result = match &beat.span {
+            Some(span) => span.instrument(call).await,
+            None => call.await,
+        };
+        if let Err(Error::DeadlineExceeded(_)) = result {
+            route.abandon();
+            self.heartbeat_missed.notify_waiters();
+        }
+        result
+    }
+}
+
+/// The task of a session. Dropping it ends the session, also if the runtime does that.
+struct Task(Arc<Session>);
+
+impl Task {
+    async fn run(self) {
+        let session = &*self.0;
+        let stream_ended = CancellationToken::new();
+        tokio::select! {
+            // In this order, so that the heartbeats see at once that the session is leaving.
+            biased;
+            () = async {
+                session.owner.leave.cancelled().await;
+                session.state().leave();
+                session.heartbeat_due.notify_one();
+                sleep(LEAVE_TIMEOUT).await;
+            } => {}
+            () = async {
+                session.read_streams().await;
+                stream_ended.cancel();
+                std::future::pending::<()>().await;
+            } => {}
+            () = async {
+                session.send_heartbeats().await;
+                if session.read(|state| state.is_at_most_once() && state.may_deliver()) {
+                    // The messages that are under way are lost, so they should be counted.
+                    stream_ended.cancelled().await;
+                }
+            } => {}
+        }
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        let session = &self.0;
+        let queue = session.queue();
+        let (results, discarded) = session.state().end();
+        if results > 0 {
+            warnings::warn(&format!(
+                "the consumer of {queue} has ended with {results} unconfirmed acks and nacks, whose messages \
+                 may be redelivered"
+            ));
+        }
+        if discarded > 0 {
+            warnings::warn(&format!(
+                "the subscription to queue {queue:?} has ended, and discards {discarded} at-most-once messages"
+            ));
+        }
+        session.ended.cancel();
+        session.owner.changed.notify_one();
+    }
+}
+
+impl Source for Session {
+    fn queue(&self) -> &str {
+        self.direct.queue()
+    }
+
+    fn settlement_deadline(&self) -> Option<Duration> {
+        self.owner.settlement_deadline
+    }
+
+    fn settle(self: Arc<Self>, pending: Pending) {
+        let too_late = self.update(|state| {
+            if state.is_leaving() {
+                return Some(pending);
+            }
+            state.settle(pending, self.direct.client().unsettled.token());
+            None
+        });
+        if let Some(pending) = too_late {
+            Arc::clone(&self.direct).settle(pending);
+        }
+    }
+
+    fn transact<'a>(
+        &'a self,
+        receipt: &'a str,
+        request: proto::TransactRequest,
+    ) -> BoxFuture<'a, Result<Vec<proto::PublishResponse>, Error>> {
+        Box::pin(async move {
+            self.state().begin_transaction(receipt);
+            let result = self.direct.transact(receipt, request).await;
+            self.state().end_transaction(receipt, &result);
+            result
+        })
+    }
+
+    fn extend<'a>(
+        &'a self,
+        receipt: &'a str,
+        lease: Duration,
+    ) -> BoxFuture<'a, Result<Vec<FailedReceipt>, Error>> {
+        self.direct.extend(receipt, lease)
+    }
+
+    fn release(&self, receipt: &str) {
+        self.update(|state| state.release(receipt));
+    }
+}

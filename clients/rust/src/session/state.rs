@@ -1,0 +1,659 @@
+//! [`State`]: what a session holds, and what its next heartbeat says. It does no I/O and reads no clock.
+//!
+//! Invariants:
+//! - A settlement stays pending until a heartbeat with it is answered.
+//! - A leased message starts only while the last renewal is known to be in effect.
+//! - Only the server ends a lease. Nothing is cancelled because the server is out of reach.
+//! - An at-most-once message that has arrived stays until it is started. It cannot be returned.
+
+use std::collections::{HashMap, VecDeque};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+use crate::proto::{self, WorkerState};
+use crate::receipts::RECEIPTS_MAX;
+use crate::rpc::TIMEOUT_MAX;
+use crate::settlement::{Disposition, Pending};
+use crate::spans::Span;
+use crate::{Error, FailedReceipt, Nack, ReceiptFailure};
+
+/// The settlements of one heartbeat. These limits keep it below 1 MiB, which is nginx's default limit.
+const SETTLEMENTS_MAX: usize = 5_000;
+const NACK_GROUPS_MAX: usize = 250;
+/// Guards against a busy loop if an answer has no `renew_after`.
+const RENEW_AFTER_MIN: Duration = Duration::from_millis(100);
+
+/// The options of a session.
+#[derive(Clone)]
+pub(crate) struct Options {
+    /// Without `receipts` and `status`.
+    pub(crate) request: proto::SubscribeRequest,
+    /// Whether the leases of started messages are renewed.
+    pub(crate) auto_extend: bool,
+    /// How many at-most-once messages the session may get in its life; `None` for no limit.
+    pub(crate) unleased_max: Option<u64>,
+}
+
+pub(crate) struct State {
+    options: Options,
+    stage: WorkerState,
+    /// The error that has ended the stream or the heartbeats for good.
+    error: Option<Error>,
+    /// The current Subscribe call, from when it is sent.
+    stream: Option<Stream>,
+    streams_opened: u64,
+
+    /// The messages that have not started, with the time of their arrival.
+    waiting: VecDeque<(Instant, proto::Delivery)>,
+    /// The other leased messages, by receipt.
+    leases: HashMap<String, Lease>,
+    pending: VecDeque<Queued>,
+    /// Whether the server may have a lease of this session that is not in `waiting` or `leases`.
+    has_abandoned_leases: bool,
+    /// The at-most-once messages that are waiting or running.
+    unleased: u32,
+    unleased_received: u64,
+
+    busy_slots: u32,
+    heartbeat_number: u64,
+    is_heartbeat_due: bool,
+    is_renewal_due: bool,
+    renew_at: Option<Instant>,
+    /// Until when the leases of the waiting messages certainly last.
+    valid_until: Option<Instant>,
+}
+
+struct Stream {
+    /// Tells the streams of a session apart. `None` before the first response.
+    id: Option<u64>,
+    last_response: u64,
+    /// Whether the server has confirmed that it sends no more, and that no at-most-once message is under way.
+    is_drained: bool,
+}
+
+enum Lease {
+    /// The token is cancelled if the lease is lost.
+    Started(CancellationToken),
+    /// A transaction acks it. That ends the lease, so a renewal may fail without anything being lost.
+    InTransaction(CancellationToken),
+    /// It is in `pending`. It is not renewed, because an answer does not say which of the two has failed.
+    Settling,
+}
+
+enum Queued {
+    /// A handler's result. `Client::close` waits for the token.
+    Result(Pending, TaskTrackerToken),
+    /// A nack of the session's own.
+    Returned(String, Nack),
+}
+
+/// What a heartbeat in flight has said.
+pub(crate) struct Beat {
+    /// How many of the oldest pending settlements it has.
+    settlements: usize,
+    renews: bool,
+    stage: WorkerState,
+    stream_id: Option<u64>,
+    /// The call belongs to the trace of its first result.
+    pub(crate) span: Option<Span>,
+}
+
+/// A result that has left the session. It is reported outside the lock, because that runs a logger.
+pub(crate) struct Answered {
+    pending: Pending,
+    result: Result<(), Error>,
+    _unconfirmed: TaskTrackerToken,
+}
+
+impl State {
+    pub(crate) fn new(options: Options) -> Self {
+        Self {
+            options,
+            stage: WorkerState::Working,
+            error: None,
+            stream: None,
+            streams_opened: 0,
+            waiting: VecDeque::new(),
+            leases: HashMap::new(),
+            pending: VecDeque::new(),
+            has_abandoned_leases: false,
+            unleased: 0,
+            unleased_received: 0,
+            busy_slots: 0,
+            heartbeat_number: 0,
+            is_heartbeat_due: false,
+            is_renewal_due: false,
+            renew_at: None,
+            valid_until: None,
+        }
+    }
+
+    /// Whether any stream has had a response.
+    pub(crate) fn has_opened(&self) -> bool {
+        self.streams_opened > 0
+    }
+
+    pub(crate) fn is_at_most_once(&self) -> bool {
+        self.unleased_received > 0
+    }
+
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.stage == WorkerState::Leaving
+    }
+
+    pub(crate) fn error(&self) -> Option<&Error> {
+        self.error.as_ref()
+    }
+
+    /// Records a final error. One that comes while stopping does not turn a clean stop into a failure.
+    pub(crate) fn fail(&mut self, error: Error) {
+        if self.stage == WorkerState::Working {
+            self.error.get_or_insert(error);
+        }
+    }
+
+    /// When the message arrived that `take` would return.
+    pub(crate) fn next_arrival(&self, now: Instant) -> Option<Instant> {
+        let (arrival, delivery) = self.waiting.front()?;
+        let may_start = delivery.receipt.is_empty() || self.valid_until.is_some_and(|until| now < until);
+        may_start.then_some(*arrival)
+    }
+
+    /// Starts the oldest waiting message, if it may start. The token is cancelled if its lease is lost.
+    pub(crate) fn take(&mut self, now: Instant) -> Option<(proto::Delivery, CancellationToken)> {
+        self.next_arrival(now)?;
+        let (_, delivery) = self.waiting.pop_front()?;
+        let lost = CancellationToken::new();
+        if !delivery.receipt.is_empty() {
+            self.leases.insert(delivery.receipt.clone(), Lease::Started(lost.clone()));
+        }
+        Some((delivery, lost))
+    }
+
+    pub(crate) fn settle(&mut self, pending: Pending, unconfirmed: TaskTrackerToken) {
+        self.leases.insert(pending.receipt.clone(), Lease::Settling);
+        self.pending.push_back(Queued::Result(pending, unconfirmed));
+    }
+
+    /// Nacks every message that has started and is not being settled.
+    pub(crate) fn nack_started(&mut self, nack: &Nack) {
+        for (receipt, lease) in &mut self.leases {
+            if let Lease::Started(lost) = lease {
+                lost.cancel();
+                *lease = Lease::Settling;
+                self.pending.push_back(Queued::Returned(receipt.clone(), nack.clone()));
+            }
+        }
+    }
+
+    /// Forgets a started message. Its lease is left to expire, or if it has none, its credit is returned.
+    pub(crate) fn release(&mut self, receipt: &str) {
+        if receipt.is_empty() {
+            self.unleased = self.unleased.saturating_sub(1);
+            self.is_heartbeat_due = true;
+        } else if let Some(Lease::Started(_) | Lease::InTransaction(_)) = self.leases.get(receipt) {
+            self.leases.remove(receipt);
+            self.has_abandoned_leases = true;
+        }
+    }
+
+    pub(crate) fn begin_transaction(&mut self, receipt: &str) {
+        if let Some(lease) = self.leases.get_mut(receipt)
+            && let Lease::Started(lost) = lease
+        {
+            *lease = Lease::InTransaction(lost.clone());
+        }
+    }
+
+    pub(crate) fn end_transaction<T>(&mut self, receipt: &str, result: &Result<T, Error>) {
+        if result.is_ok() {
+            self.leases.remove(receipt);
+        } else if let Some(lease) = self.leases.get_mut(receipt)
+            && let Lease::InTransaction(lost) = lease
+        {
+            *lease = Lease::Started(lost.clone());
+        }
+    }
+
+    /// Whether the server counts the started message with `receipt` against this session's credit.
+    pub(crate) fn holds(&self, receipt: &str) -> bool {
+        receipt.is_empty() || self.leases.contains_key(receipt)
+    }
+
+    pub(crate) fn set_busy_slots(&mut self, busy_slots: u32) {
+        self.is_heartbeat_due |= busy_slots != self.busy_slots;
+        self.busy_slots = busy_slots;
+    }
+
+    /// Takes no more leased messages, and returns the waiting ones. The started ones keep their leases.
+    pub(crate) fn drain(&mut self) {
+        if self.stage == WorkerState::Working {
+            self.stage = WorkerState::Draining;
+            self.is_heartbeat_due = true;
+            self.return_waiting();
+        }
+    }
+
+    /// Whether the server has yet to answer a handler's result.
+    pub(crate) fn has_pending_results(&self) -> bool {
+        self.pending.iter().any(|queued| matches!(queued, Queued::Result(..)))
+    }
+
+    /// Whether a stream may still bring a message.
+    pub(crate) fn may_deliver(&self) -> bool {
+        self.stream.as_ref().is_some_and(|stream| !stream.is_drained)
+    }
+
+    /// Begins to end the session, which makes the server requeue whatever is not settled.
+    pub(crate) fn leave(&mut self) {
+        self.stage = WorkerState::Leaving;
+        self.is_heartbeat_due = true;
+        self.forget_waiting();
+        for lease in self.leases.values() {
+            if let Lease::Started(lost) = lease {
+                lost.cancel();
+            }
+        }
+    }
+
+    /// Whether it is worth waiting for a server that is down, to tell it about leaving.
+    pub(crate) fn has_leases(&self) -> bool {
+        self.has_abandoned_leases || !self.leases.is_empty()
+    }
+
+    /// Gives up all that is left. Returns the numbers of unconfirmed results and of unstarted messages.
+    pub(crate) fn end(&mut self) -> (usize, usize) {
+        self.leave();
+        self.stream = None;
+        // Dropping a result fails its `Settlement`.
+        let results = self.pending.drain(..).filter(|queued| matches!(queued, Queued::Result(..))).count();
+        (results, self.waiting.drain(..).count())
+    }
+
+    /// The request that opens a stream. The server requeues the session's messages that it does not list.
+    pub(crate) fn begin_stream(&mut self) -> proto::SubscribeRequest {
+        self.stream = Some(Stream { id: None, last_response: 0, is_drained: false });
+        proto::SubscribeRequest {
+            receipts: self.leases.keys().take(RECEIPTS_MAX).cloned().collect(),
+            status: Some(self.status(self.stage)),
+            ..self.options.request.clone()
+        }
+    }
+
+    pub(crate) fn end_stream(&mut self) {
+        self.stream = None;
+        self.forget_waiting();
+    }
+
+    pub(crate) fn receive(&mut self, response: proto::SubscribeResponse, now: Instant) {
+        if let Some(stream) = &mut self.stream {
+            stream.last_response = stream.last_response.max(response.number);
+            if stream.id.is_none() {
+                self.streams_opened += 1;
+                stream.id = Some(self.streams_opened);
+                self.is_renewal_due = true;
+            }
+        }
+        // The answer to this heartbeat says whether more messages are under way.
+        self.is_heartbeat_due |= self.stage == WorkerState::Draining && !response.deliveries.is_empty();
+        for delivery in response.deliveries {
+            if delivery.receipt.is_empty() {
+                self.unleased = self.unleased.saturating_add(1);
+                self.unleased_received += 1;
+            }
+            self.waiting.push_back((now, delivery));
+        }
+        let mut lost = reasons(response.lost);
+        lost.retain(|receipt, reason| {
+            let is_renewed = self.options.auto_extend || !self.leases.contains_key(receipt);
+            let may_be_restored = *reason == ReceiptFailure::Expired && is_renewed;
+            if may_be_restored {
+                // A renewal restores the lease, unless another consumer has got the message.
+                self.valid_until = None;
+                self.is_renewal_due = true;
+            }
+            !may_be_restored
+        });
+        self.lose(&lost);
+        match self.stage {
+            WorkerState::Leaving => self.forget_waiting(),
+            WorkerState::Working if !response.recall => {}
+            _ => self.return_waiting(),
+        }
+    }
+
+    /// When the next renewal is due, unless something else calls for one first.
+    pub(crate) fn renew_at(&self) -> Option<Instant> {
+        self.renew_at
+    }
+
+    /// Whether there is a reason to send a heartbeat, other than the time.
+    pub(crate) fn is_heartbeat_due(&self) -> bool {
+        self.has_opened() && (self.is_heartbeat_due || self.is_renewal_due || !self.pending.is_empty())
+    }
+
+    /// The next heartbeat, if one is due. It must be answered or failed before the next call.
+    pub(crate) fn begin_heartbeat(&mut self, now: Instant) -> Option<(Beat, proto::HeartbeatRequest)> {
+        self.is_renewal_due |= self.renew_at.take_if(|renew_at| *renew_at <= now).is_some();
+        if !self.is_heartbeat_due() {
+            return None;
+        }
+        let mut acks = Vec::new();
+        let mut nacks: HashMap<&Nack, Vec<String>> = HashMap::new();
+        let mut settlements = 0;
+        let mut span = None;
+        for queued in self.pending.iter().take(SETTLEMENTS_MAX) {
+            if nacks.len() == NACK_GROUPS_MAX {
+                break;
+            }
+            settlements += 1;
+            match queued.nack() {
+                Some(nack) => nacks.entry(nack).or_default().push(queued.receipt().to_owned()),
+                None => acks.push(queued.receipt().to_owned()),
+            }
+            if let (None, Queued::Result(pending, _)) = (&span, queued) {
+                span = Some(pending.span.clone());
+            }
+        }
+        // LEAVING would requeue the messages whose settlements did not fit.
+        let has_more = settlements < self.pending.len();
+        let stage = if self.is_leaving() && has_more { WorkerState::Draining } else { self.stage };
+        let renews = std::mem::take(&mut self.is_renewal_due) && !self.is_leaving();
+        self.is_heartbeat_due = false;
+        self.heartbeat_number += 1;
+        let request = proto::HeartbeatRequest {
+            queue: self.options.request.queue.clone(),
+            session: self.options.request.session.clone(),
+            number: self.heartbeat_number,
+            status: Some(self.status(stage)),
+            last_response: self.stream.as_ref().map_or(0, |stream| stream.last_response),
+            acks,
+            nacks: nacks.into_iter().map(|(nack, receipts)| nack.request("", receipts)).collect(),
+            renewal: renews.then(|| self.renewal()),
+        };
+        let stream_id = self.stream.as_ref().and_then(|stream| stream.id);
+        Some((Beat { settlements, renews, stage, stream_id, span }, request))
+    }
+
+    /// Applies the answer to a heartbeat that was sent at `sent_at`.
+    pub(crate) fn complete_heartbeat(
+        &mut self,
+        beat: &Beat,
+        sent_at: Instant,
+        response: proto::HeartbeatResponse,
+    ) -> Vec<Answered> {
+        let failures = reasons(response.failures);
+        let answered = self.answer(beat.settlements, |receipt| match failures.get(receipt) {
+            Some(&reason) => Err(Error::Receipt { receipt: receipt.to_owned(), reason }),
+            None => Ok(()),
+        });
+        self.lose(&failures);
+        if beat.renews {
+            let duration = |duration: Option<prost_types::Duration>| {
+                duration.and_then(|it| Duration::try_from(it).ok()).unwrap_or_default().min(TIMEOUT_MAX)
+            };
+            self.renew_at = Some(sent_at + duration(response.renew_after).max(RENEW_AFTER_MIN));
+            // If another renewal has been asked for since, this one may not have covered everything.
+            if !self.is_renewal_due {
+                self.valid_until = Some(sent_at + duration(response.lease_duration));
+            }
+        }
+        if let Some(stream) = &mut self.stream
+            && beat.stage == WorkerState::Draining
+            && beat.stream_id.is_some()
+            && beat.stream_id == stream.id
+        {
+            stream.is_drained = response.unleased_in_transit == 0;
+        }
+        answered
+    }
+
+    /// Makes the next heartbeat repeat all that `beat` has said.
+    pub(crate) fn repeat_heartbeat(&mut self, beat: &Beat) {
+        self.is_heartbeat_due = true;
+        self.is_renewal_due |= beat.renews;
+    }
+
+    /// Fails the settlements of a heartbeat that the server has refused for good.
+    pub(crate) fn refuse_heartbeat(&mut self, beat: &Beat, error: &Error) -> Vec<Answered> {
+        self.answer(beat.settlements, |_| Err(error.clone()))
+    }
+
+    /// Removes the `count` oldest pending settlements.
+    fn answer(&mut self, count: usize, result_of: impl Fn(&str) -> Result<(), Error>) -> Vec<Answered> {
+        let mut answered = Vec::with_capacity(count);
+        for queued in self.pending.drain(..count) {
+            self.leases.remove(queued.receipt());
+            if let Queued::Result(pending, _unconfirmed) = queued {
+                answered.push(Answered { result: result_of(&pending.receipt), pending, _unconfirmed });
+            }
+        }
+        answered
+    }
+
+    fn status(&self, stage: WorkerState) -> proto::WorkerStatus {
+        // Near `unleased_max`, the credit that is not wanted is reported as taken.
+        let request = &self.options.request;
+        let credit = u64::from(request.concurrency.min(request.max_in_flight));
+        let wanted = self.options.unleased_max.filter(|_| self.is_at_most_once());
+        let wanted = wanted.map_or(credit, |max| max.saturating_sub(self.unleased_received));
+        let unwanted = u32::try_from(credit.saturating_sub(wanted)).unwrap_or(u32::MAX);
+        proto::WorkerStatus {
+            state: stage.into(),
+            busy_slots: self.busy_slots,
+            unleased_messages: self.unleased.max(unwanted),
+        }
+    }
+
+    fn renewal(&self) -> proto::Renewal {
+        let is_renewed = |lease: &Lease| self.options.auto_extend && !matches!(lease, Lease::Settling);
+        let started = self.leases.iter().filter(|(_, lease)| is_renewed(lease)).map(|(receipt, _)| receipt);
+        let waiting = self.waiting.iter().map(|(_, delivery)| &delivery.receipt);
+        proto::Renewal {
+            receipts: started.chain(waiting).filter(|receipt| !receipt.is_empty()).cloned().collect(),
+            lease_duration: self.options.request.lease_duration,
+        }
+    }
+
+    fn lose(&mut self, lost: &HashMap<String, ReceiptFailure>) {
+        if lost.is_empty() {
+            return;
+        }
+        for receipt in lost.keys() {
+            match self.leases.get(receipt) {
+                Some(Lease::Started(lost)) => lost.cancel(),
+                // A transaction reports its own failure.
+                Some(Lease::InTransaction(_)) => {}
+                Some(Lease::Settling) | None => continue,
+            }
+            self.leases.remove(receipt);
+        }
+        for receipt in self.remove_waiting(|receipt| lost.contains_key(receipt)) {
+            // This refunds the attempt, unless another consumer has the message by now.
+            if let Some(ReceiptFailure::Expired | ReceiptFailure::TimedOut) = lost.get(&receipt) {
+                self.return_unstarted(receipt);
+            }
+        }
+    }
+
+    fn return_waiting(&mut self) {
+        for receipt in self.remove_waiting(|_| true) {
+            self.return_unstarted(receipt);
+        }
+    }
+
+    /// The server requeues them when the next stream does not list them, or when the session ends.
+    fn forget_waiting(&mut self) {
+        self.has_abandoned_leases |= !self.remove_waiting(|_| true).is_empty() && self.is_leaving();
+    }
+
+    /// Removes the leased waiting messages whose receipts match, and returns those.
+    fn remove_waiting(&mut self, matches: impl Fn(&str) -> bool) -> Vec<String> {
+        let mut removed = Vec::new();
+        self.waiting.retain_mut(|(_, proto::Delivery { receipt, .. })| {
+            let stays = receipt.is_empty() || !matches(receipt);
+            if !stays {
+                removed.push(std::mem::take(receipt));
+            }
+            stays
+        });
+        removed
+    }
+
+    fn return_unstarted(&mut self, receipt: String) {
+        self.leases.insert(receipt.clone(), Lease::Settling);
+        self.pending.push_back(Queued::Returned(receipt, Nack::unstarted()));
+    }
+}
+
+impl Answered {
+    pub(crate) fn report(self, queue: &str) {
+        self.pending.complete(queue, self.result);
+    }
+}
+
+impl Beat {
+    /// Whether its answer confirms the end of the session.
+    pub(crate) fn is_last(&self) -> bool {
+        self.stage == WorkerState::Leaving
+    }
+}
+
+impl Queued {
+    fn receipt(&self) -> &str {
+        match self {
+            Self::Result(Pending { receipt, .. }, _) | Self::Returned(receipt, _) => receipt,
+        }
+    }
+
+    /// `None` for an ack.
+    fn nack(&self) -> Option<&Nack> {
+        match self {
+            Self::Result(Pending { disposition: Disposition::Ack, .. }, _) => None,
+            Self::Result(Pending { disposition: Disposition::Nack(nack), .. }, _)
+            | Self::Returned(_, nack) => Some(nack),
+        }
+    }
+}
+
+fn reasons(failures: Vec<proto::ReceiptFailure>) -> HashMap<String, ReceiptFailure> {
+    failures.into_iter().map(FailedReceipt::from).map(|failed| (failed.receipt, failed.reason)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::ReceiptFailureReason as Reason;
+
+    use super::*;
+
+    const LEASE: Duration = Duration::from_secs(30);
+
+    /// A session whose stream has delivered `receipts`, and whose first renewal was answered at `now`.
+    fn holding(receipts: &[&str], now: Instant) -> State {
+        let request = proto::SubscribeRequest { concurrency: 3, max_in_flight: 3, ..Default::default() };
+        let mut state = State::new(Options { request, auto_extend: true, unleased_max: Some(4) });
+        state.begin_stream();
+        let delivery = |receipt: &&str| proto::Delivery { receipt: (*receipt).into(), ..Default::default() };
+        let deliveries = receipts.iter().map(delivery).collect();
+        state.receive(proto::SubscribeResponse { deliveries, ..Default::default() }, now);
+        exchange(&mut state, now, Vec::new());
+        state
+    }
+
+    /// Sends the heartbeat that is due, and answers it.
+    fn exchange(
+        state: &mut State,
+        now: Instant,
+        failures: Vec<proto::ReceiptFailure>,
+    ) -> proto::HeartbeatRequest {
+        let (beat, request) = state.begin_heartbeat(now).unwrap();
+        let lease_duration = LEASE.try_into().ok();
+        let renew_after = (LEASE / 3).try_into().ok();
+        let response =
+            proto::HeartbeatResponse { failures, lease_duration, renew_after, ..Default::default() };
+        state.complete_heartbeat(&beat, now, response);
+        request
+    }
+
+    fn failure(receipt: &str, reason: Reason) -> proto::ReceiptFailure {
+        proto::ReceiptFailure { receipt: receipt.into(), reason: reason.into() }
+    }
+
+    #[test]
+    fn without_a_renewal_nothing_starts_and_nothing_is_cancelled() {
+        let now = Instant::now();
+        let mut state = holding(&["a", "b"], now);
+        let (_, lost) = state.take(now).unwrap();
+        let later = now + LEASE;
+        let (beat, _) = state.begin_heartbeat(later).unwrap();
+        state.repeat_heartbeat(&beat);
+        assert!(state.take(later).is_none() && !lost.is_cancelled());
+        assert_eq!(exchange(&mut state, later, Vec::new()).renewal.unwrap().receipts, ["a", "b"]);
+        assert!(state.take(later).is_some());
+    }
+
+    #[test]
+    fn an_expired_lease_is_lost_only_if_its_renewal_fails() {
+        let now = Instant::now();
+        let mut state = holding(&["a", "b"], now);
+        let (_, lost) = state.take(now).unwrap();
+        let expired = vec![failure("a", Reason::Expired), failure("b", Reason::Expired)];
+        state.receive(proto::SubscribeResponse { lost: expired.clone(), ..Default::default() }, now);
+        assert!(state.take(now).is_none() && !lost.is_cancelled());
+        exchange(&mut state, now, expired);
+        assert!(state.take(now).is_none() && lost.is_cancelled());
+        let nacks = exchange(&mut state, now, Vec::new()).nacks;
+        assert_eq!(nacks, [Nack::unstarted().request("", vec!["b".into()])]);
+    }
+
+    #[test]
+    fn a_renewal_that_a_transaction_overtakes_cancels_nothing() {
+        let now = Instant::now();
+        let mut state = holding(&["a"], now);
+        let (_, lost) = state.take(now).unwrap();
+        state.begin_transaction("a");
+        exchange(&mut state, now + LEASE, vec![failure("a", Reason::Gone)]);
+        assert!(!lost.is_cancelled());
+    }
+
+    #[test]
+    fn only_the_heartbeat_with_the_last_settlements_leaves() {
+        let now = Instant::now();
+        let receipts: Vec<_> = (0..=SETTLEMENTS_MAX).map(|number| number.to_string()).collect();
+        let mut state = holding(&receipts.iter().map(String::as_str).collect::<Vec<_>>(), now);
+        state.drain();
+        state.leave();
+        for (stage, count) in [(WorkerState::Draining, SETTLEMENTS_MAX), (WorkerState::Leaving, 1)] {
+            let request = exchange(&mut state, now, Vec::new());
+            assert_eq!((request.status.unwrap().state(), request.nacks[0].receipts.len()), (stage, count));
+        }
+    }
+
+    #[test]
+    fn draining_is_confirmed_for_one_stream_only() {
+        let now = Instant::now();
+        let mut state = holding(&[""], now);
+        state.drain();
+        let (beat, _) = state.begin_heartbeat(now).unwrap();
+        state.end_stream();
+        state.begin_stream();
+        state.receive(proto::SubscribeResponse::default(), now);
+        state.complete_heartbeat(&beat, now, proto::HeartbeatResponse::default());
+        assert!(state.may_deliver());
+        exchange(&mut state, now, Vec::new());
+        assert!(!state.may_deliver());
+    }
+
+    #[test]
+    fn a_limited_session_asks_only_for_the_at_most_once_messages_that_are_left() {
+        let now = Instant::now();
+        let mut state = holding(&["", "", ""], now);
+        while state.take(now).is_some() {
+            state.release("");
+        }
+        assert_eq!(exchange(&mut state, now, Vec::new()).status.unwrap().unleased_messages, 2);
+    }
+}

@@ -1,0 +1,236 @@
+//! Settlements, that is, acks and nacks, on their way from a delivery to its [`Source`] and back.
+//!
+//! Invariant: a failed settlement is reported once: to its [`Settlement`] if that is still awaited, and
+//! otherwise to the log.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::sync::oneshot;
+use tokio::time::Sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::spans::{self, MessageTrace, Span};
+use crate::{Error, FailedReceipt, Nack, proto, warnings};
+
+/// Where a delivery came from, and so where its settlement goes: a session, a long poll or a test.
+pub(crate) trait Source: Send + Sync {
+    fn queue(&self) -> &str;
+
+    /// How long a [`Settlement`] waits for its result; `None` for as long as the source tries.
+    fn settlement_deadline(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Sends an ack or nack in the background.
+    fn settle(self: Arc<Self>, pending: Pending);
+
+    /// Makes a transaction that acks `receipt`.
+    fn transact<'a>(
+        &'a self,
+        receipt: &'a str,
+        request: proto::TransactRequest,
+    ) -> BoxFuture<'a, Result<Vec<proto::PublishResponse>, Error>>;
+
+    fn extend<'a>(
+        &'a self,
+        receipt: &'a str,
+        lease: Duration,
+    ) -> BoxFuture<'a, Result<Vec<FailedReceipt>, Error>>;
+
+    /// Called at most once, when work on a message has ended without an ack or nack.
+    fn release(&self, _receipt: &str) {}
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Disposition {
+    Ack,
+    Nack(Nack),
+}
+
+impl Disposition {
+    fn name(&self) -> &'static str {
+        match self {
+            Self::Ack => "ack",
+            Self::Nack(_) => "nack",
+        }
+    }
+}
+
+/// What is needed to settle one delivery. It is shared, so that a worker can settle after the handler has
+/// consumed the `Delivery`.
+pub(crate) struct AckHandle {
+    pub(crate) source: Arc<dyn Source>,
+    /// Empty in an at-most-once queue.
+    pub(crate) receipt: String,
+    pub(crate) sequence: u64,
+    pub(crate) attempt: u32,
+    pub(crate) trace: MessageTrace,
+    /// Cancelled when work on the message should stop.
+    pub(crate) lost: CancellationToken,
+    is_settled: AtomicBool,
+    is_released: AtomicBool,
+}
+
+impl AckHandle {
+    pub(crate) fn new(
+        source: Arc<dyn Source>,
+        delivery: &proto::Delivery,
+        trace: MessageTrace,
+        lost: CancellationToken,
+    ) -> Self {
+        Self {
+            source,
+            receipt: delivery.receipt.clone(),
+            sequence: delivery.sequence,
+            attempt: delivery.attempt,
+            trace,
+            lost,
+            is_settled: AtomicBool::new(false),
+            is_released: AtomicBool::new(false),
+        }
+    }
+
+    /// Starts an ack or nack whose result is awaited.
+    pub(crate) fn settle(&self, disposition: Disposition) -> Settlement {
+        let (sender, result) = oneshot::channel();
+        self.send(disposition, Some(sender));
+        Settlement { result, deadline: self.source.settlement_deadline(), timer: None }
+    }
+
+    /// Starts an ack or nack whose failure is only logged.
+    pub(crate) fn settle_later(&self, disposition: Disposition) {
+        self.send(disposition, None);
+    }
+
+    fn send(&self, disposition: Disposition, result: Option<oneshot::Sender<Result<(), Error>>>) {
+        let validity = match &disposition {
+            Disposition::Ack => Ok(()),
+            Disposition::Nack(nack) => nack.validate(),
+        };
+        if validity.is_ok() {
+            self.mark_settled();
+            if self.receipt.is_empty() {
+                // The server has deleted an at-most-once message already.
+                return drop(result.map(|result| result.send(Ok(()))));
+            }
+        }
+        let pending = Pending {
+            span: spans::start_settle(disposition.name(), self.source.queue(), &self.trace),
+            receipt: self.receipt.clone(),
+            disposition,
+            sequence: self.sequence,
+            attempt: self.attempt,
+            result,
+        };
+        match validity {
+            Ok(()) => {
+                self.is_released.store(true, Ordering::Release);
+                Arc::clone(&self.source).settle(pending);
+            }
+            Err(error) => pending.complete(self.source.queue(), Err(error)),
+        }
+    }
+
+    pub(crate) fn mark_settled(&self) {
+        self.is_settled.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_settled(&self) -> bool {
+        self.is_settled.load(Ordering::Acquire)
+    }
+
+    /// Stops renewing the lease, or returns the credit of an at-most-once message.
+    pub(crate) fn release(&self) {
+        if !self.is_released.swap(true, Ordering::AcqRel) {
+            self.source.release(&self.receipt);
+        }
+    }
+
+    /// Logs a warning about the message.
+    pub(crate) fn warn(&self, text: &str) {
+        warnings::warn_about(self.source.queue(), self.sequence, self.attempt, text);
+    }
+}
+
+impl Drop for AckHandle {
+    fn drop(&mut self) {
+        if std::thread::panicking() && !self.is_settled() && !self.lost.is_cancelled() {
+            self.settle_later(Disposition::Nack(nack_after_panic()));
+        }
+        self.release();
+    }
+}
+
+impl std::fmt::Debug for AckHandle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut fields = f.debug_struct("AckHandle");
+        fields.field("queue", &self.source.queue()).field("receipt", &self.receipt).finish_non_exhaustive()
+    }
+}
+
+/// Makes a message that crashes its consumer use up its attempts.
+pub(crate) fn nack_after_panic() -> Nack {
+    Nack { reason: "the consumer panicked".to_owned(), ..Nack::new() }
+}
+
+/// An ack or nack that the server has not answered yet.
+pub(crate) struct Pending {
+    pub(crate) receipt: String,
+    pub(crate) disposition: Disposition,
+    pub(crate) span: Span,
+    sequence: u64,
+    attempt: u32,
+    result: Option<oneshot::Sender<Result<(), Error>>>,
+}
+
+impl Pending {
+    pub(crate) fn complete(self, queue: &str, result: Result<(), Error>) {
+        self.span.end(&result);
+        let unreported = match self.result {
+            Some(sender) => sender.send(result).err(),
+            None => Some(result),
+        };
+        // An unstarted message may well have gone to another consumer already.
+        let is_unstarted = matches!(self.disposition, Disposition::Nack(Nack { unstarted: true, .. }));
+        if let (Some(Err(error)), false) = (unreported, is_unstarted) {
+            let text = format!("the {} failed: {error}", self.disposition.name());
+            warnings::warn_about(queue, self.sequence, self.attempt, &text);
+        }
+    }
+}
+
+/// A pending ack or nack. It is sent whether or not this is awaited.
+///
+/// Awaiting is cancel safe. It fails with [`Error::Receipt`] if the server rejected the receipt, or with the
+/// errors of any call. A failure that nobody awaits is logged.
+///
+/// While the server is out of reach, a subscription or worker keeps the settlement and sends it later. With a
+/// subscription, waiting for that ends at the client's deadline; with a worker, when the worker has stopped.
+#[must_use = "await it to learn whether the message was settled, or use `ack_later` or `nack_later`"]
+#[derive(Debug)]
+pub struct Settlement {
+    result: oneshot::Receiver<Result<(), Error>>,
+    deadline: Option<Duration>,
+    /// Created by the first poll, because a delivery may be settled on a thread without a runtime.
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl Future for Settlement {
+    type Output = Result<(), Error>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        if let Poll::Ready(result) = Pin::new(&mut self.result).poll(cx) {
+            let stopped =
+                |_| Err(Error::unavailable("the consumer ended before the server confirmed the settlement"));
+            return Poll::Ready(result.unwrap_or_else(stopped));
+        }
+        let Some(deadline) = self.deadline else { return Poll::Pending };
+        ready!(self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(deadline))).as_mut().poll(cx));
+        Poll::Ready(Err(Error::no_response(deadline)))
+    }
+}

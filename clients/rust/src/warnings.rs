@@ -1,0 +1,65 @@
+//! Warnings about lost work, which must be seen even if the application has no `tracing` subscriber.
+
+use std::io::Write as _;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Counts the messages or settlements that were accepted and not yet completed, and reports those that are
+/// left when it is dropped.
+///
+/// Rust has no exit hook that could finish that work: when `main` returns, the runtime and its connections
+/// are gone. The report goes to standard error, because a `tracing` subscriber may be gone as well.
+pub(crate) struct Unsent {
+    count: AtomicUsize,
+    description: String,
+}
+
+impl Unsent {
+    /// `description` precedes the count in the report.
+    pub(crate) fn new(description: String) -> Self {
+        Self { count: AtomicUsize::new(0), description }
+    }
+
+    pub(crate) fn add(&self) {
+        self.count.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn complete(&self) {
+        self.count.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        let count = *self.count.get_mut();
+        if count > 0 {
+            print(&format!("{}: {count}; await `Client::close` before the runtime ends", self.description));
+        }
+    }
+}
+
+/// Logs a warning, or writes it to standard error if no `tracing` subscriber is installed.
+pub(crate) fn warn(text: &str) {
+    if has_subscriber() {
+        tracing::warn!("{text}");
+    } else {
+        print(text);
+    }
+}
+
+/// Like [`warn`], about one delivery.
+pub(crate) fn warn_about(queue: &str, sequence: u64, attempt: u32, text: &str) {
+    if has_subscriber() {
+        tracing::warn!(queue, sequence, attempt, "{text}");
+    } else {
+        print(&format!("queue {queue}, message {sequence}, attempt {attempt}: {text}"));
+    }
+}
+
+fn has_subscriber() -> bool {
+    !tracing::dispatcher::get_default(tracing::Dispatch::is::<tracing::subscriber::NoSubscriber>)
+}
+
+/// Unlike `eprintln!`, this does not panic if standard error is closed.
+fn print(text: &str) {
+    let _ = writeln!(std::io::stderr(), "bbq: {text}");
+}

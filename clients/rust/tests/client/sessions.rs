@@ -1,0 +1,79 @@
+//! How a session meets failures that the real server does not produce on request.
+
+use bbq_client::proto::WorkerState;
+use bbq_client::{CancellationToken, Delivery, Error, Nack, Transport};
+use tonic::{Code, Status};
+
+use crate::fake::{Fake, refusal};
+use crate::within;
+
+#[tokio::test]
+async fn an_ack_outlasts_failed_heartbeats_and_is_listed_by_the_next_stream() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Auto).await;
+    let mut subscription = within(client.subscribe("q").start()).await.unwrap();
+    let stream = fake.stream().await;
+    stream.deliver([1, 2]).await;
+    let acked = within(subscription.next()).await.unwrap().unwrap().ack();
+    let unanswered = fake.settling_heartbeat().await;
+    // What a proxy makes of a 404 page. The second message has not started, so it is given up.
+    stream.end(Status::unimplemented("no route")).await;
+    assert_eq!(fake.stream().await.request.receipts, ["r1"]);
+    let number = unanswered.request.number;
+    unanswered.respond(Err(Status::unimplemented("no route")));
+    let repeated = fake.settling_heartbeat().await;
+    assert!(repeated.request.acks == ["r1"] && repeated.request.number > number);
+    repeated.respond(Ok(Default::default()));
+    assert_eq!(within(acked).await, Ok(()));
+}
+
+#[tokio::test]
+async fn a_late_request_that_takes_the_session_does_not_end_it() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Auto).await;
+    let mut subscription = within(client.subscribe("q").start()).await.unwrap();
+    fake.stream().await.end(refusal(Code::Aborted, "SESSION_TAKEN", None)).await;
+    let stream = fake.stream().await;
+    stream.deliver([1]).await;
+    assert_eq!(within(subscription.next()).await.unwrap().unwrap().sequence(), 1);
+}
+
+#[tokio::test]
+async fn before_its_first_success_a_worker_fails_on_what_needs_a_person() {
+    let fake = Fake::start().await;
+    let client = fake.client(Transport::Auto).await;
+    let work = client.work("unrouted", async |_: Delivery| Ok::<_, Error>(())).until(std::future::pending());
+    let error = within(work.into_future()).await.unwrap_err();
+    assert!(matches!(error, Error::Unavailable(_)) && error.to_string().contains("no route"), "{error:?}");
+}
+
+#[tokio::test]
+async fn an_invalid_nack_fails_alone() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Auto).await;
+    let mut subscription = within(client.subscribe("q").start()).await.unwrap();
+    let stream = fake.stream().await;
+    stream.deliver([1]).await;
+    let delivery = within(subscription.next()).await.unwrap().unwrap();
+    let nacked = within(delivery.nack_with(Nack { unstarted: true, ..Nack::dead_letter("both") })).await;
+    assert!(matches!(nacked, Err(Error::InvalidArgument(_))), "{nacked:?}");
+}
+
+#[tokio::test]
+async fn a_worker_leaves_only_after_its_last_result_is_answered() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Http2).await;
+    let stop = CancellationToken::new();
+    let work = client.work("q", async |_: Delivery| Ok::<_, Error>(())).until(stop.clone().cancelled_owned());
+    let worker = tokio::spawn(work.into_future());
+    let stream = fake.stream().await;
+    stream.deliver([1]).await;
+    let first = fake.settling_heartbeat().await;
+    stop.cancel();
+    first.respond(Err(Status::unavailable("bad gateway")));
+    let again = fake.settling_heartbeat().await;
+    assert_ne!(again.request.status.unwrap().state(), WorkerState::Leaving);
+    again.respond(Ok(Default::default()));
+    assert_eq!(within(worker).await.unwrap(), Ok(()));
+    stream.cancelled().await;
+}
