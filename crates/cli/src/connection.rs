@@ -20,6 +20,20 @@ pub(super) async fn with_client(
     global: &GlobalArgs,
     work: impl AsyncFnOnce(Client) -> Result<()>,
 ) -> Result<()> {
+    // A zero retry period means a single attempt.
+    let client = Client::connect_within(Duration::ZERO, prepare(global)?).await?;
+    let outcome = work(client.clone()).await;
+    client.close().await;
+    outcome
+}
+
+/// A client that has not connected yet. The caller closes it.
+pub(super) fn lazy_client(global: &GlobalArgs) -> Result<Client> {
+    Ok(Client::connect_lazily(&prepare(global)?)?)
+}
+
+/// Sets up logging, and returns the profile.
+fn prepare(global: &GlobalArgs) -> Result<Profile> {
     // The client logs lost and restored connections. `try_init` fails harmlessly if logging is already set
     // up.
     tracing_subscriber::fmt()
@@ -33,11 +47,7 @@ pub(super) async fn with_client(
     if global.http2 {
         profile.transport = Transport::Http2;
     }
-    // A zero retry period means a single attempt.
-    let client = Client::connect_within(Duration::ZERO, profile).await?;
-    let outcome = work(client.clone()).await;
-    client.close().await;
-    outcome
+    Ok(profile)
 }
 
 /// Finds the profile as every client does, but refuses it if another user could have written it, or a file

@@ -3,7 +3,7 @@
 //! The body goes to standard input and the metadata into the environment; see [`EXEC_HELP`].
 //!
 //! Invariant: a message is settled only after its command has exited, and the exit code decides how. The
-//! command is killed when its message may go to another consumer.
+//! command is killed when its lease is lost, and keeps its slot until it has exited.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -12,17 +12,17 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail};
-use bbq_client::{Delivery, Error, Nack, Settlement};
+use anyhow::{Context as _, Result, anyhow};
+use bbq_client::{Delivery, Nack, Settlement};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinHandle};
 use tokio_util::sync::CancellationToken;
 
 use super::output::{Output, print_stderr};
-use super::record::{count_with_verb, format_time, json_object};
+use super::record::{format_time, json_object};
 
 /// The exit code that dead-letters the message: `EX_DATAERR` in sysexits.h.
 pub(super) const EXIT_DEAD_LETTER: i32 = 65;
@@ -45,7 +45,8 @@ Run a command for each message, with `sh -c`. Its exit code settles the message:
 The exit status and the last 512 bytes of standard error are kept as the message's last failure. A message \
 from an at-most-once queue is never retried.
 
-A command is killed, with its children, if its lease is lost or could not be extended for a lease's length.
+A command is killed, with its children, if the server reports its lease as lost. While the server is out of \
+reach, commands go on, and their results are sent when it is back.
 
 On SIGTERM or Ctrl-C, no new commands start and running ones get --grace to finish. After that, or on a \
 further Ctrl-C, they are killed and their messages return to the queue, which counts no attempt.
@@ -99,7 +100,7 @@ impl Exit {
     }
 }
 
-/// Runs `sh -c command` for a delivery and waits for it to exit. Dropping the future kills the command.
+/// Runs `sh -c command` for a delivery and waits for it to exit. Kills it if the delivery is cancelled.
 async fn run_for_delivery(command: &str, delivery: &Delivery) -> Result<Exit> {
     let mut variables = attribute_variables(delivery.attributes());
     variables.push(("BBQ_QUEUE".to_owned(), delivery.queue().to_owned()));
@@ -110,10 +111,15 @@ async fn run_for_delivery(command: &str, delivery: &Delivery) -> Result<Exit> {
     variables.push(("BBQ_ORDERING_KEY".to_owned(), delivery.message().ordering_key.clone()));
     variables.push(("BBQ_FAIRNESS_KEY".to_owned(), delivery.message().fairness_key.clone()));
     variables.push(("BBQ_PRIORITY".to_owned(), delivery.message().priority.to_string()));
-    run_shell(command, variables, delivery.body()).await
+    run_shell(command, variables, delivery.body(), &delivery.lost()).await
 }
 
-async fn run_shell(command: &str, variables: Vec<(String, String)>, body: &[u8]) -> Result<Exit> {
+async fn run_shell(
+    command: &str,
+    variables: Vec<(String, String)>,
+    body: &[u8],
+    kill: &CancellationToken,
+) -> Result<Exit> {
     let mut child = Command::new("sh")
         .arg("-c")
         .arg(command)
@@ -143,17 +149,25 @@ async fn run_shell(command: &str, variables: Vec<(String, String)>, body: &[u8])
     let mut buffer = vec![0; PIPE_BYTES];
     let mut stderr_tail = Vec::new();
     let mut is_open = true;
-    let status = loop {
-        tokio::select! {
-            biased;
-            status = child.wait() => break status.context("cannot wait for the command")?,
-            error = &mut write_body => return Err(error).context("cannot write the body to the command"),
-            read = stderr.read(&mut buffer), if is_open => match read {
-                Ok(0) | Err(_) => is_open = false,
-                Ok(length) => forward_stderr(&buffer[..length], &mut stderr_tail).await,
-            },
+    let exited = async {
+        loop {
+            tokio::select! {
+                biased;
+                status = child.wait() => return status.context("cannot wait for the command"),
+                error = &mut write_body => return Err(error).context("cannot write the body to the command"),
+                read = stderr.read(&mut buffer), if is_open => match read {
+                    Ok(0) | Err(_) => is_open = false,
+                    Ok(length) => forward_stderr(&buffer[..length], &mut stderr_tail).await,
+                },
+            }
         }
     };
+    let Some(status) = kill.run_until_cancelled(exited).await else {
+        drop(group);
+        // Even SIGKILL does not end a process that waits for a hung disk.
+        return Ok(Exit { status: child.wait().await.context("cannot wait for the command")?, stderr_tail });
+    };
+    let status = status?;
     group.0 = None;
     if is_open {
         // A background process may keep the pipe open, so take what is there instead of waiting for its end.
@@ -202,10 +216,7 @@ fn attribute_variables(attributes: &HashMap<String, String>) -> Vec<(String, Str
 /// Runs the `--exec` command for each message, and settles the message by its exit code.
 pub(super) struct CommandRunner {
     command: String,
-    /// How many more commands to start; `None` means no limit.
-    remaining: Mutex<Option<u64>>,
-    /// Cancelling this token stops the fetching of messages. That happens on a signal, when `--count`
-    /// commands have started, or after an error.
+    /// Cancelling this token stops the worker. That happens on a signal, or after an error.
     pub(super) stop_fetching: CancellationToken,
     results: Mutex<ResultRecorder>,
 }
@@ -222,7 +233,6 @@ struct ResultRecorder {
 impl CommandRunner {
     pub(super) fn new(
         command: &str,
-        count: Option<u64>,
         snooze: Option<Duration>,
         stop: CancellationToken,
         output: Output,
@@ -230,28 +240,24 @@ impl CommandRunner {
         let stop_fetching = stop.child_token();
         let tracker = Some(SettlementTracker::start());
         let results = ResultRecorder { output, snooze, stop, tracker, first_error: Ok(()) };
-        Arc::new(Self {
-            command: command.to_owned(),
-            remaining: Mutex::new(count),
-            stop_fetching,
-            results: Mutex::new(results),
-        })
+        Arc::new(Self { command: command.to_owned(), stop_fetching, results: Mutex::new(results) })
     }
 
-    /// Counts a message towards `--count`. The returned future runs the command and then settles the message.
+    /// The worker's handler: runs the command, and then settles the message.
     pub(super) fn start(
         self: &Arc<Self>,
         delivery: Delivery,
-    ) -> impl Future<Output = Result<(), Error>> + use<> {
-        let mut remaining = self.remaining.lock().unwrap_or_else(PoisonError::into_inner);
-        *remaining = remaining.map(|remaining| remaining.saturating_sub(1));
-        if *remaining == Some(0) {
-            self.stop_fetching.cancel();
-        }
-        drop(remaining);
+    ) -> impl Future<Output = Result<(), JoinError>> + use<> {
         let runner = Arc::clone(self);
+        let command = self.command.clone();
+        // The worker drops this handler if it cancels it. The task then keeps the delivery, and with it the
+        // slot, until the command has exited.
+        let running = tokio::spawn(async move { (run_for_delivery(&command, &delivery).await, delivery) });
         async move {
-            let exit = run_for_delivery(&runner.command, &delivery).await;
+            let (exit, delivery) = running.await?;
+            if delivery.lost().is_cancelled() {
+                return Ok(());
+            }
             let settled = runner.lock_results().settle(delivery, exit);
             if let Err(error) = settled {
                 runner.stop_fetching.cancel();
@@ -262,19 +268,15 @@ impl CommandRunner {
         }
     }
 
-    /// Waits for all settlements, and returns the first error.
-    pub(super) async fn finish(&self) -> Result<()> {
+    /// Waits for all settlements. Returns how many failed, or the first other error.
+    pub(super) async fn finish(&self) -> Result<u64> {
         let tracker = self.lock_results().tracker.take();
         let failed_settlements = match tracker {
             Some(tracker) => tracker.finish().await,
             None => 0,
         };
         std::mem::replace(&mut self.lock_results().first_error, Ok(()))?;
-        let has_count_limit = self.remaining.lock().unwrap_or_else(PoisonError::into_inner).is_some();
-        if has_count_limit && failed_settlements > 0 {
-            bail!("{} not settled and will be redelivered", count_with_verb(failed_settlements, "message"));
-        }
-        Ok(())
+        Ok(failed_settlements)
     }
 
     fn lock_results(&self) -> MutexGuard<'_, ResultRecorder> {

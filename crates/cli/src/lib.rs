@@ -53,7 +53,7 @@ pub struct GlobalArgs {
     /// the file's values
     #[arg(long, value_name = "FILE", global = true, help_heading = "Client options")]
     pub profile: Option<PathBuf>,
-    /// Use HTTP/2 instead of HTTP/3
+    /// Use HTTP/2 instead of HTTP/3, like BBQ_TRANSPORT=http2
     #[arg(long, global = true, help_heading = "Client options")]
     pub http2: bool,
 }

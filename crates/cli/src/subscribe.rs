@@ -1,9 +1,8 @@
 //! `bbq subscribe`: consumes messages, and prints each or runs a command for it.
 //!
-//! Messages normally come from a Subscribe stream, which prefetches them. In two cases, the command polls
-//! with Receive instead. The first is printing with `--count`, where a stream would lease more messages than
-//! are needed. The second is `--exec` on an at-most-once queue, where prefetched messages would be lost at
-//! exit. `--no-ack` and queues with a single active consumer work only with a stream.
+//! `--exec` runs the client's worker. Printing reads a Subscribe stream, which prefetches messages. With
+//! `--count` or an at-most-once queue it polls with Receive instead, because a stream would take more messages
+//! than are needed. `--no-ack` and queues with a single active consumer work only with a stream.
 //!
 //! Invariants: a message is settled (acked or nacked) only after it was printed or its `--exec` command has
 //! exited. `bbq subscribe` exits only after all settlements have completed.
@@ -16,12 +15,11 @@ use anyhow::{Result, bail};
 use bbq_client::proto::{self, DeliveryMode};
 use bbq_client::{Client, Delivery, Error, Nack, Subscription};
 use clap::Args;
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::GlobalArgs;
 use super::argument::{command, duration, integer};
-use super::connection::{cancel_on_signal, cancel_on_signals, with_client};
+use super::connection::{cancel_on_signal, cancel_on_signals, lazy_client, with_client};
 use super::exec::{CommandRunner, EXEC_HELP, SettlementTracker};
 use super::output::{Output, print_stderr};
 use super::record::{self, count_with_verb};
@@ -93,86 +91,61 @@ struct Poller {
 
 impl Subscribe {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        if let Some(command) = &self.exec {
+            // Like any worker, it waits for a server that is not up yet.
+            let client = lazy_client(global)?.with_consumer_name(&self.name);
+            let result = self.run_commands(&client, command, Output::new(global)).await;
+            client.close().await;
+            return result;
+        }
         with_client(global, async |client| {
-            let client = client.with_consumer_name(&self.name);
-            let mut output = Output::new(global);
-            let Some(command) = &self.exec else {
-                let stop = cancel_on_signal()?;
-                return self.print_messages(self.open_source(client).await?, &stop, &mut output).await;
-            };
-            let [stop, kill] = cancel_on_signals()?;
-            let runner = CommandRunner::new(command, self.count, self.snooze, stop.clone(), output);
-            tokio::spawn(async move {
-                stop.cancelled().await;
-                print_stderr("stopping: no new commands start; interrupt again to kill the running ones");
-            });
-            // Dropping the future kills the commands, and closing the client then returns their messages.
-            let result = kill.run_until_cancelled(self.run_commands(client, runner)).await;
-            result.unwrap_or_else(|| bail!("interrupted a second time, so the running commands were killed"))
+            let stop = cancel_on_signal()?;
+            let source = self.open_source(client.with_consumer_name(&self.name)).await?;
+            self.print_messages(source, &stop, &mut Output::new(global)).await
         })
         .await
     }
 
     /// Runs commands until `--count` is reached or a signal arrives.
-    async fn run_commands(&self, client: Client, runner: Arc<CommandRunner>) -> Result<()> {
-        let shutdown = runner.stop_fetching.clone().cancelled_owned();
-        let work_result = if self.fetch_settings(&client).await?.delivery() == DeliveryMode::AtMostOnce {
-            self.run_commands_at_most_once(client, &runner, shutdown).await
-        } else {
-            let handler = {
-                let runner = Arc::clone(&runner);
-                move |delivery| runner.start(delivery)
-            };
-            let mut work = client.work(&self.queue, handler).concurrency(self.parallel).grace(self.grace);
-            work = work.max_in_flight(self.max_in_flight.unwrap_or(self.parallel)).until(shutdown);
-            if let Some(lease_duration) = self.lease_duration {
-                work = work.lease_duration(lease_duration);
-            }
-            work.await
+    async fn run_commands(&self, client: &Client, command: &str, output: Output) -> Result<()> {
+        let [stop, kill] = cancel_on_signals()?;
+        let runner = CommandRunner::new(command, self.snooze, stop.clone(), output);
+        tokio::spawn(async move {
+            stop.cancelled().await;
+            print_stderr("stopping: no new commands start; interrupt again to kill the running ones");
+        });
+        let handler = {
+            let runner = Arc::clone(&runner);
+            move |delivery| runner.start(delivery)
         };
-        let finish_result = runner.finish().await;
-        work_result?;
-        finish_result
+        let mut work = client
+            .work(&self.queue, handler)
+            .concurrency(self.parallel)
+            .max_in_flight(self.max_in_flight.unwrap_or(self.parallel))
+            .until(runner.stop_fetching.clone().cancelled_owned())
+            .grace(self.grace)
+            .grace_until(kill.clone().cancelled_owned());
+        if let Some(lease_duration) = self.lease_duration {
+            work = work.lease_duration(lease_duration);
+        }
+        if let Some(count) = self.count {
+            work = work.stop_after(count);
+        }
+        let worked = work.await;
+        let failed_count = runner.finish().await;
+        worked?;
+        if kill.is_cancelled() {
+            bail!("interrupted a second time, so the running commands were killed");
+        }
+        self.check_settled(failed_count?)
     }
 
-    /// Runs commands for an at-most-once queue. A fetched message cannot be returned to such a queue, so the
-    /// next message is fetched only when fewer than `--parallel` commands are running.
-    async fn run_commands_at_most_once(
-        &self,
-        client: Client,
-        runner: &Arc<CommandRunner>,
-        shutdown: impl Future<Output = ()>,
-    ) -> Result<(), Error> {
-        let mut poller = Poller {
-            client,
-            queue: self.queue.clone(),
-            lease_duration: None,
-            batch_size: 1,
-            buffered_deliveries: VecDeque::new(),
-        };
-        let parallel = usize::try_from(self.parallel).unwrap_or(1);
-        let mut running = JoinSet::new();
-        tokio::pin!(shutdown);
-        let result = 'fetching: loop {
-            // Keep this future alive when a command finishes: dropping it could lose a fetched message.
-            let next = poller.next(1);
-            tokio::pin!(next);
-            let delivery = loop {
-                tokio::select! {
-                    biased;
-                    () = &mut shutdown => break 'fetching Ok(()),
-                    Some(_) = running.join_next() => {}
-                    delivery = &mut next, if running.len() < parallel => break delivery,
-                }
-            };
-            match delivery {
-                Ok(delivery) => running.spawn(runner.start(delivery)),
-                Err(error) => break Err(error),
-            };
-        };
-        let all_commands_exited = async { while running.join_next().await.is_some() {} };
-        let _ = tokio::time::timeout(self.grace, all_commands_exited).await;
-        result
+    /// With `--count`, the caller relies on every message being settled.
+    fn check_settled(&self, failed_count: u64) -> Result<()> {
+        if self.count.is_some() && failed_count > 0 {
+            bail!("{} not settled and will be redelivered", count_with_verb(failed_count, "message"));
+        }
+        Ok(())
     }
 
     async fn fetch_settings(&self, client: &Client) -> Result<proto::QueueSettings> {
@@ -252,12 +225,7 @@ impl Subscribe {
             subscription.close().await;
         }
         result?;
-        match (failed_count, self.count) {
-            (0, _) | (_, None) => Ok(()),
-            (failed_count, Some(_)) => {
-                bail!("{} not settled and will be redelivered", count_with_verb(failed_count, "message"))
-            }
-        }
+        self.check_settled(failed_count)
     }
 
     fn print_and_ack(

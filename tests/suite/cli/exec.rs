@@ -269,7 +269,8 @@ async fn failed_acks_are_reported_once() {
     let mut server = server_with(&["a", "b", "c"]).await;
     let gate = Gate::new().await;
     let command = gate.command("exit 0");
-    let args = ["subscribe", "q", "--http2", "--count", "3", "--parallel", "3", "--exec", &command];
+    let args =
+        ["subscribe", "q", "--http2", "--count", "3", "--parallel", "3", "--grace", "1s", "--exec", &command];
     let mut worker = server.cli(&args).spawn();
     worker.stdout.lines(3).await;
     server.kill().await;
@@ -346,15 +347,6 @@ async fn a_command_is_killed_when_its_processing_timeout_ends_the_lease() {
     let server = server_with(&["a"]).await;
     server.run(&["queue", "update", "q", "--processing-timeout", "3s", "--max-attempts", "1"]).await.ok();
     let (worker, child) = hanging_worker(&server, &[]).await;
-    until_exited(child).await;
-    worker.stderr.contains("the lease was lost").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_command_is_killed_when_its_lease_cannot_be_extended() {
-    let mut server = server_with(&["a"]).await;
-    let (worker, child) = hanging_worker(&server, &["--lease-duration", "3s"]).await;
-    server.kill().await;
     until_exited(child).await;
     worker.stderr.contains("the lease was lost").await;
 }
