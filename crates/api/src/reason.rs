@@ -183,6 +183,8 @@ reasons! {
         "The server uses nearly all of its memory. Consuming still works." => "Retry after the delay.";
     TooManyReads = "TOO_MANY_READS", ResourceExhausted, No, Some(500), ["caller"],
         "The caller has too many concurrent calls that read topics or messages." => "Retry after the delay.";
+    TlsRequired = "TLS_REQUIRED", FailedPrecondition, No, None, [],
+        "The call came without TLS to a port that requires it." => "Use an `https` URL.";
     PriorityNotSupported = "PRIORITY_NOT_SUPPORTED", FailedPrecondition, No, None, ["queue"],
         "The message has a priority, but the queue is FIFO or BY_KEY." => "Remove the priority.";
     OrderingKeyNotSupported = "ORDERING_KEY_NOT_SUPPORTED", FailedPrecondition, No, None, ["queue"],

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use bbq_api::reason::Reason::TlsRequired;
 use bbq_http3::gather::gather_writes;
 use bbq_limits::{ReceiveWindow, WindowBounds};
 use bbq_types::Disconnect;
@@ -25,7 +26,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tonic::Status;
 use tonic::body::Body;
 use tower::service_fn;
 use tower_service::Service;
@@ -95,8 +95,7 @@ impl<S> ListenerContext<S> {
         + 'static,
     > {
         let service = service_fn(async |_: Request<Body>| {
-            let status =
-                Status::failed_precondition("this port requires TLS; use a URL that begins with https://");
+            let status = TlsRequired.status("this port requires TLS; use a URL that begins with https://");
             Ok(status.into_http())
         });
         ListenerContext { service, settings: self.settings, alt_svc: None, env: self.env }
