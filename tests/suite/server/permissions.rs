@@ -32,6 +32,9 @@ impl Principal {
         if !["Publish", "ExplainDelivery"].contains(&method.name()) {
             fields["topic"] = "q".into();
         }
+        if method.name() == "Heartbeat" {
+            fields = json!({ "queue": "q", "session": "s", "number": 1, "status": { "state": "WORKER_STATE_WORKING" } });
+        }
         if method.name() == "DeleteFailures" {
             fields["filter"] = json!({ "search": "a" });
         }
