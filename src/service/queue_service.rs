@@ -365,7 +365,7 @@ impl Services {
         let queue = validate::queue_name("queue", &request.queue)?;
         self.authorize(caller, &[Permission::Consume], &queue)?;
         let limits = &self.limits;
-        let mut credit = Credit {
+        let credit = Credit {
             messages: validate::bounded(
                 "max_in_flight",
                 request.max_in_flight,
@@ -379,19 +379,10 @@ impl Services {
                 limits.in_flight_bytes,
             )?,
         };
-        if request.closing {
-            if request.session.is_empty() {
-                let problem = "requires a session; set session, or just end the stream";
-                return Err(InvalidField::new("closing", problem).into());
-            }
-            credit = Credit::default();
-        }
         let mut options = consumer_options(caller, credit, request.lease_duration, request.consumer_name)?;
         options.concurrency = request.concurrency;
-        if !request.closing {
-            options.prefetch_max =
-                request.max_prefetch.min(limits.in_flight_messages.saturating_sub(credit.messages));
-        }
+        options.prefetch_max =
+            request.max_prefetch.min(limits.in_flight_messages.saturating_sub(credit.messages));
         let session = session_id(caller, &request.session)?;
         Arc::make_mut(&mut options.consumer).session = session;
         if let Some(status) = request.status {
@@ -415,9 +406,7 @@ impl Services {
             }
             options.receipts = validate::receipts(&request.receipts, limits)?;
         }
-        if !request.closing {
-            self.ensure_dead_letter_queue(caller, Permission::Consume, &queue).await?;
-        }
+        self.ensure_dead_letter_queue(caller, Permission::Consume, &queue).await?;
         let (subscription, failed) = self.broker.resume(queue, options).await?;
         let lost = receipt_failures(&failed, &request.receipts);
         let first_response = (request.status.is_some() || !lost.is_empty())

@@ -12,7 +12,8 @@ use std::task::{Context, Poll};
 
 use bbq_broker::{
     BrokerError, BrokerSettings, ConsumerOptions, Credit, Delivery, Disconnect, FailedReceipt, Handle,
-    NamedBinding, Part, PartResult, Patch, Settlement, Submission, SubscriptionEvent, Target,
+    Heartbeat, NamedBinding, Part, PartResult, Patch, ResponseNumber, Settlement, Submission,
+    SubscriptionEvent, Target, WorkerState, WorkerStatus,
 };
 use bbq_engine::Footprint;
 use bbq_harness::state_hashes::StateHashes;
@@ -344,7 +345,7 @@ impl Run<'_> {
                 SubscriptionEvent::Deliveries(new) => {
                     deliveries.extend(new.into_iter().map(|it| (index, holder, it)));
                 }
-                SubscriptionEvent::Recall => unreachable!("these workers send no heartbeats"),
+                SubscriptionEvent::Recall => unreachable!("these workers subscribe without a status"),
                 SubscriptionEvent::Lost(lost) => {
                     // An extension may be on its way already, so the worker does not always react in time.
                     for (receipt, why) in lost {
@@ -625,10 +626,15 @@ impl Run<'_> {
         self.log.note("left", format_args!("worker {index}"));
         let (holder, options) = self.consumer(index);
         let model = &mut self.books[self.plan.workers[index].queue].queue;
-        handle
-            .resume(model.name.clone(), ConsumerOptions { credit: Credit::default(), ..options })
-            .await
-            .unwrap();
+        let leaving = Heartbeat {
+            session: options.consumer.session.unwrap(),
+            number: 1,
+            status: WorkerStatus { state: WorkerState::Leaving, ..WorkerStatus::default() },
+            last_response: ResponseNumber::default(),
+            settlements: Vec::new(),
+        };
+        handle.heartbeat(model.name.clone(), leaving).await.unwrap();
+        // Leaving has the effect of a new stream that lists no receipts.
         model.resume(&holder, Vec::new(), self.log);
         self.workers[index].connection = None;
         self.crash(index, Disconnect::Closed);

@@ -1,6 +1,6 @@
 //! Sessions: what happens to a worker's leases when the server, the stream or the worker fails.
 
-use bbq_client::proto::{Delivery, ReceiptFailureReason, SubscribeRequest, SubscribeResponse};
+use bbq_client::proto::{Delivery, ReceiptFailureReason, SubscribeRequest, SubscribeResponse, WorkerState};
 use bbq_client::{Message, proto};
 use bbq_harness::raw::Raw;
 use bbq_harness::{Server, Setup, eventually, within};
@@ -26,6 +26,10 @@ fn in_session(receipts: &[String]) -> SubscribeRequest {
 
 fn lease(seconds: i64) -> Option<Duration> {
     Some(Duration { seconds, nanos: 0 })
+}
+
+fn status(state: WorkerState) -> Option<proto::WorkerStatus> {
+    Some(proto::WorkerStatus { state: state.into(), ..Default::default() })
 }
 
 impl Worker {
@@ -177,15 +181,16 @@ async fn a_session_takes_its_messages_over_from_its_earlier_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_closing_worker_keeps_its_leases_and_gets_no_new_ones() {
+async fn a_draining_worker_keeps_its_leases_and_gets_no_new_ones() {
     let server = server_with(&["a", "b", "c"], 1).await;
     let mut worker = Worker::start(&server, in_session(&[])).await;
     let held = worker.take(3).await;
-    let closing = SubscribeRequest { closing: true, ..in_session(&[held[0].receipt.clone()]) };
-    let mut closing = Worker::start(&server, closing).await;
+    let draining =
+        SubscribeRequest { status: status(WorkerState::Draining), ..in_session(&[held[0].receipt.clone()]) };
+    let mut draining = Worker::start(&server, draining).await;
     server.until_counts(QUEUE, 2, 1).await;
-    closing.ack(&held[0].receipt).await;
-    // The closing worker now has free credit and messages are ready, but it must not be sent any.
+    draining.ack(&held[0].receipt).await;
+    // The draining worker now has free credit and messages are ready, but it must not be sent any.
     server.until_counts(QUEUE, 2, 0).await;
     let mut other = Worker::start(&server, subscription()).await;
     assert_eq!(attempts(&other.take(2).await), [(2, 1), (3, 1)]);
@@ -255,8 +260,11 @@ async fn a_worker_that_leaves_returns_its_messages_at_once_and_uncounted() {
     let request = SubscribeRequest { lease_duration: lease(3600), ..in_session(&[]) };
     let mut worker = Worker::start(&server, request).await;
     worker.take(1).await;
-    let mut leaving = Worker::start(&server, SubscribeRequest { closing: true, ..in_session(&[]) }).await;
-    assert_eq!(within("the end of the stream", leaving.stream.message()).await.unwrap(), None);
+    let SubscribeRequest { queue, session, .. } = in_session(&[]);
+    let status = status(WorkerState::Leaving);
+    let leaving = proto::HeartbeatRequest { queue, session, number: 1, status, ..Default::default() };
+    within("a heartbeat", worker.raw.queues.heartbeat(leaving)).await.unwrap();
+    assert_eq!(within("the end of the stream", worker.stream.message()).await.unwrap(), None);
     let mut next = Worker::start(&server, subscription()).await;
     assert_eq!(attempts(&next.take(1).await), [(1, 1)]);
 }

@@ -716,8 +716,8 @@ mod tests {
     #[test]
     fn a_consumer_with_zero_credit_gets_nothing_even_after_settling() {
         let mut ring = ConsumerRing::default();
-        let closing = NewConsumer { held: credit(2, 2), ..NewConsumer::new(credit(0, 0), 0) };
-        ring.join(LeaseOwnerId(1), closing, Arc::default());
+        let consumer = NewConsumer { held: credit(2, 2), ..NewConsumer::new(credit(0, 0), 0) };
+        ring.join(LeaseOwnerId(1), consumer, Arc::default());
         end_lease(&mut ring, 1, 1, LeaseEnd::Settled);
         end_lease(&mut ring, 1, 9, LeaseEnd::Expired);
         ring.fire_timers(Timestamp(PAUSE_MAX.0));

@@ -95,17 +95,9 @@ impl Streams {
         self.consumers.catch_up(state, batch);
         let (channel, receiver) = mpsc::unbounded_channel();
         let unsent = self.unsent_shares.new_counters(caller, lease_owner);
-        // A consumer that neither wants nor holds messages is leaving. Dropping the channel ends its stream.
-        if options.credit.messages > 0 || !options.receipts.is_empty() {
-            let consumer = new_consumer(
-                queue,
-                batch.now,
-                options,
-                Arc::clone(&unsent),
-                DeliveryChannel::Stream(channel),
-            );
-            self.register(state, lease_owner, slot, consumer);
-        }
+        let consumer =
+            new_consumer(queue, batch.now, options, Arc::clone(&unsent), DeliveryChannel::Stream(channel));
+        self.register(state, lease_owner, slot, consumer);
         Ok(OpenedStream { receiver, failures, unsent })
     }
 

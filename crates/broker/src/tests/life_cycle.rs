@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use bbq_types::{Consumer, Ordering, SessionId};
 
 use super::*;
+use crate::{Heartbeat, ResponseNumber, WorkerState, WorkerStatus};
 
 const MINUTE_MS: u64 = 60_000;
 const RECONNECT_MINUTES: u64 = 10;
@@ -153,10 +154,16 @@ async fn a_session_that_returns_keeps_its_leases_and_their_credit_even_after_the
 async fn a_session_that_leaves_returns_its_messages_at_once_and_its_stream_ends_without_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let rig = open(dir.path(), RECONNECT_MINUTES);
-    let (queue, _stream, _) = rig.session_holding_two().await;
-    let options = ConsumerOptions { credit: Credit::default(), ..worker(1, 2) };
-    let mut leaving = rig.handle.subscribe(queue.clone(), options).await.unwrap();
-    assert!(leaving.next().await.is_none());
+    let (queue, mut stream, _) = rig.session_holding_two().await;
+    let leaving = Heartbeat {
+        session: worker(1, 2).consumer.session.unwrap(),
+        number: 1,
+        status: WorkerStatus { state: WorkerState::Leaving, ..WorkerStatus::default() },
+        last_response: ResponseNumber::default(),
+        settlements: Vec::new(),
+    };
+    rig.handle.heartbeat(queue.clone(), leaving).await.unwrap();
+    assert!(stream.next().await.is_none());
     let attempts: Vec<_> = rig.receive(&queue, 9).await.iter().map(|delivery| delivery.attempt).collect();
     assert_eq!(attempts, [1, 1]);
     rig.stop().await;

@@ -512,10 +512,6 @@ type SubscribeRequest struct {
 	// keeps these leases, even expired ones, unless their messages were leased again. The session's other
 	// messages are requeued immediately, without counting an attempt.
 	Receipts []string `protobuf:"bytes,8,rep,name=receipts,proto3" json:"receipts,omitempty"`
-	// Requires `session`. The consumer is shutting down: it keeps the messages in `receipts` and receives no
-	// new ones. With no `receipts`, this ends the session: all of its messages are ready at once, no attempt is
-	// counted, and the stream ends with OK.
-	Closing bool `protobuf:"varint,9,opt,name=closing,proto3" json:"closing,omitempty"`
 	// How many messages the server may send beyond `max_in_flight` while the consumer settles quickly. It sends
 	// enough to cover the round trip and about 15 ms of work, and only when no other consumer has room within
 	// its `max_in_flight`. See also `SubscribeResponse.recall`. The sum is cut to `limits.in_flight_messages`. 0
@@ -612,13 +608,6 @@ func (x *SubscribeRequest) GetReceipts() []string {
 		return x.Receipts
 	}
 	return nil
-}
-
-func (x *SubscribeRequest) GetClosing() bool {
-	if x != nil {
-		return x.Closing
-	}
-	return false
 }
 
 func (x *SubscribeRequest) GetMaxPrefetch() uint32 {
@@ -1664,7 +1653,7 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"A\n" +
 	"\rRoutedMessage\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
-	"\bsequence\x18\x02 \x01(\x04R\bsequence\"\xa5\x03\n" +
+	"\bsequence\x18\x02 \x01(\x04R\bsequence\"\x8b\x03\n" +
 	"\x10SubscribeRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\"\n" +
 	"\rmax_in_flight\x18\x02 \x01(\rR\vmaxInFlight\x12-\n" +
@@ -1673,8 +1662,7 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\rconsumer_name\x18\x05 \x01(\tR\fconsumerName\x12 \n" +
 	"\vconcurrency\x18\x06 \x01(\rR\vconcurrency\x12\x18\n" +
 	"\asession\x18\a \x01(\tR\asession\x12\x1a\n" +
-	"\breceipts\x18\b \x03(\tR\breceipts\x12\x18\n" +
-	"\aclosing\x18\t \x01(\bR\aclosing\x12!\n" +
+	"\breceipts\x18\b \x03(\tR\breceipts\x12!\n" +
 	"\fmax_prefetch\x18\n" +
 	" \x01(\rR\vmaxPrefetch\x12,\n" +
 	"\x06status\x18\v \x01(\v2\x14.bbq.v1.WorkerStatusR\x06status\"\x85\x01\n" +

@@ -85,7 +85,7 @@ class RoutedMessage(_message.Message):
     def __init__(self, queue: _Optional[str] = ..., sequence: _Optional[int] = ...) -> None: ...
 
 class SubscribeRequest(_message.Message):
-    __slots__ = ("queue", "max_in_flight", "max_in_flight_bytes", "lease_duration", "consumer_name", "concurrency", "session", "receipts", "closing", "max_prefetch", "status")
+    __slots__ = ("queue", "max_in_flight", "max_in_flight_bytes", "lease_duration", "consumer_name", "concurrency", "session", "receipts", "max_prefetch", "status")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     MAX_IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
     MAX_IN_FLIGHT_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -94,7 +94,6 @@ class SubscribeRequest(_message.Message):
     CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     RECEIPTS_FIELD_NUMBER: _ClassVar[int]
-    CLOSING_FIELD_NUMBER: _ClassVar[int]
     MAX_PREFETCH_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     queue: str
@@ -105,10 +104,9 @@ class SubscribeRequest(_message.Message):
     concurrency: int
     session: str
     receipts: _containers.RepeatedScalarFieldContainer[str]
-    closing: bool
     max_prefetch: int
     status: WorkerStatus
-    def __init__(self, queue: _Optional[str] = ..., max_in_flight: _Optional[int] = ..., max_in_flight_bytes: _Optional[int] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., consumer_name: _Optional[str] = ..., concurrency: _Optional[int] = ..., session: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., closing: bool = ..., max_prefetch: _Optional[int] = ..., status: _Optional[_Union[WorkerStatus, _Mapping]] = ...) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., max_in_flight: _Optional[int] = ..., max_in_flight_bytes: _Optional[int] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., consumer_name: _Optional[str] = ..., concurrency: _Optional[int] = ..., session: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., max_prefetch: _Optional[int] = ..., status: _Optional[_Union[WorkerStatus, _Mapping]] = ...) -> None: ...
 
 class WorkerStatus(_message.Message):
     __slots__ = ("state", "busy_slots", "unleased_messages")
