@@ -125,6 +125,13 @@ impl QueueService for Relay {
         Ok(GrpcResponse::new(proto::NackResponse::default()))
     }
 
+    async fn heartbeat(
+        &self,
+        _: tonic::Request<proto::HeartbeatRequest>,
+    ) -> Result<GrpcResponse<proto::HeartbeatResponse>, Status> {
+        Err(Status::unimplemented("the relay has no sessions"))
+    }
+
     async fn extend(
         &self,
         _: tonic::Request<proto::ExtendRequest>,
