@@ -10,11 +10,13 @@ package bbq
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"maps"
 	"runtime"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.opentelemetry.io/otel/trace"
@@ -84,6 +86,8 @@ type batcher struct {
 	limits batchLimits
 	// onIdle is called with the mutex held when nothing is pending any more. It may be nil.
 	onIdle func()
+	// refusal is why a call is being repeated, for the callers whose deadline passes meanwhile. It may be nil.
+	refusal atomic.Pointer[Error]
 
 	mutex         *sync.Mutex
 	waiting       []*entry
@@ -147,10 +151,11 @@ func (c *Client) publishOne(
 func (b *batcher) giveUp(ctx context.Context, own *entry) *Error {
 	b.mutex.Lock()
 	defer b.mutex.Unlock()
+	obstacle := cmp.Or(b.client.connection.lastFailure(), b.refusal.Load())
 	if own.call == nil {
 		i := slices.Index(b.waiting, own)
 		b.waiting = slices.Delete(b.waiting, i, i+1)
-		return unsentError(ctx, b.client.connection.lastFailure())
+		return unsentError(ctx, obstacle)
 	}
 	own.call.wanted--
 	if own.call.wanted == 0 {
@@ -158,7 +163,7 @@ func (b *batcher) giveUp(ctx context.Context, own *entry) *Error {
 		return nil
 	}
 	own.call.callers.Done()
-	return contextError(ctx)
+	return explain(contextError(ctx), obstacle)
 }
 
 // add queues a message. The caller holds the mutex.
@@ -235,7 +240,7 @@ func (b *batcher) nextCall() *batchCall {
 // run makes a call, and then starts the next ones.
 func (b *batcher) run(call *batchCall) {
 	defer call.cancel(nil)
-	ctx := call.ctx
+	ctx := context.WithValue(call.ctx, refusalKey{}, &b.refusal)
 	last := slices.MaxFunc(call.entries, func(a, b *entry) int { return a.deadline.Compare(b.deadline) })
 	if !last.deadline.IsZero() {
 		var cancel context.CancelFunc
@@ -275,6 +280,9 @@ func (b *batcher) send(ctx context.Context, entries []*entry) (unsent []*entry) 
 	request := b.target.request(messages)
 	request.Independent = true
 	results, err := b.client.publish(ctx, request)
+	if err == nil {
+		b.refusal.Store(nil)
+	}
 	for i, one := range entries {
 		if err != nil {
 			one.finish(nil, err)

@@ -178,13 +178,20 @@ func contextError(ctx context.Context) *Error {
 	}
 }
 
-// unsentError returns the error of a call whose context ended before it was sent. A failure to connect, which
-// may be nil, says more than a timeout and replaces it.
-func unsentError(ctx context.Context, connectFailure *Error) *Error {
-	failure := contextError(ctx)
-	if failure.Code == connect.CodeDeadlineExceeded && connectFailure != nil {
-		return new(*connectFailure)
+// explain replaces a timeout by a copy of the obstacle that caused it, such as NO_LEADER or a failure to
+// connect. The obstacle may be nil. The result still says whether the call may have had an effect.
+func explain(failure, obstacle *Error) *Error {
+	if failure.Code != connect.CodeDeadlineExceeded || obstacle == nil {
+		return failure
 	}
+	explained := *obstacle
+	explained.unprocessed = failure.unprocessed
+	return &explained
+}
+
+// unsentError returns the error of a call whose context ended before it was sent. See explain for obstacle.
+func unsentError(ctx context.Context, obstacle *Error) *Error {
+	failure := explain(contextError(ctx), obstacle)
 	failure.unprocessed = true
 	return failure
 }

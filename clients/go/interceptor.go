@@ -67,6 +67,9 @@ type route struct {
 
 type routeKey struct{}
 
+// refusalKey is the key of an *atomic.Pointer[Error] that is told each refusal after which a call is repeated.
+type refusalKey struct{}
+
 // Do sends a request on its attempt's channel.
 func (i *interceptor) Do(request *http.Request) (*http.Response, error) {
 	route, _ := request.Context().Value(routeKey{}).(route)
@@ -145,6 +148,8 @@ func (i *interceptor) retry(
 	var retries backoff
 	// uncertainSince is the start of the first attempt that may have had an effect.
 	var uncertainSince time.Time
+	// refusal is BBQ's answer to the latest attempt that it has refused.
+	var refusal *Error
 	for {
 		started := time.Now()
 		response, _, failure := i.attempt(ctx, request, next)
@@ -165,7 +170,13 @@ func (i *interceptor) retry(
 		}
 		if left <= failure.RetryAfter || !i.mayPass(failure) {
 			failure.unprocessed = uncertainSince.IsZero()
-			return nil, failure
+			return nil, explain(failure, refusal)
+		}
+		if failure.Reason != "" {
+			refusal = failure
+			if shared, ok := ctx.Value(refusalKey{}).(*atomic.Pointer[Error]); ok {
+				shared.Store(refusal)
+			}
 		}
 		// The pause is shortened near the deadline, so that there is time for another attempt.
 		i.connection.pause(ctx, min(retries.next(failure, started), (left+failure.RetryAfter)/2))

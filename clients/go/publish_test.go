@@ -100,6 +100,47 @@ func TestACallerThatGivesUpDoesNotFailTheOthersOfItsCall(t *testing.T) {
 	check(errors.Join(first(), stays()))
 }
 
+// expiring is a context whose deadline passes when it is cancelled.
+type expiring struct{ context.Context }
+
+func (e expiring) Err() error {
+	if e.Context.Err() != nil {
+		return context.DeadlineExceeded
+	}
+	return nil
+}
+
+// Value hides the inner context, whose error a derived one would otherwise inherit.
+func (expiring) Value(any) any { return nil }
+
+func TestAPublishThatTimesOutAfterARefusalReportsTheRefusal(t *testing.T) {
+	proxy, client := proxied(t)
+	queue, releaseFirst := newQueue(t, client, ByKey), proxy.hold("Publish")
+	publish := func() (timeOut func() error) {
+		ctx, expire := context.WithCancel(t.Context())
+		wait := publishing(t, expiring{ctx}, client, queue, Message{OrderingKey: "k"})
+		return func() error {
+			expire()
+			return wait()
+		}
+	}
+	publish()
+	proxy.sees(t, 1, "Publish")
+	sharing, last := publish(), publish()
+	waits(t, client, queue, 2)
+	proxy.on("Publish", func(c call) {
+		proxy.hold("Publish")
+		refuse(connect.CodeUnavailable, "NO_LEADER")(c)
+	})
+	releaseFirst()
+	proxy.sees(t, 3, "Publish")
+	waiting := publish()
+	waits(t, client, queue, 1)
+	says(t, waiting(), "NO_LEADER; nothing was stored")
+	says(t, sharing(), "NO_LEADER; it is not known")
+	says(t, last(), "NO_LEADER; it is not known")
+}
+
 func TestAPublishThatFoundNoConnectionStoredNothing(t *testing.T) {
 	_, client := proxied(t)
 	client.connection.nodes = must((&Profile{URL: nowhere}).addresses())

@@ -27,6 +27,8 @@ import (
 	"testing"
 	"time"
 
+	"connectrpc.com/connect"
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/protobuf/proto"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
@@ -220,6 +222,17 @@ func (p *proxy) sees(t *testing.T, count int, method string) {
 }
 
 func answer(status int) func(call) { return func(c call) { c.writer.WriteHeader(status) } }
+
+// refuse answers like BBQ with an error that may pass.
+func refuse(code connect.Code, reason string) func(call) {
+	return func(c call) {
+		err := connect.NewError(code, fmt.Errorf("refused with %s", reason))
+		err.AddDetail(must(connect.NewErrorDetail(&errdetails.ErrorInfo{Domain: errorDomain, Reason: reason,
+			Metadata: map[string]string{"applied": "no"}})))
+		err.AddDetail(must(connect.NewErrorDetail(new(errdetails.RetryInfo))))
+		check(connect.NewErrorWriter().Write(c.writer, c.request, err))
+	}
+}
 
 // listening serves a handler over plaintext HTTP/2 and returns its URL.
 func listening(t *testing.T, handler http.Handler) string {

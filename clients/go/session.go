@@ -58,7 +58,7 @@ type sessionStream struct {
 	// openedAt is when the first response arrived, or zero.
 	openedAt     time.Time
 	lastResponse uint64
-	// isDrained is set once the server has confirmed that no at-most-once message is under way or will be sent.
+	// isDrained is set once it is certain that no at-most-once message is under way or will be sent.
 	isDrained bool
 }
 
@@ -250,7 +250,9 @@ func (s *session) runStreams() {
 			return
 		}
 		ctx, cancel := context.WithCancelCause(s.ctx)
-		stream, request := &sessionStream{cancel: cancel}, s.subscribeRequest()
+		// A stream that is opened as DRAINING gets no messages, so it needs no confirmation.
+		stream := &sessionStream{cancel: cancel, isDrained: s.state == draining}
+		request := s.subscribeRequest()
 		s.stream = stream
 		s.owner.Unlock()
 

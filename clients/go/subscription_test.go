@@ -8,6 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"connectrpc.com/connect"
+
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
@@ -78,6 +80,14 @@ func TestAHeartbeatTakesOnlyTheSettlementsThatFit(t *testing.T) {
 	}
 	is(t, "acks", len(addSettlements(new(bbqv1.HeartbeatRequest), acks)), settlementsMax)
 	is(t, "nacks", len(addSettlements(new(bbqv1.HeartbeatRequest), nacks)), nackGroupsMax)
+}
+
+func TestASubscriptionReopensAfterItsSessionWasTaken(t *testing.T) {
+	proxy, client := proxied(t)
+	queue := newQueue(t, client)
+	fill(t, client, queue, "a")
+	proxy.once("Subscribe", refuse(connect.CodeAborted, "SESSION_TAKEN"))
+	next(t, client.Subscribe(t.Context(), queue))
 }
 
 func TestNoMessageStartsBeforeARenewalIsAnswered(t *testing.T) {

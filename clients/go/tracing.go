@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"reflect"
 
 	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/attribute"
@@ -28,10 +27,18 @@ const (
 
 var tracer = otel.Tracer("bbq.internal/client")
 
+// unsetProvider is OpenTelemetry's placeholder, or nil if a provider was set before this package's start.
+var unsetProvider = func() trace.TracerProvider {
+	provider := otel.GetTracerProvider()
+	// Only a real provider assigns IDs. The span is not ended, so it is never exported.
+	if _, probe := tracer.Start(context.Background(), "probe"); probe.SpanContext().IsValid() {
+		return nil
+	}
+	return provider
+}()
+
 // isTracingOff reports whether no tracer provider is set. Even unrecorded spans would cost 2 µs per message.
-func isTracingOff() bool {
-	return reflect.TypeOf(otel.GetTracerProvider()).String() == "*global.tracerProvider"
-}
+func isTracingOff() bool { return otel.GetTracerProvider() == unsetProvider }
 
 // span adds this package's helpers to a trace.Span.
 type span struct{ trace.Span }

@@ -99,6 +99,40 @@ func TestACancelledHandlerIsSettledOnlyByItsOwnCall(t *testing.T) {
 	is(t, "the attempt", job.Attempt, 1)
 }
 
+func TestADrainingWorkerDoesNotWaitForAStreamThatCanBringNothing(t *testing.T) {
+	logged(t)
+	proxy, client := proxied(t)
+	queue, started, finish := newQueue(t, client, AtMostOnce), make(chan struct{}), make(chan struct{})
+	fill(t, client, queue, "a")
+	streaming, cut := context.WithCancel(t.Context())
+	defer cut()
+	proxy.on("Subscribe", func(c call) {
+		proxy.hold("Subscribe")
+		c.request = c.request.WithContext(streaming)
+		c.forward()
+	})
+	ctx, stop := context.WithCancel(t.Context())
+	wait := background(t, func() error {
+		return client.Work(ctx, queue, func(context.Context, *Delivery) error {
+			close(started)
+			<-finish
+			return nil
+		}, GraceTime(time.Hour))
+	})
+	receive(t, started)
+	stop()
+	until(t, "it drains", func() bool {
+		seen := proxy.seen("Heartbeat")
+		return len(seen) > 0 &&
+			decode(seen[len(seen)-1], new(bbqv1.HeartbeatRequest)).GetStatus().GetState() == draining
+	})
+	cut()
+	proxy.sees(t, 2, "Subscribe")
+	close(finish)
+	check(wait())
+	is(t, "streams", len(proxy.seen("Subscribe")), 2)
+}
+
 func TestALostLeaseIsTheCauseOfTheHandlersContext(t *testing.T) {
 	logs, client := logged(t), direct(t)
 	queue, causes := newQueue(t, client, ProcessingTimeout(time.Second), MaxAttempts(1)), make(chan error, 1)
