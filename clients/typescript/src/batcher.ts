@@ -47,13 +47,14 @@ export const DEFAULT_LIMITS: BatchLimits = {
 interface Entry {
   readonly message: WireMessage;
   readonly bytes: number;
+  readonly addedAt: number;
   /** Without one, the stub's timeout starts when the message is sent. */
   readonly deadline: number | undefined;
   readonly resolve: (published: Published) => void;
   readonly reject: (error: BbqError) => void;
   readonly stopTimer: (() => void) | undefined;
   /** Set once it is in a call. */
-  callDeadline: number | undefined;
+  callDeadline?: number;
 }
 
 /** The batchers of `Client.publish`. A target without pending messages has none. */
@@ -127,9 +128,10 @@ export class Batcher implements Unfinished {
     if (this.#callsInFlight === 0) this.#flushAfterTurn();
     else this.#stopWaiting ??= after(WAIT_MAX_MS, () => this.#flush());
     return new Promise((resolve, reject) => {
+      const addedAt = now();
       const stopTimer =
-        deadline === undefined ? undefined : after(deadline - now(), () => this.#expire(entry));
-      const entry: Entry = { message, bytes, deadline, resolve, reject, stopTimer, callDeadline: undefined };
+        deadline === undefined ? undefined : after(deadline - addedAt, () => this.#expire(entry));
+      const entry: Entry = { message, bytes, addedAt, deadline, resolve, reject, stopTimer };
       this.#waiting.add(entry);
     });
   }
@@ -208,13 +210,15 @@ export class Batcher implements Unfinished {
   }
 
   #expire(entry: Entry): void {
+    const { connection } = this.stub;
+    const refusal = connection.refusalSince(entry.addedAt);
     if (this.#waiting.delete(entry)) {
       const error =
-        this.stub.connection.failure ?? deadlineBeforeSend("earlier publishes were not confirmed");
-      entry.reject(error.withOutcome("stored"));
+        connection.failure ?? refusal ?? deadlineBeforeSend("earlier publishes were not confirmed");
+      entry.reject(error.with({ unprocessed: true }).withOutcome("stored"));
     } else if (entry.callDeadline! - entry.deadline! > DEADLINE_SLACK_MS) {
       // The call goes on for its other messages, and may still store this one.
-      entry.reject(deadlineExceeded().withOutcome("stored"));
+      entry.reject((refusal ?? deadlineExceeded()).with({ unprocessed: false }).withOutcome("stored"));
     }
   }
 }

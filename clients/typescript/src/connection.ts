@@ -60,6 +60,8 @@ export class Connection {
   readonly #channels: Channels;
   /** Cancels each running call and wait. A listener on one AbortSignal per call would be much slower. */
   readonly #running = new Set<() => void>();
+  /** The latest NO_LEADER or DRAINING, unless a call has succeeded since. */
+  #refusal: { error: BbqError; at: number } | undefined;
   #hasAnswered = false;
   #isClosed = false;
 
@@ -77,6 +79,11 @@ export class Connection {
   /** Why the client is not connected, if it has tried. */
   get failure(): BbqError | undefined {
     return this.#channels.failure;
+  }
+
+  /** The NO_LEADER or DRAINING that explains the timeout of a call that began at `time`, if there is one. */
+  refusalSince(time: number): BbqError | undefined {
+    return this.#refusal !== undefined && this.#refusal.at >= time ? this.#refusal.error : undefined;
   }
 
   /** Connects, with retries for up to `waitMs`, because the server may still be starting. */
@@ -102,6 +109,7 @@ export class Connection {
   ): Promise<MessageShape<O>> {
     const encoded = encode(method, request);
     const windowMs = repeatWindowMs(method);
+    const calledAt = now();
     /** The start of the first attempt that may have had an effect. */
     let uncertainSince = Infinity;
     for (const backoff = new Backoff(); ;) {
@@ -116,8 +124,9 @@ export class Connection {
         if (!error.unprocessed) uncertainSince = Math.min(uncertainSince, startedAt);
         const leftMs = Math.min(deadline, uncertainSince + windowMs) - now() - ATTEMPT_TIME_MIN_MS;
         if (!this.#shouldRepeat(error) || leftMs <= (error.retryAfterMs ?? 0)) {
-          if (method.idempotency === Idempotency.NO_SIDE_EFFECTS) throw error;
-          const outcome = error.with({ unprocessed: uncertainSince === Infinity });
+          const last = error.code === "DEADLINE_EXCEEDED" ? (this.refusalSince(calledAt) ?? error) : error;
+          if (method.idempotency === Idempotency.NO_SIDE_EFFECTS) throw last;
+          const outcome = last.with({ unprocessed: uncertainSince === Infinity });
           throw outcome.withOutcome(NUMBERED.has(method) ? "stored" : "changed");
         }
         // Shortened near the deadline, so that there is time for another attempt.
@@ -238,6 +247,7 @@ export class Connection {
 
   #answered(): void {
     this.#hasAnswered = true;
+    this.#refusal = undefined;
     this.#credentials.accepted();
   }
 
@@ -250,8 +260,9 @@ export class Connection {
       return deadlineExceeded(status);
     if (status.metadata !== undefined) this.#channels.discover(status.metadata);
     if (error.awaitsCredential && this.#credentials.isBoundToConnection) this.#channels.abandon(channel);
-    if (error.transport !== undefined || error.reason === "NO_LEADER" || error.reason === "DRAINING")
-      this.#channels.moveOn(channel);
+    const isRefusal = error.reason === "NO_LEADER" || error.reason === "DRAINING";
+    if (isRefusal) this.#refusal = { error, at: now() };
+    if (isRefusal || error.transport !== undefined) this.#channels.moveOn(channel);
     return error;
   }
 

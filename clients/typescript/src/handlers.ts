@@ -21,7 +21,8 @@ export type Handler = (job: Delivery) => unknown;
 
 /**
  * Wraps a handler. `next` runs the inner middleware and the handler, and settles when their work has ended.
- * The middleware's own end decides: it can catch an error, throw another, or skip the handler.
+ * The middleware's own end decides: it can catch an error, throw another, or skip the handler. If it
+ * ignores the result of `next`, or ends before the handler does, the handler's failure still counts.
  */
 export type Middleware = (job: Delivery, next: () => Promise<void>) => unknown;
 
@@ -48,14 +49,32 @@ function wrap(inner: Run, middleware: Middleware): Run {
     throw invalidArgument("a middleware must be a function like async (job, next) => { await next(); }");
   return async (job) => {
     const running = new Set<Promise<void>>();
+    const ignored = new Set<Promise<void>>();
     const next = () => {
-      const call: Promise<void> = inner(job).finally(() => running.delete(call));
+      const call = inner(job);
+      const onEnd = () => running.delete(call);
+      call.then(onEnd, onEnd);
       running.add(call);
-      return call;
+      ignored.add(call);
+      return watched(call, () => ignored.delete(call));
     };
     await runToEnd(() => middleware(job, next), job);
     // A middleware that has not waited for the handler's end cannot have overruled it.
-    await Promise.all(running);
+    await Promise.all([...running, ...ignored]);
+  };
+}
+
+/** A thenable that calls `onUse` when it is awaited or chained. `await` skips a native promise's `then`. */
+function watched(promise: Promise<void>, onUse: () => void): Promise<void> {
+  const use = () => {
+    onUse();
+    return promise;
+  };
+  return {
+    then: (onValue, onError) => use().then(onValue, onError),
+    catch: (onError) => use().catch(onError),
+    finally: (onEnd) => use().finally(onEnd),
+    [Symbol.toStringTag]: "Promise",
   };
 }
 

@@ -45,11 +45,13 @@ export class Span {
     return this.#context === undefined ? work() : api.context.with(this.#context, work);
   }
 
-  /** Ends the span with the promise's outcome. `sequence` extracts the message id from the result. */
-  endWith<T>(promise: Promise<T>, sequence: (result: T) => bigint = () => 0n): Promise<T> {
+  /** Ends the span with the promise's outcome. */
+  endWith<T>(promise: Promise<T>): Promise<T> {
     if (this.#context !== undefined) {
-      const ended = (result: T) => this.endWithSequence(sequence(result));
-      promise.then(ended, (error: unknown) => this.end(error));
+      promise.then(
+        () => this.end(),
+        (error: unknown) => this.end(error),
+      );
     }
     return promise;
   }

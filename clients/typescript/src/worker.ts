@@ -128,6 +128,7 @@ export class Worker implements Owner, Unfinished {
     reportAtExit(this);
     void this.#startHandlers();
     await this.changed.until(() => this.#isStopping || failure() !== undefined);
+    this.#isStopping = true;
 
     for (const session of sessions) session.drain();
     const isIdle = (session: Session) => session.isDrained && session.nextArrival === Infinity;
@@ -200,6 +201,8 @@ export class Worker implements Owner, Unfinished {
   }
 
   #failAsStuck(): void {
+    // Stopping cancels handlers too. That must neither fail a clean stop nor hide the error that caused it.
+    if (this.#isStopping) return;
     const problem = `all slots are held by cancelled handlers that do not return: ${this.#describeRunning()}`;
     this.#stuck = new BbqError(
       "ABORTED",

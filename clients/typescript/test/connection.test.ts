@@ -12,6 +12,7 @@ import { FIRST, SECOND } from "./certificates.js";
 import {
   createQueue,
   loseAnswer,
+  noLeader,
   NOWHERE,
   page,
   peek,
@@ -155,6 +156,18 @@ test("a call ends at its deadline, or when the client is closed", TIMEOUT, async
   await client.close();
   await cancelled;
   await assert.rejects(client.receive(queue), { code: "CANCELLED", unprocessed: true });
+});
+
+test("a call that reaches its deadline after NO_LEADER reports that error", TIMEOUT, async (context) => {
+  const { proxy, client, queue } = await setUp(context);
+  proxy.onCall = (call) => proxy.calls.length === 1 && noLeader(call);
+  const publish = (ms: number) => client.withDeadline(ms).publish(queue, { body: "x", orderingKey: "k" });
+  const whole = assert.rejects(publish(5_000), { reason: "NO_LEADER", unprocessed: false });
+  const shared = assert.rejects(publish(4_000), { reason: "NO_LEADER", unprocessed: false });
+  await new Promise((resolve) => process.nextTick(resolve));
+  const unsent = assert.rejects(publish(4_000), { reason: "NO_LEADER", unprocessed: true });
+  await Promise.all([whole, shared, unsent]);
+  await assert.rejects(publish(200), { code: "DEADLINE_EXCEEDED" });
 });
 
 test("a stream of AdminService runs until its signal aborts", TIMEOUT, async () => {

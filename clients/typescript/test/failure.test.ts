@@ -117,6 +117,23 @@ test("a middleware that does not wait for the handler cannot ack its work", asyn
   assert.equal(await kind(failLater, (_, next) => void next().catch(() => {})), "nacked");
 });
 
+test("a failure counts if the middleware ignores `next` and outlasts the handler", async () => {
+  const fails = () => Promise.reject(new Error("early"));
+  const ignores: Middleware = (_, next) => (void next(), turn());
+  const catchesLater: Middleware = async (_, next) => {
+    const result = next();
+    await turn();
+    try {
+      await result;
+    } catch {
+      // This overrules the handler.
+    }
+  };
+  assert.equal(await kind(fails, ignores), "nacked");
+  assert.equal(await kind(() => {}, ignores), "acked");
+  assert.equal(await kind(fails, catchesLater), "acked");
+});
+
 test("a middleware in the style of Express is rejected", async () => {
   const express = (_request: unknown, _response: unknown, next: () => void) => next();
   await assert.rejects(kind(failLater, express as never), { code: "INVALID_ARGUMENT" });

@@ -2,7 +2,9 @@
 //
 // Each test file starts one server, from `BBQ_BINARY`. Each test has its own queue and proxy.
 
-import { type DescMethod, fromBinary, type MessageShape } from "@bufbuild/protobuf";
+import { create, type DescMethod, fromBinary, type MessageShape, toBinary } from "@bufbuild/protobuf";
+import { BinaryWriter, WireType } from "@bufbuild/protobuf/wire";
+import { anyPack, AnySchema } from "@bufbuild/protobuf/wkt";
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { once } from "node:events";
@@ -14,6 +16,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
 
 import { isPem } from "../src/credentials.js";
+import { ErrorInfoSchema, RetryInfoSchema } from "../src/gen/google/rpc/error_details_pb.js";
 import { Client, loadProfile, type Profile, type QueueSettings } from "../src/index.js";
 import { TestServer } from "../src/testing.js";
 
@@ -160,6 +163,18 @@ export function page(status: number): (call: Call) => void {
     stream.respond({ ":status": status, "content-type": "text/html" });
     stream.end(`<html><body><h1>${status}</h1></body></html>`);
   };
+}
+
+/** Answers a call as a node does that has no leader. */
+export function noLeader({ stream }: Call): void {
+  const metadata = { applied: "no" };
+  const info = create(ErrorInfoSchema, { domain: "bbq.v1", reason: "NO_LEADER", metadata });
+  const status = new BinaryWriter();
+  for (const detail of [anyPack(ErrorInfoSchema, info), anyPack(RetryInfoSchema, create(RetryInfoSchema))])
+    status.tag(3, WireType.LengthDelimited).bytes(toBinary(AnySchema, detail));
+  const details = Buffer.from(status.finish()).toString("base64");
+  const trailers = { "grpc-status": 14, "grpc-status-details-bin": details };
+  stream.respond({ "content-type": "application/grpc", ...trailers }, { endStream: true });
 }
 
 /** Lets the server apply a call, and resets the client's stream instead of answering. */

@@ -246,3 +246,26 @@ test("a worker that stops loses no message of an at-most-once queue", TIMEOUT, a
   await stop();
   await untilCounts(queue, { ready: 5_000 - handled, leased: 0 });
 });
+
+test("an at-most-once worker stops without its server once its handlers end", TIMEOUT, async (context) => {
+  context.mock.method(console, "error", () => {});
+  const [started, finish] = [gate(), gate()];
+  const options = { graceMs: Infinity, settings: { delivery: "at-most-once" } } as const;
+  const { proxy, stop } = await working(context, ["a"], () => (started.open(), finish.opened), options);
+  await started.opened;
+  proxy.stop();
+  const stopped = stop();
+  finish.open();
+  await stopped;
+});
+
+test("handlers that a stop has cancelled do not make the worker fail", TIMEOUT, async (context) => {
+  context.mock.method(console, "error", () => {});
+  const started = gate();
+  const options = { concurrency: 1, graceMs: 0 };
+  const { proxy, stop } = await working(context, ["a"], () => (started.open(), forever()), options);
+  await started.opened;
+  // Leaving now takes longer than the check for stuck handlers waits.
+  proxy.intercept("Heartbeat", () => {});
+  await stop();
+});
