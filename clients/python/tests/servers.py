@@ -93,6 +93,8 @@ class Proxy:
         # Like nginx, it sends GOAWAY when a connection has had this many calls, and ignores later ones.
         self.calls_per_connection = 0
         self.connections = 0
+        # Whether it ignores all that it receives, including pings.
+        self.is_silent = False
 
 
 class _Downstream(asyncio.Protocol):
@@ -108,6 +110,8 @@ class _Downstream(asyncio.Protocol):
         self._h2.initiate_connection()
 
     def data_received(self, data: bytes) -> None:
+        if self._proxy.is_silent:
+            return
         for event in self._h2.receive_data(data):
             if isinstance(event, events.RequestReceived):
                 self._on_request(event.stream_id, dict(cast(Any, event.headers)))

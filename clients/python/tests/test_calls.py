@@ -7,8 +7,17 @@ import logging
 from dataclasses import replace
 from unittest import mock
 
-from bbq_client import AsyncClient, CertificateError, ConnectFailed, Profile, Unavailable, proto
+from bbq_client import (
+    AsyncClient,
+    CertificateError,
+    ConnectFailed,
+    DeadlineExceeded,
+    Profile,
+    Unavailable,
+    proto,
+)
 from bbq_client._channel import Channel
+from bbq_client.message import duration
 from servers import ServerTest
 
 
@@ -49,6 +58,41 @@ class Calls(ServerTest):
         first.error_pages = [503]
         await client.publish(self.queue, "x")
         self.assertEqual((len(first.calls), len(second.calls)), (1, 1))
+
+    async def test_a_timeout_after_no_leader_is_reported_as_no_leader(self) -> None:
+        errors = [Unavailable("no leader", reason="NO_LEADER", retry_after=0, unprocessed=True)]
+        timed_out = asyncio.Event()
+
+        async def answer() -> None:
+            if errors:
+                raise errors.pop()
+            await timed_out.wait()
+            raise DeadlineExceeded("no response before the deadline")
+
+        with mock.patch("bbq_client._rpc.Attempt", return_value=mock.Mock(single=answer)):
+            # They share a call, which outlasts the first.
+            clients = self.client.with_deadline(1), self.client
+            for publishing in [asyncio.create_task(each.publish(self.queue, "x")) for each in clients]:
+                with self.assertRaisesRegex(Unavailable, "^no leader; it is not known") as raised:
+                    await publishing
+                error = raised.exception
+                self.assertEqual((error.reason, error.is_unprocessed), ("NO_LEADER", False))
+                timed_out.set()
+
+    async def test_a_silent_connection_is_left_even_if_calls_end_before_a_ping_is_due(self) -> None:
+        proxy = await self.start_proxy()
+        client = await self.connect(proxy.profile)
+        connection = await client._state.rpc.channel.connect(0)
+        proxy.is_silent = True
+        with mock.patch.multiple("bbq_client._http2", KEEPALIVE_TIME=0.2, KEEPALIVE_TIMEOUT=0.1):
+            call = connection.start([(b":method", b"POST")], b"")
+            call.expire()
+            await self.until(lambda: not connection.is_usable)
+
+    async def test_a_duration_just_below_a_whole_second_is_valid(self) -> None:
+        wire = duration(1 - 1e-12)
+        assert wire is not None
+        self.assertEqual((wire.seconds, wire.nanos), (1, 0))
 
     async def test_a_namespace_is_in_the_header_and_has_its_own_producer(self) -> None:
         proxy = await self.start_proxy()

@@ -7,7 +7,7 @@ import threading
 from collections import Counter
 from typing import Any
 
-from bbq_client import Aborted, AsyncDelivery, Client, Delivery, InvalidArgument, Nack, NotFound
+from bbq_client import Aborted, AsyncDelivery, Client, Delivery, InvalidArgument, Nack, NotFound, proto
 from servers import TIMEOUT, ServerTest, next_delivery
 
 
@@ -141,6 +141,24 @@ class Tasks(ServerTest):
         self.assertEqual([type(result) for result in results], [type(None), Aborted, type(None)])
         self.assertEqual([job.is_settled for job in jobs], [True, False, True])
         self.assertEqual(len(await self.stored(out)), 2)
+
+    async def test_a_subscription_reopens_after_its_session_was_taken(self) -> None:
+        async with self.client.subscribe(self.queue) as jobs:
+            await self.until_counts(self.queue, consumers=1)
+            request = proto.SubscribeRequest(queue=self.queue, session=jobs._session._request.session)
+            with self.assertRaises(Aborted) as raised:
+                async with asyncio.timeout(TIMEOUT):
+                    async for _ in self.client.stream(request):
+                        pass
+            self.assertEqual(raised.exception.reason, "SESSION_TAKEN")
+            await self.client.publish(self.queue, "x")
+            await (await next_delivery(jobs)).ack()
+
+    async def test_a_worker_that_cannot_start_leaves_no_subscription_behind(self) -> None:
+        before = asyncio.all_tasks()
+        with self.assertRaises(ValueError):
+            await self.client.work({self.queue: print, "\ud800": print})
+        self.assertEqual(asyncio.all_tasks() - before, set())
 
     async def test_only_the_first_settlement_counts(self) -> None:
         await self.client.publish(self.queue, "x")

@@ -171,6 +171,7 @@ class Batcher:
             elif result.error.reason == "BATCH_FULL" and entry is not batch[0]:
                 # Only the company of the others kept it out.
                 left_over.append(entry)
+                self._expire_at(entry.deadline)
             else:
                 entry.caller.set_exception(refusal_error(result.error))
         self._waiting.extendleft(reversed(left_over))
@@ -184,11 +185,12 @@ class Batcher:
 
     def _expire(self) -> None:
         self._expiry, now = None, self._loop.time()
-        unsent = self._stub.rpc.channel.failure or DeadlineExceeded(
-            "earlier publishes were not confirmed before the deadline", unprocessed=True
-        )
-        # The call goes on for its other messages, and may still store these.
-        unanswered = DeadlineExceeded("no response before the deadline")
+        outage = next((call.outage for call in self._calls if call.outage), None)
+        timeout = DeadlineExceeded("earlier publishes were not confirmed before the deadline")
+        unsent = (self._stub.rpc.channel.failure or outage or timeout).copy()
+        unanswered = (outage or DeadlineExceeded("no response before the deadline")).copy()
+        # A call goes on for its other messages, and may still store those that expire.
+        unsent.is_unprocessed, unanswered.is_unprocessed = True, False
         sent = (
             (entry, unanswered)
             for deadline, batch in self._calls.values()

@@ -92,7 +92,8 @@ class Connection(asyncio.Protocol):
         # The unsent rest of each started request.
         self._uploads: dict[int, memoryview] = {}
         self._is_paused = False
-        self._heard_at = 0.0
+        # When the server last sent anything, and when the latest call started.
+        self._heard_at = self._called_at = 0.0
         self._keepalive: asyncio.TimerHandle | None = None
 
     @classmethod
@@ -119,6 +120,7 @@ class Connection(asyncio.Protocol):
         """Starts a call. The connection must be usable."""
         stream = _Stream(self._on_stream_end, self._acknowledge)
         self._waiting.append((stream, headers, frame(message)))
+        self._called_at = self._loop.time()
         if self._keepalive is None:
             self._keepalive = self._loop.call_later(KEEPALIVE_TIME, self._check_silence)
         self._send()
@@ -284,7 +286,8 @@ class Connection(asyncio.Protocol):
 
     def _check_silence(self) -> None:
         now = self._loop.time()
-        if not self._streams:
+        # Calls with short deadlines end before a ping is due, and must not hide a silent connection.
+        if not self._streams and self._heard_at >= self._called_at:
             self._keepalive = None
         elif now < self._heard_at + KEEPALIVE_TIME:
             self._keepalive = self._loop.call_at(self._heard_at + KEEPALIVE_TIME, self._check_silence)

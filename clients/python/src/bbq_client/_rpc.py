@@ -35,6 +35,8 @@ ATTEMPT_TIME_MIN = 0.02
 NUMBERED_WINDOW = 9 * 60.0
 # Seconds between warnings while the client waits for the server or for a renewed credential.
 WARN_EVERY = 10.0
+# The reasons that say that a node cannot serve any call now.
+_OUT_OF_SERVICE = ("NO_LEADER", "DRAINING")
 # The calls that are idempotent if NOT_FOUND from a repeat counts as success.
 _DELETES = (
     proto.DeleteQueueRequest,
@@ -182,7 +184,7 @@ class Attempt:
         error = status_error(status, connection.node.address)
         if error._is_transport_failure and self._deadline - rpc.loop.time() < ATTEMPT_TIME_MIN:
             return DeadlineExceeded("no response before the deadline", unprocessed=status.is_refused)
-        if error._is_transport_failure or error.reason in ("NO_LEADER", "DRAINING"):
+        if error._is_transport_failure or error.reason in _OUT_OF_SERVICE:
             rpc.channel.move_on(connection)
         elif isinstance(error, Unauthenticated) and rpc.credentials.may_be_renewed(error):
             rpc.warn("%s; waiting for the credential's file to be renewed", error)
@@ -202,6 +204,8 @@ class Call:
         self._method = METHODS[type(request)]
         # The start of the first attempt that may have had an effect.
         self._uncertain_since = math.inf
+        # The latest NO_LEADER or DRAINING. At the deadline it says more than a timeout.
+        self.outage: BbqError | None = None
 
     @property
     def is_uncertain(self) -> bool:
@@ -216,6 +220,10 @@ class Call:
             except BbqError as error:
                 if isinstance(error, NotFound) and isinstance(self._request, _DELETES) and self.is_uncertain:
                     return self._method.response()
+                if error.reason in _OUT_OF_SERVICE:
+                    self.outage = error.copy()
+                elif isinstance(error, DeadlineExceeded) and self.outage is not None:
+                    raise self._with_outcome(self.outage) from None
                 retry_after = error.retry_after or 0
                 left = self._last_moment() - rpc.loop.time() - ATTEMPT_TIME_MIN
                 if left <= retry_after or not self._should_repeat(error):

@@ -129,7 +129,9 @@ class Session(Settler):
         self.error: BbqError | None = None
         self._state = WORKING
         self._stream: _Stream | None = None
-        self._is_subscribed = self._has_opened = self._is_at_most_once = self._has_drain_timed_out = False
+        # Whether a Subscribe call is running that asked for messages. One that starts as DRAINING gets none.
+        self._is_subscribed = False
+        self._has_opened = self._is_at_most_once = self._has_drain_timed_out = False
 
         # The messages that have not started, with and without a lease.
         self._waiting: deque[AsyncDelivery] = deque()
@@ -289,7 +291,8 @@ class Session(Settler):
         receipts = [*self._held, *self._pending][:ITEMS_MAX]
         request = proto.SubscribeRequest(receipts=receipts, status=self._status(self._state))
         request.MergeFrom(self._request)
-        attempt, self._is_subscribed = Attempt(self._rpc, connection, request, math.inf), True
+        attempt = Attempt(self._rpc, connection, request, math.inf)
+        self._is_subscribed = self._state == WORKING
         why = f"no response within {ANSWER_TIMEOUT:.0f} s"
         timer = self._rpc.loop.call_later(ANSWER_TIMEOUT, attempt.give_up, why)
         try:

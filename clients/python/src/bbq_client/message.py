@@ -32,8 +32,9 @@ def duration(time: Seconds | None) -> Duration | None:
     """Converts to a protobuf Duration. None stays None, which leaves the field unset."""
     if time is None:
         return None
-    whole = int(seconds(time))
-    return Duration(seconds=whole, nanos=round((seconds(time) - whole) * 1e9))
+    wire = Duration()
+    wire.FromNanoseconds(round(seconds(time) * 1e9))
+    return wire
 
 
 def seconds(time: Seconds | Duration) -> float:

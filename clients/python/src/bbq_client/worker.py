@@ -102,8 +102,10 @@ class Worker:
             "consumer_name": consumer_name,
         }
         options.update(cast(SubscribeOptions, self._options))
-        self.sessions = [Session(stub, queue, options, self) for queue in self._steps]
         try:
+            # One by one, so that the earlier sessions are left if a later one cannot be created.
+            for queue in self._steps:
+                self.sessions.append(Session(stub, queue, options, self))
             await self._changed.until(lambda: self._is_stopping or self._error())
         finally:
             if bridge.is_on_loop:
