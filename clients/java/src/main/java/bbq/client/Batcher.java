@@ -19,6 +19,8 @@ import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
 import java.util.concurrent.TimeUnit;
+import java.util.function.IntPredicate;
+import java.util.stream.IntStream;
 
 /**
  * Puts single messages into shared Publish calls, for {@link Client#publish} and for {@link Publisher}. The
@@ -208,18 +210,15 @@ final class Batcher {
       batch.forEach(entry -> entry.result.completeExceptionally(error));
       return;
     }
-    // A topic's last messages may not fit into the call, through no fault of their own.
-    int answered = results.size();
-    while (answered > 1 && results.get(answered - 1).getError().getReason().equals("BATCH_FULL")) {
-      answered--;
-    }
-    endCall(target, batch, batch.subList(answered, batch.size()));
-    for (int i = 0; i < answered; i++) {
+    // A topic's message may not fit into the call, through no fault of its own. Refusals may follow it.
+    IntPredicate isLeftOver = i -> i > 0 && results.get(i).getError().getReason().equals("BATCH_FULL");
+    endCall(target, batch, IntStream.range(0, batch.size()).filter(isLeftOver).mapToObj(batch::get).toList());
+    for (int i = 0; i < batch.size(); i++) {
       PublishResult result = results.get(i);
-      if (result.hasError()) {
-        batch.get(i).result.completeExceptionally(CallException.refused(result.getError()));
-      } else {
+      if (!result.hasError()) {
         batch.get(i).result.complete(Published.of(result));
+      } else if (!isLeftOver.test(i)) {
+        batch.get(i).result.completeExceptionally(CallException.refused(result.getError()));
       }
     }
   }

@@ -128,6 +128,7 @@ final class Connection {
     Backoff backoff = new Backoff();
     Deadline until = deadline;
     boolean mayBeApplied = false;
+    CallException unavailable = null;
     while (true) {
       Deadline repeatable = repeatableUntil(method);
       try {
@@ -143,7 +144,13 @@ final class Connection {
         Duration requested = error.retryAfter().orElse(Duration.ZERO);
         Duration spare = Waits.left(until).minus(ATTEMPT_MIN).minus(requested);
         if (!shouldRepeat(error) || spare.isNegative()) {
-          throw mayBeApplied ? error.withUnknownOutcome() : error;
+          // NO_LEADER or DRAINING says more than the timeout of the attempt that followed it.
+          boolean isTimeout = error.code() == Status.Code.DEADLINE_EXCEEDED;
+          CallException reported = isTimeout && unavailable != null ? unavailable : error;
+          throw mayBeApplied ? reported.withUnknownOutcome() : reported;
+        }
+        if (isNodeUnavailable(error)) {
+          unavailable = error;
         }
         // Shortened near the deadline, so that there is time for another attempt.
         Deadline latest = Waits.deadline(requested.plus(spare.dividedBy(2)));
@@ -189,10 +196,15 @@ final class Connection {
     }
     if (error.source() == Source.STALE_CREDENTIAL && authorization.dependsOnConnection()) {
       channels.abandon(channel);
-    } else if (error.isTransportFailure() || error.hasReason("NO_LEADER") || error.hasReason("DRAINING")) {
+    } else if (error.isTransportFailure() || isNodeUnavailable(error)) {
       channels.moveOn(channel);
     }
     return error;
+  }
+
+  /** Leaves a channel that has not answered in time, if there is another address to go to. */
+  void moveOn(ManagedChannel channel) {
+    channels.moveOn(channel);
   }
 
   /** Waits for this long, or until the connection is closed. */
@@ -239,6 +251,10 @@ final class Connection {
     } catch (StatusRuntimeException status) {
       throw failed(channel, status, deadline);
     }
+  }
+
+  private static boolean isNodeUnavailable(CallException error) {
+    return error.hasReason("NO_LEADER") || error.hasReason("DRAINING");
   }
 
   /** A certificate that has never worked is not waited for. */

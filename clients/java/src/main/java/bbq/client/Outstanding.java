@@ -90,6 +90,18 @@ final class Outstanding {
   void close(Connection connection) {
     // Handlers may still publish, so the workers go first.
     Worker.stopAll(List.copyOf(workers));
+    // An interrupt is a way to stop a worker, so the flag is often set here. It must not skip the waits.
+    boolean wasInterrupted = Thread.interrupted();
+    try {
+      flushAndClose(connection);
+    } finally {
+      if (wasInterrupted) {
+        Thread.currentThread().interrupt();
+      }
+    }
+  }
+
+  private void flushAndClose(Connection connection) {
     isClosing = true;
     List<Publisher> busy = List.copyOf(publishers);
     List<?> failuresBefore = busy.stream().map(Publisher::lastFailure).toList();

@@ -76,7 +76,7 @@ final class Producers {
     try {
       TransactRequest numbered = request.toBuilder().setProducerId(ticket.producer().id)
           .setRequestSequence(ticket.sequence()).setFirstUnconfirmedSequence(ticket.firstUnconfirmed())
-              .build();
+          .build();
       return transact(numbered, deadline);
     } finally {
       end(ticket);

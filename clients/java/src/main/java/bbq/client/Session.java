@@ -353,7 +353,7 @@ final class Session implements Origin {
   private final class Stream implements StreamObserver<SubscribeResponse> {
     final ManagedChannel channel;
     final Context.CancellableContext context = calls.withCancellation();
-    final Future<?> answerTimer = Threads.after(ANSWER_TIMEOUT, this::abort);
+    final Future<?> answerTimer = Threads.after(ANSWER_TIMEOUT, this::onUnanswered);
     /** Null before the first response. */
     Deadline stableAt;
     long lastResponse;
@@ -362,6 +362,11 @@ final class Session implements Origin {
 
     Stream(ManagedChannel channel) {
       this.channel = channel;
+    }
+
+    private void onUnanswered() {
+      connection.moveOn(channel);
+      abort();
     }
 
     void abort() {
@@ -386,7 +391,7 @@ final class Session implements Origin {
     @Override
     public void onError(Throwable error) {
       if (context.isCancelled()) {
-        // The next heartbeat decides whether the channel is at fault.
+        // The stream or a heartbeat got no answer, or the session has ended.
         end(CallException.outage("no response within " + ANSWER_TIMEOUT.toSeconds() + " s"));
       } else {
         // The generated stub reports every failure as this type.
@@ -627,6 +632,10 @@ final class Session implements Origin {
       beat.stream().abort();
     }
     synchronized (lock) {
+      if (hasEnded()) {
+        // `end` has cancelled the call, and reports its settlements as lost.
+        return false;
+      }
       if (isMissed || error.isTransient()) {
         // A session that holds nothing need not wait for a server that is down.
         boolean isLeaving = beat.request().getStatus().getState() == WORKER_STATE_LEAVING;

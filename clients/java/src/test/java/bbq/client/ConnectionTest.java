@@ -80,6 +80,18 @@ class ConnectionTest {
   }
 
   @Test
+  void aCallThatTimesOutAfterNoLeaderReportsThat() throws Exception {
+    try (Relay relay = new Relay(); Client client = relay.client()) {
+      BlockingQueue<Call> held = relay.hold("Publish");
+      var published = inBackground(() -> client.withDeadline(Duration.ofSeconds(5)).publish("q", "x"));
+      next(held).fail(Fixtures.rejection(Status.Code.UNAVAILABLE, "NO_LEADER", RETRY_NOW));
+      next(held);
+      CallException error = failureOf(published);
+      assertTrue(error.hasReason("NO_LEADER") && !error.isUnprocessed(), error.toString());
+    }
+  }
+
+  @Test
   void aPublishWhoseAnswerIsLostIsStoredOnce() throws IOException {
     String queue = newQueue();
     try (Relay relay = new Relay(); Client client = relay.client()) {

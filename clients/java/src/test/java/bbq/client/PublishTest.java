@@ -13,6 +13,7 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import bbq.client.Relay.Call;
 import bbq.v1.PublishRequest;
+import io.grpc.Status;
 import java.io.IOException;
 import java.time.Duration;
 import java.util.ArrayList;
@@ -124,11 +125,17 @@ class PublishTest {
     PublishRequest destination = PublishRequest.newBuilder().setTopic(topic).build();
     BlockingQueue<Call> held = relay.hold("Publish");
     var results =
-        IntStream.range(0, 1_001).mapToObj(i -> batcher.submit(destination, Message.of(""))).toList();
+        IntStream.range(0, 1_000).mapToObj(i -> batcher.submit(destination, Message.of(""))).toList();
+    var invalid = batcher.submit(destination, Message.of("").priority(10));
     Call first = next(held);
     relay.pass("Publish");
     first.forward();
-    results.forEach(result -> assertEquals(21, result.join().routed().size()));
+    assertEquals(Status.Code.INVALID_ARGUMENT, failureOf(invalid).code());
+    long previous = 0;
+    for (var result : results) {
+      assertEquals(21, result.get().routed().size());
+      assertEquals(++previous, result.get().routed().values().iterator().next());
+    }
     assertEquals(3, relay.calls("Publish").size());
     connection.close();
   }
@@ -161,6 +168,17 @@ class PublishTest {
     relay.pass("Publish");
     call.forward();
     assertEquals(Optional.of("QUEUE_NOT_FOUND"), failureOf(closed).reason());
+  }
+
+  @Test
+  void closingTheClientFlushesItsPublishersOnAnInterruptedThread() {
+    Client own = relay.client();
+    Publisher publisher = own.publisher(queue, new Publisher.Options(1, 1_000, 1, 100));
+    IntStream.range(0, 10).forEach(i -> publisher.publish("x"));
+    Thread.currentThread().interrupt();
+    own.close();
+    assertTrue(Thread.interrupted());
+    assertEquals(10, Fixtures.peek(queue).size());
   }
 
   private List<List<String>> sentBodies() {
