@@ -220,8 +220,9 @@ reasons! {
     LabelChanged = "LABEL_CHANGED", Aborted, No, None, [],
         "A label does not have its value in `expected_labels`."
             => "Read the queue, and decide again.";
-    SessionTaken = "SESSION_TAKEN", Aborted, No, None, [],
-        "A newer stream took over this session." => "Stop using this stream.";
+    SessionTaken = "SESSION_TAKEN", Aborted, No, Some(20), [],
+        "Another stream took over this session. That can be an earlier request that arrived late."
+            => "Subscribe again, unless you have opened the other stream on purpose.";
     UploadStalled = "UPLOAD_STALLED", Aborted, No, Some(200), [],
         "No request data arrived for `limits.upload_idle_ms`." => "Send the request again.";
     MethodNotFound = "METHOD_NOT_FOUND", Unimplemented, No, None, [],
