@@ -1,8 +1,8 @@
 //! `bbq-scenarios idle`: the server's CPU time for workers that do nothing, each on a connection of its own.
 //!
 //! It measures twice: while the workers wait for a message, and while each holds one. Both figures include
-//! keep-alives and probes. It always spawns its own server, which inherits settings from the environment,
-//! so a second run with a long `BBQ_QUIC__PROBE_INTERVAL_MS` shows what probing costs.
+//! heartbeats, keep-alives and probes. It always spawns its own server, which inherits settings from the
+//! environment, so a second run with a long `BBQ_QUIC__PROBE_INTERVAL_MS` shows what probing costs.
 
 use std::time::Duration;
 

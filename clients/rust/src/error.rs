@@ -209,9 +209,13 @@ impl Error {
         self
     }
 
-    /// Adds the previous attempt's error to a timeout, which alone does not say why the call took so long.
+    /// Explains a timeout by the previous attempt's error. One such as NO_LEADER takes its place.
     pub(crate) fn after(mut self, previous: Option<&Self>) -> Self {
         if let (Self::DeadlineExceeded(details), Some(previous)) = (&mut self, previous) {
+            if matches!(previous, Self::Unavailable(CallError { reason: Some(_), .. })) {
+                // The attempt that timed out may have been processed.
+                return previous.clone().mark_maybe_processed();
+            }
             details.message += &format!("; previous error: {previous}");
         }
         self

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::failure::HandlerError;
 use crate::report::Failure;
 use crate::settlement::Disposition;
-use crate::{Delivery, panic, spans};
+use crate::{Delivery, Nack, panic, spans};
 
 type HandlerFuture = BoxFuture<'static, Result<(), HandlerError>>;
 type Layer = Arc<dyn Fn(Delivery, Next) -> HandlerFuture + Send + Sync>;
@@ -90,13 +90,16 @@ impl Next {
         async move {
             // If this future is dropped, notify the tasks that the handler has spawned.
             let cancel_on_drop = handle.lost.clone().drop_guard();
-            // The handler is polled first, so that one which has finished just before the deadline is acked.
+            // The handler is polled first, so that one which watches `lost` sees it before it is dropped.
             let outcome = tokio::select! {
                 biased;
                 result = span.instrument(handler) => Some(result),
                 () = handle.lost.cancelled() => None,
             };
             let disposition = match outcome {
+                Some(Ok(())) if !handle.lost.is_cancelled() && handle.has_invalid_nack() => {
+                    Disposition::Nack(Nack { reason: "the handler's nack was invalid".into(), ..Nack::new() })
+                }
                 Some(Ok(())) if !handle.lost.is_cancelled() => Disposition::Ack,
                 Some(Err(error)) if !handle.lost.is_cancelled() => {
                     let Failure { nack, report } = Failure::of(error);

@@ -201,11 +201,9 @@ impl Future for Confirmation {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let result = ready!(Pin::new(&mut self.result).poll(cx));
-        Poll::Ready(
-            result.unwrap_or_else(|_| {
-                Err(Error::unavailable("the runtime stopped before the message was sent"))
-            }),
-        )
+        Poll::Ready(result.unwrap_or_else(|_| {
+            Err(Error::unavailable("the runtime stopped before the message was confirmed"))
+        }))
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::spans::{self, MessageTrace, Span};
@@ -73,6 +73,7 @@ pub(crate) struct AckHandle {
     /// Cancelled when work on the message should stop.
     pub(crate) lost: CancellationToken,
     is_settled: AtomicBool,
+    has_invalid_nack: AtomicBool,
     is_released: AtomicBool,
 }
 
@@ -91,6 +92,7 @@ impl AckHandle {
             trace,
             lost,
             is_settled: AtomicBool::new(false),
+            has_invalid_nack: AtomicBool::new(false),
             is_released: AtomicBool::new(false),
         }
     }
@@ -99,7 +101,12 @@ impl AckHandle {
     pub(crate) fn settle(&self, disposition: Disposition) -> Settlement {
         let (sender, result) = oneshot::channel();
         self.send(disposition, Some(sender));
-        Settlement { result, deadline: self.source.settlement_deadline(), timer: None }
+        Settlement {
+            result,
+            started: Instant::now(),
+            deadline: self.source.settlement_deadline(),
+            timer: None,
+        }
     }
 
     /// Starts an ack or nack whose failure is only logged.
@@ -132,7 +139,10 @@ impl AckHandle {
                 self.is_released.store(true, Ordering::Release);
                 Arc::clone(&self.source).settle(pending);
             }
-            Err(error) => pending.complete(self.source.queue(), Err(error)),
+            Err(error) => {
+                self.has_invalid_nack.store(true, Ordering::Release);
+                pending.complete(self.source.queue(), Err(error));
+            }
         }
     }
 
@@ -142,6 +152,11 @@ impl AckHandle {
 
     pub(crate) fn is_settled(&self) -> bool {
         self.is_settled.load(Ordering::Acquire)
+    }
+
+    /// Whether a nack was asked for, but was not sent because of its options.
+    pub(crate) fn has_invalid_nack(&self) -> bool {
+        self.has_invalid_nack.load(Ordering::Acquire)
     }
 
     /// Stops renewing the lease, or returns the credit of an at-most-once message.
@@ -215,6 +230,8 @@ impl Pending {
 #[derive(Debug)]
 pub struct Settlement {
     result: oneshot::Receiver<Result<(), Error>>,
+    started: Instant,
+    /// Counted from `started`, so that awaiting many settlements in turn does not add up their deadlines.
     deadline: Option<Duration>,
     /// Created by the first poll, because a delivery may be settled on a thread without a runtime.
     timer: Option<Pin<Box<Sleep>>>,
@@ -230,7 +247,36 @@ impl Future for Settlement {
             return Poll::Ready(result.unwrap_or_else(stopped));
         }
         let Some(deadline) = self.deadline else { return Poll::Pending };
-        ready!(self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(deadline))).as_mut().poll(cx));
+        let end = self.started + deadline;
+        ready!(self.timer.get_or_insert_with(|| Box::pin(sleep_until(end))).as_mut().poll(cx));
         Poll::Ready(Err(Error::no_response(deadline)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Delivery;
+    use crate::testing::{Outcome, TestDelivery};
+
+    #[tokio::test]
+    async fn a_handler_whose_nack_is_invalid_is_not_acked() {
+        let handler = async |job: Delivery| {
+            job.nack_later(Nack { delay: Some(Duration::from_secs(1)), ..Nack::dead_letter("declined") });
+            Ok::<_, Error>(())
+        };
+        let outcome = TestDelivery::new("a").run(handler).await.outcome();
+        assert!(matches!(outcome, Outcome::Nacked { .. }), "{outcome:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_deadline_does_not_begin_with_the_await() {
+        let deadline = Duration::from_secs(30);
+        let started = Instant::now();
+        let (_unanswered, result) = oneshot::channel();
+        let settlement = Settlement { result, started, deadline: Some(deadline), timer: None };
+        tokio::time::sleep(deadline).await;
+        assert_eq!(settlement.await, Err(Error::no_response(deadline)));
+        assert!(started.elapsed() < 2 * deadline);
     }
 }

@@ -1,8 +1,8 @@
 //! `bbq subscribe`: consumes messages, and prints each or runs a command for it.
 //!
 //! `--exec` runs the client's worker. Printing reads a Subscribe stream, which prefetches messages. With
-//! `--count` or an at-most-once queue it polls with Receive instead, because a stream would take more messages
-//! than are needed. `--no-ack` and queues with a single active consumer work only with a stream.
+//! `--count` it polls with Receive instead, because a stream would take more messages than are needed.
+//! `--no-ack` and queues with a single active consumer work only with a stream.
 //!
 //! Invariants: a message is settled (acked or nacked) only after it was printed or its `--exec` command has
 //! exited. `bbq subscribe` exits only after all settlements have completed.

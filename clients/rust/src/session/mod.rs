@@ -157,8 +157,6 @@ impl Session {
     fn should_reopen(&self, error: &Error) -> bool {
         match error.origin() {
             Origin::Misconfiguration => self.state().has_opened(),
-            // Nobody else knows the session, so one of our own abandoned requests has arrived late.
-            _ if error.reason() == Some("SESSION_TAKEN") => true,
             _ => self.rpc.should_repeat(error),
         }
     }

@@ -70,7 +70,7 @@ struct Stream {
     /// Tells the streams of a session apart. `None` before the first response.
     id: Option<u64>,
     last_response: u64,
-    /// Whether the server has confirmed that it sends no more, and that no at-most-once message is under way.
+    /// Whether the server sends no more, and no at-most-once message is under way.
     is_drained: bool,
 }
 
@@ -275,7 +275,9 @@ impl State {
 
     /// The request that opens a stream. The server requeues the session's messages that it does not list.
     pub(crate) fn begin_stream(&mut self) -> proto::SubscribeRequest {
-        self.stream = Some(Stream { id: None, last_response: 0, is_drained: false });
+        // Stopping does not wait for the first response to a request that asks for no messages.
+        let is_drained = self.stage != WorkerState::Working;
+        self.stream = Some(Stream { id: None, last_response: 0, is_drained });
         proto::SubscribeRequest {
             receipts: self.leases.keys().take(RECEIPTS_MAX).cloned().collect(),
             status: Some(self.status(self.stage)),
@@ -294,6 +296,8 @@ impl State {
             if stream.id.is_none() {
                 self.streams_opened += 1;
                 stream.id = Some(self.streams_opened);
+                // An older heartbeat may have overtaken the request.
+                stream.is_drained = false;
                 self.is_renewal_due = true;
             }
         }
@@ -640,6 +644,7 @@ mod tests {
         let (beat, _) = state.begin_heartbeat(now).unwrap();
         state.end_stream();
         state.begin_stream();
+        assert!(!state.may_deliver());
         state.receive(proto::SubscribeResponse::default(), now);
         state.complete_heartbeat(&beat, now, proto::HeartbeatResponse::default());
         assert!(state.may_deliver());

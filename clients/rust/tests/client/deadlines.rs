@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bbq_client::{Client, Error, Profile, Transport, proto::ReceiveResponse};
-use tonic::metadata::MetadataMap;
+use tonic::{Code, metadata::MetadataMap};
 
 use crate::{
     fake::{self, Fake},
@@ -49,6 +49,17 @@ async fn an_unknown_outcome_stays_unknown_after_failed_retries() {
     fake.stop().await;
     let error = within(publish).await.unwrap().unwrap_err();
     assert!(!error.is_unprocessed(), "{error:?}");
+}
+
+#[tokio::test]
+async fn a_call_that_times_out_after_finding_no_leader_says_so() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Http2).await.with_deadline(Duration::from_secs(5));
+    let publish = tokio::spawn(async move { client.publish_all("q", vec!["a".into()]).await });
+    fake.publish().await.respond(Err(fake::refusal(Code::Unavailable, "NO_LEADER", Some(Duration::ZERO))));
+    let _unanswered = fake.publish().await;
+    let error = within(publish).await.unwrap().unwrap_err();
+    assert_eq!((error.reason(), error.is_unprocessed()), (Some("NO_LEADER"), false));
 }
 
 /// A long poll's deadline is the client's deadline plus its wait.

@@ -1,5 +1,7 @@
 //! How a session meets failures that the real server does not produce on request.
 
+use std::time::Duration;
+
 use bbq_client::proto::WorkerState;
 use bbq_client::{CancellationToken, Delivery, Error, Nack, Transport};
 use tonic::{Code, Status};
@@ -32,7 +34,7 @@ async fn a_late_request_that_takes_the_session_does_not_end_it() {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Auto).await;
     let mut subscription = within(client.subscribe("q").start()).await.unwrap();
-    fake.stream().await.end(refusal(Code::Aborted, "SESSION_TAKEN", None)).await;
+    fake.stream().await.end(refusal(Code::Aborted, "SESSION_TAKEN", Some(Duration::ZERO))).await;
     let stream = fake.stream().await;
     stream.deliver([1]).await;
     assert_eq!(within(subscription.next()).await.unwrap().unwrap().sequence(), 1);
