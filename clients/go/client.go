@@ -129,7 +129,7 @@ func (c *Client) Close() error {
 		<-subscription.ended
 	}
 	c.connection.close()
-	// What is still pending fails now, and must be logged before the program ends.
+	// The calls that are still pending fail now, and that must be logged before the program ends.
 	for _, ended := range pending {
 		<-ended
 	}

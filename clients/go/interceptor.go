@@ -1,6 +1,6 @@
 package bbq
 
-// What every call of the generated clients gets: a channel, headers, a deadline, retries and typed errors.
+// The interceptor gives every call of the generated clients a channel, headers, a deadline, retries and typed errors.
 // docs/protocol.md specifies the retries.
 //
 // Invariant: a call that may have had an effect is repeated only if it is idempotent.

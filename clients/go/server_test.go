@@ -1,6 +1,6 @@
 package bbq
 
-// What the tests share: one real server, a proxy that watches or disturbs the calls to it, and assertions.
+// Test fixtures: one real server, a proxy that watches or disturbs the calls to it, and assertions.
 // The conformance host has the scenarios that kill servers or need nginx, Envoy or a bad network.
 
 import (

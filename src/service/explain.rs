@@ -66,7 +66,7 @@ impl Services {
         if target.is_none() {
             explained.explanation = first_line(&explained.explanation).to_owned();
         }
-        // What happened to other messages concerns this one only if it takes up the queue's workers.
+        // The failures of other messages concern this one only if they take up the queue's workers.
         let concerns_workers = matches!(
             explained.reason,
             proto::BlockedReason::NoConsumer

@@ -37,10 +37,12 @@ async fn a_dropped_worker_finishes_its_handlers_and_closing_the_client_waits_for
     let (started, mut starts) = mpsc::unbounded_channel();
     let gate = Arc::new(Semaphore::new(0));
     let handler = {
-        let (client, gate) = (client.clone(), Arc::clone(&gate));
+        let client = client.clone();
+        let gate = Arc::clone(&gate);
         move |_: Delivery| {
             started.send(()).unwrap();
-            let (client, gate) = (client.clone(), Arc::clone(&gate));
+            let client = client.clone();
+            let gate = Arc::clone(&gate);
             async move {
                 gate.acquire().await.unwrap().forget();
                 client.publish("jobs", "follow-up").await.map(drop)

@@ -108,7 +108,7 @@ struct Batch<C> {
     deadline: Instant,
 }
 
-/// What is left of a call that has ended.
+/// The outcome of a call that has ended.
 struct Ended<C> {
     keys: Vec<String>,
     /// The messages that the server had no room for in this call.

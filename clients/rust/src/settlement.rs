@@ -61,7 +61,7 @@ impl Disposition {
     }
 }
 
-/// What is needed to settle one delivery. It is shared, so that a worker can settle after the handler has
+/// The state for settling one delivery. It is shared, so that a worker can settle after the handler has
 /// consumed the `Delivery`.
 pub(crate) struct AckHandle {
     pub(crate) source: Arc<dyn Source>,

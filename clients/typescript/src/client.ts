@@ -72,7 +72,7 @@ const RECEIVE_OPTIONS: Shape<ReceiveOptions> = {
 };
 const BINDING: Shape<Binding> = { pattern: "a string", attributes: "an object with string values" };
 
-/** What the clients of a connection share, besides their stubs' state. */
+/** The state that the clients of a connection share, besides that of their stubs. */
 interface Shared {
   readonly batchers: Batchers;
   readonly subscriptions: Set<Subscription>;

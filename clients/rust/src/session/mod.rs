@@ -187,7 +187,7 @@ impl Session {
             self.update(|state| state.receive(response, now));
             self.owner.changed.notify_one();
             next = tokio::select! {
-                // What has arrived is read first, because at-most-once messages are not sent again.
+                // Responses that have arrived are read first, because at-most-once messages are not sent again.
                 biased;
                 next = stream.next() => next?,
                 () = &mut heartbeat_missed => return Err(silent()),

@@ -90,7 +90,7 @@ enum Queued {
     Returned(String, Nack),
 }
 
-/// What a heartbeat in flight has said.
+/// The contents of the heartbeat in flight.
 pub(crate) struct Beat {
     /// How many of the oldest pending settlements it has.
     settlements: usize,

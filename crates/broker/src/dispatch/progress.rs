@@ -25,7 +25,7 @@ impl ResponseNumber {
     }
 }
 
-/// What has been sent to a worker's stream, and what its heartbeats have confirmed.
+/// The responses of a worker's stream that its heartbeats have not confirmed yet.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     last_heartbeat: u64,

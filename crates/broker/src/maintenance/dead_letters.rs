@@ -55,7 +55,7 @@ pub(crate) struct DeadLetters {
 
 struct Stall {
     reason: StallReason,
-    /// What may end it.
+    /// The events that may end the stall.
     wakes: Vec<Wake>,
     /// The number of dead messages that it held up.
     dead: u64,
@@ -295,7 +295,7 @@ fn disk_shortage(state: &State, id: QueueId) -> Option<StallReason> {
     let is_target_empty = match engine.dead_letter_target(engine.queue(id)?) {
         DeadLetterTarget::Queue(target) => engine.queue(target)?.depth().messages() == 0,
         DeadLetterTarget::ToCreate(_) => true,
-        // Nothing would be written.
+        // Without a target, no copy is written.
         _ => return None,
     };
     if is_target_empty {

@@ -202,7 +202,7 @@ pub(super) fn check_limits(
     check_demand(state, first, &demand)
 }
 
-/// What a call stores in one queue, without duplicates.
+/// The messages that a call stores in one queue, without duplicates.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Load {
     pub(super) messages: u64,

@@ -253,7 +253,7 @@ fn send_when_durable(batch: &mut Batch, response: Outgoing, durability: Durabili
     }
 }
 
-/// What a call has stored and refused.
+/// The stored and the refused messages of a call.
 struct Applied {
     fanouts: SmallList<Fanout>,
     /// The result of each fan-out.

@@ -50,7 +50,7 @@ public final class CallException extends BbqException {
     STALE_CREDENTIAL
   }
 
-  /** What the server has said about a failure. {@code retryAfter} may be null. */
+  /** The server's details of a failure. {@code retryAfter} may be null. */
   private record Answer(String reason, Duration retryAfter) implements Serializable {}
 
   private enum Effect { NONE, UNKNOWN }
