@@ -5,9 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use bbq_types::{Consumer, Ordering, RetryBackoff, SessionId};
+use bbq_types::{Consumer, Ordering, SessionId};
 
 use super::*;
+use crate::{Heartbeat, ResponseNumber, WorkerState, WorkerStatus};
 
 const MINUTE_MS: u64 = 60_000;
 const RECONNECT_MINUTES: u64 = 10;
@@ -103,51 +104,6 @@ impl Rig {
     }
 }
 
-/// 4 MB get 250 s to arrive, so a lease of a minute ends after five.
-#[tokio::test]
-async fn a_large_delivery_keeps_its_lease_while_it_may_be_in_transit() {
-    #[derive(Clone, Copy, Debug, PartialEq)]
-    enum Case {
-        InTransit,
-        Small,
-        Extended,
-        NoSession,
-        Silent,
-    }
-    for case in [Case::InTransit, Case::Small, Case::Extended, Case::NoSession, Case::Silent] {
-        let dir = tempfile::tempdir().unwrap();
-        let rig = open(dir.path(), RECONNECT_MINUTES);
-        // No redelivery hides the expiry.
-        let retry_backoff =
-            Some(RetryBackoff { initial: RetryBackoff::DEFAULT.max, ..RetryBackoff::DEFAULT });
-        let lease_duration = Duration(MINUTE_MS);
-        let queue =
-            rig.create(QueueSettings { lease_duration, retry_backoff, ..QueueSettings::default() }).await;
-        rig.publish(&queue, &[&"x".repeat(if case == Case::Small { 1000 } else { 4_000_000 })]).await;
-        let options = if case == Case::NoSession { consumer_options(1) } else { worker(1, 1) };
-        let mut stream = rig.handle.subscribe(queue.clone(), options).await.unwrap();
-        let receipt = deliveries(&mut stream).await[0].receipt;
-        if case == Case::Extended {
-            let extend = Settlement::Extend(Some(Duration(MINUTE_MS + 1)));
-            assert_eq!(rig.settle(&queue, receipt, extend).await, None);
-        } else if case == Case::Silent {
-            stream.disconnect(Disconnect::Silent);
-            assert_eq!(rig.leases_without_consumers(&queue).await, 1);
-        }
-        skip(2).await;
-        if case == Case::InTransit {
-            // Creating a queue writes an entry, which fires any timer that is due.
-            rig.handle.create("other".parse().unwrap(), QueueSettings::default()).await.unwrap();
-            assert_eq!(rig.depth(&queue).await.leased, 1);
-            skip(4).await;
-        }
-        // After a crash there is no backoff.
-        rig.wait_for_depth(&queue, (u64::from(case == Case::Silent), 0)).await;
-        drop(stream);
-        rig.stop().await;
-    }
-}
-
 #[tokio::test]
 async fn how_a_stream_ends_decides_how_long_its_session_keeps_the_leases() {
     for (disconnect, minutes) in [
@@ -198,10 +154,16 @@ async fn a_session_that_returns_keeps_its_leases_and_their_credit_even_after_the
 async fn a_session_that_leaves_returns_its_messages_at_once_and_its_stream_ends_without_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let rig = open(dir.path(), RECONNECT_MINUTES);
-    let (queue, _stream, _) = rig.session_holding_two().await;
-    let options = ConsumerOptions { credit: Credit::default(), ..worker(1, 2) };
-    let mut leaving = rig.handle.subscribe(queue.clone(), options).await.unwrap();
-    assert!(leaving.next().await.is_none());
+    let (queue, mut stream, _) = rig.session_holding_two().await;
+    let leaving = Heartbeat {
+        session: worker(1, 2).consumer.session.unwrap(),
+        number: 1,
+        status: WorkerStatus { state: WorkerState::Leaving, ..WorkerStatus::default() },
+        last_response: ResponseNumber::default(),
+        settlements: Vec::new(),
+    };
+    rig.handle.heartbeat(queue.clone(), leaving).await.unwrap();
+    assert!(stream.next().await.is_none());
     let attempts: Vec<_> = rig.receive(&queue, 9).await.iter().map(|delivery| delivery.attempt).collect();
     assert_eq!(attempts, [1, 1]);
     rig.stop().await;

@@ -149,6 +149,23 @@ async fn a_key_on_disk_gets_its_turn_at_a_single_slot_beside_a_key_in_memory() {
     assert!(from_disk >= 18, "{from_disk} of 40");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_slow_poller_gets_a_full_batch_although_only_its_first_message_is_in_memory() {
+    let test = small_server();
+    let queue = test.rig.create(QueueSettings::default()).await;
+    test.publish(&queue, [(1, 0); 1000]).await;
+    for _ in 0..10 {
+        test.publish(&queue, [(9, 0)]).await;
+        let held = test.rig.receive(&queue, 10).await;
+        assert_eq!(held.len(), 10);
+        test.settle_all(&queue, &held, Settlement::Ack).await;
+        for _ in 0..8 {
+            advance(3000).await;
+            test.wait_until(&queue, |_| true).await;
+        }
+    }
+}
+
 /// The first few messages of each burst stay in the common lane, and only those are ahead of the light key.
 #[tokio::test(start_paused = true)]
 async fn a_light_key_does_not_wait_for_the_bursts_of_a_thousand_heavy_ones() {
