@@ -2,20 +2,23 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 
-use bbq_harness::Process;
 use bbq_harness::pages::{block, page, tool};
 use serde_json::Value;
 use tokio::process::Command;
 
 const RULES: &str = "deploy/prometheus/rules.yaml";
 const DASHBOARD: &str = "deploy/grafana/dashboard.json";
+/// The tests of the rules need much CPU time, and get little of it beside the clients' scenarios.
+const PROMTOOL_TIMEOUT: Duration = Duration::from_secs(900);
 
 async fn promtool(args: &[&str], directory: &Path) {
     let mut command = Command::new(tool("promtool"));
     command.args(args).current_dir(directory);
-    let mut process = Process::spawn(command);
-    assert_eq!(process.wait().await.code(), Some(0), "{process:?}");
+    let output = command.kill_on_drop(true).output();
+    let output = tokio::time::timeout(PROMTOOL_TIMEOUT, output).await.expect("promtool hangs").unwrap();
+    assert!(output.status.success(), "{output:?}");
 }
 
 fn dashboard() -> Value {
