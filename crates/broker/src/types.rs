@@ -45,7 +45,7 @@ pub type FailedReceipt = (usize, ReceiptFailure);
 #[derive(Clone, Debug)]
 pub struct ConsumerOptions {
     /// The maximum number of messages and bytes that the consumer may hold at once. With zero, it gets no new
-    /// messages; if `receipts` is empty too, its session ends.
+    /// messages.
     pub credit: Credit,
     /// The most messages that a stream may hold beyond `credit` while it settles quickly.
     pub prefetch_max: u32,
