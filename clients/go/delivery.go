@@ -41,6 +41,8 @@ type Delivery struct {
 	arrivedAt time.Time
 	// hasCredit is set while the server counts a started message against the session's limit.
 	hasCredit bool
+	// needsAckFirst is set if the message must go through ackBeforeStart.
+	needsAckFirst bool
 
 	// mutex may be taken while the session's lock is held, but not the other way round.
 	mutex   sync.Mutex
@@ -96,6 +98,7 @@ func (c *Client) delivery(queue string, wire *bbqv1.Delivery, session *session) 
 		LeaseExpiresAt: fromTimestamp(wire.GetLeaseExpiresAt()),
 		client:         c,
 		session:        session,
+		needsAckFirst:  wire.GetAckFirst(),
 	}
 }
 
@@ -242,6 +245,28 @@ func (d *Delivery) settleLater(ctx context.Context, disposition disposition) {
 			d.callSettlement(context.WithoutCancel(ctx), settled)
 		}()
 	}
+}
+
+// ackBeforeStart acks an at-most-once message, and returns the delivery to process, or nil if the ack has
+// failed. If ctx ends first, it returns an error and can be called again.
+func (d *Delivery) ackBeforeStart(ctx context.Context) (*Delivery, error) {
+	settled, needsCall := d.startSettlement(ctx, disposition{ack: true}, func(error) {})
+	if needsCall {
+		// The session has left, which returns the message.
+		settled.finish(errLeft)
+		return nil, nil
+	}
+	select {
+	case <-settled.done:
+	case <-ctx.Done():
+		return nil, contextError(ctx)
+	}
+	if settled.err != nil {
+		log(ctx, slog.LevelWarn, "bbq: an at-most-once message is skipped, because its ack failed", d, settled.err)
+		return nil, nil
+	}
+	return &Delivery{Message: d.Message, Queue: d.Queue, Sequence: d.Sequence, Attempt: d.Attempt,
+		PublishedAt: d.PublishedAt, client: d.client}, nil
 }
 
 // startSettlement returns the settlement that counts. A new one goes to the session if there still is one,

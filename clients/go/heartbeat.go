@@ -56,7 +56,7 @@ func (s *session) reportBusySlots() {
 
 func (s *session) status(state bbqv1.WorkerState) *bbqv1.WorkerStatus {
 	s.reportedBusySlots = s.owner.busySlots(s)
-	return &bbqv1.WorkerStatus{State: state, BusySlots: s.reportedBusySlots, UnleasedMessages: s.unleased}
+	return &bbqv1.WorkerStatus{State: state, BusySlots: s.reportedBusySlots}
 }
 
 // runHeartbeats sends each heartbeat that is due, until the session has left. It takes the lock.
@@ -163,9 +163,7 @@ func (s *session) renewal() *bbqv1.Renewal {
 		renewal.Receipts = append(renewal.Receipts, receipt)
 	}
 	for _, job := range s.waiting {
-		if job.isLeased() {
-			renewal.Receipts = append(renewal.Receipts, job.Receipt)
-		}
+		renewal.Receipts = append(renewal.Receipts, job.Receipt)
 	}
 	return renewal
 }
@@ -239,8 +237,5 @@ func (s *session) conclude(beat *heartbeat, response *bbqv1.HeartbeatResponse, f
 	// If another renewal has become due meanwhile, a lease may have expired since this one.
 	if beat.request.GetRenewal() != nil && !s.isRenewalDue {
 		s.validUntil = beat.sentAt.Add(response.GetLeaseDuration().AsDuration())
-	}
-	if beat.stream != nil && beat.request.GetStatus().GetState() == draining {
-		beat.stream.isDrained = response.GetUnleasedInTransit() == 0
 	}
 }

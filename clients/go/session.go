@@ -4,9 +4,8 @@ package bbq
 // consumer holds. heartbeat.go settles and renews them. docs/protocol.md specifies both.
 //
 // Invariants:
-//   - A leased message starts only while the last renewal is known to be in effect.
+//   - A message starts only while the last renewal is known to be in effect.
 //   - Only the server ends a lease. Nothing is cancelled because the server is out of reach.
-//   - An at-most-once message that has arrived is started, or counted in a warning. It cannot be returned.
 
 import (
 	"context"
@@ -26,9 +25,6 @@ const (
 	stableStream = time.Second
 	// An outage is logged once it has lasted outageWarning.
 	outageWarning = 3 * time.Second
-	// drainConfirmation is how long draining waits for the server, if the queue has never delivered an
-	// at-most-once message.
-	drainConfirmation = time.Second
 	// leaveTimeout is how long a leaving session tries to reach the server.
 	leaveTimeout = 2 * time.Second
 
@@ -58,8 +54,6 @@ type sessionStream struct {
 	// openedAt is when the first response arrived, or zero.
 	openedAt     time.Time
 	lastResponse uint64
-	// isDrained is set once it is certain that no at-most-once message is under way or will be sent.
-	isDrained bool
 }
 
 // session's methods need the owner's lock, unless they say that they take it.
@@ -81,19 +75,13 @@ type session struct {
 	// stream is nil between two streams.
 	stream    *sessionStream
 	hasOpened bool
-	// drainTimer sets hasDrainTimedOut.
-	drainTimer       *time.Timer
-	hasDrainTimedOut bool
 
 	// waiting has the messages that have not started, oldest first.
 	waiting []*Delivery
-	// started has the leased messages that have started and have no ack or nack, by receipt.
+	// started has the messages that have started and have no ack or nack, by receipt.
 	started map[string]*Delivery
 	// pending has the settlements that the server has not answered, oldest first.
 	pending []*settlement
-	// unleased counts the at-most-once messages that are waiting or running.
-	unleased     uint32
-	isAtMostOnce bool
 
 	// validUntil is how long the leases of the waiting messages certainly last.
 	validUntil                   time.Time
@@ -115,7 +103,7 @@ func newSession(client *Client, queue string, options consumerOptions, owner own
 
 // peek returns the oldest waiting message if it may start now, or nil.
 func (s *session) peek() *Delivery {
-	if len(s.waiting) == 0 || (s.waiting[0].Receipt != "" && !time.Now().Before(s.validUntil)) {
+	if len(s.waiting) == 0 || !time.Now().Before(s.validUntil) {
 		return nil
 	}
 	return s.waiting[0]
@@ -127,21 +115,14 @@ func (s *session) take() *Delivery {
 	s.waiting[0] = nil
 	s.waiting = s.waiting[1:]
 	job.hasCredit = true
-	if job.Receipt != "" {
-		s.started[job.Receipt] = job
-	}
+	s.started[job.Receipt] = job
 	return job
 }
 
-// release forgets a started message. Its lease is left to expire, or if it has none, its credit is returned.
+// release forgets a started message. Its lease is left to expire.
 func (s *session) release(job *Delivery) {
 	job.hasCredit = false
-	if job.Receipt != "" {
-		delete(s.started, job.Receipt)
-		return
-	}
-	s.unleased--
-	s.requestHeartbeat()
+	delete(s.started, job.Receipt)
 }
 
 // settle queues a settlement for the next heartbeat. It reports false if it is too late for that. It takes
@@ -168,20 +149,14 @@ func (s *session) endTransaction(job *Delivery, err error) {
 	s.owner.changed()
 }
 
-// drain stops new deliveries, and returns the waiting leased messages. The started ones keep their leases.
+// drain stops new deliveries, and returns the waiting messages. The started ones keep their leases.
 func (s *session) drain() {
 	s.state = draining
 	s.returnWaiting()
 	s.requestHeartbeat()
-	s.drainTimer = time.AfterFunc(drainConfirmation, func() {
-		s.owner.Lock()
-		defer s.owner.Unlock()
-		s.hasDrainTimedOut = true
-		s.owner.changed()
-	})
 }
 
-// isDrained reports whether leaving now would lose neither a result nor an at-most-once message under way.
+// isDrained reports whether leaving now would lose no result.
 func (s *session) isDrained() bool {
 	if slices.ContainsFunc(s.pending, (*settlement).isResult) {
 		return false
@@ -192,7 +167,7 @@ func (s *session) isDrained() bool {
 			return false
 		}
 	}
-	return s.stream == nil || s.stream.isDrained || (s.hasDrainTimedOut && !s.isAtMostOnce)
+	return true
 }
 
 // leave ends a draining session. The server requeues its unsettled messages without counting an attempt. It
@@ -200,7 +175,6 @@ func (s *session) isDrained() bool {
 func (s *session) leave() {
 	s.owner.Lock()
 	s.state = leaving
-	s.drainTimer.Stop()
 	for _, job := range s.started {
 		job.markLost(errLeft)
 	}
@@ -221,7 +195,6 @@ func (s *session) leave() {
 
 	s.owner.Lock()
 	results := slices.DeleteFunc(s.pending, func(one *settlement) bool { return !one.isResult() })
-	discarded := len(s.waiting)
 	s.pending, s.waiting = nil, nil
 	s.owner.Unlock()
 	for _, result := range results {
@@ -230,10 +203,6 @@ func (s *session) leave() {
 	if len(results) > 0 {
 		slog.Warn("bbq: results were not confirmed before the stop, so their messages may run again",
 			"queue", s.queue, "count", len(results))
-	}
-	if discarded > 0 {
-		slog.Warn("bbq: at-most-once messages were received but not handled before the stop, and are lost",
-			"queue", s.queue, "count", discarded)
 	}
 }
 
@@ -250,8 +219,7 @@ func (s *session) runStreams() {
 			return
 		}
 		ctx, cancel := context.WithCancelCause(s.ctx)
-		// A stream that is opened as DRAINING gets no messages, so it needs no confirmation.
-		stream := &sessionStream{cancel: cancel, isDrained: s.state == draining}
+		stream := &sessionStream{cancel: cancel}
 		request := s.subscribeRequest()
 		s.stream = stream
 		s.owner.Unlock()
@@ -263,7 +231,7 @@ func (s *session) runStreams() {
 		s.owner.Lock()
 		s.stream = nil
 		// The next stream does not list them, so the server requeues them.
-		s.waiting = slices.DeleteFunc(s.waiting, (*Delivery).isLeased)
+		s.waiting = nil
 		isFinal := !awaitsRenewal && (failure.kind == final || (failure.kind == misconfigured && !s.hasOpened))
 		if isFinal {
 			s.fail(failure)
@@ -345,10 +313,6 @@ func (s *session) receive(stream *sessionStream, response *bbqv1.SubscribeRespon
 		job := s.client.delivery(s.queue, wire, s)
 		job.arrivedAt = now
 		s.waiting = append(s.waiting, job)
-		if !job.isLeased() {
-			s.isAtMostOnce = true
-			s.unleased++
-		}
 	}
 	for _, failure := range response.GetLost() {
 		if failure.GetReason() == bbqv1.ReceiptFailureReason_RECEIPT_FAILURE_REASON_EXPIRED {
@@ -361,10 +325,6 @@ func (s *session) receive(stream *sessionStream, response *bbqv1.SubscribeRespon
 	}
 	if response.GetRecall() || s.state != working {
 		s.returnWaiting()
-	}
-	if s.state == draining && len(response.GetDeliveries()) > 0 {
-		// The answer says whether more messages are under way.
-		s.requestHeartbeat()
 	}
 	s.owner.changed()
 }
@@ -389,11 +349,9 @@ func (s *session) lose(failure *ReceiptError) {
 
 func (s *session) returnWaiting() {
 	for _, job := range s.waiting {
-		if job.isLeased() {
-			s.returnUnstarted(job.Receipt)
-		}
+		s.returnUnstarted(job.Receipt)
 	}
-	s.waiting = slices.DeleteFunc(s.waiting, (*Delivery).isLeased)
+	s.waiting = nil
 }
 
 func (s *session) returnUnstarted(receipt string) {

@@ -8,6 +8,7 @@ import (
 	"context"
 	"errors"
 	"iter"
+	"log/slog"
 	"maps"
 	"slices"
 	"time"
@@ -35,6 +36,8 @@ type subscriber struct {
 	monitor
 	// failure is the error that ended the subscription, or nil.
 	failure error
+	// acking has the at-most-once messages whose ack was pending when the context of Next ended.
+	acking []*Delivery
 }
 
 func (s *subscriber) changed()                  { s.broadcast() }
@@ -68,8 +71,7 @@ func (s *Subscription) run() {
 	defer close(s.ended)
 	defer client.subscriptions.Delete(s)
 	consumer.Lock()
-	// After a failure, Next still returns the at-most-once messages that have arrived.
-	consumer.wait(s.closed, func() bool { return consumer.failure != nil && s.session.unleased == 0 })
+	consumer.wait(s.closed, func() bool { return consumer.failure != nil })
 	s.markClosed()
 	s.session.drain()
 	consumer.changed()
@@ -78,12 +80,16 @@ func (s *Subscription) run() {
 		timeout = closeTimeout
 	}
 	consumer.waitFor(timeout, s.session.isDrained)
+	for _, job := range consumer.acking {
+		slog.Warn("bbq: an at-most-once message was acked for a call of Next that ended first, and is lost",
+			"queue", job.Queue, "sequence", job.Sequence)
+	}
 	consumer.Unlock()
 	s.session.leave()
 }
 
 // Next waits for a delivery. After Close, or the end of the subscription's context, its error wraps
-// [ErrClosed].
+// [ErrClosed]. A message of an [AtMostOnce] queue is acked first, which takes a round trip.
 func (s *Subscription) Next(ctx context.Context) (*Delivery, error) {
 	delivery, err := s.next(ctx)
 	if err == nil {
@@ -94,24 +100,43 @@ func (s *Subscription) Next(ctx context.Context) (*Delivery, error) {
 }
 
 func (s *Subscription) next(ctx context.Context) (*Delivery, error) {
-	s.consumer.Lock()
-	defer s.consumer.Unlock()
-	if !s.consumer.wait(ctx, func() bool { return s.closed.Err() != nil || s.session.peek() != nil }) {
-		return nil, contextError(ctx)
-	}
-	if s.closed.Err() != nil {
-		if s.consumer.failure != nil {
-			return nil, s.consumer.failure
+	for {
+		delivery, err := s.take(ctx)
+		if err != nil || !delivery.needsAckFirst {
+			return delivery, err
 		}
+		acked, err := delivery.ackBeforeStart(ctx)
+		if err != nil {
+			s.consumer.Lock()
+			s.consumer.acking = append(s.consumer.acking, delivery)
+			s.consumer.changed()
+			s.consumer.Unlock()
+		}
+		if acked != nil || err != nil {
+			return acked, err
+		}
+	}
+}
+
+func (s *Subscription) take(ctx context.Context) (*Delivery, error) {
+	consumer := &s.consumer
+	consumer.Lock()
+	defer consumer.Unlock()
+	isReady := func() bool { return s.closed.Err() != nil || len(consumer.acking) > 0 || s.session.peek() != nil }
+	switch {
+	case !consumer.wait(ctx, isReady):
+		return nil, contextError(ctx)
+	case s.closed.Err() != nil && consumer.failure != nil:
+		return nil, consumer.failure
+	case s.closed.Err() != nil:
 		return nil, errSubscriptionClosed
+	case len(consumer.acking) > 0:
+		delivery := consumer.acking[0]
+		consumer.acking = consumer.acking[1:]
+		return delivery, nil
+	default:
+		return s.session.take(), nil
 	}
-	delivery := s.session.take()
-	if !delivery.isLeased() {
-		// Nothing tells when the work on an at-most-once message ends, so its credit is returned now.
-		s.session.release(delivery)
-		s.consumer.changed()
-	}
-	return delivery, nil
 }
 
 // All iterates over deliveries until the subscription ends. If an error ends it, the last pair has that
@@ -130,8 +155,7 @@ func (s *Subscription) All() iter.Seq2[*Delivery, error] {
 
 // Close sends the pending acks and nacks, and then returns all unsettled messages to the queue without
 // counting their attempt. It waits up to 2 s for each of the two steps, and logs how many results the server
-// has not confirmed by then. Messages of an [AtMostOnce] queue that have arrived but were not taken are
-// discarded, and their count is logged.
+// has not confirmed by then.
 //
 // If a panic runs it, as in `defer subscription.Close()`, it first nacks the unsettled messages that the
 // application has taken, so that a poison message uses up its attempts. The panic then continues.

@@ -144,14 +144,14 @@ func TestClosingWithoutAServerReportsTheLostResults(t *testing.T) {
 	is(t, "warnings", logs.lines("may run again"), 1)
 }
 
-func TestClosingLogsTheAtMostOnceMessagesThatItDiscards(t *testing.T) {
-	logs, client := logged(t), direct(t)
+func TestClosingLosesNoAtMostOnceMessageThatWasNotTaken(t *testing.T) {
+	client := direct(t)
 	queue := newQueue(t, client, AtMostOnce)
 	must(client.PublishAll(t.Context(), queue, make([]Message, 3)...))
-	subscription := client.Subscribe(t.Context(), queue, Concurrency(3))
-	next(t, subscription)
+	subscription := client.Subscribe(t.Context(), queue)
+	is(t, "the receipt", next(t, subscription).Receipt, "")
 	subscription.Close()
-	is(t, "warnings", logs.lines("count=2"), 1)
+	counts(t, client, queue, 2, 0)
 }
 
 func TestAPanicNacksTheTakenMessagesAndContinues(t *testing.T) {

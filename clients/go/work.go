@@ -55,7 +55,7 @@ var errGraceOver = errors.New("the worker is stopping and its grace period has e
 // When ctx ends or the client is closed, Work accepts no more messages and returns those that no handler has
 // started. Running handlers get the [GraceTime] to finish. Then their contexts are cancelled, they get 2 s to
 // return, their messages are returned too, and Work returns nil. No returned message loses an attempt.
-// Messages of an [AtMostOnce] queue cannot be returned, so Work still starts those that it has.
+// A message of an [AtMostOnce] queue is acked just before its handler starts, and is not returned after that.
 //
 // Work survives lost connections and server restarts. It stops in the same way and returns an error if the
 // queue does not exist, the token may not consume from it, the address has never led to BBQ, or cancelled
@@ -138,7 +138,7 @@ func (w *worker) stop() error {
 		// The handlers have had their grace period.
 		grace = 0
 	}
-	isBusy := func(s *session) bool { return !s.isDrained() || s.peek() != nil }
+	isBusy := func(s *session) bool { return !s.isDrained() }
 	w.waitFor(grace, func() bool { return len(w.running) == 0 && !slices.ContainsFunc(w.sessions, isBusy) })
 	w.cancelHandlers(errGraceOver)
 	w.waitFor(cleanupTimeout, func() bool { return len(w.running) == 0 })
@@ -191,7 +191,11 @@ func (w *worker) fail(err error) {
 
 // handle runs a handler and frees its slot. It takes the lock.
 func (w *worker) handle(job *Delivery, handler Handler) {
-	process(w.ctx, job, handler)
+	if !job.needsAckFirst {
+		process(w.ctx, job, handler)
+	} else if acked, _ := job.ackBeforeStart(w.ctx); acked != nil {
+		process(w.ctx, acked, handler)
+	}
 	w.Lock()
 	defer w.Unlock()
 	delete(w.running, job)
@@ -225,7 +229,8 @@ func (w *worker) checkSlots() {
 	if cancelled == int(w.options.concurrency) && w.stuckSince.IsZero() {
 		w.stuckSince = time.Now()
 	}
-	if w.isStuck() && w.failure == nil {
+	// A stop that was requested does not turn into a failure.
+	if w.isStuck() && w.sessions[0].state == working {
 		w.fail(&Error{Code: connect.CodeAborted,
 			Message: "all slots are held by cancelled handlers that do not return: " + w.describeRunning() +
 				"; make them watch their context, and restart the process"})

@@ -33,7 +33,6 @@ impl Services {
             failures: receipt_failures(&result.failures, &receipts),
             lease_duration: result.lease_duration.map(wire::duration),
             renew_after: renew_after.map(wire::duration),
-            unleased_in_transit: result.unleased_in_transit,
         })
     }
 }

@@ -528,11 +528,7 @@ pub(super) fn parse_worker_status(
             return Err(InvalidField::new("status.state", "must be WORKING, DRAINING or LEAVING"));
         }
     };
-    Ok(bbq_broker::WorkerStatus {
-        state,
-        busy_slots: status.busy_slots,
-        unleased_messages: status.unleased_messages,
-    })
+    Ok(bbq_broker::WorkerStatus { state, busy_slots: status.busy_slots })
 }
 
 /// Hashes the session ID with the token name, so that other callers cannot take over the session.
@@ -597,7 +593,8 @@ fn failure_reason(error: Failure) -> proto::ReceiptFailureReason {
 }
 
 fn delivery_to_proto(delivery: Delivery, clock: &ClockView) -> proto::Delivery {
-    let Delivery { receipt, attempt, is_last_attempt, lease_expires_at, lease_duration, message } = delivery;
+    let Delivery { receipt, attempt, is_last_attempt, lease_expires_at, ack_first, lease_duration, message } =
+        delivery;
     proto::Delivery {
         receipt: if lease_expires_at.is_some() { receipt_text(&receipt) } else { String::new() },
         sequence: message.sequence.0,
@@ -607,6 +604,7 @@ fn delivery_to_proto(delivery: Delivery, clock: &ClockView) -> proto::Delivery {
         message: message.content.message(),
         lease_remaining: lease_expires_at.map(|at| wire::duration(clock.until(at))),
         last_attempt: is_last_attempt,
+        ack_first,
         lease_duration: lease_expires_at.map(|_| wire::duration(lease_duration)),
     }
 }

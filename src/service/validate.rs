@@ -53,7 +53,7 @@ pub(super) fn messages(
     limits: &RequestLimits,
 ) -> Result<(Vec<Content>, Vec<PackedAttributes>), InvalidField> {
     item_count("messages", messages.len(), limits.batch_items)?;
-    stored_forms(0, messages, limits)
+    stored_forms(messages, limits)
 }
 
 /// The messages of an independent publish.
@@ -68,15 +68,17 @@ pub(super) struct EachMessage {
 /// Like [`messages`], but an invalid message is listed instead of failing the call.
 pub(super) fn each_message(messages: &[Bytes], limits: &RequestLimits) -> Result<EachMessage, InvalidField> {
     item_count("messages", messages.len(), limits.batch_items)?;
-    if let Ok((contents, attributes)) = stored_forms(0, messages, limits) {
+    if let Ok((contents, attributes)) = stored_forms(messages, limits) {
         return Ok(EachMessage { contents, attributes, invalid: Vec::new() });
     }
     let widest_limits = limits.for_repeats();
     let mut each = EachMessage { contents: Vec::new(), attributes: Vec::new(), invalid: Vec::new() };
     for (index, encoded) in (0..).zip(messages) {
-        let validate = |limits| stored_forms(index as usize, std::slice::from_ref(encoded), limits);
+        let validate = |limits| stored_forms(std::slice::from_ref(encoded), limits);
         let (content, attributes) = validate(limits).unwrap_or_else(|invalid| {
-            each.invalid.push((index, BrokerError::InvalidMessage(invalid)));
+            // The position in a call that a client has put together would mean nothing to the application.
+            let field = invalid.field.replacen("messages[0]", "message", 1);
+            each.invalid.push((index, BrokerError::InvalidMessage(InvalidField { field, ..invalid })));
             validate(&widest_limits)
                 .unwrap_or_else(|_| (vec![ordering_key_only(encoded)], vec![PackedAttributes::default()]))
         });
@@ -101,9 +103,7 @@ fn ordering_key_only(encoded: &Bytes) -> Content {
     Content(buffer.into())
 }
 
-/// `first_index` is the position of the first of `messages` in its request, for errors.
 fn stored_forms(
-    first_index: usize,
     messages: &[Bytes],
     limits: &RequestLimits,
 ) -> Result<(Vec<Content>, Vec<PackedAttributes>), InvalidField> {
@@ -122,7 +122,7 @@ fn stored_forms(
         let mut buffer = Vec::with_capacity(run.iter().map(Bytes::len).sum());
         let mut sizes = SmallList::<usize>::new();
         for encoded in run {
-            let index = first_index + contents.len() + sizes.len();
+            let index = contents.len() + sizes.len();
             let decoded = decode_message(index, encoded, limits)?;
             let start = buffer.len();
             parse_envelope(index, &decoded)?.encode(&mut buffer);

@@ -63,7 +63,7 @@ class Worker
     subscribe
     step until @stop_at && (drained? || now > @stop_at)
     @running.each { |job| cancel(job) }
-    @running.each { |job| job.thread.join([job.cancelled_at + 2 - now, 0].max) }
+    @running.each { |job| job.thread&.join([job.cancelled_at + 2 - now, 0].max) }
     leave
     raise @error if @error
   ensure
@@ -90,7 +90,7 @@ class Worker
 
   def subscribe
     # The server requeues the session's messages that the request does not list.
-    @waiting.reject! { |delivery| leased?(delivery) }
+    @waiting.clear
     @last_response = 0
     request = SubscribeRequest.new(queue: @queue, session: @session, status:, concurrency: @concurrency,
                                    max_in_flight: @concurrency, receipts: held + @acks + @nacks.flat_map { _1.receipts.to_a })
@@ -151,11 +151,11 @@ class Worker
                                    last_response: @last_response, acks: @acks, nacks: @nacks, renewal: { receipts: held })
     response = @stub.heartbeat(request, metadata: @metadata, deadline: Time.now + timeout)
     @connected = true
+    start_acked(@acks, response.failures.map(&:receipt))
     @acks = []
     @nacks = []
     @valid_until = sent_at + response.lease_duration.to_f
     @heartbeat_at = sent_at + response.renew_after.to_f
-    @in_transit = response.unleased_in_transit
     response.failures.each { |failure| lose(failure) }
     post {} # Waiting messages may start now.
     true
@@ -165,42 +165,51 @@ class Worker
     false
   end
 
-  def status
-    unleased = (@waiting + @running.map(&:delivery)).count { |delivery| !leased?(delivery) }
-    WorkerStatus.new(state: @state, busy_slots: @running.count(&:cancelled_at), unleased_messages: unleased)
-  end
+  def status = WorkerStatus.new(state: @state, busy_slots: @running.count { !leased?(_1) })
 
   # The receipts of the leases to keep.
-  def held = (@waiting + @running.reject(&:cancelled_at).map(&:delivery)).select { leased?(_1) }.map(&:receipt)
+  def held = (@waiting + @running.select { leased?(_1) }.map(&:delivery)).map(&:receipt)
 
   def nack(delivery, **fields)
     @nacks << NackRequest.new(receipts: [delivery.receipt], **fields)
     heartbeat_now
   end
 
-  # Returns the leased messages that have not started. An at-most-once message cannot go back.
+  # Returns the messages that have not started.
   def hand_back
-    leased, @waiting = @waiting.partition { |delivery| leased?(delivery) }
-    leased.each { |delivery| nack(delivery, unstarted: true) }
+    nack(@waiting.shift, unstarted: true) while @waiting.any?
   end
 
   def lose(failure)
-    @running.each { |job| cancel(job) if job.delivery.receipt == failure.receipt }
+    @running.each { |job| cancel(job) if leased?(job) && job.delivery.receipt == failure.receipt }
     lost, @waiting = @waiting.partition { |delivery| delivery.receipt == failure.receipt }
     lost.each { |delivery| nack(delivery, unstarted: true) }
   end
 
   # Handlers
 
-  def can_start? = @waiting.any? && @running.size < @concurrency && (now < @valid_until || !leased?(@waiting.first))
+  def can_start? = @waiting.any? && @running.size < @concurrency && now < @valid_until
 
   def start(delivery)
     job = Job.new(delivery)
     @running << job
+    return run_handler(job) unless delivery.ack_first
+
+    # An at-most-once message waits in its slot until its ack has succeeded.
+    @acks << delivery.receipt
+    heartbeat_now
+  end
+
+  def start_acked(acks, failed)
+    @running.reject! { |job| !job.thread && failed.include?(job.delivery.receipt) }
+    @running.each { |job| run_handler(job) if !job.thread && !job.cancelled_at && acks.include?(job.delivery.receipt) }
+  end
+
+  def run_handler(job)
     # The thread inherits this mask, so that a cancellation can only interrupt the handler itself.
     job.thread = Thread.handle_interrupt(Cancelled => :never) do
       Thread.new do
-        Thread.handle_interrupt(Cancelled => :immediate) { @handler.call(delivery) }
+        Thread.handle_interrupt(Cancelled => :immediate) { @handler.call(job.delivery) }
         post { finish(job, nil) }
       rescue Exception => error
         post { finish(job, error) }
@@ -214,7 +223,7 @@ class Worker
     delivery = job.delivery
     warn "#{@queue}: message #{delivery.sequence} failed at attempt #{delivery.attempt}: #{error.message}" if error
     # A cancelled handler may have returned normally without finishing its work.
-    return if job.cancelled_at || !leased?(delivery)
+    return unless leased?(job)
     return @acks << delivery.receipt unless error
 
     nack(delivery, reason: error.message.scrub, **(error.is_a?(Nack) ? error.fields : {}))
@@ -224,7 +233,7 @@ class Worker
     return if job.cancelled_at
 
     job.cancelled_at = now
-    job.thread.raise(Cancelled, "it was cancelled")
+    job.thread&.raise(Cancelled, "it was cancelled")
     heartbeat_now
   end
 
@@ -245,16 +254,13 @@ class Worker
 
     @stop_at = now + @grace
     @state = :WORKER_STATE_DRAINING
-    @in_transit = nil
     heartbeat_now
   end
 
   def drained?
     return false if @waiting.any? || @running.any?
-    return true if @error # Further heartbeats may never succeed.
-
-    # At-most-once messages that are still on their way would be lost.
-    @acks.empty? && @nacks.empty? && (@in_transit == 0 || !@open)
+    # After an error, further heartbeats may never succeed.
+    @error || (@acks.empty? && @nacks.empty?)
   end
 
   # Ends the session, which makes its remaining messages ready without counting an attempt.
@@ -266,7 +272,7 @@ class Worker
     warn "#{@queue}: #{lost} results did not reach the server; their messages will be delivered again" if lost > 0
   end
 
-  def leased?(delivery) = !delivery.receipt.empty?
+  def leased?(job) = !job.cancelled_at && !job.delivery.ack_first
 
   def now = Process.clock_gettime(Process::CLOCK_MONOTONIC)
 end

@@ -159,7 +159,7 @@ impl AckHandle {
         self.has_invalid_nack.load(Ordering::Acquire)
     }
 
-    /// Stops renewing the lease, or returns the credit of an at-most-once message.
+    /// Stops renewing the lease.
     pub(crate) fn release(&self) {
         if !self.is_released.swap(true, Ordering::AcqRel) {
             self.source.release(&self.receipt);
@@ -235,6 +235,12 @@ pub struct Settlement {
     deadline: Option<Duration>,
     /// Created by the first poll, because a delivery may be settled on a thread without a runtime.
     timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl Settlement {
+    pub(crate) fn without_deadline(self) -> Self {
+        Self { deadline: None, ..self }
+    }
 }
 
 impl Future for Settlement {

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::message::proto_duration;
 use crate::producer::random_id;
-use crate::session::{Options, Owner, Session, State};
+use crate::session::{Options, Owner, Session, State, Taken};
 use crate::settlement::{Source as _, nack_after_panic};
 use crate::{Client, Delivery, Error, proto, spans};
 
@@ -39,6 +39,8 @@ pub struct Subscription {
     task: JoinHandle<()>,
     changed: Arc<Notify>,
     next_change: Pin<Box<OwnedNotified>>,
+    /// The next delivery, while its ack is pending.
+    taken: Option<Taken>,
     has_reported_end: bool,
     /// Cancelled to end the session.
     leave: CancellationToken,
@@ -52,10 +54,7 @@ impl Client {
             consumer_name: self.consumer_name(),
             ..Default::default()
         };
-        SubscribeBuilder {
-            client: self.clone(),
-            options: Options { request, auto_extend: true, unleased_max: None },
-        }
+        SubscribeBuilder { client: self.clone(), options: Options { request, auto_extend: true } }
     }
 }
 
@@ -123,7 +122,7 @@ impl SubscribeBuilder {
         let (session, task) = Session::spawn(&client, options, owner);
         let next_change = Box::pin(Arc::clone(&changed).notified_owned());
         let mut subscription =
-            Subscription { session, task, changed, next_change, has_reported_end: false, leave };
+            Subscription { session, task, changed, next_change, taken: None, has_reported_end: false, leave };
         let opened = std::future::poll_fn(|cx| subscription.poll_opened(cx));
         match tokio::time::timeout(client.rpc.deadline, opened).await {
             Ok(opened) => opened.map(|()| subscription),
@@ -136,7 +135,8 @@ impl SubscribeBuilder {
 }
 
 impl Subscription {
-    /// The next delivery. Returns `None` after the error that ended the subscription.
+    /// The next delivery. Returns `None` after the error that ended the subscription. An at-most-once message is
+    /// acked first, which takes a round trip.
     ///
     /// Cancel safe: a message that was not returned is returned by the next call.
     pub async fn next(&mut self) -> Option<Result<Delivery, Error>> {
@@ -144,8 +144,7 @@ impl Subscription {
     }
 
     /// Ends the subscription. It takes up to 2 s to send the pending acks and nacks, and to have the server
-    /// requeue every unsettled message, which counts no attempt. Settle your deliveries first. At-most-once
-    /// messages that were not handed out are discarded, and their count is logged.
+    /// requeue every unsettled message, which counts no attempt. Settle your deliveries first.
     ///
     /// Cancel safe: dropping the future is like dropping the subscription.
     pub async fn close(mut self) {
@@ -166,11 +165,16 @@ impl Subscription {
 
     fn poll_delivery(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
         loop {
-            if let Some(delivery) = self.session.take() {
-                if delivery.receipt().is_empty() {
-                    // Nothing tells when the work on an at-most-once message ends, so its credit is returned now.
-                    delivery.handle().release();
+            if let Some(mut taken) = self.taken.take().or_else(|| self.session.take()) {
+                match taken.poll_permission(cx) {
+                    Poll::Pending => {
+                        self.taken = Some(taken);
+                        return Poll::Pending;
+                    }
+                    Poll::Ready(false) => continue,
+                    Poll::Ready(true) => {}
                 }
+                let delivery = taken.delivery;
                 spans::record_receive(delivery.queue(), &delivery.handle().trace);
                 return Poll::Ready(Some(Ok(delivery)));
             }

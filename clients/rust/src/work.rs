@@ -74,8 +74,8 @@ impl Client {
     /// The worker survives lost connections and server restarts. It stops on SIGTERM or Ctrl-C, when
     /// [`until`](Work::until) resolves, when the client is closed, or after a final error. It then requeues
     /// prefetched messages, and lets running handlers finish. After 25 s or a further Ctrl-C, it cancels the
-    /// remaining handlers and requeues their messages. None of this counts an attempt. At-most-once messages
-    /// cannot be requeued, so the worker takes only those that it can start.
+    /// remaining handlers and requeues their messages. None of this counts an attempt. An at-most-once message
+    /// is acked just before its handler starts, and is not requeued after that.
     ///
     /// Dropping the worker's future stops it in the same way, but in the background. Await [`Client::close`]
     /// to wait for that. If the runtime ends first, the handlers are dropped and their attempts count.
@@ -202,8 +202,7 @@ impl Work {
     }
 
     /// Starts only this many handlers, and stops once they have returned; no limit by default. 0 is treated
-    /// as 1. With one queue, the worker takes no more at-most-once messages than that. With several it may,
-    /// and then handles those too.
+    /// as 1.
     pub fn stop_after(mut self, messages: u64) -> Self {
         self.settings.messages_max = Some(messages.max(1));
         self

@@ -12,19 +12,17 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::Notify;
 use tokio::task::{self, JoinHandle, JoinSet};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::handler::Next;
 use crate::producer::random_id;
-use crate::session::{Options, Owner, Session, State};
+use crate::session::{Options, Owner, Session, State, Taken};
 use crate::settlement::AckHandle;
-use crate::{CallError, Client, Error, proto, warnings};
+use crate::{CallError, Client, Delivery, Error, proto, warnings};
 
 /// How long cancelled handlers get to end before their messages are requeued anyway.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long draining waits for the server, if a queue has never delivered an at-most-once message.
-const DRAIN_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the server is told about a change in the busy slots, at most.
 const SLOTS_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -51,7 +49,7 @@ pub(crate) struct Worker {
     stuck_since: Option<Instant>,
     stuck: Option<Error>,
     stop: CancellationToken,
-    /// Cancelled once not even at-most-once messages are started.
+    /// Cancelled when the grace period is over.
     grace_over: CancellationToken,
     leave: CancellationToken,
 }
@@ -79,7 +77,7 @@ impl Worker {
         let leave = CancellationToken::new();
         let open = |(queue, handler)| {
             let request = proto::SubscribeRequest { queue, session: random_id(), ..request.clone() };
-            let options = Options { request, auto_extend: true, unleased_max: messages_max };
+            let options = Options { request, auto_extend: true };
             let owner = Owner {
                 changed: Arc::clone(&changed),
                 failed: stop.clone(),
@@ -120,7 +118,7 @@ impl Worker {
         self.drain();
         // Stuck handlers have had their grace period.
         if self.stuck.is_none() {
-            let _ = interrupt.run_until_cancelled(timeout(self.grace, self.finish())).await;
+            let _ = interrupt.run_until_cancelled(timeout(self.grace, self.work_until(Self::is_idle))).await;
         }
 
         self.grace_over.cancel();
@@ -144,24 +142,9 @@ impl Worker {
         }
     }
 
-    /// Works until leaving would lose neither a result nor an at-most-once message.
-    async fn finish(&mut self) {
-        tokio::select! {
-            () = self.work_until(|worker| worker.is_idle(|_| true)) => return,
-            // A first at-most-once message may be under way, but a silent server must not hold up every stop.
-            () = sleep(DRAIN_CONFIRMATION_TIMEOUT) => {}
-        }
-        self.work_until(|worker| worker.is_idle(|session| session.read(State::is_at_most_once))).await;
-    }
-
-    fn is_idle(&self, needs_confirmation: impl Fn(&Session) -> bool) -> bool {
-        let has_work = |Queue { session, .. }: &Queue| {
-            // In this order, because a stream ends only after it has added its messages.
-            (needs_confirmation(session) && session.read(State::may_deliver))
-                || session
-                    .read(|state| state.has_pending_results() || state.next_arrival(Instant::now()).is_some())
-        };
-        self.running.is_empty() && !self.queues.iter().any(has_work)
+    /// Whether leaving would lose no result.
+    fn is_idle(&self) -> bool {
+        self.running.is_empty() && !self.queues.iter().any(|it| it.session.read(State::has_pending_results))
     }
 
     /// Starts handlers and frees their slots until `is_done`. Cancel safe.
@@ -200,7 +183,7 @@ impl Worker {
 
     /// Starts the oldest message that may start, if a slot is free. Returns whether it did.
     fn start_next(&mut self) -> bool {
-        if self.running.len() >= self.concurrency || self.grace_over.is_cancelled() {
+        if self.running.len() >= self.concurrency {
             return false;
         }
         let now = Instant::now();
@@ -211,21 +194,16 @@ impl Worker {
         let Some((_, queue_index)) = arrivals.min() else { return false };
         let queue = &self.queues[queue_index];
         // The session may have returned the message meanwhile, and then another queue's is next.
-        let Some(mut delivery) = queue.session.take() else { return true };
+        let Some(taken) = queue.session.take() else { return true };
         self.starts_left = self.starts_left.map(|left| left.saturating_sub(1));
         if self.starts_left == Some(0) {
             self.drain();
         }
-        let handle = Arc::clone(delivery.handle());
-        let lost = handle.lost.clone();
-        let dropped = delivery.dropped();
-        let handled = queue.handler.handle(delivery, &self.grace_over);
-        let task = self.tasks.spawn(async move {
-            handled.await;
-            if lost.is_cancelled() {
-                dropped.await;
-            }
-        });
+        let handle = Arc::clone(taken.delivery.handle());
+        let task = match taken.ack {
+            None => self.tasks.spawn(run_handler(&queue.handler, taken.delivery, &self.grace_over)),
+            Some(_) => self.tasks.spawn(run_after_ack(queue.handler.clone(), taken, self.grace_over.clone())),
+        };
         self.running.insert(task.id(), Job { queue_index, handle });
         true
     }
@@ -258,5 +236,30 @@ impl Worker {
         let describe =
             |Job { handle, .. }: &Job| format!("message {} of {}", handle.sequence, handle.source.queue());
         self.running.values().map(describe).collect::<Vec<_>>().join(", ")
+    }
+}
+
+/// Starts the handler. The future ends when its slot is free again.
+fn run_handler(
+    handler: &Next,
+    mut delivery: Delivery,
+    grace_over: &CancellationToken,
+) -> impl Future<Output = ()> + use<> {
+    let lost = delivery.lost();
+    let dropped = delivery.dropped();
+    let handled = handler.handle(delivery, grace_over);
+    async move {
+        handled.await;
+        if lost.is_cancelled() {
+            dropped.await;
+        }
+    }
+}
+
+/// Runs the handler of an at-most-once message once its ack has succeeded.
+async fn run_after_ack(handler: Next, mut taken: Taken, grace_over: CancellationToken) {
+    let permission = std::future::poll_fn(|cx| taken.poll_permission(cx));
+    if grace_over.run_until_cancelled(permission).await == Some(true) {
+        run_handler(&handler, taken.delivery, &grace_over).await;
     }
 }

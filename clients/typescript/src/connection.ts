@@ -184,6 +184,12 @@ export class Connection {
     }
   }
 
+  /** Goes on to the next address, if there is one. For a stream that the server does not answer. */
+  moveOn(): void {
+    const channel = this.#channels.ready;
+    if (channel !== undefined) this.#channels.moveOn(channel);
+  }
+
   /** Waits for `ms`, or until the connection is closed or `signal` aborts. */
   async pause(ms: number, signal?: AbortSignal): Promise<void> {
     if (ms > 0) await this.#within(new Promise(() => {}), ms, signal);

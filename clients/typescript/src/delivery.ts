@@ -65,6 +65,8 @@ export class Delivery {
   readonly publishedAt: Date | undefined;
   /** When the lease was due to expire at delivery, by the server's clock. */
   readonly leaseExpiresAt: Date | undefined;
+  /** Set if the message may start only once it is acked. */
+  readonly #acksFirst: WireDelivery | undefined;
   /** The latest settlement, even if it has failed. */
   #settlement: Promise<void> | undefined;
   #isSettled = false;
@@ -90,6 +92,7 @@ export class Delivery {
     this.lastAttempt = wire.lastAttempt;
     this.publishedAt = wire.publishedAt && timestampDate(wire.publishedAt);
     this.leaseExpiresAt = wire.leaseExpiresAt && timestampDate(wire.leaseExpiresAt);
+    this.#acksFirst = wire.ackFirst ? wire : undefined;
   }
 
   /** The name of the message's queue. */
@@ -147,6 +150,25 @@ export class Delivery {
   /** @internal Acks or nacks for a worker, which waits without a deadline and needs no stack. */
   settleForWorker(nack: Nack | undefined): Promise<void> {
     return this.#settle(nack ? "nack" : "ack", (span) => this.settler.settle(this.receipt, nack, span));
+  }
+
+  /** @internal Whether the message is from an at-most-once queue, and must go through `ackBeforeStart`. */
+  get needsAckFirst(): boolean {
+    return this.#acksFirst !== undefined;
+  }
+
+  /** @internal Acks the message. Returns the delivery to process, or undefined if the ack has failed. */
+  async ackBeforeStart(): Promise<Delivery | undefined> {
+    try {
+      await this.settleForWorker(undefined);
+    } catch (error) {
+      const what = `at-most-once message ${this.sequence} of ${this.queue}`;
+      console.error(`bbq: ${what} is skipped, because its ack failed: ${(error as Error).message}`);
+      return undefined;
+    }
+    const acked = { ...this.#acksFirst!, receipt: "", ackFirst: false };
+    delete acked.leaseExpiresAt;
+    return new Delivery(acked, this.settler);
   }
 
   /** Requeues the message after `delayMs`, without counting the attempt. See `ack`. */

@@ -58,22 +58,33 @@ function wrap(inner: Run, middleware: Middleware): Run {
       ignored.add(call);
       return watched(call, () => ignored.delete(call));
     };
-    await runToEnd(() => middleware(job, next), job);
-    // A middleware that has not waited for the handler's end cannot have overruled it.
-    await Promise.all([...running, ...ignored]);
+    try {
+      await runToEnd(() => middleware(job, next), job);
+      // A middleware that has not waited for the handler's end cannot have overruled it.
+      await Promise.all([...running, ...ignored]);
+    } finally {
+      // The handler owns its slot, even if the middleware has failed.
+      if (running.size > 0) await Promise.allSettled(running);
+    }
   };
 }
 
-/** A thenable that calls `onUse` when it is awaited or chained. `await` skips a native promise's `then`. */
-function watched(promise: Promise<void>, onUse: () => void): Promise<void> {
+/** A thenable that calls `onUse` when somebody takes its failure. `await` skips a native promise's `then`. */
+function watched<T>(promise: Promise<T>, onUse: () => void): Promise<T> {
   const use = () => {
     onUse();
     return promise;
   };
+  // These only pass the failure on, to a promise that may be dropped in turn.
+  const follow = <U>(chained: Promise<U>) => {
+    chained.catch(() => {});
+    return watched(chained, onUse);
+  };
   return {
-    then: (onValue, onError) => use().then(onValue, onError),
+    then: (onValue, onError) =>
+      onError ? use().then(onValue, onError) : follow(promise.then(onValue, onError)),
     catch: (onError) => use().catch(onError),
-    finally: (onEnd) => use().finally(onEnd),
+    finally: (onEnd) => follow(promise.finally(onEnd)),
     [Symbol.toStringTag]: "Promise",
   };
 }

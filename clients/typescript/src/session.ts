@@ -3,9 +3,8 @@
 //
 // Invariants:
 // - One heartbeat is in flight. A settlement stays pending until a heartbeat with it is answered.
-// - A leased message starts only while the last renewal is known to be in effect.
+// - A message starts only while the last renewal is known to be in effect.
 // - Only the server ends a lease. Nothing is cancelled because the server is out of reach.
-// - An at-most-once message that has arrived is started, or counted in a warning. It cannot be returned.
 
 import { randomBytes } from "node:crypto";
 import { hostname } from "node:os";
@@ -30,8 +29,6 @@ const NACK_GROUPS_MAX = 250;
 const STABLE_STREAM_MS = 1_000;
 /** An outage is logged once it has lasted this long. */
 const OUTAGE_LOG_MS = 3_000;
-/** How long draining waits for the server, if the queue has never delivered an at-most-once message. */
-const DRAIN_CONFIRMATION_MS = 1_000;
 /** How long `leave` tries to reach the server. */
 const LEAVE_TIMEOUT_MS = 2_000;
 /** The server's limit on a consumer's name. */
@@ -97,8 +94,6 @@ class Stream {
   /** When its first response arrived. */
   openedAt: number | undefined;
   lastResponse = 0n;
-  /** Whether the server has confirmed that it sends no more, and that no at-most-once message is under way. */
-  isDrained = false;
 }
 
 export class Session implements Settler {
@@ -112,13 +107,9 @@ export class Session implements Settler {
   #hasOpened = false;
 
   #waiting: Waiting[] = [];
-  /** The leased messages that have started and have no ack or nack, by receipt. */
+  /** The messages that have started and have no ack or nack, by receipt. */
   readonly #started = new Map<string, Delivery>();
   readonly #pending = new Map<string, Settlement>();
-  /** The at-most-once messages that are waiting or running. */
-  readonly #unleased = new Set<Delivery>();
-  #isAtMostOnce = false;
-  #hasDrainTimedOut = false;
 
   /** Until when the leases of the waiting messages certainly last. */
   #validUntil = 0;
@@ -128,7 +119,6 @@ export class Session implements Settler {
   #isBeating = false;
   #reportedBusySlots = 0;
   #stopRenewalTimer = () => {};
-  #stopDrainTimer = () => {};
 
   /** Opens the stream, in the background. */
   constructor(
@@ -144,15 +134,14 @@ export class Session implements Settler {
   /** The `arrival` of the message that `take` would return. Infinity if none may start now. */
   get nextArrival(): number {
     const [first] = this.#waiting;
-    const mayStart = first !== undefined && (first.delivery.receipt === "" || now() < this.#validUntil);
-    return mayStart ? first.arrival : Infinity;
+    return first !== undefined && now() < this.#validUntil ? first.arrival : Infinity;
   }
 
   /** Starts the oldest waiting message, if it may start. The owner must settle or `release` it. */
   take(): Delivery | undefined {
     if (this.nextArrival === Infinity) return undefined;
     const { delivery } = this.#waiting.shift()!;
-    if (delivery.receipt !== "") this.#started.set(delivery.receipt, delivery);
+    this.#started.set(delivery.receipt, delivery);
     return delivery;
   }
 
@@ -171,19 +160,15 @@ export class Session implements Settler {
     return promise;
   }
 
-  /** Forgets a started message: its lease is left to expire, or if it has none, its credit is returned. */
+  /** Forgets a started message and leaves its lease to expire. */
   release(delivery: Delivery): void {
     this.#started.delete(delivery.receipt);
-    if (this.#unleased.delete(delivery)) this.#requestHeartbeat();
     this.owner.changed.notify();
   }
 
-  /** Whether the server counts `delivery` against this session's credit. */
-  holds(delivery: Delivery): boolean {
-    const { receipt } = delivery;
-    return receipt === ""
-      ? this.#unleased.has(delivery)
-      : this.#started.has(receipt) || this.#pending.has(receipt);
+  /** Whether the server counts the delivery against this session's credit. */
+  holds({ receipt }: Delivery): boolean {
+    return this.#started.has(receipt) || this.#pending.has(receipt);
   }
 
   /** Sends a heartbeat if the owner's busy slots have changed since the last one. */
@@ -191,25 +176,20 @@ export class Session implements Settler {
     if (this.owner.busySlots(this) !== this.#reportedBusySlots) this.#requestHeartbeat();
   }
 
-  /** Takes no more leased messages, and returns the waiting ones. The started ones keep their leases. */
+  /** Takes no more messages, and returns the waiting ones. The started ones keep their leases. */
   drain(): void {
     if (this.#state !== WorkerState.WORKING) return;
     this.#state = WorkerState.DRAINING;
     this.#returnWaiting();
     this.#requestHeartbeat();
-    this.#stopDrainTimer = after(DRAIN_CONFIRMATION_MS, () => {
-      this.#hasDrainTimedOut = true;
-      this.owner.changed.notify();
-    });
   }
 
-  /** Whether leaving now would lose neither a result nor an at-most-once message that is under way. */
+  /** Whether leaving now would lose no result. */
   get isDrained(): boolean {
     for (const { result } of this.#pending.values()) if (result !== undefined) return false;
     // Such a message is being acked by a transaction.
     for (const delivery of this.#started.values()) if (delivery.settled) return false;
-    const mayDeliver = this.#stream !== undefined && !this.#stream.isDrained;
-    return !mayDeliver || (this.#hasDrainTimedOut && !this.#isAtMostOnce);
+    return true;
   }
 
   /** The number of started messages that have a lease and are not being settled. */
@@ -220,6 +200,7 @@ export class Session implements Settler {
   /** Ends the session. The server requeues its unsettled messages without counting an attempt. */
   async leave(): Promise<void> {
     this.#state = WorkerState.LEAVING;
+    this.#waiting = [];
     const reason = this.error ?? new BbqError("CANCELLED", "the subscription was closed");
     for (const delivery of this.#started.values()) if (!delivery.settled) delivery.cancel(reason);
     if (this.#hasOpened) {
@@ -230,7 +211,6 @@ export class Session implements Settler {
     this.#ended.abort();
     this.#stream?.aborter.abort();
     this.#stopRenewalTimer();
-    this.#stopDrainTimer();
 
     const results = [...this.#pending.values()].flatMap(({ result }) => result ?? []);
     const unsent = new BbqError(
@@ -239,8 +219,6 @@ export class Session implements Settler {
     );
     for (const { reject } of results) reject(unsent);
     if (results.length > 0) this.#log(`${results.length} results are lost, so their messages may run again`);
-    const { length } = this.#waiting.splice(0);
-    if (length > 0) this.#log(`discarded ${length} at-most-once messages that were received but not handled`);
   }
 
   /** Opens the stream again and again, until the session leaves or the error is final. */
@@ -251,7 +229,7 @@ export class Session implements Settler {
       const error = await this.#read(stream);
       this.#stream = undefined;
       // The next stream does not list them, so the server requeues them.
-      this.#waiting = this.#waiting.filter(({ delivery }) => delivery.receipt === "");
+      this.#waiting = [];
       this.owner.changed.notify();
       if (this.#isLeaving) return;
       const needsPerson = !this.#hasOpened && error.transport === "misconfigured" && !error.awaitsCredential;
@@ -270,7 +248,10 @@ export class Session implements Settler {
   /** Reads one stream to its end, and returns why it ended. */
   async #read(stream: Stream): Promise<BbqError> {
     const { aborter } = stream;
-    const stopTimer = after(ANSWER_TIMEOUT_MS, () => aborter.abort());
+    const stopTimer = after(ANSWER_TIMEOUT_MS, () => {
+      this.stub.connection.moveOn();
+      aborter.abort();
+    });
     try {
       const responses = this.stub.connection.stream(
         method.subscribe,
@@ -315,13 +296,7 @@ export class Session implements Settler {
   }
 
   #receive({ deliveries, lost, recall }: SubscribeResponse): void {
-    for (const wire of deliveries) {
-      const delivery = new Delivery(wire, this);
-      this.#waiting.push({ delivery, arrival: arrivals++ });
-      if (wire.receipt !== "") continue;
-      this.#isAtMostOnce = true;
-      this.#unleased.add(delivery);
-    }
+    for (const wire of deliveries) this.#waiting.push({ delivery: new Delivery(wire, this), arrival: arrivals++ });
     for (const failure of failures(lost)) {
       const isRenewed = this.options.autoExtend !== false || !this.#started.has(failure.receipt);
       if (failure.reason === "EXPIRED" && isRenewed) {
@@ -331,8 +306,6 @@ export class Session implements Settler {
       } else this.#lose(failure);
     }
     if (recall || this.#state !== WorkerState.WORKING) this.#returnWaiting();
-    // The answer to this heartbeat says whether more messages are under way.
-    if (this.#state === WorkerState.DRAINING && deliveries.length > 0) this.#requestHeartbeat();
     this.owner.changed.notify();
   }
 
@@ -352,9 +325,7 @@ export class Session implements Settler {
   }
 
   #returnWaiting(): void {
-    for (const { delivery } of this.#waiting)
-      if (delivery.receipt !== "") this.#returnUnstarted(delivery.receipt);
-    this.#waiting = this.#waiting.filter(({ delivery }) => delivery.receipt === "");
+    for (const { delivery } of this.#waiting.splice(0)) this.#returnUnstarted(delivery.receipt);
   }
 
   #returnUnstarted(receipt: string): void {
@@ -431,8 +402,6 @@ export class Session implements Settler {
         this.#validUntil = sentAt + durationMs(response.leaseDuration);
         this.#renewAt(sentAt + durationMs(response.renewAfter));
       }
-      if (stream !== undefined && state === WorkerState.DRAINING)
-        stream.isDrained = response.unleasedInTransit === 0;
       return undefined;
     } catch (reason) {
       const error = BbqError.from(reason);
@@ -456,11 +425,11 @@ export class Session implements Settler {
 
   #status(state: WorkerState) {
     this.#reportedBusySlots = this.owner.busySlots(this);
-    return { state, busySlots: this.#reportedBusySlots, unleasedMessages: this.#unleased.size };
+    return { state, busySlots: this.#reportedBusySlots };
   }
 
   #renewal() {
-    const waiting = this.#waiting.map(({ delivery }) => delivery.receipt).filter((receipt) => receipt !== "");
+    const waiting = this.#waiting.map(({ delivery }) => delivery.receipt);
     const started = this.options.autoExtend === false ? [] : this.#started.keys();
     return { receipts: [...started, ...waiting], ...wireLease(this.options.leaseDurationMs) };
   }

@@ -43,14 +43,16 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
     void this.#changed.until(() => this.#session.error !== undefined).then(this.#onAbort);
   }
 
-  /** The next delivery, or done once the subscription is closed. Throws the error that ended it. */
+  /**
+   * The next delivery, or done once the subscription is closed. Throws the error that ended it. An at-most-once
+   * message is acked first, which takes a round trip.
+   */
   async next(): Promise<IteratorResult<Delivery>> {
     const session = this.#session;
     while (!this.#isClosed) {
-      const delivery = session.take();
+      const taken = session.take();
+      const delivery = taken?.needsAckFirst ? await taken.ackBeforeStart() : taken;
       if (delivery !== undefined) {
-        // Nothing tells when the work on an at-most-once message ends, so its credit is returned now.
-        if (delivery.receipt === "") session.release(delivery);
         recordReceive(delivery);
         return { done: false, value: delivery };
       }
@@ -71,8 +73,7 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
 
   /**
    * Sends the pending acks and nacks, then returns all other messages without counting an attempt, including
-   * those that were yielded. Each of the two steps takes at most 2 s. At-most-once messages cannot be
-   * returned: they are yielded until then, and a warning gives the number of those that are left.
+   * those that were yielded. Each of the two steps takes at most 2 s.
    */
   close(): Promise<void> {
     return this.closeWithin(DRAIN_TIMEOUT_MS);

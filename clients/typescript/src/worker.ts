@@ -73,7 +73,6 @@ export class Worker implements Owner, Unfinished {
   readonly #queues: { session: Session; run: Run }[];
   readonly #running = new Set<Delivery>();
   #isStopping = false;
-  /** Set once not even at-most-once messages are started. */
   #isGraceOver = false;
   /** Set once cancelled handlers have held all slots for the grace period. */
   #stuck: BbqError | undefined;
@@ -131,7 +130,7 @@ export class Worker implements Owner, Unfinished {
     this.#isStopping = true;
 
     for (const session of sessions) session.drain();
-    const isIdle = (session: Session) => session.isDrained && session.nextArrival === Infinity;
+    const isIdle = (session: Session) => session.isDrained;
     // Stuck handlers have had their grace period.
     const graceMs = this.#stuck === undefined ? this.#graceMs : 0;
     await this.changed.until(() => this.#running.size === 0 && sessions.every(isIdle), graceMs);
@@ -177,7 +176,13 @@ export class Worker implements Owner, Unfinished {
   async #handle(session: Session, run: Run, job: Delivery): Promise<void> {
     this.#running.add(job);
     this.#watchSlots();
-    await runJob(run, job, this.#onError);
+    if (job.needsAckFirst) {
+      const acked = await job.ackBeforeStart();
+      if (acked !== undefined && !this.#isGraceOver) {
+        this.#running.delete(job);
+        return this.#handle(session, run, acked);
+      }
+    } else await runJob(run, job, this.#onError);
     this.#running.delete(job);
     this.#stopStuckTimer?.();
     this.#stopStuckTimer = undefined;

@@ -134,6 +134,20 @@ test("a failure counts if the middleware ignores `next` and outlasts the handler
   assert.equal(await kind(fails, catchesLater), "acked");
 });
 
+test("a chain on `next` that the middleware drops does not hide the handler's failure", async () => {
+  const fails = () => Promise.reject(new Error("early"));
+  assert.equal(await kind(fails, (_, next) => (void next().then(() => {}), turn())), "nacked");
+  assert.equal(await kind(fails, (_, next) => (void next().finally(() => {}), turn())), "nacked");
+  assert.equal(await kind(fails, (_, next) => next().then(() => {}).catch(() => {})), "acked");
+});
+
+test("a middleware that throws early still waits for the handler", async () => {
+  let hasEnded = false;
+  const handler = () => turn().then(turn).then(() => (hasEnded = true));
+  assert.equal(await kind(handler, (_, next) => (void next(), Promise.reject(new Error()))), "nacked");
+  assert(hasEnded);
+});
+
 test("a middleware in the style of Express is rejected", async () => {
   const express = (_request: unknown, _response: unknown, next: () => void) => next();
   await assert.rejects(kind(failLater, express as never), { code: "INVALID_ARGUMENT" });

@@ -118,16 +118,13 @@ test("an uncaught exception in the loop counts as an attempt", TIMEOUT, async (c
   assert.equal(job?.attempt, 2);
 });
 
-test("closing counts the at-most-once messages that it discards", TIMEOUT, async (context) => {
-  const { mock: log } = context.mock.method(console, "error", () => {});
+test("closing loses no at-most-once message that was not yielded", TIMEOUT, async (context) => {
   const { client, queue } = await setUp(context, { delivery: "at-most-once" });
   await client.publishAll(queue, new Array(20).fill("x"));
-  const subscription = client.subscribe(queue, { maxInFlight: 5, concurrency: 5 });
-  await next(subscription);
+  const subscription = client.subscribe(queue);
+  assert.equal((await next(subscription)).receipt, "");
   await subscription.close();
-  const discarded = Number(/discarded (\d+) at-most-once/.exec(log.calls[0]!.arguments[0])![1]);
-  assert(discarded <= 5);
-  await untilCounts(queue, { ready: 19 - discarded, leased: 0 });
+  await untilCounts(queue, { ready: 19, leased: 0 });
 });
 
 test("a missing queue or an option that cannot be encoded ends a subscription", TIMEOUT, async (context) => {

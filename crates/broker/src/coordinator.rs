@@ -147,6 +147,7 @@ impl Coordinator {
         has_waiters: &dyn Fn() -> bool,
     ) -> Result<(), Stopped> {
         let state = &mut self.state;
+        heartbeat::recall_waiting(state, batch, self.streams.consumers_mut());
         if self.streams.protect_undelivered(state, batch) {
             leases::fire_timers(state, batch, has_waiters);
         }

@@ -64,10 +64,8 @@ pub struct ConsumerOptions {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WorkerStatus {
     pub state: WorkerState,
-    /// The slots that handlers of other queues take, or handlers whose lease is lost.
+    /// The slots that handlers of other queues take, or handlers whose lease has ended.
     pub busy_slots: u32,
-    /// The at-most-once messages that the worker has received and not finished.
-    pub unleased_messages: u32,
 }
 
 /// The stage of a worker's life.

@@ -2,7 +2,7 @@
 //!
 //! `--exec` runs the client's worker. Printing reads a Subscribe stream, which prefetches messages. With
 //! `--count` it polls with Receive instead, because a stream would take more messages than are needed.
-//! `--no-ack` and queues with a single active consumer work only with a stream.
+//! `--no-ack`, at-most-once queues and queues with a single active consumer work only with a stream.
 //!
 //! Invariants: a message is settled (acked or nacked) only after it was printed or its `--exec` command has
 //! exited. `bbq subscribe` exits only after all settlements have completed.
@@ -192,7 +192,8 @@ impl Subscribe {
                 self.queue
             );
         }
-        Ok(is_at_most_once || self.count.is_some() && !self.no_ack && !settings.single_active_consumer)
+        // Receive removes at-most-once messages, and those that are not printed would be lost.
+        Ok(!is_at_most_once && !self.no_ack && !settings.single_active_consumer)
     }
 
     /// Prints messages until `--count` is reached or `stop` is cancelled, then waits for the settlements.
@@ -243,7 +244,7 @@ impl Subscribe {
         }
         if !self.no_ack {
             tracker.track(delivery.ack());
-        } else if !delivery.receipt().is_empty() {
+        } else {
             unacked.push(delivery);
         }
         Ok(())

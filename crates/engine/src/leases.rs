@@ -64,13 +64,8 @@ impl Engine {
             let Some(state) = state else { continue };
             let DeliveryState { attempt, .. } = state;
             granted.push(GrantedLease { sequence, attempt, counted_attempts: state.counted_attempts() });
-            if queue.at_most_once() {
-                queue.remove(sequence);
-                effects.settle(SettledMessage { queue: id, sub_queue: state.sub_queue, sequence });
-            } else {
-                queue.set_delivery_state(sequence, state.clone());
-                effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state: state });
-            }
+            queue.set_delivery_state(sequence, state.clone());
+            effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state: state });
         }
 
         queue.record_leases(&granted, now);
@@ -86,9 +81,11 @@ impl Engine {
     }
 
     pub(super) fn ack(&mut self, id: QueueId, lease_refs: &[LeaseRef], effects: &mut Effects) -> Outcome {
-        let has_breaker =
-            self.queues.get(&id).is_some_and(|queue| queue.settings().circuit_breaker.is_some());
-        self.for_each_lease(id, lease_refs, 0..lease_refs.len(), Ok(()), |engine, sequence| {
+        let Some(queue) = self.queues.get(&id) else { return Outcome::NoQueue };
+        let has_breaker = queue.settings().circuit_breaker.is_some();
+        // In an at-most-once queue, an ack is the permission to start. Only one may succeed.
+        let if_gone = if queue.at_most_once() { Err(ReceiptFailure::Gone) } else { Ok(()) };
+        self.for_each_lease(id, lease_refs, 0..lease_refs.len(), if_gone, |engine, sequence| {
             if has_breaker {
                 engine.record_ack(id, sequence, effects);
             }
@@ -531,7 +528,7 @@ fn block_candidate(
     effects: &mut Effects,
 ) -> Option<DeliveryState> {
     let LeaseCandidate { sequence, size, priority, .. } = candidate;
-    let key = candidate.key.filter(|_| queue.is_by_key() && !queue.at_most_once())?;
+    let key = candidate.key.filter(|_| queue.is_by_key())?;
     take_untracked(queue, candidate, effects)?;
     queue.block(sequence, size, key);
     Some(DeliveryState {

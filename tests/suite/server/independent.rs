@@ -52,7 +52,7 @@ async fn an_invalid_message_is_refused_with_the_later_ones_of_its_key() {
     let error = results[1].error.as_ref().unwrap();
     assert_eq!(error.code, i32::from(Code::ResourceExhausted));
     assert!(error.message.contains("limits.message_bytes"), "{error:?}");
-    assert_eq!((&*error.metadata["field"], &*error.metadata["applied"]), ("messages[1].body", "no"));
+    assert_eq!((&*error.metadata["field"], &*error.metadata["applied"]), ("message.body", "no"));
 
     let mut raw = Raw::connect(&server).await;
     let missing = PublishRequest { request_sequence: 2, ..request("nowhere", vec![message(vec![0; 2000])]) };

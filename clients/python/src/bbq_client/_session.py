@@ -6,9 +6,8 @@ deque owns it. Everything else runs on the event loop.
 
 Invariants:
 - One heartbeat is in flight. A settlement stays pending until a heartbeat with it is answered.
-- A leased message starts only while the last renewal is known to be in effect.
+- A message starts only while the last renewal is known to be in effect.
 - Only the server ends a lease. Nothing is cancelled because the server is out of reach.
-- An at-most-once message that has arrived is started, or counted in a warning. It cannot be returned.
 """
 
 from __future__ import annotations
@@ -40,8 +39,6 @@ SETTLEMENTS_MAX, NACK_GROUPS_MAX = 5_000, 250
 STABLE_STREAM = 1.0
 # An outage is logged once it has lasted this many seconds.
 OUTAGE_LOGGED_AFTER = 3.0
-# Seconds that draining waits for the server, if the queue has never delivered an at-most-once message.
-DRAIN_CONFIRMATION = 1.0
 # Seconds for which `leave` tries to reach the server.
 LEAVE_TIMEOUT = 2.0
 
@@ -104,8 +101,6 @@ class _Stream:
     def __init__(self, attempt: Attempt) -> None:
         self.attempt, self.opened_at = attempt, monotonic()
         self.last_response = 0
-        # Whether the server has confirmed that it sends no more, and that nothing is under way.
-        self.is_drained = False
 
 
 class Session(Settler):
@@ -129,19 +124,14 @@ class Session(Settler):
         self.error: BbqError | None = None
         self._state = WORKING
         self._stream: _Stream | None = None
-        # Whether a Subscribe call is running that asked for messages. One that starts as DRAINING gets none.
-        self._is_subscribed = False
-        self._has_opened = self._is_at_most_once = self._has_drain_timed_out = False
+        self._has_opened = False
 
-        # The messages that have not started, with and without a lease.
+        # The messages that have not started.
         self._waiting: deque[AsyncDelivery] = deque()
-        self._waiting_unleased: deque[AsyncDelivery] = deque()
-        # The leased messages without an ack or nack, waiting or started, by receipt.
+        # The messages without an ack or nack, waiting or started, by receipt.
         self._held: dict[str, AsyncDelivery] = {}
         # The messages whose ack or nack the server has not answered, by receipt.
         self._pending: dict[str, AsyncDelivery] = {}
-        # The at-most-once messages that are waiting or running.
-        self._unleased: set[AsyncDelivery] = set()
 
         # Until when the leases of the waiting messages certainly last.
         self._valid_until = 0.0
@@ -149,30 +139,26 @@ class Session(Settler):
         self._is_heartbeat_due = self._is_renewal_due = False
         self._heartbeat_wanted = Condition()
         self._renewal_timer: asyncio.TimerHandle | None = None
-        self._reader, self._beater = Background(self._read_streams), Background(self._send_heartbeats)
+        self._reader = Background(self._read_streams, self._fail)
+        self._beater = Background(self._send_heartbeats, self._fail)
 
     @property
     def startable(self) -> int:
         """The number of messages that `take` would return now."""
-        return len(self._waiting_unleased) + (len(self._waiting) if monotonic() < self._valid_until else 0)
+        return len(self._waiting) if monotonic() < self._valid_until else 0
 
     def next_arrival(self) -> float:
         """The place in the order of arrival of the message that `take` would return. Infinite if none."""
         with suppress(IndexError):
-            return self._startable_messages()[0]._arrival
+            return self._waiting[0]._arrival if monotonic() < self._valid_until else math.inf
         return math.inf
 
     def take(self) -> AsyncDelivery | None:
         """Starts the oldest waiting message, if it may start. The owner must settle or `release` it."""
         try:
-            return self._startable_messages().popleft()
+            return self._waiting.popleft() if monotonic() < self._valid_until else None
         except IndexError:
             return None
-
-    def _startable_messages(self) -> deque[AsyncDelivery]:
-        if self._waiting_unleased or monotonic() >= self._valid_until:
-            return self._waiting_unleased
-        return self._waiting
 
     def settle(self, delivery: AsyncDelivery) -> None:
         if self._state == LEAVING:
@@ -182,22 +168,16 @@ class Session(Settler):
         self._request_heartbeat()
 
     def release(self, delivery: AsyncDelivery) -> None:
-        if delivery.receipt:
-            self._held.pop(delivery.receipt, None)
-        elif delivery in self._unleased:
-            self._unleased.remove(delivery)
-            self._request_heartbeat()
+        self._held.pop(delivery.receipt, None)
         if self._state == DRAINING:
             self._owner.on_change()
 
     def holds(self, delivery: AsyncDelivery) -> bool:
         """Whether the server counts `delivery` against this session's credit."""
-        return (
-            delivery.receipt in self._held or delivery.receipt in self._pending or delivery in self._unleased
-        )
+        return delivery.receipt in self._held or delivery.receipt in self._pending
 
     def unsettled(self) -> list[AsyncDelivery]:
-        """The leased messages that have started and are not being settled."""
+        """The messages that have started and are not being settled."""
         waiting = set(self._waiting)
         return [each for each in list(self._held.values()) if not each.is_settled and each not in waiting]
 
@@ -207,25 +187,17 @@ class Session(Settler):
             self._request_heartbeat()
 
     def drain(self) -> None:
-        """Takes no more leased messages, and returns the waiting ones. The started ones keep their leases."""
+        """Takes no more messages, and returns the waiting ones. The started ones keep their leases."""
         if self._state == WORKING:
             self._state = DRAINING
             self._return_waiting()
             self._request_heartbeat()
-            self._rpc.loop.call_later(DRAIN_CONFIRMATION, self._on_drain_timeout)
-
-    def _on_drain_timeout(self) -> None:
-        self._has_drain_timed_out = True
-        self._owner.on_change()
 
     @property
     def is_drained(self) -> bool:
-        """Whether leaving now would lose neither a result nor an at-most-once message that is under way."""
+        """Whether leaving now would lose no result."""
         # A message that is settled and still held is being acked by a transaction.
-        if self.pending_results or any(delivery.is_settled for delivery in self._held.values()):
-            return False
-        may_deliver = self._is_subscribed and not (self._stream and self._stream.is_drained)
-        return not may_deliver or (self._has_drain_timed_out and not self._is_at_most_once)
+        return not self.pending_results and not any(delivery.is_settled for delivery in self._held.values())
 
     @property
     def pending_results(self) -> int:
@@ -256,8 +228,6 @@ class Session(Settler):
         for delivery in self._pending.values():
             delivery._resolve(Closed("the session ended before the server confirmed the settlement"))
         self._pending.clear()
-        if count := len(list(_pop_all(self._waiting_unleased))):
-            _log.warning("%s: discarded %d at-most-once messages that were not handled", self.queue, count)
 
     async def _read_streams(self) -> None:
         """Opens the stream again and again, until the session leaves or the error is final."""
@@ -269,7 +239,7 @@ class Session(Settler):
             except BbqError as failure:
                 error = failure
             finally:
-                stream, self._stream, self._is_subscribed = self._stream, None, False
+                stream, self._stream = self._stream, None
                 # The next stream does not list them, so the server requeues them.
                 for delivery in _pop_all(self._waiting):
                     del self._held[delivery.receipt]
@@ -292,7 +262,6 @@ class Session(Settler):
         request = proto.SubscribeRequest(receipts=receipts, status=self._status(self._state))
         request.MergeFrom(self._request)
         attempt = Attempt(self._rpc, connection, request, math.inf)
-        self._is_subscribed = self._state == WORKING
         why = f"no response within {ANSWER_TIMEOUT:.0f} s"
         timer = self._rpc.loop.call_later(ANSWER_TIMEOUT, attempt.give_up, why)
         try:
@@ -308,14 +277,10 @@ class Session(Settler):
             attempt.cancel()
 
     def _receive(self, response: proto.SubscribeResponse) -> None:
-        arrived = [AsyncDelivery(self.queue, wire, self) for wire in response.deliveries]
-        for delivery in arrived:
+        for wire in response.deliveries:
+            delivery = AsyncDelivery(self.queue, wire, self)
             delivery._arrival = next(_arrivals)
-            if not delivery.receipt:
-                self._is_at_most_once = True
-                self._unleased.add(delivery)
-                self._waiting_unleased.append(delivery)
-            elif self._state == WORKING:
+            if self._state == WORKING:
                 self._held[delivery.receipt] = delivery
                 self._waiting.append(delivery)
             else:
@@ -329,9 +294,6 @@ class Session(Settler):
                 self._lose(lost)
         if response.recall:
             self._return_waiting()
-        if arrived and self._state == DRAINING:
-            # The answer says whether more messages are under way.
-            self._request_heartbeat()
         self._owner.on_change()
 
     def _lose(self, failure: ReceiptError) -> None:
@@ -411,8 +373,6 @@ class Session(Settler):
             self._lose(failure)
         if request.HasField("renewal"):
             self._on_renewed(sent_at, response)
-        if stream is not None and request.status.state == DRAINING:
-            stream.is_drained = response.unleased_in_transit == 0
 
     def _next_heartbeat(self) -> tuple[proto.HeartbeatRequest, list[AsyncDelivery]]:
         """A heartbeat with the oldest settlements that fit, and their messages. Equal nacks form a group."""
@@ -446,7 +406,7 @@ class Session(Settler):
 
     def _status(self, state: proto.WorkerState) -> proto.WorkerStatus:
         busy_slots = self._reported_busy_slots = self._owner.busy_slots(self)
-        return proto.WorkerStatus(state=state, busy_slots=busy_slots, unleased_messages=len(self._unleased))
+        return proto.WorkerStatus(state=state, busy_slots=busy_slots)
 
     def _resolve(self, delivery: AsyncDelivery, error: BbqError | None) -> None:
         self._pending.pop(delivery.receipt, None)

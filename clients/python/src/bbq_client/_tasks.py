@@ -9,6 +9,9 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Any
 
+from . import _log
+from .errors import BbqError, Internal
+
 # An event loop holds only weak references to its tasks.
 _running: set[asyncio.Task[None]] = set()
 
@@ -18,11 +21,15 @@ class Background:
 
     `asyncio.run` cancels all tasks before the client learns that the loop ends, and many applications do the
     same when they shut down. Unconfirmed messages and acks must outlive that. `function` must be safe to
-    repeat.
+    repeat. An exception that it raises is a bug, which is logged and reported to `on_error`.
     """
 
-    def __init__(self, function: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        self._function = function
+    def __init__(
+        self,
+        function: Callable[[], Coroutine[Any, Any, None]],
+        on_error: Callable[[BbqError], None] | None = None,
+    ) -> None:
+        self._function, self._on_error = function, on_error
         self._loop = asyncio.get_running_loop()
         self._is_cancelled = False
         self.ended: asyncio.Future[None] = self._loop.create_future()
@@ -41,9 +48,12 @@ class Background:
     def _on_done(self, task: asyncio.Task[None]) -> None:
         _running.discard(task)
         if task.cancelled() and not self._is_cancelled:
-            self._start()
-        else:
-            self.ended.set_result(None)
+            return self._start()
+        self.ended.set_result(None)
+        if not task.cancelled() and isinstance(error := task.exception(), Exception):
+            _log.warning("a background task has failed", error=error)
+            if self._on_error is not None:
+                self._on_error(Internal(f"a background task of the client has failed: {error!r}"))
 
 
 def has_foreign_tasks(loop: asyncio.AbstractEventLoop) -> bool:

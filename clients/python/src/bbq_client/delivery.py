@@ -35,7 +35,7 @@ class Settler:
         Background(partial(self._call, delivery))
 
     def release(self, delivery: AsyncDelivery) -> None:
-        """Forgets a started delivery. Its lease is left to expire; without one, its credit is returned."""
+        """Forgets a started delivery. Its lease is left to expire."""
 
     async def _call(self, delivery: AsyncDelivery) -> None:
         errors: Sequence[BbqError]
@@ -173,6 +173,23 @@ class AsyncDelivery(Received):
         if self._error is not None:
             raise self._error.copy()
 
+    async def _ack_before_start(self) -> AsyncDelivery | None:
+        """Acks an at-most-once message. Returns the delivery to process, or None if the ack has failed.
+
+        It can be called again after a cancellation.
+        """
+        if not self._is_resolved:
+            resolved = self._resolved = self._resolved or asyncio.get_running_loop().create_future()
+            self._settle_later(None)
+            await asyncio.wait([resolved])
+        if self._error is not None:
+            line = "%s: at-most-once message %d is skipped, because its ack failed: %s"
+            _log.warning(line, self.queue, self.sequence, self._error)
+            return None
+        for field in ("receipt", "ack_first", "lease_expires_at"):
+            self._wire.ClearField(field)
+        return AsyncDelivery(self.queue, self._wire, self._settler)
+
     def _settle_later(self, nack: Nack | None) -> None:
         if not self.is_settled and self.receipt:
             self._span = _tracing.settle("ack" if nack is None else "nack", self)
@@ -201,7 +218,7 @@ class AsyncDelivery(Received):
     def _abandon(self) -> None:
         """Gives up the message, as soon as no transaction needs its lease."""
         self._is_abandoned = True
-        if not self.is_settled or not self.receipt:
+        if not self.is_settled:
             self._settler.release(self)
 
     def _lose(self, why: str) -> None:

@@ -107,7 +107,7 @@ def to_wire(settings: Settings) -> proto.QueueSettings:
                 f"a queue has no setting {name!r}; there are {', '.join(Settings.__annotations__)}"
             )
         if enum := _ENUMS.get(name):
-            fields[name] = _enum_value(name, enum, str(value))
+            fields[name] = _enum_value(name, enum, value)
         elif name in _DURATIONS:
             fields[name] = duration(fields[name])
         elif name == "retry_backoff":
@@ -143,13 +143,15 @@ def schedule_to_wire(cron: str, queue: str, settings: ScheduleSettings) -> proto
     return proto.ScheduleSpec(cron=cron, queue=queue, **fields)
 
 
-def _enum_value(setting: str, enum: Any, value: str) -> int:
-    """Looks up an enum value by name, ignoring case and accepting the CLI's hyphens."""
+def _enum_value(setting: str, enum: Any, value: object) -> int:
+    """Looks up an enum value by number or name, ignoring case and accepting the CLI's hyphens."""
     prefix = enum.Name(0).removesuffix("UNSPECIFIED")
     names: dict[str, int] = {
         name.removeprefix(prefix).lower(): number for name, number in enum.items() if number
     }
-    member = names.get(value.lower().replace("-", "_"))
+    if isinstance(value, int) and value in names.values():
+        return value
+    member = names.get(str(value).lower().replace("-", "_"))
     if member is None:
         raise ValueError(f"{setting} is {value!r}; it must be one of {', '.join(names)}")
     return member

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections import deque
 from collections.abc import AsyncIterator
 from functools import partial
 from time import monotonic
+from typing import cast
 
-from . import _tracing
+from . import _log, _tracing
 from ._failures import report
 from ._session import Session, SubscribeOptions, check_options
 from ._stub import QueueStub
@@ -30,7 +32,8 @@ class AsyncSubscription:
     """An async iterator over a queue's deliveries. Create it with `AsyncClient.subscribe`.
 
     After a lost connection or a server restart it reopens its stream and keeps its leases. Any other error
-    is raised by the iterator. End it with `close` or `async with`.
+    is raised by the iterator. End it with `close` or `async with`. An at-most-once message is acked before
+    it is yielded, which takes a round trip.
     """
 
     def __init__(
@@ -44,6 +47,8 @@ class AsyncSubscription:
         self._closing: Background | None = None
         self._is_closed = False
         self._turn_ends_at = 0.0
+        # The at-most-once messages whose ack was pending when the wait for them was cancelled.
+        self._acking: deque[AsyncDelivery] = deque()
         registry.add(self)
 
     def __aiter__(self) -> AsyncIterator[AsyncDelivery]:
@@ -56,23 +61,27 @@ class AsyncSubscription:
             await asyncio.sleep(0)
             self._turn_ends_at = monotonic() + TURN_MAX
         session = self._session
-        while (delivery := session.take()) is None:
+        while True:
+            delivery = self._acking.popleft() if self._acking else session.take()
+            if delivery is not None and delivery._wire.ack_first:
+                try:
+                    delivery = await delivery._ack_before_start()
+                except asyncio.CancelledError:
+                    self._acking.append(cast(AsyncDelivery, delivery))
+                    raise
+            if delivery is not None:
+                _tracing.record_receive(delivery)
+                return delivery
             if session.error is not None:
                 raise session.error
             if self._is_closed:
                 raise StopAsyncIteration
             await self._changed.until(lambda: session.startable or session.error or self._is_closed)
-        if not delivery.receipt:
-            # Nothing tells when the work on an at-most-once message ends, so its credit is returned now.
-            session.release(delivery)
-        _tracing.record_receive(delivery)
-        return delivery
 
     async def close(self) -> None:
         """Sends the pending acks and nacks, then returns all other messages without counting an attempt.
 
         If it is called because of an exception, the unsettled messages that were yielded are nacked instead.
-        At-most-once messages cannot be returned: a warning gives the number of those that are discarded.
         It takes at most 4 s.
         """
         await self._close(sys.exception())
@@ -95,6 +104,9 @@ class AsyncSubscription:
     async def _leave(self, drain_timeout: float) -> None:
         await self._changed.until(lambda: self._session.is_drained, drain_timeout)
         await self._session.leave()
+        while self._acking:
+            line = "%s: at-most-once message %d was acked for an iteration that was cancelled, and is lost"
+            _log.warning(line, self._session.queue, self._acking.popleft().sequence)
         self._is_closed = True
         self._registry.discard(self)
         self._changed.notify()

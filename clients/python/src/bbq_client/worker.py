@@ -149,7 +149,7 @@ class Worker:
                 self._changed.notify()
 
     def _is_idle(self) -> bool:
-        return not self._slots and all(each.is_drained and not each.startable for each in self.sessions)
+        return not self._slots and all(each.is_drained for each in self.sessions)
 
     async def _cancel_handlers(self) -> None:
         self._is_grace_over = True
@@ -188,24 +188,37 @@ class Worker:
         if self._slots and self._slots_timer is None:
             self._slots_timer = loop.call_later(SLOTS_CHECK, self._check_slots)
 
-    def _take(self) -> Handling | None:
-        """Starts the oldest message that may start. Thread-safe."""
+    def _take(self) -> AsyncDelivery | None:
+        """Gives a slot to the oldest message that may start. Thread-safe."""
         if self._is_grace_over:
             return None
         sessions = self.sessions
         session = sessions[0] if len(sessions) == 1 else min(sessions, key=Session.next_arrival)
-        if (delivery := session.take()) is None:
+        if (delivery := session.take()) is not None:
+            self._running.add(delivery)
+        return delivery
+
+    async def _ack_before_start(self, delivery: AsyncDelivery) -> AsyncDelivery | None:
+        """Acks an at-most-once message, and returns the delivery that takes over its slot, if any."""
+        try:
+            acked = await delivery._ack_before_start()
+        finally:
+            self._running.discard(delivery)
+        if acked is None or self._is_grace_over:
             return None
-        self._running.add(delivery)
-        return Handling(self._steps[delivery.queue], delivery, self._threads, self._task)
+        self._running.add(acked)
+        return acked
 
     async def _work_in_task(self) -> None:
-        if (handling := self._take()) is not None:
+        delivery = self._take()
+        if delivery is not None and delivery._wire.ack_first:
+            delivery = await self._ack_before_start(delivery)
+        if delivery is not None:
             try:
-                await handling.run()
+                await Handling(self._steps[delivery.queue], delivery, self._threads, self._task).run()
             finally:
-                self._running.discard(handling.delivery)
-                handling.delivery._abandon()
+                self._running.discard(delivery)
+                delivery._abandon()
         # The callback would cost another iteration of the event loop. It remains for a task that fails.
         task = cast("asyncio.Task[None]", asyncio.current_task())
         task.remove_done_callback(self._on_task_done)
@@ -219,12 +232,15 @@ class Worker:
     def _work_in_thread(self) -> None:
         bridge, turn_ends_at = self._threads.bridge, monotonic() + TURN_MAX
         # Under gevent, a forked child inherits the slots.
-        while not bridge.process.is_inherited and (handling := self._take()) is not None:
+        while not bridge.process.is_inherited and (delivery := self._take()) is not None:
+            if delivery._wire.ack_first and not (delivery := bridge.run(self._ack_before_start(delivery))):
+                return
+            handling = Handling(self._steps[delivery.queue], delivery, self._threads, self._task)
             try:
                 self._context.copy().run(handling.run_in_thread)
             finally:
                 self._finished.append(handling)
-                self._running.discard(handling.delivery)
+                self._running.discard(delivery)
             if monotonic() > turn_ends_at:
                 return
             if not self._is_collection_due:

@@ -10,7 +10,9 @@
 
 mod state;
 
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -25,7 +27,7 @@ use crate::error::Origin;
 use crate::receive::Direct;
 use crate::retry::Backoff;
 use crate::rpc::{ResponseStream, Rpc, queue_service};
-use crate::settlement::{Pending, Source};
+use crate::settlement::{Pending, Settlement, Source};
 use crate::{Client, Delivery, Error, FailedReceipt, proto, warnings};
 
 /// How long the server may take to answer a heartbeat, or to send the first response of a stream.
@@ -47,6 +49,25 @@ pub(crate) struct Owner {
     pub(crate) leave: CancellationToken,
     /// See [`Source::settlement_deadline`].
     pub(crate) settlement_deadline: Option<Duration>,
+}
+
+/// A message that has left the session's waiting list.
+pub(crate) struct Taken {
+    pub(crate) delivery: Delivery,
+    /// The ack of an at-most-once message, which must succeed before the message starts.
+    pub(crate) ack: Option<Settlement>,
+}
+
+impl Taken {
+    /// Waits for the ack, if there is one. Returns whether the message may start.
+    pub(crate) fn poll_permission(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+        let Some(ack) = &mut self.ack else { return Poll::Ready(true) };
+        let Err(error) = ready!(Pin::new(ack).poll(cx)) else { return Poll::Ready(true) };
+        self.delivery
+            .handle()
+            .warn(&format!("the at-most-once message is skipped, because its ack failed: {error}"));
+        Poll::Ready(false)
+    }
 }
 
 pub(crate) struct Session {
@@ -99,10 +120,23 @@ impl Session {
         result
     }
 
-    /// Starts the oldest waiting message, if it may start.
-    pub(crate) fn take(self: &Arc<Self>) -> Option<Delivery> {
-        let (delivery, lost) = self.state().take(Instant::now())?;
-        Some(Delivery::new(Arc::clone(self) as Arc<dyn Source>, delivery, lost))
+    /// Takes the oldest waiting message, if it may start. For an at-most-once message, that sends its ack.
+    pub(crate) fn take(self: &Arc<Self>) -> Option<Taken> {
+        let (mut delivery, mut lost) = self.state().take(Instant::now())?;
+        let source = Arc::clone(self) as Arc<dyn Source>;
+        let mut ack = None;
+        if delivery.ack_first {
+            let lease = proto::Delivery {
+                receipt: std::mem::take(&mut delivery.receipt),
+                sequence: delivery.sequence,
+                attempt: delivery.attempt,
+                ..Default::default()
+            };
+            delivery.lease_expires_at = None;
+            let lease = Delivery::new(Arc::clone(&source), lease, std::mem::take(&mut lost));
+            ack = Some(lease.ack().without_deadline());
+        }
+        Some(Taken { delivery: Delivery::new(source, delivery, lost), ack })
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -167,7 +201,7 @@ impl Session {
         if self.owner.leave.is_cancelled() {
             return Err(Error::closed());
         }
-        let request = self.state().begin_stream();
+        let request = self.state().subscribe_request();
         let first_response = async {
             let subscribe = |route, request| async move { queue_service(route).subscribe(request).await };
             let mut stream = ResponseStream::open(route.clone(), request, subscribe).await?;
@@ -187,8 +221,6 @@ impl Session {
             self.update(|state| state.receive(response, now));
             self.owner.changed.notify_one();
             next = tokio::select! {
-                // Responses that have arrived are read first, because at-most-once messages are not sent again.
-                biased;
                 next = stream.next() => next?,
                 () = &mut heartbeat_missed => return Err(silent()),
             };
@@ -281,7 +313,6 @@ struct Task(Arc<Session>);
 impl Task {
     async fn run(self) {
         let session = &*self.0;
-        let stream_ended = CancellationToken::new();
         tokio::select! {
             // In this order, so that the heartbeats see at once that the session is leaving.
             biased;
@@ -293,16 +324,9 @@ impl Task {
             } => {}
             () = async {
                 session.read_streams().await;
-                stream_ended.cancel();
                 std::future::pending::<()>().await;
             } => {}
-            () = async {
-                session.send_heartbeats().await;
-                if session.read(|state| state.is_at_most_once() && state.may_deliver()) {
-                    // The messages that are under way are lost, so they should be counted.
-                    stream_ended.cancelled().await;
-                }
-            } => {}
+            () = session.send_heartbeats() => {}
         }
     }
 }
@@ -311,16 +335,11 @@ impl Drop for Task {
     fn drop(&mut self) {
         let session = &self.0;
         let queue = session.queue();
-        let (results, discarded) = session.state().end();
+        let results = session.state().end();
         if results > 0 {
             warnings::warn(&format!(
                 "the consumer of {queue} has ended with {results} unconfirmed acks and nacks, whose messages \
                  may be redelivered"
-            ));
-        }
-        if discarded > 0 {
-            warnings::warn(&format!(
-                "the subscription to queue {queue:?} has ended, and discards {discarded} at-most-once messages"
             ));
         }
         session.ended.cancel();

@@ -2,9 +2,8 @@
 //!
 //! Invariants:
 //! - A settlement stays pending until a heartbeat with it is answered.
-//! - A leased message starts only while the last renewal is known to be in effect.
+//! - A message starts only while the last renewal is known to be in effect.
 //! - Only the server ends a lease. Nothing is cancelled because the server is out of reach.
-//! - An at-most-once message that has arrived stays until it is started. It cannot be returned.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -33,8 +32,6 @@ pub(crate) struct Options {
     pub(crate) request: proto::SubscribeRequest,
     /// Whether the leases of started messages are renewed.
     pub(crate) auto_extend: bool,
-    /// How many at-most-once messages the session may get in its life; `None` for no limit.
-    pub(crate) unleased_max: Option<u64>,
 }
 
 pub(crate) struct State {
@@ -42,9 +39,9 @@ pub(crate) struct State {
     stage: WorkerState,
     /// The error that has ended the stream or the heartbeats for good.
     error: Option<Error>,
-    /// The current Subscribe call, from when it is sent.
-    stream: Option<Stream>,
-    streams_opened: u64,
+    /// The number of the current stream's latest deliveries. `None` before its first response.
+    last_response: Option<u64>,
+    has_opened: bool,
 
     /// The messages that have not started, with the time of their arrival.
     waiting: VecDeque<(Instant, proto::Delivery)>,
@@ -53,9 +50,6 @@ pub(crate) struct State {
     pending: VecDeque<Queued>,
     /// Whether the server may have a lease of this session that is not in `waiting` or `leases`.
     has_abandoned_leases: bool,
-    /// The at-most-once messages that are waiting or running.
-    unleased: u32,
-    unleased_received: u64,
 
     busy_slots: u32,
     heartbeat_number: u64,
@@ -64,14 +58,6 @@ pub(crate) struct State {
     renew_at: Option<Instant>,
     /// Until when the leases of the waiting messages certainly last.
     valid_until: Option<Instant>,
-}
-
-struct Stream {
-    /// Tells the streams of a session apart. `None` before the first response.
-    id: Option<u64>,
-    last_response: u64,
-    /// Whether the server sends no more, and no at-most-once message is under way.
-    is_drained: bool,
 }
 
 enum Lease {
@@ -96,7 +82,6 @@ pub(crate) struct Beat {
     settlements: usize,
     renews: bool,
     stage: WorkerState,
-    stream_id: Option<u64>,
     /// The call belongs to the trace of its first result.
     pub(crate) span: Option<Span>,
 }
@@ -114,14 +99,12 @@ impl State {
             options,
             stage: WorkerState::Working,
             error: None,
-            stream: None,
-            streams_opened: 0,
+            last_response: None,
+            has_opened: false,
             waiting: VecDeque::new(),
             leases: HashMap::new(),
             pending: VecDeque::new(),
             has_abandoned_leases: false,
-            unleased: 0,
-            unleased_received: 0,
             busy_slots: 0,
             heartbeat_number: 0,
             is_heartbeat_due: false,
@@ -133,11 +116,7 @@ impl State {
 
     /// Whether any stream has had a response.
     pub(crate) fn has_opened(&self) -> bool {
-        self.streams_opened > 0
-    }
-
-    pub(crate) fn is_at_most_once(&self) -> bool {
-        self.unleased_received > 0
+        self.has_opened
     }
 
     pub(crate) fn is_leaving(&self) -> bool {
@@ -157,9 +136,8 @@ impl State {
 
     /// When the message arrived that `take` would return.
     pub(crate) fn next_arrival(&self, now: Instant) -> Option<Instant> {
-        let (arrival, delivery) = self.waiting.front()?;
-        let may_start = delivery.receipt.is_empty() || self.valid_until.is_some_and(|until| now < until);
-        may_start.then_some(*arrival)
+        let (arrival, _) = self.waiting.front()?;
+        self.valid_until.is_some_and(|until| now < until).then_some(*arrival)
     }
 
     /// Starts the oldest waiting message, if it may start. The token is cancelled if its lease is lost.
@@ -167,9 +145,7 @@ impl State {
         self.next_arrival(now)?;
         let (_, delivery) = self.waiting.pop_front()?;
         let lost = CancellationToken::new();
-        if !delivery.receipt.is_empty() {
-            self.leases.insert(delivery.receipt.clone(), Lease::Started(lost.clone()));
-        }
+        self.leases.insert(delivery.receipt.clone(), Lease::Started(lost.clone()));
         Some((delivery, lost))
     }
 
@@ -189,12 +165,9 @@ impl State {
         }
     }
 
-    /// Forgets a started message. Its lease is left to expire, or if it has none, its credit is returned.
+    /// Forgets a started message. Its lease is left to expire.
     pub(crate) fn release(&mut self, receipt: &str) {
-        if receipt.is_empty() {
-            self.unleased = self.unleased.saturating_sub(1);
-            self.is_heartbeat_due = true;
-        } else if let Some(Lease::Started(_) | Lease::InTransaction(_)) = self.leases.get(receipt) {
+        if let Some(Lease::Started(_) | Lease::InTransaction(_)) = self.leases.get(receipt) {
             self.leases.remove(receipt);
             self.has_abandoned_leases = true;
         }
@@ -220,7 +193,7 @@ impl State {
 
     /// Whether the server counts the started message with `receipt` against this session's credit.
     pub(crate) fn holds(&self, receipt: &str) -> bool {
-        receipt.is_empty() || self.leases.contains_key(receipt)
+        self.leases.contains_key(receipt)
     }
 
     pub(crate) fn set_busy_slots(&mut self, busy_slots: u32) {
@@ -228,7 +201,7 @@ impl State {
         self.busy_slots = busy_slots;
     }
 
-    /// Takes no more leased messages, and returns the waiting ones. The started ones keep their leases.
+    /// Takes no more messages, and returns the waiting ones. The started ones keep their leases.
     pub(crate) fn drain(&mut self) {
         if self.stage == WorkerState::Working {
             self.stage = WorkerState::Draining;
@@ -240,11 +213,6 @@ impl State {
     /// Whether the server has yet to answer a handler's result.
     pub(crate) fn has_pending_results(&self) -> bool {
         self.pending.iter().any(|queued| matches!(queued, Queued::Result(..)))
-    }
-
-    /// Whether a stream may still bring a message.
-    pub(crate) fn may_deliver(&self) -> bool {
-        self.stream.as_ref().is_some_and(|stream| !stream.is_drained)
     }
 
     /// Begins to end the session, which makes the server requeue whatever is not settled.
@@ -264,20 +232,15 @@ impl State {
         self.has_abandoned_leases || !self.leases.is_empty()
     }
 
-    /// Gives up all that is left. Returns the numbers of unconfirmed results and of unstarted messages.
-    pub(crate) fn end(&mut self) -> (usize, usize) {
+    /// Gives up all that is left. Returns the number of unconfirmed results.
+    pub(crate) fn end(&mut self) -> usize {
         self.leave();
-        self.stream = None;
         // Dropping a result fails its `Settlement`.
-        let results = self.pending.drain(..).filter(|queued| matches!(queued, Queued::Result(..))).count();
-        (results, self.waiting.drain(..).count())
+        self.pending.drain(..).filter(|queued| matches!(queued, Queued::Result(..))).count()
     }
 
     /// The request that opens a stream. The server requeues the session's messages that it does not list.
-    pub(crate) fn begin_stream(&mut self) -> proto::SubscribeRequest {
-        // Stopping does not wait for the first response to a request that asks for no messages.
-        let is_drained = self.stage != WorkerState::Working;
-        self.stream = Some(Stream { id: None, last_response: 0, is_drained });
+    pub(crate) fn subscribe_request(&self) -> proto::SubscribeRequest {
         proto::SubscribeRequest {
             receipts: self.leases.keys().take(RECEIPTS_MAX).cloned().collect(),
             status: Some(self.status(self.stage)),
@@ -286,30 +249,16 @@ impl State {
     }
 
     pub(crate) fn end_stream(&mut self) {
-        self.stream = None;
+        self.last_response = None;
         self.forget_waiting();
     }
 
     pub(crate) fn receive(&mut self, response: proto::SubscribeResponse, now: Instant) {
-        if let Some(stream) = &mut self.stream {
-            stream.last_response = stream.last_response.max(response.number);
-            if stream.id.is_none() {
-                self.streams_opened += 1;
-                stream.id = Some(self.streams_opened);
-                // An older heartbeat may have overtaken the request.
-                stream.is_drained = false;
-                self.is_renewal_due = true;
-            }
-        }
-        // The answer to this heartbeat says whether more messages are under way.
-        self.is_heartbeat_due |= self.stage == WorkerState::Draining && !response.deliveries.is_empty();
-        for delivery in response.deliveries {
-            if delivery.receipt.is_empty() {
-                self.unleased = self.unleased.saturating_add(1);
-                self.unleased_received += 1;
-            }
-            self.waiting.push_back((now, delivery));
-        }
+        self.has_opened = true;
+        // A stream's first response calls for a renewal.
+        self.is_renewal_due |= self.last_response.is_none();
+        self.last_response = self.last_response.max(Some(response.number));
+        self.waiting.extend(response.deliveries.into_iter().map(|delivery| (now, delivery)));
         let mut lost = reasons(response.lost);
         lost.retain(|receipt, reason| {
             let is_renewed = self.options.auto_extend || !self.leases.contains_key(receipt);
@@ -373,13 +322,12 @@ impl State {
             session: self.options.request.session.clone(),
             number: self.heartbeat_number,
             status: Some(self.status(stage)),
-            last_response: self.stream.as_ref().map_or(0, |stream| stream.last_response),
+            last_response: self.last_response.unwrap_or(0),
             acks,
             nacks: nacks.into_iter().map(|(nack, receipts)| nack.request("", receipts)).collect(),
             renewal: renews.then(|| self.renewal()),
         };
-        let stream_id = self.stream.as_ref().and_then(|stream| stream.id);
-        Some((Beat { settlements, renews, stage, stream_id, span }, request))
+        Some((Beat { settlements, renews, stage, span }, request))
     }
 
     /// Applies the answer to a heartbeat that was sent at `sent_at`.
@@ -404,13 +352,6 @@ impl State {
             if !self.is_renewal_due {
                 self.valid_until = Some(sent_at + duration(response.lease_duration));
             }
-        }
-        if let Some(stream) = &mut self.stream
-            && beat.stage == WorkerState::Draining
-            && beat.stream_id.is_some()
-            && beat.stream_id == stream.id
-        {
-            stream.is_drained = response.unleased_in_transit == 0;
         }
         answered
     }
@@ -439,17 +380,7 @@ impl State {
     }
 
     fn status(&self, stage: WorkerState) -> proto::WorkerStatus {
-        // Near `unleased_max`, the credit that is not wanted is reported as taken.
-        let request = &self.options.request;
-        let credit = u64::from(request.concurrency.min(request.max_in_flight));
-        let wanted = self.options.unleased_max.filter(|_| self.is_at_most_once());
-        let wanted = wanted.map_or(credit, |max| max.saturating_sub(self.unleased_received));
-        let unwanted = u32::try_from(credit.saturating_sub(wanted)).unwrap_or(u32::MAX);
-        proto::WorkerStatus {
-            state: stage.into(),
-            busy_slots: self.busy_slots,
-            unleased_messages: self.unleased.max(unwanted),
-        }
+        proto::WorkerStatus { state: stage.into(), busy_slots: self.busy_slots }
     }
 
     fn renewal(&self) -> proto::Renewal {
@@ -457,7 +388,7 @@ impl State {
         let started = self.leases.iter().filter(|(_, lease)| is_renewed(lease)).map(|(receipt, _)| receipt);
         let waiting = self.waiting.iter().map(|(_, delivery)| &delivery.receipt);
         proto::Renewal {
-            receipts: started.chain(waiting).filter(|receipt| !receipt.is_empty()).cloned().collect(),
+            receipts: started.chain(waiting).cloned().collect(),
             lease_duration: self.options.request.lease_duration,
         }
     }
@@ -494,11 +425,11 @@ impl State {
         self.has_abandoned_leases |= !self.remove_waiting(|_| true).is_empty() && self.is_leaving();
     }
 
-    /// Removes the leased waiting messages whose receipts match, and returns those.
+    /// Removes the waiting messages whose receipts match, and returns those.
     fn remove_waiting(&mut self, matches: impl Fn(&str) -> bool) -> Vec<String> {
         let mut removed = Vec::new();
         self.waiting.retain_mut(|(_, proto::Delivery { receipt, .. })| {
-            let stays = receipt.is_empty() || !matches(receipt);
+            let stays = !matches(receipt);
             if !stays {
                 removed.push(std::mem::take(receipt));
             }
@@ -557,9 +488,8 @@ mod tests {
 
     /// A session whose stream has delivered `receipts`, and whose first renewal was answered at `now`.
     fn holding(receipts: &[&str], now: Instant) -> State {
-        let request = proto::SubscribeRequest { concurrency: 3, max_in_flight: 3, ..Default::default() };
-        let mut state = State::new(Options { request, auto_extend: true, unleased_max: Some(4) });
-        state.begin_stream();
+        let request = proto::SubscribeRequest::default();
+        let mut state = State::new(Options { request, auto_extend: true });
         let delivery = |receipt: &&str| proto::Delivery { receipt: (*receipt).into(), ..Default::default() };
         let deliveries = receipts.iter().map(delivery).collect();
         state.receive(proto::SubscribeResponse { deliveries, ..Default::default() }, now);
@@ -576,8 +506,7 @@ mod tests {
         let (beat, request) = state.begin_heartbeat(now).unwrap();
         let lease_duration = LEASE.try_into().ok();
         let renew_after = (LEASE / 3).try_into().ok();
-        let response =
-            proto::HeartbeatResponse { failures, lease_duration, renew_after, ..Default::default() };
+        let response = proto::HeartbeatResponse { failures, lease_duration, renew_after };
         state.complete_heartbeat(&beat, now, response);
         request
     }
@@ -634,31 +563,5 @@ mod tests {
             let request = exchange(&mut state, now, Vec::new());
             assert_eq!((request.status.unwrap().state(), request.nacks[0].receipts.len()), (stage, count));
         }
-    }
-
-    #[test]
-    fn draining_is_confirmed_for_one_stream_only() {
-        let now = Instant::now();
-        let mut state = holding(&[""], now);
-        state.drain();
-        let (beat, _) = state.begin_heartbeat(now).unwrap();
-        state.end_stream();
-        state.begin_stream();
-        assert!(!state.may_deliver());
-        state.receive(proto::SubscribeResponse::default(), now);
-        state.complete_heartbeat(&beat, now, proto::HeartbeatResponse::default());
-        assert!(state.may_deliver());
-        exchange(&mut state, now, Vec::new());
-        assert!(!state.may_deliver());
-    }
-
-    #[test]
-    fn a_limited_session_asks_only_for_the_at_most_once_messages_that_are_left() {
-        let now = Instant::now();
-        let mut state = holding(&["", "", ""], now);
-        while state.take(now).is_some() {
-            state.release("");
-        }
-        assert_eq!(exchange(&mut state, now, Vec::new()).status.unwrap().unleased_messages, 2);
     }
 }

@@ -363,9 +363,7 @@ impl Explainer<'_> {
         let consumers = state.consumer_count(id);
         let blocked = match self.blocked {
             // A worker that polls is not a consumer between its calls, and a new one would meet the same limit.
-            Blocked::NoConsumer if !queue.at_most_once() && state.accounts().capacity(id).leases == 0 => {
-                Blocked::LeaseMemory
-            }
+            Blocked::NoConsumer if state.accounts().capacity(id).leases == 0 => Blocked::LeaseMemory,
             Blocked::NoConsumer if self.needs_look_ahead() => Blocked::LookAhead,
             Blocked::NoConsumer if target.is_none() && queue.are_all_keys_at_limit() => Blocked::KeyLimit,
             Blocked::NoConsumer => queue.throttle(self.now).map_or(Blocked::NoConsumer, Blocked::Throttled),

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 
 use super::delivery::{Delivery, DeliveryBatch, SendState, StreamEvent, split_into_responses};
 
-use super::progress::{Progress, ResponseNumber};
+use super::progress::Progress;
 use super::ring::ConsumerRing;
 use super::slot::NewConsumer;
 
@@ -181,6 +181,10 @@ impl Consumers {
         self.by_queue.get(&queue).map(|queue_consumers| &queue_consumers.ring)
     }
 
+    pub(super) fn sends_heartbeats(&self, id: LeaseOwnerId) -> bool {
+        self.consumer(id).is_some_and(|consumer| consumer.progress.is_some())
+    }
+
     pub(super) fn progress_mut(&mut self, id: LeaseOwnerId) -> Option<&mut Progress> {
         self.by_id.get_mut(&id)?.progress.as_mut()
     }
@@ -215,9 +219,7 @@ impl Consumers {
         match channel {
             DeliveryChannel::Stream(stream) => {
                 for deliveries in self.unsent_batches.split_and_track(id, unsent, deliveries) {
-                    let number = progress.as_mut().map_or_else(ResponseNumber::default, |progress| {
-                        progress.on_response(batch.now, deliveries.unleased())
-                    });
+                    let number = progress.as_mut().map(|it| it.on_response(batch.now)).unwrap_or_default();
                     batch.send_after_commit(to_stream(
                         stream.clone(),
                         StreamEvent::DeliveryBatch(deliveries, number),

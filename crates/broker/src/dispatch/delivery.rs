@@ -35,14 +35,17 @@ const RESPONSE_MESSAGES_MAX: usize = 2048;
 /// One delivery of a message to a consumer.
 #[derive(Clone, Debug)]
 pub struct Delivery {
-    /// Identifies this attempt. Unused in an at-most-once queue, where delivery removes the message.
+    /// Identifies this attempt. Unused if the message has no lease.
     pub receipt: Receipt,
     /// The attempt number, starting at 1. Includes only attempts that count towards `max_attempts`.
     pub attempt: u32,
     /// Whether this attempt reaches the queue's `max_attempts`.
     pub is_last_attempt: bool,
-    /// When the lease ends; `None` in an at-most-once queue.
+    /// When the lease ends. `None` if the broker has acked the message, as it does in an at-most-once queue for a
+    /// consumer that sends no heartbeats.
     pub lease_expires_at: Option<Timestamp>,
+    /// Whether the consumer may start the message only once it has acked it.
+    pub ack_first: bool,
     /// The length of the lease, before `processing_timeout` is applied.
     pub lease_duration: Duration,
     pub message: StoredMessage,
@@ -86,11 +89,6 @@ impl DeliveryBatch {
             Arc::new(SendState { state: AtomicU8::new(WAITING), lease_refs })
         });
         Self { deliveries, send_state, permit: SendPermit { unsent, credit: Credit { messages, bytes } } }
-    }
-
-    /// The number and size of the deliveries, if they have no leases.
-    pub(crate) fn unleased(&self) -> Option<Credit> {
-        self.send_state.is_none().then_some(self.permit.credit)
     }
 
     pub(crate) fn send_state(&self) -> Option<&Arc<SendState>> {

@@ -2,7 +2,6 @@
 //!
 //! Invariants:
 //! - A lease is renewed only if the worker lists it or it is in transit (see `progress`), so a forgotten message expires.
-//! - An at-most-once delivery uses its worker's credit until a heartbeat shows that it is finished.
 //! - Repeating a heartbeat is harmless, and so is one that a later one has overtaken.
 
 use std::sync::Arc;
@@ -44,8 +43,6 @@ pub struct HeartbeatResult {
     pub failures: Vec<FailedReceipt>,
     /// The length of the renewed leases, if there was a renewal.
     pub lease_duration: Option<Duration>,
-    /// The number of at-most-once messages in transit.
-    pub unleased_in_transit: u32,
 }
 
 /// Applies a heartbeat to the queue `name`.
@@ -78,7 +75,7 @@ pub(crate) fn apply(
     consumers.catch_up(state, batch);
 
     if let Some(stream) = stream {
-        result.unleased_in_transit = update_credit(batch.now, consumers, id, stream, heartbeat);
+        update_credit(batch.now, consumers, id, stream, heartbeat);
         state.waits_mut().make_runnable(Job::Dispatch, id);
     }
     if heartbeat.status.state == WorkerState::Leaving {
@@ -133,22 +130,19 @@ fn renew(
     Ok(failures.into_iter().map(|(position, failure)| (indexes[position], failure)).collect())
 }
 
-/// Passes the worker's status on to its queue's ring. Returns the number of at-most-once messages in transit.
+/// Passes the worker's status on to its queue's ring, unless a later heartbeat has done so.
 fn update_credit(
     now: Timestamp,
     consumers: &mut Consumers,
     queue: QueueId,
     stream: LeaseOwnerId,
     heartbeat: &Heartbeat,
-) -> u32 {
-    let Some(progress) = consumers.progress_mut(stream) else { return 0 };
-    let is_latest = progress.on_heartbeat(heartbeat.number, heartbeat.last_response);
-    let in_transit = progress.unleased_in_transit();
+) {
+    let is_latest = consumers.progress_mut(stream).is_some_and(|it| it.on_heartbeat(heartbeat.number));
     if is_latest && let Some(ring) = consumers.ring_mut(queue) {
-        ring.set_status(stream, heartbeat.status, in_transit);
+        ring.set_status(stream, heartbeat.status);
         consumers.watch_for_recall(now, queue, stream);
     }
-    in_transit.messages
 }
 
 /// Requeues all messages of a session without counting an attempt.
@@ -166,7 +160,8 @@ fn end_session(state: &mut State, batch: &mut Batch, queue: QueueId, session: Se
 
 /// Asks the workers whose messages have waited too long for a slot to give them back. Taking them back unasked
 /// would race with their start.
-pub(super) fn recall_waiting(state: &State, batch: &mut Batch, consumers: &mut Consumers) {
+pub(crate) fn recall_waiting(state: &mut State, batch: &mut Batch, consumers: &mut Consumers) {
+    consumers.catch_up(state, batch);
     for _ in 0..RECALL_CHECKS_MAX {
         let Some(stream) = consumers.recall_timers.pop_due(batch.now) else { break };
         let Some(queue) = consumers.consumer(stream).map(|consumer| consumer.queue) else { continue };

@@ -228,21 +228,25 @@ impl Dispatcher {
 }
 
 /// Applies a plan as one `Command::Lease`, and sends each consumer the leases that the engine granted.
+///
+/// An at-most-once message is acked before it is processed. A worker does that when it has a slot for the message, and
+/// can give it back until then. For any other consumer, the ack is in the same log entry as the lease.
 fn apply_leases(state: &mut State, batch: &mut Batch, consumers: &mut Consumers, id: QueueId, plan: Plan) {
     let Plan { owners, candidates, messages, .. } = plan;
     let Some(queue) = state.engine().queue(id) else { return };
     let default_duration = queue.record().settings.lease_duration;
-    let has_leases = !queue.at_most_once();
+    let at_most_once = queue.at_most_once();
     let attempts_max = queue.settings().max_attempts;
     let terms: Vec<LeaseTerms> =
         owners.iter().filter_map(|&owner| consumers.lease_terms(owner, default_duration)).collect();
     debug_assert_eq!(terms.len(), owners.len(), "every assigned consumer must be connected");
-    let timing = |terms: &LeaseTerms| {
+    let timing = |(&owner, terms): (_, &LeaseTerms)| {
+        let keeps_lease = !at_most_once || consumers.sends_heartbeats(owner);
         let deadline =
-            has_leases.then(|| queue.settings().lease_deadline(batch.now, batch.now, terms.duration));
+            keeps_lease.then(|| queue.settings().lease_deadline(batch.now, batch.now, terms.duration));
         (terms.duration, deadline)
     };
-    let timings: Vec<_> = terms.iter().map(timing).collect();
+    let timings: Vec<_> = owners.iter().zip(&terms).map(timing).collect();
     let outcome = state.apply(batch, Command::Lease { queue: id, terms, candidates: candidates.clone() });
     let mut granted = match outcome {
         Outcome::Leased(granted) => granted.into_iter().peekable(),
@@ -275,9 +279,15 @@ fn apply_leases(state: &mut State, batch: &mut Batch, consumers: &mut Consumers,
             attempt: counted_attempts,
             is_last_attempt: attempts_max > 0 && counted_attempts >= attempts_max,
             lease_expires_at,
+            ack_first: at_most_once && lease_expires_at.is_some(),
             lease_duration,
             message,
         });
+    }
+    let unleased = by_owner.iter().flatten().filter(|delivery| delivery.lease_expires_at.is_none());
+    let lease_refs: Vec<_> = unleased.map(|delivery| delivery.receipt.into()).collect();
+    if !lease_refs.is_empty() {
+        state.apply(batch, Command::Ack { queue: id, lease_refs });
     }
     gauges::record_deliveries(delivered, redelivered);
     let activity = state.activity_mut(id);

@@ -205,7 +205,7 @@ impl<'a> Pass<'a> {
         if !self.selector.has_credit(self.ring) {
             return Break(self.why_no_consumer());
         }
-        if self.room.capacity.leases == 0 && !self.sources.queue.at_most_once() {
+        if self.room.capacity.leases == 0 {
             return Break(Blocked::LeaseMemory);
         }
         if self.plan.candidates.len() + self.plan.expired.len() + self.skipped_tombstones >= PASS_MESSAGES_MAX
@@ -409,8 +409,6 @@ impl<'a> Pass<'a> {
         let queue = self.sources.queue;
         let key = found.message.content.envelope().and_then(|envelope| envelope.key);
         let eligibility = key.map_or(Eligibility::Anyone, |key| match self.owner_by_key.get(&key) {
-            // Without leases, a key does not stay busy.
-            Some(Some(_)) if queue.at_most_once() => Eligibility::Anyone,
             Some(Some(lease_owner)) => Eligibility::Only(self.epoch, *lease_owner),
             Some(None) => Eligibility::Nobody,
             None => queue.key_eligibility(key, found.message.sequence),
@@ -427,9 +425,6 @@ impl<'a> Pass<'a> {
             }
             Eligibility::Nobody => None,
         };
-        if lease_owner.is_none() && queue.at_most_once() {
-            return Break(Blocked::Order);
-        }
         self.room.capacity.look_ahead -= u64::from(lease_owner.is_none());
         self.owner_by_key.extend(key.map(|key| (key, lease_owner)));
         self.add(lease_owner, Keys::Ordering(key), found);

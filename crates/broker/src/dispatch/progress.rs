@@ -3,9 +3,7 @@
 //! The responses of a worker's stream are numbered, and a heartbeat names the last one that has arrived. The
 //! later ones are *in transit*: transports, followers and proxies may buffer them for longer than a lease.
 
-use std::collections::VecDeque;
-
-use bbq_types::{Credit, Timestamp};
+use bbq_types::Timestamp;
 
 /// The position of a response in its stream; 0 is before the first. Its high bits are the time at which its leases
 /// were granted, so that the leases in transit can be found without a record of each response.
@@ -25,42 +23,28 @@ impl ResponseNumber {
     }
 }
 
-/// The responses of a worker's stream that its heartbeats have not confirmed yet.
+/// The latest response of a worker's stream, and its latest heartbeat.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     last_heartbeat: u64,
     last_sent: ResponseNumber,
-    /// The responses with at-most-once messages that are in transit. The worker's credit bounds them.
-    unleased: VecDeque<(ResponseNumber, Credit)>,
 }
 
 impl Progress {
-    /// Numbers the next response, which has `unleased` at-most-once messages.
-    pub(super) fn on_response(&mut self, now: Timestamp, unleased: Option<Credit>) -> ResponseNumber {
+    /// Numbers the next response.
+    pub(super) fn on_response(&mut self, now: Timestamp) -> ResponseNumber {
         self.last_sent = self.last_sent.next(now);
-        self.unleased.extend(unleased.map(|credit| (self.last_sent, credit)));
         self.last_sent
     }
 
     /// Returns `false` if a later heartbeat has overtaken this one.
-    pub(super) fn on_heartbeat(&mut self, number: u64, last_response: ResponseNumber) -> bool {
-        if number < self.last_heartbeat {
-            return false;
-        }
-        self.last_heartbeat = number;
-        self.unleased.retain(|&(response, _)| response > last_response);
-        true
+    pub(super) fn on_heartbeat(&mut self, number: u64) -> bool {
+        self.last_heartbeat = self.last_heartbeat.max(number);
+        number == self.last_heartbeat
     }
 
     /// The time from which leases may be in transit to a worker that has `last_response`. `None` if none is.
     pub(super) fn in_transit_since(&self, last_response: ResponseNumber) -> Option<Timestamp> {
         (last_response < self.last_sent).then(|| last_response.granted_at())
-    }
-
-    pub(super) fn unleased_in_transit(&self) -> Credit {
-        self.unleased.iter().fold(Credit::default(), |sum, (_, credit)| Credit {
-            messages: sum.messages + credit.messages,
-            bytes: sum.bytes + credit.bytes,
-        })
     }
 }

@@ -98,8 +98,6 @@ impl ConsumerRing {
         let start =
             if queue.settings().processing_timeout > Duration(0) || queue.settings().rate_limit.is_some() {
                 Start::OnArrival
-            } else if queue.at_most_once() {
-                Start::OnArrivalIfReported
             } else {
                 Start::Anytime
             };
@@ -115,24 +113,16 @@ impl ConsumerRing {
         }
     }
 
-    /// Follows a worker's heartbeat. `in_transit` are the at-most-once messages that it has not received yet.
-    pub(super) fn set_status(&mut self, lease_owner: LeaseOwnerId, status: WorkerStatus, in_transit: Credit) {
+    /// Follows a worker's heartbeat.
+    pub(super) fn set_status(&mut self, lease_owner: LeaseOwnerId, status: WorkerStatus) {
         // This takes the consumer out of `byte_limited`, where its key is about to change.
         self.readmit(lease_owner);
         let Some(slot) = self.slots.get_mut(&lease_owner) else { return };
-        slot.set_status(status, in_transit);
+        slot.set_status(status);
         slot.update_limit(self.start);
         if slot.requested_messages == 0 {
             self.workers.on_leave(slot.worker, lease_owner, None);
             self.readmit_woken();
-        }
-    }
-
-    /// Records that the message which was just assigned has no lease. Unless its consumer sends heartbeats, credit
-    /// then limits only the unsent deliveries.
-    pub(super) fn on_unleased(&mut self, lease_owner: LeaseOwnerId, size: u32) {
-        if !self.slots.get_mut(&lease_owner).is_some_and(|slot| slot.charge_unleased(size)) {
-            self.return_credit(lease_owner, size);
         }
     }
 

@@ -8,15 +8,13 @@ use bbq_types::{Consumer, Epoch, LeaseOwnerId, Sequence, Timestamp};
 
 use super::ring::{ConsumerRing, EligibleConsumers};
 
-/// Applies a queue's ordering and delivery settings to its [`ConsumerRing`] for the duration of one pass.
+/// Applies a queue's ordering and flow control to its [`ConsumerRing`] for the duration of one pass.
 #[derive(Clone, Copy, Debug)]
 pub struct ConsumerSelector {
     /// `None` if no consumer is eligible.
     candidates: Option<EligibleConsumers>,
     /// Whether the consumer that gets one message must also get the following ones.
     is_fifo: bool,
-    /// Whether the queue delivers without leases. See [`ConsumerRing::on_unleased`].
-    at_most_once: bool,
     /// How many more messages the rate limit and the circuit breaker allow.
     allowance: u64,
 }
@@ -32,8 +30,7 @@ impl ConsumerSelector {
             }
             Eligibility::Only(..) | Eligibility::Nobody => None,
         };
-        let at_most_once = queue.at_most_once();
-        Self { candidates, is_fifo: queue.is_fifo() && !at_most_once, at_most_once, allowance: u64::MAX }
+        Self { candidates, is_fifo: queue.is_fifo(), allowance: u64::MAX }
     }
 
     /// Like [`Self::new`], but assigns no more than the queue's flow control allows at `now`.
@@ -105,9 +102,6 @@ impl ConsumerSelector {
     ) -> Option<LeaseOwnerId> {
         let lease_owner = ring.assign_among(candidates, size, previous)?;
         self.allowance -= 1;
-        if self.at_most_once {
-            ring.on_unleased(lease_owner, size);
-        }
         Some(lease_owner)
     }
 }

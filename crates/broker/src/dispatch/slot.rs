@@ -63,8 +63,6 @@ impl NewConsumer {
 pub(super) enum Start {
     #[default]
     Anytime,
-    /// An at-most-once message is lost if it waits in a worker that ends. Only heartbeats tell when one is finished.
-    OnArrivalIfReported,
     /// A processing timeout runs from the delivery, and a rate limit counts deliveries.
     OnArrival,
 }
@@ -91,8 +89,6 @@ pub(super) struct ConsumerSlot {
     /// How many messages the consumer processes concurrently; 0 if undeclared.
     pub(super) concurrency: u32,
     pub(super) held: Credit,
-    /// The part of `held` that is at-most-once messages.
-    unleased: Credit,
     /// The latest status, if the consumer's session sends heartbeats.
     status: Option<WorkerStatus>,
     pub(super) unsent: Arc<UnsentCounters>,
@@ -132,7 +128,6 @@ impl ConsumerSlot {
             is_in_prefetching: false,
             concurrency: consumer.concurrency,
             held: consumer.held,
-            unleased: Credit::default(),
             status: None,
             unsent,
             worker,
@@ -142,54 +137,33 @@ impl ConsumerSlot {
             position: SlotPosition::Parked,
             join_index,
         };
-        consumer.status.into_iter().for_each(|status| slot.set_status(status, Credit::default()));
+        consumer.status.into_iter().for_each(|status| slot.set_status(status));
         slot
     }
 
-    /// Follows a heartbeat. `in_transit` are the at-most-once messages that `status` does not count yet. Call
-    /// [`Self::update_limit`] afterwards.
-    pub(super) fn set_status(&mut self, status: WorkerStatus, in_transit: Credit) {
+    /// Follows a heartbeat. Call [`Self::update_limit`] afterwards.
+    pub(super) fn set_status(&mut self, status: WorkerStatus) {
         if status.state != WorkerState::Working {
             // This is final, so that no late heartbeat can undo it.
             self.requested_messages = 0;
             self.prefetch = Prefetch::new(0);
         }
-        let leased = self.held.messages.saturating_sub(self.unleased.messages);
-        self.held.bytes = self.held.bytes.saturating_sub(self.unleased.bytes) + in_transit.bytes;
-        let reported = status.unleased_messages.min(self.requested_messages);
-        self.unleased = Credit { messages: reported + in_transit.messages, ..in_transit };
-        self.held.messages = leased + self.unleased.messages;
         self.status = Some(status);
     }
 
     /// Sets the limit on messages. If the queue's messages must start on arrival, it is at most `concurrency`.
     pub(super) fn update_limit(&mut self, start: Start) {
-        let is_limited = match start {
-            Start::Anytime => false,
-            Start::OnArrivalIfReported => self.status.is_some(),
-            Start::OnArrival => true,
-        };
         let slots = match self.concurrency {
-            concurrency @ 1.. if is_limited => self.requested_messages.min(concurrency),
+            concurrency @ 1.. if start == Start::OnArrival => self.requested_messages.min(concurrency),
             _ => self.requested_messages,
         };
         self.limit.messages = slots.saturating_sub(self.status.map_or(0, |status| status.busy_slots));
     }
 
-    /// Records that a message which was just charged has no lease. Returns whether it keeps using credit, which
-    /// it can only if a heartbeat will return that.
-    pub(super) fn charge_unleased(&mut self, size: u32) -> bool {
-        if self.status.is_some() {
-            self.unleased.messages += 1;
-            self.unleased.bytes += u64::from(size);
-        }
-        self.status.is_some()
-    }
-
     /// `None` unless the consumer can be asked to give messages back, and holds more than it has slots for.
     pub(super) fn surplus(&self) -> Option<Surplus> {
         let slots = self.limit.messages;
-        let leased = self.held.messages.saturating_sub(self.unleased.messages);
+        let leased = self.held.messages;
         let round_trip = self.prefetch.shortest_lease().unwrap_or_default().min(ROUND_TRIP_MAX);
         let surplus = Surplus { slots, is_standby: leased == 1, ack_delay: Duration(2 * round_trip.0) };
         (self.status.is_some() && self.requested_messages > 0 && leased > slots).then_some(surplus)

@@ -17,7 +17,6 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::consumers::{ConnectedConsumer, Consumers, DeliveryChannel, WithdrawnDeliveries};
 use super::delivery::{DeliveryBatch, OpenedStream};
-use super::heartbeat::recall_waiting;
 use super::progress::Progress;
 use super::slot::NewConsumer;
 use super::unsent::{UnsentCounters, UnsentShares};
@@ -225,7 +224,6 @@ impl Streams {
     /// none is left, so that leases may expire.
     pub(crate) fn protect_undelivered(&mut self, state: &mut State, batch: &mut Batch) -> bool {
         self.consumers.catch_up(state, batch);
-        recall_waiting(state, batch, &mut self.consumers);
         self.withdraw_unsent(state, batch) && self.detach_stalled(state, batch)
     }
 

@@ -200,7 +200,7 @@ fn an_at_most_once_message_is_removed_on_delivery() {
          receive q   -> a#1
          depth q     -> 1 ready 0 leased
          deadline    -> none
-         ack a#1
+         ack a#1     -> gone
          nack a#1    -> gone
          release q s -> 0 released
          bytes q     -> 4

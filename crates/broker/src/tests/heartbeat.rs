@@ -149,29 +149,33 @@ async fn a_renewal_shortens_no_lease_and_reports_each_failure_at_its_place() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_at_most_once_worker_gets_only_what_it_can_start() {
-    let settings = QueueSettings { delivery: DeliveryMode::AtMostOnce, ..QueueSettings::default() };
-    let test = Test::new(settings, 100).await;
+async fn an_at_most_once_worker_removes_only_the_messages_that_it_acks() {
+    let test = Test::new(at_most_once(), 100).await;
     let mut worker = test.worker(1, 4, busy(0)).await;
-    assert_eq!(test.depth().await.ready, 96);
-    assert_eq!(test.beat(&mut worker, &[]).await.unleased_in_transit, 4);
-    assert_eq!(test.depth().await.ready, 96);
+    let deliveries = worker.stream.next().await.unwrap().unwrap();
+    assert!(deliveries.iter().all(|it| it.ack_first && it.lease_expires_at.is_some()));
 
-    worker.take(4).await;
-    // Polling again also tells the broker that the transport has taken the response.
-    assert!(!worker.was_recalled());
-    worker.status.unleased_messages = 3;
-    assert_eq!(test.beat(&mut worker, &[]).await.unleased_in_transit, 0);
-    // A repeat of that heartbeat frees no second slot.
-    test.depth().await;
-    worker.number -= 1;
-    assert_eq!(test.beat(&mut worker, &[]).await.unleased_in_transit, 1);
-    assert_eq!(test.depth().await.ready, 95);
+    worker.status = WorkerStatus { state: WorkerState::Leaving, ..WorkerStatus::default() };
+    test.beat(&mut worker, &[(Settlement::Ack, &[deliveries[0].receipt])]).await;
+    assert_eq!(test.depth().await.ready, 99);
+}
 
-    worker.take(1).await;
-    worker.status = WorkerStatus { state: WorkerState::Draining, ..WorkerStatus::default() };
-    test.beat(&mut worker, &[]).await;
-    assert_eq!(test.depth().await.ready, 95);
+#[tokio::test(start_paused = true)]
+async fn only_one_worker_can_ack_an_at_most_once_message() {
+    let test = Test::new(at_most_once(), 1).await;
+    let mut frozen = test.worker(1, 1, busy(0)).await;
+    let expired = frozen.take(1).await;
+    let mut other = test.worker(2, 1, busy(0)).await;
+    test.advance(LEASE_MS + 1).await;
+    let held = other.take(1).await;
+
+    assert_eq!(test.beat(&mut other, &[(Settlement::Ack, &held)]).await.failures, []);
+    let late = test.beat(&mut frozen, &[(Settlement::Ack, &expired)]).await;
+    assert_eq!(late.failures, [(0, ReceiptFailure::Gone)]);
+}
+
+fn at_most_once() -> QueueSettings {
+    QueueSettings::defaults_for(bbq_types::Ordering::Unordered, DeliveryMode::AtMostOnce)
 }
 
 #[tokio::test(start_paused = true)]

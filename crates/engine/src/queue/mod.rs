@@ -244,7 +244,7 @@ impl Queue {
             || self.tracked.get(&sequence).is_some_and(DeliveryState::is_ready)
     }
 
-    /// Whether messages are removed on delivery.
+    /// Whether messages are acked before they are processed.
     #[must_use]
     pub fn at_most_once(&self) -> bool {
         match self.record.settings.delivery {
@@ -606,8 +606,6 @@ impl Queue {
                 "{sequence} is leased but has no attempt"
             );
             assert!(state.uncounted <= state.attempt.0, "{sequence} has too many uncounted attempts");
-            let may_remain = !self.at_most_once() || state.attempt.0 == 0;
-            assert!(may_remain, "{sequence} was leased but not removed from an at-most-once queue");
         }
         self.verify_delay();
         self.verify_pages();

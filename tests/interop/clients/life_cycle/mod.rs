@@ -120,6 +120,8 @@ static SCENARIOS: &[Scenario] = &[
     scenario!("recall", slots::prefetched_jobs_go_to_an_idle_consumer, needs: &[Need::Library]),
     scenario!("queues-share", slots::queues_share_the_slots_and_none_starves, needs: &[Need::Library]),
     scenario!("queues-idle", slots::a_waiting_job_goes_to_an_idle_worker, needs: &[Need::Library]),
+    scenario!("queues-once", slots::an_at_most_once_job_that_waits_for_another_queue_survives_a_stop,
+        needs: &[Need::Library]),
     scenario!("queues-deleted", slots::a_deleted_queue_ends_the_whole_worker, needs: &[Need::Library]),
 ];
 

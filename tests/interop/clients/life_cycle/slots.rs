@@ -2,9 +2,10 @@
 //! can start, and several queues share the slots.
 
 use bbq_harness::within;
+use rustix::process::Signal;
 
 use super::run::{JOBS, Queue, Run};
-use super::worker::Event;
+use super::worker::{Event, Worker};
 
 /// The second queue of a worker.
 const MAILS: &str = "mails";
@@ -60,7 +61,7 @@ pub async fn a_worker_without_a_free_slot_fails(run: &mut Run) {
     assert_eq!(charged, stuck, "only the jobs that started have used an attempt");
 }
 
-/// A delivery deletes the message, so each one that the worker does not start is lost.
+/// A message that is deleted and not started is lost.
 pub async fn an_at_most_once_worker_takes_only_what_it_starts(run: &mut Run) {
     const MESSAGES: usize = 500;
     const SLOTS: u32 = 4;
@@ -69,7 +70,8 @@ pub async fn an_at_most_once_worker_takes_only_what_it_starts(run: &mut Run) {
     let mut worker = run.worker(SLOTS);
     worker.starts_any(SLOTS as usize).await;
     worker.stays_quiet().await;
-    assert_eq!(run.jobs.stats().await.unwrap().ready, (MESSAGES - SLOTS as usize) as u64);
+    let stats = run.jobs.stats().await.unwrap();
+    assert_eq!(stats.ready + stats.leased, (MESSAGES - SLOTS as usize) as u64);
 
     // The signal comes in full flow, with deliveries on their way.
     worker.work_through(30).await;
@@ -159,6 +161,23 @@ pub async fn a_waiting_job_goes_to_an_idle_worker(run: &mut Run) {
     idle.finish_all().await;
     mails.until_empty().await;
     run.conclude(&mut busy).await;
+}
+
+/// The mail waits at the worker behind a job that outlasts the grace period.
+pub async fn an_at_most_once_job_that_waits_for_another_queue_survives_a_stop(run: &mut Run) {
+    run.create(&[]).await;
+    let mails = run.create_queue(MAILS, &["--delivery", "at-most-once"]).await;
+    run.jobs.publish(1).await;
+    let mut command = run.command(BOTH, 1);
+    command.env("BBQ_SCRIPTED_GRACE_MS", "100");
+    let mut worker = Worker::spawn(command, 1);
+    worker.starts(1, 1).await;
+    mails.publish(1).await;
+    mails.until_stats("the mail to leave for the worker", |stats| stats.ready == 0).await;
+
+    worker.process.signal(Signal::TERM);
+    assert_eq!(worker.process.wait().await.code(), Some(0));
+    mails.until_stats("the mail to return", |stats| stats.ready == 1).await;
 }
 
 pub async fn a_deleted_queue_ends_the_whole_worker(run: &mut Run) {

@@ -218,7 +218,8 @@ func (x *Message) GetFairnessKey() string {
 // A message that is leased to one consumer until it is settled (acked or nacked) or the lease ends.
 type Delivery struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Identifies this delivery in Ack, Nack and Extend. Opaque. Empty in AT_MOST_ONCE queues.
+	// Identifies this delivery in Ack, Nack and Extend. Opaque. Empty in AT_MOST_ONCE queues, unless
+	// `ack_first` is set.
 	Receipt string `protobuf:"bytes,1,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	// The sequence number of the message in its queue. Starts at 1 and follows publish order.
 	Sequence uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
@@ -227,18 +228,20 @@ type Delivery struct {
 	Attempt uint32 `protobuf:"varint,3,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// When the server first accepted the message. Dead-lettering and redrive do not change it.
 	PublishedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=published_at,json=publishedAt,proto3" json:"published_at,omitempty"`
-	// When the lease expires unless it is extended, on the server's clock. Unset in AT_MOST_ONCE queues.
+	// When the lease expires unless it is extended, on the server's clock. Unset without a receipt.
 	LeaseExpiresAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=lease_expires_at,json=leaseExpiresAt,proto3" json:"lease_expires_at,omitempty"`
 	// The message as published.
 	Message *Message `protobuf:"bytes,6,opt,name=message,proto3" json:"message,omitempty"`
 	// The time left on the lease when the server sent this delivery. Measure it from arrival with a monotonic
-	// clock; unlike `lease_expires_at`, it is not affected by clock skew. Unset in AT_MOST_ONCE queues.
+	// clock; unlike `lease_expires_at`, it is not affected by clock skew. Unset without a receipt.
 	LeaseRemaining *durationpb.Duration `protobuf:"bytes,7,opt,name=lease_remaining,json=leaseRemaining,proto3" json:"lease_remaining,omitempty"`
 	// True if the queue's `max_attempts` allows no further attempt.
 	LastAttempt bool `protobuf:"varint,8,opt,name=last_attempt,json=lastAttempt,proto3" json:"last_attempt,omitempty"`
-	// The length of the lease. Extend it by this much, about three times per lease. Unset in AT_MOST_ONCE
-	// queues.
+	// The length of the lease. Extend it by this much, about three times per lease. Unset without a receipt.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,9,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
+	// Set in an AT_MOST_ONCE queue, on a stream that was opened with `status`. Ack the message when you are ready to
+	// process it, and process it only if the ack succeeds. Until then it is leased, and can be given back.
+	AckFirst      bool `protobuf:"varint,10,opt,name=ack_first,json=ackFirst,proto3" json:"ack_first,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -336,6 +339,13 @@ func (x *Delivery) GetLeaseDuration() *durationpb.Duration {
 	return nil
 }
 
+func (x *Delivery) GetAckFirst() bool {
+	if x != nil {
+		return x.AckFirst
+	}
+	return false
+}
+
 // A receipt that had no effect.
 type ReceiptFailure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -410,7 +420,7 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\ffairness_key\x18\b \x01(\tR\vfairnessKey\x1a=\n" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xb3\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd0\x03\n" +
 	"\bDelivery\x12\x18\n" +
 	"\areceipt\x18\x01 \x01(\tR\areceipt\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x18\n" +
@@ -420,7 +430,9 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\amessage\x18\x06 \x01(\v2\x0f.bbq.v1.MessageR\amessage\x12B\n" +
 	"\x0flease_remaining\x18\a \x01(\v2\x19.google.protobuf.DurationR\x0eleaseRemaining\x12!\n" +
 	"\flast_attempt\x18\b \x01(\bR\vlastAttempt\x12@\n" +
-	"\x0elease_duration\x18\t \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\"`\n" +
+	"\x0elease_duration\x18\t \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\x12\x1b\n" +
+	"\tack_first\x18\n" +
+	" \x01(\bR\backFirst\"`\n" +
 	"\x0eReceiptFailure\x12\x18\n" +
 	"\areceipt\x18\x01 \x01(\tR\areceipt\x124\n" +
 	"\x06reason\x18\x02 \x01(\x0e2\x1c.bbq.v1.ReceiptFailureReasonR\x06reason*\x9e\x02\n" +

@@ -89,7 +89,8 @@ const (
 	DeliveryMode_DELIVERY_MODE_UNSPECIFIED DeliveryMode = 0
 	// A message is redelivered until it is acked.
 	DeliveryMode_DELIVERY_MODE_AT_LEAST_ONCE DeliveryMode = 1
-	// A message is removed when it is delivered, and is lost if the consumer fails.
+	// A message is removed before it is processed, and is lost if the consumer then fails. It is removed when it is
+	// delivered, or when a worker is ready to start it; see `Delivery.ack_first`.
 	DeliveryMode_DELIVERY_MODE_AT_MOST_ONCE DeliveryMode = 2
 )
 

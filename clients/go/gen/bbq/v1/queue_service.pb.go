@@ -629,15 +629,12 @@ type WorkerStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Required.
 	State WorkerState `protobuf:"varint,1,opt,name=state,proto3,enum=bbq.v1.WorkerState" json:"state,omitempty"`
-	// The worker's slots that are taken by handlers of other queues, or by handlers whose lease is lost. They are
-	// subtracted from `max_in_flight`. If that leaves none, the worker still gets one message to wait for the next
-	// free slot, unless another consumer can start it.
-	BusySlots uint32 `protobuf:"varint,2,opt,name=busy_slots,json=busySlots,proto3" json:"busy_slots,omitempty"`
-	// The messages of an AT_MOST_ONCE queue that the worker has received and not finished. They count towards
-	// `max_in_flight` and `concurrency`, so that the worker gets only what it can start.
-	UnleasedMessages uint32 `protobuf:"varint,3,opt,name=unleased_messages,json=unleasedMessages,proto3" json:"unleased_messages,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The worker's slots that are taken by handlers of other queues, or by handlers whose lease has ended. They
+	// are subtracted from `max_in_flight`. If that leaves none, the worker still gets one message to wait for the
+	// next free slot, unless another consumer can start it.
+	BusySlots     uint32 `protobuf:"varint,2,opt,name=busy_slots,json=busySlots,proto3" json:"busy_slots,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *WorkerStatus) Reset() {
@@ -680,13 +677,6 @@ func (x *WorkerStatus) GetState() WorkerState {
 func (x *WorkerStatus) GetBusySlots() uint32 {
 	if x != nil {
 		return x.BusySlots
-	}
-	return 0
-}
-
-func (x *WorkerStatus) GetUnleasedMessages() uint32 {
-	if x != nil {
-		return x.UnleasedMessages
 	}
 	return 0
 }
@@ -773,8 +763,8 @@ type HeartbeatRequest struct {
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// The `SubscribeRequest.session`. Required.
 	Session string `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
-	// Starts at 1 and increases with each heartbeat of the session. The server ignores the `status` and
-	// `last_response` of a heartbeat that a later one has overtaken.
+	// Increases with each heartbeat of the session. The server ignores the `status` of a heartbeat that a later one
+	// has overtaken, unless it is LEAVING.
 	Number uint64 `protobuf:"varint,3,opt,name=number,proto3" json:"number,omitempty"`
 	// Required.
 	Status *WorkerStatus `protobuf:"bytes,4,opt,name=status,proto3" json:"status,omitempty"`
@@ -941,12 +931,9 @@ type HeartbeatResponse struct {
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,2,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
 	// When to send the next `renewal`, measured in the same way: a third of `lease_duration`, and at most 20 s.
 	// Set if the request had a `renewal`.
-	RenewAfter *durationpb.Duration `protobuf:"bytes,3,opt,name=renew_after,json=renewAfter,proto3" json:"renew_after,omitempty"`
-	// The messages of an AT_MOST_ONCE queue in the responses after `last_response`. A draining worker should not
-	// leave until this is 0, because they cannot be delivered again.
-	UnleasedInTransit uint32 `protobuf:"varint,4,opt,name=unleased_in_transit,json=unleasedInTransit,proto3" json:"unleased_in_transit,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	RenewAfter    *durationpb.Duration `protobuf:"bytes,3,opt,name=renew_after,json=renewAfter,proto3" json:"renew_after,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *HeartbeatResponse) Reset() {
@@ -998,13 +985,6 @@ func (x *HeartbeatResponse) GetRenewAfter() *durationpb.Duration {
 		return x.RenewAfter
 	}
 	return nil
-}
-
-func (x *HeartbeatResponse) GetUnleasedInTransit() uint32 {
-	if x != nil {
-		return x.UnleasedInTransit
-	}
-	return 0
 }
 
 type ReceiveRequest struct {
@@ -1665,12 +1645,11 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\breceipts\x18\b \x03(\tR\breceipts\x12!\n" +
 	"\fmax_prefetch\x18\n" +
 	" \x01(\rR\vmaxPrefetch\x12,\n" +
-	"\x06status\x18\v \x01(\v2\x14.bbq.v1.WorkerStatusR\x06status\"\x85\x01\n" +
+	"\x06status\x18\v \x01(\v2\x14.bbq.v1.WorkerStatusR\x06status\"X\n" +
 	"\fWorkerStatus\x12)\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x13.bbq.v1.WorkerStateR\x05state\x12\x1d\n" +
 	"\n" +
-	"busy_slots\x18\x02 \x01(\rR\tbusySlots\x12+\n" +
-	"\x11unleased_messages\x18\x03 \x01(\rR\x10unleasedMessages\"\xa1\x01\n" +
+	"busy_slots\x18\x02 \x01(\rR\tbusySlots\"\xa1\x01\n" +
 	"\x11SubscribeResponse\x120\n" +
 	"\n" +
 	"deliveries\x18\x01 \x03(\v2\x10.bbq.v1.DeliveryR\n" +
@@ -1689,13 +1668,12 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\arenewal\x18\b \x01(\v2\x0f.bbq.v1.RenewalR\arenewal\"g\n" +
 	"\aRenewal\x12\x1a\n" +
 	"\breceipts\x18\x01 \x03(\tR\breceipts\x12@\n" +
-	"\x0elease_duration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\"\xf5\x01\n" +
+	"\x0elease_duration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\"\xc5\x01\n" +
 	"\x11HeartbeatResponse\x122\n" +
 	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\x12@\n" +
 	"\x0elease_duration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\x12:\n" +
 	"\vrenew_after\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\n" +
-	"renewAfter\x12.\n" +
-	"\x13unleased_in_transit\x18\x04 \x01(\rR\x11unleasedInTransit\"\xdf\x01\n" +
+	"renewAfter\"\xdf\x01\n" +
 	"\x0eReceiveRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12!\n" +
 	"\fmax_messages\x18\x02 \x01(\rR\vmaxMessages\x12-\n" +

@@ -109,14 +109,12 @@ class SubscribeRequest(_message.Message):
     def __init__(self, queue: _Optional[str] = ..., max_in_flight: _Optional[int] = ..., max_in_flight_bytes: _Optional[int] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., consumer_name: _Optional[str] = ..., concurrency: _Optional[int] = ..., session: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., max_prefetch: _Optional[int] = ..., status: _Optional[_Union[WorkerStatus, _Mapping]] = ...) -> None: ...
 
 class WorkerStatus(_message.Message):
-    __slots__ = ("state", "busy_slots", "unleased_messages")
+    __slots__ = ("state", "busy_slots")
     STATE_FIELD_NUMBER: _ClassVar[int]
     BUSY_SLOTS_FIELD_NUMBER: _ClassVar[int]
-    UNLEASED_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     state: WorkerState
     busy_slots: int
-    unleased_messages: int
-    def __init__(self, state: _Optional[_Union[WorkerState, str]] = ..., busy_slots: _Optional[int] = ..., unleased_messages: _Optional[int] = ...) -> None: ...
+    def __init__(self, state: _Optional[_Union[WorkerState, str]] = ..., busy_slots: _Optional[int] = ...) -> None: ...
 
 class SubscribeResponse(_message.Message):
     __slots__ = ("deliveries", "lost", "number", "recall")
@@ -159,16 +157,14 @@ class Renewal(_message.Message):
     def __init__(self, receipts: _Optional[_Iterable[str]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
-    __slots__ = ("failures", "lease_duration", "renew_after", "unleased_in_transit")
+    __slots__ = ("failures", "lease_duration", "renew_after")
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     LEASE_DURATION_FIELD_NUMBER: _ClassVar[int]
     RENEW_AFTER_FIELD_NUMBER: _ClassVar[int]
-    UNLEASED_IN_TRANSIT_FIELD_NUMBER: _ClassVar[int]
     failures: _containers.RepeatedCompositeFieldContainer[_message_pb2.ReceiptFailure]
     lease_duration: _duration_pb2.Duration
     renew_after: _duration_pb2.Duration
-    unleased_in_transit: int
-    def __init__(self, failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., renew_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., unleased_in_transit: _Optional[int] = ...) -> None: ...
+    def __init__(self, failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., renew_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class ReceiveRequest(_message.Message):
     __slots__ = ("queue", "max_messages", "wait", "lease_duration", "consumer_name")

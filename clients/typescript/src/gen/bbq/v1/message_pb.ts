@@ -12,7 +12,7 @@ import type { Message as Message$1 } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/message.proto.
  */
 export const file_bbq_v1_message: GenFile = /*@__PURE__*/
-  fileDesc("ChRiYnEvdjEvbWVzc2FnZS5wcm90bxIGYmJxLnYxIrICCgdNZXNzYWdlEgwKBGJvZHkYASABKAwSMwoKYXR0cmlidXRlcxgCIAMoCzIfLmJicS52MS5NZXNzYWdlLkF0dHJpYnV0ZXNFbnRyeRIUCgxvcmRlcmluZ19rZXkYAyABKAkSEAoIcHJpb3JpdHkYBCABKA0SKAoFZGVsYXkYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLwoMdGltZV90b19saXZlGAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhgKEGRlZHVwbGljYXRpb25faWQYByABKAkSFAoMZmFpcm5lc3Nfa2V5GAggASgJGjEKD0F0dHJpYnV0ZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBIsUCCghEZWxpdmVyeRIPCgdyZWNlaXB0GAEgASgJEhAKCHNlcXVlbmNlGAIgASgEEg8KB2F0dGVtcHQYAyABKA0SMAoMcHVibGlzaGVkX2F0GAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBI0ChBsZWFzZV9leHBpcmVzX2F0GAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIgCgdtZXNzYWdlGAYgASgLMg8uYmJxLnYxLk1lc3NhZ2USMgoPbGVhc2VfcmVtYWluaW5nGAcgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhQKDGxhc3RfYXR0ZW1wdBgIIAEoCBIxCg5sZWFzZV9kdXJhdGlvbhgJIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiJPCg5SZWNlaXB0RmFpbHVyZRIPCgdyZWNlaXB0GAEgASgJEiwKBnJlYXNvbhgCIAEoDjIcLmJicS52MS5SZWNlaXB0RmFpbHVyZVJlYXNvbiqeAgoUUmVjZWlwdEZhaWx1cmVSZWFzb24SJgoiUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9VTlNQRUNJRklFRBAAEiUKIVJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fU1VQRVJTRURFRBABEiIKHlJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fRVhQSVJFRBACEh8KG1JFQ0VJUFRfRkFJTFVSRV9SRUFTT05fR09ORRADEiIKHlJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fSU5WQUxJRBAEEigKJFJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fREVBRF9MRVRURVJFRBAFEiQKIFJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fVElNRURfT1VUEAZCPgoGYmJxLnYxQgxNZXNzYWdlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxYgZwcm90bzM", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
+  fileDesc("ChRiYnEvdjEvbWVzc2FnZS5wcm90bxIGYmJxLnYxIrICCgdNZXNzYWdlEgwKBGJvZHkYASABKAwSMwoKYXR0cmlidXRlcxgCIAMoCzIfLmJicS52MS5NZXNzYWdlLkF0dHJpYnV0ZXNFbnRyeRIUCgxvcmRlcmluZ19rZXkYAyABKAkSEAoIcHJpb3JpdHkYBCABKA0SKAoFZGVsYXkYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLwoMdGltZV90b19saXZlGAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhgKEGRlZHVwbGljYXRpb25faWQYByABKAkSFAoMZmFpcm5lc3Nfa2V5GAggASgJGjEKD0F0dHJpYnV0ZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBItgCCghEZWxpdmVyeRIPCgdyZWNlaXB0GAEgASgJEhAKCHNlcXVlbmNlGAIgASgEEg8KB2F0dGVtcHQYAyABKA0SMAoMcHVibGlzaGVkX2F0GAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBI0ChBsZWFzZV9leHBpcmVzX2F0GAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIgCgdtZXNzYWdlGAYgASgLMg8uYmJxLnYxLk1lc3NhZ2USMgoPbGVhc2VfcmVtYWluaW5nGAcgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhQKDGxhc3RfYXR0ZW1wdBgIIAEoCBIxCg5sZWFzZV9kdXJhdGlvbhgJIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIRCglhY2tfZmlyc3QYCiABKAgiTwoOUmVjZWlwdEZhaWx1cmUSDwoHcmVjZWlwdBgBIAEoCRIsCgZyZWFzb24YAiABKA4yHC5iYnEudjEuUmVjZWlwdEZhaWx1cmVSZWFzb24qngIKFFJlY2VpcHRGYWlsdXJlUmVhc29uEiYKIlJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fVU5TUEVDSUZJRUQQABIlCiFSRUNFSVBUX0ZBSUxVUkVfUkVBU09OX1NVUEVSU0VERUQQARIiCh5SRUNFSVBUX0ZBSUxVUkVfUkVBU09OX0VYUElSRUQQAhIfChtSRUNFSVBUX0ZBSUxVUkVfUkVBU09OX0dPTkUQAxIiCh5SRUNFSVBUX0ZBSUxVUkVfUkVBU09OX0lOVkFMSUQQBBIoCiRSRUNFSVBUX0ZBSUxVUkVfUkVBU09OX0RFQURfTEVUVEVSRUQQBRIkCiBSRUNFSVBUX0ZBSUxVUkVfUkVBU09OX1RJTUVEX09VVBAGQj4KBmJicS52MUIMTWVzc2FnZVByb3RvUAFaJGJicS5pbnRlcm5hbC9jbGllbnQvZ2VuL2JicS92MTtiYnF2MWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
  * A message as a producer publishes it and a consumer receives it.
@@ -104,7 +104,8 @@ export const MessageSchema: GenMessage<Message> = /*@__PURE__*/
  */
 export type Delivery = Message$1<"bbq.v1.Delivery"> & {
   /**
-   * Identifies this delivery in Ack, Nack and Extend. Opaque. Empty in AT_MOST_ONCE queues.
+   * Identifies this delivery in Ack, Nack and Extend. Opaque. Empty in AT_MOST_ONCE queues, unless
+   * `ack_first` is set.
    *
    * @generated from field: string receipt = 1;
    */
@@ -133,7 +134,7 @@ export type Delivery = Message$1<"bbq.v1.Delivery"> & {
   publishedAt?: Timestamp | undefined;
 
   /**
-   * When the lease expires unless it is extended, on the server's clock. Unset in AT_MOST_ONCE queues.
+   * When the lease expires unless it is extended, on the server's clock. Unset without a receipt.
    *
    * @generated from field: google.protobuf.Timestamp lease_expires_at = 5;
    */
@@ -148,7 +149,7 @@ export type Delivery = Message$1<"bbq.v1.Delivery"> & {
 
   /**
    * The time left on the lease when the server sent this delivery. Measure it from arrival with a monotonic
-   * clock; unlike `lease_expires_at`, it is not affected by clock skew. Unset in AT_MOST_ONCE queues.
+   * clock; unlike `lease_expires_at`, it is not affected by clock skew. Unset without a receipt.
    *
    * @generated from field: google.protobuf.Duration lease_remaining = 7;
    */
@@ -162,12 +163,19 @@ export type Delivery = Message$1<"bbq.v1.Delivery"> & {
   lastAttempt: boolean;
 
   /**
-   * The length of the lease. Extend it by this much, about three times per lease. Unset in AT_MOST_ONCE
-   * queues.
+   * The length of the lease. Extend it by this much, about three times per lease. Unset without a receipt.
    *
    * @generated from field: google.protobuf.Duration lease_duration = 9;
    */
   leaseDuration?: Duration | undefined;
+
+  /**
+   * Set in an AT_MOST_ONCE queue, on a stream that was opened with `status`. Ack the message when you are ready to
+   * process it, and process it only if the ack succeeds. Until then it is leased, and can be given back.
+   *
+   * @generated from field: bool ack_first = 10;
+   */
+  ackFirst: boolean;
 };
 
 /**

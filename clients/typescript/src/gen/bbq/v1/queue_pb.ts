@@ -524,7 +524,8 @@ export enum DeliveryMode {
   AT_LEAST_ONCE = 1,
 
   /**
-   * A message is removed when it is delivered, and is lost if the consumer fails.
+   * A message is removed before it is processed, and is lost if the consumer then fails. It is removed when it is
+   * delivered, or when a worker is ready to start it; see `Delivery.ack_first`.
    *
    * @generated from enum value: DELIVERY_MODE_AT_MOST_ONCE = 2;
    */

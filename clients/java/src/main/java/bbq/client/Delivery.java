@@ -191,12 +191,12 @@ public final class Delivery {
       Published published =
           sending.during(() -> Published.of(origin.transact(request.build()).getResults(0)));
       done.complete(null);
-      releaseLease();
+      origin.release(this);
       return published;
     } catch (CallException error) {
       done.completeExceptionally(error);
       if (error.hasReason("STALE_RECEIPT")) {
-        releaseLease();
+        origin.release(this);
         markLost("its lease is lost: " + error.getMessage());
       } else {
         cancelIfLost();
@@ -279,6 +279,23 @@ public final class Delivery {
     return result;
   }
 
+  /** Whether the message is from an at-most-once queue, and must go through {@link #ackBeforeStart}. */
+  boolean needsAckFirst() {
+    return wire.getAckFirst();
+  }
+
+  /** Acks the message. The result is the delivery to process, or empty if the ack has failed. */
+  CompletableFuture<Optional<Delivery>> ackBeforeStart() {
+    return settle(Optional.empty()).handle((done, error) -> {
+      if (error != null) {
+        Endings.log(this, "is skipped, because it is at most once and its ack failed: " + error, null);
+        return Optional.empty();
+      }
+      bbq.v1.Delivery acked = wire.toBuilder().clearReceipt().clearAckFirst().clearLeaseExpiresAt().build();
+      return Optional.of(new Delivery(acked, origin));
+    });
+  }
+
   /** Returns a copy whose callbacks cannot hold up the thread that sends settlements. */
   private CompletableFuture<Void> forApplication(CompletableFuture<Void> result) {
     if (result.isDone()) {
@@ -293,13 +310,6 @@ public final class Delivery {
       }
     }, origin.callbacks());
     return copy;
-  }
-
-  /** An at-most-once message has no lease, and keeps its credit until its handler returns. */
-  private void releaseLease() {
-    if (!receipt().isEmpty()) {
-      origin.release(this);
-    }
   }
 
   /** Whether the settlement's call failed, as opposed to the server rejecting the receipt. */

@@ -29,12 +29,10 @@ import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.Deque;
 import java.util.HashMap;
-import java.util.HashSet;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
-import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
 import java.util.concurrent.Future;
@@ -45,7 +43,7 @@ import java.util.concurrent.atomic.AtomicLong;
  * them, renews their leases and says how much more the consumer can take. See docs/protocol.md.
  *
  * <p>Invariants: one heartbeat is in flight, and a settlement stays pending until a heartbeat with it is
- * answered. A leased message starts only while the last renewal is known to be in effect. Only the server
+ * answered. A message starts only while the last renewal is known to be in effect. Only the server
  * ends a lease; nothing is cancelled because the server is out of reach.
  *
  * <p>The owner's lock guards all state. The methods that only the owner calls expect it to be held.
@@ -60,8 +58,6 @@ final class Session implements Origin {
   private static final Duration STABLE_STREAM = Duration.ofSeconds(1);
   /** An outage is logged once it has lasted this long. */
   private static final Duration OUTAGE_UNLOGGED = Duration.ofSeconds(3);
-  /** How long draining waits for the server, if the queue has never delivered an at-most-once message. */
-  private static final Duration DRAIN_CONFIRMATION = Duration.ofSeconds(1);
   /** How long leaving tries to reach the server. */
   private static final Duration LEAVE_TIMEOUT = Duration.ofSeconds(2);
   private static final Optional<Nack> UNSTARTED = Optional.of(Nack.notStarted());
@@ -110,13 +106,9 @@ final class Session implements Origin {
   private CallException fatalError;
 
   private final Deque<Waiting> waiting = new ArrayDeque<>();
-  /** The leased messages that have started and have no ack or nack, by receipt. */
+  /** The messages that have started and have no ack or nack, by receipt. */
   private final Map<String, Delivery> started = new HashMap<>();
   private final Map<String, Settlement> pending = new LinkedHashMap<>();
-  /** The at-most-once messages that are waiting or running. */
-  private final Set<Delivery> unleased = new HashSet<>();
-  private boolean isAtMostOnce;
-  private boolean hasDrainTimedOut;
 
   /** Until when, by {@code System.nanoTime}, the leases of the waiting messages certainly last. */
   private long validUntil = System.nanoTime();
@@ -163,8 +155,7 @@ final class Session implements Origin {
 
   /** Whether {@link #take} has a message. */
   boolean canStart() {
-    Waiting first = waiting.peek();
-    return first != null && (!isLeased(first.delivery()) || System.nanoTime() - validUntil < 0);
+    return !waiting.isEmpty() && System.nanoTime() - validUntil < 0;
   }
 
   /** Orders the next message among those of other sessions. Requires {@link #canStart}. */
@@ -175,16 +166,14 @@ final class Session implements Origin {
   /** Starts the oldest message, which the owner must settle or release. Requires {@link #canStart}. */
   Delivery take() {
     Delivery delivery = waiting.remove().delivery();
-    if (isLeased(delivery)) {
-      started.put(delivery.receipt(), delivery);
-    }
+    started.put(delivery.receipt(), delivery);
     return delivery;
   }
 
   /** Whether the server counts {@code delivery} against this session's credit. */
   boolean holds(Delivery delivery) {
     String receipt = delivery.receipt();
-    return started.containsKey(receipt) || pending.containsKey(receipt) || unleased.contains(delivery);
+    return started.containsKey(receipt) || pending.containsKey(receipt);
   }
 
   /** Sends a heartbeat if the owner's busy slots have changed since the last one. */
@@ -200,7 +189,7 @@ final class Session implements Origin {
         .map(Settlement::result).toList();
   }
 
-  /** Takes no more leased messages, and returns the waiting ones. The started ones keep their leases. */
+  /** Takes no more messages, and returns the waiting ones. The started ones keep their leases. */
   void drain() {
     if (state != WORKER_STATE_WORKING) {
       return;
@@ -208,19 +197,12 @@ final class Session implements Origin {
     state = WORKER_STATE_DRAINING;
     returnWaiting();
     requestHeartbeat();
-    Threads.after(DRAIN_CONFIRMATION, () -> {
-      synchronized (lock) {
-        hasDrainTimedOut = true;
-        owner.changed();
-      }
-    });
   }
 
-  /** Whether leaving now would lose neither a result nor an at-most-once message that is under way. */
+  /** Whether leaving now would lose no result. */
   boolean isDrained() {
-    boolean mayDeliver = stream != null && !stream.isDrained && (isAtMostOnce || !hasDrainTimedOut);
     // A started message counts as settled while a transaction acks it.
-    return !mayDeliver && unconfirmed().isEmpty() && started.values().stream().noneMatch(Delivery::isSettled);
+    return unconfirmed().isEmpty() && started.values().stream().noneMatch(Delivery::isSettled);
   }
 
   /**
@@ -245,14 +227,12 @@ final class Session implements Origin {
 
   private void end(Deadline deadline) {
     List<CompletableFuture<Void>> lost;
-    int discarded;
     synchronized (lock) {
       Waits.uninterruptibly(lock, () -> !isBeating, deadline);
       // Only now, because to the server a cancelled stream looks like a crash.
       calls.cancel(null);
       renewalTimer.cancel(false);
       lost = unconfirmed();
-      discarded = waiting.size();
       pending.clear();
       waiting.clear();
       owner.changed();
@@ -262,9 +242,6 @@ final class Session implements Origin {
       CallException error =
           CallException.outage("the session ended before the server confirmed the settlement");
       lost.forEach(result -> result.completeExceptionally(error));
-    }
-    if (discarded > 0) {
-      log("discarded " + discarded + " at-most-once messages that were received but not handled");
     }
   }
 
@@ -299,14 +276,12 @@ final class Session implements Origin {
     return plain.extend(receipt, lease);
   }
 
-  /** Forgets a started message: its lease is left to expire, or if it has none, its credit is returned. */
+  /** Forgets a started message and leaves its lease to expire. */
   @Override
   public void release(Delivery delivery) {
     synchronized (lock) {
       if (started.remove(delivery.receipt()) != null) {
         owner.changed();
-      } else if (unleased.remove(delivery)) {
-        requestHeartbeat();
       }
     }
   }
@@ -357,8 +332,6 @@ final class Session implements Origin {
     /** Null before the first response. */
     Deadline stableAt;
     long lastResponse;
-    /** Whether the server has confirmed that it sends no more, and that nothing unleased is under way. */
-    boolean isDrained;
 
     Stream(ManagedChannel channel) {
       this.channel = channel;
@@ -421,7 +394,7 @@ final class Session implements Origin {
       stream = null;
       streamError = error;
       // The next stream does not list them, so the server requeues them.
-      waiting.removeIf(one -> isLeased(one.delivery()));
+      waiting.clear();
       if (!error.isTransient() || (!hasOpened && error.needsPerson())) {
         fail(error);
       } else if (state != WORKER_STATE_LEAVING) {
@@ -439,12 +412,7 @@ final class Session implements Origin {
 
   private void receive(SubscribeResponse response) {
     for (bbq.v1.Delivery wire : response.getDeliveriesList()) {
-      Delivery delivery = new Delivery(wire, this);
-      waiting.add(new Waiting(delivery, ARRIVALS.getAndIncrement()));
-      if (!isLeased(delivery)) {
-        isAtMostOnce = true;
-        unleased.add(delivery);
-      }
+      waiting.add(new Waiting(new Delivery(wire, this), ARRIVALS.getAndIncrement()));
     }
     for (ReceiptFailure failure : response.getLostList()) {
       if (failure.getReason() == RECEIPT_FAILURE_REASON_EXPIRED) {
@@ -457,10 +425,6 @@ final class Session implements Origin {
     }
     if (response.getRecall() || state != WORKER_STATE_WORKING) {
       returnWaiting();
-    }
-    // The answer to this heartbeat says whether more messages are under way.
-    if (state == WORKER_STATE_DRAINING && response.getDeliveriesCount() > 0) {
-      requestHeartbeat();
     }
     owner.changed();
   }
@@ -483,7 +447,7 @@ final class Session implements Origin {
 
   private void returnWaiting() {
     waitingReceipts().forEach(this::returnUnstarted);
-    waiting.removeIf(one -> isLeased(one.delivery()));
+    waiting.clear();
   }
 
   private void returnUnstarted(String receipt) {
@@ -493,7 +457,7 @@ final class Session implements Origin {
   }
 
   private List<String> waitingReceipts() {
-    return waiting.stream().map(Waiting::delivery).filter(Session::isLeased).map(Delivery::receipt).toList();
+    return waiting.stream().map(Waiting::delivery).map(Delivery::receipt).toList();
   }
 
   // The heartbeats
@@ -598,8 +562,7 @@ final class Session implements Origin {
 
   private WorkerStatus status(WorkerState reported) {
     reportedBusySlots = owner.busySlots(this);
-    return WorkerStatus.newBuilder().setState(reported).setBusySlots(reportedBusySlots)
-        .setUnleasedMessages(unleased.size()).build();
+    return WorkerStatus.newBuilder().setState(reported).setBusySlots(reportedBusySlots).build();
   }
 
   private void onAnswer(Beat beat, HeartbeatResponse response) {
@@ -616,9 +579,6 @@ final class Session implements Origin {
         Duration delay = Times.duration(response.getRenewAfter()).minusNanos(elapsed);
         renewalTimer.cancel(false);
         renewalTimer = Threads.after(delay, this::requestRenewal);
-      }
-      if (beat.stream() != null && beat.request().getStatus().getState() == WORKER_STATE_DRAINING) {
-        beat.stream().isDrained = response.getUnleasedInTransit() == 0;
       }
       owner.changed();
     }
@@ -656,10 +616,6 @@ final class Session implements Origin {
     if (state == WORKER_STATE_WORKING && fatalError == null) {
       fatalError = error;
     }
-  }
-
-  private static boolean isLeased(Delivery delivery) {
-    return !delivery.receipt().isEmpty();
   }
 
   private void log(String text) {

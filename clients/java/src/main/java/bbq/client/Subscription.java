@@ -6,7 +6,9 @@ import java.util.Iterator;
 import java.util.List;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.Queue;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.function.Consumer;
 import java.util.stream.Stream;
 
@@ -26,6 +28,8 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   private final Object lock = new Object();
   private final Session session;
   private final Outstanding outstanding;
+  /** The at-most-once messages whose ack was pending when the wait of {@code next} ended. */
+  private final Queue<CompletableFuture<Optional<Delivery>>> acking = new ConcurrentLinkedQueue<>();
   private boolean hasFailed;
 
   Subscription(Connection connection, PlainCalls plain, SubscribeOptions options, Outstanding outstanding) {
@@ -70,7 +74,8 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   }
 
   /**
-   * Waits for the next message. Returns empty once the subscription is closed.
+   * Waits for the next message. Returns empty once the subscription is closed. An at-most-once message is
+   * acked first, which takes a round trip.
    *
    * @throws CallException if an error ended the subscription, or the thread is interrupted
    */
@@ -84,27 +89,41 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   }
 
   private Optional<Delivery> next(Deadline deadline) {
-    Delivery delivery;
+    Optional<Delivery> delivery = Optional.empty();
+    while (delivery.isEmpty()) {
+      CompletableFuture<Optional<Delivery>> acked = acking.poll();
+      if (acked == null) {
+        delivery = take(deadline);
+        if (delivery.isEmpty() || !delivery.get().needsAckFirst()) {
+          break;
+        }
+        acked = delivery.get().ackBeforeStart();
+      }
+      if (!Waits.untilDone(acked, deadline)) {
+        acking.add(acked);
+        if (Thread.currentThread().isInterrupted()) {
+          throw CallException.interrupted();
+        }
+        return Optional.empty();
+      }
+      delivery = acked.join();
+    }
+    delivery.ifPresent(Tracing.TRACING::recordDelivery);
+    return delivery;
+  }
+
+  private Optional<Delivery> take(Deadline deadline) {
     synchronized (lock) {
       try {
         Waits.until(lock, () -> session.canStart() || hasFailed || session.hasEnded(), deadline);
       } catch (InterruptedException interrupted) {
         throw CallException.interrupted();
       }
-      if (!session.canStart()) {
-        if (hasFailed) {
-          throw session.fatalError();
-        }
-        return Optional.empty();
+      if (!session.canStart() && hasFailed) {
+        throw session.fatalError();
       }
-      delivery = session.take();
-      if (delivery.receipt().isEmpty()) {
-        // Nothing tells when the work on an at-most-once message ends, so its credit is returned now.
-        session.release(delivery);
-      }
+      return session.canStart() ? Optional.of(session.take()) : Optional.empty();
     }
-    Tracing.TRACING.recordDelivery(delivery);
-    return Optional.of(delivery);
   }
 
   /** Iterates until the subscription ends. Leaving the loop does not end it; call {@link #close}. */
@@ -132,8 +151,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   /**
    * Sends the pending acks and nacks, and then returns all unsettled messages to the queue without counting
    * their attempt. Waits up to 2 s for each step, even if the thread is interrupted; an ack or nack that is
-   * still pending then fails. At-most-once messages cannot be returned: those that were received but not
-   * taken are discarded, and their count is logged.
+   * still pending then fails.
    */
   @Override
   public void close() {
@@ -150,7 +168,13 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
       }
     }
     Session.leaveAll(all.stream().map(one -> one.session).toList());
-    all.forEach(one -> one.outstanding.subscriptions.remove(one));
+    for (Subscription one : all) {
+      one.outstanding.subscriptions.remove(one);
+      while (one.acking.poll() != null) {
+        Log.warn("an at-most-once message of " + one.session.queue()
+            + " was acked for a call of next that ended first, and is lost");
+      }
+    }
   }
 
   /** Takes no more messages. */

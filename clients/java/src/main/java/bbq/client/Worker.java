@@ -11,6 +11,7 @@ import java.util.LinkedHashMap;
 import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
@@ -45,7 +46,6 @@ final class Worker implements Session.Owner {
   /** When the worker fails as stuck; null unless cancelled handlers hold all slots. */
   private Deadline stuckAt;
   private boolean isStopping;
-  /** Set once not even at-most-once messages are started. */
   private boolean isGraceOver;
   private CallException failure;
 
@@ -185,7 +185,7 @@ final class Worker implements Session.Owner {
     Session oldest = null;
     for (Session session : handlers.keySet()) {
       if (isStopping) {
-        // No leased message may start after a stop, even before the thread in `run` has woken.
+        // No message may start after a stop, even before the thread in `run` has woken.
         session.drain();
       }
       if (session.canStart() && (oldest == null || session.nextArrival() < oldest.nextArrival())) {
@@ -232,7 +232,8 @@ final class Worker implements Session.Owner {
   /** One run of a handler. */
   private final class Attempt {
     final Session session;
-    final Delivery delivery;
+    /** An at-most-once message is replaced once it is acked, under the worker's lock. */
+    Delivery delivery;
     /** Null unless the handler is running. */
     volatile Thread thread;
 
@@ -241,7 +242,19 @@ final class Worker implements Session.Owner {
       this.delivery = delivery;
     }
 
+    /** Acks an at-most-once message, and returns whether it may start. */
+    private boolean ackBeforeStart() {
+      Optional<Delivery> acked = delivery.ackBeforeStart().join();
+      synchronized (lock) {
+        delivery = acked.orElse(delivery);
+        return acked.isPresent() && !isGraceOver;
+      }
+    }
+
     void run() {
+      if (delivery.needsAckFirst() && !ackBeforeStart()) {
+        return;
+      }
       Tracing.Span span = TRACING.process(delivery);
       span.within(() -> {
         setThread(Thread.currentThread());
