@@ -92,10 +92,13 @@ class Batcher:
         if self._flush_handle is not None:
             return
         if not self._calls:
-            # The callers that run in this iteration of the event loop join the call.
-            self._flush_handle = self._loop.call_soon(self._flush)
+            self._flush_soon()
         elif len(self._calls) < self._limits.calls_in_flight:
             self._flush_handle = self._loop.call_later(WAIT_MAX, self._flush)
+
+    def _flush_soon(self) -> None:
+        """The callers that run in this iteration of the event loop join the call."""
+        self._flush_handle = self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
         """Sends the waiting messages, as far as the limits and their ordering keys allow."""
@@ -158,8 +161,9 @@ class Batcher:
         self._keys_in_flight -= keys
         if self._flush_handle is not None:
             self._flush_handle.cancel()
-        # After the callers that were just woken, so that their next messages join the call.
-        self._flush_handle = self._loop.call_soon(self._flush)
+        # After the callers that were just woken, so that their next messages join the call. Tasks run in the
+        # next iteration of the event loop, and threads in the one after it.
+        self._flush_handle = self._loop.call_soon(self._flush_soon)
 
     def _resolve(self, batch: list[_Entry], results: Sequence[proto.PublishResult]) -> None:
         left_over = []
