@@ -122,7 +122,9 @@ func (s *Subscription) take(ctx context.Context) (*Delivery, error) {
 	consumer := &s.consumer
 	consumer.Lock()
 	defer consumer.Unlock()
-	isReady := func() bool { return s.closed.Err() != nil || len(consumer.acking) > 0 || s.session.peek() != nil }
+	isReady := func() bool {
+		return s.closed.Err() != nil || len(consumer.acking) > 0 || s.session.peek() != nil
+	}
 	switch {
 	case !consumer.wait(ctx, isReady):
 		return nil, contextError(ctx)

@@ -193,8 +193,11 @@ func (w *worker) fail(err error) {
 func (w *worker) handle(job *Delivery, handler Handler) {
 	if !job.needsAckFirst {
 		process(w.ctx, job, handler)
-	} else if acked, _ := job.ackBeforeStart(w.ctx); acked != nil {
+	} else if acked, err := job.ackBeforeStart(w.ctx); acked != nil {
 		process(w.ctx, acked, handler)
+	} else if err != nil {
+		what := "bbq: an at-most-once message was being acked and has not started, so it may be lost"
+		log(w.ctx, slog.LevelWarn, what, job, errGraceOver)
 	}
 	w.Lock()
 	defer w.Unlock()

@@ -259,7 +259,11 @@ fn run_handler(
 /// Runs the handler of an at-most-once message once its ack has succeeded.
 async fn run_after_ack(handler: Next, mut taken: Taken, grace_over: CancellationToken) {
     let permission = std::future::poll_fn(|cx| taken.poll_permission(cx));
-    if grace_over.run_until_cancelled(permission).await == Some(true) {
-        run_handler(&handler, taken.delivery, &grace_over).await;
+    match grace_over.run_until_cancelled(permission).await {
+        Some(true) => run_handler(&handler, taken.delivery, &grace_over).await,
+        Some(false) => {}
+        None => {
+            taken.delivery.handle().warn("the grace period ended during its ack, so it may be lost unstarted")
+        }
     }
 }

@@ -296,7 +296,8 @@ export class Session implements Settler {
   }
 
   #receive({ deliveries, lost, recall }: SubscribeResponse): void {
-    for (const wire of deliveries) this.#waiting.push({ delivery: new Delivery(wire, this), arrival: arrivals++ });
+    for (const wire of deliveries)
+      this.#waiting.push({ delivery: new Delivery(wire, this), arrival: arrivals++ });
     for (const failure of failures(lost)) {
       const isRenewed = this.options.autoExtend !== false || !this.#started.has(failure.receipt);
       if (failure.reason === "EXPIRED" && isRenewed) {

@@ -44,8 +44,8 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
   }
 
   /**
-   * The next delivery, or done once the subscription is closed. Throws the error that ended it. An at-most-once
-   * message is acked first, which takes a round trip.
+   * The next delivery, or done once the subscription is closed. Throws the error that ended it. An
+   * at-most-once message is acked first, which takes a round trip.
    */
   async next(): Promise<IteratorResult<Delivery>> {
     const session = this.#session;

@@ -30,6 +30,7 @@ const PREFETCH_MAX = 1_000;
 const SLOTS_CHECK_MS = 50;
 /** How long the worker starts handlers without giving the event loop a turn. */
 const TURN_MAX_MS = 10;
+const GRACE_OVER = "the worker is stopping, and its grace period has ended";
 
 type OnError = (error: unknown, job: Delivery) => void;
 
@@ -136,7 +137,7 @@ export class Worker implements Owner, Unfinished {
     await this.changed.until(() => this.#running.size === 0 && sessions.every(isIdle), graceMs);
 
     this.#isGraceOver = true;
-    const reason = new BbqError("CANCELLED", "the worker is stopping, and its grace period has ended");
+    const reason = new BbqError("CANCELLED", GRACE_OVER);
     for (const job of this.#running) job.cancel(reason);
     if (!(await this.changed.until(() => this.#running.size === 0, CLEANUP_TIMEOUT_MS)))
       console.error(`bbq: the worker has stopped, but the handlers of ${this.#describeRunning()} still run`);
@@ -182,6 +183,8 @@ export class Worker implements Owner, Unfinished {
         this.#running.delete(job);
         return this.#handle(session, run, acked);
       }
+      if (acked !== undefined)
+        reportSafely(this.#onError, new BbqError("CANCELLED", `it is lost unstarted: ${GRACE_OVER}`), acked);
     } else await runJob(run, job, this.#onError);
     this.#running.delete(job);
     this.#stopStuckTimer?.();

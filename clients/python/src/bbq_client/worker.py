@@ -204,7 +204,11 @@ class Worker:
             acked = await delivery._ack_before_start()
         finally:
             self._running.discard(delivery)
-        if acked is None or self._is_grace_over:
+        if acked is None:
+            return None
+        if self._is_grace_over:
+            line = "%s: at-most-once message %d is lost, because the grace period ended before it could start"
+            _log.warning(line, acked.queue, acked.sequence)
             return None
         self._running.add(acked)
         return acked

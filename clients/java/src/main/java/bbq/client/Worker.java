@@ -247,8 +247,12 @@ final class Worker implements Session.Owner {
       Optional<Delivery> acked = delivery.ackBeforeStart().join();
       synchronized (lock) {
         delivery = acked.orElse(delivery);
-        return acked.isPresent() && !isGraceOver;
+        if (acked.isEmpty() || !isGraceOver) {
+          return acked.isPresent();
+        }
       }
+      Endings.log(delivery, "is lost, because the grace period ended before it could start", null);
+      return false;
     }
 
     void run() {
