@@ -263,7 +263,10 @@ async fn run_after_ack(handler: Next, mut taken: Taken, grace_over: Cancellation
         Some(true) => run_handler(&handler, taken.delivery, &grace_over).await,
         Some(false) => {}
         None => {
-            taken.delivery.handle().warn("the grace period ended during its ack, so it may be lost unstarted")
+            taken
+                .delivery
+                .handle()
+                .warn("the grace period ended during its ack, so it may be lost unstarted");
         }
     }
 }
