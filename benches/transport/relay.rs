@@ -57,6 +57,7 @@ impl Relay {
                 lease_remaining: None,
                 lease_duration: None,
                 last_attempt: false,
+                ack_first: false,
                 receipt: format!("1.{sequence:x}.1.1"),
                 sequence,
                 attempt: 1,
