@@ -202,6 +202,29 @@ groups:
           summary: "{{ $labels.instance }} knows no leader of its cluster."
           description: "More than half of the nodes must run and reach each other. Start those that are down, and check the network."
 
+      - alert: BbqClockSkew
+        expr: bbq_cluster_clock_skew_seconds > 5
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} sees a node whose clock is off by {{ $value | humanizeDuration }}."
+          description: "`bbq cluster status` names the node. The cluster follows the majority of its clocks, so correct this one before a second goes wrong."
+
+      - alert: BbqNodeMemoryTooSmall
+        expr: bbq_cluster_memory_low > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The queues' state needs more memory than {{ $labels.instance }} has."
+          description: "It may run out of memory. Give it the same `memory` as the other nodes; its log names the minimum."
+
+      - alert: BbqNodeDiskTooSmall
+        expr: bbq_cluster_disk_too_small > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "A copy of the cluster's data does not fit on the disk of {{ $labels.instance }}."
+          description: "The node neither votes nor serves. Give it a disk as large as the others', or drain the queues. It keeps trying."
+
       - alert: BbqClusterLostData
         expr: bbq_cluster_lost_data_directories > 0
         labels: { severity: critical }

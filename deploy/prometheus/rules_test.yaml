@@ -33,6 +33,9 @@ tests:
       - { series: bbq_certificate_expiry_timestamp_seconds, values: '1000000x120' }
       - { series: 'bbq_last_backup_timestamp_seconds{job="bbq"}', values: '-200000x120' }
       - { series: bbq_cluster_has_leader, values: '0x120' }
+      - { series: bbq_cluster_clock_skew_seconds, values: '60x120' }
+      - { series: bbq_cluster_memory_low, values: '1x120' }
+      - { series: bbq_cluster_disk_too_small, values: '1x120' }
       - { series: bbq_cluster_lost_data_directories, values: '1x120' }
       - { series: bbq_cluster_repairs_total, values: '0x100 1x20' }
       - { series: bbq_cluster_unreachable_nodes, values: '1x120' }
@@ -63,6 +66,9 @@ tests:
           - { labels: '{alertname="BbqCertificateExpiring"}', value: 1 }
           - { labels: '{alertname="BbqNoBackup"}', value: 1 }
           - { labels: '{alertname="BbqNoLeader"}', value: 1 }
+          - { labels: '{alertname="BbqClockSkew"}', value: 1 }
+          - { labels: '{alertname="BbqNodeMemoryTooSmall"}', value: 1 }
+          - { labels: '{alertname="BbqNodeDiskTooSmall"}', value: 1 }
           - { labels: '{alertname="BbqClusterLostData"}', value: 1 }
           - { labels: '{alertname="BbqNodeRepaired"}', value: 1 }
           - { labels: '{alertname="BbqNodeBehind"}', value: 1 }
@@ -145,6 +151,8 @@ tests:
       # The server was restarted after its last backup.
       - { series: 'bbq_last_backup_timestamp_seconds{job="bbq"}', values: '0x60 -200000x60' }
       - { series: bbq_cluster_has_leader, values: '1x120' }
+      - { series: bbq_cluster_clock_skew_seconds, values: '0.1x120' }
+      - { series: bbq_cluster_memory_low, values: '0x120' }
       - { series: bbq_cluster_lost_data_directories, values: '0x120' }
       - { series: bbq_cluster_repairs_total, values: '0x120' }
       - { series: bbq_cluster_unreachable_nodes, values: '0x120' }

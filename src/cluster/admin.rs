@@ -1,17 +1,17 @@
 //! The cluster administration calls: status, invite, transfer-leader, remove and rotate-ca.
 //!
 //! They run on the leader. The first invitation turns a standalone server into a cluster of one node.
-//! A new node joins as a learner (see `invitations`); the Raft driver promotes it once it has caught up.
+//! A new node joins as a learner (see `admission`); the Raft driver promotes it once it has caught up.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_api::proto;
-use bbq_raft::{ClusterConfig, ClusterStatus, ConfChange, NodeCommand, Role};
+use bbq_raft::{ClusterStatus, ConfChange, NodeCommand};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::{CONF_CHANGE_TIMEOUT, Cluster, FIRST_NODE_ID, Membership, Route, invitations, open};
+use super::{CONF_CHANGE_TIMEOUT, Cluster, FIRST_NODE_ID, Membership, Route, admission, open};
 use crate::service::{self, ClusterError, ClusterReply, RotationStep};
 
 /// How long to wait before a removal, so that the leader notices any node that has just stopped responding.
@@ -24,16 +24,19 @@ pub struct ClusterAdmin(pub Arc<Cluster>);
 
 impl ClusterAdmin {
     /// Makes this server the first node of a new cluster, unless it is already in one.
-    async fn bootstrap(&self) -> Result<(), ClusterError> {
+    ///
+    /// # Errors
+    /// If the server has no address for other nodes, or cannot store its identity.
+    pub async fn bootstrap(&self) -> Result<(), ClusterError> {
         let cluster = &self.0;
         let _guard = cluster.join_lock.lock().await;
-        let config = cluster.config();
-        if config.cluster_id != 0 {
-            return self.update_address(&config).await;
-        }
         let not_ready_error = |error: &dyn std::fmt::Display| ClusterError::NotReady(error.to_string());
-        let ca = cluster.authority()?.to_pem().into();
         let address = cluster.context.advertised_address().map_err(|error| not_ready_error(&error))?;
+        if cluster.config().cluster_id != 0 {
+            // The join token must have the current addresses.
+            return cluster.commit_addresses().await;
+        }
+        let ca = cluster.authority()?.to_pem().into();
         // An earlier attempt may have failed after it had saved the identity.
         let membership = match cluster.peers.members.membership() {
             Some(membership) => membership,
@@ -54,28 +57,9 @@ impl ClusterAdmin {
         }
     }
 
-    /// Updates the address of a cluster's only node, which may have moved since the cluster was created.
-    async fn update_address(&self, config: &ClusterConfig) -> Result<(), ClusterError> {
-        let cluster = &self.0;
-        let address = cluster
-            .context
-            .advertised_address()
-            .map_err(|error| ClusterError::NotReady(error.to_string()))?;
-        match &config.nodes[..] {
-            [node] if node.address != address => {
-                let members = &cluster.peers.members;
-                members.edit(|own| (own.address, own.listen) = (address.clone(), cluster.context.listen));
-                members.save().await.map_err(|error| ClusterError::NotReady(format!("{error:#}")))?;
-                let node = bbq_raft::Node { address, ..node.clone() };
-                cluster.commit_conf_change(&ConfChange::Members(vec![(node, Some(Role::Voter))])).await
-            }
-            _ => Ok(()),
-        }
-    }
-
-    async fn create_join_token(&self) -> Result<proto::InviteNodeResponse, ClusterError> {
+    async fn create_join_token(&self, token_id: String) -> Result<proto::InviteNodeResponse, ClusterError> {
         self.bootstrap().await?;
-        invitations::create(&self.0).await
+        admission::create(&self.0, token_id).await
     }
 
     /// Transfers leadership to node `to`, or to the best candidate if `to` is 0.
@@ -118,7 +102,7 @@ impl ClusterAdmin {
     /// Removes a member, or revokes the join token that reserves `id`.
     async fn remove_node(&self, id: u64) -> Result<(), ClusterError> {
         let cluster = &self.0;
-        if invitations::revoke(cluster, id).await? {
+        if admission::revoke(cluster, id).await? {
             return Ok(());
         }
         // Without this delay, a node that has just died would still count as reachable below.
@@ -177,11 +161,16 @@ impl service::ClusterControl for ClusterAdmin {
                         peer.map_or(0, |node| node.match_index)
                     },
                     disk_free_bytes: peer.map_or(0, |node| node.report.disk_free),
-                    disk_low: peer.is_some_and(|node| node.report.disk_low),
+                    disk_low: peer.is_some_and(|peer| {
+                        peer.report.disk_low
+                            || !peer.is_reachable && self.0.repair_requests.lacks_space(peer.id)
+                    }),
                     disk_stalled: peer
                         .is_some_and(|node| node.report.disk_health == bbq_raft::DiskHealth::Stalled),
                     catching_up: peer.is_some_and(|node| node.is_catching_up || node.is_abstaining),
                     version: peer.map(|node| node.report.version.to_string()).unwrap_or_default(),
+                    clock_offset_ms: peer.map_or(0, |node| node.clock_offset_ms),
+                    memory_low: peer.is_some_and(|node| node.report.memory_low),
                 }
             };
             let nodes = status.config.nodes.iter().map(node).collect();
@@ -194,8 +183,8 @@ impl service::ClusterControl for ClusterAdmin {
         })
     }
 
-    fn invite(&self) -> ClusterReply<'_, proto::InviteNodeResponse> {
-        Box::pin(self.create_join_token())
+    fn invite(&self, token_id: String) -> ClusterReply<'_, proto::InviteNodeResponse> {
+        Box::pin(self.create_join_token(token_id))
     }
 
     fn transfer_leader(&self, node: u64) -> ClusterReply<'_, ()> {

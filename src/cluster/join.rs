@@ -6,10 +6,12 @@
 //! Invariant: the key is durable before the cluster learns of it. After a crash at any point, the same
 //! command continues the join, and the cluster is never left with a member whose key is lost.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use bbq_broker::wall_clock;
+use bbq_store::DirectoryLock;
 use bbq_transport::nodes::{Dialer, Resolver};
 use bytes::Bytes;
 use prost::Message as _;
@@ -23,6 +25,7 @@ use super::membership::Membership;
 use super::open::NodeContext;
 use super::query::{JoinReply, JoinRequest, Query};
 use super::trust::MemberList;
+use crate::config::Config;
 
 /// How long a node tries to find the leader.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -70,31 +73,41 @@ pub async fn join(context: &NodeContext, join_token: &str) -> anyhow::Result<()>
     if let Some(interrupted) = existing {
         membership.key = interrupted.key;
     }
-    let path = directory.clone();
-    let options = config.store.clone();
+    let settings = Arc::clone(config);
     let pending = membership.clone();
-    let prepared = spawn_blocking(move || {
-        bbq_store::init_directory(&path, &options)?;
-        let lock = bbq_store::lock_directory(&path)?;
-        pending.save(&path).map(|()| lock)
-    });
-    let _lock = prepared.await??;
+    let _lock = spawn_blocking(move || initialize(&settings, &pending)).await??;
 
     let resolver = Resolver::default();
-    let MemberList { index, nodes } = request_join(&membership, &join_token, &resolver).await?;
-    // If an interrupted attempt had succeeded, its id and address count.
-    let public_key = membership.key.public_key();
-    let own =
-        nodes.iter().find(|node| node.public_key == public_key).context("the leader omitted this node")?;
-    (membership.node, membership.address) = (own.id, own.address.clone());
+    let list = request_join(&membership, &join_token, &resolver).await?;
     let resolved =
-        nodes.iter().filter_map(|it| Some((it.address.clone(), resolver.last_known(&it.address)?)));
+        list.nodes.iter().filter_map(|it| Some((it.address.clone(), resolver.last_known(&it.address)?)));
     membership.resolved = resolved.collect();
-    (membership.members, membership.members_index) = (nodes, index);
+    take_place_in(&mut membership, list)?;
     let node = membership.node;
     let path = directory.clone();
     spawn_blocking(move || membership.save(&path)).await??;
     tracing::info!(node, "joined the cluster");
+    Ok(())
+}
+
+/// Creates and locks the data directory, and stores the identity there. Blocks.
+pub(super) fn initialize(config: &Config, membership: &Membership) -> anyhow::Result<DirectoryLock> {
+    bbq_store::init_directory(&config.data_dir, &config.store)?;
+    let lock = bbq_store::lock_directory(&config.data_dir)?;
+    membership.save(&config.data_dir)?;
+    Ok(lock)
+}
+
+/// Takes the members from the leader's reply. If an interrupted attempt had succeeded, its id and address count.
+pub(super) fn take_place_in(membership: &mut Membership, list: MemberList) -> anyhow::Result<()> {
+    let public_key = membership.key.public_key();
+    let own = list.nodes.iter().find(|node| node.public_key == public_key);
+    let own = own.context("the leader omitted this node")?;
+    membership.node = own.id;
+    membership.address.clone_from(&own.address);
+    membership.members = list.nodes;
+    membership.members_index = list.index;
+    membership.has_had_peers = true;
     Ok(())
 }
 
@@ -114,7 +127,7 @@ async fn request_join(
             let signature = token.sign(&public_key);
             let address = own.address.clone();
             let request = JoinRequest { node: token.node, signature, address, clock_ms: wall_clock().0 };
-            let query = Query { cluster: token.cluster, index: 0, join: Some(request) };
+            let query = Query { cluster: token.cluster, join: Some(request), ..Query::default() };
             let query = Bytes::from(query.encode_to_vec());
             let reply = dialer.query(target(&member), query, CONF_CHANGE_TIMEOUT * 2).await;
             let reply = reply.and_then(|reply| JoinReply::decode(reply).map_err(std::io::Error::other));

@@ -47,6 +47,8 @@ const SAVE_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// This node's identity and the members that it trusts. Empty on a standalone server.
 pub(super) struct Members {
     directory: PathBuf,
+    /// The addresses in `cluster.peers`.
+    listed: Vec<String>,
     trust: watch::Sender<Option<Trust>>,
     /// The identity as it was last saved. The lock serializes writes, and is taken only on blocking threads.
     saved: Mutex<Option<Membership>>,
@@ -78,9 +80,10 @@ pub(super) fn removed_error(directory: &Path) -> anyhow::Error {
 }
 
 impl Members {
-    pub(super) fn new(directory: PathBuf, log: PeerLog) -> Arc<Self> {
+    pub(super) fn new(directory: PathBuf, listed: Vec<String>, log: PeerLog) -> Arc<Self> {
         Arc::new(Self {
             directory,
+            listed,
             trust: watch::Sender::default(),
             saved: Mutex::default(),
             resolver: Resolver::default(),
@@ -157,6 +160,37 @@ impl Members {
     /// The member `id`, if it is one of [`Self::peers`].
     pub(super) fn peer(&self, id: u64) -> Option<Node> {
         self.read(|trust| trust.peers().iter().find(|peer| peer.id == id).cloned()).flatten()
+    }
+
+    /// The members that were found at another address than the configuration has.
+    pub(super) fn located(&self) -> Vec<Node> {
+        self.read(|trust| trust.located().to_vec()).unwrap_or_default()
+    }
+
+    fn with_current_address(&self, node: &Node) -> Node {
+        let node = self
+            .peer(node.id)
+            .filter(|peer| peer.public_key == node.public_key)
+            .unwrap_or_else(|| node.clone());
+        self.read(|trust| trust.with_current_address(&node)).unwrap_or(node)
+    }
+
+    /// The key of the server that answers at `address`.
+    pub(super) async fn identify(&self, address: &str) -> io::Result<Vec<u8>> {
+        let own = self.membership().ok_or_else(|| io::Error::other("this server is not in a cluster"))?;
+        let dialer = Dialer::new(own.key, self.resolver.clone());
+        let connected = timeout(ASK_TIMEOUT, dialer.open_query(address)).await;
+        Ok(connected.map_err(io::Error::other)??.public_key)
+    }
+
+    /// Looks for members at the listed addresses, because they may have moved.
+    async fn locate(&self, own: &Membership) {
+        let identify = async |address: &String| {
+            if let Ok(public_key) = self.identify(address).await {
+                self.update(|trust| trust.on_located(&public_key, address));
+            }
+        };
+        join_all(self.listed.iter().filter(|&address| *address != own.address).map(identify)).await;
     }
 
     /// Takes the members from this node's committed configuration.
@@ -248,6 +282,7 @@ impl Members {
 
     /// Opens a framed connection to the member `node`.
     pub(super) async fn connect_framed(&self, node: &Node) -> io::Result<FramedConnection> {
+        let node = &self.with_current_address(node);
         let connected = self.dialer_for(node).await?.connect_framed(target(node)).await;
         self.record(node, connected)
     }
@@ -258,6 +293,7 @@ impl Members {
         node: &Node,
         stream_window: u32,
     ) -> io::Result<SendRequest<Body>> {
+        let node = &self.with_current_address(node);
         let connected = self.dialer_for(node).await?.connect_grpc(target(node), stream_window).await;
         self.record(node, connected)
     }
@@ -304,28 +340,35 @@ impl Members {
 
     async fn keep_asking(self: Arc<Self>) {
         while let Some(own) = self.membership().filter(|own| !own.is_removed) {
-            join_all(own.peers().map(|peer| self.ask(&own, peer))).await;
+            let answered = join_all(own.peers().map(|peer| self.ask(&own, peer))).await;
             self.has_asked.cancel();
+            if answered.contains(&false) {
+                self.locate(&own).await;
+            }
             self.warn_about_reports();
             sleep(ASK_INTERVAL_MIN).await;
             _ = timeout(ASK_INTERVAL - ASK_INTERVAL_MIN, self.ask_now.notified()).await;
         }
     }
 
-    async fn ask(&self, own: &Membership, peer: &Node) {
-        let query = Query { cluster: own.cluster, index: own.members_index, join: None };
+    /// Returns whether `peer` has answered.
+    async fn ask(&self, own: &Membership, peer: &Node) -> bool {
+        let peer = &self.with_current_address(peer);
+        let query = Query { cluster: own.cluster, index: own.members_index, ..Query::default() };
         let dialer = Dialer::new(own.key.clone(), self.resolver.clone());
         let reply = dialer.query(target(peer), Bytes::from(query.encode_to_vec()), ASK_TIMEOUT / 4);
         let slow_lookup = |_| Err(io::Error::other("the name look-up has not finished"));
         let reply = timeout(ASK_TIMEOUT, reply).await.unwrap_or_else(slow_lookup);
         let list = reply.and_then(|reply| MemberList::decode(reply).map_err(io::Error::other));
         self.log.attempted(peer, Attempt::Query, list.as_ref().err());
+        let has_answered = list.is_ok();
         if let Ok(list) = list {
             self.update(|trust| trust.on_report(peer.id, list));
         }
         if let Some(addresses) = self.resolver.last_known(&peer.address) {
             self.edit(|own| _ = own.resolved.insert(peer.address.clone(), addresses));
         }
+        has_answered
     }
 
     fn warn_about_reports(&self) {

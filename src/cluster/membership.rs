@@ -89,6 +89,11 @@ impl Membership {
         self.cluster == cluster || self.previous_cluster == Some(cluster)
     }
 
+    /// Whether [`force_new_cluster`] has made this node the only member, and it still is.
+    pub(super) fn is_alone_after_rescue(&self) -> bool {
+        self.previous_cluster.is_some() && self.peers().next().is_none()
+    }
+
     /// The path of the [`MirroredFile`] in the data directory `directory`.
     #[must_use]
     pub fn path(directory: &Path) -> PathBuf {

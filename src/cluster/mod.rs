@@ -4,10 +4,12 @@
 //! [`Cluster`] supervises the local node and decides whether calls are handled here or forwarded. A
 //! standalone server also has a `Cluster`, with the id 0, so that it can form a cluster without a restart.
 
+mod addresses;
 mod admin;
+mod admission;
 mod disconnects;
+mod forming;
 mod forward;
-mod invitations;
 mod join;
 mod join_token;
 mod members;
@@ -20,6 +22,7 @@ mod query;
 mod repair;
 mod rotation;
 mod router;
+mod secret;
 mod snapshot;
 mod superseded;
 mod trust;
@@ -37,6 +40,7 @@ use bbq_raft::{ClusterConfig, ClusterStatus, ConfChange, NodeCommand, ProposeErr
 use bbq_transport::nodes::NodeHandler;
 use bbq_transport::tls::GeneratedCertificate;
 use bbq_types::WallTime;
+pub use forming::{Formed, form};
 use forward::Forwarder;
 use http::HeaderValue;
 pub use join::join;
@@ -275,8 +279,13 @@ impl Cluster {
         _ = watch_task.await;
         let (role, snapshot) = match (exit, snapshot) {
             (Err(stopped), _) => return self.recover_from(stopped).await.map(Some),
-            (Ok(role), Some(snapshot)) if !self.stopping.is_cancelled() => (role, snapshot),
-            (Ok(_), _) => return Ok(None),
+            (Ok(_), _) if self.stopping.is_cancelled() => return Ok(None),
+            (Ok(_), None) => return Ok(None),
+            (Ok(role), Some(Some(snapshot))) => (role, snapshot),
+            (Ok(_), Some(None)) => {
+                let reason = "the disk has no room for a snapshot beside this node's outdated data";
+                return Ok(Some(Startup::NeedsRepair(Repair::new(Cause::NoData, reason))));
+            }
         };
         let last_index = match role {
             ExitRole::Leader => u64::MAX,
@@ -323,7 +332,8 @@ impl Cluster {
         is_disk_stalled: watch::Receiver<bool>,
     ) {
         tokio::join!(
-            self.watch_leadership(leadership),
+            self.watch_leadership(leadership, config.clone()),
+            self.keep_addresses_current(),
             self.watch_config(config.clone()),
             self.save_addresses(config),
             self.watch_disk(is_disk_stalled),
@@ -331,7 +341,12 @@ impl Cluster {
         );
     }
 
-    async fn watch_leadership(self: &Arc<Self>, mut leadership: watch::Receiver<Leadership>) {
+    async fn watch_leadership(
+        self: &Arc<Self>,
+        mut leadership: watch::Receiver<Leadership>,
+        mut config: watch::Receiver<ClusterConfig>,
+    ) {
+        let may_serve = |config: &ClusterConfig| forming::may_serve(&self.context.config.cluster, config);
         loop {
             let current = leadership.borrow_and_update().clone();
             if self.config().cluster_id != 0 {
@@ -345,6 +360,7 @@ impl Cluster {
                 Leadership::Unknown if matches!(&*self.route.borrow(), Route::Local(_)) => Route::Deposed,
                 Leadership::Unknown => Route::NoLeader,
                 Leadership::Remote(leader) => self.route_to_leader(leader),
+                Leadership::Local(_) if !may_serve(&config.borrow()) => Route::Forming,
                 Leadership::Local(handle) => match (self.hooks.build_stack)(handle, Arc::clone(self)) {
                     Ok(stack) => Route::Local(stack),
                     Err(error) => {
@@ -353,8 +369,14 @@ impl Cluster {
                     }
                 },
             };
+            let is_forming = matches!(route, Route::Forming);
             self.set_route(route);
-            if leadership.changed().await.is_err() {
+            let until_formed = async { config.wait_for(may_serve).await.map(drop) };
+            let changed = tokio::select! {
+                changed = leadership.changed() => changed,
+                formed = until_formed, if is_forming => formed,
+            };
+            if changed.is_err() {
                 return;
             }
         }
@@ -453,7 +475,7 @@ pub const FIRST_NODE_ID: u64 = 1;
 
 /// A random cluster id. Never 0, which means standalone.
 fn new_cluster_id() -> u64 {
-    u64::from(rand::random::<u32>()) + 1
+    rand::random::<u64>().max(1)
 }
 
 fn unix_time() -> Duration {

@@ -12,6 +12,7 @@ use bbq_broker::{NodeError, NodeHandle, NodeTask};
 use bbq_raft::{ClusterConfig, Mailbox, RaftOptions, ReplicationLimits};
 use bbq_store::OpenError;
 use bbq_transport::tls::GeneratedFiles;
+use bbq_types::Epoch;
 use bytes::Bytes;
 
 use super::membership::Membership;
@@ -46,6 +47,19 @@ impl NodeContext {
         }
         Ok(self.listen.to_string())
     }
+
+    /// Fails if there are listed peers, and this server is not among them.
+    pub(crate) fn check_listed(&self) -> anyhow::Result<()> {
+        let peers = &self.config.cluster.peers;
+        if !peers.is_empty() && !peers.contains(&self.advertised_address()?) {
+            bail!(
+                "this server's address {} is not in cluster.peers ({}); set `advertise` to its entry in that list",
+                self.advertised_address()?,
+                peers.join(", ")
+            );
+        }
+        Ok(())
+    }
 }
 
 /// This node's [`RaftOptions`]. `ca` becomes the cluster's authority if the node is creating the cluster.
@@ -70,7 +84,10 @@ pub(super) async fn open(
             Some(membership) => Some(raft_options(membership, initial_ca(&config.data_dir)?)),
             None => None,
         };
+        let is_new = opened.snapshot.engine.epoch == Epoch::default();
+        let begins_history = is_new || membership.as_ref().is_some_and(Membership::is_alone_after_rescue);
         let settings = bbq_broker::BrokerSettings {
+            skipped_epochs: if begins_history { bbq_store::epochs_to_skip() } else { 0 },
             quotas: config.live_quotas.namespaces.clone(),
             ..config.broker.clone()
         };

@@ -1,7 +1,7 @@
 //! Tells callers why a node cannot serve them: which nodes are missing, and what the operator can do.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bbq_raft::{ClusterStatus, Node};
@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::membership::Membership;
 use super::repair::Cause;
+use super::snapshot::SnapshotRequest;
 
 /// How long a node counts as waiting for a repair after it last asked for a snapshot.
 const REPAIR_REQUEST_TTL: Duration = Duration::from_secs(10);
@@ -17,20 +18,30 @@ const REPAIR_REQUEST_TTL: Duration = Duration::from_secs(10);
 const FORCE_NEW_ADVICE: &str = "If they are lost for good, `bbq cluster force-new DIR` makes a stopped node \
     a one-node cluster, at the risk of losing confirmed messages";
 
-/// When each member last said that it has no usable data. Such a member sends no Raft messages.
+/// What members have said in their requests for a snapshot. A member without data sends no Raft messages.
 #[derive(Default)]
-pub(super) struct RepairRequests(Mutex<BTreeMap<u64, Instant>>);
+pub(super) struct RepairRequests(Mutex<BTreeMap<u64, (Instant, SnapshotRequest)>>);
 
 impl RepairRequests {
-    pub(super) fn record(&self, node: u64) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(node, Instant::now());
+    pub(super) fn record(&self, node: u64, request: SnapshotRequest) {
+        self.lock().insert(node, (Instant::now(), request));
     }
 
     /// The members that are waiting for a repair.
     pub(super) fn recent(&self) -> Vec<u64> {
-        let mut requests = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        requests.retain(|_, asked_at| asked_at.elapsed() < REPAIR_REQUEST_TTL);
-        requests.keys().copied().collect()
+        let is_waiting = |(asked_at, request): &(Instant, SnapshotRequest)| {
+            request.has_no_data && asked_at.elapsed() < REPAIR_REQUEST_TTL
+        };
+        self.lock().iter().filter(|(_, latest)| is_waiting(latest)).map(|(&node, _)| node).collect()
+    }
+
+    /// Whether `node` said in its latest request that a snapshot had not fitted on its disk.
+    pub(super) fn lacks_space(&self, node: u64) -> bool {
+        self.lock().get(&node).is_some_and(|(_, request)| request.lacks_space)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, (Instant, SnapshotRequest)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -8,7 +8,6 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -24,6 +23,7 @@ use tokio::time::{sleep, timeout};
 
 use super::members::Members;
 use super::peer_log::PeerLog;
+use crate::config::Config;
 
 /// The capacity, in messages, of each outbound queue and of the inbox.
 const QUEUE_CAPACITY: usize = 256;
@@ -87,11 +87,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl PeerConnections {
-    /// The connections of the node in the data directory `directory`. Joins, snapshots and refused peers are
+    /// The connections of the node with this configuration. Joins, snapshots and refused peers are
     /// written to `audit`.
     #[must_use]
-    pub fn new(directory: PathBuf, audit: Option<Arc<AuditLog>>) -> Arc<Self> {
-        let members = Members::new(directory, PeerLog::new(audit));
+    pub fn new(config: &Config, audit: Option<Arc<AuditLog>>) -> Arc<Self> {
+        let members =
+            Members::new(config.data_dir.clone(), config.cluster.peers.clone(), PeerLog::new(audit));
         Arc::new(Self { members, outbound_queues: Mutex::default(), inbox: Mutex::default() })
     }
 

@@ -1,8 +1,8 @@
 //! The queries that a node answers for any key (`bbq-query`), and the entry point of all inbound
 //! connections from other nodes.
 //!
-//! A [`Query`] asks either for the members, and gets a [`MemberList`], or to join, and gets a [`JoinReply`].
-//! All are protobuf.
+//! A [`Query`] asks for the members, and gets a [`MemberList`]; or redeems a join token, and gets a [`JoinReply`]; or
+//! is a listed peer's [`PeerRequest`], and gets a [`PeerReply`]. All are protobuf, and the last two are [`Sealed`].
 
 use std::sync::Arc;
 
@@ -11,8 +11,10 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use prost::Message as _;
 
+use super::secret::Sealed;
 use super::trust::MemberList;
-use super::{Cluster, invitations, snapshot};
+use super::{Cluster, admission, snapshot};
+use crate::config::ClusterSection;
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Query {
@@ -23,6 +25,51 @@ pub(super) struct Query {
     pub(super) index: u64,
     #[prost(message, optional, tag = "3")]
     pub(super) join: Option<JoinRequest>,
+    /// A [`PeerRequest`]. The other fields are then unset.
+    #[prost(message, optional, tag = "4")]
+    pub(super) peer: Option<Sealed>,
+}
+
+/// Comes from a listed peer that is not a member yet.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct PeerRequest {
+    /// The sender's entry in `cluster.peers`.
+    #[prost(string, tag = "1")]
+    pub(super) address: String,
+    /// If false, the sender only wants to know whether there is a cluster.
+    #[prost(bool, tag = "2")]
+    pub(super) wants_to_join: bool,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct PeerReply {
+    /// The id of this server's cluster; 0 if it has none.
+    #[prost(uint64, tag = "1")]
+    pub(super) cluster: u64,
+    /// Whether this server has no cluster, but the data of a standalone server.
+    #[prost(bool, tag = "2")]
+    pub(super) has_data: bool,
+    /// Its `cluster.peers`, sorted.
+    #[prost(string, repeated, tag = "3")]
+    pub(super) peers: Vec<String>,
+    /// Its `cluster.may_found`.
+    #[prost(bool, tag = "4")]
+    pub(super) may_found: bool,
+    /// The members, if the sender has been admitted.
+    #[prost(message, optional, tag = "5")]
+    pub(super) members: Option<MemberList>,
+    /// Why the sender has not been admitted.
+    #[prost(string, tag = "6")]
+    pub(super) problem: String,
+}
+
+impl PeerReply {
+    /// The reply of a server with these settings and an empty data directory.
+    pub(super) fn new(settings: &ClusterSection) -> Self {
+        let mut peers = settings.peers.clone();
+        peers.sort();
+        Self { peers, may_found: settings.may_found, ..Self::default() }
+    }
 }
 
 /// Asks to add the sender, with the key that it has proved.
@@ -66,7 +113,8 @@ impl NodeHandler for InboundNodes {
             members.log.warn_rarely(
                 "a cluster's node expects a member at this address, but this server is standalone. If it \
                  was that member and has lost its data directory, stop it, remove the member \
-                 (`bbq cluster remove`), and let it join again with an empty data directory",
+                 (`bbq cluster remove`), and let it join again with an empty data directory. With \
+                 cluster.peers, a node does that by itself",
             );
         }
         key
@@ -94,7 +142,13 @@ impl NodeHandler for InboundNodes {
         Box::pin(async move {
             let members = &self.0.peers.members;
             let own_cluster = members.membership()?.cluster;
-            let Some(query) = Query::decode(query).ok().filter(|query| query.cluster == own_cluster) else {
+            let mut query = Query::decode(query).ok();
+            if let Some(sealed) = query.as_mut().and_then(|query| query.peer.take()) {
+                // In its own task, so that a broken connection does not interrupt the replacement of a member.
+                let reply = tokio::spawn(admission::answer_peer(Arc::clone(&self.0), remote, sealed));
+                return Some(reply.await.ok()??.encode_to_vec().into());
+            }
+            let Some(query) = query.filter(|query| query.cluster == own_cluster) else {
                 members.log.refused(&remote, "its query is malformed or meant for another cluster");
                 return None;
             };
@@ -102,7 +156,7 @@ impl NodeHandler for InboundNodes {
                 None => members.answer(&remote, query.index)?.encode_to_vec(),
                 // In its own task, so that a join is logged even if its connection breaks.
                 Some(request) => {
-                    let join = tokio::spawn(invitations::redeem(Arc::clone(&self.0), remote, request));
+                    let join = tokio::spawn(admission::redeem(Arc::clone(&self.0), remote, request));
                     join.await.ok()?.encode_to_vec()
                 }
             };

@@ -46,7 +46,7 @@ pub enum Startup {
 /// Why a member needs a snapshot before it can run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// The node is new, or has lost all its data.
+    /// The node is new, has lost all its data, or must delete it to make room for a snapshot.
     NoData,
     /// The node's files do not verify, or do not agree.
     Damage,
@@ -96,15 +96,8 @@ pub async fn start(context: &NodeContext, peers: &Arc<PeerConnections>) -> anyho
              node (`bbq cluster remove`) and let it join again with an empty data directory",
             root.display()
         ),
-        Some(Membership { node, address, .. }) if has_peers && context.advertised_address()? != *address => {
-            bail!(
-                "node {node} is registered in the cluster at {address}, but its address is now {}; start it \
-                 at the old address (--listen, advertise), or remove it (`bbq cluster remove {node}`) and \
-                 rejoin",
-                context.advertised_address()?
-            )
-        }
-        Some(_) | None => {}
+        Some(own) => super::addresses::adopt_own(context, &peers.members, own).await?,
+        None => {}
     }
     if has_peers && let Some(repair) = Repair::due(root) {
         return Ok(Startup::NeedsRepair(repair));
@@ -189,12 +182,11 @@ impl Repair {
     ) -> anyhow::Result<Snapshot> {
         let root = &context.config.data_dir;
         let mut last_warning = Instant::now();
+        let mut request = SnapshotRequest { has_no_data: true, lacks_space: false };
         loop {
             let mut failures = Vec::new();
             for peer in &peers.members.peers() {
-                let fetched = match snapshot::request(peers, peer, SnapshotRequest { has_no_data: true })
-                    .await
-                {
+                let fetched = match snapshot::request(peers, peer, request).await {
                     Ok(offer) => {
                         let repair = self.clone();
                         let config = Arc::clone(&context.config);
@@ -207,12 +199,17 @@ impl Repair {
                     Err(error) => Err(error),
                 };
                 match fetched {
-                    Ok(snapshot) => return Ok(snapshot),
+                    Ok(snapshot) => {
+                        metrics::gauge!("bbq_cluster_disk_too_small").set(0.0);
+                        return Ok(snapshot);
+                    }
                     Err(FetchError::Remote(error)) => failures.push(format!("{}: {error:#}", peer.address)),
-                    Err(error @ FetchError::Local(_)) => {
+                    Err(error @ (FetchError::NoSpace | FetchError::Local(_))) => {
                         // The usual cause is a full disk, and the other nodes have all that these files hold.
                         let root = root.clone();
                         let has_freed_space = spawn_blocking(move || delete_damaged_files(&root)).await?;
+                        request.lacks_space = matches!(error, FetchError::NoSpace) && !has_freed_space;
+                        metrics::gauge!("bbq_cluster_disk_too_small").set(f64::from(request.lacks_space));
                         let delay = error.log(&peer.address);
                         sleep(if has_freed_space { Duration::ZERO } else { delay }).await;
                     }
@@ -237,7 +234,12 @@ impl Repair {
             // With an identity, `bbq cluster force-new` can open the directory.
             Membership::load(root)?.context("this server is not in a cluster")?.save(target)?;
         }
-        Ok(bbq_store::set_aside(root, target.as_deref(), options)?)
+        bbq_store::set_aside(root, target.as_deref(), options)?;
+        // The snapshot is probably about as large as the old files.
+        if target.is_some_and(|target| takes_more_than_is_free(&target)) {
+            delete_damaged_files(root);
+        }
+        Ok(())
     }
 }
 
@@ -296,6 +298,11 @@ fn disk_usage(directory: &Path) -> u64 {
     fs::read_dir(directory).into_iter().flatten().flatten().map(size).sum()
 }
 
+fn takes_more_than_is_free(directory: &Path) -> bool {
+    let free = rustix::fs::statvfs(directory).map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize));
+    free.is_ok_and(|free| disk_usage(directory) > free)
+}
+
 fn count_lost_directories(root: &Path) {
     let entries = fs::read_dir(root).into_iter().flatten().flatten();
     let lost = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(LOST_PREFIX)).count();
@@ -305,8 +312,7 @@ fn count_lost_directories(root: &Path) {
 fn review_old_files(root: &Path) {
     count_lost_directories(root);
     let damaged = root.join(DAMAGED_DIRECTORY);
-    let free = rustix::fs::statvfs(root).map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize));
-    if free.is_ok_and(|free| disk_usage(&damaged) > free) && fs::remove_dir_all(&damaged).is_ok() {
+    if takes_more_than_is_free(&damaged) && fs::remove_dir_all(&damaged).is_ok() {
         tracing::warn!(directory = %damaged.display(), "deleted old damaged files to free disk space");
     }
 }

@@ -39,6 +39,9 @@ const LEADER_WAIT: Duration = Duration::from_secs(2);
 /// off from the others, so its clients should try another node soon.
 const LEADER_WAIT_AFTER_STEP_DOWN: Duration = Duration::from_millis(300);
 
+const FORMING_MESSAGE: &str = "the cluster is forming, and serves once most of the nodes in cluster.peers have \
+    joined; start them, and see their logs";
+
 /// The path prefix of health and reflection.
 const PUBLIC_PREFIX: &str = "/grpc.";
 
@@ -57,6 +60,8 @@ pub enum Route {
     NoLeader,
     /// This node was the leader, and does not know its successor yet.
     Deposed,
+    /// This node is the leader, but too few of its listed peers have joined.
+    Forming,
     /// This node has no usable data.
     Repairing(Cause),
     /// Another node is the leader.
@@ -137,6 +142,7 @@ impl Router {
                 Route::Repairing(cause) => {
                     return retry_elsewhere_response(&no_leader(&self.cluster.repair_message(cause)));
                 }
+                Route::Forming => return retry_elsewhere_response(&no_leader(FORMING_MESSAGE)),
                 // Another node forwarded the call here by mistake. It is about to learn of the new leader, so
                 // the client's retry succeeds.
                 Route::Forward(_) => {
@@ -198,9 +204,12 @@ impl Service<Request<Body>> for Router {
         }
         let local_stack = match &*self.route.borrow() {
             Route::Local(stack) if !is_forwarded(&request) => Some(stack.clone()),
-            Route::Local(_) | Route::Forward(_) | Route::NoLeader | Route::Deposed | Route::Repairing(_) => {
-                None
-            }
+            Route::Local(_)
+            | Route::Forward(_)
+            | Route::NoLeader
+            | Route::Deposed
+            | Route::Forming
+            | Route::Repairing(_) => None,
         };
         let is_ready =
             |stack: &mut Stack| stack.poll_ready(&mut Context::from_waker(Waker::noop())).is_ready();

@@ -1,27 +1,26 @@
 //! Snapshot transfer (Raft paper, §7): a node that has no data or is too far behind downloads the leader's
 //! latest checkpoint, and then catches up from the log.
 //!
-//! The follower downloads the snapshot over a dedicated connection. A follower that is only behind still
-//! votes meanwhile, because the cluster may need it for a quorum. While the connection is open, the leader
+//! The follower downloads the snapshot over a dedicated connection, and unpacks it as it arrives. A follower that
+//! is only behind keeps its data and votes meanwhile, unless its disk has no room for both. While the connection is open, the leader
 //! does not purge the log entries that follow the snapshot, so the follower closes the connection only when
 //! it has caught up.
 //!
 //! The follower sends a [`SnapshotRequest`]. The leader sends the cluster configuration, a backup in chunks,
 //! and an empty frame. Any other node closes the connection.
 
-use std::path::Path;
+use std::io::{self, Read};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use bbq_raft::{ConfChange, SyncState};
-use bbq_store::BackupRequest;
-use bbq_transport::nodes::{FramedConnection, RemoteNode};
-use bytes::Bytes;
+use bbq_store::{BackupRequest, RestoreError};
+use bbq_transport::nodes::{FramedConnection, RemoteNode, set_patience};
+use bytes::{Buf as _, Bytes};
 use futures_util::{SinkExt as _, StreamExt as _};
 use prost::Message as _;
-use tokio::io::AsyncWriteExt as _;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::open::{self, NodeContext};
@@ -30,16 +29,16 @@ use super::repair::{self, Startup};
 use super::{Cluster, Leadership, NodeCommand};
 use crate::service;
 
-/// The temporary file in the data directory that receives the download.
-const DOWNLOAD_FILE: &str = "install.backup";
-
 /// The delay before retrying when the other node did not provide a snapshot.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The delay after a local failure, typically a full disk. It is longer than [`RETRY_DELAY`], because each
 /// attempt downloads the whole snapshot again.
 const LOCAL_ERROR_RETRY_DELAY: Duration = Duration::from_secs(15);
-/// How long a receiver waits for the next frame. A peer whose disk hangs keeps the connection open.
+/// How long a receiver waits for the next frame. A peer whose disk hangs keeps the connection open. A
+/// download also outlasts a break of the network of this length.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
+/// How many frames may wait to be unpacked.
+const QUEUED_FRAMES_MAX: usize = 2;
 /// How often a long download logs its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -49,6 +48,9 @@ pub(super) struct SnapshotRequest {
     /// Whether the follower has nothing of what it has acknowledged, and does not run Raft.
     #[prost(bool, tag = "1")]
     pub(super) has_no_data: bool,
+    /// Whether the previous snapshot did not fit on its disk.
+    #[prost(bool, tag = "2")]
+    pub(super) lacks_space: bool,
 }
 
 /// A snapshot that the leader has begun to send.
@@ -75,7 +77,9 @@ pub(super) struct Snapshot {
 pub(super) enum FetchError {
     /// The other node is unreachable, is not the leader, stopped sending, or was removed.
     Remote(anyhow::Error),
-    /// This node cannot store the snapshot.
+    /// The snapshot does not fit on this node's disk.
+    NoSpace,
+    /// This node cannot store the snapshot for another reason.
     Local(anyhow::Error),
 }
 
@@ -92,6 +96,13 @@ impl FetchError {
             Self::Remote(error) => {
                 tracing::info!(address, "this peer did not provide a snapshot: {error:#}");
                 RETRY_DELAY
+            }
+            Self::NoSpace => {
+                tracing::error!(
+                    address,
+                    "the disk is too small for the snapshot; free some space, or drain the queues"
+                );
+                LOCAL_ERROR_RETRY_DELAY
             }
             Self::Local(error) => {
                 tracing::warn!(address, "cannot store the snapshot: {error:#}");
@@ -115,8 +126,9 @@ pub(super) async fn serve(
     mut connection: FramedConnection,
 ) -> anyhow::Result<()> {
     let request = SnapshotRequest::decode(next_frame(&mut connection).await.context("no request came")?)?;
+    set_patience(&connection, FRAME_TIMEOUT)?;
+    cluster.repair_requests.record(to, request);
     if request.has_no_data {
-        cluster.repair_requests.record(to);
         if cluster.broker_handle().is_none() {
             return Ok(());
         }
@@ -157,6 +169,7 @@ pub(super) async fn request(
 ) -> Result<Offer, FetchError> {
     let remote_error = |error: std::io::Error| FetchError::Remote(error.into());
     let mut leader_connection = peers.request_snapshot(peer).await.map_err(remote_error)?;
+    set_patience(&leader_connection, FRAME_TIMEOUT).map_err(remote_error)?;
     leader_connection.send(Bytes::from(request.encode_to_vec())).await.map_err(remote_error)?;
     match next_frame(&mut leader_connection).await {
         None => Err(FetchError::Remote(anyhow!("it is not the leader"))),
@@ -167,69 +180,78 @@ pub(super) async fn request(
 impl Offer {
     /// Downloads the snapshot, and stages it next to the node's current state.
     pub(super) async fn download(
-        self,
+        mut self,
         context: &NodeContext,
         peers: &PeerConnections,
     ) -> Result<Snapshot, FetchError> {
-        let path = context.config.data_dir.join(DOWNLOAD_FILE);
-        let staged = self.download_to(context, peers, &path).await;
-        _ = tokio::fs::remove_file(&path).await;
-        staged
+        let (sender, frames) = mpsc::channel(QUEUED_FRAMES_MAX);
+        let config = Arc::clone(&context.config);
+        let staging = tokio::task::spawn_blocking(move || {
+            let reader = FrameReader { frames, current: Bytes::new() };
+            bbq_store::stage_snapshot(&config.data_dir, reader, &config.store)
+        });
+        let received = self.receive(peers, sender).await;
+        let staged = staging.await.context("cannot unpack the snapshot")?;
+        received?;
+        let staged = staged.map_err(|error| match error {
+            RestoreError::NoSpace { .. } => FetchError::NoSpace,
+            error => FetchError::Local(error.into()),
+        })?;
+        tracing::info!(bytes = staged.bytes, entry = staged.applied.index, "downloaded a snapshot");
+        let Self { cluster_config, leader_connection, .. } = self;
+        Ok(Snapshot { cluster_config, applied_index: staged.applied.index, leader_connection })
     }
 
-    async fn download_to(
-        self,
-        context: &NodeContext,
+    /// Passes frames on until the last one, or until the unpacking has failed.
+    async fn receive(
+        &mut self,
         peers: &PeerConnections,
-        path: &Path,
-    ) -> Result<Snapshot, FetchError> {
-        let Self { leader, cluster_config, mut leader_connection } = self;
-        // It holds every message, and the operator may have made the data directory readable.
-        let mut options = tokio::fs::File::options();
-        let created = options.write(true).create(true).truncate(true).mode(0o600).open(path).await;
-        let mut file = created.context("cannot create the download file")?;
+        unpacking: mpsc::Sender<Bytes>,
+    ) -> Result<(), FetchError> {
         let mut bytes = 0;
-        let mut unsynced_bytes = 0;
         let mut logged_at = Instant::now();
         loop {
-            let interrupted = || FetchError::Remote(anyhow!("the download was interrupted"));
-            let chunk = peers.members.while_trusted(&leader, next_frame(&mut leader_connection)).await;
-            let chunk = chunk.flatten().ok_or_else(interrupted)?;
-            if chunk.is_empty() {
-                break;
+            let frame =
+                peers.members.while_trusted(&self.leader, next_frame(&mut self.leader_connection)).await;
+            let frame =
+                frame.flatten().ok_or_else(|| FetchError::Remote(anyhow!("the download was interrupted")))?;
+            bytes += frame.len();
+            if frame.is_empty() || unpacking.send(frame).await.is_err() {
+                return Ok(());
             }
-            file.write_all(&chunk).await.context("cannot write the download file")?;
-            bytes += chunk.len();
             if logged_at.elapsed() >= PROGRESS_INTERVAL {
                 logged_at = Instant::now();
                 tracing::info!(bytes, "still receiving the snapshot");
             }
-            unsynced_bytes += chunk.len();
-            if unsynced_bytes >= bbq_store::env::UNSYNCED_BYTES_MAX {
-                unsynced_bytes = 0;
-                file.flush().await.context("cannot write the download file")?;
-                file.sync_data().await.context("cannot write the download file")?;
-            }
         }
-        file.flush().await.context("cannot write the download file")?;
-        tracing::info!(bytes, "unpacking the snapshot");
-        let config = Arc::clone(&context.config);
-        let path = path.to_owned();
-        let staged = tokio::task::spawn_blocking(move || {
-            bbq_store::stage_snapshot(&config.data_dir, &path, &config.store)
-        });
-        let staged = staged.await.context("cannot unpack the snapshot")?.map_err(anyhow::Error::new)?;
-        tracing::info!(bytes = staged.bytes, entry = staged.applied.index, "downloaded a snapshot");
-        Ok(Snapshot { cluster_config, applied_index: staged.applied.index, leader_connection })
     }
 }
 
-/// Waits until the running node needs a snapshot, and downloads one from the current leader.
+/// Reads frames as one stream, on a blocking thread.
+struct FrameReader {
+    frames: mpsc::Receiver<Bytes>,
+    /// The unread part of the latest frame.
+    current: Bytes,
+}
+
+impl Read for FrameReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.current.is_empty() {
+            self.current = self.frames.blocking_recv().unwrap_or_default();
+        }
+        let length = buffer.len().min(self.current.len());
+        self.current.copy_to_slice(&mut buffer[..length]);
+        Ok(length)
+    }
+}
+
+/// Waits until the running node needs a snapshot, and downloads one from the current leader. `None` if it
+/// does not fit beside the node's data.
 pub(super) async fn fetch_when_needed(
     context: &NodeContext,
     peers: &PeerConnections,
     (mut sync_state, leadership): (watch::Receiver<SyncState>, watch::Receiver<Leadership>),
-) -> Snapshot {
+) -> Option<Snapshot> {
     loop {
         if sync_state.wait_for(|sync_state| *sync_state == SyncState::NeedsSnapshot).await.is_err() {
             return std::future::pending().await;
@@ -242,7 +264,8 @@ pub(super) async fn fetch_when_needed(
                 request(peers, &leader, SnapshotRequest::default()).await?.download(context, peers).await
             };
             match fetch.await {
-                Ok(snapshot) => return snapshot,
+                Ok(snapshot) => return Some(snapshot),
+                Err(FetchError::NoSpace) => return None,
                 Err(error) => delay = error.log(&leader.address),
             }
         }

@@ -44,12 +44,14 @@ pub(super) struct Trust {
     /// The latest list of each known peer, if it is newer than this node's own. It is kept while the peer is
     /// silent, or a liar would only have to wait until the others are unreachable.
     reports: BTreeMap<u64, MemberList>,
+    /// The members that were found at another address than the listed one.
+    located: Vec<Node>,
     peers: Vec<Node>,
 }
 
 impl Trust {
     pub(super) fn new(membership: Membership) -> Self {
-        let mut trust = Self { membership, reports: BTreeMap::new(), peers: Vec::new() };
+        let mut trust = Self { membership, reports: BTreeMap::new(), located: Vec::new(), peers: Vec::new() };
         trust.decide();
         trust
     }
@@ -82,8 +84,31 @@ impl Trust {
         membership.has_had_peers |= list.nodes.len() > 1;
         membership.is_removed = list.nodes.iter().all(|node| node.id != membership.node);
         membership.resolved.retain(|name, _| list.nodes.iter().any(|node| node.address == *name));
+        // An address that the configuration has changed is at least as new.
+        let is_unchanged =
+            |id| list.nodes.iter().any(|node| node.id == id && membership.members.contains(node));
+        self.located.retain(|node| is_unchanged(node.id));
         (membership.members, membership.members_index) = (list.nodes, list.index);
         self.decide();
+    }
+
+    /// Notes that `public_key` was proved at `address`.
+    pub(super) fn on_located(&mut self, public_key: &[u8], address: &str) {
+        let Some(member) = self.membership.peers().find(|peer| peer.public_key == public_key) else { return };
+        self.located.retain(|node| node.id != member.id);
+        if member.address != address {
+            self.located.push(Node { address: address.to_owned(), ..member.clone() });
+        }
+        self.decide();
+    }
+
+    pub(super) fn located(&self) -> &[Node] {
+        &self.located
+    }
+
+    /// `node` with the address at which it was last found.
+    pub(super) fn with_current_address(&self, node: &Node) -> Node {
+        self.located.iter().find(|located| is_same_node(located, node)).unwrap_or(node).clone()
     }
 
     /// Takes the reply of the peer `from`.
@@ -121,7 +146,7 @@ impl Trust {
         let newest =
             credible.max_by_key(|(_, list)| list.index).map_or(&own.members, |(_, list)| &list.nodes);
         let is_peer = |node: &&Node| !own.is_removed && node.id != own.node && !distrusted.contains(&node.id);
-        self.peers = newest.iter().filter(is_peer).cloned().collect();
+        self.peers = newest.iter().filter(is_peer).map(|node| self.with_current_address(node)).collect();
     }
 
     /// The known peers that the others report as removed. Those with the most lists against them go first, so

@@ -16,7 +16,7 @@ use figment::util::nest;
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
 
-use super::{AvailableMemory, Config, InvalidSetting, Tls};
+use super::{AuthSettings, AvailableMemory, ClusterSection, Config, InvalidSetting, Tls};
 
 /// The default configuration file. It is optional.
 const DEFAULT_FILE: &str = "bbq.toml";
@@ -221,11 +221,20 @@ impl ConfigKeys {
     fn all() -> Self {
         let path = || Some(PathBuf::new());
         // TOML leaves out keys that are unset by default, so give them a value.
-        let tls =
-            Tls { certificate: path(), key: path(), client_ca: path(), client_crl: path(), ..Tls::default() };
+        let tls = Tls {
+            certificate: path(),
+            key: path(),
+            ca_file: path(),
+            client_ca: path(),
+            client_crl: path(),
+            ..Tls::default()
+        };
         let audit = audit::AuditSettings { file: path() };
         let jwt = JwtSettings { ca: path(), ..JwtSettings::default() };
-        let all = toml::Table::try_from(Config { tls, jwt, audit, ..Config::default() }).unwrap_or_default();
+        let auth = AuthSettings { admin_token_file: path(), ..AuthSettings::default() };
+        let cluster = ClusterSection { secret_file: path(), ..ClusterSection::default() };
+        let all = toml::Table::try_from(Config { cluster, auth, tls, jwt, audit, ..Config::default() })
+            .unwrap_or_default();
         let keys = all.into_iter().flat_map(|(name, value)| match value {
             toml::Value::Table(section) => section.keys().map(|key| format!("{name}.{key}")).collect(),
             _ => vec![name],

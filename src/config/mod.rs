@@ -56,6 +56,8 @@ pub struct Config {
     pub budget: MemoryBudget,
     /// How long shutdown waits for calls in flight, in milliseconds. Default: 10 s.
     pub drain_timeout_ms: u64,
+    /// The other nodes, for a cluster that forms by itself.
+    pub cluster: ClusterSection,
     /// The TLS certificates.
     pub tls: Tls,
     /// Tokens and proxies.
@@ -97,6 +99,21 @@ pub struct Config {
     pub operations: Http1Settings,
 }
 
+/// The `[cluster]` section. Without `peers`, a server is standalone until `bbq cluster invite` is run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ClusterSection {
+    /// The `host:port` of each node, including this one's `advertise`: none, or at least three. Servers with the
+    /// same list and secret form one cluster, and none of them serves alone.
+    pub peers: Vec<String>,
+    /// A file with the secret that admits the `peers`: at least 32 bytes. It is read at each use.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub secret_file: Option<PathBuf>,
+    /// Whether the `peers` found a cluster if none of them has one. Set it to false once the cluster exists, so
+    /// that the loss of all disks is an outage, and not a new, empty cluster. Default: true.
+    pub may_found: bool,
+}
+
 /// The `[tls]` section. Without `certificate` and `key`, the server generates its own on the first start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -107,6 +124,10 @@ pub struct Tls {
     /// A PEM file with the private key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<PathBuf>,
+    /// A PEM file with a CA's certificate and its PKCS #8 key, which a new server or cluster uses instead of
+    /// generating a CA. It has no effect later.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ca_file: Option<PathBuf>,
     /// A PEM file with the CAs for client certificates. If unset, the server does not request one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_ca: Option<PathBuf>,
@@ -126,6 +147,10 @@ pub struct Tls {
 pub struct AuthSettings {
     /// The maximum lifetime of a new token with a secret, in milliseconds. Default: 0, which means no limit.
     pub token_ttl_max_ms: u64,
+    /// A file with the secret of the first admin token, which a new server or cluster uses instead of generating
+    /// one: `bbq_`, 12 hexadecimal digits, `_` and 43 random characters.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub admin_token_file: Option<PathBuf>,
     /// Proxies whose `x-forwarded-client-cert` is trusted. Each can impersonate any certificate identity.
     pub proxies: Vec<Proxy>,
 }
@@ -227,6 +252,7 @@ impl Default for Config {
             memory: Memory::Auto,
             budget: MemoryBudget::new(u64::MAX),
             drain_timeout_ms: 10_000,
+            cluster: ClusterSection::default(),
             tls: Tls::default(),
             auth: AuthSettings::default(),
             jwt: JwtSettings::default(),
@@ -311,6 +337,7 @@ impl Config {
                 reason: "is empty; specify a directory, or `.` for the current directory".into(),
             });
         }
+        self.cluster.check()?;
         self.tls.check()?;
         self.quotas.check()?;
         self.jwt.check().map_err(|(key, reason)| InvalidSetting { key, reason: reason.to_owned() })?;
@@ -320,6 +347,40 @@ impl Config {
             InvalidSetting { key: "log.level", reason: text.trim_start_matches("log.level ").to_owned() }
         })
     }
+}
+
+impl Default for ClusterSection {
+    fn default() -> Self {
+        Self { peers: Vec::new(), secret_file: None, may_found: true }
+    }
+}
+
+impl ClusterSection {
+    fn check(&self) -> Result<(), InvalidSetting> {
+        let Self { peers, secret_file, .. } = self;
+        let repeated = peers.iter().enumerate().find(|(index, peer)| peers[..*index].contains(peer));
+        let reason = if let Some(peer) = peers.iter().find(|peer| !is_host_and_port(peer)) {
+            format!("has {peer:?}, which is not of the form host:port")
+        } else if let Some((_, peer)) = repeated {
+            format!("has {peer} twice")
+        } else if (1..3).contains(&peers.len()) {
+            "has too few nodes; list at least three, including this one, or none for a single server"
+                .to_owned()
+        } else if !peers.is_empty() && secret_file.is_none() {
+            let reason =
+                "is missing; it is required with cluster.peers. `openssl rand -hex 32` makes a secret";
+            return Err(InvalidSetting { key: "cluster.secret_file", reason: reason.to_owned() });
+        } else {
+            return Ok(());
+        };
+        Err(InvalidSetting { key: "cluster.peers", reason })
+    }
+}
+
+/// Whether `address` is a `host:port` that can stand in a list with commas.
+pub(crate) fn is_host_and_port(address: &str) -> bool {
+    let is_host = |host: &str| !host.is_empty() && host.bytes().all(|it| it.is_ascii_graphic() && it != b',');
+    address.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok())
 }
 
 impl Quotas {

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use bbq_auth::identity::{Grant, Permission, QueuePattern};
-use bbq_auth::tokens::TokenTable;
+use bbq_auth::tokens::{CreateError, TokenTable, token_id_of};
 use bbq_client::{Pem, Profile};
 use bbq_os::files;
 use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
@@ -25,7 +25,7 @@ use tokio::time::sleep;
 
 use super::first_start::{PROFILE_FILE, https_url, save_profile, update_profile_addresses};
 use super::tokens::{TokenWriter, now};
-use crate::cluster::{Cluster, Route};
+use crate::cluster::{Cluster, Route, profile_url};
 use crate::config::Config;
 
 /// The empty file that asks the server for a new admin token.
@@ -49,6 +49,16 @@ pub fn request_admin_token(directory: &Path) -> anyhow::Result<PathBuf> {
     Ok(directory.join(PROFILE_FILE))
 }
 
+/// Reads `auth.admin_token_file`, if that is set. Blocks.
+pub(super) fn read_first_secret(config: &Config) -> anyhow::Result<Option<String>> {
+    let Some(path) = &config.auth.admin_token_file else { return Ok(None) };
+    let context = || format!("auth.admin_token_file ({})", path.display());
+    files::verify(path, files::Origin::Explicit, files::Content::Secret).with_context(context)?;
+    let secret = fs::read_to_string(path).with_context(context)?.trim().to_owned();
+    token_id_of(&secret).ok_or(CreateError::Secret).with_context(context)?;
+    Ok(Some(secret))
+}
+
 /// Issues admin tokens together with their profile.
 pub(super) struct AdminTokenIssuer {
     pub(super) config: Config,
@@ -59,6 +69,8 @@ pub(super) struct AdminTokenIssuer {
     pub(super) table: Arc<TokenTable>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) audit: Option<Arc<AuditLog>>,
+    /// The content of `auth.admin_token_file`.
+    pub(super) first_secret: Option<String>,
 }
 
 impl AdminTokenIssuer {
@@ -72,7 +84,7 @@ impl AdminTokenIssuer {
         if self.take_request()? {
             self.issue_on_request().await?;
         } else if !self.table.has_admin(now()) {
-            self.issue().await?;
+            self.issue(self.first_secret.as_deref()).await?;
         } else if path.exists() {
             save_profile(&Profile { url: https_url(self.address), ..Profile::load(&path)? }, &path)?;
         } else {
@@ -126,7 +138,7 @@ impl AdminTokenIssuer {
     }
 
     async fn issue_on_request(&self) -> anyhow::Result<()> {
-        let detail = format!("new token {}: admin", self.issue().await?);
+        let detail = format!("new token {}: admin", self.issue(None).await?);
         if let Some(audit) = &self.audit {
             let entry = AuditEntry::new(now(), "RecoverToken", "OK");
             audit.write(Class::Change, AuditEntry { object: Some("admin"), detail: Some(&detail), ..entry });
@@ -134,21 +146,31 @@ impl AdminTokenIssuer {
         Ok(())
     }
 
-    /// Returns the new token's ID.
-    async fn issue(&self) -> anyhow::Result<String> {
+    /// Gives a node that has joined a profile, if the first admin token comes from a file.
+    pub(super) fn write_first_profile(&self) -> anyhow::Result<()> {
+        let secret = self.first_secret.as_deref().filter(|_| !self.profile_path().exists());
+        secret.map_or(Ok(()), |secret| self.write_profile(secret))
+    }
+
+    fn write_profile(&self, secret: &str) -> anyhow::Result<()> {
+        let peers = &self.config.cluster.peers;
+        let url = if peers.is_empty() { https_url(self.address) } else { profile_url(peers) };
+        let token = Some(secret.to_owned());
+        let profile = Profile { ca: self.ca.clone(), token, discovery: true, ..Profile::new(url) };
+        save_profile(&profile, &self.profile_path())
+    }
+
+    /// Creates an admin token with `secret`, or with a random one. Returns its ID.
+    async fn issue(&self, secret: Option<&str>) -> anyhow::Result<String> {
         let broker = self.cluster.broker_handle().context("this node is no longer the leader")?;
         let path = self.profile_path();
         let plan = |table: &TokenTable| {
             let grant = Grant { permission: Permission::Admin, queues: QueuePattern::All };
-            let plan = table.plan_create("admin", vec![grant], None, now())?;
-            let token = Some(plan.result.1.expose().to_owned());
-            let profile = Profile {
-                ca: self.ca.clone(),
-                token,
-                discovery: true,
-                ..Profile::new(https_url(self.address))
+            let plan = match secret {
+                Some(secret) => table.plan_import(secret, "admin", vec![grant], now())?,
+                None => table.plan_create("admin", vec![grant], None, now())?,
             };
-            save_profile(&profile, &path)?;
+            self.write_profile(plan.result.1.expose())?;
             anyhow::Ok(plan)
         };
         let (token, _) = TokenWriter::new(Arc::clone(&self.table), broker).commit(plan).await?;

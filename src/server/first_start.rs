@@ -4,11 +4,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use bbq_client::{Pem, Profile};
 use bbq_os::files::{self, Content, Origin};
 use bbq_transport::tls::{
-    CertificateFiles, ClientAuthConfig, GeneratedCertificate, GeneratedFiles, IdentityError, ServerIdentity,
+    Authority, CertificateFiles, ClientAuthConfig, GeneratedCertificate, GeneratedFiles, IdentityError,
+    ServerIdentity,
 };
 
 use crate::cluster::{self, NodeContext};
@@ -34,6 +35,21 @@ pub(super) fn open_generated(
     let host = address.rsplit_once(':').map(|(host, _)| host.trim_matches(['[', ']']).to_owned());
     let names: Vec<_> = config.tls.names.iter().cloned().chain(host).collect();
     Ok(Arc::new(open(&config.data_dir, &names)?))
+}
+
+/// Gives a server that has no CA yet the one in `tls.ca_file`, if that is set. Blocks.
+pub(super) fn provide_authority(config: &Config) -> anyhow::Result<()> {
+    let Some(path) = &config.tls.ca_file else { return Ok(()) };
+    files::verify(path, Origin::Explicit, Content::Secret).context("tls.ca_file")?;
+    let text =
+        std::fs::read(path).with_context(|| format!("cannot read {} (tls.ca_file)", path.display()))?;
+    let authority = Authority::from_pem(&text).map_err(|problem| {
+        anyhow!(
+            "{} (tls.ca_file) {problem}; it needs a self-signed certificate and its PKCS #8 key",
+            path.display()
+        )
+    })?;
+    Ok(GeneratedFiles::in_directory(&config.data_dir).provide_authority(&authority)?)
 }
 
 /// Loads the TLS identity: the configured certificate, or else the generated one. In the second case it

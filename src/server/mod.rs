@@ -51,8 +51,8 @@ use tokio::task::{JoinHandle, JoinSet};
 
 pub(crate) use crate::cluster::is_damage;
 use crate::cluster::{
-    self, BuildStack, Cause, Cluster, ClusterAdmin, Hooks, Membership, NodeContext, PeerConnections, Route,
-    Startup,
+    self, BuildStack, Cause, Cluster, ClusterAdmin, Formed, Hooks, Membership, NodeContext, PeerConnections,
+    Route, Startup,
 };
 pub use crate::cluster::{ForcedCluster, force_new_cluster};
 use crate::config::{Config, ConfigSources, PlaintextAddress};
@@ -111,6 +111,8 @@ pub async fn run(
     jwks::check_local_files(&config.jwt)?;
     files::verify(&config.data_dir, files::Origin::Explicit, files::Content::Secret).context("data_dir")?;
 
+    let first_admin_secret = admin_token::read_first_secret(&config)?;
+
     let membership = Membership::load_to_serve(&config.data_dir)?;
     // Bind first, so that a port conflict is reported before a possibly long recovery.
     let (sockets, config) = ports::bind(config, join_token.is_some(), membership.as_ref())?;
@@ -131,14 +133,20 @@ pub async fn run(
     let operations = start_operations_listener(&config, metrics_sources, &readiness, &mut tasks).await?;
 
     let context = NodeContext { config: Arc::new(config.clone()), listen: grpc_address };
-    let peers = PeerConnections::new(config.data_dir.clone(), audit.clone());
-    if let Some(join_token) = join_token {
-        tokio::select! {
-            joined = cluster::join(&context, join_token) => joined?,
-            () = signals.shutdown() => return Ok(()),
+    let peers = PeerConnections::new(&config, audit.clone());
+    let joining = async {
+        context.check_listed()?;
+        match join_token {
+            Some(join_token) => cluster::join(&context, join_token).await.map(|()| true),
+            None if membership.is_some() || config.cluster.peers.is_empty() => Ok(membership.is_some()),
+            None => Ok(cluster::form(&context, &sockets.tcp).await? == Formed::Member),
         }
-    }
-    let is_member = join_token.is_some() || membership.is_some();
+    };
+    let is_member = tokio::select! {
+        biased;
+        is_member = joining => is_member?,
+        () = signals.shutdown() => return Ok(()),
+    };
     // This locks the data directory, so it comes before anything that writes a certificate.
     let started = if is_member {
         tokio::select! {
@@ -153,6 +161,7 @@ pub async fn run(
             Ok(GeneratedCertificate::for_member(path, names))
         })?
     } else {
+        first_start::provide_authority(&config)?;
         first_start::open_generated(&context, GeneratedCertificate::for_standalone)?
     };
     if is_member && let Startup::Recovered(node) = &started {
@@ -202,7 +211,11 @@ pub async fn run(
         table: Arc::clone(&tokens),
         cluster: Arc::clone(&cluster),
         audit,
+        first_secret: first_admin_secret,
     };
+    if is_new_member {
+        admin_tokens.write_first_profile()?;
+    }
     if !is_member {
         tokio::select! {
             _ = route.wait_for(|route| !matches!(route, Route::NoLeader)) => {}
@@ -213,6 +226,10 @@ pub async fn run(
             cluster.stop();
             broker_task.await.context("the broker's task failed")??;
             return Err(error);
+        }
+        if !config.cluster.peers.is_empty() {
+            ClusterAdmin(Arc::clone(&cluster)).bootstrap().await.context("cannot found the cluster")?;
+            tracing::info!("founded the cluster; it serves once the other peers have joined");
         }
     }
     tasks.spawn(admin_tokens.serve_requests());
@@ -339,7 +356,7 @@ fn track_readiness(
         readiness.set_unless_stopping(match route {
             Route::Repairing(_) => Phase::Repairing,
             _ if is_stalled => Phase::DiskStalled,
-            Route::NoLeader | Route::Deposed => Phase::Leaderless,
+            Route::NoLeader | Route::Deposed | Route::Forming => Phase::Leaderless,
             Route::Forward(_) | Route::Local(_) => Phase::Ready,
         });
     };

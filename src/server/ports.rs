@@ -45,11 +45,15 @@ pub(super) fn bind(
         sockets => sockets?,
     };
     if let Ok(grpc_address) = sockets.address()
-        && (is_joining || membership.is_some())
+        && (is_joining || membership.is_some() || !config.cluster.peers.is_empty())
     {
         // The first node keeps the default operations and web ports. The other nodes derive these ports from
         // their gRPC port, so the result does not depend on which nodes are running.
         let is_first_node = membership.is_some_and(|membership| membership.node == FIRST_NODE_ID);
+        // A peer on this machine may not have bound its port yet.
+        let is_listed = |address: &SocketAddr| {
+            config.cluster.peers.iter().any(|peer| peer.ends_with(&format!(":{}", address.port())))
+        };
         for (listen, default_listen, offset) in [
             (&mut config.operations_listen, defaults.operations_listen, 1),
             (&mut config.web.listen, defaults.web.listen, 2),
@@ -59,7 +63,8 @@ pub(super) fn bind(
                     address.ip(),
                     grpc_address.port().checked_add(offset).unwrap_or_default(),
                 );
-                let is_free = |address: &SocketAddr| TcpListener::bind(address).is_ok();
+                let is_free =
+                    |address: &SocketAddr| !is_listed(address) && TcpListener::bind(address).is_ok();
                 let free_address = [Some(address).filter(|_| is_first_node), Some(derived_address)]
                     .into_iter()
                     .flatten()

@@ -52,7 +52,7 @@ impl Rig {
         };
         let cluster = ClusterServer::new(Arc::new(ClusterAdmin(Cluster::new(
             home,
-            PeerConnections::new(Default::default(), None),
+            PeerConnections::new(&config, None),
             Arc::clone(&authenticator),
             hooks,
         ))));

@@ -78,6 +78,10 @@ impl Principal for IdentityPrincipal {
         self.0.grants.iter().map(to_token_grant).collect()
     }
 
+    fn id(&self) -> &str {
+        &self.0.token_id
+    }
+
     fn name(&self) -> &str {
         &self.0.name
     }
@@ -250,6 +254,7 @@ fn create_error(error: &CreateError) -> TokenError {
         CreateError::Name { .. } => TokenError::Invalid { field: "name", problem },
         CreateError::Grants { .. } => TokenError::Invalid { field: "grants", problem },
         CreateError::TimeToLive { .. } => TokenError::Invalid { field: "time_to_live", problem },
+        CreateError::Secret => TokenError::Invalid { field: "secret", problem },
         CreateError::TooMany => TokenError::TooMany(problem),
     }
 }

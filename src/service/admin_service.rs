@@ -388,8 +388,11 @@ impl AdminService for Services {
     ) -> Result<Response<proto::RevokeTokenResponse>, Status> {
         let caller = Caller::from_request(&request)?;
         caller.require_admin(&request.get_ref().id)?;
-        self.remove_token(&caller, &request.get_ref().id).await?;
-        Ok(Response::new(proto::RevokeTokenResponse {}))
+        let id = &request.get_ref().id;
+        self.remove_token(&caller, id).await?;
+        // The token is revoked, so the call must not fail any more.
+        let schedules = self.clone().schedules_of(id).await.unwrap_or_default();
+        Ok(Response::new(proto::RevokeTokenResponse { schedules }))
     }
 
     /// Only names the caller. Codes belong to the web listener of the node that received the call, so that

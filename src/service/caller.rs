@@ -235,6 +235,8 @@ pub trait Principal: Send + Sync {
     /// Whether the principal has `permission` on `queue`. `None` checks a server-wide permission.
     fn allows(&self, permission: Permission, queue: Option<&str>) -> bool;
     fn grants(&self) -> Vec<TokenGrant>;
+    /// The token ID.
+    fn id(&self) -> &str;
     /// The token name.
     fn name(&self) -> &str;
     /// Whether the token has expired, as opposed to being valid or revoked.

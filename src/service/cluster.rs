@@ -41,8 +41,8 @@ pub type ClusterReply<'a, T> = Pin<Box<dyn Future<Output = Result<T, ClusterErro
 pub trait ClusterControl: Send + Sync + 'static {
     /// Returns the status of all nodes.
     fn get(&self) -> ClusterReply<'_, proto::GetClusterResponse>;
-    /// Creates a join token for a new node.
-    fn invite(&self) -> ClusterReply<'_, proto::InviteNodeResponse>;
+    /// Creates a join token for a new node. It ends if the access token `token_id` is revoked.
+    fn invite(&self, token_id: String) -> ClusterReply<'_, proto::InviteNodeResponse>;
     /// Transfers leadership to `node`, or to the best candidate if `node` is 0.
     fn transfer_leader(&self, node: u64) -> ClusterReply<'_, ()>;
     /// Permanently removes a node, or revokes the join token that reserves its id.
@@ -105,7 +105,7 @@ impl ClusterService for ClusterServer {
     ) -> Result<Response<proto::InviteNodeResponse>, Status> {
         let caller = Caller::from_request(&request)?;
         caller.require_admin("")?;
-        let invitation = self.0.invite().await?;
+        let invitation = self.0.invite(caller.principal.id().to_owned()).await?;
         caller.audit.set_object(&invitation.node.to_string());
         Ok(Response::new(invitation))
     }

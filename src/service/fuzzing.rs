@@ -246,6 +246,10 @@ impl Principal for TestPrincipal {
         vec![TokenGrant { permission: Permission::Admin, queues: String::new() }]
     }
 
+    fn id(&self) -> &str {
+        self.name()
+    }
+
     fn name(&self) -> &str {
         "anybody"
     }

@@ -23,6 +23,8 @@ const MESSAGE_BYTES_MAX: usize = 16 << 10;
 const MISSED_AFTER_DEFAULT: Duration = Duration::seconds(10);
 /// The number of schedules fetched per broker request while listing.
 const LIST_BATCH_SIZE: usize = 256;
+/// The most schedules that the revocation of a token names.
+const NAMED_MAX: usize = 1000;
 /// How often an update starts over because another one came between its read and its write.
 const UPDATE_TRIES_MAX: usize = 16;
 
@@ -35,7 +37,12 @@ impl Services {
         let name = parse_name(caller, &request.name)?;
         let spec = self.parse_spec(caller, &name, request.spec.unwrap_or_default())?;
         let mode = run_mode(caller, request.validate_only, describe(&spec));
-        Ok(to_proto(&name, self.broker.put_schedule(name.clone(), spec, None, mode).await?))
+        Ok(to_proto(
+            &name,
+            self.broker
+                .put_schedule(name.clone(), spec, caller.principal.id().to_owned(), None, mode)
+                .await?,
+        ))
     }
 
     pub(super) async fn describe_schedule(
@@ -59,7 +66,11 @@ impl Services {
             let old = self.authorized_schedule(caller, &name).await?.spec;
             let spec = self.parse_spec(caller, &name, merge(spec_to_proto(&old), &new, &paths)?)?;
             let mode = run_mode(caller, request.validate_only, describe(&spec));
-            match self.broker.put_schedule(name.clone(), spec, Some(old), mode).await {
+            match self
+                .broker
+                .put_schedule(name.clone(), spec, caller.principal.id().to_owned(), Some(old), mode)
+                .await
+            {
                 Err(BrokerError::ScheduleExists(_)) => {}
                 result => return Ok(to_proto(&name, result?)),
             }
@@ -107,6 +118,21 @@ impl Services {
             from = page.next.map(|next| next.to_string());
         }
         Ok(proto::ListSchedulesResponse { schedules, next_page_token: String::new() })
+    }
+
+    /// The names of the schedules that the token `id` has last created or changed.
+    pub(super) async fn schedules_of(self, id: &str) -> Result<Vec<String>, Status> {
+        let mut names = Vec::new();
+        let mut from = Some(String::new());
+        while let Some(first) = from.filter(|_| names.len() < NAMED_MAX) {
+            let page =
+                self.broker.schedules(PageRequest { from: first, count: LIST_BATCH_SIZE }, None).await?;
+            let own = page.items.into_iter().filter(|(_, schedule)| schedule.author == id);
+            names.extend(own.map(|(name, _)| name.to_string()));
+            from = page.next.map(|next| next.to_string());
+        }
+        names.truncate(NAMED_MAX);
+        Ok(names)
     }
 
     async fn authorized_schedule(

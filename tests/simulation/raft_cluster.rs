@@ -567,8 +567,6 @@ impl Node {
         for message in std::mem::take(&mut model.inboxes[position(self.node_id)]) {
             self.raft.step(message);
         }
-        // This stands in for the wall clock.
-        self.raft.set_min_term(model.committed.len() as u64 / 4);
         let was_ready = self.replica.is_ready();
         for _ in 0..self.scheduler.below(4) {
             let Ok(event) = self.events.try_recv() else { break };

@@ -588,11 +588,13 @@ impl Client {
 
     /// Revokes a token immediately. Calling it again after a lost response returns [`Error::NotFound`].
     ///
+    /// Returns the schedules that the token has last created or changed, which keep publishing.
+    ///
     /// # Errors
     /// [`Error::NotFound`] without such a token, and those of any call.
-    pub async fn revoke_token(&self, id: &str) -> Result<(), Error> {
+    pub async fn revoke_token(&self, id: &str) -> Result<Vec<String>, Error> {
         let request = proto::RevokeTokenRequest { id: id.to_owned() };
-        call!(self.rpc, admin_service, revoke_token, request).await.map(drop)
+        call!(self.rpc, admin_service, revoke_token, request).await.map(|response| response.schedules)
     }
 }
 

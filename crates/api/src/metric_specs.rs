@@ -222,6 +222,10 @@ sections! {
             "Members that this node cannot reach. Always 0 while it follows a leader.";
         Gauge bbq_cluster_entries_behind()
             "Log entries that the slowest member lacks. Leader only.";
+        Gauge bbq_cluster_clock_skew_seconds()
+            "The largest difference between a member's wall clock and that of the majority. 0 on a follower.";
+        Gauge bbq_cluster_memory_low() "1 if the queues' state needs more memory than this member has.";
+        Gauge bbq_cluster_disk_too_small() "1 while a copy of the cluster's data does not fit on this member's disk.";
         Counter bbq_cluster_elections_total() "Elections in which this node was a candidate.";
         Counter bbq_cluster_refusals_total() "Connections and joins of other nodes that this node refused.";
         Counter bbq_cluster_repairs_total() "Repairs of this node's data from a snapshot that were started.";

@@ -151,6 +151,7 @@ fn is_chunked(command: &Command) -> bool {
     matches!(
         command,
         Command::StartEpoch { .. }
+            | Command::SkipEpochs(_)
             | Command::ReleaseOldStreams { .. }
             | Command::Release { .. }
             | Command::Detach { .. }

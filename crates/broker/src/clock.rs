@@ -48,7 +48,7 @@ pub(super) const RESOLUTION_US: u64 = 100;
 const STEP_THRESHOLD_US: u128 = 60_000_000;
 /// The earliest plausible wall-clock time, 2020-01-01. A wall clock that shows an earlier date is assumed
 /// never to have been set.
-const EARLIEST_PLAUSIBLE_MS: u64 = 1_577_836_800_000;
+pub(crate) const EARLIEST_PLAUSIBLE_MS: u64 = 1_577_836_800_000;
 
 /// A clock that starts at zero.
 impl Default for ClockView {

@@ -97,6 +97,9 @@ impl Coordinator {
     /// handled.
     pub(crate) fn start_epoch(&mut self, batch: &mut Batch) {
         let grace = Duration(self.state.settings().session_grace_ms);
+        if let skipped @ 1.. = self.state.settings().skipped_epochs {
+            self.state.apply(batch, Command::SkipEpochs(skipped));
+        }
         self.state.apply(batch, Command::StartEpoch { limit: CHUNK_MESSAGES, grace });
         let queues: Vec<_> = self.state.engine().queues().map(|queue| queue.record().id).collect();
         queues.into_iter().for_each(|id| self.state.wake_queue(id));
@@ -326,9 +329,9 @@ impl Coordinator {
                     peek::plan_failed(store, queue, &page_request, bytes)
                 })
             }
-            Request::PutSchedule { name, spec, replaces, mode, reply } => prepare_response(
+            Request::PutSchedule { name, spec, author, replaces, mode, reply } => prepare_response(
                 reply,
-                cron::put(&mut self.cron, state, batch, (name, spec), replaces.as_ref(), mode),
+                cron::put(&mut self.cron, state, batch, (name, spec), author, replaces.as_ref(), mode),
             ),
             Request::ShowSchedule { name, reply } => prepare_response(reply, cron::show(state, &name)),
             Request::ListSchedules { page_request, queue, reply } => {

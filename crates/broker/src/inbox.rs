@@ -210,9 +210,10 @@ requests! {
     /// Lists topics in name order.
     ListTopics => pub fn topics(page_request: PageRequest<String>) -> Page<TopicView, TopicName>;
 
-    /// Creates a schedule, or changes one whose configuration is `replaces`. Fails if it has another.
+    /// Creates a schedule, or changes one whose configuration is `replaces`. Fails if it has another. `author`
+    /// is the caller's token ID.
     PutSchedule => pub fn put_schedule(
-        name: ScheduleName, spec: ScheduleSpec, replaces: Option<ScheduleSpec>, mode: RunMode
+        name: ScheduleName, spec: ScheduleSpec, author: String, replaces: Option<ScheduleSpec>, mode: RunMode
     ) -> CronSchedule;
     /// Returns a schedule. Fails if it does not exist.
     ShowSchedule => pub fn schedule(name: ScheduleName) -> CronSchedule;

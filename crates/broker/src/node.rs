@@ -4,20 +4,24 @@
 
 use std::time::Duration;
 
+use bbq_engine::{Engine, Queue};
 use bbq_raft::replica::{RecoveryError, Replica};
 use bbq_raft::{ClusterConfig, RaftError, RaftNode, RaftOptions, SyncState};
 use bbq_raft::{DriverEvent, Mailbox, NodeCommand, RaftDriver, StatePublishers};
 use bbq_store::Opened;
-use bbq_types::RowTable;
+use bbq_types::{RowTable, Timestamp};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::clock::{Clock, wall_us};
+use super::clock::Clock;
 use super::error::Stopped;
 use super::gauges;
 use super::inbox::Handle;
 use super::settings::BrokerSettings;
 use super::task::{Broker, BrokerEnd, handle_store_event, recover};
+
+const DOWNTIME_LOGGED_MIN: bbq_types::Duration = bbq_types::Duration::seconds(60);
+const QUEUES_LOGGED_MAX: usize = 20;
 
 /// Which node serves clients, as far as this node knows.
 #[derive(Clone)]
@@ -121,6 +125,7 @@ impl NodeTask {
             }
             let clock = self.clock();
             let (handle, broker) = Broker::new(self.replica, self.driver, clock, self.settings.clone());
+            self.settings.skipped_epochs = 0;
             self.leadership.send_replace(Leadership::Local(handle));
             let end = broker.serve_term().await;
             if matches!(end, Err(Stopped::Damaged(_))) {
@@ -137,13 +142,19 @@ impl NodeTask {
     }
 
     /// The clock for a new term. It continues from the previous leader's clock, so that skew between the
-    /// nodes does not expire leases. The wall clock is used only if no leader was seen since startup.
+    /// nodes does not expire leases. If no leader was seen since startup, a majority's wall clocks give the downtime.
     fn clock(&self) -> Clock {
         let record = self.replica.engine.record();
-        match self.driver.leader_time() {
-            Some(time) => Clock::starting_at(time.max(record.now), record.clock_offset, Box::new(wall_us)),
-            None => Clock::starting_after(record, Box::new(wall_us)),
+        let agreed = self.driver.agreed_clock();
+        let wall = Box::new(move || agreed.now_us());
+        if let Some(time) = self.driver.leader_time() {
+            return Clock::starting_at(time.max(record.now), record.clock_offset, wall);
         }
+        let clock = Clock::starting_after(record, wall);
+        if record.now != Timestamp::default() {
+            log_downtime(&self.replica.engine, clock.view().since(record.now));
+        }
+        clock
     }
 
     /// Runs as a follower. Returns `None` once this node can append as the leader, `Some` when stopped.
@@ -198,6 +209,31 @@ impl NodeTask {
             DriverEvent::Command(command) => self.driver.on_command(&mut self.replica, command),
         }
         Ok(())
+    }
+}
+
+/// Says how long the server was down, and which messages that can expire. A single server cannot tell downtime
+/// from a clock that is ahead, so this is the operator's only hint.
+fn log_downtime(engine: &Engine, downtime: bbq_types::Duration) {
+    if downtime < DOWNTIME_LOGGED_MIN {
+        return;
+    }
+    let expiring = engine.queues().filter(|queue| queue.may_expire() && queue.depth().messages() > 0);
+    let describe = |queue: &Queue| {
+        let time_to_live = queue.settings().time_to_live;
+        let have_all_expired = time_to_live > bbq_types::Duration(0) && time_to_live <= downtime;
+        let share = if have_all_expired { "all" } else { "perhaps some" };
+        format!("{share} of the {} messages of {}", queue.depth().messages(), queue.record().name)
+    };
+    let expiring: Vec<_> = expiring.take(QUEUES_LOGGED_MAX).map(describe).collect();
+    let gap = format!("by the clock, {downtime} have passed since the last change");
+    if expiring.is_empty() {
+        tracing::info!("{gap}");
+    } else {
+        tracing::warn!(
+            "{gap}, so these expire now: {}. If that is wrong, check the clock",
+            expiring.join("; ")
+        );
     }
 }
 

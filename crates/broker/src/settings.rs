@@ -88,6 +88,9 @@ pub struct BrokerSettings {
     /// The namespace quotas, which follow `[quotas.namespaces]`.
     #[serde(skip)]
     pub quotas: Reloadable<NamespaceQuotas>,
+    /// How many epochs the first term skips, because it begins a new history.
+    #[serde(skip)]
+    pub skipped_epochs: u32,
 }
 
 impl Default for BrokerSettings {
@@ -113,6 +116,7 @@ impl Default for BrokerSettings {
             session_reconnect_ms: 3000,
             queues_in_metrics: 1000,
             state_hashes: None,
+            skipped_epochs: 0,
             quotas: Reloadable::default(),
         }
     }

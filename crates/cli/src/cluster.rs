@@ -28,6 +28,8 @@ const REMOVAL_HINT_DELAY: Duration = Duration::from_secs(10);
 /// The deadline of a status call. It is short because there is no response without a leader, and the user
 /// should learn that quickly.
 const STATUS_DEADLINE: Duration = Duration::from_secs(5);
+/// A node's clock is reported if it is off by this much.
+const CLOCK_SKEW_SECONDS_MIN: u64 = 5;
 
 #[derive(Debug, Subcommand)]
 pub enum ClusterCall {
@@ -93,6 +95,11 @@ impl ClusterCall {
             }
             Self::Remove { node } => {
                 remove(&client, node).await?;
+                print_stderr(
+                    "the node still has the CA's key, and with cluster.secret_file it can join again from an empty \
+                     directory. If you don't trust it, replace that secret on every node, and run `bbq cluster \
+                     rotate-ca`",
+                );
                 output.print_result(
                     format_args!("node {node} was removed from the cluster"),
                     &json!({"removed": node}),
@@ -162,6 +169,7 @@ fn print_status(status: &proto::GetClusterResponse, output: &mut Output) -> Resu
     output.print_table(columns, &rows, "this server is standalone; `bbq cluster invite` starts a cluster")?;
     if !rows.is_empty() {
         status.nodes.iter().filter_map(describe_problem).for_each(print_stderr);
+        status.nodes.iter().flat_map(describe_risks).for_each(print_stderr);
         print_stderr(describe_tolerance(status));
     } else if status.disk_stalled {
         print_stderr("its disk is stalled: writes do not complete, so nothing can be published");
@@ -229,6 +237,10 @@ async fn wait_until_healthy(client: &bbq_client::Client) -> Result<proto::GetClu
 /// Says why the cluster cannot count on a node; `None` if the node is healthy.
 fn describe_problem(node: &proto::ClusterNode) -> Option<String> {
     let problems = [
+        (
+            !node.reachable && node.disk_low,
+            "it is unreachable, and its disk is too small; free some space on it",
+        ),
         (!node.reachable, "it is unreachable"),
         (node.disk_stalled, "its disk is stalled"),
         (node.disk_low, "its disk is nearly full"),
@@ -236,6 +248,15 @@ fn describe_problem(node: &proto::ClusterNode) -> Option<String> {
     ];
     let (_, problem) = problems.into_iter().find(|(applies, _)| *applies)?;
     Some(format!("node {} ({}): {problem}", node.id, node.address))
+}
+
+/// Describes what should be corrected on a node, although the cluster can count on it for now.
+fn describe_risks(node: &proto::ClusterNode) -> impl Iterator<Item = String> {
+    let seconds = node.clock_offset_ms.unsigned_abs() / 1000;
+    let direction = if node.clock_offset_ms > 0 { "ahead" } else { "behind" };
+    let clock = (seconds >= CLOCK_SKEW_SECONDS_MIN).then(|| format!("its clock is {seconds} s {direction}"));
+    let memory = node.memory_low.then(|| "its memory is too small; give it as much as the others".to_owned());
+    clock.into_iter().chain(memory).map(|risk| format!("node {} ({}): {risk}", node.id, node.address))
 }
 
 /// Describes the first thing that `--wait` is still waiting for. Every node needs entry `required_index`.
@@ -301,6 +322,8 @@ fn node_json(node: &proto::ClusterNode) -> serde_json::Map<String, serde_json::V
         ("disk_free_bytes", node.disk_free_bytes.into()),
         ("disk_low", node.disk_low.into()),
         ("disk_stalled", node.disk_stalled.into()),
+        ("memory_low", node.memory_low.into()),
+        ("clock_offset_ms", node.clock_offset_ms.into()),
     ])
 }
 

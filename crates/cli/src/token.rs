@@ -123,8 +123,17 @@ impl TokenCall {
                 )
             }
             Self::Revoke { id } => {
-                client.revoke_token(&id).await?;
-                output.print_result(format_args!("token {id} was revoked"), &json!({"revoked": id}))
+                let schedules = client.revoke_token(&id).await?;
+                if !schedules.is_empty() {
+                    print_stderr(format_args!(
+                        "these schedules of the token keep publishing: {}; `bbq schedule delete` ends one",
+                        schedules.join(", ")
+                    ));
+                }
+                output.print_result(
+                    format_args!("token {id} was revoked"),
+                    &json!({"revoked": id, "schedules": schedules}),
+                )
             }
         })
         .await

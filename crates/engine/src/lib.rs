@@ -259,6 +259,7 @@ impl Engine {
     fn execute(&mut self, command: Command, effects: &mut Effects) -> Outcome {
         let now = self.record.now;
         match command {
+            Command::SkipEpochs(count) => self.skip_epochs(count),
             Command::StartEpoch { limit, grace } => self.start_epoch(limit, grace, effects),
             Command::ReleaseOldStreams { limit, sessions } => {
                 Outcome::Requeued { messages: self.release_old_streams(limit, sessions, effects) }
@@ -318,6 +319,14 @@ impl Engine {
     fn limit_retained_results(&mut self, bytes: Option<u64>) {
         self.record.retained_bytes_max = bytes;
         self.producers.set_limit(bytes.unwrap_or(RETAINED_BYTES_MAX));
+    }
+
+    fn skip_epochs(&mut self, count: u32) -> Outcome {
+        /// Above this, the remaining epochs are kept for restarts and elections.
+        const SKIPPED_MAX: u32 = 1 << 30;
+        let epoch = self.record.epoch.0;
+        self.record.epoch = Epoch(epoch.saturating_add(count).min(SKIPPED_MAX).max(epoch));
+        Outcome::EpochsSkipped
     }
 
     fn start_epoch(&mut self, limit: u32, grace: Duration, effects: &mut Effects) -> Outcome {

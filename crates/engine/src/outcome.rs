@@ -32,6 +32,7 @@ pub enum Outcome {
     },
     Topic(TopicOutcome),
     RowsChanged,
+    EpochsSkipped,
     /// The publication was applied. One result per fan-out (a range of messages for one queue).
     Published(SmallList<Published>),
     PublishFailed(PublishError),

@@ -78,6 +78,9 @@ pub struct Invitation {
     /// When the token expires, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "3")]
     pub expires_at_ms: u64,
+    /// The ID of the access token that created it, without which it is void. Empty for a JWT.
+    #[prost(string, tag = "4")]
+    pub created_by: String,
 }
 
 /// A change to [`ClusterConfig::invitations`].
@@ -144,6 +147,8 @@ pub enum ConfChange {
     Reset(Node),
     /// Adds an invited node as a learner, and deletes its invitation.
     Join(Node),
+    /// Gives a member a new address, and keeps its role.
+    Address(Node),
     /// Creates or deletes invitations.
     Invitations(InvitationChange),
     /// Replaces [`ClusterConfig::ca`].
@@ -206,7 +211,7 @@ impl ConfChange {
     pub(super) fn is_outdated(&self, config: &ClusterConfig) -> bool {
         match self {
             Self::Join(node) => config.invitations.iter().all(|invitation| invitation.node != node.id),
-            Self::Reset(node) => config.address(node.id).is_none(),
+            Self::Reset(node) | Self::Address(node) => config.address(node.id).is_none(),
             _ => false,
         }
     }
@@ -226,6 +231,10 @@ impl ConfChange {
             Self::Invitations(change) => (INVITATIONS_TAG, change.encode_to_vec()),
             Self::Join(node) => {
                 (MEMBERS_TAG, encode_members(config, &[(node.clone(), Some(Role::Learner))], 0))
+            }
+            Self::Address(node) => {
+                let role = if config.voters.contains(&node.id) { Role::Voter } else { Role::Learner };
+                (MEMBERS_TAG, encode_members(config, &[(node.clone(), Some(role))], 0))
             }
             Self::Reset(node) => {
                 (MEMBERS_TAG, encode_members(config, &[(node.clone(), Some(Role::Learner))], node.id))

@@ -9,13 +9,14 @@
 
 use std::future::pending;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bbq_store::{BackupRequest, EntryBuilder, NotifyOn, Pressure, StoreEvent};
 use bbq_types::{LogId, Timestamp};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 
+use super::clocks::{AgreedClock, PeerClocks, system_time_us};
 use super::stall::{DiskHealth, DiskProgress, StallDetector};
 use super::status::{self, ClusterStatus};
 use super::voters::{self, PeerDiskSpace, best_transferee};
@@ -89,6 +90,7 @@ pub struct RaftDriver {
     publishers: StatePublishers,
     /// The latest reading of the leader's clock, and when this node received that reading.
     leader_clock: Option<(Timestamp, Instant)>,
+    clocks: PeerClocks,
     is_stopping: bool,
 }
 
@@ -136,6 +138,7 @@ impl RaftDriver {
             pending_proposals,
             publishers,
             leader_clock: None,
+            clocks: PeerClocks::new(),
             is_stopping: false,
         }
     }
@@ -206,6 +209,14 @@ impl RaftDriver {
         self.leader_clock.map(|(time, seen_at)| time.after(seen_at.elapsed().into()))
     }
 
+    /// The wall clock that a majority of the voters agrees on. On a standalone server it is the machine's.
+    pub fn agreed_clock(&self) -> AgreedClock {
+        if let Some(node) = &self.node {
+            self.clocks.update(node.id(), &node.config().voters);
+        }
+        self.clocks.agreed()
+    }
+
     /// Steps Raft with `message` and with the other messages that are waiting in the mailbox.
     pub fn on_message(&mut self, message: RaftMessage) {
         self.step(message);
@@ -226,6 +237,9 @@ impl RaftDriver {
             // The message may have been delayed, and the clock must not go backwards.
             let now = self.leader_time().map_or(sent_at, |now| now.max(sent_at));
             self.leader_clock = Some((now, Instant::now()));
+        }
+        if let Some(wall_ms) = message.wall_ms {
+            self.clocks.record(message.from(), wall_ms);
         }
         if let Some(node) = &mut self.node {
             node.step(message);
@@ -258,10 +272,10 @@ impl RaftDriver {
         }
         let Some(node) = &mut self.node else { return };
         node.set_disk_status(replica.store.disk_space(), replica.store.disk_free_bytes(), disk_health);
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        node.set_min_term(u64::try_from(now.as_millis()).unwrap_or_default());
+        node.set_size_status(replica);
+        self.clocks.update(node.id(), &node.config().voters);
         node.tick();
-        status::record_metrics(node);
+        status::record_metrics(node, &self.clocks);
         if node.term_if_leader().is_none() {
             return;
         }
@@ -316,7 +330,12 @@ impl RaftDriver {
                 }
             }
             (NodeCommand::Status(reply), node) => {
-                _ = reply.send(status::cluster_status(replica, node.as_ref(), self.stall_detector.health()));
+                _ = reply.send(status::cluster_status(
+                    replica,
+                    node.as_ref(),
+                    &self.clocks,
+                    self.stall_detector.health(),
+                ));
             }
         }
     }
@@ -332,7 +351,9 @@ impl RaftDriver {
         self.has_entries_to_apply = node.has_entries_to_apply(replica);
         if let Some(mailbox) = &self.mailbox {
             let now = self.leader_clock.filter(|_| node.term_if_leader().is_some()).map(|(now, _)| now);
-            for message in node.take_messages() {
+            for mut message in node.take_messages() {
+                // An append can wait behind others for seconds, which would make the clock look slow.
+                message.wall_ms = (!message.is_append()).then(|| system_time_us() / 1000);
                 mailbox.transport.send(message.with_leader_time(now));
             }
         }

@@ -11,6 +11,8 @@ use raft::{INVALID_ID, RawNode, StateRole, Storage};
 pub(super) const ELECTION_TICKS: usize = 6;
 /// The longest election timeout.
 pub(super) const ELECTION_TICKS_MAX: usize = 2 * ELECTION_TICKS - 1;
+/// The random low bits of a term. The others count elections.
+const TERM_RANDOM_BITS: u32 = 24;
 
 pub(super) struct ElectionTimeout {
     seed: u64,
@@ -23,8 +25,7 @@ impl ElectionTimeout {
 
     /// The timeout during `term`, in `ELECTION_TICKS..=ELECTION_TICKS_MAX`.
     fn ticks(&self, term: u64) -> usize {
-        let hash = (self.seed ^ term.wrapping_mul(0x9e37_79b9_7f4a_7c15)).wrapping_mul(0x2545_f491_4f6c_dd1d);
-        ELECTION_TICKS + usize::try_from(hash >> 33).unwrap_or_default() % ELECTION_TICKS
+        ELECTION_TICKS + usize::try_from(self.hash(term) >> 33).unwrap_or_default() % ELECTION_TICKS
     }
 
     /// Ticks `node`, and starts an election if the timeout has expired.
@@ -53,22 +54,27 @@ impl ElectionTimeout {
             node.tick();
         }
     }
-}
 
-/// Makes a node that has just become a candidate campaign for `term` instead, if that is higher.
-///
-/// Raft identifies an entry by its term and index, which requires that no term has two leaders. A node whose
-/// whole disk was rolled back has forgotten its votes, and could help to elect a second one; the logs would
-/// then differ without any node noticing. Terms may have gaps, so a candidate takes its term from the wall
-/// clock. The second leader then has a later term, and the conflict is found. Nothing else relies on the
-/// clock.
-pub(super) fn raise_term<S: Storage>(node: &mut RawNode<S>, term: u64) {
-    if node.raft.term < term {
-        node.raft.become_follower(term - 1, INVALID_ID);
-        // This starts an election without another pre-vote.
-        let mut campaign = Message::default();
-        campaign.set_msg_type(MessageType::MsgTimeoutNow);
-        _ = node.raft.step(campaign);
+    /// Makes a node that has just become a candidate campaign for a later term, whose low bits are random.
+    ///
+    /// Raft identifies an entry by its term and index, which requires that no term has two leaders. A node whose
+    /// whole disk was rolled back has forgotten its votes, and could help to elect a second one; the logs would
+    /// then differ without any node noticing. Terms may have gaps, so two candidates almost never take the same
+    /// one, and the conflict is found.
+    pub(super) fn raise_term<S: Storage>(&self, node: &mut RawNode<S>) {
+        let round = ((node.raft.term - 1) >> TERM_RANDOM_BITS) + 1;
+        let term = round << TERM_RANDOM_BITS | self.hash(node.raft.term) >> (64 - TERM_RANDOM_BITS);
+        if node.raft.term < term {
+            node.raft.become_follower(term - 1, INVALID_ID);
+            // This starts an election without another pre-vote.
+            let mut campaign = Message::default();
+            campaign.set_msg_type(MessageType::MsgTimeoutNow);
+            _ = node.raft.step(campaign);
+        }
+    }
+
+    fn hash(&self, term: u64) -> u64 {
+        (self.seed ^ term.wrapping_mul(0x9e37_79b9_7f4a_7c15)).wrapping_mul(0x2545_f491_4f6c_dd1d)
     }
 }
 
@@ -111,16 +117,16 @@ mod tests {
     }
 
     #[test]
-    fn a_candidate_takes_a_later_term_but_never_an_earlier_one() {
-        for (wanted, expected) in [(1000, 1000), (1, 2)] {
+    fn candidates_that_start_from_the_same_term_take_different_later_ones() {
+        let campaign = |seed| {
             let mut node = follower();
             node.raft.become_candidate();
-            raise_term(&mut node, wanted);
-            assert_eq!(
-                (node.raft.state, node.raft.term, node.raft.vote),
-                (StateRole::Candidate, expected, 1)
-            );
-        }
+            ElectionTimeout::new(seed).raise_term(&mut node);
+            assert_eq!((node.raft.state, node.raft.vote), (StateRole::Candidate, 1));
+            node.raft.term
+        };
+        let terms: BTreeSet<_> = (0..100).map(campaign).collect();
+        assert!(terms.len() == 100 && terms.iter().all(|term| term >> TERM_RANDOM_BITS == 1));
     }
 
     #[test]

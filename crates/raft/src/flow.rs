@@ -17,6 +17,10 @@ use super::RaftMessage;
 pub(super) const INFLIGHT_APPENDS_MAX: usize = 16;
 /// After how many ticks without an answer a follower whose window is full gets another append.
 const RETRY_TICKS: u64 = 5;
+/// An unanswered probe is repeated only once it would have arrived at this rate, about 2.5 Mbit/s.
+const PROBE_BYTES_PER_TICK: usize = 32 << 10;
+/// The longest such wait, in ticks.
+const PROBE_TICKS_MAX: usize = 50;
 
 /// The parts of [`MemoryBudget::replication`], in bytes. They overlap, because the cache, the messages in
 /// flight and the journal's queue share the same entries.
@@ -73,6 +77,13 @@ impl Window {
 
     fn is_overdue(&self, tick: u64) -> bool {
         tick >= self.last_sent_tick + RETRY_TICKS
+    }
+
+    /// Whether a probe may still be on its way. raft-rs repeats it after each heartbeat, which overtakes it.
+    fn has_probe_in_transit(&self, tick: u64) -> bool {
+        let ticks = (self.bytes() / PROBE_BYTES_PER_TICK).min(PROBE_TICKS_MAX);
+        self.appends.back().is_some_and(|append| append.state == ProgressState::Probe)
+            && tick < self.last_sent_tick + ticks as u64
     }
 
     fn record_sent(&mut self, append: &RaftMessage, state: ProgressState, tick: u64) {
@@ -139,7 +150,8 @@ impl SendWindows {
                 continue;
             };
             let window = self.windows.entry(message.to()).or_default();
-            let has_room = window.bytes() < self.window_bytes || window.is_overdue(tick);
+            let has_room = (window.bytes() < self.window_bytes || window.is_overdue(tick))
+                && !window.has_probe_in_transit(tick);
             if window.held.is_empty() && (has_room || !message.has_entries()) {
                 if progress.state != ProgressState::Replicate {
                     window.appends.clear();
@@ -269,7 +281,8 @@ mod tests {
         assert_eq!(leader.acknowledge(1), [2]);
         assert_eq!(leader.heartbeats(RETRY_TICKS), [3], "the follower can reject this one");
         leader.step(MessageType::MsgUnreachable, 0);
-        assert_eq!(leader.heartbeats(RETRY_TICKS), [2], "a large probe is not repeated at each heartbeat");
+        let longest_wait = PROBE_TICKS_MAX as u64;
+        assert_eq!(leader.heartbeats(longest_wait), [2], "a large probe gets the time to arrive");
         assert_eq!(leader.heartbeats(1), [2]);
         assert_eq!(leader.acknowledge(2), [3]);
     }

@@ -10,6 +10,7 @@
 //! its journal and rebuilds its state from the last checkpoint.
 
 mod abstention;
+mod clocks;
 mod config;
 mod config_store;
 mod driver;
@@ -33,6 +34,7 @@ mod worker;
 use std::io;
 
 use bbq_types::LogId;
+pub use clocks::AgreedClock;
 pub use config::{ClusterConfig, ConfChange, Invitation, InvitationChange, Node, Role};
 pub use config_store::force_new_cluster;
 pub use driver::{DriverEvent, RaftDriver, StatePublishers};

@@ -55,6 +55,10 @@ pub struct NodeReport {
     pub disk_free: u64,
     pub disk_health: DiskHealth,
     pub version: Version,
+    /// Whether the replicated state exceeds its share of the sender's memory.
+    pub memory_low: bool,
+    /// The size of all messages in the sender's state. Set only while some member's disk is nearly full.
+    pub message_bytes: Option<u64>,
 }
 
 /// A message from one Raft node to another. It may be lost, delayed or duplicated.
@@ -64,6 +68,8 @@ pub struct RaftMessage {
     pub(super) report: NodeReport,
     /// The leader's clock; zero if the sender is not the leader.
     leader_time: Timestamp,
+    /// The sender's wall clock, in milliseconds since the Unix epoch.
+    pub(super) wall_ms: Option<u64>,
     /// If set, `message` holds only the sender, the recipient and the sender's term, and is not for raft-rs.
     pub(super) probe: Option<Probe>,
 }
@@ -130,6 +136,12 @@ struct WireMessage {
     disk_health: u32,
     #[prost(uint64, tag = "25")]
     version: u64,
+    #[prost(uint64, optional, tag = "26")]
+    wall_ms: Option<u64>,
+    #[prost(bool, tag = "27")]
+    memory_low: bool,
+    #[prost(uint64, optional, tag = "28")]
+    message_bytes: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -156,7 +168,7 @@ struct WireSnapshot {
 
 impl RaftMessage {
     pub(super) fn new(message: Message, report: NodeReport) -> Self {
-        Self { message, report, leader_time: Timestamp::default(), probe: None }
+        Self { message, report, leader_time: Timestamp::default(), wall_ms: None, probe: None }
     }
 
     /// A probe or its response. `header` gives the sender, the recipient and the term.
@@ -293,6 +305,9 @@ impl RaftMessage {
             disk_free: self.report.disk_free,
             disk_health: self.report.disk_health as u32,
             version: self.report.version.to_wire(),
+            wall_ms: self.wall_ms,
+            memory_low: self.report.memory_low,
+            message_bytes: self.report.message_bytes,
         }
     }
 
@@ -326,12 +341,15 @@ impl RaftMessage {
                 _ => DiskHealth::Stalled,
             },
             version: Version::from_wire(wire.version),
+            memory_low: wire.memory_low,
+            message_bytes: wire.message_bytes,
         };
         let is_valid = wire.probe.is_some() || is_well_formed(&message);
         is_valid.then_some(Self {
             message,
             report,
             leader_time: Timestamp(wire.leader_time),
+            wall_ms: wire.wall_ms,
             probe: wire.probe,
         })
     }
@@ -395,6 +413,8 @@ mod tests {
             disk_free: 9,
             disk_health: DiskHealth::Stalled,
             version: Version([1, 20, 300]),
+            memory_low: true,
+            message_bytes: Some(8),
         };
         let decoded = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
         assert_eq!((decoded.message, decoded.report), (message, report));
@@ -410,6 +430,8 @@ mod tests {
             disk_free: 9,
             disk_health: DiskHealth::Stalled,
             version: Version([1, 20, 300]),
+            memory_low: true,
+            message_bytes: Some(8),
         };
         let decoded = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
         assert_eq!((decoded.message, decoded.report), (message, report));

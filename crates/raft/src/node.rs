@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 
 use super::abstention::{Abstention, PROBE_TICKS};
 use super::config_store::ConfigStore;
-use super::election::{self, ELECTION_TICKS, ELECTION_TICKS_MAX, ElectionTimeout};
+use super::election::{ELECTION_TICKS, ELECTION_TICKS_MAX, ElectionTimeout};
 use super::flow::{INFLIGHT_APPENDS_MAX, ReplicationLimits, SendWindows, send_appends};
 use super::log::{self, Log};
 use super::logger;
@@ -34,6 +34,8 @@ use crate::replica::Replica;
 const HEARTBEAT_TICKS: usize = 1;
 /// The size limit of one append message.
 const APPEND_BYTES_MAX: u64 = 256 << 10;
+/// A state with fewer bytes of messages is not what fills a disk.
+const GAIN_BYTES_MIN: u64 = 1 << 20;
 
 /// A member of a Raft cluster.
 ///
@@ -59,8 +61,6 @@ pub struct RaftNode {
     fatal_error: Option<RaftError>,
     report: NodeReport,
     election: ElectionTimeout,
-    /// The lowest term that this node campaigns for.
-    min_term: u64,
     apply_queue: ApplyQueue,
     outgoing: OutgoingMessages,
     send_windows: SendWindows,
@@ -129,7 +129,6 @@ impl RaftNode {
             fatal_error: None,
             report: NodeReport { version: Version::current(), ..NodeReport::default() },
             election: ElectionTimeout::new(seed),
-            min_term: 0,
             apply_queue: ApplyQueue::default(),
             outgoing: OutgoingMessages::default(),
             send_windows: SendWindows::new(limits),
@@ -173,11 +172,6 @@ impl RaftNode {
             let probes: Vec<_> = peers.map(|to| self.probe(to, probe)).collect();
             self.probes.extend(probes);
         }
-    }
-
-    /// Sets the lowest term that this node campaigns for: Unix time in milliseconds. See `raise_term`.
-    pub fn set_min_term(&mut self, term: u64) {
-        self.min_term = term;
     }
 
     fn probe(&self, to: u64, probe: Probe) -> RaftMessage {
@@ -299,7 +293,7 @@ impl RaftNode {
         _ = self.raft.step(message);
         if self.raft.raft.state == StateRole::Candidate && self.raft.raft.term != term {
             metrics::counter!("bbq_cluster_elections_total").increment(1);
-            election::raise_term(&mut self.raft, self.min_term);
+            self.election.raise_term(&mut self.raft);
         }
         let log = &self.raft.raft.raft_log;
         if let Some((_, _, leader_commit)) = append.filter(|&(index, term, _)| log.match_term(index, term)) {
@@ -395,7 +389,13 @@ impl RaftNode {
     /// How far this node is behind the leader.
     #[must_use]
     pub fn sync_state(&self) -> SyncState {
-        if self.term_if_leader().is_some() { SyncState::CaughtUp } else { self.peers.sync_state() }
+        if self.term_if_leader().is_some() {
+            SyncState::CaughtUp
+        } else if self.would_gain_space() {
+            SyncState::NeedsSnapshot
+        } else {
+            self.peers.sync_state()
+        }
     }
 
     /// The id of the next entry, if this node is the leader and ready to append.
@@ -463,7 +463,7 @@ impl RaftNode {
         // raft-rs would replace such a proposal with an empty entry.
         let must_wait = match change {
             ConfChange::Members(changes) if changes.is_empty() => raft.has_pending_conf(),
-            ConfChange::Members(_) | ConfChange::Reset(_) | ConfChange::Join(_) => {
+            ConfChange::Members(_) | ConfChange::Reset(_) | ConfChange::Join(_) | ConfChange::Address(_) => {
                 raft.has_pending_conf() || self.config().is_joint()
             }
             _ => false,
@@ -515,6 +515,24 @@ impl RaftNode {
     pub fn set_disk_status(&mut self, disk_space: DiskSpace, disk_free: u64, disk_health: DiskHealth) {
         let disk_low = matches!(disk_space, DiskSpace::Low { .. });
         self.report = NodeReport { disk_low, disk_free, disk_health, ..self.report };
+    }
+
+    /// Updates what this node reports about the size of its state.
+    pub(super) fn set_size_status(&mut self, replica: &Replica) {
+        self.report.memory_low = replica.is_over_budget();
+        let is_any_disk_low = self.config().nodes.iter().any(|node| self.is_disk_low(node.id));
+        self.report.message_bytes =
+            is_any_disk_low.then(|| replica.engine.queues().map(|queue| queue.depth().bytes).sum());
+    }
+
+    /// Whether this follower should replace its state by the leader's, which has become much smaller. With a
+    /// nearly full disk it gets no entries (see [`Self::take_messages`]), so it misses the acks that would free it.
+    fn would_gain_space(&self) -> bool {
+        let leader_bytes = self.leader().and_then(|leader| self.peers.report(leader)?.message_bytes);
+        let is_much_smaller = |(own, leader): (u64, u64)| own >= GAIN_BYTES_MIN && leader <= own / 4 * 3;
+        self.report.disk_low
+            && self.peers.is_idle()
+            && self.report.message_bytes.zip(leader_bytes).is_some_and(is_much_smaller)
     }
 
     /// Whether `node` last reported a stalled disk.

@@ -23,7 +23,7 @@ pub enum SyncState {
     CaughtUp,
     /// The node is receiving missing entries.
     CatchingUp,
-    /// The leader has purged entries that the node needs.
+    /// The leader has purged entries that the node needs, or the node has no disk space for them.
     NeedsSnapshot,
 }
 
@@ -69,9 +69,14 @@ impl PeerTracker {
     pub(super) fn on_heartbeat(&mut self) {
         self.idle_heartbeats += 1;
         // The leader would have sent any missing entries by now.
-        if self.idle_heartbeats > IDLE_HEARTBEATS_MIN && self.sync_state == SyncState::CatchingUp {
+        if self.is_idle() && self.sync_state == SyncState::CatchingUp {
             self.sync_state = SyncState::CaughtUp;
         }
+    }
+
+    /// Whether the leader has sent only heartbeats for a while.
+    pub(super) fn is_idle(&self) -> bool {
+        self.idle_heartbeats > IDLE_HEARTBEATS_MIN
     }
 
     /// Records an accepted append, after which the log is `lag` entries short of the leader's commit index.

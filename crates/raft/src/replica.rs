@@ -202,6 +202,11 @@ impl Replica {
         self.checkpointed_index
     }
 
+    /// Whether the state exceeded its share of memory at the last checkpoint.
+    pub(super) fn is_over_budget(&self) -> bool {
+        self.is_over_budget
+    }
+
     /// Warns once when the state outgrows its share, as it does on a follower with less memory than the
     /// leader.
     fn warn_if_over_budget(&mut self) {

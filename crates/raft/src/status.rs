@@ -2,6 +2,7 @@
 //!
 //! Only the leader knows every member's progress. A follower reports the configuration and its own log.
 
+use crate::clocks::PeerClocks;
 use crate::replica::Replica;
 use crate::{ClusterConfig, DiskHealth, NodeReport, RaftNode};
 
@@ -34,6 +35,8 @@ pub struct NodeStatus {
     pub is_catching_up: bool,
     /// Whether the node stays out of elections, because it may have lost the end of its journal.
     pub is_abstaining: bool,
+    /// How many milliseconds its wall clock is ahead of the cluster's; 0 if unknown.
+    pub clock_offset_ms: i64,
     /// The node's latest report.
     pub report: NodeReport,
 }
@@ -47,9 +50,9 @@ impl ClusterStatus {
 }
 
 /// Updates the `bbq_cluster_*` gauges.
-pub(super) fn record_metrics(raft: &RaftNode) {
+pub(super) fn record_metrics(raft: &RaftNode, clocks: &PeerClocks) {
     let last_index = raft.last_index();
-    let (unreachable, max_lag) = node_statuses(raft).fold((0, 0), |(unreachable, max_lag), node| {
+    let (unreachable, max_lag) = node_statuses(raft, clocks).fold((0, 0), |(unreachable, max_lag), node| {
         (
             unreachable + u64::from(!node.is_reachable),
             last_index.saturating_sub(node.match_index).max(max_lag),
@@ -62,7 +65,10 @@ pub(super) fn record_metrics(raft: &RaftNode) {
         ("bbq_cluster_nodes", raft.config().nodes.len() as u64),
         ("bbq_cluster_unreachable_nodes", unreachable),
         ("bbq_cluster_entries_behind", raft.term_if_leader().map_or(0, |_| max_lag)),
+        ("bbq_cluster_memory_low", raft.peer_report(raft.id()).is_some_and(|it| it.memory_low).into()),
     ];
+    let skew_ms = node_statuses(raft, clocks).map(|node| node.clock_offset_ms.unsigned_abs()).max();
+    metrics::gauge!("bbq_cluster_clock_skew_seconds").set(skew_ms.unwrap_or(0) as f64 / 1000.0);
     for (name, value) in gauges {
         metrics::gauge!(name).set(value as f64);
     }
@@ -75,7 +81,12 @@ pub fn record_absence() {
     }
 }
 
-pub(super) fn cluster_status(replica: &Replica, raft: Option<&RaftNode>, disk: DiskHealth) -> ClusterStatus {
+pub(super) fn cluster_status(
+    replica: &Replica,
+    raft: Option<&RaftNode>,
+    clocks: &PeerClocks,
+    disk: DiskHealth,
+) -> ClusterStatus {
     let is_disk_stalled = disk == DiskHealth::Stalled;
     let last_index = replica.last_id().index;
     let Some(raft) = raft else {
@@ -90,7 +101,7 @@ pub(super) fn cluster_status(replica: &Replica, raft: Option<&RaftNode>, disk: D
         };
     };
     let config = raft.config().clone();
-    let nodes = node_statuses(raft).collect();
+    let nodes = node_statuses(raft, clocks).collect();
     ClusterStatus {
         leader: raft.leader(),
         last_index,
@@ -101,7 +112,7 @@ pub(super) fn cluster_status(replica: &Replica, raft: Option<&RaftNode>, disk: D
     }
 }
 
-fn node_statuses(raft: &RaftNode) -> impl Iterator<Item = NodeStatus> {
+fn node_statuses(raft: &RaftNode, clocks: &PeerClocks) -> impl Iterator<Item = NodeStatus> {
     let is_follower = raft.leader().is_some() && raft.term_if_leader().is_none();
     let nodes = raft.config().nodes.iter().map(|node| node.id).filter(move |_| !is_follower);
     nodes.map(|node| {
@@ -112,6 +123,7 @@ fn node_statuses(raft: &RaftNode) -> impl Iterator<Item = NodeStatus> {
             is_reachable,
             is_catching_up: raft.is_catching_up(node),
             is_abstaining: raft.is_abstaining(node),
+            clock_offset_ms: clocks.offset_ms(raft.id(), node),
             report: raft.peer_report(node).unwrap_or_default(),
         }
     })

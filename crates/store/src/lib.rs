@@ -34,8 +34,8 @@ mod state;
 mod store;
 
 pub use backup::{
-    Backup, BackupInfo, BackupRequest, PinGuard, RestoreError, backup_cluster_id, install_snapshot, restore,
-    restore_keeping_tokens, restore_with_env, stage_snapshot, verify,
+    Backup, BackupInfo, BackupRequest, PinGuard, RestoreError, backup_cluster_id, epochs_to_skip,
+    install_snapshot, restore, restore_keeping_tokens, restore_with_env, stage_snapshot, verify,
 };
 pub use directory::{DirectoryLock, check_format_version, has_data, lock_directory, set_aside};
 pub use encoding::entry::{EntryBuilder, is_config as is_config_entry};

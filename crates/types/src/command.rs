@@ -288,4 +288,6 @@ pub enum Command {
         /// In queue order.
         messages: Vec<MoveEntry>,
     },
+    /// Raises the epoch by this much, when a new history begins. The receipts of another history then match no lease.
+    SkipEpochs(u32),
 }

@@ -27,7 +27,7 @@ pub async fn until_ready(process: &Process) -> String {
 
 /// The number of steps of snapshot downloads that a server has logged.
 pub fn snapshot_progress(process: &Process) -> usize {
-    let steps = ["still receiving the snapshot", "unpacking the snapshot", "downloaded a snapshot"];
+    let steps = ["still receiving the snapshot", "downloaded a snapshot"];
     let log = process.stderr.text();
     steps.iter().map(|step| log.matches(step).count()).sum()
 }

@@ -37,7 +37,10 @@ impl Schedule {
         let mut schedule =
             Self { plan, name, job, next: None, fired: 0, skipped: 0, checked_at: None, blocked_at: None };
         schedule.next = Some(schedule.first_from(now + 1));
-        handle.put_schedule(schedule.name.clone(), schedule.spec(), None, RunMode::Real).await.unwrap();
+        handle
+            .put_schedule(schedule.name.clone(), schedule.spec(), String::new(), None, RunMode::Real)
+            .await
+            .unwrap();
         schedule
     }
 
@@ -101,7 +104,10 @@ impl Schedule {
         self.skip_until(log.now + 1, log);
         (self.next, self.checked_at) = (old.paused.then(|| self.first_from(log.now + 1)), None);
         log.note("schedule updates", format_args!("{}, next: {:?}", self.name, self.next));
-        handle.put_schedule(self.name.clone(), self.spec(), Some(old), RunMode::Real).await.unwrap();
+        handle
+            .put_schedule(self.name.clone(), self.spec(), String::new(), Some(old), RunMode::Real)
+            .await
+            .unwrap();
     }
 
     /// Enters the messages that the schedule has published in the `books` of its queue, which are `None` if

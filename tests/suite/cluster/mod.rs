@@ -3,6 +3,7 @@
 mod certificates;
 mod damage;
 mod flow_control;
+mod forming;
 mod membership;
 mod quotas;
 mod scrub;

@@ -199,6 +199,22 @@ impl TokenTable {
         Ok(plan)
     }
 
+    /// Plans a token that never expires, with a secret that the operator has chosen.
+    pub fn plan_import(
+        &self,
+        secret: &str,
+        name: &str,
+        grants: Vec<Grant>,
+        now: SystemTime,
+    ) -> Result<Plan<(Token, Secret)>, CreateError> {
+        let id = token_id_of(secret).ok_or(CreateError::Secret)?.to_owned();
+        let Plan { mut changes, result: (token, _) } =
+            new_token(&self.read().by_id, name, grants, None, now)?;
+        let token = Token { id, ..token };
+        changes.push(row::put(&token, Some(&SecretHash::of(secret))));
+        Ok(Plan { changes, result: (token, Secret(secret.to_owned())) })
+    }
+
     /// Plans a token without a secret, for clients whose certificate matches `certificate`.
     pub fn plan_create_for_certificate(
         &self,
@@ -311,6 +327,12 @@ impl TokenTable {
         self.read().by_id.values().map(|entry| entry.token_with_last_use()).collect()
     }
 
+    /// Whether the token `id` exists, expired or not.
+    #[must_use]
+    pub fn contains(&self, id: &str) -> bool {
+        self.read().by_id.contains_key(id)
+    }
+
     /// Whether a valid admin token with a secret exists.
     #[must_use]
     pub fn has_admin(&self, now: SystemTime) -> bool {
@@ -385,6 +407,8 @@ pub enum CreateError {
     Grants { count: usize },
     #[error("time_to_live is {time_to_live:?}, it must be above 0 and end before the year 10000")]
     TimeToLive { time_to_live: Duration },
+    #[error("a secret is `bbq_`, 12 lower-case hexadecimal digits, `_` and 43 random characters")]
+    Secret,
     #[error("the limit of {TOKENS_MAX} tokens is reached; revoke some with `bbq token revoke`")]
     TooMany,
 }

@@ -6,6 +6,7 @@
 //! Invariants:
 //! - A message and the schedule's progress are logged in the same entry, so no time fires twice or is lost.
 //! - A time that does not fire is counted and logged.
+//! - A clock that was wrong and is corrected makes no time fire that was not due by the right clock.
 
 pub(super) mod row;
 mod timetable;
@@ -14,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bbq_store::Pressure;
 use bbq_types::{
-    Attributes, Command, Content, Duration, QueueName, RowChange, RowKey, RowKind, ScheduleName, Timestamp,
-    WallTime,
+    Attributes, Command, Content, Duration, EngineRecord, QueueName, RowChange, RowKey, RowKind,
+    ScheduleName, Timestamp, WallTime,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -30,6 +31,7 @@ use super::removals::WarningLimiter;
 use super::state::State;
 use super::types::{Page, PageRequest, RunMode};
 use crate::accounts::Pool;
+use crate::clock::EARLIEST_PLAUSIBLE_MS;
 
 /// The most times that one step handles, whether they fire or are counted as missed.
 const STEP_TIMES_MAX: u64 = 256;
@@ -157,11 +159,13 @@ fn save(
     index.insert(name, schedule, visit_at);
 }
 
-/// When [`fire_due`] next has work. `None` while the store accepts no publishes.
+/// When [`fire_due`] next has work. `None` while the store accepts no publishes, or the clock is not set.
 pub(crate) fn next_deadline(index: &CronIndex, state: &State) -> Option<Timestamp> {
     let (at, _) = index.due.first()?;
-    let at = Timestamp(at.0.saturating_add_signed(state.engine().record().clock_offset.0.saturating_neg()));
-    matches!(state.store().pressure(), Pressure::None).then_some(at)
+    let EngineRecord { now, clock_offset, .. } = state.engine().record();
+    let at = Timestamp(at.0.saturating_add_signed(clock_offset.0.saturating_neg()));
+    let is_clock_set = clock_offset.wall(now).0 >= EARLIEST_PLAUSIBLE_MS;
+    (is_clock_set && matches!(state.store().pressure(), Pressure::None)).then_some(at)
 }
 
 /// Handles some of the schedules that are due, earliest first.
@@ -205,8 +209,17 @@ fn visit(
                 tracing::warn!(schedule = %name, was, "the clock was set back, so a schedule goes on from the new time");
             }
             schedule.next_run = timetable.next_after(now);
+            schedule.replaced_run.get_or_insert(due);
         }
         save(index, state, batch, name, &schedule, schedule.next_run);
+        return 0;
+    }
+    // The clock was behind when `due` was chosen, and has been corrected.
+    let has_jumped = now.0 - due.0 > CLOCK_STEP_BACK_MAX;
+    let replaced_run = schedule.replaced_run.take().filter(|_| has_jumped);
+    if replaced_run.is_some() || due.0 < EARLIEST_PLAUSIBLE_MS {
+        schedule.next_run = replaced_run.or_else(|| timetable.next_after(now));
+        save(index, state, batch, name, &schedule, Some(now));
         return 0;
     }
     // The times before this one are missed.
@@ -345,6 +358,7 @@ pub(crate) fn put(
     state: &mut State,
     batch: &mut Batch,
     (name, spec): (ScheduleName, ScheduleSpec),
+    author: String,
     replaces: Option<&ScheduleSpec>,
     mode: RunMode,
 ) -> Result<CronSchedule, BrokerError> {
@@ -368,10 +382,15 @@ pub(crate) fn put(
     let next_run = next_run.filter(|_| !spec.paused);
     let problem = String::new();
     let mut schedule = match old.clone() {
-        Some(old) => CronSchedule { spec, next_run, problem, ..old },
+        Some(old) => {
+            let replaced_run = old.replaced_run.filter(|_| next_run == old.next_run);
+            CronSchedule { spec, author, next_run, replaced_run, problem, ..old }
+        }
         None => CronSchedule {
             spec,
+            author,
             created_at: now,
+            replaced_run: None,
             next_run,
             last_fired_at: None,
             fired: 0,

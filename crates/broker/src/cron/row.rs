@@ -34,9 +34,13 @@ pub type NamedSchedule = (bbq_types::ScheduleName, CronSchedule);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CronSchedule {
     pub spec: ScheduleSpec,
+    /// The ID of the token that last created or changed it.
+    pub author: String,
     pub created_at: WallTime,
     /// The first time that has neither fired nor been skipped. `None` while the schedule is paused.
     pub next_run: Option<WallTime>,
+    /// What `next_run` was before the clock was set back. It applies again if the clock jumps forward.
+    pub replaced_run: Option<WallTime>,
     pub last_fired_at: Option<WallTime>,
     pub fired: u64,
     pub skipped: u64,
@@ -75,6 +79,10 @@ struct Row {
     last_skipped_at: Option<u64>,
     #[prost(string, tag = "15")]
     problem: String,
+    #[prost(string, tag = "16")]
+    author: String,
+    #[prost(uint64, optional, tag = "17")]
+    replaced_run: Option<u64>,
 }
 
 impl CronSchedule {
@@ -96,6 +104,8 @@ impl CronSchedule {
             skipped: self.skipped,
             last_skipped_at: self.last_skipped_at.map(|at| at.0),
             problem: self.problem.clone(),
+            author: self.author.clone(),
+            replaced_run: self.replaced_run.map(|at| at.0),
         };
         row.encode_to_vec().into()
     }
@@ -121,6 +131,8 @@ impl CronSchedule {
             skipped: row.skipped,
             last_skipped_at: row.last_skipped_at.map(WallTime),
             problem: row.problem,
+            author: row.author,
+            replaced_run: row.replaced_run.map(WallTime),
         })
     }
 }
@@ -133,7 +145,7 @@ mod tests {
     fn a_row_matches_golden_bytes_and_round_trips() {
         let golden = Bytes::from_static(
             b"\x0a\x01c\x12\x01z\x1a\x01q\x22\x01m\x28\x01\x30\x02\x38\x01\
-              \x48\x03\x50\x04\x58\x05\x60\x06\x68\x07\x70\x08\x7a\x01p",
+              \x48\x03\x50\x04\x58\x05\x60\x06\x68\x07\x70\x08\x7a\x01p\x82\x01\x01a\x88\x01\x09",
         );
         let schedule = CronSchedule::decode(&golden).unwrap();
         assert_eq!((schedule.spec.missed, schedule.next_run), (MissedPolicy::Skip, Some(WallTime(4))));

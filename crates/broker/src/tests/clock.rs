@@ -120,8 +120,13 @@ async fn a_schedule_waits_out_a_small_step_back_and_follows_a_large_one() {
     let mut rig = clock.start(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     let name: bbq_types::ScheduleName = "hourly".parse().unwrap();
-    let created =
-        rig.handle.put_schedule(name.clone(), schedule_spec("@hourly", &queue), None, RunMode::Real);
+    let created = rig.handle.put_schedule(
+        name.clone(),
+        schedule_spec("@hourly", &queue),
+        String::new(),
+        None,
+        RunMode::Real,
+    );
     created.await.unwrap();
     for (hours, restarts, expected) in
         [(1998, false, 2000), (1998, true, 2000), (1000, false, 1000), (0, true, 0)]
@@ -136,4 +141,34 @@ async fn a_schedule_waits_out_a_small_step_back_and_follows_a_large_one() {
         assert!((ahead(expected)..ahead(expected + 2)).contains(&next_run), "at {hours} h: {next_run}");
     }
     rig.stop().await;
+}
+
+/// A machine without a clock battery boots in 1970, or at the date of its firmware.
+#[tokio::test]
+async fn a_clock_that_was_behind_and_is_corrected_fires_no_schedule() {
+    for (wrong_ms, restarts) in [(1000, false), (1000, true), (TODAY_MS - 20_000 * HOUR_MS, false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let clock = TestClock::to(TODAY_MS);
+        let mut rig = clock.start(dir.path());
+        let queue = rig.create(QueueSettings::default()).await;
+        let name: bbq_types::ScheduleName = "yearly".parse().unwrap();
+        let spec = schedule_spec("@yearly", &queue);
+        let created = rig.handle.put_schedule(name.clone(), spec, String::new(), None, RunMode::Real);
+        let next_run = created.await.unwrap().next_run;
+        rig.stop().await;
+
+        clock.set(wrong_ms).await;
+        rig = clock.start(dir.path());
+        rig.depth(&queue).await;
+        if restarts {
+            rig.stop().await;
+            clock.set(TODAY_MS).await;
+            rig = clock.start(dir.path());
+        }
+        clock.set(TODAY_MS).await;
+        rig.depth(&queue).await;
+        let schedule = rig.handle.schedule(name).await.unwrap();
+        assert_eq!((schedule.fired, schedule.next_run), (0, next_run), "after a boot at {wrong_ms}");
+        rig.stop().await;
+    }
 }

@@ -20,8 +20,8 @@ use bytes::Bytes;
 pub(crate) use file::BackupHeader;
 use file::{BlockBuilder, Encoder, PAYLOAD_BYTES_TARGET};
 pub use restore::{
-    BackupInfo, RestoreError, backup_cluster_id, install_snapshot, restore, restore_keeping_tokens,
-    restore_with_env, stage_snapshot, verify,
+    BackupInfo, RestoreError, backup_cluster_id, epochs_to_skip, install_snapshot, restore,
+    restore_keeping_tokens, restore_with_env, stage_snapshot, verify,
 };
 use tokio::sync::oneshot;
 

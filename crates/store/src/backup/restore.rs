@@ -9,7 +9,7 @@
 //! after the backup would be valid again.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, BufReader};
+use std::io::{self, BufReader, Read};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,6 +33,12 @@ use crate::{FORMAT, OpenError, ReadError, StoreOptions, blobs, journal};
 /// contain the epoch, so the receipts that the original server issued after the backup are not valid on the
 /// restored server.
 const EPOCH_SKIP: u32 = 1 << 16;
+
+/// How many epochs a new history skips. The random part tells apart two histories that begin at the same state.
+#[must_use]
+pub fn epochs_to_skip() -> u32 {
+    EPOCH_SKIP + (rand::random::<u32>() >> 12)
+}
 
 /// The subdirectory in which a restore into an existing directory is built.
 const RESTORING: &str = ".restoring";
@@ -58,9 +64,7 @@ pub struct BackupInfo {
     pub bytes: u64,
 }
 
-/// Assumed ratio of the restored state's size on disk to the size of the backup file.
-const RESTORE_SPACE_RATIO: u64 = 2;
-/// Disk space that an empty state database needs.
+/// The disk space that must stay free while a snapshot is staged. An empty state database needs this much.
 const STATE_BYTES_MIN: u64 = 32 << 20;
 
 /// Why a backup cannot be restored. The target directory is unchanged in every case.
@@ -214,29 +218,40 @@ fn remove_moved_contents(directory: &Path) -> Result<(), OpenError> {
     moved.try_for_each(|path| fs::remove_dir_all(path).context("remove", path))
 }
 
-/// Builds a journal, state database and blob files from a Raft snapshot (a backup file) in the staging
-/// directories under `root`. The live store may stay open, because its files are not touched until
+/// Builds a journal, state database and blob files in the staging directories under `root`, from a Raft snapshot
+/// (a backup) that is read as it arrives. The live store may stay open, because its files are not touched until
 /// [`install_snapshot`]. Blocking.
-pub fn stage_snapshot(root: &Path, file: &Path, options: &StoreOptions) -> Result<BackupInfo, RestoreError> {
+///
+/// # Errors
+/// [`RestoreError::NoSpace`] if the snapshot does not fit. After any error, nothing remains staged.
+pub fn stage_snapshot(
+    root: &Path,
+    snapshot: impl Read,
+    options: &StoreOptions,
+) -> Result<BackupInfo, RestoreError> {
     let disk: Arc<dyn Disk> = Arc::new(OsEnv);
     let directory = Directory::without_lock(Arc::clone(&disk), root, options.sled_segment_bytes)?;
     directory::clear_staged(&*disk, root)?;
-    // Check first: after a write fails with ENOSPC, sled holds on to its disk space until the process exits.
-    let free = disk.free_bytes(root).unwrap_or(u64::MAX);
-    let needed =
-        fs::metadata(file).context("stat", file)?.len().saturating_mul(RESTORE_SPACE_RATIO) + STATE_BYTES_MIN;
-    if free < needed {
-        return Err(RestoreError::NoSpace { free, needed });
-    }
-    let [journal, state, blobs] = directory::staging_paths(root);
-    for path in [&journal, &state, &blobs] {
-        directory::create(&*disk, path)?;
-    }
-    let staged_db = StateDb::open_with_blobs(directory, (&state, blobs), options)?;
-    let info = load_backup(&staged_db, &state, file, (Purpose::Snapshot, options), &mut |_, _| {})?;
-    drop(staged_db);
-    journal::create_after(&*disk, &journal, info.applied, options.segment_bytes)?;
-    Ok(info)
+    // Stop in time: after a write fails with ENOSPC, sled holds on to its disk space until the process exits.
+    let mut check_space = |_| match disk.free_bytes(root) {
+        Ok(free) if free < STATE_BYTES_MIN => Err(RestoreError::NoSpace { free, needed: STATE_BYTES_MIN }),
+        Ok(_) | Err(_) => Ok(()),
+    };
+    check_space(0)?;
+    let stage = || {
+        let [journal, state, blobs] = directory::staging_paths(root);
+        for path in [&journal, &state, &blobs] {
+            directory::create(&*disk, path)?;
+        }
+        let staged_db = StateDb::open_with_blobs(directory, (&state, blobs), options)?;
+        let source = Source { reader: snapshot, name: Path::new("the snapshot"), on_block: &mut check_space };
+        let info = load_backup(&staged_db, &state, source, Purpose::Snapshot, options)?;
+        drop(staged_db);
+        journal::create_after(&*disk, &journal, info.applied, options.segment_bytes)?;
+        Ok(info)
+    };
+    // The next attempt removes what this one cannot.
+    stage().inspect_err(|_| _ = directory::clear_staged(&*disk, root))
 }
 
 /// Replaces the journal and state of a closed store with the snapshot staged by [`stage_snapshot`], and saves
@@ -255,7 +270,7 @@ pub fn install_snapshot(root: &Path, cluster_config: &[u8]) -> Result<(), OpenEr
 
 /// Verifies all checksums of a backup file and returns its summary. Blocking.
 pub fn verify(file: &Path, mut progress: impl FnMut(u64, u64)) -> Result<BackupInfo, RestoreError> {
-    read_blocks(file, &mut progress, |_| Ok(()))
+    with_file(file, &mut progress, |source| source.read_blocks(|_| Ok(())))
 }
 
 /// The id of the cluster that a backup was taken from, or `None` for a standalone server. Reads only the
@@ -269,25 +284,53 @@ pub fn backup_cluster_id(path: &Path) -> Result<Option<u64>, RestoreError> {
     Ok(Some(decoder.header.cluster_id).filter(|&id| id != 0))
 }
 
-/// Passes each block to `on_block`. The blocks are only known to be valid if this returns `Ok`.
-fn read_blocks(
+/// A backup that is being read.
+struct Source<'a, R> {
+    reader: R,
+    /// Its name in errors.
+    name: &'a Path,
+    /// Is called before each block with the number of bytes read, and can end the reading.
+    on_block: &'a mut dyn FnMut(u64) -> Result<(), RestoreError>,
+}
+
+impl<R: Read> Source<'_, R> {
+    /// Passes each block to `take`. The blocks are only known to be valid if this returns `Ok`.
+    fn read_blocks(
+        self,
+        mut take: impl FnMut(Block) -> Result<(), RestoreError>,
+    ) -> Result<BackupInfo, RestoreError> {
+        let to_error = |error| restore_error(self.name, error);
+        let mut decoder = Decoder::new(BufReader::with_capacity(1 << 20, self.reader)).map_err(to_error)?;
+        while let Some(block) = decoder.next().map_err(to_error)? {
+            (self.on_block)(decoder.offset())?;
+            take(block)?;
+        }
+        let header = decoder.header;
+        let rows = decoder.row_count;
+        Ok(BackupInfo {
+            applied: header.applied,
+            created_at: header.created_at,
+            rows,
+            bytes: decoder.offset(),
+        })
+    }
+}
+
+/// Opens a backup file for `read`, and reports the bytes read and the file's size to `progress`.
+fn with_file(
     path: &Path,
     progress: &mut dyn FnMut(u64, u64),
-    mut on_block: impl FnMut(Block) -> Result<(), RestoreError>,
+    read: impl FnOnce(Source<'_, File>) -> Result<BackupInfo, RestoreError>,
 ) -> Result<BackupInfo, RestoreError> {
-    let to_error = |error| restore_error(path, error);
     let file = File::open(path).context("open", path)?;
     let total = file.metadata().context("stat", path)?.len();
-    let mut decoder = Decoder::new(BufReader::with_capacity(1 << 20, file)).map_err(to_error)?;
-    while let Some(block) = decoder.next().map_err(to_error)? {
-        progress(decoder.offset(), total);
-        on_block(block)?;
-    }
-    let header = decoder.header;
-    let rows = decoder.row_count;
-    let bytes = decoder.offset();
-    progress(bytes, total);
-    Ok(BackupInfo { applied: header.applied, created_at: header.created_at, rows, bytes })
+    let mut on_block = |offset| {
+        progress(offset, total);
+        Ok(())
+    };
+    let info = read(Source { reader: file, name: path, on_block: &mut on_block })?;
+    progress(info.bytes, total);
+    Ok(info)
 }
 
 fn restore_error(path: &Path, error: DecodeError) -> RestoreError {
@@ -312,7 +355,9 @@ fn build_directory(
     let directory = Directory::open(Arc::new(OsEnv), temporary, options.sled_segment_bytes)?;
     let journal = directory.journal();
     let state = StateDb::open(directory, options)?;
-    let info = load_backup(&state, temporary, file, (purpose, options), progress)?;
+    let info = with_file(file, progress, |source| load_backup(&state, temporary, source, purpose, options))?;
+    let skipped = advance_epoch(&state, epochs_to_skip() - EPOCH_SKIP).and_then(|_| state.persist());
+    skipped.map_err(|error| RestoreError::Write { directory: temporary.to_owned(), error })?;
     journal::create_after(&OsEnv, &journal, info.applied, options.segment_bytes)?;
     drop(state);
     directory::sync(&OsEnv, temporary)?;
@@ -325,7 +370,9 @@ fn build_directory(
 /// See [`RestoreError`]. The contents of `env` are unusable after an error.
 pub fn restore_with_env(env: &Env, file: &Path, options: &StoreOptions) -> Result<BackupInfo, RestoreError> {
     let state = StateDb::with_env(env)?;
-    let info = load_backup(&state, &env.journal, file, (Purpose::Restore, options), &mut |_, _| {})?;
+    let info = with_file(file, &mut |_, _| {}, |source| {
+        load_backup(&state, &env.journal, source, Purpose::Restore, options)
+    })?;
     journal::create_after(&*env.disk, &env.journal, info.applied, options.segment_bytes)?;
     Ok(info)
 }
@@ -334,15 +381,16 @@ pub fn restore_with_env(env: &Env, file: &Path, options: &StoreOptions) -> Resul
 fn load_backup(
     state: &StateDb,
     path: &Path,
-    file: &Path,
-    (purpose, options): (Purpose, &StoreOptions),
-    progress: &mut dyn FnMut(u64, u64),
+    source: Source<'_, impl Read>,
+    purpose: Purpose,
+    options: &StoreOptions,
 ) -> Result<BackupInfo, RestoreError> {
+    let file = source.name;
     let write_error = |error| RestoreError::Write { directory: path.to_owned(), error };
     let mut writer = BlobWriter::new(state, options);
     let mut unflushed_bytes = 0;
     let mut left_out = Checksums::default();
-    let info = read_blocks(file, progress, |mut block| {
+    let info = source.read_blocks(|mut block| {
         if purpose == Purpose::Restore && block.tree == "opaque_rows" {
             let is_token =
                 |key: &[u8]| opaque_row::decode_key(key).is_ok_and(|key| key.kind == RowKind::Token);

@@ -68,6 +68,7 @@ impl Model {
     pub(super) fn apply(&mut self, now: Timestamp, command: &Command) -> Vec<Change> {
         self.engine.now = now;
         match command {
+            Command::SkipEpochs(count) => self.engine.epoch.0 += count,
             Command::StartEpoch { .. } => self.engine.epoch.0 += 1,
             Command::CreateQueue { name, settings } => {
                 let id = self.engine.next_queue;

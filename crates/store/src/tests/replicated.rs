@@ -390,7 +390,7 @@ fn interrupted_conversion_to_a_cluster_is_neither_damage_nor_a_doubt() {
 /// Stages a snapshot of `harness` in `path`, installs it and opens the result.
 fn install(harness: &mut Harness, file: &Path, path: &Path) -> Result<Opened, OpenError> {
     backup::read(backup::begin(harness), file, || {});
-    stage_snapshot(path, file, &options()).unwrap();
+    stage_snapshot(path, std::fs::File::open(file).unwrap(), &options()).unwrap();
     install_snapshot(path, b"config")?;
     open(path, &options())
 }

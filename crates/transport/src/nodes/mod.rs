@@ -5,15 +5,16 @@
 //! |---|---|---|
 //! | `bbq-peer/6` | members | frames: Raft messages or a snapshot |
 //! | `bbq-call/6` | members | HTTP/2: forwarded calls |
-//! | `bbq-query/6` | any key | one small frame and its reply: a join, or a request for the member list |
+//! | `bbq-query/6` | any key | one small frame and its reply: a join, a survey of the peers, or a request for the member list |
 //!
 //! A frame is a big-endian `u32` length and that many bytes. On the first two protocols, the accepting node
 //! first sends one byte: 1 if the peer's key belongs to a member, and 0 before it closes the connection.
 //!
 //! Invariants:
-//! - Nothing is sent to a node before it has proved the expected key.
+//! - Nothing is sent to a node before it has proved its key, and the caller has had the chance to compare that.
 //! - Of a peer that is not a member, at most [`QUERY_BYTES_MAX`] are read.
-//! - If a peer disappears without closing its connection, the connection fails within a few seconds.
+//! - If a peer disappears without closing its connection, the connection fails within a few seconds, unless
+//!   [`set_patience`] has allowed more.
 
 mod key;
 mod resolver;
@@ -33,9 +34,10 @@ pub use key::NodeKey;
 pub use resolver::{ResolvedNames, Resolver};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
-use tokio::time::timeout;
-use tokio_rustls::{StartHandshake, TlsConnector, TlsStream};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::{LazyConfigAcceptor, StartHandshake, TlsConnector, TlsStream};
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 use tonic::body::Body;
 
@@ -63,6 +65,8 @@ const FRAME_BYTES_MAX: usize = 1 << 30;
 pub const QUERY_BYTES_MAX: usize = 1 << 10;
 /// The maximum size of the reply to a query.
 const REPLY_BYTES_MAX: usize = 64 << 10;
+/// How many connections [`serve_queries`] handles at once.
+const QUERIES_MAX: usize = 256;
 /// How many stalled streams fill the receive window of an HTTP/2 connection.
 const STREAMS_PER_WINDOW: u32 = 64;
 /// A frame above this size is sent without a copy, and its buffer is not kept after it was received.
@@ -174,6 +178,37 @@ pub(super) async fn accept(
     })
 }
 
+/// Answers queries on `listener` and closes every other connection, for a server that is not a member yet.
+/// Returns only if the listener cannot be used.
+pub async fn serve_queries(listener: &std::net::TcpListener, handler: Arc<dyn NodeHandler>) -> io::Error {
+    let listener = listener.try_clone().and_then(|listener| {
+        listener.set_nonblocking(true)?;
+        TcpListener::from_std(listener)
+    });
+    let listener = match listener {
+        Ok(listener) => listener,
+        Err(error) => return error,
+    };
+    let mut connections = JoinSet::new();
+    loop {
+        while connections.try_join_next().is_some() {}
+        if connections.len() >= QUERIES_MAX {
+            connections.join_next().await;
+        }
+        let Ok((tcp, _)) = listener.accept().await else {
+            // The process may be out of file descriptors.
+            sleep(PEER_TIMEOUT / 10).await;
+            continue;
+        };
+        let handler = Arc::clone(&handler);
+        connections.spawn(timeout(PEER_TIMEOUT, async move {
+            let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp).await.ok()?;
+            let protocol = offered_protocol(&hello).filter(|&protocol| protocol == ALPN_QUERY)?;
+            accept(handler, hello, protocol).await.map(drop).ok()
+        }));
+    }
+}
+
 fn into_framed(stream: TlsStream<TcpStream>, frame_bytes_max: usize) -> FramedConnection {
     LengthDelimitedCodec::builder().max_frame_length(frame_bytes_max).new_framed(stream)
 }
@@ -222,6 +257,31 @@ pub struct Target<'a> {
     pub address: &'a str,
     /// The key that it must prove.
     pub public_key: &'a [u8],
+}
+
+/// A connection for one query.
+pub struct QueryConnection {
+    /// The key that the other end has proved.
+    pub public_key: Vec<u8>,
+    frames: FramedConnection,
+}
+
+impl QueryConnection {
+    fn new(stream: TlsStream<TcpStream>) -> io::Result<Self> {
+        Ok(Self {
+            public_key: key::peer_key(stream.get_ref().1)?,
+            frames: into_framed(stream, REPLY_BYTES_MAX),
+        })
+    }
+
+    /// Sends `query`, and waits for the reply for at most `patience`.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::UnexpectedEof`] if the other end does not want to answer.
+    pub async fn ask(mut self, query: Bytes, patience: Duration) -> io::Result<Bytes> {
+        self.frames.send(query).await?;
+        timeout(patience, next_frame(&mut self.frames)).await.unwrap_or_else(|_| Err(timed_out(patience)))
+    }
 }
 
 /// Connects to other nodes.
@@ -279,17 +339,29 @@ impl Dialer {
 
     /// Sends `query`, and waits for the reply for at most `patience`.
     pub async fn query(&self, target: Target<'_>, query: Bytes, patience: Duration) -> io::Result<Bytes> {
-        let mut connection = into_framed(self.connect(target, ALPN_QUERY).await?, REPLY_BYTES_MAX);
-        connection.send(query).await?;
-        timeout(patience, next_frame(&mut connection)).await.unwrap_or_else(|_| Err(timed_out(patience)))
+        QueryConnection::new(self.connect(target, ALPN_QUERY).await?)?.ask(query, patience).await
     }
 
-    /// Tries each address of `target` in turn.
+    /// Connects to whoever answers at `address`, with any key.
+    pub async fn open_query(&self, address: &str) -> io::Result<QueryConnection> {
+        QueryConnection::new(self.connect_to(address, None, ALPN_QUERY).await?)
+    }
+
     async fn connect(&self, target: Target<'_>, protocol: &[u8]) -> io::Result<TlsStream<TcpStream>> {
+        self.connect_to(target.address, Some(target.public_key), protocol).await
+    }
+
+    /// Tries each address of `name` in turn.
+    async fn connect_to(
+        &self,
+        name: &str,
+        key: Option<&[u8]>,
+        protocol: &[u8],
+    ) -> io::Result<TlsStream<TcpStream>> {
         let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
-        let addresses = self.resolver.resolve(target.address).await?;
+        let addresses = self.resolver.resolve(name).await?;
         for address in addresses {
-            match timeout(PEER_TIMEOUT, self.handshake(address, target.public_key, protocol)).await {
+            match timeout(PEER_TIMEOUT, self.handshake(address, key, protocol)).await {
                 Ok(Ok(stream)) => return Ok(stream),
                 Ok(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
                 Ok(Err(error)) => last_error = error,
@@ -302,7 +374,7 @@ impl Dialer {
     async fn handshake(
         &self,
         address: SocketAddr,
-        expected_key: &[u8],
+        expected_key: Option<&[u8]>,
         protocol: &[u8],
     ) -> io::Result<TlsStream<TcpStream>> {
         let tcp = TcpStream::connect(address).await?;
@@ -314,7 +386,8 @@ impl Dialer {
         let connected = connector.connect(name, tcp).await;
         let mut stream =
             TlsStream::Client(connected.map_err(|error| explain_mismatch(error, address, protocol))?);
-        if key::peer_key(stream.get_ref().1)? != expected_key {
+        let public_key = key::peer_key(stream.get_ref().1)?;
+        if expected_key.is_some_and(|expected| expected != public_key) {
             return Err(io::Error::other(format!(
                 "the server at {address} has another key than this member"
             )));
@@ -331,6 +404,14 @@ fn timed_out(limit: Duration) -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} s", limit.as_secs()))
 }
 
+/// Lets `connection` outlast a break of the network for `patience`, where starting over would cost more than waiting.
+///
+/// # Errors
+/// If the socket is closed.
+pub fn set_patience(connection: &FramedConnection, patience: Duration) -> io::Result<()> {
+    platform::set_tcp_user_timeout(connection.get_ref().get_ref().0, patience)
+}
+
 /// Enables TCP keepalive and `TCP_USER_TIMEOUT` to detect a vanished peer, and disables Nagle's algorithm.
 fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
@@ -342,7 +423,6 @@ fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
     use tokio_rustls::TlsAcceptor;
 
     use super::*;
@@ -357,7 +437,7 @@ mod tests {
         let dialer = Dialer::new(NodeKey::generate(), Resolver::default());
         let public_key = key.public_key();
 
-        let (_, dialed) = tokio::join!(accept, dialer.handshake(address, &public_key, ALPN_FRAMES));
+        let (_, dialed) = tokio::join!(accept, dialer.handshake(address, Some(&public_key), ALPN_FRAMES));
         let error = dialed.unwrap_err().to_string();
         assert!(error.contains("run the same version of bbq on every node"), "{error}");
     }

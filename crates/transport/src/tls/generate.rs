@@ -85,6 +85,21 @@ impl GeneratedFiles {
         Ok(())
     }
 
+    /// Makes `authority` the CA of a standalone server that has no certificate files yet. Blocks.
+    ///
+    /// # Errors
+    /// If `ca.key` cannot be written.
+    pub fn provide_authority(&self, authority: &Authority) -> Result<(), IdentityError> {
+        if self.has_any() {
+            return Ok(());
+        }
+        write_if_different(&self.ca_key, &authority.to_pem(), PRIVATE_MODE).map(drop)
+    }
+
+    fn has_any(&self) -> bool {
+        self.ca_key.exists() || self.derived().iter().any(|path| path.exists())
+    }
+
     fn derived(&self) -> [&Path; 3] {
         [&self.ca, &self.certificate, &self.key]
     }
@@ -175,7 +190,7 @@ impl GeneratedCertificate {
         {
             return Err(IdentityError::MemberCertificate { path: files.certificate.clone() });
         }
-        let authority = if files.ca_key.exists() || files.derived().iter().any(|path| path.exists()) {
+        let authority = if files.has_any() {
             files.read_authority()?
         } else {
             fs::create_dir_all(directory).map_err(io_error(directory))?;

@@ -5660,7 +5660,9 @@ func (x *RevokeTokenRequest) GetId() string {
 }
 
 type RevokeTokenResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The schedules that the token has last created or changed: at most 1,000. They keep publishing.
+	Schedules     []string `protobuf:"bytes,1,rep,name=schedules,proto3" json:"schedules,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5693,6 +5695,13 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
 	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{84}
+}
+
+func (x *RevokeTokenResponse) GetSchedules() []string {
+	if x != nil {
+		return x.Schedules
+	}
+	return nil
 }
 
 type CreateWebLoginRequest struct {
@@ -6296,8 +6305,9 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x06secret\x18\x02 \x01(\tR\x06secret\x12\"\n" +
 	"\raccess_key_id\x18\x03 \x01(\tR\vaccessKeyId\"$\n" +
 	"\x12RevokeTokenRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\"\x15\n" +
-	"\x13RevokeTokenResponse\"\x17\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\"3\n" +
+	"\x13RevokeTokenResponse\x12\x1c\n" +
+	"\tschedules\x18\x01 \x03(\tR\tschedules\"\x17\n" +
 	"\x15CreateWebLoginRequest\"\x80\x01\n" +
 	"\x16CreateWebLoginResponse\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x12\n" +

@@ -202,14 +202,19 @@ type ClusterNode struct {
 	MatchIndex uint64 `protobuf:"varint,5,opt,name=match_index,json=matchIndex,proto3" json:"match_index,omitempty"`
 	// The free disk space that the node last reported, in bytes. 0 if unknown.
 	DiskFreeBytes uint64 `protobuf:"varint,6,opt,name=disk_free_bytes,json=diskFreeBytes,proto3" json:"disk_free_bytes,omitempty"`
-	// True if the node's disk is nearly full.
+	// True if the node's disk is nearly full, or too small for a copy of the cluster's data.
 	DiskLow bool `protobuf:"varint,7,opt,name=disk_low,json=diskLow,proto3" json:"disk_low,omitempty"`
 	// True if the node last reported that its disk has stopped completing writes.
 	DiskStalled bool `protobuf:"varint,8,opt,name=disk_stalled,json=diskStalled,proto3" json:"disk_stalled,omitempty"`
 	// True if the node lacks entries that were committed more than about a second ago.
 	CatchingUp bool `protobuf:"varint,9,opt,name=catching_up,json=catchingUp,proto3" json:"catching_up,omitempty"`
 	// The version of the node's binary, such as `1.2.3`. Empty if the leader has not heard from the node.
-	Version       string `protobuf:"bytes,10,opt,name=version,proto3" json:"version,omitempty"`
+	Version string `protobuf:"bytes,10,opt,name=version,proto3" json:"version,omitempty"`
+	// How many milliseconds the node's wall clock is ahead of the time that a majority agrees on. Negative if it is
+	// behind, and 0 if unknown.
+	ClockOffsetMs int64 `protobuf:"varint,11,opt,name=clock_offset_ms,json=clockOffsetMs,proto3" json:"clock_offset_ms,omitempty"`
+	// True if the queues' state needs more memory than the node has.
+	MemoryLow     bool `protobuf:"varint,12,opt,name=memory_low,json=memoryLow,proto3" json:"memory_low,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -312,6 +317,20 @@ func (x *ClusterNode) GetVersion() string {
 		return x.Version
 	}
 	return ""
+}
+
+func (x *ClusterNode) GetClockOffsetMs() int64 {
+	if x != nil {
+		return x.ClockOffsetMs
+	}
+	return 0
+}
+
+func (x *ClusterNode) GetMemoryLow() bool {
+	if x != nil {
+		return x.MemoryLow
+	}
+	return false
 }
 
 type InviteNodeRequest struct {
@@ -675,7 +694,7 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\x05nodes\x18\x01 \x03(\v2\x13.bbq.v1.ClusterNodeR\x05nodes\x12!\n" +
 	"\fcommit_index\x18\x02 \x01(\x04R\vcommitIndex\x12!\n" +
 	"\fdisk_stalled\x18\x03 \x01(\bR\vdiskStalled\x125\n" +
-	"\x17ca_rotation_in_progress\x18\x04 \x01(\bR\x14caRotationInProgress\"\xbd\x02\n" +
+	"\x17ca_rotation_in_progress\x18\x04 \x01(\bR\x14caRotationInProgress\"\x84\x03\n" +
 	"\vClusterNode\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12$\n" +
@@ -689,7 +708,10 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\vcatching_up\x18\t \x01(\bR\n" +
 	"catchingUp\x12\x18\n" +
 	"\aversion\x18\n" +
-	" \x01(\tR\aversion\"\x13\n" +
+	" \x01(\tR\aversion\x12&\n" +
+	"\x0fclock_offset_ms\x18\v \x01(\x03R\rclockOffsetMs\x12\x1d\n" +
+	"\n" +
+	"memory_low\x18\f \x01(\bR\tmemoryLow\"\x13\n" +
 	"\x11InviteNodeRequest\"\x82\x01\n" +
 	"\x12InviteNodeResponse\x12\x1d\n" +
 	"\n" +

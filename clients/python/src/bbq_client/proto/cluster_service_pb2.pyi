@@ -35,7 +35,7 @@ class GetClusterResponse(_message.Message):
     def __init__(self, nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., commit_index: _Optional[int] = ..., disk_stalled: bool = ..., ca_rotation_in_progress: bool = ...) -> None: ...
 
 class ClusterNode(_message.Message):
-    __slots__ = ("id", "address", "role", "reachable", "match_index", "disk_free_bytes", "disk_low", "disk_stalled", "catching_up", "version")
+    __slots__ = ("id", "address", "role", "reachable", "match_index", "disk_free_bytes", "disk_low", "disk_stalled", "catching_up", "version", "clock_offset_ms", "memory_low")
     ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
@@ -46,6 +46,8 @@ class ClusterNode(_message.Message):
     DISK_STALLED_FIELD_NUMBER: _ClassVar[int]
     CATCHING_UP_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_OFFSET_MS_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_LOW_FIELD_NUMBER: _ClassVar[int]
     id: int
     address: str
     role: NodeRole
@@ -56,7 +58,9 @@ class ClusterNode(_message.Message):
     disk_stalled: bool
     catching_up: bool
     version: str
-    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., role: _Optional[_Union[NodeRole, str]] = ..., reachable: bool = ..., match_index: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_low: bool = ..., disk_stalled: bool = ..., catching_up: bool = ..., version: _Optional[str] = ...) -> None: ...
+    clock_offset_ms: int
+    memory_low: bool
+    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., role: _Optional[_Union[NodeRole, str]] = ..., reachable: bool = ..., match_index: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_low: bool = ..., disk_stalled: bool = ..., catching_up: bool = ..., version: _Optional[str] = ..., clock_offset_ms: _Optional[int] = ..., memory_low: bool = ...) -> None: ...
 
 class InviteNodeRequest(_message.Message):
     __slots__ = ()

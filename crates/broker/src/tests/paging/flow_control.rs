@@ -308,7 +308,8 @@ async fn a_late_nack_is_not_the_failure_of_a_second_message() {
 async fn every_minute(test: &Paging, queue: &QueueName, missed: MissedPolicy) -> ScheduleName {
     let name: ScheduleName = "tick".parse().unwrap();
     let spec = ScheduleSpec { missed, ..schedule_spec("* * * * *", queue) };
-    let schedule = test.rig.handle.put_schedule(name.clone(), spec, None, RunMode::Real).await.unwrap();
+    let schedule =
+        test.rig.handle.put_schedule(name.clone(), spec, String::new(), None, RunMode::Real).await.unwrap();
     // The test's clock starts 40 s into a minute.
     assert_eq!(schedule.next_run.unwrap().0 - schedule.created_at.0, 20_000);
     name
@@ -360,7 +361,8 @@ async fn overdue_times_that_a_pause_or_new_times_drop_are_counted() {
         let old = test.rig.handle.schedule(name.clone()).await.unwrap().spec;
         let mut spec = old.clone();
         change(&mut spec);
-        let changed = test.rig.handle.put_schedule(name, spec, Some(old), RunMode::Real).await.unwrap();
+        let changed =
+            test.rig.handle.put_schedule(name, spec, String::new(), Some(old), RunMode::Real).await.unwrap();
         assert_eq!((changed.fired, changed.skipped), (0, 3));
     }
 }

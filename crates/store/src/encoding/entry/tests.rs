@@ -233,6 +233,7 @@ fn other_commands() -> Vec<Golden> {
     ];
     vec![
         (Command::StartEpoch { limit: 9, grace: Duration(5) }, vec![0, 9, 5]),
+        (Command::SkipEpochs(300), vec![31, 0xac, 2]),
         (Command::ReleaseOldStreams { limit: 3, sessions: true }, vec![1, 3, 1]),
         (Command::Prune { limit: 101 }, vec![15, 101]),
         (Command::Topic(TopicCommand::Create(topic())), vec![22, 0, 1, b't']),

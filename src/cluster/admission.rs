@@ -1,10 +1,12 @@
-//! The cluster's side of a join: creating, redeeming and revoking join tokens.
+//! The cluster's side of a join: the leader adds a node as a learner, if it has a join token or is a listed peer
+//! with the secret.
 //!
 //! Invariants:
 //! - A join token admits one key, under the node id that it reserves. The entry that adds the node also
 //!   deletes the token's [`Invitation`].
-//! - A request with the key of a member changes nothing and succeeds, so a new node can repeat its request
-//!   after a crash.
+//! - The secret admits only a node that answers at an address in `cluster.peers`. It replaces the member that had
+//!   this address, unless that one is still in contact.
+//! - A request with the key of a member changes nothing and succeeds, so a new node can repeat its request.
 
 use std::sync::Arc;
 
@@ -13,9 +15,11 @@ use bbq_broker::wall_clock;
 use bbq_raft::{ClusterConfig, ConfChange, Invitation, InvitationChange, Node};
 use bbq_transport::nodes::RemoteNode;
 
-use super::query::{JoinReply, JoinRequest};
+use super::query::{JoinReply, JoinRequest, PeerReply, PeerRequest};
+use super::secret::{Direction, Keys, Sealed, Secret};
 use super::trust::MemberList;
 use super::{Cluster, JoinToken};
+use crate::config::is_host_and_port;
 use crate::service::ClusterError;
 
 const JOIN_TOKEN_TTL_MS: u64 = 3_600_000;
@@ -27,12 +31,18 @@ const CLOCK_SKEW_MAX_MS: u64 = 60_000;
 const INVALID_TOKEN: &str =
     "the join token was already used, has expired or was revoked; `bbq cluster invite` prints a new one";
 
-/// Creates a join token, and deletes the invitations that have expired.
-pub(super) async fn create(cluster: &Cluster) -> Result<proto::InviteNodeResponse, ClusterError> {
+/// Creates a join token, for the caller with the access token `token_id`, and deletes the invitations that are void.
+pub(super) async fn create(
+    cluster: &Cluster,
+    token_id: String,
+) -> Result<proto::InviteNodeResponse, ClusterError> {
     let _guard = cluster.join_lock.lock().await;
     let config = cluster.config();
     let now = wall_clock().0;
-    let expired = config.invitations.iter().filter(|invitation| invitation.expires_at_ms <= now);
+    let expired = config
+        .invitations
+        .iter()
+        .filter(|invitation| invitation.expires_at_ms <= now || is_revoked(cluster, invitation));
     let delete: Vec<_> = expired.map(|invitation| invitation.node).collect();
     if config.invitations.len() - delete.len() >= INVITATIONS_MAX {
         return Err(ClusterError::NotReady(format!(
@@ -44,7 +54,8 @@ pub(super) async fn create(cluster: &Cluster) -> Result<proto::InviteNodeRespons
     let node = config.next_node_id;
     let join_token = JoinToken::generate(config.cluster_id, node);
     let expires_at_ms = now.saturating_add(JOIN_TOKEN_TTL_MS);
-    let invitation = Invitation { node, public_key: join_token.public_key(), expires_at_ms };
+    let created_by = if cluster.authenticator.table.contains(&token_id) { token_id } else { String::new() };
+    let invitation = Invitation { node, public_key: join_token.public_key(), expires_at_ms, created_by };
     let change = InvitationChange { add: Some(invitation.clone()), delete };
     cluster.commit_conf_change(&ConfChange::Invitations(change)).await?;
     let config = cluster.config();
@@ -55,6 +66,11 @@ pub(super) async fn create(cluster: &Cluster) -> Result<proto::InviteNodeRespons
     let seconds = i64::try_from(expires_at_ms / 1000).unwrap_or(i64::MAX);
     let expires_at = Some(prost_types::Timestamp { seconds, nanos: 0 });
     Ok(proto::InviteNodeResponse { join_token: join_token.to_string(), expires_at, node })
+}
+
+/// Whether the access token that created `invitation` has been revoked.
+fn is_revoked(cluster: &Cluster, invitation: &Invitation) -> bool {
+    !invitation.created_by.is_empty() && !cluster.authenticator.table.contains(&invitation.created_by)
 }
 
 /// Revokes the unused join token for `node`. Returns whether there was one.
@@ -104,7 +120,10 @@ fn find_invitation<'a>(
 async fn add_node(cluster: &Cluster, remote: &RemoteNode, request: &JoinRequest) -> Result<(), ClusterError> {
     let check = || {
         let role = if cluster.broker_handle().is_some() { Role::Leader } else { Role::Follower };
-        check_request(&cluster.config(), role, &remote.public_key, request, wall_clock().0)
+        let mut config = cluster.config();
+        // A follower's tokens may be out of date.
+        config.invitations.retain(|invitation| role == Role::Follower || !is_revoked(cluster, invitation));
+        check_request(&config, role, &remote.public_key, request, wall_clock().0)
     };
     // The first check keeps strangers from queueing for the lock.
     if check()?.is_none() {
@@ -112,14 +131,94 @@ async fn add_node(cluster: &Cluster, remote: &RemoteNode, request: &JoinRequest)
     }
     let _guard = cluster.join_lock.lock().await;
     let Some(node) = check()? else { return Ok(()) };
-    if let Err(error) = cluster.commit_conf_change(&ConfChange::Join(node.clone())).await {
+    if let Err(error) = commit_join(cluster, remote, &node, &ConfChange::Join(node.clone())).await {
         // An earlier request with the same key may have been committed in the meantime.
         return if check()?.is_none() { Ok(()) } else { Err(error) };
     }
+    Ok(())
+}
+
+async fn commit_join(
+    cluster: &Cluster,
+    remote: &RemoteNode,
+    node: &Node,
+    change: &ConfChange,
+) -> Result<(), ClusterError> {
+    cluster.commit_conf_change(change).await?;
     // The node connects as soon as it has the reply.
     cluster.peers.members.set_config(&cluster.config());
-    cluster.peers.members.log.joined(&node, remote);
+    cluster.peers.members.log.joined(node, remote);
     Ok(())
+}
+
+/// Answers a listed peer, and admits it if it asks for that. `None` if it does not have the secret.
+pub(super) async fn answer_peer(cluster: Arc<Cluster>, remote: RemoteNode, sealed: Sealed) -> Option<Sealed> {
+    let members = &cluster.peers.members;
+    let settings = &cluster.context.config.cluster;
+    let own = members.membership()?;
+    let keys = Keys { asking: remote.public_key.clone(), answering: own.key.public_key() };
+    let opened = Secret::load(settings).await.and_then(|secret| {
+        let request: PeerRequest = secret.open(Direction::Request, &keys, &sealed)?;
+        Ok((secret, request))
+    });
+    let (secret, request) =
+        opened.inspect_err(|error| members.log.refused(&remote, &format!("{error:#}"))).ok()?;
+    let mut reply = PeerReply { cluster: own.cluster, ..PeerReply::new(settings) };
+    if request.wants_to_join {
+        match add_peer(&cluster, &remote, request).await {
+            Ok(()) => {
+                let ClusterConfig { index, nodes, .. } = cluster.config();
+                reply.members = Some(MemberList { index, nodes });
+            }
+            Err(error) => reply.problem = error.to_string(),
+        }
+    }
+    Some(secret.seal(Direction::Reply, &keys, &reply))
+}
+
+async fn add_peer(cluster: &Cluster, remote: &RemoteNode, request: PeerRequest) -> Result<(), ClusterError> {
+    let address = request.address;
+    let refuse = |problem: String| {
+        cluster.peers.members.log.refused(remote, &format!("it cannot join: {problem}"));
+        ClusterError::NotReady(problem)
+    };
+    if cluster.broker_handle().is_none() {
+        return Err(ClusterError::Unavailable("it is not the leader".into()));
+    }
+    if !cluster.context.config.cluster.peers.contains(&address) {
+        return Err(refuse(format!("{address} is not in the leader's cluster.peers")));
+    }
+    match cluster.peers.members.identify(&address).await {
+        Ok(key) if key == remote.public_key => {}
+        Ok(_) => return Err(refuse(format!("another server answers at {address}"))),
+        Err(error) => return Err(refuse(format!("the leader cannot reach {address}: {error}"))),
+    }
+
+    let _guard = cluster.join_lock.lock().await;
+    let status = cluster.status().await?;
+    if status.config.nodes.iter().any(|node| node.public_key == remote.public_key) {
+        return Ok(());
+    }
+    if let Some(old) = status.config.nodes.iter().find(|node| node.address == address) {
+        if status.node(old.id).is_none_or(|old| old.is_reachable) {
+            return Err(refuse(format!("node {} has the address {address}, and is running", old.id)));
+        }
+        // Only a majority without the old member can commit this. It then has all that the member acknowledged.
+        cluster.commit_conf_change(&ConfChange::Members(vec![(old.clone(), None)])).await?;
+        tracing::warn!(
+            node = old.id,
+            address,
+            "removed a member, because an empty node has taken its address"
+        );
+    }
+    let node = Node { id: cluster.config().next_node_id, address, public_key: remote.public_key.clone() };
+    commit_join(
+        cluster,
+        remote,
+        &node,
+        &ConfChange::Members(vec![(node.clone(), Some(bbq_raft::Role::Learner))]),
+    )
+    .await
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -154,8 +253,7 @@ fn check_request(
         let problem = format!("the new node's clock is off by {} s; correct it and join again", skew / 1000);
         return Err(ClusterError::NotReady(problem));
     }
-    let is_host = |host: &str| !host.is_empty() && host.bytes().all(|it| it.is_ascii_graphic() && it != b',');
-    if !address.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok()) {
+    if !is_host_and_port(address) {
         return Err(ClusterError::NotReady(format!("the address {address:?} is not of the form host:port")));
     }
     if let Some(Node { id, .. }) = config.nodes.iter().find(|node| node.address == *address) {
@@ -175,7 +273,12 @@ mod tests {
     fn only_the_leader_redeems_a_token_and_only_in_time_for_its_id_and_the_signed_key() {
         let first = Node { id: 1, address: "a:1".into(), public_key: vec![1] };
         let token = JoinToken::generate(7, 2);
-        let invitation = Invitation { node: 2, public_key: token.public_key(), expires_at_ms: 100 };
+        let invitation = Invitation {
+            node: 2,
+            public_key: token.public_key(),
+            expires_at_ms: 100,
+            created_by: String::new(),
+        };
         let config = ClusterConfig {
             invitations: vec![invitation],
             next_node_id: 3,

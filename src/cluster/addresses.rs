@@ -1,0 +1,77 @@
+//! Members whose addresses have changed.
+//!
+//! A member is identified by its key, so it may restart at any address in `cluster.peers`. The others find it
+//! there (see `Members::locate`), which needs no leader. The leader then commits the new address.
+
+use std::time::Duration;
+
+use anyhow::bail;
+use bbq_raft::{ConfChange, Node};
+use bbq_transport::nodes::{Dialer, Resolver};
+use tokio::time::sleep;
+
+use super::Cluster;
+use super::members::Members;
+use super::membership::Membership;
+use super::open::NodeContext;
+use crate::service::ClusterError;
+
+/// How often the leader compares the addresses with the configuration.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Takes the address in the settings as this member's own.
+///
+/// # Errors
+/// If the other members could not find it there, or it is a copy of a node that is running.
+pub(super) async fn adopt_own(
+    context: &NodeContext,
+    members: &Members,
+    own: &Membership,
+) -> anyhow::Result<()> {
+    let has_peers = own.peers().next().is_some();
+    let address = match context.advertised_address() {
+        Ok(address) if address != own.address => address,
+        Err(error) if has_peers => return Err(error),
+        Ok(_) | Err(_) => return Ok(()),
+    };
+    let Membership { node, address: old, key, .. } = own;
+    if has_peers && context.config.cluster.peers.is_empty() {
+        bail!(
+            "node {node} is registered in the cluster at {old}, but its address is now {address}; start it at \
+             the old address (--listen, advertise), or list the new addresses in cluster.peers on every node"
+        );
+    }
+    let dialer = Dialer::new(key.clone(), Resolver::default());
+    if has_peers && dialer.open_query(old).await.is_ok_and(|other| other.public_key == key.public_key()) {
+        bail!(
+            "node {node} is running at {old}, and this data directory is a copy of its own; use an empty one"
+        );
+    }
+    members.edit(|own| (own.address, own.listen) = (address, context.listen));
+    Ok(())
+}
+
+impl Cluster {
+    /// Commits the addresses at which members were found, if this node is the leader. Never returns.
+    pub(super) async fn keep_addresses_current(&self) {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if self.broker_handle().is_some() {
+                // A change that fails is tried again in the next round.
+                _ = self.commit_addresses().await;
+            }
+        }
+    }
+
+    pub(super) async fn commit_addresses(&self) -> Result<(), ClusterError> {
+        let members = &self.peers.members;
+        let config = self.config();
+        let own = members.membership().as_ref().map(Membership::as_node);
+        let has_moved = |node: &Node| config.address(node.id).is_some_and(|old| old != node.address);
+        for node in members.located().into_iter().chain(own).filter(has_moved) {
+            self.commit_conf_change(&ConfChange::Address(node.clone())).await?;
+            tracing::info!(node = node.id, address = node.address, "a member has a new address");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,357 @@
+//! Forms a cluster from `cluster.peers` and the shared secret, without an operator.
+//!
+//! A server that is not a member yet asks the other listed peers what they are. If they have a cluster, it asks
+//! them to admit it (see `admission`). If all of them have none, one of them founds it, and the others then join.
+//!
+//! Invariants:
+//! - A server founds a cluster only after every listed peer has said that it has none, and lists the same peers.
+//! - The founder serves no client until most of the listed peers are members. A server joins only one cluster, so
+//!   two clusters of the same peers cannot both serve.
+//! - Nothing is stored before a server has been admitted. After a crash it asks again, with a new key.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::bail;
+use bbq_raft::ClusterConfig;
+use bbq_transport::nodes::{
+    self, Admission, Dialer, FramedConnection, NodeHandler, NodeKey, RemoteNode, Resolver,
+};
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all};
+use prost::Message as _;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+
+use super::membership::Membership;
+use super::open::NodeContext;
+use super::query::{PeerReply, PeerRequest, Query};
+use super::secret::{Direction, Keys, Secret};
+use super::trust::MemberList;
+use super::{CONF_CHANGE_TIMEOUT, join};
+use crate::config::ClusterSection;
+
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// How often the reason for waiting is logged, at most.
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How a server goes on after [`form`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Formed {
+    /// It starts on its own data, if it has any, and creates the cluster.
+    Founder,
+    /// It has been admitted, and has stored its identity.
+    Member,
+}
+
+/// What a server without a cluster does next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Step {
+    Found,
+    /// Asks these peers for admission.
+    Join(Vec<String>),
+    /// Waits, for this reason.
+    Wait(String),
+    /// Exits, because the operator has to decide.
+    Fail(String),
+}
+
+/// A peer's address, with its reply or the reason why there is none.
+type Surveyed = (String, Result<PeerReply, String>);
+
+/// Waits until this server may found the cluster, or has been admitted to it. Meanwhile it answers the other
+/// peers on `listener`, and no client.
+///
+/// # Errors
+/// If the secret cannot be read, or the data directory holds data that joining would replace.
+pub async fn form(context: &NodeContext, listener: &TcpListener) -> anyhow::Result<Formed> {
+    let config = &context.config;
+    let directory = &config.data_dir;
+    Secret::load(&config.cluster).await?;
+    bbq_store::check_format_version(directory)?;
+    // Zero stands for the cluster and the id, which the leader supplies.
+    let identity = Membership::new(0, 0, context.advertised_address()?, context.listen);
+    let own = PeerReply { has_data: bbq_store::has_data(directory), ..PeerReply::new(&config.cluster) };
+    let candidate = Arc::new(Candidate { settings: config.cluster.clone(), identity, own });
+    let (cluster, members) = tokio::select! {
+        admitted = candidate.until_decided() => match admitted? {
+            Some(admitted) => admitted,
+            None => return Ok(Formed::Founder),
+        },
+        error = nodes::serve_queries(listener, Arc::clone(&candidate) as Arc<dyn NodeHandler>) => return Err(error.into()),
+    };
+
+    let mut membership = candidate.identity.clone();
+    membership.cluster = cluster;
+    join::take_place_in(&mut membership, members)?;
+    let node = membership.node;
+    let config = Arc::clone(config);
+    spawn_blocking(move || join::initialize(&config, &membership).map(drop)).await??;
+    tracing::info!(node, "joined the cluster");
+    Ok(Formed::Member)
+}
+
+/// Whether enough of the listed peers are in the cluster for it to serve clients.
+pub(super) fn may_serve(settings: &ClusterSection, config: &ClusterConfig) -> bool {
+    let is_replicated = config.voters.len() > 1 && config.voters_outgoing.len() != 1;
+    settings.peers.is_empty() || is_replicated && config.nodes.len() > settings.peers.len() / 2
+}
+
+/// Decides from what this server and all other listed peers have said.
+fn decide(address: &str, own: &PeerReply, others: &[Surveyed]) -> Step {
+    let replies =
+        || others.iter().filter_map(|(address, reply)| Some((address.as_str(), reply.as_ref().ok()?)));
+    let those = |condition: &dyn Fn(&PeerReply) -> bool| -> Vec<&str> {
+        replies().chain([(address, own)]).filter(|(_, reply)| condition(reply)).map(|(it, _)| it).collect()
+    };
+
+    let members = those(&|reply| reply.cluster != 0);
+    if !members.is_empty() {
+        let clusters: BTreeSet<_> = replies().map(|(_, reply)| reply.cluster).filter(|&id| id != 0).collect();
+        return if own.has_data {
+            Step::Fail(format!(
+                "the data directory holds the data of a standalone server, but {} are in a cluster already, \
+                 and joining would replace that data; use an empty directory (--data-dir)",
+                members.join(", ")
+            ))
+        } else if clusters.len() > 1 {
+            Step::Wait(format!(
+                "{} belong to different clusters; stop the outdated nodes, and empty their data directories",
+                members.join(", ")
+            ))
+        } else {
+            Step::Join(members.into_iter().map(str::to_owned).collect())
+        };
+    }
+
+    let silent: Vec<_> = others
+        .iter()
+        .filter_map(|(address, reply)| Some(format!("{address} ({})", reply.as_ref().err()?)))
+        .collect();
+    let disagreeing = those(&|reply| reply.peers != own.peers);
+    let forbidding = those(&|reply| !reply.may_found);
+    let with_data = those(&|reply| reply.has_data);
+    let founder = with_data.first().copied().or(own.peers.first().map(String::as_str)).unwrap_or_default();
+    Step::Wait(if !silent.is_empty() {
+        format!("no peer has reported a cluster, and founding one needs an answer from {}", silent.join(", "))
+    } else if !disagreeing.is_empty() {
+        format!("cluster.peers is different on {}; give all nodes the same list", disagreeing.join(", "))
+    } else if !forbidding.is_empty() {
+        format!(
+            "no peer has a cluster, and cluster.may_found is false on {}. If the data is lost, restore a backup \
+             on one node, and allow the founding",
+            forbidding.join(", ")
+        )
+    } else if with_data.len() > 1 {
+        format!(
+            "{} each hold the data of a standalone server; empty the data directories of all but one",
+            with_data.join(", ")
+        )
+    } else if founder != address {
+        format!("{founder} is about to found the cluster")
+    } else {
+        return Step::Found;
+    })
+}
+
+/// A server that is not a member yet.
+struct Candidate {
+    settings: ClusterSection,
+    identity: Membership,
+    /// What it tells the other peers.
+    own: PeerReply,
+}
+
+impl Candidate {
+    /// Returns the cluster that has admitted this server, or `None` if this server is the founder.
+    async fn until_decided(&self) -> anyhow::Result<Option<(u64, MemberList)>> {
+        let Membership { address, key, .. } = &self.identity;
+        let dialer = Dialer::new(key.clone(), Resolver::default());
+        let others: Vec<_> = self.settings.peers.iter().filter(|&peer| peer != address).cloned().collect();
+        let mut log_at = Instant::now();
+        loop {
+            let reason =
+                match decide(address, &self.own, &self.ask_all(&dialer, &others, Purpose::Survey).await) {
+                    Step::Found => return Ok(None),
+                    Step::Fail(problem) => bail!(problem),
+                    Step::Wait(reason) => reason,
+                    Step::Join(members) => {
+                        let mut problems = Vec::new();
+                        for (member, reply) in self.ask_all(&dialer, &members, Purpose::Join).await {
+                            match reply {
+                                Ok(PeerReply { cluster, members: Some(list), .. }) => {
+                                    return Ok(Some((cluster, list)));
+                                }
+                                Ok(PeerReply { problem, .. }) | Err(problem) => {
+                                    problems.push(format!("{member}: {problem}"));
+                                }
+                            }
+                        }
+                        format!("a majority of the cluster must admit this node ({})", problems.join("; "))
+                    }
+                };
+            if Instant::now() >= log_at {
+                log_at = Instant::now() + LOG_INTERVAL;
+                tracing::warn!("waiting for the cluster: {reason}");
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn ask_all(&self, dialer: &Dialer, peers: &[String], purpose: Purpose) -> Vec<Surveyed> {
+        let ask = async |peer: &String| {
+            (peer.clone(), self.ask(dialer, peer, purpose).await.map_err(|error| format!("{error:#}")))
+        };
+        join_all(peers.iter().map(ask)).await
+    }
+
+    async fn ask(&self, dialer: &Dialer, peer: &str, purpose: Purpose) -> anyhow::Result<PeerReply> {
+        let secret = Secret::load(&self.settings).await?;
+        let connection = dialer.open_query(peer).await?;
+        let keys = Keys { asking: self.identity.key.public_key(), answering: connection.public_key.clone() };
+        let request =
+            PeerRequest { address: self.identity.address.clone(), wants_to_join: purpose == Purpose::Join };
+        let query =
+            Query { peer: Some(secret.seal(Direction::Request, &keys, &request)), ..Query::default() };
+        match connection.ask(query.encode_to_vec().into(), CONF_CHANGE_TIMEOUT * 2).await {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                bail!("it did not answer; check that it has cluster.peers and the same secret")
+            }
+            reply => secret.open(Direction::Reply, &keys, &prost::Message::decode(reply?)?),
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Survey,
+    Join,
+}
+
+impl NodeHandler for Candidate {
+    fn key(&self) -> Option<NodeKey> {
+        Some(self.identity.key.clone())
+    }
+
+    fn on_dialed(&self, _: &str) {}
+
+    fn admit<'a>(&'a self, _: &'a RemoteNode) -> BoxFuture<'a, Option<Admission>> {
+        Box::pin(async { None })
+    }
+
+    fn serve_frames(&self, _: u64, _: RemoteNode, _: FramedConnection) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
+    fn answer(&self, remote: RemoteNode, query: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(async move {
+            let sealed = Query::decode(query).ok()?.peer?;
+            let secret = Secret::load(&self.settings).await.ok()?;
+            let keys = Keys { asking: remote.public_key, answering: self.identity.key.public_key() };
+            secret.open::<PeerRequest>(Direction::Request, &keys, &sealed).ok()?;
+            Some(secret.seal(Direction::Reply, &keys, &self.own).encode_to_vec().into())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use bbq_raft::Node;
+    use rand::rngs::StdRng;
+    use rand::{RngExt as _, SeedableRng as _};
+
+    use super::*;
+
+    fn settings(count: usize) -> ClusterSection {
+        ClusterSection { peers: (0..count).map(|index| format!("{index}:1")).collect(), ..Default::default() }
+    }
+
+    #[test]
+    fn only_one_peer_founds_and_only_if_all_agree() {
+        let empty = PeerReply::new(&settings(3));
+        let with_data = PeerReply { has_data: true, ..empty.clone() };
+        let step = |address, own: &PeerReply, other: Result<PeerReply, String>| {
+            decide(address, own, &[("2:1".into(), other), ("other:1".into(), Ok(empty.clone()))])
+        };
+        assert_eq!(step("0:1", &empty, Ok(empty.clone())), Step::Found);
+        assert_eq!(step("1:1", &with_data, Ok(empty.clone())), Step::Found);
+        for (address, own, other) in [
+            ("1:1", &empty, Ok(empty.clone())),
+            ("0:1", &empty, Err("it is down".into())),
+            ("0:1", &empty, Ok(with_data.clone())),
+            ("0:1", &with_data, Ok(with_data.clone())),
+            ("0:1", &empty, Ok(PeerReply::new(&settings(5)))),
+            ("0:1", &empty, Ok(PeerReply { may_found: false, ..empty.clone() })),
+        ] {
+            assert!(matches!(step(address, own, other.clone()), Step::Wait(_)), "{address} beside {other:?}");
+        }
+        let member = Ok(PeerReply { cluster: 7, ..empty.clone() });
+        assert_eq!(step("0:1", &empty, member.clone()), Step::Join(vec!["2:1".into()]));
+        assert!(matches!(step("0:1", &with_data, member), Step::Fail(_)));
+    }
+
+    /// A peer in the simulation. A restart forgets its survey, and so does a decision.
+    #[derive(Clone, Default)]
+    struct Peer {
+        cluster: u64,
+        survey: BTreeMap<usize, Result<PeerReply, String>>,
+    }
+
+    /// Replies arrive one at a time, so a decision can rest on outdated ones. They fail at random, as in a
+    /// partition. Peers restart, and may lose their disks as long as a cluster that has served keeps a majority.
+    #[test]
+    fn partitions_and_restarts_never_give_two_clusters() {
+        for seed in 0..2000 {
+            let mut rng = StdRng::seed_from_u64(seed);
+            let count = [3, 5][rng.random_range(0..2)];
+            let settings = settings(count);
+            let reply = |peer: &Peer| PeerReply { cluster: peer.cluster, ..PeerReply::new(&settings) };
+            let size = |peers: &[Peer], cluster| peers.iter().filter(|peer| peer.cluster == cluster).count();
+            let mut peers = vec![Peer::default(); count];
+            let mut founded = 0;
+            let mut served = BTreeSet::new();
+            for step in 0..1500 {
+                let has_faults = step < 500;
+                let index = rng.random_range(0..count);
+                let other = (index + rng.random_range(1..count)) % count;
+                let cluster = peers[index].cluster;
+                if has_faults && rng.random_ratio(1, 20) {
+                    let may_lose_disk = served.contains(&cluster) && size(&peers, cluster) > count / 2 + 1;
+                    let loses_disk = (may_lose_disk || size(&peers, cluster) == 1) && rng.random();
+                    peers[index] = Peer { cluster: if loses_disk { 0 } else { cluster }, ..Peer::default() };
+                } else if cluster == 0 && peers[index].survey.len() < count - 1 {
+                    let is_cut_off = has_faults && rng.random_ratio(1, 3);
+                    let answer = if is_cut_off { Err("cut off".into()) } else { Ok(reply(&peers[other])) };
+                    peers[index].survey.entry(other).or_insert(answer);
+                } else if cluster == 0 {
+                    let survey = std::mem::take(&mut peers[index].survey);
+                    let survey: Vec<_> =
+                        survey.into_iter().map(|(it, said)| (format!("{it}:1"), said)).collect();
+                    match decide(&settings.peers[index], &reply(&peers[index]), &survey) {
+                        Step::Found => {
+                            founded += 1;
+                            peers[index].cluster = founded;
+                        }
+                        Step::Join(members) => {
+                            let member = settings.peers.iter().position(|peer| *peer == members[0]).unwrap();
+                            peers[index].cluster = peers[member].cluster;
+                        }
+                        Step::Wait(_) | Step::Fail(_) => {}
+                    }
+                }
+                let cluster = peers[index].cluster;
+                let nodes = (1..=size(&peers, cluster) as u64).map(|id| Node { id, ..Node::default() });
+                if cluster != 0 && may_serve(&settings, &ClusterConfig::new(cluster, nodes.collect())) {
+                    served.insert(cluster);
+                }
+            }
+            assert_eq!(served.len(), 1, "seed {seed}");
+            assert!(peers.iter().all(|peer| served.contains(&peer.cluster)), "seed {seed}");
+        }
+    }
+}

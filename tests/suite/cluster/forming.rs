@@ -1,0 +1,250 @@
+//! Clusters that form from `cluster.peers`, and members that lose their disks or change their addresses.
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use bbq_client::proto::{GetClusterResponse, NodeRole, QueueSettings};
+use bbq_client::{Client, Pem, Profile, Transport};
+use bbq_harness::ports::non_ephemeral_address;
+use bbq_harness::waiting::eventually;
+use bbq_harness::{Server, Setup};
+use bbq_os::files::{self, PRIVATE_MODE};
+use tempfile::TempDir;
+
+const ADMIN_TOKEN: &str = "bbq_0123456789ab_0123456789012345678901234567890123456789012";
+const SECRET: &str = "the secret that the peers of this test share";
+
+/// The files and settings that an operator prepares. No server is running yet.
+struct Plan {
+    directory: TempDir,
+    addresses: Vec<SocketAddr>,
+    ca: String,
+}
+
+impl Plan {
+    fn new() -> Self {
+        let key = rcgen::KeyPair::generate().unwrap();
+        let mut parameters = rcgen::CertificateParams::default();
+        parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        let ca = parameters.self_signed(&key).unwrap().pem();
+        let plan = Self { directory: tempfile::tempdir().unwrap(), addresses: new_addresses(), ca };
+        plan.write("ca", &format!("{}{}", plan.ca, key.serialize_pem()));
+        plan.write("token", ADMIN_TOKEN);
+        plan.write("secret", SECRET);
+        plan
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.directory.path().join(name).display().to_string()
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        files::replace(Path::new(&self.path(name)), text.as_bytes(), PRIVATE_MODE).unwrap();
+    }
+
+    fn standalone(&self, index: usize) -> Setup {
+        Setup::at(Path::new(&self.path(&format!("node-{index}"))))
+            .listen(self.addresses[index])
+            .operations_listen(non_ephemeral_address())
+            .env("BBQ_TLS__CA_FILE", &self.path("ca"))
+            .env("BBQ_AUTH__ADMIN_TOKEN_FILE", &self.path("token"))
+    }
+
+    fn peer(&self, index: usize) -> Setup {
+        let peers: Vec<_> = self.addresses.iter().map(SocketAddr::to_string).collect();
+        self.standalone(index)
+            .env("BBQ_CLUSTER__PEERS", &format!("[{}]", peers.join(",")))
+            .env("BBQ_CLUSTER__SECRET_FILE", &self.path("secret"))
+    }
+
+    fn launch_all(&self) -> Vec<Server> {
+        (0..3).map(|index| self.peer(index).launch()).collect()
+    }
+
+    /// A client that was configured before any server had started.
+    fn client(&self) -> Client {
+        let urls: Vec<_> = self.addresses.iter().map(|address| format!("https://{address}")).collect();
+        let profile = Profile {
+            ca: Some(Pem::Inline(self.ca.clone())),
+            token: Some(ADMIN_TOKEN.to_owned()),
+            transport: Transport::Http2,
+            ..Profile::new(urls.join(","))
+        };
+        Client::connect_lazily(&profile).unwrap()
+    }
+
+    /// Waits until three voters are up at the planned addresses, and the highest node id is `last_id`.
+    async fn until_formed(&self, last_id: u64) -> GetClusterResponse {
+        let client = self.client();
+        eventually("three voters", async || {
+            let status = client.cluster().await.ok()?;
+            let voters =
+                status.nodes.iter().filter(|node| node.reachable && node.role() != NodeRole::Learner);
+            let planned =
+                voters.filter(|node| self.addresses.iter().any(|it| it.to_string() == node.address));
+            (planned.count() == 3 && status.nodes.last()?.id == last_id).then_some(status)
+        })
+        .await
+    }
+
+    async fn publish_one(&self) {
+        self.client().create_queue("q", QueueSettings::default()).await.unwrap();
+        self.client().publish("q", "confirmed").await.unwrap();
+    }
+
+    async fn receive_one(&self) -> bbq_client::Delivery {
+        let client = self.client();
+        let wait = std::time::Duration::from_secs(1);
+        eventually("the message", async || client.receive("q", 1, wait, None).await.ok()?.pop()).await
+    }
+}
+
+/// In the order in which the founder is chosen.
+fn new_addresses() -> Vec<SocketAddr> {
+    let mut addresses: Vec<_> = (0..3).map(|_| non_ephemeral_address()).collect();
+    addresses.sort_by_key(SocketAddr::to_string);
+    addresses
+}
+
+async fn empty(server: &mut Server) {
+    server.kill().await;
+    std::fs::remove_dir_all(server.data()).unwrap();
+}
+
+async fn assert_waits(server: &Server, reason: &str) {
+    server.process.stderr.contains(reason).await;
+    assert_eq!(server.get("/readyz").await.0, 503);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn peers_form_one_cluster_and_readmit_an_emptied_founder() {
+    let plan = Plan::new();
+    let mut founder = plan.peer(0).launch();
+    let _second = plan.peer(1).launch();
+    assert_waits(&founder, "founding one needs an answer").await;
+    let _third = plan.peer(2).launch();
+    plan.until_formed(3).await;
+    plan.publish_one().await;
+
+    empty(&mut founder).await;
+    let founder = plan.peer(0).start().await;
+    assert_eq!(plan.until_formed(4).await.nodes.len(), 3);
+    assert_eq!(plan.receive_one().await.body(), "confirmed");
+    founder.run(&["queue", "show", "q"]).await.ok();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_minority_with_data_admits_nobody_and_no_peer_founds_again() {
+    let plan = Plan::new();
+    let mut nodes = plan.launch_all();
+    plan.until_formed(3).await;
+    empty(&mut nodes[0]).await;
+    empty(&mut nodes[1]).await;
+    let emptied = [0, 1].map(|index| plan.peer(index).launch());
+    for server in &emptied {
+        assert_waits(server, "a majority of the cluster must admit this node").await;
+    }
+
+    // The operator gives up on the lost majority.
+    nodes[2].kill().await;
+    drop(emptied);
+    nodes[2].run(&["cluster", "force-new", &plan.path("node-2")]).await.ok();
+    let rescued = plan.peer(2).start().await;
+    assert_eq!(rescued.get("/readyz").await.0, 503);
+    let _others = [0, 1].map(|index| plan.peer(index).launch());
+    plan.until_formed(5).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_server_grows_to_three_and_they_all_move() {
+    let mut plan = Plan::new();
+    let mut single = plan.standalone(2).start().await;
+    plan.publish_one().await;
+    single.stop().await;
+    let mut nodes = plan.launch_all();
+    plan.until_formed(3).await;
+
+    for node in &mut nodes {
+        node.kill().await;
+    }
+    plan.addresses = new_addresses();
+    let _moved = plan.launch_all();
+    plan.until_formed(3).await;
+    assert_eq!(plan.receive_one().await.body(), "confirmed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_secret_admits_only_a_listed_peer_in_an_empty_place_and_can_be_rotated() {
+    let plan = Plan::new();
+    let mut nodes = plan.launch_all();
+    plan.until_formed(3).await;
+    let stranger = |name: &str, address: SocketAddr, advertised: SocketAddr| {
+        let peers = format!("[{},{},{advertised}]", plan.addresses[0], plan.addresses[1]);
+        Setup::at(Path::new(&plan.path(name)))
+            .listen(address)
+            .advertise(&advertised.to_string())
+            .env("BBQ_CLUSTER__PEERS", &peers)
+            .env("BBQ_CLUSTER__SECRET_FILE", &plan.path("secret"))
+            .launch()
+    };
+    eventually("one of the first two leads", async || {
+        let status = plan.client().cluster().await.ok()?;
+        let founder = status.nodes.first()?;
+        _ = plan.client().transfer_leader(founder.id).await;
+        (founder.role() == NodeRole::Leader).then_some(())
+    })
+    .await;
+    let address = non_ephemeral_address();
+    let unlisted = stranger("unlisted", address, address);
+    unlisted.process.stderr.contains("is not in the leader's cluster.peers").await;
+    let impostor = stranger("impostor", non_ephemeral_address(), plan.addresses[2]);
+    impostor.process.stderr.contains("another server answers at").await;
+    drop((unlisted, impostor));
+
+    empty(&mut nodes[2]).await;
+    plan.write("secret", "a new secret, which replaces the one that has leaked");
+    plan.write("old-secret", SECRET);
+    let outdated = plan.peer(2).env("BBQ_CLUSTER__SECRET_FILE", &plan.path("old-secret")).launch();
+    assert_waits(&outdated, "the same secret").await;
+    plan.write("old-secret", &std::fs::read_to_string(plan.path("secret")).unwrap());
+    plan.until_formed(4).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_setting_forbids_the_founding() {
+    let plan = Plan::new();
+    let founder = plan.peer(0).launch();
+    let _others = [1, 2].map(|index| plan.peer(index).env("BBQ_CLUSTER__MAY_FOUND", "false").launch());
+    assert_waits(&founder, "cluster.may_found is false").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_receipt_of_another_history_acks_nothing() {
+    let plan = Plan::new();
+    let mut receipts: Vec<String> = Vec::new();
+    for _ in 0..2 {
+        let mut server = plan.standalone(0).start().await;
+        plan.publish_one().await;
+        let delivery = plan.receive_one().await;
+        for receipt in &receipts {
+            assert_eq!(server.run(&["ack", "q", receipt]).await.code, Some(1));
+            server.until_counts("q", 0, 1).await;
+        }
+        receipts.push(delivery.receipt().to_owned());
+        empty(&mut server).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revoking_a_token_ends_its_invitations_and_names_its_schedules() {
+    let server = Server::start().await;
+    let secret = server.run(&["token", "create", "leaver", "--grant", "admin"]).await.ok();
+    let leaver = Client::connect_lazily(&server.profile_of(Some(secret.trim()), Transport::Http2)).unwrap();
+    leaver.create_queue("q", QueueSettings::default()).await.unwrap();
+    leaver.create_schedule("nightly", bbq_client::proto::ScheduleSpec::new("@daily", "q")).await.unwrap();
+    let join_token = leaver.invite_node().await.unwrap().join_token;
+
+    assert_eq!(server.client().await.revoke_token(&secret[4..16]).await.unwrap(), ["nightly"]);
+    let refused = Setup::new().args(&["--join", &join_token]).run().await;
+    assert!(refused.stderr.contains("was revoked"), "{refused:?}");
+}
