@@ -321,6 +321,7 @@ fn review_old_files(root: &Path) {
 /// free. Never returns. Must not run during a repair.
 pub(super) async fn watch_old_files(root: PathBuf) {
     metrics::counter!("bbq_cluster_repairs_total").increment(0);
+    metrics::gauge!("bbq_cluster_disk_too_small").set(0.0);
     loop {
         let root = root.clone();
         _ = spawn_blocking(move || review_old_files(&root)).await;

@@ -281,8 +281,8 @@ mod tests {
         assert_eq!(leader.acknowledge(1), [2]);
         assert_eq!(leader.heartbeats(RETRY_TICKS), [3], "the follower can reject this one");
         leader.step(MessageType::MsgUnreachable, 0);
-        let longest_wait = PROBE_TICKS_MAX as u64;
-        assert_eq!(leader.heartbeats(longest_wait), [2], "a large probe gets the time to arrive");
+        let wait = ReplicationLimits::new(MemoryBudget::MIN).window_bytes / PROBE_BYTES_PER_TICK;
+        assert_eq!(leader.heartbeats(wait as u64), [2], "a large probe gets the time to arrive");
         assert_eq!(leader.heartbeats(1), [2]);
         assert_eq!(leader.acknowledge(2), [3]);
     }

@@ -59,6 +59,8 @@ pub struct NodeReport {
     pub memory_low: bool,
     /// The size of all messages in the sender's state. Set only while some member's disk is nearly full.
     pub message_bytes: Option<u64>,
+    /// Whether the sender leads, and has committed an entry of its own term.
+    pub is_established: bool,
 }
 
 /// A message from one Raft node to another. It may be lost, delayed or duplicated.
@@ -142,6 +144,8 @@ struct WireMessage {
     memory_low: bool,
     #[prost(uint64, optional, tag = "28")]
     message_bytes: Option<u64>,
+    #[prost(bool, tag = "29")]
+    is_established: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -308,6 +312,7 @@ impl RaftMessage {
             wall_ms: self.wall_ms,
             memory_low: self.report.memory_low,
             message_bytes: self.report.message_bytes,
+            is_established: self.report.is_established,
         }
     }
 
@@ -343,6 +348,7 @@ impl RaftMessage {
             version: Version::from_wire(wire.version),
             memory_low: wire.memory_low,
             message_bytes: wire.message_bytes,
+            is_established: wire.is_established,
         };
         let is_valid = wire.probe.is_some() || is_well_formed(&message);
         is_valid.then_some(Self {
@@ -415,6 +421,7 @@ mod tests {
             version: Version([1, 20, 300]),
             memory_low: true,
             message_bytes: Some(8),
+            is_established: true,
         };
         let decoded = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
         assert_eq!((decoded.message, decoded.report), (message, report));
@@ -432,6 +439,7 @@ mod tests {
             version: Version([1, 20, 300]),
             memory_low: true,
             message_bytes: Some(8),
+            is_established: true,
         };
         let decoded = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
         assert_eq!((decoded.message, decoded.report), (message, report));

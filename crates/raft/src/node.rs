@@ -7,6 +7,7 @@
 //! - A follower acknowledges entries only once they are durable in its journal.
 //! - Once it has started, no call waits for the disk.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bbq_store::{DiskSpace, EntryBuilder, NotifyOn, Vote};
@@ -51,6 +52,9 @@ pub struct RaftNode {
     peers: PeerTracker,
     /// Set while this node's journal may have lost its tail.
     abstention: Option<Abstention>,
+    /// Nodes that were elected although they lack an entry that this node has committed, each with this node's
+    /// commit index at that time. See [`Self::is_from_rival`].
+    rivals: BTreeMap<u64, u64>,
     /// Probes and their responses that wait for `take_messages`.
     probes: Vec<RaftMessage>,
     /// The commit index that the journal had recorded before this start.
@@ -118,6 +122,7 @@ impl RaftNode {
             config_store,
             peers: PeerTracker::new(),
             abstention: doubtful_tail.map(|floor| Abstention::new(floor, seed)),
+            rivals: BTreeMap::new(),
             probes: Vec::new(),
             has_ticked: false,
             // After a loss, entries from before a truncation may have reappeared.
@@ -251,11 +256,19 @@ impl RaftNode {
             self.peers.on_message(message.from, report);
             return self.on_probe(message, probe);
         }
-        let log = &self.raft.raft.raft_log;
-        if let Some(error) = self.detect_data_loss(&message) {
-            self.fatal_error = Some(error);
-            return;
+        if !report.is_established && self.is_from_rival(&message) {
+            return self.peers.on_message(message.from, report);
         }
+        match self.detect_data_loss(&message) {
+            Some(error @ RaftError::ConflictingCommit { .. }) if !report.is_established => {
+                tracing::warn!(node = message.from, "ignoring a leader that no majority follows: {error}");
+                self.rivals.insert(message.from, self.commit_index());
+                return;
+            }
+            Some(error) => return self.fatal_error = Some(error),
+            None => {}
+        }
+        let log = &self.raft.raft.raft_log;
         if self.must_shed(&message) {
             self.peers.on_message(message.from, report);
             return self.answer_without_disk(message);
@@ -299,6 +312,23 @@ impl RaftNode {
         if let Some((_, _, leader_commit)) = append.filter(|&(index, term, _)| log.match_term(index, term)) {
             self.peers.on_append(leader_commit.saturating_sub(log.last_index()));
         }
+    }
+
+    /// Whether `message` tries to make this node follow another history.
+    ///
+    /// After a disk was rolled back, two histories can both have committed entries, and a vote cannot tell them
+    /// apart. A node gives up its own only for a leader that a majority follows. Otherwise one node could send all
+    /// others into repair. Until this node commits again, it neither follows nor elects the rival.
+    fn is_from_rival(&self, message: &Message) -> bool {
+        let is_response = matches!(
+            message.get_msg_type(),
+            MessageType::MsgAppendResponse
+                | MessageType::MsgHeartbeatResponse
+                | MessageType::MsgRequestVoteResponse
+                | MessageType::MsgRequestPreVoteResponse
+                | MessageType::MsgUnreachable
+        );
+        !is_response && self.rivals.get(&message.from).is_some_and(|&index| index >= self.commit_index())
     }
 
     /// Whether `message` must be kept from raft-rs, because it would add to the work that waits for the disk.
@@ -707,7 +737,8 @@ impl RaftNode {
     /// A node exits if its disk fills up. Entries for a node with a nearly full disk are therefore dropped,
     /// as long as the other nodes can form a quorum. So are entries for a node with a stalled disk.
     pub fn take_messages(&mut self) -> Vec<RaftMessage> {
-        let report = self.report;
+        let is_established = self.term_if_leader().is_some() && self.raft.raft.commit_to_current_term();
+        let report = NodeReport { is_established, ..self.report };
         let sendable = self.outgoing.take(|message| self.state_writer.may_send(message));
         let mut messages: Vec<_> = sendable.map(|message| RaftMessage::new(message, report)).collect();
         let must_not_store =

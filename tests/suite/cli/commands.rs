@@ -330,7 +330,10 @@ async fn a_token_is_created_listed_and_revoked() {
     let path = server.data().join("worker.toml");
     worker.save(&path).unwrap();
     Cli::new(&["publish", "q", "x"]).profile(&path).run().await.ok();
-    assert_eq!(server.run(&["token", "revoke", id, "--json"]).await.json(), [json!({"revoked": id})]);
+    assert_eq!(
+        server.run(&["token", "revoke", id, "--json"]).await.json(),
+        [json!({"revoked": id, "schedules": []})]
+    );
     let error = Cli::new(&["publish", "q", "x"]).profile(&path).run().await.error_line();
     assert!(error.contains("unknown, expired or revoked"), "{error}");
     let admin = list.iter().find(|token| token["name"] == "admin").unwrap()["id"].as_str().unwrap();
