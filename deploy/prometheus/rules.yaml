@@ -225,6 +225,14 @@ groups:
           summary: "A copy of the cluster's data does not fit on the disk of {{ $labels.instance }}."
           description: "The node neither votes nor serves. Give it a disk as large as the others', or drain the queues. It keeps trying."
 
+      - alert: BbqMessagesUnreadable
+        expr: bbq_cluster_damaged_values > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has damaged messages, and gets no copy from another node."
+          description: "Their queue waits while this node leads. Start the nodes that are down. If every node has this alert, purge the queue or restore a backup."
+
       - alert: BbqClusterLostData
         expr: bbq_cluster_lost_data_directories > 0
         labels: { severity: critical }

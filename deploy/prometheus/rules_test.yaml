@@ -36,6 +36,7 @@ tests:
       - { series: bbq_cluster_clock_skew_seconds, values: '60x120' }
       - { series: bbq_cluster_memory_low, values: '1x120' }
       - { series: bbq_cluster_disk_too_small, values: '1x120' }
+      - { series: bbq_cluster_damaged_values, values: '1x120' }
       - { series: bbq_cluster_lost_data_directories, values: '1x120' }
       - { series: bbq_cluster_repairs_total, values: '0x100 1x20' }
       - { series: bbq_cluster_unreachable_nodes, values: '1x120' }
@@ -69,6 +70,7 @@ tests:
           - { labels: '{alertname="BbqClockSkew"}', value: 1 }
           - { labels: '{alertname="BbqNodeMemoryTooSmall"}', value: 1 }
           - { labels: '{alertname="BbqNodeDiskTooSmall"}', value: 1 }
+          - { labels: '{alertname="BbqMessagesUnreadable"}', value: 1 }
           - { labels: '{alertname="BbqClusterLostData"}', value: 1 }
           - { labels: '{alertname="BbqNodeRepaired"}', value: 1 }
           - { labels: '{alertname="BbqNodeBehind"}', value: 1 }

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail};
 use bbq_cli::GlobalArgs;
 use bbq_cli::output::{Output, byte_progress_bar};
 use bbq_cli::record::count_with_noun;
-use bbq_store::check::{Finding, Findings, Report, check};
+use bbq_store::check::{Finding, Findings, Report, check_and_replay};
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -26,10 +26,11 @@ impl Check {
         let path = self.data_dir.clone();
         let checked = tokio::task::spawn_blocking(move || {
             let bar = byte_progress_bar();
-            let report = check(&path, |read, total| {
+            let progress = |read, total| {
                 bar.set_length(total);
                 bar.set_position(read);
-            });
+            };
+            let report = check_and_replay(&path, progress, bbq_raft::first_failing_entry);
             bar.finish_and_clear();
             report.map(|mut report| {
                 server::check(&path, &mut report);

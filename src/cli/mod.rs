@@ -9,6 +9,7 @@ mod ephemeral;
 mod privileges;
 mod rescue;
 mod restore;
+mod salvage;
 mod serve;
 
 use std::path::PathBuf;
@@ -50,6 +51,8 @@ enum CliCommand {
     Restore(restore::Restore),
     /// Verify the data directory of a stopped server
     Check(check::Check),
+    /// Make a backup from the data directory of a server that cannot apply its journal
+    Salvage(salvage::Salvage),
     /// Print a script that completes commands and flags in a shell
     Completions(completions::Completions),
 }
@@ -88,6 +91,7 @@ impl Cli {
         match &self.command {
             CliCommand::Restore(command) => command.drop_privileges(),
             CliCommand::Check(check::Check { data_dir })
+            | CliCommand::Salvage(salvage::Salvage { data_dir, .. })
             | CliCommand::Cluster(ClusterCommand::ForceNew { data_dir }) => {
                 privileges::become_owner_of(data_dir, None)
             }
@@ -118,6 +122,7 @@ impl Cli {
             }
             CliCommand::Restore(command) => command.run(global).await,
             CliCommand::Check(command) => command.run(global).await,
+            CliCommand::Salvage(command) => command.run(global).await,
             CliCommand::Completions(command) => command.run(),
         }
     }

@@ -25,8 +25,6 @@ use crate::service::ClusterError;
 const JOIN_TOKEN_TTL_MS: u64 = 3_600_000;
 /// The maximum number of unused join tokens. It bounds the size of the configuration.
 const INVITATIONS_MAX: usize = 64;
-/// The largest accepted difference between a joining node's clock and the leader's.
-const CLOCK_SKEW_MAX_MS: u64 = 60_000;
 
 const INVALID_TOKEN: &str =
     "the join token was already used, has expired or was revoked; `bbq cluster invite` prints a new one";
@@ -38,7 +36,7 @@ pub(super) async fn create(
 ) -> Result<proto::InviteNodeResponse, ClusterError> {
     let _guard = cluster.join_lock.lock().await;
     let config = cluster.config();
-    let now = wall_clock().0;
+    let now = agreed_time_ms(cluster).await;
     let expired = config
         .invitations
         .iter()
@@ -66,6 +64,13 @@ pub(super) async fn create(
     let seconds = i64::try_from(expires_at_ms / 1000).unwrap_or(i64::MAX);
     let expires_at = Some(prost_types::Timestamp { seconds, nanos: 0 });
     Ok(proto::InviteNodeResponse { join_token: join_token.to_string(), expires_at, node })
+}
+
+/// The time of the majority's clocks, in milliseconds since the Unix epoch. A follower has only its own.
+async fn agreed_time_ms(cluster: &Cluster) -> u64 {
+    let status = cluster.status().await.ok();
+    let offset_ms = status.and_then(|status| Some(status.node(status.leader?)?.clock_offset_ms));
+    wall_clock().0.saturating_sub_signed(offset_ms.unwrap_or(0))
 }
 
 /// Whether the access token that created `invitation` has been revoked.
@@ -118,12 +123,13 @@ fn find_invitation<'a>(
 }
 
 async fn add_node(cluster: &Cluster, remote: &RemoteNode, request: &JoinRequest) -> Result<(), ClusterError> {
+    let now = agreed_time_ms(cluster).await;
     let check = || {
         let role = if cluster.broker_handle().is_some() { Role::Leader } else { Role::Follower };
         let mut config = cluster.config();
         // A follower's tokens may be out of date.
         config.invitations.retain(|invitation| role == Role::Follower || !is_revoked(cluster, invitation));
-        check_request(&config, role, &remote.public_key, request, wall_clock().0)
+        check_request(&config, role, &remote.public_key, request, now)
     };
     // The first check keeps strangers from queueing for the lock.
     if check()?.is_none() {
@@ -247,12 +253,7 @@ fn check_request(
     if invitation.is_none_or(|invitation| invitation.expires_at_ms <= now_ms) {
         return Err(ClusterError::NotReady(INVALID_TOKEN.into()));
     }
-    let JoinRequest { node: id, address, clock_ms, .. } = request;
-    let skew = clock_ms.abs_diff(now_ms);
-    if skew > CLOCK_SKEW_MAX_MS {
-        let problem = format!("the new node's clock is off by {} s; correct it and join again", skew / 1000);
-        return Err(ClusterError::NotReady(problem));
-    }
+    let JoinRequest { node: id, address, .. } = request;
     if !is_host_and_port(address) {
         return Err(ClusterError::NotReady(format!("the address {address:?} is not of the form host:port")));
     }
@@ -284,8 +285,7 @@ mod tests {
             next_node_id: 3,
             ..ClusterConfig::new(7, vec![first])
         };
-        let valid =
-            || JoinRequest { node: 2, signature: token.sign(&[2]), address: "b:1".into(), clock_ms: 0 };
+        let valid = || JoinRequest { node: 2, signature: token.sign(&[2]), address: "b:1".into() };
         let check = |role, request, now_ms| check_request(&config, role, &[2], &request, now_ms);
         let invalid = Err(ClusterError::NotReady(INVALID_TOKEN.into()));
 
@@ -309,6 +309,5 @@ mod tests {
         for address in ["a:1", "b", ":1", "b:x", "b,c:1", "b\n:1"] {
             assert!(check(Role::Leader, JoinRequest { address: address.into(), ..valid() }, 0).is_err());
         }
-        assert!(check(Role::Leader, JoinRequest { clock_ms: CLOCK_SKEW_MAX_MS + 1, ..valid() }, 0).is_err());
     }
 }

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use bbq_broker::wall_clock;
 use bbq_store::DirectoryLock;
 use bbq_transport::nodes::{Dialer, Resolver};
 use bytes::Bytes;
@@ -126,7 +125,7 @@ async fn request_join(
         for member in known.nodes.clone() {
             let signature = token.sign(&public_key);
             let address = own.address.clone();
-            let request = JoinRequest { node: token.node, signature, address, clock_ms: wall_clock().0 };
+            let request = JoinRequest { node: token.node, signature, address };
             let query = Query { cluster: token.cluster, join: Some(request), ..Query::default() };
             let query = Bytes::from(query.encode_to_vec());
             let reply = dialer.query(target(&member), query, CONF_CHANGE_TIMEOUT * 2).await;

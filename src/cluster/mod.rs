@@ -26,6 +26,7 @@ mod secret;
 mod snapshot;
 mod superseded;
 mod trust;
+mod values;
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -256,6 +257,10 @@ impl Cluster {
         let table = Arc::clone(&self.authenticator.table);
         let tokens = handle.tokens.clone();
         let _token_task = AbortOnDropHandle::new(tokio::spawn(async move { table.follow(tokens).await }));
+        let peers = Arc::clone(&self.peers);
+        let value_repair = handle.value_repair.clone();
+        let fetch_values = async move { values::fetch_when_needed(&peers, &value_repair).await };
+        let _value_task = AbortOnDropHandle::new(tokio::spawn(fetch_values));
         let is_disk_stalled = handle.is_disk_stalled.clone();
         *self.lock_node() = Some(handle);
         if self.stopping.is_cancelled() {

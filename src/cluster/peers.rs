@@ -36,9 +36,18 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first frame on every connection. It names no node, because the keys do.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Hello {
-    /// The connection is for downloading a snapshot, not for Raft messages.
-    #[prost(bool, tag = "1")]
-    wants_snapshot: bool,
+    #[prost(enumeration = "Purpose", tag = "1")]
+    purpose: i32,
+}
+
+/// What a connection carries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+pub(super) enum Purpose {
+    Raft = 0,
+    /// See `snapshot`.
+    Snapshot = 1,
+    /// See `values`.
+    Values = 2,
 }
 
 /// Identifies an outbound connection: the peer's id, and whether the connection carries appends.
@@ -103,17 +112,18 @@ impl PeerConnections {
         messages
     }
 
-    /// Serves a connection of the member `from` until it closes. If the member wants a snapshot, returns the
-    /// connection.
+    /// Serves a connection of the member `from` until it closes. If it is not for Raft messages, returns it
+    /// instead.
     pub(super) async fn serve_inbound(
         &self,
         from: u64,
         remote: &RemoteNode,
         mut connection: FramedConnection,
-    ) -> Option<FramedConnection> {
+    ) -> Option<(Purpose, FramedConnection)> {
         let Ok(Some(Ok(hello))) = timeout(HANDSHAKE_TIMEOUT, connection.next()).await else { return None };
-        if Hello::decode(hello).ok()?.wants_snapshot {
-            return Some(connection);
+        let purpose = Purpose::try_from(Hello::decode(hello).ok()?.purpose).ok()?;
+        if purpose != Purpose::Raft {
+            return Some((purpose, connection));
         }
         let own_id = self.members.membership()?.node;
         let mut inbox_bytes = 0;
@@ -181,16 +191,11 @@ impl PeerConnections {
         }
     }
 
-    /// Connects to a peer and sends `hello`.
-    async fn connect(&self, peer: &Node, hello: Hello) -> io::Result<FramedConnection> {
+    /// Connects to a peer and sends the [`Hello`].
+    pub(super) async fn connect(&self, peer: &Node, purpose: Purpose) -> io::Result<FramedConnection> {
         let mut connection = self.members.connect_framed(peer).await?;
-        connection.send(Bytes::from(hello.encode_to_vec())).await?;
+        connection.send(Bytes::from(Hello { purpose: purpose.into() }.encode_to_vec())).await?;
         Ok(connection)
-    }
-
-    /// Opens a connection to download a snapshot.
-    pub(super) async fn request_snapshot(&self, peer: &Node) -> io::Result<FramedConnection> {
-        self.connect(peer, Hello { wants_snapshot: true }).await
     }
 
     /// Opens one connection, and sends `first` and all following messages until the connection fails.
@@ -200,7 +205,7 @@ impl PeerConnections {
         first: QueuedMessage,
         messages: &mut mpsc::Receiver<QueuedMessage>,
     ) -> io::Result<()> {
-        let mut connection = self.connect(peer, Hello::default()).await?;
+        let mut connection = self.connect(peer, Purpose::Raft).await?;
         let mut next = Some(first);
         while let Some(queued) = next {
             feed_frame(&mut connection, queued.message.encode_in_parts()).await?;

@@ -11,9 +11,10 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use prost::Message as _;
 
+use super::peers::Purpose;
 use super::secret::Sealed;
 use super::trust::MemberList;
-use super::{Cluster, admission, snapshot};
+use super::{Cluster, admission, snapshot, values};
 use crate::config::ClusterSection;
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -84,9 +85,6 @@ pub(super) struct JoinRequest {
     /// The `host:port` at which the other nodes reach the sender.
     #[prost(string, tag = "3")]
     pub(super) address: String,
-    /// The sender's time, in milliseconds since the Unix epoch.
-    #[prost(uint64, tag = "4")]
-    pub(super) clock_ms: u64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -130,10 +128,21 @@ impl NodeHandler for InboundNodes {
 
     fn serve_frames(&self, node: u64, remote: RemoteNode, connection: FramedConnection) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if let Some(connection) = self.0.peers.serve_inbound(node, &remote, connection).await
-                && let Err(error) = snapshot::serve(&self.0, node, &remote, connection).await
-            {
-                tracing::info!(node, "cannot send a snapshot to another node: {error:#}");
+            match self.0.peers.serve_inbound(node, &remote, connection).await {
+                Some((Purpose::Snapshot, connection)) => {
+                    if let Err(error) = snapshot::serve(&self.0, node, &remote, connection).await {
+                        tracing::info!(node, "cannot send a snapshot to another node: {error:#}");
+                    }
+                }
+                Some((Purpose::Values, connection)) => {
+                    let repair = self.0.lock_node().as_ref().map(|node| node.value_repair.clone());
+                    if let Some(repair) = repair
+                        && let Err(error) = values::serve(repair, connection).await
+                    {
+                        tracing::debug!(node, "cannot send a copy of a value to another node: {error:#}");
+                    }
+                }
+                Some((Purpose::Raft, _)) | None => {}
             }
         })
     }

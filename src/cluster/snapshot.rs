@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::open::{self, NodeContext};
-use super::peers::PeerConnections;
+use super::peers::{PeerConnections, Purpose};
 use super::repair::{self, Startup};
 use super::{Cluster, Leadership, NodeCommand};
 use crate::service;
@@ -168,7 +168,7 @@ pub(super) async fn request(
     request: SnapshotRequest,
 ) -> Result<Offer, FetchError> {
     let remote_error = |error: std::io::Error| FetchError::Remote(error.into());
-    let mut leader_connection = peers.request_snapshot(peer).await.map_err(remote_error)?;
+    let mut leader_connection = peers.connect(peer, Purpose::Snapshot).await.map_err(remote_error)?;
     set_patience(&leader_connection, FRAME_TIMEOUT).map_err(remote_error)?;
     leader_connection.send(Bytes::from(request.encode_to_vec())).await.map_err(remote_error)?;
     match next_frame(&mut leader_connection).await {

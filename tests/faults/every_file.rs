@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use bbq_harness::cluster::files::{self, Damage};
 use bbq_harness::cluster::ledger::Ledger;
-use bbq_harness::cluster::{Cluster, REPAIRS};
+use bbq_harness::cluster::{Cluster, REPAIRED_VALUES, REPAIRS};
 use bbq_harness::{Cli, env_number, scaled};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -145,7 +145,10 @@ impl Walk {
             eprintln!("    left for the scrub");
             self.launch_all();
             self.cluster.until_listening(self.victim).await;
-            self.cluster.until_metric(self.victim, REPAIRS, |repairs| repairs > 0.0).await;
+            tokio::select! {
+                () = self.cluster.until_metric(self.victim, REPAIRS, |repairs| repairs > 0.0) => {}
+                () = self.cluster.until_metric(self.victim, REPAIRED_VALUES, |values| values > 0.0) => {}
+            }
             self.lead(&mut ledger).await;
             assert!(self.victim_verifies().await, "the damage is still there");
         }

@@ -570,7 +570,10 @@ impl Node {
         let was_ready = self.replica.is_ready();
         for _ in 0..self.scheduler.below(4) {
             let Ok(event) = self.events.try_recv() else { break };
-            if let StoreEvent::Failed { error: what } | StoreEvent::Damaged { error: what } = event {
+            if let StoreEvent::Failed { error: what }
+            | StoreEvent::Damaged { error: what }
+            | StoreEvent::BadValue { error: what } = event
+            {
                 return Err(what.into());
             }
             self.replica.handle(&event).map_err(|error| error.to_string())?;

@@ -154,7 +154,10 @@ impl Node {
 
     async fn handle_event(&mut self) -> Result<(), String> {
         let event = self.events.recv().await.ok_or("the store's threads exited")?;
-        if let StoreEvent::Failed { error: what } | StoreEvent::Damaged { error: what } = event {
+        if let StoreEvent::Failed { error: what }
+        | StoreEvent::Damaged { error: what }
+        | StoreEvent::BadValue { error: what } = event
+        {
             return Err(what);
         }
         self.replica.handle(&event).map_err(|error| error.to_string())

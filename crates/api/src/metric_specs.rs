@@ -228,6 +228,10 @@ sections! {
         Gauge bbq_cluster_disk_too_small() "1 while a copy of the cluster's data does not fit on this member's disk.";
         Counter bbq_cluster_elections_total() "Elections in which this node was a candidate.";
         Counter bbq_cluster_refusals_total() "Connections and joins of other nodes that this node refused.";
+        Gauge bbq_cluster_damaged_values()
+            "Damaged runs of message bodies on this node of which no peer has provided a copy yet.";
+        Counter bbq_cluster_repaired_values_total()
+            "Damaged runs of message bodies that this node has replaced with a peer's copy.";
         Counter bbq_cluster_repairs_total() "Repairs of this node's data from a snapshot that were started.";
         Gauge bbq_cluster_lost_data_directories()
             "`lost-*` directories in the data directory. They keep confirmed entries that the cluster has \

@@ -97,7 +97,7 @@ impl Batch {
     /// Has the task start `read` on a blocking thread at the end of this step.
     pub(crate) fn read<T: Send + 'static>(
         &mut self,
-        read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
+        read: impl FnOnce(&Reader) -> Result<T, ReadError> + Clone + Send + 'static,
     ) -> Pending<T> {
         let (read, pending) = DiskRead::new(read);
         self.parts.reads.push(read);

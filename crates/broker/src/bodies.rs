@@ -9,13 +9,13 @@ use bbq_types::{QueueId, Sequence, StoredMessage, SubQueue, SubQueueId};
 use crate::error::Stopped;
 
 /// The messages of one sub-queue to read.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct BodyRequest {
     pub(crate) sub_queue: SubQueue,
     pub(crate) wanted: WantedBodies,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum WantedBodies {
     /// Tracked or blocked messages, in ascending order.
     Listed(Vec<Sequence>),

@@ -103,6 +103,7 @@ pub(crate) fn record_store_event(event: &StoreEvent) {
             }
         }
         StoreEvent::Damaged { .. }
+        | StoreEvent::BadValue { .. }
         | StoreEvent::Written { .. }
         | StoreEvent::Truncated { .. }
         | StoreEvent::RolledBack(_)

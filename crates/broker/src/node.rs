@@ -61,6 +61,8 @@ pub struct NodeHandle {
     pub is_disk_stalled: watch::Receiver<bool>,
     /// The committed access tokens.
     pub tokens: watch::Receiver<RowTable>,
+    /// Exchanges copies of damaged values with other nodes.
+    pub value_repair: bbq_store::ValueRepair,
 }
 
 impl NodeTask {
@@ -97,6 +99,7 @@ impl NodeTask {
         let handle = NodeHandle {
             commands,
             tokens,
+            value_repair: replica.store.value_repair(),
             leadership: leadership_receiver,
             config,
             sync_state,

@@ -1,9 +1,11 @@
 //! Disk reads that run in the background, so that the broker task never blocks.
 //!
 //! A component adds a [`DiskRead`] to the batch and keeps its [`Pending`] result. The task starts the read, and
-//! takes another step when it has ended, in which the component finds the result. A failed read stops the broker.
+//! takes another step when it has ended, in which the component finds the result. A failed read stops the broker,
+//! unless a peer can replace the damaged value. The read is then repeated until that has happened.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bbq_store::{ReadError, Reader, Store};
 use tokio::sync::mpsc::UnboundedSender;
@@ -12,9 +14,12 @@ use crate::error::Stopped;
 use crate::events::BrokerEvent;
 
 /// A read that has not been started.
-pub(crate) struct DiskRead(Box<ReadFn>);
+pub(crate) struct DiskRead(Box<dyn Fn() -> Box<ReadFn> + Send>);
 
 type ReadFn = dyn FnOnce(&Reader) -> Result<(), ReadError> + Send;
+
+/// The pause before a read of a damaged value is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The result of a [`DiskRead`], once it has finished.
 pub(crate) struct Pending<T>(Arc<Mutex<Option<T>>>);
@@ -36,19 +41,34 @@ impl<T> Pending<T> {
 
 impl DiskRead {
     pub(crate) fn new<T: Send + 'static>(
-        read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
+        read: impl FnOnce(&Reader) -> Result<T, ReadError> + Clone + Send + 'static,
     ) -> (Self, Pending<T>) {
         let pending = Pending(Arc::default());
-        let result = Pending(Arc::clone(&pending.0));
-        let read = move |reader: &Reader| read(reader).map(|value| *result.lock() = Some(value));
-        (Self(Box::new(read)), pending)
+        let result = Arc::clone(&pending.0);
+        let attempt = move || -> Box<ReadFn> {
+            let read = read.clone();
+            let result = Pending(Arc::clone(&result));
+            Box::new(move |reader| read(reader).map(|value| *result.lock() = Some(value)))
+        };
+        (Self(Box::new(attempt)), pending)
     }
 
     /// Runs the read on a blocking thread, and then posts [`BrokerEvent::ReadFinished`].
-    pub(crate) fn start(self, store: &Store, events: UnboundedSender<BrokerEvent>) {
-        let read = store.reader().spawn_blocking(self.0);
+    pub(crate) fn start(self, store: &Store, events: UnboundedSender<BrokerEvent>, has_peers: bool) {
+        let reader = has_peers.then(|| store.reader());
+        let first_attempt = store.reader().spawn_blocking(self.0());
         tokio::spawn(async move {
-            let result = read.await.map_err(|error| Stopped::Store(error.into()));
+            let mut result = first_attempt.await;
+            while let (Some(reader), Ok(Err(error))) = (&reader, &result)
+                && error.bad_value().is_some()
+                && !events.is_closed()
+            {
+                tokio::time::sleep(RETRY_DELAY).await;
+                let attempt = reader.clone().spawn_blocking(self.0());
+                result = attempt.await;
+            }
+            drop(reader);
+            let result = result.map_err(|error| Stopped::Store(error.into()));
             let result = result.and_then(|result| result.map_err(Stopped::from));
             // The broker may have stopped in the meantime.
             _ = events.send(BrokerEvent::ReadFinished(result));

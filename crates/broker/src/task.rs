@@ -377,7 +377,9 @@ impl Broker {
         );
         let has_entry = !batch.is_empty();
         let BatchParts { entry, mut after_commit, mut after_write, reads } = batch.into_parts();
-        reads.into_iter().for_each(|read| read.start(&self.replica().store, self.event_sender.clone()));
+        for read in reads {
+            read.start(&self.replica().store, self.event_sender.clone(), self.driver.has_other_voters());
+        }
         if !self.driver.is_standalone() {
             // In a cluster, a local write guarantees nothing: a new leader may not have the entry.
             after_commit.append(&mut after_write);
@@ -466,7 +468,7 @@ impl Broker {
 
 /// Handles an event of the store, on a leader or a follower. `None` means that its threads have exited.
 ///
-/// Damage stops a node that can get its data back from a peer. A node that has the only copy keeps serving
+/// A node with peers goes on while a damaged value is replaced, and stops for a repair after other damage. A node that has the only copy keeps serving
 /// what it can, until its checkpoints or deliveries need the damaged data.
 pub(super) fn handle_store_event(
     replica: &mut Replica,
@@ -479,7 +481,12 @@ pub(super) fn handle_store_event(
     if let StoreEvent::Failed { error } = event {
         return Err(Stopped::Store(error.as_str().into()));
     }
-    if let StoreEvent::Damaged { error } = event {
+    if let StoreEvent::BadValue { error } = event
+        && driver.has_other_voters()
+    {
+        gauges::record_damage();
+        tracing::error!("{error}; asking the other nodes for their copies");
+    } else if let StoreEvent::Damaged { error } | StoreEvent::BadValue { error } = event {
         if driver.has_other_voters() || replica.store.has_failed() {
             return Err(Stopped::Damaged(error.as_str().into()));
         }

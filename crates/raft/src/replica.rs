@@ -13,9 +13,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bbq_engine::{Effects, Engine};
+use bbq_store::check::ADVICE_BAD_ENTRY;
 use bbq_store::{
-    EntryBuilder, Journal, MemoryUse, NotifyOn, OpenError, Pressure, Recovered, Replay, ReplayEntry,
-    Snapshot, Store, StoreEvent, drop_in_background,
+    EntryBuilder, Journal, MemoryUse, NotifyOn, OpenError, Pressure, Recovered, ReplayEntry, Snapshot, Store,
+    StoreEvent, catch_panic_message, drop_in_background,
 };
 use bbq_types::{Change, LogId, MemoryBudget, RowKind, RowTable, Timestamp};
 use bytes::Bytes;
@@ -46,6 +47,9 @@ pub enum RecoveryError {
     /// A checkpoint during the replay found damage.
     #[error("{0}")]
     Damaged(String),
+    /// Applying an entry of the journal panicked. Every node would fail alike, so a repair cannot help.
+    #[error("cannot apply entry {} of the journal ({reason}); {ADVICE_BAD_ENTRY}", .id.index)]
+    BadEntry { id: LogId, reason: String },
     /// The state hash file could not be written.
     #[error("cannot write state hashes to {path} (broker.state_hashes): {error}")]
     Hashes { path: PathBuf, error: io::Error },
@@ -63,7 +67,7 @@ impl RecoveryError {
             }
             Self::Store(error) => matches!(error, OpenError::Corrupt { .. }),
             Self::Damaged(_) => true,
-            Self::Checkpoint(_) | Self::Hashes { .. } => false,
+            Self::Checkpoint(_) | Self::BadEntry { .. } | Self::Hashes { .. } => false,
         }
     }
 }
@@ -99,7 +103,12 @@ fn drain_and_free<T>(mut items: Vec<T>) -> impl Iterator<Item = T> {
     })
 }
 
-fn restore_engine(snapshot: Snapshot) -> Engine {
+/// Runs `apply`. If the engine rejects the entry with a panic, returns where and why.
+pub(super) fn catch_bad_entry<T>(apply: impl FnOnce() -> T) -> Result<T, String> {
+    catch_panic_message(apply).map_err(|message| message.trim_start_matches("panicked ").to_owned())
+}
+
+pub(super) fn restore_engine(snapshot: Snapshot) -> Engine {
     let mut engine =
         Engine::restore(snapshot.engine, drain_and_free(snapshot.queues), drain_and_free(snapshot.tracked))
             .with_pages(snapshot.pages)
@@ -124,7 +133,7 @@ impl Replica {
     pub fn recover(
         journal: Journal,
         store: Store,
-        (snapshot, replay): (Snapshot, Replay),
+        (snapshot, replay): (Snapshot, impl Iterator<Item = Result<ReplayEntry, OpenError>>),
         events: &mut UnboundedReceiver<StoreEvent>,
         hash_log_path: Option<&Path>,
     ) -> Result<(Self, u64), RecoveryError> {
@@ -150,7 +159,8 @@ impl Replica {
         for entry in replay {
             let entry = entry?;
             let id = entry.id;
-            replica.replay(entry).map_err(hash_log_error)?;
+            let applied = catch_bad_entry(|| replica.replay(entry));
+            applied.map_err(|reason| RecoveryError::BadEntry { id, reason })?.map_err(hash_log_error)?;
             replica.keep_replay_within_budget(id, events)?;
             replayed += 1;
         }
@@ -181,6 +191,15 @@ impl Replica {
         if let Some(memory_use) = memory_use {
             self.store.record_memory_use(memory_use);
         }
+        self.checkpoint_now(id, events)
+    }
+
+    /// Takes a checkpoint after the entry `id`, and blocks until it has finished.
+    pub(super) fn checkpoint_now(
+        &mut self,
+        id: LogId,
+        events: &mut UnboundedReceiver<StoreEvent>,
+    ) -> Result<(), RecoveryError> {
         self.start_checkpoint(id);
         while self.store.checkpoint_running() {
             match events.blocking_recv() {

@@ -138,7 +138,13 @@ pub enum ReadError {
     },
     /// A blob file is missing, truncated, unreadable or corrupt.
     #[error("{} is damaged at byte {offset}: {reason}", .file.display())]
-    BlobFile { file: PathBuf, offset: u64, reason: &'static str },
+    BlobFile {
+        file: PathBuf,
+        offset: u64,
+        reason: &'static str,
+        /// The key of the value that was read, if it was one.
+        key: Option<Vec<u8>>,
+    },
 }
 
 impl ReadError {
@@ -146,6 +152,12 @@ impl ReadError {
     #[must_use]
     pub fn is_damage(&self) -> bool {
         !matches!(self, Self::State(_))
+    }
+
+    /// The key of the damaged value, if that is all that is damaged. See [`ValueRepair`](crate::ValueRepair).
+    #[must_use]
+    pub fn bad_value(&self) -> Option<&[u8]> {
+        if let Self::BlobFile { key, .. } = self { key.as_deref() } else { None }
     }
 }
 
@@ -214,9 +226,11 @@ thread_local! {
 
 static INSTALL_PANIC_HOOK: Once = Once::new();
 
-/// Runs `work` and converts a panic into an error without printing it, because sled panics on some kinds of
-/// corruption. The state database must not be used after such an error.
-pub(crate) fn catch_panic<T, E: From<ReadError>>(work: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+/// Runs `work`, whose data must not be used after a panic.
+///
+/// # Errors
+/// The location and message of a panic, on one line. The panic is not printed.
+pub fn catch_panic_message<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     INSTALL_PANIC_HOOK.call_once(|| {
         let previous_hook = take_hook();
         set_hook(Box::new(move |panic| {
@@ -230,9 +244,13 @@ pub(crate) fn catch_panic<T, E: From<ReadError>>(work: impl FnOnce() -> Result<T
     let was_catching = IS_CATCHING_PANICS.replace(true);
     let outcome = catch_unwind(AssertUnwindSafe(work));
     IS_CATCHING_PANICS.set(was_catching);
-    outcome.unwrap_or_else(|_| {
-        let message = PANIC_MESSAGE.take();
-        let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
+    outcome.map_err(|_| PANIC_MESSAGE.take().split_whitespace().collect::<Vec<_>>().join(" "))
+}
+
+/// Runs `work` and converts a panic into an error without printing it, because sled panics on some kinds of
+/// corruption. The state database must not be used after such an error.
+pub(crate) fn catch_panic<T, E: From<ReadError>>(work: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+    catch_panic_message(work).unwrap_or_else(|message| {
         let message = format!("panic in the state database: {message}");
         // sled also panics when a system call fails.
         let is_os_error = message.contains("Os {") || message.contains("os error");

@@ -3,11 +3,13 @@
 //! The journal, checkpoint, scrub and disk monitor threads share one channel, `Opened::events`. Events from
 //! the same thread arrive in order.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_types::LogId;
 use tokio::sync::mpsc::{UnboundedSender, WeakUnboundedSender};
+use tokio::sync::watch;
 
 use crate::ReadError;
 use crate::state::recovery::Recovered;
@@ -54,6 +56,12 @@ pub enum StoreEvent {
         /// The file or row, and what is wrong with it.
         error: String,
     },
+    /// Like `Damaged`, but for a single value in a blob file, which [`ValueRepair`](crate::ValueRepair) can
+    /// replace.
+    BadValue {
+        /// The file and offset, and what is wrong there.
+        error: String,
+    },
     /// The scrub has read more of the data directory.
     Scrubbed {
         /// The bytes read since the previous such event.
@@ -84,22 +92,35 @@ pub enum StoreEvent {
     DiskChecked(DiskCheck),
 }
 
-/// Sends [`StoreEvent::Damaged`]. It does not keep the channel open. The default reports to nobody.
+/// Sends [`StoreEvent::Damaged`] and [`StoreEvent::BadValue`]. It does not keep the channel open. The default
+/// reports to nobody.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct DamageReporter(Option<WeakUnboundedSender<StoreEvent>>);
+pub(crate) struct DamageReporter {
+    events: Option<WeakUnboundedSender<StoreEvent>>,
+    /// The keys of the damaged values that have not been replaced yet.
+    pub(crate) bad_keys: watch::Sender<BTreeSet<Vec<u8>>>,
+}
 
 impl DamageReporter {
     pub(crate) fn new(events: &UnboundedSender<StoreEvent>) -> Self {
-        Self(Some(events.downgrade()))
+        Self { events: Some(events.downgrade()), ..Self::default() }
     }
 
-    /// Reports `error` if it is damage.
+    /// Reports `error` if it is damage. A bad value is reported once, because its reads are repeated.
     pub(crate) fn report(&self, error: &ReadError) {
-        if error.is_damage()
-            && let Some(events) = self.0.as_ref().and_then(WeakUnboundedSender::upgrade)
-        {
-            _ = events.send(StoreEvent::Damaged { error: error.to_string() });
+        let event = match error.bad_value() {
+            Some(key) if self.add_bad_key(key) => StoreEvent::BadValue { error: error.to_string() },
+            None if error.is_damage() => StoreEvent::Damaged { error: error.to_string() },
+            Some(_) | None => return,
+        };
+        if let Some(events) = self.events.as_ref().and_then(WeakUnboundedSender::upgrade) {
+            _ = events.send(event);
         }
+    }
+
+    /// Returns whether the key is new.
+    pub(crate) fn add_bad_key(&self, key: &[u8]) -> bool {
+        self.bad_keys.send_if_modified(|keys| keys.insert(key.to_vec()))
     }
 }
 

@@ -28,6 +28,8 @@ mod memory_use;
 mod memtable;
 mod mirrored;
 mod options;
+mod repair;
+mod scratch;
 mod scrub;
 mod space;
 mod state;
@@ -39,7 +41,7 @@ pub use backup::{
 };
 pub use directory::{DirectoryLock, check_format_version, has_data, lock_directory, set_aside};
 pub use encoding::entry::{EntryBuilder, is_config as is_config_entry};
-pub use error::{OpenError, ReadError, is_media_error};
+pub use error::{OpenError, ReadError, catch_panic_message, is_media_error};
 pub use event::{Compacted, DiskCheck, NotifyOn, StoreEvent};
 pub use journal::{
     CatchUpReader, ClusterConfigFile, EntryBatch, Journal, JournalReader, JournalSummary, Records, Replay,
@@ -49,6 +51,8 @@ pub use memory_use::MemoryUse;
 pub use memtable::drop_in_background;
 pub use mirrored::{BadCopy, MirroredFile, MirroredValue};
 pub use options::StoreOptions;
+pub use repair::{ValueCopy, ValueRepair, ValueRequest};
+pub use scratch::ScratchCopy;
 pub use space::DiskSpace;
 pub use state::reader::Reader;
 pub use state::recovery::{DeduplicationEntry, Recovered, Snapshot};

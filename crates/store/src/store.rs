@@ -23,6 +23,7 @@ use crate::env::{Disk, Env, OsEnv, Threads};
 use crate::error::{self, Context};
 use crate::event::DamageReporter;
 use crate::memtable::{Memtable, MemtableLookup, Usage, drop_in_background};
+use crate::repair::ValueRepair;
 use crate::scrub::{ScrubThread, Scrubber};
 use crate::state::recovery::{self, Recovered};
 use crate::state::{SharedStateDb, StateDb, compaction};
@@ -159,6 +160,16 @@ impl Store {
         Reader::new(Arc::clone(&self.shared))
     }
 
+    /// A handle for exchanging copies of damaged values with peers.
+    #[must_use]
+    pub fn value_repair(&self) -> ValueRepair {
+        ValueRepair {
+            shared: Arc::downgrade(&self.shared),
+            checkpointer: self.checkpointer.downgrade(),
+            bad_keys: self.shared.damage.bad_keys.clone(),
+        }
+    }
+
     /// Whether a size threshold or a backup request calls for a checkpoint now. The caller should also start
     /// a checkpoint every [`StoreOptions::checkpoint_interval_ms`] if anything has changed.
     #[must_use]
@@ -288,6 +299,7 @@ impl Store {
             | StoreEvent::Failed { .. }
             | StoreEvent::Scrubbed { .. }
             | StoreEvent::Damaged { .. }
+            | StoreEvent::BadValue { .. }
             | StoreEvent::Compacted(_) => {}
         }
     }

@@ -255,3 +255,49 @@ async fn a_torn_tail_is_reported() {
         server.process.stderr.contains(fragment).await;
     }
 }
+
+/// Appends an entry that only a bug could write: its time goes back. Returns its index.
+fn forge_entry(data: &Path) -> u64 {
+    let mut opened = bbq_store::open(data, &bbq_store::StoreOptions::default()).unwrap();
+    let mut entry = bbq_store::EntryBuilder::new(bbq_types::Timestamp(1));
+    entry.push(&bbq_types::Command::Prune { limit: 1 });
+    let id = opened.journal.last_id().next();
+    opened.journal.append_payload(id, entry.into_payload(), bbq_store::NotifyOn::Durable);
+    while !matches!(opened.events.blocking_recv().unwrap(), bbq_store::StoreEvent::Durable { .. }) {}
+    id.index
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_entry_that_cannot_be_applied_is_reported_and_the_state_before_it_is_saved() {
+    let mut server = Server::start().await;
+    server.run(&["queue", "create", "q"]).await.ok();
+    server.run(&["publish", "q", "confirmed"]).await.ok();
+    server.kill().await;
+    let data = server.data();
+    let index = tokio::task::block_in_place(|| forge_entry(&data));
+
+    let error = Cli::new(&[
+        "serve",
+        "--listen=127.0.0.1:0",
+        "--operations-listen=127.0.0.1:0",
+        "--set=web.listen=off",
+        "--data-dir",
+        data.to_str().unwrap(),
+    ])
+    .run()
+    .await;
+    assert!(
+        error.stderr.contains(&format!("entry {index} ")) && error.stderr.contains("bbq salvage"),
+        "{error:?}"
+    );
+    let scratch = tempfile::tempdir().unwrap();
+    let [file, restored] = ["saved", "restored"].map(|name| scratch.path().join(name).display().to_string());
+    let saved = Cli::new(&["salvage", data.to_str().unwrap(), &file]).run().await.ok();
+    assert!(saved.contains("left out: 1."), "{saved}");
+    let (findings, _) = records(&check(&data).await);
+    assert!(findings.iter().any(|it| it["location"] == format!("entry {index}")), "{findings:?}");
+
+    Cli::new(&["restore", &file, "--data-dir", &restored]).run().await.ok();
+    let restored = bbq_harness::Setup::at(Path::new(&restored)).start().await;
+    assert_eq!(restored.run(&["subscribe", "q", "--count", "1"]).await.ok().trim(), "confirmed");
+}

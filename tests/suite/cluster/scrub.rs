@@ -2,7 +2,7 @@
 
 use bbq_harness::Cli;
 use bbq_harness::cluster::ledger::Ledger;
-use bbq_harness::cluster::{Cluster, LAST_SCRUB, files};
+use bbq_harness::cluster::{Cluster, LAST_SCRUB, REPAIRED_VALUES, REPAIRS, files};
 
 const DAMAGE_FOUND: &str = "bbq_damage_found_total";
 const SETTINGS: [&str; 3] =
@@ -28,12 +28,78 @@ async fn a_follower_finds_a_bad_body_that_nobody_reads_and_is_repaired() {
     assert!(!printed.contains("restore a backup"), "{printed}");
 
     cluster.restart(1).await;
-    cluster.until_metric(1, DAMAGE_FOUND, |found| found == 1.0).await;
-    cluster.until_logged(1, "repaired this node").await;
+    cluster.until_metric(1, DAMAGE_FOUND, |found| found > 0.0).await;
+    cluster.until_metric(1, REPAIRED_VALUES, |repaired| repaired == 1.0).await;
     ledger.assert_holds_on(&cluster, 1).await;
+    assert_eq!(cluster.node(1).metric(REPAIRS).await, Some(0.0));
     for index in [0, 2] {
         cluster.until_metric(index, LAST_SCRUB, |time| time > 0.0).await;
         assert_eq!(cluster.node(index).metric(DAMAGE_FOUND).await, Some(0.0));
+    }
+}
+
+/// A cluster that finds damage only when it reads it.
+async fn start_without_scrub() -> Cluster {
+    Cluster::start_with(3, &[&SETTINGS[..], &["store.scrub_bytes_per_second=0"]].concat()).await
+}
+
+/// Publishes, and flips a bit in the newest body on each of the running nodes at `indexes`.
+async fn damage_new_body(cluster: &Cluster, ledger: &mut Ledger, indexes: &[usize]) {
+    ledger.publish(&cluster.client(), 1, 60).await;
+    for index in cluster.indexes() {
+        ledger.until_checkpointed(cluster, index).await;
+    }
+    for &index in indexes {
+        files::flip_content(&cluster.data(index).join("bodies"), ledger.newest_body()).unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn different_bad_bodies_on_all_nodes_cost_no_message_and_no_vote() {
+    let cluster = start_without_scrub().await;
+    let mut ledger = Ledger::new(&cluster).await;
+    for indexes in [&[0][..], &[1], &[2], &[0, 1]] {
+        damage_new_body(&cluster, &mut ledger, indexes).await;
+    }
+    cluster.make_leader(0).await;
+    let received = cluster.run(&["subscribe", "ledger", "--count", "240", "--json"]).await.ok();
+    assert_eq!(received.lines().count(), 240);
+    assert_eq!(cluster.node(0).metric(REPAIRED_VALUES).await, Some(2.0));
+    for node in cluster.nodes() {
+        assert_eq!(node.metric(REPAIRS).await, Some(0.0));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_with_a_bad_body_replaces_a_follower() {
+    let mut cluster = start_without_scrub().await;
+    let mut ledger = Ledger::new(&cluster).await;
+    damage_new_body(&cluster, &mut ledger, &[0]).await;
+    cluster.make_leader(0).await;
+    cluster.kill(2).await;
+    files::remove(&cluster.data(2).join("state"));
+    cluster.restart(2).await;
+    ledger.assert_holds_on(&cluster, 2).await;
+    assert_eq!(cluster.node(0).metric(REPAIRED_VALUES).await, Some(1.0));
+    assert_eq!(cluster.node(0).metric(REPAIRS).await, Some(0.0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_body_that_is_bad_on_all_nodes_holds_up_only_its_queue() {
+    let cluster = start_without_scrub().await;
+    let mut ledger = Ledger::new(&cluster).await;
+    damage_new_body(&cluster, &mut ledger, &[0, 1, 2]).await;
+    let client = cluster.client();
+    tokio::select! {
+        () = cluster.until_metric(cluster.leader().await, "bbq_cluster_damaged_values", |values| values > 0.0) => {}
+        output = cluster.run(&["subscribe", "ledger", "--count", "60"]) => panic!("{output:?}"),
+    }
+    client.create_queue("other", bbq_client::proto::QueueSettings::default()).await.unwrap();
+    client.publish("other", "job").await.unwrap();
+    assert_eq!(cluster.run(&["subscribe", "other", "--count", "1"]).await.ok().trim(), "job");
+    client.delete_queue("ledger").await.unwrap();
+    for index in cluster.indexes() {
+        cluster.until_metric(index, "bbq_cluster_damaged_values", |values| values == 0.0).await;
     }
 }
 

@@ -36,6 +36,7 @@ pub(super) enum BodyRange {
 }
 
 /// A page that has been read.
+#[derive(Clone)]
 pub(super) struct PageRead {
     pub(super) request: PageRequest,
     /// `None` if the page was not found.

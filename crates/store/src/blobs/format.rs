@@ -55,7 +55,7 @@ impl Pointer {
         })
     }
 
-    pub(super) fn verify(&self, key: &[u8], value: &[u8]) -> Result<(), Malformed> {
+    pub(crate) fn verify(&self, key: &[u8], value: &[u8]) -> Result<(), Malformed> {
         if !value.starts_with(&self.chunk_header) {
             return Err(Malformed("the value does not match its pointer"));
         }

@@ -80,9 +80,17 @@ impl BlobFiles {
     /// Reads a value and verifies it.
     pub(crate) fn read(&self, key: &[u8], pointer: &Pointer) -> Result<Vec<u8>, ReadError> {
         let offset = u64::from(pointer.offset);
-        let value = self.read_at(pointer.file, offset, usize::from(pointer.bytes))?;
-        pointer.verify(key, &value).map_err(|error| self.damage_error(pointer.file, offset, error))?;
-        Ok(value)
+        let read = || {
+            let value = self.read_at(pointer.file, offset, usize::from(pointer.bytes))?;
+            pointer.verify(key, &value).map_err(|error| self.damage_error(pointer.file, offset, error))?;
+            Ok(value)
+        };
+        read().map_err(|error| match error {
+            ReadError::BlobFile { file, offset, reason, .. } => {
+                ReadError::BlobFile { file, offset, reason, key: Some(key.to_vec()) }
+            }
+            other => other,
+        })
     }
 
     /// Reads a file's index: the keys that it was written for, and the total length of their values.
@@ -112,7 +120,7 @@ impl BlobFiles {
     }
 
     fn damage_error(&self, file: u64, offset: u64, error: Malformed) -> ReadError {
-        ReadError::BlobFile { file: self.path(file), offset, reason: error.0 }
+        ReadError::BlobFile { file: self.path(file), offset, reason: error.0, key: None }
     }
 
     /// Creates a blob file and fsyncs it and its directory.

@@ -18,8 +18,8 @@ use crate::env::OsEnv;
 use crate::error::{Context, catch_panic};
 use crate::journal::raft_state::{RaftState, is_raft_state_file};
 use crate::journal::{self, JournalScan};
-use crate::state::StateDb;
-use crate::{BadCopy, OpenError, ReadError, StoreOptions};
+use crate::state::{StateDb, recovery};
+use crate::{BadCopy, OpenError, ReadError, ReplayEntry, Snapshot, StoreOptions};
 
 /// Maximum number of findings that `Findings` stores. Further ones are only counted.
 const FINDINGS_MAX: usize = 1000;
@@ -147,7 +147,7 @@ impl CheckProgress<'_> {
 }
 
 /// The reason why `path` is not a data directory, if there is one.
-fn data_directory_problem(path: &Path) -> Option<&'static str> {
+pub(crate) fn data_directory_problem(path: &Path) -> Option<&'static str> {
     // FORMAT is written before any data.
     if path.join("FORMAT").is_file() || directory::has_lost_format(path) {
         None
@@ -166,7 +166,23 @@ fn data_directory_problem(path: &Path) -> Option<&'static str> {
 /// # Errors
 /// Fails if the directory is locked, is not a data directory, has an unsupported format, or on an I/O error.
 /// Corruption is not an error; it is listed in the report.
-pub fn check(path: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Report, OpenError> {
+pub fn check(path: &Path, progress: impl FnMut(u64, u64)) -> Result<Report, OpenError> {
+    check_and_replay(path, progress, |_, _| None)
+}
+
+/// Applies entries to a checkpoint in memory. Returns the first that fails, and why.
+pub type Replayer = fn(Snapshot, &mut dyn Iterator<Item = ReplayEntry>) -> Option<(LogId, String)>;
+
+/// Like [`check`], and also has `replayer` apply the journal, if the checkpoint is intact. That takes as much
+/// memory as a start does.
+///
+/// # Errors
+/// As for [`check`].
+pub fn check_and_replay(
+    path: &Path,
+    mut progress: impl FnMut(u64, u64),
+    replayer: Replayer,
+) -> Result<Report, OpenError> {
     if let Some(problem) = data_directory_problem(path) {
         return Err(OpenError::NotADataDirectory { path: path.to_owned(), problem });
     }
@@ -217,7 +233,15 @@ pub fn check(path: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Report, 
             }
         }
     }
-    check_journal(&journal, applied, &mut report, &mut progress)?;
+    let snapshot = state.as_ref().filter(|_| report.damage.count == 0);
+    let snapshot = snapshot.and_then(|state| catch_panic(|| recovery::load_snapshot(state)).ok());
+    check_journal(
+        &journal,
+        applied,
+        snapshot.map(|snapshot| (snapshot, replayer)),
+        &mut report,
+        &mut progress,
+    )?;
     progress.add(u64::MAX / 2);
     Ok(report)
 }
@@ -262,6 +286,9 @@ fn directory_size(directory: &Path) -> Result<u64, OpenError> {
 const ADVICE_TORN: &str =
     "harmless after a power loss or crash, because the write was never confirmed; otherwise check the disk";
 const ADVICE_DOUBT: &str = "start the node; it votes again once it has caught up with the cluster";
+/// The remedy for a journal entry that cannot be applied.
+pub const ADVICE_BAD_ENTRY: &str = "this is a bug in BBQ, so please report it. `bbq salvage DIR FILE` saves the \
+    state before that entry as a backup";
 const ADVICE_REMOVE: &str = "remove it if you don't need it for diagnosis";
 
 /// Verifies that the journal's segments are contiguous, that every record decodes, and that it covers the
@@ -269,6 +296,7 @@ const ADVICE_REMOVE: &str = "remove it if you don't need it for diagnosis";
 fn check_journal(
     directory: &Path,
     applied: Option<LogId>,
+    checkpoint: Option<(Snapshot, Replayer)>,
     report: &mut Report,
     progress: &mut CheckProgress<'_>,
 ) -> Result<(), OpenError> {
@@ -294,11 +322,23 @@ fn check_journal(
     if let Some(state) = raft_state {
         check_raft_state(directory, &state, report);
     }
-    for entry in replay {
-        if let Err(error) = entry {
-            return report.record_error(error);
-        }
-        report.entries += 1;
+    let mut unreadable = None;
+    let mut entries = replay
+        .map_while(|entry| entry.map_err(|error| unreadable = Some(error)).ok())
+        .fuse()
+        .inspect(|_| report.entries += 1);
+    let failed = checkpoint.and_then(|(snapshot, replayer)| {
+        let applied = snapshot.applied.index;
+        replayer(snapshot, &mut entries.by_ref().filter(|entry| entry.id.index > applied))
+    });
+    entries.for_each(drop);
+    if let Some((id, reason)) = failed {
+        let problem = format!("it cannot be applied, so the server cannot start ({reason})");
+        let location = format!("entry {}", id.index);
+        report.add(Finding { file: directory.to_owned(), location, problem, advice: ADVICE_BAD_ENTRY });
+    }
+    if let Some(error) = unreadable {
+        return report.record_error(error);
     }
     progress.add(crate::check::directory_size(directory)?);
     Ok(())

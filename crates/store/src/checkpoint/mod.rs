@@ -17,13 +17,15 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use bbq_types::{DirtyRecords, EngineRecord, LogId};
-use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+pub(crate) use plan::SubQueueBounds;
+use tokio::sync::mpsc::{UnboundedSender, WeakUnboundedSender, unbounded_channel};
 use worker::CheckpointWorker;
 pub(crate) use worker::SegmentRecycler;
 
 use crate::backup::BackupRequest;
 use crate::journal::Progress;
 use crate::memtable::Memtable;
+use crate::repair::Replacement;
 use crate::state::sweep::Sweep;
 use crate::state::{SharedStateDb, StateDb};
 use crate::{MemoryUse, ReadError, StoreEvent, StoreOptions};
@@ -45,12 +47,14 @@ pub(crate) struct CheckpointJob {
 }
 
 /// A request to the checkpoint thread.
-enum CheckpointRequest {
+pub(crate) enum CheckpointRequest {
     Checkpoint(Box<CheckpointJob>),
     /// Reload the last checkpoint.
     RollBack,
     /// Start a backup of the last checkpoint.
     BackUp(BackupRequest),
+    /// Replace a damaged value.
+    Replace(Replacement),
 }
 
 /// Handle to the checkpoint thread. Dropping it waits for a running checkpoint to finish.
@@ -86,6 +90,11 @@ impl Checkpointer {
 
     pub(crate) fn back_up(&self, request: BackupRequest) {
         self.request(CheckpointRequest::BackUp(request));
+    }
+
+    /// A sender that doesn't keep the thread running.
+    pub(crate) fn downgrade(&self) -> WeakUnboundedSender<CheckpointRequest> {
+        self.requests.as_ref().expect("only `drop` takes the sender").downgrade()
     }
 
     fn request(&self, request: CheckpointRequest) {

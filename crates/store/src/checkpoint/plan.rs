@@ -317,14 +317,14 @@ const SWEEP_THRESHOLD: u64 = 16 << 10;
 
 /// The cursor of a sub-queue and the next sequence of its queue.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct SubQueueBounds {
-    pub(super) cursor: Sequence,
-    pub(super) next: Sequence,
+pub(crate) struct SubQueueBounds {
+    pub(crate) cursor: Sequence,
+    pub(crate) next: Sequence,
 }
 
 impl SubQueueBounds {
     /// Every message of a delayed sub-queue has a delivery state, so its cursor is always at the end.
-    pub(super) fn of(record: &QueueRecord, sub_queue: SubQueue) -> Self {
+    pub(crate) fn of(record: &QueueRecord, sub_queue: SubQueue) -> Self {
         let next = record.next_sequence;
         let cursor = record.sub_queues.get(sub_queue.priority()).cursor;
         Self { cursor: if sub_queue.is_delayed() { next } else { cursor }, next }

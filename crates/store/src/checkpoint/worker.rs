@@ -1,6 +1,6 @@
 //! The checkpoint thread, which is the only writer of the state database while the store is open.
 //!
-//! Requests (checkpoint, rollback, backup) take priority. Between them the thread does maintenance in bounded
+//! Requests (checkpoint, rollback, backup, repair) take priority. Between them the thread does maintenance in bounded
 //! steps: sweeps (bulk removal of chunks that hold no live message), removal of dead pages, chunk compaction,
 //! blob garbage collection and compaction of the database itself.
 
@@ -27,6 +27,7 @@ use crate::env::{Disk, yield_point};
 use crate::error::{catch_panic, with_advice};
 use crate::journal::{self, FreeSegments, Journal, PanicGuard, Progress};
 use crate::memtable::{Memtable, SubQueueChanges};
+use crate::repair::Replacement;
 use crate::state::blob_writer::BlobWriter;
 use crate::state::sweep::{self, Sweep};
 use crate::state::{SharedStateDb, StateDb, compaction, deduplication, pages, recovery};
@@ -130,6 +131,7 @@ impl CheckpointWorker {
                 }
                 Action::Request(CheckpointRequest::RollBack) => self.roll_back().await?,
                 Action::Request(CheckpointRequest::BackUp(request)) => self.start_backup(request)?,
+                Action::Request(CheckpointRequest::Replace(replacement)) => self.replace(replacement)?,
                 Action::Sweep => self.run_sweep_step().await?,
                 Action::ReclaimSpace => self.reclaim_space(&mut blob_gc).await?,
                 Action::Recheck => {}
@@ -222,10 +224,14 @@ impl CheckpointWorker {
         Ok(())
     }
 
+    fn replace(&self, replacement: Replacement) -> Result<(), CheckpointError> {
+        Ok(catch_panic(|| replacement.apply(&self.state, &self.options, self.pins.has_backup()))?)
+    }
+
     /// Waits until entry `index` is durable and committed. Returns false if the journal fails, closes or is
     /// truncated first.
     ///
-    /// Serves backup requests meanwhile: the entry may not commit until a follower has received a snapshot.
+    /// Serves backups and repairs meanwhile: the entry may not commit until a follower has received a snapshot.
     async fn wait_for_commit(
         &mut self,
         (index, truncations): (u64, u64),
@@ -239,6 +245,7 @@ impl CheckpointWorker {
                 committed = &mut committed => return Ok(committed),
                 Some(request) = requests.recv() => match request {
                     CheckpointRequest::BackUp(request) => self.start_backup(request)?,
+                    CheckpointRequest::Replace(replacement) => self.replace(replacement)?,
                     CheckpointRequest::Checkpoint(_) | CheckpointRequest::RollBack => {
                         self.postponed_requests.push_back(request);
                     }

@@ -31,7 +31,7 @@ use crate::encoding;
 /// Maximum size of a value. sled stores larger ones in separate files that it does not fsync.
 pub(crate) const VALUE_BYTES_MAX: usize = 32 << 10;
 /// Maximum messages per chunk, which bounds the cost of reading or updating one of them.
-const MESSAGES_MAX: usize = 512;
+pub(crate) const MESSAGES_MAX: usize = 512;
 pub(crate) const HEADER_BYTES: usize = 19;
 /// The header plus the uncompressed length.
 const COMPRESSED_HEADER_BYTES: usize = HEADER_BYTES + 4;
@@ -53,6 +53,16 @@ impl ChunkBuilder {
         let mut chunk = Self::empty(message.sequence);
         chunk.push(message);
         chunk
+    }
+
+    /// Encodes `messages` under the key `first`. `None` if there are none, or they don't ascend from there or fit.
+    pub(crate) fn build(first: Sequence, messages: &[StoredMessage]) -> Option<Vec<u8>> {
+        let mut chunk = Self::empty(first);
+        for message in messages {
+            let is_next = message.sequence > chunk.last || chunk.count == 0 && message.sequence == first;
+            (is_next && chunk.has_capacity_for(message)).then(|| chunk.push(message))?;
+        }
+        (chunk.count > 0).then(|| chunk.finish())
     }
 
     fn empty(first: Sequence) -> Self {

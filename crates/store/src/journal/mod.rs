@@ -307,6 +307,7 @@ impl Journal {
             | StoreEvent::Checkpointed { .. }
             | StoreEvent::Scrubbed { .. }
             | StoreEvent::Damaged { .. }
+            | StoreEvent::BadValue { .. }
             | StoreEvent::Compacted(_)
             | StoreEvent::DiskChecked(_)
             | StoreEvent::RolledBack(_)

@@ -74,6 +74,8 @@ impl Drop for ScrubThread {
 #[derive(Debug)]
 pub(crate) enum ScrubError {
     Damaged(String),
+    /// Only single values are damaged, and they are marked for repair. This describes the first.
+    BadValue(String),
     /// A file could not be read for another reason, such as a lack of file descriptors.
     Failed(String),
     /// The store is closing.
@@ -148,6 +150,7 @@ impl Scrubber {
                 _ if self.progress.has_failed() => return Err(ScrubError::Stopped),
                 Ok(()) => {}
                 Err(ScrubError::Damaged(error)) => _ = pacer.events.send(StoreEvent::Damaged { error }),
+                Err(ScrubError::BadValue(error)) => _ = pacer.events.send(StoreEvent::BadValue { error }),
                 Err(ScrubError::Failed(error)) => tracing::warn!("the scrub skips some files: {error}"),
                 Err(ScrubError::Stopped) => return Err(ScrubError::Stopped),
             }

@@ -21,15 +21,27 @@ const ROW_OVERHEAD_BYTES: u64 = 100;
 pub(super) fn verify_blob_files(shared: &SharedStateDb, pacer: &mut Pacer) -> Result<(), ScrubError> {
     let last_file = catch_panic(|| shared.get()?.last_blob_file())?;
     let mut from = 0;
-    while let Some((file, bytes)) = catch_panic(|| verify_next_file(&*shared.get()?, from, last_file))? {
-        pacer.record_read(bytes)?;
-        from = file + 1;
+    let mut first_bad_value = None;
+    while let Some(file) = catch_panic(|| verify_next_file(&*shared.get()?, from, last_file))? {
+        for error in &file.bad_values {
+            error.bad_value().inspect(|key| _ = shared.damage.add_bad_key(key));
+            first_bad_value.get_or_insert_with(|| error.to_string());
+        }
+        pacer.record_read(file.bytes_read)?;
+        from = file.number + 1;
     }
-    Ok(())
+    first_bad_value.map_or(Ok(()), |error| Err(ScrubError::BadValue(error)))
 }
 
-/// Verifies the first file in use from `from` to `last`. Returns its number and the bytes read.
-fn verify_next_file(state: &StateDb, from: u64, last: u64) -> Result<Option<(u64, u64)>, ReadError> {
+#[derive(Default)]
+struct VerifiedFile {
+    number: u64,
+    bytes_read: u64,
+    bad_values: Vec<ReadError>,
+}
+
+/// Verifies the first file in use from `from` to `last`.
+fn verify_next_file(state: &StateDb, from: u64, last: u64) -> Result<Option<VerifiedFile>, ReadError> {
     let mut keys = state.meta.range(blobs::file_key(from)..=blobs::file_key(u64::MAX)).keys();
     let file = keys.next().transpose()?.and_then(|key| key.last_chunk().copied()).map(u64::from_be_bytes);
     let Some(file) = file.filter(|&file| file <= last) else { return Ok(None) };
@@ -39,21 +51,29 @@ fn verify_next_file(state: &StateDb, from: u64, last: u64) -> Result<Option<(u64
     // Do not displace what the server has cached for itself.
     evict(&path);
     // Garbage collection removes a file's row before the file, and never reuses its number.
-    if verified.is_err() && !state.meta.contains_key(blobs::file_key(file))? {
-        return Ok(Some((file, 0)));
+    if !state.meta.contains_key(blobs::file_key(file))? {
+        return Ok(Some(VerifiedFile { number: file, ..VerifiedFile::default() }));
     }
-    Ok(Some((file, verified?)))
+    verified.map(Some)
 }
 
-fn verify_file(state: &StateDb, file: u64) -> Result<u64, ReadError> {
+fn verify_file(state: &StateDb, file: u64) -> Result<VerifiedFile, ReadError> {
+    let mut bad_values = Vec::new();
     let (keys, values_bytes) = state.blobs.read_index(file)?;
     for key in &keys {
         let pointer = state.tree_for_key(key).get(key)?.and_then(|row| Pointer::decode(key, &row));
         if let Some(pointer) = pointer.filter(|pointer| pointer.file == file) {
-            state.blobs.read(key, &pointer)?;
+            match state.blobs.read(key, &pointer) {
+                Err(error) if error.bad_value().is_some() => bad_values.push(error),
+                read => drop(read?),
+            }
         }
     }
-    Ok(values_bytes + to_u64(keys.len()) * ROW_OVERHEAD_BYTES)
+    Ok(VerifiedFile {
+        number: file,
+        bytes_read: values_bytes + to_u64(keys.len()) * ROW_OVERHEAD_BYTES,
+        bad_values,
+    })
 }
 
 /// Reads every row, which makes sled verify each page that it has not cached. Also verifies the messages and

@@ -290,7 +290,7 @@ impl StateDb {
 
     /// Converts a read error during startup into an `OpenError`.
     pub(crate) fn open_error(&self, error: &ReadError) -> OpenError {
-        if let ReadError::BlobFile { file, offset, reason } = error {
+        if let ReadError::BlobFile { file, offset, reason, .. } = error {
             return OpenError::Corrupt { file: file.clone(), offset: *offset, reason: (*reason).to_owned() };
         }
         OpenError::State { directory: self.path.clone(), reason: error.to_string() }

@@ -40,6 +40,14 @@ impl Bitmaps {
         self.covering(sequence).is_some_and(|bitmap| bitmap.contains(sequence))
     }
 
+    /// The marked sequences of `range`, in ascending order.
+    pub(crate) fn marked(&self, range: RangeInclusive<Sequence>) -> impl Iterator<Item = Sequence> {
+        self.0.values().flat_map(move |bitmap| {
+            let sequences = bitmap.first().max(*range.start()).0..=bitmap.last().min(*range.end()).0;
+            sequences.map(Sequence).filter(|&sequence| bitmap.contains(sequence))
+        })
+    }
+
     /// How many sequences of `range` are marked.
     pub(crate) fn count(&self, range: &RangeInclusive<Sequence>) -> usize {
         let bitmaps = self.0.range(..=*range.end()).rev().map(|(_, bitmap)| bitmap);

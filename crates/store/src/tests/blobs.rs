@@ -220,7 +220,9 @@ fn file_with_a_corrupt_index_is_reported_and_not_collected() {
     assert!(check(path, |_, _| ()).unwrap().damage.items.iter().any(|finding| finding.file == newest));
     let mut harness = opened(path);
     let error = loop {
-        if let StoreEvent::Damaged { error } = harness.events.blocking_recv().unwrap() {
+        if let StoreEvent::Damaged { error } | StoreEvent::BadValue { error } =
+            harness.events.blocking_recv().unwrap()
+        {
             break error;
         }
     };

@@ -385,6 +385,7 @@ fn a_checkpoint_without_its_queue_record_fails() {
             | StoreEvent::RolledBack(_)
             | StoreEvent::Scrubbed { .. }
             | StoreEvent::Damaged { .. }
+            | StoreEvent::BadValue { .. }
             | StoreEvent::Compacted(_)
             | StoreEvent::DiskChecked(_) => {}
         }

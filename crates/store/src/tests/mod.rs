@@ -11,6 +11,7 @@ mod model;
 mod page_model;
 mod pages;
 mod removal;
+mod repair;
 mod replicated;
 mod scrub;
 

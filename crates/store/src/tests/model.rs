@@ -429,7 +429,10 @@ impl Harness {
 
     fn wait(&mut self) {
         let event = self.events.blocking_recv().unwrap();
-        if let StoreEvent::Failed { error: what } | StoreEvent::Damaged { error: what } = &event {
+        if let StoreEvent::Failed { error: what }
+        | StoreEvent::Damaged { error: what }
+        | StoreEvent::BadValue { error: what } = &event
+        {
             panic!("{what}");
         }
         self.handle(&event);

@@ -23,7 +23,7 @@ fn pass(scrubber: &mut Scrubber) -> Vec<String> {
     while let Ok(event) = events.try_recv() {
         if let StoreEvent::Scrubbed { is_pass_complete, .. } = event {
             is_complete = is_pass_complete;
-        } else if let StoreEvent::Damaged { error } = event {
+        } else if let StoreEvent::Damaged { error } | StoreEvent::BadValue { error } = event {
             findings.push(error);
         }
     }
@@ -192,7 +192,7 @@ fn reader_reports_damage_to_the_stores_owner() {
     let (mut harness, _) = filled(directory.path());
     flip_bit(&files(directory.path(), "bodies", "bodies")[0], 5000);
     let error = harness.store.reader().get_many(QueueId(0), &[Sequence(1)]).unwrap_err();
-    let expected = StoreEvent::Damaged { error: error.to_string() };
+    let expected = StoreEvent::BadValue { error: error.to_string() };
     assert!(std::iter::from_fn(|| harness.events.try_recv().ok()).any(|event| event == expected));
     assert!(!harness.store.has_failed());
 }

@@ -28,7 +28,7 @@ const TOMBSTONES_MIN: u64 = 1024;
 const TOMBSTONES_PER_TRACKED: u64 = 8;
 
 /// The messages of a queue in a range of sequences.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Window {
     queue: QueueId,
     range: Range<Sequence>,

@@ -93,7 +93,7 @@ impl RowChecker<'_, '_> {
     ) -> Result<Option<IVec>, ReadError> {
         self.progress.add(Pointer::decode(key, &row).map_or(0, |pointer| pointer.bytes.into()));
         match self.state.resolve_value(key, row) {
-            Err(ReadError::BlobFile { file, offset, reason }) => {
+            Err(ReadError::BlobFile { file, offset, reason, .. }) => {
                 self.report.add_damage(&file, format!("byte {offset}, {}", location()), reason);
                 Ok(None)
             }
