@@ -28,6 +28,8 @@ pub struct Disk {
     off: bool,
     cut_at: Option<u64>,
     pub faults: Vec<Fault>,
+    /// Whether the disk reports next to no free space. Writes still succeed.
+    pub is_nearly_full: bool,
     pub bug: Bug,
     /// Delayed syncs: when each is due, its inode, and the last operation that it covers.
     delayed_syncs: Vec<(u64, u64, u64)>,
@@ -132,6 +134,7 @@ impl Default for Disk {
             off: false,
             cut_at: None,
             faults: Vec::new(),
+            is_nearly_full: false,
             bug: Bug::None,
             delayed_syncs: Vec::new(),
             counters: Counters::default(),

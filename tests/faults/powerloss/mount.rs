@@ -417,10 +417,10 @@ impl Filesystem for FuseDriver {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        let respond = |reply: ReplyStatfs, ()| {
-            reply.statfs(1 << 20, 1 << 19, 1 << 19, 1 << 20, 1 << 19, 4096, 255, 4096);
+        let respond = |reply: ReplyStatfs, free_blocks| {
+            reply.statfs(1 << 20, free_blocks, free_blocks, 1 << 20, 1 << 19, 4096, 255, 4096);
         };
-        self.0.with(reply, |_| Ok(()), respond);
+        self.0.with(reply, |disk| Ok(if disk.is_nearly_full { 200 } else { 1 << 19 }), respond);
     }
 
     fn fallocate(

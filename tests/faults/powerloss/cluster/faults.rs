@@ -8,7 +8,7 @@ use std::time::Duration;
 use bbq_client::proto::QueueSettings;
 use bbq_harness::cluster::files::{self, Damage};
 use bbq_harness::cluster::ledger::Ledger;
-use bbq_harness::cluster::{LAST_SCRUB, REPAIRS};
+use bbq_harness::cluster::{LAST_SCRUB, REPAIRED_VALUES, REPAIRS};
 use bbq_harness::eventually;
 use bbq_harness::waiting::while_progressing;
 use fuser::Errno;
@@ -108,6 +108,11 @@ impl ClusterFault {
     /// Whether this is maintenance, which an application must not notice.
     pub fn is_planned(self) -> bool {
         matches!(self, Self::LeaderTransfer | Self::RollingRestart | Self::CaRotated)
+    }
+
+    /// Whether a majority runs throughout.
+    pub fn leaves_a_majority(self) -> bool {
+        !matches!(self, Self::MajorityKilled | Self::AllKilled | Self::PowerCut | Self::LostTail)
     }
 
     /// The fault's row in the table that a run prints.
@@ -363,7 +368,7 @@ impl Round<'_> {
         self.until_scrubbed().await;
     }
 
-    /// Waits for the first scrub without a finding since the node's start.
+    /// Waits for the first scrub without a finding since the node's start, or for the repair of a value.
     ///
     /// Only the scrub finds damage in a file that nothing reads, such as an old journal segment. A repair
     /// that began during the next fault would take a second node out of the quorum.
@@ -372,7 +377,7 @@ impl Round<'_> {
         let repairs = metric(REPAIRS).await;
         let bytes = Cell::new(0.0);
         let scrubbed = async {
-            while metric(LAST_SCRUB).await <= 0.0 {
+            while metric(LAST_SCRUB).await <= 0.0 && metric(REPAIRED_VALUES).await <= 0.0 {
                 bytes.set(metric("bbq_scrub_bytes_total").await);
                 sleep(Duration::from_millis(200)).await;
             }
@@ -387,7 +392,7 @@ impl Round<'_> {
         let client = self.machines.admin();
         let leader = self.machines.leader().await;
         let server = self.machines.node(leader);
-        let repairs = async || server.metric(REPAIRS).await.unwrap_or(0.0);
+        let repairs = async || server.metric(REPAIRED_VALUES).await.unwrap_or(0.0);
         let before = repairs().await;
         self.ledger.publish(&client, 1, 50).await;
         let bodies = server.data().join("bodies");

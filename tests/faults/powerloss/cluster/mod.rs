@@ -1,5 +1,6 @@
 //! Fault injection on clusters of three and five nodes under load. Everything confirmed must stay true, calls
 //! must succeed whenever a quorum is up, and after each fault all nodes must become voters again, unaided.
+//! Most faults come with a second one.
 //!
 //! - `BBQ_CLUSTER_ROUNDS`: the number of faults. If set, each node gets its own network namespace and FUSE
 //!   disk, which needs root.
@@ -13,6 +14,7 @@ mod machines;
 mod namespaces;
 mod probe;
 mod register;
+mod second_fault;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +38,8 @@ use crate::rig;
 
 /// Faults between two history checks. Bounded because the history is kept in memory.
 const ROUNDS_PER_RUN: u64 = 25;
+/// How soon a majority that is running, connected and able to write must serve.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn confirmed_results_hold_under_cluster_faults() {
@@ -144,21 +148,26 @@ async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
         sleep(Duration::from_millis(rng.random_range(100..800))).await;
         let leader = machines.leader().await;
         let node = if rng.random_bool(0.6) { leader } else { rng.random_range(0..nodes) };
-        eprintln!(
-            "{fault:?}: node index {node}, {}",
-            if node == leader { "the leader" } else { "a follower" }
-        );
         load.history.record(Event::LeaderChanged);
+        let mut round =
+            Round { machines: &mut machines, probe: &probe, ledger: &mut ledger, rng: &mut rng, node };
+        let second = if round.rng.random_bool(0.8) { round.begin_second_fault(fault).await } else { None };
+        let role = if node == leader { "the leader" } else { "a follower" };
+        eprintln!("{fault:?}: node index {node}, {role}; second fault: {second:?}");
         let started = Instant::now();
         probe.take();
-        Round { machines: &mut machines, probe: &probe, ledger: &mut ledger, rng: &mut rng, node }
-            .run(fault)
-            .await;
+        round.run(fault).await;
         probe.until_confirmed().await;
+        if let Some(second) = second {
+            round.end_second_fault(second).await;
+        }
         machines.until_settled().await;
         let observed = probe.take();
         eprintln!("    {observed:?}; all were voters after {:.1?}", started.elapsed());
         assert!(!fault.is_planned() || observed.errors.is_empty(), "a planned change failed a call");
+        // Only the long run has a release build, and the machine to itself.
+        let has_deadline = isolation != Isolation::None && fault.leaves_a_majority();
+        assert!(!has_deadline || observed.longest_pause < PAUSE_MAX, "a sound majority did not serve");
         for index in 0..nodes {
             assert!(machines.is_running(index), "node index {index} has exited");
             assert!(
