@@ -1,7 +1,7 @@
 //! Members whose addresses have changed.
 //!
-//! A member is identified by its key, so it may restart at any address in `cluster.peers`. The others find it
-//! there (see `Members::locate`), which needs no leader. The leader then commits the new address.
+//! A member is identified by its key, so it may restart at any address in `cluster.peers`. It tells the others, or
+//! they find it there if they have moved too (see `Members::locate`). Neither needs a leader. The leader then commits the new address.
 
 use std::time::Duration;
 

@@ -114,7 +114,8 @@ fn decide(address: &str, own: &PeerReply, others: &[Surveyed]) -> Step {
         return if own.has_data {
             Step::Fail(format!(
                 "the data directory holds the data of a standalone server, but {} are in a cluster already, \
-                 and joining would replace that data; use an empty directory (--data-dir)",
+                 and joining would replace that data. To keep their data, give this node an empty directory \
+                 (--data-dir). To keep this node's, such as a restored backup, stop them and empty theirs",
                 members.join(", ")
             ))
         } else if clusters.len() > 1 {
@@ -141,8 +142,8 @@ fn decide(address: &str, own: &PeerReply, others: &[Surveyed]) -> Step {
         format!("cluster.peers is different on {}; give all nodes the same list", disagreeing.join(", "))
     } else if !forbidding.is_empty() {
         format!(
-            "no peer has a cluster, and cluster.may_found is false on {}. If the data is lost, restore a backup \
-             on one node, and allow the founding",
+            "no peer has a cluster, and cluster.may_found is false on {}. To found one, empty or from a backup \
+             that is restored on one node, restart those nodes with cluster.may_found = true",
             forbidding.join(", ")
         )
     } else if with_data.len() > 1 {
@@ -190,7 +191,11 @@ impl Candidate {
                                 }
                             }
                         }
-                        format!("a majority of the cluster must admit this node ({})", problems.join("; "))
+                        format!(
+                            "a majority of the cluster must admit this node ({}). If that is lost for good, \
+                             run `bbq cluster force-new` on a survivor",
+                            problems.join("; ")
+                        )
                     }
                 };
             if Instant::now() >= log_at {

@@ -333,6 +333,13 @@ impl Members {
         Some(list)
     }
 
+    /// Notes where `remote` says that it runs, if it is a member. This node's settings may not have that address.
+    pub(super) fn on_address(&self, remote: &RemoteNode, address: &str) {
+        if crate::config::is_host_and_port(address) {
+            self.update(|trust| trust.on_located(&remote.public_key, address));
+        }
+    }
+
     /// Starts a round of asking the members for their lists.
     pub(super) fn ask_soon(&self) {
         self.ask_now.notify_one();
@@ -354,7 +361,8 @@ impl Members {
     /// Returns whether `peer` has answered.
     async fn ask(&self, own: &Membership, peer: &Node) -> bool {
         let peer = &self.with_current_address(peer);
-        let query = Query { cluster: own.cluster, index: own.members_index, ..Query::default() };
+        let address = own.address.clone();
+        let query = Query { cluster: own.cluster, index: own.members_index, address, ..Query::default() };
         let dialer = Dialer::new(own.key.clone(), self.resolver.clone());
         let reply = dialer.query(target(peer), Bytes::from(query.encode_to_vec()), ASK_TIMEOUT / 4);
         let slow_lookup = |_| Err(io::Error::other("the name look-up has not finished"));

@@ -375,6 +375,9 @@ impl Cluster {
                 },
             };
             let is_forming = matches!(route, Route::Forming);
+            if is_forming {
+                tracing::warn!("{}", router::FORMING_MESSAGE);
+            }
             self.set_route(route);
             let until_formed = async { config.wait_for(may_serve).await.map(drop) };
             let changed = tokio::select! {

@@ -29,6 +29,9 @@ pub(super) struct Query {
     /// A [`PeerRequest`]. The other fields are then unset.
     #[prost(message, optional, tag = "4")]
     pub(super) peer: Option<Sealed>,
+    /// The `host:port` at which the sender, a member, is running now.
+    #[prost(string, tag = "5")]
+    pub(super) address: String,
 }
 
 /// Comes from a listed peer that is not a member yet.
@@ -162,7 +165,10 @@ impl NodeHandler for InboundNodes {
                 return None;
             };
             let reply = match query.join {
-                None => members.answer(&remote, query.index)?.encode_to_vec(),
+                None => {
+                    members.on_address(&remote, &query.address);
+                    members.answer(&remote, query.index)?.encode_to_vec()
+                }
                 // In its own task, so that a join is logged even if its connection breaks.
                 Some(request) => {
                     let join = tokio::spawn(admission::redeem(Arc::clone(&self.0), remote, request));

@@ -39,7 +39,7 @@ const LEADER_WAIT: Duration = Duration::from_secs(2);
 /// off from the others, so its clients should try another node soon.
 const LEADER_WAIT_AFTER_STEP_DOWN: Duration = Duration::from_millis(300);
 
-const FORMING_MESSAGE: &str = "the cluster is forming, and serves once most of the nodes in cluster.peers have \
+pub(super) const FORMING_MESSAGE: &str = "the cluster is forming, and serves once most of the nodes in cluster.peers have \
     joined; start them, and see their logs";
 
 /// The path prefix of health and reflection.

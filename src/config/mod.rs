@@ -379,7 +379,8 @@ impl ClusterSection {
 
 /// Whether `address` is a `host:port` that can stand in a list with commas.
 pub(crate) fn is_host_and_port(address: &str) -> bool {
-    let is_host = |host: &str| !host.is_empty() && host.bytes().all(|it| it.is_ascii_graphic() && it != b',');
+    let is_host =
+        |host: &str| !host.is_empty() && host.bytes().all(|it| it.is_ascii_graphic() && !b",/".contains(&it));
     address.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok())
 }
 

@@ -112,6 +112,8 @@ pub async fn run(
     files::verify(&config.data_dir, files::Origin::Explicit, files::Content::Secret).context("data_dir")?;
 
     let first_admin_secret = admin_token::read_first_secret(&config)?;
+    let secrets = [&config.cluster.secret_file, &config.auth.admin_token_file, &config.tls.ca_file];
+    secrets.into_iter().flatten().for_each(|path| files::warn_if_readable(path));
 
     let membership = Membership::load_to_serve(&config.data_dir)?;
     // Bind first, so that a port conflict is reported before a possibly long recovery.

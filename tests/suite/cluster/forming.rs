@@ -168,7 +168,13 @@ async fn one_server_grows_to_three_and_they_all_move() {
         node.kill().await;
     }
     plan.addresses = new_addresses();
-    let _moved = plan.launch_all();
+    let mut moved = plan.launch_all();
+    plan.until_formed(3).await;
+
+    // The others' lists don't have this address.
+    moved[2].kill().await;
+    plan.addresses[2] = non_ephemeral_address();
+    let _moved_alone = plan.peer(2).launch();
     plan.until_formed(3).await;
     assert_eq!(plan.receive_one().await.body(), "confirmed");
 }
