@@ -167,7 +167,9 @@ async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
         assert!(!fault.is_planned() || observed.errors.is_empty(), "a planned change failed a call");
         // Only the long run has a release build, and the machine to itself.
         let has_deadline = isolation != Isolation::None && fault.leaves_a_majority();
-        assert!(!has_deadline || observed.longest_pause < PAUSE_MAX, "a sound majority did not serve");
+        // A client may take as long again to leave a node that is silent.
+        let pause_max = if fault == ClusterFault::Paused { 2 * PAUSE_MAX } else { PAUSE_MAX };
+        assert!(!has_deadline || observed.longest_pause < pause_max, "a sound majority did not serve");
         for index in 0..nodes {
             assert!(machines.is_running(index), "node index {index} has exited");
             assert!(

@@ -253,6 +253,8 @@ pub enum Event {
     /// Until it stops, the server may reach its limit on tracked messages. It then only redelivers messages,
     /// whatever the priority of the new ones.
     TrackingLimited,
+    /// Streams of at-most-once queues lease their messages, and return those that they have not taken.
+    AtMostOnceLeased,
     /// The server has stopped, which ends all calls.
     Down,
     /// Like `Down`, but publishes confirmed before their fsync may be lost.

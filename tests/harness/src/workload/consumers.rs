@@ -44,7 +44,10 @@ impl<'a> Handlers<'a> {
     }
 }
 
-pub async fn subscribe(actor: Actor<impl Link>, queue: Queue) {
+pub async fn subscribe<L: Link>(actor: Actor<L>, queue: Queue) {
+    if L::HAS_WORKERS {
+        actor.record(Event::AtMostOnceLeased);
+    }
     let mut handlers = Handlers::default();
     loop {
         handlers.during(actor.pause(20)).await;

@@ -48,6 +48,9 @@ pub trait Link: Clone + Send + Sync + 'static {
     type Receipt: Send + Sync;
     type Stream: Send;
 
+    /// Whether its streams are workers, which lease at-most-once messages.
+    const HAS_WORKERS: bool = false;
+
     /// The client's wall-clock time, which the server's clock should follow.
     fn now(&self) -> u64;
     fn draw<T>(&self, draw: impl FnOnce(&mut SmallRng) -> T) -> T;

@@ -131,6 +131,8 @@ impl Link for Remote {
     type Receipt = Delivery;
     type Stream = Subscription;
 
+    const HAS_WORKERS: bool = true;
+
     fn now(&self) -> u64 {
         u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap()
     }

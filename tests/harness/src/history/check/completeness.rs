@@ -15,6 +15,8 @@ pub(super) struct Completeness {
     drains: BTreeMap<Queue, Drain>,
     /// For queues that drop their oldest message on overflow: how many they may have dropped.
     excess: HashMap<Queue, Excess>,
+    /// See `Event::AtMostOnceLeased`.
+    pub(super) messages_may_return: bool,
 }
 
 struct Drain {
@@ -134,13 +136,15 @@ impl Checker {
     /// The messages that an at-most-once queue failed to deliver in a drain.
     ///
     /// A drain must deliver the reported depth, without gaps, up to the last known message. Earlier messages
-    /// may have been lost with a consumer, if one was active.
+    /// may have been lost with a consumer, if one was active. If messages may return to the queue, any can be such
+    /// an earlier one.
     fn skipped(&self, queue: Queue, drain: &Drain) -> impl Iterator<Item = u64> {
         let of_queue = self.messages.range((queue, 0)..=(queue, u64::MAX));
         let known =
             of_queue.filter(|(_, message)| message.confirmed.is_some() || !message.observed.is_empty());
         let known: Vec<_> = known.map(|((_, sequence), message)| (*sequence, message)).collect();
-        let first = drain.delivered.first().copied().unwrap_or(u64::MAX);
+        let first = drain.delivered.first().copied().filter(|_| !self.completeness.messages_may_return);
+        let first = first.unwrap_or(u64::MAX);
         let last = known.last().map_or(0, |(sequence, _)| *sequence);
         let gaps = (first..=last).filter(|sequence| !drain.delivered.contains(sequence));
         let before = known.iter().filter(|(sequence, message)| {

@@ -161,6 +161,7 @@ impl Checker {
             Event::BackingUp { .. } | Event::BackedUp { .. } => {}
             Event::Killing { process } => self.calls.end_all_of(index, *process),
             Event::LeaderChanged => self.calls.end_all(index),
+            Event::AtMostOnceLeased => self.completeness.messages_may_return = true,
             Event::TrackingLimited => self.is_tracking_limited = true,
             Event::Down => self.down(index),
             Event::PowerCut => {

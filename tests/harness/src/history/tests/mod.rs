@@ -251,6 +251,11 @@ fn a_message_that_is_skipped_in_a_drain_is_lost() {
     // Only messages before the drain's first may have been lost with a consumer.
     lost(at_most_once()).deliver_once(2).deliver_once(3).deliver_once(4).assert_valid();
     draining(consume(at_most_once()).deliver_once(2), 2).deliver_once(3).deliver_once(4).assert_valid();
+    // A returned message comes before those that others have taken meanwhile, but none may go missing.
+    let returned =
+        |depth| draining(consume(at_most_once().event(Event::AtMostOnceLeased)).deliver_once(3), depth);
+    returned(2).deliver_once(2).deliver_once(4).assert_valid();
+    returned(3).deliver_once(2).deliver_once(4).assert_only(Anomaly::Skipped);
     // The drain must deliver as many messages as the server reported.
     draining(consume(at_most_once()), 4)
         .deliver_once(2)
