@@ -8,6 +8,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use bbq_client::{Client, Error, Message, Transport, proto};
+use bbq_harness::cluster::Cluster;
+use bbq_harness::ports::non_ephemeral_address;
 use bbq_harness::{Server, Setup, eventually, scaled, within};
 use tempfile::TempDir;
 
@@ -289,4 +291,37 @@ mod slow {
     async fn a_failed_checkpoint_write_loses_nothing_confirmed() {
         check_failed_write(&[], "data").await;
     }
+}
+
+/// Such a follower gets no entries, so it never learns of the purge from the log.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_with_a_nearly_full_disk_recovers_when_the_backlog_is_gone() {
+    let disk = SmallDisk::new();
+    let small = Setup::at(&disk.data()).operations_listen(non_ephemeral_address());
+    let settings: Vec<_> = SMALL.into_iter().filter(|&word| word != "--set").collect();
+    let mut cluster =
+        Cluster::start_from(vec![Cluster::new_setup(), Cluster::new_setup(), small], &settings).await;
+    let client = cluster.admin();
+    client.create_queue("q", proto::QueueSettings::default()).await.unwrap();
+    for _ in 0..36 {
+        let mut body = vec![0; 1 << 20];
+        rand::fill(&mut body[..]);
+        client.publish("q", body).await.unwrap();
+    }
+    cluster.until_caught_up(2).await;
+    cluster.stop(2).await;
+    disk.fill();
+    let ballast = File::options().write(true).open(disk.ballast()).unwrap();
+    ballast.set_len(ballast.metadata().unwrap().len().saturating_sub(4 << 20)).unwrap();
+    cluster.restart(2).await;
+    cluster
+        .until_status("the disk is low", |status| cluster.find(status, 2).filter(|node| node.disk_low))
+        .await;
+    // A new leader doesn't even know where the follower's log ends.
+    cluster.make_leader(1).await;
+
+    client.purge_queue("q").await.unwrap();
+    cluster.until_voter(2).await;
+    cluster.kill(1).await;
+    eventually("the other two serve", async || client.publish("q", "after").await.ok()).await;
 }

@@ -561,7 +561,7 @@ impl RaftNode {
         let leader_bytes = self.leader().and_then(|leader| self.peers.report(leader)?.message_bytes);
         let is_much_smaller = |(own, leader): (u64, u64)| own >= GAIN_BYTES_MIN && leader <= own / 4 * 3;
         self.report.disk_low
-            && self.peers.is_idle()
+            && self.peers.gets_no_entries()
             && self.report.message_bytes.zip(leader_bytes).is_some_and(is_much_smaller)
     }
 

@@ -36,6 +36,8 @@ pub(super) struct PeerTracker {
     sync_state: SyncState,
     /// Heartbeats since the last append from the leader.
     idle_heartbeats: u32,
+    /// The tick of that append.
+    last_append: u64,
     /// The tick of each peer's latest probe. Only a node that abstains from elections sends probes.
     last_probe: BTreeMap<u64, u64>,
 }
@@ -48,6 +50,7 @@ impl PeerTracker {
             reports: BTreeMap::new(),
             sync_state: SyncState::CatchingUp,
             idle_heartbeats: 0,
+            last_append: 0,
             last_probe: BTreeMap::new(),
         }
     }
@@ -69,19 +72,19 @@ impl PeerTracker {
     pub(super) fn on_heartbeat(&mut self) {
         self.idle_heartbeats += 1;
         // The leader would have sent any missing entries by now.
-        if self.is_idle() && self.sync_state == SyncState::CatchingUp {
+        if self.idle_heartbeats > IDLE_HEARTBEATS_MIN && self.sync_state == SyncState::CatchingUp {
             self.sync_state = SyncState::CaughtUp;
         }
     }
 
-    /// Whether the leader has sent only heartbeats for a while.
-    pub(super) fn is_idle(&self) -> bool {
-        self.idle_heartbeats > IDLE_HEARTBEATS_MIN
+    /// Whether this node has accepted no append for a while.
+    pub(super) fn gets_no_entries(&self) -> bool {
+        self.ticks > self.last_append + UNREACHABLE_TICKS
     }
 
     /// Records an accepted append, after which the log is `lag` entries short of the leader's commit index.
     pub(super) fn on_append(&mut self, lag: u64) {
-        self.idle_heartbeats = 0;
+        (self.idle_heartbeats, self.last_append) = (0, self.ticks);
         self.sync_state = if lag == 0 { SyncState::CaughtUp } else { SyncState::CatchingUp };
     }
 
