@@ -98,7 +98,9 @@ impl Run {
         let event = self.events.blocking_recv().expect("the store reports");
         match &event {
             StoreEvent::Checkpointed { took, .. } => self.checkpoints.push(*took),
-            StoreEvent::Failed { error: what } | StoreEvent::Damaged { error: what } => panic!("{what}"),
+            StoreEvent::Failed { error: what }
+            | StoreEvent::Damaged { error: what }
+            | StoreEvent::BadValue { error: what } => panic!("{what}"),
             StoreEvent::Written { .. }
             | StoreEvent::Durable { .. }
             | StoreEvent::Truncated { .. }
