@@ -66,7 +66,7 @@ pub(super) async fn fetch_when_needed(peers: &PeerConnections, repair: &ValueRep
             }
         }
         missing = requests.len();
-        if missing == 0 {
+        if missing == 0 || peers.members.peers().is_empty() {
             warn_at = None;
         } else if Instant::now() >= *warn_at.get_or_insert(Instant::now() + WARNING_INTERVAL) {
             warn_at = None;

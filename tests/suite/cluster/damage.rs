@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 
 use bbq_harness::cluster::ledger::Ledger;
-use bbq_harness::cluster::{Cluster, REPAIRS, files};
+use bbq_harness::cluster::{Cluster, REPAIRED_VALUES, REPAIRS, files};
 use bbq_harness::eventually;
 
 const LOST: &str = "bbq_cluster_lost_data_directories";
@@ -89,11 +89,12 @@ async fn a_downgraded_node_exits_instead_of_repairing_data_that_it_cannot_read()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_a_bad_body_sets_its_data_aside_and_does_not_advise_a_backup() {
+async fn a_node_with_a_bad_blob_index_sets_its_data_aside_and_does_not_advise_a_backup() {
     let (mut cluster, mut ledger) = cluster_with_data().await;
     ledger.until_checkpointed(&cluster, 1).await;
     cluster.stop(1).await;
     let name = flip_body(&cluster, 1, &ledger);
+    files::flip(&cluster.data(1).join("bodies").join(&name), 0);
     cluster.launch(1);
     ledger.assert_holds_on(&cluster, 1).await;
     cluster.until_metric(1, REPAIRS, |repairs| repairs == 1.0).await;
@@ -118,7 +119,7 @@ async fn a_new_node_gets_its_snapshot_although_the_leader_has_a_bad_body() {
     flip_body(&cluster, 0, &ledger);
     let new = cluster.join_with(Cluster::new_setup(), &join_token).await;
     cluster.until_caught_up(new).await;
-    cluster.until_metric(0, REPAIRS, |repairs| repairs == 1.0).await;
+    cluster.until_metric(0, REPAIRED_VALUES, |values| values == 1.0).await;
     // Makes room for the new node among the voters.
     cluster.remove(2).await;
     ledger.assert_holds_on(&cluster, new).await;

@@ -26,7 +26,10 @@ pub(super) fn wait_until_idle(harness: &mut Harness) -> Option<String> {
     let last = harness.last.index;
     while harness.journal.durable_index() < last || harness.store.checkpoint_running() {
         let event = harness.events.blocking_recv()?;
-        if let StoreEvent::Failed { error: message } | StoreEvent::Damaged { error: message } = event {
+        if let StoreEvent::Failed { error: message }
+        | StoreEvent::Damaged { error: message }
+        | StoreEvent::BadValue { error: message } = event
+        {
             return Some(message);
         }
         harness.handle(&event);
@@ -63,7 +66,10 @@ fn run(disk: &FaultyDisk, path: &Path) -> Outcome {
         let Harness { journal, store, mut events, .. } = harness;
         drop((journal, store));
         while let Ok(event) = events.try_recv() {
-            if let StoreEvent::Failed { error: message } | StoreEvent::Damaged { error: message } = event {
+            if let StoreEvent::Failed { error: message }
+            | StoreEvent::Damaged { error: message }
+            | StoreEvent::BadValue { error: message } = event
+            {
                 return Outcome { durable, error: Some(message) };
             }
         }
