@@ -127,7 +127,24 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Data on the disk of {{ $labels.instance }} is damaged."
-          description: "The log names the file. Check the disk. A node of a cluster restores itself from its peers. On a standalone server, run `bbq backup` now, because it may not start again."
+          description: "The log names the file, and says whether the server has repaired it. Check the disk. On a standalone server, run `bbq backup` now."
+
+      - alert: BbqMessagesUnreadable
+        expr: bbq_damaged_values > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has damaged messages that it cannot repair yet."
+          description: "Their queues, which the log names, wait while this node leads. Start or remove the nodes that are down. If none is, purge the queues or restore a backup."
+
+      - alert: BbqMessagesLost
+        expr: >-
+          increase(bbq_messages_lost_total[12h]) > 0
+          or bbq_messages_lost_total > 0 unless bbq_messages_lost_total offset 12h > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Disk damage has destroyed messages on {{ $labels.instance }}."
+          description: "Each has left a dead letter without a body, with the reason `disk_damage`. The log names their queues. Publish them again."
 
       # Delete this alert if you turn the scrub off.
       - alert: BbqNoScrub
@@ -224,14 +241,6 @@ groups:
         annotations:
           summary: "A copy of the cluster's data does not fit on the disk of {{ $labels.instance }}."
           description: "The node neither votes nor serves. Give it a disk as large as the others', or drain the queues. It keeps trying."
-
-      - alert: BbqMessagesUnreadable
-        expr: bbq_cluster_damaged_values > 0
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          summary: "{{ $labels.instance }} has damaged messages, and gets no copy from another node."
-          description: "Their queue waits while this node leads. Start the nodes that are down. If every node has this alert, purge the queue or restore a backup."
 
       - alert: BbqClusterLostData
         expr: bbq_cluster_lost_data_directories > 0

@@ -36,7 +36,8 @@ tests:
       - { series: bbq_cluster_clock_skew_seconds, values: '60x120' }
       - { series: bbq_cluster_memory_low, values: '1x120' }
       - { series: bbq_cluster_disk_too_small, values: '1x120' }
-      - { series: bbq_cluster_damaged_values, values: '1x120' }
+      - { series: bbq_damaged_values, values: '1x120' }
+      - { series: bbq_messages_lost_total, values: '0x100 3x20' }
       - { series: bbq_cluster_lost_data_directories, values: '1x120' }
       - { series: bbq_cluster_repairs_total, values: '0x100 1x20' }
       - { series: bbq_cluster_unreachable_nodes, values: '1x120' }
@@ -71,6 +72,7 @@ tests:
           - { labels: '{alertname="BbqNodeMemoryTooSmall"}', value: 1 }
           - { labels: '{alertname="BbqNodeDiskTooSmall"}', value: 1 }
           - { labels: '{alertname="BbqMessagesUnreadable"}', value: 1 }
+          - { labels: '{alertname="BbqMessagesLost"}', value: 1 }
           - { labels: '{alertname="BbqClusterLostData"}', value: 1 }
           - { labels: '{alertname="BbqNodeRepaired"}', value: 1 }
           - { labels: '{alertname="BbqNodeBehind"}', value: 1 }

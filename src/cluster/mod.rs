@@ -259,8 +259,10 @@ impl Cluster {
         let _token_task = AbortOnDropHandle::new(tokio::spawn(async move { table.follow(tokens).await }));
         let peers = Arc::clone(&self.peers);
         let value_repair = handle.value_repair.clone();
-        let fetch_values = async move { values::fetch_when_needed(&peers, &value_repair).await };
-        let _value_task = AbortOnDropHandle::new(tokio::spawn(fetch_values));
+        let value_config = config.clone();
+        let repair_values =
+            async move { values::repair_when_needed(&peers, &value_config, &value_repair).await };
+        let _value_task = AbortOnDropHandle::new(tokio::spawn(repair_values));
         let is_disk_stalled = handle.is_disk_stalled.clone();
         *self.lock_node() = Some(handle);
         if self.stopping.is_cancelled() {

@@ -1,123 +1,175 @@
-//! Repair of single values: a member that finds a damaged message body asks its peers for their copies. It keeps
-//! voting and serving meanwhile, and only the reads that need the value wait.
+//! Repair of single values in blob files. The node keeps voting and serving meanwhile, and only the reads that need
+//! the value wait.
 //!
-//! On a connection of its own, it sends a [`Request`] for each value, and gets a [`Reply`] to each.
+//! It first tries the value's parity, and then asks its peers, on a connection of its own: one frame with a
+//! [`ValueRequest`] for each value, and one frame back.
+//!
+//! Invariant: a message is marked as lost only after every other voter has reported its own copy as damaged.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bbq_raft::Node;
-use bbq_store::{ValueCopy, ValueRepair, ValueRequest};
+use bbq_raft::{ClusterConfig, Node};
+use bbq_store::{IfMissing, Replaced, ValueCopy, ValueRepair, ValueRequest};
 use bbq_transport::nodes::FramedConnection;
 use bytes::Bytes;
+use futures_util::future::join_all;
 use futures_util::{SinkExt as _, StreamExt as _};
-use prost::Message as _;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::peers::{PeerConnections, Purpose};
 
-const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The least time between two rounds. A read of a value that is about to be removed fails until then.
+const ROUND_PAUSE: Duration = Duration::from_millis(20);
+/// The time after which values that are still damaged are tried again.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long a peer may take to accept the connection, or to answer.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a node warns that it still lacks a value.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// See [`ValueRequest`].
-#[derive(Clone, PartialEq, prost::Message)]
-struct Request {
-    #[prost(bytes = "vec", tag = "1")]
-    key: Vec<u8>,
-    #[prost(uint64, repeated, tag = "2")]
-    tracked: Vec<u64>,
-    #[prost(uint64, tag = "3")]
-    untracked_from: u64,
-    #[prost(uint64, tag = "4")]
-    end: u64,
-}
-
-/// See [`ValueCopy`].
-#[derive(Clone, PartialEq, prost::Message)]
-struct Reply {
-    /// Empty if the peer has no intact copy.
-    #[prost(bytes = "vec", tag = "1")]
-    value: Vec<u8>,
-    #[prost(uint64, tag = "2")]
-    cursor: u64,
-}
-
-/// Replaces the values that this node finds damaged. Never returns.
-pub(super) async fn fetch_when_needed(peers: &PeerConnections, repair: &ValueRepair) {
-    metrics::counter!("bbq_cluster_repaired_values_total").increment(0);
+/// Replaces the values that this node finds damaged. Returns when the store has closed.
+pub(super) async fn repair_when_needed(
+    peers: &PeerConnections,
+    config: &watch::Receiver<ClusterConfig>,
+    repair: &ValueRepair,
+) {
+    metrics::counter!("bbq_repaired_values_total").increment(0);
+    // The keys of the values that the last round has left damaged.
+    let mut waiting = BTreeSet::new();
     let mut warn_at = None;
-    let mut missing = 0;
     loop {
-        metrics::gauge!("bbq_cluster_damaged_values").set(missing as f64);
-        repair.until_needed().await;
+        metrics::gauge!("bbq_damaged_values").set(waiting.len() as f64);
+        tokio::select! {
+            () = repair.until_found(&waiting) => {}
+            () = sleep(RETRY_DELAY), if !waiting.is_empty() => {}
+        }
         let store = repair.clone();
         // A failure of the state database stops the node by another path.
-        let requests = spawn_blocking(move || store.requests().ok()).await;
-        let mut requests = requests.ok().flatten().unwrap_or_default();
-        for peer in peers.members.peers() {
-            if !requests.is_empty()
-                && let Err(error) = fetch(peers, &peer, repair, &mut requests).await
-            {
-                tracing::debug!(peer.id, "cannot ask for a copy of a damaged value: {error:#}");
+        let Ok(Ok(requests)) = spawn_blocking(move || store.requests()).await else { return };
+        let mut unrepaired = Vec::new();
+        for request in requests {
+            if waiting.contains(request.key()) || !correct(repair, &request).await {
+                unrepaired.push(request);
             }
         }
-        missing = requests.len();
-        if missing == 0 || peers.members.peers().is_empty() {
+        let config = config.borrow().clone();
+        let unrepaired = fetch(peers, &config, repair, unrepaired).await;
+        waiting = unrepaired.iter().map(|request| request.key().to_vec()).collect();
+
+        if waiting.is_empty() {
             warn_at = None;
         } else if Instant::now() >= *warn_at.get_or_insert(Instant::now() + WARNING_INTERVAL) {
             warn_at = None;
+            let queues: BTreeSet<_> = unrepaired.iter().map(|request| &request.queue).collect();
             tracing::error!(
-                values = missing,
-                "no other node has provided a copy of the damaged messages, so their queue waits; start the nodes \
-                 that are down. If the copies of all nodes are damaged, purge the queue or restore a backup"
+                ?queues,
+                "damaged data cannot be repaired, so these queues wait. In a cluster, start or remove the nodes \
+                 that are down. If none is, purge the queues or restore a backup"
             );
         }
-        sleep(RETRY_DELAY).await;
+        sleep(ROUND_PAUSE).await;
     }
 }
 
-/// Asks `peer` for each of `requests`, and removes those that it could answer.
+/// Repairs a value without help. Returns whether that has worked.
+async fn correct(repair: &ValueRepair, request: &ValueRequest) -> bool {
+    let (store, owned) = (repair.clone(), request.clone());
+    let corrected = spawn_blocking(move || store.correct(&owned)).await.ok().flatten();
+    // Even without a copy, a value can be replaced if nothing needs it any more.
+    let replaced = repair.replace(request, Vec::from_iter(corrected), IfMissing::Wait).await;
+    replaced.inspect(|&replaced| report(request, replaced, "this node")).is_some()
+}
+
+/// Repairs values with the copies of all peers. Returns the requests that are left.
 async fn fetch(
     peers: &PeerConnections,
-    peer: &Node,
+    config: &ClusterConfig,
     repair: &ValueRepair,
-    requests: &mut Vec<ValueRequest>,
-) -> anyhow::Result<()> {
-    let mut connection = timeout(PEER_TIMEOUT, peers.connect(peer, Purpose::Values)).await??;
-    for request in requests.clone() {
-        let ValueRequest { key, tracked, untracked_from, end } = request.clone();
-        let ask = async {
-            connection
-                .send(Bytes::from(Request { key, tracked, untracked_from, end }.encode_to_vec()))
-                .await?;
-            anyhow::Ok(Reply::decode(connection.next().await.context("it closed the connection")??)?)
+    requests: Vec<ValueRequest>,
+) -> Vec<ValueRequest> {
+    if requests.is_empty() {
+        return requests;
+    }
+    let members = peers.members.peers();
+    // A member that the configuration doesn't list yet may be a voter too.
+    let is_learner = |id| {
+        config.nodes.iter().any(|node| node.id == id)
+            && !config.voters.contains(&id)
+            && !config.voters_outgoing.contains(&id)
+    };
+    let mut sources = join_all(members.iter().map(|node| Source::connect(peers, node))).await;
+    let mut unrepaired = Vec::new();
+    for request in requests {
+        let answers = join_all(sources.iter_mut().map(|source| source.ask(&request))).await;
+        // A learner may never answer: it may be waiting for a snapshot that needs this very value.
+        let has_bad_copy = |(node, answer): (&Node, &Option<ValueCopy>)| {
+            answer.as_ref().map_or(is_learner(node.id), |copy| copy.is_damaged)
         };
-        let Reply { value, cursor } = timeout(PEER_TIMEOUT, ask).await??;
-        if !value.is_empty() && repair.replace(&request, ValueCopy { value, cursor }).await {
-            metrics::counter!("bbq_cluster_repaired_values_total").increment(1);
-            tracing::warn!(
-                from_node = peer.id,
-                "replaced a damaged value with a peer's copy; check the disk"
-            );
-            requests.retain(|other| *other != request);
+        let is_hopeless =
+            members.len() + 1 >= config.nodes.len() && members.iter().zip(&answers).all(has_bad_copy);
+        let if_missing = if is_hopeless { IfMissing::MarkLost } else { IfMissing::Wait };
+        match repair.replace(&request, answers.into_iter().flatten().collect(), if_missing).await {
+            Some(replaced) => report(&request, replaced, "the other nodes"),
+            None => unrepaired.push(request),
         }
     }
-    Ok(())
+    unrepaired
+}
+
+fn report(request: &ValueRequest, Replaced { lost }: Replaced, source: &str) {
+    let queue = &request.queue;
+    if lost == 0 {
+        metrics::counter!("bbq_repaired_values_total").increment(1);
+        tracing::warn!(
+            queue,
+            "repaired damaged data with what {source} had; nothing is lost. Check the disk"
+        );
+    } else {
+        tracing::error!(
+            queue,
+            messages = lost,
+            "damaged messages cannot be repaired, and no intact copy exists. When their turn comes, they become \
+             dead letters without a body. Check the disk; the damaged bytes are kept in bodies/*.damaged"
+        );
+    }
+}
+
+/// A peer that is asked for copies. After a failure it is not asked again in this round.
+struct Source {
+    id: u64,
+    connection: Option<FramedConnection>,
+}
+
+impl Source {
+    async fn connect(peers: &PeerConnections, node: &Node) -> Self {
+        let connection = timeout(PEER_TIMEOUT, peers.connect(node, Purpose::Values)).await;
+        Self { id: node.id, connection: connection.ok().and_then(Result::ok) }
+    }
+
+    async fn ask(&mut self, request: &ValueRequest) -> Option<ValueCopy> {
+        let mut connection = self.connection.take()?;
+        let exchange = async {
+            connection.send(Bytes::from(request.encode())).await?;
+            anyhow::Ok(connection.next().await.context("it closed the connection")??)
+        };
+        let answer = timeout(PEER_TIMEOUT, exchange).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let answer =
+            answer.inspect_err(|error| tracing::debug!(self.id, "no copy of a value: {error:#}")).ok()?;
+        self.connection = Some(connection);
+        ValueCopy::decode(&answer)
+    }
 }
 
 /// Answers a member's requests until it closes the connection.
 pub(super) async fn serve(repair: ValueRepair, mut connection: FramedConnection) -> anyhow::Result<()> {
-    while let Some(frame) = connection.next().await {
-        let Request { key, tracked, untracked_from, end } = Request::decode(frame?)?;
+    while let Some(request) = connection.next().await.transpose()? {
         let store = repair.clone();
-        let copy = spawn_blocking(move || store.copy(&ValueRequest { key, tracked, untracked_from, end }));
-        // The store reports its own damage.
-        let ValueCopy { value, cursor } = copy.await?.ok().flatten().unwrap_or_default();
-        connection.send(Bytes::from(Reply { value, cursor }.encode_to_vec())).await?;
+        let answer = spawn_blocking(move || store.answer(&request)).await?;
+        connection.send(Bytes::from(answer)).await?;
     }
     Ok(())
 }

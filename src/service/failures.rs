@@ -11,7 +11,7 @@ use std::collections::HashMap;
 
 use bbq_api::reason::maybe_applied;
 use bbq_broker::{MessageMove, MessageState, PageRequest, PeekedMessage};
-use bbq_types::{DeliveryStatus, QueueName, REASON_TIME_TO_LIVE, Sequence};
+use bbq_types::{DeliveryStatus, QueueName, REASON_DISK_DAMAGE, REASON_TIME_TO_LIVE, Sequence};
 use prost::Message as _;
 use tonic::{Code, Status};
 
@@ -163,9 +163,9 @@ impl Scan {
         };
         let mut failure = wire.last_failure.unwrap_or_default();
         let dead = reason.is_some();
-        if let Some(reason) =
-            reason.filter(|reason| reason == REASON_TIME_TO_LIVE || failure.error.is_empty())
-        {
+        if let Some(reason) = reason.filter(|reason| {
+            [REASON_TIME_TO_LIVE, REASON_DISK_DAMAGE].contains(&reason.as_str()) || failure.error.is_empty()
+        }) {
             failure.error = reason;
         }
         let summary = summarize(&failure.error);

@@ -17,9 +17,9 @@ use std::time::Duration;
 use bbq_api::reason::maybe_applied;
 use bbq_broker::{
     BrokerError, MessageMove, MessageState, MoveResult, Page, PageRequest, PeekedMessage, QueueView,
-    dead_letter_source,
+    dead_letter_attribute, dead_letter_source,
 };
-use bbq_types::{QueueName, QueueOrigin, QueueRecord, Sequence};
+use bbq_types::{QueueName, QueueOrigin, QueueRecord, REASON_DISK_DAMAGE, Sequence};
 use futures_util::stream::try_unfold;
 use tonic::{Code, Status};
 
@@ -275,6 +275,11 @@ impl RedriveRun {
         source: Option<QueueName>,
     ) -> Result<Option<MessageMove>, Status> {
         if !matches!(state, MessageState::Ready | MessageState::Dead) {
+            return Ok(None);
+        }
+        // A worker must not get an empty message in place of one that disk damage has destroyed.
+        let reason = dead_letter_attribute(&message.content, "reason");
+        if message.content.is_lost() || reason.as_deref() == Some(REASON_DISK_DAMAGE) {
             return Ok(None);
         }
         let target = self.target.clone().or(source);

@@ -206,6 +206,12 @@ sections! {
         Counter bbq_damage_found_total()
             "Times that data on disk failed verification after startup. The same damage can count more than \
              once.";
+        Gauge bbq_damaged_values()
+            "Damaged values in blob files, each of up to 32 KiB, that could not be repaired yet.";
+        Counter bbq_repaired_values_total()
+            "Damaged values in blob files that were repaired without loss, from parity or from peers.";
+        Counter bbq_messages_lost_total()
+            "Messages that disk damage has destroyed, counted when they become dead letters.";
         Counter bbq_scrub_bytes_total() "Bytes read by the scrub.";
         Gauge bbq_last_scrub_timestamp_seconds()
             "Unix time at which a scrub last completed without finding damage; 0 if none has since startup.";
@@ -228,10 +234,6 @@ sections! {
         Gauge bbq_cluster_disk_too_small() "1 while a copy of the cluster's data does not fit on this member's disk.";
         Counter bbq_cluster_elections_total() "Elections in which this node was a candidate.";
         Counter bbq_cluster_refusals_total() "Connections and joins of other nodes that this node refused.";
-        Gauge bbq_cluster_damaged_values()
-            "Damaged runs of message bodies on this node of which no peer has provided a copy yet.";
-        Counter bbq_cluster_repaired_values_total()
-            "Damaged runs of message bodies that this node has replaced with a peer's copy.";
         Counter bbq_cluster_repairs_total() "Repairs of this node's data from a snapshot that were started.";
         Gauge bbq_cluster_lost_data_directories()
             "`lost-*` directories in the data directory. They keep confirmed entries that the cluster has \

@@ -159,6 +159,7 @@ fn is_chunked(command: &Command) -> bool {
             | Command::PurgeTracked { .. }
             | Command::Lease { .. }
             | Command::Expire { .. }
+            | Command::DeadLetterLost { .. }
             | Command::Drop { .. }
     )
 }

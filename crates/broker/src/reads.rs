@@ -2,10 +2,9 @@
 //!
 //! A component adds a [`DiskRead`] to the batch and keeps its [`Pending`] result. The task starts the read, and
 //! takes another step when it has ended, in which the component finds the result. A failed read stops the broker,
-//! unless a peer can replace the damaged value. The read is then repeated until that has happened.
+//! unless only a value in a blob file is damaged. The read is then repeated once that has been repaired.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use bbq_store::{ReadError, Reader, Store};
 use tokio::sync::mpsc::UnboundedSender;
@@ -17,9 +16,6 @@ use crate::events::BrokerEvent;
 pub(crate) struct DiskRead(Box<dyn Fn() -> Box<ReadFn> + Send>);
 
 type ReadFn = dyn FnOnce(&Reader) -> Result<(), ReadError> + Send;
-
-/// The pause before a read of a damaged value is repeated.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The result of a [`DiskRead`], once it has finished.
 pub(crate) struct Pending<T>(Arc<Mutex<Option<T>>>);
@@ -54,16 +50,19 @@ impl DiskRead {
     }
 
     /// Runs the read on a blocking thread, and then posts [`BrokerEvent::ReadFinished`].
-    pub(crate) fn start(self, store: &Store, events: UnboundedSender<BrokerEvent>, has_peers: bool) {
-        let reader = has_peers.then(|| store.reader());
-        let first_attempt = store.reader().spawn_blocking(self.0());
+    pub(crate) fn start(self, store: &Store, events: UnboundedSender<BrokerEvent>) {
+        let reader = store.reader();
+        let first_attempt = reader.clone().spawn_blocking(self.0());
         tokio::spawn(async move {
             let mut result = first_attempt.await;
-            while let (Some(reader), Ok(Err(error))) = (&reader, &result)
-                && error.bad_value().is_some()
-                && !events.is_closed()
+            while let Ok(Err(error)) = &result
+                && let Some(key) = error.bad_value()
             {
-                tokio::time::sleep(RETRY_DELAY).await;
+                tokio::select! {
+                    biased;
+                    () = events.closed() => return,
+                    () = reader.until_repaired(key) => {}
+                }
                 let attempt = reader.clone().spawn_blocking(self.0());
                 result = attempt.await;
             }

@@ -378,7 +378,7 @@ impl Broker {
         let has_entry = !batch.is_empty();
         let BatchParts { entry, mut after_commit, mut after_write, reads } = batch.into_parts();
         for read in reads {
-            read.start(&self.replica().store, self.event_sender.clone(), self.driver.has_other_voters());
+            read.start(&self.replica().store, self.event_sender.clone());
         }
         if !self.driver.is_standalone() {
             // In a cluster, a local write guarantees nothing: a new leader may not have the entry.
@@ -468,8 +468,8 @@ impl Broker {
 
 /// Handles an event of the store, on a leader or a follower. `None` means that its threads have exited.
 ///
-/// A node with peers goes on while a damaged value is replaced, and stops for a repair after other damage. A node that has the only copy keeps serving
-/// what it can, until its checkpoints or deliveries need the damaged data.
+/// A node goes on while a damaged value is repaired. After other damage, a node with peers stops for a repair. One
+/// that has the only copy keeps serving what it can, until its checkpoints or deliveries need the damaged data.
 pub(super) fn handle_store_event(
     replica: &mut Replica,
     driver: &RaftDriver,
@@ -481,12 +481,10 @@ pub(super) fn handle_store_event(
     if let StoreEvent::Failed { error } = event {
         return Err(Stopped::Store(error.as_str().into()));
     }
-    if let StoreEvent::BadValue { error } = event
-        && driver.has_other_voters()
-    {
+    if let StoreEvent::BadValue { error } = event {
         gauges::record_damage();
-        tracing::error!("{error}; asking the other nodes for their copies");
-    } else if let StoreEvent::Damaged { error } | StoreEvent::BadValue { error } = event {
+        tracing::error!("{error}; repairing it");
+    } else if let StoreEvent::Damaged { error } = event {
         if driver.has_other_voters() || replica.store.has_failed() {
             return Err(Stopped::Damaged(error.as_str().into()));
         }

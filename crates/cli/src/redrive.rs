@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context as _, Result, bail};
 use bbq_client::proto::RedriveMessagesResponse as Progress;
 use bbq_client::{Client, Error, PageRequest, proto};
-use bbq_types::QueueName;
+use bbq_types::{QueueName, REASON_DISK_DAMAGE};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -22,6 +22,7 @@ use super::record::{count_with_noun, count_with_verb, json_object};
 
 /// The attribute that names a dead letter's source queue.
 const SOURCE_ATTRIBUTE: &str = "bbq-dead-letter-queue";
+const REASON_ATTRIBUTE: &str = "bbq-dead-letter-reason";
 /// How many remaining messages are sampled to explain why they were not moved.
 const SAMPLE_SIZE: u32 = 1000;
 
@@ -59,6 +60,8 @@ struct RemainingMessages {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct SourceSample {
     count: u64,
+    /// How many of them have no body.
+    lost: u64,
     /// Whether the source queue has been deleted.
     is_source_deleted: bool,
 }
@@ -235,14 +238,17 @@ impl Redrive {
         let stats = client.get_queue(queue).await?.stats.unwrap_or_default();
         let not_ready_count = stats.leased + stats.scheduled + stats.retrying + stats.blocked;
         let mut remaining =
-            RemainingMessages { ready: stats.ready, not_ready_count, by_source: BTreeMap::new() };
+            RemainingMessages { ready: stats.ready, not_ready_count, ..RemainingMessages::default() };
         if remaining.ready == 0 {
             return Ok(remaining);
         }
         let page = PageRequest { size: SAMPLE_SIZE, token: String::new() };
         for peeked in client.peek(queue, proto::MessageState::Ready, page).await?.items {
-            let source = peeked.message.and_then(|mut message| message.attributes.remove(SOURCE_ATTRIBUTE));
-            remaining.by_source.entry(source).or_default().count += 1;
+            let mut attributes = peeked.message.unwrap_or_default().attributes;
+            let sample = remaining.by_source.entry(attributes.remove(SOURCE_ATTRIBUTE)).or_default();
+            sample.count += 1;
+            sample.lost +=
+                u64::from(attributes.get(REASON_ATTRIBUTE).is_some_and(|it| it == REASON_DISK_DAMAGE));
         }
         if queue != self.queue {
             // Only the dead letters of `self.queue` were asked for.
@@ -280,7 +286,13 @@ impl RemainingMessages {
                 self.not_ready_count
             ));
         }
-        for (source, SourceSample { count, is_source_deleted }) in &self.by_source {
+        for (source, SourceSample { count, lost, is_source_deleted }) in &self.by_source {
+            if *lost > 0 {
+                lines.push(format!(
+                    "  {lost} destroyed by disk damage; publish them again, and delete them here"
+                ));
+            }
+            let count @ 1.. = count - lost else { continue };
             let reason = match source {
                 None if source_filter.is_empty() && target.is_empty() => {
                     "published there directly; --target QUEUE moves them".to_owned()
@@ -336,7 +348,7 @@ mod tests {
 
     #[test]
     fn remaining_messages_are_listed_with_a_reason_and_a_remedy() {
-        let sample = |count, is_source_deleted| SourceSample { count, is_source_deleted };
+        let sample = |count, is_source_deleted| SourceSample { count, lost: 0, is_source_deleted };
         let by_source = [
             (None, sample(1, false)),
             (Some("gone".to_owned()), sample(2, true)),

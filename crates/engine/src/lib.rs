@@ -280,6 +280,9 @@ impl Engine {
                 self.delete_messages(queue, &candidates, effects)
             }
             Command::Promote { queue, sequences } => self.promote(queue, &sequences, effects),
+            Command::DeadLetterLost { queue, candidates } => {
+                self.dead_letter_lost(queue, &candidates, effects)
+            }
             Command::Expire { queue, candidates } => self.expire(queue, &candidates, effects),
             Command::Prune { limit } => self.prune(limit),
             Command::LimitRetainedResults { bytes } => {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use bbq_types::{
     Change, DeliveryState, DeliveryStatus, MessageRef, MoveEntry, MoveKind, MoveTarget, OrderingKey,
-    Priority, QueueId, REASON_TIME_TO_LIVE, Sequence, SubQueue,
+    Priority, QueueId, REASON_DISK_DAMAGE, REASON_TIME_TO_LIVE, Sequence, SubQueue,
 };
 
 use super::outcome::SettledMessage;
@@ -256,6 +256,29 @@ impl Engine {
         }
         self.dirty_queues.insert(id);
         Outcome::Expired { messages }
+    }
+
+    /// Marks the candidates dead that are still waiting.
+    pub(super) fn dead_letter_lost(
+        &mut self,
+        id: QueueId,
+        candidates: &[MessageRef],
+        effects: &mut Effects,
+    ) -> Outcome {
+        if !self.queues.contains_key(&id) {
+            return Outcome::NoQueue;
+        }
+        let status = DeliveryStatus::Dead { reason: Arc::from(REASON_DISK_DAMAGE) };
+        let mut messages = 0;
+        for &candidate in candidates {
+            let Some(state) = self.take_waiting(id, candidate, effects) else { continue };
+            let state = DeliveryState { status: status.clone(), ..state };
+            self.set_delivery_state(id, candidate.sequence, state, effects);
+            self.forget_deduplication_id(id, candidate.sequence);
+            messages += 1;
+        }
+        self.dirty_queues.insert(id);
+        Outcome::Dropped { messages }
     }
 
     /// Like [`Self::take_ready`], but also removes a delayed message, and a blocked one at any position.

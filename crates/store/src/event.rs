@@ -106,7 +106,7 @@ impl DamageReporter {
         Self { events: Some(events.downgrade()), ..Self::default() }
     }
 
-    /// Reports `error` if it is damage. A bad value is reported once, because its reads are repeated.
+    /// Reports `error` if it is damage. A bad value is reported once until it is repaired.
     pub(crate) fn report(&self, error: &ReadError) {
         let event = match error.bad_value() {
             Some(key) if self.add_bad_key(key) => StoreEvent::BadValue { error: error.to_string() },

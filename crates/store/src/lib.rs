@@ -51,7 +51,7 @@ pub use memory_use::MemoryUse;
 pub use memtable::drop_in_background;
 pub use mirrored::{BadCopy, MirroredFile, MirroredValue};
 pub use options::StoreOptions;
-pub use repair::{ValueCopy, ValueRepair, ValueRequest};
+pub use repair::{IfMissing, Replaced, ValueCopy, ValueRepair, ValueRequest};
 pub use scratch::ScratchCopy;
 pub use space::DiskSpace;
 pub use state::reader::Reader;
@@ -64,7 +64,7 @@ pub use store::{
 
 /// The only format of data directories and backups that this build reads and writes. Raise it with every change
 /// to a byte layout, including a change to a type with a derived codec, such as `Command` or `QueueSettings`.
-pub const FORMAT: u32 = 10;
+pub const FORMAT: u32 = 11;
 
 #[cfg(test)]
 mod tests;

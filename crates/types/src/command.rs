@@ -290,4 +290,11 @@ pub enum Command {
     },
     /// Raises the epoch by this much, when a new history begins. The receipts of another history then match no lease.
     SkipEpochs(u32),
+    /// Marks waiting messages dead whose content is [lost](Content::lost), and forgets their deduplication ids, so
+    /// that they can be published again. An untracked candidate must be the first message of its sub-queue.
+    DeadLetterLost {
+        queue: QueueId,
+        /// In queue order.
+        candidates: Vec<MessageRef>,
+    },
 }

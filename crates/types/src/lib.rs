@@ -75,7 +75,8 @@ pub use queue::{
 };
 pub use reloadable::Reloadable;
 pub use retry::{
-    REASON_MAX_ATTEMPTS, REASON_NACK, REASON_TIME_TO_LIVE, RETRY_DELAY_MAX, Retry, RetryBackoff,
+    REASON_DISK_DAMAGE, REASON_MAX_ATTEMPTS, REASON_NACK, REASON_TIME_TO_LIVE, RETRY_DELAY_MAX, Retry,
+    RetryBackoff,
 };
 pub use sequence_set::SequenceSet;
 pub use settings::{

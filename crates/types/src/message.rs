@@ -19,6 +19,8 @@ use super::{Duration, Priority, Sequence, Timestamp};
 pub const DELAY_MAX: Duration = Duration::seconds(30 * 24 * 60 * 60);
 
 const MAGIC: u8 = 1;
+/// The first byte of [`Content::lost`]. As a protobuf tag, it has an invalid wire type.
+const LOST_MAGIC: u8 = 6;
 
 /// A 128-bit hash of a message's deduplication id. Among a million ids, the chance of a collision is below
 /// 1 in 10^26.
@@ -200,6 +202,19 @@ impl Content {
         Self(bytes.into())
     }
 
+    /// The marker that takes the place of `size` bytes of content that disk damage has destroyed. It has the same
+    /// size, so that the queue's totals stay right. It is never delivered, and reads as an empty message.
+    #[must_use]
+    pub fn lost(size: usize) -> Self {
+        Self(std::iter::once(LOST_MAGIC).chain(std::iter::repeat(0xff)).take(size).collect())
+    }
+
+    /// Whether this is a marker of [`Self::lost`]. Empty content cannot be lost.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        matches!(&self.0[..], [LOST_MAGIC, rest @ ..] if rest.iter().all(|&byte| byte == 0xff))
+    }
+
     /// The message's envelope. Most messages have none.
     #[must_use]
     pub fn envelope(&self) -> Option<Envelope> {
@@ -214,6 +229,9 @@ impl Content {
     /// The protobuf bytes without the envelope.
     #[must_use]
     pub fn message(&self) -> Bytes {
+        if self.is_lost() {
+            return Bytes::new();
+        }
         Envelope::decode(&self.0).map_or_else(|| self.0.clone(), |(_, start)| self.0.slice(start..))
     }
 

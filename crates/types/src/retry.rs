@@ -19,6 +19,9 @@ pub const REASON_NACK: &str = "nack";
 /// The dead-letter reason when the time to live passes.
 pub const REASON_TIME_TO_LIVE: &str = "time_to_live";
 
+/// The dead-letter reason when disk damage has destroyed the message. The dead letter has no body.
+pub const REASON_DISK_DAMAGE: &str = "disk_damage";
+
 /// A consumer's choice for a message that it nacks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Retry {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bbq_client::{Client, Message, proto};
 use bbq_harness::command::{Cli, Output};
-use bbq_harness::{Server, within};
+use bbq_harness::{Server, eventually, within};
 use proto::QueueSettings;
 use serde_json::Value;
 
@@ -130,7 +130,7 @@ fn only_file(directory: &Path, pattern: &str) -> std::path::PathBuf {
     files.find(|path| path.to_string_lossy().contains(pattern)).unwrap()
 }
 
-/// The check reports the damage, and a server that reads the body exits instead of delivering it.
+/// The check reports the damage, and a server that reads the body sets the message aside.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_body_is_reported_and_never_delivered() {
     let mut server = Server::start().await;
@@ -150,19 +150,20 @@ async fn a_damaged_body_is_reported_and_never_delivered() {
     let mut server = server.restart().await;
     assert!(server.stop().await.success());
     let file = server.data().join("bodies/00000000000000000001.bodies");
-    let damaged = 1;
     let bytes = fs::read(&file).unwrap();
-    let first = mark(damaged);
+    let first = mark(1);
     let position = (0..bytes.len())
         .find(|at| bytes[*at..].starts_with(&first))
         .expect("large bodies are stored verbatim");
+    // Two bits so far apart are more than parity corrects.
     flip(&file, |_| position);
+    flip(&file, |_| position + 1000);
 
     let output = check(&server.data()).await;
     let (findings, summary) = records(&output);
     assert_eq!((output.code, findings.is_empty()), (Some(1), false), "{output:?}");
     let text = findings[0].to_string();
-    for fragment in ["1.bodies", "byte ", "queue large", "restore a backup"] {
+    for fragment in ["1.bodies", "byte ", "queue large", "dead letters"] {
         assert!(text.contains(fragment), "{fragment:?} is not in {text}");
     }
     assert!(summary["damage"].as_u64().unwrap() > 0 && output.stderr.contains("is damaged in"), "{output:?}");
@@ -170,15 +171,16 @@ async fn a_damaged_body_is_reported_and_never_delivered() {
     // Startup does not read bodies, because ten million of them would take minutes.
     let mut server = server.restart().await;
     let client = server.client().await;
-    while let Ok(taken) = within("a response", client.receive("large", 1, Duration::ZERO, None)).await {
-        for taken in taken {
-            assert!(taken.sequence() != damaged && *taken.body() == body(taken.sequence()), "a damaged body");
-        }
+    for sequence in 2..=12 {
+        let taken =
+            within("a response", client.receive("large", 1, Duration::from_secs(20), None)).await.unwrap();
+        assert!(taken[0].sequence() == sequence && *taken[0].body() == body(sequence), "message {sequence}");
     }
-    assert_eq!(within("the exit", server.process.wait()).await.code(), Some(1));
     assert!(server.log().contains("1.bodies is damaged at byte"), "{}", server.log());
-    server.process.stderr.contains("restore a backup into a new directory").await;
-    assert!(!server.log().contains("no confirmed data is lost"), "{}", server.log());
+    let dead = eventually("a dead letter", async || {
+        client.receive("large.dead", 1, Duration::ZERO, None).await.ok()?.pop()
+    });
+    assert_eq!(dead.await.message().attributes["bbq-dead-letter-sequence"], "1");
 }
 
 /// Damage to a file that startup reads fails the start with one line that names the file.

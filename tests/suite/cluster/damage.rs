@@ -28,7 +28,8 @@ async fn cluster_with_data() -> (Cluster, Ledger) {
 /// Flips a bit in the newest body in a node's blob files, and returns that file's name.
 fn flip_body(cluster: &Cluster, index: usize, ledger: &Ledger) -> PathBuf {
     let bodies = cluster.data(index).join("bodies");
-    let path = files::flip_content(&bodies, ledger.newest_body()).expect("a checkpoint has the body");
+    let path = files::damage_content(&bodies, ledger.newest_body(), files::Extent::Run)
+        .expect("a checkpoint has the body");
     path.file_name().unwrap().into()
 }
 

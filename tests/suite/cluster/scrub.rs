@@ -1,30 +1,34 @@
 //! The scrub of a real server, the advice for a damaged node, and backups of a cluster.
 
-use bbq_harness::Cli;
+use std::time::Duration;
+
+use bbq_client::proto::QueueSettings;
+use bbq_harness::cluster::files::Extent;
 use bbq_harness::cluster::ledger::Ledger;
 use bbq_harness::cluster::{Cluster, LAST_SCRUB, REPAIRED_VALUES, REPAIRS, files};
+use bbq_harness::{Cli, eventually};
 
 const DAMAGE_FOUND: &str = "bbq_damage_found_total";
 const SETTINGS: [&str; 3] =
     ["store.reserve_bytes=1048576", "store.segment_bytes=1048576", "store.checkpoint_interval_ms=100"];
 
-/// Publishes, and flips a bit in a blob file of the node at `index`, which is left stopped.
-async fn stop_with_bad_body(cluster: &mut Cluster, index: usize) -> Ledger {
+/// Publishes, and damages a body of the node at `index`, which is left stopped.
+async fn stop_with_bad_body(cluster: &mut Cluster, index: usize, extent: Extent) -> Ledger {
     let mut ledger = Ledger::new(cluster).await;
     ledger.publish(&cluster.client(), 1, 60).await;
     ledger.until_checkpointed(cluster, index).await;
     cluster.stop(index).await;
-    files::flip_content(&cluster.data(index).join("bodies"), ledger.newest_body()).unwrap();
+    files::damage_content(&cluster.data(index).join("bodies"), ledger.newest_body(), extent).unwrap();
     ledger
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_finds_a_bad_body_that_nobody_reads_and_is_repaired() {
     let mut cluster = Cluster::start_with(3, &SETTINGS).await;
-    let ledger = stop_with_bad_body(&mut cluster, 1).await;
+    let ledger = stop_with_bad_body(&mut cluster, 1, Extent::Run).await;
     let checked = Cli::new(&["check", cluster.data(1).to_str().unwrap()]).run().await;
     let printed = format!("{}{}", checked.stdout, checked.stderr);
-    assert!(printed.contains(".bodies") && printed.contains("restores itself from its peers"), "{printed}");
+    assert!(printed.contains(".bodies") && printed.contains("from parity or from its peers"), "{printed}");
     assert!(!printed.contains("restore a backup"), "{printed}");
 
     cluster.restart(1).await;
@@ -43,14 +47,15 @@ async fn start_without_scrub() -> Cluster {
     Cluster::start_with(3, &[&SETTINGS[..], &["store.scrub_bytes_per_second=0"]].concat()).await
 }
 
-/// Publishes, and flips a bit in the newest body on each of the running nodes at `indexes`.
+/// Publishes, and damages the newest body on each of the running nodes at `indexes`.
 async fn damage_new_body(cluster: &Cluster, ledger: &mut Ledger, indexes: &[usize]) {
     ledger.publish(&cluster.client(), 1, 60).await;
     for index in cluster.indexes() {
         ledger.until_checkpointed(cluster, index).await;
     }
     for &index in indexes {
-        files::flip_content(&cluster.data(index).join("bodies"), ledger.newest_body()).unwrap();
+        files::damage_content(&cluster.data(index).join("bodies"), ledger.newest_body(), Extent::Run)
+            .unwrap();
     }
 }
 
@@ -84,39 +89,84 @@ async fn a_leader_with_a_bad_body_replaces_a_follower() {
     assert_eq!(cluster.node(0).metric(REPAIRS).await, Some(0.0));
 }
 
+/// Consumes the ledger's queue. Each message must arrive intact, or leave a dead letter that no redrive moves.
+/// Returns the number of those.
+async fn drain_and_count_lost(cluster: &Cluster, ledger: &Ledger) -> usize {
+    let client = cluster.client();
+    let mut missing = ledger.messages().clone();
+    eventually("the queue is empty", async || {
+        for delivery in client.receive("ledger", 100, Duration::from_millis(100), None).await.unwrap() {
+            assert_eq!(missing.remove(&delivery.sequence()).unwrap(), delivery.message().body);
+            delivery.ack().await.unwrap();
+        }
+        let stats = client.get_queue("ledger").await.unwrap().stats.unwrap();
+        (stats.ready + stats.dead == 0).then(|| assert_eq!(stats.bytes, 0))
+    })
+    .await;
+    if missing.is_empty() {
+        return 0;
+    }
+    let redriven = cluster.run(&["redrive", "ledger"]).await;
+    assert!(redriven.stderr.contains(&format!("{} destroyed by disk damage", missing.len())), "{redriven:?}");
+    let dead_letters = client.receive("ledger.dead", 100, Duration::ZERO, None).await.unwrap();
+    let sequences = dead_letters.iter().map(|dead_letter| {
+        let message = dead_letter.message();
+        assert!(message.body.is_empty() && message.attributes["bbq-dead-letter-reason"] == "disk_damage");
+        message.attributes["bbq-dead-letter-sequence"].parse::<u64>().unwrap()
+    });
+    assert!(sequences.eq(missing.keys().copied()));
+    let leader = cluster.node(if cluster.indexes().len() > 1 { cluster.leader().await } else { 0 });
+    assert_eq!(leader.metric("bbq_messages_lost_total").await, Some(missing.len() as f64));
+    assert_eq!(files::matching(&leader.data().join("bodies"), "*.damaged").len(), 1);
+    missing.len()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_body_that_is_bad_on_all_nodes_holds_up_only_its_queue() {
-    let cluster = start_without_scrub().await;
+async fn a_body_is_set_aside_only_once_all_voters_have_reported_a_bad_copy() {
+    let mut cluster = start_without_scrub().await;
     let mut ledger = Ledger::new(&cluster).await;
     damage_new_body(&cluster, &mut ledger, &[0, 1, 2]).await;
+    cluster.make_leader(0).await;
+    cluster.stop(2).await;
     let client = cluster.client();
-    tokio::select! {
-        () = cluster.until_metric(cluster.leader().await, "bbq_cluster_damaged_values", |values| values > 0.0) => {}
-        output = cluster.run(&["subscribe", "ledger", "--count", "60"]) => panic!("{output:?}"),
-    }
-    client.create_queue("other", bbq_client::proto::QueueSettings::default()).await.unwrap();
+    // The backup finds the damage.
+    let backup = cluster.scratch().join("backup");
+    assert!(cluster.run(&["backup", backup.to_str().unwrap()]).await.error_line().contains("backup failed"));
+    cluster.until_metric(0, "bbq_damaged_values", |values| values > 0.0).await;
+    client.create_queue("other", QueueSettings::default()).await.unwrap();
     client.publish("other", "job").await.unwrap();
     assert_eq!(cluster.run(&["subscribe", "other", "--count", "1"]).await.ok().trim(), "job");
-    client.delete_queue("ledger").await.unwrap();
+
+    cluster.restart(2).await;
+    assert!((1..=31).contains(&drain_and_count_lost(&cluster, &ledger).await));
     for index in cluster.indexes() {
-        cluster.until_metric(index, "bbq_cluster_damaged_values", |values| values == 0.0).await;
+        cluster.until_metric(index, "bbq_damaged_values", |values| values == 0.0).await;
+        assert_eq!(cluster.node(index).metric(REPAIRS).await, Some(0.0));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standalone_server_reports_a_bad_body_and_keeps_serving() {
-    let mut cluster = Cluster::start_with(1, &SETTINGS).await;
-    let mut ledger = stop_with_bad_body(&mut cluster, 0).await;
+async fn a_flipped_bit_costs_a_standalone_server_no_message_and_no_backup() {
+    let mut cluster =
+        Cluster::start_with(1, &[&SETTINGS[..], &["store.scrub_bytes_per_second=0"]].concat()).await;
+    let ledger = stop_with_bad_body(&mut cluster, 0, Extent::Bit).await;
     cluster.restart(0).await;
-    cluster.until_metric(0, "bbq_scrub_bytes_total", |bytes| bytes > 0.0).await;
-    cluster.until_metric(0, DAMAGE_FOUND, |found| found > 0.0).await;
-    assert!(cluster.until_logged(0, "keeps running").await.contains(".bodies is damaged"));
-    assert_eq!(cluster.node(0).metric(LAST_SCRUB).await, Some(0.0));
-    let backup = cluster.scratch().join("backup");
-    let error = cluster.run(&["backup", backup.to_str().unwrap()]).await.error_line();
-    assert!(error.contains("backup failed"), "{error}");
-    ledger.publish(&cluster.client(), 1, 1).await;
+    cluster.run(&["backup", cluster.scratch().join("backup").to_str().unwrap()]).await.ok();
+    assert_eq!(drain_and_count_lost(&cluster, &ledger).await, 0);
+    assert_eq!(cluster.node(0).metric(DAMAGE_FOUND).await, Some(1.0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standalone_server_sets_aside_what_it_cannot_correct_and_keeps_serving() {
+    let mut cluster = Cluster::start_with(1, &SETTINGS).await;
+    let ledger = stop_with_bad_body(&mut cluster, 0, Extent::Run).await;
+    cluster.restart(0).await;
+    assert!(cluster.until_logged(0, "no intact copy exists").await.contains(".bodies is damaged"));
+    cluster.run(&["backup", cluster.scratch().join("backup").to_str().unwrap()]).await.ok();
     cluster.stop(0).await;
+    Cli::new(&["check", cluster.data(0).to_str().unwrap()]).run().await.ok();
+    cluster.restart(0).await;
+    assert!((1..=31).contains(&drain_and_count_lost(&cluster, &ledger).await));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -28,7 +28,9 @@ use std::collections::BTreeSet;
 
 use bbq_engine::{Depth, GrantedLease, Outcome};
 use bbq_store::Pressure;
-use bbq_types::{Attempt, Command, Duration, LeaseTerms, QueueId, Receipt, Timestamp};
+use bbq_types::{
+    Attempt, Command, Duration, LeaseTerms, MessageRef, QueueId, REASON_DISK_DAMAGE, Receipt, Timestamp,
+};
 
 use self::blocked::Blocked;
 
@@ -205,6 +207,30 @@ impl Dispatcher {
         plan_pass(sources, ring, epoch, room)
     }
 
+    fn dead_letter_lost(
+        &mut self,
+        state: &mut State,
+        batch: &mut Batch,
+        id: QueueId,
+        candidates: Vec<MessageRef>,
+    ) {
+        let outcome = state.apply(batch, Command::DeadLetterLost { queue: id, candidates });
+        let (Outcome::Dropped { messages: messages @ 1.. }, Some(queue)) =
+            (outcome, state.engine().queue(id))
+        else {
+            return;
+        };
+        metrics::counter!("bbq_messages_lost_total").increment(messages);
+        let queue = &queue.record().name;
+        if self.warnings.allows(batch.now, REASON_DISK_DAMAGE, queue.as_str()) {
+            tracing::error!(
+                %queue,
+                "disk damage has destroyed messages. They become dead letters without a body, with the reason \
+                 {REASON_DISK_DAMAGE}; publish them again"
+            );
+        }
+    }
+
     fn apply(
         &mut self,
         state: &mut State,
@@ -215,6 +241,9 @@ impl Dispatcher {
     ) {
         if !plan.expired.is_empty() {
             expire(state, batch, id, std::mem::take(&mut plan.expired));
+        }
+        if !plan.lost.is_empty() {
+            self.dead_letter_lost(state, batch, id, std::mem::take(&mut plan.lost));
         }
         if !plan.candidates.is_empty() {
             // The body of a message that is set aside stays, because it is often needed again soon.

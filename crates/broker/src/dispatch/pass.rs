@@ -33,11 +33,13 @@ const PASS_MESSAGES_MAX: usize = 2048;
 /// The most lanes, or heads of ordering keys, that a pass goes past because they are on disk.
 const ON_DISK_MAX: usize = 256;
 
-/// What a pass has decided. The caller applies it as an `Expire` command followed by a `Lease` command.
+/// What a pass has decided. The caller applies it as the commands `Expire`, `DeadLetterLost` and `Lease`, in that order.
 #[derive(Default)]
 pub(super) struct Plan {
     /// Expired messages and tombstones.
     pub(super) expired: Vec<MessageRef>,
+    /// Messages whose content is lost.
+    pub(super) lost: Vec<MessageRef>,
     /// The distinct consumers that were assigned messages.
     pub(super) owners: Vec<LeaseOwnerId>,
     /// The messages to lease or set aside, in delivery order, each with an index into `owners`.
@@ -52,7 +54,7 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn is_empty(&self) -> bool {
-        self.candidates.is_empty() && self.expired.is_empty()
+        self.candidates.is_empty() && self.expired.is_empty() && self.lost.is_empty()
     }
 
     /// Returns the credit of a plan that is not applied.
@@ -208,8 +210,8 @@ impl<'a> Pass<'a> {
         if self.room.capacity.leases == 0 {
             return Break(Blocked::LeaseMemory);
         }
-        if self.plan.candidates.len() + self.plan.expired.len() + self.skipped_tombstones >= PASS_MESSAGES_MAX
-        {
+        let removed = self.plan.expired.len() + self.plan.lost.len() + self.skipped_tombstones;
+        if self.plan.candidates.len() + removed >= PASS_MESSAGES_MAX {
             return Break(Blocked::Budget);
         }
         if self.on_disk >= ON_DISK_MAX { Break(Blocked::Disk) } else { Continue(()) }
@@ -281,8 +283,8 @@ impl<'a> Pass<'a> {
             self.skipped_tombstones += 1;
             return Continue(Step::Passed);
         }
-        if is_tombstone || self.has_expired(&found.message) {
-            return self.expire(&found);
+        if is_tombstone || !self.is_deliverable(&found.message) {
+            return self.remove(&found);
         }
         if queue.is_by_key() && found.is_untracked && self.room.capacity.look_ahead == 0 {
             // The message may have to be blocked, or fail and wait as a retry. Both need room in the look-ahead.
@@ -297,21 +299,21 @@ impl<'a> Pass<'a> {
         }
     }
 
-    fn has_expired(&self, message: &StoredMessage) -> bool {
-        self.may_expire && is_expired(self.sources.queue, message, self.sources.now)
+    fn is_deliverable(&self, message: &StoredMessage) -> bool {
+        let has_expired = self.may_expire && is_expired(self.sources.queue, message, self.sources.now);
+        !has_expired && !message.content.is_lost()
     }
 
-    fn expire(&mut self, Found { sub_queue, message, .. }: &Found) -> Flow<Step> {
-        if !self.plan.candidates.is_empty() {
-            // The engine removes untracked messages only at the cursor, so the candidates must go first.
+    /// Takes a tombstone, or a message that has expired or is lost, out of its lane.
+    fn remove(&mut self, Found { sub_queue, message, .. }: &Found) -> Flow<Step> {
+        let is_lost = message.content.is_lost();
+        if !self.plan.candidates.is_empty() || !is_lost && !self.plan.lost.is_empty() {
+            // The engine removes untracked messages only at the cursor, so what is planned must go first.
             return Break(Blocked::Budget);
         }
         let sequence = message.sequence;
-        self.plan.expired.push(MessageRef {
-            sequence,
-            size: message.content.size(),
-            priority: sub_queue.priority(),
-        });
+        let removed = if is_lost { &mut self.plan.lost } else { &mut self.plan.expired };
+        removed.push(MessageRef { sequence, size: message.content.size(), priority: sub_queue.priority() });
         // The next pass finds the new head of the message's ordering key.
         self.owner_by_key.extend(self.sources.queue.key_of(sequence).map(|key| (key, None)));
         Continue(Step::Passed)
@@ -394,7 +396,8 @@ impl<'a> Pass<'a> {
         let with_requeued = self.ring.is_polling(lease_owner);
         let (followers, has_more) = self.sources.queue.followers(head, FOLLOWERS_MAX, with_requeued);
         for follower in followers {
-            let found = self.sources.find_tracked(follower).filter(|found| !self.has_expired(&found.message));
+            let found =
+                self.sources.find_tracked(follower).filter(|found| self.is_deliverable(&found.message));
             let Some(found) = found.filter(|_| self.check_room().is_continue()) else { return false };
             if !self.selector.assign_to(self.ring, lease_owner, found.message.content.size()) {
                 return false;

@@ -251,7 +251,7 @@ impl Backup {
                         resume_key: Some(key.to_vec()),
                     });
                 }
-                if let Some(value) = state.resolve_value(&key, value)? {
+                if let Some(value) = state.resolve_or_correct(&key, value, &self.damage)? {
                     // Otherwise a damaged inline value would be copied under a valid block checksum.
                     chunk::verify_checksum(&value, chunk.first)
                         .map_err(|malformed| corrupt(name, chunk, malformed))?;

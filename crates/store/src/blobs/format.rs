@@ -1,7 +1,8 @@
 //! The encoding of blob files and of the pointers to them.
 //!
-//! A file is an index (see `encode_index`) followed by the values, back to back. The index lists the keys, so
-//! that garbage collection can find the rows that may point into the file. Numbers are big-endian.
+//! A file is an index (see `encode_index`), the values back to back, and then their [`redundancy`](super::redundancy)
+//! in the same order. The index lists the keys, so that garbage collection can find the rows that may point into the
+//! file. Numbers are big-endian.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -11,12 +12,13 @@ use crate::encoding::{Input, Malformed, chunk, put_bytes};
 pub(super) const HEADER_BYTES: usize = 16;
 /// The maximum size of a file's index. A larger size is treated as corruption.
 const INDEX_BYTES_MAX: u32 = 4 << 20;
-const POINTER_BYTES: usize = 8 + chunk::HEADER_BYTES + 14;
+const POINTER_BYTES: usize = 8 + chunk::HEADER_BYTES + 20;
 
 /// The location of a value in a blob file, stored in sled in place of the value.
 ///
 /// ```text
 /// | inverted checksum u64 | first 19 bytes of the value | file u64 | offset u32 | length u16 |
+/// | offset of the redundancy u32 | its length u16 |
 /// ```
 ///
 /// A value that is stored inline also starts with a checksum of its remaining bytes, but that checksum is not
@@ -29,13 +31,21 @@ pub(crate) struct Pointer {
     pub(crate) offset: u32,
     /// The length of the value.
     pub(crate) bytes: u16,
+    pub(crate) redundancy_offset: u32,
+    pub(crate) redundancy_bytes: u16,
 }
 
 impl Pointer {
     pub(crate) fn encode(&self, seed: Seed) -> Vec<u8> {
-        let Self { chunk_header, file, offset, bytes } = self;
-        let fields =
-            [&chunk_header[..], &file.to_be_bytes(), &offset.to_be_bytes(), &bytes.to_be_bytes()].concat();
+        let fields = [
+            &self.chunk_header[..],
+            &self.file.to_be_bytes(),
+            &self.offset.to_be_bytes(),
+            &self.bytes.to_be_bytes(),
+            &self.redundancy_offset.to_be_bytes(),
+            &self.redundancy_bytes.to_be_bytes(),
+        ]
+        .concat();
         [&(!xxh3_64_with_seed(&fields, seed.0)).to_be_bytes()[..], &fields].concat()
     }
 
@@ -52,6 +62,8 @@ impl Pointer {
             file: location.u64().ok()?,
             offset: location.u32().ok()?,
             bytes: location.u16().ok()?,
+            redundancy_offset: location.u32().ok()?,
+            redundancy_bytes: location.u16().ok()?,
         })
     }
 
@@ -121,9 +133,19 @@ mod tests {
     #[test]
     fn pointer_matches_golden_bytes_and_differs_from_any_inline_value() {
         let key = ChunkKey::new(QueueId(1), Sequence(7));
-        let pointer = Pointer { chunk_header: [9; 19], file: 2, offset: 0x0304, bytes: 0x0506 };
+        let pointer = Pointer {
+            chunk_header: [9; 19],
+            file: 2,
+            offset: 0x0304,
+            bytes: 0x0506,
+            redundancy_offset: 7,
+            redundancy_bytes: 8,
+        };
         let row = pointer.encode(key.first.into());
-        assert_eq!(row[8..], [&[9; 19][..], &[0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 3, 4, 5, 6]].concat());
+        assert_eq!(
+            row[8..],
+            [&[9; 19][..], &[0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 3, 4, 5, 6, 0, 0, 0, 7, 0, 8]].concat()
+        );
         assert_eq!(Pointer::decode(&key.part(1), &row), Some(pointer));
         let last_part = chunk::with_checksum(&row[8..], key.first);
         assert!(row.iter().zip(&last_part).take(8).all(|(a, b)| *a == !b));

@@ -9,17 +9,19 @@
 //!   detects missing files.
 
 mod format;
+pub(crate) mod redundancy;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use bbq_types::{Sequence, StoredMessage};
 pub(crate) use format::{Pointer, encode_index};
 use sled::IVec;
 
 use crate::ReadError;
-use crate::encoding::{Malformed, to_usize};
+use crate::encoding::{Malformed, to_u64, to_usize};
 use crate::env::Disk;
 use crate::env::tree::Tree;
 use crate::error::is_media_error;
@@ -93,6 +95,30 @@ impl BlobFiles {
         })
     }
 
+    /// Corrects a value that does not verify with its parity. `None` if it is damaged beyond that.
+    pub(crate) fn correct(&self, key: &[u8], pointer: &Pointer) -> Option<Vec<u8>> {
+        let value = self.read_at(pointer.file, pointer.offset.into(), pointer.bytes.into()).ok()?;
+        redundancy::correct(value, &self.read_redundancy(pointer)?, |value| {
+            pointer.verify(key, value).is_ok()
+        })
+    }
+
+    /// The messages of the damaged chunk at `first`, marked as lost. `None` if its layout is damaged too.
+    pub(crate) fn lost_messages(&self, first: Sequence, pointer: &Pointer) -> Option<Vec<StoredMessage>> {
+        redundancy::lost_messages(&self.read_redundancy(pointer)?, pointer.bytes.into(), first).ok()
+    }
+
+    fn read_redundancy(&self, pointer: &Pointer) -> Option<Vec<u8>> {
+        self.read_at(pointer.file, pointer.redundancy_offset.into(), pointer.redundancy_bytes.into()).ok()
+    }
+
+    /// Copies a damaged value to `FILE-OFFSET.damaged`, for the operator. The repair goes on if that fails.
+    pub(crate) fn keep_damaged(&self, &Pointer { file, offset, bytes, .. }: &Pointer) {
+        if let Ok(value) = self.read_at(file, offset.into(), bytes.into()) {
+            _ = self.disk.write(&self.directory.join(format!("{file:020}-{offset}.damaged")), &value);
+        }
+    }
+
     /// Reads a file's index: the keys that it was written for, and the total length of their values.
     pub(crate) fn read_index(&self, file: u64) -> Result<(Vec<Vec<u8>>, u64), ReadError> {
         let damaged = |error| self.damage_error(file, 0, error);
@@ -123,13 +149,16 @@ impl BlobFiles {
         ReadError::BlobFile { file: self.path(file), offset, reason: error.0, key: None }
     }
 
-    /// Creates a blob file and fsyncs it and its directory.
-    pub(crate) fn write(&self, file: u64, index: &[u8], values: &[u8]) -> Result<(), ReadError> {
+    /// Creates a blob file from its index, values and redundancy, and fsyncs it and its directory.
+    pub(crate) fn write(&self, file: u64, sections: [&[u8]; 3]) -> Result<(), ReadError> {
         let path = self.path(file);
         let write = || {
             let file = self.disk.create(&path)?;
-            file.write_all_at(index, 0)?;
-            file.write_all_at(values, crate::encoding::to_u64(index.len()))?;
+            let mut offset = 0;
+            for section in sections {
+                file.write_all_at(section, offset)?;
+                offset += to_u64(section.len());
+            }
             file.sync_all()?;
             self.disk.sync_directory(&self.directory)
         };

@@ -25,6 +25,8 @@ use crate::{BadCopy, OpenError, ReadError, ReplayEntry, Snapshot, StoreOptions};
 const FINDINGS_MAX: usize = 1000;
 
 const ADVICE_MEND: &str = "the server rewrites it from the other copy when it next starts";
+const ADVICE_BAD_VALUE: &str = "start the server, which repairs this from parity or from its peers. Messages that \
+    it cannot repair become dead letters without a body";
 const ADVICE_AUTOMATIC: &str = "the server cleans this up when it next starts";
 
 /// One problem found by [`check`].

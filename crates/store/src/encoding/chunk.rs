@@ -7,7 +7,7 @@
 //! body, kind 0  | sequence delta | published at | content length | content |
 //! body, kind 1  | 0 | published at | content length | content checksum u64 | part count u16 |
 //! body, kind 2  | uncompressed length u32 | LZ4 block of a kind 0 body |
-//! part          | checksum u64 | slice of a large message's content |
+//! part          | checksum u64 | slice of a large message's content, or nothing if it is lost |
 //! ```
 //!
 //! Numbers without a width are varints. Kind 0 repeats its fields for each message. Kind 1 describes one
@@ -19,7 +19,7 @@
 
 use std::ops::Range;
 
-use bbq_types::{Sequence, StoredMessage, Timestamp};
+use bbq_types::{Content, Sequence, StoredMessage, Timestamp};
 use bytes::Bytes;
 use lz4_flex::block;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -232,6 +232,15 @@ pub(crate) struct Slot {
     pub(crate) location: ContentLocation,
 }
 
+impl Slot {
+    pub(crate) fn content_length(&self) -> usize {
+        match &self.location {
+            ContentLocation::Inline(range) => range.len(),
+            ContentLocation::Parts { length, .. } => encoding::to_usize(*length),
+        }
+    }
+}
+
 /// A decoded chunk.
 #[derive(Clone, Debug)]
 pub(crate) struct DecodedChunk {
@@ -303,7 +312,17 @@ fn read_slots(
     Ok(slots)
 }
 
-/// Concatenates the parts of a large message and verifies its length and checksum.
+/// The value that takes the place of a part that is beyond repair.
+pub(crate) fn lost_part(first: Sequence) -> Vec<u8> {
+    with_checksum(&[], first)
+}
+
+pub(crate) fn is_lost_part(value: &[u8]) -> bool {
+    value.len() == 8
+}
+
+/// Concatenates the parts of a large message and verifies its length and checksum. If a part is lost, so is the
+/// message; see [`Content::lost`].
 pub(crate) fn join_parts(
     parts: impl IntoIterator<Item = impl AsRef<[u8]>>,
     expected_length: u64,
@@ -312,8 +331,13 @@ pub(crate) fn join_parts(
 ) -> Result<Bytes, Malformed> {
     // The length is not verified yet, so cap the allocation.
     let mut content = Vec::with_capacity(super::to_usize(expected_length.min(32 << 20)));
+    let mut lost_parts = 0;
     for part in parts {
         content.extend_from_slice(verify_checksum(part.as_ref(), first)?);
+        lost_parts += usize::from(is_lost_part(part.as_ref()));
+    }
+    if lost_parts > 0 && expected_length <= to_u64(content.len() + lost_parts * PART_BYTES_MAX) {
+        return Ok(Content::lost(super::to_usize(expected_length)).0);
     }
     if to_u64(content.len()) != expected_length || xxh3_64_with_seed(&content, first.0) != checksum {
         return Err(Malformed("the parts do not match the message's length or checksum"));
@@ -323,8 +347,6 @@ pub(crate) fn join_parts(
 
 #[cfg(test)]
 mod tests {
-    use bbq_types::Content;
-
     use super::*;
 
     fn message(sequence: u64, content: &[u8]) -> StoredMessage {

@@ -37,14 +37,14 @@ pub(super) fn append(out: &mut Vec<u8>, value: &impl Serialize) {
     postcard::serialize_with_flavor(value, Append(out)).expect("every list knows its length");
 }
 
-pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
+pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     let mut out = Vec::new();
     append(&mut out, value);
     out
 }
 
 /// Decodes a value that takes all of `bytes`.
-pub(super) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Malformed> {
+pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Malformed> {
     match decode_prefix(bytes)? {
         (value, []) => Ok(value),
         _ => Err(Malformed("unexpected trailing data")),

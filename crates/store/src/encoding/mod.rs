@@ -7,7 +7,7 @@
 
 pub(crate) mod bitmap;
 pub(crate) mod chunk;
-mod derived;
+pub(crate) mod derived;
 pub(crate) mod entry;
 pub(crate) mod opaque_row;
 pub(crate) mod page;

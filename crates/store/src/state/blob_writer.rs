@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{BYTES_PER_FLUSH, StateDb, invalid_key};
-use crate::blobs::{self, Pointer};
+use crate::blobs::{self, Pointer, redundancy};
 use crate::encoding::chunk::VALUE_BYTES_MAX;
 use crate::encoding::rows::Seed;
 use crate::encoding::to_u64;
@@ -25,6 +25,7 @@ pub(crate) struct BlobWriter<'a> {
     inline_bytes_max: usize,
     rows: Vec<(Vec<u8>, RowValue)>,
     values: Vec<u8>,
+    redundancy: Vec<u8>,
     buffered_bytes: usize,
     /// Bytes written to sled since the last `StateDb::flush`.
     unflushed_bytes: usize,
@@ -34,8 +35,8 @@ pub(crate) struct BlobWriter<'a> {
 enum RowValue {
     /// Without spare capacity, which `buffered_bytes` would not count.
     Small(Box<[u8]>),
-    /// A range of `values`.
-    Large(Range<usize>),
+    /// Ranges of the writer's `values` and `redundancy`.
+    Large { value: Range<usize>, redundancy: Range<usize> },
 }
 
 impl<'a> BlobWriter<'a> {
@@ -46,6 +47,7 @@ impl<'a> BlobWriter<'a> {
             inline_bytes_max: options.inline_bytes_max(),
             rows: Vec::new(),
             values: Vec::new(),
+            redundancy: Vec::new(),
             buffered_bytes: 0,
             unflushed_bytes: 0,
             flushes: None,
@@ -67,8 +69,15 @@ impl<'a> BlobWriter<'a> {
     pub(crate) fn put(&mut self, key: &[u8], value: Vec<u8>) -> Result<(), ReadError> {
         self.buffered_bytes += value.len() + ROW_OVERHEAD_BYTES;
         let value = if (BLOB_VALUE_BYTES_MIN..=VALUE_BYTES_MAX).contains(&value.len()) {
+            let value_start = self.values.len();
+            let redundancy_start = self.redundancy.len();
             self.values.extend_from_slice(&value);
-            RowValue::Large(self.values.len() - value.len()..self.values.len())
+            redundancy::append(&mut self.redundancy, key, &value);
+            self.buffered_bytes += self.redundancy.len() - redundancy_start;
+            RowValue::Large {
+                value: value_start..self.values.len(),
+                redundancy: redundancy_start..self.redundancy.len(),
+            }
         } else {
             RowValue::Small(value.into_boxed_slice())
         };
@@ -82,13 +91,14 @@ impl<'a> BlobWriter<'a> {
         for (key, value) in self.rows.drain(..) {
             let row = match (value, file) {
                 (RowValue::Small(value), _) => value.into_vec(),
-                (RowValue::Large(range), None) => self.values[range].to_vec(),
-                (RowValue::Large(range), Some((file, values_offset))) => Pointer {
+                (RowValue::Large { value, .. }, None) => self.values[value].to_vec(),
+                (RowValue::Large { value, redundancy }, Some((file, values_offset))) => Pointer {
                     file,
-                    offset: u32::try_from(values_offset + range.start)
-                        .expect("a blob file is a few megabytes at most"),
-                    bytes: u16::try_from(range.len()).expect("a value has 32 KiB at most"),
-                    chunk_header: *self.values[range].first_chunk().expect("the value is large"),
+                    offset: file_offset(values_offset + value.start),
+                    bytes: length_of(&value),
+                    redundancy_offset: file_offset(values_offset + self.values.len() + redundancy.start),
+                    redundancy_bytes: length_of(&redundancy),
+                    chunk_header: *self.values[value].first_chunk().expect("the value is large"),
                 }
                 .encode(Seed::of_key(&key).map_err(invalid_key)?),
             };
@@ -103,6 +113,7 @@ impl<'a> BlobWriter<'a> {
             flushes.fetch_add(1, Ordering::Relaxed);
         }
         self.values.clear();
+        self.redundancy.clear();
         self.buffered_bytes = 0;
         Ok(())
     }
@@ -110,12 +121,20 @@ impl<'a> BlobWriter<'a> {
     /// Writes the buffered values to a new file. Returns its number and the offset of the first value.
     fn write_file(&self) -> Result<(u64, usize), ReadError> {
         let file = self.state.last_blob_file()? + 1;
-        let large_rows = self.rows.iter().filter(|(_, value)| matches!(value, RowValue::Large(_)));
+        let large_rows = self.rows.iter().filter(|(_, value)| matches!(value, RowValue::Large { .. }));
         let index = blobs::encode_index(file, large_rows.map(|(key, _)| &key[..]), self.values.len());
-        self.state.blobs.write(file, &index, &self.values)?;
+        self.state.blobs.write(file, [&index, &self.values, &self.redundancy])?;
         self.state.meta.insert(blobs::LAST_FILE_KEY, &file.to_be_bytes())?;
-        let length = to_u64(index.len() + self.values.len());
+        let length = to_u64(index.len() + self.values.len() + self.redundancy.len());
         self.state.meta.insert(blobs::file_key(file), &length.to_be_bytes())?;
         Ok((file, index.len()))
     }
+}
+
+fn file_offset(offset: usize) -> u32 {
+    u32::try_from(offset).expect("a blob file is a few megabytes at most")
+}
+
+fn length_of(range: &Range<usize>) -> u16 {
+    u16::try_from(range.len()).expect("a value has 32 KiB at most, and its redundancy less")
 }

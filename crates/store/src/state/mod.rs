@@ -337,6 +337,23 @@ impl StateDb {
         self.blobs.resolve_value(self.tree_for_key(key), key, row)
     }
 
+    /// Like [`Self::resolve_value`], but reports a damaged value and corrects it if its parity can. That is for
+    /// readers who cannot wait for the repair.
+    pub(crate) fn resolve_or_correct(
+        &self,
+        key: &[u8],
+        row: IVec,
+        damage: &DamageReporter,
+    ) -> Result<Option<IVec>, ReadError> {
+        let pointer = Pointer::decode(key, &row);
+        self.resolve_value(key, row).or_else(|error| {
+            let corrected = pointer.and_then(|pointer| self.blobs.correct(key, &pointer));
+            // Only now, because the repair may delete the file.
+            damage.report(&error);
+            corrected.map(|value| Some(value.into())).ok_or(error)
+        })
+    }
+
     pub(crate) fn part(&self, chunk: ChunkKey, part: u16) -> Result<Option<IVec>, ReadError> {
         let key = chunk.part(part);
         self.parts.get(key)?.map_or(Ok(None), |row| self.resolve_value(&key, row))

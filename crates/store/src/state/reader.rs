@@ -62,6 +62,11 @@ impl Reader {
         }
     }
 
+    /// Waits until a read that has failed with [`ReadError::bad_value`] `key` is worth repeating.
+    pub async fn until_repaired(&self, key: &[u8]) {
+        _ = self.shared.damage.bad_keys.subscribe().wait_for(|keys| !keys.contains(key)).await;
+    }
+
     /// Reads a sub-queue's messages in `from..until`, up to `messages_max` messages and `bytes_max` bytes of
     /// content. The first message is returned whatever its size. `until` must not exceed
     /// [`Store::cold_end`](crate::Store::cold_end).
@@ -169,7 +174,7 @@ impl ReadTransaction {
             let begin = slots.partition_point(|slot| slot.sequence < next);
             let selected = slots.iter().skip(begin).take_while(|slot| slot.sequence < until);
             let selected = selected.take(messages_max - results.len()).take_while(|slot| {
-                let size = content_length(slot);
+                let size = slot.content_length();
                 let fits = (bytes == 0 && results.is_empty()) || bytes + size <= bytes_max;
                 bytes += size;
                 fits
@@ -200,7 +205,7 @@ impl ReadTransaction {
         {
             let slots = decode(key, &value)?.slots;
             let wanted = slots.iter().filter(|slot| (next..until).contains(&slot.sequence));
-            let size = |slot: &Slot| u32::try_from(content_length(slot)).unwrap_or(u32::MAX);
+            let size = |slot: &Slot| u32::try_from(slot.content_length()).unwrap_or(u32::MAX);
             let remaining = messages_max - results.len();
             results.extend(wanted.take(remaining).map(|slot| (slot.sequence, size(slot))));
             next = slots.last().map_or(next, |slot| slot.sequence).next();
@@ -341,13 +346,6 @@ impl ReadTransaction {
 
 fn decode(key: ChunkKey, value: &[u8]) -> Result<DecodedChunk, ReadError> {
     chunk::decode(value, key.first).map_err(|malformed| corrupt("chunks", key, malformed))
-}
-
-fn content_length(slot: &Slot) -> usize {
-    match &slot.location {
-        ContentLocation::Inline(range) => range.len(),
-        ContentLocation::Parts { length, .. } => crate::encoding::to_usize(*length),
-    }
 }
 
 #[cfg(test)]

@@ -65,7 +65,8 @@ fn backlog_is_written_once_and_its_files_are_deleted_when_consumed() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     let mut harness = filled(path);
-    assert_eq!((files(path).len(), size_in_messages(path)), (4, 100));
+    // Parity adds 1/64.
+    assert_eq!((files(path).len(), size_in_messages(path)), (4, 101));
     assert!(fs::metadata(path.join("state/db")).unwrap().len() < 400_000);
     consume(&mut harness, 60, &[]);
     assert_eq!(files(path).len(), 2);

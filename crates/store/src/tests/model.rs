@@ -136,6 +136,7 @@ impl Model {
             | Command::DeleteMessages { .. }
             | Command::Promote { .. }
             | Command::Expire { .. }
+            | Command::DeadLetterLost { .. }
             | Command::Prune { .. }
             | Command::LimitRetainedResults { .. }
             | Command::SetClock { .. }

@@ -1,11 +1,14 @@
 //! Damaged values are replaced with the copies of stores that have checkpointed at other times.
 
 use std::fs;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use super::model::Harness;
-use crate::ValueRepair;
+use crate::blobs::Pointer;
 use crate::check::check;
+use crate::encoding::rows::PageKey;
+use crate::{IfMissing, Replaced, ValueCopy, ValueRequest};
 
 /// A store after `steps` entries, with a checkpoint after each `interval` of them and at the end.
 fn store_at(path: &Path, seed: u64, steps: u64, interval: u64) -> Harness {
@@ -19,30 +22,46 @@ fn store_at(path: &Path, seed: u64, steps: u64, interval: u64) -> Harness {
     harness
 }
 
-/// Damages every value in a blob file, as a scrub would find it.
-fn damage_all_values(repair: &ValueRepair) {
-    let shared = repair.shared.upgrade().unwrap();
+/// What else is destroyed with the values.
+#[derive(Clone, Copy)]
+enum Redundancy {
+    Intact,
+    Destroyed,
+}
+
+/// Zeroes the values of the blob files that `is_hit` selects by their position, and reports them as a scrub would.
+fn damage_values(harness: &Harness, redundancy: Redundancy, is_hit: impl Fn(usize) -> bool) {
+    let shared = &harness.store.shared;
     let state = shared.get().unwrap();
-    for file in state.blobs.list().unwrap() {
+    let rows =
+        [&state.chunks, &state.parts, &state.pages, &state.page_bodies].into_iter().flatten().flatten();
+    let values = rows.filter_map(|(key, row)| Some((Pointer::decode(&key, &row)?, key)));
+    for (_, (pointer, key)) in values.enumerate().filter(|&(position, _)| is_hit(position)) {
         // Garbage collection may delete a file meanwhile.
-        let Ok((keys, values_bytes)) = state.blobs.read_index(file) else { continue };
-        keys.iter().for_each(|key| _ = shared.damage.add_bad_key(key));
-        let Ok(opened) = fs::File::options().write(true).open(state.blobs.path(file)) else { continue };
-        let length = opened.metadata().unwrap().len();
-        opened.set_len(length - values_bytes).and_then(|()| opened.set_len(length)).unwrap();
+        let Ok(file) = fs::File::options().write(true).open(state.blobs.path(pointer.file)) else { continue };
+        let zero =
+            |offset: u32, bytes: u16| file.write_all_at(&vec![0; bytes.into()], offset.into()).unwrap();
+        match redundancy {
+            // Nothing can take the place of a page.
+            Redundancy::Intact if key.len() == PageKey::BYTES => continue,
+            Redundancy::Intact => {}
+            Redundancy::Destroyed => zero(pointer.redundancy_offset, pointer.redundancy_bytes),
+        }
+        zero(pointer.offset, pointer.bytes);
+        shared.damage.add_bad_key(&key);
     }
 }
 
-/// Offers the copies of `peer`. Returns how many were taken, and how many were not.
-fn repair_from(repair: &ValueRepair, peer: &Harness) -> (usize, usize) {
+/// Offers the copies of `peers`. Returns the result for each damaged value.
+fn repair_from(damaged: &Harness, peers: &[&Harness], if_missing: IfMissing) -> Vec<Option<Replaced>> {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    let requests = repair.requests().unwrap();
-    let replaced = requests.iter().filter(|request| {
-        let copy = peer.store.value_repair().copy(request).unwrap();
-        copy.is_some_and(|copy| runtime.block_on(repair.replace(request, copy)))
-    });
-    let replaced = replaced.count();
-    (replaced, requests.len() - replaced)
+    let repair = damaged.store.value_repair();
+    let replace = |request: &ValueRequest| {
+        let answers = peers.iter().map(|peer| peer.store.value_repair().answer(&request.encode()));
+        let copies = answers.filter_map(|answer| ValueCopy::decode(&answer)).collect();
+        runtime.block_on(repair.replace(request, copies, if_missing))
+    };
+    repair.requests().unwrap().iter().map(replace).collect()
 }
 
 #[test]
@@ -54,13 +73,13 @@ fn every_value_is_replaced_and_never_by_a_copy_that_lacks_messages() {
         let ahead = store_at(directories[2].path(), seed, 460, 40);
         let level = store_at(directories[3].path(), seed, 400, 37);
         let mut damaged = store_at(directories[0].path(), seed, 400, 130);
-        let repair = damaged.store.value_repair();
-        damage_all_values(&repair);
+        damage_values(&damaged, Redundancy::Destroyed, |_| true);
         for peer in [&ahead, &behind] {
-            let (replaced, refused) = repair_from(&repair, peer);
-            totals = (totals.0 + replaced, totals.1 + refused);
+            let results = repair_from(&damaged, &[peer], IfMissing::Wait);
+            let replaced = results.iter().flatten().count();
+            totals = (totals.0 + replaced, totals.1 + results.len() - replaced);
         }
-        repair_from(&repair, &level);
+        repair_from(&damaged, &[&level], IfMissing::Wait);
         damaged.check();
         (0..100).for_each(|_| damaged.step());
         damaged.checkpoint();
@@ -69,4 +88,39 @@ fn every_value_is_replaced_and_never_by_a_copy_that_lacks_messages() {
         assert_eq!(check(directories[0].path(), |_, _| ()).unwrap().damage.items, [], "seed {seed}");
     }
     assert!(totals.0 > 10 && totals.1 > 0, "{totals:?}");
+}
+
+#[test]
+fn messages_are_pieced_together_from_peers_that_are_damaged_themselves() {
+    let directories = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let damaged = store_at(directories[0].path(), 1, 400, 130);
+    let peers = [1, 2].map(|index| store_at(directories[index].path(), 1, 400, 37));
+    damage_values(&damaged, Redundancy::Intact, |_| true);
+    damage_values(&peers[0], Redundancy::Intact, |position| position % 2 == 0);
+    damage_values(&peers[1], Redundancy::Intact, |position| position % 2 == 1);
+    // The markers of a peer must not pass for messages.
+    repair_from(&peers[0], &[], IfMissing::MarkLost);
+    let results = repair_from(&damaged, &[&peers[0], &peers[1]], IfMissing::Wait);
+    assert!(
+        results.len() > 3 && results.iter().all(|result| *result == Some(Replaced { lost: 0 })),
+        "{results:?}"
+    );
+    damaged.check();
+}
+
+#[test]
+fn markers_of_lost_messages_keep_the_state_consistent() {
+    for seed in 0..3 {
+        let directory = tempfile::tempdir().unwrap();
+        let damaged = store_at(directory.path(), seed, 400, 130);
+        damage_values(&damaged, Redundancy::Intact, |_| true);
+        let waiting = repair_from(&damaged, &[], IfMissing::Wait).iter().filter(|it| it.is_none()).count();
+        let results = repair_from(&damaged, &[], IfMissing::MarkLost);
+        assert!(
+            waiting > 0 && results.iter().all(|result| result.is_some_and(|it| it.lost > 0)),
+            "{results:?}"
+        );
+        drop(damaged);
+        assert_eq!(check(directory.path(), |_, _| ()).unwrap().damage.items, [], "seed {seed}");
+    }
 }

@@ -403,7 +403,7 @@ impl Round<'_> {
                 return Some(());
             }
             // Garbage collection may have copied the body before it was damaged.
-            files::flip_content(&bodies, body);
+            files::damage_content(&bodies, body, files::Extent::Run);
             self.ledger.assert_holds(self.machines).await;
             sleep(Duration::from_millis(200)).await;
             None

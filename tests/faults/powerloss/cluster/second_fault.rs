@@ -45,7 +45,8 @@ impl Round<'_> {
             SecondFault::BadBody(index) => {
                 self.ledger.publish(&self.machines.admin(), 1, 50).await;
                 let bodies = self.machines.data(index).join("bodies");
-                let flip = async || files::flip_content(&bodies, self.ledger.newest_body());
+                let flip =
+                    async || files::damage_content(&bodies, self.ledger.newest_body(), files::Extent::Run);
                 eventually("a checkpoint has the body", flip).await;
             }
             SecondFault::SlowDisk(index) => self.machines.disks[index].slow(Duration::from_millis(10)),

@@ -147,12 +147,25 @@ pub fn find(directory: &Path, content: &[u8]) -> Option<(PathBuf, usize)> {
     })
 }
 
-/// Flips a bit in `content`, if a file below `directory` has it. Returns that file.
-pub fn flip_content(directory: &Path, content: &[u8]) -> Option<PathBuf> {
+/// How much of a blob file's value is damaged.
+#[derive(Clone, Copy, Debug)]
+pub enum Extent {
+    /// One bit, which parity corrects.
+    Bit,
+    /// More bytes than parity corrects.
+    Run,
+}
+
+/// Damages the file below `directory` that has `content`, from there on. Returns that file.
+pub fn damage_content(directory: &Path, content: &[u8], extent: Extent) -> Option<PathBuf> {
     let (path, offset) = find(directory, content)?;
     // A running node may have removed the file meanwhile.
     let file = fs::File::options().write(true).open(&path).ok()?;
-    file.write_all_at(&[content[0] ^ 1], offset as u64).unwrap();
+    let bytes = match extent {
+        Extent::Bit => vec![content[0] ^ 1],
+        Extent::Run => vec![!content[0]; 600],
+    };
+    file.write_all_at(&bytes, offset as u64).unwrap();
     Some(path)
 }
 

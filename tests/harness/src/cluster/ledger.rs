@@ -76,6 +76,11 @@ impl Ledger {
         self.tokens.push((token.id, secret));
     }
 
+    /// The bodies of the messages that are not acked, by sequence.
+    pub fn messages(&self) -> &BTreeMap<u64, Vec<u8>> {
+        &self.messages
+    }
+
     /// A part of the newest message's body, to find it on disk.
     pub fn newest_body(&self) -> &[u8] {
         &self.messages.last_key_value().expect("there is a message").1[100..132]

@@ -22,7 +22,7 @@ use crate::{Cli, Output, Server, Setup, eventually};
 /// The metric that counts the repairs which a process has begun.
 pub const REPAIRS: &str = "bbq_cluster_repairs_total";
 /// The metric that counts the damaged values that a node has replaced, without a snapshot.
-pub const REPAIRED_VALUES: &str = "bbq_cluster_repaired_values_total";
+pub const REPAIRED_VALUES: &str = "bbq_repaired_values_total";
 /// The gauge that is 0 until a scrub has found no damage.
 pub const LAST_SCRUB: &str = "bbq_last_scrub_timestamp_seconds";
 

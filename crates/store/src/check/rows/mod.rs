@@ -15,7 +15,7 @@ use bbq_types::{
 use bytes::Bytes;
 use sled::IVec;
 
-use super::{ADVICE_AUTOMATIC, CheckProgress, Report};
+use super::{ADVICE_AUTOMATIC, ADVICE_BAD_VALUE, CheckProgress, Finding, Report};
 use crate::ReadError;
 use crate::blobs::Pointer;
 use crate::encoding::chunk::{self, ContentLocation, Slot};
@@ -34,8 +34,19 @@ pub(super) fn check(
     progress: &mut CheckProgress<'_>,
 ) -> Result<(), ReadError> {
     let queues = BTreeMap::new();
-    let mut checker =
-        RowChecker { state, file, report, progress, queues, sweeps: Vec::new(), paged: BTreeMap::new() };
+    // A missing or truncated blob file keeps the server from starting, and gets the general advice.
+    let bad_value_advice =
+        if state.blobs.verify_lengths(&state.meta).is_ok() { ADVICE_BAD_VALUE } else { "" };
+    let mut checker = RowChecker {
+        state,
+        file,
+        report,
+        progress,
+        bad_value_advice,
+        queues,
+        sweeps: Vec::new(),
+        paged: BTreeMap::new(),
+    };
     checker.check_metadata()?;
     checker.check_chunks()?;
     checker.check_records()?;
@@ -50,6 +61,7 @@ struct RowChecker<'a, 'b> {
     file: &'a Path,
     report: &'a mut Report,
     progress: &'a mut CheckProgress<'b>,
+    bad_value_advice: &'static str,
     queues: BTreeMap<QueueId, QueueRecord>,
     sweeps: Vec<Sweep>,
     paged: BTreeMap<SubQueueId, pages::PagedTally>,
@@ -94,7 +106,13 @@ impl RowChecker<'_, '_> {
         self.progress.add(Pointer::decode(key, &row).map_or(0, |pointer| pointer.bytes.into()));
         match self.state.resolve_value(key, row) {
             Err(ReadError::BlobFile { file, offset, reason, .. }) => {
-                self.report.add_damage(&file, format!("byte {offset}, {}", location()), reason);
+                let location = format!("byte {offset}, {}", location());
+                self.report.add(Finding {
+                    file,
+                    location,
+                    problem: reason.to_owned(),
+                    advice: self.bad_value_advice,
+                });
                 Ok(None)
             }
             result => result,
@@ -224,10 +242,10 @@ impl RowChecker<'_, '_> {
                     chunk_location(queue, key),
                     format!("message {sequence} is in the delivery record but not in the chunk"),
                 ),
-                Ok(index) if content_size(&slots[index]) != u64::from(delivery_state.size) => {
+                Ok(index) if to_u64(slots[index].content_length()) != u64::from(delivery_state.size) => {
                     let problem = format!(
                         "message {sequence} has {} bytes, but its delivery record says {}",
-                        content_size(&slots[index]),
+                        slots[index].content_length(),
                         delivery_state.size
                     );
                     self.add_damage(chunk_location(queue, key), problem);
@@ -243,7 +261,7 @@ impl RowChecker<'_, '_> {
         for slot in slots.iter().filter(is_untracked) {
             needed_messages += 1;
             tally.messages += 1;
-            tally.bytes += content_size(slot);
+            tally.bytes += to_u64(slot.content_length());
         }
         // A deleted message is stored until the cursor passes it, but is not live.
         self.report.messages += needed_messages.saturating_sub(tombstones);
@@ -374,13 +392,6 @@ fn chunk_location(queue: &QueueRecord, key: ChunkKey) -> String {
     let name = &queue.name;
     let sub_queue = key.sub_queue.sub_queue.number();
     format!("chunk of queue {name} (id {}, sub-queue {sub_queue}) at message {}", queue.id.0, key.first)
-}
-
-fn content_size(slot: &Slot) -> u64 {
-    match &slot.location {
-        ContentLocation::Inline(range) => to_u64(range.len()),
-        ContentLocation::Parts { length, .. } => *length,
-    }
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -6,7 +6,7 @@
 use bbq_types::{PageId, PageRecord, QueueRecord, Sequence, SubQueueId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{RowChecker, chunk_location, content_size, hex};
+use super::{RowChecker, chunk_location, hex};
 use crate::ReadError;
 use crate::encoding::bitmap::Bitmap;
 use crate::encoding::chunk::Slot;
@@ -58,7 +58,11 @@ impl RowChecker<'_, '_> {
                 let problem = format!("message {} is paged, but also in the delivery record", slot.sequence);
                 self.add_damage(chunk_location(queue, key), problem);
             }
-            self.paged.entry(key.sub_queue).or_default().stored.add(slot.sequence, content_size(slot));
+            self.paged
+                .entry(key.sub_queue)
+                .or_default()
+                .stored
+                .add(slot.sequence, to_u64(slot.content_length()));
             count += 1;
         }
         count

@@ -209,6 +209,7 @@ fn message_commands() -> Vec<Golden> {
         (Command::DeleteMessages { queue, candidates: candidates() }, vec![12, 7, 1, 0xac, 2, 2, 9]),
         (Command::Promote { queue, sequences: vec![Sequence(1), Sequence(300)] }, vec![13, 7, 2, 1, 0xac, 2]),
         (Command::Expire { queue, candidates: candidates() }, vec![14, 7, 1, 0xac, 2, 2, 9]),
+        (Command::DeadLetterLost { queue, candidates: candidates() }, vec![32, 7, 1, 0xac, 2, 2, 9]),
         (Command::PageOut { queue, sequences: vec![Sequence(2)] }, vec![27, 7, 1, 2]),
         (
             page_in(511),
