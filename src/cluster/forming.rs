@@ -120,8 +120,13 @@ fn decide(address: &str, own: &PeerReply, others: &[Surveyed]) -> Step {
             ))
         } else if clusters.len() > 1 {
             Step::Wait(format!(
-                "{} belong to different clusters; stop the outdated nodes, and empty their data directories",
-                members.join(", ")
+                "the peers belong to different clusters: {}. Stop the outdated nodes, and empty their data \
+                 directories. After `bbq cluster force-new` or a restore, those are the nodes on which it was not run",
+                clusters
+                    .iter()
+                    .map(|&id| those(&|reply| reply.cluster == id).join(" with "))
+                    .collect::<Vec<_>>()
+                    .join(", and ")
             ))
         } else {
             Step::Join(members.into_iter().map(str::to_owned).collect())
@@ -174,30 +179,34 @@ impl Candidate {
         let others: Vec<_> = self.settings.peers.iter().filter(|&peer| peer != address).cloned().collect();
         let mut log_at = Instant::now();
         loop {
-            let reason =
-                match decide(address, &self.own, &self.ask_all(&dialer, &others, Purpose::Survey).await) {
-                    Step::Found => return Ok(None),
-                    Step::Fail(problem) => bail!(problem),
-                    Step::Wait(reason) => reason,
-                    Step::Join(members) => {
-                        let mut problems = Vec::new();
-                        for (member, reply) in self.ask_all(&dialer, &members, Purpose::Join).await {
-                            match reply {
-                                Ok(PeerReply { cluster, members: Some(list), .. }) => {
-                                    return Ok(Some((cluster, list)));
-                                }
-                                Ok(PeerReply { problem, .. }) | Err(problem) => {
-                                    problems.push(format!("{member}: {problem}"));
-                                }
+            let reason = match decide(
+                address,
+                &self.own,
+                &self.ask_all(&dialer, &others, Purpose::Survey).await,
+            ) {
+                Step::Found => return Ok(None),
+                Step::Fail(problem) => bail!(problem),
+                Step::Wait(reason) => reason,
+                Step::Join(members) => {
+                    let mut problems = Vec::new();
+                    for (member, reply) in self.ask_all(&dialer, &members, Purpose::Join).await {
+                        match reply {
+                            Ok(PeerReply { cluster, members: Some(list), .. }) => {
+                                return Ok(Some((cluster, list)));
+                            }
+                            Ok(PeerReply { problem, .. }) | Err(problem) => {
+                                problems.push(format!("{member}: {problem}"));
                             }
                         }
-                        format!(
-                            "a majority of the cluster must admit this node ({}). If that is lost for good, \
-                             run `bbq cluster force-new` on a survivor",
-                            problems.join("; ")
-                        )
                     }
-                };
+                    format!(
+                        "a majority of the cluster must admit this node ({}). If that is lost for good, \
+                             run `bbq cluster force-new` on a survivor or, if the cluster has never served, empty the \
+                             data directories of all nodes",
+                        problems.join("; ")
+                    )
+                }
+            };
             if Instant::now() >= log_at {
                 log_at = Instant::now() + LOG_INTERVAL;
                 tracing::warn!("waiting for the cluster: {reason}");

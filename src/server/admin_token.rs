@@ -101,14 +101,34 @@ impl AdminTokenIssuer {
 
     /// Answers requests for as long as the server runs.
     pub(super) async fn serve_requests(self) {
+        let mut unverified_secret = self.first_secret.as_deref();
         loop {
             sleep(REQUEST_INTERVAL).await;
+            // A new member has no tokens until it has received the cluster's.
+            if let Some(secret) = unverified_secret.take_if(|_| self.table.has_admin(now())) {
+                self.withdraw_if_unknown(secret);
+            }
             let path = self.config.data_dir.join(REQUEST_FILE);
             if spawn_blocking(move || path.exists()).await.unwrap_or(false)
                 && let Err(error) = self.answer_request().await
             {
                 tracing::warn!("`bbq token recover` failed: {error:#}");
             }
+        }
+    }
+
+    /// Warns if `secret`, the content of `auth.admin_token_file`, is not a token, and deletes a profile that has it.
+    fn withdraw_if_unknown(&self, secret: &str) {
+        if token_id_of(secret).is_some_and(|id| self.table.contains(id)) {
+            return;
+        }
+        tracing::warn!(
+            "the token in auth.admin_token_file is not valid here, because it was revoked or the existing data had \
+             an admin token already; use one of that data's tokens, and remove the setting"
+        );
+        let path = self.profile_path();
+        if Profile::load(&path).is_ok_and(|profile| profile.token.as_deref() == Some(secret)) {
+            _ = fs::remove_file(path);
         }
     }
 

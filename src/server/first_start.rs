@@ -37,9 +37,9 @@ pub(super) fn open_generated(
     Ok(Arc::new(open(&config.data_dir, &names)?))
 }
 
-/// Gives a server that has no CA yet the one in `tls.ca_file`, if that is set. Blocks.
-pub(super) fn provide_authority(config: &Config) -> anyhow::Result<()> {
-    let Some(path) = &config.tls.ca_file else { return Ok(()) };
+/// Reads `tls.ca_file`, if that is set. Blocks.
+pub(super) fn read_authority(config: &Config) -> anyhow::Result<Option<Authority>> {
+    let Some(path) = &config.tls.ca_file else { return Ok(None) };
     files::verify(path, Origin::Explicit, Content::Secret).context("tls.ca_file")?;
     let text =
         std::fs::read(path).with_context(|| format!("cannot read {} (tls.ca_file)", path.display()))?;
@@ -49,7 +49,18 @@ pub(super) fn provide_authority(config: &Config) -> anyhow::Result<()> {
             path.display()
         )
     })?;
-    Ok(GeneratedFiles::in_directory(&config.data_dir).provide_authority(&authority)?)
+    Ok(Some(authority))
+}
+
+/// Warns if clients that were given `authority`, the content of `tls.ca_file`, cannot connect. Blocks.
+pub(super) fn warn_if_unused(config: &Config, authority: &Authority) {
+    let ca = GeneratedFiles::in_directory(&config.data_dir).ca;
+    if std::fs::read_to_string(&ca).is_ok_and(|roots| !roots.contains(&authority.root_pem())) {
+        tracing::warn!(
+            "tls.ca_file has no effect, because the existing data has another CA; give the clients {}",
+            ca.display()
+        );
+    }
 }
 
 /// Loads the TLS identity: the configured certificate, or else the generated one. In the second case it

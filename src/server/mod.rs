@@ -40,7 +40,7 @@ use bbq_telemetry::operations::{
 };
 use bbq_transport::h2::{self, PlainListener};
 use bbq_transport::socket::bind_tcp;
-use bbq_transport::tls::GeneratedCertificate;
+use bbq_transport::tls::{GeneratedCertificate, GeneratedFiles};
 use bbq_transport::{Drain, ListenerEnv, WindowPool, h3, http1, quic};
 use bbq_web::{IssueCodes, Logins};
 pub use check::check;
@@ -112,6 +112,7 @@ pub async fn run(
     files::verify(&config.data_dir, files::Origin::Explicit, files::Content::Secret).context("data_dir")?;
 
     let first_admin_secret = admin_token::read_first_secret(&config)?;
+    let first_authority = first_start::read_authority(&config)?;
     let secrets = [&config.cluster.secret_file, &config.auth.admin_token_file, &config.tls.ca_file];
     secrets.into_iter().flatten().for_each(|path| files::warn_if_readable(path));
 
@@ -141,7 +142,12 @@ pub async fn run(
         match join_token {
             Some(join_token) => cluster::join(&context, join_token).await.map(|()| true),
             None if membership.is_some() || config.cluster.peers.is_empty() => Ok(membership.is_some()),
-            None => Ok(cluster::form(&context, &sockets.tcp).await? == Formed::Member),
+            None => {
+                readiness.set(Phase::Forming);
+                let formed = cluster::form(&context, &sockets.tcp).await?;
+                readiness.set(Phase::Starting);
+                Ok(formed == Formed::Member)
+            }
         }
     };
     let is_member = tokio::select! {
@@ -163,7 +169,9 @@ pub async fn run(
             Ok(GeneratedCertificate::for_member(path, names))
         })?
     } else {
-        first_start::provide_authority(&config)?;
+        if let Some(authority) = &first_authority {
+            GeneratedFiles::in_directory(&config.data_dir).provide_authority(authority)?;
+        }
         first_start::open_generated(&context, GeneratedCertificate::for_standalone)?
     };
     if is_member && let Startup::Recovered(node) = &started {
@@ -281,6 +289,9 @@ pub async fn run(
         }
         renewal::derive_from(&cluster.config(), &certificate).await;
     }
+    if let Some(authority) = &first_authority {
+        first_start::warn_if_unused(&config, authority);
+    }
     ready(&Addresses {
         calls: grpc_address,
         operations,
@@ -358,7 +369,8 @@ fn track_readiness(
         readiness.set_unless_stopping(match route {
             Route::Repairing(_) => Phase::Repairing,
             _ if is_stalled => Phase::DiskStalled,
-            Route::NoLeader | Route::Deposed | Route::Forming => Phase::Leaderless,
+            Route::Forming => Phase::Forming,
+            Route::NoLeader | Route::Deposed => Phase::Leaderless,
             Route::Forward(_) | Route::Local(_) => Phase::Ready,
         });
     };

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::GlobalArgs;
 use super::argument::duration;
-use super::connection::with_client;
+use super::connection::{lazy_client, with_client};
 use super::output::{Column, Output, print_stderr};
 use super::record::{format_timestamp, json_object};
 
@@ -70,21 +70,21 @@ impl ClusterCall {
 
     async fn call(self, global: &GlobalArgs) -> Result<()> {
         let mut output = Output::new(global);
+        if let Self::Status { wait: true, timeout } = self {
+            // The nodes may not accept connections yet.
+            let client = lazy_client(global)?;
+            let status =
+                tokio::time::timeout(timeout.unwrap_or(Duration::MAX), wait_until_healthy(&client)).await;
+            client.close().await;
+            let status = status.context(
+                "the cluster is not ready after --timeout; `bbq cluster status` shows which node is missing",
+            )??;
+            return print_status(&status, &mut output);
+        }
         with_client(global, async |client| match self {
             Self::Invite => invite(&client, &mut output).await,
-            Self::Status { wait: false, .. } => {
+            Self::Status { .. } => {
                 print_status(&client.with_deadline(STATUS_DEADLINE).cluster().await?, &mut output)
-            }
-            Self::Status { wait: true, timeout } => {
-                let until_healthy = wait_until_healthy(&client);
-                let status = match timeout {
-                    None => until_healthy.await?,
-                    Some(limit) => tokio::time::timeout(limit, until_healthy).await.context(
-                        "the cluster is not ready after --timeout; `bbq cluster status` shows which \
-                         node is missing",
-                    )??,
-                };
-                print_status(&status, &mut output)
             }
             Self::TransferLeader { node } => {
                 client.transfer_leader(node.unwrap_or_default()).await?;
@@ -205,7 +205,7 @@ async fn wait_until_healthy(client: &bbq_client::Client) -> Result<proto::GetClu
                 let pending = pending_condition(&status, *required_index.get_or_insert(status.commit_index));
                 (status, pending)
             }
-            // An election may be in progress. Only `--timeout` ends the wait.
+            // The cluster may be forming, or electing a leader. Only `--timeout` ends the wait.
             Err(error @ (bbq_client::Error::Unavailable(_) | bbq_client::Error::DeadlineExceeded(_))) => {
                 (proto::GetClusterResponse::default(), Some(format!("a leader: {error}")))
             }

@@ -184,8 +184,7 @@ pub fn is_media_error(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::BADMSG))
 }
 
-const DISK_FULL_ADVICE: &str = ". The disk is full; nothing is damaged, and no confirmed message is lost. \
-    Free some disk space, or move the data directory to a larger disk, and restart";
+const DISK_FULL_ADVICE: &str = ". The disk is full; nothing is damaged. Free some disk space, or move the data directory to a larger disk";
 
 /// Returns advice if the error text says that the disk is full. It has to match text, because sled reports a
 /// full disk only in the messages of its errors and panics.

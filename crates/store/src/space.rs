@@ -167,8 +167,9 @@ pub(crate) fn segment_size(disk: &dyn Disk, directory: &Path, preferred_bytes: u
     preferred_bytes.min(free / 8).max(to_u64(min_bytes))
 }
 
-/// The check interval while there is plenty of free space.
-const NORMAL_INTERVAL: Duration = Duration::from_secs(5);
+/// The check interval while there is plenty of free space. If another program fills the disk within it, a write can
+/// fail before the spare file is released.
+const NORMAL_INTERVAL: Duration = Duration::from_secs(1);
 /// The check interval while space is low, so that publishes resume soon after it is freed.
 const LOW_SPACE_INTERVAL: Duration = Duration::from_millis(250);
 

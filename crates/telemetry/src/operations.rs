@@ -31,6 +31,8 @@ const PRIVATE_DOMAINS: [&str; 4] = [".localhost", ".internal", ".svc", ".cluster
 pub enum Phase {
     /// Recovering its data.
     Starting,
+    /// Waiting for the nodes in `cluster.peers`, to found a cluster or to be admitted.
+    Forming,
     /// A cluster member that cannot reach a leader.
     Leaderless,
     /// A cluster member that is getting its data from the other nodes.
@@ -57,6 +59,7 @@ impl Phase {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Starting => "starting",
+            Self::Forming => "waiting for its peers",
             Self::Leaderless => "no leader",
             Self::Repairing => "waiting for a snapshot",
             Self::DiskStalled => "disk stalled",

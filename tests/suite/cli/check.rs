@@ -169,7 +169,7 @@ async fn a_damaged_body_is_reported_and_never_delivered() {
     assert!(summary["damage"].as_u64().unwrap() > 0 && output.stderr.contains("is damaged in"), "{output:?}");
 
     // Startup does not read bodies, because ten million of them would take minutes.
-    let mut server = server.restart().await;
+    let server = server.restart().await;
     let client = server.client().await;
     for sequence in 2..=12 {
         let taken =

@@ -7,7 +7,7 @@ use bbq_client::proto::{GetClusterResponse, NodeRole, QueueSettings};
 use bbq_client::{Client, Pem, Profile, Transport};
 use bbq_harness::ports::non_ephemeral_address;
 use bbq_harness::waiting::eventually;
-use bbq_harness::{Server, Setup};
+use bbq_harness::{Cli, Server, Setup};
 use bbq_os::files::{self, PRIVATE_MODE};
 use tempfile::TempDir;
 
@@ -113,7 +113,7 @@ async fn empty(server: &mut Server) {
 
 async fn assert_waits(server: &Server, reason: &str) {
     server.process.stderr.contains(reason).await;
-    assert_eq!(server.get("/readyz").await.0, 503);
+    assert_eq!(server.get("/readyz").await, (503, "waiting for its peers\n".to_owned()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -177,6 +177,29 @@ async fn one_server_grows_to_three_and_they_all_move() {
     let _moved_alone = plan.peer(2).launch();
     plan.until_formed(3).await;
     assert_eq!(plan.receive_one().await.body(), "confirmed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_grown_cluster_says_that_it_keeps_its_own_token_and_ca() {
+    let plan = Plan::new();
+    let mut single = Setup::at(Path::new(&plan.path("node-2"))).listen(plan.addresses[2]).start().await;
+    single.stop().await;
+    let profile = single.data().join("client.toml");
+    let status = Cli::new(&["--profile", profile.to_str().unwrap(), "cluster", "status", "--wait"]);
+    // The command starts while no node accepts connections.
+    let (status, nodes) = tokio::join!(status.run(), async {
+        let waiting = plan.peer(2).launch();
+        assert_waits(&waiting, "founding one needs an answer").await;
+        [plan.peer(0).launch(), plan.peer(1).launch(), waiting]
+    });
+    status.ok();
+    for node in &nodes {
+        node.process.stderr.contains("tls.ca_file has no effect").await;
+        node.process.stderr.contains("auth.admin_token_file is not valid here").await;
+    }
+    let useless = nodes[0].data().join("client.toml");
+    eventually("the useless profile is gone", async || (!useless.exists()).then_some(())).await;
+    assert!(profile.exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -157,7 +157,9 @@ async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
         let started = Instant::now();
         probe.take();
         round.run(fault).await;
+        let all_run_since = Instant::now();
         probe.until_confirmed().await;
+        let until_served = all_run_since.elapsed();
         if let Some(second) = second {
             round.end_second_fault(second).await;
         }
@@ -166,10 +168,12 @@ async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
         eprintln!("    {observed:?}; all were voters after {:.1?}", started.elapsed());
         assert!(!fault.is_planned() || observed.errors.is_empty(), "a planned change failed a call");
         // Only the long run has a release build, and the machine to itself.
-        let has_deadline = isolation != Isolation::None && fault.leaves_a_majority();
+        let has_deadline = isolation != Isolation::None;
+        // Without a majority, the time counts from its return.
+        let pause = if fault.leaves_a_majority() { observed.longest_pause } else { until_served };
         // A client may take as long again to leave a node that is silent.
         let pause_max = if fault == ClusterFault::Paused { 2 * PAUSE_MAX } else { PAUSE_MAX };
-        assert!(!has_deadline || observed.longest_pause < pause_max, "a sound majority did not serve");
+        assert!(!has_deadline || pause < pause_max, "a sound majority did not serve for {pause:?}");
         for index in 0..nodes {
             assert!(machines.is_running(index), "node index {index} has exited");
             assert!(

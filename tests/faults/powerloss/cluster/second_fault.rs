@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use bbq_harness::cluster::files;
+use bbq_harness::cluster::files::{self, Extent};
 use bbq_harness::eventually;
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
@@ -15,9 +15,9 @@ use super::faults::{ClusterFault, Round};
 pub enum SecondFault {
     /// Its clock is off by this many seconds.
     WrongClock(usize, i64),
-    BadBody(usize),
+    BadBody(usize, Extent),
     SlowDisk(usize),
-    /// Only on the node that the first fault takes out, so that a majority can still write.
+    /// Only where a majority can still write.
     NearlyFullDisk(usize),
 }
 
@@ -28,25 +28,34 @@ impl Round<'_> {
         let size = self.machines.indexes().end;
         let other = (self.node + self.rng.random_range(1..size)) % size;
         let has_disks = !self.machines.disks.is_empty();
-        let only_stops_the_node = matches!(
-            first,
-            First::Killed | First::Paused | First::Isolated | First::InboundDropped | First::OutboundDropped
-        );
+        let only_stops_the_node =
+            matches!(first, First::Paused | First::Isolated | First::InboundDropped | First::OutboundDropped);
+        let takes_out_one = only_stops_the_node
+            || matches!(first, First::SlowDisk | First::HungDisk | First::FailingSync | First::FullDisk);
+        let full = if first == First::ClockJumped || first == First::AllKilled || takes_out_one && size == 5 {
+            Some(other)
+        } else {
+            (only_stops_the_node || first == First::Killed).then_some(self.node)
+        };
+        let full = full.filter(|_| has_disks).map(SecondFault::NearlyFullDisk);
+        let extent = *[Extent::Bit, Extent::Run].choose(self.rng).unwrap();
         let offset = *[-86_400, -3600, 3600, 86_400].choose(self.rng).unwrap();
         let candidates = [
             (first != First::ClockJumped).then_some(SecondFault::WrongClock(other, offset)),
-            (first != First::BadBody).then_some(SecondFault::BadBody(other)),
+            (first != First::BadBody).then_some(SecondFault::BadBody(other, extent)),
             (has_disks && first != First::PowerCut).then_some(SecondFault::SlowDisk(other)),
-            (has_disks && only_stops_the_node).then_some(SecondFault::NearlyFullDisk(self.node)),
+            // Fewer faults can go with this one, so it is drawn more often among them.
+            full,
+            full,
+            full,
         ];
         let fault = *candidates.into_iter().flatten().collect::<Vec<_>>().choose(self.rng)?;
         match fault {
             SecondFault::WrongClock(index, seconds) => self.machines.set_clock_offset(index, seconds),
-            SecondFault::BadBody(index) => {
+            SecondFault::BadBody(index, extent) => {
                 self.ledger.publish(&self.machines.admin(), 1, 50).await;
                 let bodies = self.machines.data(index).join("bodies");
-                let flip =
-                    async || files::damage_content(&bodies, self.ledger.newest_body(), files::Extent::Run);
+                let flip = async || files::damage_content(&bodies, self.ledger.newest_body(), extent);
                 eventually("a checkpoint has the body", flip).await;
             }
             SecondFault::SlowDisk(index) => self.machines.disks[index].slow(Duration::from_millis(10)),
@@ -59,7 +68,7 @@ impl Round<'_> {
         match fault {
             SecondFault::WrongClock(index, _) => self.machines.set_clock_offset(index, 0),
             // Bad bodies must not pile up on all nodes, so have the node read its own.
-            SecondFault::BadBody(index) => self.ledger.assert_holds_on(self.machines, index).await,
+            SecondFault::BadBody(index, _) => self.ledger.assert_holds_on(self.machines, index).await,
             SecondFault::SlowDisk(index) => self.machines.disks[index].slow(Duration::ZERO),
             SecondFault::NearlyFullDisk(index) => self.machines.disks[index].disk().is_nearly_full = false,
         }
