@@ -1,8 +1,10 @@
 //! A Raft cluster on a network that drops, delays, reorders and partitions, with nodes that crash and lose
-//! unsynced data, and with disks that are damaged while their node is down.
+//! unsynced data, with clocks that run up to six times too slow, and with disks that are nearly full or are damaged
+//! while their node is down. These faults overlap freely.
 //!
 //! Checks the safety properties of the Raft paper (figure 3): one leader per term, and one committed entry
 //! per index. Also checks that acknowledged entries survive, reads are not stale, and all nodes converge.
+//! Before the end, faults stay in place on a minority, and the others must serve within [`PROGRESS_TICKS`].
 //!
 //! Every node keeps its whole log, so a repaired node starts from an empty disk instead of a snapshot.
 
@@ -13,8 +15,8 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
 use bbq_raft::replica::Replica;
-use bbq_raft::{ClusterConfig, ConfChange, RaftError, RaftMessage, RaftNode, RaftOptions};
-use bbq_store::{NotifyOn, Opened, StoreEvent, StoreOptions};
+use bbq_raft::{ClusterConfig, ConfChange, DiskHealth, RaftError, RaftMessage, RaftNode, RaftOptions};
+use bbq_store::{DiskSpace, NotifyOn, Opened, StoreEvent, StoreOptions};
 use bbq_types::LogId;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
@@ -26,10 +28,25 @@ use super::incarnation::host;
 use super::replicas::options;
 use super::scheduler::{Drive, Scheduler};
 
-/// The length of the phase with faults. Afterwards all nodes are up and all messages arrive.
+/// The length of [`Phase::Faulty`].
 const FAULTY_TURNS: u64 = 6_000;
-/// The turns that the nodes then have to converge.
+/// Ten seconds, on the slowest clock of the majority.
+const PROGRESS_TICKS: u64 = 100;
+/// The least time between two ticks in [`Phase::Minority`]. A slow message takes up to two ticks then.
+const TURNS_PER_TICK: u64 = 30;
+/// The turns that the nodes have to converge in [`Phase::Healed`].
 const HEALED_TURNS: u64 = 20_000;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    /// Faults begin and end at random.
+    #[default]
+    Faulty,
+    /// Only the nodes in `impaired` have faults. The phase ends when an entry after `last_index` is acknowledged.
+    Minority { impaired: BTreeSet<u64>, last_index: u64 },
+    /// All nodes are up and all messages arrive, since this turn.
+    Healed(u64),
+}
 
 /// Deliberate bugs, to show that the checks catch them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,6 +57,8 @@ pub struct RaftBugs {
     /// Leaders serve reads without confirming their leadership.
     pub skip_read_index: bool,
     pub repair: Option<RepairBug>,
+    /// In [`Phase::Minority`], one nearly full disk makes all nodes stall.
+    pub full_disk_stalls_all: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,6 +91,8 @@ pub struct Stats {
     pub damaged: u64,
     pub repaired: u64,
     pub paged_in: u64,
+    /// The runs in which a majority served beside lasting faults.
+    pub served_by_majority: u64,
     pub trace: u64,
 }
 
@@ -97,7 +118,12 @@ struct Model {
     repairs: BTreeMap<u64, Repair>,
     /// The nodes that abstain from elections.
     abstaining: BTreeSet<u64>,
-    healed: bool,
+    /// The nodes whose disks are nearly full.
+    full_disks: BTreeSet<u64>,
+    /// Each node's ticks since the phase began or a node last stopped.
+    ticks: BTreeMap<u64, u64>,
+    phase: Phase,
+    turn: u64,
     /// Set once the nodes have converged: each then verifies all its messages.
     verify: bool,
     verified: usize,
@@ -166,6 +192,8 @@ struct Node {
     reset: Option<(LogId, u64)>,
     /// Ticks per 60 steps. Differs between nodes, to simulate clock drift.
     tick_rate: usize,
+    /// The first turn in which the node may tick again.
+    next_tick: u64,
     /// Whether few entries are proposed while this node is the leader.
     is_idle: bool,
     /// The last entry after which the state hash was checked.
@@ -207,6 +235,9 @@ struct World {
     crashes: u64,
     damaged: u64,
     repaired: u64,
+    /// The nodes that stay down in [`Phase::Minority`].
+    down: BTreeSet<u64>,
+    served_by_majority: u64,
 }
 
 /// The vector position of a node id or log index, which both start at 1.
@@ -242,19 +273,21 @@ impl World {
             crashes: 0,
             damaged: 0,
             repaired: 0,
+            down: BTreeSet::new(),
+            served_by_majority: 0,
         }
     }
 
     async fn run(mut self) -> Result<Stats, String> {
         let mut incarnations: Vec<Option<Incarnation>> = self.images.iter().map(|_| None).collect();
-        for turn in 0..FAULTY_TURNS + HEALED_TURNS {
-            let healed = turn >= FAULTY_TURNS;
-            if turn == FAULTY_TURNS {
-                self.model.lock().unwrap().healed = true;
-                self.partition = (0, 0);
+        for turn in 0.. {
+            let phase = self.advance_phase(turn)?;
+            if matches!(phase, Phase::Healed(since) if turn >= since + HEALED_TURNS) {
+                break;
             }
+            let is_calm = phase != Phase::Faulty;
             // Keep the partition while a node is paused, so that a paused leader wakes up believing it leads.
-            if !healed && turn >= self.paused.1 && self.rng.random_ratio(1, 150) {
+            if !is_calm && turn >= self.paused.1 && self.rng.random_ratio(1, 150) {
                 self.repartition(turn);
             }
             let node = self.rng.random_range(0..incarnations.len());
@@ -262,8 +295,9 @@ impl World {
                 continue;
             }
             match &mut incarnations[node] {
-                None if healed || self.rng.random_ratio(1, 30) => {
-                    incarnations[node] = self.start(node, healed)?;
+                _ if self.down.contains(&(node as u64 + 1)) => self.end(node, incarnations[node].take()),
+                None if is_calm || self.rng.random_ratio(1, 30) => {
+                    incarnations[node] = self.start(node, is_calm)?;
                 }
                 None => {}
                 Some(incarnation) => {
@@ -276,7 +310,7 @@ impl World {
                         matches!(self.repair(node), Some(Repair::Requested | Repair::Granted(_)));
                     if incarnation.disk.has_crashed() || needs_repair {
                         self.end(node, incarnations[node].take());
-                    } else if !healed && self.rng.random_ratio(1, 1_500) {
+                    } else if !is_calm && self.rng.random_ratio(1, 1_500) {
                         // After a power cut, the mark may be too old to reveal entries that leave no trace.
                         let kinds = match incarnation.crash {
                             Crash::PowerCut => &[Damage::FlipInTail, Damage::Flip, Damage::Wipe][..],
@@ -287,7 +321,7 @@ impl World {
                             self.damage(node, kinds);
                         }
                     } else if let Some(leader) =
-                        self.leader().filter(|_| !healed && self.lags(self.partition.1))
+                        self.leader().filter(|_| !is_calm && self.lags(self.partition.1))
                         && ![leader, self.partition.1].contains(&(node as u64 + 1))
                         && self.rng.random_ratio(1, 100)
                     {
@@ -296,7 +330,7 @@ impl World {
                 }
             }
             tokio::task::yield_now().await;
-            self.deliver(turn, healed);
+            self.deliver(turn, is_calm);
             if self.has_converged()? {
                 return Ok(self.stats(&incarnations));
             }
@@ -317,6 +351,62 @@ impl World {
         ))
     }
 
+    /// Moves on to the next phase if this one is over, and returns the current one.
+    fn advance_phase(&mut self, turn: u64) -> Result<Phase, String> {
+        let model = Arc::clone(&self.model);
+        let mut model = model.lock().unwrap();
+        model.turn = turn;
+        let size = self.images.len() as u64;
+        let unsound: BTreeSet<u64> = model.repairs.keys().chain(&model.abstaining).copied().collect();
+        match model.phase.clone() {
+            Phase::Faulty if turn == FAULTY_TURNS => self.impair_minority(&mut model, unsound),
+            Phase::Minority { impaired, last_index } => {
+                let sound = || (1..=size).filter(|node| !impaired.contains(node) && !unsound.contains(node));
+                let has_served = model.acknowledged.last().is_some_and(|id| id.index > last_index);
+                self.served_by_majority += u64::from(has_served);
+                if has_served || sound().count() as u64 <= size / 2 {
+                    self.partition = (0, 0);
+                    self.down.clear();
+                    model.full_disks.clear();
+                    model.phase = Phase::Healed(turn);
+                } else if sound().all(|node| model.ticks.get(&node) > Some(&PROGRESS_TICKS)) {
+                    return Err(format!(
+                        "the majority does not serve; down {:?}, partition {:?}, full {:?}, unsound {unsound:?}",
+                        self.down, self.partition, model.full_disks
+                    ));
+                }
+            }
+            Phase::Faulty | Phase::Healed(_) => {}
+        }
+        Ok(model.phase.clone())
+    }
+
+    /// Replaces all faults by two that last. They hit the largest minority that includes the `unsound` nodes.
+    fn impair_minority(&mut self, model: &mut Model, unsound: BTreeSet<u64>) {
+        let size = self.images.len();
+        let mut impaired = unsound;
+        let leader = model.leaders.last_key_value().map(|(_, leader)| *leader);
+        let mut next = leader.filter(|_| self.rng.random());
+        while impaired.len() < size / 2 {
+            impaired.insert(next.take().unwrap_or_else(|| self.rng.random_range(1..=size as u64)));
+        }
+        self.partition = (0, 0);
+        self.paused = (0, 0);
+        model.full_disks.clear();
+        for &node in impaired.iter().cycle().take(2) {
+            match self.rng.random_range(0..6) {
+                0 => self.partition.0 = node,
+                1 => self.partition.1 = node,
+                2 => self.partition = (node, node),
+                3 => _ = self.down.insert(node),
+                _ => _ = model.full_disks.insert(node),
+            }
+        }
+        model.ticks.clear();
+        let last_index = model.last_indexes.values().copied().max().unwrap_or(0);
+        model.phase = Phase::Minority { impaired, last_index };
+    }
+
     fn stats(&self, incarnations: &[Option<Incarnation>]) -> Stats {
         let model = self.model.lock().unwrap();
         let traces = incarnations.iter().flatten().map(|incarnation| incarnation.disk.progress().1);
@@ -328,12 +418,14 @@ impl World {
             rebuilt: model.rebuilt,
             damaged: self.damaged,
             repaired: self.repaired,
+            served_by_majority: self.served_by_majority,
             paged_in: model.entries.paged_in(),
             trace: traces.fold(0, |all, trace| all.rotate_left(5) ^ trace),
         }
     }
 
-    /// Picks a new partition, which isolates one node in one or both directions, and may pause that node.
+    /// Picks a new partition, which isolates one node in one or both directions, and may pause that node. Also
+    /// picks the disks that are nearly full.
     fn repartition(&mut self, turn: u64) {
         let leader = self.leader();
         let any = self.rng.random_range(0..=self.images.len()) as u64;
@@ -344,6 +436,8 @@ impl World {
             2 | 3 => (node, node),
             _ => (0, 0),
         };
+        let full_disks = (1..=self.images.len() as u64).filter(|_| self.rng.random_ratio(1, 10)).collect();
+        self.model.lock().unwrap().full_disks = full_disks;
         if self.rng.random_bool(0.3) {
             self.paused = (node, turn + self.rng.random_range(20..300));
         }
@@ -399,7 +493,7 @@ impl World {
         (self.partition, self.paused) = ((0, 0), (leader, turn + 700));
     }
 
-    fn start(&mut self, node: usize, healed: bool) -> Result<Option<Incarnation<'static>>, String> {
+    fn start(&mut self, node: usize, is_calm: bool) -> Result<Option<Incarnation<'static>>, String> {
         let id = node as u64 + 1;
         let granted = match self.repair(node) {
             Some(Repair::Requested) if self.bugs.repair == Some(RepairBug::SkipsReset) => {
@@ -416,8 +510,8 @@ impl World {
         }
         let crash = if self.rng.random_bool(0.6) { Crash::PowerCut } else { Crash::Kill };
         let image = self.images[node].take().expect("the node is down");
-        let disk = SimDisk::new(self.rng.random(), image, self.bugs.bug.filter(|_| !healed));
-        if !healed && self.rng.random_bool(0.3) {
+        let disk = SimDisk::new(self.rng.random(), image, self.bugs.bug.filter(|_| !is_calm));
+        if !is_calm && self.rng.random_bool(0.3) {
             disk.crash_after(CrashPoint::Any(self.rng.random_range(1..800)), crash);
         }
         let scheduler = Scheduler::new(self.rng.random(), 0);
@@ -443,14 +537,15 @@ impl World {
         self.crashes += 1;
         let mut model = self.model.lock().unwrap();
         model.inboxes[node].clear();
+        model.ticks.clear();
         model.last_committed[node] = None;
     }
 
     /// Moves messages through the network, which drops, delays and reorders them.
-    fn deliver(&mut self, turn: u64, healed: bool) {
+    fn deliver(&mut self, turn: u64, is_calm: bool) {
         let mut model = self.model.lock().unwrap();
         for message in model.outbox.drain(..) {
-            if healed || self.rng.random_ratio(49, 50) {
+            if is_calm || self.rng.random_ratio(49, 50) {
                 let max = if self.rng.random_ratio(1, 20) { 60 } else { 3 };
                 self.in_transit.push((turn + self.rng.random_range(0..max), message));
             }
@@ -472,7 +567,7 @@ impl World {
         }
         let last = model.last_committed[0];
         if !model.verify
-            && model.healed
+            && matches!(model.phase, Phase::Healed(_))
             && model.repairs.is_empty()
             && last.is_some()
             && model.last_committed.iter().all(|last_committed| *last_committed == last)
@@ -528,6 +623,7 @@ impl Node {
             reads: VecDeque::new(),
             reset: None,
             tick_rate: if world.rng.random_bool(0.5) { 12 } else { world.rng.random_range(2..12) },
+            next_tick: 0,
             is_idle: world.rng.random_bool(0.3),
             checked: None,
             has_verified: false,
@@ -583,9 +679,24 @@ impl Node {
             self.checked = None;
         }
         match self.scheduler.below(60) {
-            drawn if drawn < self.tick_rate => self.raft.tick(),
-            12..30 if !model.healed && self.replica.entries_in_flight() < 6 => {
-                let has_request = !self.is_idle || self.scheduler.below(500) == 0;
+            drawn if drawn < self.tick_rate && model.turn >= self.next_tick => {
+                // A node's steps come in bursts. Ticks in bursts are a fault, which a sound majority doesn't have.
+                if matches!(model.phase, Phase::Minority { .. }) {
+                    self.next_tick = model.turn + TURNS_PER_TICK;
+                }
+                *model.ticks.entry(self.node_id).or_default() += 1;
+                let is_full = model.full_disks.contains(&self.node_id);
+                let is_stalled = self.bugs.full_disk_stalls_all
+                    && model.phase != Phase::Faulty
+                    && !model.full_disks.is_empty();
+                let health = if is_stalled { DiskHealth::Stalled } else { DiskHealth::default() };
+                let space = if is_full { DiskSpace::Low { free: 0, needed: 1 } } else { DiskSpace::Enough };
+                self.raft.set_disk_status(space, 0, health);
+                self.raft.tick();
+            }
+            12..30 if !matches!(model.phase, Phase::Healed(_)) && self.replica.entries_in_flight() < 6 => {
+                let has_request =
+                    !self.is_idle || model.phase != Phase::Faulty || self.scheduler.below(500) == 0;
                 if let Some(id) = self.raft.next_log_id(&self.replica).filter(|_| has_request) {
                     let entry = model.entries.generate(&mut self.replica, id, &self.scheduler);
                     self.raft
@@ -610,7 +721,7 @@ impl Node {
                 });
             }
             30 => _ = self.replica.begin_checkpoint(),
-            31 if !model.healed && self.scheduler.below(20) == 0 => {
+            31 if model.phase == Phase::Faulty && self.scheduler.below(20) == 0 => {
                 self.raft.transfer_leader(1 + self.scheduler.below(model.inboxes.len()) as u64);
             }
             _ => {}

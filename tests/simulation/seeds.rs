@@ -150,6 +150,7 @@ fn raft_keeps_acknowledged_entries_under_faults() {
             sum.rebuilt += stats.rebuilt;
             sum.damaged += stats.damaged;
             sum.repaired += stats.repaired;
+            sum.served_by_majority += stats.served_by_majority;
             sum.paged_in += stats.paged_in;
         }
         println!("{rounds} seeds from {first}, {size} nodes: {sum:?}");
@@ -167,7 +168,8 @@ fn planted_raft_bugs_are_caught() {
     let skip_read_index = RaftBugs { skip_read_index: true, ..RaftBugs::default() };
     let [trusts_tail, skips_reset] = [RepairBug::TrustsTail, RepairBug::SkipsReset]
         .map(|bug| RaftBugs { repair: Some(bug), ..RaftBugs::default() });
-    for bugs in [early_acks, no_sync, skip_read_index, trusts_tail, skips_reset]
+    let full_disk_stalls_all = RaftBugs { full_disk_stalls_all: true, ..RaftBugs::default() };
+    for bugs in [early_acks, no_sync, skip_read_index, trusts_tail, skips_reset, full_disk_stalls_all]
         .into_iter()
         .take(scaled(1, usize::MAX))
     {
