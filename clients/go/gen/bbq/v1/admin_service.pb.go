@@ -1431,7 +1431,7 @@ type DeadLetter struct {
 	SourceQueue string `protobuf:"bytes,1,opt,name=source_queue,json=sourceQueue,proto3" json:"source_queue,omitempty"`
 	// Its sequence number there.
 	SourceSequence uint64 `protobuf:"varint,2,opt,name=source_sequence,json=sourceSequence,proto3" json:"source_sequence,omitempty"`
-	// The `reason` of the last nack, or `max_attempts`, `nack` or `time_to_live`.
+	// The `reason` of the last nack, or `max_attempts`, `nack`, `time_to_live` or `disk_damage`.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	// The number of attempts that it used there.
 	Attempts      uint32 `protobuf:"varint,4,opt,name=attempts,proto3" json:"attempts,omitempty"`
@@ -3222,7 +3222,7 @@ type RedriveMessagesResponse struct {
 	// The queue that the messages are moved out of. Empty if `queue` has no dead-letter queue yet.
 	DeadLetterQueue string `protobuf:"bytes,3,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
 	// The number of selected messages that stayed so far, because they were leased, scheduled, retrying or
-	// blocked, or had no source queue to return to.
+	// blocked, had no source queue to return to, or had lost their bodies to disk damage.
 	Skipped       uint64 `protobuf:"varint,4,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

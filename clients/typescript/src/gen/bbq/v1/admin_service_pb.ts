@@ -594,7 +594,7 @@ export type DeadLetter = Message<"bbq.v1.DeadLetter"> & {
   sourceSequence: bigint;
 
   /**
-   * The `reason` of the last nack, or `max_attempts`, `nack` or `time_to_live`.
+   * The `reason` of the last nack, or `max_attempts`, `nack`, `time_to_live` or `disk_damage`.
    *
    * @generated from field: string reason = 3;
    */
@@ -1603,7 +1603,7 @@ export type RedriveMessagesResponse = Message<"bbq.v1.RedriveMessagesResponse"> 
 
   /**
    * The number of selected messages that stayed so far, because they were leased, scheduled, retrying or
-   * blocked, or had no source queue to return to.
+   * blocked, had no source queue to return to, or had lost their bodies to disk damage.
    *
    * @generated from field: uint64 skipped = 4;
    */
