@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_client::proto::QueueSettings;
+use bbq_client::{Client, Profile, Transport};
 use bbq_harness::cluster::files;
 use bbq_harness::cluster::ledger::Ledger;
 use bbq_harness::history::Event;
@@ -40,6 +41,10 @@ use crate::rig;
 const ROUNDS_PER_RUN: u64 = 25;
 /// How soon a majority that is running, connected and able to write must serve.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// How much longer a client may take to leave the nodes that are silent.
+const FAILOVER_MAX: Duration = Duration::from_secs(10);
+/// A client of one node gives up on a publish after this time, and starts another.
+const NODE_PROBE_DEADLINE: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn confirmed_results_hold_under_cluster_faults() {
@@ -134,7 +139,13 @@ async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
     let mut tasks = rig::start_all(&load, &profile, &mut rng);
     let readers = machines.indexes().map(|index| machines.profile_of(index)).collect();
     let register = Register::start(&machines.client(), readers, &mut tasks).await;
-    let probe = Probe::start(machines.client(), &mut tasks).await;
+    Probe::create_queue(&machines.client()).await;
+    let probe = Probe::start(vec![machines.client()], &mut tasks);
+    let client_of = |index| {
+        let profile = Profile { transport: Transport::Http2, ..machines.profile_of(index) };
+        Client::connect_lazily(&profile).unwrap().with_deadline(NODE_PROBE_DEADLINE)
+    };
+    let node_probe = Probe::start(machines.indexes().map(client_of).collect(), &mut tasks);
 
     rig::until_acked(&load).await;
 
@@ -156,24 +167,31 @@ async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
         eprintln!("{fault:?}: node index {node}, {role}; second fault: {second:?}");
         let started = Instant::now();
         probe.take();
+        node_probe.take();
         round.run(fault).await;
         let all_run_since = Instant::now();
-        probe.until_confirmed().await;
+        node_probe.until_confirmed().await;
         let until_served = all_run_since.elapsed();
+        probe.until_confirmed().await;
         if let Some(second) = second {
             round.end_second_fault(second).await;
         }
         machines.until_settled().await;
         let observed = probe.take();
-        eprintln!("    {observed:?}; all were voters after {:.1?}", started.elapsed());
+        // Without a majority, the time counts from its return.
+        let outage = if fault.leaves_a_majority() { node_probe.take().longest_pause } else { until_served };
+        eprintln!(
+            "    {observed:?}; served after {outage:.1?}; all were voters after {:.1?}",
+            started.elapsed()
+        );
         assert!(!fault.is_planned() || observed.errors.is_empty(), "a planned change failed a call");
         // Only the long run has a release build, and the machine to itself.
-        let has_deadline = isolation != Isolation::None;
-        // Without a majority, the time counts from its return.
-        let pause = if fault.leaves_a_majority() { observed.longest_pause } else { until_served };
-        // A client may take as long again to leave a node that is silent.
-        let pause_max = if fault == ClusterFault::Paused { 2 * PAUSE_MAX } else { PAUSE_MAX };
-        assert!(!has_deadline || pause < pause_max, "a sound majority did not serve for {pause:?}");
+        if isolation != Isolation::None {
+            assert!(outage < PAUSE_MAX, "a sound majority did not serve");
+            let is_client_late =
+                fault.leaves_a_majority() && observed.longest_pause > PAUSE_MAX + FAILOVER_MAX;
+            assert!(!is_client_late, "the client did not find the nodes that serve");
+        }
         for index in 0..nodes {
             assert!(machines.is_running(index), "node index {index} has exited");
             assert!(

@@ -1,4 +1,5 @@
-//! Measures outages as an application sees them: the time between two confirms of a steady publisher.
+//! Measures outages: the time between two confirms of steady publishers. One client of the whole cluster sees what an
+//! application sees, including the time that it takes to leave a silent node. A client of each node sees the cluster.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -10,6 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 const QUEUE: &str = "probe";
+/// The time between two publishes of a single client. Several clients publish less often, to add little load.
 const INTERVAL: Duration = Duration::from_millis(20);
 
 /// The publisher's observations.
@@ -28,19 +30,27 @@ struct State {
     observed: Observed,
     /// When the latest confirmed publish began.
     confirmed: Option<Instant>,
+    /// When the latest confirm arrived.
+    pause_began: Option<Instant>,
 }
 
 impl Probe {
-    /// Creates the queue and starts the publisher.
-    pub async fn start(client: Client, tasks: &mut JoinSet<()>) -> Self {
+    /// Creates the queue that all probes use.
+    pub async fn create_queue(client: &Client) {
         client.create_queue(QUEUE, QueueSettings::default()).await.unwrap();
+    }
+
+    /// Starts a publisher for each of `clients`.
+    pub fn start(clients: Vec<Client>, tasks: &mut JoinSet<()>) -> Self {
         let probe = Self::default();
-        tasks.spawn(probe.clone().publish(client));
+        let interval = INTERVAL * u32::try_from(clients.len().pow(2)).unwrap();
+        for client in clients {
+            tasks.spawn(probe.clone().publish(client, interval));
+        }
         probe
     }
 
-    async fn publish(self, client: Client) {
-        let mut pause_began = Instant::now();
+    async fn publish(self, client: Client, interval: Duration) {
         loop {
             let began = Instant::now();
             let outcome = client.publish(QUEUE, "probe").await;
@@ -48,15 +58,16 @@ impl Probe {
                 let state = &mut *self.0.lock().unwrap();
                 match outcome {
                     Ok(_) => {
-                        state.confirmed = Some(began);
+                        state.confirmed = state.confirmed.max(Some(began));
+                        let pause =
+                            state.pause_began.replace(Instant::now() + INTERVAL).map(|at| at.elapsed());
                         state.observed.longest_pause =
-                            state.observed.longest_pause.max(pause_began.elapsed());
-                        pause_began = Instant::now() + INTERVAL;
+                            state.observed.longest_pause.max(pause.unwrap_or_default());
                     }
                     Err(error) => state.observed.errors.push(error.to_string()),
                 }
             }
-            sleep(INTERVAL).await;
+            sleep(interval).await;
         }
     }
 
