@@ -87,10 +87,15 @@ impl Restore {
         let restored = restored.await.context("the restore failed")??;
         if is_from_cluster {
             print_stderr(format_args!("warning: {SEPARATE_SYSTEM}"));
+            print_stderr(
+                "warning: a backup has no CA, and the first start decides which one the server gets. To get the \
+cluster back with its clients' CA, make that start with the nodes' usual settings, including tls.ca_file \
+and cluster.peers, and give the other nodes empty directories",
+            );
         } else {
             print_stderr(format_args!(
-                "warning: a backup has no CA; if the server generated its certificate, copy its ca.key into \
-                 the directory before the first start, or all clients need the new ca.pem"
+                "warning: a backup has no CA; make the first start with the same tls.ca_file or, if the server \
+                 generated its CA, copy its ca.key into the directory before. Otherwise all clients need the new ca.pem"
             ));
         }
         if keep_tokens {

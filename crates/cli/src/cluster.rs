@@ -209,6 +209,10 @@ async fn wait_until_healthy(client: &bbq_client::Client) -> Result<proto::GetClu
             Err(error @ (bbq_client::Error::Unavailable(_) | bbq_client::Error::DeadlineExceeded(_))) => {
                 (proto::GetClusterResponse::default(), Some(format!("a leader: {error}")))
             }
+            Err(error @ bbq_client::Error::Connect { .. }) => {
+                let pending = format!("a node that is running and has joined its cluster: {error}");
+                (proto::GetClusterResponse::default(), Some(pending))
+            }
             Err(error) => return Err(error.into()),
         };
         if pending != reported_condition {

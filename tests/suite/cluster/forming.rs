@@ -187,12 +187,10 @@ async fn a_grown_cluster_says_that_it_keeps_its_own_token_and_ca() {
     let profile = single.data().join("client.toml");
     let status = Cli::new(&["--profile", profile.to_str().unwrap(), "cluster", "status", "--wait"]);
     // The command starts while no node accepts connections.
-    let (status, nodes) = tokio::join!(status.run(), async {
-        let waiting = plan.peer(2).launch();
-        assert_waits(&waiting, "founding one needs an answer").await;
-        [plan.peer(0).launch(), plan.peer(1).launch(), waiting]
-    });
-    status.ok();
+    let mut status = status.spawn();
+    status.stderr.contains("waiting for a node that is running").await;
+    let nodes = plan.launch_all();
+    assert!(status.wait().await.success());
     for node in &nodes {
         node.process.stderr.contains("tls.ca_file has no effect").await;
         node.process.stderr.contains("auth.admin_token_file is not valid here").await;
