@@ -144,7 +144,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Disk damage has destroyed messages on {{ $labels.instance }}."
-          description: "Each has left a dead letter without a body, with the reason `disk_damage`. The log names their queues. Publish them again."
+          description: "The log names their queues and sequence numbers. When its turn comes, each leaves a dead letter without a body, with the reason `disk_damage`. Publish them again."
 
       # Delete this alert if you turn the scrub off.
       - alert: BbqNoScrub

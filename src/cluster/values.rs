@@ -38,6 +38,7 @@ pub(super) async fn repair_when_needed(
     repair: &ValueRepair,
 ) {
     metrics::counter!("bbq_repaired_values_total").increment(0);
+    metrics::counter!("bbq_messages_lost_total").increment(0);
     // The keys of the values that the last round has left damaged.
     let mut waiting = BTreeSet::new();
     let mut warn_at = None;
@@ -64,7 +65,8 @@ pub(super) async fn repair_when_needed(
             warn_at = None;
         } else if Instant::now() >= *warn_at.get_or_insert(Instant::now() + WARNING_INTERVAL) {
             warn_at = None;
-            let queues: BTreeSet<_> = unrepaired.iter().map(|request| &request.queue).collect();
+            let queues: BTreeSet<_> =
+                unrepaired.iter().map(|request| &request.queue).filter(|it| !it.is_empty()).collect();
             tracing::error!(
                 ?queues,
                 "damaged data cannot be repaired, so these queues wait. In a cluster, start or remove the nodes \
@@ -81,7 +83,7 @@ async fn correct(repair: &ValueRepair, request: &ValueRequest) -> bool {
     let corrected = spawn_blocking(move || store.correct(&owned)).await.ok().flatten();
     // Even without a copy, a value can be replaced if nothing needs it any more.
     let replaced = repair.replace(request, Vec::from_iter(corrected), IfMissing::Wait).await;
-    replaced.inspect(|&replaced| report(request, replaced, "this node")).is_some()
+    replaced.map(|replaced| report(request, replaced, "this node")).is_some()
 }
 
 /// Repairs values with the copies of all peers. Returns the requests that are left.
@@ -122,20 +124,23 @@ async fn fetch(
 
 fn report(request: &ValueRequest, Replaced { lost }: Replaced, source: &str) {
     let queue = &request.queue;
-    if lost == 0 {
+    let Some((first, last)) = lost.first().zip(lost.last()) else {
         metrics::counter!("bbq_repaired_values_total").increment(1);
         tracing::warn!(
             queue,
             "repaired damaged data with what {source} had; nothing is lost. Check the disk"
         );
-    } else {
-        tracing::error!(
-            queue,
-            messages = lost,
-            "damaged messages cannot be repaired, and no intact copy exists. When their turn comes, they become \
+        return;
+    };
+    metrics::counter!("bbq_messages_lost_total").increment(lost.len() as u64);
+    tracing::error!(
+        queue,
+        messages = lost.len(),
+        first = first.0,
+        last = last.0,
+        "damaged messages cannot be repaired, and no intact copy exists. When their turn comes, they become \
              dead letters without a body. Check the disk; the damaged bytes are kept in bodies/*.damaged"
-        );
-    }
+    );
 }
 
 /// A peer that is asked for copies. After a failure it is not asked again in this round.

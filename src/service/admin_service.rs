@@ -79,7 +79,11 @@ impl Services {
 
     /// The publish time of the oldest waiting message. May read from disk.
     pub(super) async fn oldest_publish_time(&self, name: QueueName) -> Result<Option<WallTime>, BrokerError> {
-        let oldest = self.broker.oldest(name, Waiting::All).await?;
+        let oldest = match self.broker.oldest(name, Waiting::All).await {
+            // An operator needs the rest of the answer most of all then.
+            Err(BrokerError::ReadFailed) => None,
+            oldest => oldest?,
+        };
         Ok(oldest.map(|at| self.broker.clock().wall(at)))
     }
 

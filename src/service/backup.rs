@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use bbq_api::reason::Reason;
-use bbq_broker::{Backup, BrokerError, wall_clock};
+use bbq_broker::{Backup, BrokerError, REPAIR_WAIT_MAX, wall_clock};
+use bbq_store::ReadError;
 use futures_util::stream::unfold;
 use futures_util::{Stream, TryStreamExt as _};
 use tokio::sync::mpsc;
@@ -80,6 +81,11 @@ async fn read_chunks(mut backup: Backup, chunks: mpsc::Sender<BackupChunk>) {
             }
             Err(_) => return,
         };
+        if let Some(key) = chunk.as_ref().err().and_then(ReadError::bad_value)
+            && tokio::time::timeout(REPAIR_WAIT_MAX, backup.until_repaired(key)).await.is_ok()
+        {
+            continue;
+        }
         let chunk = chunk.map_err(|error| {
             tracing::error!(%error, "cannot read the backup");
             BrokerError::BackupFailed

@@ -36,6 +36,7 @@ impl Services {
         let view = self.broker.show(queue.clone()).await?;
         let mut target = None;
         let mut expires_at = None;
+        let mut is_lost = false;
         if sequence > 0 {
             let mut peeked = None;
             self.find_messages(&queue, vec![sequence], |found| peeked = Some(found)).await?;
@@ -44,6 +45,7 @@ impl Services {
             };
             let envelope = peeked.message.content.envelope().unwrap_or_default();
             let key = envelope.key;
+            is_lost = peeked.message.content.is_lost();
             expires_at = view.record.settings.expires_at(peeked.message.published_at, envelope.time_to_live);
             target = Some(ExplainTarget {
                 sequence: Sequence(sequence),
@@ -76,6 +78,16 @@ impl Services {
         );
         if target.is_none() || concerns_workers {
             subject.add_recent_events(&mut explained);
+        }
+        if view.has_damage {
+            explained.explanation =
+                format!("Messages of {queue} are damaged on the disk, and the queue waits for their repair.");
+            "In a cluster, start or remove the nodes that are down. If none is and this lasts, purge the queue or restore a backup.".clone_into(&mut explained.advice);
+        } else if is_lost {
+            explained.explanation = format!(
+                "Disk damage has destroyed message {sequence}. When its turn comes, it becomes a dead letter without a body."
+            );
+            "Publish it again.".clone_into(&mut explained.advice);
         }
         if reason == BlockedReason::Empty {
             self.explain_emptiness(caller, &subject, &mut explained).await?;

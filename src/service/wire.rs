@@ -5,7 +5,9 @@
 use bbq_broker::{
     CircuitView, ClockView, Depth, LeaseView, MessageState, PeekedMessage, dead_letter_attribute,
 };
-use bbq_types::{CircuitState, DeliveryState, DeliveryStatus, Duration, LeaseOwner, Sequence, WallTime};
+use bbq_types::{
+    CircuitState, DeliveryState, DeliveryStatus, Duration, LeaseOwner, REASON_DISK_DAMAGE, Sequence, WallTime,
+};
 use prost_types::{Duration as WireDuration, Timestamp as WireTimestamp};
 
 use super::proto;
@@ -85,10 +87,14 @@ pub(super) fn peeked_message_to_proto(peeked: PeekedMessage, clock: &ClockView) 
         Some(&DeliveryStatus::Delayed { until }) => Some(timestamp(clock.wall(until))),
         _ => None,
     };
+    let lost = message
+        .content
+        .is_lost()
+        .then(|| proto::Failure { error: REASON_DISK_DAMAGE.to_owned(), ..Default::default() });
     proto::PeekedMessage {
         dead_letter,
         ready_at,
-        last_failure: last_failure.or_else(earlier_failure),
+        last_failure: lost.or(last_failure).or_else(earlier_failure),
         sequence: message.sequence.0,
         state: state.into(),
         attempt: earlier_attempts.unwrap_or(attempts),

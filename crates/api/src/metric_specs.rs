@@ -211,7 +211,7 @@ sections! {
         Counter bbq_repaired_values_total()
             "Damaged values in blob files that were repaired without loss, from parity or from peers.";
         Counter bbq_messages_lost_total()
-            "Messages that disk damage has destroyed, counted when they become dead letters.";
+            "Messages that this node has found destroyed by disk damage, without an intact copy.";
         Counter bbq_scrub_bytes_total() "Bytes read by the scrub.";
         Gauge bbq_last_scrub_timestamp_seconds()
             "Unix time at which a scrub last completed without finding damage; 0 if none has since startup.";

@@ -322,5 +322,6 @@ fn empty_queue_view(name: QueueName) -> QueueView {
         activity: super::Activity::default(),
         is_dead_letter_queue: true,
         waiting_keys: 0,
+        has_damage: false,
     }
 }

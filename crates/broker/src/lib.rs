@@ -78,6 +78,7 @@ pub use inbox::Handle;
 pub use maintenance::attributes::{attribute_value as attribute, dead_letter_attribute, dead_letter_source};
 pub use maintenance::stalled::StallReason;
 pub use node::{ExitRole, Leadership, NodeError, NodeHandle, NodeTask};
+pub use reads::REPAIR_WAIT_MAX;
 pub use recent::{QueueEvent, RecentEvent, RecentPast};
 pub use removals::{Dropped, RemovalReason};
 pub use settings::BrokerSettings;

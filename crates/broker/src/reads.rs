@@ -5,6 +5,7 @@
 //! unless only a value in a blob file is damaged. The read is then repeated once that has been repaired.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bbq_store::{ReadError, Reader, Store};
 use tokio::sync::mpsc::UnboundedSender;
@@ -15,7 +16,10 @@ use crate::events::BrokerEvent;
 /// A read that has not been started.
 pub(crate) struct DiskRead(Box<dyn Fn() -> Box<ReadFn> + Send>);
 
-type ReadFn = dyn FnOnce(&Reader) -> Result<(), ReadError> + Send;
+pub(crate) type ReadFn<T = ()> = dyn FnOnce(&Reader) -> Result<T, ReadError> + Send;
+
+/// How long a call waits for the repair of damaged data that it needs, before it fails.
+pub const REPAIR_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// The result of a [`DiskRead`], once it has finished.
 pub(crate) struct Pending<T>(Arc<Mutex<Option<T>>>);
@@ -51,26 +55,38 @@ impl DiskRead {
 
     /// Runs the read on a blocking thread, and then posts [`BrokerEvent::ReadFinished`].
     pub(crate) fn start(self, store: &Store, events: UnboundedSender<BrokerEvent>) {
-        let reader = store.reader();
-        let first_attempt = reader.clone().spawn_blocking(self.0());
+        let closed = events.clone();
+        let read = read_with_repair(store.reader(), self.0, async move { closed.closed().await });
         tokio::spawn(async move {
-            let mut result = first_attempt.await;
-            while let Ok(Err(error)) = &result
-                && let Some(key) = error.bad_value()
-            {
-                tokio::select! {
-                    biased;
-                    () = events.closed() => return,
-                    () = reader.until_repaired(key) => {}
-                }
-                let attempt = reader.clone().spawn_blocking(self.0());
-                result = attempt.await;
-            }
-            drop(reader);
+            let result = read.await;
             let result = result.map_err(|error| Stopped::Store(error.into()));
             let result = result.and_then(|result| result.map_err(Stopped::from));
             // The broker may have stopped in the meantime.
             _ = events.send(BrokerEvent::ReadFinished(result));
         });
+    }
+}
+
+/// Starts the read that `attempt` returns on a blocking thread. If it meets a damaged value, it is repeated after the
+/// repair, unless `give_up` completes first. The outer error says that the thread has failed.
+pub(crate) fn read_with_repair<T: Send + 'static>(
+    reader: Reader,
+    attempt: impl Fn() -> Box<ReadFn<T>> + Send,
+    give_up: impl Future<Output = ()> + Send,
+) -> impl Future<Output = Result<Result<T, ReadError>, String>> + Send {
+    let first_attempt = reader.clone().spawn_blocking(attempt());
+    async move {
+        let mut give_up = std::pin::pin!(give_up);
+        let mut result = first_attempt.await?;
+        while let Some(key) = result.as_ref().err().and_then(ReadError::bad_value) {
+            tokio::select! {
+                biased;
+                () = &mut give_up => break,
+                () = reader.until_repaired(key) => {}
+            }
+            let next_attempt = reader.clone().spawn_blocking(attempt());
+            result = next_attempt.await?;
+        }
+        Ok(result)
     }
 }

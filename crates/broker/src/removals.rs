@@ -89,7 +89,7 @@ impl RemovalLog {
             metrics::counter!(TOTAL_METRIC, "reason" => reason).increment(0);
         }
         metrics::counter!("bbq_messages_dead_lettered_total").increment(0);
-        metrics::counter!("bbq_messages_lost_total").increment(0);
+
         Self { unroutable: HashMap::new(), warnings: WarningLimiter::default() }
     }
 

@@ -312,6 +312,7 @@ impl State {
             activity,
             is_dead_letter_queue: self.engine().is_dead_letter_queue(queue),
             waiting_keys: queue.own_lane_count() as u64,
+            has_damage: self.store().has_damage_in(queue.record().id),
         }
     }
 

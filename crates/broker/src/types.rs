@@ -93,6 +93,8 @@ pub struct QueueView {
     pub is_dead_letter_queue: bool,
     /// The number of fairness keys that have a lane of their own.
     pub waiting_keys: u64,
+    /// Whether messages of the queue are damaged on this node's disk, and have not been repaired yet.
+    pub has_damage: bool,
 }
 
 /// A queue's circuit breaker, with the state that it had at its last change.

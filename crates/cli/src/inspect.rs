@@ -254,6 +254,10 @@ fn failure_details(peeked: &proto::PeekedMessage) -> String {
 /// `CONSUMER, TIME`. A consumer without a name is shown by its address.
 pub(super) fn failure_origin(failure: &proto::Failure) -> String {
     let consumer = if failure.consumer_name.is_empty() { &failure.peer } else { &failure.consumer_name };
+    if consumer.is_empty() && failure.failed_at.is_none() {
+        // The message has expired, or disk damage has destroyed it.
+        return "in the server".to_owned();
+    }
     format!("{}, {}", escape(consumer), format_timestamp(failure.failed_at).unwrap_or_default())
 }
 

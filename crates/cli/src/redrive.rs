@@ -244,11 +244,13 @@ impl Redrive {
         }
         let page = PageRequest { size: SAMPLE_SIZE, token: String::new() };
         for peeked in client.peek(queue, proto::MessageState::Ready, page).await?.items {
+            let is_lost = peeked.last_failure.is_some_and(|failure| failure.error == REASON_DISK_DAMAGE);
             let mut attributes = peeked.message.unwrap_or_default().attributes;
             let sample = remaining.by_source.entry(attributes.remove(SOURCE_ATTRIBUTE)).or_default();
             sample.count += 1;
-            sample.lost +=
-                u64::from(attributes.get(REASON_ATTRIBUTE).is_some_and(|it| it == REASON_DISK_DAMAGE));
+            sample.lost += u64::from(
+                is_lost || attributes.get(REASON_ATTRIBUTE).is_some_and(|it| it == REASON_DISK_DAMAGE),
+            );
         }
         if queue != self.queue {
             // Only the dead letters of `self.queue` were asked for.

@@ -142,7 +142,7 @@ pub enum ReadError {
         file: PathBuf,
         offset: u64,
         reason: &'static str,
-        /// The key of the value that was read, if it was one.
+        /// The key of the value or index that was read, if it was one.
         key: Option<Vec<u8>>,
     },
 }

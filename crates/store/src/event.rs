@@ -56,7 +56,7 @@ pub enum StoreEvent {
         /// The file or row, and what is wrong with it.
         error: String,
     },
-    /// Like `Damaged`, but for a single value in a blob file, which [`ValueRepair`](crate::ValueRepair) can
+    /// Like `Damaged`, but for a single value or the index of a blob file, which [`ValueRepair`](crate::ValueRepair) can
     /// replace.
     BadValue {
         /// The file and offset, and what is wrong there.
@@ -116,6 +116,12 @@ impl DamageReporter {
         if let Some(events) = self.events.as_ref().and_then(WeakUnboundedSender::upgrade) {
             _ = events.send(event);
         }
+    }
+
+    pub(crate) fn until_repaired(&self, key: &[u8]) -> impl Future<Output = ()> + Send + use<> {
+        let mut bad_keys = self.bad_keys.subscribe();
+        let key = key.to_vec();
+        async move { _ = bad_keys.wait_for(|keys| !keys.contains(&key)).await }
     }
 
     /// Returns whether the key is new.

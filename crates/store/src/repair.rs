@@ -1,5 +1,6 @@
 //! Replaces a damaged value in a blob file while the store stays open: with its correction by parity, with what
-//! peers have of it or, as a last resort, with markers for the messages that are lost.
+//! peers have of it or, as a last resort, with markers for the messages that are lost. A file whose index is damaged
+//! is replaced by a new one with the same values.
 //!
 //! Parts and pages are the same on every node. Chunks are not, because each node checkpoints at its own times and
 //! leaves out the messages that are settled by then. So a peer rebuilds a chunk from the messages that are still
@@ -8,7 +9,7 @@
 //! Invariants:
 //! - A rebuilt chunk replaces the damaged one only if it has every message that is live in the last checkpoint,
 //!   or a marker of the same size. The replicated state therefore does not change.
-//! - That never happens during a backup, whose older state may need more of them.
+//! - During a backup, whose older state may need more of them, it keeps a marker for every other message too.
 //! - A marker is never offered to a peer as a copy.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,12 +21,13 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::WeakUnboundedSender;
 use tokio::sync::{oneshot, watch};
 
-use crate::blobs::Pointer;
+use crate::blobs::{self, Pointer};
 use crate::checkpoint::{CheckpointRequest, SubQueueBounds};
 use crate::encoding::chunk::{self, ChunkBuilder, ContentLocation};
 use crate::encoding::rows::{ChunkKey, PageKey};
 use crate::encoding::{Input, derived};
 use crate::error::catch_panic;
+use crate::event::DamageReporter;
 use crate::state::blob_writer::BlobWriter;
 use crate::state::{SharedStateDb, StateDb, chunk_info, chunk_key};
 use crate::{ReadError, StoreOptions};
@@ -41,7 +43,7 @@ pub struct ValueRequest {
     untracked_from: Sequence,
     /// For a chunk: one past its last sequence.
     end: Sequence,
-    /// The name of the value's queue, for the log.
+    /// The name of the value's queue, for the log. Empty for an index.
     #[serde(skip)]
     pub queue: String,
 }
@@ -67,10 +69,10 @@ pub enum IfMissing {
 }
 
 /// The result of a replacement.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replaced {
-    /// The number of messages that were live at the last checkpoint, and are now marked as lost.
-    pub lost: usize,
+    /// The messages that were live at the last checkpoint, and are now marked as lost. In ascending order.
+    pub lost: Vec<Sequence>,
 }
 
 /// Copies on their way to the checkpoint thread.
@@ -133,9 +135,19 @@ impl ValueRepair {
         let keys = self.bad_keys.borrow().clone();
         let mut requests = Vec::new();
         for key in keys {
-            match catch_panic(|| request_for(&*shared.get()?, &key))? {
+            let request = catch_panic(|| {
+                let state = shared.get()?;
+                let Some(file) = blobs::file_of_index_key(&key) else {
+                    return Ok(request_for(&state, &key)?.map(|(request, _)| request));
+                };
+                Ok::<_, ReadError>(
+                    has_bad_index(&state, file)?
+                        .then(|| ValueRequest { key: key.clone(), ..ValueRequest::default() }),
+                )
+            });
+            match request? {
                 None => self.forget(&key),
-                Some((request, _)) => requests.push(request),
+                Some(request) => requests.push(request),
             }
         }
         Ok(requests)
@@ -209,6 +221,44 @@ fn request_for(state: &StateDb, key: &[u8]) -> Result<Option<(ValueRequest, Poin
     Ok(Some((ValueRequest { tracked, untracked_from, end: chunk.last.next(), ..request }, pointer)))
 }
 
+fn has_bad_index(state: &StateDb, file: u64) -> Result<bool, ReadError> {
+    Ok(state.meta.contains_key(blobs::file_key(file))? && state.blobs.read_index(file).is_err())
+}
+
+/// Moves the live values of `file` to a new file, and deletes it. Returns false if the disk has no room for that,
+/// or if values have to be repaired first; those are reported to `damage`.
+fn replace_file(
+    state: &StateDb,
+    options: &StoreOptions,
+    damage: &DamageReporter,
+    file: u64,
+) -> Result<bool, ReadError> {
+    let pointers = state.search_pointers_into(file)?;
+    let bytes: u64 = pointers.iter().map(|(_, pointer)| u64::from(pointer.bytes)).sum();
+    if state.blobs.free_bytes() < bytes + options.reserve_bytes / 2 {
+        return Ok(false);
+    }
+    let mut writer = BlobWriter::new(state, options);
+    let mut is_empty = true;
+    for (key, pointer) in pointers {
+        match state.blobs.read(&key, &pointer) {
+            Err(error) if error.bad_value().is_some() => {
+                damage.report(&error);
+                is_empty = false;
+            }
+            value => writer.put(&key, value?)?,
+        }
+    }
+    writer.flush()?;
+    if is_empty {
+        state.meta.remove(blobs::file_key(file))?;
+        // Persist first, or a power loss could resurrect pointers into the deleted file.
+        state.persist()?;
+        state.blobs.remove(file)?;
+    }
+    Ok(is_empty)
+}
+
 /// Copies a part or a page. `None` if the last checkpoint doesn't have it.
 fn copy_value(shared: &SharedStateDb, request: &ValueRequest) -> Result<Option<ValueCopy>, ReadError> {
     let state = shared.get()?;
@@ -277,9 +327,16 @@ impl Replacement {
         self,
         state: &StateDb,
         options: &StoreOptions,
+        damage: &DamageReporter,
         has_backup: bool,
     ) -> Result<(), ReadError> {
         let key = &self.key;
+        if let Some(file) = blobs::file_of_index_key(key) {
+            if has_bad_index(state, file)? && replace_file(state, options, damage, file)? {
+                _ = self.reply.send(Replaced::default());
+            }
+            return Ok(());
+        }
         let tree = state.tree_for_key(key);
         let Some((needed, pointer)) = request_for(state, key)? else { return Ok(()) };
         let mut replaced = Replaced::default();
@@ -290,14 +347,15 @@ impl Replacement {
             let original = self.copies.iter().find(|copy| pointer.verify(key, &copy.value).is_ok());
             let value = match original {
                 Some(copy) => copy.value.clone(),
-                None if has_backup => return Ok(()),
                 None => {
-                    let Some((value, lost)) = self.rebuild(state, &needed, &pointer) else { return Ok(()) };
+                    let Some((value, lost)) = self.rebuild(state, &needed, &pointer, has_backup) else {
+                        return Ok(());
+                    };
                     replaced.lost = lost;
                     value
                 }
             };
-            if replaced.lost > 0 {
+            if !replaced.lost.is_empty() {
                 state.blobs.keep_damaged(&pointer);
             }
             let row = tree.get(key)?;
@@ -311,8 +369,14 @@ impl Replacement {
         Ok(())
     }
 
-    /// Builds a value that differs from the original, and counts the live messages that it marks as lost.
-    fn rebuild(&self, state: &StateDb, needed: &ValueRequest, pointer: &Pointer) -> Option<(Vec<u8>, usize)> {
+    /// Builds a value that differs from the original, and lists the live messages that it marks as lost.
+    fn rebuild(
+        &self,
+        state: &StateDb,
+        needed: &ValueRequest,
+        pointer: &Pointer,
+        has_backup: bool,
+    ) -> Option<(Vec<u8>, Vec<Sequence>)> {
         let may_lose = self.if_missing == IfMissing::MarkLost;
         if needed.key.len() == PageKey::BYTES {
             // Nothing else says which messages a page holds.
@@ -320,24 +384,30 @@ impl Replacement {
         }
         let first = ChunkKey::decode(&needed.key).ok()?.first;
         if needed.key.len() != ChunkKey::BYTES {
-            return may_lose.then(|| (chunk::lost_part(first), 1));
+            return may_lose.then(|| (chunk::lost_part(first), vec![first]));
         }
         // This works without the layout, which the same damage may have hit.
-        if let Some(copy) = self.copies.iter().find(|copy| has_all_messages(copy, needed, first)) {
-            return Some((copy.value.clone(), 0));
+        if let Some(copy) =
+            self.copies.iter().find(|copy| !has_backup && has_all_messages(copy, needed, first))
+        {
+            return Some((copy.value.clone(), Vec::new()));
         }
 
         let copied = self.copies.iter().filter_map(|copy| messages_of(&copy.value, first)).flatten();
         let mut copied: BTreeMap<_, _> = copied.map(|message| (message.sequence, message)).collect();
-        let mut messages = state.blobs.lost_messages(first, pointer)?;
-        let mut lost = 0;
+        let row = state.chunks.get(&needed.key).ok()??;
+        let mut messages = state.blobs.lost_messages(first, pointer, &row)?;
+        let mut lost = Vec::new();
         for message in &mut messages {
             match copied.remove(&message.sequence) {
                 Some(copy) => *message = copy,
-                None => lost += usize::from(needed.wants(message.sequence) && message.content.is_lost()),
+                None if needed.wants(message.sequence) && message.content.is_lost() => {
+                    lost.push(message.sequence);
+                }
+                None => {}
             }
         }
-        Some((ChunkBuilder::build(first, &messages)?, lost)).filter(|_| lost == 0 || may_lose)
+        Some((ChunkBuilder::build(first, &messages)?, lost)).filter(|(_, lost)| lost.is_empty() || may_lose)
     }
 }
 

@@ -170,6 +170,15 @@ impl Store {
         }
     }
 
+    /// Whether a value of `queue` is damaged, and has not been repaired yet.
+    #[must_use]
+    pub fn has_damage_in(&self, queue: QueueId) -> bool {
+        let is_of_queue = |key: &Vec<u8>| {
+            key.starts_with(&queue.0.to_be_bytes()) && crate::blobs::file_of_index_key(key).is_none()
+        };
+        self.shared.damage.bad_keys.borrow().iter().any(is_of_queue)
+    }
+
     /// Whether a size threshold or a backup request calls for a checkpoint now. The caller should also start
     /// a checkpoint every [`StoreOptions::checkpoint_interval_ms`] if anything has changed.
     #[must_use]

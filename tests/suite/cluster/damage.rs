@@ -25,8 +25,8 @@ async fn cluster_with_data() -> (Cluster, Ledger) {
     (cluster, ledger)
 }
 
-/// Flips a bit in the newest body in a node's blob files, and returns that file's name.
-fn flip_body(cluster: &Cluster, index: usize, ledger: &Ledger) -> PathBuf {
+/// Damages the newest body in a node's blob files, and returns that file's name.
+fn damage_body(cluster: &Cluster, index: usize, ledger: &Ledger) -> PathBuf {
     let bodies = cluster.data(index).join("bodies");
     let path = files::damage_content(&bodies, ledger.newest_body(), files::Extent::Run)
         .expect("a checkpoint has the body");
@@ -90,12 +90,25 @@ async fn a_downgraded_node_exits_instead_of_repairing_data_that_it_cannot_read()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_a_bad_blob_index_sets_its_data_aside_and_does_not_advise_a_backup() {
+async fn a_node_with_a_bad_blob_index_replaces_that_file_and_keeps_its_vote() {
     let (mut cluster, mut ledger) = cluster_with_data().await;
     ledger.until_checkpointed(&cluster, 1).await;
     cluster.stop(1).await;
-    let name = flip_body(&cluster, 1, &ledger);
-    files::flip(&cluster.data(1).join("bodies").join(&name), 0);
+    let path = cluster.data(1).join("bodies").join(damage_body(&cluster, 1, &ledger));
+    files::flip(&path, 0);
+    cluster.launch(1);
+    eventually("the file is replaced", async || (!path.exists()).then_some(())).await;
+    ledger.assert_holds_on(&cluster, 1).await;
+    assert_eq!(cluster.node(1).metric(REPAIRS).await, Some(0.0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_a_cut_blob_file_sets_its_data_aside_and_does_not_advise_a_backup() {
+    let (mut cluster, mut ledger) = cluster_with_data().await;
+    ledger.until_checkpointed(&cluster, 1).await;
+    cluster.stop(1).await;
+    let name = damage_body(&cluster, 1, &ledger);
+    files::cut(&cluster.data(1).join("bodies").join(&name), 10);
     cluster.launch(1);
     ledger.assert_holds_on(&cluster, 1).await;
     cluster.until_metric(1, REPAIRS, |repairs| repairs == 1.0).await;
@@ -117,7 +130,7 @@ async fn a_new_node_gets_its_snapshot_although_the_leader_has_a_bad_body() {
     cluster.restart(0).await;
     cluster.make_leader(0).await;
     let join_token = cluster.invite().await;
-    flip_body(&cluster, 0, &ledger);
+    damage_body(&cluster, 0, &ledger);
     let new = cluster.join_with(Cluster::new_setup(), &join_token).await;
     cluster.until_caught_up(new).await;
     cluster.until_metric(0, REPAIRED_VALUES, |values| values == 1.0).await;

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use bbq_client::proto::QueueSettings;
+use bbq_client::PageRequest;
+use bbq_client::proto::{MessageState, QueueSettings};
 use bbq_harness::cluster::files::Extent;
 use bbq_harness::cluster::ledger::Ledger;
 use bbq_harness::cluster::{Cluster, LAST_SCRUB, REPAIRED_VALUES, REPAIRS, files};
@@ -116,7 +117,7 @@ async fn drain_and_count_lost(cluster: &Cluster, ledger: &Ledger) -> usize {
     });
     assert!(sequences.eq(missing.keys().copied()));
     let leader = cluster.node(if cluster.indexes().len() > 1 { cluster.leader().await } else { 0 });
-    assert_eq!(leader.metric("bbq_messages_lost_total").await, Some(missing.len() as f64));
+
     assert_eq!(files::matching(&leader.data().join("bodies"), "*.damaged").len(), 1);
     missing.len()
 }
@@ -129,16 +130,19 @@ async fn a_body_is_set_aside_only_once_all_voters_have_reported_a_bad_copy() {
     cluster.make_leader(0).await;
     cluster.stop(2).await;
     let client = cluster.client();
-    // The backup finds the damage.
+    // The backup finds the damage, and gives up waiting for the repair.
     let backup = cluster.scratch().join("backup");
     assert!(cluster.run(&["backup", backup.to_str().unwrap()]).await.error_line().contains("backup failed"));
     cluster.until_metric(0, "bbq_damaged_values", |values| values > 0.0).await;
+    assert!(cluster.run(&["explain", "ledger"]).await.ok().contains("damaged on the disk"));
     client.create_queue("other", QueueSettings::default()).await.unwrap();
     client.publish("other", "job").await.unwrap();
     assert_eq!(cluster.run(&["subscribe", "other", "--count", "1"]).await.ok().trim(), "job");
 
     cluster.restart(2).await;
-    assert!((1..=31).contains(&drain_and_count_lost(&cluster, &ledger).await));
+    let lost = drain_and_count_lost(&cluster, &ledger).await;
+    assert!((1..=31).contains(&lost));
+    assert_eq!(cluster.node(0).metric("bbq_messages_lost_total").await, Some(lost as f64));
     for index in cluster.indexes() {
         cluster.until_metric(index, "bbq_damaged_values", |values| values == 0.0).await;
         assert_eq!(cluster.node(index).metric(REPAIRS).await, Some(0.0));
@@ -162,11 +166,42 @@ async fn a_standalone_server_sets_aside_what_it_cannot_correct_and_keeps_serving
     let ledger = stop_with_bad_body(&mut cluster, 0, Extent::Run).await;
     cluster.restart(0).await;
     assert!(cluster.until_logged(0, "no intact copy exists").await.contains(".bodies is damaged"));
+    assert!(cluster.run(&["explain", "ledger", "60"]).await.ok().contains("destroyed message 60"));
     cluster.run(&["backup", cluster.scratch().join("backup").to_str().unwrap()]).await.ok();
     cluster.stop(0).await;
     Cli::new(&["check", cluster.data(0).to_str().unwrap()]).run().await.ok();
     cluster.restart(0).await;
     assert!((1..=31).contains(&drain_and_count_lost(&cluster, &ledger).await));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_and_a_peek_wait_for_the_repair() {
+    let cluster =
+        Cluster::start_with(1, &[&SETTINGS[..], &["store.scrub_bytes_per_second=0"]].concat()).await;
+    let mut ledger = Ledger::new(&cluster).await;
+    damage_new_body(&cluster, &mut ledger, &[0]).await;
+    damage_new_body(&cluster, &mut ledger, &[0]).await;
+    let backup = cluster.scratch().join("backup");
+    cluster.run(&["backup", backup.to_str().unwrap()]).await.ok();
+    damage_new_body(&cluster, &mut ledger, &[0]).await;
+    let page = PageRequest { size: 1000, token: String::new() };
+    let page = cluster.client().peek("ledger", MessageState::Unspecified, page).await.unwrap();
+    assert_eq!(page.items[179].last_failure.as_ref().unwrap().error, "disk_damage");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_message_that_dies_of_another_cause_is_not_redriven() {
+    let cluster = Cluster::start_with(1, &SETTINGS).await;
+    let mut ledger = Ledger::new(&cluster).await;
+    damage_new_body(&cluster, &mut ledger, &[0]).await;
+    cluster.run(&["queue", "update", "ledger", "--time-to-live", "1s", "--dead-letter-expired"]).await.ok();
+    let client = cluster.client();
+    let depth = async |queue| Some(client.get_queue(queue).await.ok()?.stats?.ready);
+    eventually("all have expired", async || depth("ledger.dead").await.filter(|&ready| ready == 60)).await;
+    cluster.run(&["queue", "update", "ledger", "--time-to-live", "1h"]).await.ok();
+    assert!(cluster.run(&["redrive", "ledger"]).await.stderr.contains("destroyed by disk damage"));
+    let redriven = client.receive("ledger", 100, Duration::ZERO, None).await.unwrap();
+    assert!(!redriven.is_empty() && redriven.iter().all(|delivery| !delivery.body().is_empty()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

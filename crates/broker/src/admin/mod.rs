@@ -70,6 +70,7 @@ pub(crate) fn create(
             activity: Activity::default(),
             is_dead_letter_queue: false,
             waiting_keys: 0,
+            has_damage: false,
         }),
         RunMode::Real => {
             state.apply(batch, Command::CreateQueue { name: name.clone(), settings });

@@ -21,6 +21,7 @@ use bbq_types::{
 use crate::batch::{Outgoing, prepare_response};
 use crate::error::BrokerError;
 use crate::paging::{Search, Wanted};
+use crate::reads::{REPAIR_WAIT_MAX, ReadFn, read_with_repair};
 use crate::state::State;
 use crate::types::{LeaseView, MessageState, Page, PageRequest, PeekedMessage, Reply, Waiting};
 
@@ -31,6 +32,7 @@ const SCAN_MAX: usize = 16_384;
 const SEQUENCE_END: Sequence = Sequence(u64::MAX);
 
 /// A peek whose on-disk messages have not been read yet.
+#[derive(Clone)]
 pub(crate) struct PeekJob {
     /// The matches so far. There may be more than one page needs.
     hits: Vec<PeekHit>,
@@ -56,6 +58,7 @@ pub(crate) struct PeekJob {
 }
 
 /// One match of a peek. `message` is `None` until it has been read from disk.
+#[derive(Clone)]
 struct PeekHit {
     sequence: Sequence,
     sub_queue: SubQueue,
@@ -352,17 +355,23 @@ impl PeekJob {
         }
     }
 
-    /// Reads the remaining messages on a blocking thread, which sends the response. Does not block.
-    fn start(mut self, reader: Reader, reply: Reply<Page<PeekedMessage, Sequence>>) {
-        // If the closure never runs, `reply` is dropped and the caller sees a stopped broker.
-        drop(reader.spawn_blocking(move |reader| {
-            let page = self.read_matches(reader).and_then(|next| load_page(reader, &mut self, next));
-            let page = page.map_err(|error| {
+    /// Reads the remaining messages in the background, and sends the response. Does not block.
+    fn start(self, reader: Reader, reply: Reply<Page<PeekedMessage, Sequence>>) {
+        let attempt = move || -> Box<ReadFn<_>> {
+            let mut job = self.clone();
+            Box::new(move |reader| {
+                job.read_matches(reader).and_then(|next| load_page(reader, &mut job, next))
+            })
+        };
+        let read = read_with_repair(reader, attempt, async { tokio::time::sleep(REPAIR_WAIT_MAX).await });
+        tokio::spawn(async move {
+            // If the read never runs, `reply` is dropped and the caller sees a stopped broker.
+            let Ok(page) = read.await else { return };
+            _ = reply.send(page.map_err(|error| {
                 tracing::error!(%error, "cannot read messages for a peek");
                 BrokerError::ReadFailed
-            });
-            let _ = reply.send(page);
-        }));
+            }));
+        });
     }
 
     /// Adds the matches that are on disk, and cuts all down to one page. Returns where the next page starts.

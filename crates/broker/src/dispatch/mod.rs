@@ -215,12 +215,10 @@ impl Dispatcher {
         candidates: Vec<MessageRef>,
     ) {
         let outcome = state.apply(batch, Command::DeadLetterLost { queue: id, candidates });
-        let (Outcome::Dropped { messages: messages @ 1.. }, Some(queue)) =
-            (outcome, state.engine().queue(id))
-        else {
+        let (Outcome::Dropped { messages: 1.. }, Some(queue)) = (outcome, state.engine().queue(id)) else {
             return;
         };
-        metrics::counter!("bbq_messages_lost_total").increment(messages);
+
         let queue = &queue.record().name;
         if self.warnings.allows(batch.now, REASON_DISK_DAMAGE, queue.as_str()) {
             tracing::error!(

@@ -20,7 +20,8 @@ use bbq_store::{Lookup, Pressure};
 use bbq_types::{
     Attributes, ClockOffset, Command, Content, DeliveryState, DeliveryStatus, Failure, LaneKind,
     LimitExceeded, MessageRef, MoveEntry, MoveKind, MoveTarget, Overflow, QueueId, QueueName, QueueRecord,
-    QueueSettings, REASON_TIME_TO_LIVE, Sequence, StoredMessage, SubQueue, SubQueueId, Timestamp,
+    QueueSettings, REASON_DISK_DAMAGE, REASON_TIME_TO_LIVE, Sequence, StoredMessage, SubQueue, SubQueueId,
+    Timestamp,
 };
 
 use super::attributes::{ATTRIBUTE_PREFIX, content_for_move};
@@ -506,9 +507,9 @@ impl<'a> MoveBuilder<'a> {
         let sequence = message.sequence;
         let size = message.content.size();
         let growth = |content: &Content| u64::from(content.size().saturating_sub(size));
-        let mut content = content_for_move(message, self.attributes(sequence, usize::MAX));
+        let mut content = content_for_move(message, self.attributes(message, usize::MAX));
         if growth(&content) > self.quota_free {
-            content = content_for_move(message, self.attributes(sequence, SHORT_TEXT_BYTES));
+            content = content_for_move(message, self.attributes(message, SHORT_TEXT_BYTES));
         }
         self.quota_free = self.quota_free.saturating_sub(growth(&content));
         let priority =
@@ -523,10 +524,13 @@ impl<'a> MoveBuilder<'a> {
     }
 
     /// The attributes of a dead letter, with error texts of at most `text_bytes`.
-    fn attributes(&self, sequence: Sequence, text_bytes: usize) -> Attributes {
+    fn attributes(&self, message: &StoredMessage, text_bytes: usize) -> Attributes {
+        let sequence = message.sequence;
         let delivery_state = self.queue.delivery_state(sequence);
         let fit = |text: &str| cut_text(text, "quota", text_bytes);
         let reason = match delivery_state.map(|delivery_state| &delivery_state.status) {
+            // Whatever it has died of, this is the reason that keeps it from being redriven without its body.
+            _ if message.content.is_lost() => REASON_DISK_DAMAGE.to_owned(),
             Some(DeliveryStatus::Dead { reason }) => fit(reason),
             // A message that moves without having been marked dead has expired; see `move_expired`.
             Some(_) | None => REASON_TIME_TO_LIVE.to_owned(),

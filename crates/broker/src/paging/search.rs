@@ -16,6 +16,7 @@ use bbq_types::{DeliveryState, LaneKind, PageEntry, PageRecord, QueueId, Sequenc
 use crate::types::MessageState;
 
 /// The messages that a search is for.
+#[derive(Clone)]
 pub(crate) enum Wanted {
     /// The first `count` messages at or after `from`, optionally only those in `state`.
     Range { from: Sequence, state: Option<MessageState>, count: usize },
@@ -54,6 +55,7 @@ impl Wanted {
 /// The messages found, with their states.
 pub(crate) type Found = BTreeMap<Sequence, DeliveryState>;
 
+#[derive(Clone)]
 pub(crate) struct Search {
     queue: QueueId,
     wanted: Wanted,

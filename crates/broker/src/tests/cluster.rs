@@ -191,7 +191,7 @@ async fn a_token_change_that_a_new_leader_overwrites_is_never_published() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_with_a_truncated_blob_file_ends_like_a_deposed_one_and_unlocks_its_directory() {
+async fn a_leader_with_a_missing_file_ends_like_a_deposed_one_and_unlocks_its_directory() {
     let mut cluster = Cluster::new(3);
     let (leader, handle) = cluster.leader().await;
     let jobs: QueueName = "jobs".parse().unwrap();
@@ -201,21 +201,23 @@ async fn a_leader_with_a_truncated_blob_file_ends_like_a_deposed_one_and_unlocks
     }
     handle.publish(jobs.clone(), vec![Content(Bytes::from(vec![7; 100_000]))]).await.unwrap();
     let mut stream = handle.subscribe(idle, consumer_options(1)).await.unwrap();
-    let mut backup = handle.backup().await.unwrap();
+    let _backup = handle.backup().await.unwrap();
     let directory = cluster.directory.path().join(leader.to_string());
-    std::fs::write(directory.join("bodies/00000000000000000001.bodies"), "").unwrap();
-    let error = std::iter::from_fn(|| backup.next_bytes().transpose()).find_map(Result::err).unwrap();
-    assert!(error.bad_value().is_some(), "{error}");
+    std::fs::remove_file(directory.join("FORMAT")).unwrap();
 
-    // Only the scrub finds that the file's index is gone too.
+    // The scrub finds that.
     assert_eq!(stream.next().await.unwrap().err(), Some(BrokerError::LeaderChanged));
     assert_eq!(handle.show(jobs.clone()).await.err(), Some(BrokerError::LeaderChanged));
     let member = cluster.members[usize::try_from(leader).unwrap() - 1].take().unwrap();
     let stopped = member.task.await.unwrap();
-    let is_about_index =
-        |reason: &str| reason.ends_with("1.bodies is damaged at byte 0: the file is truncated");
-    assert!(matches!(&stopped, Err(Stopped::Damaged(reason)) if is_about_index(reason)), "{stopped:?}");
+
+    assert!(matches!(&stopped, Err(Stopped::Damaged(reason)) if reason.contains("FORMAT")), "{stopped:?}");
     assert!(matches!(*member.node.leadership.borrow(), Leadership::Unknown));
+    std::fs::copy(
+        cluster.directory.path().join((leader % 3 + 1).to_string()).join("FORMAT"),
+        directory.join("FORMAT"),
+    )
+    .unwrap();
     store::lock_directory(&directory).expect("neither the handle nor the backup holds the lock");
     let (_, handle) = cluster.leader().await;
     assert_eq!(handle.show(jobs).await.unwrap().depth.messages(), 1);

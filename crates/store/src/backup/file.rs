@@ -359,7 +359,7 @@ mod tests {
     }
 
     /// The checksum of the whole sample.
-    const GOLDEN_CRC: &str = "62a600d9";
+    const GOLDEN_CRC: &str = "94b81df7";
 
     #[test]
     fn truncation_is_reported_with_its_offset() {

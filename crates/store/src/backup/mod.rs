@@ -159,6 +159,11 @@ impl Backup {
         self.total_bytes
     }
 
+    /// Waits until [`Self::next_bytes`] is worth repeating, after it has failed with [`ReadError::bad_value`] `key`.
+    pub fn until_repaired(&self, key: &[u8]) -> impl Future<Output = ()> + Send + use<> {
+        self.damage.until_repaired(key)
+    }
+
     /// Returns the next bytes of the backup file, or `None` at its end. Blocking.
     ///
     /// # Errors
@@ -212,14 +217,18 @@ impl Backup {
 
     fn next_block_of_pages(&mut self, state: &StateDb) -> Result<Option<Vec<u8>>, ReadError> {
         let mut rows = BlockBuilder::new("pages");
+        let mut copied = 0;
         while !rows.is_full()
-            && let Some(key) = self.pages.pop_front()
+            && let Some(&key) = self.pages.get(copied)
         {
             let damaged = |malformed| pages::damaged(key, malformed);
             let value = state.page_value(key)?.ok_or_else(|| damaged(Malformed("it is missing")))?;
             chunk::verify_checksum(&value, key.id).map_err(damaged)?;
             rows.push(&key.encode(), &value);
+            copied += 1;
         }
+        // Only now, so that the call can be repeated after an error.
+        self.pages.drain(..copied);
         if self.pages.is_empty() {
             self.stage = BackupStage::Trailer;
         }

@@ -1,8 +1,12 @@
 //! The encoding of blob files and of the pointers to them.
 //!
-//! A file is an index (see `encode_index`), the values back to back, and then their [`redundancy`](super::redundancy)
-//! in the same order. The index lists the keys, so that garbage collection can find the rows that may point into the
-//! file. Numbers are big-endian.
+//! ```text
+//! file   | index | redundancy of the later half of the values | values | redundancy of the earlier half |
+//! ```
+//!
+//! The index (see `encode_index`) lists the keys, so that garbage collection can find the rows that may point into
+//! the file. A value's [`redundancy`](super::redundancy) lies half a file away from it, so that one damaged region
+//! doesn't hit both. In a small file that is no distance, so the pointer repeats a chunk's layout. Numbers are big-endian.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -12,13 +16,16 @@ use crate::encoding::{Input, Malformed, chunk, put_bytes};
 pub(super) const HEADER_BYTES: usize = 16;
 /// The maximum size of a file's index. A larger size is treated as corruption.
 const INDEX_BYTES_MAX: u32 = 4 << 20;
+/// The size of a pointer without a layout.
 const POINTER_BYTES: usize = 8 + chunk::HEADER_BYTES + 20;
+/// A longer layout is left out of a pointer, which keeps sled's pages small.
+const POINTER_LAYOUT_BYTES_MAX: usize = 2560;
 
 /// The location of a value in a blob file, stored in sled in place of the value.
 ///
 /// ```text
 /// | inverted checksum u64 | first 19 bytes of the value | file u64 | offset u32 | length u16 |
-/// | offset of the redundancy u32 | its length u16 |
+/// | offset of the redundancy u32 | its length u16 | the chunk's layout, if its file is small |
 /// ```
 ///
 /// A value that is stored inline also starts with a checksum of its remaining bytes, but that checksum is not
@@ -36,7 +43,7 @@ pub(crate) struct Pointer {
 }
 
 impl Pointer {
-    pub(crate) fn encode(&self, seed: Seed) -> Vec<u8> {
+    pub(crate) fn encode(&self, seed: Seed, layout: &[u8]) -> Vec<u8> {
         let fields = [
             &self.chunk_header[..],
             &self.file.to_be_bytes(),
@@ -44,6 +51,7 @@ impl Pointer {
             &self.bytes.to_be_bytes(),
             &self.redundancy_offset.to_be_bytes(),
             &self.redundancy_bytes.to_be_bytes(),
+            if layout.len() <= POINTER_LAYOUT_BYTES_MAX { layout } else { &[] },
         ]
         .concat();
         [&(!xxh3_64_with_seed(&fields, seed.0)).to_be_bytes()[..], &fields].concat()
@@ -51,7 +59,9 @@ impl Pointer {
 
     /// Returns `None` if the row holds an inline value.
     pub(crate) fn decode(key: &[u8], row: &[u8]) -> Option<Self> {
-        let (checksum, fields) = row.split_first_chunk().filter(|_| row.len() == POINTER_BYTES)?;
+        let layout_bytes = row.len().checked_sub(POINTER_BYTES)?;
+        let (checksum, fields) =
+            row.split_first_chunk().filter(|_| layout_bytes <= POINTER_LAYOUT_BYTES_MAX)?;
         if !u64::from_be_bytes(*checksum) != xxh3_64_with_seed(fields, Seed::of_key(key).ok()?.0) {
             return None;
         }
@@ -67,6 +77,11 @@ impl Pointer {
         })
     }
 
+    /// The layout in a `row` that [`Self::decode`] accepts. Empty if it has none.
+    pub(crate) fn layout_in(row: &[u8]) -> &[u8] {
+        row.get(POINTER_BYTES..).unwrap_or_default()
+    }
+
     pub(crate) fn verify(&self, key: &[u8], value: &[u8]) -> Result<(), Malformed> {
         if !value.starts_with(&self.chunk_header) {
             return Err(Malformed("the value does not match its pointer"));
@@ -75,10 +90,10 @@ impl Pointer {
     }
 }
 
-/// Encodes the index of a blob file, which is everything before the values.
+/// Encodes the index of a blob file, which begins it.
 ///
 /// ```text
-/// | checksum u64 | index length u32 | length of the values u32 | keys, each with a varint length | values |
+/// | checksum u64 | index length u32 | length of the values u32 | keys, each with a varint length |
 /// ```
 ///
 /// The checksum is the XXH3-64 of the rest of the index, seeded with the file number. Each value carries its
@@ -141,7 +156,10 @@ mod tests {
             redundancy_offset: 7,
             redundancy_bytes: 8,
         };
-        let row = pointer.encode(key.first.into());
+        let row = pointer.encode(key.first.into(), &[]);
+        let with_layout = pointer.encode(key.first.into(), b"layout");
+        assert_eq!(Pointer::decode(&key.encode(), &with_layout), Some(pointer));
+        assert_eq!(Pointer::layout_in(&with_layout), b"layout");
         assert_eq!(
             row[8..],
             [&[9; 19][..], &[0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 3, 4, 5, 6, 0, 0, 0, 7, 0, 8]].concat()

@@ -35,6 +35,11 @@ pub(crate) fn file_key(file: u64) -> Vec<u8> {
     [LAST_FILE_KEY, &file.to_be_bytes()].concat()
 }
 
+/// The file whose index a [`ReadError::bad_value`] refers to. `None` for the key of a row, which is longer.
+pub(crate) fn file_of_index_key(key: &[u8]) -> Option<u64> {
+    key.try_into().ok().map(u64::from_be_bytes)
+}
+
 /// The directory of blob files.
 #[derive(Debug)]
 pub(crate) struct BlobFiles {
@@ -87,25 +92,30 @@ impl BlobFiles {
             pointer.verify(key, &value).map_err(|error| self.damage_error(pointer.file, offset, error))?;
             Ok(value)
         };
-        read().map_err(|error| match error {
-            ReadError::BlobFile { file, offset, reason, .. } => {
-                ReadError::BlobFile { file, offset, reason, key: Some(key.to_vec()) }
-            }
-            other => other,
-        })
+        read().map_err(|error| with_key(error, key))
     }
 
     /// Corrects a value that does not verify with its parity. `None` if it is damaged beyond that.
     pub(crate) fn correct(&self, key: &[u8], pointer: &Pointer) -> Option<Vec<u8>> {
-        let value = self.read_at(pointer.file, pointer.offset.into(), pointer.bytes.into()).ok()?;
+        // Zeros stand in for a bad sector, because a second copy may be readable.
+        let value = self.read_at(pointer.file, pointer.offset.into(), pointer.bytes.into());
+        let value = value.unwrap_or_else(|_| vec![0; pointer.bytes.into()]);
         redundancy::correct(value, &self.read_redundancy(pointer)?, |value| {
             pointer.verify(key, value).is_ok()
         })
     }
 
     /// The messages of the damaged chunk at `first`, marked as lost. `None` if its layout is damaged too.
-    pub(crate) fn lost_messages(&self, first: Sequence, pointer: &Pointer) -> Option<Vec<StoredMessage>> {
-        redundancy::lost_messages(&self.read_redundancy(pointer)?, pointer.bytes.into(), first).ok()
+    pub(crate) fn lost_messages(
+        &self,
+        first: Sequence,
+        pointer: &Pointer,
+        row: &[u8],
+    ) -> Option<Vec<StoredMessage>> {
+        redundancy::lost_messages(Pointer::layout_in(row), first).ok().or_else(|| {
+            let in_file = self.read_redundancy(pointer)?;
+            redundancy::lost_messages(redundancy::layout_in(&in_file, pointer.bytes.into()), first).ok()
+        })
     }
 
     fn read_redundancy(&self, pointer: &Pointer) -> Option<Vec<u8>> {
@@ -119,12 +129,16 @@ impl BlobFiles {
         }
     }
 
-    /// Reads a file's index: the keys that it was written for, and the total length of their values.
+    /// Reads a file's index: the keys that it was written for, and the total length of their values. Damage has the
+    /// file's number as its key; see [`file_of_index_key`].
     pub(crate) fn read_index(&self, file: u64) -> Result<(Vec<Vec<u8>>, u64), ReadError> {
         let damaged = |error| self.damage_error(file, 0, error);
-        let index_length =
-            format::decode_index_length(&self.read_at(file, 0, format::HEADER_BYTES)?).map_err(damaged)?;
-        format::decode_index(file, &self.read_at(file, 0, to_usize(index_length))?).map_err(damaged)
+        let read = || {
+            let index_length = format::decode_index_length(&self.read_at(file, 0, format::HEADER_BYTES)?)
+                .map_err(damaged)?;
+            format::decode_index(file, &self.read_at(file, 0, to_usize(index_length))?).map_err(damaged)
+        };
+        read().map_err(|error| with_key(error, &file.to_be_bytes()))
     }
 
     fn read_at(&self, file: u64, offset: u64, length: usize) -> Result<Vec<u8>, ReadError> {
@@ -149,8 +163,8 @@ impl BlobFiles {
         ReadError::BlobFile { file: self.path(file), offset, reason: error.0, key: None }
     }
 
-    /// Creates a blob file from its index, values and redundancy, and fsyncs it and its directory.
-    pub(crate) fn write(&self, file: u64, sections: [&[u8]; 3]) -> Result<(), ReadError> {
+    /// Creates a blob file from its consecutive sections, and fsyncs it and its directory.
+    pub(crate) fn write(&self, file: u64, sections: &[&[u8]]) -> Result<(), ReadError> {
         let path = self.path(file);
         let write = || {
             let file = self.disk.create(&path)?;
@@ -169,7 +183,11 @@ impl BlobFiles {
     /// deletes it again.
     pub(crate) fn remove(&self, file: u64) -> Result<(), ReadError> {
         let path = self.path(file);
-        self.disk.remove(&path).map_err(|error| io_error("remove", &path, &error))
+        match self.disk.remove(&path) {
+            // Its values have been repaired, or it would not be removed.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result.map_err(|error| io_error("remove", &path, &error)),
+        }
     }
 
     /// The numbers of all files, in any order.
@@ -230,6 +248,16 @@ impl BlobFiles {
 
     pub(crate) fn path(&self, file: u64) -> PathBuf {
         self.directory.join(format!("{file:020}.bodies"))
+    }
+}
+
+/// Marks damage as that of the single value at `key`, which can be repaired.
+fn with_key(error: ReadError, key: &[u8]) -> ReadError {
+    match error {
+        ReadError::BlobFile { file, offset, reason, .. } => {
+            ReadError::BlobFile { file, offset, reason, key: Some(key.to_vec()) }
+        }
+        other => other,
     }
 }
 

@@ -1,19 +1,20 @@
 //! The redundancy that a blob file holds for each value. It is read only when the value does not verify.
 //!
 //! ```text
-//! redundancy   | parity | layout |
+//! redundancy   | parity | a chunk's layout, a second copy of a page, or nothing |
 //! layout       | checksum u64 | LZ4 block of: sequence delta | published-at delta | content length |
 //! ```
 //!
 //! The *parity* is the XOR of the value's consecutive rows of [`parity_width`] bytes, and corrects one damaged run
-//! of at most that many bytes. Only a chunk has a *layout*, which lists its messages in varints. With it, a chunk
-//! that is beyond correction can be rebuilt from the parts that peers have, with markers for the rest.
+//! of at most that many bytes. The *layout* lists a chunk's messages, in varints. With it, a chunk that is beyond
+//! correction can be rebuilt from the messages that peers have, with markers for the rest. No marker could stand in
+//! for a page, which is small beside its messages.
 
 use bbq_types::{Content, Sequence, StoredMessage, Timestamp};
 use lz4_flex::block;
 
 use crate::encoding::chunk::{self, MESSAGES_MAX, VALUE_BYTES_MAX};
-use crate::encoding::rows::ChunkKey;
+use crate::encoding::rows::{ChunkKey, PageKey};
 use crate::encoding::{Input, Malformed, put_varint, to_u64, to_usize};
 
 /// Three varints for each message.
@@ -36,6 +37,9 @@ pub(crate) fn append(out: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     let start = out.len();
     out.resize(start + parity_width(value.len()), 0);
     add_rows(&mut out[start..], value);
+    if key.len() == PageKey::BYTES {
+        out.extend_from_slice(value);
+    }
 
     let Some(first) =
         ChunkKey::decode(key).ok().filter(|_| key.len() == ChunkKey::BYTES).map(|key| key.first)
@@ -57,7 +61,7 @@ pub(crate) fn append(out: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     out.extend(chunk::with_checksum(&block::compress(&layout), first));
 }
 
-/// Corrects one damaged run in `value`. Returns `None` if no correction makes it pass `is_valid`.
+/// Takes the second copy of `value`, or corrects one damaged run in it. Returns `None` if no correction makes it pass `is_valid`.
 ///
 /// The parity gives the error in each column, but not its row. So this slides a window of one row over the value,
 /// applies the error within it, and lets the value's 64-bit checksum decide. That takes up to 0.1 s.
@@ -67,7 +71,11 @@ pub(super) fn correct(
     is_valid: impl Fn(&[u8]) -> bool,
 ) -> Option<Vec<u8>> {
     let width = parity_width(value.len());
-    let mut error = redundancy.get(..width)?.to_vec();
+    let (parity, copy) = redundancy.split_at_checked(width)?;
+    if is_valid(copy) {
+        return Some(copy.to_vec());
+    }
+    let mut error = parity.to_vec();
     add_rows(&mut error, &value);
     // In each step, the window ends with the byte at `end`.
     for end in 0..value.len() {
@@ -86,13 +94,13 @@ pub(super) fn correct(
     None
 }
 
+/// The layout in the redundancy of a chunk that has `value_bytes`.
+pub(crate) fn layout_in(redundancy: &[u8], value_bytes: usize) -> &[u8] {
+    redundancy.get(parity_width(value_bytes)..).unwrap_or_default()
+}
+
 /// The messages of the chunk at `first`, each with [`Content::lost`] in place of its content.
-pub(super) fn lost_messages(
-    redundancy: &[u8],
-    value_bytes: usize,
-    first: Sequence,
-) -> Result<Vec<StoredMessage>, Malformed> {
-    let layout = redundancy.get(parity_width(value_bytes)..).unwrap_or_default();
+pub(super) fn lost_messages(layout: &[u8], first: Sequence) -> Result<Vec<StoredMessage>, Malformed> {
     let layout = block::decompress(chunk::verify_checksum(layout, first)?, LAYOUT_BYTES_MAX);
     let layout = layout.map_err(|_| Malformed("invalid LZ4 data"))?;
     let mut input = Input::new(&layout);
@@ -122,7 +130,7 @@ mod tests {
     fn parity_corrects_any_run_up_to_its_width_and_nothing_longer() {
         let value: Vec<u8> = (0..1021_u32).map(|index| (index * index).to_le_bytes()[1]).collect();
         let mut redundancy = Vec::new();
-        append(&mut redundancy, b"a part's key", &value);
+        append(&mut redundancy, &[0; 15], &value);
         assert_eq!(redundancy.len(), 16);
         for length in [1, 2, 15, 16, 17] {
             for start in 0..=value.len() - length {
@@ -149,10 +157,13 @@ mod tests {
         append(&mut redundancy, &key.encode(), &value);
         assert_eq!(redundancy[16..], [0x60, 1, 5, 2, 3, 4, 3]);
         let lost = [message(8, 5, Content::lost(2)), message(11, 9, Content::lost(3))];
-        assert_eq!(lost_messages(&redundancy, value.len(), key.first).unwrap(), lost);
+        assert_eq!(lost_messages(layout_in(&redundancy, value.len()), key.first).unwrap(), lost);
         assert!(
-            (0..redundancy.len())
-                .all(|end| lost_messages(&redundancy[..end], value.len(), key.first).is_err())
+            (0..redundancy.len()).all(|end| lost_messages(
+                layout_in(&redundancy[..end], value.len()),
+                key.first
+            )
+            .is_err())
         );
     }
 }

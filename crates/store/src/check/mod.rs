@@ -27,6 +27,7 @@ const FINDINGS_MAX: usize = 1000;
 const ADVICE_MEND: &str = "the server rewrites it from the other copy when it next starts";
 const ADVICE_BAD_VALUE: &str = "start the server, which repairs this from parity or from its peers. Messages that \
     it cannot repair become dead letters without a body";
+const ADVICE_BAD_INDEX: &str = "start the server, which replaces that file";
 const ADVICE_AUTOMATIC: &str = "the server cleans this up when it next starts";
 
 /// One problem found by [`check`].
@@ -248,13 +249,20 @@ pub fn check_and_replay(
     Ok(report)
 }
 
+/// A missing or truncated blob file keeps the server from starting, so its damage gets the general advice.
+fn advice_unless_files_are_cut(state: &StateDb, advice: &'static str) -> &'static str {
+    if state.blobs.verify_lengths(&state.meta).is_ok() { advice } else { "" }
+}
+
 /// Verifies the index of each blob file. The values were verified along with their rows.
 fn check_blob_files(state: &StateDb, report: &mut Report) -> Result<(), ReadError> {
     let newest = state.last_blob_file()?;
+    let advice = advice_unless_files_are_cut(state, ADVICE_BAD_INDEX);
     for number in state.blobs.list()?.into_iter().filter(|&number| number <= newest) {
         match state.blobs.read_index(number) {
             Err(ReadError::BlobFile { file, reason, .. }) => {
-                report.add_damage(&file, "the index".to_owned(), reason);
+                let location = "the index".to_owned();
+                report.add(Finding { file, location, problem: reason.to_owned(), advice });
             }
             result => _ = result?,
         }

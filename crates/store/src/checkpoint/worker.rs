@@ -98,9 +98,10 @@ impl CheckpointWorker {
         match self.work(requests).await {
             Ok(()) | Err(CheckpointError::Journal) => {}
             Err(CheckpointError::Failed(reason)) => {
-                progress.fail();
                 let error = with_advice(format!("checkpoint failed in {}: {reason}", path.display()));
+                // First, or the journal's report that it has stopped because of this could hide the cause.
                 _ = events.send(StoreEvent::Failed { error });
+                progress.fail();
             }
             Err(CheckpointError::Damaged(reason)) => {
                 progress.fail();
@@ -225,7 +226,9 @@ impl CheckpointWorker {
     }
 
     fn replace(&self, replacement: Replacement) -> Result<(), CheckpointError> {
-        Ok(catch_panic(|| replacement.apply(&self.state, &self.options, self.pins.has_backup()))?)
+        Ok(catch_panic(|| {
+            replacement.apply(&self.state, &self.options, &self.shared.damage, self.pins.has_backup())
+        })?)
     }
 
     /// Waits until entry `index` is durable and committed. Returns false if the journal fails, closes or is

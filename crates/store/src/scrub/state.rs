@@ -59,7 +59,14 @@ fn verify_next_file(state: &StateDb, from: u64, last: u64) -> Result<Option<Veri
 
 fn verify_file(state: &StateDb, file: u64) -> Result<VerifiedFile, ReadError> {
     let mut bad_values = Vec::new();
-    let (keys, values_bytes) = state.blobs.read_index(file)?;
+    let (keys, values_bytes) = match state.blobs.read_index(file) {
+        // The repair of the index verifies the values.
+        Err(error) if error.bad_value().is_some() => {
+            bad_values.push(error);
+            (Vec::new(), 0)
+        }
+        index => index?,
+    };
     for key in &keys {
         let pointer = state.tree_for_key(key).get(key)?.and_then(|row| Pointer::decode(key, &row));
         if let Some(pointer) = pointer.filter(|pointer| pointer.file == file) {

@@ -8,13 +8,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::{BYTES_PER_FLUSH, StateDb, invalid_key};
 use crate::blobs::{self, Pointer, redundancy};
 use crate::encoding::chunk::VALUE_BYTES_MAX;
-use crate::encoding::rows::Seed;
+use crate::encoding::rows::{ChunkKey, Seed};
 use crate::encoding::to_u64;
 use crate::{ReadError, StoreOptions};
 
 /// The minimum size of a value that goes into a blob file. Smaller values stay inline, because a pointer
 /// would save little.
 const BLOB_VALUE_BYTES_MIN: usize = 192;
+/// In a file with no more bytes of values, a few bad sectors can hit both a chunk and its redundancy.
+const SMALL_FILE_BYTES_MAX: usize = 256 << 10;
 /// Approximate overhead of a row in sled.
 const ROW_OVERHEAD_BYTES: usize = 100;
 
@@ -37,6 +39,23 @@ enum RowValue {
     Small(Box<[u8]>),
     /// Ranges of the writer's `values` and `redundancy`.
     Large { value: Range<usize>, redundancy: Range<usize> },
+}
+
+/// The sections of a blob file; see `blobs::format`.
+struct WrittenFile {
+    number: u64,
+    index_end: usize,
+    values_offset: usize,
+    values_end: usize,
+    /// The position in the writer's `redundancy` at which that of the later half begins.
+    split: usize,
+}
+
+impl WrittenFile {
+    /// Converts a position in the writer's `redundancy`.
+    fn offset_of_redundancy(&self, position: usize) -> usize {
+        position.checked_sub(self.split).map_or(self.values_end + position, |later| self.index_end + later)
+    }
 }
 
 impl<'a> BlobWriter<'a> {
@@ -89,18 +108,27 @@ impl<'a> BlobWriter<'a> {
         let is_worth_a_file = self.values.len() > self.inline_bytes_max;
         let file = is_worth_a_file.then(|| self.write_file()).transpose()?;
         for (key, value) in self.rows.drain(..) {
-            let row = match (value, file) {
+            let row = match (value, &file) {
                 (RowValue::Small(value), _) => value.into_vec(),
                 (RowValue::Large { value, .. }, None) => self.values[value].to_vec(),
-                (RowValue::Large { value, redundancy }, Some((file, values_offset))) => Pointer {
-                    file,
-                    offset: file_offset(values_offset + value.start),
-                    bytes: length_of(&value),
-                    redundancy_offset: file_offset(values_offset + self.values.len() + redundancy.start),
-                    redundancy_bytes: length_of(&redundancy),
-                    chunk_header: *self.values[value].first_chunk().expect("the value is large"),
+                (RowValue::Large { value, redundancy }, Some(file)) => {
+                    let pointer = Pointer {
+                        file: file.number,
+                        offset: file_offset(file.values_offset + value.start),
+                        bytes: length_of(&value),
+                        redundancy_offset: file_offset(file.offset_of_redundancy(redundancy.start)),
+                        redundancy_bytes: length_of(&redundancy),
+                        chunk_header: *self.values[value.clone()].first_chunk().expect("the value is large"),
+                    };
+                    let has_layout =
+                        key.len() == ChunkKey::BYTES && self.values.len() <= SMALL_FILE_BYTES_MAX;
+                    let layout = if has_layout {
+                        redundancy::layout_in(&self.redundancy[redundancy], value.len())
+                    } else {
+                        &[]
+                    };
+                    pointer.encode(Seed::of_key(&key).map_err(invalid_key)?, layout)
                 }
-                .encode(Seed::of_key(&key).map_err(invalid_key)?),
             };
             self.unflushed_bytes += row.len() + ROW_OVERHEAD_BYTES;
             self.state.tree_for_key(&key).insert(&key, row)?;
@@ -118,16 +146,31 @@ impl<'a> BlobWriter<'a> {
         Ok(())
     }
 
-    /// Writes the buffered values to a new file. Returns its number and the offset of the first value.
-    fn write_file(&self) -> Result<(u64, usize), ReadError> {
+    /// Writes the buffered values to a new file.
+    fn write_file(&self) -> Result<WrittenFile, ReadError> {
         let file = self.state.last_blob_file()? + 1;
         let large_rows = self.rows.iter().filter(|(_, value)| matches!(value, RowValue::Large { .. }));
         let index = blobs::encode_index(file, large_rows.map(|(key, _)| &key[..]), self.values.len());
-        self.state.blobs.write(file, [&index, &self.values, &self.redundancy])?;
+        let later_half = self.rows.iter().find_map(|(_, row)| match row {
+            RowValue::Large { value, redundancy } if value.start + value.end > self.values.len() => {
+                Some(redundancy.start)
+            }
+            RowValue::Large { .. } | RowValue::Small(_) => None,
+        });
+        let split = later_half.unwrap_or(self.redundancy.len());
+        let (earlier, later) = self.redundancy.split_at(split);
+        self.state.blobs.write(file, &[&index, later, &self.values, earlier])?;
         self.state.meta.insert(blobs::LAST_FILE_KEY, &file.to_be_bytes())?;
         let length = to_u64(index.len() + self.values.len() + self.redundancy.len());
         self.state.meta.insert(blobs::file_key(file), &length.to_be_bytes())?;
-        Ok((file, index.len()))
+        let values_offset = index.len() + later.len();
+        Ok(WrittenFile {
+            number: file,
+            index_end: index.len(),
+            values_offset,
+            values_end: values_offset + self.values.len(),
+            split,
+        })
     }
 }
 
@@ -136,5 +179,5 @@ fn file_offset(offset: usize) -> u32 {
 }
 
 fn length_of(range: &Range<usize>) -> u16 {
-    u16::try_from(range.len()).expect("a value has 32 KiB at most, and its redundancy less")
+    u16::try_from(range.len()).expect("a value has 32 KiB at most, and its redundancy 33")
 }

@@ -331,6 +331,17 @@ impl StateDb {
         }
     }
 
+    /// The rows that point into a blob file. It reads all rows, so it is only for a file whose index is damaged.
+    pub(crate) fn search_pointers_into(&self, file: u64) -> Result<Vec<(IVec, Pointer)>, ReadError> {
+        let mut pointers = Vec::new();
+        for row in [&self.chunks, &self.parts, &self.pages, &self.page_bodies].into_iter().flatten() {
+            let (key, row) = row?;
+            let pointer = Pointer::decode(&key, &row).filter(|pointer| pointer.file == file);
+            pointers.extend(pointer.map(|pointer| (key, pointer)));
+        }
+        Ok(pointers)
+    }
+
     /// Resolves a row of a [`Self::tree_for_key`] to its value. Returns `None` if the row was removed
     /// concurrently.
     pub(crate) fn resolve_value(&self, key: &[u8], row: IVec) -> Result<Option<IVec>, ReadError> {

@@ -64,7 +64,7 @@ impl Reader {
 
     /// Waits until a read that has failed with [`ReadError::bad_value`] `key` is worth repeating.
     pub async fn until_repaired(&self, key: &[u8]) {
-        _ = self.shared.damage.bad_keys.subscribe().wait_for(|keys| !keys.contains(key)).await;
+        self.shared.damage.until_repaired(key).await;
     }
 
     /// Reads a sub-queue's messages in `from..until`, up to `messages_max` messages and `bytes_max` bytes of

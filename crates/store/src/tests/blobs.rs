@@ -87,7 +87,7 @@ fn a_few_leased_messages_do_not_retain_their_files() {
 }
 
 /// 60 chunks of 16 messages that can't be compressed.
-fn filled_with_small_messages(path: &Path) -> Harness {
+pub(super) fn filled_with_small_messages(path: &Path) -> Harness {
     let mut harness = opened(path);
     harness.push(&[create()]);
     let noise = |_| Content((0..2000).map(|_| rand::random::<u8>()).collect());

@@ -4,10 +4,11 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use bbq_types::Content;
+
 use super::model::Harness;
 use crate::blobs::Pointer;
 use crate::check::check;
-use crate::encoding::rows::PageKey;
 use crate::{IfMissing, Replaced, ValueCopy, ValueRequest};
 
 /// A store after `steps` entries, with a checkpoint after each `interval` of them and at the end.
@@ -41,11 +42,8 @@ fn damage_values(harness: &Harness, redundancy: Redundancy, is_hit: impl Fn(usiz
         let Ok(file) = fs::File::options().write(true).open(state.blobs.path(pointer.file)) else { continue };
         let zero =
             |offset: u32, bytes: u16| file.write_all_at(&vec![0; bytes.into()], offset.into()).unwrap();
-        match redundancy {
-            // Nothing can take the place of a page.
-            Redundancy::Intact if key.len() == PageKey::BYTES => continue,
-            Redundancy::Intact => {}
-            Redundancy::Destroyed => zero(pointer.redundancy_offset, pointer.redundancy_bytes),
+        if matches!(redundancy, Redundancy::Destroyed) {
+            zero(pointer.redundancy_offset, pointer.redundancy_bytes);
         }
         zero(pointer.offset, pointer.bytes);
         shared.damage.add_bad_key(&key);
@@ -58,7 +56,8 @@ fn repair_from(damaged: &Harness, peers: &[&Harness], if_missing: IfMissing) -> 
     let repair = damaged.store.value_repair();
     let replace = |request: &ValueRequest| {
         let answers = peers.iter().map(|peer| peer.store.value_repair().answer(&request.encode()));
-        let copies = answers.filter_map(|answer| ValueCopy::decode(&answer)).collect();
+        let copies =
+            answers.filter_map(|answer| ValueCopy::decode(&answer)).chain(repair.correct(request)).collect();
         runtime.block_on(repair.replace(request, copies, if_missing))
     };
     repair.requests().unwrap().iter().map(replace).collect()
@@ -102,7 +101,7 @@ fn messages_are_pieced_together_from_peers_that_are_damaged_themselves() {
     repair_from(&peers[0], &[], IfMissing::MarkLost);
     let results = repair_from(&damaged, &[&peers[0], &peers[1]], IfMissing::Wait);
     assert!(
-        results.len() > 3 && results.iter().all(|result| *result == Some(Replaced { lost: 0 })),
+        results.len() > 3 && results.iter().all(|result| *result == Some(Replaced::default())),
         "{results:?}"
     );
     damaged.check();
@@ -117,10 +116,62 @@ fn markers_of_lost_messages_keep_the_state_consistent() {
         let waiting = repair_from(&damaged, &[], IfMissing::Wait).iter().filter(|it| it.is_none()).count();
         let results = repair_from(&damaged, &[], IfMissing::MarkLost);
         assert!(
-            waiting > 0 && results.iter().all(|result| result.is_some_and(|it| it.lost > 0)),
+            waiting > 0 && results.iter().all(|result| result.as_ref().is_some_and(|it| !it.lost.is_empty())),
             "{results:?}"
         );
         drop(damaged);
         assert_eq!(check(directory.path(), |_, _| ()).unwrap().damage.items, [], "seed {seed}");
     }
+}
+
+#[test]
+fn no_damaged_region_of_a_sixth_of_a_file_is_beyond_setting_aside() {
+    for sixth in 0..6 {
+        let directory = tempfile::tempdir().unwrap();
+        let damaged = super::blobs::filled_with_small_messages(directory.path());
+        let shared = &damaged.store.shared;
+        let state = shared.get().unwrap();
+        for number in state.blobs.list().unwrap() {
+            let pointers = state.search_pointers_into(number).unwrap();
+            let Ok(file) = fs::File::options().write(true).open(state.blobs.path(number)) else { continue };
+            let length = file.metadata().unwrap().len() / 6;
+
+            file.write_all_at(&vec![0; usize::try_from(length).unwrap()], sixth * length).unwrap();
+            pointers.iter().for_each(|(key, _)| _ = shared.damage.add_bad_key(key));
+        }
+        let results = repair_from(&damaged, &[], IfMissing::MarkLost);
+        assert!(!results.is_empty() && results.iter().all(Option::is_some), "{sixth}: {results:?}");
+    }
+}
+
+#[test]
+fn a_missing_file_is_replaced_once_a_peer_has_provided_its_values() {
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let mut damaged = store_at(directories[0].path(), 1, 400, 130);
+    let peer = store_at(directories[1].path(), 1, 400, 37);
+    let state = damaged.store.shared.get().unwrap();
+    let file = state.last_blob_file().unwrap();
+    fs::remove_file(state.blobs.path(file)).unwrap();
+    damaged.store.shared.damage.report(&state.blobs.read_index(file).unwrap_err());
+    drop(state);
+    // The first round finds the values, the second repairs them, and the third can drop the file at the latest.
+    assert_eq!(repair_from(&damaged, &[&peer], IfMissing::Wait), [None]);
+    (0..2).for_each(|_| _ = repair_from(&damaged, &[&peer], IfMissing::Wait));
+    assert_eq!(damaged.store.value_repair().requests().unwrap(), []);
+    damaged.step();
+    damaged.check();
+    drop(damaged);
+    assert_eq!(check(directories[0].path(), |_, _| ()).unwrap().damage.items, []);
+}
+
+#[test]
+fn the_chunks_of_a_small_file_are_set_aside_although_all_of_it_is_gone() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut damaged = Harness::open(directory.path(), 0);
+    damaged.push(&[super::lifecycle::create()]);
+    let noise = |_| Content((0..1000).map(|_| rand::random::<u8>()).collect());
+    super::removal::store_all(&mut damaged, (0..100).map(noise).collect());
+    damage_values(&damaged, Redundancy::Destroyed, |_| true);
+    let results = repair_from(&damaged, &[], IfMissing::MarkLost);
+    assert_eq!(results.iter().map(|result| result.as_ref().unwrap().lost.len()).sum::<usize>(), 100);
 }

@@ -34,9 +34,7 @@ pub(super) fn check(
     progress: &mut CheckProgress<'_>,
 ) -> Result<(), ReadError> {
     let queues = BTreeMap::new();
-    // A missing or truncated blob file keeps the server from starting, and gets the general advice.
-    let bad_value_advice =
-        if state.blobs.verify_lengths(&state.meta).is_ok() { ADVICE_BAD_VALUE } else { "" };
+    let bad_value_advice = super::advice_unless_files_are_cut(state, ADVICE_BAD_VALUE);
     let mut checker = RowChecker {
         state,
         file,
