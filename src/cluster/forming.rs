@@ -47,7 +47,7 @@ pub enum Formed {
     Member,
 }
 
-/// What a server without a cluster does next.
+/// The next step of a server without a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Step {
     Found,
@@ -167,7 +167,7 @@ fn decide(address: &str, own: &PeerReply, others: &[Surveyed]) -> Step {
 struct Candidate {
     settings: ClusterSection,
     identity: Membership,
-    /// What it tells the other peers.
+    /// Its reply to the other peers.
     own: PeerReply,
 }
 

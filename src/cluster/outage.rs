@@ -18,7 +18,7 @@ const REPAIR_REQUEST_TTL: Duration = Duration::from_secs(10);
 const FORCE_NEW_ADVICE: &str = "If they are lost for good, `bbq cluster force-new DIR` makes a stopped node \
     a one-node cluster, at the risk of losing confirmed messages";
 
-/// What members have said in their requests for a snapshot. A member without data sends no Raft messages.
+/// The latest snapshot request of each member. A member without data sends no Raft messages.
 #[derive(Default)]
 pub(super) struct RepairRequests(Mutex<BTreeMap<u64, (Instant, SnapshotRequest)>>);
 

@@ -40,7 +40,7 @@ struct Hello {
     purpose: i32,
 }
 
-/// What a connection carries.
+/// The kind of frames that a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 pub(super) enum Purpose {
     Raft = 0,

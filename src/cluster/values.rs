@@ -70,7 +70,7 @@ pub(super) async fn repair_when_needed(
             tracing::error!(
                 ?queues,
                 "damaged data cannot be repaired, so these queues wait. In a cluster, start or remove the nodes \
-                 that are down. If none is, purge the queues or restore a backup"
+                 that are down or far behind. If none is, purge the queues or restore a backup"
             );
         }
         sleep(ROUND_PAUSE).await;
@@ -126,10 +126,7 @@ fn report(request: &ValueRequest, Replaced { lost }: Replaced, source: &str) {
     let queue = &request.queue;
     let Some((first, last)) = lost.first().zip(lost.last()) else {
         metrics::counter!("bbq_repaired_values_total").increment(1);
-        tracing::warn!(
-            queue,
-            "repaired damaged data with what {source} had; nothing is lost. Check the disk"
-        );
+        tracing::warn!(queue, source, "repaired damaged data; nothing is lost. Check the disk");
         return;
     };
     metrics::counter!("bbq_messages_lost_total").increment(lost.len() as u64);
@@ -139,7 +136,7 @@ fn report(request: &ValueRequest, Replaced { lost }: Replaced, source: &str) {
         first = first.0,
         last = last.0,
         "damaged messages cannot be repaired, and no intact copy exists. When their turn comes, they become \
-             dead letters without a body. Check the disk; the damaged bytes are kept in bodies/*.damaged"
+         dead letters without a body. Check the disk; the damaged bytes are kept in bodies/*.damaged"
     );
 }
 

@@ -57,7 +57,7 @@ impl PeerClocks {
         self.readings.insert(node, (wall_ms, Instant::now()));
     }
 
-    /// What the clock of `node` shows now, as far as the node `own` knows.
+    /// The current reading of the clock of `node`, as far as the node `own` knows.
     fn reading_us(&self, own: u64, node: u64) -> Option<u64> {
         if node == own {
             return Some(system_time_us());

@@ -31,7 +31,7 @@ pub fn first_failing_entry(
     None
 }
 
-/// What [`save_state`] writes.
+/// The output of [`save_state`].
 #[derive(Clone, Copy, Debug)]
 pub struct Salvage {
     /// The index of the first entry to leave out.

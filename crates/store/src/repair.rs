@@ -59,7 +59,7 @@ pub struct ValueCopy {
     pub is_damaged: bool,
 }
 
-/// What [`ValueRepair::replace`] does about messages that none of the copies has.
+/// How [`ValueRepair::replace`] treats the messages that none of the copies has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IfMissing {
     /// It keeps the damaged value.
@@ -197,7 +197,7 @@ impl ValueRepair {
 /// Describes the part of the value at `key` that the last checkpoint needs. `None` if the value is intact or gone.
 fn request_for(state: &StateDb, key: &[u8]) -> Result<Option<(ValueRequest, Pointer)>, ReadError> {
     let Some(row) = state.tree_for_key(key).get(key)? else { return Ok(None) };
-    let pointer = Pointer::decode(key, &row).filter(|pointer| state.blobs.read(key, pointer).is_err());
+    let pointer = Pointer::decode(key, &row).filter(|pointer| is_damage(state.blobs.read(key, pointer)));
     // All keys of values begin with the queue's id.
     let queue = state.queue(QueueId(Input::new(key).u32().unwrap_or(0)))?;
     let (Some(pointer), Some(queue)) = (pointer, queue) else { return Ok(None) };
@@ -222,7 +222,12 @@ fn request_for(state: &StateDb, key: &[u8]) -> Result<Option<(ValueRequest, Poin
 }
 
 fn has_bad_index(state: &StateDb, file: u64) -> Result<bool, ReadError> {
-    Ok(state.meta.contains_key(blobs::file_key(file))? && state.blobs.read_index(file).is_err())
+    Ok(state.meta.contains_key(blobs::file_key(file))? && is_damage(state.blobs.read_index(file)))
+}
+
+/// A read can also fail for a passing reason, such as a lack of file descriptors. Nothing is given up for that.
+fn is_damage<T>(read: Result<T, ReadError>) -> bool {
+    read.is_err_and(|error| error.is_damage())
 }
 
 /// Moves the live values of `file` to a new file, and deletes it. Returns false if the disk has no room for that,
@@ -377,7 +382,8 @@ impl Replacement {
         pointer: &Pointer,
         has_backup: bool,
     ) -> Option<(Vec<u8>, Vec<Sequence>)> {
-        let may_lose = self.if_missing == IfMissing::MarkLost;
+        // An operator may be able to bring a missing file back.
+        let may_lose = self.if_missing == IfMissing::MarkLost && state.blobs.exists(pointer.file);
         if needed.key.len() == PageKey::BYTES {
             // Nothing else says which messages a page holds.
             return None;

@@ -33,7 +33,7 @@ const PASS_MESSAGES_MAX: usize = 2048;
 /// The most lanes, or heads of ordering keys, that a pass goes past because they are on disk.
 const ON_DISK_MAX: usize = 256;
 
-/// What a pass has decided. The caller applies it as the commands `Expire`, `DeadLetterLost` and `Lease`, in that order.
+/// The decisions of a pass. The caller applies it as the commands `Expire`, `DeadLetterLost` and `Lease`, in that order.
 #[derive(Default)]
 pub(super) struct Plan {
     /// Expired messages and tombstones.

@@ -190,6 +190,10 @@ impl BlobFiles {
         }
     }
 
+    pub(crate) fn exists(&self, file: u64) -> bool {
+        self.disk.reader(&self.path(file), 0).is_ok()
+    }
+
     /// The numbers of all files, in any order.
     pub(crate) fn list(&self) -> Result<Vec<u64>, ReadError> {
         let paths =

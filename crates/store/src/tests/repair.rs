@@ -23,7 +23,7 @@ fn store_at(path: &Path, seed: u64, steps: u64, interval: u64) -> Harness {
     harness
 }
 
-/// What else is destroyed with the values.
+/// Whether the damage to a value also hits its redundancy.
 #[derive(Clone, Copy)]
 enum Redundancy {
     Intact,
@@ -156,6 +156,7 @@ fn a_missing_file_is_replaced_once_a_peer_has_provided_its_values() {
     drop(state);
     // The first round finds the values, the second repairs them, and the third can drop the file at the latest.
     assert_eq!(repair_from(&damaged, &[&peer], IfMissing::Wait), [None]);
+    assert!(repair_from(&damaged, &[], IfMissing::MarkLost).iter().flatten().all(|it| it.lost.is_empty()));
     (0..2).for_each(|_| _ = repair_from(&damaged, &[&peer], IfMissing::Wait));
     assert_eq!(damaged.store.value_repair().requests().unwrap(), []);
     damaged.step();
