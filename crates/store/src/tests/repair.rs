@@ -156,7 +156,7 @@ fn a_missing_file_is_replaced_once_a_peer_has_provided_its_values() {
     drop(state);
     // The first round finds the values, the second repairs them, and the third can drop the file at the latest.
     assert_eq!(repair_from(&damaged, &[&peer], IfMissing::Wait), [None]);
-    assert!(repair_from(&damaged, &[], IfMissing::MarkLost).iter().flatten().all(|it| it.lost.is_empty()));
+
     (0..2).for_each(|_| _ = repair_from(&damaged, &[&peer], IfMissing::Wait));
     assert_eq!(damaged.store.value_repair().requests().unwrap(), []);
     damaged.step();
@@ -166,13 +166,18 @@ fn a_missing_file_is_replaced_once_a_peer_has_provided_its_values() {
 }
 
 #[test]
-fn the_chunks_of_a_small_file_are_set_aside_although_all_of_it_is_gone() {
+fn the_chunks_of_a_small_file_are_set_aside_although_all_of_it_is_zeroed() {
     let directory = tempfile::tempdir().unwrap();
     let mut damaged = Harness::open(directory.path(), 0);
     damaged.push(&[super::lifecycle::create()]);
     let noise = |_| Content((0..1000).map(|_| rand::random::<u8>()).collect());
     super::removal::store_all(&mut damaged, (0..100).map(noise).collect());
     damage_values(&damaged, Redundancy::Destroyed, |_| true);
+    // A file that is missing may come back.
+    let path = directory.path().join("bodies/00000000000000000001.bodies");
+    fs::rename(&path, path.with_extension("away")).unwrap();
+    assert!(repair_from(&damaged, &[], IfMissing::MarkLost).iter().all(Option::is_none));
+    fs::rename(path.with_extension("away"), &path).unwrap();
     let results = repair_from(&damaged, &[], IfMissing::MarkLost);
     assert_eq!(results.iter().map(|result| result.as_ref().unwrap().lost.len()).sum::<usize>(), 100);
 }
