@@ -79,7 +79,8 @@ pub(super) async fn repair_when_needed(
 
 /// Repairs a value without help. Returns whether that has worked.
 async fn correct(repair: &ValueRepair, request: &ValueRequest) -> bool {
-    let (store, owned) = (repair.clone(), request.clone());
+    let store = repair.clone();
+    let owned = request.clone();
     let corrected = spawn_blocking(move || store.correct(&owned)).await.ok().flatten();
     // Even without a copy, a value can be replaced if nothing needs it any more.
     let replaced = repair.replace(request, Vec::from_iter(corrected), IfMissing::Wait).await;

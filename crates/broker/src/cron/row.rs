@@ -39,7 +39,7 @@ pub struct CronSchedule {
     pub created_at: WallTime,
     /// The first time that has neither fired nor been skipped. `None` while the schedule is paused.
     pub next_run: Option<WallTime>,
-    /// What `next_run` was before the clock was set back. It applies again if the clock jumps forward.
+    /// The value of `next_run` before the clock was set back. It applies again if the clock jumps forward.
     pub replaced_run: Option<WallTime>,
     pub last_fired_at: Option<WallTime>,
     pub fired: u64,
