@@ -142,7 +142,7 @@ async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
     Probe::create_queue(&machines.client()).await;
     let probe = Probe::start(vec![machines.client()], &mut tasks);
     let client_of = |index| {
-        let profile = Profile { transport: Transport::Http2, ..machines.profile_of(index) };
+        let profile = Profile { transport: Transport::Http2, discovery: false, ..machines.profile_of(index) };
         Client::connect_lazily(&profile).unwrap().with_deadline(NODE_PROBE_DEADLINE)
     };
     let node_probe = Probe::start(machines.indexes().map(client_of).collect(), &mut tasks);
