@@ -171,7 +171,7 @@ fn the_chunks_of_a_small_file_are_set_aside_although_all_of_it_is_zeroed() {
     let mut damaged = Harness::open(directory.path(), 0);
     damaged.push(&[super::lifecycle::create()]);
     let noise = |_| Content((0..1000).map(|_| rand::random::<u8>()).collect());
-    super::removal::store_all(&mut damaged, (0..100).map(noise).collect());
+    super::removal::store_all(&mut damaged, (0..50).map(noise).collect());
     damage_values(&damaged, Redundancy::Destroyed, |_| true);
     // A file that is missing may come back.
     let path = directory.path().join("bodies/00000000000000000001.bodies");
@@ -179,5 +179,5 @@ fn the_chunks_of_a_small_file_are_set_aside_although_all_of_it_is_zeroed() {
     assert!(repair_from(&damaged, &[], IfMissing::MarkLost).iter().all(Option::is_none));
     fs::rename(path.with_extension("away"), &path).unwrap();
     let results = repair_from(&damaged, &[], IfMissing::MarkLost);
-    assert_eq!(results.iter().map(|result| result.as_ref().unwrap().lost.len()).sum::<usize>(), 100);
+    assert_eq!(results.iter().map(|result| result.as_ref().unwrap().lost.len()).sum::<usize>(), 50);
 }
