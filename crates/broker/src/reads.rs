@@ -74,19 +74,28 @@ pub(crate) fn read_with_repair<T: Send + 'static>(
     attempt: impl Fn() -> Box<ReadFn<T>> + Send,
     give_up: impl Future<Output = ()> + Send,
 ) -> impl Future<Output = Result<Result<T, ReadError>, String>> + Send {
-    let first_attempt = reader.clone().spawn_blocking(attempt());
+    // A reader keeps the data directory locked, so it outlives an attempt only if another one may follow.
+    let start = move |reader: Reader| {
+        let read = attempt();
+        reader.spawn_blocking(move |reader| {
+            let result = read(reader);
+            let key = result.as_ref().err().and_then(ReadError::bad_value);
+            let retry = key.map(|key| (key.to_vec(), reader.clone()));
+            (result, retry)
+        })
+    };
+    let mut running = start(reader);
     async move {
         let mut give_up = std::pin::pin!(give_up);
-        let mut result = first_attempt.await?;
-        while let Some(key) = result.as_ref().err().and_then(ReadError::bad_value) {
+        loop {
+            let (result, retry) = running.await?;
+            let Some((key, reader)) = retry else { return Ok(result) };
             tokio::select! {
                 biased;
-                () = &mut give_up => break,
-                () = reader.until_repaired(key) => {}
+                () = &mut give_up => return Ok(result),
+                () = reader.until_repaired(&key) => {}
             }
-            let next_attempt = reader.clone().spawn_blocking(attempt());
-            result = next_attempt.await?;
+            running = start(reader);
         }
-        Ok(result)
     }
 }
