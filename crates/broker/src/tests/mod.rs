@@ -71,7 +71,9 @@ impl Rig {
             &StoreOptions { scrub_bytes_per_second: 0, ..StoreOptions::default() },
         );
         let (handle, broker) = start_with_clock(Box::new(wall), opened, settings.clone()).unwrap();
-        Self { handle, task: tokio::spawn(broker.run()) }
+        // Callers only see `StoreFailed`.
+        let run = async { broker.run().await.inspect_err(|error| eprintln!("the broker stopped: {error}")) };
+        Self { handle, task: tokio::spawn(run) }
     }
 
     fn open(path: &Path) -> Self {
