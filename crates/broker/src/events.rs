@@ -14,7 +14,7 @@ pub(crate) enum BrokerEvent {
     Disconnected(LeaseOwnerId, Disconnect),
     /// A consumer that had reached its limit of unsent deliveries has sent some.
     Sent(LeaseOwnerId),
-    /// A background read has ended. Unless it failed, its `Pending` has the result.
+    /// A background read has ended, or has begun to wait for a repair. Unless it failed, its `Pending` says which.
     ReadFinished(Result<(), Stopped>),
     /// Close all consumers and refuse new ones.
     Drain(oneshot::Sender<()>),

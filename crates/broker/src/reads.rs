@@ -2,40 +2,111 @@
 //!
 //! A component adds a [`DiskRead`] to the batch and keeps its [`Pending`] result. The task starts the read, and
 //! takes another step when it has ended, in which the component finds the result. A failed read stops the broker,
-//! unless only a value in a blob file is damaged. The read is then repeated once that has been repaired.
+//! unless only a value in a blob file is damaged. The read is then repeated once that has been repaired, and leaves
+//! its slot to other queues meanwhile.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bbq_store::{ReadError, Reader, Store};
+use bbq_types::QueueId;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::error::Stopped;
 use crate::events::BrokerEvent;
+use crate::waits::{Job, Waits, Wake};
 
 /// A read that has not been started.
-pub(crate) struct DiskRead(Box<dyn Fn() -> Box<ReadFn> + Send>);
+pub(crate) struct DiskRead {
+    attempt: Box<dyn Fn() -> Box<ReadFn> + Send>,
+    has_met_damage: Arc<AtomicBool>,
+}
 
 pub(crate) type ReadFn<T = ()> = dyn FnOnce(&Reader) -> Result<T, ReadError> + Send;
 
 /// How long a call waits for the repair of damaged data that it needs, before it fails.
 pub const REPAIR_WAIT_MAX: Duration = Duration::from_secs(3);
 
+/// How far a read has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Progress {
+    Running,
+    /// It has met damaged data. The repair can take as long as a peer is down.
+    AwaitingRepair,
+    Finished,
+}
+
 /// The result of a [`DiskRead`], once it has finished.
-pub(crate) struct Pending<T>(Arc<Mutex<Option<T>>>);
+pub(crate) struct Pending<T> {
+    result: Arc<Mutex<Option<T>>>,
+    has_met_damage: Arc<AtomicBool>,
+}
+
+fn lock<T>(result: &Mutex<T>) -> MutexGuard<'_, T> {
+    result.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 impl<T> Pending<T> {
-    fn lock(&self) -> MutexGuard<'_, Option<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn progress(&self) -> Progress {
+        if self.is_finished() {
+            Progress::Finished
+        } else if self.has_met_damage.load(Ordering::Relaxed) {
+            Progress::AwaitingRepair
+        } else {
+            Progress::Running
+        }
     }
 
     /// Whether [`Self::take`] has a result.
     pub(crate) fn is_finished(&self) -> bool {
-        self.lock().is_some()
+        lock(&self.result).is_some()
     }
 
     pub(crate) fn take(&self) -> Option<T> {
-        self.lock().take()
+        lock(&self.result).take()
+    }
+}
+
+/// A read that a [`ReadSlot`] can hold.
+pub(crate) trait QueueRead {
+    fn progress(&self) -> Progress;
+}
+
+/// Lets a component read for one queue at a time. Reads that await a repair don't count.
+pub(crate) struct ReadSlot<R>(Vec<(QueueId, R)>);
+
+impl<R> Default for ReadSlot<R> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<R: QueueRead> ReadSlot<R> {
+    pub(crate) fn is_free(&self) -> bool {
+        self.0.iter().all(|(_, read)| read.progress() == Progress::AwaitingRepair)
+    }
+
+    /// Whether `queue` has a read already. It must not start another.
+    pub(crate) fn has_read_of(&self, queue: QueueId) -> bool {
+        self.0.iter().any(|&(id, _)| id == queue)
+    }
+
+    /// Whether a read has finished, or a queue whose `job` waits for the slot can have it.
+    pub(crate) fn has_work(&self, waits: &Waits, job: Job) -> bool {
+        self.finished().is_some() || self.is_free() && waits.has_blocked(job, Wake::ReadSlot)
+    }
+
+    pub(crate) fn insert(&mut self, queue: QueueId, read: R) {
+        self.0.push((queue, read));
+    }
+
+    pub(crate) fn take_finished(&mut self) -> Option<(QueueId, R)> {
+        self.finished().map(|index| self.0.remove(index))
+    }
+
+    fn finished(&self) -> Option<usize> {
+        self.0.iter().position(|(_, read)| read.progress() == Progress::Finished)
     }
 }
 
@@ -43,20 +114,26 @@ impl DiskRead {
     pub(crate) fn new<T: Send + 'static>(
         read: impl FnOnce(&Reader) -> Result<T, ReadError> + Clone + Send + 'static,
     ) -> (Self, Pending<T>) {
-        let pending = Pending(Arc::default());
-        let result = Arc::clone(&pending.0);
+        let pending = Pending { result: Arc::default(), has_met_damage: Arc::default() };
+        let result = Arc::clone(&pending.result);
         let attempt = move || -> Box<ReadFn> {
             let read = read.clone();
-            let result = Pending(Arc::clone(&result));
-            Box::new(move |reader| read(reader).map(|value| *result.lock() = Some(value)))
+            let result = Arc::clone(&result);
+            Box::new(move |reader| read(reader).map(|value| *lock(&result) = Some(value)))
         };
-        (Self(Box::new(attempt)), pending)
+        (Self { attempt: Box::new(attempt), has_met_damage: Arc::clone(&pending.has_met_damage) }, pending)
     }
 
     /// Runs the read on a blocking thread, and then posts [`BrokerEvent::ReadFinished`].
     pub(crate) fn start(self, store: &Store, events: UnboundedSender<BrokerEvent>) {
-        let closed = events.clone();
-        let read = read_with_repair(store.reader(), self.0, async move { closed.closed().await });
+        let Self { attempt, has_met_damage } = self;
+        let broker = events.clone();
+        let until_broker_stops = async move {
+            has_met_damage.store(true, Ordering::Relaxed);
+            _ = broker.send(BrokerEvent::ReadFinished(Ok(())));
+            broker.closed().await;
+        };
+        let read = read_with_repair(store.reader(), attempt, until_broker_stops);
         tokio::spawn(async move {
             let result = read.await;
             let result = result.map_err(|error| Stopped::Store(error.into()));
@@ -68,7 +145,7 @@ impl DiskRead {
 }
 
 /// Starts the read that `attempt` returns on a blocking thread. If it meets a damaged value, it is repeated after the
-/// repair, unless `give_up` completes first. The outer error says that the thread has failed.
+/// repair, unless `give_up` completes first, which is not polled before then. The outer error says that the thread has failed.
 pub(crate) fn read_with_repair<T: Send + 'static>(
     reader: Reader,
     attempt: impl Fn() -> Box<ReadFn<T>> + Send,

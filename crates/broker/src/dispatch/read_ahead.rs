@@ -16,7 +16,7 @@ use crate::batch::Batch;
 use crate::bodies::Bodies;
 use crate::error::Stopped;
 use crate::paging::BodyCache;
-use crate::reads::Pending;
+use crate::reads::{Pending, Progress};
 use crate::state::State;
 use crate::waits::{Job, Wake};
 
@@ -90,20 +90,26 @@ impl ReadAhead {
         state.settings().read_ahead_total_bytes / 2 / self.queues.len().max(1)
     }
 
+    /// The reads that hold a slot. One that awaits a repair holds up only its own queue.
+    fn active_reads(&self) -> impl Iterator<Item = &Read> {
+        self.reads.iter().filter(|read| read.pending.progress() != Progress::AwaitingRepair)
+    }
+
     fn is_full(&self, state: &State) -> bool {
-        let reserved = self.reads.iter().map(|read| read.reserved_bytes).sum::<usize>();
+        let reserved = self.active_reads().map(|read| read.reserved_bytes).sum::<usize>();
         self.memory + reserved > state.settings().read_ahead_total_bytes
     }
 
     fn free_slots(&self, state: &State) -> usize {
         (state.settings().read_ahead_total_bytes / BYTES_PER_READ)
             .clamp(2, 16)
-            .saturating_sub(self.reads.len())
+            .saturating_sub(self.active_reads().count())
     }
 
     pub(super) fn has_work(&self, state: &State) -> bool {
         self.reads.iter().any(|read| read.pending.is_finished())
-            || self.reads.is_empty() && state.waits().has_blocked(Job::Dispatch, Wake::ReadSlot)
+            || self.active_reads().next().is_none()
+                && state.waits().has_blocked(Job::Dispatch, Wake::ReadSlot)
     }
 
     /// Buffers the results of finished reads, and wakes their queues and some that wait for a read of their own.
@@ -192,7 +198,7 @@ impl ReadAhead {
             self.queues.retain(|&id, it| id == queue || it.is_fresh || it.buffer.memory() <= share);
             self.memory = self.queues.values().map(|it| it.buffer.memory()).sum();
         }
-        self.reads.is_empty() || !self.is_full(state)
+        self.active_reads().next().is_none() || !self.is_full(state)
     }
 }
 

@@ -34,7 +34,7 @@ use crate::error::{BrokerError, Stopped};
 use crate::leases::cut_text;
 use crate::overflow::Incoming;
 use crate::paging::{Fetch, Fetched, Pins, Selection};
-use crate::reads::Pending;
+use crate::reads::{Pending, Progress, QueueRead, ReadSlot};
 use crate::recent::QueueEvent;
 use crate::removals::{RemovalReason, WarningLimiter};
 use crate::state::State;
@@ -50,7 +50,7 @@ const MOVE_MESSAGES_MAX: usize = 1024;
 pub(crate) struct DeadLetters {
     /// Why the latest move of a queue failed.
     stalls: HashMap<QueueId, Stall>,
-    read: Option<(QueueId, Read)>,
+    read: ReadSlot<Read>,
     warnings: WarningLimiter,
 }
 
@@ -77,6 +77,15 @@ enum Read {
     Bodies { pinned: Vec<Sequence>, pending: Pending<Bodies> },
 }
 
+impl QueueRead for Read {
+    fn progress(&self) -> Progress {
+        match self {
+            Self::States(fetch) => fetch.progress(),
+            Self::Bodies { pending, .. } => pending.progress(),
+        }
+    }
+}
+
 impl DeadLetters {
     /// Why the dead messages of a queue stay in it. `None` if they are about to move.
     pub(crate) fn stall_reason(&self, state: &State, queue: QueueId) -> Option<StallReason> {
@@ -85,12 +94,8 @@ impl DeadLetters {
 
     /// Whether [`Self::run`] has work.
     pub(crate) fn has_work(&self, state: &State) -> bool {
-        let can_read = match &self.read {
-            Some((_, Read::States(fetch))) => !fetch.is_waiting(),
-            Some((_, Read::Bodies { pending, .. })) => pending.is_finished(),
-            None => state.waits().has_blocked(Job::MoveDeadLetters, Wake::ReadSlot),
-        };
-        can_read || state.waits().runnable_count(Job::MoveDeadLetters) > 0
+        self.read.has_work(state.waits(), Job::MoveDeadLetters)
+            || state.waits().runnable_count(Job::MoveDeadLetters) > 0
     }
 
     /// Moves dead messages until the batch's budget is used up.
@@ -115,7 +120,7 @@ impl DeadLetters {
             }
             None => {}
         }
-        if self.read.is_none() {
+        if self.read.is_free() {
             state.waits_mut().wake_one(Job::MoveDeadLetters, Wake::ReadSlot);
         }
         for _ in 0..state.waits().runnable_count(Job::MoveDeadLetters) {
@@ -135,11 +140,13 @@ impl DeadLetters {
         batch: &mut Batch,
         pins: &mut Pins,
     ) -> Result<Option<(QueueId, Vec<StoredMessage>)>, Stopped> {
-        let Some((id, read)) = &mut self.read else { return Ok(None) };
-        let id = *id;
-        let messages = match read {
+        let Some((id, mut read)) = self.read.take_finished() else { return Ok(None) };
+        let messages = match &mut read {
             Read::States(fetch) => match fetch.step(state, batch)? {
-                Fetched::Waiting => return Ok(None),
+                Fetched::Waiting => {
+                    self.read.insert(id, read);
+                    return Ok(None);
+                }
                 Fetched::Messages(_) | Fetched::Done => Vec::new(),
             },
             Read::Bodies { pinned, pending } => {
@@ -149,7 +156,7 @@ impl DeadLetters {
                 bodies.messages
             }
         };
-        self.read = None;
+
         Ok(Some((id, messages)))
     }
 
@@ -224,19 +231,21 @@ impl DeadLetters {
         if sequences.is_empty() && lane.is_none() || has_resident && queue.settings().discard_dead_letters {
             return Ok(());
         }
-        if self.read.is_some() {
+        if self.read.has_read_of(id) {
+            // The end of that read makes the queue runnable.
+        } else if !self.read.is_free() {
             state.waits_mut().block(Job::MoveDeadLetters, id, Wake::ReadSlot);
         } else if !matches!(state.store().pressure(), Pressure::None) {
             state.waits_mut().block(Job::MoveDeadLetters, id, Wake::Checkpoint);
         } else if let Some(lane) = lane {
             let mut fetch = Fetch::new(id, Selection::Next(lane, READ_MESSAGES_MAX));
             fetch.step(state, batch)?;
-            self.read = Some((id, Read::States(fetch)));
+            self.read.insert(id, Read::States(fetch));
         } else {
             pins.pin(id, &sequences);
             let request = BodyRequest { sub_queue, wanted: WantedBodies::Listed(sequences.clone()) };
             let pending = batch.read(move |reader| request.read(reader, id));
-            self.read = Some((id, Read::Bodies { pinned: sequences, pending }));
+            self.read.insert(id, Read::Bodies { pinned: sequences, pending });
         }
         Ok(())
     }

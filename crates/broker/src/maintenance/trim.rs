@@ -21,7 +21,7 @@ use crate::batch::Batch;
 use crate::error::Stopped;
 use crate::overflow::droppable_count;
 use crate::paging::{Fetch, Fetched, Selection};
-use crate::reads::Pending;
+use crate::reads::{Pending, Progress, QueueRead, ReadSlot};
 use crate::removals::RemovalReason;
 use crate::state::State;
 use crate::waits::{Job, Wake};
@@ -40,12 +40,21 @@ pub(crate) struct Trimmer {
     /// How much each queue has yet to drop for the messages that it has accepted.
     owed: HashMap<QueueId, Excess>,
     sizes: SizeCache,
-    read: Option<(QueueId, Read)>,
+    read: ReadSlot<Read>,
 }
 
 enum Read {
     States(Fetch),
     Sizes { sub_queue: SubQueueId, from: Sequence, pending: Pending<Vec<(Sequence, u32)>> },
+}
+
+impl QueueRead for Read {
+    fn progress(&self) -> Progress {
+        match self {
+            Self::States(fetch) => fetch.progress(),
+            Self::Sizes { pending, .. } => pending.progress(),
+        }
+    }
 }
 
 /// What must be read before more messages can be chosen.
@@ -156,12 +165,9 @@ impl Trimmer {
 
     /// Whether [`Self::run`] has work.
     pub(crate) fn has_work(&self, state: &State) -> bool {
-        let can_read = match &self.read {
-            Some((_, Read::States(fetch))) => !fetch.is_waiting(),
-            Some((_, Read::Sizes { pending, .. })) => pending.is_finished(),
-            None => state.waits().has_blocked(Job::Trim, Wake::ReadSlot),
-        };
-        can_read || state.waits().runnable_count(Job::Trim) > 0 || state.has_inflow()
+        self.read.has_work(state.waits(), Job::Trim)
+            || state.waits().runnable_count(Job::Trim) > 0
+            || state.has_inflow()
     }
 
     /// Drops messages until the batch's budget is used up.
@@ -174,7 +180,7 @@ impl Trimmer {
             // At once, before the messages can be paged out again. Its next read waits for its turn.
             self.drop_excess(state, batch, id);
         }
-        if self.read.is_none() {
+        if self.read.is_free() {
             state.waits_mut().wake_one(Job::Trim, Wake::ReadSlot);
         }
         while batch.has_budget()
@@ -187,11 +193,11 @@ impl Trimmer {
 
     /// Returns the queue whose read has finished.
     fn finish_read(&mut self, state: &mut State, batch: &mut Batch) -> Result<Option<QueueId>, Stopped> {
-        let Some((id, read)) = &mut self.read else { return Ok(None) };
-        let id = *id;
-        match read {
+        let Some((id, mut read)) = self.read.take_finished() else { return Ok(None) };
+        match &mut read {
             Read::States(fetch) => {
                 if matches!(fetch.step(state, batch)?, Fetched::Waiting) {
+                    self.read.insert(id, read);
                     return Ok(None);
                 }
             }
@@ -207,7 +213,7 @@ impl Trimmer {
                 self.sizes.evict_consumed(state.engine());
             }
         }
-        self.read = None;
+
         Ok(Some(id))
     }
 
@@ -234,16 +240,18 @@ impl Trimmer {
         let Some(needed) = self.drop_excess(state, batch, id) else { return Ok(()) };
         state.waits_mut().finish(Job::Trim, id);
         match needed {
-            _ if self.read.is_some() => state.waits_mut().block(Job::Trim, id, Wake::ReadSlot),
+            // The end of that read makes the queue runnable.
+            _ if self.read.has_read_of(id) => {}
+            _ if !self.read.is_free() => state.waits_mut().block(Job::Trim, id, Wake::ReadSlot),
             Needed::Sizes { sub_queue, from, count } => {
                 let until = state.store().cold_end(sub_queue);
                 let pending = batch.read(move |reader| reader.scan_sizes(sub_queue, (from, until), count));
-                self.read = Some((id, Read::Sizes { sub_queue, from, pending }));
+                self.read.insert(id, Read::Sizes { sub_queue, from, pending });
             }
             Needed::States { lane, count } => {
                 let mut fetch = Fetch::new(id, Selection::Next(lane, count));
                 fetch.step(state, batch)?;
-                self.read = Some((id, Read::States(fetch)));
+                self.read.insert(id, Read::States(fetch));
             }
         }
         Ok(())

@@ -16,7 +16,7 @@ use bbq_types::{
 use super::read::{PageRead, PageRequest, read_pages};
 use crate::batch::Batch;
 use crate::error::Stopped;
-use crate::reads::Pending;
+use crate::reads::{Pending, Progress};
 use crate::state::State;
 
 /// The most pages in one read.
@@ -125,9 +125,13 @@ impl Fetch {
         Self { queue, selection, next_page: PageId(0), pending: None, pages: VecDeque::new() }
     }
 
+    pub(crate) fn progress(&self) -> Progress {
+        self.pending.as_ref().map_or(Progress::Finished, Pending::progress)
+    }
+
     /// Whether [`Self::step`] would only return [`Fetched::Waiting`].
     pub(crate) fn is_waiting(&self) -> bool {
-        self.pending.as_ref().is_some_and(|pending| !pending.is_finished())
+        self.progress() != Progress::Finished
     }
 
     /// Pages in the selected messages of one page, or starts the next read.

@@ -53,9 +53,9 @@ pub(crate) trait BodyCache {
 
 /// A read of pages, while one is in flight.
 #[derive(Default)]
-struct ReadSlot(Option<Pending<Vec<PageRead>>>);
+struct PagesRead(Option<Pending<Vec<PageRead>>>);
 
-impl ReadSlot {
+impl PagesRead {
     fn is_free(&self) -> bool {
         self.0.is_none()
     }
@@ -91,9 +91,9 @@ pub(super) struct Loader {
     wanted: Agenda<(QueueId, Lane)>,
     /// Where small pages have accumulated.
     to_merge: Agenda<(QueueId, PageKind)>,
-    visit_read: ReadSlot,
-    consumers_read: ReadSlot,
-    merge_read: ReadSlot,
+    visit_read: PagesRead,
+    consumers_read: PagesRead,
+    merge_read: PagesRead,
 }
 
 /// A first-in, first-out queue without duplicates.
@@ -181,7 +181,7 @@ impl Loader {
     }
 
     pub(super) fn has_work(&self, state: &State) -> bool {
-        [&self.visit_read, &self.consumers_read, &self.merge_read].into_iter().any(ReadSlot::is_finished)
+        [&self.visit_read, &self.consumers_read, &self.merge_read].into_iter().any(PagesRead::is_finished)
             || self.can_read_for_consumers(state)
             || self.can_read_for_merge(state)
     }

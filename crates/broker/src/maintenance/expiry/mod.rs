@@ -25,7 +25,7 @@ use super::stalled::StallReason;
 use crate::batch::Batch;
 use crate::error::Stopped;
 use crate::paging::{Among, Fetch, Fetched, Selection};
-use crate::reads::Pending;
+use crate::reads::{Pending, Progress, QueueRead, ReadSlot};
 use crate::removals::{RemovalReason, WarningLimiter};
 use crate::state::State;
 use crate::waits::{Job, Wake};
@@ -41,7 +41,7 @@ const OVERDUE_MAX: usize = 4096;
 #[derive(Default)]
 pub(crate) struct Expiry {
     queues: HashMap<QueueId, QueueExpiry>,
-    read: Option<(QueueId, Read)>,
+    read: ReadSlot<Read>,
     warnings: WarningLimiter,
 }
 
@@ -56,15 +56,19 @@ enum Read {
     Overdue(Fetch),
 }
 
+impl QueueRead for Read {
+    fn progress(&self) -> Progress {
+        match self {
+            Self::Overdue(fetch) => fetch.progress(),
+            Self::Window(pending) => pending.progress(),
+        }
+    }
+}
+
 impl Expiry {
     /// Whether [`Self::run`] has work, and the memtable has room for the resulting writes.
     pub(crate) fn has_work(&self, state: &State) -> bool {
-        let can_read = match &self.read {
-            Some((_, Read::Window(pending))) => pending.is_finished(),
-            Some((_, Read::Overdue(fetch))) => !fetch.is_waiting(),
-            None => state.waits().has_blocked(Job::Expire, Wake::ReadSlot),
-        };
-        (can_read || state.waits().runnable_count(Job::Expire) > 0)
+        (self.read.has_work(state.waits(), Job::Expire) || state.waits().runnable_count(Job::Expire) > 0)
             && !matches!(state.store().pressure(), Pressure::Leases)
     }
 
@@ -77,7 +81,7 @@ impl Expiry {
             return Ok(());
         }
         self.continue_read(state, batch)?;
-        if self.read.is_none() {
+        if self.read.is_free() {
             state.waits_mut().wake_one(Job::Expire, Wake::ReadSlot);
         }
         let mut examined = 0;
@@ -93,7 +97,7 @@ impl Expiry {
 
     /// Examines a queue's next window, or starts a read. Returns the number of messages that it looked at.
     fn sweep(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) -> usize {
-        if self.read.as_ref().is_some_and(|(reading, _)| *reading == id) {
+        if self.read.has_read_of(id) {
             return 0;
         }
         let Some(queue) = state.engine().queue(id).filter(|queue| queue.may_expire()) else {
@@ -117,13 +121,13 @@ impl Expiry {
                 let next_round = entry.sweep.next_round(queue);
                 state.waits_mut().set_timer(Job::Expire, id, next_round);
             }
-            _ if self.read.is_some() => state.waits_mut().block(Job::Expire, id, Wake::ReadSlot),
+            _ if !self.read.is_free() => state.waits_mut().block(Job::Expire, id, Wake::ReadSlot),
             Some(window) => {
-                self.read = Some((id, Read::Window(batch.read(move |reader| window.read(reader)))));
+                self.read.insert(id, Read::Window(batch.read(move |reader| window.read(reader))));
             }
             None => {
                 let selection = Selection::Listed { sequences: entry.overdue.clone(), among: Among::NotDead };
-                self.read = Some((id, Read::Overdue(Fetch::new(id, selection))));
+                self.read.insert(id, Read::Overdue(Fetch::new(id, selection)));
             }
         }
         examined
@@ -132,7 +136,7 @@ impl Expiry {
     /// Removes what the read in flight has found so far.
     fn continue_read(&mut self, state: &mut State, batch: &mut Batch) -> Result<(), Stopped> {
         while batch.has_budget()
-            && let Some((id, mut read)) = self.read.take()
+            && let Some((id, mut read)) = self.read.take_finished()
         {
             let entry = self.queues.get_mut(&id).zip(state.engine().queue(id));
             let entry =
@@ -140,21 +144,17 @@ impl Expiry {
             match (&mut read, entry) {
                 // The queue is gone, or has another TTL.
                 (_, None) => {}
-                (Read::Window(pending), Some(_)) => match pending.take() {
-                    Some(window) => self.examine(state, batch, &window),
-                    None => {
-                        self.read = Some((id, read));
-                        break;
-                    }
-                },
+                (Read::Window(pending), Some(_)) => {
+                    pending.take().into_iter().for_each(|window| self.examine(state, batch, &window));
+                }
                 (Read::Overdue(fetch), Some(entry)) => match fetch.step(state, batch)? {
                     Fetched::Waiting => {
-                        self.read = Some((id, read));
+                        self.read.insert(id, read);
                         break;
                     }
                     Fetched::Messages(messages) => {
                         expire(state, batch, id, messages);
-                        self.read = Some((id, read));
+                        self.read.insert(id, read);
                     }
                     Fetched::Done => {
                         // Something else may have paged some of them in. The next round finds those.
