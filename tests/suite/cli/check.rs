@@ -155,9 +155,10 @@ async fn a_damaged_body_is_reported_and_never_delivered() {
     let position = (0..bytes.len())
         .find(|at| bytes[*at..].starts_with(&first))
         .expect("large bodies are stored verbatim");
-    // Two bits so far apart are more than parity corrects.
-    flip(&file, |_| position);
-    flip(&file, |_| position + 1000);
+    // Two bits so far apart are more than the value's parity corrects, and the third defeats the file's parity.
+    for distance in [0, 1000, 10 * (32 << 10)] {
+        flip(&file, |_| position + distance);
+    }
 
     let output = check(&server.data()).await;
     let (findings, summary) = records(&output);

@@ -28,7 +28,7 @@ async fn cluster_with_data() -> (Cluster, Ledger) {
 /// Damages the newest body in a node's blob files, and returns that file's name.
 fn damage_body(cluster: &Cluster, index: usize, ledger: &Ledger) -> PathBuf {
     let bodies = cluster.data(index).join("bodies");
-    let path = files::damage_content(&bodies, ledger.newest_body(), files::Extent::Run)
+    let path = files::damage_content(&bodies, ledger.newest_body(), files::Extent::BeyondParity)
         .expect("a checkpoint has the body");
     path.file_name().unwrap().into()
 }

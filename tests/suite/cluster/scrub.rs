@@ -26,7 +26,7 @@ async fn stop_with_bad_body(cluster: &mut Cluster, index: usize, extent: Extent)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_finds_a_bad_body_that_nobody_reads_and_is_repaired() {
     let mut cluster = Cluster::start_with(3, &SETTINGS).await;
-    let ledger = stop_with_bad_body(&mut cluster, 1, Extent::Run).await;
+    let ledger = stop_with_bad_body(&mut cluster, 1, Extent::BeyondParity).await;
     let checked = Cli::new(&["check", cluster.data(1).to_str().unwrap()]).run().await;
     let printed = format!("{}{}", checked.stdout, checked.stderr);
     assert!(printed.contains(".bodies") && printed.contains("from parity or from its peers"), "{printed}");
@@ -55,8 +55,12 @@ async fn damage_new_body(cluster: &Cluster, ledger: &mut Ledger, indexes: &[usiz
         ledger.until_checkpointed(cluster, index).await;
     }
     for &index in indexes {
-        files::damage_content(&cluster.data(index).join("bodies"), ledger.newest_body(), Extent::Run)
-            .unwrap();
+        files::damage_content(
+            &cluster.data(index).join("bodies"),
+            ledger.newest_body(),
+            Extent::BeyondParity,
+        )
+        .unwrap();
     }
 }
 
@@ -150,20 +154,46 @@ async fn a_body_is_set_aside_only_once_all_voters_have_reported_a_bad_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flipped_bit_costs_a_standalone_server_no_message_and_no_backup() {
-    let mut cluster =
-        Cluster::start_with(1, &[&SETTINGS[..], &["store.scrub_bytes_per_second=0"]].concat()).await;
-    let ledger = stop_with_bad_body(&mut cluster, 0, Extent::Bit).await;
-    cluster.restart(0).await;
-    cluster.run(&["backup", cluster.scratch().join("backup").to_str().unwrap()]).await.ok();
-    assert_eq!(drain_and_count_lost(&cluster, &ledger).await, 0);
-    assert_eq!(cluster.node(0).metric(DAMAGE_FOUND).await, Some(1.0));
+async fn a_flipped_bit_or_a_bad_sector_costs_a_standalone_server_no_message_and_no_backup() {
+    for extent in [Extent::Bit, Extent::Sector] {
+        let mut cluster =
+            Cluster::start_with(1, &[&SETTINGS[..], &["store.scrub_bytes_per_second=0"]].concat()).await;
+        let ledger = stop_with_bad_body(&mut cluster, 0, extent).await;
+        cluster.restart(0).await;
+        cluster.run(&["backup", cluster.scratch().join("backup").to_str().unwrap()]).await.ok();
+        assert_eq!(drain_and_count_lost(&cluster, &ledger).await, 0, "{extent:?}");
+        assert!(cluster.node(0).metric(DAMAGE_FOUND).await >= Some(1.0));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_queue_that_waits_for_a_repair_holds_up_no_other_queue() {
+    let mut cluster = start_without_scrub().await;
+    let mut ledger = Ledger::new(&cluster).await;
+    let client = cluster.client();
+    client.create_queue("other", QueueSettings::default()).await.unwrap();
+    client.publish("other", "job").await.unwrap();
+    damage_new_body(&cluster, &mut ledger, &[0, 1]).await;
+    cluster.make_leader(0).await;
+    cluster.stop(2).await;
+
+    // The expiry sweep runs into the damage, whose only intact copy is on the stopped node.
+    cluster.run(&["queue", "update", "ledger", "--time-to-live", "1s"]).await.ok();
+    cluster.until_metric(0, "bbq_damaged_values", |values| values > 0.0).await;
+    cluster.run(&["queue", "update", "other", "--time-to-live", "1s", "--dead-letter-expired"]).await.ok();
+    let client = cluster.client();
+    let depth = async |queue| Some(client.get_queue(queue).await.ok()?.stats?.ready);
+    eventually("a dead letter", async || depth("other.dead").await.filter(|&ready| ready == 1)).await;
+    assert!(depth("ledger").await > Some(0));
+
+    cluster.restart(2).await;
+    eventually("all have expired", async || depth("ledger").await.filter(|&ready| ready == 0)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standalone_server_sets_aside_what_it_cannot_correct_and_keeps_serving() {
     let mut cluster = Cluster::start_with(1, &SETTINGS).await;
-    let ledger = stop_with_bad_body(&mut cluster, 0, Extent::Run).await;
+    let ledger = stop_with_bad_body(&mut cluster, 0, Extent::BeyondParity).await;
     cluster.restart(0).await;
     assert!(cluster.until_logged(0, "no intact copy exists").await.contains(".bodies is damaged"));
     assert!(cluster.run(&["explain", "ledger", "60"]).await.ok().contains("destroyed message 60"));

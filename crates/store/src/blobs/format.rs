@@ -1,7 +1,7 @@
 //! The encoding of blob files and of the pointers to them.
 //!
 //! ```text
-//! file   | index | redundancy of the later half of the values | values | redundancy of the earlier half |
+//! file   | index | redundancy of the later half of the values | values | redundancy of the earlier half | stripe |
 //! ```
 //!
 //! The index (see `encode_index`) lists the keys, so that garbage collection can find the rows that may point into

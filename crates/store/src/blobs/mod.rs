@@ -26,6 +26,9 @@ use crate::env::Disk;
 use crate::env::tree::Tree;
 use crate::error::is_media_error;
 
+/// The unit in which a disk fails to read.
+const SECTOR_BYTES: usize = 4096;
+
 /// The `meta` key that holds the number of the newest blob file, as a u64.
 pub(crate) const LAST_FILE_KEY: &[u8] = b"bodies";
 
@@ -95,13 +98,28 @@ impl BlobFiles {
         read().map_err(|error| with_key(error, key))
     }
 
-    /// Corrects a value that does not verify with its parity. `None` if it is damaged beyond that.
+    /// Corrects a value that does not verify with its parity, or with that of its file. `None` if it is damaged
+    /// beyond both.
     pub(crate) fn correct(&self, key: &[u8], pointer: &Pointer) -> Option<Vec<u8>> {
-        // Zeros stand in for a bad sector, because a second copy may be readable.
-        let value = self.read_at(pointer.file, pointer.offset.into(), pointer.bytes.into());
-        let value = value.unwrap_or_else(|_| vec![0; pointer.bytes.into()]);
-        redundancy::correct(value, &self.read_redundancy(pointer)?, |value| {
-            pointer.verify(key, value).is_ok()
+        let file = self.read_around_bad_sectors(pointer.file)?;
+        let start = to_usize(pointer.offset.into());
+        let range = start..start + usize::from(pointer.bytes);
+        let is_valid = |value: &[u8]| pointer.verify(key, value).is_ok();
+        let by_own_parity = || {
+            redundancy::correct(file.get(range.clone())?.to_vec(), &self.read_redundancy(pointer)?, is_valid)
+        };
+        by_own_parity().or_else(|| redundancy::correct_by_stripe(&file, range.clone(), is_valid))
+    }
+
+    /// Reads a whole file, with zeros in place of the sectors that the disk cannot read.
+    fn read_around_bad_sectors(&self, file: u64) -> Option<Vec<u8>> {
+        let length = to_usize(self.disk.open(&self.path(file)).and_then(|file| file.length()).ok()?);
+        self.read_at(file, 0, length).ok().or_else(|| {
+            let sectors = (0..length).step_by(SECTOR_BYTES).map(|start| {
+                let bytes = SECTOR_BYTES.min(length - start);
+                self.read_at(file, to_u64(start), bytes).unwrap_or_else(|_| vec![0; bytes])
+            });
+            Some(sectors.flatten().collect())
         })
     }
 

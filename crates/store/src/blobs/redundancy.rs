@@ -1,4 +1,4 @@
-//! The redundancy that a blob file holds for each value. It is read only when the value does not verify.
+//! The redundancy in a blob file. It is read only when a value does not verify.
 //!
 //! ```text
 //! redundancy   | parity | a chunk's layout, a second copy of a page, or nothing |
@@ -9,6 +9,11 @@
 //! of at most that many bytes. The *layout* lists a chunk's messages, in varints. With it, a chunk that is beyond
 //! correction can be rebuilt from the messages that peers have, with markers for the rest. No marker could stand in
 //! for a page, which is small beside its messages.
+//!
+//! The file ends with a *stripe*, the same kind of parity over the whole file. It corrects one run as long as the
+//! largest value, so neither a bad sector nor a destroyed body costs the other messages of its chunk.
+
+use std::ops::Range;
 
 use bbq_types::{Content, Sequence, StoredMessage, Timestamp};
 use lz4_flex::block;
@@ -25,18 +30,35 @@ fn parity_width(value_bytes: usize) -> usize {
     value_bytes.div_ceil(64).next_multiple_of(8).max(8)
 }
 
-/// XORs the rows of `value` into `parity`.
-fn add_rows(parity: &mut [u8], value: &[u8]) {
-    for row in value.chunks(parity.len()) {
-        parity.iter_mut().zip(row).for_each(|(sum, byte)| *sum ^= byte);
+/// XORs `bytes` into `parity`, as rows of its width. The first byte goes to the column of `position`.
+fn add_rows(parity: &mut [u8], position: usize, bytes: &[u8]) {
+    let first_column = position % parity.len();
+    let (head, rest) = bytes.split_at(bytes.len().min(parity.len() - first_column));
+    let add = |sums: &mut [u8], row: &[u8]| sums.iter_mut().zip(row).for_each(|(sum, byte)| *sum ^= byte);
+    add(&mut parity[first_column..], head);
+    rest.chunks(parity.len()).for_each(|row| add(parity, row));
+}
+
+/// The stripe to append to a file of these consecutive `sections`, after which its rows XOR to zero. For a file of
+/// up to 32 KiB, that is a copy.
+pub(crate) fn stripe(sections: &[&[u8]]) -> Vec<u8> {
+    let length = sections.iter().map(|section| section.len()).sum::<usize>();
+    let mut stripe = vec![0; length.clamp(1, VALUE_BYTES_MAX)];
+    let mut position = 0;
+    for section in sections {
+        add_rows(&mut stripe, position, section);
+        position += section.len();
     }
+    let first_column = length % stripe.len();
+    stripe.rotate_left(first_column);
+    stripe
 }
 
 /// Appends the redundancy of the value at `key`.
 pub(crate) fn append(out: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     let start = out.len();
     out.resize(start + parity_width(value.len()), 0);
-    add_rows(&mut out[start..], value);
+    add_rows(&mut out[start..], 0, value);
     if key.len() == PageKey::BYTES {
         out.extend_from_slice(value);
     }
@@ -61,31 +83,51 @@ pub(crate) fn append(out: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     out.extend(chunk::with_checksum(&block::compress(&layout), first));
 }
 
-/// Takes the second copy of `value`, or corrects one damaged run in it. Returns `None` if no correction makes it pass `is_valid`.
-///
-/// The parity gives the error in each column, but not its row. So this slides a window of one row over the value,
-/// applies the error within it, and lets the value's 64-bit checksum decide. That takes up to 0.1 s.
+/// Takes the second copy of `value`, or corrects one damaged run in it with its own parity. Returns `None` if no
+/// correction makes it pass `is_valid`.
 pub(super) fn correct(
-    mut value: Vec<u8>,
+    value: Vec<u8>,
     redundancy: &[u8],
     is_valid: impl Fn(&[u8]) -> bool,
 ) -> Option<Vec<u8>> {
-    let width = parity_width(value.len());
-    let (parity, copy) = redundancy.split_at_checked(width)?;
+    let (parity, copy) = redundancy.split_at_checked(parity_width(value.len()))?;
     if is_valid(copy) {
         return Some(copy.to_vec());
     }
     let mut error = parity.to_vec();
-    add_rows(&mut error, &value);
-    // In each step, the window ends with the byte at `end`.
-    for end in 0..value.len() {
+    add_rows(&mut error, 0, &value);
+    locate_error(value, &error, is_valid)
+}
+
+/// Corrects the value at `range` of a whole `file` with the file's stripe. Returns `None` if no correction makes it
+/// pass `is_valid`.
+pub(super) fn correct_by_stripe(
+    file: &[u8],
+    range: Range<usize>,
+    is_valid: impl Fn(&[u8]) -> bool,
+) -> Option<Vec<u8>> {
+    let value = file.get(range.clone())?.to_vec();
+    let mut error = vec![0; (file.len() / 2).clamp(1, VALUE_BYTES_MAX)];
+    add_rows(&mut error, 0, file);
+    let first_column = range.start % error.len();
+    error.rotate_left(first_column);
+    locate_error(value, &error, is_valid)
+}
+
+/// Parity gives the `error` in each column, but not its row. So this slides a window of one row across the value,
+/// applies the error within it, and lets the value's 64-bit checksum decide. That takes up to 0.2 s.
+fn locate_error(mut value: Vec<u8>, error: &[u8], is_valid: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
+    let width = error.len();
+    // In each step, the window ends with the byte at `end`. A run may begin before the value, or end after it.
+    for end in 0..value.len() + width {
         let column_error = error[end % width];
         if column_error == 0 {
             continue;
         }
-        value[end] ^= column_error;
-        if let Some(left_behind) = end.checked_sub(width) {
-            value[left_behind] ^= column_error;
+        for position in [Some(end), end.checked_sub(width)].into_iter().flatten() {
+            if let Some(byte) = value.get_mut(position) {
+                *byte ^= column_error;
+            }
         }
         if is_valid(&value) {
             return Some(value);
@@ -138,6 +180,30 @@ mod tests {
                 (1..).zip(&mut damaged[start..start + length]).for_each(|(error, byte)| *byte ^= error);
                 let corrected = correct(damaged, &redundancy, |candidate| candidate == value);
                 assert_eq!(corrected.is_some(), length <= 16, "{length} bytes at {start}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_stripe_corrects_every_value_that_one_run_of_its_width_has_hit() {
+        assert_eq!(stripe(&[b"ab", b"c"]), b"abc");
+        for length in [3000, VALUE_BYTES_MAX + 1, 100_001] {
+            let bytes: Vec<u8> = (0..length).map(|index| (index * index / 7).to_le_bytes()[0]).collect();
+            let (first, second) = bytes.split_at(777);
+            let file = [&bytes[..], &stripe(&[first, second])].concat();
+            let width = file.len() - length;
+            for start in [0, 1500, length - 1] {
+                for run in [1, 700, width] {
+                    let mut damaged = file.clone();
+                    damaged[start..start + run].fill(0);
+                    for range in [0..1000, 1000..2000, length - 1000..length] {
+                        let original = &bytes[range.clone()];
+                        if damaged[range.clone()] != *original {
+                            let corrected = correct_by_stripe(&damaged, range, |value| value == original);
+                            assert!(corrected.is_some(), "{run} bytes at {start} of {length}");
+                        }
+                    }
+                }
             }
         }
     }

@@ -159,9 +159,10 @@ impl<'a> BlobWriter<'a> {
         });
         let split = later_half.unwrap_or(self.redundancy.len());
         let (earlier, later) = self.redundancy.split_at(split);
-        self.state.blobs.write(file, &[&index, later, &self.values, earlier])?;
+        let stripe = redundancy::stripe(&[&index, later, &self.values, earlier]);
+        self.state.blobs.write(file, &[&index, later, &self.values, earlier, &stripe])?;
         self.state.meta.insert(blobs::LAST_FILE_KEY, &file.to_be_bytes())?;
-        let length = to_u64(index.len() + self.values.len() + self.redundancy.len());
+        let length = to_u64(index.len() + self.values.len() + self.redundancy.len() + stripe.len());
         self.state.meta.insert(blobs::file_key(file), &length.to_be_bytes())?;
         let values_offset = index.len() + later.len();
         Ok(WrittenFile {

@@ -38,9 +38,10 @@ fn files(path: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// The total size of the blob files, in units of `BYTES`.
+/// The total size of the blob files without their stripes, in units of `BYTES`.
 fn size_in_messages(path: &Path) -> usize {
-    files(path).iter().map(|file| fs::read(file).unwrap().len()).sum::<usize>() / BYTES
+    let lengths = files(path).into_iter().map(|file| fs::read(file).unwrap().len());
+    lengths.map(|length| length - (length / 2).min(32 << 10)).sum::<usize>() / BYTES
 }
 
 /// Acks all messages before `until` except `leased`, and waits for garbage collection. Consume at most 85

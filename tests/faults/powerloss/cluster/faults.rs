@@ -403,7 +403,7 @@ impl Round<'_> {
                 return Some(());
             }
             // Garbage collection may have copied the body before it was damaged.
-            files::damage_content(&bodies, body, files::Extent::Run);
+            files::damage_content(&bodies, body, files::Extent::BeyondParity);
             self.ledger.assert_holds(self.machines).await;
             sleep(Duration::from_millis(200)).await;
             None

@@ -38,7 +38,7 @@ impl Round<'_> {
             (only_stops_the_node || first == First::Killed).then_some(self.node)
         };
         let full = full.filter(|_| has_disks).map(SecondFault::NearlyFullDisk);
-        let extent = *[Extent::Bit, Extent::Run].choose(self.rng).unwrap();
+        let extent = *[Extent::Bit, Extent::Sector, Extent::BeyondParity].choose(self.rng).unwrap();
         let offset = *[-86_400, -3600, 3600, 86_400].choose(self.rng).unwrap();
         let candidates = [
             (first != First::ClockJumped).then_some(SecondFault::WrongClock(other, offset)),

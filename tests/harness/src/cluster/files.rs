@@ -150,10 +150,12 @@ pub fn find(directory: &Path, content: &[u8]) -> Option<(PathBuf, usize)> {
 /// How much of a blob file's value is damaged.
 #[derive(Clone, Copy, Debug)]
 pub enum Extent {
-    /// One bit, which parity corrects.
+    /// One bit, which the value's parity corrects.
     Bit,
-    /// More bytes than parity corrects.
-    Run,
+    /// The sector of 4 KiB in which the content begins, which the file's parity corrects.
+    Sector,
+    /// A run of the content, and the file's parity. Only a peer's copy repairs that.
+    BeyondParity,
 }
 
 /// Damages the file below `directory` that has `content`, from there on. Returns that file.
@@ -161,11 +163,17 @@ pub fn damage_content(directory: &Path, content: &[u8], extent: Extent) -> Optio
     let (path, offset) = find(directory, content)?;
     // A running node may have removed the file meanwhile.
     let file = fs::File::options().write(true).open(&path).ok()?;
-    let bytes = match extent {
-        Extent::Bit => vec![content[0] ^ 1],
-        Extent::Run => vec![!content[0]; 600],
-    };
-    file.write_all_at(&bytes, offset as u64).unwrap();
+    let write = |bytes: &[u8], offset: usize| file.write_all_at(bytes, offset as u64).unwrap();
+    let length = usize::try_from(file.metadata().unwrap().len()).unwrap();
+    match extent {
+        Extent::Bit => write(&[content[0] ^ 1], offset),
+        Extent::Sector => write(&vec![0; 4096.min(length / 2)], offset - offset % 4096),
+        Extent::BeyondParity => {
+            write(&[!content[0]; 600], offset);
+            let stripe_bytes = (length / 2).min(32 << 10);
+            write(&vec![0x55; stripe_bytes], length - stripe_bytes);
+        }
+    }
     Some(path)
 }
 
