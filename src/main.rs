@@ -1,7 +1,8 @@
 //! The `bbq` binary.
 //!
 //! Exit codes: 0 for success, including a closed output pipe; 1 for a failure, reported in one line on
-//! standard error; 2 for a usage error; 3 for a dry run that found changes.
+//! standard error; 2 for a usage error; 3 for a dry run that found changes; 4 and 5 if an awaited message
+//! has not succeeded or not finished.
 
 use std::io;
 use std::process::ExitCode;

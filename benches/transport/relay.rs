@@ -140,6 +140,20 @@ impl QueueService for Relay {
         Ok(GrpcResponse::new(proto::ExtendResponse::default()))
     }
 
+    async fn get_message(
+        &self,
+        _: tonic::Request<proto::GetMessageRequest>,
+    ) -> Result<GrpcResponse<proto::GetMessageResponse>, Status> {
+        Err(Status::unimplemented("the relay keeps no ids"))
+    }
+
+    async fn cancel_message(
+        &self,
+        _: tonic::Request<proto::CancelMessageRequest>,
+    ) -> Result<GrpcResponse<proto::CancelMessageResponse>, Status> {
+        Err(Status::unimplemented("the relay keeps no ids"))
+    }
+
     async fn transact(
         &self,
         _: tonic::Request<proto::TransactRequest>,

@@ -285,7 +285,7 @@ def test_the_documented_move_loses_and_doubles_nothing(tmp_path, issuer, jwt, cl
     (job,) = client.receive(queue, wait=60)
     client.nack(queue, [job.receipt], Nack(dead_letter=True, reason="no such address"))
     delayed = Message("delayed", delay=24 * HOUR, deduplication_id="reminder")
-    sequence = client.publish(queue, delayed)
+    sequence = client.publish(queue, delayed).sequence
     shop, billing = Traffic(client, queue, cleanup), Traffic(client, "billing/invoices", cleanup)
 
     run(pause)
@@ -308,7 +308,7 @@ def test_the_documented_move_loses_and_doubles_nothing(tmp_path, issuer, jwt, cl
 
     assert queue_names(old.admin) == {"jobs", "billing/invoices"}
     assert client.call(numbered) == first_response
-    assert client.publish(queue, delayed) == sequence
+    assert client.publish(queue, delayed).sequence == sequence
     assert list(client.publish_to_topic("shop/orders", "created", "routed")) == [queue]
     (dead,) = client.call(proto.PeekMessagesRequest(queue=f"{queue}.dead")).messages
     assert (dead.message.body, dead.last_failure.error) == (b"rejected", "no such address")

@@ -11,6 +11,7 @@ const NONE: &[Permission] = &[];
 const PUBLISH: &[Permission] = &[Permission::Publish];
 const CONSUME: &[Permission] = &[Permission::Consume];
 const PUBLISH_OR_CONSUME: &[Permission] = &[Permission::Publish, Permission::Consume];
+const PUBLISH_OR_MANAGE: &[Permission] = &[Permission::Publish, Permission::Manage];
 const MANAGE: &[Permission] = &[Permission::Manage];
 const ADMIN: &[Permission] = &[Permission::Admin];
 
@@ -21,10 +22,11 @@ macro_rules! methods {
 }
 
 /// Every RPC, with its required permissions.
-pub(super) const METHODS: [RequiredPermissions; 55] = methods! {
+pub(super) const METHODS: [RequiredPermissions; 59] = methods! {
     "bbq.v1.QueueService":
         PUBLISH { "Publish" }
         CONSUME { "Subscribe" "Receive" "Ack" "Nack" "Extend" "Heartbeat" }
+        PUBLISH_OR_MANAGE { "GetMessage" "CancelMessage" }
         PUBLISH_OR_CONSUME { "Transact" };
     "bbq.v1.AdminService":
         NONE {
@@ -34,8 +36,8 @@ pub(super) const METHODS: [RequiredPermissions; 55] = methods! {
             "CreateQueue" "UpdateQueue" "DeleteQueue" "PurgeQueue" "PeekMessages" "ListLeases"
             "ExplainDelivery" "DeleteMessages" "PromoteMessages" "RedriveMessages"
             "CreateTopic" "DeleteTopic" "CreateBinding" "DeleteBinding"
-            "ListConsumers" "ListFailures" "RetryFailures" "DeleteFailures"
-            "CreateSchedule" "GetSchedule" "ListSchedules" "UpdateSchedule" "DeleteSchedule"
+            "ListConsumers" "ListFailures" "RetryFailures" "DeleteFailures" "ListOutcomes"
+            "CreateSchedule" "GetSchedule" "ListSchedules" "UpdateSchedule" "DeleteSchedule" "RunSchedule"
         }
         ADMIN { "CreateToken" "ListTokens" "RotateToken" "RevokeToken" "Backup" };
     "bbq.v1.ClusterService":
@@ -49,7 +51,8 @@ pub(super) const METHODS: [RequiredPermissions; 55] = methods! {
 pub(super) const BACKUP: &str = "/bbq.v1.AdminService/Backup";
 
 /// The audited RPCs that only read: those that reveal tokens, or a message without consuming it.
-pub(super) const READS: [&str; 4] = [
+pub(super) const READS: [&str; 5] = [
+    "/bbq.v1.AdminService/ListOutcomes",
     "/bbq.v1.AdminService/ListFailures",
     "/bbq.v1.AdminService/PeekMessages",
     "/bbq.v1.AdminService/ExplainDelivery",
@@ -57,7 +60,7 @@ pub(super) const READS: [&str; 4] = [
 ];
 
 /// The other audited RPCs: administrative changes, and backups.
-pub(super) const CHANGES: [&str; 24] = [
+pub(super) const CHANGES: [&str; 25] = [
     "/bbq.v1.AdminService/CreateQueue",
     "/bbq.v1.AdminService/UpdateQueue",
     "/bbq.v1.AdminService/DeleteQueue",
@@ -74,6 +77,7 @@ pub(super) const CHANGES: [&str; 24] = [
     "/bbq.v1.AdminService/CreateSchedule",
     "/bbq.v1.AdminService/UpdateSchedule",
     "/bbq.v1.AdminService/DeleteSchedule",
+    "/bbq.v1.AdminService/RunSchedule",
     "/bbq.v1.AdminService/CreateToken",
     "/bbq.v1.AdminService/RotateToken",
     "/bbq.v1.AdminService/RevokeToken",
@@ -84,10 +88,11 @@ pub(super) const CHANGES: [&str; 24] = [
     "/bbq.v1.ClusterService/RotateCa",
 ];
 
-/// The long-lived RPCs: streams and the long poll. They are aborted when their token becomes invalid.
-pub(super) const STREAMING: [&str; 5] = [
+/// The long-lived RPCs: streams and the long polls. They are aborted when their token becomes invalid.
+pub(super) const STREAMING: [&str; 6] = [
     "/bbq.v1.QueueService/Subscribe",
     "/bbq.v1.QueueService/Receive",
+    "/bbq.v1.QueueService/GetMessage",
     "/bbq.v1.AdminService/RedriveMessages",
     "/bbq.v1.AdminService/WatchStats",
     BACKUP,
@@ -132,7 +137,8 @@ mod tests {
                     METHODS.iter().any(|(known, _)| *known == path),
                     "{path} is not among the known paths"
                 );
-                let is_streaming = method.server_streaming() || method.name() == "Receive";
+                let is_streaming =
+                    method.server_streaming() || ["Receive", "GetMessage"].contains(&method.name());
                 assert_eq!(STREAMING.contains(&path.as_str()), is_streaming, "{path}");
             }
         }

@@ -223,6 +223,14 @@ impl AdminService for Services {
         services.page(&caller, LIST_PAGE_BYTES, list).await
     }
 
+    async fn list_outcomes(
+        &self,
+        request: Request<proto::ListOutcomesRequest>,
+    ) -> Result<Response<proto::ListOutcomesResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        self.large_page(&caller, services.list_recent_outcomes(&caller, request.into_inner())).await
+    }
+
     async fn explain_delivery(
         &self,
         request: Request<proto::ExplainDeliveryRequest>,
@@ -355,6 +363,14 @@ impl AdminService for Services {
         let (mut services, caller) = self.for_caller(&request)?;
         services.remove_schedule(&caller, &request.get_ref().name).await?;
         Ok(Response::new(proto::DeleteScheduleResponse {}))
+    }
+
+    async fn run_schedule(
+        &self,
+        request: Request<proto::RunScheduleRequest>,
+    ) -> Result<Response<proto::RunScheduleResponse>, Status> {
+        let (mut services, caller) = self.for_caller(&request)?;
+        services.run_schedule_now(&caller, &request.get_ref().name).await.map(Response::new)
     }
 
     async fn create_token(

@@ -99,6 +99,12 @@ impl Caller {
         allows(&*self.principal, &VIEW_PERMISSIONS, queue, origin)
     }
 
+    pub(super) fn can_manage(&self, queue: &QueueName) -> bool {
+        [QueueOrigin::User, QueueOrigin::Server]
+            .into_iter()
+            .all(|origin| self.can_manage_queue(queue, origin))
+    }
+
     pub(super) fn can_manage_queue(&self, queue: &QueueName, origin: QueueOrigin) -> bool {
         allows(&*self.principal, &[Permission::Manage], queue, origin)
     }
@@ -268,6 +274,10 @@ impl Caller {
             BrokerError::Cycle(names) if names.iter().any(is_hidden) => {
                 "dead_letter_queue: this would form a cycle through queues that you may not see".to_owned()
             }
+            BrokerError::NotPublisher { queue, id } if is_hidden(queue) => format!(
+                "in a bound queue that you may not see, the message with the id {id:?} was published under another \
+                 token name, so it cannot be replaced"
+            ),
             BrokerError::Full(queue, _) if is_hidden(queue) => {
                 "a bound queue that you may not see is full, so nothing was published; retry later".to_owned()
             }

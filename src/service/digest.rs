@@ -6,7 +6,7 @@
 //! - These hashes are stored. Changing one makes the server forget ids and reject retries across an upgrade.
 
 use bbq_broker::{Part, Target};
-use bbq_types::{Content, first_128_bits};
+use bbq_types::{Content, Envelope, PublisherId, first_128_bits};
 use ring::digest::{Context, SHA256};
 use xxhash_rust::xxh3::Xxh3;
 
@@ -35,8 +35,9 @@ trait Digest {
             self.value(text.as_bytes());
         }
         self.count(part.messages.len());
-        for Content(message) in &part.messages {
-            self.value(message);
+        for Content(content) in &part.messages {
+            // The envelope is left out, because `deliver_at` gives a retry another delay.
+            self.value(&content[Envelope::decode(content).map_or(0, |(_, length)| length)..]);
         }
     }
 }
@@ -60,6 +61,11 @@ pub(super) fn of_id(texts: &[&str]) -> u128 {
         sha256.value(text.as_bytes());
     }
     first_128_bits(sha256.finish().as_ref())
+}
+
+/// The hash of a token name.
+pub(super) fn of_publisher(name: &str) -> PublisherId {
+    PublisherId(bbq_types::split_u128(of_id(&[name]))[0].to_be_bytes())
 }
 
 /// A checksum that reports a producer's bug of using one `request_sequence` for two requests.
@@ -105,7 +111,11 @@ mod tests {
     }
 
     fn ack(queue: &str, receipts: &[&str]) -> AckRequest {
-        AckRequest { queue: queue.to_owned(), receipts: receipts.iter().map(ToString::to_string).collect() }
+        AckRequest {
+            queue: queue.to_owned(),
+            receipts: receipts.iter().map(ToString::to_string).collect(),
+            results: Default::default(),
+        }
     }
 
     #[test]

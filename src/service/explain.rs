@@ -804,6 +804,9 @@ impl Subject<'_> {
         let until = self.format_time(until);
         let mut explanation = match cause {
             DelayCause::Own => format!("{subject_text} is delayed for another {remaining}, until {until}."),
+            DelayCause::Predecessor => {
+                format!("{subject_text} waits until an older message with its id has ended.")
+            }
             DelayCause::Queue(delay) => format!(
                 "{subject_text} is delayed for another {remaining}, until {until}, because queue {queue} \
                  delays every message by {delay}."
@@ -839,11 +842,13 @@ impl Subject<'_> {
                     pluralize(attempts_max.into(), "attempt")
                 ),
                 DelayCause::Own | DelayCause::Snooze => format!("{promote}."),
+                DelayCause::Predecessor => format!("`bbq leases {queue}` shows who has that one."),
             }
         });
         let reason = match cause {
             DelayCause::Retry { .. } => proto::BlockedReason::Retrying,
             DelayCause::Own | DelayCause::Queue(_) | DelayCause::Snooze => proto::BlockedReason::Scheduled,
+            DelayCause::Predecessor => proto::BlockedReason::Busy,
         };
         Explanation { reason, explanation, advice }
     }

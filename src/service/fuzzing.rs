@@ -29,7 +29,7 @@ use super::{
 };
 
 /// The fuzzed RPCs. The first byte of an input indexes this list, so appending keeps the corpus valid.
-const CALLS: [&str; 43] = [
+const CALLS: [&str; 47] = [
     "QueueService/Publish",
     "QueueService/Ack",
     "QueueService/Nack",
@@ -73,6 +73,10 @@ const CALLS: [&str; 43] = [
     "AdminService/GetStatsHistory",
     "AdminService/CreateWebLogin",
     "QueueService/Heartbeat",
+    "QueueService/GetMessage",
+    "QueueService/CancelMessage",
+    "AdminService/ListOutcomes",
+    "AdminService/RunSchedule",
 ];
 
 /// The prefix of the names on which the test caller has no permission.

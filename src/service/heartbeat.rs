@@ -6,9 +6,11 @@ use tonic::Status;
 
 use super::caller::{Caller, Permission};
 use super::proto::{HeartbeatRequest, HeartbeatResponse};
-use super::queue_service::{nack_settlement, parse_worker_status, receipt_failures, session_id};
+use super::queue_service::{
+    nack_settlement, parse_worker_status, receipt_failures, receipt_text, session_id,
+};
 use super::status::InvalidField;
-use super::{Services, validate, wire};
+use super::{Services, jobs, validate, wire};
 
 /// The most receipts in a heartbeat. It does not follow `limits.batch_items`, because a worker must be able to
 /// list all that it holds.
@@ -33,6 +35,7 @@ impl Services {
             failures: receipt_failures(&result.failures, &receipts),
             lease_duration: result.lease_duration.map(wire::duration),
             renew_after: renew_after.map(wire::duration),
+            cancelled: result.cancelled.iter().map(receipt_text).collect(),
         })
     }
 }
@@ -53,7 +56,7 @@ fn parse_heartbeat(
         return Err(InvalidField::over_limit("nacks", problem));
     }
 
-    let mut groups = vec![(Settlement::Ack, request.acks)];
+    let mut groups = vec![(jobs::ack_settlement(&request.acks, &request.results), request.acks)];
     for (index, nack) in request.nacks.into_iter().enumerate() {
         let settlement =
             nack_settlement(&nack).map_err(|invalid| invalid.within(&format!("nacks[{index}]")))?;
@@ -78,6 +81,7 @@ fn parse_heartbeat(
         settlements.push((settlement, receipts.iter().map(|receipt| receipt.parse()).collect()));
         texts.extend(receipts);
     }
+    let progress = jobs::parse_progress(&request.progress);
     let last_response = ResponseNumber(request.last_response);
-    Ok((Heartbeat { session, number: request.number, status, last_response, settlements }, texts))
+    Ok((Heartbeat { session, number: request.number, status, last_response, settlements, progress }, texts))
 }

@@ -17,6 +17,7 @@ mod failures;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
 mod heartbeat;
+mod jobs;
 mod overview;
 mod queue_service;
 mod queue_settings;
@@ -66,6 +67,7 @@ pub struct Services {
     pub(crate) limits: Arc<RequestLimits>,
     pub(crate) tokens: Arc<dyn TokenStore>,
     read_permits: FairSemaphore<Arc<str>>,
+    waiting_calls: jobs::WaitingCalls,
 }
 
 impl Services {
@@ -73,6 +75,7 @@ impl Services {
     pub fn new(broker: Handle, limits: RequestLimits, tokens: Arc<dyn TokenStore>) -> Self {
         Self {
             broker,
+            waiting_calls: jobs::WaitingCalls::new(limits.calls),
             limits: Arc::new(limits),
             tokens,
             read_permits: FairSemaphore::new(FairShare::new(READS_MAX)),

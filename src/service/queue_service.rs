@@ -19,8 +19,9 @@ use bbq_broker::{
 };
 use bbq_types::DisconnectCause;
 use bbq_types::{
-    Consumer, Duration, LEASE_MAX, LEASE_MIN, ProducerName, ProducerRequest, RETRY_DELAY_MAX, Receipt,
-    ReceiptFailure as Failure, Retry, SessionId, UNCONFIRMED_REQUESTS_MAX, split_u128,
+    Consumer, Duration, LEASE_MAX, LEASE_MIN, PROGRESS_BYTES_MAX, ProducerName, ProducerRequest,
+    RETRY_DELAY_MAX, Receipt, ReceiptFailure as Failure, Retry, SessionId, UNCONFIRMED_REQUESTS_MAX,
+    split_u128,
 };
 use futures_util::{Stream, stream};
 use tokio::time::{Sleep, sleep_until};
@@ -36,7 +37,8 @@ use super::proto::{
 };
 use super::response::{KeepAlive, keep_leases_at_end, with_body};
 use super::status::InvalidField;
-use super::{RequestLimits, Services, digest, proto, sending, status, validate, wire};
+use super::validate::Publisher;
+use super::{RequestLimits, Services, digest, jobs, proto, sending, status, validate, wire};
 
 #[tonic::async_trait]
 impl QueueService for Services {
@@ -83,8 +85,7 @@ impl QueueService for Services {
 
     async fn extend(&self, request: Request<ExtendRequest>) -> Result<Response<ExtendResponse>, Status> {
         let (mut services, caller) = self.for_caller(&request)?;
-        let failures = services.extend_all(&caller, request.into_inner()).await?;
-        Ok(Response::new(ExtendResponse { failures }))
+        services.extend_all(&caller, request.into_inner()).await.map(Response::new)
     }
 
     async fn heartbeat(
@@ -102,6 +103,22 @@ impl QueueService for Services {
         let (mut services, caller) = self.for_caller(&request)?;
         services.transact_all(&caller, request.into_inner()).await.map(Response::new)
     }
+
+    async fn get_message(
+        &self,
+        request: Request<proto::GetMessageRequest>,
+    ) -> Result<Response<proto::GetMessageResponse>, Status> {
+        let (mut services, caller) = self.for_caller(&request)?;
+        services.describe_message(&caller, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn cancel_message(
+        &self,
+        request: Request<proto::CancelMessageRequest>,
+    ) -> Result<Response<proto::CancelMessageResponse>, Status> {
+        let (mut services, caller) = self.for_caller(&request)?;
+        services.cancel_by_id(&caller, request.into_inner()).await.map(Response::new)
+    }
 }
 
 impl Services {
@@ -116,8 +133,9 @@ impl Services {
         // Only a topic can fail because of a queue that the caller did not name.
         let is_topic = matches!(target, Target::Topic(..));
         let to_status = |error: BrokerError| if is_topic { caller.redact(error) } else { error.into() };
+        let publisher = self.publisher(caller, &target);
         let parse = |limits: &RequestLimits| {
-            let (part, invalid) = parse_messages(target.clone(), &request, limits)?;
+            let (part, invalid) = parse_messages(target.clone(), &request, limits, publisher)?;
             let id = producer_request.clone().map(|producer_request| ProducerRequest {
                 request_hash: digest::checksum_of_publish(&request, &part),
                 ..producer_request
@@ -130,7 +148,7 @@ impl Services {
         drop(request);
         let count = part.messages.len();
         if !is_independent {
-            let submission = Submission { id, acks: Vec::new(), parts: [part].into() };
+            let submission = Submission { id, parts: [part].into(), ..Submission::default() };
             let result = self.broker.submit(submission).await.map_err(to_status)?.pop();
             return Ok(result.map(|result| publish_response(caller, result, count)).unwrap_or_default());
         }
@@ -155,6 +173,15 @@ impl Services {
         match parse(&self.limits.for_repeats()) {
             Ok((parsed, Some(id))) if self.broker.is_repeat(id.clone()).await? => Ok((parsed, Some(id))),
             _ => Err(error.into()),
+        }
+    }
+
+    pub(super) fn publisher<'a>(&self, caller: &'a Caller, target: &Target) -> Publisher<'a> {
+        let clock = self.broker.clock();
+        Publisher {
+            token_name: caller.principal.name(),
+            may_manage: matches!(target, Target::Queue(queue) if caller.can_manage(queue)),
+            now: clock.wall(clock.now()),
         }
     }
 
@@ -189,11 +216,12 @@ pub(super) fn parse_messages(
     target: Target,
     request: &PublishRequest,
     limits: &RequestLimits,
+    publisher: Publisher<'_>,
 ) -> Result<(Part, Vec<Refusal>), InvalidField> {
     let validate::EachMessage { contents, attributes, invalid } = if request.independent {
-        validate::each_message(&request.messages, limits)?
+        validate::each_message(&request.messages, limits, publisher)?
     } else {
-        let (contents, attributes) = validate::messages(&request.messages, limits)?;
+        let (contents, attributes) = validate::messages(&request.messages, limits, publisher)?;
         validate::EachMessage { contents, attributes, invalid: Vec::new() }
     };
     let attributes = match target {
@@ -329,7 +357,6 @@ const IN_FLIGHT_MESSAGES_DEFAULT: u32 = 100;
 /// The default of `SubscribeRequest.max_in_flight_bytes`.
 const IN_FLIGHT_BYTES_DEFAULT: u64 = 16 << 20;
 const RECEIVE_MESSAGES_MAX: u32 = 1000;
-const RECEIVE_WAIT_MAX: Duration = Duration::seconds(60);
 
 /// The maximum length of a session ID, in bytes.
 const SESSION_ID_BYTES_MAX: usize = 64;
@@ -430,12 +457,7 @@ impl Services {
         let queue = validate::queue_name("queue", &request.queue)?;
         self.authorize(caller, &[Permission::Consume], &queue)?;
         let messages = validate::bounded("max_messages", request.max_messages, 1, RECEIVE_MESSAGES_MAX)?;
-        let wait = request.wait.filter(|&wait| !validate::is_negative(wait));
-        let wait = wait.map_or(Ok(Duration(0)), |wait| validate::duration("wait", wait))?;
-        if wait > RECEIVE_WAIT_MAX {
-            let problem = format!("must be at most 60s, got {wait}; call again after an empty response");
-            return Err(InvalidField::new("wait", problem).into());
-        }
+        let wait = validate::wait(request.wait)?;
         let overhead = u64::from(messages) * DELIVERY_OVERHEAD;
         let credit = Credit { messages, bytes: RESPONSE_BYTES_MAX - overhead };
         let options = consumer_options(caller, credit, request.lease_duration, request.consumer_name)?;
@@ -456,7 +478,8 @@ impl Services {
     }
 
     async fn ack_all(&mut self, caller: &Caller, request: AckRequest) -> Result<Vec<ReceiptFailure>, Status> {
-        self.settle(caller, &request.queue, &request.receipts, Settlement::Ack).await
+        let settlement = jobs::ack_settlement(&request.receipts, &request.results);
+        self.settle(caller, &request.queue, &request.receipts, settlement).await
     }
 
     async fn nack_all(
@@ -472,10 +495,26 @@ impl Services {
         &mut self,
         caller: &Caller,
         request: ExtendRequest,
-    ) -> Result<Vec<ReceiptFailure>, Status> {
+    ) -> Result<ExtendResponse, Status> {
+        let queue = validate::queue_name("queue", &request.queue)?;
+        self.authorize(caller, &[Permission::Consume], &queue)?;
+        let receipts = validate::receipts(&request.receipts, &self.limits)?;
+        if let Some(bytes) =
+            request.progress.values().map(bytes::Bytes::len).find(|&bytes| bytes > PROGRESS_BYTES_MAX)
+        {
+            let problem = format!("is {bytes} bytes, the limit is {PROGRESS_BYTES_MAX}; report less");
+            return Err(InvalidField::over_limit("progress", problem).into());
+        }
         let duration =
             request.lease_duration.map(|duration| validate::clamped(duration, LEASE_MIN, LEASE_MAX));
-        self.settle(caller, &request.queue, &request.receipts, Settlement::Extend(duration)).await
+        let (failed, cancelled) = tokio::try_join!(
+            self.broker.settle(queue.clone(), receipts.clone(), Settlement::Extend(duration)),
+            self.broker.report_progress(queue, receipts, jobs::parse_progress(&request.progress)),
+        )?;
+        Ok(ExtendResponse {
+            failures: receipt_failures(&failed, &request.receipts),
+            cancelled: cancelled.iter().map(receipt_text).collect(),
+        })
     }
 
     async fn settle(
@@ -563,6 +602,9 @@ impl Stream for Deliveries {
             Ok(SubscriptionEvent::Lost(lost)) => {
                 Ok(SubscribeResponse { lost: lost.iter().map(lost_lease).collect(), ..Default::default() })
             }
+            Ok(SubscriptionEvent::Cancelled(receipt)) => {
+                Ok(SubscribeResponse { cancelled: vec![receipt_text(&receipt)], ..Default::default() })
+            }
             Ok(SubscriptionEvent::Recall) => Ok(SubscribeResponse { recall: true, ..Default::default() }),
             Err(error) => Err(error.into()),
         }))
@@ -573,7 +615,7 @@ impl Stream for Deliveries {
 const RECEIPT_BYTES: usize = 24;
 
 /// Formats a receipt with a single allocation, because this runs for every delivery.
-fn receipt_text(receipt: &Receipt) -> String {
+pub(super) fn receipt_text(receipt: &Receipt) -> String {
     use std::fmt::Write as _;
     let mut text = String::with_capacity(RECEIPT_BYTES);
     // Writing to a `String` cannot fail.
@@ -675,7 +717,12 @@ mod tests {
     }
 
     fn digest(request: &PublishRequest) -> u64 {
-        let part = parse_messages(parse_target(request).unwrap(), request, &RequestLimits::default());
+        let part = parse_messages(
+            parse_target(request).unwrap(),
+            request,
+            &RequestLimits::default(),
+            Publisher::default(),
+        );
         digest::checksum_of_publish(request, &part.unwrap().0)
     }
 

@@ -7,8 +7,8 @@ use std::num::NonZeroU32;
 use bbq_broker::{CircuitView, ClockView, QueueView};
 use bbq_types::{
     CircuitBreaker, DEDUPLICATION_MAX, DELAY_MAX, DESCRIPTION_MAX, DeliveryMode, Durability, Duration,
-    LEASE_MAX, LEASE_MIN, Ordering, Overflow, QueueName, QueueSettings, RateLimit, RetryBackoff,
-    SettingsField, each_setting,
+    LEASE_MAX, LEASE_MIN, OUTCOME_RETENTION_MAX, Ordering, Overflow, QueueName, QueueSettings, RateLimit,
+    RetryBackoff, SettingsField, each_setting,
 };
 
 use super::status::InvalidField;
@@ -78,6 +78,7 @@ pub(super) fn parse_fields(
     let QueueSettings {
         lease_duration: lease,
         deduplication_window: window,
+        outcome_retention: retention,
         dead_letter_queue,
         description,
         processing_timeout: timeout,
@@ -88,6 +89,9 @@ pub(super) fn parse_fields(
         |field: SettingsField, problem| Err(InvalidField::new(format!("settings.{}", field.name()), problem));
     if !(LEASE_MIN..=LEASE_MAX).contains(lease) {
         return reject(SettingsField::LeaseDuration, format!("must be 1s to 12h, got {lease}"));
+    }
+    if !(Duration::seconds(1)..=OUTCOME_RETENTION_MAX).contains(retention) {
+        return reject(SettingsField::OutcomeRetention, format!("must be 1s to 365days, got {retention}"));
     }
     if *window > DEDUPLICATION_MAX {
         return reject(SettingsField::DeduplicationWindow, format!("must be at most 24h, got {window}"));

@@ -232,7 +232,9 @@ impl RedriveRun {
         self.destinations.extend(moves.iter().map(|planned| planned.to.clone()));
         // Before the move too, because it takes effect even if the call is cancelled meanwhile.
         self.audit_progress();
-        let MoveResult { messages: moved, full } = self.services.move_with_retry(&self.queue, moves).await?;
+        let MoveResult { messages: moved, superseded, full } =
+            self.services.move_with_retry(&self.queue, moves).await?;
+        self.skipped += superseded;
         self.moved += moved;
         self.audit_progress();
         self.moves_left = self.moves_left.saturating_sub(moved);

@@ -84,6 +84,19 @@ impl Services {
         Ok(self.broker.delete_schedule(name, queue).await?)
     }
 
+    pub(super) async fn run_schedule_now(
+        &mut self,
+        caller: &Caller,
+        name: &str,
+    ) -> Result<proto::RunScheduleResponse, Status> {
+        let name = parse_name(caller, name)?;
+        let queue = self.authorized_schedule(caller, &name).await?.spec.queue;
+        let message = self.broker.schedule_message(name, queue.clone()).await?;
+        let published = self.broker.publish(queue, vec![message]).await?;
+        let (sequence, duplicate) = published.sequences(1).next().unwrap_or_default();
+        Ok(proto::RunScheduleResponse { sequence: sequence.0, duplicate })
+    }
+
     pub(super) async fn list_visible_schedules(
         mut self,
         caller: &Caller,
@@ -191,7 +204,7 @@ impl Services {
         let range = Duration::seconds(1)..=DELAY_MAX;
         let missed_after =
             validate::duration_in("spec.missed_after", missed_after, MISSED_AFTER_DEFAULT, range)?;
-        let message = self.parse_template(&message.unwrap_or_default())?;
+        let message = self.parse_template(caller, &message.unwrap_or_default())?;
         Ok(ScheduleSpec { cron, time_zone, queue, message, missed, missed_after, paused })
     }
 
@@ -208,11 +221,24 @@ impl Services {
         })
     }
 
-    fn parse_template(&self, message: &proto::Message) -> Result<bbq_types::Content, InvalidField> {
+    fn parse_template(
+        &self,
+        caller: &Caller,
+        message: &proto::Message,
+    ) -> Result<bbq_types::Content, InvalidField> {
         if !message.deduplication_id.is_empty() {
             let problem = "every time after the first would be dropped as a duplicate; leave it unset";
             return Err(InvalidField::new("spec.message.deduplication_id", problem));
         }
+        if message.deliver_at.is_some() {
+            let problem = "a schedule has times of its own; leave it unset, or set a delay";
+            return Err(InvalidField::new("spec.message.deliver_at", problem));
+        }
+        let publisher = validate::Publisher {
+            token_name: caller.principal.name(),
+            may_manage: true,
+            ..Default::default()
+        };
         let size = message.encoded_len();
         if size > MESSAGE_BYTES_MAX {
             let problem =
@@ -220,9 +246,12 @@ impl Services {
             return Err(InvalidField::over_limit("spec.message", problem));
         }
         let (mut contents, _) =
-            validate::messages(&[message.encode_to_vec().into()], &self.limits).map_err(|invalid| {
-                InvalidField { field: invalid.field.replace("messages[0]", "spec.message"), ..invalid }
-            })?;
+            validate::messages(&[message.encode_to_vec().into()], &self.limits, publisher).map_err(
+                |invalid| InvalidField {
+                    field: invalid.field.replace("messages[0]", "spec.message"),
+                    ..invalid
+                },
+            )?;
         contents.pop().ok_or_else(|| InvalidField::new("spec.message", "is missing"))
     }
 }

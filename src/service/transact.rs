@@ -11,7 +11,8 @@ use super::caller::{Caller, Permission};
 use super::proto::{AckRequest, PublishRequest, TransactRequest, TransactResponse};
 use super::queue_service::ProducerFields;
 use super::status::InvalidField;
-use super::{RequestLimits, Services, digest, queue_service, status, validate};
+use super::validate::Publisher;
+use super::{RequestLimits, Services, digest, jobs, queue_service, status, validate};
 
 impl Services {
     pub(super) async fn transact_all(
@@ -42,7 +43,7 @@ impl Services {
         let parse = |limits: &RequestLimits| {
             check_item_count(&acks, &publishes, limits)?;
             let validated_acks = parse_acks(&queues, &acks, limits)?;
-            let parts = parse_parts(&targets, &publishes, limits)?;
+            let parts = parse_parts(&targets, &publishes, limits, |target| self.publisher(caller, target))?;
             let id = producer_request.clone().map(|producer_request| ProducerRequest {
                 request_hash: digest::checksum_of_transaction(&acks, &parts),
                 ..producer_request
@@ -52,7 +53,8 @@ impl Services {
         let ((validated_acks, parts), id) = self.parse_unless_repeated(parse).await?;
         // The messages were copied. Consuming `publishes` frees the request's buffer before the wait.
         let counts: SmallList<_> = publishes.into_iter().map(|publish| publish.messages.len()).collect();
-        let results = self.broker.submit(Submission { id, acks: validated_acks, parts }).await;
+        let results = acks.iter().flat_map(|ack| jobs::parse_results(&ack.receipts, &ack.results)).collect();
+        let results = self.broker.submit(Submission { id, acks: validated_acks, results, parts }).await;
         let results = results.map_err(|error| transact_error(caller, error, &acks))?;
         let publishes = results.into_iter().zip(counts);
         let publishes =
@@ -142,14 +144,15 @@ fn parse_acks(
     Ok(parsed)
 }
 
-fn parse_parts(
+fn parse_parts<'a>(
     targets: &[Target],
     publishes: &[PublishRequest],
     limits: &RequestLimits,
+    publisher: impl Fn(&Target) -> Publisher<'a>,
 ) -> Result<SmallList<Part>, InvalidField> {
     let mut parts = SmallList::with_capacity(publishes.len());
     for (index, (target, publish)) in targets.iter().zip(publishes).enumerate() {
-        let (part, _) = queue_service::parse_messages(target.clone(), publish, limits)
+        let (part, _) = queue_service::parse_messages(target.clone(), publish, limits, publisher(target))
             .map_err(|invalid| invalid.within(&format!("publishes[{index}]")))?;
         parts.push(part);
     }

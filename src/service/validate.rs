@@ -8,9 +8,9 @@ use bbq_api::bounds::{self, FIELDS_MAX, STRING_BYTES_MAX, Unbounded};
 use bbq_api::{ATTRIBUTE_BYTES_MAX, is_server_attribute};
 use bbq_broker::{BrokerError, PageRequest, Refusal};
 use bbq_types::{
-    Attributes, Content, DELAY_MAX, DeduplicationId, Duration, Envelope, FairnessKey, LEASE_MAX, LEASE_MIN,
-    OrderingKey, PackedAttributes, Priority, QueueName, RETRY_DELAY_MAX, Receipt, ReceiptFailure, RoutingKey,
-    Sequence, SmallList, TopicName,
+    Attributes, Content, Duration, Envelope, FairnessKey, IdClaim, IdHash, LEASE_MAX, LEASE_MIN,
+    MESSAGE_DELAY_MAX, MessageId, OrderingKey, PackedAttributes, Priority, QueueName, RETRY_DELAY_MAX,
+    Receipt, ReceiptFailure, RoutingKey, Sequence, SmallList, TopicName, WallTime,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -35,13 +35,24 @@ const MATCH_ATTRIBUTE_BYTES_MAX: usize = 4 << 10;
 /// The allowance for a message's other fields, the server's attributes and its protobuf framing.
 const OVERHEAD_BYTES_MAX: usize = 8 << 10;
 const ORDERING_KEY_MAX: usize = 256;
-const DEDUPLICATION_ID_MAX: usize = 256;
+/// The maximum length of an id of either kind.
+pub(super) const ID_BYTES_MAX: usize = 256;
+const WAIT_MAX: Duration = Duration::seconds(60);
 const CONSUMER_NAME_MAX: usize = 128;
 /// The longest `google.protobuf.Duration`: 10,000 years.
 const DURATION_MAX: Duration = Duration::seconds(315_576_000_000);
 
 pub(super) fn queue_name(field: &str, name: &str) -> Result<QueueName, InvalidField> {
     name.parse().map_err(|error: bbq_types::NameError| InvalidField::new(field, error.to_string()))
+}
+
+/// Who publishes messages, and when.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Publisher<'a> {
+    pub(super) token_name: &'a str,
+    /// Whether it may replace the messages of other token names.
+    pub(super) may_manage: bool,
+    pub(super) now: WallTime,
 }
 
 /// Validates encoded messages, and returns their stored form and their attributes.
@@ -51,9 +62,10 @@ pub(super) fn queue_name(field: &str, name: &str) -> Result<QueueName, InvalidFi
 pub(super) fn messages(
     messages: &[Bytes],
     limits: &RequestLimits,
+    publisher: Publisher<'_>,
 ) -> Result<(Vec<Content>, Vec<PackedAttributes>), InvalidField> {
     item_count("messages", messages.len(), limits.batch_items)?;
-    stored_forms(messages, limits)
+    stored_forms(messages, limits, publisher)
 }
 
 /// The messages of an independent publish.
@@ -66,15 +78,19 @@ pub(super) struct EachMessage {
 }
 
 /// Like [`messages`], but an invalid message is listed instead of failing the call.
-pub(super) fn each_message(messages: &[Bytes], limits: &RequestLimits) -> Result<EachMessage, InvalidField> {
+pub(super) fn each_message(
+    messages: &[Bytes],
+    limits: &RequestLimits,
+    publisher: Publisher<'_>,
+) -> Result<EachMessage, InvalidField> {
     item_count("messages", messages.len(), limits.batch_items)?;
-    if let Ok((contents, attributes)) = stored_forms(messages, limits) {
+    if let Ok((contents, attributes)) = stored_forms(messages, limits, publisher) {
         return Ok(EachMessage { contents, attributes, invalid: Vec::new() });
     }
     let widest_limits = limits.for_repeats();
     let mut each = EachMessage { contents: Vec::new(), attributes: Vec::new(), invalid: Vec::new() };
     for (index, encoded) in (0..).zip(messages) {
-        let validate = |limits| stored_forms(std::slice::from_ref(encoded), limits);
+        let validate = |limits| stored_forms(std::slice::from_ref(encoded), limits, publisher);
         let (content, attributes) = validate(limits).unwrap_or_else(|invalid| {
             // The position in a call that a client has put together would mean nothing to the application.
             let field = invalid.field.replacen("messages[0]", "message", 1);
@@ -106,6 +122,7 @@ fn ordering_key_only(encoded: &Bytes) -> Content {
 fn stored_forms(
     messages: &[Bytes],
     limits: &RequestLimits,
+    publisher: Publisher<'_>,
 ) -> Result<(Vec<Content>, Vec<PackedAttributes>), InvalidField> {
     let mut contents = Vec::with_capacity(messages.len());
     let mut attributes = Vec::new();
@@ -125,7 +142,7 @@ fn stored_forms(
             let index = contents.len() + sizes.len();
             let decoded = decode_message(index, encoded, limits)?;
             let start = buffer.len();
-            parse_envelope(index, &decoded)?.encode(&mut buffer);
+            parse_envelope(index, &decoded, publisher)?.encode(&mut buffer);
             decoded.encode_raw(&mut buffer);
             sizes.push(buffer.len() - start);
             attributes.push(PackedAttributes::from(&decoded.attributes));
@@ -183,9 +200,22 @@ fn decode_message(
     Ok(decoded)
 }
 
-fn parse_envelope(index: usize, decoded: &proto::Message) -> Result<Envelope, InvalidField> {
+fn parse_envelope(
+    index: usize,
+    decoded: &proto::Message,
+    publisher: Publisher<'_>,
+) -> Result<Envelope, InvalidField> {
     let proto::Message {
-        ordering_key, priority, delay, time_to_live, deduplication_id, fairness_key, ..
+        ordering_key,
+        priority,
+        delay,
+        time_to_live,
+        deduplication_id,
+        fairness_key,
+        id,
+        if_exists,
+        deliver_at,
+        ..
     } = decoded;
     if ordering_key.is_empty()
         && *priority == 0
@@ -193,15 +223,19 @@ fn parse_envelope(index: usize, decoded: &proto::Message) -> Result<Envelope, In
         && time_to_live.is_none()
         && deduplication_id.is_empty()
         && fairness_key.is_empty()
+        && id.is_empty()
+        && *if_exists == 0
+        && deliver_at.is_none()
     {
         return Ok(Envelope::default());
     }
     let field = |name: &str| format!("messages[{index}].{name}");
     let key = hash_id(&field("ordering_key"), ordering_key, ORDERING_KEY_MAX)?.map(OrderingKey::from);
-    let deduplication = hash_id(&field("deduplication_id"), deduplication_id, DEDUPLICATION_ID_MAX)?;
+    let deduplication = hash_id(&field("deduplication_id"), deduplication_id, ID_BYTES_MAX)?;
     let priority = Priority::new(*priority)
         .ok_or_else(|| InvalidField::new(field("priority"), format!("must be 0 to 9, got {priority}")))?;
-    let delay = parse_delay(&field("delay"), *delay)?;
+    let delay_field = field(if deliver_at.is_some() { "deliver_at" } else { "delay" });
+    let delay = parse_delay(&delay_field, decoded, publisher.now)?;
     if time_to_live.is_some_and(|lifetime| total_nanos(lifetime) <= 0) {
         let problem = "must be positive; leave it unset for no limit, and do not publish a message that has \
                        already expired";
@@ -210,11 +244,12 @@ fn parse_envelope(index: usize, decoded: &proto::Message) -> Result<Envelope, In
     let time_to_live = time_to_live.map(|lifetime| duration(&field("time_to_live"), lifetime)).transpose()?;
     if let Some(lifetime) = time_to_live.filter(|&lifetime| delay >= lifetime) {
         let problem = format!("the message would expire after {lifetime}, before its delay of {delay} ends");
-        return Err(InvalidField::new(field("delay"), problem));
+        return Err(InvalidField::new(delay_field, problem));
     }
     Ok(Envelope {
         first_published_at: None,
-        deduplication: deduplication.map(DeduplicationId::from),
+        id: parse_id(decoded, publisher).map_err(|invalid| invalid.within(&format!("messages[{index}]")))?,
+        deduplication: deduplication.map(IdHash::from),
         priority,
         delay,
         time_to_live,
@@ -223,16 +258,66 @@ fn parse_envelope(index: usize, decoded: &proto::Message) -> Result<Envelope, In
     })
 }
 
-fn parse_delay(field: &str, delay: Option<prost_types::Duration>) -> Result<Duration, InvalidField> {
-    let delay = duration(field, delay.unwrap_or_default())?;
-    if delay > DELAY_MAX {
-        return Err(InvalidField::new(field, format!("must be at most 30 days, got {delay}")));
+fn parse_id(message: &proto::Message, publisher: Publisher<'_>) -> Result<Option<MessageId>, InvalidField> {
+    let claim = match proto::IfExists::try_from(message.if_exists) {
+        Ok(proto::IfExists::Unspecified | proto::IfExists::Keep) => IdClaim::Keep,
+        Ok(proto::IfExists::Replace) if publisher.may_manage => IdClaim::ReplaceAny,
+        Ok(proto::IfExists::Replace) => IdClaim::ReplaceOwn,
+        Err(unknown) => return Err(InvalidField::new("if_exists", unknown.to_string())),
+    };
+    let hash = hash_id("id", &message.id, ID_BYTES_MAX)?;
+    if hash.is_none() && claim != IdClaim::Keep {
+        return Err(InvalidField::new("if_exists", "REPLACE needs an id; set one, or leave if_exists unset"));
+    }
+    Ok(hash.map(|hash| MessageId {
+        hash: hash.into(),
+        publisher: digest::of_publisher(publisher.token_name),
+        claim,
+    }))
+}
+
+/// Converts `delay` or `deliver_at`.
+fn parse_delay(field: &str, message: &proto::Message, now: WallTime) -> Result<Duration, InvalidField> {
+    /// The seconds of `google.protobuf.Timestamp`: the years 1 to 9999.
+    const SECONDS: std::ops::RangeInclusive<i64> = -62_135_596_800..=253_402_300_799;
+    let delay = duration(field, message.delay.unwrap_or_default())?;
+    let delay = match message.deliver_at {
+        None => delay,
+        Some(_) if delay > Duration(0) => {
+            return Err(InvalidField::new(field, "cannot be combined with delay; set one of them"));
+        }
+        Some(prost_types::Timestamp { seconds, nanos }) => {
+            let nanos = u64::try_from(nanos)
+                .ok()
+                .filter(|&nanos| nanos < 1_000_000_000 && SECONDS.contains(&seconds));
+            let nanos = nanos.ok_or_else(|| {
+                InvalidField::new(field, "is not a valid Timestamp; its seconds count from 1970")
+            })?;
+            let at = u64::try_from(seconds).map_or(0, |seconds| seconds * 1000 + nanos.div_ceil(1_000_000));
+            Duration(at.saturating_sub(now.0))
+        }
+    };
+    if delay > MESSAGE_DELAY_MAX {
+        return Err(InvalidField::new(field, format!("must be at most 10 years ahead, got {delay}")));
     }
     Ok(delay)
 }
 
+/// Converts the `wait` of a long poll. Unset or negative is zero.
+pub(super) fn wait(wait: Option<prost_types::Duration>) -> Result<Duration, InvalidField> {
+    let wait =
+        wait.filter(|&wait| !is_negative(wait)).map_or(Ok(Duration(0)), |wait| duration("wait", wait))?;
+    if wait > WAIT_MAX {
+        return Err(InvalidField::new(
+            "wait",
+            format!("must be at most 60s, got {wait}; call again to wait longer"),
+        ));
+    }
+    Ok(wait)
+}
+
 /// Checks the length of a client-chosen ID and hashes it. Returns `None` if it is empty.
-fn hash_id(field: &str, text: &str, limit: usize) -> Result<Option<u128>, InvalidField> {
+pub(super) fn hash_id(field: &str, text: &str, limit: usize) -> Result<Option<u128>, InvalidField> {
     max_len(field, text, limit)?;
     Ok((!text.is_empty()).then(|| digest::of_id(&[text])))
 }
@@ -440,11 +525,12 @@ mod tests {
 
     fn check(message: &proto::Message) -> Result<Option<Envelope>, InvalidField> {
         let limits = RequestLimits { message_bytes: 8, ..RequestLimits::default() };
-        messages(&encoded(message), &limits).map(|(contents, _)| contents[0].envelope())
+        messages(&encoded(message), &limits, Publisher::default()).map(|(contents, _)| contents[0].envelope())
     }
 
     fn stored(encoded: &[u8]) -> Result<Bytes, InvalidField> {
-        let (contents, _) = messages(&[Bytes::copy_from_slice(encoded)], &RequestLimits::default())?;
+        let (contents, _) =
+            messages(&[Bytes::copy_from_slice(encoded)], &RequestLimits::default(), Publisher::default())?;
         Ok(contents[0].message())
     }
 
@@ -523,7 +609,7 @@ mod tests {
             (proto::Message { attributes: reserved, ..proto::Message::default() }, "attributes"),
             (proto::Message { ordering_key: "k".repeat(257), ..proto::Message::default() }, "ordering_key"),
             (proto::Message { priority: 10, ..proto::Message::default() }, "priority"),
-            (proto::Message { delay: seconds(30 * 86_400 + 1), ..proto::Message::default() }, "delay"),
+            (proto::Message { delay: seconds(3653 * 86_400 + 1), ..proto::Message::default() }, "delay"),
             (proto::Message { time_to_live: seconds(0), ..proto::Message::default() }, "time_to_live"),
             (proto::Message { time_to_live: seconds(-1), ..proto::Message::default() }, "time_to_live"),
             (
@@ -537,8 +623,11 @@ mod tests {
         ] {
             assert_eq!(check(&bad).unwrap_err().field, format!("messages[0].{field}"));
         }
-        assert!(messages(&[Bytes::from_static(b"\xff")], &RequestLimits::default()).is_err());
-        assert!(messages(&[], &RequestLimits::default()).is_err());
+        assert!(
+            messages(&[Bytes::from_static(b"\xff")], &RequestLimits::default(), Publisher::default())
+                .is_err()
+        );
+        assert!(messages(&[], &RequestLimits::default(), Publisher::default()).is_err());
     }
 
     #[test]
@@ -549,7 +638,7 @@ mod tests {
                 .unwrap()
                 .map(|envelope| envelope.delay)
         };
-        assert_eq!(delayed(30 * 86_400, 0), Some(DELAY_MAX));
+        assert_eq!(delayed(3653 * 86_400, 0), Some(MESSAGE_DELAY_MAX));
         assert_eq!(delayed(0, 1), Some(Duration(1)));
         assert_eq!(delayed(0, 0), None);
     }
@@ -573,7 +662,7 @@ mod tests {
             received.attributes.insert(key.to_owned(), "payments".to_owned());
         }
         let limits = RequestLimits::default();
-        let (contents, _) = messages(&encoded(&received), &limits).unwrap();
+        let (contents, _) = messages(&encoded(&received), &limits, Publisher::default()).unwrap();
         assert_eq!(contents[0].message(), original.encode_to_vec());
         assert_eq!(bbq_broker::dead_letter_source(&contents[0]), None);
     }
@@ -597,7 +686,8 @@ mod tests {
         request.encode(&mut wire).unwrap();
         let buffer = wire.as_ptr_range().start..wire.as_ptr_range().start.wrapping_add(8192);
         let decoded = proto::PublishRequest::decode(&mut wire).unwrap();
-        let (contents, _) = messages(&decoded.messages, &RequestLimits::default()).unwrap();
+        let (contents, _) =
+            messages(&decoded.messages, &RequestLimits::default(), Publisher::default()).unwrap();
         assert!(!buffer.contains(&contents[0].0.as_ptr()), "a 10-byte message keeps an 8 KiB buffer alive");
     }
 
@@ -607,7 +697,7 @@ mod tests {
         let mut twice =
             proto::Message { body: vec![1; 4 << 20].into(), ..proto::Message::default() }.encode_to_vec();
         twice.extend(twice.clone());
-        let contents = messages(&[twice.into()], &RequestLimits::default());
+        let contents = messages(&[twice.into()], &RequestLimits::default(), Publisher::default());
         assert!(contents.is_err(), "8 MiB passed a limit of 4 MiB");
     }
 }

@@ -120,6 +120,29 @@ async fn start(setup: Setup) -> (Server, Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn results_that_exceed_the_disk_fail_no_ack() {
+    const JOBS: usize = 4_000;
+    let small = SmallDisk::new();
+    let (_server, client) = start(small.setup()).await;
+    client.create_queue("q", proto::QueueSettings::default()).await.unwrap();
+    let jobs = (0..JOBS).map(|number| Message::new("").id(number.to_string())).collect();
+    client.publish_all("q", jobs).await.unwrap();
+    let mut acked = 0;
+    while acked < JOBS {
+        let taken = client.receive("q", 50, Duration::from_secs(10), None).await.unwrap();
+        assert!(!taken.is_empty(), "only {acked} jobs were delivered");
+        acked += taken.len();
+        let acks = taken.into_iter().map(|delivery| {
+            let mut result = vec![0_u8; 16_000];
+            rand::fill(&mut result[..]);
+            delivery.set_result(result);
+            delivery.ack()
+        });
+        futures_util::future::try_join_all(acks).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_rejects_publishes_until_space_is_freed() {
     let small = SmallDisk::new();
     let (server, client) = start(small.setup()).await;

@@ -27,8 +27,11 @@ async fn run_all() {
     if let Some(directory) = std::env::var_os("BBQ_PICTURES") {
         return run(&[tests().join("pictures.js"), directory.into()]).await;
     }
-    let suffixes: &[&str] =
-        if is_acceptance() { &[".test.js"] } else { &["/queue.test.js", "/hostile.test.js"] };
+    let suffixes: &[&str] = if is_acceptance() {
+        &[".test.js"]
+    } else {
+        &["/queue.test.js", "/hostile.test.js", "/jobs.test.js"]
+    };
     let is_test = |file: &PathBuf| suffixes.iter().any(|suffix| file.to_string_lossy().ends_with(suffix));
     let files = std::fs::read_dir(tests()).unwrap().map(|entry| entry.unwrap().path());
     // Each file gets its own server, or the queues of one would show in the lists and filters of another.

@@ -29,6 +29,10 @@ receipt() { bbq receive $n/jobs --name worker --wait 10s --json | sed 's/.*"rece
 bbq nack $n/jobs $(receipt) --dead-letter --reason declined
 bbq nack $n/jobs $(receipt) --delay 30d --reason busy
 receipt
+bbq queue create $n/exports
+bbq publish $n/exports finished --id finished
+bbq subscribe $n/exports --count 1 --exec 'echo 42' --result
+bbq publish $n/exports waiting --id waiting --delay 30d
 bbq publish $n/jobs urgent --priority 9 --attr a=b
 bbq publish $n/jobs delayed --delay 30d
 bbq publish $n/jobs fair --fairness-key tenant
@@ -52,6 +56,8 @@ def assert_complete(shell):
         assert (queue["labels"], queue["settings"]["max_in_flight_per_key"]) == ({"team": "shop"}, 2)
         assert "Europe/Berlin" in shell.run(f"bbq schedule show {name}/yearly")
         assert name in shell.run("bbq token list")
+        assert "42" in shell.json(f"bbq message show {name}/exports finished")[0]["result"]
+        assert shell.json(f"bbq message show {name}/exports waiting")[0]["state"] != "succeeded"
 
 
 def assert_usable(shell):

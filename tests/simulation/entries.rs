@@ -10,9 +10,9 @@ use bbq_engine::{Effects, Engine, Outcome, Queue};
 use bbq_raft::replica::Replica;
 use bbq_store::{EntryBuilder, Lookup};
 use bbq_types::{
-    Command, Consumer, Content, DeduplicationId, Duration, Envelope, LeaseCandidate, LeaseOwner,
-    LeaseOwnerId, LeaseRef, LeaseTerms, LogId, PageEntry, PageId, Priority, Publication, Published, QueueId,
-    QueueSettings, Retry, Sequence, SmallList, SubQueue, SubQueueId, Timestamp,
+    Command, Consumer, Content, Duration, Envelope, IdHash, LeaseCandidate, LeaseOwner, LeaseOwnerId,
+    LeaseRef, LeaseTerms, LogId, PageEntry, PageId, Priority, Publication, Published, QueueId, QueueSettings,
+    Retry, Sequence, SmallList, SubQueue, SubQueueId, Timestamp,
 };
 use xxhash_rust::xxh3::Xxh3;
 
@@ -211,7 +211,7 @@ fn command(engine: &Engine, id: LogId, scheduler: &Scheduler) -> Command {
         }
         2..45 => {
             let message = |_| {
-                let deduplication = (draw(3) == 0).then(|| DeduplicationId([0, draw(30)]));
+                let deduplication = (draw(3) == 0).then(|| IdHash::from(u128::from(draw(30))));
                 content(id, size(queue_id), &Envelope { deduplication, ..Envelope::default() })
             };
             Command::Publish(Publication::to(queue_id, (0..=draw(6)).map(message).collect()))

@@ -13,8 +13,8 @@ use bbq_client::{Message, proto};
 use bbq_harness::workload::link::{CallResult, Failure, LeaseInfo, Link, Received, Settle};
 use bbq_harness::workload::queues::{QUEUES, name};
 use bbq_types::{
-    Attributes, Content, DeduplicationId, Envelope, OrderingKey, Priority, ProducerId, ProducerName,
-    ProducerRequest, QueueSettings, Receipt, Retry, RoutingKey, Sequence, SettingsField,
+    Attributes, Content, Envelope, IdHash, OrderingKey, Priority, ProducerId, ProducerName, ProducerRequest,
+    QueueSettings, Receipt, Retry, RoutingKey, Sequence, SettingsField,
 };
 use futures_util::StreamExt as _;
 use prost::Message as _;
@@ -256,7 +256,7 @@ impl Link for Client {
             return self.publish_independently(id, part(Target::Queue(name(queue)), messages)).await;
         }
         let parts = [part(Target::Queue(name(queue)), messages)].into();
-        match self.submit(Submission { id, acks: Vec::new(), parts }).await {
+        match self.submit(Submission { id, parts, ..Submission::default() }).await {
             Ok(results) => self.sequences(results, count).into_iter().map(Ok).collect(),
             Err(failure) => vec![Err(failure); count],
         }
@@ -278,6 +278,7 @@ impl Link for Client {
         let submission = Submission {
             id: self.draw(|rng| rng.random_ratio(1, 2)).then(|| self.new_producer_request()),
             acks: vec![(name(from), receipts.iter().copied().map(Ok).collect())],
+            results: Vec::new(),
             parts: queues
                 .iter()
                 .map(|queue| part(Target::Queue(name(queue)), vec![message.clone()]))
@@ -338,11 +339,12 @@ fn encode(message: Message) -> Content {
     let envelope = Envelope {
         first_published_at: None,
         key: message.ordering_key.parse().ok().map(|key| OrderingKey([0, key])),
-        deduplication: message.deduplication_id.parse().ok().map(|id| DeduplicationId([1, id])),
+        deduplication: message.deduplication_id.parse::<u128>().ok().map(IdHash::from),
         priority: Priority::new(message.priority).unwrap(),
         delay: message.delay.map(time).unwrap_or_default(),
         time_to_live: message.time_to_live.map(time),
         fairness_key: None,
+        id: None,
     };
     Content::new(&envelope, &proto::Message::from(message).encode_to_vec())
 }

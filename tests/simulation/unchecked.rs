@@ -8,9 +8,7 @@ use bbq_broker::{BrokerError, PageRequest, PeekedMessage, SelectedMessage, Settl
 use bbq_harness::workload::Pace;
 use bbq_harness::workload::link::Link as _;
 use bbq_harness::workload::queues::{RETRIED, name, settings};
-use bbq_types::{
-    Content, DeduplicationId, Envelope, Ordering, Overflow, Priority, QueueSettings, Retry, Sequence,
-};
+use bbq_types::{Content, Envelope, IdHash, Ordering, Overflow, Priority, QueueSettings, Retry, Sequence};
 use rand::RngExt as _;
 
 use super::clients::{Client, consumer_options};
@@ -39,7 +37,7 @@ impl Client {
                 self.draw(|rng| (rng.random_range(0..40), rng.random_range(0..400), rng.random_range(0..3)));
             let none = Envelope::default();
             let envelope = match queue {
-                "remembered" => Envelope { deduplication: Some(DeduplicationId([1, id])), ..none },
+                "remembered" => Envelope { deduplication: Some(IdHash::from(id)), ..none },
                 "tried" => Envelope { delay: bbq_types::Duration(delay), ..none },
                 _ => Envelope { priority: Priority::new(priority).unwrap_or_default(), ..none },
             };

@@ -33,7 +33,7 @@ pub async fn round_trip(channel: Channel) -> Result<String, Failure> {
     while let Some(mut response) = responses.message().await? {
         // A response without deliveries only keeps the stream open.
         if let Some(delivery) = response.deliveries.pop() {
-            stub.ack(AckRequest { queue, receipts: vec![delivery.receipt] }).await?;
+            stub.ack(AckRequest { queue, receipts: vec![delivery.receipt], ..Default::default() }).await?;
             return Ok(String::from_utf8(delivery.message.unwrap_or_default().body.into())?);
         }
     }

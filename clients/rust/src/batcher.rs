@@ -4,7 +4,7 @@
 //!
 //! Invariants:
 //! - A message waits for the answer to another call for at most 2 ms, unless its order or a limit requires it.
-//! - Two calls in flight never have the same ordering key.
+//! - Two calls in flight never have the same ordering key or message id.
 //! - A message whose error says that nothing was stored is never sent afterwards.
 
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -97,7 +97,14 @@ pub(crate) struct Batcher {
 /// The messages that are in no call yet, in the order of their arrival.
 struct Waiting<C> {
     entries: VecDeque<Entry<C>>,
-    keys_in_flight: HashSet<String>,
+    keys_in_flight: Keys,
+}
+
+/// The ordering keys and ids of some messages. Messages that share either must be sent in order.
+#[derive(Default)]
+struct Keys {
+    ordering_keys: HashSet<String>,
+    ids: HashSet<String>,
 }
 
 /// The content of one call.
@@ -110,7 +117,7 @@ struct Batch<C> {
 
 /// The outcome of a call that has ended.
 struct Ended<C> {
-    keys: Vec<String>,
+    keys: Keys,
     /// The messages that the server had no room for in this call.
     left_over: Vec<Entry<C>>,
 }
@@ -122,7 +129,7 @@ impl Batcher {
         mut inbox: mpsc::UnboundedReceiver<Entry<C>>,
         on_idle: impl Fn(&mpsc::UnboundedReceiver<Entry<C>>),
     ) {
-        let mut waiting = Waiting { entries: VecDeque::new(), keys_in_flight: HashSet::new() };
+        let mut waiting = Waiting { entries: VecDeque::new(), keys_in_flight: Keys::default() };
         let mut calls = FuturesUnordered::new();
         let mut send_at = None;
         loop {
@@ -164,7 +171,8 @@ impl Batcher {
     async fn send<C: Caller>(&self, Batch { messages, mut callers, deadline }: Batch<C>) -> Ended<C> {
         // Keeps `Client::close` waiting until the warning below is out.
         let _unconfirmed = self.producers.unconfirmed.token();
-        let mut ended = Ended { keys: ordering_keys(&messages).collect(), left_over: Vec::new() };
+        let mut ended = Ended { keys: Keys::default(), left_over: Vec::new() };
+        ended.keys.add(&messages);
         // The call belongs to the trace of its first message.
         let Some(trace) = messages.first().map(spans::context_of_message) else { return ended };
         let mut request =
@@ -207,13 +215,19 @@ impl Batcher {
 }
 
 impl<C: Caller> Waiting<C> {
-    /// Takes the oldest messages that fit into a call and whose ordering keys are not in flight.
+    /// Takes the oldest messages that fit into a call and whose keys are not in flight.
     fn next_batch(&mut self, limits: Limits, now: Instant) -> Option<Batch<C>> {
         let mut batch = Batch { messages: Vec::new(), callers: Vec::new(), deadline: now };
         let mut blocked = Vec::new();
+        let mut blocked_keys = Keys::default();
         let mut bytes = 0;
         while let Some(mut entry) = self.entries.pop_front() {
-            if self.keys_in_flight.contains(&entry.message.ordering_key) {
+            let message = &entry.message;
+            if self.keys_in_flight.overlap(message) || blocked_keys.overlap(message) {
+                // A message that waits for one of its keys holds up the later messages of its other key.
+                if !message.id.is_empty() && !message.ordering_key.is_empty() {
+                    blocked_keys.add(std::slice::from_ref(message));
+                }
                 blocked.push(entry);
                 continue;
             }
@@ -231,14 +245,12 @@ impl<C: Caller> Waiting<C> {
             }
         }
         self.put_back(blocked);
-        self.keys_in_flight.extend(ordering_keys(&batch.messages));
+        self.keys_in_flight.add(&batch.messages);
         (!batch.messages.is_empty()).then_some(batch)
     }
 
     fn take_back(&mut self, Ended { keys, left_over }: Ended<C>) {
-        for key in &keys {
-            self.keys_in_flight.remove(key);
-        }
+        self.keys_in_flight.remove(&keys);
         self.put_back(left_over);
     }
 
@@ -249,8 +261,25 @@ impl<C: Caller> Waiting<C> {
     }
 }
 
-fn ordering_keys(messages: &[proto::Message]) -> impl Iterator<Item = String> {
-    messages.iter().map(|message| &message.ordering_key).filter(|key| !key.is_empty()).cloned()
+impl Keys {
+    fn overlap(&self, message: &proto::Message) -> bool {
+        self.ordering_keys.contains(&message.ordering_key) || self.ids.contains(&message.id)
+    }
+
+    fn add(&mut self, messages: &[proto::Message]) {
+        let is_set = |key: &&String| !key.is_empty();
+        self.ordering_keys.extend(messages.iter().map(|it| &it.ordering_key).filter(is_set).cloned());
+        self.ids.extend(messages.iter().map(|it| &it.id).filter(is_set).cloned());
+    }
+
+    fn remove(&mut self, keys: &Self) {
+        for key in &keys.ordering_keys {
+            self.ordering_keys.remove(key);
+        }
+        for id in &keys.ids {
+            self.ids.remove(id);
+        }
+    }
 }
 
 /// The size of a message in its request, including its tag and length prefix.

@@ -1,8 +1,8 @@
 //! [`Client`]: connecting, configuring and closing.
 //!
 //! The client's calls are defined by feature, in the modules `publish`, `publisher`, `receive`,
-//! `subscription`, `work`, `ensure` and `admin`. All go through [`Rpc`], which applies the deadline and
-//! retries.
+//! `subscription`, `work`, `job`, `ensure` and `admin`. All go through [`Rpc`], which applies the deadline
+//! and retries.
 
 use std::path::PathBuf;
 use std::sync::Arc;

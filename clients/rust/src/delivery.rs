@@ -10,10 +10,16 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
+use crate::message::proto_duration;
 use crate::proto::publish_request::Target;
-use crate::settlement::{AckHandle, Disposition, Settlement, Source};
+use crate::settlement::{AckHandle, Disposition, Settlement, Signals, Source, by_receipt};
 use crate::spans::MessageTrace;
-use crate::{Error, Message, Nack, proto, spans};
+use crate::{CallError, Error, FailedReceipt, Message, Nack, proto, spans};
+
+/// The largest result that the server keeps: 16 KiB. See [`Delivery::set_result`].
+pub const RESULT_BYTES_MAX: usize = 16 << 10;
+/// The largest progress: 1 KiB. See [`Delivery::report_progress`].
+pub const PROGRESS_BYTES_MAX: usize = 1 << 10;
 
 /// A message that is leased to this consumer until it is settled (acked or nacked) or the lease expires.
 ///
@@ -34,16 +40,12 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    pub(crate) fn new(
-        source: Arc<dyn Source>,
-        mut delivery: proto::Delivery,
-        lost: CancellationToken,
-    ) -> Self {
+    pub(crate) fn new(source: Arc<dyn Source>, mut delivery: proto::Delivery, signals: Signals) -> Self {
         let to_system_time = |time: prost_types::Timestamp| SystemTime::try_from(time).ok();
         let message: Message = delivery.message.take().unwrap_or_default().into();
         let trace = MessageTrace::new(delivery.sequence, &message.attributes);
         Self {
-            handle: Arc::new(AckHandle::new(source, &delivery, trace, lost)),
+            handle: Arc::new(AckHandle::new(source, &delivery, trace, signals)),
             last_attempt: delivery.last_attempt,
             published_at: delivery.published_at.and_then(to_system_time),
             lease_expires_at: delivery.lease_expires_at.and_then(to_system_time),
@@ -68,6 +70,12 @@ impl Delivery {
     #[must_use]
     pub fn attributes(&self) -> &HashMap<String, String> {
         &self.message.attributes
+    }
+
+    /// The id that the message was published with, if any.
+    #[must_use]
+    pub fn id(&self) -> Option<&str> {
+        Some(self.message.id.as_str()).filter(|id| !id.is_empty())
     }
 
     /// The name of the queue that the message came from.
@@ -103,12 +111,67 @@ impl Delivery {
     }
 
     /// A token that is cancelled when work on the message should stop: the server has reported the lease as
-    /// lost, the worker's grace period is over, or the subscription has ended. It is never cancelled only
-    /// because the server is out of reach. A worker drops its handler's future then, so only blocking code and
-    /// spawned tasks need to watch it.
+    /// lost, the worker's grace period is over, the worker has obeyed a cancel request, or the subscription has
+    /// ended. It is never cancelled only because the server is out of reach. A worker drops its handler's future
+    /// then, so only blocking code and spawned tasks need to watch it.
     #[must_use]
     pub fn lost(&self) -> CancellationToken {
         self.handle.lost.clone()
+    }
+
+    /// A token that is cancelled when [`Client::cancel_message`](crate::Client::cancel_message) asks for the work
+    /// to stop. The lease goes on: an ack still counts, and any nack ends the message as cancelled.
+    ///
+    /// A worker then drops the handler's future and cancels [`lost`](Self::lost), so this token only tells why.
+    /// With a subscription, watch it yourself. A delivery from [`Client::receive`](crate::Client::receive)
+    /// learns of the request only through [`extend`](Self::extend).
+    #[must_use]
+    pub fn cancel_requested(&self) -> CancellationToken {
+        self.handle.cancel_requested.clone().unwrap_or_default()
+    }
+
+    /// Sets the result that the message's ack will carry, for
+    /// [`Client::get_message`](crate::Client::get_message). It does nothing for a message without an id, or from
+    /// an at-most-once queue.
+    ///
+    /// A result above 16 KiB is logged and not kept. The ack still succeeds, and the outcome has
+    /// `result_dropped`.
+    pub fn set_result(&self, result: impl Into<Bytes>) {
+        if self.id().is_none() {
+            return;
+        }
+        let mut result = result.into();
+        if result.len() > RESULT_BYTES_MAX {
+            self.handle.warn(&format!(
+                "the result is dropped, because it exceeds {RESULT_BYTES_MAX} bytes; store it elsewhere, and \
+                 report its location"
+            ));
+            // The excess byte makes the server record that there was a result.
+            result = Bytes::copy_from_slice(&result[..=RESULT_BYTES_MAX]);
+        }
+        self.handle.reported().result = result;
+    }
+
+    /// Reports how far the work is, for [`Client::get_message`](crate::Client::get_message). It never blocks,
+    /// and only the latest value counts. It does nothing for a message without an id.
+    ///
+    /// A worker or subscription sends it within about 100 ms. A delivery from
+    /// [`Client::receive`](crate::Client::receive) sends it with its next [`extend`](Self::extend).
+    ///
+    /// # Errors
+    /// [`Error::InvalidArgument`] if it exceeds 1 KiB.
+    pub fn report_progress(&self, progress: impl Into<Bytes>) -> Result<(), Error> {
+        let progress = progress.into();
+        if progress.len() > PROGRESS_BYTES_MAX {
+            let problem =
+                format!("a progress may have {PROGRESS_BYTES_MAX} bytes, but has {}", progress.len());
+            return Err(Error::InvalidArgument(CallError::unprocessed(problem)));
+        }
+        if self.id().is_some() {
+            self.handle.reported().progress = progress.clone();
+            self.handle.source.report_progress(&self.handle.receipt, progress);
+        }
+        Ok(())
     }
 
     /// When the message was published, by the server's clock.
@@ -187,8 +250,11 @@ impl Delivery {
         routing_key: &str,
         message: Message,
     ) -> Result<Vec<proto::RoutedMessage>, Error> {
-        let ack =
-            proto::AckRequest { queue: self.queue().to_owned(), receipts: vec![self.handle.receipt.clone()] };
+        let ack = proto::AckRequest {
+            queue: self.queue().to_owned(),
+            receipts: vec![self.handle.receipt.clone()],
+            results: by_receipt(&self.handle.receipt, &self.handle.reported().result),
+        };
         let (Target::Queue(destination) | Target::Topic(destination)) = &target;
         let mut messages = vec![proto::Message::from(message)];
         let send_span = spans::start_send(destination, &mut messages, false);
@@ -223,8 +289,19 @@ impl Delivery {
         if self.handle.receipt.is_empty() {
             return Ok(());
         }
-        let failed = self.handle.source.extend(&self.handle.receipt, lease).await?;
-        let Some(failed) = failed.into_iter().next() else { return Ok(()) };
+        let request = proto::ExtendRequest {
+            queue: self.queue().to_owned(),
+            receipts: vec![self.handle.receipt.clone()],
+            lease_duration: Some(proto_duration(lease)),
+            progress: by_receipt(&self.handle.receipt, &self.handle.reported().progress),
+        };
+        let response = self.handle.source.extend(request).await?;
+        if !response.cancelled.is_empty() {
+            self.cancel_requested().cancel();
+        }
+        let Some(failed) = response.failures.into_iter().next().map(FailedReceipt::from) else {
+            return Ok(());
+        };
         self.handle.lost.cancel();
         Err(Error::Receipt { receipt: failed.receipt, reason: failed.reason })
     }

@@ -102,6 +102,8 @@ settings! {
     /// Delivers only probes after a run of failures, until one is acked; `None`, the default, for no breaker.
     /// Not for FIFO or AT_MOST_ONCE queues.
     circuit_breaker(breaker: impl Into<Option<CircuitBreaker>>) = breaker.into();
+    /// How long the outcome of a message with an id is kept: 1 s to 365 days, 3 days by default.
+    outcome_retention(retention: Duration) = Some(proto_duration(retention));
 }
 
 impl RateLimit {

@@ -68,7 +68,7 @@ pub enum ReceiptFailure {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// There is no such queue, topic, schedule or token.
+    /// There is no such queue, topic, schedule, token or message; see [`Error::is_message_not_found`].
     #[error("{}", .0.message)]
     NotFound(CallError),
     /// A resource with that name exists with different settings.
@@ -173,6 +173,13 @@ impl Error {
     #[must_use]
     pub fn reason(&self) -> Option<&str> {
         self.details()?.reason.as_deref()
+    }
+
+    /// Whether the queue exists, but knows no message with the id: none was published, or its outcome is older
+    /// than the queue's `outcome_retention`.
+    #[must_use]
+    pub fn is_message_not_found(&self) -> bool {
+        self.reason() == Some("MESSAGE_NOT_FOUND")
     }
 
     /// How long the server asked the client to wait before retrying, if it did.

@@ -95,6 +95,7 @@ impl Next {
                 biased;
                 result = span.instrument(handler) => Some(result),
                 () = handle.lost.cancelled() => None,
+                () = handle.until_cancel_requested() => None,
             };
             let disposition = match outcome {
                 Some(Ok(())) if !handle.lost.is_cancelled() && handle.has_invalid_nack() => {
@@ -103,7 +104,7 @@ impl Next {
                 Some(Ok(())) if !handle.lost.is_cancelled() => Disposition::Ack,
                 Some(Err(error)) if !handle.lost.is_cancelled() => {
                     let Failure { nack, report } = Failure::of(error);
-                    if !nack.snooze {
+                    if !nack.snooze && !handle.is_cancel_requested() {
                         span.fail("handler", &report.summary());
                         let consequence = match (handle.is_settled(), nack.dead_letter || last_attempt) {
                             (true, _) => "but it had already settled the message",
@@ -115,6 +116,8 @@ impl Next {
                     }
                     Disposition::Nack(nack)
                 }
+                // `cancel_on_drop` stops what the handler has spawned. The worker nacks once that has ended.
+                _ if handle.is_cancel_requested() => return,
                 // A cancelled handler may have returned unfinished, so its result settles nothing.
                 _ => {
                     let (kind, cause) = if shutdown.is_cancelled() {

@@ -54,6 +54,16 @@ impl Delivery {
             ))
         })
     }
+
+    /// Like [`set_result`](Self::set_result), with `value` as JSON. If JSON cannot express it, that is logged,
+    /// and the message is acked without a result.
+    pub fn set_json_result<T: Serialize + ?Sized>(&self, value: &T) {
+        if self.id().is_some() {
+            let encoded = Message::json(value)
+                .inspect_err(|error| self.handle().warn(&format!("the result is dropped: {error}")));
+            self.set_result(encoded.unwrap_or_default().body);
+        }
+    }
 }
 
 /// Writes compact JSON, and fails beyond [`DEPTH_MAX`].

@@ -40,6 +40,7 @@ mod error;
 mod failed_messages;
 mod failure;
 mod handler;
+mod job;
 mod json;
 mod message;
 mod namespace;
@@ -71,18 +72,20 @@ mod worker;
 pub use admin::{Page, PageRequest, Responses};
 pub use client::{Client, DEADLINE};
 pub use connection::{Channel, Protocol};
-pub use delivery::Delivery;
+pub use delivery::{Delivery, PROGRESS_BYTES_MAX, RESULT_BYTES_MAX};
 pub use ensure::EnsureQueue;
 pub use environment::{PROFILE_PATH, PROFILE_VARIABLE, ProfileSource};
 pub use error::{CallError, Error, ReceiptFailure};
 pub use failed_messages::{Failures, Retried};
 pub use failure::{HandlerError, Permanent, RetryAfter, Snooze};
 pub use handler::Next;
+pub use job::{Cancellation, MessageWatch};
 pub use message::Message;
 pub use panic::Panic;
 pub use profile::{Pem, Profile, Transport};
 pub use proto::{
-    CircuitBreaker, DeliveryMode, Durability, FailureFilter, Ordering, Overflow, RateLimit, ScheduleSpec,
+    CancelResult, CircuitBreaker, DeliveryMode, Durability, FailureFilter, JobState, MessageStatus, Ordering,
+    Overflow, RateLimit, ScheduleSpec,
 };
 pub use publish::Published;
 pub use publisher::{Confirmation, Publisher, PublisherOptions};

@@ -2,7 +2,8 @@
 //!
 //! The limits in the field documentation are checked by the server, not here.
 
-use std::{collections::HashMap, time::Duration};
+use std::collections::HashMap;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 
@@ -29,13 +30,23 @@ pub struct Message {
     pub fairness_key: String,
     /// 0 (the default) to 9. Higher priorities are delivered first.
     pub priority: u32,
-    /// How long the message waits before it can be delivered; `None` for no delay.
+    /// How long the message waits before it can be delivered, at most 10 years; `None` for no delay.
     pub delay: Option<Duration>,
+    /// When the message can be delivered, by the server's clock: at most 10 years ahead. `None` or a time in
+    /// the past for no delay. It cannot be combined with `delay`.
+    pub deliver_at: Option<SystemTime>,
     /// How long the message may wait for delivery before it expires; `None` for the queue's setting.
     pub time_to_live: Option<Duration>,
     /// Messages with the same id are stored once within the queue's deduplication window. At most 256 bytes;
     /// empty for none.
     pub deduplication_id: String,
+    /// Names the message within its queue, for [`Client::get_message`](crate::Client::get_message) and
+    /// [`Client::cancel_message`](crate::Client::cancel_message). At most 256 bytes; empty for none. While a
+    /// message with this id is unfinished, another is not stored, unless it has `replace`.
+    pub id: String,
+    /// Whether the message takes the place of an unfinished one with its `id`. A waiting one is removed. A
+    /// running one may finish, but gets no further attempt, and this message waits for it.
+    pub replace: bool,
 }
 
 impl Message {
@@ -73,10 +84,19 @@ impl Message {
         self
     }
 
-    /// Delays the first delivery by `delay`.
+    /// Delays the first delivery by `delay`, in place of any `deliver_at`.
     #[must_use]
     pub fn delay(mut self, delay: Duration) -> Self {
         self.delay = Some(delay);
+        self.deliver_at = None;
+        self
+    }
+
+    /// Delays the first delivery until `time`, in place of any `delay`.
+    #[must_use]
+    pub fn deliver_at(mut self, time: impl Into<SystemTime>) -> Self {
+        self.deliver_at = Some(time.into());
+        self.delay = None;
         self
     }
 
@@ -91,6 +111,20 @@ impl Message {
     #[must_use]
     pub fn deduplication_id(mut self, id: impl Into<String>) -> Self {
         self.deduplication_id = id.into();
+        self
+    }
+
+    /// Sets the id, by which the message can be asked about, cancelled and replaced.
+    #[must_use]
+    pub fn id(mut self, id: impl Into<String>) -> Self {
+        self.id = id.into();
+        self
+    }
+
+    /// Makes the message take the place of an unfinished one with the same id.
+    #[must_use]
+    pub fn replace(mut self) -> Self {
+        self.replace = true;
         self
     }
 }
@@ -121,6 +155,7 @@ impl From<&'static str> for Message {
 
 impl From<Message> for proto::Message {
     fn from(message: Message) -> Self {
+        let if_exists = if message.replace { proto::IfExists::Replace } else { proto::IfExists::Unspecified };
         Self {
             body: message.body,
             attributes: message.attributes,
@@ -130,6 +165,9 @@ impl From<Message> for proto::Message {
             delay: message.delay.map(proto_duration),
             time_to_live: message.time_to_live.map(proto_duration),
             deduplication_id: message.deduplication_id,
+            deliver_at: message.deliver_at.map(Into::into),
+            id: message.id,
+            if_exists: if_exists.into(),
         }
     }
 }
@@ -137,6 +175,9 @@ impl From<Message> for proto::Message {
 impl From<proto::Message> for Message {
     fn from(message: proto::Message) -> Self {
         Self {
+            replace: message.if_exists() == proto::IfExists::Replace,
+            id: message.id,
+            deliver_at: message.deliver_at.and_then(|time| time.try_into().ok()),
             body: message.body,
             attributes: message.attributes,
             ordering_key: message.ordering_key,

@@ -49,9 +49,10 @@ named_by!(queue: SubscribeRequest, ReceiveRequest, AckRequest, NackRequest, Exte
 named_by!(queue: PeekMessagesRequest, ListLeasesRequest, ListConsumersRequest, DeleteMessagesRequest);
 named_by!(queue: PromoteMessagesRequest, RedriveMessagesRequest, GetStatsHistoryRequest);
 named_by!(queue: ListFailuresRequest, RetryFailuresRequest, DeleteFailuresRequest, ListSchedulesRequest);
+named_by!(queue: GetMessageRequest, CancelMessageRequest, ListOutcomesRequest);
 named_by!(name: CreateScheduleRequest, GetScheduleRequest, UpdateScheduleRequest, DeleteScheduleRequest);
 named_by!(name: CreateQueueRequest, GetQueueRequest, UpdateQueueRequest, DeleteQueueRequest);
-named_by!(name: PurgeQueueRequest, CreateTopicRequest, DeleteTopicRequest);
+named_by!(name: PurgeQueueRequest, CreateTopicRequest, DeleteTopicRequest, RunScheduleRequest);
 named_by!(topic: CreateBindingRequest, DeleteBindingRequest);
 named_by!(prefix: ListQueuesRequest);
 unnamed!(GetServerRequest, ListTopicsRequest, CreateTokenRequest, ListTokensRequest, RotateTokenRequest);

@@ -9,7 +9,8 @@ use crate::{Client, Error, Message, proto, spans};
 pub struct Published {
     /// The message's sequence number in its queue.
     pub sequence: u64,
-    /// Whether the deduplication id matched an earlier message. `sequence` is then that message's.
+    /// Whether nothing was stored, because an unfinished message has the same id, or an earlier one had the
+    /// same deduplication id. `sequence` is then that message's.
     pub duplicate: bool,
 }
 
@@ -20,23 +21,25 @@ impl Published {
 }
 
 impl Client {
-    /// Publishes one message, waits until it is confirmed, and returns its sequence number in the queue.
+    /// Publishes one message, waits until it is confirmed, and returns its sequence number and whether it was a
+    /// duplicate.
     ///
     /// The call is retried until the deadline, and the message is stored only once. Not cancel safe: if the
     /// future is dropped, the message may or may not be published.
     ///
     /// Concurrent publishes to one queue share calls. A lone one is sent at once, and others wait at most
-    /// 2 ms, or for an earlier call with their ordering key. Each keeps its own result, deadline and span.
+    /// 2 ms, or for an earlier call with their ordering key or id. Each keeps its own result, deadline and
+    /// span.
     ///
     /// # Errors
     /// [`Error::NotFound`] without such a queue, [`Error::InvalidArgument`] for an invalid message,
     /// [`Error::ResourceExhausted`] for a full queue, and those of any call.
-    pub async fn publish(&self, queue: &str, message: impl Into<Message>) -> Result<u64, Error> {
+    pub async fn publish(&self, queue: &str, message: impl Into<Message>) -> Result<Published, Error> {
         let mut message = proto::Message::from(message.into());
         let span = spans::start_send(queue, std::slice::from_mut(&mut message), false);
-        let published = self.publish_one(Destination::queue(queue), message).await;
+        let published = self.publish_batched(Destination::queue(queue), message).await;
         span.end_publish(published.as_ref().map(|published| published.sequence));
-        Ok(published?.sequence)
+        Ok(Published::of(&published?))
     }
 
     /// Publishes messages atomically and in order, and returns one result for each. A call takes at most
@@ -73,7 +76,7 @@ impl Client {
     ) -> Result<Vec<proto::RoutedMessage>, Error> {
         let mut message = proto::Message::from(message.into());
         let span = spans::start_send(topic, std::slice::from_mut(&mut message), false);
-        let published = self.publish_one(Destination::topic(topic, routing_key), message).await;
+        let published = self.publish_batched(Destination::topic(topic, routing_key), message).await;
         span.end(&published);
         Ok(published?.routed)
     }
@@ -91,6 +94,20 @@ impl Client {
         routing_key: &str,
         messages: Vec<Message>,
     ) -> Result<Vec<Vec<proto::RoutedMessage>>, Error> {
+        let results = self.publish_to_topic_with_results(topic, routing_key, messages).await?;
+        Ok(results.into_iter().map(|result| result.routed).collect())
+    }
+
+    /// Like [`Client::publish_all_to_topic`], but each result also says whether the message was a `duplicate`.
+    ///
+    /// # Errors
+    /// Those of [`Client::publish`].
+    pub async fn publish_to_topic_with_results(
+        &self,
+        topic: &str,
+        routing_key: &str,
+        messages: Vec<Message>,
+    ) -> Result<Vec<proto::PublishResult>, Error> {
         if messages.is_empty() {
             return Ok(Vec::new());
         }
@@ -99,7 +116,7 @@ impl Client {
         let mut request = Destination::topic(topic, routing_key).request(messages);
         let results = span.instrument(self.producers.publish(&self.rpc, &mut request)).await;
         span.end(&results);
-        Ok(results?.into_iter().map(|result| result.routed).collect())
+        results
     }
 
     /// Atomically acks and publishes across the queues of one namespace. Returns one response per publish.
@@ -116,7 +133,7 @@ impl Client {
         self.producers.transact(&self.rpc, request).await
     }
 
-    async fn publish_one(
+    async fn publish_batched(
         &self,
         destination: Destination,
         message: proto::Message,

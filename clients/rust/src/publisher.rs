@@ -27,7 +27,7 @@ pub struct PublisherOptions {
     /// The maximum number of bytes per call; 256 KiB by default. A larger message is sent alone.
     pub call_bytes_max: usize,
     /// The maximum number of concurrent calls; 1 by default. A higher value hides the round-trip time, but
-    /// then only messages with the same ordering key keep their order.
+    /// then only messages with the same ordering key or id keep their order.
     pub calls_in_flight: usize,
     /// How many messages may be unconfirmed before `publish` waits; 10,000 by default. This bounds memory
     /// use.

@@ -3,6 +3,7 @@
 //! A list above the server's limit is split into several calls. If the server rejects a receipt, the call
 //! still succeeds, and returns that receipt as a [`FailedReceipt`].
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use crate::message::proto_duration;
@@ -105,7 +106,11 @@ impl Rpc {
     ) -> Result<Vec<FailedReceipt>, Error> {
         let mut failed = Vec::new();
         for receipts in receipts.chunks(RECEIPTS_MAX) {
-            let request = proto::AckRequest { queue: queue.to_owned(), receipts: to_owned_strings(receipts) };
+            let request = proto::AckRequest {
+                queue: queue.to_owned(),
+                receipts: to_owned_strings(receipts),
+                results: HashMap::new(),
+            };
             let response = call!(self, queue_service, ack, request).await?;
             failed.extend(response.failures.into_iter().map(FailedReceipt::from));
         }
@@ -139,6 +144,7 @@ impl Rpc {
                 queue: queue.to_owned(),
                 receipts: to_owned_strings(receipts),
                 lease_duration: lease.map(proto_duration),
+                progress: HashMap::new(),
             };
             let response = call!(self, queue_service, extend, request).await?;
             failed.extend(response.failures.into_iter().map(FailedReceipt::from));

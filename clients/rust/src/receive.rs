@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
-use tokio_util::sync::CancellationToken;
 
 use crate::message::proto_duration;
 use crate::rpc::call;
-use crate::settlement::{Disposition, Pending, Source};
+use crate::settlement::{Disposition, Pending, Signals, Source, by_receipt};
 use crate::warnings::Unsent;
 use crate::{Client, Delivery, Error, FailedReceipt, Nack, proto, spans};
 
@@ -55,7 +54,10 @@ impl Client {
             return Vec::new();
         }
         let source: Arc<dyn Source> = Direct::new(self.clone(), queue);
-        let wrap = |delivery| Delivery::new(Arc::clone(&source), delivery, CancellationToken::new());
+        let wrap = |delivery| {
+            let signals = Signals::of(&delivery);
+            Delivery::new(Arc::clone(&source), delivery, signals)
+        };
         deliveries.into_iter().map(wrap).collect()
     }
 
@@ -129,12 +131,19 @@ impl Direct {
     }
 
     async fn send(&self, pending: &Pending) -> Result<(), Error> {
-        let receipts = [&pending.receipt];
-        let failed = match &pending.disposition {
-            Disposition::Ack => self.client.rpc.ack(&self.queue, &receipts).await?,
-            Disposition::Nack(nack) => self.client.rpc.nack(&self.queue, &receipts, nack).await?,
+        let receipts = vec![pending.receipt.clone()];
+        let failures = match &pending.disposition {
+            Disposition::Ack => {
+                let results = by_receipt(&pending.receipt, &pending.ack_result);
+                let request = proto::AckRequest { queue: self.queue.clone(), receipts, results };
+                call!(self.client.rpc, queue_service, ack, request).await?.failures
+            }
+            Disposition::Nack(nack) => {
+                let request = nack.request(&self.queue, receipts);
+                call!(self.client.rpc, queue_service, nack, request).await?.failures
+            }
         };
-        let rejected = failed.into_iter().next();
+        let rejected = failures.into_iter().next().map(FailedReceipt::from);
         rejected.map_or(Ok(()), |FailedReceipt { receipt, reason }| Err(Error::Receipt { receipt, reason }))
     }
 }
@@ -163,11 +172,7 @@ impl Source for Direct {
         Box::pin(self.client.producers.transact(&self.client.rpc, request))
     }
 
-    fn extend<'a>(
-        &'a self,
-        receipt: &'a str,
-        lease: Duration,
-    ) -> BoxFuture<'a, Result<Vec<FailedReceipt>, Error>> {
-        Box::pin(async move { self.client.rpc.extend(&self.queue, &[receipt], Some(lease)).await })
+    fn extend(&self, request: proto::ExtendRequest) -> BoxFuture<'_, Result<proto::ExtendResponse, Error>> {
+        Box::pin(async move { call!(self.client.rpc, queue_service, extend, request).await })
     }
 }

@@ -1,12 +1,12 @@
 //! Schedules: the server publishes a message at the times of a cron expression.
 //!
-//! Every call on a schedule needs the MANAGE permission on its queue. All are retried after a lost
-//! connection.
+//! Every call on a schedule needs the MANAGE permission on its queue. All but `run_schedule` are retried
+//! after a lost connection.
 
 use crate::admin::{collect_pages, require_field};
 use crate::proto::{self, Schedule, ScheduleSpec};
 use crate::rpc::call;
-use crate::{Client, Error, Message, Page, PageRequest};
+use crate::{Client, Error, Message, Page, PageRequest, Published};
 
 impl ScheduleSpec {
     /// Publishes an empty message to `queue` at the times of `cron`, in UTC. The fields of `cron` are minute,
@@ -22,7 +22,9 @@ impl ScheduleSpec {
         Self { time_zone: time_zone.into(), ..self }
     }
 
-    /// Sets the message: at most 16 KiB, and without a deduplication id.
+    /// Sets the message: at most 16 KiB, and without a deduplication id or `deliver_at`. If it has an id, runs
+    /// never overlap: a time is skipped while the last run is unfinished or, with [`Message::replace`], one run
+    /// waits for it.
     #[must_use]
     pub fn with_message(self, message: impl Into<Message>) -> Self {
         Self { message: Some(message.into().into()), ..self }
@@ -126,6 +128,19 @@ impl Client {
 
     async fn send_update_schedule(&self, request: proto::UpdateScheduleRequest) -> Result<Schedule, Error> {
         require_field(call!(self.rpc, admin_service, update_schedule, request).await?.schedule)
+    }
+
+    /// Publishes a schedule's message now, even if the schedule is paused. Its times and counts do not change.
+    /// The result is a duplicate if the message has an id and the last run is unfinished.
+    ///
+    /// Not safe to repeat: each call publishes a message.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a schedule, and those of [`Client::publish`].
+    pub async fn run_schedule(&self, name: &str) -> Result<Published, Error> {
+        let request = proto::RunScheduleRequest { name: name.to_owned() };
+        let response = call!(self.rpc, admin_service, run_schedule, request).await?;
+        Ok(Published { sequence: response.sequence, duplicate: response.duplicate })
     }
 
     /// Deletes a schedule. The messages that it has published stay.

@@ -3,19 +3,21 @@
 //! Invariant: a failed settlement is reported once: to its [`Settlement`] if that is still awaited, and
 //! otherwise to the log.
 
+use std::collections::HashMap;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::spans::{self, MessageTrace, Span};
-use crate::{Error, FailedReceipt, Nack, proto, warnings};
+use crate::{Error, Nack, proto, warnings};
 
 /// Where a delivery came from, and so where its settlement goes: a session, a long poll or a test.
 pub(crate) trait Source: Send + Sync {
@@ -36,11 +38,10 @@ pub(crate) trait Source: Send + Sync {
         request: proto::TransactRequest,
     ) -> BoxFuture<'a, Result<Vec<proto::PublishResponse>, Error>>;
 
-    fn extend<'a>(
-        &'a self,
-        receipt: &'a str,
-        lease: Duration,
-    ) -> BoxFuture<'a, Result<Vec<FailedReceipt>, Error>>;
+    fn extend(&self, request: proto::ExtendRequest) -> BoxFuture<'_, Result<proto::ExtendResponse, Error>>;
+
+    /// Sends a progress in the background, if the source can do that without changing the lease.
+    fn report_progress(&self, _receipt: &str, _progress: Bytes) {}
 
     /// Called at most once, when work on a message has ended without an ack or nack.
     fn release(&self, _receipt: &str) {}
@@ -61,6 +62,33 @@ impl Disposition {
     }
 }
 
+/// The ways to tell a started message that it should stop.
+#[derive(Clone, Default)]
+pub(crate) struct Signals {
+    pub(crate) lost: CancellationToken,
+    /// `None` for a message without an id, which cannot be cancelled.
+    pub(crate) cancel_requested: Option<CancellationToken>,
+}
+
+impl Signals {
+    pub(crate) fn of(delivery: &proto::Delivery) -> Self {
+        let has_id = delivery.message.as_ref().is_some_and(|message| !message.id.is_empty());
+        Self { lost: CancellationToken::new(), cancel_requested: has_id.then(CancellationToken::new) }
+    }
+}
+
+/// What a consumer has reported about a message with an id. Empty means nothing.
+#[derive(Default)]
+pub(crate) struct Reported {
+    pub(crate) result: Bytes,
+    pub(crate) progress: Bytes,
+}
+
+/// The field of a request that has `value` for `receipt`, unless it is empty.
+pub(crate) fn by_receipt(receipt: &str, value: &Bytes) -> HashMap<String, Bytes> {
+    (!value.is_empty()).then(|| (receipt.to_owned(), value.clone())).into_iter().collect()
+}
+
 /// The state for settling one delivery. It is shared, so that a worker can settle after the handler has
 /// consumed the `Delivery`.
 pub(crate) struct AckHandle {
@@ -72,6 +100,9 @@ pub(crate) struct AckHandle {
     pub(crate) trace: MessageTrace,
     /// Cancelled when work on the message should stop.
     pub(crate) lost: CancellationToken,
+    /// See [`Signals::cancel_requested`].
+    pub(crate) cancel_requested: Option<CancellationToken>,
+    reported: Mutex<Reported>,
     is_settled: AtomicBool,
     has_invalid_nack: AtomicBool,
     is_released: AtomicBool,
@@ -82,7 +113,7 @@ impl AckHandle {
         source: Arc<dyn Source>,
         delivery: &proto::Delivery,
         trace: MessageTrace,
-        lost: CancellationToken,
+        Signals { lost, cancel_requested }: Signals,
     ) -> Self {
         Self {
             source,
@@ -91,6 +122,8 @@ impl AckHandle {
             attempt: delivery.attempt,
             trace,
             lost,
+            cancel_requested,
+            reported: Mutex::default(),
             is_settled: AtomicBool::new(false),
             has_invalid_nack: AtomicBool::new(false),
             is_released: AtomicBool::new(false),
@@ -130,6 +163,7 @@ impl AckHandle {
             span: spans::start_settle(disposition.name(), self.source.queue(), &self.trace),
             receipt: self.receipt.clone(),
             disposition,
+            ack_result: self.reported().result.clone(),
             sequence: self.sequence,
             attempt: self.attempt,
             result,
@@ -143,6 +177,22 @@ impl AckHandle {
                 self.has_invalid_nack.store(true, Ordering::Release);
                 pending.complete(self.source.queue(), Err(error));
             }
+        }
+    }
+
+    pub(crate) fn reported(&self) -> MutexGuard<'_, Reported> {
+        self.reported.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn is_cancel_requested(&self) -> bool {
+        self.cancel_requested.as_ref().is_some_and(CancellationToken::is_cancelled)
+    }
+
+    /// Resolves when a cancel is requested.
+    pub(crate) async fn until_cancel_requested(&self) {
+        match &self.cancel_requested {
+            Some(token) => token.cancelled().await,
+            None => std::future::pending().await,
         }
     }
 
@@ -197,6 +247,8 @@ pub(crate) fn nack_after_panic() -> Nack {
 pub(crate) struct Pending {
     pub(crate) receipt: String,
     pub(crate) disposition: Disposition,
+    /// The message's result, which only an ack sends. Empty for none.
+    pub(crate) ack_result: Bytes,
     pub(crate) span: Span,
     sequence: u64,
     attempt: u32,

@@ -53,7 +53,7 @@ impl Client {
     ///
     /// | the handler | its message |
     /// |---|---|
-    /// | returns `Ok` | is acked |
+    /// | returns `Ok` | is acked, with the result from [`Delivery::set_result`] |
     /// | returns an error, or panics | is retried after the queue's backoff; the error is logged |
     /// | returns [`RetryAfter`](crate::RetryAfter) | is retried after that delay |
     /// | returns [`Snooze`](crate::Snooze) | comes back after that delay; the attempt does not count |
@@ -69,6 +69,10 @@ impl Client {
     /// [`Delivery`] into them, and let them watch [`Delivery::lost`]: a cancelled handler keeps its slot until
     /// its `Delivery` is dropped. If cancelled handlers hold all slots for the grace period, the worker fails
     /// with [`Error::Aborted`], so that a supervisor can restart the process.
+    ///
+    /// [`Client::cancel_message`] also drops the handler's future, and [`Delivery::cancel_requested`] tells that
+    /// this was the reason. The lease is renewed until the `Delivery` is dropped, and the message then ends as
+    /// cancelled. It succeeds instead if the handler returned `Ok` first, or if spawned code still acks it.
     ///
     /// # Stopping
     /// The worker survives lost connections and server restarts. It stops on SIGTERM or Ctrl-C, when

@@ -18,8 +18,8 @@ use tokio_util::sync::CancellationToken;
 use crate::handler::Next;
 use crate::producer::random_id;
 use crate::session::{Options, Owner, Session, State, Taken};
-use crate::settlement::AckHandle;
-use crate::{CallError, Client, Delivery, Error, proto, warnings};
+use crate::settlement::{AckHandle, Disposition};
+use crate::{CallError, Client, Delivery, Error, Nack, proto, warnings};
 
 /// How long cancelled handlers get to end before their messages are requeued anyway.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -218,7 +218,13 @@ impl Worker {
                 state.set_busy_slots(u32::try_from(busy).unwrap_or(u32::MAX));
             });
         }
-        let cancelled = self.running.values().filter(|job| job.handle.lost.is_cancelled()).count();
+        // A handler that ignores a cancel request still has its lease, and may finish its work.
+        let may_finish = |Job { queue_index, handle }: &Job| {
+            handle.is_cancel_requested()
+                && self.queues[*queue_index].session.read(|state| state.holds(&handle.receipt))
+        };
+        let cancelled =
+            self.running.values().filter(|job| job.handle.lost.is_cancelled() && !may_finish(job)).count();
         // Even without a grace period, a handler gets time to clean up.
         if cancelled >= self.concurrency
             && now >= *self.stuck_since.get_or_insert(now) + self.grace.max(CLEANUP_TIMEOUT)
@@ -245,13 +251,16 @@ fn run_handler(
     mut delivery: Delivery,
     grace_over: &CancellationToken,
 ) -> impl Future<Output = ()> + use<> {
-    let lost = delivery.lost();
+    let handle = Arc::clone(delivery.handle());
     let dropped = delivery.dropped();
     let handled = handler.handle(delivery, grace_over);
     async move {
         handled.await;
-        if lost.is_cancelled() {
+        if handle.lost.is_cancelled() {
             dropped.await;
+            if handle.is_cancel_requested() && !handle.is_settled() {
+                handle.settle_later(Disposition::Nack(Nack { reason: "cancelled".into(), ..Nack::new() }));
+            }
         }
     }
 }

@@ -210,6 +210,8 @@ sections! {
             "Damaged values in blob files, each of up to 32 KiB, that could not be repaired yet.";
         Counter bbq_repaired_values_total()
             "Damaged values in blob files that were repaired without loss, from parity or from peers.";
+        Counter bbq_outcome_evictions_total()
+            "Times that a queue's oldest outcomes were given up before their `outcome_retention`, for disk space.";
         Counter bbq_messages_lost_total()
             "Messages that this node has found destroyed by disk damage, without an intact copy.";
         Counter bbq_scrub_bytes_total() "Bytes read by the scrub.";

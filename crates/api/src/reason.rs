@@ -118,6 +118,9 @@ reasons! {
         "The queue does not exist." => "Create it, or fix the name.";
     TopicNotFound = "TOPIC_NOT_FOUND", NotFound, No, None, ["topic"],
         "The topic does not exist." => "Create it, or fix the name.";
+    MessageNotFound = "MESSAGE_NOT_FOUND", NotFound, No, None, ["queue"],
+        "The queue has no message with this `id`, or no longer has its outcome."
+            => "Fix the ID, or raise `outcome_retention`.";
     ScheduleNotFound = "SCHEDULE_NOT_FOUND", NotFound, No, None, ["schedule"],
         "The schedule does not exist." => "Create it, or fix the name.";
     BindingNotFound = "BINDING_NOT_FOUND", NotFound, No, None, ["topic", "queue"],
@@ -154,9 +157,6 @@ reasons! {
         => "Retry after space is freed.";
     TooManyDelayedMessages = "TOO_MANY_DELAYED_MESSAGES", ResourceExhausted, No, None, ["queue", "limit", "key"],
         "The namespace has used its share of delayed messages." => "Retry later, or raise `memory`.";
-    TooManyDeduplicationIds = "TOO_MANY_DEDUPLICATION_IDS", ResourceExhausted, No, None,
-        ["queue", "limit", "key"],
-        "The namespace has used its share of deduplication IDs." => "Retry later, or shorten the window.";
     TooManyDeletedMessages = "TOO_MANY_DELETED_MESSAGES", ResourceExhausted, No, None, ["queue", "key"],
         "The server cannot track more deletions of messages that are still in the backlog."
         => "Consume or purge the queue.";

@@ -173,8 +173,9 @@ fn work_of(change: &Change) -> usize {
         | Change::PageUpdated { .. }
         | Change::Settled { .. }
         | Change::Purged { .. }
-        | Change::DeduplicationIdAdded { .. }
         | Change::Deleted { .. } => 1,
+        // It comes with another change.
+        Change::Ids { .. } => 0,
     }
 }
 

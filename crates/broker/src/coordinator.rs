@@ -10,20 +10,22 @@ use std::sync::Arc;
 use bbq_engine::PriorResult;
 use bbq_raft::PeerDiskSpace;
 use bbq_raft::replica::Replica;
-use bbq_types::{ClockOffset, Command, Duration, Timestamp};
+use bbq_types::{ClockOffset, Command, Duration, FoundIds, Timestamp};
 
 use super::admin::explain::{Explainer, explain_route, unroutable_topics};
 use super::admin::{peek, tokens, topics};
 use super::batch::{Batch, CHUNK_MESSAGES, Stage, prepare_response};
 use super::cron::CronIndex;
 use super::dispatch::Dispatcher;
+use super::dispatch::delivery::StreamEvent;
 use super::dispatch::heartbeat;
 use super::dispatch::streams::{self, Streams};
 use super::dispatch::unsent::UnsentShares;
 use super::error::{BrokerError, Stopped};
 use super::events::BrokerEvent;
-use super::faults::{Call, PageFaults};
+use super::faults::{Call, PageFaults, ReadyCall};
 use super::inbox::{Request, SharedInbox};
+use super::jobs::{CancelNotice, reports};
 use super::maintenance::backup::Backups;
 use super::maintenance::dead_letters::{DeadLetters, ensure_default};
 use super::maintenance::expiry::Expiry;
@@ -35,13 +37,13 @@ use super::settings::BrokerSettings;
 use super::state::State;
 use super::types::PublishCall;
 use super::waits::Wake;
-use super::{admin, cron, leases};
+use super::{admin, cron, jobs, leases};
 use crate::limits::{CallerName, Permit};
 
-/// The maximum number of expired deduplication records that one entry prunes.
-const PRUNE_MAX: u32 = 10_000;
+/// The maximum number of expired producers that one entry prunes.
+const PRUNE_MAX: u32 = 625;
 /// The maximum number of calls that one step resumes after a page fault.
-const RESUMED_CALLS_MAX: usize = 32;
+const RESUMED_CALLS_MAX: usize = 256;
 
 pub(crate) struct Coordinator {
     state: State,
@@ -160,12 +162,17 @@ impl Coordinator {
         self.pager.page_in(state, batch, self.dispatcher.body_cache())?;
         self.expiry.run(state, batch)?;
         cron::fire_due(&mut self.cron, state, batch);
+        for name in self.cron.take_awaiting_lookup() {
+            self.run_when_ready(batch, &CallerName::default(), Call::Schedule(name));
+        }
         Ok(())
     }
 
     /// Whether the inbox has a request, or a publish that may be admitted.
     pub(crate) fn has_admissible_calls(&self, inbox: &SharedInbox) -> bool {
-        inbox.has_next(|caller| self.publisher.admits(&self.state, caller))
+        inbox.has_next(|caller| {
+            self.publisher.admits(&self.state, caller) && !self.faults.is_holding_up(caller)
+        })
     }
 
     /// Takes the next publish that may go into `batch`.
@@ -174,19 +181,21 @@ impl Coordinator {
         inbox: &SharedInbox,
         batch: &Batch,
     ) -> Option<(CallerName, PublishCall)> {
-        self.publisher.admit_next(inbox, &self.state, batch)
+        self.publisher.admit_next(inbox, &self.state, batch, |caller| self.faults.is_holding_up(caller))
     }
 
     pub(crate) fn on_publish(&mut self, batch: &mut Batch, caller: &CallerName, call: PublishCall) {
-        if let Some(call) = self.faults.admit(&self.state, caller, Call::Publish(call)) {
-            self.run_call(batch, call);
-        }
+        self.run_when_ready(batch, caller, Call::Publish(call));
     }
 
     /// Handles a request. Its response goes into this batch, or into a later one if the request has to wait.
     pub(crate) fn on_request(&mut self, batch: &mut Batch, permit: Permit<CallerName>, request: Request) {
         let caller = permit.owner().clone();
-        if let Some(call) = self.faults.admit(&self.state, &caller, Call::Request(permit, request)) {
+        self.run_when_ready(batch, &caller, Call::Request(permit, request));
+    }
+
+    fn run_when_ready(&mut self, batch: &mut Batch, caller: &CallerName, call: Call) {
+        if let Some(call) = self.faults.admit(&self.state, batch, caller, call) {
             self.run_call(batch, call);
         }
     }
@@ -206,23 +215,29 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Runs a call that names no paged message.
-    fn run_call(&mut self, batch: &mut Batch, call: Call) {
+    fn run_call(&mut self, batch: &mut Batch, (call, found): ReadyCall) {
         self.streams.consumers_mut().catch_up(&mut self.state, batch);
         match call {
-            Call::Request(permit, request) => self.run_request(batch, permit.owner(), request),
+            Call::Request(permit, request) => self.run_request(batch, permit.owner(), request, &found),
+            Call::Schedule(name) => _ = cron::resume(&mut self.cron, &mut self.state, batch, &name, &found),
             Call::Publish(call) => {
                 let caller = call.permit.owner().clone();
-                self.publisher.submit(&mut self.state, batch, &mut self.trimmer, &caller, call);
+                self.publisher.submit(
+                    &mut self.state,
+                    batch,
+                    &mut self.trimmer,
+                    &caller,
+                    PublishCall { found, ..call },
+                );
             }
         }
     }
 
-    fn run_request(&mut self, batch: &mut Batch, caller: &CallerName, request: Request) {
+    fn run_request(&mut self, batch: &mut Batch, caller: &CallerName, request: Request, found: &FoundIds) {
         let state = &mut self.state;
         let response = match request {
             Request::Conditional(preconditions, request) => match state.check_preconditions(&preconditions) {
-                Ok(()) => return self.run_request(batch, caller, *request),
+                Ok(()) => return self.run_request(batch, caller, *request, found),
                 Err(error) => return request.reject(batch, error),
             },
             // The consumer has gone, and its `Disconnected` event may already have been handled.
@@ -256,6 +271,31 @@ impl Coordinator {
                 reply,
                 heartbeat::apply(state, batch, self.streams.consumers_mut(), &queue, &beat),
             ),
+            Request::Progress { queue, receipts, progress, reply } => {
+                let cancelled = state.queue_id(&queue).map(|id| {
+                    reports::record_progress(state, id, &progress);
+                    reports::cancelled_among(state, id, &receipts)
+                });
+                prepare_response(reply, cancelled)
+            }
+            Request::GetJob { wait_for: Some(_), reply, .. } if self.streams.is_draining() => {
+                prepare_response(reply, Err(BrokerError::Draining))
+            }
+            Request::GetJob { job, wait_for, reply } => {
+                prepare_response(reply, jobs::get(state, batch, &job, found, wait_for))
+            }
+            Request::CancelJob { job, reply } => {
+                let notify = |batch: &mut Batch, CancelNotice { lease_owner, receipt }| {
+                    self.streams.consumers().notify(batch, lease_owner, StreamEvent::Cancelled(receipt));
+                };
+                prepare_response(reply, jobs::cancel(state, batch, &job, found, notify))
+            }
+            Request::Outcomes { queue, page_request, reply } => {
+                jobs::list_outcomes(state, batch, &queue, page_request, reply)
+            }
+            Request::ScheduleMessage { name, queue, reply } => {
+                prepare_response(reply, cron::message_for_now(state, batch, name, &queue))
+            }
             Request::Create { queue, new, mode, reply } => {
                 prepare_response(reply, admin::create(state, batch, queue, new, mode))
             }
@@ -281,7 +321,7 @@ impl Coordinator {
                 prepare_response(reply, Ok(admin::list(state, &page_request, &prefix)))
             }
             Request::MoveMessages { queue, messages, reply } => {
-                prepare_response(reply, admin::move_messages(state, batch, &queue, messages))
+                prepare_response(reply, admin::move_messages(state, batch, &queue, messages, found))
             }
             Request::DeleteMessages { queue, messages, reply } => {
                 prepare_response(reply, admin::delete_messages(state, batch, &queue, messages))
@@ -407,7 +447,10 @@ impl Coordinator {
             }
             BrokerEvent::Sent(lease_owner) => self.streams.consumers_mut().on_sent(state, lease_owner),
             BrokerEvent::ReadFinished(result) => result?,
-            BrokerEvent::Drain(done) => self.streams.drain(state, batch, done),
+            BrokerEvent::Drain(done) => {
+                state.watchers_mut().wake_all();
+                self.streams.drain(state, batch, done);
+            }
             BrokerEvent::Stop => return Ok(true),
         }
         Ok(false)
@@ -497,6 +540,7 @@ impl Coordinator {
         let (_, statistics) = self.state.engine_and_statistics();
         statistics.start_totals_refresh();
         self.state.waits_mut().wake(Wake::Tick);
+        self.state.watchers_mut().remove_closed();
         self.dispatcher.on_checkpoint_tick(&self.state);
         self.pager.on_checkpoint_tick(&mut self.state);
     }
@@ -514,9 +558,12 @@ impl Coordinator {
         statistics.refresh_totals(engine)
     }
 
-    /// Removes deduplication records whose retention has ended.
+    /// Removes the producers and ids whose retention has ended, and the oldest outcomes if disk space is short.
     pub(crate) fn prune(&mut self, batch: &mut Batch) {
-        if self.state.engine().needs_pruning(batch.now) {
+        jobs::evict_outcomes_if_needed(&mut self.state, batch);
+        let mut expiries = self.state.store().id_usages().values().filter_map(|usage| usage.expires_at);
+        // An idle server takes no checkpoint without an entry.
+        if self.state.engine().needs_pruning(batch.now) || expiries.any(|at| at <= batch.now) {
             self.state.apply(batch, Command::Prune { limit: PRUNE_MAX });
         }
     }
@@ -530,6 +577,7 @@ impl Coordinator {
 
     pub(crate) fn on_checkpoint_done(&mut self) {
         self.publisher.on_checkpoint_done();
+        self.state.follow_id_usages();
         self.state.waits_mut().wake(Wake::Checkpoint);
     }
 

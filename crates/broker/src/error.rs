@@ -193,10 +193,16 @@ pub enum BrokerError {
     #[error("queue {0} exists, but its label {1:?} differs; change it with `bbq queue update {0} --label`")]
     LabelConflict(QueueName, String),
     #[error(
-        "queue {queue} has no room for more deduplication ids: {share}; publish without an id, \
-         wait until some expire, shorten the queue's window, or raise `memory`"
+        "queue {queue} has no message with the id {id:?}: none was published, or it finished more than {retention} \
+         ago (outcome_retention), or its outcome was given up for disk space; for a dead letter, ask the queue that it \
+         came from"
     )]
-    TooManyDeduplicationIds { queue: QueueName, share: Exceeded },
+    NoMessageWithId { queue: QueueName, id: String, retention: Duration },
+    #[error(
+        "the message with the id {id:?} in queue {queue} was published under another token name; use a token of \
+         that name, or one with the manage permission on the queue"
+    )]
+    NotPublisher { queue: QueueName, id: String },
     #[error("there is no room for this queue: {0}; delete unused queues, or raise `memory`")]
     TooManyQueues(Exceeded),
     #[error(

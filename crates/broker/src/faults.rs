@@ -1,15 +1,20 @@
-//! Page faults: a call that names messages waits until those that are paged have been paged in.
+//! Page faults: a call waits until the ids that it names have been looked up, and its paged messages paged in.
 //!
-//! So acks, deletions, moves and the like need to know nothing of pages. A *round* serves several waiting
-//! calls of one caller. It pins their messages, fetches them, and then lets the calls run.
+//! So acks, deletions, moves and the like need to know nothing of pages, and publishes nothing of the index on disk.
+//! A *round* serves several waiting calls of one caller. It reads their ids, pins their messages, fetches those, and
+//! then lets the calls run.
 //!
 //! Invariants:
 //! - Callers take turns, and at most [`ROUNDS_MAX`] rounds hold pins.
 //! - A waiting call keeps its place in the inbox, which bounds the number of waiting calls.
+//! - A publish never overtakes a waiting one of the same caller.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use bbq_types::{QueueId, QueueName, Receipt, ReceiptFailure, Sequence};
+use bbq_store::{IdLookup, IdLookups};
+use bbq_types::{
+    FoundIds, IdKey, IdRecord, QueueId, QueueName, Receipt, ReceiptFailure, ScheduleName, Sequence,
+};
 
 use crate::admin::explain::example_of;
 use crate::batch::Batch;
@@ -17,18 +22,98 @@ use crate::error::Stopped;
 use crate::inbox::Request;
 use crate::limits::{CallerName, Permit};
 use crate::paging::{Among, Fetch, Fetched, Pins, Selection};
+use crate::reads::Pending;
 use crate::state::State;
 use crate::types::PublishCall;
+use crate::{cron, jobs, publish};
+
+/// Ids with their records on disk.
+type ReadIds = Vec<(IdKey, Option<IdRecord>)>;
 
 /// The most rounds that are in progress at once.
 const ROUNDS_MAX: usize = 4;
-/// A round takes no further calls once it has this many messages.
+/// A round takes no further calls once it has this many messages or ids.
 const ROUND_MESSAGES: usize = 1024;
 
-/// A call from the inbox.
+/// A call from the inbox, or a schedule that is due.
 pub(crate) enum Call {
     Request(Permit<CallerName>, Request),
     Publish(PublishCall),
+    Schedule(ScheduleName),
+}
+
+/// A call that must run at once, with the records of its ids.
+pub(crate) type ReadyCall = (Call, FoundIds);
+
+impl Call {
+    fn id_keys(&self, state: &State) -> Vec<IdKey> {
+        match self {
+            Self::Request(_, request) => id_keys_of(state, request),
+            Self::Publish(call) => publish::id_keys(state, call),
+            Self::Schedule(name) => cron::id_key(state, name).into_iter().collect(),
+        }
+    }
+
+    /// The number of messages that a publish has, and otherwise 0.
+    fn published_count(&self) -> usize {
+        if let Self::Publish(call) = self { call.messages.len().max(1) } else { 0 }
+    }
+}
+
+fn id_keys_of(state: &State, request: &Request) -> Vec<IdKey> {
+    match request {
+        Request::Conditional(_, request) => id_keys_of(state, request),
+        Request::GetJob { job, .. } | Request::CancelJob { job, .. } => job.key(state).into_iter().collect(),
+        Request::MoveMessages { messages, .. } => messages
+            .iter()
+            .filter_map(|moved| {
+                jobs::key_after_move(&moved.message, state.engine().queue_by_name(&moved.to)?)
+            })
+            .collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// What a call needs in memory.
+#[derive(Default)]
+struct Needs {
+    /// The ids that only the disk knows.
+    cold_ids: BTreeSet<IdKey>,
+    found: FoundIds,
+    names: Names,
+}
+
+impl Needs {
+    fn add(&mut self, state: &State, batch: &Batch, lookups: &IdLookups, call: &Call) {
+        let has_pages = state.engine().memory().queues.pages > 0;
+        for key in call.id_keys(state) {
+            let Some(queue) = state.engine().queue(key.queue) else { continue };
+            match state.store().lookup_id(lookups, key) {
+                IdLookup::Found(record) if jobs::is_retained(queue, key.kind, &record, batch) => {
+                    if has_pages && record.outcome.is_none() {
+                        let sequence = std::iter::once(record.holder.sequence);
+                        self.names.add(state, &queue.record().name, Among::All, sequence);
+                    }
+                    self.found.insert(key, record);
+                }
+                IdLookup::Found(_) | IdLookup::Missing => {}
+                IdLookup::Cold => _ = self.cold_ids.insert(key),
+            }
+        }
+        if has_pages {
+            self.names.add_call(state, call);
+        }
+    }
+
+    fn of(state: &State, batch: &Batch, lookups: &IdLookups, call: &Call) -> Self {
+        let mut needs = Self::default();
+        needs.add(state, batch, lookups, call);
+        needs
+    }
+
+    fn len(&self) -> usize {
+        self.cold_ids.len() + self.found.len() + self.names.len()
+    }
 }
 
 /// The messages of one queue that calls name.
@@ -74,6 +159,7 @@ impl Names {
             Call::Publish(call) => {
                 call.acks.iter().for_each(|(queue, receipts)| self.add_receipts(state, queue, receipts));
             }
+            Call::Schedule(_) => {}
         }
     }
 
@@ -124,39 +210,102 @@ impl Names {
     }
 }
 
-/// Calls whose messages are pinned.
+/// Calls that are prepared together.
 struct Round {
     calls: VecDeque<Call>,
-    names: Names,
+    lookups: IdLookups,
+    /// A read of the index.
+    id_read: Option<Pending<ReadIds>>,
+    /// The messages that are resident once `fetches` are done.
+    pinned: BTreeMap<QueueId, BTreeSet<(Sequence, Among)>>,
     /// The last one is in progress.
     fetches: Vec<Fetch>,
 }
 
 impl Round {
     /// Takes the first calls of `waiting`.
-    fn start(state: &State, pins: &mut Pins, waiting: &mut VecDeque<Call>) -> Self {
+    fn start(state: &State, batch: &mut Batch, pins: &mut Pins, waiting: &mut VecDeque<Call>) -> Self {
+        let lookups = state.store().id_lookups();
         let mut calls = VecDeque::new();
-        let mut names = Names::default();
-        while names.len() < ROUND_MESSAGES
+        let mut needs = Needs::default();
+        while needs.len().max(calls.len()) < ROUND_MESSAGES
             && let Some(call) = waiting.pop_front()
         {
-            names.add_call(state, &call);
+            needs.add(state, batch, &lookups, &call);
             calls.push_back(call);
         }
-        names.0.iter().for_each(|(&queue, named)| pins.pin(queue, &named.sequences));
-        let fetches = names.fetches(state).collect();
-        Self { calls, names, fetches }
+        let mut round = Self { calls, lookups, id_read: None, pinned: BTreeMap::new(), fetches: Vec::new() };
+        round.load(state, batch, pins, needs);
+        round
+    }
+
+    /// Starts to read the cold ids of `needs`, and pins and fetches its messages that are not pinned yet.
+    fn load(&mut self, state: &State, batch: &mut Batch, pins: &mut Pins, mut needs: Needs) {
+        if !needs.cold_ids.is_empty() {
+            let keys = Vec::from_iter(needs.cold_ids);
+            self.id_read = Some(batch.read(move |reader| reader.find_ids(keys)));
+        }
+        for (&queue, Named { sequences, among }) in &mut needs.names.0 {
+            let pinned = self.pinned.entry(queue).or_default();
+            sequences.retain(|&sequence| pinned.insert((sequence, *among)));
+            pins.pin(queue, sequences);
+        }
+        self.fetches.extend(needs.names.fetches(state));
+    }
+
+    fn is_waiting(&self) -> bool {
+        self.id_read
+            .as_ref()
+            .map_or_else(|| self.fetches.last().is_some_and(Fetch::is_waiting), |read| !read.is_finished())
+    }
+
+    /// Returns the first call, or `None` if a read must finish first.
+    fn next_call(
+        &mut self,
+        state: &mut State,
+        batch: &mut Batch,
+        pins: &mut Pins,
+    ) -> Result<Option<ReadyCall>, Stopped> {
+        loop {
+            if let Some(read) = &self.id_read {
+                let Some(records) = read.take() else { return Ok(None) };
+                self.lookups.extend(records);
+                self.id_read = None;
+                // The records name further messages.
+                let mut needs = Needs::default();
+                self.calls.iter().for_each(|call| needs.add(state, batch, &self.lookups, call));
+                self.load(state, batch, pins, needs);
+                continue;
+            }
+            while let Some(fetch) = self.fetches.last_mut() {
+                match fetch.step(state, batch)? {
+                    Fetched::Messages(_) => {}
+                    Fetched::Waiting => return Ok(None),
+                    Fetched::Done => _ = self.fetches.pop(),
+                }
+            }
+            let Some(call) = self.calls.front() else { return Ok(None) };
+            // Since the round began, an id may have passed to another message, or a topic have gained a queue.
+            let mut needs = Needs::of(state, batch, &self.lookups, call);
+            let found = std::mem::take(&mut needs.found);
+            self.load(state, batch, pins, needs);
+            if self.id_read.is_none() && self.fetches.is_empty() {
+                return Ok(self.calls.pop_front().map(|call| (call, found)));
+            }
+        }
     }
 }
 
-/// The calls of one caller that wait for pages.
+/// The calls of one caller that wait for the disk.
 struct CallerFaults {
     caller: CallerName,
     round: Option<Round>,
     waiting: VecDeque<Call>,
+    /// The number of messages in the publishes of `round` and `waiting`.
+    published_count: usize,
 }
 
-/// The calls that wait for pages, by caller, next first. Only the first [`ROUNDS_MAX`] can have a round.
+/// The calls that wait for the disk, by caller, next first. Only the first [`ROUNDS_MAX`] can have a round.
 #[derive(Default)]
 pub(crate) struct PageFaults(VecDeque<CallerFaults>);
 
@@ -167,8 +316,10 @@ impl PageFaults {
 
     /// The first caller that does not wait for a read.
     fn next_caller(&self) -> Option<usize> {
-        let is_waiting = |round: &Round| round.fetches.last().is_some_and(Fetch::is_waiting);
-        self.0.iter().take(ROUNDS_MAX).position(|faults| !faults.round.as_ref().is_some_and(is_waiting))
+        self.0
+            .iter()
+            .take(ROUNDS_MAX)
+            .position(|faults| !faults.round.as_ref().is_some_and(Round::is_waiting))
     }
 
     /// Whether [`Self::next_call`] has work.
@@ -176,30 +327,47 @@ impl PageFaults {
         self.next_caller().is_some()
     }
 
+    /// Whether `caller` has enough waiting publishes for the next round. Further ones stay in the inbox, where they
+    /// still wait for room in the memtable.
+    pub(crate) fn is_holding_up(&self, caller: &CallerName) -> bool {
+        self.0.iter().any(|faults| faults.published_count >= 2 * ROUND_MESSAGES && faults.caller == *caller)
+    }
+
     /// Returns `call` if it can run at once. Otherwise [`Self::next_call`] returns it later.
-    pub(crate) fn admit(&mut self, state: &State, caller: &CallerName, call: Call) -> Option<Call> {
-        if state.engine().memory().queues.pages == 0 {
-            return Some(call);
+    pub(crate) fn admit(
+        &mut self,
+        state: &State,
+        batch: &Batch,
+        caller: &CallerName,
+        call: Call,
+    ) -> Option<ReadyCall> {
+        let index = self.0.iter().position(|faults| faults.caller == *caller);
+        let published_count = call.published_count();
+        if published_count == 0 || index.is_none_or(|index| self.0[index].published_count == 0) {
+            let needs = Needs::of(state, batch, &state.store().id_lookups(), &call);
+            if needs.cold_ids.is_empty() && needs.names.fetches(state).next().is_none() {
+                return Some((call, needs.found));
+            }
         }
-        let mut names = Names::default();
-        names.add_call(state, &call);
-        if names.fetches(state).next().is_none() {
-            return Some(call);
-        }
-        match self.0.iter_mut().find(|faults| faults.caller == *caller) {
-            Some(faults) => faults.waiting.push_back(call),
+        match index {
+            Some(index) => {
+                self.0[index].published_count += published_count;
+                self.0[index].waiting.push_back(call);
+            }
             None => {
+                let waiting = [call].into();
                 self.0.push_back(CallerFaults {
                     caller: caller.clone(),
                     round: None,
-                    waiting: [call].into(),
+                    waiting,
+                    published_count,
                 });
             }
         }
         None
     }
 
-    /// Returns a call whose messages are resident, which must run at once, or else starts the next read.
+    /// Returns a call that has all it needs in memory, or else starts the next read.
     ///
     /// # Errors
     /// If a page is missing from the disk.
@@ -208,23 +376,19 @@ impl PageFaults {
         state: &mut State,
         batch: &mut Batch,
         pins: &mut Pins,
-    ) -> Result<Option<Call>, Stopped> {
+    ) -> Result<Option<ReadyCall>, Stopped> {
         let Some(index) = self.next_caller() else { return Ok(None) };
         let faults = &mut self.0[index];
-        let round = faults.round.get_or_insert_with(|| Round::start(state, pins, &mut faults.waiting));
-        while let Some(fetch) = round.fetches.last_mut() {
-            match fetch.step(state, batch)? {
-                Fetched::Messages(_) => {}
-                Fetched::Waiting => return Ok(None),
-                Fetched::Done => _ = round.fetches.pop(),
-            }
-        }
-        let call = round.calls.pop_front();
+        let round = faults.round.get_or_insert_with(|| Round::start(state, batch, pins, &mut faults.waiting));
+        let Some((call, found)) = round.next_call(state, batch, pins)? else { return Ok(None) };
+        faults.published_count -= call.published_count();
         if let Some(round) = faults.round.take_if(|round| round.calls.is_empty()) {
-            round.names.0.iter().for_each(|(&queue, named)| pins.unpin(queue, &named.sequences));
+            for (queue, pinned) in round.pinned {
+                pinned.into_iter().for_each(|(sequence, _)| pins.unpin(queue, &[sequence]));
+            }
             let faults = self.0.remove(index).filter(|faults| !faults.waiting.is_empty());
             self.0.extend(faults);
         }
-        Ok(call)
+        Ok(Some((call, found)))
     }
 }

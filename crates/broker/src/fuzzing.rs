@@ -190,6 +190,7 @@ impl Listener {
             Request::ExplainRoute { topic, .. } => self.check_topic(&topic),
             Request::UnroutableTopics { queue, .. }
             | Request::RecentPast { queue, .. }
+            | Request::ScheduleMessage { queue, .. }
             | Request::DeleteSchedule { queue, .. } => {
                 self.check_queue(&queue);
             }
@@ -208,6 +209,18 @@ impl Listener {
                 assert!((1..=PAGE_MAX).contains(&page_request.count) && (1..=4 << 20).contains(&bytes));
             }
             Request::Leases { queue, page_request, .. } => {
+                self.check_queue(&queue);
+                assert!((1..=PAGE_MAX).contains(&page_request.count));
+            }
+            Request::GetJob { job, .. } | Request::CancelJob { job, .. } => {
+                self.check_queue(&job.queue);
+                assert!((1..=256).contains(&job.id.len()));
+            }
+            Request::Progress { queue, progress, .. } => {
+                self.check_queue(&queue);
+                assert!(progress.iter().all(|(_, progress)| progress.len() <= bbq_types::PROGRESS_BYTES_MAX));
+            }
+            Request::Outcomes { queue, page_request, .. } => {
                 self.check_queue(&queue);
                 assert!((1..=PAGE_MAX).contains(&page_request.count));
             }
@@ -239,7 +252,7 @@ impl Listener {
 
     fn check_message(&self, content: &Content) {
         assert!(content.message().len() <= self.bounds.message_bytes);
-        assert!(content.envelope().is_none_or(|envelope| envelope.delay <= DELAY_MAX));
+        assert!(content.envelope().is_none_or(|envelope| envelope.delay <= bbq_types::MESSAGE_DELAY_MAX));
         // Exercises the code that parses stored messages without fully decoding them.
         let _ = dead_letter_source(content);
     }
@@ -285,6 +298,9 @@ fn check_settlement(receipts: &[Result<Receipt, ReceiptFailure>], kind: &Settlem
     }
     match kind {
         Settlement::Ack => {}
+        Settlement::AckWithResults(results) => {
+            assert!(results.iter().all(|(_, result)| result.bytes() <= bbq_types::RESULT_BYTES_MAX));
+        }
         Settlement::Nack { retry, reason } => {
             assert!(reason.len() <= 1 << 10);
             match retry {

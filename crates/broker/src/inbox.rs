@@ -11,12 +11,14 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use bbq_store::LogKey;
 use bbq_store::{Backup, ReadError};
 use bbq_types::{
-    Content, FairShare, LeaseOwnerId, PackedAttributes, ProducerRequest, Published, QueueId, QueueName,
-    QueueSettings, Receipt, ReceiptFailure, RoutingKey, RowChange, RowTable, ScheduleName, Sequence,
-    SmallList, Timestamp, TopicName,
+    Content, FairShare, FoundIds, LeaseOwnerId, PackedAttributes, ProducerRequest, Published, QueueId,
+    QueueName, QueueSettings, Receipt, ReceiptFailure, RoutingKey, RowChange, RowTable, ScheduleName,
+    Sequence, SmallList, Timestamp, TopicName,
 };
+use bytes::Bytes;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use super::admin::consumers::{ConsumerPosition, ConsumerView};
@@ -33,6 +35,9 @@ use super::dispatch::unsent::UnsentShares;
 use super::error::BrokerError;
 use super::events::BrokerEvent;
 use super::history::StatsHistory;
+use super::jobs::status::JobStatus;
+use super::jobs::watchers::{Changed, WaitFor};
+use super::jobs::{Cancellation, JobRef};
 use super::recent::RecentPast;
 use super::stats::{QueueMetrics, Watch};
 use super::types::{
@@ -140,6 +145,18 @@ requests! {
     /// Applies a worker's heartbeat. Safe to retry.
     Heartbeat => pub fn heartbeat(queue: QueueName, heartbeat: Heartbeat) -> HeartbeatResult;
 
+    /// Records the progress of leased messages, and returns those `receipts` whose messages are cancelled.
+    Progress => pub fn report_progress(
+        queue: QueueName, receipts: Vec<Result<Receipt, ReceiptFailure>>, progress: Vec<(Receipt, Bytes)>
+    ) -> Vec<Receipt>;
+
+    /// Returns the status of the newest message with an id. If it is unfinished, `wait_for` asks for a signal too.
+    GetJob => pub fn job(job: JobRef, wait_for: Option<WaitFor>) -> (JobStatus, Option<Changed>);
+    /// Removes the newest message with an id, and asks the consumer of a leased one to stop. Safe to retry.
+    CancelJob => pub fn cancel_job(job: JobRef) -> (Cancellation, JobStatus);
+    /// Lists outcomes before `page_request.from`, newest first. A page may be short without being the last.
+    Outcomes => pub fn outcomes(queue: QueueName, page_request: PageRequest<LogKey>) -> Page<JobStatus, LogKey>;
+
     /// Creates a queue, or validates its creation. Safe to retry; fails if it exists with other settings.
     Create => pub fn try_create(queue: QueueName, new: NewQueue, mode: RunMode) -> QueueView;
     /// Creates `queue` if it is the missing default dead-letter queue of a queue that uses it. Safe to retry.
@@ -221,6 +238,8 @@ requests! {
     ListSchedules => pub fn schedules(
         page_request: PageRequest<String>, queue: Option<QueueName>
     ) -> Page<NamedSchedule, ScheduleName>;
+    /// Returns the message that a schedule would publish now. Fails unless it publishes to `queue`.
+    ScheduleMessage => pub fn schedule_message(name: ScheduleName, queue: QueueName) -> Content;
     /// Deletes a schedule. Fails unless it publishes to `queue`.
     DeleteSchedule => pub fn delete_schedule(name: ScheduleName, queue: QueueName) -> ();
 
@@ -240,7 +259,14 @@ requests! {
 
 impl Request {
     fn reads_messages(&self) -> bool {
-        matches!(self, Self::Peek { .. } | Self::PeekFailed { .. } | Self::Find { .. } | Self::Oldest { .. })
+        matches!(
+            self,
+            Self::Peek { .. }
+                | Self::PeekFailed { .. }
+                | Self::Find { .. }
+                | Self::Oldest { .. }
+                | Self::Outcomes { .. }
+        )
     }
 }
 
@@ -314,7 +340,7 @@ impl Handle {
         part: Part,
         invalid: Vec<Refusal>,
     ) -> Result<(PartResult, Vec<Refusal>), BrokerError> {
-        let submission = Submission { id, acks: Vec::new(), parts: [part].into() };
+        let submission = Submission { id, parts: [part].into(), ..Submission::default() };
         let Submitted { mut parts, refused } =
             self.submit_as(submission, Atomicity::Independent { invalid }).await?;
         Ok((parts.pop().expect("each part has a result"), refused))
@@ -325,7 +351,7 @@ impl Handle {
         submission: Submission,
         atomicity: Atomicity,
     ) -> Result<Submitted, BrokerError> {
-        let Submission { id, acks, parts } = submission;
+        let Submission { id, acks, results, parts } = submission;
         let mut targets = SmallList::new();
         let mut messages = Vec::new();
         for Part { target, messages: part, attributes } in parts {
@@ -347,6 +373,8 @@ impl Handle {
             id,
             preconditions,
             acks,
+            results,
+            found: FoundIds::new(),
             targets,
             messages,
             atomicity,

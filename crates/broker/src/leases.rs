@@ -10,6 +10,7 @@ use bbq_types::{Command, LeaseRef, QueueId, QueueName, Receipt, ReceiptFailure, 
 
 use super::batch::{Batch, CHUNK_MESSAGES};
 use super::error::BrokerError;
+use super::jobs::reports::PendingResults;
 use super::state::State;
 use super::types::{FailedReceipt, Settlement};
 
@@ -29,10 +30,15 @@ pub(crate) fn settle(
     let default_duration = queue.record().settings.lease_duration;
     let mut parsed = ParsedReceipts::new(id, receipts);
     let lease_refs = std::mem::take(&mut parsed.lease_refs);
-    let is_ack = settlement == Settlement::Ack;
+    let is_ack = matches!(settlement, Settlement::Ack | Settlement::AckWithResults(_));
+    let mut pending_results = None;
     let requested = lease_refs.len();
     let (label, command) = match settlement {
         Settlement::Ack => ("ack", Command::Ack { queue: id, lease_refs }),
+        Settlement::AckWithResults(results) => {
+            pending_results = Some(PendingResults::new(state, results));
+            ("ack", Command::Ack { queue: id, lease_refs })
+        }
         Settlement::Nack { retry, reason } => {
             let reason = fit_reason(state, queue, reason, requested);
             (
@@ -55,6 +61,9 @@ pub(crate) fn settle(
             state.activity_mut(id).record_acks(settled);
         }
         failures = rejected;
+    }
+    if let Some(results) = pending_results {
+        results.apply(state, batch);
     }
     Ok(parsed.into_failures(failures))
 }

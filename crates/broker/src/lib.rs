@@ -3,7 +3,7 @@
 //! Calls enter through a [`Handle`] (`inbox`). The `task` passes them to the `coordinator`, which decides
 //! without I/O and fills a `batch` by applying commands to the `state`. The task appends the batch as one log
 //! entry and fills the next one while the first is being committed, which amounts to group commit. The
-//! features are in `publish`, `dispatch`, `leases`, `paging`, `cron`, `admin` and `maintenance`. In a cluster,
+//! features are in `publish`, `dispatch`, `leases`, `jobs`, `paging`, `cron`, `admin` and `maintenance`. In a cluster,
 //! `node` runs a broker whenever this node is the leader.
 //!
 //! Invariants:
@@ -38,6 +38,7 @@ pub mod fuzzing;
 mod gauges;
 mod history;
 mod inbox;
+mod jobs;
 mod leases;
 mod limits;
 mod maintenance;
@@ -62,7 +63,7 @@ pub use admin::consumers::{ConsumerPosition, ConsumerView};
 pub use admin::explain::{BlockedReason, DelayCause, ExplainTarget, RouteExplanation, UnroutableTopic};
 pub use bbq_engine::{Depth, FailureKind};
 pub use bbq_raft::replica::RecoveryError;
-pub use bbq_store::Backup;
+pub use bbq_store::{Backup, LogKey};
 pub use bbq_types::Credit;
 pub use clock::{ClockView, WallClock, wall as wall_clock};
 pub use cron::{CronSchedule, MissedPolicy, NamedSchedule, ScheduleSpec, Timetable, TimetableError};
@@ -75,6 +76,9 @@ pub use dispatch::unsent::UnsentCounters;
 pub use error::{BrokerError, Stopped};
 pub use history::{HISTORY_INTERVAL, HistoryPoint, StatsHistory};
 pub use inbox::Handle;
+pub use jobs::status::{JobState, JobStatus};
+pub use jobs::watchers::{Changed, WaitFor};
+pub use jobs::{Cancellation, JobRef};
 pub use maintenance::attributes::{attribute_value as attribute, dead_letter_attribute, dead_letter_source};
 pub use maintenance::stalled::StallReason;
 pub use node::{ExitRole, Leadership, NodeError, NodeHandle, NodeTask};
@@ -87,8 +91,8 @@ pub use task::{Broker, refresh_oldest_message_times, start, start_with_clock};
 pub use types::{
     CircuitView, ConsumerOptions, Disconnect, FailedReceipt, IfMissing, LeaseView, MessageMove, MessageState,
     MoveResult, NamedBinding, NewQueue, Page, PageRequest, Part, PartResult, Patch, PeekedMessage,
-    Precondition, QueueView, Receipts, Refusal, Routed, RunMode, SelectedMessage, Settlement, Submission,
-    Target, TopicResult, TopicView, UpdatedQueue, Waiting, WorkerState, WorkerStatus,
+    Precondition, QueueView, Receipts, Refusal, Results, Routed, RunMode, SelectedMessage, Settlement,
+    Submission, Target, TopicResult, TopicView, UpdatedQueue, Waiting, WorkerState, WorkerStatus,
 };
 
 #[cfg(test)]

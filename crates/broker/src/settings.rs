@@ -45,7 +45,7 @@ pub struct BrokerSettings {
     /// equal parts. Default: 64 MiB.
     #[serde(skip)]
     pub read_ahead_total_bytes: usize,
-    /// The memory for queues, topics, deduplication ids, tracked messages and all other state, in bytes. It
+    /// The memory for queues, topics, tracked messages and all other state, in bytes. It
     /// is shared out by namespace. Default: 4 GiB.
     #[serde(skip)]
     pub state_bytes: u64,

@@ -20,6 +20,7 @@ use super::accounts::{Account, Accounts, Disk, Exceeded, Item, Pool};
 use super::activity::{Activity, Statistics};
 use super::batch::Batch;
 use super::error::BrokerError;
+use super::jobs::watchers::Watchers;
 use super::recent::{QueueEvent, RecentEvent, RecentEvents, RecentPast};
 use super::removals::{RemovalLog, RemovalReason};
 use super::settings::BrokerSettings;
@@ -35,6 +36,7 @@ pub(crate) struct State {
     statistics: Statistics,
     removals: RemovalLog,
     recent: RecentEvents,
+    watchers: Watchers,
     /// The number of consumers of each queue that has any, and of all queues.
     consumer_counts: HashMap<QueueId, usize>,
     consumer_total: usize,
@@ -57,13 +59,14 @@ pub(crate) enum LeaseNotice {
 impl State {
     pub(crate) fn new(replica: Replica, settings: BrokerSettings) -> Self {
         Self {
-            accounts: Accounts::new(&replica.engine, &settings),
+            accounts: Accounts::new(&replica.engine, replica.store.id_usages(), &settings),
             statistics: Statistics::new(&replica.engine),
             replica,
             settings,
             waits: Waits::default(),
             removals: RemovalLog::new(),
             recent: RecentEvents::default(),
+            watchers: Watchers::default(),
             consumer_counts: HashMap::new(),
             consumer_total: 0,
             lease_notices: Vec::new(),
@@ -77,6 +80,7 @@ impl State {
     pub(crate) fn apply(&mut self, batch: &mut Batch, command: Command) -> Outcome {
         let mut effects = Effects::default();
         let is_ack = matches!(command, Command::Ack { .. });
+        let is_page_in = matches!(command, Command::PageIn(_));
         let changes_catalog = matches!(
             command,
             Command::CreateQueue { .. }
@@ -115,7 +119,12 @@ impl State {
             self.waits.wake(Wake::Memory);
         }
 
-        let has_late_ack = is_ack && effects.ended_leases.len() < effects.changes.len();
+        // A page-in changes nothing that a watcher sees, and the lookup of a woken one can cause the next.
+        if !is_page_in {
+            self.watchers.on_changes(&effects.changes);
+        }
+        let settled = effects.changes.iter().filter(|change| matches!(change, Change::Settled { .. }));
+        let has_late_ack = is_ack && effects.ended_leases.len() < settled.count();
         self.lease_notices.extend(effects.restored_leases.into_iter().map(LeaseNotice::Restored));
         self.lease_notices.extend(effects.ended_leases.into_iter().map(LeaseNotice::Ended));
         for change in &effects.changes {
@@ -189,6 +198,19 @@ impl State {
     /// The sum of [`Self::consumer_count`] over all queues.
     pub(crate) fn consumer_total(&self) -> u64 {
         self.consumer_total as u64
+    }
+
+    pub(crate) fn watchers(&self) -> &Watchers {
+        &self.watchers
+    }
+
+    pub(crate) fn watchers_mut(&mut self) -> &mut Watchers {
+        &mut self.watchers
+    }
+
+    /// Charges the namespaces for what the index of ids holds after a checkpoint.
+    pub(crate) fn follow_id_usages(&mut self) {
+        self.accounts.set_id_usages(&self.replica.engine, self.replica.store.id_usages());
     }
 
     pub(crate) fn waits(&self) -> &Waits {

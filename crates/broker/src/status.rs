@@ -84,8 +84,11 @@ impl From<BrokerError> for ApiError {
             BrokerError::TooManyDelayed { queue, share } => {
                 over_share(Reason::TooManyDelayedMessages).with("queue", queue).with("limit", share.allowed)
             }
-            BrokerError::TooManyDeduplicationIds { queue, share } => {
-                over_share(Reason::TooManyDeduplicationIds).with("queue", queue).with("limit", share.allowed)
+            BrokerError::NoMessageWithId { queue, .. } => {
+                with_reason(Reason::MessageNotFound).with("queue", queue)
+            }
+            BrokerError::NotPublisher { queue, .. } => {
+                with_reason(Reason::PermissionMissing).with("permission", "manage").with("queue", queue)
             }
             BrokerError::TooManyQueues(share) => {
                 over_share(Reason::TooManyQueues).with("limit", share.allowed)

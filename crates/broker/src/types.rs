@@ -7,10 +7,10 @@ use std::sync::Arc;
 use bbq_engine::{Depth, Footprint};
 pub use bbq_types::Disconnect;
 use bbq_types::{
-    Attributes, Consumer, Content, Credit, DelayCause, DeliveryState, DeliveryStatus, Duration, Lease,
-    PackedAttributes, ProducerRequest, Published, QueueName, QueueOrigin, QueueRecord, QueueSettings,
-    Receipt, ReceiptFailure, Retry, RoutingKey, RoutingPattern, Sequence, SettingsField, SmallList,
-    StoredMessage, SubQueue, Timestamp, TopicName,
+    AckResult, Attributes, Consumer, Content, Credit, DelayCause, DeliveryState, DeliveryStatus, Duration,
+    FoundIds, Lease, PackedAttributes, ProducerRequest, Published, QueueName, QueueOrigin, QueueRecord,
+    QueueSettings, Receipt, ReceiptFailure, Retry, RoutingKey, RoutingPattern, Sequence, SettingsField,
+    SmallList, StoredMessage, SubQueue, Timestamp, TopicName,
 };
 use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_64;
@@ -27,6 +27,8 @@ pub(crate) type Reply<T> = oneshot::Sender<Result<T, BrokerError>>;
 pub enum Settlement {
     /// The messages were processed and are removed.
     Ack,
+    /// Like `Ack`, with results for some of the receipts.
+    AckWithResults(Results),
     /// Processing failed.
     Nack {
         /// Whether and when to redeliver the messages.
@@ -37,6 +39,9 @@ pub enum Settlement {
     /// Extends the leases to this long from now; `None` uses the queue's lease duration.
     Extend(Option<Duration>),
 }
+
+/// The results of acks, each with the receipt of its ack.
+pub type Results = Vec<(Receipt, AckResult)>;
 
 /// A receipt that had no effect: its index in the request, and the reason.
 pub type FailedReceipt = (usize, ReceiptFailure);
@@ -293,6 +298,8 @@ pub struct SelectedMessage {
 pub struct MoveResult {
     /// The number of messages moved.
     pub messages: u64,
+    /// The number of messages that stayed, because their target has an unfinished or a newer one with their id.
+    pub superseded: u64,
     /// Set if the redrive stopped early because a target queue was full.
     pub full: Option<BrokerError>,
 }
@@ -333,6 +340,7 @@ pub struct Submission {
     /// The idempotency key, which makes retries safe.
     pub id: Option<ProducerRequest>,
     pub acks: Vec<Receipts>,
+    pub results: Results,
     pub parts: SmallList<Part>,
 }
 
@@ -406,6 +414,9 @@ pub(crate) struct PublishCall {
     pub(crate) id: Option<ProducerRequest>,
     pub(crate) preconditions: Vec<Precondition>,
     pub(crate) acks: Vec<Receipts>,
+    pub(crate) results: Results,
+    /// The records of the ids of `messages`. Filled in when the call runs.
+    pub(crate) found: FoundIds,
     pub(crate) targets: SmallList<TargetRange>,
     pub(crate) messages: Vec<Content>,
     pub(crate) atomicity: Atomicity,

@@ -221,13 +221,13 @@ fn schedule_step(
 ) -> ApplyStep {
     let step = |operation| ApplyStep::new("schedule", name.to_owned(), operation);
     let Some(existing) = existing else {
-        let spec = declared.over(proto::ScheduleSpec::default());
+        let spec = declared.over(name, proto::ScheduleSpec::default());
         let changes = spec_differences(&proto::ScheduleSpec::default(), &spec);
         return ApplyStep { changes, ..step(Operation::CreateSchedule(spec)) };
     };
-    let pruned = declared.over(proto::ScheduleSpec { paused: existing.paused, ..default_spec() });
+    let pruned = declared.over(name, proto::ScheduleSpec { paused: existing.paused, ..default_spec() });
     let spec = match undeclared {
-        Undeclared::List => declared.over(existing.clone()),
+        Undeclared::List => declared.over(name, existing.clone()),
         Undeclared::Prune => pruned.clone(),
     };
     let changes = spec_differences(existing, &spec);

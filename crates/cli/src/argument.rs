@@ -1,10 +1,10 @@
-//! Parsers for argument values: durations, bounded numbers, sizes, rates, attributes, grants and commands.
+//! Parsers for argument values: durations, times, numbers, sizes, rates, attributes, grants and commands.
 //!
 //! Every error states the allowed range or gives an example of a valid value.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::bail;
 use bbq_client::proto::{Grant, Permission};
@@ -95,6 +95,30 @@ pub(super) fn wait(text: &str) -> Result<Duration, String> {
         Some(elapsed) => duration(elapsed).map(|_| Duration::ZERO),
         None => duration(text),
     }
+}
+
+/// Parses a time in RFC 3339, such as `2027-03-01T09:00:00+01:00`. One without a time zone is refused.
+pub(super) fn time(text: &str) -> Result<SystemTime, String> {
+    // `humantime` reads only UTC.
+    let parse = || {
+        if text.ends_with('Z') {
+            return humantime::parse_rfc3339(text).ok();
+        }
+        let (local, zone) = text.split_at_checked(text.len().checked_sub("+00:00".len())?)?;
+        let local = humantime::parse_rfc3339(&format!("{local}Z")).ok()?;
+        let (sign, offset) = zone.split_at_checked(1)?;
+        let offset = humantime::parse_rfc3339(&format!("1970-01-01T{offset}:00Z")).ok()?;
+        let offset = offset.duration_since(SystemTime::UNIX_EPOCH).ok()?;
+        match sign {
+            "+" => local.checked_sub(offset),
+            "-" => local.checked_add(offset),
+            _ => None,
+        }
+    };
+    parse().ok_or_else(|| {
+        "give a date, a time and a time zone, such as 2027-03-01T09:00:00Z or 2027-03-01T09:00:00+01:00"
+            .to_owned()
+    })
 }
 
 /// Parses the delay of a nack. The server would shorten a longer one without a word.
@@ -274,6 +298,18 @@ mod tests {
         assert!(wait("--json").is_err());
         assert!(nack_delay("30d").is_ok() && nack_delay("31d").is_err());
         assert!(lease_extension("12h").is_ok() && lease_extension("13h").is_err());
+    }
+
+    #[test]
+    fn a_time_needs_a_time_zone() {
+        let expected = SystemTime::UNIX_EPOCH + Duration::from_secs(1_795_453_200);
+        for text in ["2026-11-23T17:00:00Z", "2026-11-23T22:30:00+05:30", "2026-11-23T09:00:00.000-08:00"] {
+            assert_eq!(time(text), Ok(expected), "{text}");
+        }
+        for bad in ["2026-11-23T17:00:00", "2026-11-23", "2026-11-23T17:00:00+25:00", "", "€€€€€€€x"]
+        {
+            assert!(time(bad).is_err(), "{bad}");
+        }
     }
 
     #[test]

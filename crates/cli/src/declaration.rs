@@ -98,6 +98,9 @@ impl Declaration {
                      and queue = \"jobs\""
                 );
             }
+            if spec.has_conflict() {
+                bail!("schedule {name}: skip_unfinished sets id and replace; give either it or them");
+            }
         }
         let topics = topics.into_iter().map(|(name, topic)| DeclaredTopic {
             name,
@@ -232,6 +235,7 @@ mod tests {
             ("[queues.a]\nmax_open = \"1m\"", "circuit_breaker = 5"),
             ("[schedules.s]\ncron = \"@daily\"", "schedule s needs both a time and a queue"),
             ("[schedules.s]\ntimezone = \"UTC\"", "did you mean `schedules.s.time_zone`?"),
+            ("[schedules.s]\ncron = \"@daily\"\nqueue = \"q\"\nskip_unfinished = true\nid = \"a\"", "either"),
             ("", "declares nothing"),
             ("[queues", "TOML parse error at line 1"),
         ] {

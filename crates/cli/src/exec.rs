@@ -3,7 +3,7 @@
 //! The body goes to standard input and the metadata into the environment; see [`EXEC_HELP`].
 //!
 //! Invariant: a message is settled only after its command has exited, and the exit code decides how. The
-//! command is killed when its lease is lost, and keeps its slot until it has exited.
+//! command is killed when its lease is lost or its message is cancelled, and keeps its slot until it has exited.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -13,10 +13,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use bbq_client::{Delivery, Nack, Settlement};
+use bbq_client::{Delivery, Nack, RESULT_BYTES_MAX, Settlement};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::process::Command;
+use tokio::process::{ChildStdout, Command};
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::sync::CancellationToken;
@@ -45,8 +45,8 @@ Run a command for each message, with `sh -c`. Its exit code settles the message:
 The exit status and the last 512 bytes of standard error are kept as the message's last failure. A message \
 from an at-most-once queue is never retried.
 
-A command is killed, with its children, if the server reports its lease as lost. While the server is out of \
-reach, commands go on, and their results are sent when it is back.
+A command is killed, with its children, if the server reports its lease as lost, or after `bbq message \
+cancel`. While the server is out of reach, commands go on, and their results are sent when it is back.
 
 On SIGTERM or Ctrl-C, no new commands start and running ones get --grace to finish. After that, or on a \
 further Ctrl-C, they are killed and their messages return to the queue, which counts no attempt.
@@ -57,6 +57,7 @@ bbq itself, its running commands go on beside their retries.
 
 The body is on standard input. The environment has
   BBQ_QUEUE         the queue's name
+  BBQ_MESSAGE_ID    empty if it has none
   BBQ_SEQUENCE      the message's sequence number
   BBQ_ATTEMPT       the attempt number, starting at 1
   BBQ_PUBLISHED_AT  such as 2026-11-23T17:00:00.000Z
@@ -69,11 +70,21 @@ The body is on standard input. The environment has
 keys map to one name, such as a-b and a_b, the last in byte order wins: a_b. A value with a NUL byte is \
 omitted.";
 
+/// What becomes of a command's standard output.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum StdoutUse {
+    Print,
+    /// It is the result of a message with an id. That of other messages is printed.
+    Result,
+}
+
 /// How a command ended.
 struct Exit {
     status: ExitStatus,
     /// The end of its standard error.
     stderr_tail: Vec<u8>,
+    /// The start of its standard output, if that is the result.
+    stdout_head: Vec<u8>,
 }
 
 impl Exit {
@@ -101,9 +112,10 @@ impl Exit {
 }
 
 /// Runs `sh -c command` for a delivery and waits for it to exit. Kills it if the delivery is cancelled.
-async fn run_for_delivery(command: &str, delivery: &Delivery) -> Result<Exit> {
+async fn run_for_delivery(command: &str, stdout: StdoutUse, delivery: &Delivery) -> Result<Exit> {
     let mut variables = attribute_variables(delivery.attributes());
     variables.push(("BBQ_QUEUE".to_owned(), delivery.queue().to_owned()));
+    variables.push(("BBQ_MESSAGE_ID".to_owned(), delivery.message().id.clone()));
     variables.push(("BBQ_SEQUENCE".to_owned(), delivery.sequence().to_string()));
     variables.push(("BBQ_ATTEMPT".to_owned(), delivery.attempt().to_string()));
     variables
@@ -111,12 +123,17 @@ async fn run_for_delivery(command: &str, delivery: &Delivery) -> Result<Exit> {
     variables.push(("BBQ_ORDERING_KEY".to_owned(), delivery.message().ordering_key.clone()));
     variables.push(("BBQ_FAIRNESS_KEY".to_owned(), delivery.message().fairness_key.clone()));
     variables.push(("BBQ_PRIORITY".to_owned(), delivery.message().priority.to_string()));
-    run_shell(command, variables, delivery.body(), &delivery.lost()).await
+    // An id or a key with a NUL byte would keep the command from starting.
+    variables.retain(|(_, value)| !value.contains('\0'));
+    let is_result = stdout == StdoutUse::Result && delivery.id().is_some() && !delivery.receipt().is_empty();
+    let stdout = if is_result { Stdio::piped() } else { Stdio::inherit() };
+    run_shell(command, variables, stdout, delivery.body(), &delivery.lost()).await
 }
 
 async fn run_shell(
     command: &str,
     variables: Vec<(String, String)>,
+    stdout: Stdio,
     body: &[u8],
     kill: &CancellationToken,
 ) -> Result<Exit> {
@@ -125,6 +142,7 @@ async fn run_shell(
         .arg(command)
         .envs(variables)
         .stdin(Stdio::piped())
+        .stdout(stdout)
         .stderr(Stdio::piped())
         // A separate process group shields the command from Ctrl-C, and lets us kill its children too.
         .process_group(0)
@@ -149,12 +167,19 @@ async fn run_shell(
     let mut buffer = vec![0; PIPE_BYTES];
     let mut stderr_tail = Vec::new();
     let mut is_open = true;
+    let mut stdout = child.stdout.take();
+    let mut stdout_buffer = vec![0; if stdout.is_some() { PIPE_BYTES } else { 0 }];
+    let mut stdout_head = Vec::new();
     let exited = async {
         loop {
             tokio::select! {
                 biased;
                 status = child.wait() => return status.context("cannot wait for the command"),
                 error = &mut write_body => return Err(error).context("cannot write the body to the command"),
+                Some(read) = async { Some(stdout.as_mut()?.read(&mut stdout_buffer).await) } => match read {
+                    Ok(0) | Err(_) => stdout = None,
+                    Ok(length) => keep_head(&stdout_buffer[..length], &mut stdout_head),
+                },
                 read = stderr.read(&mut buffer), if is_open => match read {
                     Ok(0) | Err(_) => is_open = false,
                     Ok(length) => forward_stderr(&buffer[..length], &mut stderr_tail).await,
@@ -165,7 +190,10 @@ async fn run_shell(
     let Some(status) = kill.run_until_cancelled(exited).await else {
         drop(group);
         // Even SIGKILL does not end a process that waits for a hung disk.
-        return Ok(Exit { status: child.wait().await.context("cannot wait for the command")?, stderr_tail });
+        let status = child.wait().await.context("cannot wait for the command")?;
+        // The command may have exited just before the kill.
+        finish_stdout(stdout, &mut stdout_buffer, &mut stdout_head);
+        return Ok(Exit { status, stderr_tail, stdout_head });
     };
     let status = status?;
     group.0 = None;
@@ -175,7 +203,21 @@ async fn run_shell(
         forward_stderr(&buffer[..length], &mut stderr_tail).await;
         tokio::spawn(async move { tokio::io::copy(&mut stderr, &mut tokio::io::stderr()).await });
     }
-    Ok(Exit { status, stderr_tail })
+    finish_stdout(stdout, &mut stdout_buffer, &mut stdout_head);
+    Ok(Exit { status, stderr_tail, stdout_head })
+}
+
+/// Appends `output` to `head`, up to one byte more than a result may have, which marks it as too large.
+fn keep_head(output: &[u8], head: &mut Vec<u8>) {
+    head.extend(output.iter().take(RESULT_BYTES_MAX + 1 - head.len()));
+}
+
+/// Takes what an exited command has left in the pipe, and discards what its background processes write later.
+fn finish_stdout(stdout: Option<ChildStdout>, buffer: &mut [u8], head: &mut Vec<u8>) {
+    let Some(mut stdout) = stdout else { return };
+    let length = rustix::io::read(&stdout, &mut *buffer).unwrap_or(0);
+    keep_head(&buffer[..length], head);
+    tokio::spawn(async move { tokio::io::copy(&mut stdout, &mut tokio::io::sink()).await });
 }
 
 /// Copies a command's output to our standard error, and keeps its end in `tail`.
@@ -216,6 +258,7 @@ fn attribute_variables(attributes: &HashMap<String, String>) -> Vec<(String, Str
 /// Runs the `--exec` command for each message, and settles the message by its exit code.
 pub(super) struct CommandRunner {
     command: String,
+    stdout: StdoutUse,
     /// Cancelling this token stops the worker. That happens on a signal, or after an error.
     pub(super) stop_fetching: CancellationToken,
     results: Mutex<ResultRecorder>,
@@ -233,6 +276,7 @@ struct ResultRecorder {
 impl CommandRunner {
     pub(super) fn new(
         command: &str,
+        stdout: StdoutUse,
         snooze: Option<Duration>,
         stop: CancellationToken,
         output: Output,
@@ -240,7 +284,7 @@ impl CommandRunner {
         let stop_fetching = stop.child_token();
         let tracker = Some(SettlementTracker::start());
         let results = ResultRecorder { output, snooze, stop, tracker, first_error: Ok(()) };
-        Arc::new(Self { command: command.to_owned(), stop_fetching, results: Mutex::new(results) })
+        Arc::new(Self { command: command.to_owned(), stdout, stop_fetching, results: Mutex::new(results) })
     }
 
     /// The worker's handler: runs the command, and then settles the message.
@@ -249,23 +293,20 @@ impl CommandRunner {
         delivery: Delivery,
     ) -> impl Future<Output = Result<(), JoinError>> + use<> {
         let runner = Arc::clone(self);
-        let command = self.command.clone();
         // The worker drops this handler if it cancels it. The task then keeps the delivery, and with it the
         // slot, until the command has exited.
-        let running = tokio::spawn(async move { (run_for_delivery(&command, &delivery).await, delivery) });
-        async move {
-            let (exit, delivery) = running.await?;
-            if delivery.lost().is_cancelled() {
-                return Ok(());
+        tokio::spawn(async move {
+            let exit = run_for_delivery(&runner.command, runner.stdout, &delivery).await;
+            // A cancelled message still has its lease.
+            if delivery.lost().is_cancelled() && !delivery.cancel_requested().is_cancelled() {
+                return;
             }
-            let settled = runner.lock_results().settle(delivery, exit);
-            if let Err(error) = settled {
+            let mut results = runner.lock_results();
+            if let Err(error) = results.settle(delivery, exit) {
                 runner.stop_fetching.cancel();
-                let mut results = runner.lock_results();
                 results.first_error = std::mem::replace(&mut results.first_error, Ok(())).and(Err(error));
             }
-            Ok(())
-        }
+        })
     }
 
     /// Waits for all settlements. Returns how many failed, or the first other error.
@@ -306,6 +347,9 @@ impl ResultRecorder {
         let (outcome, nack) = match (status.code(), self.snooze) {
             (Some(0), _) => ("acked", None),
             _ if !is_redeliverable => ("lost", None),
+            _ if delivery.cancel_requested().is_cancelled() => {
+                ("cancelled", Some(Nack { reason: exit.reason(), ..Nack::new() }))
+            }
             (Some(EXIT_DEAD_LETTER), _) => ("dead-lettered", Some(Nack::dead_letter(exit.reason()))),
             (Some(EXIT_SNOOZE), Some(delay)) => ("snoozed", Some(Nack::snooze(delay))),
             // A supervisor such as systemd sends SIGTERM to the commands too.
@@ -314,7 +358,10 @@ impl ResultRecorder {
         };
         tracker.track(match nack {
             Some(nack) => delivery.nack_with(nack),
-            None => delivery.ack(),
+            None => {
+                delivery.set_result(exit.stdout_head);
+                delivery.ack()
+            }
         });
         if !matches!(outcome, "acked" | "snoozed") {
             let note = if is_redeliverable { outcome } else { "delivered at most once and lost" };

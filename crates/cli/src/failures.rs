@@ -116,7 +116,7 @@ impl Failures {
             count_with_noun(redriven, "dead letter")
         );
         if promoted + redriven == 0 {
-            self.explain_no_effect("waits for a backoff or is a dead letter");
+            self.explain_no_effect("waits for a backoff or is a dead letter that can be redriven");
         }
         output.print_result(text, &json!({"queue": self.queue, "promoted": promoted, "redriven": redriven}))
     }

@@ -23,8 +23,9 @@ const PAGE_MAX: u32 = 1000;
 /// The width of the body column.
 const PREVIEW_CHARACTERS: usize = 60;
 
-const PEEK_COLUMNS: [Column; 11] = [
+const PEEK_COLUMNS: [Column; 12] = [
     Number("SEQUENCE"),
+    Text("ID"),
     Text("STATE"),
     Number("ATTEMPTS"),
     Text("PUBLISHED"),
@@ -172,7 +173,7 @@ impl Workers {
 }
 
 /// Fetches pages until it has `count` items. Returns them with the token of the next page, if any.
-async fn collect_pages<T>(
+pub(super) async fn collect_pages<T>(
     count: u32,
     mut token: String,
     fetch_page: impl AsyncFn(PageRequest) -> Result<Page<T>, Error>,
@@ -190,7 +191,7 @@ async fn collect_pages<T>(
     }
 }
 
-fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 11], Value) {
+fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 12], Value) {
     let message = Message::from(peeked.message.clone().unwrap_or_default());
     let published = format_timestamp(peeked.published_at);
     let ready_at = format_timestamp(peeked.ready_at);
@@ -207,6 +208,7 @@ fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 11], Value) {
     json.append(&mut record::message_json(&message));
     let cells = [
         peeked.sequence.to_string(),
+        message.id.clone(),
         record::state_text(peeked),
         peeked.attempt.to_string(),
         published.unwrap_or_default(),
@@ -262,7 +264,7 @@ pub(super) fn failure_origin(failure: &proto::Failure) -> String {
 }
 
 /// The first line of a failure's reason. A stack trace may follow it.
-fn summary(reason: &str) -> String {
+pub(super) fn summary(reason: &str) -> String {
     preview(reason.lines().next().unwrap_or_default().as_bytes())
 }
 
@@ -369,7 +371,7 @@ mod tests {
             ..Default::default()
         });
         let failure = "no\\troute (mailer, 1970-01-01T00:00:00.000Z)";
-        assert_eq!(cells, ["7", "leased", "2", "", "", "k", "3", "", "", failure, "hello"]);
+        assert_eq!(cells, ["7", "", "leased", "2", "", "", "k", "3", "", "", failure, "hello"]);
         let expected = json!({
             "sequence": 7, "state": "leased", "attempt": 2, "body": "hello",
             "ordering_key": "k", "priority": 3,

@@ -15,6 +15,7 @@ mod exec;
 mod failures;
 mod field;
 mod inspect;
+mod job;
 mod layout;
 mod message;
 pub mod output;
@@ -90,9 +91,11 @@ pub enum ClientCommand {
     Workers(inspect::Workers),
     /// Show a queue's failed messages grouped by error, and retry or delete them
     Failures(failures::Failures),
+    /// Show how a queue's messages with an id have ended, newest first
+    Outcomes(job::Outcomes),
     /// Explain why a message or a whole queue is not being delivered, or where a topic routes a message
     Explain(message::Explain),
-    /// Delete single messages, or promote scheduled and retrying ones
+    /// Show, await or cancel a message by its id; delete or promote messages
     #[command(subcommand)]
     Message(message::MessageCommand),
     /// Move dead-lettered messages back to their source queues
@@ -128,6 +131,7 @@ impl ClientCommand {
             Self::Leases(command) => Box::pin(command.run(global)),
             Self::Workers(command) => Box::pin(command.run(global)),
             Self::Failures(command) => Box::pin(command.run(global)),
+            Self::Outcomes(command) => Box::pin(command.run(global)),
             Self::Explain(command) => Box::pin(command.run(global)),
             Self::Message(command) => Box::pin(command.run(global)),
             Self::Redrive(command) => Box::pin(command.run(global)),

@@ -1,4 +1,5 @@
-//! `bbq explain` and `bbq message delete|promote`: commands for individual messages.
+//! `bbq explain` and `bbq message delete|promote`: commands for individual messages. Those that take an id
+//! are in `job`.
 //!
 //! Messages are selected by sequence number or by a filter. A filter is applied page by page, so a failure
 //! can leave it partly applied; the error then says how many messages were affected.
@@ -16,6 +17,7 @@ use super::GlobalArgs;
 use super::argument::{attribute, check_one_value_per_key, integer};
 use super::connection::with_client;
 use super::inspect::{StateFlag, message_filter};
+use super::job::JobCommand;
 use super::output::{Output, escape, escape_lines, print_stderr};
 use super::record::{count_with_noun, count_with_verb, json_object};
 
@@ -40,6 +42,14 @@ pub struct Explain {
 
 #[derive(Debug, Subcommand)]
 pub enum MessageCommand {
+    #[command(flatten)]
+    ById(JobCommand),
+    #[command(flatten)]
+    BySelection(SelectionCommand),
+}
+
+#[derive(Debug, Subcommand)]
+pub enum SelectionCommand {
     /// Delete messages in any state; if a message is leased, its consumer is notified
     Delete(SelectionArgs),
     /// Make scheduled and retrying messages ready now
@@ -107,6 +117,15 @@ impl Explain {
 
 impl MessageCommand {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        match self {
+            Self::ById(command) => command.run(global).await,
+            Self::BySelection(command) => command.run(global).await,
+        }
+    }
+}
+
+impl SelectionCommand {
+    async fn run(self, global: &GlobalArgs) -> Result<()> {
         with_client(global, async |client| {
             let (selection, result, verb) = match &self {
                 Self::Delete(selection) => (

@@ -11,12 +11,13 @@ use std::fmt;
 use std::io::{self, IsTerminal as _};
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use bbq_client::{Client, Message, Published, proto};
 use bytes::Bytes;
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use clap::error::ErrorKind;
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 use serde_json::{Value, json};
@@ -26,9 +27,9 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::GlobalArgs;
-use super::argument::{attribute, check_one_value_per_key, duration, integer, wait};
+use super::argument::{attribute, check_one_value_per_key, duration, integer, time, wait};
 use super::connection::with_client;
-use super::output::Output;
+use super::output::{Output, print_stderr};
 use super::record::{count_with_noun, count_with_verb, json_object};
 
 /// The maximum size of a body that is read from a file or standard input. No server accepts a larger message,
@@ -82,6 +83,9 @@ struct MessageProperties {
     /// How long each message waits before it can be delivered
     #[arg(long, value_name = "DURATION", value_parser = wait, allow_hyphen_values = true)]
     delay: Option<Duration>,
+    /// When each message can be delivered, at most 10 years ahead, such as 2027-03-01T09:00:00+01:00
+    #[arg(long, visible_alias = "deliver-at", value_name = "TIME", value_parser = time, conflicts_with = "delay")]
+    at: Option<SystemTime>,
     /// How long each message may wait for a consumer
     #[arg(long, visible_alias = "ttl", value_name = "DURATION", value_parser = duration,
         allow_hyphen_values = true)]
@@ -96,6 +100,13 @@ struct MessageProperties {
         conflicts_with = "lines"
     )]
     deduplication_id: String,
+    /// An id for `bbq message show` and `cancel`; nothing is stored while a message with this id is unfinished.
+    /// Requires a single message
+    #[arg(long, value_parser = NonEmptyStringValueParser::new(), conflicts_with = "lines")]
+    id: Option<String>,
+    /// Take the place of an unfinished message with this --id; a running one may finish first
+    #[arg(long, requires = "id")]
+    replace: bool,
 }
 
 impl MessageProperties {
@@ -109,13 +120,25 @@ impl MessageProperties {
             delay: self.delay,
             time_to_live: self.time_to_live,
             deduplication_id: self.deduplication_id.clone(),
+            deliver_at: self.at,
+            id: self.id.clone().unwrap_or_default(),
+            replace: self.replace,
+        }
+    }
+
+    /// Why the server has called the message a duplicate.
+    fn duplicate_cause(&self) -> &'static str {
+        match (self.id.is_some() && !self.replace, self.deduplication_id.is_empty()) {
+            (true, true) => "an unfinished message has this id; --replace takes its place",
+            (true, false) => "an unfinished message has this id, or an earlier one had this deduplication id",
+            (false, _) => "an earlier message had this deduplication id",
         }
     }
 }
 
 impl Publish {
     pub(super) async fn run(mut self, global: &GlobalArgs) -> Result<()> {
-        self.reject_shared_deduplication_id()?;
+        self.reject_shared_id()?;
         check_one_value_per_key("--attr", &self.properties.attributes)?;
         if let Some(topic) = self.topic.take() {
             return self.publish_to_topic(topic, global).await;
@@ -132,19 +155,21 @@ impl Publish {
         .await
     }
 
-    /// Fails if `--deduplication-id` would apply to several messages. The server would confirm all of them,
-    /// but store only the first.
-    fn reject_shared_deduplication_id(&self) -> Result<()> {
+    /// Fails if `--id` or `--deduplication-id` would apply to several messages. The server would confirm all of
+    /// them, but keep only one.
+    fn reject_shared_id(&self) -> Result<()> {
         let body_in_queue_position = usize::from(self.topic.is_some() && self.queue.is_some());
-        if self.properties.deduplication_id.is_empty()
+        if self.properties.deduplication_id.is_empty() && self.properties.id.is_none()
             || self.count == 1 && self.bodies.len() + body_in_queue_position <= 1
         {
             return Ok(());
         }
         let conflict = if self.count == 1 { "several bodies" } else { "'--count <COUNT>'" };
+        let flag = if self.properties.id.is_some() { "--id" } else { "--deduplication-id" };
+        let kept = if self.properties.replace { "last" } else { "first" };
         let message = format!(
-            "the argument '--deduplication-id <ID>' cannot be used with {conflict}: only the first message \
-             would be stored; publish each with its own id"
+            "the argument '{flag} <ID>' cannot be used with {conflict}: only the {kept} message would be \
+             stored; publish each with its own id"
         );
         Err(usage_error(ErrorKind::ArgumentConflict, message).into())
     }
@@ -195,6 +220,9 @@ impl Publish {
             let note = if duplicate { " (a duplicate)" } else { "" };
             let json = json!({"queue": queue, "sequence": sequence, "duplicate": duplicate});
             output.print_result(format_args!("{sequence}{note}"), &json)?;
+            if duplicate && !output.is_json() {
+                print_stderr(format_args!("nothing was stored: {}", self.properties.duplicate_cause()));
+            }
         }
         Ok(())
     }
@@ -395,11 +423,14 @@ impl TopicTarget {
         global: &GlobalArgs,
     ) -> Result<()> {
         let mut output = Output::new(global);
-        for routed in client.publish_all_to_topic(&self.topic, &self.routing_key, messages).await? {
+        let results = client.publish_to_topic_with_results(&self.topic, &self.routing_key, messages).await?;
+        for proto::PublishResult { routed, duplicate, .. } in results {
             let destinations: Vec<_> =
                 routed.iter().map(|copy| format!("{} {}", copy.queue, copy.sequence)).collect();
             let text = if destinations.is_empty() {
                 "no binding matched".to_owned()
+            } else if duplicate {
+                format!("{} (a duplicate)", destinations.join(", "))
             } else {
                 destinations.join(", ")
             };
@@ -407,6 +438,7 @@ impl TopicTarget {
                 ("topic", self.topic.as_str().into()),
                 ("routing_key", self.routing_key.as_str().into()),
                 ("routed", routed.iter().map(routed_json).collect::<Vec<_>>().into()),
+                ("duplicate", duplicate.then_some(true).into()),
             ]);
             output.print_result(text, &json.into())?;
         }

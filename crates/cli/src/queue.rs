@@ -478,6 +478,7 @@ mod tests {
             max_bytes: 1,
             overflow: 1,
             deduplication_window: duration(60),
+            outcome_retention: duration(60),
             single_active_consumer: true,
             paused: true,
             description: "work".into(),

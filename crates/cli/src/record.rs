@@ -26,6 +26,9 @@ pub(super) fn message_json(message: &Message) -> Map<String, Value> {
         delay,
         time_to_live,
         deduplication_id,
+        deliver_at,
+        id,
+        replace,
     } = message;
     let text = |text: &str| if text.is_empty() { Value::Null } else { text.into() };
     json_object([
@@ -37,6 +40,10 @@ pub(super) fn message_json(message: &Message) -> Map<String, Value> {
         ("delay", delay.map(format_duration).into()),
         ("time_to_live", time_to_live.map(format_duration).into()),
         ("deduplication_id", text(deduplication_id)),
+        // The server accepts any time in the past, but one before 1970 cannot be formatted.
+        ("deliver_at", deliver_at.map(|at| format_time(at.max(SystemTime::UNIX_EPOCH))).into()),
+        ("id", text(id)),
+        ("replace", replace.then_some(true).into()),
     ])
 }
 
@@ -75,7 +82,15 @@ pub(super) fn format_time(at: SystemTime) -> String {
 
 /// Formats a duration as `1h 30m`.
 pub(super) fn format_duration(duration: Duration) -> String {
-    humantime::format_duration(duration).to_string()
+    const DAY_SECONDS: u64 = 24 * 3600;
+    // `humantime` would use months of 30.44 days, and turn 90 days into `2months 29days 2h 52m 48s`.
+    let days @ 31.. = duration.as_secs() / DAY_SECONDS else {
+        return humantime::format_duration(duration).to_string();
+    };
+    match duration.saturating_sub(Duration::from_secs(days * DAY_SECONDS)) {
+        Duration::ZERO => format!("{days}days"),
+        rest => format!("{days}days {}", humantime::format_duration(rest)),
+    }
 }
 
 /// Formats a protobuf duration as `1h 30m`.
@@ -184,6 +199,7 @@ mod tests {
         assert_eq!(format_timestamp(Some(at)).unwrap(), "2026-11-23T17:00:00.001Z");
         assert_eq!(format_timestamp(None), None);
         assert_eq!(format_duration(Duration::from_millis(1500)), "1s 500ms");
+        assert_eq!(format_duration(Duration::from_secs(90 * 24 * 3600 + 60)), "90days 1m");
     }
 
     #[test]

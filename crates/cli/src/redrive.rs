@@ -62,6 +62,8 @@ struct SourceSample {
     count: u64,
     /// How many of them have no body.
     lost: u64,
+    /// How many of the others have an id.
+    with_id: u64,
     /// Whether the source queue has been deleted.
     is_source_deleted: bool,
 }
@@ -245,12 +247,14 @@ impl Redrive {
         let page = PageRequest { size: SAMPLE_SIZE, token: String::new() };
         for peeked in client.peek(queue, proto::MessageState::Ready, page).await?.items {
             let is_lost = peeked.last_failure.is_some_and(|failure| failure.error == REASON_DISK_DAMAGE);
-            let mut attributes = peeked.message.unwrap_or_default().attributes;
+            let proto::Message { mut attributes, id, .. } = peeked.message.unwrap_or_default();
             let sample = remaining.by_source.entry(attributes.remove(SOURCE_ATTRIBUTE)).or_default();
             sample.count += 1;
-            sample.lost += u64::from(
-                is_lost || attributes.get(REASON_ATTRIBUTE).is_some_and(|it| it == REASON_DISK_DAMAGE),
-            );
+            if is_lost || attributes.get(REASON_ATTRIBUTE).is_some_and(|it| it == REASON_DISK_DAMAGE) {
+                sample.lost += 1;
+            } else if !id.is_empty() {
+                sample.with_id += 1;
+            }
         }
         if queue != self.queue {
             // Only the dead letters of `self.queue` were asked for.
@@ -288,20 +292,28 @@ impl RemainingMessages {
                 self.not_ready_count
             ));
         }
-        for (source, SourceSample { count, lost, is_source_deleted }) in &self.by_source {
+        for (source, SourceSample { count, lost, with_id, is_source_deleted }) in &self.by_source {
             if *lost > 0 {
                 lines.push(format!(
                     "  {lost} destroyed by disk damage; publish them again, and delete them here"
                 ));
             }
             let count @ 1.. = count - lost else { continue };
+            // Why a message stays although it was selected and has a destination.
+            let id_conflict = "a newer or unfinished message has the same id";
+            let late = "arrived or requeued during the redrive; redrive again";
+            let passed_over = match *with_id {
+                0 => late.to_owned(),
+                with_id if with_id == count => {
+                    format!("not moved because {id_conflict}; `bbq message show QUEUE ID` shows it")
+                }
+                with_id => format!("{late}, except for up to {with_id} where {id_conflict}"),
+            };
             let reason = match source {
                 None if source_filter.is_empty() && target.is_empty() => {
                     "published there directly; --target QUEUE moves them".to_owned()
                 }
-                None if source_filter.is_empty() => {
-                    "arrived or requeued during the redrive; redrive again".to_owned()
-                }
+                None if source_filter.is_empty() => passed_over,
                 None => "published there directly".to_owned(),
                 Some(source) if !source_filter.is_empty() && source != source_filter => {
                     format!("from {source}, excluded by --source {source_filter}")
@@ -312,9 +324,7 @@ impl RemainingMessages {
                          create it again"
                     )
                 }
-                Some(source) => {
-                    format!("from {source}, arrived or requeued during the redrive; redrive again")
-                }
+                Some(source) => format!("from {source}, {passed_over}"),
             };
             lines.push(format!("  {count} {reason}"));
         }
@@ -350,7 +360,8 @@ mod tests {
 
     #[test]
     fn remaining_messages_are_listed_with_a_reason_and_a_remedy() {
-        let sample = |count, is_source_deleted| SourceSample { count, lost: 0, is_source_deleted };
+        let sample =
+            |count, is_source_deleted| SourceSample { count, lost: 0, with_id: 0, is_source_deleted };
         let by_source = [
             (None, sample(1, false)),
             (Some("gone".to_owned()), sample(2, true)),

@@ -1,4 +1,4 @@
-//! `bbq schedule create|show|list|update|pause|resume|delete`.
+//! `bbq schedule create|show|list|update|pause|resume|run|delete`.
 //!
 //! [`SpecArgs`] serves both clap and serde, so the flags and the keys of a `bbq apply` file cannot diverge.
 //! Whichever command prints a schedule also warns on standard error if it has a problem or has skipped times.
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use bbq_client::proto::{MissedPolicy, Schedule, ScheduleSpec};
-use bbq_client::{Client, Message};
+use bbq_client::{Client, Message, Published};
 use clap::{Args, Subcommand, ValueEnum};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
@@ -81,6 +81,11 @@ pub enum ScheduleCommand {
         /// The schedule
         name: String,
     },
+    /// Publish the schedule's message now, even if it is paused; its times do not change
+    Run {
+        /// The schedule
+        name: String,
+    },
     /// Delete a schedule; the messages that it has published stay
     Delete {
         /// The schedule
@@ -148,6 +153,18 @@ pub(super) struct SpecArgs {
         allow_hyphen_values = true)]
     #[serde(deserialize_with = "field::duration")]
     time_to_live: Option<Duration>,
+    /// Skip a time while the last run is unfinished; short for --id schedule:NAME --replace=false
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true",
+        conflicts_with_all = ["id", "replace"])]
+    #[serde(deserialize_with = "field::flag")]
+    skip_unfinished: Option<bool>,
+    /// The message's id, which keeps runs from overlapping; '' for none
+    #[arg(long)]
+    id: Option<String>,
+    /// With an id, let one run wait for an unfinished one, instead of skipping the time
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[serde(deserialize_with = "field::flag")]
+    replace: Option<bool>,
     /// Whether missed times publish one message together, or nothing [default: fire-once]
     #[arg(long, value_enum)]
     #[serde(deserialize_with = "field::choice")]
@@ -186,7 +203,7 @@ impl SpecArgs {
         // The server replaces the message as a whole, so the parts that are not given come from the old one.
         let schedule = client.get_schedule(name).await?;
         let current = schedule.spec.clone().unwrap_or_default();
-        let desired = self.over(current.clone());
+        let desired = self.over(name, current.clone());
         let mask = changed_fields(&current, &desired);
         if mask.is_empty() {
             return Ok((schedule, unchanged));
@@ -194,13 +211,27 @@ impl SpecArgs {
         Ok((client.update_schedule(name, desired, mask).await?, changed))
     }
 
-    /// Returns `base` with the given settings in place of its own.
-    pub(super) fn over(&self, base: ScheduleSpec) -> ScheduleSpec {
+    /// Whether a file gives both `skip_unfinished` and a setting that it stands for.
+    pub(super) fn has_conflict(&self) -> bool {
+        self.skip_unfinished.is_some() && (self.id.is_some() || self.replace.is_some())
+    }
+
+    /// Returns `base`, the settings of the schedule `name`, with the given settings in place of its own.
+    pub(super) fn over(&self, name: &str, base: ScheduleSpec) -> ScheduleSpec {
         let missed = self.missed.map(|missed| match missed {
             MissedFlag::FireOnce => MissedPolicy::FireOnce,
             MissedFlag::Skip => MissedPolicy::Skip,
         });
         let message = base.message.map(Message::from).unwrap_or_default();
+        let (id, replace) = match self.skip_unfinished {
+            Some(true) => (format!("schedule:{name}"), false),
+            Some(false) if !message.replace => (String::new(), false),
+            Some(false) | None => {
+                let id = self.id.clone().unwrap_or(message.id);
+                let replace = self.replace.unwrap_or(message.replace && !id.is_empty());
+                (id, replace)
+            }
+        };
         let message = Message {
             body: self.body.clone().map_or(message.body, Into::into),
             attributes: self
@@ -213,6 +244,9 @@ impl SpecArgs {
             delay: self.delay.or(message.delay).filter(|delay| !delay.is_zero()),
             time_to_live: self.time_to_live.or(message.time_to_live).filter(|time| !time.is_zero()),
             deduplication_id: message.deduplication_id,
+            deliver_at: message.deliver_at,
+            id,
+            replace,
         };
         ScheduleSpec {
             cron: self.cron.clone().unwrap_or(base.cron),
@@ -238,7 +272,7 @@ pub(super) fn default_spec() -> ScheduleSpec {
 
 /// The update mask that turns `current` into `desired`.
 pub(super) fn changed_fields(current: &ScheduleSpec, desired: &ScheduleSpec) -> Vec<String> {
-    let message = |spec: &ScheduleSpec| spec.message.clone().unwrap_or_default();
+    let message = |spec: &ScheduleSpec| Message::from(spec.message.clone().unwrap_or_default());
     let fields = [
         ("cron", current.cron != desired.cron),
         ("time_zone", current.time_zone != desired.time_zone),
@@ -264,7 +298,7 @@ impl ScheduleCommand {
                 Self::Create(CreateScheduleArgs { name, spec }) => {
                     let existed = client.get_schedule(&name).await.is_ok();
                     let outcome = if existed { "already exists with these settings" } else { "is ready" };
-                    (client.create_schedule(&name, spec.over(ScheduleSpec::default())).await?, outcome)
+                    (client.create_schedule(&name, spec.over(&name, ScheduleSpec::default())).await?, outcome)
                 }
                 Self::Update(args) => {
                     let (name, spec) = args.into_change()?;
@@ -283,6 +317,7 @@ impl ScheduleCommand {
                     return print(&mut output, &schedule, &schedule_text(&schedule));
                 }
                 Self::List { queue } => return list(&client, &queue, &mut output).await,
+                Self::Run { name } => return run_now(&client, &name, &mut output).await,
                 Self::Delete { name } => {
                     client.delete_schedule(&name).await?;
                     let json = json!({"deleted": name});
@@ -308,6 +343,16 @@ impl UpdateScheduleArgs {
         }
         Ok((self.name, self.spec))
     }
+}
+
+async fn run_now(client: &Client, name: &str, output: &mut Output) -> Result<()> {
+    let Published { sequence, duplicate } = client.run_schedule(name).await?;
+    let text = if duplicate {
+        format!("schedule {name} has published nothing: its last run, message {sequence}, is unfinished")
+    } else {
+        format!("schedule {name} has published message {sequence}")
+    };
+    output.print_result(text, &json!({"name": name, "sequence": sequence, "duplicate": duplicate}))
 }
 
 async fn list(client: &Client, queue: &str, output: &mut Output) -> Result<()> {
@@ -341,9 +386,15 @@ fn warnings(schedule: &Schedule) -> Vec<String> {
     }
     if *skipped > 0 {
         let last = format_timestamp(schedule.last_skipped_at).unwrap_or_default();
+        let message = schedule.spec.as_ref().and_then(|spec| spec.message.clone());
+        let Message { id, replace, .. } = message.unwrap_or_default().into();
+        let advice = if id.is_empty() || replace {
+            "with a longer --missed-after, late times still fire"
+        } else {
+            "it skips a time while its last run is unfinished, or after --missed-after"
+        };
         warnings.push(format!(
-            "warning: schedule {name} has skipped {}, most recently at {last}; with a longer \
-             --missed-after, late times still fire",
+            "warning: schedule {name} has skipped {}, most recently at {last}; {advice}",
             count_with_noun(*skipped, "time")
         ));
     }

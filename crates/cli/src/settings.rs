@@ -100,6 +100,10 @@ pub(super) struct SettingsArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     #[serde(deserialize_with = "field::duration")]
     deduplication_window: Option<Duration>,
+    /// How long the outcome of a message with an id is kept, at most 365d [default: 3d]
+    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
+    #[serde(deserialize_with = "field::duration")]
+    outcome_retention: Option<Duration>,
     /// Deliver at most this fast across all consumers, such as 5/s, 100/m, 1000/h or 10/15m; none for no
     /// limit [default: none]
     #[arg(long, value_name = "COUNT/PERIOD", value_parser = rate, allow_hyphen_values = true)]
@@ -237,6 +241,7 @@ impl SettingsArgs {
             ("rate_limit", self.rate.is_some() || self.burst.is_some()),
             ("max_in_flight_per_key", self.max_in_flight_per_key.is_some()),
             ("circuit_breaker", self.circuit_breaker.is_some() || self.has_breaker_times()),
+            ("outcome_retention", self.outcome_retention.is_some()),
         ];
         given.into_iter().filter(|&(_, given)| given).map(|(name, _)| name.to_owned()).collect()
     }
@@ -288,6 +293,7 @@ impl TryFrom<SettingsArgs> for proto::QueueSettings {
             max_bytes: settings.max_bytes.unwrap_or_default(),
             overflow: overflow.into(),
             deduplication_window: settings.deduplication_window.map(to_proto_duration),
+            outcome_retention: settings.outcome_retention.map(to_proto_duration),
             single_active_consumer: settings.single_active_consumer.unwrap_or_default(),
             paused: settings.paused.unwrap_or_default(),
             description: settings.description.unwrap_or_default(),
@@ -378,6 +384,7 @@ pub(super) fn with_defaults(mut settings: proto::QueueSettings) -> proto::QueueS
     );
     let wire = |duration: bbq_types::Duration| Some(to_proto_duration(duration.into()));
     settings.lease_duration = settings.lease_duration.or(wire(defaults.lease_duration));
+    settings.outcome_retention = settings.outcome_retention.or(wire(defaults.outcome_retention));
     settings.max_attempts = settings.max_attempts.or(Some(defaults.max_attempts));
     let backoff = match defaults.retry_backoff {
         Some(RetryBackoff { initial, multiplier_thousandths, max }) => proto::RetryBackoff {
@@ -451,6 +458,7 @@ pub(super) fn settings_json(settings: &proto::QueueSettings) -> Map<String, Valu
         ("rate_limit", rate_limit.into()),
         ("max_in_flight_per_key", count(settings.max_in_flight_per_key.into())),
         ("circuit_breaker", circuit_breaker.into()),
+        ("outcome_retention", format_proto_duration(settings.outcome_retention).into()),
     ])
 }
 

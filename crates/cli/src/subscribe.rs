@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::GlobalArgs;
 use super::argument::{command, duration, integer};
 use super::connection::{cancel_on_signal, cancel_on_signals, lazy_client, with_client};
-use super::exec::{CommandRunner, EXEC_HELP, SettlementTracker};
+use super::exec::{CommandRunner, EXEC_HELP, SettlementTracker, StdoutUse};
 use super::output::{Output, print_stderr};
 use super::record::{self, count_with_verb};
 
@@ -63,6 +63,10 @@ pub struct Subscribe {
     #[arg(long, value_name = "DURATION", requires = "exec", value_parser = duration,
         allow_hyphen_values = true)]
     snooze: Option<Duration>,
+    /// With --exec, keep the standard output for a message with an id as its result, at most 16 KiB, instead
+    /// of printing it
+    #[arg(long, requires = "exec")]
+    result: bool,
     /// The maximum number of messages leased at once [default: 100; with --exec, the value of --parallel]
     #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(1..=u32::MAX.into()),
         allow_negative_numbers = true)]
@@ -76,7 +80,7 @@ pub struct Subscribe {
 }
 
 enum DeliverySource {
-    Stream(Subscription),
+    Stream(Box<Subscription>),
     Poller(Poller),
 }
 
@@ -109,7 +113,8 @@ impl Subscribe {
     /// Runs commands until `--count` is reached or a signal arrives.
     async fn run_commands(&self, client: &Client, command: &str, output: Output) -> Result<()> {
         let [stop, kill] = cancel_on_signals()?;
-        let runner = CommandRunner::new(command, self.snooze, stop.clone(), output);
+        let stdout = if self.result { StdoutUse::Result } else { StdoutUse::Print };
+        let runner = CommandRunner::new(command, stdout, self.snooze, stop.clone(), output);
         tokio::spawn(async move {
             stop.cancelled().await;
             print_stderr("stopping: no new commands start; interrupt again to kill the running ones");
@@ -175,7 +180,7 @@ impl Subscribe {
         if let Some(lease_duration) = self.lease_duration {
             builder = builder.lease_duration(lease_duration);
         }
-        Ok(DeliverySource::Stream(builder.start().await?))
+        Ok(DeliverySource::Stream(Box::new(builder.start().await?)))
     }
 
     /// Whether to poll with Receive instead of streaming; see the module documentation.

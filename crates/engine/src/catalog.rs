@@ -143,7 +143,7 @@ impl Engine {
         let now = self.record.now;
         self.queues.entry(id).and_modify(|queue| queue.set_settings(settings, now));
         self.end_queue_delay(id, effects, |queue| queue.apply_new_delay(now));
-        self.schedule_pruning(id);
+
         self.dirty_queues.insert(id);
         self.recount(id);
         Outcome::Updated(Updated::Done)
@@ -165,8 +165,7 @@ impl Engine {
             self.opaque_rows.mark_dirty(RowKey::labels(id));
         }
         self.footprint = self.footprint.minus(queue.counted_footprint);
-        self.deduplication_id_count -= queue.deduplication.len();
-        queue.deduplication.prune_at.map(|at| self.prune_schedule.remove(&(at, id)));
+        self.withdrawn.remove_queue(id);
         self.blocked_count -= queue.blocked_count();
         self.tracked_count -= queue.tracked_count();
         self.lease_owners.schedule_removal(id);

@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use bbq_types::{
     Attempt, Change, DeliveryState, DeliveryStatus, Duration, Epoch, History, Lane, LaneKind, LapsedLease,
-    Lease, LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, OnExpiry, QueueId, QueueSettings,
-    Receipt, ReceiptFailure, Retry, Sequence, SubQueue, Timestamp,
+    Lease, LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, OnExpiry, OutcomeKind, QueueId,
+    QueueSettings, Receipt, ReceiptFailure, Retry, Sequence, SubQueue, Timestamp,
 };
 
 use super::index::owner_key;
@@ -62,8 +62,11 @@ impl Engine {
             });
             let state = lease.and_then(|lease| start_attempt(queue, candidate, lease, effects));
             let Some(state) = state else { continue };
-            let DeliveryState { attempt, .. } = state;
-            granted.push(GrantedLease { sequence, attempt, counted_attempts: state.counted_attempts() });
+            let state = self.withdrawn.pause_if_successor(id, sequence, &state, now).unwrap_or_else(|| {
+                let counted_attempts = state.counted_attempts();
+                granted.push(GrantedLease { sequence, attempt: state.attempt, counted_attempts });
+                state
+            });
             queue.set_delivery_state(sequence, state.clone());
             effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state: state });
         }
@@ -84,12 +87,17 @@ impl Engine {
         let Some(queue) = self.queues.get(&id) else { return Outcome::NoQueue };
         let has_breaker = queue.settings().circuit_breaker.is_some();
         // In an at-most-once queue, an ack is the permission to start. Only one may succeed.
-        let if_gone = if queue.at_most_once() { Err(ReceiptFailure::Gone) } else { Ok(()) };
+        let is_start = queue.at_most_once();
+        let if_gone = if is_start { Err(ReceiptFailure::Gone) } else { Ok(()) };
         self.for_each_lease(id, lease_refs, 0..lease_refs.len(), if_gone, |engine, sequence| {
+            if is_start && engine.delivery_state(id, sequence).is_some_and(DeliveryState::is_cancelled) {
+                engine.settle(id, sequence, OutcomeKind::Cancelled, effects);
+                return Err(ReceiptFailure::Gone);
+            }
             if has_breaker {
                 engine.record_ack(id, sequence, effects);
             }
-            engine.settle(id, sequence, effects);
+            engine.settle(id, sequence, OutcomeKind::Acked, effects);
             Ok(())
         })
     }
@@ -209,7 +217,7 @@ impl Engine {
                 crashes: crashes_before,
                 is_retry: last_failure.is_some(),
                 last_failure,
-                lapsed: None,
+                ..History::default()
             }
             .into_shared(),
             lane_key: None,
@@ -254,8 +262,14 @@ impl Engine {
     }
 
     /// Removes a message that has been dealt with, for example by an ack.
-    pub(super) fn settle(&mut self, id: QueueId, sequence: Sequence, effects: &mut Effects) {
-        self.remove_tracked(id, sequence, LeaseEnd::Settled, effects);
+    pub(super) fn settle(
+        &mut self,
+        id: QueueId,
+        sequence: Sequence,
+        kind: OutcomeKind,
+        effects: &mut Effects,
+    ) {
+        self.remove_tracked(id, sequence, kind, LeaseEnd::Settled, effects);
     }
 
     /// Removes a tracked message. If it is leased, `end` is reported as the reason the lease ended.
@@ -263,6 +277,7 @@ impl Engine {
         &mut self,
         id: QueueId,
         sequence: Sequence,
+        kind: OutcomeKind,
         end: LeaseEnd,
         effects: &mut Effects,
     ) {
@@ -276,6 +291,8 @@ impl Engine {
         self.remove_from_indexes(id, sequence, &state);
         self.report_lease_end(id, sequence, &state, end, effects);
         effects.settle(SettledMessage { queue: id, sub_queue: state.sub_queue, sequence });
+        self.report_outcome(id, sequence, kind, Some(&state), effects);
+        self.release_successor(id, &state, effects);
     }
 
     /// Records that a delivered message left the queue as a dead letter, so that a late ack fails.
@@ -392,6 +409,7 @@ impl Engine {
             DeliveryStatus::Leased(lease) => {
                 self.timers.insert(lease.deadline, id, sequence);
                 self.lease_owners.insert(lease, id, sequence);
+                self.withdrawn.insert(id, sequence, state);
             }
             DeliveryStatus::Delayed { until } => self.timers.insert(*until, id, sequence),
             DeliveryStatus::Ready
@@ -412,6 +430,7 @@ impl Engine {
         };
         self.timers.remove(lease.deadline, id, sequence);
         self.lease_owners.remove(lease, id, sequence);
+        self.withdrawn.remove(id, state);
     }
 }
 
@@ -481,7 +500,7 @@ fn start_attempt(
     let epoch = lease.epoch;
     let status = DeliveryStatus::Leased(lease);
     queue.end_turn_of(lane);
-    let history = History { lapsed: None, ..history }.into_shared();
+    let history = History { lapsed: None, awaits_predecessor: false, ..history }.into_shared();
     Some(DeliveryState {
         attempt,
         uncounted,

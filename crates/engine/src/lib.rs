@@ -14,6 +14,7 @@
 
 mod boxed_map;
 mod catalog;
+mod ids;
 mod index;
 mod leases;
 mod memory;
@@ -36,20 +37,21 @@ use std::ops::Bound;
 
 use bbq_types::{
     Change, Command, DeliveryState, DeliveryStatus, DirtyRecords, Duration, EngineRecord, Epoch, LeaseOwner,
-    LeaseOwnerId, QueueId, QueueName, QueueRecord, RETAINED_BYTES_MAX, Sequence, SmallList, Timestamp,
+    LeaseOwnerId, OutcomeKind, QueueId, QueueName, QueueRecord, RETAINED_BYTES_MAX, Sequence, SmallList,
+    Timestamp,
 };
 use boxed_map::BoxedMap;
 pub use catalog::DeadLetterTarget;
+use ids::Withdrawn;
 use index::{LeaseOwners, Timers};
 pub use memory::{
-    BLOCKED_BYTES, DEDUPLICATION_ID_BYTES, DELAYED_RUN_BYTES, Footprint, PAGE_RECORD_BYTES, SCHEDULED_BYTES,
-    SHORT_TEXT_BYTES, StateMemory, TOMBSTONE_BYTES, TRACKED_BYTES, binding_bytes_max, queue_bytes,
-    topic_bytes,
+    BLOCKED_BYTES, DELAYED_RUN_BYTES, Footprint, PAGE_RECORD_BYTES, SCHEDULED_BYTES, SHORT_TEXT_BYTES,
+    StateMemory, TOMBSTONE_BYTES, TRACKED_BYTES, binding_bytes_max, queue_bytes, topic_bytes,
 };
 use opaque_rows::OpaqueRows;
 pub use outcome::{
-    Created, Effects, EndedLease, FailedAttempt, FailureKind, GrantedLease, LeaseEnd, Outcome, PriorResult,
-    PublishError, RestoredLease, Resumed, StaleAck, TopicOutcome, Updated,
+    Cancelled, Created, Effects, EndedLease, FailedAttempt, FailureKind, GrantedLease, LeaseEnd, Outcome,
+    PriorResult, PublishError, RestoredLease, Resumed, StaleAck, TopicOutcome, Updated,
 };
 use producers::Producers;
 pub use publish::{Deduplicated, Removals};
@@ -77,10 +79,7 @@ pub struct Engine {
     opaque_rows: OpaqueRows,
     /// The queues whose record changed since the last [`Self::take_dirty`].
     dirty_queues: BTreeSet<QueueId>,
-    /// The number of deduplication ids in all queues.
-    deduplication_id_count: usize,
-    /// When the oldest deduplication id of each queue expires.
-    prune_schedule: BTreeSet<(Timestamp, QueueId)>,
+    withdrawn: Withdrawn,
     /// See [`Self::blocked_count`].
     blocked_count: u64,
     /// See [`Self::tracked_count`].
@@ -249,7 +248,7 @@ impl Engine {
         outcome
     }
 
-    /// The removal of a message can change its queue's record, for example the cursor or the forgotten ids.
+    /// The removal of a message can change its queue's record, for example the cursor.
     fn mark_settled_dirty(&mut self, changes: &[Change]) {
         let settled = changes.iter().filter(|change| matches!(change, Change::Settled { .. }));
         let mut last = None;
@@ -277,8 +276,14 @@ impl Engine {
             Command::Publish(publication) => self.publish(publication, effects),
             Command::Drop { queue, candidates } => self.drop_messages(queue, &candidates, effects),
             Command::DeleteMessages { queue, candidates } => {
-                self.delete_messages(queue, &candidates, effects)
+                self.delete_messages(queue, &candidates, OutcomeKind::Deleted, effects)
             }
+            Command::DeleteExpired { queue, candidates } => {
+                self.delete_messages(queue, &candidates, OutcomeKind::Expired, effects)
+            }
+            Command::Cancel { queue, id, holder } => self.cancel(queue, id, holder, effects),
+            Command::AddResults { queue, results } => Self::add_results(queue, results, effects),
+            Command::EvictOutcomes { queue, before } => self.evict_outcomes(queue, before),
             Command::Promote { queue, sequences } => self.promote(queue, &sequences, effects),
             Command::DeadLetterLost { queue, candidates } => {
                 self.dead_letter_lost(queue, &candidates, effects)
@@ -351,6 +356,7 @@ impl Engine {
     pub fn verify(&self) {
         let mut timers = Timers::default();
         let mut lease_owners = LeaseOwners::default();
+        let mut withdrawn = Withdrawn::default();
         let mut sources = BTreeMap::<_, BTreeSet<_>>::new();
         for (&id, queue) in self.queues.iter() {
             let record = queue.record();
@@ -379,6 +385,7 @@ impl Engine {
                 if let DeliveryStatus::Delayed { until } = state.status {
                     timers.insert(until, id, sequence);
                 }
+                withdrawn.insert(id, sequence, state);
                 let Some(lease) = state.lease() else { continue };
                 assert!(lease.epoch >= state.epoch, "a lease is older than its attempt");
                 assert!(lease.granted_at <= self.record.now, "{sequence} was leased in the future");
@@ -389,12 +396,7 @@ impl Engine {
         self.topics.verify(&self.queues);
         self.verify_memory();
         self.producers.verify();
-        let deduplication_id_count =
-            self.queues.values().map(|queue| queue.deduplication.len()).sum::<usize>();
-        assert_eq!(self.deduplication_id_count, deduplication_id_count, "wrong deduplication id count");
-        let prune_at =
-            self.queues.iter().filter_map(|(&id, queue)| Some((queue.deduplication.prune_at?, id)));
-        assert_eq!(self.prune_schedule, prune_at.collect(), "the prune schedule is out of date");
+        assert_eq!(self.withdrawn, withdrawn, "the index of withdrawn messages is out of date");
         let blocked = self.queues.values().map(Queue::blocked_count).sum::<u64>();
         assert_eq!(self.blocked_count, blocked, "wrong blocked count");
         let tracked = self.queues.values().map(Queue::tracked_count).sum::<usize>();

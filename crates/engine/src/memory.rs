@@ -19,8 +19,7 @@ const INDEX_ROOTS_BYTES: u64 = 768;
 const RECORD_ENTRY_BYTES: u64 = 48;
 /// The record of a publish that its queue's `delay` holds back.
 pub const DELAYED_RUN_BYTES: u64 = 48;
-/// A deduplication id.
-pub const DEDUPLICATION_ID_BYTES: u64 = 160;
+
 /// A message that was published with a delay, and has never been leased.
 pub const SCHEDULED_BYTES: u64 = 320;
 /// Any other tracked message. This includes a history with a short error text, so that leases which run out
@@ -56,7 +55,7 @@ pub(super) const PATTERN_NODE_BYTES: u64 = 512;
 pub struct Footprint {
     /// The queue itself, with its record.
     pub queue: u64,
-    pub deduplication_ids: u64,
+
     /// The resident messages that can be paged out; see [`Queue::is_pageable`]. Includes dead messages.
     /// The leader's pager bounds their total.
     pub pageable: u64,
@@ -78,7 +77,7 @@ impl Footprint {
     #[must_use]
     pub fn total(self) -> u64 {
         let waiting = self.pageable + self.pages + self.delayed_runs + self.look_ahead + self.tombstones;
-        self.queue + self.deduplication_ids + self.leased + waiting
+        self.queue + self.leased + waiting
     }
 
     pub(super) fn plus(self, other: Self) -> Self {
@@ -92,7 +91,7 @@ impl Footprint {
     fn zip_with(self, other: Self, combine: impl Fn(u64, u64) -> u64) -> Self {
         Self {
             queue: combine(self.queue, other.queue),
-            deduplication_ids: combine(self.deduplication_ids, other.deduplication_ids),
+
             pageable: combine(self.pageable, other.pageable),
             pages: combine(self.pages, other.pages),
             retry_page_count: combine(self.retry_page_count, other.retry_page_count),
@@ -132,8 +131,8 @@ const LABEL_BYTES: usize = 96;
 /// The memory of a queue with this record and no messages.
 #[must_use]
 pub fn queue_bytes(record: &QueueRecord) -> u64 {
-    let QueueRecord { name, settings, dead_letter_log, forgotten_ids, .. } = record;
-    let entries = dead_letter_log.ranges().len() + forgotten_ids.ranges().len();
+    let QueueRecord { name, settings, dead_letter_log, .. } = record;
+    let entries = dead_letter_log.ranges().len();
     let dead_letter_queue = settings.dead_letter_queue.as_ref().map_or(0, |name| name.as_str().len());
     let labels = record.labels.bytes() + record.labels.len().next_multiple_of(8) * LABEL_BYTES;
     let texts = name.as_str().len()
@@ -192,7 +191,7 @@ impl Queue {
         let pages = self.page_count() as u64;
         self.tracked_footprint.plus(Footprint {
             queue: queue_bytes(self.record()) + index_roots + self.own_lane_count() as u64 * LANE_BYTES,
-            deduplication_ids: self.deduplication_id_count() as u64 * DEDUPLICATION_ID_BYTES,
+
             pageable: 0,
             pages: if pages > 0 { PAGE_ROOTS_BYTES + pages * PAGE_RECORD_BYTES } else { 0 },
             retry_page_count: self.paged().pages_with_receipts,

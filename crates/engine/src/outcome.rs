@@ -59,6 +59,8 @@ pub enum Outcome {
         messages: u64,
     },
     ClockSet,
+    Cancelled(Cancelled),
+    OutcomesChanged,
     Pruned,
     /// The candidates that were leased. The others were blocked or no longer available.
     Leased(Vec<GrantedLease>),
@@ -80,6 +82,15 @@ pub enum Outcome {
     Moved {
         messages: u64,
     },
+}
+
+/// The result of cancelling an id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Cancelled {
+    /// Whether the newest message with the id was waiting, and has been removed.
+    pub was_waiting: bool,
+    /// The message with the id that is leased. Its consumer should be told.
+    pub leased: Option<Sequence>,
 }
 
 /// The result of creating a queue.

@@ -187,6 +187,7 @@ mod tests {
         engine.store_messages(
             QUEUE,
             (1..=messages).map(content).collect(),
+            &mut bbq_types::TakenIds::new(),
             crate::publish::KeyLanes::Use,
             effects,
         );

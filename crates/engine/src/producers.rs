@@ -444,7 +444,7 @@ mod tests {
         );
         let expiry = Timestamp(1).after(PRODUCER_RETENTION);
         assert!(!engine.needs_pruning(Timestamp(expiry.0 - 1)) && engine.needs_pruning(expiry));
-        engine.apply(expiry, Command::Prune { limit: 64 }, &mut Default::default());
+        engine.apply(expiry, Command::Prune { limit: 4 }, &mut Default::default());
         assert_eq!(engine.take_dirty().producers.len(), 4, "one command prunes a bounded number");
         engine.apply(expiry.after(Duration(1)), Command::Prune { limit: 1000 }, &mut Default::default());
         assert!(!engine.needs_pruning(expiry));

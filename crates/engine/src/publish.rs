@@ -3,14 +3,14 @@
 //! Invariants:
 //! - A publication is validated completely before anything changes, so it is atomic across queues.
 //! - Only applied publications are retained for retries. A rejected one is evaluated again when retried.
-//! - An expired deduplication id has no effect, whether or not it has been pruned.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bbq_types::{
-    Change, Content, DeduplicationId, DeliveryState, DeliveryStatus, Duration, Excess, FairnessKey, Fanout,
-    LeaseRef, LimitExceeded, LimitUnit, Overflow, Priority, ProducerRequest, Publication, PublishResult,
-    Published, QueueId, QueueRecord, Sequence, SmallList, SubQueue, Timestamp,
+    Change, Content, DeliveryState, DeliveryStatus, Duration, Excess, FairnessKey, Fanout, IdClaim, IdHolder,
+    IdKey, IdKind, LeaseRef, LimitExceeded, LimitUnit, OutcomeKind, Overflow, Priority, ProducerRequest,
+    Publication, PublishResult, Published, QueueId, QueueRecord, Sequence, SmallList, SubQueue, TakenIds,
+    Timestamp,
 };
 
 use super::outcome::{Effects, Outcome, PriorResult, PublishError, StaleAck};
@@ -74,12 +74,11 @@ impl Engine {
     pub fn deduplicate_all(
         &self,
         publication: &Publication,
-        now: Timestamp,
     ) -> Result<Vec<(&Queue, Deduplicated)>, PublishError> {
         let by_queue = publication.messages_by_queue().ok_or(PublishError::NoQueue)?;
         let deduplicate = |(id, messages): (QueueId, Vec<Content>)| {
             let queue = self.queues.get(&id).ok_or(PublishError::NoQueue)?;
-            Ok((queue, queue.deduplicate(&messages, now)))
+            Ok((queue, queue.deduplicate(&messages, &publication.taken_ids)))
         };
         by_queue.into_iter().map(deduplicate).collect()
     }
@@ -97,11 +96,11 @@ impl Engine {
             exceeded.map_or(Ok(()), |exceeded| Err(PublishError::Full(id, exceeded)))
         };
         if !publication.is_simple() {
-            let by_queue = self.deduplicate_all(publication, self.record.now)?;
-            let mut receiving_queues = by_queue.iter().filter(|(_, deduplicated)| deduplicated.messages > 0);
-            return receiving_queues.try_for_each(|(queue, deduplicated)| {
-                check_limits(queue, deduplicated.messages, deduplicated.bytes)
-            });
+            let by_queue = self.deduplicate_all(publication)?;
+            let growths = by_queue.iter().map(|(queue, deduplicated)| (queue, deduplicated.growth()));
+            let mut growing = growths.filter(|&(_, growth)| growth != Excess::default());
+            return growing
+                .try_for_each(|(queue, growth)| check_limits(queue, growth.messages, growth.bytes));
         }
         // The fast path copies nothing, because a topic can fan out to thousands of queues.
         let result = publication.fanout_sizes().try_for_each(|(fanout, bytes)| {
@@ -133,15 +132,16 @@ impl Engine {
         if let Err(reason) = self.check_publication(&publication) {
             return Outcome::PublishFailed(reason);
         }
-        let Publication { id, acks, messages, fanouts, uses_key_lanes, refusals } = publication;
+        let Publication { id, acks, messages, fanouts, uses_key_lanes, refusals, mut taken_ids } =
+            publication;
         let key_lanes = if uses_key_lanes { KeyLanes::Use } else { KeyLanes::Avoid };
         for (queue, lease_refs) in acks {
             for LeaseRef { sequence, .. } in lease_refs {
                 self.record_ack(queue, sequence, effects);
-                self.settle(queue, sequence, effects);
+                self.settle(queue, sequence, OutcomeKind::Acked, effects);
             }
         }
-        let published = self.fan_out(messages, &fanouts, key_lanes, effects);
+        let published = self.fan_out(messages, &fanouts, &mut taken_ids, key_lanes, effects);
         if let Some(request) = id {
             let result = PublishResult::new(&fanouts, &published).with_refusals(refusals);
             self.producers.record(request, result, self.record.now);
@@ -154,7 +154,7 @@ impl Engine {
         &mut self,
         mut messages: Vec<Content>,
         fanouts: &[Fanout],
-
+        taken: &mut TakenIds,
         key_lanes: KeyLanes,
         effects: &mut Effects,
     ) -> SmallList<Published> {
@@ -166,7 +166,7 @@ impl Engine {
                 true => std::mem::take(&mut messages),
                 false => selected.to_vec(),
             };
-            published.extend(self.store_messages(fanout.queue, selected, key_lanes, effects));
+            published.extend(self.store_messages(fanout.queue, selected, taken, key_lanes, effects));
         }
         published
     }
@@ -179,10 +179,6 @@ pub struct Removals {
     pub bytes: u64,
     pub sequences: BTreeSet<Sequence>,
 }
-
-/// A publish prunes as many expired deduplication ids as it adds, plus this many. The surplus lets memory
-/// shrink even under load.
-const EXTRA_IDS_PRUNED: usize = 16;
 
 impl Queue {
     /// Whether the queue may have expired messages or tombstones to remove. Cheap, with false positives.
@@ -253,24 +249,20 @@ impl Engine {
         &mut self,
         id: QueueId,
         mut messages: Vec<Content>,
-
+        taken: &mut TakenIds,
         key_lanes: KeyLanes,
         effects: &mut Effects,
     ) -> Option<Published> {
         let now = self.record.now;
         let queue = self.queues.get_mut(&id)?;
-        let Deduplicated { duplicates, new_ids, mut sub_queues, delays, last_with_ttl, .. } =
-            queue.deduplicate(&messages, now);
+        let Deduplicated { duplicates, with_ids, mut sub_queues, delays, last_with_ttl, .. } =
+            queue.deduplicate(&messages, taken);
         if !duplicates.is_empty() {
             let mut index = 0;
             messages.retain(|_| {
                 index += 1;
                 duplicates.binary_search_by_key(&(index - 1), |&(index, _)| index).is_err()
             });
-        }
-        if queue.deduplication_id_count() + new_ids.len() > 0 {
-            let pruned = queue.prune_ids(now, new_ids.len() + EXTRA_IDS_PRUNED);
-            self.deduplication_id_count -= pruned;
         }
         let mut states = Vec::new();
         if messages.iter().any(|content| content.envelope().is_some()) {
@@ -298,21 +290,13 @@ impl Engine {
             queue.record_message_ttl(first.plus(u64::from(index)));
         }
         self.dirty_queues.insert(id);
-        self.deduplication_id_count += new_ids.len();
-        for (sequence, deduplication) in new_ids {
-            queue.deduplication.insert(sequence, now, deduplication);
-            effects.changes.push(Change::DeduplicationIdAdded {
-                queue: id,
-                sequence,
-                id: deduplication,
-                at: now,
-            });
-        }
-        self.schedule_pruning(id);
-        if messages.is_empty() {
-            // Ids may have been pruned, and no change will report the queue.
-            self.recount(id);
-        }
+        let holder_at = |index: u32| {
+            let content = messages[index as usize].clone();
+            let listed = sub_queues.binary_search_by_key(&index, |&(index, _)| index);
+            let sub_queue = listed.map(|at| sub_queues[at].1).unwrap_or_default();
+            (IdHolder { sequence: first.plus(index.into()), size: content.size(), sub_queue }, content)
+        };
+        let holders: Vec<_> = with_ids.into_iter().map(holder_at).collect();
         if !messages.is_empty() {
             effects.changes.push(Change::Stored {
                 queue: id,
@@ -324,6 +308,9 @@ impl Engine {
         }
         for (index, state) in states {
             self.set_delivery_state(id, first.plus(u64::from(index)), state, effects);
+        }
+        for (holder, content) in holders {
+            self.take_ids(id, &content, holder, taken, effects);
         }
         Some(Published { first, duplicates })
     }
@@ -345,9 +332,6 @@ pub(super) fn initial_state(
     if ready_at <= now { state.into_ready(now) } else { state }
 }
 
-/// The approximate cost of pruning one producer, relative to pruning one deduplication id.
-const RECORD_PRUNE_COST: usize = 16;
-
 /// The messages that a publish would store in one queue after duplicates are removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Deduplicated {
@@ -356,11 +340,13 @@ pub struct Deduplicated {
     pub bytes: u64,
     /// For each duplicate, by ascending index: its index in the publish and the sequence of the original.
     pub duplicates: Vec<(u32, Sequence)>,
-    /// The deduplication ids to record, each with the sequence that its message will get.
-    pub new_ids: Vec<(Sequence, DeduplicationId)>,
+    /// The waiting messages that the stored ones replace.
+    pub replaced: Excess,
     /// The index and sub-queue of each message that is not in the default sub-queue. Here and in the fields
     /// below, an index counts only the stored messages, not the duplicates.
     pub sub_queues: Vec<(u32, SubQueue)>,
+    /// The index of each message that has an id of either kind.
+    pub with_ids: Vec<u32>,
     /// The index and delay of each message with a delay of its own. The queue's `delay` applies if it is
     /// longer.
     pub delays: Vec<(u32, Duration)>,
@@ -368,33 +354,60 @@ pub struct Deduplicated {
     pub last_with_ttl: Option<u32>,
 }
 
-impl Queue {
-    /// Finds the duplicates among `messages` and assigns the others to sub-queues. Changes nothing.
+impl Deduplicated {
+    /// By how much the queue grows. A replacement needs no room of its own.
     #[must_use]
-    pub fn deduplicate(&self, messages: &[Content], now: Timestamp) -> Deduplicated {
-        let window = self.record().settings.deduplication_window;
+    pub fn growth(&self) -> Excess {
+        Excess {
+            messages: self.messages.saturating_sub(self.replaced.messages),
+            bytes: self.bytes.saturating_sub(self.replaced.bytes),
+        }
+    }
+}
+
+impl Queue {
+    /// Finds the duplicates among `messages`, which are those whose id is taken, and assigns the others to
+    /// sub-queues. Changes nothing.
+    #[must_use]
+    pub fn deduplicate(&self, messages: &[Content], taken: &TakenIds) -> Deduplicated {
+        let has_window = self.settings().deduplication_window > Duration(0);
         let next = self.next_sequence();
         let mut result = Deduplicated {
             messages: messages.len() as u64,
             bytes: messages.iter().map(|content| u64::from(content.size())).sum(),
             ..Deduplicated::default()
         };
-        let mut ids_in_batch: HashMap<DeduplicationId, Sequence> = HashMap::new();
+        let mut in_batch: HashMap<IdKey, Sequence> = HashMap::new();
         for (index, content) in (0_u32..).zip(messages) {
             let Some(envelope) = content.envelope() else { continue };
             let stored_index = index.saturating_sub(u32::try_from(result.duplicates.len()).unwrap_or(index));
-            if let Some(id) = envelope.deduplication.filter(|_| window > Duration::default()) {
-                let original = self.find_original(id, now).or_else(|| ids_in_batch.get(&id).copied());
-                if let Some(original) = original {
-                    result.duplicates.push((index, original));
-                    result.messages -= 1;
-                    result.bytes -= u64::from(content.size());
-                    continue;
+            let key_of = |(kind, hash)| IdKey { queue: self.record().id, kind, hash };
+            let keys =
+                || envelope.ids().filter(|&(kind, _)| kind == IdKind::Message || has_window).map(key_of);
+            let keeps_original = envelope.id.is_some_and(|id| id.claim == IdClaim::Keep);
+            let original = keys().find_map(|key| match key.kind {
+                IdKind::Message if !keeps_original => None,
+                _ if in_batch.contains_key(&key) => in_batch.get(&key).copied(),
+                IdKind::Message => {
+                    taken.get(&key).filter(|&&it| self.is_unfinished(it)).map(|it| it.sequence)
                 }
-                let sequence = next.plus(u64::from(stored_index));
-                ids_in_batch.insert(id, sequence);
-                result.new_ids.push((sequence, id));
+                IdKind::Deduplication => taken.get(&key).map(|holder| holder.sequence),
+            });
+            if let Some(original) = original {
+                result.duplicates.push((index, original));
+                result.messages -= 1;
+                result.bytes -= u64::from(content.size());
+                continue;
             }
+            for key in keys() {
+                let is_first = in_batch.insert(key, next.plus(u64::from(stored_index))).is_none();
+                if let Some(replaced) = taken.get(&key).filter(|&&holder| is_first && self.is_waiting(holder))
+                {
+                    result.replaced.messages += 1;
+                    result.replaced.bytes += u64::from(replaced.size);
+                }
+            }
+            result.with_ids.extend(keys().next().map(|_| stored_index));
             if envelope.time_to_live.is_some() {
                 result.last_with_ttl = Some(stored_index);
             }
@@ -418,80 +431,17 @@ impl Queue {
         let settings = self.settings();
         !self.is_ordered() && (settings.delay == Duration(0) || settings.overflow == Overflow::Reject)
     }
-
-    /// The number of deduplication ids that the queue retains.
-    #[must_use]
-    pub fn deduplication_id_count(&self) -> usize {
-        self.deduplication.len()
-    }
-
-    /// Removes up to `limit` expired deduplication ids and returns how many it removed.
-    pub(super) fn prune_ids(&mut self, now: Timestamp, limit: usize) -> usize {
-        let window = self.record().settings.deduplication_window;
-        let count = self.deduplication.prune(window, now, limit);
-        if count > 0 {
-            let oldest = self.deduplication.oldest_sequence();
-            self.set_deduplication_start(oldest.unwrap_or(self.next_sequence()));
-        }
-        count
-    }
 }
 
 impl Engine {
-    /// The number of deduplication ids in all queues.
-    #[must_use]
-    pub fn deduplication_id_count(&self) -> usize {
-        self.deduplication_id_count
-    }
-
     /// Whether [`Command::Prune`](bbq_types::Command::Prune) has anything to remove at `now`.
     #[must_use]
     pub fn needs_pruning(&self, now: Timestamp) -> bool {
-        self.prune_schedule.first().is_some_and(|&(at, _)| at <= now) || self.producers.has_expired(now)
-    }
-
-    /// Updates a queue's entry in `prune_schedule` after its oldest id or its window changed.
-    pub(super) fn schedule_pruning(&mut self, id: QueueId) {
-        let Some(queue) = self.queues.get_mut(&id) else { return };
-        let next_expiry = queue.deduplication.next_expiry(queue.record().settings.deduplication_window);
-        let prune_at = std::mem::replace(&mut queue.deduplication.prune_at, next_expiry);
-        if prune_at != next_expiry {
-            self.prune_schedule.extend(next_expiry.map(|at| (at, id)));
-            prune_at.map(|at| self.prune_schedule.remove(&(at, id)));
-        }
-    }
-
-    /// Restores a deduplication id from the store. Must be called in sequence order.
-    pub fn restore_deduplication_id(
-        &mut self,
-        queue: QueueId,
-        sequence: Sequence,
-        at: Timestamp,
-        id: DeduplicationId,
-    ) {
-        let Some(queue_state) = self.queues.get_mut(&queue) else { return };
-        queue_state.deduplication.insert(sequence, at, id);
-        self.deduplication_id_count += 1;
-        if queue_state.deduplication.len() == 1 {
-            self.schedule_pruning(queue);
-        }
-        self.recount(queue);
+        self.producers.has_expired(now)
     }
 
     pub(super) fn prune(&mut self, limit: u32) -> Outcome {
-        let now = self.record.now;
-        let mut budget = usize::try_from(limit).unwrap_or(usize::MAX);
-        self.producers.prune(now, budget / RECORD_PRUNE_COST);
-        while budget > 0
-            && let Some(&(_, id)) = self.prune_schedule.first().filter(|&&(at, _)| at <= now)
-        {
-            let count = self.queues.get_mut(&id).map_or(0, |queue| queue.prune_ids(now, budget));
-            self.dirty_queues.insert(id);
-            self.deduplication_id_count -= count;
-            budget -= count;
-            self.recount(id);
-            self.schedule_pruning(id);
-        }
+        self.producers.prune(self.record.now, usize::try_from(limit).unwrap_or(usize::MAX));
         Outcome::Pruned
     }
 }

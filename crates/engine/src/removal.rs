@@ -14,8 +14,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bbq_types::{
-    Change, DeliveryState, DeliveryStatus, MessageRef, MoveEntry, MoveKind, MoveTarget, OrderingKey,
-    Priority, QueueId, REASON_DISK_DAMAGE, REASON_TIME_TO_LIVE, Sequence, SubQueue,
+    Change, DeliveryState, DeliveryStatus, IdChange, IdHolder, MessageRef, MoveEntry, MoveKind, MoveTarget,
+    OrderingKey, OutcomeKind, Priority, QueueId, REASON_DISK_DAMAGE, REASON_TIME_TO_LIVE, Sequence, SubQueue,
+    TakenIds,
 };
 
 use super::outcome::SettledMessage;
@@ -28,6 +29,7 @@ impl Engine {
         &mut self,
         id: QueueId,
         candidates: &[MessageRef],
+        kind: OutcomeKind,
         effects: &mut Effects,
     ) -> Outcome {
         if !self.queues.contains_key(&id) {
@@ -35,21 +37,23 @@ impl Engine {
         }
         let mut messages = 0;
         for &candidate in candidates {
-            if self.delete_message(id, candidate, effects) {
-                self.forget_deduplication_id(id, candidate.sequence);
-                messages += 1;
-            }
+            messages += u64::from(self.delete_message(id, candidate, kind, effects));
         }
         self.dirty_queues.insert(id);
         Outcome::Dropped { messages }
     }
 
-    /// Lets a publisher store a message again that was deleted without having been processed.
-    pub(super) fn forget_deduplication_id(&mut self, id: QueueId, sequence: Sequence) {
-        if let Some(queue) = self.queues.get_mut(&id).filter(|queue| queue.deduplication_id_count() > 0) {
-            queue.forget_id_of(sequence);
-            self.dirty_queues.insert(id);
-        }
+    /// Reports the removal of a message that `take_ready` or the like has taken out of its queue.
+    fn finish(
+        &self,
+        id: QueueId,
+        sequence: Sequence,
+        state: &DeliveryState,
+        kind: OutcomeKind,
+        effects: &mut Effects,
+    ) {
+        effects.settle(SettledMessage { queue: id, sub_queue: state.sub_queue, sequence });
+        self.report_outcome(id, sequence, kind, Some(state), effects);
     }
 
     /// Deletes a message in any state, and returns whether it existed.
@@ -57,17 +61,19 @@ impl Engine {
         &mut self,
         id: QueueId,
         candidate: MessageRef,
+        kind: OutcomeKind,
         effects: &mut Effects,
     ) -> bool {
         let MessageRef { sequence, size, priority } = candidate;
         let Some(queue) = self.queues.get_mut(&id) else { return false };
         if queue.delivery_state(sequence).is_some() {
-            self.remove_tracked(id, sequence, LeaseEnd::Deleted, effects);
+            self.remove_tracked(id, sequence, kind, LeaseEnd::Deleted, effects);
             return true;
         }
         if queue.remove_blocked(sequence).is_some() {
             self.blocked_count -= 1;
             effects.settle(SettledMessage { queue: id, sub_queue: SubQueue::default(), sequence });
+            self.report_outcome(id, sequence, kind, None, effects);
             return true;
         }
         if !queue.is_untracked(SubQueue::of(priority), sequence) {
@@ -76,6 +82,7 @@ impl Engine {
         let state = queue.delete(priority, sequence, size);
         self.tracked_count += 1;
         effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state: state });
+        self.report_outcome(id, sequence, kind, None, effects);
         true
     }
 
@@ -165,14 +172,19 @@ impl Engine {
         }
     }
 
-    /// Removes all untracked messages, at a cost that does not depend on their number, and forgets the
-    /// deduplication ids.
+    /// Removes all untracked messages, at a cost that does not depend on their number.
     pub(super) fn purge_untracked(&mut self, id: QueueId, effects: &mut Effects) -> Outcome {
         let Some(queue) = self.queues.get_mut(&id) else { return Outcome::NoQueue };
         let tombstones = queue.deleted_count();
         let messages = queue.record().sub_queues.messages() - tombstones as u64;
+        for (priority, sub_queue) in queue.record().sub_queues.non_empty() {
+            let sequences = sub_queue.cursor..queue.record().ids_end;
+            if !sequences.is_empty() {
+                let change = IdChange::Purged { priority, sequences, at: self.record.now };
+                effects.changes.push(Change::Ids { queue: id, change });
+            }
+        }
         queue.purge_untracked(effects);
-        queue.forget_unleased_ids();
         queue.update_delay_timer(&mut self.timers);
         self.tracked_count -= tombstones;
         self.dirty_queues.insert(id);
@@ -196,11 +208,10 @@ impl Engine {
             if blocked.is_some() {
                 self.blocked_count -= 1;
                 effects.settle(SettledMessage { queue: id, sub_queue: SubQueue::default(), sequence });
+                self.report_outcome(id, sequence, OutcomeKind::Purged, None, effects);
             } else {
-                self.settle(id, sequence, effects);
+                self.settle(id, sequence, OutcomeKind::Purged, effects);
             }
-            // The message kept its id if it was still leased when the purge began.
-            self.forget_deduplication_id(id, sequence);
         }
         self.dirty_queues.insert(id);
         Outcome::PurgedPart { messages: unleased.len() as u64, next }
@@ -218,9 +229,8 @@ impl Engine {
         }
         let mut messages = 0;
         for &candidate in candidates {
-            if let Some(DeliveryState { sub_queue, .. }) = self.take_ready(id, candidate, effects) {
-                effects.settle(SettledMessage { queue: id, sub_queue, sequence: candidate.sequence });
-                self.forget_deduplication_id(id, candidate.sequence);
+            if let Some(state) = self.take_ready(id, candidate, effects) {
+                self.finish(id, candidate.sequence, &state, OutcomeKind::Overflow, effects);
                 messages += 1;
             }
         }
@@ -248,10 +258,7 @@ impl Engine {
                     let status = DeliveryStatus::Dead { reason: Arc::clone(reason) };
                     self.set_delivery_state(id, sequence, DeliveryState { status, ..state }, effects);
                 }
-                None => {
-                    effects.settle(SettledMessage { queue: id, sub_queue: state.sub_queue, sequence });
-                    self.forget_deduplication_id(id, sequence);
-                }
+                None => self.finish(id, sequence, &state, OutcomeKind::Expired, effects),
             }
         }
         self.dirty_queues.insert(id);
@@ -274,7 +281,7 @@ impl Engine {
             let Some(state) = self.take_waiting(id, candidate, effects) else { continue };
             let state = DeliveryState { status: status.clone(), ..state };
             self.set_delivery_state(id, candidate.sequence, state, effects);
-            self.forget_deduplication_id(id, candidate.sequence);
+
             messages += 1;
         }
         self.dirty_queues.insert(id);
@@ -371,22 +378,25 @@ impl Engine {
         effects: &mut Effects,
     ) -> Option<SubQueue> {
         let MessageRef { sequence, priority, .. } = message;
+        let outcome = if kind == MoveKind::Expired { OutcomeKind::DeadLettered } else { OutcomeKind::Moved };
         let queue = self.queues.get(&id)?;
         if let Some(state) = queue.delivery_state(sequence) {
             let sub_queue = state.sub_queue;
             let is_allowed = match kind {
                 MoveKind::Dead => state.is_dead(),
-                MoveKind::Ready | MoveKind::Selected => state.is_ready(),
+                MoveKind::Ready | MoveKind::Selected | MoveKind::Expired => state.is_ready(),
             };
             if is_allowed {
-                self.settle(id, sequence, effects);
+                self.settle(id, sequence, outcome, effects);
             }
             return is_allowed.then_some(sub_queue);
         }
         let sub_queue = SubQueue::of(priority);
         match kind {
             MoveKind::Dead => return None,
-            MoveKind::Selected => return self.delete_message(id, message, effects).then_some(sub_queue),
+            MoveKind::Selected | MoveKind::Expired => {
+                return self.delete_message(id, message, outcome, effects).then_some(sub_queue);
+            }
             MoveKind::Ready => {}
         }
         if !self.advance_cursor(id, message, effects) {
@@ -394,6 +404,7 @@ impl Engine {
             self.blocked_count -= 1;
         }
         effects.settle(SettledMessage { queue: id, sub_queue, sequence });
+        self.report_outcome(id, sequence, outcome, None, effects);
         Some(sub_queue)
     }
 
@@ -414,7 +425,7 @@ impl Engine {
         let state = lane_key.map(|key| initial_state(&content, priority, Some(key), ready_at, now));
         let sub_queue = state.as_ref().map_or_else(|| queue.sub_queue_for(priority), |state| state.sub_queue);
         let sub_queues = if sub_queue == SubQueue::default() { Vec::new() } else { vec![(0, sub_queue)] };
-        let messages = vec![content];
+        let messages = vec![content.clone()];
         let first = queue.publish(&messages, &sub_queues, now);
         queue.update_delay_timer(&mut self.timers);
         self.dirty_queues.insert(id);
@@ -422,6 +433,9 @@ impl Engine {
         if let Some(state) = state {
             self.set_delivery_state(id, first, state, effects);
         }
+        // The leader moves no message whose id is taken in the target.
+        let holder = IdHolder { sequence: first, size: content.size(), sub_queue };
+        self.take_ids(id, &content, holder, &mut TakenIds::new(), effects);
     }
 
     /// Advances the cursor past a message that stays in the queue, which makes it tracked and ready.

@@ -15,8 +15,8 @@ use std::sync::Arc;
 
 use bbq_types::{
     Attempt, DeliveryState, DeliveryStatus, Duration, Failure, FailureCost, History, LapsedLease, Lease,
-    LeaseOwner, OnExpiry, QueueId, QueueSettings, REASON_MAX_ATTEMPTS, REASON_NACK, Retry, Sequence,
-    Timestamp,
+    LeaseOwner, OnExpiry, OutcomeKind, QueueId, QueueSettings, REASON_MAX_ATTEMPTS, REASON_NACK, Retry,
+    Sequence, Timestamp,
 };
 
 use super::Engine;
@@ -113,6 +113,14 @@ impl Engine {
         let Some(queue) = self.queues.get_mut(&id) else { return 0 };
         let Some(old) = queue.delivery_state(sequence).cloned() else { return 0 };
         let Some(lease) = old.lease() else { return 0 };
+        let ran_out = matches!(cause, RequeueCause::Expired | RequeueCause::TimedOut);
+        let is_streamed = matches!(lease.lease_owner, LeaseOwner::Stream(_));
+        if let Some(kind) = withdrawn_as(&old) {
+            let later = if is_streamed && ran_out { queue.leased_after(sequence) } else { Vec::new() };
+            later.iter().for_each(|&later| self.revoke(id, later, effects));
+            self.remove_tracked(id, sequence, kind, cause.lease_end(), effects);
+            return 1 + later.len() as u64;
+        }
         let now = self.record.now;
         let mut was_counted = cause.counts_as_attempt(&old);
         let mut wait_min = Duration(0);
@@ -143,18 +151,15 @@ impl Engine {
         }
         // A dead message holds up nothing. But if its time ran out, its consumer has not started on the later
         // ones, which would otherwise be charged for the same stall.
-        let ran_out = matches!(cause, RequeueCause::Expired | RequeueCause::TimedOut);
-        let revokes = matches!(lease.lease_owner, LeaseOwner::Stream(_)) && (ran_out || !state.is_dead());
+        let revokes = is_streamed && (ran_out || !state.is_dead());
         let later = if revokes { queue.leased_after(sequence) } else { Vec::new() };
-        if state.is_dead() && queue.settings().discard_dead_letters {
-            self.remove_tracked(id, sequence, cause.lease_end(), effects);
-            self.log_dead_letter(id, sequence);
-            self.forget_deduplication_id(id, sequence);
+        let is_discarded = state.is_dead() && queue.settings().discard_dead_letters;
+        self.remove_from_indexes(id, sequence, &old);
+        self.report_lease_end(id, sequence, &old, cause.lease_end(), effects);
+        self.set_delivery_state(id, sequence, state, effects);
+        if is_discarded {
+            self.settle(id, sequence, OutcomeKind::Discarded, effects);
             effects.discarded.push(id);
-        } else {
-            self.remove_from_indexes(id, sequence, &old);
-            self.report_lease_end(id, sequence, &old, cause.lease_end(), effects);
-            self.set_delivery_state(id, sequence, state, effects);
         }
         later.iter().for_each(|&later| self.revoke(id, later, effects));
         1 + later.len() as u64
@@ -164,6 +169,9 @@ impl Engine {
     /// nor the skipped one counts.
     pub(super) fn revoke(&mut self, id: QueueId, sequence: Sequence, effects: &mut Effects) {
         let Some(old) = self.delivery_state(id, sequence).cloned() else { return };
+        if let Some(kind) = withdrawn_as(&old) {
+            return self.remove_tracked(id, sequence, kind, LeaseEnd::Revoked, effects);
+        }
         self.remove_from_indexes(id, sequence, &old);
         self.report_lease_end(id, sequence, &old, LeaseEnd::Revoked, effects);
         let attempt = Attempt(old.attempt.0.saturating_add(1));
@@ -214,6 +222,11 @@ impl Engine {
         };
         self.requeue(id, sequence, cause, effects)
     }
+}
+
+/// The outcome of a withdrawn message whose lease ends without an ack. `None` for any other message.
+fn withdrawn_as(state: &DeliveryState) -> Option<OutcomeKind> {
+    state.withdrawal().map(|it| if it.is_cancelled { OutcomeKind::Cancelled } else { OutcomeKind::Replaced })
 }
 
 /// How a lease has ended.
@@ -277,7 +290,9 @@ fn state_after(
     let is_retry = failure.is_some() || was_retry && !is_snooze;
     let lapsed =
         cause.is_lapse(lease).then(|| LapsedLease { lease: lease.clone(), was_counted, crashes_before });
-    let history = History { crashes, is_retry, last_failure: failure.or(last_failure), lapsed }.into_shared();
+    let history =
+        History { crashes, is_retry, last_failure: failure.or(last_failure), lapsed, ..History::default() }
+            .into_shared();
     // Without a retry delay, the message keeps its place at the front.
     let ready_at = ready_at.filter(|_| status == DeliveryStatus::Ready).unwrap_or_default();
     DeliveryState { uncounted, history, status, ready_at, ..*old }

@@ -109,16 +109,11 @@ pub(super) fn catch_bad_entry<T>(apply: impl FnOnce() -> T) -> Result<T, String>
 }
 
 pub(super) fn restore_engine(snapshot: Snapshot) -> Engine {
-    let mut engine =
-        Engine::restore(snapshot.engine, drain_and_free(snapshot.queues), drain_and_free(snapshot.tracked))
-            .with_pages(snapshot.pages)
-            .with_topics(snapshot.topics, snapshot.bindings)
-            .with_producers(snapshot.producers)
-            .with_opaque_rows(drain_and_free(snapshot.opaque_rows));
-    for (queue, sequence, id, at) in drain_and_free(snapshot.deduplication_ids) {
-        engine.restore_deduplication_id(queue, sequence, at, id);
-    }
-    engine
+    Engine::restore(snapshot.engine, drain_and_free(snapshot.queues), drain_and_free(snapshot.tracked))
+        .with_pages(snapshot.pages)
+        .with_topics(snapshot.topics, snapshot.bindings)
+        .with_producers(snapshot.producers)
+        .with_opaque_rows(drain_and_free(snapshot.opaque_rows))
 }
 
 impl Replica {
@@ -237,7 +232,7 @@ impl Replica {
             && !std::mem::replace(&mut self.is_over_budget, true)
         {
             tracing::warn!(
-                "queues, leases and deduplication ids take {} MiB, more than their share of `memory` ({} \
+                "queues and leases take {} MiB, more than their share of `memory` ({} \
                  MiB), so this node may run out of memory. Give it at least memory={}MiB, and in a cluster \
                  as much as the other nodes",
                 state_bytes >> 20,
@@ -520,6 +515,7 @@ mod tests {
                 messages: (0..count).map(|_| content.clone()).collect(),
                 fanouts: [Fanout { queue, from: 0, count }].into_iter().collect(),
                 uses_key_lanes: true,
+                taken_ids: bbq_types::TakenIds::new(),
             }));
         }
 

@@ -208,7 +208,8 @@ impl Call {
         name: &Name,
         handles: Vec<String>,
     ) -> Result<Vec<Result<Value, Error>>, Error> {
-        let request = proto::AckRequest { queue: name.full(), receipts: handles.clone() };
+        let request =
+            proto::AckRequest { queue: name.full(), receipts: handles.clone(), results: Default::default() };
         let failures = by_receipt(self.unary(rpc::ACK, request).await?.failures);
         let is_fifo = !failures.is_empty() && self.config(name).await?.is_fifo();
         let result = |handle: &String| match failures.get(handle).filter(|_| handle != NO_LEASE) {
@@ -286,9 +287,12 @@ impl Call {
             let request = proto::NackRequest { queue, receipts, delay: time, reason, ..Default::default() };
             self.unary(rpc::NACK, request).await?.failures
         } else {
-            self.unary(rpc::EXTEND, proto::ExtendRequest { queue, receipts, lease_duration: time })
-                .await?
-                .failures
+            self.unary(
+                rpc::EXTEND,
+                proto::ExtendRequest { queue, receipts, lease_duration: time, progress: Default::default() },
+            )
+            .await?
+            .failures
         }))
     }
 }

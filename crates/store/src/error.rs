@@ -69,7 +69,7 @@ pub enum OpenError {
     },
     /// The state is too large for the memory budget. Nothing was lost.
     #[error(
-        "the queues, leases and deduplication ids in the data directory take at least {} MiB of memory, \
+        "the queues and leases in the data directory take at least {} MiB of memory, \
          which does not fit into `memory` ({} MiB); start the server with memory={}MiB or more, and raise \
          its container's limit to match",
         .state_bytes >> 20, .budget.total() >> 20, .needed.total().div_ceil(1 << 20)

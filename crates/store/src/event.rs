@@ -71,6 +71,8 @@ pub enum StoreEvent {
     },
     /// A checkpoint is durable, and the journal segments that it covers were purged.
     Checkpointed {
+        /// What the index of ids holds now.
+        id_usages: Arc<crate::ids::tables::IdUsages>,
         /// The last entry that it covers.
         applied: LogId,
         /// Its duration, including the wait for the journal.

@@ -11,7 +11,7 @@ use crate::encoding::bitmap::Bitmap;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey, PageKey};
 use crate::encoding::{chunk, entry, opaque_row, page, page_bodies, producer, topic};
-use crate::state::deduplication;
+use crate::ids::tables;
 use crate::{backup, journal};
 
 /// Any journal entry that decodes must round-trip.
@@ -63,7 +63,7 @@ pub fn records(bytes: &[u8]) {
                 assert_eq!(rows::decode_queue(key, &reencoded), Ok(record));
             }
         }
-        3 => _ = deduplication::decode(key, value),
+        3 => _ = tables::check_row(key, value),
         4 => _ = (topic::decode_topic(key, value), opaque_row::decode(key, value)),
         5 => {
             if let Ok((binding_key, binding)) = topic::decode_binding(key, value) {

@@ -22,6 +22,7 @@ mod error;
 mod event;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod ids;
 pub mod inspect;
 mod journal;
 mod memory_use;
@@ -43,6 +44,8 @@ pub use directory::{DirectoryLock, check_format_version, has_data, lock_director
 pub use encoding::entry::{EntryBuilder, is_config as is_config_entry};
 pub use error::{OpenError, ReadError, catch_panic_message, is_media_error};
 pub use event::{Compacted, DiskCheck, NotifyOn, StoreEvent};
+pub use ids::lookup::{IdLookup, IdLookups, OutcomePage, OutcomeSearch};
+pub use ids::tables::{IdSet, IdUsage, IdUsages, LogKey};
 pub use journal::{
     CatchUpReader, ClusterConfigFile, EntryBatch, Journal, JournalReader, JournalSummary, Records, Replay,
     ReplayEntry, TornTail, Vote, VoteFile,
@@ -55,7 +58,7 @@ pub use repair::{IfMissing, Replaced, ValueCopy, ValueRepair, ValueRequest};
 pub use scratch::ScratchCopy;
 pub use space::DiskSpace;
 pub use state::reader::Reader;
-pub use state::recovery::{DeduplicationEntry, Recovered, Snapshot};
+pub use state::recovery::{Recovered, Snapshot};
 #[cfg(any(test, feature = "test-util"))]
 pub use store::open_with_disk;
 pub use store::{
@@ -64,7 +67,7 @@ pub use store::{
 
 /// The only format of data directories and backups that this build reads and writes. Raise it with every change
 /// to a byte layout, including a change to a type with a derived codec, such as `Command` or `QueueSettings`.
-pub const FORMAT: u32 = 11;
+pub const FORMAT: u32 = 12;
 
 #[cfg(test)]
 mod tests;

@@ -20,7 +20,7 @@ const SHARES_MAX: u64 = 2;
 /// The size of the state in memory, and the budget of the server that held it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryUse {
-    /// In bytes: the queues, tracked messages, deduplication ids and everything else that is resident.
+    /// In bytes: the queues, tracked messages and everything else that is resident.
     pub state_bytes: u64,
     pub budget: MemoryBudget,
 }

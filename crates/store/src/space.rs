@@ -44,6 +44,8 @@ pub(crate) struct SpaceTracker {
     monitor: DiskMonitor,
     reserve: u64,
     last_check: DiskCheck,
+    /// The size of the index of ids. A backup or a snapshot needs room for a copy of it.
+    id_bytes: u64,
     /// Whether the last check found too little space. Clearing this flag takes an extra margin (hysteresis),
     /// so that it does not flap as journal segments are created and deleted.
     is_low: bool,
@@ -63,14 +65,27 @@ impl SpaceTracker {
     ) -> std::io::Result<Self> {
         let reserve = options.reserve_bytes;
         let (monitor, last_check) = DiskMonitor::start((disk, threads), (root, spare), reserve, events)?;
-        let mut space =
-            Self { monitor, reserve, last_check, is_low: false, bytes_written: 0, written_at_request: 0 };
+        let mut space = Self {
+            monitor,
+            reserve,
+            last_check,
+            id_bytes: 0,
+            is_low: false,
+            bytes_written: 0,
+            written_at_request: 0,
+        };
         space.record_check(last_check);
         Ok(space)
     }
 
     pub(crate) fn record_write(&mut self, bytes: u64) {
         self.bytes_written = self.bytes_written.saturating_add(bytes);
+    }
+
+    pub(crate) fn set_id_bytes(&mut self, bytes: u64) {
+        if std::mem::replace(&mut self.id_bytes, bytes) != bytes {
+            self.record_check(self.last_check);
+        }
     }
 
     pub(crate) fn record_check(&mut self, check: DiskCheck) {
@@ -101,6 +116,12 @@ impl SpaceTracker {
         self.last_check.free < needed.saturating_add(extra)
     }
 
+    /// Whether half of the reserve will be left once a checkpoint has flushed `pending` bytes.
+    pub(crate) fn can_hold(&self, pending: u64) -> bool {
+        let free = self.last_check.free.saturating_sub(self.bytes_written - self.last_check.bytes_written);
+        free >= pending.saturating_mul(2).saturating_add(self.reserve / 2)
+    }
+
     /// Requests a check if the writes since the last one may have reached the reserve, or have used a
     /// noticeable part of the headroom.
     pub(crate) fn check_if_due(&mut self) {
@@ -128,7 +149,7 @@ impl SpaceTracker {
     fn required_free(&self) -> u64 {
         let spare = if self.last_check.spare_is_missing { self.reserve } else { 0 };
         let margin = if self.is_low { self.reserve / 4 } else { 0 };
-        self.reserve.saturating_add(spare).saturating_add(margin)
+        self.reserve.saturating_add(spare).saturating_add(margin).saturating_add(self.id_bytes)
     }
 
     /// The free bytes at the last check.

@@ -10,8 +10,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bbq_types::{
-    Change, DirtyRecords, EngineRecord, LogId, PageEntry, PageId, QueueId, Sequence, StoredMessage, SubQueue,
-    SubQueueId,
+    Change, DirtyRecords, EngineRecord, IdKey, LogId, PageEntry, PageId, QueueId, Sequence, StoredMessage,
+    SubQueue, SubQueueId,
 };
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::Instant;
@@ -22,6 +22,9 @@ use crate::encoding::to_u64;
 use crate::env::{Disk, Env, OsEnv, Threads};
 use crate::error::{self, Context};
 use crate::event::DamageReporter;
+use crate::ids::changes::IdChanges;
+use crate::ids::lookup::{Flushed, IdLookup, IdLookups, OutcomeSearch};
+use crate::ids::tables::{IdUsages, LogKey};
 use crate::memtable::{Memtable, MemtableLookup, Usage, drop_in_background};
 use crate::repair::ValueRepair;
 use crate::scrub::{ScrubThread, Scrubber};
@@ -53,6 +56,8 @@ pub struct Store {
     pending_rollbacks: u32,
     /// For each sub-queue with messages in the state database, the sequence after the last of them.
     cold_ends: BTreeMap<SubQueueId, Sequence>,
+    id_usages: Arc<IdUsages>,
+    flushed_ids: Arc<Flushed>,
     /// A backup to start after the next checkpoint.
     backup_request: Option<BackupRequest>,
     growth: JournalGrowth,
@@ -127,6 +132,40 @@ impl Store {
             }
         }
         Lookup::Cold
+    }
+
+    /// Begins a series of [`Self::lookup_id`] calls.
+    #[must_use]
+    pub fn id_lookups(&self) -> IdLookups {
+        IdLookups::new(&self.flushed_ids)
+    }
+
+    /// Looks an id up in the memtables, and in what `lookups` has read from the disk.
+    #[must_use]
+    pub fn lookup_id(&self, lookups: &IdLookups, key: IdKey) -> IdLookup {
+        lookups.find(key, self.id_changes(), &self.id_usages)
+    }
+
+    /// Begins the search for the last `count` outcomes of a queue before a position.
+    #[must_use]
+    pub fn search_outcomes(&self, queue: QueueId, before: LogKey, count: usize) -> OutcomeSearch {
+        OutcomeSearch::new(queue, before, count, &self.id_changes().collect::<Vec<_>>())
+    }
+
+    /// What the index of ids held after the last checkpoint.
+    #[must_use]
+    pub fn id_usages(&self) -> &Arc<IdUsages> {
+        &self.id_usages
+    }
+
+    /// Oldest first.
+    fn id_changes(&self) -> impl Iterator<Item = &IdChanges> + Clone {
+        [self.frozen_memtable(), Some(&self.active)].into_iter().flatten().map(|memtable| &*memtable.ids)
+    }
+
+    fn set_id_usages(&mut self, usages: &Arc<IdUsages>) {
+        self.space.set_id_bytes(usages.values().map(|usage| usage.bytes).sum());
+        self.id_usages = Arc::clone(usages);
     }
 
     /// All entries of a page, live or not, if a memtable holds it. Otherwise use [`Reader::read_page`].
@@ -288,10 +327,13 @@ impl Store {
     /// Processes an event from a background thread.
     pub fn handle(&mut self, event: &StoreEvent) {
         match event {
-            StoreEvent::Checkpointed { bytes, .. } => {
+            StoreEvent::Checkpointed { bytes, id_usages, .. } => {
+                self.set_id_usages(id_usages);
                 self.space.record_write(bytes.saturating_mul(2));
                 if let Some((memtable, _)) = self.frozen.take() {
+                    self.space.record_write(2 * memtable.ids.rewritten_bytes());
                     self.update_cold_ends(&memtable);
+                    Flushed::push(&mut self.flushed_ids, Arc::clone(&memtable.ids));
                     drop_in_background(memtable);
                 }
                 self.growth.finish_flush();
@@ -299,6 +341,7 @@ impl Store {
             // `roll_back` has already cleared the memtables.
             StoreEvent::RolledBack(recovered) => {
                 self.cold_ends.clone_from(&recovered.cold_ends);
+                self.set_id_usages(&recovered.id_usages);
                 self.pending_rollbacks = self.pending_rollbacks.saturating_sub(1);
             }
             StoreEvent::DiskChecked(check) => self.space.record_check(*check),
@@ -395,6 +438,12 @@ impl Store {
         self.space.status(self.unsaved_bytes())
     }
 
+    /// Whether the disk has space for data that cannot wait while [`Self::disk_space`] is unknown.
+    #[must_use]
+    pub fn has_disk_space_for_results(&self) -> bool {
+        self.space.can_hold(self.unsaved_bytes())
+    }
+
     /// Requests a free-space check if recent writes may have reached the reserve. Call it after each entry.
     pub fn check_disk_if_due(&mut self) {
         self.space.check_if_due();
@@ -433,7 +482,9 @@ impl Store {
 
     /// About how much the checkpoints of both memtables will write.
     fn unsaved_bytes(&self) -> u64 {
-        self.active.bytes() + self.frozen_memtable().map_or(0, Memtable::bytes)
+        self.active.bytes()
+            + self.frozen_memtable().map_or(0, Memtable::bytes)
+            + self.id_changes().map(IdChanges::rewritten_bytes).sum::<u64>()
     }
 
     /// The result of the compaction at startup, if there was one.
@@ -593,7 +644,7 @@ fn open_state(
     let state = Arc::new(state);
     let recovered =
         error::catch_panic(|| recovery::recover(&state)).map_err(|error| state.open_error(&error))?;
-    let (Recovered { snapshot, cold_ends }, sweeps) = recovered;
+    let (Recovered { snapshot, cold_ends, id_usages }, sweeps) = recovered;
     // A standalone server has no other copy, so it goes on serving the messages that are intact.
     if journal::raft_state::has_cluster_config(&*disk, &journal).context("list", &journal)? {
         error::catch_panic(|| state.blobs.verify_lengths(&state.meta))
@@ -622,7 +673,9 @@ fn open_state(
     let checkpointer =
         Checkpointer::start(state, &shared, recycler, (sweeps, options), progress.clone(), sender)
             .context("start the checkpoint thread for", &path)?;
-    let store = Store {
+    let mut store = Store {
+        id_usages: Arc::default(),
+        flushed_ids: Arc::default(),
         progress,
         _scrub: scrub,
         checkpointer,
@@ -639,6 +692,7 @@ fn open_state(
         config_index: None,
         memory_use,
     };
+    store.set_id_usages(&id_usages);
     Ok(Opened { journal: journal_handle, store, snapshot, replay, events })
 }
 

@@ -13,9 +13,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Binding, BindingKey, ClockOffset, Content, DeduplicationId, DeliveryState, Epoch, PageEntry, PageId,
-    PageRecord, Producer, ProducerName, QueueId, QueueRecord, RowKey, Sequence, SubQueue, Timestamp,
-    TopicName,
+    Binding, BindingKey, ClockOffset, Content, DeliveryState, Epoch, IdChange, PageEntry, PageId, PageRecord,
+    Producer, ProducerName, QueueId, QueueRecord, RowKey, Sequence, SubQueue, Timestamp, TopicName,
 };
 
 /// A change to the messages of a queue. The store holds it in the memtable until the next checkpoint.
@@ -41,14 +40,8 @@ pub enum Change {
     /// The record of a page has changed. A page without live entries is deleted. Each entry that is no longer
     /// live has just been reported as [`Change::Tracked`].
     PageUpdated { queue: QueueId, page: Box<PageRecord> },
-    /// The deduplication id of a newly stored message was recorded.
-    DeduplicationIdAdded {
-        queue: QueueId,
-        sequence: Sequence,
-        id: DeduplicationId,
-        /// When the message was stored.
-        at: Timestamp,
-    },
+    /// The index of ids has changed.
+    Ids { queue: QueueId, change: IdChange },
     /// A queue was deleted with all its messages and pages.
     Deleted { queue: QueueId },
 }
@@ -64,7 +57,7 @@ impl Change {
             | Self::Purged { queue, .. }
             | Self::PagedOut { queue, .. }
             | Self::PageUpdated { queue, .. }
-            | Self::DeduplicationIdAdded { queue, .. }
+            | Self::Ids { queue, .. }
             | Self::Deleted { queue } => *queue,
         }
     }

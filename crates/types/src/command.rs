@@ -12,9 +12,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Binding, ClockOffset, Consumer, Content, Duration, FairnessKey, LeaseOwner, LeaseOwnerId, LeaseRef,
-    OrderingKey, PageIn, Priority, Publication, QueueId, QueueName, QueueSettings, Retry, RowChange,
-    Sequence, TopicName,
+    AckResult, Binding, ClockOffset, Consumer, Content, Duration, FairnessKey, IdHash, IdHolder, LeaseOwner,
+    LeaseOwnerId, LeaseRef, OrderingKey, PageIn, Priority, Publication, QueueId, QueueName, QueueSettings,
+    Retry, RowChange, Sequence, Timestamp, TopicName,
 };
 
 /// The owner and duration of the leases that a command grants to one consumer.
@@ -70,6 +70,8 @@ pub enum MoveKind {
     Ready,
     /// Ready messages at any position.
     Selected,
+    /// Like `Selected`, for expired messages that become dead letters.
+    Expired,
 }
 
 /// One message of a [`Command::Move`].
@@ -148,13 +150,11 @@ pub enum Command {
     DeleteQueue {
         queue: QueueId,
     },
-    /// Removes every message that is not leased, and forgets all deduplication ids but those of leased
-    /// messages.
+    /// Removes every message that is not leased.
     PurgeQueue {
         queue: QueueId,
     },
-    /// The first step of an incremental purge: removes all untracked messages, and forgets the
-    /// deduplication ids like [`Command::PurgeQueue`].
+    /// The first step of an incremental purge: removes all untracked messages.
     PurgeUntracked {
         queue: QueueId,
     },
@@ -193,10 +193,9 @@ pub enum Command {
         /// In queue order.
         candidates: Vec<MessageRef>,
     },
-    /// Removes expired deduplication ids and producers.
+    /// Removes expired producers. The checkpoint that follows it removes expired ids.
     Prune {
-        /// The maximum number of deduplication ids to remove. The limit for producers is a fraction of
-        /// this number.
+        /// The maximum number of producers to remove.
         limit: u32,
     },
     /// Leases messages to consumers. In an at-most-once queue, the messages are removed instead.
@@ -290,11 +289,33 @@ pub enum Command {
     },
     /// Raises the epoch by this much, when a new history begins. The receipts of another history then match no lease.
     SkipEpochs(u32),
-    /// Marks waiting messages dead whose content is [lost](Content::lost), and forgets their deduplication ids, so
-    /// that they can be published again. An untracked candidate must be the first message of its sub-queue.
+    /// Marks waiting messages dead whose content is [lost](Content::lost).
+    /// An untracked candidate must be the first message of its sub-queue.
     DeadLetterLost {
         queue: QueueId,
         /// In queue order.
         candidates: Vec<MessageRef>,
+    },
+    /// Like [`Command::DeleteMessages`], for messages whose time to live has passed.
+    DeleteExpired {
+        queue: QueueId,
+        candidates: Vec<MessageRef>,
+    },
+    /// Removes the newest message with an id if it is waiting, and withdraws the one that is leased.
+    Cancel {
+        queue: QueueId,
+        id: IdHash,
+        /// The newest message, unless it has finished.
+        holder: Option<IdHolder>,
+    },
+    /// Adds results to the outcomes of messages that the same entry has acked.
+    AddResults {
+        queue: QueueId,
+        results: Vec<(Sequence, AckResult)>,
+    },
+    /// Gives up the outcomes from before a time, to free disk space.
+    EvictOutcomes {
+        queue: QueueId,
+        before: Timestamp,
     },
 }

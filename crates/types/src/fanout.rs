@@ -26,7 +26,7 @@ pub struct Fanout {
 pub struct Published {
     /// The sequence of the first stored message. The other stored messages follow consecutively.
     pub first: Sequence,
-    /// The messages that deduplication skipped, by ascending index. Each entry is the message's index in the
+    /// The messages that were skipped for their id, by ascending index. Each entry is the message's index in the
     /// fan-out and the sequence of the original message.
     pub duplicates: Vec<(u32, Sequence)>,
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Attempt, Duration, Epoch, FairnessKey, LeaseOwnerId, OrderingKey, QueueId, Sequence, SessionId, SubQueue,
-    Timestamp,
+    Timestamp, Withdrawal,
 };
 
 /// An amount of messages and bytes: a consumer's flow-control limit, or its current usage.
@@ -146,6 +146,10 @@ pub struct History {
     pub is_retry: bool,
     pub last_failure: Option<Failure>,
     pub lapsed: Option<LapsedLease>,
+    /// Set while the message is leased, if it has been cancelled or replaced since.
+    pub withdrawal: Option<Box<Withdrawal>>,
+    /// Whether the message is delayed only because an older one with its id is leased.
+    pub awaits_predecessor: bool,
 }
 
 impl History {
@@ -271,6 +275,23 @@ impl DeliveryState {
     #[must_use]
     pub fn is_suspect(&self) -> bool {
         self.history.as_ref().is_some_and(|history| history.crashes >= History::SUSPECT_CRASHES)
+    }
+
+    #[must_use]
+    pub fn withdrawal(&self) -> Option<Withdrawal> {
+        self.history.as_ref()?.withdrawal.as_deref().copied()
+    }
+
+    /// Whether the message is leased, and its consumer is asked to stop.
+    #[must_use]
+    pub fn is_cancelled(&self) -> bool {
+        self.withdrawal().is_some_and(|withdrawal| withdrawal.is_cancelled)
+    }
+
+    /// See [`History::awaits_predecessor`].
+    #[must_use]
+    pub fn awaits_predecessor(&self) -> bool {
+        self.history.as_ref().is_some_and(|history| history.awaits_predecessor)
     }
 
     #[must_use]

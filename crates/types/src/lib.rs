@@ -14,6 +14,7 @@ mod flow_control;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod id;
+mod job;
 mod labels;
 mod lane;
 mod lease;
@@ -49,6 +50,10 @@ pub use flow_control::{
     ArrivalTime, Circuit, CircuitBreaker, CircuitState, EndedAttempt, FailureCost, OpenCircuit, RateLimit,
 };
 pub use id::{Attempt, Epoch, LeaseOwnerId, LogId, QueueId, Sequence, SessionId};
+pub use job::{
+    AckResult, FoundIds, IdChange, IdClaim, IdHash, IdHolder, IdKey, IdKind, IdRecord, MessageId,
+    MessageOutcome, OutcomeKind, PROGRESS_BYTES_MAX, PublisherId, RESULT_BYTES_MAX, TakenIds, Withdrawal,
+};
 pub use labels::{LabelChange, LabelError, Labels};
 pub use lane::{HeavyKeys, Lane, LaneKind, Position};
 pub use lease::{
@@ -57,7 +62,7 @@ pub use lease::{
 };
 pub use memory::{MemoryBudget, cap};
 pub use message::{
-    Content, DELAY_MAX, DeduplicationId, Envelope, FairnessKey, OrderingKey, StoredMessage, first_128_bits,
+    Content, DELAY_MAX, Envelope, FairnessKey, MESSAGE_DELAY_MAX, OrderingKey, StoredMessage, first_128_bits,
     split_u128,
 };
 pub use name::{NameError, QueueName, ScheduleName};
@@ -81,7 +86,8 @@ pub use retry::{
 pub use sequence_set::SequenceSet;
 pub use settings::{
     DEDUPLICATION_MAX, DESCRIPTION_MAX, DeliveryMode, Durability, Excess, LEASE_MAX, LEASE_MIN,
-    LimitExceeded, LimitUnit, Limits, Ordering, Overflow, QueueSettings, SettingsError, SettingsField,
+    LimitExceeded, LimitUnit, Limits, OUTCOME_RETENTION_MAX, Ordering, Overflow, QueueSettings,
+    SettingsError, SettingsField,
 };
 pub use state_list::StateList;
 pub use time::{ClockOffset, Duration, Timestamp, WallTime};

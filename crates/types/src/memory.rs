@@ -82,7 +82,7 @@ impl MemoryBudget {
         self.share(8)
     }
 
-    /// For what the broker keeps for each queue, binding, tracked message and deduplication id.
+    /// For what the broker keeps for each queue, binding and tracked message.
     #[must_use]
     pub fn state(self) -> u64 {
         self.share(STATE_PERCENT)

@@ -2,9 +2,9 @@
 //! [`Envelope`] that holds the fields the server acts on:
 //!
 //! `0x01 | flags: u8 | deduplication id: u128 | priority: u8 | delay: u64 | time to live: u64 | key: u128 |
-//! first published at: u64 | fairness key: u64`
+//! first published at: u64 | fairness key: u64 | id: hash u128, publisher u64, claim u8`
 //!
-//! Bits 0 to 6 of `flags` say which of the seven later fields are present. Integers are big-endian, and
+//! The bits of `flags`, lowest first, say which of the eight later fields are present. Integers are big-endian, and
 //! times are in milliseconds. An empty envelope is omitted. That is unambiguous, because no protobuf message
 //! starts with `0x01`.
 
@@ -13,19 +13,16 @@ use std::num::NonZeroU64;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Duration, Priority, Sequence, Timestamp};
+use super::{Duration, IdClaim, IdHash, IdKind, MessageId, Priority, PublisherId, Sequence, Timestamp};
 
-/// The longest delay that a publish may ask for.
+/// The longest delay of a single message: ten years.
+pub const MESSAGE_DELAY_MAX: Duration = Duration::seconds(3653 * 24 * 60 * 60);
+/// The longest `delay` of a queue.
 pub const DELAY_MAX: Duration = Duration::seconds(30 * 24 * 60 * 60);
 
 const MAGIC: u8 = 1;
 /// The first byte of [`Content::lost`]. As a protobuf tag, it has an invalid wire type.
 const LOST_MAGIC: u8 = 6;
-
-/// A 128-bit hash of a message's deduplication id. Among a million ids, the chance of a collision is below
-/// 1 in 10^26.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct DeduplicationId(pub [u64; 2]);
 
 /// A 128-bit hash of a message's ordering key. A collision is harmless: the messages of both keys are then
 /// ordered as if they had the same key.
@@ -53,9 +50,9 @@ impl From<u128> for FairnessKey {
 pub struct Envelope {
     /// The hash of the message's deduplication id. A queue stores only one message with this id per
     /// deduplication window.
-    pub deduplication: Option<DeduplicationId>,
+    pub deduplication: Option<IdHash>,
     pub priority: Priority,
-    /// The time before the message becomes ready, up to [`DELAY_MAX`]. Zero means no delay.
+    /// The time before the message becomes ready, up to [`MESSAGE_DELAY_MAX`]. Zero means no delay.
     pub delay: Duration,
     /// How long after its publish the message expires. If the queue also has a time to live, the shorter of
     /// the two applies.
@@ -66,15 +63,23 @@ pub struct Envelope {
     pub first_published_at: Option<Timestamp>,
     /// The hash of the message's fairness key. In an unordered queue, keys take turns.
     pub fairness_key: Option<FairnessKey>,
+    /// The text of the id is in the message; see [`Content::id_text`].
+    pub id: Option<MessageId>,
 }
 
 impl Envelope {
+    /// The ids that the index lists for the message.
+    pub fn ids(&self) -> impl Iterator<Item = (IdKind, IdHash)> + use<> {
+        let id = self.id.filter(|id| id.claim != IdClaim::None).map(|id| (IdKind::Message, id.hash));
+        id.into_iter().chain(self.deduplication.map(|hash| (IdKind::Deduplication, hash)))
+    }
+
     /// Appends the envelope, unless it is empty.
     pub fn encode(&self, out: &mut Vec<u8>) {
         if *self == Self::default() {
             return;
         }
-        let Self { deduplication, priority, delay, time_to_live, key, first_published_at, fairness_key } =
+        let Self { deduplication, priority, delay, time_to_live, key, first_published_at, fairness_key, id } =
             *self;
         let start = out.len();
         out.extend_from_slice(&[MAGIC, 0]);
@@ -82,7 +87,7 @@ impl Envelope {
             out[start + 1] |= flag;
             out.extend_from_slice(bytes);
         };
-        deduplication.iter().for_each(|id| write_field(1, &join_u128(id.0)));
+        deduplication.iter().for_each(|id| write_field(1, &id.0));
         if priority != Priority::default() {
             write_field(2, &[priority.number()]);
         }
@@ -93,6 +98,9 @@ impl Envelope {
         key.iter().for_each(|key| write_field(16, &join_u128(key.0)));
         first_published_at.iter().for_each(|at| write_field(32, &at.0.to_be_bytes()));
         fairness_key.iter().for_each(|key| write_field(64, &key.0.get().to_be_bytes()));
+        if let Some(MessageId { hash, publisher, claim }) = id {
+            [&hash.0[..], &publisher.0, &[claim as u8]].into_iter().for_each(|bytes| write_field(128, bytes));
+        }
     }
 
     /// Decodes the envelope at the start of `content` and returns it with its encoded length.
@@ -103,7 +111,7 @@ impl Envelope {
         let mut rest = rest;
         let mut envelope = Self::default();
         if flags & 1 != 0 {
-            envelope.deduplication = Some(DeduplicationId([read_u64(&mut rest)?, read_u64(&mut rest)?]));
+            envelope.deduplication = Some(IdHash(read_array(&mut rest)?));
         }
         if flags & 2 != 0 {
             let (&priority, after) = rest.split_first()?;
@@ -125,6 +133,12 @@ impl Envelope {
         if flags & 64 != 0 {
             envelope.fairness_key = Some(FairnessKey(NonZeroU64::new(read_u64(&mut rest)?)?));
         }
+        if flags & 128 != 0 {
+            let hash = IdHash(read_array(&mut rest)?);
+            let publisher = PublisherId(read_array(&mut rest)?);
+            let [claim] = read_array(&mut rest)?;
+            envelope.id = Some(MessageId { hash, publisher, claim: *IdClaim::ALL.get(usize::from(claim))? });
+        }
         Some((envelope, content.len() - rest.len()))
     }
 }
@@ -134,10 +148,14 @@ fn join_u128([high, low]: [u64; 2]) -> [u8; 16] {
     (u128::from(high) << 64 | u128::from(low)).to_be_bytes()
 }
 
-fn read_u64(input: &mut &[u8]) -> Option<u64> {
-    let (number, rest) = input.split_first_chunk()?;
+fn read_array<const N: usize>(input: &mut &[u8]) -> Option<[u8; N]> {
+    let (bytes, rest) = input.split_first_chunk()?;
     *input = rest;
-    Some(u64::from_be_bytes(*number))
+    Some(*bytes)
+}
+
+fn read_u64(input: &mut &[u8]) -> Option<u64> {
+    read_array(input).map(u64::from_be_bytes)
 }
 
 /// Returns the high and the low 64 bits.
@@ -152,12 +170,6 @@ pub fn split_u128(hash: u128) -> [u64; 2] {
 #[must_use]
 pub fn first_128_bits(hash: &[u8]) -> u128 {
     hash.iter().take(16).fold(0, |bits, &byte| bits << 8 | u128::from(byte))
-}
-
-impl From<u128> for DeduplicationId {
-    fn from(hash: u128) -> Self {
-        Self(split_u128(hash))
-    }
 }
 
 impl From<u128> for OrderingKey {
@@ -226,6 +238,18 @@ impl Content {
         self.envelope()?.fairness_key
     }
 
+    /// The message's `id`. Empty if it has none.
+    #[must_use]
+    pub fn id_text(&self) -> String {
+        /// The one field of `bbq.v1.Message` that is needed.
+        #[derive(prost::Message)]
+        struct IdOnly {
+            #[prost(string, tag = "9")]
+            id: String,
+        }
+        <IdOnly as prost::Message>::decode(self.message()).unwrap_or_default().id
+    }
+
     /// The protobuf bytes without the envelope.
     #[must_use]
     pub fn message(&self) -> Bytes {
@@ -251,13 +275,18 @@ mod tests {
 
     fn full_envelope() -> Envelope {
         Envelope {
-            deduplication: Some(DeduplicationId([1, 2])),
+            deduplication: Some(IdHash::from(1 << 64 | 2)),
             priority: Priority::new(3).expect("3 is a valid priority"),
             delay: Duration(4),
             time_to_live: Some(Duration(5)),
             key: Some(OrderingKey([6, 7])),
             first_published_at: Some(Timestamp(8)),
             fairness_key: Some(FairnessKey::from(9)),
+            id: Some(MessageId {
+                hash: IdHash([10; 16]),
+                publisher: PublisherId([11; 8]),
+                claim: IdClaim::ReplaceAny,
+            }),
         }
     }
 
@@ -267,7 +296,10 @@ mod tests {
         full_envelope().encode(&mut bytes);
         let be_bytes = |value| [0, 0, 0, 0, 0, 0, 0, value];
         let numbers = [be_bytes(4), be_bytes(5), be_bytes(6), be_bytes(7), be_bytes(8), be_bytes(9)].concat();
-        assert_eq!(bytes, [&[1, 127][..], &be_bytes(1), &be_bytes(2), &[3], &numbers].concat());
+        assert_eq!(
+            bytes,
+            [&[1, 255][..], &be_bytes(1), &be_bytes(2), &[3], &numbers, &[10; 16], &[11; 8], &[2]].concat()
+        );
         assert_eq!(
             Envelope::decode(&[&bytes[..], b"message"].concat()),
             Some((full_envelope(), bytes.len()))
@@ -277,8 +309,16 @@ mod tests {
 
     #[test]
     fn each_field_round_trips_alone_and_an_empty_envelope_is_omitted() {
-        let Envelope { deduplication, priority, delay, time_to_live, key, first_published_at, fairness_key } =
-            full_envelope();
+        let Envelope {
+            deduplication,
+            priority,
+            delay,
+            time_to_live,
+            key,
+            first_published_at,
+            fairness_key,
+            id,
+        } = full_envelope();
         let empty = Envelope::default();
         for envelope in [
             Envelope { deduplication, ..empty },
@@ -288,6 +328,7 @@ mod tests {
             Envelope { key, ..empty },
             Envelope { fairness_key, ..empty },
             Envelope { first_published_at, ..empty },
+            Envelope { id, ..empty },
         ] {
             let mut bytes = Vec::new();
             envelope.encode(&mut bytes);

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::message::split_u128;
-use super::{Content, Duration, Fanout, LeaseRef, PublishResult, QueueId, Refusals, SmallList, Timestamp};
+use super::{
+    Content, Duration, Fanout, LeaseRef, PublishResult, QueueId, Refusals, SmallList, TakenIds, Timestamp,
+};
 
 /// An atomic set of acks and new messages. Queue publishes, topic publishes and transactions all use it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +33,8 @@ pub struct Publication {
     /// The messages of the request that the leader refused and left out of `messages`. They are only retained
     /// with the result.
     pub refusals: Vec<Refusals>,
+    /// Those ids of `messages` that earlier messages have taken.
+    pub taken_ids: TakenIds,
 }
 
 impl Publication {
@@ -64,14 +68,12 @@ impl Publication {
         })
     }
 
-    /// Whether no message has a deduplication id or a delay, and there is one fan-out per queue, sorted by
+    /// Whether no message has an id of either kind or a delay, and there is one fan-out per queue, sorted by
     /// queue id. The engine checks the limits of such a publication without copying it.
     #[must_use]
     pub fn is_simple(&self) -> bool {
         let is_simple = |content: &Content| {
-            content
-                .envelope()
-                .is_none_or(|envelope| envelope.deduplication.is_none() && envelope.delay.0 == 0)
+            content.envelope().is_none_or(|envelope| envelope.ids().next().is_none() && envelope.delay.0 == 0)
         };
         self.fanouts.is_sorted_by(|a, b| a.queue < b.queue) && self.messages.iter().all(is_simple)
     }

@@ -236,16 +236,14 @@ pub struct QueueRecord {
     /// The untracked messages.
     pub sub_queues: SubQueues,
     pub next_sequence: Sequence,
-    /// The sequence at which the retained deduplication ids start. The ids of earlier messages have been
-    /// pruned.
-    pub deduplication_start: Sequence,
+    /// The sequence just after the last message that has an id of either kind; 0 if no message ever had one.
+    pub ids_end: Sequence,
     /// The sequence just after the last message that has its own time to live; 0 if no message ever had one.
     pub message_ttl_end: Sequence,
     pub dead_letter_log: DeadLetterLog,
     pub origin: QueueOrigin,
-    /// The messages whose deduplication ids no longer count, because they were purged or otherwise removed
-    /// without being processed.
-    pub forgotten_ids: SequenceSet,
+    /// The outcomes from before this time have been given up for lack of disk space.
+    pub outcomes_from: Timestamp,
     /// The untracked messages that the queue's `delay` holds back, in sequence order.
     #[serde(with = "crate::codec::delayed_runs")]
     pub delayed_runs: VecDeque<DelayedRun>,
@@ -333,11 +331,11 @@ impl QueueRecord {
             created_at,
             sub_queues: SubQueues::default(),
             next_sequence: Sequence(1),
-            deduplication_start: Sequence(1),
+            ids_end: Sequence(0),
             message_ttl_end: Sequence(0),
             dead_letter_log: DeadLetterLog::default(),
             origin: QueueOrigin::User,
-            forgotten_ids: SequenceSet::default(),
+            outcomes_from: Timestamp(0),
             delayed_runs: VecDeque::new(),
             quota_namespace: None,
             arrival_time: ArrivalTime::default(),

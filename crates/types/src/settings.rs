@@ -50,6 +50,8 @@ pub const LEASE_MIN: Duration = Duration::seconds(1);
 pub const LEASE_MAX: Duration = Duration::seconds(12 * 60 * 60);
 /// The longest deduplication window.
 pub const DEDUPLICATION_MAX: Duration = Duration::seconds(24 * 60 * 60);
+/// The longest time for which outcomes are kept.
+pub const OUTCOME_RETENTION_MAX: Duration = Duration::seconds(365 * 24 * 60 * 60);
 /// The longest description, in bytes.
 pub const DESCRIPTION_MAX: usize = 256;
 
@@ -110,6 +112,8 @@ macro_rules! each_setting {
             21 max_in_flight_per_key MaxInFlightPerKey: Option<NonZeroU32> = None;
             /// Holds deliveries back while all of them fail.
             22 circuit_breaker CircuitBreaker: Option<CircuitBreaker> = None;
+            /// How long the outcome of a message with an id is kept, up to `OUTCOME_RETENTION_MAX`.
+            23 outcome_retention OutcomeRetention: Duration = Duration::seconds(3 * 24 * 60 * 60);
         }
     };
 }

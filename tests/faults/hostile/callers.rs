@@ -111,7 +111,11 @@ async fn a_token_with_all_its_long_polls_waiting_can_still_work() {
     .await;
     let subscribe = proto::SubscribeRequest { queue: "empty".to_owned(), ..Default::default() };
     assert_eq!(expect_status(raw.queues.subscribe(subscribe).await).1, "TOO_MANY_CALLS");
-    let ack = proto::AckRequest { queue: "empty".to_owned(), receipts: vec!["unknown".to_owned()] };
+    let ack = proto::AckRequest {
+        queue: "empty".to_owned(),
+        receipts: vec!["unknown".to_owned()],
+        results: Default::default(),
+    };
     assert_eq!(raw.queues.ack(ack).await.unwrap().into_inner().failures.len(), 1);
     let (_, secret) = token(&server, "other", Permission::Publish, "").await;
     assert!(!secret.is_empty());

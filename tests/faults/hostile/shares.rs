@@ -19,16 +19,6 @@ const HOUR: prost_types::Duration = prost_types::Duration { seconds: 3600, nanos
 /// Enough queues to exhaust any limit here, if each could take half of what remains.
 const QUEUES: usize = 25;
 
-/// Calls `take` repeatedly, halving the batch size after each failure, until even one item fails.
-async fn exhaust(take: impl AsyncFn(usize) -> bool) {
-    let mut count = 2048;
-    while count > 0 {
-        if !take(count).await {
-            count /= 2;
-        }
-    }
-}
-
 async fn create_queue(raw_client: &Raw, name: &str) {
     let settings = QueueSettings { deduplication_window: Some(HOUR), ..QueueSettings::default() };
     let request = proto::CreateQueueRequest {
@@ -96,8 +86,10 @@ async fn one_token_with_many_namespaces_gets_only_one_share() {
             create_queue(&greedy, queue).await;
         }
         for queue in queues {
-            exhaust(async |count| publish(&greedy, &queue, (0..count).map(deduplicated).collect()).await)
-                .await;
+            assert!(
+                publish(&greedy, &queue, (0..2048).map(deduplicated).collect()).await,
+                "ids take no memory"
+            );
             fill(&greedy, &queue, 600, || message("x")).await;
             while lease(&greedy, &queue).await {}
         }

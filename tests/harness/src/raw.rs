@@ -23,6 +23,7 @@ pub struct Bearer(Option<MetadataValue<Ascii>>);
 pub type AuthChannel = InterceptedService<Channel, Bearer>;
 
 /// Both services of one server.
+#[derive(Clone)]
 pub struct Raw {
     pub queues: QueueServiceClient<AuthChannel>,
     pub admin: AdminServiceClient<AuthChannel>,

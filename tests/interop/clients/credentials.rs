@@ -60,7 +60,7 @@ impl Worker {
 
     /// Publishes a job, and sees it through to its ack.
     async fn works(&mut self) {
-        let sequence = self.admin.publish(&self.queue, "job").await.unwrap();
+        let sequence = self.admin.publish(&self.queue, "job").await.unwrap().sequence;
         self.process.stdout.contains(&format!("start {sequence} ")).await;
         self.process.write(format!("{sequence} ok\n").as_bytes()).await;
         self.until("the ack", |stats| stats.ready + stats.leased == 0).await;

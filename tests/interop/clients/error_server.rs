@@ -194,6 +194,20 @@ impl QueueService for Answers {
         Err(Status::unimplemented("this server refuses publishes"))
     }
 
+    async fn get_message(
+        &self,
+        _: Request<bbq_api::proto::GetMessageRequest>,
+    ) -> Result<Response<bbq_api::proto::GetMessageResponse>, Status> {
+        Err(Status::unimplemented("this server refuses publishes"))
+    }
+
+    async fn cancel_message(
+        &self,
+        _: Request<bbq_api::proto::CancelMessageRequest>,
+    ) -> Result<Response<bbq_api::proto::CancelMessageResponse>, Status> {
+        Err(Status::unimplemented("this server refuses publishes"))
+    }
+
     async fn receive(&self, _: Request<ReceiveRequest>) -> Result<Response<ReceiveResponse>, Status> {
         Err(Status::unimplemented("this server refuses publishes"))
     }

@@ -11,10 +11,10 @@ use bbq_broker::{
 };
 use bbq_engine::{Footprint, TOMBSTONE_BYTES};
 use bbq_harness::workload::queues::name;
-use bbq_types::{CircuitState, Content, Ordering, Overflow, QueueSettings, Sequence, Timestamp};
+use bbq_types::{CircuitState, Content, Ordering, OutcomeKind, Overflow, QueueSettings, Sequence, Timestamp};
 
 use super::model::{Entry, Model};
-use super::plan::{DELAY_MAX_MS, Job, QueuePlan, decode};
+use super::plan::{DELAY_MAX_MS, Job, QueuePlan, STATE_BYTES_MIN, decode};
 use super::{Log, START_MS};
 use crate::paging;
 
@@ -24,6 +24,8 @@ const DELAY_SLACK_MS: u64 = DELAY_MAX_MS / 1000;
 const EXPIRY_SLACK_MS: u64 = 200;
 /// When the server looks again at an expired message that was leased, or whose dead-letter queue was full.
 const EXPIRY_RETRY_MS: u64 = 1000;
+/// How long the server sets a successor aside while its predecessor runs.
+const SUCCESSOR_PAUSE_MS: u64 = 5000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Amount {
@@ -70,6 +72,11 @@ impl Books {
         if plan.settings.ordering == Ordering::Unordered {
             queue.lateness = paging::lateness_ms(broker);
         }
+        if broker.paging_threshold_bytes < BrokerSettings::default().paging_threshold_bytes {
+            queue.successor_lateness = SUCCESSOR_PAUSE_MS + paging::lateness_ms(broker);
+        }
+        queue.is_short_of_memory = broker.state_bytes == STATE_BYTES_MIN
+            || broker.tracked_bytes_max < BrokerSettings::default().tracked_bytes_max;
         Self {
             queue,
             footprint: Footprint::default(),
@@ -94,18 +101,19 @@ impl Books {
         let queue = &mut self.queue;
         let envelope = content.envelope().unwrap_or_default();
         let name = queue.name.clone();
-        let window = queue.settings.deduplication_window.0;
-        let id = envelope.deduplication.map(|id| id.0[1]).filter(|_| window > 0);
-        let original = id.and_then(|id| queue.deduplication_ids.get(&id).copied());
-        if sequence < queue.next_sequence {
-            assert!(original.is_some(), "{name} took {job:?} for a duplicate of {sequence}");
-            return log.note("duplicates", format_args!("{name} {sequence}"));
+        if envelope.id.is_some() && queue.has_pages {
+            log.count("ids beside pages");
         }
-        let is_live = |sequence| queue.entries.get(&sequence).is_some_and(|entry| !entry.is_dead);
-        let is_duplicate = original.is_some_and(|(sequence, at)| now < at + window && is_live(sequence));
-        assert!(!is_duplicate, "{name} stored the duplicate {job:?}");
-        assert_eq!(sequence, queue.next_sequence, "the sequence of {job:?} in {name}");
-        queue.deduplication_ids.extend(id.map(|id| (id, (sequence, now))));
+        if let Some(original) = queue.original_of(&envelope, now) {
+            assert_eq!(sequence, original, "the original of the duplicate {job:?} in {name}");
+            let what = if envelope.deduplication.is_some() { "duplicates" } else { "kept" };
+            return log.note(what, format_args!("{name} {sequence}"));
+        }
+        assert_eq!(sequence, queue.next_sequence, "{name} has not stored {job:?} with {envelope:?}");
+        queue.deduplication_ids.extend(envelope.deduplication.map(|id| (id, (sequence, now))));
+        if let Some(id) = envelope.id {
+            queue.take_id(id.hash, job, log);
+        }
         queue.incoming = queue.incoming.plus(Amount::of([content.size().into()]));
         let is_ordered = queue.settings.ordering != Ordering::Unordered;
         let ready_at = now + queue.settings.delay.0.max(if is_ordered { 0 } else { envelope.delay.0 });
@@ -133,9 +141,8 @@ impl Books {
         let unleased: Vec<_> = unleased.map(|(&sequence, _)| sequence).collect();
         assert_eq!(purged, unleased.len() as u64, "the messages that were purged from {}", queue.name);
         for sequence in unleased {
-            queue.remove(sequence);
+            queue.remove(sequence, OutcomeKind::Purged, (log.now, log.now));
         }
-        queue.deduplication_ids.retain(|_, (sequence, _)| queue.entries.contains_key(sequence));
     }
 
     /// The waiting messages that an operator may pick. Only those of a queue without an order and a `delay`
@@ -154,7 +161,8 @@ impl Books {
         let [PeekedMessage { message, sub_queue, .. }] = &found[..] else {
             panic!("looking for {name} {sequence} found {found:?}")
         };
-        assert!(queue.remove(sequence).job.is_in(&message.content), "{name} {sequence} has another body");
+        let deleted = queue.remove(sequence, OutcomeKind::Deleted, (log.now, log.now));
+        assert!(deleted.job.is_in(&message.content), "{name} {sequence} has another body");
         let selected = SelectedMessage {
             sequence: message.sequence,
             size: message.content.size(),
@@ -168,13 +176,14 @@ impl Books {
         let now = log.now;
         log.note("promoted", format_args!("{name} {sequence}"));
         let promoted = handle.promote_messages(name.clone(), vec![Sequence(sequence)]).await.unwrap();
-        let Entry { ready, .. } = self.queue.entries.get_mut(&sequence).unwrap();
-        let expected = u64::from(now < ready.0)..=u64::from(now < ready.1);
+        let may_be_paused = self.queue.awaits_predecessor(&self.queue.entries[&sequence]);
+        let Entry { ready, .. } = self.queue.entry(sequence);
+        let expected = u64::from(now < ready.0)..=u64::from(now < ready.1 || may_be_paused);
         assert!(expected.contains(&promoted), "{promoted} of {name} {sequence} promoted, ready at {ready:?}");
         *ready = (ready.0.min(now), ready.1.min(now));
     }
 
-    /// Moves the dead letters back, as far as they fit.
+    /// Moves the dead letters back, as far as they fit and no other message has their id.
     pub async fn redrive(&mut self, handle: &Handle, log: &mut Log) {
         if self.dead_letters.entries.is_empty() {
             return;
@@ -188,10 +197,30 @@ impl Books {
         });
         let moved = handle.move_messages(self.dead_letters.name.clone(), moves.collect()).await.unwrap();
         log.note("redrives", format_args!("{name}: {moved:?}"));
-        let count = usize::try_from(moved.messages).unwrap();
-        assert_eq!(moved.full.is_some(), count < dead_letters.len(), "a redrive says whether it stopped");
-        for (&sequence, PeekedMessage { message, sub_queue, .. }) in dead_letters.iter().take(count) {
-            let Entry { job, size, .. } = self.dead_letters.remove(sequence);
+        let stayed = peek(handle, &self.dead_letters).await;
+        let gone = dead_letters.keys().filter(|sequence| !stayed.contains_key(sequence));
+        assert_eq!(moved.messages, gone.count() as u64, "the moves to {name}");
+        let handled = usize::try_from(moved.messages + moved.superseded).unwrap();
+        assert_eq!(moved.full.is_some(), handled < dead_letters.len(), "a redrive says whether it stopped");
+        for (&sequence, PeekedMessage { message, sub_queue, .. }) in dead_letters.iter().take(handled) {
+            let Entry { job, size, .. } = self.dead_letters.entries[&sequence];
+            let id = message.content.envelope().and_then(|envelope| envelope.id).map(|id| id.hash);
+            let (must_stay, may_stay) =
+                id.map_or((false, false), |id| self.queue.supersedes(id, job, log.now));
+            if stayed.contains_key(&sequence) {
+                assert!(
+                    may_stay,
+                    "{job:?} was not redriven, although {name} has no newer message with its id"
+                );
+                log.count("superseded");
+                continue;
+            }
+            assert!(!must_stay, "{job:?} was redriven, although {name} has another message with its id");
+            self.dead_letters.remove(sequence, OutcomeKind::Moved, (log.now, log.now));
+            if let Some(id) = id {
+                log.count("redriven with an id");
+                self.queue.take_id(id, job, log);
+            }
             let ready = (log.now, log.now + self.queue.settings.delay.0 + DELAY_SLACK_MS);
             let entry = self.queue.append(job, &message.content, sub_queue.priority().number(), log.now);
             // The audit reads the size, which has lost the attributes of a dead letter.
@@ -313,6 +342,7 @@ impl Model {
     /// Enters a message under the next sequence.
     fn append(&mut self, job: Job, content: &Content, priority: u8, now: u64) -> &mut Entry {
         let mut entry = Entry::new(job, content.size());
+        entry.id = content.envelope().and_then(|envelope| envelope.id).map(|id| id.hash);
         entry.group = self.group_of(content.envelope().and_then(|envelope| envelope.key).map(|key| key.0[1]));
         if self.settings.ordering == Ordering::Unordered {
             (entry.priority, entry.fairness_key) = (priority, content.fairness_key().map(|key| key.0.get()));
@@ -333,6 +363,7 @@ impl Model {
         let name = self.name.clone();
         let now = log.now;
         let depth = view.depth;
+        let since_audit = (std::mem::replace(&mut self.audited_at, now), now);
         assert_eq!(view.record.next_sequence.0, self.next_sequence, "the next sequence of {name}");
         let mut departed = BTreeMap::new();
         let mut dropped = Vec::new();
@@ -372,7 +403,7 @@ impl Model {
                     entry.size = peeked.message.content.size().into();
                 } else if entry.is_dead {
                     log.note("dead letters", format_args!("{name} {sequence}"));
-                    departed.insert(sequence, self.remove(sequence));
+                    departed.insert(sequence, self.remove(sequence, OutcomeKind::DeadLettered, since_audit));
                 } else if delivered.contains(&sequence) {
                     // An at-most-once queue has delivered it.
                 } else if has_expired {
@@ -381,7 +412,7 @@ impl Model {
                         log.count("expired beside pages");
                     }
                     self.dropped.expired += 1;
-                    self.remove(sequence);
+                    self.remove(sequence, OutcomeKind::Expired, since_audit);
                 } else {
                     let may_drop = entry.lease.is_none() && self.settings.overflow == Overflow::DropOldest;
                     assert!(may_drop, "{name} {sequence} is lost: {entry:?}");
@@ -391,7 +422,7 @@ impl Model {
                     }
                     self.dropped.overflow += 1;
                     overdue.remove(&sequence);
-                    dropped.push(self.remove(sequence));
+                    dropped.push(self.remove(sequence, OutcomeKind::Overflow, since_audit));
                 }
             }
         }

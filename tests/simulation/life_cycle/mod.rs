@@ -4,13 +4,14 @@
 //! snooze, fail and hang. A `run` drives them against the real broker, engine and store, which it also
 //! restarts. After every call and timer, the `model` checks the rules of leases and attempts, and that no
 //! ready message waits beside an idle consumer; the `books` account for every message. `order` has the
-//! rules for the order of deliveries, `flow_control` those of rate limits and circuit breakers, and `schedules`
-//! those of cron schedules.
+//! rules for the order of deliveries, `flow_control` those of rate limits and circuit breakers, `schedules`
+//! those of cron schedules, and `ids` those of message ids and outcomes.
 //!
 //! A failing seed prints its settings and its last events; with `ROUNDS=1`, all events.
 
 mod books;
 mod flow_control;
+mod ids;
 mod model;
 mod order;
 mod plan;
@@ -37,11 +38,17 @@ const EVENTS_SHOWN: usize = 25;
 /// The events that must happen at least once in [`ROUNDS`] seeds, or the checks have too little to check.
 const EXPECTED: &[&str] = &[
     "acked",
+    "acked and published again",
     "acked late",
+    "acked while withdrawn",
     "acks from before an opening",
     "beyond the look-ahead",
     "blocked schedules paused",
     "bursts",
+    "cancellations told",
+    "cancelled",
+    "cancelled too late",
+    "cancelled while running",
     "circuits closed",
     "circuits opened",
     "crashed alone",
@@ -65,6 +72,8 @@ const EXPECTED: &[&str] = &[
     "held by a key's limit",
     "held by the limit on leases",
     "held by the rate limit",
+    "ids beside pages",
+    "kept",
     "keys beside pages",
     "keys served beside others",
     "killers died",
@@ -73,22 +82,30 @@ const EXPECTED: &[&str] = &[
     "left",
     "missed times fired once",
     "orders compared",
+    "outcomes forgotten",
+    "outcomes listed",
     "probes",
+    "progress read",
     "promoted",
     "purges of pages",
     "redriven",
+    "redriven with an id",
     "refused",
+    "replaced while running",
+    "replaced while waiting",
     "restarts",
     "restarts at the rate limit",
     "restarts with an open circuit",
     "restarts with pages",
     "restored",
+    "results read",
     "resumed",
     "revoked",
     "snoozed",
     "spared",
     "stream ended",
     "streams fell silent",
+    "superseded",
     "timed out",
     "times at a full queue",
     "times during a restart",
@@ -99,6 +116,8 @@ const EXPECTED: &[&str] = &[
     "too late for a dead letter",
     "topic publishes",
     "transactions",
+    "waiting calls woken",
+    "withdrawn",
 ];
 
 /// The clock of a run, and what has happened in it.
@@ -128,15 +147,22 @@ impl Log {
             let shown = if env_number("BBQ_SIM_ROUNDS") == Some(1) { usize::MAX } else { EVENTS_SHOWN };
             let events = self.events[self.events.len().saturating_sub(shown)..].join("\n");
             eprintln!("{:?}\n{:?}\n{:?}\n{events}", plan.queues, plan.workers, plan.schedules);
-            eprintln!("{:?}\n{:?}", plan.broker, plan.store);
+            eprintln!("{:?}\n{:?}\n{} ids", plan.broker, plan.store, plan.ids);
             eprintln!("failed at {} ms: make sim SEED={seed} ROUNDS=1\n", self.now);
         }
         has_held
     }
 }
 
-fn plan_of(seed: u64) -> Plan {
+fn plan_without_ids(seed: u64) -> Plan {
     Plan::draw(&mut SmallRng::seed_from_u64(!seed))
+}
+
+/// Ids keep a backlog short, so a third of the plans have none.
+fn plan_of(seed: u64) -> Plan {
+    let rng = &mut SmallRng::seed_from_u64(!seed);
+    let plan = Plan::draw(rng);
+    if seed.is_multiple_of(3) { plan } else { plan.with_ids(rng) }
 }
 
 #[test]
@@ -154,7 +180,7 @@ fn no_job_is_lost_doubled_or_stuck() {
 
 #[test]
 fn a_backlog_is_paged_in_behind_a_suspect_that_no_consumer_may_take() {
-    assert!(Log::default().run(&plan_of(118), 118));
+    assert!(Log::default().run(&plan_without_ids(118), 118));
 }
 
 #[test]
@@ -193,7 +219,7 @@ fn a_heavy_key_does_not_delay_the_others() {
 fn a_lane_that_waits_for_the_disk_keeps_its_turn_under_a_rate_limit() {
     let seed = 417;
     let mut log = Log::default();
-    assert!(log.run(&plan_of(seed), seed));
+    assert!(log.run(&plan_without_ids(seed), seed));
     assert_eq!(log.tally.missing(&["held by the rate limit", "keys beside pages"]), None);
 }
 

@@ -9,12 +9,13 @@ use std::num::NonZeroU32;
 
 use bbq_broker::{Delivery, Disconnect, Dropped, Settlement};
 use bbq_types::{
-    CircuitState, DeliveryMode, Ordering, QueueName, QueueSettings, Receipt, ReceiptFailure, Retry,
-    RetryBackoff,
+    AckResult, CircuitState, DeliveryMode, IdHash, Ordering, OutcomeKind, Overflow, QueueName, QueueSettings,
+    Receipt, ReceiptFailure, Retry, RetryBackoff,
 };
 
 use super::books::Amount;
 use super::flow_control::{Attempt, Circuit, RateHistory};
+use super::ids::{Ending, Named, Watch};
 use super::plan::Job;
 use super::{Log, START_MS};
 
@@ -113,10 +114,10 @@ impl End {
 
 #[derive(Clone, Copy, Debug)]
 pub struct Lease {
-    holder: Holder,
+    pub holder: Holder,
     /// The number of restarts before the holder got the lease.
     epoch: u32,
-    granted: u64,
+    pub granted: u64,
     deadline: u64,
     at_deadline: End,
     /// The message has crashed the consumer.
@@ -136,6 +137,11 @@ struct Lapsed {
 #[derive(Clone, Debug)]
 pub struct Entry {
     pub job: Job,
+    pub id: Option<IdHash>,
+    /// If it was cancelled or replaced during its lease: its outcome unless it is acked.
+    pub withdrawn_as: Option<OutcomeKind>,
+    /// The latest progress of its running attempt.
+    pub progress: Option<u64>,
     pub size: u64,
     pub priority: u8,
     /// The ordering group; `None` if the message is unordered.
@@ -172,6 +178,9 @@ impl Entry {
     pub fn new(job: Job, size: u32) -> Self {
         Self {
             job,
+            id: None,
+            withdrawn_as: None,
+            progress: None,
             size: size.into(),
             priority: 0,
             group: None,
@@ -231,8 +240,19 @@ pub struct Model {
     pub dropped: Dropped,
     /// The messages published or dead-lettered into the queue since the last audit.
     pub incoming: Amount,
-    /// The sequence and the time under which each deduplication id was stored, unless a purge has removed it.
-    pub deduplication_ids: BTreeMap<u64, (u64, u64)>,
+    /// The sequence and the time under which each deduplication id was last stored.
+    pub deduplication_ids: BTreeMap<IdHash, (u64, u64)>,
+    /// All messages that ever had an id, by sequence.
+    pub named: BTreeMap<u64, Named>,
+    /// All messages that have left, by sequence.
+    pub endings: BTreeMap<u64, Ending>,
+    pub watches: Vec<Watch>,
+    /// The time of the last audit.
+    pub audited_at: u64,
+    /// How long after the end of its predecessor a successor may become ready, because it was paged out.
+    pub successor_lateness: u64,
+    /// Whether the server may lack the memory to remove a message from the middle of a backlog.
+    pub is_short_of_memory: bool,
     /// How late a delay may end, because its message was paged out.
     pub lateness: u64,
     /// Whether the queue had pages at the last audit.
@@ -260,6 +280,12 @@ impl Model {
             dropped: Dropped::default(),
             incoming: Amount::default(),
             deduplication_ids: BTreeMap::new(),
+            named: BTreeMap::new(),
+            endings: BTreeMap::new(),
+            watches: Vec::new(),
+            audited_at: 0,
+            successor_lateness: 0,
+            is_short_of_memory: false,
             lateness: 0,
             has_pages: false,
             epoch: 0,
@@ -292,7 +318,7 @@ impl Model {
         }
     }
 
-    fn entry(&mut self, sequence: u64) -> &mut Entry {
+    pub fn entry(&mut self, sequence: u64) -> &mut Entry {
         self.entries.get_mut(&sequence).expect("the message is in the queue")
     }
 
@@ -414,6 +440,8 @@ impl Model {
     pub fn restart(&mut self, grace: u64, log: &mut Log) {
         (self.epoch, self.grace_end) = (self.epoch + 1, log.now + grace);
         self.dropped = Dropped::default();
+        self.watches.clear();
+        self.entries.values_mut().for_each(|entry| entry.progress = None);
         if self.is_at_rate_limit(log.now) {
             log.count("restarts at the rate limit");
         }
@@ -433,15 +461,27 @@ impl Model {
     /// Ends a message's lease, if it has one.
     fn end(&mut self, sequence: u64, end: End, log: &mut Log) {
         let Some(lease) = self.entries.get(&sequence).and_then(|entry| entry.lease) else { return };
-        let excuse = if end.may_be_outage() { self.excuse(sequence, &lease, log) } else { None };
-        let is_excused = excuse.is_some();
         if end.may_be_outage() || end == End::Nack(Retry::Never) {
             let streak = self.streaks.entry(lease.holder.worker()).or_default();
             streak.failures += if end == End::Expired { 2 } else { 1 };
             streak.at = log.now;
         }
+        let ran_out = matches!(end, End::Expired | End::TimedOut);
+        let later: Vec<_> =
+            self.peers(sequence).map(|(other, _)| other).filter(|&it| it > sequence).collect();
+        if let Some(kind) = self.entries[&sequence].withdrawn_as {
+            log.note("withdrawn", format_args!("{} {sequence}: {kind:?} by {end:?}", self.name));
+            self.remove(sequence, kind, (log.now, log.now));
+            if lease.holder.is_stream && ran_out {
+                later.into_iter().for_each(|later| self.end(later, End::Revoked, log));
+            }
+            return;
+        }
+        let excuse = if end.may_be_outage() { self.excuse(sequence, &lease, log) } else { None };
+        let is_excused = excuse.is_some();
         let entry = self.entries.get_mut(&sequence).expect("the message is in the queue");
         entry.lease = None;
+        entry.progress = None;
         let settings = &self.settings;
         let now = log.now;
         let was_suspect = entry.is_suspect();
@@ -506,27 +546,41 @@ impl Model {
 
         let is_dead = entry.is_dead;
         let death = entry.job.kind.death();
-        let ran_out = matches!(end, End::Expired | End::TimedOut);
         let revokes = lease.holder.is_stream && end != End::Revoked && (ran_out || !is_dead);
-        let later = self.peers(sequence).map(|(other, _)| other).filter(|&other| revokes && other > sequence);
-        let later: Vec<_> = later.collect();
         if is_dead {
             log.count(death);
             if settings.discard_dead_letters {
                 log.count("discarded");
                 self.dropped.discarded += 1;
-                self.remove(sequence);
+                self.remove(sequence, OutcomeKind::Discarded, (now, now));
             }
         }
-        for later in later {
-            self.end(later, End::Revoked, log);
+        if revokes {
+            later.into_iter().for_each(|later| self.end(later, End::Revoked, log));
         }
     }
 
-    pub fn remove(&mut self, sequence: u64) -> Entry {
+    /// Enters that a message has left for the reason `kind`, between the two times of `at`.
+    pub fn remove(&mut self, sequence: u64, kind: OutcomeKind, at: (u64, u64)) -> Entry {
         let entry = self.entries.remove(&sequence).expect("the message is in the queue");
         if entry.is_dead {
             self.dead_letters.insert(sequence);
+        }
+        let ending = Ending {
+            kind: if entry.is_dead && kind == OutcomeKind::Purged { OutcomeKind::Discarded } else { kind },
+            at,
+            attempts: entry.attempts + u32::from(entry.lease.is_some()),
+            result: AckResult::None,
+            was_leased: entry.was_leased(),
+            is_expired_or_dropped: matches!(kind, OutcomeKind::Expired | OutcomeKind::Overflow)
+                && entry.has_expired(at.1)
+                && self.settings.overflow == Overflow::DropOldest,
+        };
+        self.endings.insert(sequence, ending);
+        if entry.withdrawn_as.is_some() {
+            for successor in self.entries.values_mut().filter(|it| it.id == entry.id && it.ready.0 <= at.1) {
+                successor.ready.1 = successor.ready.1.max(at.1 + self.successor_lateness);
+            }
         }
         entry
     }
@@ -581,9 +635,9 @@ impl Model {
             log.count("late calls beside pages");
         }
         let expected = match (self.check_receipt(receipt), settlement) {
-            (Err(ReceiptFailure::Gone), Settlement::Ack) => Ok(()),
+            (Err(ReceiptFailure::Gone), Settlement::Ack | Settlement::AckWithResults(_)) => Ok(()),
             (Err(failure), _) => Err(failure),
-            (Ok(()), Settlement::Ack) => {
+            (Ok(()), Settlement::Ack | Settlement::AckWithResults(_)) => {
                 let attempt = self.latest_lease(sequence).map(|lease| self.attempt(sequence, &lease));
                 if let (Some(attempt), Some(circuit)) = (attempt, &mut self.circuit) {
                     circuit.ack(&self.name, attempt, log);
@@ -594,7 +648,14 @@ impl Model {
                 if let Some(lease) = self.entries[&sequence].lease.filter(is_attributed) {
                     self.streaks.remove(&lease.holder.worker());
                 }
-                log.count(if self.remove(sequence).lease.is_some() { "acked" } else { "acked late" });
+                let entry = self.remove(sequence, OutcomeKind::Acked, (now, now));
+                log.count(if entry.lease.is_some() { "acked" } else { "acked late" });
+                if entry.withdrawn_as.is_some() {
+                    log.count("acked while withdrawn");
+                }
+                if let Settlement::AckWithResults(results) = settlement {
+                    self.endings.entry(sequence).and_modify(|ending| ending.result = results[0].1.clone());
+                }
                 Ok(())
             }
             (Ok(()), Settlement::Nack { retry, .. }) => {
@@ -709,6 +770,8 @@ impl Model {
         };
         assert!(entry.job.is_in(&delivery.message.content), "{which} has another job's body");
         assert!(entry.lease.is_none(), "{which} was delivered while its lease runs: {:?}", entry.lease);
+        let rival = entry.id.and_then(|id| self.running(id));
+        assert_eq!(rival, None, "{which} was delivered while another message with its id is leased");
         assert!(!settings.paused, "{which} was delivered from a paused queue");
         assert!(now >= entry.ready.0, "{which} was delivered before its delay ends at {}", entry.ready.0);
         assert!(!entry.has_expired(now), "{which} was delivered after its time to live");
@@ -740,7 +803,8 @@ impl Model {
         self.streaks.entry(holder.worker()).and_modify(|streak| streak.at = now);
         if self.settings.delivery == DeliveryMode::AtMostOnce {
             log.count("delivered at most once");
-            return self.remove(sequence);
+            self.entry(sequence).attempts += 1;
+            return self.remove(sequence, OutcomeKind::Acked, (now, now));
         }
         let lease = self.new_lease(holder, now, now);
         let deadline = delivery.lease_expires_at.map(|at| at.0 - START_MS);
@@ -774,7 +838,9 @@ impl Model {
         let entries = self.entries.iter().map(|(&sequence, entry)| (sequence, entry));
         entries.filter(move |&(sequence, entry)| {
             let is_due = entry.is_waiting() && entry.ready.1 <= now && !entry.has_expired(now);
-            is_due && self.peers(sequence).all(|(other, peer)| other > sequence && peer.lease.is_none())
+            is_due
+                && !self.awaits_predecessor(entry)
+                && self.peers(sequence).all(|(other, peer)| other > sequence && peer.lease.is_none())
         })
     }
 

@@ -14,6 +14,7 @@ use bbq_types::{
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
 
+use super::ids::text_of;
 use super::workers::{Style, WorkerOptions};
 use crate::paging;
 
@@ -22,7 +23,7 @@ pub const DELAY_MAX_MS: u64 = 2000;
 /// The longest interval between two checkpoints, in milliseconds.
 const CHECKPOINT_INTERVAL_MAX_MS: u64 = 5000;
 /// Memory for the queues, their consumers and a few dozen pages. `tracked_bytes_max` still bounds the leases.
-const STATE_BYTES_MIN: u64 = 72 << 10;
+pub const STATE_BYTES_MIN: u64 = 72 << 10;
 
 /// The behaviour of a job when a worker runs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +65,8 @@ impl Job {
     pub fn content(self, envelope: &Envelope, padding: usize) -> Content {
         let mut body = self.id.to_be_bytes().to_vec();
         body.resize(body.len() + padding, 0);
-        let message = bbq_client::proto::Message::from(bbq_client::Message::new(body));
+        let mut message = bbq_client::proto::Message::from(bbq_client::Message::new(body));
+        message.id = envelope.id.map(|id| text_of(id.hash)).unwrap_or_default();
         Content::new(envelope, &prost::Message::encode_to_vec(&message))
     }
 
@@ -118,6 +120,8 @@ pub struct Plan {
     pub fault_gap: Option<u64>,
     /// How many jobs in 100 are of each kind. The others are healthy.
     pub mix: Vec<(Kind, u32)>,
+    /// How many different message ids the jobs have.
+    pub ids: u128,
 }
 
 impl Plan {
@@ -156,9 +160,19 @@ impl Plan {
             publish_gap: pick(rng, &[1000, 2000, 4000]),
             fault_gap: Some(pick(rng, &[1500, 4000, 10_000])),
             mix: kinds.map(|kind| (kind, pick(rng, &[0, 4, 12]))).into(),
+            ids: 0,
         };
         let plan = Self { broker: paging::draw(rng, plan.broker), ..plan };
         if rng.random_ratio(1, 3) { plan.with_tiny_limits(rng) } else { plan }
+    }
+
+    /// Gives half of the jobs one of a few ids, and most queues an `outcome_retention` that ends during the run.
+    pub fn with_ids(mut self, rng: &mut SmallRng) -> Self {
+        for QueuePlan { settings, .. } in &mut self.queues {
+            settings.outcome_retention =
+                Duration(pick(rng, &[1000, 4000, 15_000, settings.outcome_retention.0]));
+        }
+        Self { ids: pick(rng, &[2, 4, 12]), ..self }
     }
 
     /// Lowers some of the server's limits so far that a few messages reach them.
@@ -218,6 +232,7 @@ impl Plan {
             publish_gap: 400,
             fault_gap: None,
             mix: vec![(Kind::Killer, percent)],
+            ids: 0,
         }
     }
 
@@ -375,6 +390,8 @@ pub fn draw_setting(rng: &mut SmallRng, queue: &str, field: SettingsField, setti
             });
         }
         SettingsField::MaxInFlightPerKey | SettingsField::CircuitBreaker => {}
+        // `Plan::with_ids` draws it.
+        SettingsField::OutcomeRetention => {}
         SettingsField::DeadLetterExpired => {
             settings.dead_letter_expired = !settings.discard_dead_letters && rng.random_ratio(1, 3);
         }

@@ -13,13 +13,14 @@ use std::task::{Context, Poll};
 use bbq_broker::{
     BrokerError, BrokerSettings, ConsumerOptions, Credit, Delivery, Disconnect, FailedReceipt, Handle,
     Heartbeat, NamedBinding, Part, PartResult, Patch, ResponseNumber, Settlement, Submission,
-    SubscriptionEvent, Target, WorkerState, WorkerStatus,
+    SubscriptionEvent, Target, WaitFor, WorkerState, WorkerStatus,
 };
 use bbq_engine::Footprint;
 use bbq_harness::state_hashes::StateHashes;
 use bbq_types::{
-    Attributes, Consumer, Content, DeduplicationId, Duration, Envelope, Ordering, OrderingKey,
-    PackedAttributes, Priority, QueueSettings, Receipt, RoutingKey, SessionId, SettingsField, TopicName,
+    AckResult, Attributes, Consumer, Content, Duration, Envelope, IdClaim, IdHash, MessageId, Ordering,
+    OrderingKey, PackedAttributes, Priority, PublisherId, QueueSettings, Receipt, RoutingKey, SessionId,
+    SettingsField, TopicName,
 };
 use futures_util::FutureExt as _;
 use rand::rngs::SmallRng;
@@ -49,6 +50,8 @@ const BAD_JOB_MS: u64 = 180_000;
 const DELIVERIES_PER_JOB: u64 = 30;
 /// The size of [`Plan::flood`]: several times what one key may be served in a row.
 const FLOOD_JOBS: usize = 100;
+/// The longest time between two calls that ask about ids.
+const ASK_GAP_MS: u64 = 800;
 /// How many rounds of the scheduler the server may take for what follows from one call or timer.
 const BUSY_ROUNDS_MAX: u32 = 2000;
 /// How many steps of the scheduler may pass without any simulated time.
@@ -74,6 +77,9 @@ struct Run<'a> {
     last_id: u64,
     publish_at: u64,
     fault_at: u64,
+    ask_at: u64,
+    /// The worker that must have heard of a cancellation by the next observation.
+    to_be_told: Option<usize>,
     /// Where the server writes the hash of its state after each entry, which also makes it check the engine's
     /// invariants.
     hashes_file: NamedTempFile,
@@ -87,6 +93,23 @@ struct Calm {
     all_ready: u64,
     /// How long the jobs may take from then on.
     allowance: u64,
+}
+
+/// An ack of a message of the queue with this index.
+struct Ack {
+    queue: usize,
+    receipt: Receipt,
+    result: Option<AckResult>,
+}
+
+impl Ack {
+    fn results(&self) -> Vec<(Receipt, AckResult)> {
+        self.result.iter().map(|result| (self.receipt, result.clone())).collect()
+    }
+
+    fn settlement(&self) -> Settlement {
+        if self.result.is_some() { Settlement::AckWithResults(self.results()) } else { Settlement::Ack }
+    }
 }
 
 /// Why the server stops.
@@ -120,6 +143,8 @@ pub fn run(plan: &Plan, seed: u64, log: &mut Log) {
             last_id: plan.workers.len() as u64,
             publish_at: 0,
             fault_at: plan.fault_gap.unwrap_or(u64::MAX),
+            ask_at: if plan.ids > 0 { 0 } else { u64::MAX },
+            to_be_told: None,
             hashes_file: NamedTempFile::new().unwrap(),
             hashes: StateHashes::default(),
             calm: None,
@@ -270,6 +295,9 @@ impl Run<'_> {
             let now = self.read_clock();
             self.observe(handle, scheduler).await;
             if self.is_finished() {
+                for books in self.books.iter().filter(|_| self.plan.ids > 0) {
+                    books.queue.list_outcomes(handle, 100, self.log).await;
+                }
                 return Stop::Finished;
             }
             self.start_tasks();
@@ -283,6 +311,9 @@ impl Run<'_> {
             } else if self.publish_at <= now {
                 self.publish_at = now + self.rng.random_range(0..self.plan.publish_gap);
                 self.publish(handle, None).await;
+            } else if self.ask_at <= now {
+                self.ask_at = now + self.rng.random_range(0..ASK_GAP_MS);
+                self.ask(handle).await;
             } else if let Some(gap) = self.plan.fault_gap.filter(|_| self.fault_at <= now) {
                 self.fault_at = now + self.rng.random_range(0..gap);
                 if self.rng.random_ratio(1, 12) {
@@ -293,7 +324,7 @@ impl Run<'_> {
             } else {
                 let deadlines = self.books.iter().filter_map(|books| books.queue.next_deadline(now));
                 let deadlines = deadlines.chain(self.schedules.iter().filter_map(|it| it.next_deadline(now)));
-                let own = [self.publish_at, self.fault_at, now + BAD_JOB_MS];
+                let own = [self.publish_at, self.fault_at, self.ask_at, now + BAD_JOB_MS];
                 let next = deadlines.chain(own).chain(first.map(|(_, (at, _))| at)).min().unwrap();
                 self.wait(next - now).await;
                 continue;
@@ -345,6 +376,13 @@ impl Run<'_> {
                 SubscriptionEvent::Deliveries(new) => {
                     deliveries.extend(new.into_iter().map(|it| (index, holder, it)));
                 }
+                SubscriptionEvent::Cancelled(receipt) => {
+                    let model = &self.books[self.plan.workers[index].queue].queue;
+                    assert!(model.is_cancelled(receipt), "worker {index} was told to stop {receipt:?}");
+                    self.log.count("cancellations told");
+                    self.to_be_told.take_if(|worker| *worker == index);
+                    self.workers[index].cancel(receipt, now, &mut self.rng);
+                }
                 SubscriptionEvent::Recall => unreachable!("these workers subscribe without a status"),
                 SubscriptionEvent::Lost(lost) => {
                     // An extension may be on its way already, so the worker does not always react in time.
@@ -356,6 +394,7 @@ impl Run<'_> {
                 }
             }
         }
+        assert_eq!(self.to_be_told, None, "a worker was not told of a cancellation");
         deliveries.sort_by_key(|(.., delivery)| delivery.message.sequence);
         for schedule in &mut self.schedules {
             let queue = self.plan.queues.iter().position(|queue| queue.name == schedule.plan.queue);
@@ -381,6 +420,7 @@ impl Run<'_> {
                 delivered.push((delivery.message.sequence.0, entry));
             }
             assert_eq!(books.circuit, model.circuit_state(now), "the circuit of {}", model.name);
+            model.check_watches(self.log);
             self.orders[queue].check(model, &delivered, self.log);
             let expected = model.entries.iter().filter(|(_, entry)| entry.lease.is_some());
             let expected: Vec<_> = expected.map(|(sequence, _)| sequence).collect();
@@ -409,8 +449,6 @@ impl Run<'_> {
     fn footprint(&self) -> Footprint {
         let sum = |bytes: fn(Footprint) -> u64| self.books.iter().map(|books| bytes(books.footprint)).sum();
         Footprint {
-            queue: sum(|it| it.queue),
-            deduplication_ids: sum(|it| it.deduplication_ids),
             leased: sum(|it| it.leased),
             look_ahead: sum(|it| it.look_ahead),
             tombstones: sum(|it| it.tombstones),
@@ -443,6 +481,7 @@ impl Run<'_> {
         let allowance = BAD_JOB_MS + times.chain(throttles).sum::<u64>();
         self.calm = Some(Calm { all_ready: now, allowance });
         (self.publish_at, self.fault_at) = (u64::MAX, u64::MAX);
+        self.ask_at = u64::MAX;
         self.outages.fill(0);
         self.workers.iter_mut().for_each(|worker| worker.end_hangs(now));
         for schedule in self.schedules.iter_mut().filter(|schedule| !schedule.is_paused()) {
@@ -511,13 +550,20 @@ impl Run<'_> {
         let settlement = match outcome {
             Outcome::Ack => {
                 let may_publish = self.calm.is_none() && self.plan.fault_gap.is_some();
-                if may_publish
-                    && self.rng.random_ratio(1, 10)
-                    && self.publish(handle, Some((queue, receipt))).await
-                {
+                let id = self.books[queue].queue.entries.get(&receipt.sequence.0).and_then(|entry| entry.id);
+                let ack = Ack { queue, receipt, result: self.draw_result() };
+                let is_done = match id {
+                    Some(id) if may_publish && self.rng.random_ratio(1, 4) => {
+                        self.publish_again(handle, id, &ack).await
+                    }
+                    _ => {
+                        may_publish && self.rng.random_ratio(1, 10) && self.publish(handle, Some(&ack)).await
+                    }
+                };
+                if is_done {
                     return;
                 }
-                Settlement::Ack
+                ack.settlement()
             }
             Outcome::Nack(retry) => Settlement::Nack { retry, reason: "".into() },
             Outcome::Crash => {
@@ -632,6 +678,7 @@ impl Run<'_> {
             status: WorkerStatus { state: WorkerState::Leaving, ..WorkerStatus::default() },
             last_response: ResponseNumber::default(),
             settlements: Vec::new(),
+            progress: Vec::new(),
         };
         handle.heartbeat(model.name.clone(), leaving).await.unwrap();
         // Leaving has the effect of a new stream that lists no receipts.
@@ -760,13 +807,68 @@ impl Run<'_> {
         self.sink = None;
     }
 
-    /// A new job for one queue, with the options that it supports, or for the topic, with any.
-    fn draw_job(&mut self, queue: Option<usize>) -> (Job, Content) {
+    /// An id, preferably that of a waiting or running message of `queue`.
+    fn draw_id(&mut self, queue: usize) -> IdHash {
+        let entries = self.books[queue].queue.entries.values();
+        let wants_running: bool = self.rng.random();
+        let ids: Vec<_> =
+            entries.filter(|it| !wants_running || it.lease.is_some()).filter_map(|it| it.id).collect();
+        if !ids.is_empty() && self.rng.random_ratio(2, 3) {
+            return pick(&mut self.rng, &ids);
+        }
+        self.rng.random_range(0..self.plan.ids).into()
+    }
+
+    /// A result that no other ack has, one that was too large, or none.
+    fn draw_result(&mut self) -> Option<AckResult> {
+        if self.plan.ids == 0 {
+            return None;
+        }
+        match self.rng.random_range(0..6) {
+            0 => None,
+            1 => Some(AckResult::Dropped),
+            _ => Some(AckResult::Kept(self.new_id().to_string().into())),
+        }
+    }
+
+    /// Makes one of the calls that are about ids.
+    async fn ask(&mut self, handle: &Handle) {
+        let index = self.rng.random_range(0..self.workers.len());
+        let queue = self.plan.workers[index].queue;
+        let id = self.draw_id(queue);
+        let progress = self.new_id();
+        let model = &mut self.books[queue].queue;
+        match self.rng.random_range(0..12) {
+            0 => model.list_outcomes(handle, pick(&mut self.rng, &[2, 7, 100]), self.log).await,
+            1 | 2 => {
+                let Some(running) = model.cancel(handle, id, self.log).await else { return };
+                let holder =
+                    model.entries[&running].lease.map(|lease| lease.holder).filter(|it| it.is_stream);
+                let is_holder =
+                    |worker: &Worker| worker.connection.as_ref().is_some_and(|it| Some(it.holder) == holder);
+                self.to_be_told = self.workers.iter().position(is_holder);
+            }
+            _ => {
+                let receipts: Vec<_> = self.workers[index].tasks.iter().map(|task| task.receipt).collect();
+                if !receipts.is_empty() && self.rng.random() {
+                    model.report_progress(handle, &receipts, progress).await;
+                }
+                let wait_for = pick(&mut self.rng, &[None, Some(WaitFor::Outcome), Some(WaitFor::AnyChange)]);
+                model.get(handle, id, wait_for, self.log).await;
+            }
+        }
+    }
+
+    /// A new job for one queue, with the options that it supports, or for the topic, with any. Without
+    /// `id`, it may get a random one.
+    fn draw_job(&mut self, queue: Option<usize>, id: Option<IdHash>) -> (Job, Content) {
         let job = Job { id: self.new_id(), kind: self.plan.draw_kind(&mut self.rng) };
         self.log.count(if job.kind == Kind::Healthy { "healthy jobs" } else { "other jobs" });
         if self.plan.fault_gap.is_none() {
             return (job, job.content(&Envelope::default(), 0));
         }
+        let id =
+            id.or_else(|| (self.plan.ids > 0 && self.rng.random()).then(|| self.draw_id(queue.unwrap_or(0))));
         let settings = queue.map(|queue| &self.books[queue].queue.settings);
         let rng = &mut self.rng;
         let has_ordering = |ordering| settings.is_none_or(|settings| settings.ordering == ordering);
@@ -792,20 +894,38 @@ impl Run<'_> {
             envelope.time_to_live = Some(Duration(rng.random_range(DELAY_MAX_MS + 1..10_000)));
         }
         if has_window && rng.random_ratio(1, 4) {
-            envelope.deduplication = Some(DeduplicationId([1, rng.random_range(0..4)]));
+            envelope.deduplication = Some(u128::from(rng.random_range(0..4_u64)).into());
         }
+        envelope.id = id.map(|hash| {
+            let claim = pick(rng, &[IdClaim::Keep, IdClaim::Keep, IdClaim::ReplaceOwn, IdClaim::ReplaceAny]);
+            MessageId { hash, publisher: PublisherId::default(), claim }
+        });
         (job, job.content(&envelope, rng.random_range(0..200)))
     }
 
-    /// Publishes a few jobs to a queue or to the topic. With `ack`, a queue and a receipt, it is a
-    /// transaction. Returns whether the call took effect.
-    async fn publish(&mut self, handle: &Handle, ack: Option<(usize, Receipt)>) -> bool {
+    /// Publishes a few jobs to a queue or to the topic. With `ack`, it is a transaction.
+    /// Returns whether the call took effect.
+    async fn publish(&mut self, handle: &Handle, ack: Option<&Ack>) -> bool {
         let queue = Some(self.rng.random_range(0..=self.books.len())).filter(|&it| it < self.books.len());
         // Only a backlog shows the order of deliveries.
         let is_bulk = self.plan.fault_gap.is_some() && self.rng.random_ratio(1, 30);
         let count = if is_bulk { 14 } else { self.rng.random_range(1..=3) };
-        let jobs: Vec<_> = (0..count).map(|_| self.draw_job(queue)).collect();
+        let jobs: Vec<_> = (0..count).map(|_| self.draw_job(queue, None)).collect();
         self.submit(handle, queue, &jobs, ack).await
+    }
+
+    /// Acks a message and publishes its `id` again, in one transaction. Returns whether that took effect.
+    async fn publish_again(&mut self, handle: &Handle, id: IdHash, ack: &Ack) -> bool {
+        let queue = Some(ack.queue);
+        let mut jobs = vec![self.draw_job(queue, Some(id))];
+        if self.rng.random() {
+            jobs.push(self.draw_job(queue, None));
+        }
+        let is_done = self.submit(handle, queue, &jobs, Some(ack)).await;
+        if is_done {
+            self.log.count("acked and published again");
+        }
+        is_done
     }
 
     /// Publishes [`Plan::flood`] to the first queue.
@@ -822,7 +942,7 @@ impl Run<'_> {
         handle: &Handle,
         queue: Option<usize>,
         jobs: &[(Job, Content)],
-        ack: Option<(usize, Receipt)>,
+        ack: Option<&Ack>,
     ) -> bool {
         let name = |queue: usize| self.plan.queues[queue].name.clone();
         let part = Part {
@@ -830,17 +950,18 @@ impl Run<'_> {
             messages: jobs.iter().map(|(_, content)| content.clone()).collect(),
             attributes: vec![PackedAttributes::default(); jobs.len()],
         };
-        let acks = ack.iter().map(|&(queue, receipt)| (name(queue), vec![Ok(receipt)])).collect();
-        let result = handle.submit(Submission { id: None, acks, parts: [part].into() }).await;
+        let acks = ack.iter().map(|ack| (name(ack.queue), vec![Ok(ack.receipt)])).collect();
+        let results = ack.map(Ack::results).unwrap_or_default();
+        let result = handle.submit(Submission { id: None, acks, results, parts: [part].into() }).await;
         let result = result.map(|mut parts| parts.pop().expect("there is a result for the part"));
         match (&result, ack) {
-            (Ok(_), Some((queue, receipt))) => {
+            (Ok(_), Some(ack @ &Ack { queue, receipt, .. })) => {
                 let model = &mut self.books[queue].queue;
                 self.log.note("transactions", format_args!("{} {}", model.name, receipt.sequence));
                 assert_eq!(model.check_receipt(receipt), Ok(()), "a transaction took a stale receipt");
-                model.settle(receipt, &Settlement::Ack, Ok(()), self.log);
+                model.settle(receipt, &ack.settlement(), Ok(()), self.log);
             }
-            (Err(BrokerError::Stale { why, .. }), Some((queue, receipt))) => {
+            (Err(BrokerError::Stale { why, .. }), Some(&Ack { queue, receipt, .. })) => {
                 assert_eq!(self.books[queue].queue.check_receipt(receipt), Err(*why), "a transaction failed");
                 return false;
             }
@@ -883,13 +1004,10 @@ impl Run<'_> {
                 );
                 return false;
             }
-            (Err(BrokerError::TooManyDeduplicationIds { queue, share }), _) => {
+            (Err(BrokerError::TooManyDeleted { queue, share, .. }), _) => {
                 self.log.note("refused for memory", format_args!("{queue}: {share}"));
-                let held = self.footprint().queue + self.footprint().deduplication_ids;
-                assert!(
-                    held > self.plan.broker.state_bytes / 8,
-                    "{queue} refused an id with {held} bytes stored"
-                );
+                let is_short = self.books[0].queue.is_short_of_memory && self.footprint().tombstones > 0;
+                assert!(is_short, "{queue} refused a replacement with {:?}", self.footprint());
                 return false;
             }
             (result, _) => panic!("the publish of {jobs:?} returned {result:?}"),

@@ -201,6 +201,17 @@ impl Worker {
         });
     }
 
+    /// The worker is asked to stop. It gives back what it has not started, and half of its handlers fail at once.
+    pub fn cancel(&mut self, receipt: Receipt, now: u64, rng: &mut SmallRng) {
+        for task in self.tasks.iter_mut().filter(|task| task.receipt == receipt) {
+            if task.end.is_none() {
+                task.end = Some((now, Outcome::Nack(Retry::Unstarted)));
+            } else if rng.random() {
+                task.end = Some((now, Outcome::Nack(Retry::Backoff)));
+            }
+        }
+    }
+
     /// The connection has broken. The last deliveries may not have reached the worker.
     pub fn on_break(&mut self, now: u64, rng: &mut SmallRng) {
         self.time_out_at = None;

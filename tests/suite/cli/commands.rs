@@ -43,7 +43,7 @@ async fn a_queue_is_created_shown_listed_purged_and_deleted() {
     let expected = json!({
         "ordering": "unordered", "delivery": "at-most-once", "durability": "buffered",
         "lease_duration": "1m 30s", "overflow": "reject", "max_attempts": 0,
-        "retry_backoff": {"initial": "0s"},
+        "retry_backoff": {"initial": "0s"}, "outcome_retention": "3days",
     });
     for (key, value) in created["settings"].as_object().unwrap() {
         assert_eq!(Some(value), expected.get(key), "{key}");

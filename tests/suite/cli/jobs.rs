@@ -7,18 +7,18 @@ use bbq_harness::{Cli, Server, eventually, within};
 use serde_json::{Value, json};
 
 /// Runs a command line whose arguments contain no spaces.
-async fn run(server: &Server, line: &str) -> Output {
+pub(super) async fn run(server: &Server, line: &str) -> Output {
     server.run(&line.split(' ').collect::<Vec<_>>()).await
 }
 
 /// The only JSON line that the command prints.
-async fn json(server: &Server, line: &str) -> Value {
+pub(super) async fn json(server: &Server, line: &str) -> Value {
     let [only] = run(server, &format!("{line} --json")).await.json().try_into().unwrap();
     only
 }
 
 /// Receives the next message of `q`, and nacks it with `flags`.
-async fn fail(server: &Server, reason: &str, flags: &[&str]) {
+pub(super) async fn fail(server: &Server, reason: &str, flags: &[&str]) {
     let delivery = json(server, "receive q --max 1 --wait 20s").await;
     let nack = ["nack", "q", delivery["receipt"].as_str().unwrap(), "--reason", reason];
     server.cli(&nack).args(flags).run().await.ok();
@@ -43,7 +43,7 @@ async fn updating_a_part_of_a_rate_limit_or_a_circuit_breaker_keeps_the_rest() {
     let text = run(&server, "queue show q").await.ok().split_whitespace().collect::<Vec<_>>().join(" ");
     let expected =
         "rate 100/m burst 3 max_in_flight_per_key 2 circuit_breaker 7 max_probe_interval 1s max_open 5m";
-    assert!(text.ends_with(expected), "{text}");
+    assert!(text.contains(expected), "{text}");
 
     let settings = update("--rate none --circuit-breaker none").await;
     assert!(settings["rate_limit"].is_null() && settings["circuit_breaker"].is_null(), "{settings}");

@@ -2,8 +2,10 @@
 
 mod apply;
 mod check;
+mod client_ids;
 mod commands;
 mod exec;
+mod ids;
 mod jobs;
 mod output;
 mod user_errors;

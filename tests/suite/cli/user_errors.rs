@@ -87,7 +87,7 @@ async fn a_message_over_the_limit_is_refused_with_the_limit() {
         assert!(matches!(&error, Error::ResourceExhausted(_)), "{error:?}");
         assert_eq!(error.reason(), Some("LIMIT_EXCEEDED"));
         // A message exactly at the limit is accepted.
-        let sequence = client.publish("q", vec![b'x'; 4 << 20]).await.unwrap();
+        let sequence = client.publish("q", vec![b'x'; 4 << 20]).await.unwrap().sequence;
         let mut taken = client.receive("q", 1, Duration::ZERO, None).await.unwrap();
         taken.extend(client.receive("q", 1, Duration::ZERO, None).await.unwrap());
         for delivery in taken {
@@ -156,8 +156,8 @@ async fn the_cli_rejects_out_of_range_settings() {
         &["ordering_key", "BY_KEY"],
     );
     assert_mentions(
-        &server.run(&["publish", "q", "x", "--delay", "31d"]).await.error_line(),
-        &["delay", "30 days"],
+        &server.run(&["publish", "q", "x", "--delay", "11y"]).await.error_line(),
+        &["delay", "10 years"],
     );
     assert_mentions(
         &server.run(&["publish", "q", "x", "--ttl", "0s"]).await.error_line(),

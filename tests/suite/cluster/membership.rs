@@ -36,7 +36,9 @@ async fn a_rolling_upgrade_is_invisible_to_clients() {
     let publisher = tokio::spawn(async move {
         let mut published = BTreeSet::new();
         while !stopped.is_cancelled() {
-            published.insert(publisher.publish("q", "a job").await.expect("the client hides the restarts"));
+            published.insert(
+                publisher.publish("q", "a job").await.expect("the client hides the restarts").sequence,
+            );
         }
         published
     });

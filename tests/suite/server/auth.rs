@@ -272,7 +272,7 @@ async fn a_worker_keeps_its_job_while_its_token_is_rotated() {
     std::fs::write(&file, server.run(&["token", "rotate", &id, "--overlap=6s"]).await.ok()).unwrap();
     let error = within("the end of the overlap", stale_stream.next()).await.unwrap().unwrap_err();
     assert_eq!(error.reason(), Some("BAD_TOKEN"));
-    let next = admin.publish("q", "the next one").await.unwrap();
+    let next = admin.publish("q", "the next one").await.unwrap().sequence;
     assert_eq!(within("the next job", stream.next()).await.unwrap().unwrap().sequence(), next);
     long.ack().await.unwrap();
     let shown =

@@ -124,7 +124,7 @@ async fn certificates_rotate_under_load_without_a_failed_call() {
         let mut stream = client.subscribe(queue).start().await.unwrap();
         let long = within("the long job", stream.next()).await.unwrap().unwrap();
         while !done.is_cancelled() {
-            let sequence = client.publish(queue, "a short one").await.unwrap();
+            let sequence = client.publish(queue, "a short one").await.unwrap().sequence;
             let job = within("a job", stream.next()).await.unwrap().unwrap();
             assert_eq!(job.sequence(), sequence);
             job.ack().await.unwrap();

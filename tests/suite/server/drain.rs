@@ -34,7 +34,7 @@ async fn publish(client: Client, confirmed: Arc<Mutex<BTreeMap<u64, String>>>, p
     for n in 0.. {
         let body = format!("{producer} {n}");
         match client.publish(QUEUE, body.clone()).await {
-            Ok(sequence) => assert_eq!(confirmed.lock().unwrap().insert(sequence, body), None),
+            Ok(published) => assert_eq!(confirmed.lock().unwrap().insert(published.sequence, body), None),
             Err(error) => return error,
         }
     }

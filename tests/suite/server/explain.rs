@@ -127,7 +127,11 @@ async fn explain_names_what_the_workers_are_doing() {
 
     let mut scene = Scene::new(&server, "between-polls", "").await;
     scene.publish("a").await;
-    let request = proto::AckRequest { queue: scene.queue.clone(), receipts: scene.receive(1).await };
+    let request = proto::AckRequest {
+        queue: scene.queue.clone(),
+        receipts: scene.receive(1).await,
+        results: Default::default(),
+    };
     scene.raw.queues.ack(request).await.unwrap();
     scene.publish("b").await;
     scene.expect(0, Reason::NoConsumer, &["between two polls"]).await;
@@ -311,7 +315,11 @@ async fn explain_remembers_what_has_just_happened() {
 
     // After an ack, the queue is empty because its work is done.
     scene.publish("b").await;
-    let ack = proto::AckRequest { queue: scene.queue.clone(), receipts: scene.next_receipt().await };
+    let ack = proto::AckRequest {
+        queue: scene.queue.clone(),
+        receipts: scene.next_receipt().await,
+        results: Default::default(),
+    };
     scene.raw.queues.ack(ack).await.unwrap();
     scene.expect(0, Reason::Empty, &["1 attempt failed"]).await;
 

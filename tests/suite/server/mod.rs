@@ -16,6 +16,7 @@ mod error_details;
 mod explain;
 mod files;
 mod independent;
+mod jobs;
 mod jwt;
 mod labels;
 mod lease_recovery;

@@ -59,7 +59,11 @@ impl Worker {
     }
 
     async fn ack(&mut self, receipt: &str) {
-        let request = proto::AckRequest { queue: QUEUE.to_owned(), receipts: vec![receipt.to_owned()] };
+        let request = proto::AckRequest {
+            queue: QUEUE.to_owned(),
+            receipts: vec![receipt.to_owned()],
+            results: Default::default(),
+        };
         let response = within("an ack", self.raw.queues.ack(request)).await.unwrap().into_inner();
         assert_eq!(response.failures, [], "the receipt still counts");
     }

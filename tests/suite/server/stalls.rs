@@ -79,7 +79,7 @@ async fn a_stopped_server_resumes() {
     }
     let late = held.ack().await;
     assert!(late.is_ok() || matches!(late, Err(Error::Receipt { .. })), "{late:?}");
-    assert_eq!(client.publish("q", "c").await.unwrap().min(2), 2);
+    assert_eq!(client.publish("q", "c").await.unwrap().sequence.min(2), 2);
 }
 
 /// Runs servers with an adjustable wall clock.

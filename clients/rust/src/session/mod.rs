@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use state::{Answered, Beat};
 pub(crate) use state::{Options, State};
@@ -28,7 +29,7 @@ use crate::receive::Direct;
 use crate::retry::Backoff;
 use crate::rpc::{ResponseStream, Rpc, queue_service};
 use crate::settlement::{Pending, Settlement, Source};
-use crate::{Client, Delivery, Error, FailedReceipt, proto, warnings};
+use crate::{Client, Delivery, Error, proto, warnings};
 
 /// How long the server may take to answer a heartbeat, or to send the first response of a stream.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -122,7 +123,7 @@ impl Session {
 
     /// Takes the oldest waiting message, if it may start. For an at-most-once message, that sends its ack.
     pub(crate) fn take(self: &Arc<Self>) -> Option<Taken> {
-        let (mut delivery, mut lost) = self.state().take(Instant::now())?;
+        let (mut delivery, mut signals) = self.state().take(Instant::now())?;
         let source = Arc::clone(self) as Arc<dyn Source>;
         let mut ack = None;
         if delivery.ack_first {
@@ -133,10 +134,10 @@ impl Session {
                 ..Default::default()
             };
             delivery.lease_expires_at = None;
-            let lease = Delivery::new(Arc::clone(&source), lease, std::mem::take(&mut lost));
+            let lease = Delivery::new(Arc::clone(&source), lease, std::mem::take(&mut signals));
             ack = Some(lease.ack().without_deadline());
         }
-        Some(Taken { delivery: Delivery::new(source, delivery, lost), ack })
+        Some(Taken { delivery: Delivery::new(source, delivery, signals), ack })
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -277,12 +278,12 @@ impl Session {
     }
 
     async fn wait_until_due(&self) {
-        let renew_at = self.state().renew_at();
+        let due_at = self.state().due_at();
         tokio::select! {
             biased;
             // Handlers that are about to end share the heartbeat.
             () = self.heartbeat_due.notified() => tokio::task::yield_now().await,
-            () = sleep_until(renew_at.unwrap_or_else(Instant::now)), if renew_at.is_some() => {}
+            () = sleep_until(due_at.unwrap_or_else(Instant::now)), if due_at.is_some() => {}
         }
     }
 
@@ -382,12 +383,14 @@ impl Source for Session {
         })
     }
 
-    fn extend<'a>(
-        &'a self,
-        receipt: &'a str,
-        lease: Duration,
-    ) -> BoxFuture<'a, Result<Vec<FailedReceipt>, Error>> {
-        self.direct.extend(receipt, lease)
+    fn extend(&self, request: proto::ExtendRequest) -> BoxFuture<'_, Result<proto::ExtendResponse, Error>> {
+        self.direct.extend(request)
+    }
+
+    fn report_progress(&self, receipt: &str, progress: Bytes) {
+        if self.state().report_progress(receipt, progress, Instant::now()) {
+            self.heartbeat_due.notify_one();
+        }
     }
 
     fn release(&self, receipt: &str) {

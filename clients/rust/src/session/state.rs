@@ -8,20 +8,24 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::proto::{self, WorkerState};
 use crate::receipts::RECEIPTS_MAX;
 use crate::rpc::TIMEOUT_MAX;
-use crate::settlement::{Disposition, Pending};
+use crate::settlement::{Disposition, Pending, Signals};
 use crate::spans::Span;
 use crate::{Error, FailedReceipt, Nack, ReceiptFailure};
 
 /// The settlements of one heartbeat. These limits keep it below 1 MiB, which is nginx's default limit.
 const SETTLEMENTS_MAX: usize = 5_000;
 const NACK_GROUPS_MAX: usize = 250;
+const HEARTBEAT_RESULT_BYTES: usize = 128 << 10;
+const HEARTBEAT_PROGRESS_BYTES: usize = 64 << 10;
+/// How long a progress waits for a heartbeat that is sent anyway. This bounds the calls of a talkative handler.
+const PROGRESS_DELAY: Duration = Duration::from_millis(100);
 /// Guards against a busy loop if an answer has no `renew_after`.
 const RENEW_AFTER_MIN: Duration = Duration::from_millis(100);
 
@@ -48,6 +52,8 @@ pub(crate) struct State {
     /// The other leased messages, by receipt.
     leases: HashMap<String, Lease>,
     pending: VecDeque<Queued>,
+    /// By receipt, the latest progress that has not been sent.
+    progress: HashMap<String, Bytes>,
     /// Whether the server may have a lease of this session that is not in `waiting` or `leases`.
     has_abandoned_leases: bool,
 
@@ -56,15 +62,16 @@ pub(crate) struct State {
     is_heartbeat_due: bool,
     is_renewal_due: bool,
     renew_at: Option<Instant>,
+    /// When `progress` calls for a heartbeat of its own.
+    progress_at: Option<Instant>,
     /// Until when the leases of the waiting messages certainly last.
     valid_until: Option<Instant>,
 }
 
 enum Lease {
-    /// The token is cancelled if the lease is lost.
-    Started(CancellationToken),
+    Started(Signals),
     /// A transaction acks it. That ends the lease, so a renewal may fail without anything being lost.
-    InTransaction(CancellationToken),
+    InTransaction(Signals),
     /// It is in `pending`. It is not renewed, because an answer does not say which of the two has failed.
     Settling,
 }
@@ -80,6 +87,7 @@ enum Queued {
 pub(crate) struct Beat {
     /// How many of the oldest pending settlements it has.
     settlements: usize,
+    progress: HashMap<String, Bytes>,
     renews: bool,
     stage: WorkerState,
     /// The call belongs to the trace of its first result.
@@ -104,12 +112,14 @@ impl State {
             waiting: VecDeque::new(),
             leases: HashMap::new(),
             pending: VecDeque::new(),
+            progress: HashMap::new(),
             has_abandoned_leases: false,
             busy_slots: 0,
             heartbeat_number: 0,
             is_heartbeat_due: false,
             is_renewal_due: false,
             renew_at: None,
+            progress_at: None,
             valid_until: None,
         }
     }
@@ -140,13 +150,24 @@ impl State {
         self.valid_until.is_some_and(|until| now < until).then_some(*arrival)
     }
 
-    /// Starts the oldest waiting message, if it may start. The token is cancelled if its lease is lost.
-    pub(crate) fn take(&mut self, now: Instant) -> Option<(proto::Delivery, CancellationToken)> {
+    /// Starts the oldest waiting message, if it may start.
+    pub(crate) fn take(&mut self, now: Instant) -> Option<(proto::Delivery, Signals)> {
         self.next_arrival(now)?;
         let (_, delivery) = self.waiting.pop_front()?;
-        let lost = CancellationToken::new();
-        self.leases.insert(delivery.receipt.clone(), Lease::Started(lost.clone()));
-        Some((delivery, lost))
+        let signals = Signals::of(&delivery);
+        self.leases.insert(delivery.receipt.clone(), Lease::Started(signals.clone()));
+        Some((delivery, signals))
+    }
+
+    /// Notes the progress of a started message. Returns whether `due_at` may have changed.
+    pub(crate) fn report_progress(&mut self, receipt: &str, progress: Bytes, now: Instant) -> bool {
+        if !self.holds(receipt) {
+            return false;
+        }
+        self.progress.insert(receipt.to_owned(), progress);
+        let is_first = self.progress_at.is_none();
+        self.progress_at.get_or_insert(now + PROGRESS_DELAY);
+        is_first
     }
 
     pub(crate) fn settle(&mut self, pending: Pending, unconfirmed: TaskTrackerToken) {
@@ -157,8 +178,8 @@ impl State {
     /// Nacks every message that has started and is not being settled.
     pub(crate) fn nack_started(&mut self, nack: &Nack) {
         for (receipt, lease) in &mut self.leases {
-            if let Lease::Started(lost) = lease {
-                lost.cancel();
+            if let Lease::Started(signals) = lease {
+                signals.lost.cancel();
                 *lease = Lease::Settling;
                 self.pending.push_back(Queued::Returned(receipt.clone(), nack.clone()));
             }
@@ -175,9 +196,9 @@ impl State {
 
     pub(crate) fn begin_transaction(&mut self, receipt: &str) {
         if let Some(lease) = self.leases.get_mut(receipt)
-            && let Lease::Started(lost) = lease
+            && let Lease::Started(signals) = lease
         {
-            *lease = Lease::InTransaction(lost.clone());
+            *lease = Lease::InTransaction(signals.clone());
         }
     }
 
@@ -185,9 +206,9 @@ impl State {
         if result.is_ok() {
             self.leases.remove(receipt);
         } else if let Some(lease) = self.leases.get_mut(receipt)
-            && let Lease::InTransaction(lost) = lease
+            && let Lease::InTransaction(signals) = lease
         {
-            *lease = Lease::Started(lost.clone());
+            *lease = Lease::Started(signals.clone());
         }
     }
 
@@ -221,8 +242,8 @@ impl State {
         self.is_heartbeat_due = true;
         self.forget_waiting();
         for lease in self.leases.values() {
-            if let Lease::Started(lost) = lease {
-                lost.cancel();
+            if let Lease::Started(signals) = lease {
+                signals.lost.cancel();
             }
         }
     }
@@ -276,11 +297,12 @@ impl State {
             WorkerState::Working if !response.recall => {}
             _ => self.return_waiting(),
         }
+        self.cancel(&response.cancelled);
     }
 
-    /// When the next renewal is due, unless something else calls for one first.
-    pub(crate) fn renew_at(&self) -> Option<Instant> {
-        self.renew_at
+    /// When the next heartbeat is due, unless something else calls for one first.
+    pub(crate) fn due_at(&self) -> Option<Instant> {
+        self.renew_at.into_iter().chain(self.progress_at).min()
     }
 
     /// Whether there is a reason to send a heartbeat, other than the time.
@@ -291,15 +313,18 @@ impl State {
     /// The next heartbeat, if one is due. It must be answered or failed before the next call.
     pub(crate) fn begin_heartbeat(&mut self, now: Instant) -> Option<(Beat, proto::HeartbeatRequest)> {
         self.is_renewal_due |= self.renew_at.take_if(|renew_at| *renew_at <= now).is_some();
+        self.is_heartbeat_due |= self.progress_at.take_if(|progress_at| *progress_at <= now).is_some();
         if !self.is_heartbeat_due() {
             return None;
         }
         let mut acks = Vec::new();
         let mut nacks: HashMap<&Nack, Vec<String>> = HashMap::new();
+        let mut results = HashMap::new();
+        let mut result_bytes = 0;
         let mut settlements = 0;
         let mut span = None;
         for queued in self.pending.iter().take(SETTLEMENTS_MAX) {
-            if nacks.len() == NACK_GROUPS_MAX {
+            if nacks.len() == NACK_GROUPS_MAX || result_bytes >= HEARTBEAT_RESULT_BYTES {
                 break;
             }
             settlements += 1;
@@ -307,10 +332,19 @@ impl State {
                 Some(nack) => nacks.entry(nack).or_default().push(queued.receipt().to_owned()),
                 None => acks.push(queued.receipt().to_owned()),
             }
+            if let Queued::Result(Pending { receipt, disposition: Disposition::Ack, ack_result, .. }, _) =
+                queued
+                && !ack_result.is_empty()
+            {
+                result_bytes += receipt.len() + ack_result.len();
+                results.insert(receipt.clone(), ack_result.clone());
+            }
             if let (None, Queued::Result(pending, _)) = (&span, queued) {
                 span = Some(pending.span.clone());
             }
         }
+        let nacks = nacks.into_iter().map(|(nack, receipts)| nack.request("", receipts)).collect();
+        let progress = self.take_progress(now);
         // LEAVING would requeue the messages whose settlements did not fit.
         let has_more = settlements < self.pending.len();
         let stage = if self.is_leaving() && has_more { WorkerState::Draining } else { self.stage };
@@ -324,10 +358,25 @@ impl State {
             status: Some(self.status(stage)),
             last_response: self.last_response.unwrap_or(0),
             acks,
-            nacks: nacks.into_iter().map(|(nack, receipts)| nack.request("", receipts)).collect(),
+            nacks,
             renewal: renews.then(|| self.renewal()),
+            progress: progress.clone(),
+            results,
         };
-        Some((Beat { settlements, renews, stage, span }, request))
+        Some((Beat { settlements, progress, renews, stage, span }, request))
+    }
+
+    /// Removes the progress for one heartbeat. What does not fit is due at once.
+    fn take_progress(&mut self, now: Instant) -> HashMap<String, Bytes> {
+        self.progress.retain(|receipt, _| matches!(self.leases.get(receipt), Some(Lease::Started(_))));
+        let mut bytes = 0;
+        let fitting = self.progress.extract_if(|receipt, progress| {
+            bytes += receipt.len() + progress.len();
+            bytes <= HEARTBEAT_PROGRESS_BYTES
+        });
+        let taken = fitting.collect();
+        self.progress_at = (!self.progress.is_empty()).then_some(now);
+        taken
     }
 
     /// Applies the answer to a heartbeat that was sent at `sent_at`.
@@ -343,6 +392,7 @@ impl State {
             None => Ok(()),
         });
         self.lose(&failures);
+        self.cancel(&response.cancelled);
         if beat.renews {
             let duration = |duration: Option<prost_types::Duration>| {
                 duration.and_then(|it| Duration::try_from(it).ok()).unwrap_or_default().min(TIMEOUT_MAX)
@@ -360,6 +410,9 @@ impl State {
     pub(crate) fn repeat_heartbeat(&mut self, beat: &Beat) {
         self.is_heartbeat_due = true;
         self.is_renewal_due |= beat.renews;
+        for (receipt, progress) in &beat.progress {
+            self.progress.entry(receipt.clone()).or_insert_with(|| progress.clone());
+        }
     }
 
     /// Fails the settlements of a heartbeat that the server has refused for good.
@@ -399,7 +452,7 @@ impl State {
         }
         for receipt in lost.keys() {
             match self.leases.get(receipt) {
-                Some(Lease::Started(lost)) => lost.cancel(),
+                Some(Lease::Started(signals)) => signals.lost.cancel(),
                 // A transaction reports its own failure.
                 Some(Lease::InTransaction(_)) => {}
                 Some(Lease::Settling) | None => continue,
@@ -410,6 +463,22 @@ impl State {
             // This refunds the attempt, unless another consumer has the message by now.
             if let Some(ReceiptFailure::Expired | ReceiptFailure::TimedOut) = lost.get(&receipt) {
                 self.return_unstarted(receipt);
+            }
+        }
+    }
+
+    /// Asks the started messages among `receipts` to stop, and returns the waiting ones. One that is in a
+    /// transaction is left alone: if that fails, the next renewal reports it again.
+    fn cancel(&mut self, receipts: &[String]) {
+        for receipt in receipts {
+            match self.leases.get(receipt) {
+                Some(Lease::Started(Signals { cancel_requested: Some(token), .. })) => token.cancel(),
+                Some(_) => {}
+                None => {
+                    for receipt in self.remove_waiting(|waiting| waiting == receipt) {
+                        self.return_unstarted(receipt);
+                    }
+                }
             }
         }
     }
@@ -490,7 +559,11 @@ mod tests {
     fn holding(receipts: &[&str], now: Instant) -> State {
         let request = proto::SubscribeRequest::default();
         let mut state = State::new(Options { request, auto_extend: true });
-        let delivery = |receipt: &&str| proto::Delivery { receipt: (*receipt).into(), ..Default::default() };
+        let delivery = |receipt: &&str| proto::Delivery {
+            receipt: (*receipt).into(),
+            message: Some(proto::Message { id: (*receipt).into(), ..Default::default() }),
+            ..Default::default()
+        };
         let deliveries = receipts.iter().map(delivery).collect();
         state.receive(proto::SubscribeResponse { deliveries, ..Default::default() }, now);
         exchange(&mut state, now, Vec::new());
@@ -506,7 +579,8 @@ mod tests {
         let (beat, request) = state.begin_heartbeat(now).unwrap();
         let lease_duration = LEASE.try_into().ok();
         let renew_after = (LEASE / 3).try_into().ok();
-        let response = proto::HeartbeatResponse { failures, lease_duration, renew_after };
+        let response =
+            proto::HeartbeatResponse { failures, lease_duration, renew_after, cancelled: Vec::new() };
         state.complete_heartbeat(&beat, now, response);
         request
     }
@@ -519,7 +593,7 @@ mod tests {
     fn without_a_renewal_nothing_starts_and_nothing_is_cancelled() {
         let now = Instant::now();
         let mut state = holding(&["a", "b"], now);
-        let (_, lost) = state.take(now).unwrap();
+        let (_, Signals { lost, .. }) = state.take(now).unwrap();
         let later = now + LEASE;
         let (beat, _) = state.begin_heartbeat(later).unwrap();
         state.repeat_heartbeat(&beat);
@@ -532,7 +606,7 @@ mod tests {
     fn an_expired_lease_is_lost_only_if_its_renewal_fails() {
         let now = Instant::now();
         let mut state = holding(&["a", "b"], now);
-        let (_, lost) = state.take(now).unwrap();
+        let (_, Signals { lost, .. }) = state.take(now).unwrap();
         let expired = vec![failure("a", Reason::Expired), failure("b", Reason::Expired)];
         state.receive(proto::SubscribeResponse { lost: expired.clone(), ..Default::default() }, now);
         assert!(state.take(now).is_none() && !lost.is_cancelled());
@@ -546,10 +620,41 @@ mod tests {
     fn a_renewal_that_a_transaction_overtakes_cancels_nothing() {
         let now = Instant::now();
         let mut state = holding(&["a"], now);
-        let (_, lost) = state.take(now).unwrap();
+        let (_, Signals { lost, .. }) = state.take(now).unwrap();
         state.begin_transaction("a");
         exchange(&mut state, now + LEASE, vec![failure("a", Reason::Gone)]);
         assert!(!lost.is_cancelled());
+    }
+
+    #[test]
+    fn a_renewal_reports_a_cancel_that_the_stream_missed() {
+        let now = Instant::now();
+        let mut state = holding(&["a", "b"], now);
+        let (_, signals) = state.take(now).unwrap();
+        let later = now + LEASE;
+        let (beat, _) = state.begin_heartbeat(later).unwrap();
+        let cancelled = vec!["a".to_owned(), "b".to_owned()];
+        state.complete_heartbeat(&beat, later, proto::HeartbeatResponse { cancelled, ..Default::default() });
+        assert!(signals.cancel_requested.unwrap().is_cancelled() && !signals.lost.is_cancelled());
+        let request = exchange(&mut state, later + LEASE, Vec::new());
+        assert_eq!(request.nacks, [Nack::unstarted().request("", vec!["b".into()])]);
+        assert_eq!(request.renewal.unwrap().receipts, ["a"]);
+    }
+
+    #[test]
+    fn only_the_latest_progress_is_sent_and_a_failed_heartbeat_keeps_it() {
+        let now = Instant::now();
+        let mut state = holding(&["a"], now);
+        state.take(now).unwrap();
+        state.report_progress("a", "1".into(), now);
+        state.report_progress("a", "2".into(), now);
+        assert!(state.begin_heartbeat(now).is_none());
+        let due_at = state.due_at().unwrap();
+        assert_eq!(due_at, now + PROGRESS_DELAY);
+        let (beat, _) = state.begin_heartbeat(due_at).unwrap();
+        state.repeat_heartbeat(&beat);
+        assert_eq!(exchange(&mut state, due_at, Vec::new()).progress["a"], "2");
+        assert!(state.begin_heartbeat(due_at + PROGRESS_DELAY).is_none());
     }
 
     #[test]

@@ -5,13 +5,14 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use crate::handler::Middleware;
 use crate::proto::publish_request::Target;
-use crate::settlement::{Disposition, Pending, Source};
-use crate::{Delivery, Error, FailedReceipt, HandlerError, Message, Nack, Next, proto};
+use crate::settlement::{Disposition, Pending, Signals, Source};
+use crate::{Delivery, Error, HandlerError, Message, Nack, Next, proto};
 
 /// Builds a [`Delivery`] for a test. By default it is attempt 1 of message 1 in the queue `test`.
 #[derive(Clone)]
@@ -33,6 +34,8 @@ pub struct Recording {
 struct Record {
     outcome: Outcome,
     published: Vec<Publication>,
+    result: Bytes,
+    progress: Vec<Bytes>,
 }
 
 /// How a delivery was settled.
@@ -140,11 +143,13 @@ impl TestDelivery {
     }
 
     /// Returns the delivery, for code that settles it itself. To simulate a lost lease, cancel
-    /// [`Delivery::lost`].
+    /// [`Delivery::lost`]; for a cancel request, give the message an id and cancel
+    /// [`Delivery::cancel_requested`].
     #[must_use]
     pub fn build(self) -> (Delivery, Recording) {
         let recording = Recording { queue: self.queue.into(), record: Arc::default() };
-        (Delivery::new(Arc::new(recording.clone()), self.delivery, CancellationToken::new()), recording)
+        let signals = Signals::of(&self.delivery);
+        (Delivery::new(Arc::new(recording.clone()), self.delivery, signals), recording)
     }
 
     /// Runs `handler` with the code of a worker, which settles the delivery by the handler's result or panic.
@@ -185,6 +190,18 @@ impl Recording {
         self.record().published.clone()
     }
 
+    /// The result that the ack has carried. Empty if there was none, or if the message has no id.
+    #[must_use]
+    pub fn result(&self) -> Bytes {
+        self.record().result.clone()
+    }
+
+    /// Each progress that was reported, oldest first. Empty if the message has no id.
+    #[must_use]
+    pub fn progress(&self) -> Vec<Bytes> {
+        self.record().progress.clone()
+    }
+
     fn record_settlement(&self, disposition: Disposition) {
         self.record().outcome = match disposition {
             Disposition::Ack => Outcome::Acked,
@@ -199,6 +216,8 @@ impl Recording {
     fn record_transaction(&self, transaction: proto::TransactRequest) {
         let mut record = self.record();
         record.outcome = Outcome::Acked;
+        let mut results = transaction.acks.into_iter().flat_map(|ack| ack.results.into_values());
+        record.result = results.next().unwrap_or_default();
         for proto::PublishRequest { target, routing_key, messages, .. } in transaction.publishes {
             let destination = match target {
                 Some(Target::Queue(name)) => Destination::Queue(name),
@@ -224,6 +243,9 @@ impl Source for Recording {
     }
 
     fn settle(self: Arc<Self>, pending: Pending) {
+        if pending.disposition == Disposition::Ack {
+            self.record().result = pending.ack_result.clone();
+        }
         self.record_settlement(pending.disposition.clone());
         pending.complete(&self.queue, Ok(()));
     }
@@ -237,7 +259,11 @@ impl Source for Recording {
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    fn extend<'a>(&'a self, _: &'a str, _: Duration) -> BoxFuture<'a, Result<Vec<FailedReceipt>, Error>> {
-        Box::pin(async { Ok(Vec::new()) })
+    fn extend(&self, _: proto::ExtendRequest) -> BoxFuture<'_, Result<proto::ExtendResponse, Error>> {
+        Box::pin(async { Ok(proto::ExtendResponse::default()) })
+    }
+
+    fn report_progress(&self, _: &str, progress: Bytes) {
+        self.record().progress.push(progress);
     }
 }

@@ -16,7 +16,7 @@ type Publish = BoxFuture<'static, Result<u64, Error>>;
 fn queue(client: &Client, queue: &'static str, message: impl Into<Message>) -> Publish {
     let message = message.into();
     let client = client.clone();
-    let mut publish = async move { client.publish(queue, message).await }.boxed();
+    let mut publish = async move { Ok(client.publish(queue, message).await?.sequence) }.boxed();
     assert!((&mut publish).now_or_never().is_none());
     publish
 }
@@ -101,6 +101,24 @@ async fn a_message_waits_for_the_call_with_its_ordering_key_and_is_not_sent_afte
     assert!(within(hasty).await.unwrap_err().is_unprocessed());
     first_call.respond(published(1, 1));
     assert_eq!(bodies(&fake.publish().await), ["b"]);
+}
+
+#[tokio::test]
+async fn a_message_waits_for_earlier_ones_with_its_id() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Auto).await;
+    let _first = queue(&client, "q", Message::new("a").id("1").ordering_key("k"));
+    let first_call = fake.publish().await;
+    let _others = [
+        queue(&client, "q", Message::new("b").id("1")),
+        queue(&client, "q", Message::new("c").id("2").ordering_key("k")),
+        queue(&client, "q", Message::new("d").id("2")),
+        queue(&client, "q", Message::new("e").id("3")),
+    ];
+    let other_call = fake.publish().await;
+    assert_eq!(bodies(&other_call), ["e"]);
+    first_call.respond(published(1, 1));
+    assert_eq!(bodies(&fake.publish().await), ["b", "c", "d"]);
 }
 
 #[tokio::test]

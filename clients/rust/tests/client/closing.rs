@@ -91,7 +91,7 @@ async fn closing_waits_for_a_publish_in_progress() {
     assert!(tokio::time::timeout(Duration::from_millis(100), &mut closing).await.is_err());
     call.respond(crate::fake::published(1, 1));
     within(closing).await;
-    assert_eq!(within(publish).await.unwrap().unwrap(), 1);
+    assert_eq!(within(publish).await.unwrap().unwrap().sequence, 1);
 }
 
 #[tokio::test]

@@ -35,7 +35,7 @@ async fn any_other_status_is_a_transport_failure_that_only_an_idempotent_call_su
     let calls =
         async { (client.publish("q", "a").await, client.receive("q", 1, Duration::ZERO, None).await) };
     let ((published, received), ()) = within(async { tokio::join!(calls, answer) }).await;
-    assert_eq!(published, Ok(1));
+    assert_eq!(published.map(|it| it.sequence), Ok(1));
     let error = received.unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)) && !error.is_unprocessed(), "{error:?}");
 }

@@ -12,10 +12,10 @@ use std::{
 use bbq_client::{
     Client, Pem, Profile, Transport,
     proto::{
-        AckRequest, AckResponse, Delivery, ExtendRequest, ExtendResponse, HeartbeatRequest,
-        HeartbeatResponse, Message, NackRequest, NackResponse, PublishRequest, PublishResponse,
-        PublishResult, ReceiveRequest, ReceiveResponse, SubscribeRequest, SubscribeResponse, TransactRequest,
-        TransactResponse,
+        AckRequest, AckResponse, CancelMessageRequest, CancelMessageResponse, Delivery, ExtendRequest,
+        ExtendResponse, GetMessageRequest, GetMessageResponse, HeartbeatRequest, HeartbeatResponse, Message,
+        NackRequest, NackResponse, PublishRequest, PublishResponse, PublishResult, ReceiveRequest,
+        ReceiveResponse, SubscribeRequest, SubscribeResponse, TransactRequest, TransactResponse,
     },
 };
 use futures_util::Stream;
@@ -398,5 +398,19 @@ impl QueueService for Service {
         request: Request<TransactRequest>,
     ) -> Result<Response<TransactResponse>, Status> {
         forward(&self.transact, request).await
+    }
+
+    async fn get_message(
+        &self,
+        _: Request<GetMessageRequest>,
+    ) -> Result<Response<GetMessageResponse>, Status> {
+        Err(Status::unimplemented("GetMessage"))
+    }
+
+    async fn cancel_message(
+        &self,
+        _: Request<CancelMessageRequest>,
+    ) -> Result<Response<CancelMessageResponse>, Status> {
+        Err(Status::unimplemented("CancelMessage"))
     }
 }

@@ -29,7 +29,7 @@ async fn publish_is_confirmed_on_both_transports() {
         assert_eq!(sent.attributes["kind"], "greeting");
         assert_eq!(sent.fairness_key, "tenant");
         call.respond(published(41, 1));
-        assert_eq!(within(publish).await.unwrap(), Ok(41));
+        assert_eq!(within(publish).await.unwrap().map(|it| it.sequence), Ok(41));
     }
 }
 
@@ -47,7 +47,7 @@ async fn large_publish_arrives_whole() {
         let call = fake.publish().await;
         assert!(call.request.messages[0].body == body);
         call.respond(published(1, 1));
-        assert_eq!(within(publish).await.unwrap(), Ok(1));
+        assert_eq!(within(publish).await.unwrap().map(|it| it.sequence), Ok(1));
     }
 }
 

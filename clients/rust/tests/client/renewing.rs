@@ -22,7 +22,10 @@ async fn client_with_token_file(fake: &Fake, file: &Path) -> Client {
 
 async fn publish_once(fake: &mut Fake, client: &Client) {
     let respond = async { fake.publish().await.respond(published(1, 1)) };
-    assert_eq!(within(async { tokio::join!(client.publish("q", "a"), respond).0 }).await, Ok(1));
+    assert_eq!(
+        within(async { tokio::join!(client.publish("q", "a"), respond).0 }).await.map(|it| it.sequence),
+        Ok(1)
+    );
 }
 
 #[tokio::test]
@@ -43,7 +46,7 @@ async fn a_call_waits_for_its_token_file_to_be_renewed() {
     let call = fake.publish().await;
     assert_eq!(call.metadata.get("authorization").unwrap(), "Bearer new");
     call.respond(published(2, 1));
-    assert_eq!(within(publish).await.unwrap(), Ok(2));
+    assert_eq!(within(publish).await.unwrap().map(|it| it.sequence), Ok(2));
 }
 
 #[tokio::test]

@@ -27,7 +27,7 @@ async fn auto_falls_back_to_http2_when_udp_is_blocked() {
     assert_eq!(client.protocol(), Some(Protocol::Http2));
     let publish = tokio::spawn(async move { client.publish("q", "a").await });
     fake.publish().await.respond(published(1, 1));
-    assert_eq!(within(publish).await.unwrap(), Ok(1));
+    assert_eq!(within(publish).await.unwrap().map(|it| it.sequence), Ok(1));
 }
 
 #[tokio::test]
@@ -95,7 +95,7 @@ async fn plain_transports_speak_http2() {
         assert_eq!(client.protocol(), Some(Protocol::Http2));
         let publish = tokio::spawn(async move { client.publish("q", "a").await });
         fake.publish().await.respond(published(1, 1));
-        assert_eq!(within(publish).await.unwrap(), Ok(1));
+        assert_eq!(within(publish).await.unwrap().map(|it| it.sequence), Ok(1));
     }
 }
 
@@ -120,5 +120,5 @@ async fn a_transport_failure_moves_the_client_to_the_next_address() {
     let publish = tokio::spawn(async move { client.publish("q", "a").await });
     nodes[0].publish().await.respond(Err(tonic::Status::unavailable("bad gateway")));
     nodes[1].publish().await.respond(published(1, 1));
-    assert_eq!(within(publish).await.unwrap(), Ok(1));
+    assert_eq!(within(publish).await.unwrap().map(|it| it.sequence), Ok(1));
 }

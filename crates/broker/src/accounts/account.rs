@@ -37,6 +37,11 @@ impl Account {
         account
     }
 
+    /// A part of the index of ids with rows of `bytes`, for which sled takes about twice as much.
+    pub(super) fn of_ids(bytes: u64) -> Self {
+        Self { disk: 2 * bytes, ..Self::default() }
+    }
+
     pub(super) fn of_queue(queue: &Queue) -> Self {
         let depth = queue.depth();
         let messages = Self::of_messages(depth.messages(), depth.bytes);

@@ -9,9 +9,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bbq_engine::{Engine, Queue};
+use bbq_store::{IdSet, IdUsages};
 use bbq_types::{
-    Command, DEFAULT_QUOTA_KEY, NamespaceQuota, NamespaceQuotas, QueueId, QueueName, RowKind, ScheduleName,
-    TopicCommand, TopicName,
+    Command, DEFAULT_QUOTA_KEY, IdKind, NamespaceQuota, NamespaceQuotas, QueueId, QueueName, RowKind,
+    ScheduleName, TopicCommand, TopicName,
 };
 
 use super::account::Account;
@@ -48,12 +49,17 @@ impl Item {
     }
 
     /// The item's namespace, and what it adds to the account. `None` if it does not exist.
-    fn measure<'a>(&'a self, engine: &'a Engine) -> Option<(&'a str, Account)> {
+    fn measure<'a>(&'a self, engine: &'a Engine, id_usages: &IdUsages) -> Option<(&'a str, Account)> {
         let stored = |bytes| Account::of_memory(Pool::Stored, bytes);
         match self {
             Self::Queue(id) => {
                 let queue = engine.queue(*id)?;
-                Some((queue.record().name.namespace(), Account::of_queue(queue)))
+                let sets = IdSet { queue: *id, kind: IdKind::Message }..=IdSet {
+                    queue: *id,
+                    kind: IdKind::Deduplication,
+                };
+                let id_bytes = id_usages.range(sets).map(|(_, usage)| usage.bytes).sum();
+                Some((queue.record().name.namespace(), Account::of_queue(queue) + Account::of_ids(id_bytes)))
             }
             Self::Topic(name) => Some((name.namespace(), stored(engine.topic(name)?.memory_bytes()))),
             Self::Schedule(name) => {
@@ -86,15 +92,21 @@ struct Namespace {
 pub(super) struct Books {
     quotas: Arc<NamespaceQuotas>,
     items: HashMap<Item, Counted>,
+    id_usages: Arc<IdUsages>,
     namespaces: HashMap<Arc<str>, Namespace>,
     accounts: HashMap<Arc<str>, Account>,
 }
 
 impl Books {
     /// Counts everything in `engine`.
-    pub(super) fn new(engine: &Engine, quotas: Arc<NamespaceQuotas>) -> Self {
-        let mut books =
-            Self { quotas, items: HashMap::new(), namespaces: HashMap::new(), accounts: HashMap::new() };
+    pub(super) fn new(engine: &Engine, id_usages: Arc<IdUsages>, quotas: Arc<NamespaceQuotas>) -> Self {
+        let mut books = Self {
+            quotas,
+            id_usages,
+            items: HashMap::new(),
+            namespaces: HashMap::new(),
+            accounts: HashMap::new(),
+        };
         let queues = engine.queues().map(|queue| Item::Queue(queue.record().id));
         let topics = engine.topics_from("").map(|(name, _)| Item::Topic(name.clone()));
         let schedules = engine.rows(RowKind::Schedule).iter().filter_map(|(name, _)| name.parse().ok());
@@ -104,9 +116,17 @@ impl Books {
         books
     }
 
+    /// Counts the queues again whose part of the index of ids has changed.
+    pub(super) fn set_id_usages(&mut self, engine: &Engine, usages: &Arc<IdUsages>) {
+        let old = std::mem::replace(&mut self.id_usages, Arc::clone(usages));
+        for set in old.keys().chain(usages.keys()).filter(|set| old.get(set) != usages.get(set)) {
+            self.recount(engine, &Item::Queue(set.queue));
+        }
+    }
+
     /// Counts an item again after it was created, changed or deleted.
     pub(super) fn recount(&mut self, engine: &Engine, item: &Item) {
-        let Some((namespace, held)) = item.measure(engine) else {
+        let Some((namespace, held)) = item.measure(engine, &self.id_usages) else {
             if let Some(Counted { namespace, held }) = self.items.remove(item) {
                 self.change_namespace(&namespace, |namespace| namespace.held = namespace.held - held);
             }
@@ -250,7 +270,11 @@ mod tests {
         for item in effects.changed_queues.into_iter().map(Item::Queue).chain(named) {
             books.recount(engine, &item);
         }
-        assert_eq!(books.accounts, Books::new(engine, Arc::clone(&books.quotas)).accounts, "after a restart");
+        assert_eq!(
+            books.accounts,
+            Books::new(engine, Arc::default(), Arc::clone(&books.quotas)).accounts,
+            "after a restart"
+        );
         let mut queues: Vec<_> = books.accounts().map(|(key, it)| (key.to_string(), it.queues)).collect();
         queues.sort();
         queues
@@ -259,7 +283,7 @@ mod tests {
     #[test]
     fn an_invented_namespace_has_no_account_of_its_own_until_a_quota_names_it() {
         let engine = &mut Engine::default();
-        let books = &mut Books::new(engine, Arc::default());
+        let books = &mut Books::new(engine, Arc::default(), Arc::default());
         let topic: TopicName = "shop2/events".parse().unwrap();
         let create_topic = Command::Topic(TopicCommand::Create(topic.clone()));
         assert_eq!(apply(engine, books, create_topic.clone()), [(WITHOUT_QUEUES.to_owned(), 0)]);

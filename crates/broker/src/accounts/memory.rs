@@ -30,7 +30,7 @@ pub enum Pool {
     /// The records of pages, and of the publishes that a queue's `delay` holds back.
     Pages,
     Tombstones,
-    /// Queues, topics, schedules, deduplication ids, tokens, retained results and connected consumers.
+    /// Queues, topics, schedules, tokens, retained results and connected consumers.
     Stored,
 }
 
@@ -56,7 +56,7 @@ impl Pool {
             Self::LookAhead => "blocked messages and the retries of ordered queues",
             Self::Pages => "the index of the waiting messages on disk",
             Self::Tombstones => "the records of deleted messages",
-            Self::Stored => "queues, topics, schedules and deduplication ids",
+            Self::Stored => "queues, topics and schedules",
         }
     }
 }
@@ -78,7 +78,7 @@ impl From<Footprint> for PoolBytes {
             Pool::LookAhead => footprint.look_ahead,
             Pool::Pages => footprint.pages + footprint.delayed_runs,
             Pool::Tombstones => footprint.tombstones,
-            Pool::Stored => footprint.queue + footprint.deduplication_ids,
+            Pool::Stored => footprint.queue,
         })
     }
 }

@@ -2,8 +2,8 @@
 //! disk that apply even without one.
 //!
 //! Invariants:
-//! - The accounts are sums of the engine's totals per queue, topic and schedule. They record nothing about
-//!   who made a call, so they are the same after a restart or an election.
+//! - The accounts are sums of the engine's totals per queue, topic and schedule, and of the size of the index
+//!   of ids. They record nothing about who made a call, so they are the same after a restart or an election.
 //! - Nothing that waits can take the memory that is reserved for leases; see `memory`.
 //! - No limit refuses an ack, a nack or an extension. At most, an error text is shortened.
 
@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bbq_engine::{BLOCKED_BYTES, Engine, Queue, TOMBSTONE_BYTES, TRACKED_BYTES, queue_bytes};
+use bbq_store::IdUsages;
 use bbq_types::{NamespaceQuotas, QueueId, QueueRecord, Reloadable, RowKind, remaining_queue_share};
 
 pub(crate) use self::account::{Account, Demand};
@@ -68,11 +69,11 @@ pub(crate) struct Accounts {
 
 impl Accounts {
     /// Counts everything in `engine`.
-    pub(crate) fn new(engine: &Engine, settings: &BrokerSettings) -> Self {
+    pub(crate) fn new(engine: &Engine, id_usages: &Arc<IdUsages>, settings: &BrokerSettings) -> Self {
         let mut pools = Pools::new(settings);
         pools.set_use(engine.memory(), 0);
         Self {
-            books: Books::new(engine, settings.quotas.get()),
+            books: Books::new(engine, Arc::clone(id_usages), settings.quotas.get()),
             pools,
             configured_quotas: settings.quotas.clone(),
             has_refused: AtomicBool::new(false),
@@ -83,6 +84,10 @@ impl Accounts {
     pub(crate) fn update(&mut self, engine: &Engine, changed: impl Iterator<Item = Item>, consumers: usize) {
         changed.for_each(|item| self.books.recount(engine, &item));
         self.pools.set_use(engine.memory(), consumers);
+    }
+
+    pub(crate) fn set_id_usages(&mut self, engine: &Engine, usages: &Arc<IdUsages>) {
+        self.books.set_id_usages(engine, usages);
     }
 
     /// Puts reloaded quotas into effect, and returns whether there were any.
@@ -104,7 +109,7 @@ impl Accounts {
     }
 
     /// Checks that the server may create a default dead-letter queue with `record`. It may exceed the share of
-    /// memory, so that a namespace's deduplication ids do not keep its dead letters from moving.
+    /// memory, so that a namespace's other queues do not keep its dead letters from moving.
     pub(crate) fn check_new_dead_letter_queue(
         &self,
         record: &QueueRecord,
@@ -219,6 +224,12 @@ impl Accounts {
     /// and a message that is moved from the middle of a backlog leaves its space behind.
     pub(crate) fn allows_moves_from(&self, queue: QueueId, disk: Disk) -> bool {
         disk.has_room(&self.account_of(queue), 0, Growth::Processing)
+    }
+
+    /// Whether the namespace of `queue` is within a sixteenth of its share of the disk.
+    pub(crate) fn is_short_of_disk(&self, queue: QueueId, disk: Disk) -> bool {
+        let account = self.account_of(queue);
+        !disk.has_room(&account, disk.held_by(&account) / 16, Growth::Publish)
     }
 
     /// Whether the disk has room for a nack in `queue` that adds `bytes` of error texts.

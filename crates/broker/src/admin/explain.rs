@@ -160,6 +160,8 @@ pub enum DelayCause {
     Own,
     /// The queue has this `delay`.
     Queue(Duration),
+    /// An older message with its id is still leased.
+    Predecessor,
     /// A consumer snoozed it, and no attempt has counted.
     Snooze,
     /// It waits for a retry, after this many counted attempts of at most `attempts_max` (0 for no limit). With
@@ -301,7 +303,9 @@ impl Explainer<'_> {
                 BlockedReason::Leased { lease: lease.clone(), attempt: attempts, is_disconnected }
             }
             &DeliveryStatus::Delayed { until } => {
-                let cause = if state.is_retry() {
+                let cause = if state.awaits_predecessor() {
+                    DelayCause::Predecessor
+                } else if state.is_retry() {
                     let settings = self.queue.settings();
                     let has_breaker = settings.circuit_breaker.is_some();
                     DelayCause::Retry { attempts, attempts_max: settings.max_attempts, has_breaker }

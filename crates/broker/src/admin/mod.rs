@@ -13,12 +13,15 @@ pub(super) mod topics;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use crate::jobs;
 use bbq_engine::{Created, Depth, Outcome, Queue, TOMBSTONE_BYTES, Updated, queue_bytes};
 use bbq_store::Pressure;
 use bbq_types::{
-    Attributes, Command, DeliveryState, Labels, MessageRef, MoveEntry, MoveKind, MoveTarget, QueueId,
-    QueueName, QueueRecord, QueueSettings, RowChange, RowKey, Sequence, SettingsField, SubQueue,
+    Attributes, Command, DeliveryState, FoundIds, IdClaim, Labels, MessageRef, MoveEntry, MoveKind,
+    MoveTarget, QueueId, QueueName, QueueRecord, QueueSettings, RowChange, RowKey, Sequence, SettingsField,
+    SubQueue,
 };
+use std::collections::BTreeSet;
 
 use super::batch::Batch;
 use super::error::BrokerError;
@@ -160,6 +163,7 @@ pub(crate) fn move_messages(
     batch: &mut Batch,
     name: &QueueName,
     messages: Vec<MessageMove>,
+    found: &FoundIds,
 ) -> Result<MoveResult, BrokerError> {
     let queue = state.queue_by_name(name)?.record().id;
     if !matches!(state.store().pressure(), Pressure::None) {
@@ -174,6 +178,8 @@ pub(crate) fn move_messages(
     let mut runs: Vec<(MoveKind, Vec<MoveEntry>)> = Vec::new();
     let mut incoming: HashMap<QueueId, Incoming> = HashMap::new();
     let mut full = None;
+    let mut moved_ids = BTreeSet::new();
+    let mut superseded = 0;
     for MessageMove { message, sub_queue, to: target } in messages {
         let sequence = message.sequence;
         let size = message.content.size();
@@ -188,7 +194,13 @@ pub(crate) fn move_messages(
         };
         let queue = state.queue_by_name(&target)?;
         let id = queue.record().id;
-        let content = content_for_move(&message, Attributes::new());
+        let is_repeated = jobs::key_after_move(&message, queue).is_some_and(|key| moved_ids.contains(&key));
+        if is_repeated || jobs::is_superseded(&message, queue, found) {
+            superseded += 1;
+            continue;
+        }
+        moved_ids.extend(jobs::key_after_move(&message, queue));
+        let content = content_for_move(&message, IdClaim::Keep, Attributes::new());
         if let Err(limit) = incoming.entry(id).or_default().try_add(queue, content.size()) {
             full = Some(BrokerError::RedriveTargetFull(target, limit));
             break;
@@ -208,7 +220,7 @@ pub(crate) fn move_messages(
         metrics::counter!("bbq_messages_redriven_total").increment(messages);
         moved += messages;
     }
-    Ok(MoveResult { messages: moved, full })
+    Ok(MoveResult { messages: moved, superseded, full })
 }
 
 /// Deletes a queue, and returns the number of messages that it held.

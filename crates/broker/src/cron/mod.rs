@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bbq_store::Pressure;
 use bbq_types::{
-    Attributes, Command, Content, Duration, EngineRecord, QueueName, RowChange, RowKey, RowKind,
-    ScheduleName, Timestamp, WallTime,
+    Attributes, Command, Content, Duration, EngineRecord, FoundIds, IdKey, QueueName, RowChange, RowKey,
+    RowKind, ScheduleName, Timestamp, WallTime,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -50,6 +50,8 @@ const CLOCK_STEP_BACK_MAX: u64 = 3 * 60 * 60 * 1000;
 pub(crate) struct CronIndex {
     entries: BTreeMap<ScheduleName, IndexEntry>,
     due: BTreeSet<(WallTime, ScheduleName)>,
+    /// The schedules that are due, and whose id is yet to be looked up.
+    awaiting_lookup: Vec<ScheduleName>,
     blocked_count: u64,
     warnings: WarningLimiter,
     /// The latest wall time that the schedules have seen since they were last checked against the clock.
@@ -97,6 +99,11 @@ impl CronIndex {
                 entry.visit_at = Some(now);
             }
         }
+    }
+
+    /// Takes the schedules whose id must be looked up, after which [`resume`] continues with them.
+    pub(crate) fn take_awaiting_lookup(&mut self) -> Vec<ScheduleName> {
+        std::mem::take(&mut self.awaiting_lookup)
     }
 
     /// The number of schedules, and of those whose latest time could not fire.
@@ -178,8 +185,43 @@ pub(crate) fn fire_due(index: &mut CronIndex, state: &mut State, batch: &mut Bat
         && batch.bytes() < state.settings().entry_bytes
         && let Some((_, name)) = index.due.pop_first()
     {
-        times += 1 + find(state, &name).map_or(0, |schedule| visit(index, state, batch, &name, schedule));
+        times += 1;
+        if id_key(state, &name).is_some() {
+            index.awaiting_lookup.push(name);
+        } else {
+            times += resume(index, state, batch, &name, &FoundIds::new());
+        }
     }
+}
+
+/// The id of a schedule's message, if it has one.
+pub(crate) fn id_key(state: &State, name: &ScheduleName) -> Option<IdKey> {
+    let spec = find(state, name)?.spec;
+    let (kind, hash) = spec.message.envelope()?.ids().next()?;
+    Some(IdKey { queue: state.engine().queue_by_name(&spec.queue)?.record().id, kind, hash })
+}
+
+/// Handles a schedule that was due, given the record of its id. Returns how many times it has skipped.
+pub(crate) fn resume(
+    index: &mut CronIndex,
+    state: &mut State,
+    batch: &mut Batch,
+    name: &ScheduleName,
+    found: &FoundIds,
+) -> u64 {
+    find(state, name).map_or(0, |schedule| visit(index, state, batch, name, schedule, found))
+}
+
+/// The message that a schedule would publish now, if it still publishes to `queue`.
+pub(crate) fn message_for_now(
+    state: &State,
+    batch: &Batch,
+    name: ScheduleName,
+    queue: &QueueName,
+) -> Result<Content, BrokerError> {
+    let schedule = find(state, &name).filter(|schedule| schedule.spec.queue == *queue);
+    let message = schedule.map(|schedule| message_for(&name, &schedule.spec.message, wall_now(state, batch)));
+    message.ok_or(BrokerError::NoSchedule(name))
 }
 
 /// Fires or skips a schedule's next time, or tries again later. Returns how many times it has skipped.
@@ -189,6 +231,7 @@ fn visit(
     batch: &mut Batch,
     name: &ScheduleName,
     mut schedule: CronSchedule,
+    found: &FoundIds,
 ) -> u64 {
     let Some(due) = schedule.next_run else { return 0 };
     let now = wall_now(state, batch);
@@ -224,10 +267,12 @@ fn visit(
     }
     // The times before this one are missed.
     let cutoff = WallTime(now.0.saturating_sub(schedule.spec.missed_after.0));
-    let fires = due >= cutoff || schedule.spec.missed == MissedPolicy::FireOnce;
+    let mut fires = due >= cutoff || schedule.spec.missed == MissedPolicy::FireOnce;
+    let mut why_skipped = "were later than its missed_after";
     if fires {
         let message = message_for(name, &schedule.spec.message, due);
-        if let Err(error) = publish::publish_for(state, batch, &schedule.spec.queue, message) {
+        let published = publish::publish_for(state, batch, &schedule.spec.queue, message, found);
+        if let Err(error) = &published {
             if index.warnings.allows(batch.now, "blocked", name.as_str()) {
                 tracing::warn!(schedule = %name, "a schedule cannot publish, and keeps trying: {error}");
             }
@@ -239,21 +284,19 @@ fn visit(
             save(index, state, batch, name, &schedule, Some(WallTime(now.0 + pause)));
             return 0;
         }
-        (schedule.fired, schedule.last_fired_at, schedule.problem) =
-            (schedule.fired + 1, Some(now), String::new());
-        count_times("fired", 1);
+        schedule.problem.clear();
+        fires = published == Ok(true);
+        if fires {
+            schedule.fired += 1;
+            schedule.last_fired_at = Some(now);
+            count_times("fired", 1);
+        } else {
+            why_skipped = "came while its last run was unfinished";
+        }
     }
     let (next_run, passed) = advance(&timetable, due, cutoff);
     let skipped = passed - u64::from(fires);
-    record_skipped(
-        index,
-        state,
-        batch,
-        (name, &mut schedule),
-        &timetable,
-        skipped,
-        "were later than its missed_after",
-    );
+    record_skipped(index, state, batch, (name, &mut schedule), &timetable, skipped, why_skipped);
     schedule.next_run = next_run;
     save(index, state, batch, name, &schedule, next_run);
     skipped

@@ -305,7 +305,7 @@ impl Consumers {
     }
 
     /// Sends an event to a consumer, if it is a connected stream.
-    pub(super) fn notify(&self, batch: &mut Batch, id: LeaseOwnerId, event: StreamEvent) {
+    pub(crate) fn notify(&self, batch: &mut Batch, id: LeaseOwnerId, event: StreamEvent) {
         if let Some(DeliveryChannel::Stream(stream)) = self.by_id.get(&id).map(|consumer| &consumer.channel) {
             batch.send_after_commit(to_stream(stream.clone(), event));
         }

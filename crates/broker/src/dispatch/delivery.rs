@@ -197,6 +197,8 @@ pub enum SubscriptionEvent {
     Deliveries(Vec<Delivery>),
     /// Leases that the consumer has lost, each with the reason.
     Lost(Vec<(Receipt, ReceiptFailure)>),
+    /// The consumer should stop processing this message, and settle it.
+    Cancelled(Receipt),
     /// The worker should give back the messages that it has not started.
     Recall,
 }
@@ -214,6 +216,7 @@ pub(crate) struct OpenedStream {
 pub(crate) enum StreamEvent {
     DeliveryBatch(DeliveryBatch, ResponseNumber),
     Recall,
+    Cancelled(Receipt),
     Lost(Vec<(Receipt, ReceiptFailure)>),
     End(BrokerError),
 }
@@ -317,6 +320,9 @@ impl Subscription {
                 Some(StreamEvent::Lost(receipts)) => {
                     return Poll::Ready(Some(Ok(SubscriptionEvent::Lost(receipts))));
                 }
+                Some(StreamEvent::Cancelled(receipt)) => {
+                    return Poll::Ready(Some(Ok(SubscriptionEvent::Cancelled(receipt))));
+                }
                 Some(StreamEvent::Recall) => return Poll::Ready(Some(Ok(SubscriptionEvent::Recall))),
                 Some(StreamEvent::DeliveryBatch(batch, number)) => (batch, number),
             };
@@ -343,7 +349,9 @@ impl Stream for Subscription {
                 Some(Ok(SubscriptionEvent::Deliveries(deliveries))) => {
                     return Poll::Ready(Some(Ok(deliveries)));
                 }
-                Some(Ok(SubscriptionEvent::Lost(_) | SubscriptionEvent::Recall)) => {}
+                Some(Ok(
+                    SubscriptionEvent::Lost(_) | SubscriptionEvent::Cancelled(_) | SubscriptionEvent::Recall,
+                )) => {}
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 None => return Poll::Ready(None),
             }

@@ -11,11 +11,14 @@ use bbq_types::{
     ReceiptFailure, SessionId, Timestamp,
 };
 
+use bytes::Bytes;
+
 use super::consumers::{Consumers, RECALL_AFTER};
 use super::delivery::StreamEvent;
 use super::progress::ResponseNumber;
 use crate::batch::Batch;
 use crate::error::BrokerError;
+use crate::jobs::reports::{cancelled_among, record_progress};
 use crate::leases::{lease_ref, settle};
 use crate::state::State;
 use crate::types::{FailedReceipt, Settlement, WorkerState, WorkerStatus};
@@ -34,6 +37,7 @@ pub struct Heartbeat {
     pub last_response: ResponseNumber,
     /// Applied in this order. A [`Settlement::Extend`] is the renewal, which shortens no lease.
     pub settlements: Vec<(Settlement, Vec<Result<Receipt, ReceiptFailure>>)>,
+    pub progress: Vec<(Receipt, Bytes)>,
 }
 
 /// The answer to a [`Heartbeat`].
@@ -43,6 +47,8 @@ pub struct HeartbeatResult {
     pub failures: Vec<FailedReceipt>,
     /// The length of the renewed leases, if there was a renewal.
     pub lease_duration: Option<Duration>,
+    /// The receipts of the renewal whose messages are cancelled.
+    pub cancelled: Vec<Receipt>,
 }
 
 /// Applies a heartbeat to the queue `name`.
@@ -64,6 +70,7 @@ pub(crate) fn apply(
         let failures = if let &Settlement::Extend(duration) = settlement {
             let duration = duration.unwrap_or(default_duration);
             result.lease_duration = Some(duration);
+            result.cancelled = cancelled_among(state, id, receipts);
             let in_transit = stream.map(|stream| leases_in_transit(state, consumers, id, stream, heartbeat));
             renew(state, batch, id, name, receipts, in_transit.unwrap_or_default(), duration)?
         } else {
@@ -72,6 +79,7 @@ pub(crate) fn apply(
         result.failures.extend(failures.into_iter().map(|(index, failure)| (first_index + index, failure)));
         first_index += receipts.len();
     }
+    record_progress(state, id, &heartbeat.progress);
     consumers.catch_up(state, batch);
 
     if let Some(stream) = stream {

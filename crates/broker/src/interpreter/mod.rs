@@ -31,6 +31,11 @@
 //! nack [after 5s|dead|unstarted] a#1
 //! snooze 5s a#1
 //!
+//! job q x                              the newest message with the id x          a running, a acked 42
+//! cancel q x                                                                     cancelled, requested
+//! complete a#1 42                      ack with a result
+//! outcomes q                           newest first                              b:acked a:replaced
+//!
 //! remove q a b                         delete messages in any state              2 gone
 //! promote q a b                        end their delays                          1 promoted
 //! redrive d [a' b']                    move dead letters back to their source    a'' b'', none
@@ -55,6 +60,7 @@
 mod admin;
 mod consume;
 mod env;
+mod jobs;
 mod names;
 mod publish;
 mod script;
@@ -180,6 +186,15 @@ async fn run_line(script: &mut Script, words: &[&str]) -> Outcome {
         ["snooze", delay, receipts @ ..] => {
             script.settle(receipts, nack(Retry::Snooze(parse_duration(delay)))).await
         }
+
+        ["job", queue, id] => script.job(queue, id).await,
+        ["cancel", queue, id] => script.cancel(queue, id).await,
+        ["complete", receipt, result] => {
+            let result =
+                (script.names.receipt(receipt), bbq_types::AckResult::Kept((*result).to_owned().into()));
+            script.settle(&[receipt], Settlement::AckWithResults(vec![result])).await
+        }
+        ["outcomes", queue] => script.outcomes(queue).await,
 
         ["remove", queue, labels @ ..] => script.remove(queue, labels).await,
         ["promote", queue, labels @ ..] => script.promote(queue, labels).await,

@@ -4,8 +4,8 @@ use std::num::NonZeroU32;
 
 use bbq_engine::TRACKED_BYTES;
 use bbq_types::{
-    Attributes, Content, DeliveryMode, Durability, Duration, Envelope, Ordering, Overflow, Priority,
-    QueueSettings, ReceiptFailure, RetryBackoff,
+    Attributes, Content, DeliveryMode, Durability, Duration, Envelope, IdClaim, MessageId, Ordering,
+    Overflow, Priority, PublisherId, QueueSettings, ReceiptFailure, RetryBackoff,
 };
 use prost::Message as _;
 use xxhash_rust::xxh3::xxh3_128;
@@ -49,6 +49,7 @@ pub fn error_name(error: &BrokerError) -> String {
     let name = match error {
         BrokerError::NoQueue(_) => "no-queue",
         BrokerError::NoTopic(_) => "no-topic",
+        BrokerError::NoMessageWithId { .. } => "unknown",
         BrokerError::NoBinding { .. } => "no-binding",
         BrokerError::SettingsConflict(..) => "conflict",
         BrokerError::NotEmpty(..) => "not-empty",
@@ -91,7 +92,8 @@ pub struct NewMessage {
     pub content: Content,
 }
 
-/// Parses `label[:size][!priority][@ordering key][&fairness key][~delay][^ttl][=deduplication id]`.
+/// Parses `label[:size][!priority][@ordering key][&fairness key][~delay][^ttl][=deduplication id][*id]`.
+/// `**id` replaces the message with that id.
 /// The size is the stored one, in bytes. It can be from 3 to 129 more than that of the envelope.
 pub fn parse_message(word: &str) -> NewMessage {
     let mut label = word;
@@ -102,7 +104,14 @@ pub fn parse_message(word: &str) -> NewMessage {
     };
     let hash = |text: &str| xxh3_128(text.as_bytes());
     // The fields are taken from the end of the word, so their order matters.
+    let id =
+        take('*').map(|id| id.strip_prefix('*').map_or((id, IdClaim::Keep), |id| (id, IdClaim::ReplaceOwn)));
     let envelope = Envelope {
+        id: id.map(|(id, claim)| MessageId {
+            hash: hash(id).into(),
+            publisher: PublisherId::default(),
+            claim,
+        }),
         deduplication: take('=').map(|id| hash(id).into()),
         time_to_live: take('^').map(parse_duration),
         delay: take('~').map(parse_duration).unwrap_or_default(),
@@ -114,15 +123,19 @@ pub fn parse_message(word: &str) -> NewMessage {
     // The body's tag and length take a byte each.
     let overhead = Content::new(&envelope, &[]).size() + 2;
     let length = take(':').map_or(1, |size| number(size) - overhead);
-    let message = Body { body: vec![b'.'; length as usize] }.encode_to_vec();
+    let message =
+        Body { body: vec![b'.'; length as usize], id: id.map(|(id, _)| id.to_owned()).unwrap_or_default() }
+            .encode_to_vec();
     NewMessage { label: label.to_owned(), content: Content::new(&envelope, &message) }
 }
 
-/// A `bbq.v1.Message` with only its body.
+/// A `bbq.v1.Message` with only its body and id.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Body {
     #[prost(bytes = "vec", tag = "1")]
     body: Vec<u8>,
+    #[prost(string, tag = "9")]
+    id: String,
 }
 
 /// Parses `+key=value` words.
@@ -172,6 +185,7 @@ pub fn apply_settings(settings: &mut QueueSettings, words: &[&str]) {
                 Some(("bytes", bytes)) => settings.max_bytes = bytes.parse().expect("how many"),
                 Some(("ttl", time_to_live)) => settings.time_to_live = parse_duration(time_to_live),
                 Some(("dedup", window)) => settings.deduplication_window = parse_duration(window),
+                Some(("retention", time)) => settings.outcome_retention = parse_duration(time),
                 Some(("attempts", attempts)) => settings.max_attempts = attempts.parse().expect("how many"),
                 Some(("dead", name)) => {
                     settings.dead_letter_queue = name.parse().ok();

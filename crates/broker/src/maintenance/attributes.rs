@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use bbq_types::{Attributes, Content, Envelope, QueueName, StoredMessage};
+use bbq_types::{Attributes, Content, Envelope, IdClaim, MessageId, QueueName, StoredMessage};
 use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 
@@ -10,12 +10,13 @@ use prost::encoding::{DecodeContext, decode_key, skip_field};
 pub(crate) const ATTRIBUTE_PREFIX: &str = "bbq-dead-letter-";
 
 /// Prepares a message for another queue: replaces its dead-letter attributes with `attributes`, and reduces
-/// its envelope to its keys and the first publish time.
-pub(crate) fn content_for_move(message: &StoredMessage, attributes: Attributes) -> Content {
-    let Envelope { key, fairness_key, .. } = message.content.envelope().unwrap_or_default();
+/// its envelope to its keys, its id and the first publish time.
+pub(crate) fn content_for_move(message: &StoredMessage, claim: IdClaim, attributes: Attributes) -> Content {
+    let Envelope { key, fairness_key, id, .. } = message.content.envelope().unwrap_or_default();
     let envelope = Envelope {
         key,
         fairness_key,
+        id: id.map(|id| MessageId { claim, ..id }),
         first_published_at: Some(message.first_published_at()),
         ..Envelope::default()
     };
@@ -36,6 +37,7 @@ pub fn dead_letter_source(content: &Content) -> Option<QueueName> {
 const ATTRIBUTES_FIELD: u32 = 2;
 const DELAY_FIELD: u32 = 5;
 const TIME_TO_LIVE_FIELD: u32 = 6;
+const DELIVER_AT_FIELD: u32 = 11;
 
 /// A `bbq.v1.Message` with only its attributes.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -51,7 +53,7 @@ pub(crate) fn replace_attributes(message: &[u8], prefix: &str, attributes: Attri
     for (number, range) in split_fields(message) {
         let field = &message[range];
         let is_removed = match number {
-            DELAY_FIELD | TIME_TO_LIVE_FIELD => true,
+            DELAY_FIELD | DELIVER_AT_FIELD | TIME_TO_LIVE_FIELD => true,
             ATTRIBUTES_FIELD => decode_attribute(field).is_some_and(|(key, _)| key.starts_with(prefix)),
             _ => false,
         };

@@ -18,7 +18,7 @@ use std::collections::HashMap;
 use bbq_engine::{Created, DeadLetterTarget, Outcome, Queue, SHORT_TEXT_BYTES};
 use bbq_store::{Lookup, Pressure};
 use bbq_types::{
-    Attributes, ClockOffset, Command, Content, DeliveryState, DeliveryStatus, Failure, LaneKind,
+    Attributes, ClockOffset, Command, Content, DeliveryState, DeliveryStatus, Failure, IdClaim, LaneKind,
     LimitExceeded, MessageRef, MoveEntry, MoveKind, MoveTarget, Overflow, QueueId, QueueName, QueueRecord,
     QueueSettings, REASON_DISK_DAMAGE, REASON_TIME_TO_LIVE, Sequence, StoredMessage, SubQueue, SubQueueId,
     Timestamp,
@@ -418,7 +418,7 @@ pub(super) fn move_expired(
         moves.push(entry);
     }
     let moved = moves.len();
-    apply_moves(state, batch, id, MoveKind::Selected, moves);
+    apply_moves(state, batch, id, MoveKind::Expired, moves);
     (moved, stall_reason)
 }
 
@@ -516,9 +516,9 @@ impl<'a> MoveBuilder<'a> {
         let sequence = message.sequence;
         let size = message.content.size();
         let growth = |content: &Content| u64::from(content.size().saturating_sub(size));
-        let mut content = content_for_move(message, self.attributes(message, usize::MAX));
+        let mut content = content_for_move(message, IdClaim::None, self.attributes(message, usize::MAX));
         if growth(&content) > self.quota_free {
-            content = content_for_move(message, self.attributes(message, SHORT_TEXT_BYTES));
+            content = content_for_move(message, IdClaim::None, self.attributes(message, SHORT_TEXT_BYTES));
         }
         self.quota_free = self.quota_free.saturating_sub(growth(&content));
         let priority =

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use bbq_engine::{Outcome, Queue};
-use bbq_types::{Command, QueueId, QueueName, Sequence};
+use bbq_types::{Command, MessageRef, QueueId, QueueName, Sequence};
 
 use crate::batch::{Batch, CHUNK_MESSAGES, prepare_response};
 use crate::error::{BrokerError, Stopped};
@@ -75,8 +75,8 @@ impl Purges {
         let outcome = match purge.fetch.step(state, batch)? {
             // The purge keeps its turn, so that only one holds pages in memory.
             Fetched::Waiting => Outcome::Dropped { messages: 0 },
-            Fetched::Messages(candidates) => {
-                state.apply(batch, Command::DeleteMessages { queue, candidates })
+            Fetched::Messages(fetched) => {
+                Outcome::Dropped { messages: purge_fetched(state, batch, queue, &fetched) }
             }
             Fetched::Done => {
                 state.apply(batch, Command::PurgeTracked { queue, from, until, limit: CHUNK_MESSAGES })
@@ -99,6 +99,21 @@ impl Purges {
         }
         Ok(())
     }
+}
+
+/// Removes messages that have just been paged in, and returns their number. With [`Command::DeleteMessages`], their
+/// outcomes would say that they were deleted.
+fn purge_fetched(state: &mut State, batch: &mut Batch, queue: QueueId, fetched: &[MessageRef]) -> u64 {
+    let mut purged = 0;
+    for run in fetched.chunk_by(|a, b| a.sequence.next() == b.sequence) {
+        let from = run[0].sequence;
+        let until = from.plus(run.len() as u64);
+        let outcome = state.apply(batch, Command::PurgeTracked { queue, from, until, limit: u32::MAX });
+        if let Outcome::PurgedPart { messages, .. } = outcome {
+            purged += messages;
+        }
+    }
+    purged
 }
 
 /// Whether purging the queue takes more than one chunk.

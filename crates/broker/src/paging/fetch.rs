@@ -33,7 +33,7 @@ pub(crate) enum Selection {
 }
 
 /// Narrows a [`Selection::Listed`], which spares reads.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Among {
     /// Messages that have been leased, and so may have a receipt.
     #[default]

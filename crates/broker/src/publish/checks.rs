@@ -5,32 +5,36 @@
 use std::collections::BTreeSet;
 
 use bbq_engine::{
-    COMPARISONS_MAX, DEDUPLICATION_ID_BYTES, DELAYED_RUN_BYTES, Deduplicated, PAGE_RECORD_BYTES, Queue,
-    Removals, RouteBudget, RouteError, StaleAck,
+    COMPARISONS_MAX, DELAYED_RUN_BYTES, Deduplicated, PAGE_RECORD_BYTES, Queue, Removals, RouteBudget,
+    RouteError, StaleAck,
 };
 use bbq_types::{
-    Content, Duration, Fanout, LeaseRef, PAGE_ENTRIES_MAX, PackedAttributes, Priority, Publication, QueueId,
-    QueueName, Receipt, ReceiptFailure, RoutingKey, SmallList, TopicName,
+    Content, Duration, Excess, Fanout, FoundIds, IdKind, LeaseRef, PAGE_ENTRIES_MAX, PackedAttributes,
+    Priority, Publication, QueueId, QueueName, Receipt, ReceiptFailure, RoutingKey, SmallList, TopicName,
 };
 
-use crate::accounts::{Account, Demand, Limit, Pool};
-use crate::batch::Batch;
+use crate::accounts::{Account, Demand, Pool};
 use crate::error::BrokerError;
-use crate::leases;
 use crate::overflow::estimate_drops;
 use crate::state::State;
 use crate::types::{PublishCall, Receipts, Target, TargetRange};
+use crate::{jobs, leases};
 
 /// Checks a call as a whole. If it passes, its messages move into the publication.
-pub(super) fn prepare(
-    state: &State,
-    batch: &Batch,
-    call: &mut PublishCall,
-) -> Result<Publication, BrokerError> {
+pub(super) fn prepare(state: &State, call: &mut PublishCall) -> Result<Publication, BrokerError> {
     let acks = resolve_acks(state, call)?;
     let fanouts = route(state, call)?;
     if let Some(stale) = state.engine().find_stale_ack(&acks) {
         return Err(stale_receipt_error(&call.acks, stale));
+    }
+    if !call.found.is_empty() {
+        // The acks free their message ids first. Otherwise the limits would be checked as if a new message with
+        // such an id were a duplicate or a replacement, which needs no room.
+        let acked = state.engine().removed_by_acks(&acks);
+        call.found.retain(|key, record| {
+            key.kind == IdKind::Deduplication
+                || !acked.get(&key.queue).is_some_and(|it| it.sequences.contains(&record.holder.sequence))
+        });
     }
     let messages = std::mem::take(&mut call.messages);
     let publication = Publication {
@@ -40,12 +44,28 @@ pub(super) fn prepare(
         messages,
         fanouts,
         refusals: Vec::new(),
+        taken_ids: jobs::taken_ids(state, &call.found),
     };
-    if let Err(error) = check_limits(state, batch, &publication) {
+    if let Err(error) =
+        check_replacements(state, &publication, &call.found).and_then(|()| check_limits(state, &publication))
+    {
         call.messages = publication.messages;
         return Err(error);
     }
     Ok(publication)
+}
+
+pub(super) fn check_replacements(
+    state: &State,
+    publication: &Publication,
+    found: &FoundIds,
+) -> Result<(), BrokerError> {
+    for fanout in publication.fanouts.iter().filter(|_| !found.is_empty()) {
+        let Some(queue) = state.engine().queue(fanout.queue) else { continue };
+        let messages = fanout.slice(&publication.messages).unwrap_or_default();
+        messages.iter().try_for_each(|message| jobs::check_replacement(state, queue, message, found))?;
+    }
+    Ok(())
 }
 
 /// See [`Publication::uses_key_lanes`].
@@ -154,11 +174,7 @@ pub(crate) fn check_envelopes(queue: &Queue, messages: &[Content]) -> Result<(),
 
 /// Checks disk space, fair shares, quotas and queue limits. The call's own acks count as freed space, and for
 /// quotas and the share of the disk, so do the messages that DROP_OLDEST queues are going to drop.
-pub(super) fn check_limits(
-    state: &State,
-    batch: &Batch,
-    publication: &Publication,
-) -> Result<(), BrokerError> {
+pub(super) fn check_limits(state: &State, publication: &Publication) -> Result<(), BrokerError> {
     let bytes = check_call_size(state, publication)?;
     let queue_of = |fanout: &Fanout| state.engine().queue(fanout.queue);
     // A call that only acks adds nothing.
@@ -183,7 +199,7 @@ pub(super) fn check_limits(
     {
         return Ok(());
     }
-    let per_queue = state.engine().deduplicate_all(publication, batch.now);
+    let per_queue = state.engine().deduplicate_all(publication);
     let per_queue = per_queue.unwrap_or_else(|_| unreachable!("the call was just routed to existing queues"));
     if per_queue.iter().any(|(_, deduplicated)| deduplicated.messages > 0) {
         state.check_disk_space()?;
@@ -202,31 +218,27 @@ pub(super) fn check_limits(
     check_demand(state, first, &demand)
 }
 
-/// The messages that a call stores in one queue, without duplicates.
+/// The messages that a call stores in one queue, without duplicates and less those that they replace.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Load {
     pub(super) messages: u64,
     pub(super) bytes: u64,
-    pub(super) deduplication_ids: u64,
+
     pub(super) delayed_messages: u64,
 }
 
 impl From<&Deduplicated> for Load {
-    fn from(Deduplicated { messages, bytes, new_ids, delays, .. }: &Deduplicated) -> Self {
-        Self {
-            messages: *messages,
-            bytes: *bytes,
-            deduplication_ids: new_ids.len() as u64,
-            delayed_messages: delays.len() as u64,
-        }
+    fn from(deduplicated: &Deduplicated) -> Self {
+        let Excess { messages, bytes } = deduplicated.growth();
+        Self { messages, bytes, delayed_messages: deduplicated.delays.len() as u64 }
     }
 }
 
 /// What storing `load` in `queue` adds to the account of its namespace, and what it makes the queue drop.
 /// Fails if the queue is full even after `acked` has left.
 pub(super) fn demand_of(queue: &Queue, acked: &Removals, load: Load) -> Result<Demand, BrokerError> {
-    let Load { messages, bytes, deduplication_ids, delayed_messages } = load;
-    if messages == 0 {
+    let Load { messages, bytes, delayed_messages } = load;
+    if messages == 0 && bytes == 0 {
         return Ok(Demand::default());
     }
     if let Some(full) = queue.rejection(acked, messages, bytes) {
@@ -235,9 +247,7 @@ pub(super) fn demand_of(queue: &Queue, acked: &Removals, load: Load) -> Result<D
     // Delayed messages are resident only until the pager has collected enough of them.
     let pages = delayed_messages.div_ceil(PAGE_ENTRIES_MAX as u64) * PAGE_RECORD_BYTES;
     let run = if queue.settings().delay.0 > 0 { DELAYED_RUN_BYTES } else { 0 };
-    let added = Account::of_messages(messages, bytes)
-        + Account::of_memory(Pool::Pages, pages + run)
-        + Account::of_memory(Pool::Stored, deduplication_ids * DEDUPLICATION_ID_BYTES);
+    let added = Account::of_messages(messages, bytes) + Account::of_memory(Pool::Pages, pages + run);
     let dropped = estimate_drops(queue, acked, messages, bytes);
     Ok(Demand { dropped: Account::of_messages(dropped.messages, dropped.bytes), ..added.into() })
 }
@@ -246,11 +256,7 @@ pub(super) fn demand_of(queue: &Queue, acked: &Removals, load: Load) -> Result<D
 pub(super) fn check_demand(state: &State, queue: &Queue, demand: &Demand) -> Result<(), BrokerError> {
     let name = &queue.record().name;
     state.accounts().check(name.namespace(), demand, state.disk()).map_err(|exceeded| {
-        let queue = name.clone();
-        BrokerError::over_limit(exceeded, |share| match share.limit {
-            Limit::Memory(Pool::Pages) => BrokerError::TooManyDelayed { queue, share },
-            _ => BrokerError::TooManyDeduplicationIds { queue, share },
-        })
+        BrokerError::over_limit(exceeded, |share| BrokerError::TooManyDelayed { queue: name.clone(), share })
     })
 }
 

@@ -13,18 +13,18 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use bbq_api::reason::{ApiError, Reason};
 use bbq_engine::{Queue, Removals};
 use bbq_types::{
-    Content, DeduplicationId, Fanout, LimitExceeded, LimitUnit, OrderingKey, Publication, QueueId, Refusals,
-    SmallList, Timestamp,
+    Content, Fanout, FoundIds, IdClaim, IdKey, IdKind, LimitExceeded, LimitUnit, OrderingKey, Publication,
+    QueueId, Refusals, SmallList, TakenIds,
 };
 
 use super::checks::{
     self, Load, check_call_size, check_demand, check_envelopes, demand_of, route_budget, route_topic,
 };
 use crate::accounts::Demand;
-use crate::batch::Batch;
 use crate::error::BrokerError;
+use crate::jobs;
 use crate::state::State;
-use crate::types::{PublishCall, Refusal, Target, TargetRange};
+use crate::types::{Atomicity, PublishCall, Refusal, Target, TargetRange};
 
 /// The queues that a message goes to, or why it goes to none.
 type Route<'a> = Result<SmallList<&'a Queue>, BrokerError>;
@@ -33,20 +33,19 @@ type Route<'a> = Result<SmallList<&'a Queue>, BrokerError>;
 /// refusals. Those include `invalid`.
 pub(super) fn prepare(
     state: &State,
-    batch: &Batch,
     call: &mut PublishCall,
     invalid: Vec<Refusal>,
 ) -> Result<(Publication, Vec<Refusal>), BrokerError> {
     if invalid.is_empty()
-        && let Ok(publication) = checks::prepare(state, batch, call)
+        && let Ok(publication) = checks::prepare(state, call)
     {
         return Ok((publication, Vec::new()));
     }
     let routes = route_each(state, call, invalid)?;
-    let mut admission = Admission::default();
+    let mut admission = Admission { taken: jobs::taken_ids(state, &call.found), ..Admission::default() };
     let mut refused = Vec::new();
     for ((index, message), route) in (0..).zip(&call.messages).zip(routes) {
-        match admission.admit(state, batch.now, index, message, route) {
+        match admission.admit(state, &call.found, index, message, route) {
             Ok(()) => {}
             // This passes by itself, so the client should repeat the whole call.
             Err(BrokerError::StoreBehind) => return Err(BrokerError::StoreBehind),
@@ -54,8 +53,19 @@ pub(super) fn prepare(
         }
     }
     leave_out(call, &refused);
-    let publication = checks::prepare(state, batch, call)?;
+    let publication = checks::prepare(state, call)?;
     Ok((Publication { refusals: pack(&refused), ..publication }, refused))
+}
+
+/// The fan-outs of all messages that `call` may store, even if it cannot be stored as a whole.
+pub(super) fn route_what_fits(state: &State, call: &PublishCall) -> SmallList<Fanout> {
+    checks::route(state, call).unwrap_or_else(|_| {
+        let Atomicity::Independent { invalid } = &call.atomicity else { return SmallList::new() };
+        let routes = (0..).zip(route_each(state, call, invalid.clone()).unwrap_or_default());
+        let copies =
+            routes.flat_map(|(from, route)| route.unwrap_or_default().into_iter().map(move |it| (from, it)));
+        copies.map(|(from, queue)| Fanout { queue: queue.record().id, from, count: 1 }).collect()
+    })
 }
 
 /// Routes each message of `call`. Fails if the target does not exist.
@@ -149,7 +159,10 @@ enum Series {
 #[derive(Default)]
 struct Admission {
     loads: HashMap<QueueId, Load>,
-    deduplication_ids: HashSet<(QueueId, DeduplicationId)>,
+    /// The ids of earlier calls, less those in `ids`.
+    taken: TakenIds,
+    /// The ids of the accepted messages.
+    ids: HashSet<IdKey>,
     /// The sum of the demands of `loads`.
     demand: Demand,
     /// The series that have a refused message, with the error for their later ones.
@@ -161,7 +174,7 @@ impl Admission {
     fn admit(
         &mut self,
         state: &State,
-        now: Timestamp,
+        found: &FoundIds,
         index: u32,
         message: &Content,
         route: Route<'_>,
@@ -180,23 +193,33 @@ impl Admission {
         }
         let queues = route?;
         // A queue in which the message is a duplicate needs no room for it.
-        let is_in_call = |queue: &Queue| {
-            envelope.deduplication.is_some_and(|id| self.deduplication_ids.contains(&(queue.record().id, id)))
+        let keys = |queue: &Queue| {
+            let id = queue.record().id;
+            let has_window = queue.settings().deduplication_window.0 > 0;
+            let ids = envelope.ids().filter(move |&(kind, _)| kind == IdKind::Message || has_window);
+            ids.map(move |(kind, hash)| IdKey { queue: id, kind, hash })
         };
+        let keeps_original = envelope.id.is_some_and(|id| id.claim == IdClaim::Keep);
+        let repeats =
+            |key: IdKey| (keeps_original || key.kind == IdKind::Deduplication) && self.ids.contains(&key);
         let copies: SmallList<_> = queues
             .into_iter()
-            .filter(|queue| !is_in_call(queue))
-            .map(|queue| (queue, Load::from(&queue.deduplicate(std::slice::from_ref(message), now))))
-            .filter(|(_, load)| load.messages > 0)
+            .filter(|queue| !keys(queue).any(repeats))
+            .map(|queue| (queue, queue.deduplicate(std::slice::from_ref(message), &self.taken)))
+            .filter(|(_, deduplicated)| deduplicated.messages > 0)
+            .map(|(queue, deduplicated)| (queue, Load::from(&deduplicated)))
             .collect();
-        if let Err(error) = self.add(state, &copies) {
+        let may_replace =
+            copies.iter().try_for_each(|(queue, _)| jobs::check_replacement(state, queue, message, found));
+        if let Err(error) = may_replace.and_then(|()| self.add(state, &copies)) {
             let fifo_queues = copies.iter().filter(|(queue, _)| queue.is_ordered() && !queue.is_by_key());
             let series = fifo_queues.map(|(queue, _)| Series::FifoQueue(queue.record().id));
             self.block(series.chain(key), &error);
             return Err(error);
         }
-        for (queue, _) in copies.iter().filter(|(_, load)| load.deduplication_ids > 0) {
-            self.deduplication_ids.extend(envelope.deduplication.map(|id| (queue.record().id, id)));
+        for key in copies.iter().flat_map(|(queue, _)| keys(queue)) {
+            self.taken.remove(&key);
+            self.ids.insert(key);
         }
         Ok(())
     }
@@ -223,7 +246,7 @@ impl Admission {
             let after = Load {
                 messages: before.messages + copy.messages,
                 bytes: before.bytes + copy.bytes,
-                deduplication_ids: before.deduplication_ids + copy.deduplication_ids,
+
                 delayed_messages: before.delayed_messages + copy.delayed_messages,
             };
             let old = demand_of(queue, &no_acks, before)?;

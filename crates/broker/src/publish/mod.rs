@@ -12,24 +12,25 @@ mod independent;
 
 use std::collections::BTreeSet;
 
-use bbq_engine::{Outcome, PriorResult, PublishError, Removals};
+use bbq_engine::{Outcome, PriorResult, PublishError};
 use bbq_store::DiskSpace;
 use bbq_types::{
-    Command, Content, Durability, Fanout, ProducerRequest, Publication, Published, QueueId, QueueName,
-    Sequence, SmallList,
+    Command, Content, Durability, Fanout, FoundIds, IdKey, ProducerRequest, Publication, Published, QueueId,
+    QueueName, Sequence, SmallList,
 };
 
 pub(super) use self::checks::check_envelopes;
-use self::checks::{check_limits, prepare, route, stale_receipt_error, uses_key_lanes};
+use self::checks::{check_limits, check_replacements, prepare, route, stale_receipt_error, uses_key_lanes};
 use super::batch::{Batch, Outgoing, prepare_response};
 use super::error::BrokerError;
 use super::inbox::SharedInbox;
+use super::jobs::reports::PendingResults;
 use super::maintenance::trim::Trimmer;
-use super::paging;
 use super::state::State;
 use super::types::{
     Atomicity, PartResult, PublishCall, Refusal, Routed, Submitted, Target, TargetRange, TopicResult,
 };
+use super::{jobs, paging};
 use crate::limits::{CallerName, MemtableUsage, Permit};
 
 /// The number of message copies above which a publish counts as large. A large publish is deferred; see
@@ -99,6 +100,7 @@ impl Publisher {
         inbox: &SharedInbox,
         state: &State,
         batch: &Batch,
+        is_held_up: impl Fn(&CallerName) -> bool,
     ) -> Option<(CallerName, PublishCall)> {
         let commit_index = state.replica().journal.commit_index();
         if self.deferred_large.is_some() {
@@ -106,7 +108,8 @@ impl Publisher {
             return Some((publish.caller, publish.call));
         }
         let (caller, call) = loop {
-            let (caller, call) = inbox.next_publish(|caller| self.admits(state, caller))?;
+            let (caller, call) =
+                inbox.next_publish(|caller| self.admits(state, caller) && !is_held_up(caller))?;
             if copies_bound(state, &call) <= LARGE_PUBLISH_COPIES {
                 return Some((caller, call));
             }
@@ -264,10 +267,10 @@ struct Applied {
 /// Validates a call and applies it, which takes its messages.
 fn publish(state: &mut State, batch: &mut Batch, call: &mut PublishCall) -> Result<Applied, BrokerError> {
     let (mut publication, refused) = match &mut call.atomicity {
-        Atomicity::Atomic => (prepare(state, batch, call)?, Vec::new()),
+        Atomicity::Atomic => (prepare(state, call)?, Vec::new()),
         Atomicity::Independent { invalid } => {
             let invalid = std::mem::take(invalid);
-            independent::prepare(state, batch, call, invalid)?
+            independent::prepare(state, call, invalid)?
         }
     };
     let fanouts = publication.fanouts.clone();
@@ -280,8 +283,10 @@ fn publish(state: &mut State, batch: &mut Batch, call: &mut PublishCall) -> Resu
     }
     let settled: Vec<_> =
         publication.acks.iter().map(|(queue, lease_refs)| (*queue, lease_refs.len() as u64)).collect();
+    let results = PendingResults::new(state, std::mem::take(&mut call.results));
     match state.apply(batch, Command::Publish(publication)) {
         Outcome::Published(published) => {
+            results.apply(state, batch);
             for (queue, count) in settled {
                 metrics::counter!("bbq_messages_settled_total", "outcome" => "ack").increment(count);
                 state.activity_mut(queue).record_acks(count);
@@ -297,30 +302,45 @@ fn publish(state: &mut State, batch: &mut Batch, call: &mut PublishCall) -> Resu
     }
 }
 
-/// Publishes one message for a schedule, with the same checks as for a call.
+/// Publishes one message for a schedule, with the same checks as for a call. Returns whether it was stored, which it
+/// is not if its id is taken.
 pub(super) fn publish_for(
     state: &mut State,
     batch: &mut Batch,
     name: &QueueName,
     message: Content,
-) -> Result<(), BrokerError> {
+    found: &FoundIds,
+) -> Result<bool, BrokerError> {
     let queue = state.queue_by_name(name)?;
     let mut publication = Publication::to(queue.record().id, vec![message]);
     check_envelopes(queue, &publication.messages)?;
-    if let Some(exceeded) = queue.rejection(
-        &Removals::default(),
-        1,
-        publication.messages.iter().map(|it| u64::from(it.size())).sum(),
-    ) {
-        return Err(BrokerError::Full(name.clone(), exceeded));
-    }
     publication.uses_key_lanes = uses_key_lanes(state, &publication.messages, &publication.fanouts);
-    check_limits(state, batch, &publication)?;
+    publication.taken_ids = jobs::taken_ids(state, found);
+    check_replacements(state, &publication, found)?;
+    check_limits(state, &publication)?;
     match state.apply(batch, Command::Publish(publication)) {
-        Outcome::Published(_) => metrics::counter!("bbq_messages_published_total").increment(1),
+        Outcome::Published(published) => {
+            let is_stored = published.iter().all(|published| published.duplicates.is_empty());
+            metrics::counter!("bbq_messages_published_total").increment(is_stored.into());
+            Ok(is_stored)
+        }
         other => unreachable!("unexpected outcome of a publish that was checked: {other:?}"),
     }
-    Ok(())
+}
+
+/// The ids of a call's messages, in each queue that they go to.
+pub(crate) fn id_keys(state: &State, call: &PublishCall) -> Vec<IdKey> {
+    let ids_of = |message: &Content| message.envelope().into_iter().flat_map(|envelope| envelope.ids());
+    if call.messages.iter().flat_map(ids_of).next().is_none() {
+        return Vec::new();
+    }
+    let fanouts = independent::route_what_fits(state, call);
+    let keys_of = |fanout: &Fanout| {
+        let queue = fanout.queue;
+        let ids = fanout.slice(&call.messages).unwrap_or_default().iter().flat_map(ids_of);
+        ids.map(move |(kind, hash)| IdKey { queue, kind, hash })
+    };
+    fanouts.iter().flat_map(keys_of).collect()
 }
 
 /// The durability that the response must wait for: the strictest among the call's queues.

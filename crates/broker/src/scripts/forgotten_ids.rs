@@ -3,7 +3,7 @@
 use crate::interpreter::check;
 
 #[test]
-fn a_purge_forgets_all_ids_but_those_of_the_leased_messages() {
+fn a_purge_forgets_the_ids_of_the_messages_that_it_removes() {
     check(
         "queue q dedup:600s
          publish q a=1 b=2 c=3 d!5=4 e~9s=5 f=6
@@ -13,8 +13,8 @@ fn a_purge_forgets_all_ids_but_those_of_the_leased_messages() {
          purge q                           -> 3 gone
          ack b#1
          restart                           -> 1 released
-         publish q g=1 h=2 i=3 j=4 k=5 l=6 -> h=b j=d
-         publish q m=1 n=6                 -> m=g n=l",
+         publish q g=1 h=2 i=3 j=4 k=5 l=6 -> g=a h=b j=d
+         publish q m=1 n=6                 -> m=a n=l",
     );
 }
 

@@ -10,6 +10,7 @@ mod dispatch;
 mod fairness;
 mod forgotten_ids;
 mod independent;
+mod jobs;
 mod leases;
 mod limits;
 mod ordering;

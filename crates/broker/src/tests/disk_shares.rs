@@ -51,7 +51,7 @@ impl Fixture {
 
     async fn submit(&self, part: &Part, acks: &[Receipt]) -> Result<(), BrokerError> {
         let acks = acks.iter().map(|&receipt| (self.queue.clone(), vec![Ok(receipt)])).collect();
-        let submission = Submission { id: None, acks, parts: [part.clone()].into() };
+        let submission = Submission { id: None, acks, parts: [part.clone()].into(), results: Vec::new() };
         self.rig.handle.submit(submission).await.map(drop)
     }
 

@@ -45,7 +45,7 @@ async fn until_refused<T>(limit: Limit, mut add: impl AsyncFnMut(u128) -> Result
                 | BrokerError::DiskShare(share)
                 | BrokerError::TooManyDelayed { share, .. }
                 | BrokerError::TooManyDeleted { share, .. }
-                | BrokerError::TooManyDeduplicationIds { share, .. },
+                | BrokerError::TooManyQueues(share),
             ) => return assert_eq!(share.limit, limit),
             Err(error) => panic!("{limit:?}: {error}"),
         }
@@ -121,8 +121,8 @@ impl Scene {
                 assert!(scene.rig.depth(&queue).await.ready > 0, "failing keys have no limit");
             }
             Limit::Memory(Pool::Pages) => {
-                // The ids leave little more than the reserve, which takes fewer messages to fill.
-                scene.rig.fill_with_ids(3).await;
+                // The queues leave little more than the reserve, which takes fewer messages to fill.
+                scene.rig.fill_with_queues(3).await;
                 let delayed = message(Envelope { delay: Duration::seconds(3600), ..Envelope::default() });
                 until_refused(limit, async |_| publish(vec![delayed.clone(); 512]).await).await;
             }
@@ -143,11 +143,11 @@ impl Scene {
                 .await;
             }
             Limit::Memory(Pool::Stored) => {
-                let with_id =
-                    |id: u128| message(Envelope { deduplication: Some(id.into()), ..Envelope::default() });
-                let ids = |round| (10 * round..10 * round + 10).map(with_id).collect();
-                until_refused(limit, async |round| publish(ids(round)).await).await;
-                scene.rig.fill_with_ids(5).await;
+                until_refused(limit, async |round| {
+                    scene.create(&format!("more{round}"), QueueSettings::default()).await
+                })
+                .await;
+                scene.rig.fill_with_queues(5).await;
             }
             Limit::Disk => {
                 let large = Content::new(&Envelope::default(), &vec![b'x'; 100_000]);

@@ -17,35 +17,23 @@ impl Rig {
         names
     }
 
-    /// Creates a queue with a deduplication window in each of `count` namespaces, as far as there is room, and
-    /// fills those namespaces' shares with ids.
-    pub(super) async fn fill_with_ids(&self, count: usize) {
-        for number in 0..count {
-            let queue: QueueName = format!("ids{number}/q").parse().unwrap();
-            if self.handle.create(queue.clone(), with_window()).await.is_ok() {
-                fill(&self.handle, &queue, with_id).await;
+    /// Fills the shares of `count` namespaces with queues.
+    pub(super) async fn fill_with_queues(&self, count: usize) {
+        for namespace in 0..count {
+            self.fill_namespace(&format!("full{namespace}")).await;
+        }
+    }
+
+    /// Creates queues until one is refused, and returns how many it has created.
+    async fn fill_namespace(&self, namespace: &str) -> usize {
+        for count in 0..10_000 {
+            let queue = format!("{namespace}/{count}").parse().unwrap();
+            if self.handle.create(queue, QueueSettings::default()).await.is_err() {
+                return count;
             }
         }
+        panic!("there is no limit")
     }
-}
-
-fn with_window() -> QueueSettings {
-    QueueSettings { deduplication_window: Duration::seconds(3600), ..QueueSettings::default() }
-}
-
-fn with_id(number: u128) -> Envelope {
-    Envelope { deduplication: Some(number.into()), ..Envelope::default() }
-}
-
-/// Publishes one message at a time until one is rejected. Returns how many were accepted, and the error.
-async fn fill(handle: &Handle, queue: &QueueName, envelope: impl Fn(u128) -> Envelope) -> (u64, BrokerError) {
-    for count in 0.. {
-        let message = vec![Content::new(&envelope(count), b"m")];
-        if let Err(error) = handle.publish(queue.clone(), message).await {
-            return (u64::try_from(count).unwrap(), error);
-        }
-    }
-    unreachable!("there is a limit")
 }
 
 #[tokio::test]
@@ -101,14 +89,14 @@ async fn error_texts_count_and_are_shortened_when_there_is_no_room_for_them() {
 }
 
 #[tokio::test]
-async fn consumers_go_on_when_queues_and_ids_have_filled_the_memory() {
+async fn consumers_go_on_when_queues_have_filled_the_memory() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::with(dir.path(), &StoreOptions::default(), with_room_for(20, 0));
     let queue = rig.create(QueueSettings::default()).await;
-    rig.fill_with_ids(20).await;
+    rig.fill_with_queues(20).await;
     let refused = rig.handle.create("late/q".parse().unwrap(), QueueSettings::default()).await;
     assert!(matches!(refused, Err(BrokerError::TooManyQueues(_))), "{refused:?}");
-    rig.publish(&queue, &["no id"; 25]).await;
+    rig.publish(&queue, &["m"; 25]).await;
     assert_eq!(rig.receive(&queue, 100).await.len(), 25);
     rig.stop().await;
 }
@@ -147,7 +135,10 @@ async fn retained_results_are_evicted_to_fit_the_memory() {
         let target = Target::Queue(queue.clone());
         let messages = vec![Content("m".into())];
         let part = Part { target, messages, attributes: Default::default() };
-        rig.handle.submit(Submission { id: Some(id), acks: Vec::new(), parts: [part].into() }).await.map(drop)
+        rig.handle
+            .submit(Submission { id: Some(id), acks: Vec::new(), parts: [part].into(), results: Vec::new() })
+            .await
+            .map(drop)
     };
     for sequence in 1..=500 {
         submit(&rig, sequence).await.unwrap();
@@ -164,47 +155,22 @@ async fn retained_results_are_evicted_to_fit_the_memory() {
 }
 
 #[tokio::test]
-async fn deduplication_ids_draw_on_the_namespaces_share_also_after_a_restart() {
+async fn queues_draw_on_the_namespaces_share_also_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let open = || Rig::with(dir.path(), &StoreOptions::default(), with_room_for(40, 0));
     let rig = open();
-    let queues = rig.queues(&with_window()).await;
-    let honest = rig.create(with_window()).await;
-    let (ids, error) = fill(&rig.handle, &queues[0], with_id).await;
-    assert!(error.to_string().contains("deduplication ids") && error.to_string().contains("raise `memory`"));
+    let greedy = rig.fill_namespace("greedy").await;
     rig.stop().await;
 
     let rig = open();
-    assert_eq!(fill(&rig.handle.for_caller("another"), &queues[1], with_id).await.0, 0);
-    let (count, _) = fill(&rig.handle, &honest, with_id).await;
-    assert!(count >= ids / 5 && count < ids, "{count} after {ids}");
-
-    // Removing a namespace's ids frees its share.
-    for queue in [&honest, &queues[0]] {
-        rig.handle.delete(queue.clone()).await.unwrap();
-    }
-    assert!(fill(&rig.handle, &queues[1], with_id).await.0 >= ids);
+    assert!(rig.handle.create("greedy/more".parse().unwrap(), QueueSettings::default()).await.is_err());
+    let honest = rig.fill_namespace("honest").await;
+    assert!(honest >= greedy / 5 && honest < greedy, "{honest} after {greedy}");
     rig.stop().await;
 }
 
 #[tokio::test]
-async fn an_independent_publish_stores_the_messages_without_an_id_beyond_the_share_of_ids() {
-    let dir = tempfile::tempdir().unwrap();
-    let rig = Rig::with(dir.path(), &StoreOptions::default(), with_room_for(40, 0));
-    let queue = rig.create(with_window()).await;
-    let envelopes = (0..5000).map(with_id).chain([Envelope::default()]);
-    let messages = envelopes.map(|envelope| Content::new(&envelope, b"m")).collect();
-    let part = Part { target: Target::Queue(queue.clone()), messages, attributes: Vec::new() };
-    let (_, refused) = rig.handle.publish_independently(None, part, Vec::new()).await.unwrap();
-    assert!(refused.iter().all(|(_, error)| matches!(error, BrokerError::TooManyDeduplicationIds { .. })));
-    let first = refused[0].0;
-    assert!(first > 0 && refused.iter().map(|(index, _)| *index).eq(first..5000));
-    assert_eq!(rig.depth(&queue).await.ready, u64::from(first) + 1);
-    rig.stop().await;
-}
-
-#[tokio::test]
-async fn delayed_messages_are_refused_for_their_pages_and_never_for_ids() {
+async fn delayed_messages_are_refused_for_their_pages_and_never_for_queues() {
     let dir = tempfile::tempdir().unwrap();
     let settings = BrokerSettings { paging_threshold_bytes: 0, ..with_room_for(20, 0) };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
@@ -213,7 +179,7 @@ async fn delayed_messages_are_refused_for_their_pages_and_never_for_ids() {
     let [other, late] = ["other/q", "late/q"].map(|name| name.parse::<QueueName>().unwrap());
     rig.handle.create(other.clone(), QueueSettings::default()).await.unwrap();
     rig.handle.create(late.clone(), held_back).await.unwrap();
-    rig.fill_with_ids(10).await;
+    rig.fill_with_queues(10).await;
     rig.publish(&late, &["m"]).await;
 
     let delayed = Content::new(&Envelope { delay: Duration::seconds(3600), ..Envelope::default() }, b"m");
@@ -225,7 +191,7 @@ async fn delayed_messages_are_refused_for_their_pages_and_never_for_ids() {
     let Some(Err(BrokerError::TooManyDelayed { share, .. })) = outcomes.last() else {
         panic!("{outcomes:?}")
     };
-    assert_eq!(share.held, rig.handle.show(queue).await.unwrap().footprint.pages, "no ids are blamed");
+    assert_eq!(share.held, rig.handle.show(queue).await.unwrap().footprint.pages, "no queues are blamed");
     rig.handle.publish(other, vec![delayed]).await.unwrap();
     rig.stop().await;
 }
@@ -248,7 +214,10 @@ async fn a_call_may_write_to_only_so_many_sub_queues_beyond_one_of_each_queue() 
             attributes: Default::default(),
         };
         let parts = queues.iter().map(part).collect();
-        rig.handle.submit(Submission { id: None, acks: Vec::new(), parts }).await.map(drop)
+        rig.handle
+            .submit(Submission { id: None, acks: Vec::new(), parts, results: Vec::new() })
+            .await
+            .map(drop)
     };
     assert_eq!(publish(&envelopes[..2]).await, Ok(()));
     let refused = BrokerError::TooManySubQueues { count: 2 * QUEUES, limit: QUEUES };

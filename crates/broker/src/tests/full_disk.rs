@@ -75,8 +75,12 @@ async fn below_the_reserve_only_calls_that_free_space_succeed() {
     assert!(matches!(refused[..], [(0, BrokerError::DiskLow { .. })]), "{refused:?}");
     let held = rig.receive(&queue, 5).await;
     let [first, second, third, fourth, fifth] = &held[..] else { panic!("{held:?}") };
-    let submission =
-        |parts| Submission { id: None, acks: vec![(queue.clone(), vec![Ok(first.receipt)])], parts };
+    let submission = |parts| Submission {
+        id: None,
+        acks: vec![(queue.clone(), vec![Ok(first.receipt)])],
+        parts,
+        results: Vec::new(),
+    };
     let with = submission([one(Target::Queue(queue.clone()))].into());
     assert!(is_low(rig.handle.submit(with).await));
     let content = Content(Bytes::from_static(b"f"));

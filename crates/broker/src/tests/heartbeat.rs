@@ -1,13 +1,16 @@
 //! Workers that send heartbeats, on a clock that only the test moves.
 
-use bbq_types::{Consumer, DeliveryMode, SessionId};
+use bbq_types::{Consumer, DeliveryMode, Envelope, IdClaim, MessageId, OutcomeKind, PublisherId, SessionId};
 use futures_util::FutureExt as _;
 use tempfile::TempDir;
 use tokio::time::Instant;
 
 use super::prefetch::hold_clock;
 use super::*;
-use crate::{Heartbeat, HeartbeatResult, ResponseNumber, SubscriptionEvent, WorkerState, WorkerStatus};
+use crate::{
+    Heartbeat, HeartbeatResult, JobRef, JobState, ResponseNumber, SubscriptionEvent, WorkerState,
+    WorkerStatus,
+};
 
 const LEASE_MS: u64 = 3000;
 
@@ -66,6 +69,7 @@ impl Test {
             status: worker.status,
             last_response: worker.last_response,
             settlements: settlements.iter().map(parse).collect(),
+            progress: Vec::new(),
         };
         self.rig.handle.heartbeat(self.queue.clone(), heartbeat).await.unwrap()
     }
@@ -172,6 +176,26 @@ async fn only_one_worker_can_ack_an_at_most_once_message() {
     assert_eq!(test.beat(&mut other, &[(Settlement::Ack, &held)]).await.failures, []);
     let late = test.beat(&mut frozen, &[(Settlement::Ack, &expired)]).await;
     assert_eq!(late.failures, [(0, ReceiptFailure::Gone)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cancelled_at_most_once_message_gets_no_permission_to_start() {
+    let test = Test::new(at_most_once(), 0).await;
+    let id = MessageId { hash: 1.into(), publisher: PublisherId::default(), claim: IdClaim::Keep };
+    let content = Content::new(&Envelope { id: Some(id), ..Envelope::default() }, b"");
+    test.rig.handle.publish(test.queue.clone(), vec![content]).await.unwrap();
+    let mut worker = test.worker(1, 1, busy(0)).await;
+    let held = worker.take(1).await;
+    let job =
+        JobRef { queue: test.queue.clone(), id: String::new(), hash: id.hash, only_if_published_by: None };
+    test.rig.handle.cancel_job(job.clone()).await.unwrap();
+
+    assert_eq!(
+        test.beat(&mut worker, &[(Settlement::Ack, &held)]).await.failures,
+        [(0, ReceiptFailure::Gone)]
+    );
+    let (status, _) = test.rig.handle.job(job, None).await.unwrap();
+    assert!(matches!(status.state, JobState::Finished { kind: OutcomeKind::Cancelled, .. }), "{status:?}");
 }
 
 fn at_most_once() -> QueueSettings {

@@ -161,6 +161,7 @@ async fn a_session_that_leaves_returns_its_messages_at_once_and_its_stream_ends_
         status: WorkerStatus { state: WorkerState::Leaving, ..WorkerStatus::default() },
         last_response: ResponseNumber::default(),
         settlements: Vec::new(),
+        progress: Vec::new(),
     };
     rig.handle.heartbeat(queue.clone(), leaving).await.unwrap();
     assert!(stream.next().await.is_none());

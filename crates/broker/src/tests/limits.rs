@@ -14,7 +14,7 @@ fn plain(target: Target, bodies: usize) -> Part {
 }
 
 fn submission(part: Part, acks: Vec<Receipts>) -> Submission {
-    Submission { id: None, acks, parts: [part].into() }
+    Submission { id: None, acks, parts: [part].into(), results: Vec::new() }
 }
 
 impl Rig {
@@ -133,7 +133,7 @@ async fn a_redrive_stops_at_the_limit_of_a_drop_oldest_queue() {
     let to_move =
         |PeekedMessage { message, sub_queue, .. }| MessageMove { message, sub_queue, to: queue.clone() };
     let moves = rig.peek_all(&dead).await.into_iter().map(to_move).collect();
-    let MoveResult { messages, full } = rig.handle.move_messages(dead.clone(), moves).await.unwrap();
+    let MoveResult { messages, full, .. } = rig.handle.move_messages(dead.clone(), moves).await.unwrap();
     assert!(
         matches!((messages, &full), (5, Some(BrokerError::RedriveTargetFull(..)))),
         "{messages} {full:?}"
@@ -329,7 +329,7 @@ async fn a_transaction_with_the_sequence_and_hash_of_another_but_other_parts_is_
             request_hash: 0,
         });
         let parts = part_sizes.iter().map(|&size| plain(Target::Queue(queue.clone()), size)).collect();
-        rig.handle.submit(Submission { id, acks: Vec::new(), parts }).await
+        rig.handle.submit(Submission { id, acks: Vec::new(), parts, results: Vec::new() }).await
     };
     let original = transact(&[2]).await.unwrap();
     for part_sizes in [&[2, 1][..], &[1, 1], &[1], &[3], &[]] {

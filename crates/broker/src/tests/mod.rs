@@ -469,9 +469,9 @@ async fn drop_oldest_drops_from_memory_and_from_disk() {
 }
 
 #[tokio::test]
-async fn deduplication_ids_survive_a_restart_and_are_limited() {
+async fn deduplication_ids_survive_a_restart_and_take_no_memory() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = || with_room_for(1, 3 * bbq_engine::DEDUPLICATION_ID_BYTES + 100);
+    let settings = || with_room_for(1, 100);
     let publish = async |rig: &Rig, queue: &QueueName, ids: &[u128]| {
         let envelope = |id: &u128| Envelope { deduplication: Some((*id).into()), ..Envelope::default() };
         let messages = ids.iter().map(|id| Content::new(&envelope(id), b"m")).collect();
@@ -488,13 +488,7 @@ async fn deduplication_ids_survive_a_restart_and_are_limited() {
 
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings());
     assert_eq!(publish(&rig, &queue, &[2, 3]).await, Ok(vec![(2, true), (3, false)]));
-    let rejected = publish(&rig, &queue, &[4, 5, 6, 7, 8, 9]).await;
-    assert!(matches!(rejected, Err(BrokerError::TooManyDeduplicationIds { .. })), "{rejected:?}");
-    assert_eq!(
-        publish(&rig, &queue, &[3, 1]).await,
-        Ok(vec![(3, true), (1, true)]),
-        "duplicates do not count towards the limit"
-    );
+    publish(&rig, &queue, &Vec::from_iter(4..2000)).await.unwrap();
     rig.task.abort();
     let _ = rig.task.await;
 

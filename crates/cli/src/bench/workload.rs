@@ -73,6 +73,9 @@ pub(super) struct Workload {
     #[arg(long, value_parser = integer::<u32>(1..=10_000), allow_negative_numbers = true,
         conflicts_with_all = ["batch", "calls"])]
     tasks: Option<u32>,
+    /// Give each message a unique, random id, so that the server keeps its outcome
+    #[arg(long)]
+    ids: bool,
 }
 
 /// The state that all producers and consumers share.
@@ -189,6 +192,7 @@ impl Workload {
             run: Arc::clone(run),
             messages_left: even_share(self.messages, count.into(), index.into()),
             size: usize::try_from(self.size).unwrap_or(TIMESTAMP_BYTES),
+            has_ids: self.ids,
             random: SmallRng::seed_from_u64(rand::random()),
             pacer: Pacer::new(self.rate, index, count),
         }
@@ -224,6 +228,7 @@ struct Producer {
     run: Arc<BenchRun>,
     messages_left: u64,
     size: usize,
+    has_ids: bool,
     random: SmallRng,
     pacer: Pacer,
 }
@@ -237,7 +242,8 @@ impl Producer {
         body.put_u64(self.run.now_us());
         let offset = self.random.random_range(0..RANDOM_BUFFER_BYTES);
         body.put_slice(&self.run.random_bytes[offset..offset + self.size - TIMESTAMP_BYTES]);
-        Some(Message::new(body.freeze()))
+        let id = if self.has_ids { format!("{:032x}", self.random.random::<u128>()) } else { String::new() };
+        Some(Message::new(body.freeze()).id(id))
     }
 }
 

@@ -9,7 +9,6 @@
 //! - The `lanes`, `delayed`, `leased` and `by_age` indexes are derived from `tracked` and the pages.
 
 mod age;
-mod deduplication;
 mod delay;
 mod flow_control;
 mod lanes;
@@ -28,7 +27,6 @@ use bbq_types::{
     Change, Content, DelayedRun, DeliveryMode, DeliveryState, DeliveryStatus, Lane, LaneKind, OrderingKey,
     Priority, QueueRecord, QueueSettings, Sequence, SubQueue, SubQueueRecord, Timestamp,
 };
-use deduplication::DeduplicationIds;
 pub(super) use delay::QUEUE_DELAY_TIMER;
 pub use flow_control::{Throttle, ThrottleCause};
 pub use lanes::OWN_LANES_MAX;
@@ -68,7 +66,6 @@ pub struct Queue {
     held_back_count: u64,
     /// The time under which the queue's `delay` is listed in the engine's timers.
     delay_timer: Option<Timestamp>,
-    pub(super) deduplication: DeduplicationIds,
     keys: OrderingKeys,
     tombstones: Tombstones,
     /// `None` while the queue has no pages.
@@ -129,7 +126,6 @@ impl Queue {
             tracked_bytes: 0,
             tracked_footprint: Footprint::default(),
             counted_footprint: Footprint::default(),
-            deduplication: DeduplicationIds::default(),
             keys: OrderingKeys::default(),
             tombstones: Tombstones::default(),
             pages: None,
@@ -227,6 +223,15 @@ impl Queue {
     #[must_use]
     pub fn next_sequence(&self) -> Sequence {
         self.record.next_sequence
+    }
+
+    /// Records that a new message has an id.
+    pub(super) fn record_id(&mut self, sequence: Sequence) {
+        self.record.ids_end = sequence.next();
+    }
+
+    pub(super) fn evict_outcomes(&mut self, before: Timestamp) {
+        self.record.outcomes_from = self.record.outcomes_from.max(before);
     }
 
     /// Whether a message that was published to `sub_queue` is still untracked.
@@ -482,7 +487,6 @@ impl Hash for Queue {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.record.hash(state);
         self.tracked.hash(state);
-        self.deduplication.hash(state);
         self.keys.hash(state);
         self.tombstones.hash(state);
         self.pages.hash(state);
@@ -593,7 +597,6 @@ impl Queue {
         assert_eq!(self.leased, leased.collect(), "the index of leased messages is out of date");
         let by_age = indexed().filter_map(|(_, it)| it.age);
         assert_eq!(self.by_age, by_age.collect(), "the index by age is out of date");
-        self.deduplication.verify(self.record.deduplication_start, next);
         let bytes = self.tracked.values().map(|state| u64::from(state.size)).sum::<u64>();
         assert_eq!(self.tracked_bytes, bytes, "wrong size total of tracked messages");
         for (&sequence, state) in self.tracked.iter() {

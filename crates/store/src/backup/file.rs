@@ -339,7 +339,7 @@ mod tests {
     fn file_matches_golden_bytes_and_round_trips() {
         let (file, _) = sample();
         let header = [
-            b"BBQBACK\0\0\0\0\x0b".to_vec(),
+            b"BBQBACK\0\0\0\0\x0c".to_vec(),
             vec![0, 0, 0, 0, 0, 0, 1, 2],
             vec![0, 0, 0, 0, 0, 0, 0, 1],
             vec![0, 0, 0, 0, 0, 0, 3, 4],
@@ -359,7 +359,7 @@ mod tests {
     }
 
     /// The checksum of the whole sample.
-    const GOLDEN_CRC: &str = "94b81df7";
+    const GOLDEN_CRC: &str = "304d012d";
 
     #[test]
     fn truncation_is_reported_with_its_offset() {

@@ -20,7 +20,6 @@ use crate::encoding::{bitmap, opaque_row, page, producer, to_u64, topic};
 use crate::env::tree::{TransactionResult, TransactionalTree};
 use crate::memtable::{Delta, Memtable, PageChanges, SequenceRange, SubQueueChanges};
 use crate::state::blob_writer::BlobWriter;
-use crate::state::checksums::Checksums;
 use crate::state::commit::{self, RowWrites, Writes};
 use crate::state::paged::Bitmaps;
 use crate::state::sweep::{self, Sweep};
@@ -46,8 +45,6 @@ pub(super) struct Plan {
     /// Pages whose records the transaction deletes.
     pub(super) dead_pages: Vec<PageKey>,
     pub(super) sweeps: Vec<Sweep>,
-    /// Checksum deltas for rows that were written ahead of the transaction.
-    pub(super) checksums: Checksums,
     /// See `CheckpointJob::config_index`.
     pub(super) config_index: Option<u64>,
     pub(super) memory_use: Option<MemoryUse>,
@@ -148,7 +145,7 @@ pub(super) fn commit(
         &plan.paged_in,
         &plan.queues,
     ];
-    Ok(commit::commit(state, &Writes { rows, checksums: &plan.checksums, others: &others }, rows_max)?)
+    Ok(commit::commit(state, &Writes { rows, others: &others }, rows_max)?)
 }
 
 /// Statistics for `StoreEvent::Checkpointed`.

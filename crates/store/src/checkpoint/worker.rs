@@ -4,14 +4,14 @@
 //! steps: sweeps (bulk removal of chunks that hold no live message), removal of dead pages, chunk compaction,
 //! blob garbage collection and compaction of the database itself.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bbq_types::{PageId, QueueId, QueueRecord, Sequence, SubQueue, SubQueueId};
+use bbq_types::{PageId, QueueId, QueueRecord, SubQueue, SubQueueId};
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::Instant;
@@ -25,17 +25,16 @@ use crate::encoding::rows::{self, PageKey};
 use crate::encoding::{to_u64, to_usize};
 use crate::env::{Disk, yield_point};
 use crate::error::{catch_panic, with_advice};
+use crate::ids::tables::{IdUsages, load_usages};
+use crate::ids::writer::IdWriter;
 use crate::journal::{self, FreeSegments, Journal, PanicGuard, Progress};
 use crate::memtable::{Memtable, SubQueueChanges};
 use crate::repair::Replacement;
 use crate::state::blob_writer::BlobWriter;
 use crate::state::sweep::{self, Sweep};
-use crate::state::{SharedStateDb, StateDb, compaction, deduplication, pages, recovery};
+use crate::state::{SharedStateDb, StateDb, compaction, pages, recovery};
 use crate::{Reader, StoreEvent, StoreOptions};
 
-/// How many expired deduplication ids a checkpoint may remove per queue. A checkpoint that wrote many new
-/// ids may remove more.
-const ID_REMOVAL_BUDGET: usize = 50_000;
 /// Poll interval while maintenance is waiting for a backup to finish.
 const PINNED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Poll interval while disk space is low or free segments are waiting to expire.
@@ -57,6 +56,7 @@ pub(super) struct CheckpointWorker {
     chunk_compactor: ChunkCompactor,
     /// Pages that have lost their records. They are removed once no backup is in progress.
     dead_pages: Vec<PageKey>,
+    id_usages: IdUsages,
     progress: Progress,
     events: UnboundedSender<StoreEvent>,
     /// Requests that arrived while a checkpoint was waiting for the journal.
@@ -83,6 +83,7 @@ impl CheckpointWorker {
             sweeps,
             chunk_compactor: ChunkCompactor::default(),
             dead_pages: Vec::new(),
+            id_usages: IdUsages::new(),
             progress,
             events,
             postponed_requests: VecDeque::new(),
@@ -118,6 +119,7 @@ impl CheckpointWorker {
     ) -> Result<(), CheckpointError> {
         let mut blob_gc = BlobGc::start(&self.state)?;
         self.chunk_compactor = ChunkCompactor::start(&self.state)?;
+        self.id_usages = catch_panic(|| load_usages(&self.state))?;
         self.remove_pages_without_records(PageId(0))?;
         loop {
             let next = match self.postponed_requests.pop_front() {
@@ -349,13 +351,6 @@ impl CheckpointWorker {
                 sweep::add(&mut plan.sweeps, Sweep::whole_queue(id));
             }
         }
-        deduplication::write(&self.state, memtable.ids.iter())?;
-        deduplication::update_checksums(
-            &self.state,
-            memtable.ids.iter(),
-            dirty.values(),
-            &mut plan.checksums,
-        )?;
         let packed = packer.finish()?;
         let removed = to_u64(plan.dead_chunks.len());
         // The checkpoint must not include an entry that a crash or a truncation could still remove.
@@ -375,6 +370,9 @@ impl CheckpointWorker {
             sweep::add(&mut sweeps, sweep);
         }
         plan.sweeps.clone_from(&sweeps);
+        let state = Arc::clone(&self.state);
+        let mut id_writer = IdWriter::new(&state, &self.options);
+        catch_panic(|| id_writer.write(&memtable.ids, &self.id_usages))?;
         self.state.flush()?;
         self.yield_point().await;
         plan::commit(&self.state, applied, engine, &plan, self.options.transaction_rows_max())?;
@@ -386,7 +384,8 @@ impl CheckpointWorker {
         self.chunk_compactor.add_candidates(plan.sparse_chunks.iter().copied());
         self.dead_pages.append(&mut plan.dead_pages);
         self.yield_point().await;
-        self.remove_expired_ids(&memtable, &dirty)?;
+        let changed_queues = dirty.keys().chain(&memtable.deleted_queues).copied();
+        catch_panic(|| id_writer.remove_expired(changed_queues, &mut self.id_usages, engine.now))?;
         self.yield_point().await;
         self.purge_journal(applied.index)?;
         if let Some(request) = backup {
@@ -395,6 +394,7 @@ impl CheckpointWorker {
         let plan::PackStats { messages, bytes, chunks } = packed;
         let took = started.elapsed();
         _ = self.events.send(StoreEvent::Checkpointed {
+            id_usages: Arc::new(self.id_usages.clone()),
             applied,
             took,
             bytes,
@@ -403,26 +403,6 @@ impl CheckpointWorker {
             removed,
             sled_blobs,
         });
-        Ok(())
-    }
-
-    /// Removes expired deduplication ids. It may remove at least twice as many ids as were just written, so
-    /// expired ids cannot accumulate. Startup removes any that remain.
-    fn remove_expired_ids(
-        &self,
-        memtable: &Memtable,
-        dirty: &BTreeMap<QueueId, QueueRecord>,
-    ) -> Result<(), CheckpointError> {
-        if self.state.ids.is_empty() {
-            return Ok(());
-        }
-        let max_rows = ID_REMOVAL_BUDGET.max(2 * memtable.ids.len());
-        for &id in &memtable.deleted_queues {
-            deduplication::remove_before(&self.state, id, Sequence(u64::MAX), max_rows)?;
-        }
-        for record in dirty.values() {
-            deduplication::remove_before(&self.state, record.id, record.deduplication_start, max_rows)?;
-        }
         Ok(())
     }
 

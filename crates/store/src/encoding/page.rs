@@ -62,10 +62,10 @@ mod tests {
     use super::*;
 
     const ID: PageId = PageId(6);
-    const ENTRIES: [u8; 40] = [
+    const ENTRIES: [u8; 42] = [
         1, 1, b'n', 0, 0, 0, 1, 0, 2, // one consumer, one reference to it, two entries
         0xac, 2, 0, 0, 0, 0, 3, 25, 0, 0, 0, 0, // ready
-        5, 0, 0, 1, 0, 1, 1, 1, b'e', 60, 0, 0, 3, 25, 0, 0, 0, 1, 70, // delayed, with a history
+        5, 0, 0, 1, 0, 1, 1, 1, b'e', 60, 0, 0, 0, 0, 3, 25, 0, 0, 0, 1, 70, // delayed, with a history
     ];
     const SUMMARY: [u8; 12] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12];
 
@@ -166,6 +166,8 @@ mod tests {
             is_retry: true,
             last_failure: Some(Failure { error: "e".repeat(1024).into(), consumer, at: late }),
             lapsed: Some(LapsedLease { lease, was_counted: true, crashes_before: u8::MAX }),
+            awaits_predecessor: false,
+            withdrawal: None,
         };
         let plain = DeliveryState {
             attempt: Attempt(u32::MAX),

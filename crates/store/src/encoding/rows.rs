@@ -264,11 +264,11 @@ mod tests {
             created_at: Timestamp(1),
             sub_queues,
             next_sequence: Sequence(3),
-            deduplication_start: Sequence(5),
+            ids_end: Sequence(5),
             message_ttl_end: Sequence(300),
             dead_letter_log: [(Sequence(1), Sequence(2))].into_iter().collect(),
             origin: QueueOrigin::Server,
-            forgotten_ids: [(Sequence(1), Sequence(3)), (Sequence(7), Sequence(8))].into_iter().collect(),
+            outcomes_from: Timestamp(9),
             delayed_runs: [
                 DelayedRun { first: Sequence(3), published_at: Timestamp(100), messages: 2 },
                 DelayedRun { first: Sequence(5), published_at: Timestamp(110), messages: 1 },
@@ -294,7 +294,7 @@ mod tests {
             &[1, 0, 0].repeat(8),               // priorities 1 to 8
             &[8, 0, 0, 6],                      // priority 9, high-water mark
             &[3, 5, 0xac, 2, 1, 1, 1, 1],       // up to the origin
-            &[2, 1, 2, 4, 1],                   // forgotten ids
+            &[9],                               // outcomes from
             &[2, 3, 100, 2, 2, 10, 1],          // delayed runs
             &[1, 1, b'n', 10],                  // quota namespace, arrival time
             &[11, 1, 12, 13, 1, 14, 1, 15, 1, 16, 17], // circuit
@@ -306,7 +306,7 @@ mod tests {
         (0..bytes.len()).for_each(|cut| assert!(decode_queue(&[0, 0, 0, 7], &bytes[..cut]).is_err()));
     }
 
-    /// The three lists are full, with a million messages between their items, after 2^50 earlier messages.
+    /// Both lists are full, with a million messages between their items, after 2^50 earlier messages.
     /// The description and the counters of heavy keys are as large as they can be.
     #[test]
     fn the_row_of_an_old_and_busy_queue_fits_into_a_value() {
@@ -326,7 +326,7 @@ mod tests {
         let record = QueueRecord {
             heavy_keys,
             dead_letter_log: ranges().collect(),
-            forgotten_ids: ranges().collect(),
+
             delayed_runs: numbers().map(run).collect(),
             ..QueueRecord::new(QueueId(7), "a".parse().unwrap(), settings, Timestamp(1))
         };

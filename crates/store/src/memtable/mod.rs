@@ -11,25 +11,24 @@ mod pages;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::LazyLock;
 use std::sync::mpsc::{self, Sender};
+use std::sync::{Arc, LazyLock};
 use std::thread;
 
 use bbq_types::{
-    Change, Content, DeduplicationId, DeliveryState, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId,
-    Timestamp,
+    Change, Content, DeliveryState, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId, Timestamp,
 };
 pub(crate) use usage::{PAGE_COST, SUB_QUEUE_COST, Usage};
 
 pub(crate) use self::pages::PageChanges;
 use crate::encoding::to_u64;
+use crate::ids::changes::IdChanges;
 
 /// A conservative estimate of the memory that a message uses in addition to its content.
 const MESSAGE_COST: u64 = 64;
 /// A conservative estimate of the memory that a `Delta` uses.
 const DELTA_COST: u64 = 200;
-/// The memory usage of a deduplication id.
-const ID_COST: u64 = 100;
+
 /// Maximum number of messages in a `MessageRun`.
 const RUN_MESSAGES_MAX: usize = 512;
 /// The number of items above which a collection is freed on the background thread.
@@ -94,8 +93,8 @@ pub(crate) struct Memtable {
     pub(crate) sub_queues: BTreeMap<SubQueueId, SubQueueChanges>,
     /// Deleted queues. Their other changes have been discarded.
     pub(crate) deleted_queues: BTreeSet<QueueId>,
-    /// New deduplication ids.
-    pub(crate) ids: BTreeMap<(QueueId, Sequence), (DeduplicationId, Timestamp)>,
+    /// Shared only once the memtable is frozen.
+    pub(crate) ids: Arc<IdChanges>,
     pub(crate) pages: PageChanges,
     bytes: u64,
     delta_count: u64,
@@ -107,7 +106,7 @@ impl Memtable {
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
             .saturating_add(self.delta_count * DELTA_COST)
-            .saturating_add(to_u64(self.ids.len()) * ID_COST)
+            .saturating_add(self.ids.record_bytes + self.ids.outcome_bytes)
             .saturating_add(self.pages.bytes())
     }
 
@@ -156,9 +155,7 @@ impl Memtable {
                 self.bytes -= freed;
                 self.delta_count -= removed_deltas;
             }
-            Change::DeduplicationIdAdded { queue, sequence, id, at } => {
-                self.ids.insert((queue, sequence), (id, at));
-            }
+            Change::Ids { queue, change } => Arc::make_mut(&mut self.ids).apply(queue, change),
             Change::PagedOut { queue, page, entries } => {
                 let changes = self.sub_queues.entry(SubQueueId::new(queue, page.sub_queue)).or_default();
                 for entry in entries.iter() {
@@ -207,9 +204,6 @@ impl Memtable {
                 drop_in_background(changes);
             }
         }
-        let ids = (queue, Sequence(0))..=(queue, Sequence(u64::MAX));
-        let ids: Vec<_> = self.ids.range(ids).map(|(&key, _)| key).collect();
-        ids.iter().for_each(|key| _ = self.ids.remove(key));
         self.pages.delete_queue(queue);
         self.deleted_queues.insert(queue);
     }

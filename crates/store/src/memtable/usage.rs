@@ -206,8 +206,14 @@ impl Memtable {
         let sub_queue_bytes = to_u64(self.sub_queues.len()) * SUB_QUEUE_COST + self.overhead.waiting_bytes;
         let bitmap_bytes = to_u64(self.overhead.bitmaps.len()) * BITMAP_COST;
         Usage {
-            publish_bytes: self.bytes() - deltas * DELTA_COST + pinned_bytes + sub_queue_bytes,
-            delivery_bytes: deltas * DELTA_COST + text_bytes + to_u64(chunks.len()) * ROW_COST + bitmap_bytes,
+            publish_bytes: self.bytes() - deltas * DELTA_COST - self.ids.outcome_bytes
+                + pinned_bytes
+                + sub_queue_bytes,
+            delivery_bytes: deltas * DELTA_COST
+                + self.ids.outcome_bytes
+                + text_bytes
+                + to_u64(chunks.len()) * ROW_COST
+                + bitmap_bytes,
             bitmap_bytes,
             deltas,
             new_pages: self.overhead.new_pages,

@@ -8,7 +8,6 @@
 //! "sum"              u64     checksum of queues, topics, bindings, producers and opaque_rows
 //! "sum", queue u32   u64     checksum of the queue's rows in records, page_records, paged and paged_in;
 //!                            omitted if 0
-//! "ids", queue u32   u64     checksum of the queue's live rows in the tree ids; omitted if 0
 //! ```
 //!
 //! A checksum is the wrapping sum of the XXH3-64 of each row (length-prefixed tree name, length-prefixed key,
@@ -27,11 +26,7 @@ use crate::env::tree::{TransactionResult, TransactionalTree};
 const SUM_KEY: &[u8] = b"sum";
 /// The exclusive upper bound of the keys that start with `SUM_KEY`.
 const SUM_KEYS_END: &[u8] = b"sun";
-const IDS_KEY: &[u8] = b"ids";
-/// The exclusive upper bound of the keys that start with `IDS_KEY`.
-const IDS_KEYS_END: &[u8] = b"idt";
 const RECORDS_TREE: &str = "records";
-const IDS_TREE: &str = "ids";
 
 /// Either checksums or deltas to add to them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,7 +34,7 @@ pub(crate) struct Checksums {
     /// The checksum of the trees `queues`, `topics`, `bindings`, `producers` and `opaque_rows`.
     metadata: u64,
     records: BTreeMap<QueueId, u64>,
-    ids: BTreeMap<QueueId, u64>,
+
     /// Deleted queues, whose checksum rows are removed.
     deleted_queues: BTreeSet<QueueId>,
 }
@@ -59,13 +54,8 @@ impl Checksums {
             self.metadata = self.metadata.wrapping_add(delta);
             return;
         };
-        let per_queue = match tree {
-            RECORDS_TREE | "page_records" | "paged" | "paged_in" => Some(&mut self.records),
-            IDS_TREE => Some(&mut self.ids),
-            _ => None,
-        };
-        if let Some(checksums) = per_queue {
-            let sum = checksums.entry(queue).or_default();
+        if matches!(tree, RECORDS_TREE | "page_records" | "paged" | "paged_in") {
+            let sum = self.records.entry(queue).or_default();
             *sum = sum.wrapping_add(delta);
             return;
         }
@@ -82,17 +72,15 @@ impl Checksums {
             Ok(stored.wrapping_add(delta))
         };
         meta.insert(SUM_KEY, stored_plus(SUM_KEY, self.metadata)?.to_be_bytes().to_vec())?;
-        for (prefix, checksums) in [(SUM_KEY, &self.records), (IDS_KEY, &self.ids)] {
-            for (&queue, &delta) in checksums {
-                let key = per_queue_key(prefix, queue);
-                match stored_plus(&key, delta)? {
-                    0 => meta.remove(key)?,
-                    sum => meta.insert(key, sum.to_be_bytes().to_vec())?,
-                };
-            }
-            for &queue in &self.deleted_queues {
-                meta.remove(per_queue_key(prefix, queue))?;
-            }
+        for (&queue, &delta) in &self.records {
+            let key = per_queue_key(queue);
+            match stored_plus(&key, delta)? {
+                0 => meta.remove(key)?,
+                sum => meta.insert(key, sum.to_be_bytes().to_vec())?,
+            };
+        }
+        for &queue in &self.deleted_queues {
+            meta.remove(per_queue_key(queue))?;
         }
         Ok(())
     }
@@ -101,11 +89,11 @@ impl Checksums {
 /// Whether a key of `meta` belongs to a checksum.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn is_checksum_key(key: &[u8]) -> bool {
-    key.starts_with(SUM_KEY) || key.starts_with(IDS_KEY)
+    key.starts_with(SUM_KEY)
 }
 
-fn per_queue_key(prefix: &[u8], queue: QueueId) -> Vec<u8> {
-    [prefix, &rows::queue_key(queue)].concat()
+fn per_queue_key(queue: QueueId) -> Vec<u8> {
+    [SUM_KEY, &rows::queue_key(queue)].concat()
 }
 
 /// Decodes a stored checksum. A value of the wrong length decodes as 0.
@@ -121,10 +109,9 @@ fn hash_row(tree: &str, key: &[u8], value: &[u8]) -> u64 {
     xxh3_64(&row)
 }
 
-/// Compares all rows with the stored checksums. `ids` holds the checksums that `deduplication::load`
-/// computed. A new database has no checksum rows yet and gets them here.
-pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -> Result<(), ReadError> {
-    let mut computed = ids.clone();
+/// Compares all rows with the stored checksums. A new database has no checksum rows yet and gets them here.
+pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord]) -> Result<(), ReadError> {
+    let mut computed = Checksums::default();
     let StateDb { topics, bindings, producers, .. } = state;
     let trees = [
         ("queues", &state.queues),
@@ -156,27 +143,17 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -
         }
     }
     computed.records.retain(|_, sum| *sum != 0);
-    computed.ids.retain(|_, sum| *sum != 0);
+
     let Some(stored) = state.meta.get(SUM_KEY)? else { return initialize(state, &computed) };
     if decode_checksum(&stored) != computed.metadata {
         return Err(mismatch_error("queues, topics, bindings, producers and opaque_rows"));
     }
-    compare_per_queue(
-        "records, page_records, paged and paged_in",
-        &load_per_queue(state, SUM_KEY, SUM_KEYS_END)?,
-        &computed.records,
-    )?;
-    compare_per_queue(IDS_TREE, &load_per_queue(state, IDS_KEY, IDS_KEYS_END)?, &computed.ids)
-}
-
-fn compare_per_queue(
-    description: &str,
-    stored: &BTreeMap<QueueId, u64>,
-    computed: &BTreeMap<QueueId, u64>,
-) -> Result<(), ReadError> {
-    let mut queues = stored.keys().chain(computed.keys());
-    match queues.find(|queue| stored.get(queue) != computed.get(queue)) {
-        Some(queue) => Err(mismatch_error(&format!("{description} of queue {}", queue.0))),
+    let stored = load_per_queue(state)?;
+    let mut queues = stored.keys().chain(computed.records.keys());
+    match queues.find(|queue| stored.get(queue) != computed.records.get(queue)) {
+        Some(queue) => {
+            Err(mismatch_error(&format!("records, page_records, paged and paged_in of queue {}", queue.0)))
+        }
         None => Ok(()),
     }
 }
@@ -187,11 +164,11 @@ fn mismatch_error(description: &str) -> ReadError {
     ))
 }
 
-fn load_per_queue(state: &StateDb, prefix: &[u8], end: &[u8]) -> Result<BTreeMap<QueueId, u64>, ReadError> {
+fn load_per_queue(state: &StateDb) -> Result<BTreeMap<QueueId, u64>, ReadError> {
     let mut checksums = BTreeMap::new();
-    for row in state.meta.range(prefix..end) {
+    for row in state.meta.range(SUM_KEY..SUM_KEYS_END) {
         let (key, value) = row?;
-        if let Ok(queue) = <[u8; 4]>::try_from(&key[prefix.len()..]) {
+        if let Ok(queue) = <[u8; 4]>::try_from(&key[SUM_KEY.len()..]) {
             checksums.insert(QueueId(u32::from_be_bytes(queue)), decode_checksum(&value));
         }
     }
@@ -200,25 +177,13 @@ fn load_per_queue(state: &StateDb, prefix: &[u8], end: &[u8]) -> Result<BTreeMap
 
 /// Writes all checksum rows. `SUM_KEY` goes last, because it marks the others as valid.
 fn initialize(state: &StateDb, checksums: &Checksums) -> Result<(), ReadError> {
-    write_per_queue(state, (IDS_KEY, IDS_KEYS_END), &checksums.ids)?;
-    write_per_queue(state, (SUM_KEY, SUM_KEYS_END), &checksums.records)?;
+    // `SUM_KEY` would declare stale checksums valid too.
+    for queue in load_per_queue(state)?.into_keys() {
+        state.meta.remove(per_queue_key(queue))?;
+    }
+    for (&queue, sum) in &checksums.records {
+        state.meta.insert(per_queue_key(queue), &sum.to_be_bytes())?;
+    }
     state.meta.insert(SUM_KEY, &checksums.metadata.to_be_bytes())?;
-    Ok(())
-}
-
-/// Writes per-queue checksums. Also removes stale ones, because `SUM_KEY` would declare them valid too.
-fn write_per_queue(
-    state: &StateDb,
-    (prefix, end): (&[u8], &[u8]),
-    checksums: &BTreeMap<QueueId, u64>,
-) -> Result<(), ReadError> {
-    for queue in
-        load_per_queue(state, prefix, end)?.into_keys().filter(|queue| !checksums.contains_key(queue))
-    {
-        state.meta.remove(per_queue_key(prefix, queue))?;
-    }
-    for (&queue, sum) in checksums {
-        state.meta.insert(per_queue_key(prefix, queue), &sum.to_be_bytes())?;
-    }
     Ok(())
 }

@@ -55,8 +55,6 @@ pub(crate) type RowWrites = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 pub(crate) struct Writes<'a> {
     /// In the order of `TREES`.
     pub(crate) rows: [&'a RowWrites; TREES.len()],
-    /// Checksum deltas for rows that were written ahead.
-    pub(crate) checksums: &'a Checksums,
     /// Makes the few other writes, to `meta`, `chunks` and `parts`.
     pub(crate) others: &'a dyn Fn([&TransactionalTree<'_>; 3]) -> TransactionResult,
 }
@@ -83,7 +81,7 @@ fn commit_with_log(state: &StateDb, writes: &Writes<'_>, rows_max: usize) -> Res
     });
     let first_rows: Vec<_> = rows.by_ref().take(rows_max).collect();
     let pieces = write_log(state, rows)?;
-    transact(state, &first_rows, writes.checksums, |[meta, chunks, parts]| {
+    transact(state, &first_rows, |[meta, chunks, parts]| {
         if pieces > 0 {
             meta.insert(MARKER_KEY, encode_marker(0, pieces))?;
         }
@@ -155,7 +153,7 @@ fn apply_log(state: &StateDb, mut next: u64, end: u64) -> Result<(), ReadError> 
                 counted = batch.len();
             }
         }
-        transact(state, &decode_rows(&batch).map_err(damaged)?, &Checksums::default(), |[meta, ..]| {
+        transact(state, &decode_rows(&batch).map_err(damaged)?, |[meta, ..]| {
             (first..next).try_for_each(|piece| meta.remove(piece_key(piece)).map(drop))?;
             if next < end {
                 meta.insert(MARKER_KEY, encode_marker(next, end))?;
@@ -168,11 +166,11 @@ fn apply_log(state: &StateDb, mut next: u64, end: u64) -> Result<(), ReadError> 
     Ok(())
 }
 
-/// Runs one transaction: writes `rows`, updates the checksums by them and by `deltas`, and calls `others`.
+/// Runs one transaction: writes `rows`, updates the checksums by them, and calls `others`.
 fn transact(
     state: &StateDb,
     rows: &[Row<'_>],
-    deltas: &Checksums,
+
     others: impl Fn([&TransactionalTree<'_>; 3]) -> TransactionResult,
 ) -> Result<(), ReadError> {
     let trees = [
@@ -192,7 +190,7 @@ fn transact(
         &state.queues,
     ];
     let result = tree::transaction(trees, |[meta, chunks, parts, trees @ ..]| {
-        let mut checksums = deltas.clone();
+        let mut checksums = Checksums::default();
         for &Row { tree, key, value } in rows {
             let name = TREES[usize::from(tree)];
             let tree = &trees[usize::from(tree)];
@@ -266,7 +264,7 @@ mod tests {
         let options = StoreOptions::default();
         let directory = Directory::open(Arc::new(OsEnv), path, options.sled_segment_bytes).unwrap();
         let state = StateDb::open(directory, &options).unwrap();
-        checksums::verify(&state, &[], &Checksums::default()).unwrap();
+        checksums::verify(&state, &[]).unwrap();
         state
     }
 
@@ -276,7 +274,7 @@ mod tests {
         let topics: RowWrites = (0..ROWS).map(|row| (row.to_be_bytes().to_vec(), Some(vec![7; 9]))).collect();
         let none = RowWrites::new();
         let rows = TREES.map(|name| if name == "topics" { &topics } else { &none });
-        let writes = Writes { rows, checksums: &Checksums::default(), others: &|_| Ok(()) };
+        let writes = Writes { rows, others: &|_| Ok(()) };
         write(&open(directory.path()), &writes);
         let state = open(directory.path());
         assert!(state.meta.range(MARKER_KEY..KEYS_END).next().is_none());

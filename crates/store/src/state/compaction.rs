@@ -48,6 +48,9 @@ const COPY_SPACE_RATIO: u64 = 3;
 /// are drained, compaction is the only way to release the disk space.
 const ALWAYS_COPY_BYTES: u64 = 256 << 10;
 
+/// How many bytes are copied between two checks of the copy's size.
+const BYTES_PER_SIZE_CHECK: usize = BYTES_PER_FLUSH / 4;
+
 /// The maximum amount of live data to copy.
 #[derive(Clone, Copy)]
 struct CopyLimits {
@@ -236,7 +239,9 @@ fn copy_and_verify(
 ) -> Result<(), OpenError> {
     let CompactedCopy { directory, next_path, size_before, .. } = compacted_copy;
     // Give up if the copy saves less than a quarter. Small rows can cost sled more than estimated.
-    let max_bytes = size_before / 4 * 3;
+    // Large ones can too, so the copy also leaves half of the reserve to the journal.
+    let affordable_bytes = directory.free_bytes().unwrap_or(0).saturating_sub(options.reserve_bytes / 2);
+    let max_bytes = (size_before / 4 * 3).min(affordable_bytes.max(2 * directory.sled_segment_bytes));
     let convert_error =
         |error: ReadError| OpenError::State { directory: next_path.to_owned(), reason: error.to_string() };
     directory::create(&*directory.disk, next_path)?;
@@ -270,7 +275,7 @@ pub(crate) fn copy_rows(state: &StateDb, copy: &StateDb, max_bytes: u64) -> Resu
             let (key, value) = row?;
             unflushed_bytes += key.len() + value.len() + row_cost;
             target_tree.insert(key, value)?;
-            if unflushed_bytes >= BYTES_PER_FLUSH {
+            if unflushed_bytes >= BYTES_PER_SIZE_CHECK {
                 unflushed_bytes = 0;
                 copy.flush()?;
                 check_size()?;

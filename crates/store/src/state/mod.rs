@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! tree                        layout
-//! meta                        "state", "config": encoding::rows; "sum", "ids": state::checksums;
+//! meta                        "state", "config": encoding::rows; "sum": state::checksums;
 //!                             "redo": state::commit; "bodies": blobs; "memory": memory_use
 //! queues, sweeps              encoding::rows, which also has the keys of chunks and pages
 //! chunks, parts               encoding::chunk
@@ -15,7 +15,7 @@
 //! topics, bindings            encoding::topic
 //! producers                   encoding::producer
 //! opaque_rows                 encoding::opaque_row
-//! ids                         state::deduplication
+//! ids                         ids::tables
 //! ```
 //!
 //! Invariant: there is one writer at a time (the checkpoint thread while the store is open). Readers are
@@ -26,7 +26,6 @@ pub(crate) mod checksums;
 pub(crate) mod commit;
 pub(crate) mod compaction;
 mod database;
-pub(crate) mod deduplication;
 pub(crate) mod paged;
 pub(crate) mod pages;
 pub(crate) mod reader;

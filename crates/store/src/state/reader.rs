@@ -7,7 +7,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use bbq_types::{Content, PageEntry, PageId, QueueId, Sequence, StoredMessage, SubQueueId};
+use bbq_types::{Content, IdKey, IdRecord, PageEntry, PageId, QueueId, Sequence, StoredMessage, SubQueueId};
 use bytes::Bytes;
 use sled::IVec;
 use tokio::sync::oneshot;
@@ -18,6 +18,8 @@ use crate::encoding::Malformed;
 use crate::encoding::chunk::{self, ContentLocation, DecodedChunk, Slot};
 use crate::encoding::rows::{ChunkKey, PageKey};
 use crate::error::catch_panic;
+use crate::ids::lookup::{OutcomePage, OutcomeSearch};
+use crate::ids::tables;
 
 /// Reads messages that are not in a memtable. Cheap to clone. Keeps the data directory locked while it
 /// exists. Damage that a read finds is also sent to the store's owner as a `StoreEvent::Damaged`.
@@ -110,6 +112,25 @@ impl Reader {
     ) -> Result<Vec<Option<StoredMessage>>, ReadError> {
         let sub_queue = sub_queue.into();
         self.read(|transaction| transaction.get_many(sub_queue, sequences))
+    }
+
+    /// Reads the records of the newest messages with the given ids, for [`IdLookups::extend`](crate::IdLookups::extend).
+    /// Fastest if `keys` ascends.
+    ///
+    /// # Errors
+    /// Fails if the index is unreadable or corrupt.
+    pub fn find_ids(&self, keys: Vec<IdKey>) -> Result<Vec<(IdKey, Option<IdRecord>)>, ReadError> {
+        self.read(|ReadTransaction { state }| {
+            keys.into_iter().map(|key| Ok((key, tables::find(state, key)?))).collect()
+        })
+    }
+
+    /// Completes the result of [`Store::search_outcomes`](crate::Store::search_outcomes).
+    ///
+    /// # Errors
+    /// Fails if the index is unreadable or corrupt.
+    pub fn outcomes(&self, search: OutcomeSearch) -> Result<OutcomePage, ReadError> {
+        self.read(|ReadTransaction { state }| search.read(state))
     }
 
     /// Starts to fetch a page from the disk, so that the disk can work on several before they are read.

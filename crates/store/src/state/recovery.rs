@@ -7,23 +7,25 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use bbq_types::{
-    Binding, BindingKey, DeduplicationId, DeliveryState, EngineRecord, LogId, PageRecord, Producer,
-    ProducerName, QueueId, QueueRecord, RowKey, Sequence, SubQueue, SubQueueId, Timestamp, TopicName,
+    Binding, BindingKey, DeliveryState, EngineRecord, LogId, PageRecord, Producer, ProducerName, QueueId,
+    QueueRecord, RowKey, Sequence, SubQueue, SubQueueId, Timestamp, TopicName,
 };
 use bytes::Bytes;
 
 use super::sweep::{Sweep, load_sweeps};
-use super::{REMOVALS_PER_FLUSH, StateDb, checksums, chunk_info, chunk_key, corrupt, deduplication};
+use super::{REMOVALS_PER_FLUSH, StateDb, checksums, chunk_info, chunk_key, corrupt};
 use crate::ReadError;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
 use crate::encoding::{Malformed, opaque_row, page, producer, topic};
 use crate::env::tree::Tree;
+use crate::ids::tables::{self, IdUsages};
 
-/// A deduplication id with its message's queue and sequence, and the time of publishing.
-pub type DeduplicationEntry = (QueueId, Sequence, DeduplicationId, Timestamp);
+/// A larger index of ids would delay the start. The scrub and `bbq check` find damage in it.
+const IDS_VERIFIED_BYTES_MAX: u64 = 16 << 20;
 
 /// The state in a checkpoint, from which the engine is rebuilt.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,8 +49,6 @@ pub struct Snapshot {
     pub producers: Vec<(ProducerName, Producer)>,
     /// Access tokens, schedules and labels. The records in `queues` do not have their labels yet.
     pub opaque_rows: Vec<(RowKey, Bytes)>,
-    /// The unexpired deduplication ids, ordered by queue and sequence.
-    pub deduplication_ids: Vec<DeduplicationEntry>,
 }
 
 /// A reloaded checkpoint, as delivered by `StoreEvent::RolledBack`.
@@ -57,6 +57,7 @@ pub struct Recovered {
     pub snapshot: Snapshot,
     /// For each sub-queue, the sequence after its last stored message; see `Store::cold_end`.
     pub(crate) cold_ends: BTreeMap<SubQueueId, Sequence>,
+    pub(crate) id_usages: Arc<IdUsages>,
 }
 
 /// Loads the checkpoint and removes orphans. Also returns the pending sweeps.
@@ -65,15 +66,18 @@ pub(crate) fn recover(state: &StateDb) -> Result<(Recovered, Vec<Sweep>), ReadEr
     state.blobs.verify_complete(&state.meta)?;
     let sweeps = remove_orphans(state, &snapshot.queues)?;
     let cold_ends = load_cold_ends(state, &snapshot.queues)?;
-    Ok((Recovered { snapshot, cold_ends }, sweeps))
+    let id_usages = Arc::new(tables::load_usages(state)?);
+    if id_usages.values().map(|usage| usage.bytes).sum::<u64>() <= IDS_VERIFIED_BYTES_MAX {
+        tables::verify(state)?;
+    }
+    Ok((Recovered { snapshot, cold_ends, id_usages }, sweeps))
 }
 
 /// Loads and verifies the checkpoint, without touching chunks.
 pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
     let (applied, engine) = state.applied()?;
     let queues = state.queue_records()?;
-    let ids = deduplication::load(state, &queues)?;
-    checksums::verify(state, &queues, &ids.checksums)?;
+    checksums::verify(state, &queues)?;
     // A sweep removes the rows of a deleted queue later.
     let exists = |id: QueueId| queues.binary_search_by_key(&id, |queue| queue.id).is_ok();
     let mut tracked = Vec::new();
@@ -95,7 +99,7 @@ pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
     }
     let mut pages = decode_rows(&state.page_records, "page_records", page::decode_record)?;
     pages.retain(|&(queue, _)| exists(queue));
-    let ids = ids.remove_stale_rows(state)?;
+
     let topics = decode_rows(&state.topics, "topics", topic::decode_topic)?;
     let bindings = decode_rows(&state.bindings, "bindings", topic::decode_binding)?;
     let producers = producer::join_pages(decode_rows(&state.producers, "producers", producer::decode_page)?)
@@ -111,7 +115,6 @@ pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
         bindings,
         producers,
         opaque_rows: decode_rows(&state.opaque_rows, "opaque_rows", opaque_row::decode)?,
-        deduplication_ids: ids,
     })
 }
 

@@ -9,7 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bbq_types::{Change, Command, DeduplicationId, QueueId, Sequence, Timestamp};
+use bbq_types::{Command, QueueId, Sequence};
 
 use super::crash::copy;
 use super::lifecycle::{create, publish};
@@ -278,92 +278,4 @@ fn rows_of_an_earlier_checkpoint_are_detected() {
         assert!(error.contains(name) && error.contains("older"), "{error}");
     }
     Harness::open(&late, SEED).check();
-}
-
-/// Writes deduplication ids over three checkpoints. The last one expires some of them.
-fn with_ids(path: &Path) -> QueueId {
-    let mut harness = Harness::open(path, SEED);
-    let queue = QueueId(0);
-    harness.push(&[create()]);
-    for round in 0..3 {
-        let first = harness.model.queues[&queue].record.next_sequence.0;
-        harness.push(&[publish(first, 10)]);
-        harness.store.apply((first..first + 10).map(|n| Change::DeduplicationIdAdded {
-            queue,
-            sequence: Sequence(n),
-            id: DeduplicationId([n, 1]),
-            at: Timestamp(n),
-        }));
-        if round == 2 {
-            harness.model.queues.get_mut(&queue).unwrap().record.deduplication_start = Sequence(13);
-        }
-        harness.checkpoint();
-    }
-    queue
-}
-
-/// Otherwise a message that is published twice would be stored twice.
-#[test]
-fn missing_or_modified_deduplication_ids_are_detected() {
-    let home = tempfile::tempdir().unwrap();
-    let intact = home.path().join("whole");
-    let queue = with_ids(&intact);
-    let opened = open(&intact, &options()).unwrap();
-    assert_eq!(opened.snapshot.deduplication_ids.len(), 18, "13 to 30");
-    drop(opened.store);
-    let state = |path: &Path| {
-        StateDb::open(Directory::open(Arc::new(OsEnv), path, 4 << 20).unwrap(), &options()).unwrap()
-    };
-    let key = |sequence: u64| [&queue.0.to_be_bytes()[..], &sequence.to_be_bytes()].concat();
-    type Damage<'a> = &'a dyn Fn(&Tree);
-    let damages: [(&str, Damage<'_>); 4] = [
-        ("first", &|ids| _ = ids.remove(key(13)).unwrap()),
-        ("last", &|ids| _ = ids.remove(key(30)).unwrap()),
-        ("changed", &|ids| ids.insert(key(20), &ids.get(key(21)).unwrap().unwrap()[..]).unwrap()),
-        ("more", &|ids| ids.insert(key(15), &[7; 24]).unwrap()),
-    ];
-    for (name, damage) in damages {
-        let path = home.path().join(name);
-        copy(&intact, &path);
-        let damaged = state(&path);
-        damage(&damaged.ids);
-        damaged.persist().unwrap();
-        drop(damaged);
-        let error = open(&path, &options()).unwrap_err().to_string();
-        assert!(error.contains("ids of queue 0") && error.contains("older"), "{name}: {error}");
-        let report = check(&path, &mut |_, _| ()).unwrap();
-        assert!(
-            report.damage.items.iter().any(|finding| finding.problem.contains("ids of queue 0")),
-            "{name}"
-        );
-    }
-}
-
-/// A directory still opens with expired ids, orphaned ids, or without its checksum rows.
-#[test]
-fn expired_and_orphaned_ids_are_not_checksummed() {
-    let home = tempfile::tempdir().unwrap();
-    let path = home.path().join("data");
-    let queue = with_ids(&path);
-    let key = |sequence: u64| [&queue.0.to_be_bytes()[..], &sequence.to_be_bytes()].concat();
-    let state = StateDb::open(Directory::open(Arc::new(OsEnv), &path, 4 << 20).unwrap(), &options()).unwrap();
-    for dead in [key(5), key(31), key(99)] {
-        state.ids.insert(dead, &[7; 24]).unwrap();
-    }
-    assert!(state.meta.remove([b"ids", &queue.0.to_be_bytes()[..]].concat()).unwrap().is_some());
-    // Stale checksums of a nonexistent queue must not become valid when the checksums are rebuilt.
-    state.meta.remove("sum").unwrap();
-    for kind in [b"sum", b"ids"] {
-        state.meta.insert([kind, &[0, 0, 0, 9][..]].concat(), &[7; 8]).unwrap();
-    }
-    state.persist().unwrap();
-    drop(state);
-    for _ in 0..2 {
-        assert_eq!(open(&path, &options()).unwrap().snapshot.deduplication_ids.len(), 18);
-    }
-    let mut harness = Harness::open(&path, SEED);
-    harness.push(&[Command::DeleteQueue { queue }]);
-    harness.checkpoint();
-    drop(harness);
-    assert_eq!(open(&path, &options()).unwrap().snapshot.deduplication_ids.len(), 0);
 }

@@ -6,6 +6,7 @@ mod compaction;
 mod corruption;
 mod crash;
 mod faults;
+mod ids;
 mod lifecycle;
 mod model;
 mod page_model;

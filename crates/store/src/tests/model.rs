@@ -137,6 +137,10 @@ impl Model {
             | Command::Promote { .. }
             | Command::Expire { .. }
             | Command::DeadLetterLost { .. }
+            | Command::DeleteExpired { .. }
+            | Command::Cancel { .. }
+            | Command::AddResults { .. }
+            | Command::EvictOutcomes { .. }
             | Command::Prune { .. }
             | Command::LimitRetainedResults { .. }
             | Command::SetClock { .. }
@@ -374,7 +378,7 @@ impl Harness {
                 | Change::Purged { .. }
                 | Change::PagedOut { .. }
                 | Change::PageUpdated { .. }
-                | Change::DeduplicationIdAdded { .. }
+                | Change::Ids { .. }
                 | Change::Deleted { .. } => {}
             }
         }

@@ -255,7 +255,7 @@ impl Link for Remote {
             ..Default::default()
         };
         let request = proto::TransactRequest {
-            acks: vec![proto::AckRequest { queue: self.name(from), receipts }],
+            acks: vec![proto::AckRequest { queue: self.name(from), receipts, results: Default::default() }],
             publishes: queues.iter().map(publish).collect(),
             ..Default::default()
         };

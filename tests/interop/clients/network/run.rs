@@ -102,7 +102,7 @@ impl<'a> Run<'a> {
     pub async fn add_job(&self, bytes: u64) -> u64 {
         let mut body = vec![0_u8; bytes.try_into().unwrap()];
         rand::fill(&mut body[..]);
-        self.admin.publish(JOBS, Message::new(body)).await.unwrap()
+        self.admin.publish(JOBS, Message::new(body)).await.unwrap().sequence
     }
 
     /// Publishes a job, and waits until the worker has started it. The worker then finishes it.

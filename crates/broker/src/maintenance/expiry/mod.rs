@@ -233,7 +233,7 @@ fn expire_behind(
         move_expired(state, batch, queue, messages)
     } else {
         let candidates = messages.iter().map(|&(candidate, _)| candidate).collect();
-        state.apply(batch, Command::DeleteMessages { queue, candidates });
+        state.apply(batch, Command::DeleteExpired { queue, candidates });
         (messages.len(), None)
     };
     count_expired(state, batch.now, queue, removed as u64);

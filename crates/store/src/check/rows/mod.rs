@@ -23,8 +23,9 @@ use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
 use crate::encoding::{Malformed, opaque_row, producer, to_u64, topic};
 use crate::env::tree::Tree;
+use crate::ids::tables;
 use crate::state::sweep::{Sweep, load_sweeps};
-use crate::state::{StateDb, checksums, deduplication};
+use crate::state::{StateDb, checksums};
 
 /// Checks all trees. Stops at the first sled error, because the rows after it are unreachable.
 pub(super) fn check(
@@ -134,8 +135,7 @@ impl RowChecker<'_, '_> {
         }
         self.sweeps = load_sweeps(self.state)?;
         let queues: Vec<_> = self.queues.values().cloned().collect();
-        let verified = deduplication::load(self.state, &queues)
-            .and_then(|ids| checksums::verify(self.state, &queues, &ids.checksums));
+        let verified = checksums::verify(self.state, &queues).and_then(|()| tables::verify(self.state));
         if let Err(error) = verified {
             self.add_damage("the checkpoint".to_owned(), error.to_string());
         }
@@ -154,7 +154,7 @@ impl RowChecker<'_, '_> {
         let producers = self.decode_tree(&self.state.producers, "producers", producer::decode_page)?;
         self.ok_or_report(|| "tree producers".to_owned(), producer::join_pages(producers));
         self.decode_tree(&self.state.opaque_rows, "opaque_rows", opaque_row::decode)?;
-        self.decode_tree(&self.state.ids, "ids", deduplication::decode)?;
+
         Ok(())
     }
 

@@ -2,12 +2,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bbq_types::{
-    Attempt, Binding, CircuitBreaker, ClockOffset, Consumer, DeliveryMode, DeliveryState, DeliveryStatus,
-    Durability, Duration, Epoch, FairnessKey, Fanout, LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef,
-    LeaseTerms, MessageRef, MoveEntry, MoveKind, MoveTarget, Ordering, OrderingKey, Overflow, PageEntry,
-    PageId, PageIn, PageSummary, Priority, ProducerId, ProducerName, ProducerRequest, Publication, QueueId,
-    QueueSettings, RateLimit, Refusals, Retry, RetryBackoff, RowKey, Sequence, SessionId, StreamEnd,
-    SubQueue, TopicCommand,
+    AckResult, Attempt, Binding, CircuitBreaker, ClockOffset, Consumer, DeliveryMode, DeliveryState,
+    DeliveryStatus, Durability, Duration, Epoch, FairnessKey, Fanout, IdHash, IdHolder, IdKey, IdKind,
+    LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, MessageRef, MoveEntry, MoveKind,
+    MoveTarget, Ordering, OrderingKey, Overflow, PageEntry, PageId, PageIn, PageSummary, Priority,
+    ProducerId, ProducerName, ProducerRequest, Publication, QueueId, QueueSettings, RateLimit, Refusals,
+    Retry, RetryBackoff, RowKey, Sequence, SessionId, StreamEnd, SubQueue, TopicCommand,
 };
 
 use super::*;
@@ -22,6 +22,10 @@ fn content(bytes: &'static [u8]) -> Content {
 }
 
 /// Encoded as `1, 8, 2, 3`.
+fn holder() -> IdHolder {
+    IdHolder { sequence: Sequence(3), size: 2, sub_queue: SubQueue::default() }
+}
+
 fn lease_refs() -> Vec<LeaseRef> {
     vec![LeaseRef { sequence: Sequence(8), attempt: Attempt(2), epoch: Epoch(3) }]
 }
@@ -59,10 +63,11 @@ fn queue_commands() -> Vec<Golden> {
             max_probe_interval: Duration(25),
             max_open: Duration(26),
         }),
+        outcome_retention: Duration(27),
     };
     let encoded_settings: &[u8] = &[
         2, 1, 1, 4, 5, 1, 60, 61, 62, 1, 1, b'd', 8, 9, 10, 1, 12, 1, 0, 2, b'h', b'i', 16, 17, 0, 1, 1, 20,
-        21, 22, 1, 23, 1, 24, 25, 26,
+        21, 22, 1, 23, 1, 24, 25, 26, 27,
     ];
     vec![
         (
@@ -93,6 +98,8 @@ fn publish_commands() -> Vec<Golden> {
             .collect(),
         uses_key_lanes: true,
         refusals: Vec::new(),
+        taken_ids: [(IdKey { queue: QUEUE, kind: IdKind::Deduplication, hash: IdHash([9; 16]) }, holder())]
+            .into(),
     };
     let producer = ProducerName { owner: "o".into(), id: ProducerId([1, 2]) };
     let request =
@@ -100,12 +107,21 @@ fn publish_commands() -> Vec<Golden> {
     vec![
         (
             Command::Publish(Publication::to(QUEUE, vec![content(b"hi"), content(b"")])),
-            vec![10, 0, 0, 2, 2, b'h', b'i', 0, 1, 7, 0, 2, 0, 0],
+            vec![10, 0, 0, 2, 2, b'h', b'i', 0, 1, 7, 0, 2, 0, 0, 0],
         ),
         (
             Command::Publish(transaction),
-            [&[10, 0][..], &[1, 7, 1, 8, 2, 3], &[1, 2, b'h', b'i'], &[2, 7, 0, 1, 8, 0, 1], &[1, 0]]
-                .concat(),
+            [
+                &[10, 0][..],
+                &[1, 7, 1, 8, 2, 3],
+                &[1, 2, b'h', b'i'],
+                &[2, 7, 0, 1, 8, 0, 1],
+                &[1, 0],
+                &[1, 7, 1],
+                &[9; 16],
+                &[3, 2, 0],
+            ]
+            .concat(),
         ),
         (
             Command::Publish(Publication {
@@ -113,7 +129,7 @@ fn publish_commands() -> Vec<Golden> {
                 refusals: vec![Refusals { reason: "R".to_owned(), indexes: vec![0, 3] }],
                 ..Publication::default()
             }),
-            vec![10, 1, 1, b'o', 1, 2, 0xac, 2, 4, 9, 0, 0, 0, 0, 1, 1, b'R', 2, 0, 3],
+            vec![10, 1, 1, b'o', 1, 2, 0xac, 2, 4, 9, 0, 0, 0, 0, 1, 1, b'R', 2, 0, 3, 0],
         ),
     ]
 }
@@ -210,6 +226,20 @@ fn message_commands() -> Vec<Golden> {
         (Command::Promote { queue, sequences: vec![Sequence(1), Sequence(300)] }, vec![13, 7, 2, 1, 0xac, 2]),
         (Command::Expire { queue, candidates: candidates() }, vec![14, 7, 1, 0xac, 2, 2, 9]),
         (Command::DeadLetterLost { queue, candidates: candidates() }, vec![32, 7, 1, 0xac, 2, 2, 9]),
+        (Command::DeleteExpired { queue, candidates: candidates() }, vec![33, 7, 1, 0xac, 2, 2, 9]),
+        (
+            Command::Cancel { queue, id: IdHash([9; 16]), holder: Some(holder()) },
+            [&[34, 7][..], &[9; 16], &[1, 3, 2, 0]].concat(),
+        ),
+        (
+            Command::AddResults {
+                queue,
+                results: vec![(Sequence(3), AckResult::Kept("r".into())), (Sequence(4), AckResult::Dropped)],
+            },
+            vec![35, 7, 2, 3, 1, 1, b'r', 4, 2],
+        ),
+        (Command::EvictOutcomes { queue, before: Timestamp(5) }, vec![36, 7, 5]),
+        (Command::Move { queue, kind: MoveKind::Expired, messages: Vec::new() }, vec![30, 7, 3, 0]),
         (Command::PageOut { queue, sequences: vec![Sequence(2)] }, vec![27, 7, 1, 2]),
         (
             page_in(511),

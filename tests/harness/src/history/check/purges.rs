@@ -1,6 +1,6 @@
 //! Checks of purges: a purge removes all messages that are not leased, and no others.
 //!
-//! It also removes the deduplication ids. A purge without a response may take effect at any time until the
+//! It also removes their deduplication ids. A purge without a response may take effect at any time until the
 //! server goes down.
 
 use std::collections::HashMap;

@@ -1,0 +1,119 @@
+//! The state of a message with an id, from its record in the index and from the engine.
+
+use std::sync::Arc;
+
+use bbq_engine::Queue;
+use bbq_types::{
+    AckResult, DelayCause, DeliveryState, DeliveryStatus, IdRecord, MessageOutcome, OutcomeKind, Sequence,
+    Timestamp,
+};
+use bytes::Bytes;
+
+/// Where a message is in its life cycle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobState {
+    Scheduled {
+        until: Timestamp,
+    },
+    Ready,
+    Running {
+        is_cancelled: bool,
+    },
+    /// `until` is `None` once the backoff has ended.
+    Retrying {
+        until: Option<Timestamp>,
+    },
+    /// `at` is `None` if a purge has removed the message while it was untracked.
+    Finished {
+        kind: OutcomeKind,
+        at: Option<Timestamp>,
+    },
+}
+
+/// What is known of a message with an id; see `bbq.v1.MessageStatus`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JobStatus {
+    pub id: String,
+    pub state: JobState,
+    pub sequence: Sequence,
+    pub published_at: Timestamp,
+    pub started_at: Option<Timestamp>,
+    pub attempts: u32,
+    pub last_error: Option<Arc<str>>,
+    pub progress: Bytes,
+    pub result: AckResult,
+}
+
+impl JobStatus {
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        matches!(self.state, JobState::Finished { .. })
+    }
+
+    /// The status by the record alone. Without an outcome, the message counts as purged.
+    pub(crate) fn of_record(IdRecord { text, published_at, holder, outcome, .. }: IdRecord) -> Self {
+        let status = Self {
+            id: text,
+            state: JobState::Finished { kind: OutcomeKind::Purged, at: None },
+            sequence: holder.sequence,
+            published_at,
+            started_at: None,
+            attempts: 0,
+            last_error: None,
+            progress: Bytes::new(),
+            result: AckResult::None,
+        };
+        let Some(MessageOutcome { kind, at, attempts, ran_for, error, result }) = outcome else {
+            return status;
+        };
+        Self {
+            state: JobState::Finished { kind, at: Some(at) },
+            started_at: ran_for.map(|ran_for| Timestamp(at.0.saturating_sub(ran_for.0))),
+            attempts,
+            last_error: error,
+            result,
+            ..status
+        }
+    }
+
+    /// The status of a message that is not paged, without its progress.
+    pub(crate) fn new(queue: &Queue, record: IdRecord, now: Timestamp) -> Self {
+        let sequence = record.holder.sequence;
+        if record.outcome.is_some() || !queue.contains(record.holder) {
+            return Self::of_record(record);
+        }
+        let Some(tracked) = queue.delivery_state(sequence) else {
+            let state = queue
+                .held_back_until(sequence)
+                .map_or(JobState::Ready, |until| JobState::Scheduled { until });
+            return Self { state, ..Self::of_record(record) };
+        };
+        let MessageOutcome { attempts, error, .. } =
+            MessageOutcome::new(OutcomeKind::Moved, Some(tracked), now);
+        Self {
+            state: state_of(tracked),
+            started_at: tracked.lease().map(|lease| lease.granted_at),
+            attempts,
+            last_error: error,
+            ..Self::of_record(record)
+        }
+    }
+}
+
+fn state_of(tracked: &DeliveryState) -> JobState {
+    match tracked.status {
+        DeliveryStatus::Leased(_) => JobState::Running { is_cancelled: tracked.is_cancelled() },
+        // It is about to move to the dead-letter queue.
+        DeliveryStatus::Dead { .. } => JobState::Finished {
+            kind: OutcomeKind::DeadLettered,
+            at: tracked.last_failure().map(|failure| failure.at),
+        },
+        DeliveryStatus::Delayed { .. } if tracked.awaits_predecessor() => JobState::Ready,
+        DeliveryStatus::Delayed { until } if tracked.delay_cause() == Some(DelayCause::Retry) => {
+            JobState::Retrying { until: Some(until) }
+        }
+        DeliveryStatus::Delayed { until } => JobState::Scheduled { until },
+        DeliveryStatus::Ready if tracked.is_retry() => JobState::Retrying { until: None },
+        DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted => JobState::Ready,
+    }
+}

@@ -1,0 +1,241 @@
+//! `bbq message show|cancel` and `bbq outcomes`: commands for messages that were published with an id.
+//!
+//! A `show` that waits tells by its exit code how the message has ended. Those codes differ from that of an
+//! error, so a script can tell a failed job from a server that is down.
+
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use bbq_client::{CancelResult, Cancellation, Client, JobState, MessageStatus, Page};
+use clap::{ArgGroup, Args, Subcommand};
+use serde_json::{Map, Value};
+
+use super::GlobalArgs;
+use super::argument::{duration, integer};
+use super::connection::with_client;
+use super::inspect::{collect_pages, preview, summary};
+use super::output::{
+    Column::{self, Number, Text},
+    Output, escape, escape_lines, print_stderr,
+};
+use super::record::{bytes_json, enum_name, field_line, format_duration, format_timestamp, json_object};
+
+/// The exit code if the awaited message has finished without succeeding.
+const EXIT_NOT_SUCCEEDED: i32 = 4;
+/// The exit code if the awaited message is unfinished at the timeout.
+const EXIT_UNFINISHED: i32 = 5;
+
+const OUTCOME_COLUMNS: [Column; 6] =
+    [Text("ID"), Text("STATE"), Number("SEQUENCE"), Number("ATTEMPTS"), Text("FINISHED"), Text("LAST ERROR")];
+
+#[derive(Debug, Subcommand)]
+pub enum JobCommand {
+    /// Show the state, progress and result of a message with an id, or wait for it to finish
+    ///
+    /// With --wait or --watch, the exit code is 0 if the message has succeeded, 4 if it has finished in another
+    /// way, and 5 if it is unfinished at the --timeout.
+    #[command(visible_alias = "get")]
+    Show(ShowArgs),
+    /// Remove a waiting message with an id, or ask its worker to stop; fails if it has finished otherwise
+    Cancel {
+        /// The queue
+        queue: String,
+        /// The id that the message was published with
+        id: String,
+    },
+}
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("waiting"))]
+pub struct ShowArgs {
+    /// The queue
+    queue: String,
+    /// The id that the message was published with
+    id: String,
+    /// Wait until the message has finished
+    #[arg(long, group = "waiting")]
+    wait: bool,
+    /// Like --wait, and print a line for each change, such as a progress
+    #[arg(long, group = "waiting")]
+    watch: bool,
+    /// How long to wait or watch [default: no limit]
+    #[arg(long, value_name = "DURATION", requires = "waiting", value_parser = duration,
+        allow_hyphen_values = true)]
+    timeout: Option<Duration>,
+}
+
+#[derive(Debug, Args)]
+pub struct Outcomes {
+    /// The queue
+    queue: String,
+    /// The maximum number of outcomes to show
+    #[arg(long, value_name = "COUNT", default_value_t = 20,
+        value_parser = integer::<u32>(1..=u32::MAX.into()), allow_negative_numbers = true)]
+    count: u32,
+}
+
+impl JobCommand {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        match self {
+            Self::Show(args) => args.run(global).await,
+            Self::Cancel { queue, id } => {
+                with_client(global, async |client| cancel(&client, &queue, &id, global).await).await
+            }
+        }
+    }
+}
+
+impl ShowArgs {
+    async fn run(self, global: &GlobalArgs) -> Result<()> {
+        let mut last = MessageStatus::default();
+        with_client(global, async |client| {
+            let mut output = Output::new(global);
+            last = self.follow(&client, &mut output).await?;
+            if self.watch {
+                return Ok(());
+            }
+            output.print_result(status_text(&last), &status_json(&last).into())
+        })
+        .await?;
+        if !(self.wait || self.watch) || last.state() == JobState::Succeeded {
+            return Ok(());
+        }
+        let id = escape(&self.id);
+        if last.is_finished() {
+            print_stderr(format_args!("message {id} has not succeeded: it is {}", state_text(&last)));
+            std::process::exit(EXIT_NOT_SUCCEEDED);
+        }
+        let timeout = format_duration(self.timeout.unwrap_or_default());
+        print_stderr(format_args!("message {id} is still {} after {timeout}", state_text(&last)));
+        std::process::exit(EXIT_UNFINISHED)
+    }
+
+    /// Waits as the flags say, and returns the last status. With `--watch`, prints each.
+    async fn follow(&self, client: &Client, output: &mut Output) -> Result<MessageStatus> {
+        let timeout = tokio::time::sleep(self.timeout.unwrap_or(Duration::MAX));
+        tokio::pin!(timeout);
+        let mut watch = client.watch_message(&self.queue, &self.id);
+        let mut status = watch.next().await?.unwrap_or_default();
+        if !(self.wait || self.watch) {
+            return Ok(status);
+        }
+        loop {
+            if self.watch {
+                output.print_result(change_text(&status), &status_json(&status).into())?;
+            }
+            let next = tokio::select! {
+                next = watch.next() => next?,
+                () = &mut timeout => None,
+            };
+            let Some(next) = next else { break };
+            status = next;
+        }
+        Ok(status)
+    }
+}
+
+async fn cancel(client: &Client, queue: &str, id: &str, global: &GlobalArgs) -> Result<()> {
+    let Cancellation { result, status } = client.cancel_message(queue, id).await?;
+    let mut json = status_json(&status);
+    json.insert("cancel_result".to_owned(), enum_name(result.as_str_name(), "CANCEL_RESULT_").into());
+    let mut output = Output::new(global);
+    let text = match result {
+        CancelResult::Cancelled => "is cancelled",
+        CancelResult::Requested => "is running; its worker was asked to stop, but it can still succeed",
+        CancelResult::TooLate | CancelResult::Unspecified => {
+            output.print_if_json(&json.into())?;
+            bail!("it is too late to cancel message {id}: it has finished as {}", state_text(&status));
+        }
+    };
+    output.print_result(format_args!("message {} {text}", escape(id)), &json.into())
+}
+
+impl Outcomes {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        with_client(global, async |client| {
+            let fetch_page = async |page| client.list_outcomes(&self.queue, page).await;
+            let Page { items, next_page_token } =
+                collect_pages(self.count, String::new(), fetch_page).await?;
+            let rows: Vec<_> = items.iter().map(|it| (outcome_cells(it), status_json(it).into())).collect();
+            let hint = "no outcomes; only messages that are published with an id have one";
+            Output::new(global).print_table(OUTCOME_COLUMNS, &rows, hint)?;
+            if !next_page_token.is_empty() {
+                print_stderr("there may be more: raise --count");
+            }
+            Ok(())
+        })
+        .await
+    }
+}
+
+fn outcome_cells(status: &MessageStatus) -> [String; 6] {
+    [
+        status.id.clone(),
+        state_text(status),
+        status.sequence.to_string(),
+        status.attempts.to_string(),
+        format_timestamp(status.finished_at).unwrap_or_default(),
+        summary(&status.last_error),
+    ]
+}
+
+fn state_name(status: &MessageStatus) -> String {
+    enum_name(status.state().as_str_name(), "JOB_STATE_")
+}
+
+/// The state for a person, such as `dropped (purged)`.
+fn state_text(status: &MessageStatus) -> String {
+    let state = state_name(status);
+    match status.drop_reason.as_str() {
+        "" if status.cancel_requested => format!("{state} (cancel requested)"),
+        "" => state,
+        reason => format!("{state} ({reason})"),
+    }
+}
+
+/// The fields of a status in the order of `show`. Those that are unset are null.
+fn status_fields(status: &MessageStatus) -> [(&'static str, Value); 14] {
+    let text = |text: &str| if text.is_empty() { Value::Null } else { text.into() };
+    let bytes = |keys: [&'static str; 2], bytes: &[u8]| match bytes {
+        [] => (keys[0], Value::Null),
+        _ => bytes_json(keys, bytes),
+    };
+    [
+        ("id", status.id.as_str().into()),
+        ("state", state_name(status).into()),
+        ("cancel_requested", status.cancel_requested.then_some(true).into()),
+        ("drop_reason", text(&status.drop_reason)),
+        ("sequence", status.sequence.into()),
+        ("attempts", status.attempts.into()),
+        ("published_at", format_timestamp(status.published_at).into()),
+        ("ready_at", format_timestamp(status.ready_at).into()),
+        ("started_at", format_timestamp(status.started_at).into()),
+        ("finished_at", format_timestamp(status.finished_at).into()),
+        ("last_error", text(&status.last_error)),
+        bytes(["progress", "progress_base64"], &status.progress),
+        bytes(["result", "result_base64"], &status.result),
+        ("result_dropped", status.result_dropped.then_some(true).into()),
+    ]
+}
+
+fn status_json(status: &MessageStatus) -> Map<String, Value> {
+    json_object(status_fields(status))
+}
+
+fn status_text(status: &MessageStatus) -> String {
+    let fields = status_fields(status).into_iter().filter(|(_, value)| !value.is_null());
+    fields.map(|(key, value)| escape_lines(&field_line(key, &value))).collect::<Vec<_>>().join("\n")
+}
+
+/// One line of `--watch`: the state, and what there is to say in it.
+fn change_text(status: &MessageStatus) -> String {
+    let detail = match status.state() {
+        JobState::Running => preview(&status.progress),
+        JobState::Succeeded => preview(&status.result),
+        JobState::Retrying | JobState::Dead => summary(&status.last_error),
+        _ => String::new(),
+    };
+    let until = format_timestamp(status.ready_at).map(|at| format!(", ready at {at}")).unwrap_or_default();
+    let separator = if detail.is_empty() { "" } else { ": " };
+    escape(&format!("{}{until}{separator}{detail}", state_text(status)))
+}

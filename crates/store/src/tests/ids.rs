@@ -1,0 +1,165 @@
+//! The index of ids, fed with changes directly.
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+use bbq_types::{
+    AckResult, Change, Command, IdChange, IdHolder, IdKey, IdKind, IdRecord, MessageOutcome, OutcomeKind,
+    Priority, PublisherId, QueueId, Sequence, SubQueue, Timestamp,
+};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::lifecycle::create;
+use super::model::{Harness, options};
+use crate::check::check;
+use crate::directory::Directory;
+use crate::env::OsEnv;
+use crate::state::StateDb;
+use crate::{IdLookup, IdLookups, open};
+
+const QUEUE: QueueId = QueueId(0);
+
+fn key(id: u64) -> IdKey {
+    IdKey { queue: QUEUE, kind: IdKind::Message, hash: xxh3_128(&id.to_be_bytes()).into() }
+}
+
+fn with_queue(path: &Path) -> Harness {
+    let mut harness = Harness::open(path, 0);
+    harness.push(&[create()]);
+    harness
+}
+
+impl Harness {
+    fn change_ids(&mut self, changes: impl IntoIterator<Item = IdChange>) {
+        self.store.apply(changes.into_iter().map(|change| Change::Ids { queue: QUEUE, change }));
+        self.push(&[]);
+    }
+
+    /// Gives the message `id + offset` each of the `ids`.
+    fn add_ids(&mut self, ids: Range<u64>, offset: u64) {
+        self.change_ids(ids.map(|id| {
+            let record = IdRecord {
+                hash: key(id).hash,
+                text: id.to_string(),
+                publisher: PublisherId::default(),
+                published_at: Timestamp(0),
+                holder: IdHolder { sequence: Sequence(id + offset), size: 1, sub_queue: SubQueue::default() },
+                outcome: None,
+            };
+            IdChange::Added(IdKind::Message, Box::new(record))
+        }));
+    }
+
+    fn ack_at(&mut self, at: u64, sequences: impl Iterator<Item = u64>) {
+        let outcome = MessageOutcome::new(OutcomeKind::Acked, None, Timestamp(at));
+        self.change_ids(sequences.map(|sequence| IdChange::Ended(Sequence(sequence), outcome.clone())));
+    }
+
+    /// Takes checkpoints that remove the outcomes from before `at`.
+    fn evict_before(&mut self, at: u64, checkpoints: usize) {
+        self.model.queues.get_mut(&QUEUE).unwrap().record.outcomes_from = Timestamp(at);
+        for _ in 0..checkpoints {
+            self.push(&[]);
+            self.dirty_all();
+            self.checkpoint();
+        }
+    }
+
+    fn read_ids(&self, ids: Range<u64>) -> IdLookups {
+        let mut lookups = self.store.id_lookups();
+        lookups.extend(self.store.reader().find_ids(ids.map(key).collect()).unwrap());
+        lookups
+    }
+
+    fn record_of(&self, lookups: &IdLookups, id: u64) -> Option<IdRecord> {
+        match self.store.lookup_id(lookups, key(id)) {
+            IdLookup::Found(record) => Some(record),
+            IdLookup::Missing => None,
+            IdLookup::Cold => panic!("{id} has been read"),
+        }
+    }
+
+    fn known_ids(&self, ids: Range<u64>) -> Vec<u64> {
+        let lookups = self.read_ids(ids.clone());
+        ids.filter(|&id| self.record_of(&lookups, id).is_some()).collect()
+    }
+}
+
+#[test]
+fn a_lookup_sees_what_was_checkpointed_after_its_read() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut harness = with_queue(directory.path());
+    harness.add_ids(1..3, 0);
+    harness.checkpoint();
+    let lookups = harness.read_ids(1..4);
+    harness.add_ids(2..4, 10);
+    harness.checkpoint();
+    harness.ack_at(5, [1, 13].into_iter());
+    harness.checkpoint();
+    let found = [1, 2, 3]
+        .map(|id| harness.record_of(&lookups, id).map(|it| (it.holder.sequence.0, it.outcome.is_some())));
+    assert_eq!(found, [Some((1, true)), Some((12, false)), Some((13, true))]);
+}
+
+#[test]
+fn only_the_expired_outcomes_are_removed_and_they_leave_no_rows() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut harness = with_queue(directory.path());
+    for first in (1..3001).step_by(1000) {
+        harness.add_ids(first..first + 1000, 0);
+        harness.checkpoint();
+    }
+    harness.ack_at(5, (1..3001).filter(|id| id % 1000 != 0));
+    let result = AckResult::Kept((0..16 << 10).map(|_| rand::random::<u8>()).collect());
+    harness.change_ids([7, 8, 9].map(|sequence| IdChange::Result(Sequence(sequence), result.clone())));
+    // A newer message takes the id 1.
+    harness.add_ids(1..2, 3000);
+    harness.checkpoint();
+    drop(harness);
+
+    let mut harness = Harness::open(directory.path(), 0);
+    assert_eq!(harness.known_ids(0..3002), Vec::from_iter(1..3001));
+    assert_eq!(harness.record_of(&harness.read_ids(8..9), 8).unwrap().outcome.unwrap().result, result);
+    harness.evict_before(6, 1);
+    assert_eq!(harness.known_ids(0..3002), [1, 1000, 2000, 3000]);
+    harness.ack_at(7, [1000, 2000, 3000, 3001].into_iter());
+    harness.evict_before(8, 1);
+    assert!(harness.store.id_usages().is_empty() && harness.store.shared.get().unwrap().ids.is_empty());
+}
+
+#[test]
+fn a_large_purge_and_a_deleted_queue_are_removed_in_steps() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut harness = with_queue(directory.path());
+    harness.add_ids(1..22_001, 0);
+    harness.checkpoint();
+    let sequences = Sequence(3)..Sequence(22_000);
+    harness.change_ids([IdChange::Purged { priority: Priority::default(), sequences, at: Timestamp(5) }]);
+    harness.evict_before(6, 1);
+    assert_eq!(harness.known_ids(21_998..22_001).len(), 3);
+    harness.evict_before(6, 1);
+    assert_eq!([harness.known_ids(0..9), harness.known_ids(20_000..22_001)].concat(), [1, 2, 22_000]);
+
+    harness.push(&[Command::DeleteQueue { queue: QUEUE }]);
+    harness.checkpoint();
+    assert!(harness.store.shared.get().unwrap().ids.is_empty());
+}
+
+#[test]
+fn a_missing_row_is_detected() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path();
+    let mut harness = with_queue(path);
+    harness.add_ids(1..500, 0);
+    harness.checkpoint();
+    drop(harness);
+    assert_eq!(check(path, |_, _| ()).unwrap().damage.items, []);
+
+    let state = StateDb::open(Directory::open(Arc::new(OsEnv), path, 4 << 20).unwrap(), &options()).unwrap();
+    state.ids.remove(state.ids.iter().keys().nth(3).unwrap().unwrap()).unwrap();
+    state.persist().unwrap();
+    drop(state);
+    assert!(open(path, &options()).unwrap_err().to_string().contains("ids of queue 0"));
+    assert!(check(path, |_, _| ()).unwrap().damage.items[0].problem.contains("ids of queue 0"));
+}

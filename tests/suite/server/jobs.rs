@@ -1,0 +1,261 @@
+//! Messages with an id, through the generated stubs: permissions, limits, waiting calls, schedules and backups.
+
+use std::time::SystemTime;
+
+use bbq_client::proto::publish_request::Target;
+use bbq_client::proto::{self, CancelResult, IfExists, JobState, Message, MessageStatus};
+use bbq_harness::cluster::Cluster;
+use bbq_harness::raw::{Raw, assert_invalid_field, expect_status};
+use bbq_harness::{Cli, Server, Setup, eventually, within};
+use tokio::task::JoinSet;
+use tonic::Status;
+
+const MINUTE: Option<prost_types::Duration> = Some(prost_types::Duration { seconds: 60, nanos: 0 });
+
+fn with_id(id: &str) -> Message {
+    Message { id: id.to_owned(), ..Message::default() }
+}
+
+fn replacing(id: &str) -> Message {
+    Message { if_exists: IfExists::Replace.into(), ..with_id(id) }
+}
+
+fn publish_request(messages: Vec<Message>) -> proto::PublishRequest {
+    proto::PublishRequest { target: Some(Target::Queue("q".to_owned())), messages, ..Default::default() }
+}
+
+async fn publish(raw: &Raw, message: Message) -> Result<proto::PublishResult, Status> {
+    Ok(raw.queues.clone().publish(publish_request(vec![message])).await?.into_inner().results.remove(0))
+}
+
+fn get_request(id: &str) -> proto::GetMessageRequest {
+    proto::GetMessageRequest { queue: "q".to_owned(), id: id.to_owned(), ..Default::default() }
+}
+
+async fn ask(raw: Raw, request: proto::GetMessageRequest) -> Result<proto::GetMessageResponse, Status> {
+    Ok(raw.queues.clone().get_message(request).await?.into_inner())
+}
+
+async fn get(raw: &Raw, id: &str) -> Result<MessageStatus, Status> {
+    Ok(ask(raw.clone(), get_request(id)).await?.status.unwrap())
+}
+
+async fn cancel(raw: &Raw, id: &str) -> Result<CancelResult, Status> {
+    let request = proto::CancelMessageRequest { queue: "q".to_owned(), id: id.to_owned() };
+    Ok(raw.queues.clone().cancel_message(request).await?.into_inner().result())
+}
+
+/// Returns the receipt of the next message.
+async fn receive(raw: &Raw) -> String {
+    let request = proto::ReceiveRequest {
+        queue: "q".to_owned(),
+        wait: MINUTE,
+        lease_duration: MINUTE,
+        ..Default::default()
+    };
+    raw.queues.clone().receive(request).await.unwrap().into_inner().deliveries.remove(0).receipt
+}
+
+async fn ack(raw: &Raw, receipt: String, result: Vec<u8>) {
+    let results = [(receipt.clone(), result.into())].into();
+    let request = proto::AckRequest { queue: "q".to_owned(), receipts: vec![receipt], results };
+    assert_eq!(raw.queues.clone().ack(request).await.unwrap().into_inner().failures, []);
+}
+
+async fn report(raw: &Raw, receipt: &str, progress: Vec<u8>) -> Result<proto::ExtendResponse, Status> {
+    let request = proto::ExtendRequest {
+        queue: "q".to_owned(),
+        receipts: vec![receipt.to_owned()],
+        lease_duration: MINUTE,
+        progress: [(receipt.to_owned(), progress.into())].into(),
+    };
+    Ok(raw.queues.clone().extend(request).await?.into_inner())
+}
+
+async fn start() -> (Server, Raw) {
+    let server = Server::start().await;
+    server.run(&["queue", "create", "q"]).await.ok();
+    let raw = Raw::connect(&server).await;
+    (server, raw)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_publisher_and_a_manager_may_get_replace_or_cancel_a_message() {
+    let (server, _) = start().await;
+    let connect = async |name, grant| {
+        Raw::with_token(&server, server.run(&["token", "create", name, "--grant", grant]).await.ok().trim())
+            .await
+    };
+    let owner = connect("owner", "publish:q").await;
+    let rotated = connect("owner", "publish:q").await;
+    let other = connect("other", "publish:q").await;
+    let manager = connect("manager", "manage:q").await;
+    publish(&owner, with_id("x")).await.unwrap();
+
+    let denials = [
+        expect_status(get(&other, "x").await),
+        expect_status(cancel(&other, "x").await),
+        expect_status(publish(&other, replacing("x")).await),
+    ];
+    for (_, reason, _, message) in denials {
+        assert!(reason == "PERMISSION_MISSING" && message.contains("another token name"), "{message}");
+    }
+    assert!(publish(&other, with_id("x")).await.unwrap().duplicate);
+    assert_eq!(get(&manager, "x").await.unwrap().sequence, 1);
+    assert_eq!(publish(&rotated, replacing("x")).await.unwrap().sequence, 2);
+    assert_eq!(cancel(&owner, "x").await.unwrap(), CancelResult::Cancelled);
+    publish(&other, replacing("x")).await.unwrap();
+    publish(&manager, replacing("x")).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bad_input_gets_a_true_answer_and_costs_no_job() {
+    let (_server, raw) = start().await;
+    let at = |seconds| Some(prost_types::Timestamp { seconds, nanos: 0 });
+    for (field, message) in [
+        ("id", with_id(&"x".repeat(257))),
+        ("if_exists", replacing("")),
+        ("if_exists", Message { if_exists: 9, ..with_id("x") }),
+        ("deliver_at", Message { deliver_at: at(250_000_000_000), ..with_id("x") }),
+        ("deliver_at", Message { deliver_at: at(i64::MAX), ..with_id("x") }),
+        ("deliver_at", Message { deliver_at: at(0), delay: MINUTE, ..with_id("x") }),
+    ] {
+        assert_invalid_field(publish(&raw, message).await, &format!("messages[0].{field}"));
+    }
+    assert_invalid_field(get(&raw, "").await, "id");
+    assert_eq!(expect_status(get(&raw, "x").await).1, "MESSAGE_NOT_FOUND");
+
+    for (bytes, kept) in [(16 << 10, 16 << 10), ((16 << 10) + 1, 0)] {
+        publish(&raw, Message { deliver_at: at(-1), ..with_id("x") }).await.unwrap();
+        let receipt = receive(&raw).await;
+        assert_eq!(expect_status(report(&raw, &receipt, vec![1; 1025]).await).2, "progress");
+        ack(&raw, receipt, vec![1; bytes]).await;
+        let status = get(&raw, "x").await.unwrap();
+        assert_eq!(
+            (status.state(), status.result.len(), status.result_dropped),
+            (JobState::Succeeded, kept, kept == 0)
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_date_nine_years_ahead_is_kept_and_its_publish_can_be_retried() {
+    let (_server, raw) = start().await;
+    #[expect(clippy::disallowed_methods, reason = "deliver_at follows the wall clock")]
+    let seconds = prost_types::Timestamp::from(SystemTime::now()).seconds + 9 * 365 * 86_400;
+    let message =
+        Message { deliver_at: Some(prost_types::Timestamp { seconds, nanos: 0 }), ..replacing("x") };
+    let request = proto::PublishRequest {
+        producer_id: "p".to_owned(),
+        request_sequence: 1,
+        ..publish_request(vec![message])
+    };
+    for _ in 0..20 {
+        assert_eq!(
+            raw.queues.clone().publish(request.clone()).await.unwrap().into_inner().results[0].sequence,
+            1
+        );
+    }
+    let status = get(&raw, "x").await.unwrap();
+    assert_eq!(status.state(), JobState::Scheduled);
+    assert!((seconds..seconds + 60).contains(&status.ready_at.unwrap().seconds), "{status:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiting_call_sees_the_progress_and_the_worker_sees_the_cancellation() {
+    let (_server, raw) = start().await;
+    publish(&raw, with_id("x")).await.unwrap();
+    let receipt = receive(&raw).await;
+    let version = get(&raw, "x").await.unwrap().version;
+    let changed = tokio::spawn(ask(
+        raw.clone(),
+        proto::GetMessageRequest { wait: MINUTE, version, ..get_request("x") },
+    ));
+    assert_eq!(report(&raw, &receipt, b"half".to_vec()).await.unwrap().cancelled, [""; 0]);
+    assert_eq!(
+        &within("the progress", changed).await.unwrap().unwrap().status.unwrap().progress[..],
+        b"half"
+    );
+
+    assert_eq!(cancel(&raw, "x").await.unwrap(), CancelResult::Requested);
+    assert_eq!(report(&raw, &receipt, Vec::new()).await.unwrap().cancelled, [receipt]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn more_waiting_calls_than_a_connection_carries_leave_room_for_its_worker() {
+    let (_server, raw) = start().await;
+    publish(&raw, with_id("x")).await.unwrap();
+    let mut calls = JoinSet::new();
+    for _ in 0..1500 {
+        calls.spawn(ask(raw.clone(), proto::GetMessageRequest { wait: MINUTE, ..get_request("x") }));
+    }
+    let mut next = async || within("an answer", calls.join_next()).await.unwrap().unwrap().unwrap();
+    for _ in 0..1000 {
+        let response = next().await;
+        assert!(response.retry_after.is_some() && response.status.unwrap().state() == JobState::Ready);
+    }
+    ack(&raw, receive(&raw).await, b"done".to_vec()).await;
+    for _ in 0..500 {
+        assert_eq!(&next().await.status.unwrap().result[..], b"done");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schedule_with_an_id_skips_its_times_while_a_run_is_unfinished() {
+    let (_server, raw) = start().await;
+    let name = || "tick".to_owned();
+    let spec = proto::ScheduleSpec {
+        cron: "* * * * * *".to_owned(),
+        queue: "q".to_owned(),
+        message: Some(with_id("x")),
+        ..Default::default()
+    };
+    let create = proto::CreateScheduleRequest { name: name(), spec: Some(spec), validate_only: false };
+    raw.admin.clone().create_schedule(create).await.unwrap();
+    let schedule = async || {
+        let response = raw.admin.clone().get_schedule(proto::GetScheduleRequest { name: name() }).await;
+        response.unwrap().into_inner().schedule.unwrap()
+    };
+    let receipt = receive(&raw).await;
+    let skipping =
+        eventually("two skipped times", async || Some(schedule().await).filter(|it| it.skipped >= 2)).await;
+    assert_eq!(skipping.fired, 1);
+    let now = raw
+        .admin
+        .clone()
+        .run_schedule(proto::RunScheduleRequest { name: name() })
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!((now.duplicate, now.sequence), (true, 1));
+    ack(&raw, receipt, Vec::new()).await;
+    eventually("the next run", async || Some(schedule().await).filter(|it| it.fired == 2)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ids_and_outcomes_survive_a_snapshot_a_change_of_leader_and_a_backup() {
+    let mut cluster = Cluster::start_with(1, &["store.checkpoint_interval_ms=100"]).await;
+    cluster.run(&["queue", "create", "q"]).await.ok();
+    let raw = Raw::connect(cluster.node(0)).await;
+    publish(&raw, with_id("done")).await.unwrap();
+    ack(&raw, receive(&raw).await, b"42".to_vec()).await;
+    publish(&raw, with_id("waiting")).await.unwrap();
+    let assert_known = async |raw: &Raw| {
+        let status = eventually("a leader", async || get(raw, "done").await.ok()).await;
+        assert_eq!(&status.result[..], b"42");
+        assert!(publish(raw, with_id("waiting")).await.unwrap().duplicate);
+    };
+    cluster.join().await;
+    cluster.join().await;
+    cluster.make_leader(2).await;
+    assert_known(&raw).await;
+
+    let file = cluster.scratch().join("backup");
+    let data = cluster.scratch().join("restored");
+    cluster.run(&["backup", file.to_str().unwrap()]).await.ok();
+    let restore =
+        ["restore", file.to_str().unwrap(), "--data-dir", data.to_str().unwrap(), "--force-new-cluster"];
+    Cli::new(&restore).run().await.ok();
+    let restored = Setup::at(&data).start().await;
+    assert_known(&Raw::connect(&restored).await).await;
+}
