@@ -5,7 +5,7 @@ package bbq
 //
 // Invariants:
 //   - A message waits for the answers to other calls for at most 2 ms, unless its order or a limit requires it.
-//   - Two calls in flight never have the same ordering key.
+//   - Two calls in flight never have the same ordering key or ID, and messages that share one keep their order.
 //   - A message whose error says that nothing was stored is never sent afterwards.
 
 import (
@@ -49,8 +49,10 @@ func (t target) request(messages []*bbqv1.Message) *bbqv1.PublishRequest {
 // entry is a message in a batcher.
 type entry struct {
 	message *bbqv1.Message
-	size    int
-	span    trace.SpanContext
+	// keys has its ordering key and its ID, if it has them.
+	keys []string
+	size int
+	span trace.SpanContext
 	// deadline is that of the caller who waits. It is zero for a message of a Publisher, whose deadline starts
 	// with its call.
 	deadline time.Time
@@ -64,8 +66,15 @@ type entry struct {
 func newEntry(ctx context.Context, message *bbqv1.Message) *entry {
 	message.Body = bytes.Clone(message.GetBody())
 	message.Attributes = maps.Clone(message.GetAttributes())
+	var keys []string
+	for _, key := range []string{message.GetOrderingKey(), message.GetId()} {
+		if key != "" {
+			keys = append(keys, key)
+		}
+	}
 	// The size includes the message's tag, and its length of up to 4 bytes.
-	return &entry{message: message, size: proto.Size(message) + 5, span: trace.SpanContextFromContext(ctx)}
+	return &entry{message: message, keys: keys, size: proto.Size(message) + 5,
+		span: trace.SpanContextFromContext(ctx)}
 }
 
 // batchCall is one call in flight.
@@ -180,8 +189,7 @@ func (b *batcher) add(one *entry) {
 	}
 }
 
-// flush sends the waiting messages, as far as the limits and their ordering keys allow. The caller holds the
-// mutex.
+// flush sends the waiting messages, as far as the limits and their keys allow. The caller holds the mutex.
 func (b *batcher) flush() {
 	if b.timer != nil {
 		b.timer.Stop()
@@ -201,8 +209,14 @@ func (b *batcher) flush() {
 func (b *batcher) nextCall() *batchCall {
 	var entries []*entry
 	size, kept := 0, b.waiting[:0]
+	// A message that waits for one of its keys holds back the later messages of its other key.
+	heldBack := map[string]bool{}
+	isBlocked := func(key string) bool { return b.keysInFlight[key] || heldBack[key] }
 	for i, one := range b.waiting {
-		if b.keysInFlight[one.message.GetOrderingKey()] {
+		if slices.ContainsFunc(one.keys, isBlocked) {
+			for _, key := range one.keys {
+				heldBack[key] = true
+			}
 			kept = append(kept, one)
 			continue
 		}
@@ -227,7 +241,7 @@ func (b *batcher) nextCall() *batchCall {
 		if !one.deadline.IsZero() {
 			call.callers.Add(1)
 		}
-		if key := one.message.GetOrderingKey(); key != "" {
+		for _, key := range one.keys {
 			if b.keysInFlight == nil {
 				b.keysInFlight = map[string]bool{}
 			}
@@ -258,7 +272,9 @@ func (b *batcher) run(call *batchCall) {
 	b.mutex.Lock()
 	defer b.mutex.Unlock()
 	for _, one := range call.entries {
-		delete(b.keysInFlight, one.message.GetOrderingKey())
+		for _, key := range one.keys {
+			delete(b.keysInFlight, key)
+		}
 	}
 	b.callsInFlight--
 	// While the timer runs, the callers of another call may still join. That merges groups which have split.

@@ -47,7 +47,7 @@ type Client struct {
 	// closing ends when Close begins.
 	closing     context.Context
 	markClosing context.CancelFunc
-	// endPolls cancels the running calls of Receive.
+	// endPolls cancels the running calls of Receive and GetMessage.
 	endPolls context.CancelFunc
 	// subscriptions is a set of *Subscription, and publishers of weak.Pointer[Publisher].
 	subscriptions, publishers sync.Map

@@ -21,6 +21,8 @@ var errSettled = errors.New("the delivery is already settled")
 // [Client.Work] and [Client.Subscribe] extend the lease until the delivery is settled. A delivery from an
 // [AtMostOnce] queue is already settled and has no receipt.
 type Delivery struct {
+	// Message has no Delay, DeliverAt, TimeToLive or Replace. It keeps its ID, so publishing it to its own queue
+	// is a duplicate until it is settled; [Delivery.AckAndPublish] does both at once.
 	Message
 	Queue string
 	// Sequence is the message's sequence number in its queue.
@@ -52,12 +54,19 @@ type Delivery struct {
 	// cancel cancels the handler; nil outside a worker.
 	cancel      context.CancelCauseFunc
 	isCancelled bool
+	// interrupt cancels the handler, but lets its result settle the message; nil outside a worker.
+	interrupt         context.CancelCauseFunc
+	isCancelRequested bool
+	// result and progress are the latest, or nil.
+	result, progress []byte
 }
 
 // settlement is an ack, a nack or a transaction of one delivery.
 type settlement struct {
 	receipt     string
 	disposition disposition
+	// value is the message's result for an ack, or nil.
+	value []byte
 	// span is the one that waits for the answer.
 	span trace.SpanContext
 	// job and the fields below are unset if a session returns an unstarted message.
@@ -88,6 +97,7 @@ func (c *Client) delivery(queue string, wire *bbqv1.Delivery, session *session) 
 			FairnessKey:     message.GetFairnessKey(),
 			Priority:        message.GetPriority(),
 			DeduplicationID: message.GetDeduplicationId(),
+			ID:              message.GetId(),
 		},
 		Queue:          queue,
 		Sequence:       wire.GetSequence(),
@@ -139,11 +149,19 @@ func (d *Delivery) DeadLetter(ctx context.Context, reason string) error {
 // AckAndPublish atomically acks the message and publishes others to a queue of the same namespace. If it
 // fails, the delivery can still be acked or nacked.
 func (d *Delivery) AckAndPublish(ctx context.Context, queue string, messages ...Message) error {
-	protos, err := toProtos(messages...)
-	if err == nil {
-		_, err = d.transact(ctx, toQueue(queue, protos))
-	}
+	_, err := d.AckAndPublishAll(ctx, queue, messages...)
 	return err
+}
+
+// AckAndPublishAll is [Delivery.AckAndPublish] with a result for each message, which says whether it was a
+// duplicate.
+func (d *Delivery) AckAndPublishAll(ctx context.Context, queue string, messages ...Message) ([]Published, error) {
+	protos, err := toProtos(messages...)
+	if err != nil {
+		return nil, err
+	}
+	response, err := d.transact(ctx, toQueue(queue, protos))
+	return allPublished(response.GetResults()), err
 }
 
 // AckAndPublishToTopic is [Delivery.AckAndPublish] for a topic. It returns for each message the queues that
@@ -165,11 +183,25 @@ func (d *Delivery) Extend(ctx context.Context, lease time.Duration) error {
 	if d.Receipt == "" {
 		return nil
 	}
-	failed, err := d.client.Extend(ctx, d.Queue, []string{d.Receipt}, lease)
-	if err == nil && len(failed) > 0 {
-		return failed[0]
+	_, progress := d.reports()
+	response, err := d.client.Queues.Extend(ctx, &bbqv1.ExtendRequest{Queue: d.Queue,
+		Receipts: []string{d.Receipt}, LeaseDuration: duration(lease), Progress: byReceipt(d.Receipt, progress)})
+	if len(response.GetCancelled()) > 0 {
+		d.requestCancel()
+	}
+	if failed := response.GetFailures(); len(failed) > 0 {
+		return receiptError(failed[0])
 	}
 	return err
+}
+
+// CancelRequested reports whether [Client.CancelMessage] was called for this message. Its lease goes on. An ack
+// still makes it succeed, and any nack ends it as cancelled. A delivery from [Client.Receive] learns this from
+// [Delivery.Extend].
+func (d *Delivery) CancelRequested() bool {
+	d.mutex.Lock()
+	defer d.mutex.Unlock()
+	return d.isCancelRequested
 }
 
 // Settled reports whether this delivery has been settled, or a settlement is in flight.
@@ -205,7 +237,7 @@ func (d *Delivery) unclaim() {
 	d.mutex.Lock()
 	defer d.mutex.Unlock()
 	d.settled = nil
-	d.cancelIfLost()
+	d.cancelIfDue()
 }
 
 func (d *Delivery) settle(ctx context.Context, disposition disposition) error {
@@ -275,6 +307,9 @@ func (d *Delivery) startSettlement(
 	ctx context.Context, disposition disposition, onOutcome func(error),
 ) (_ *settlement, needsCall bool) {
 	own := &settlement{receipt: d.Receipt, disposition: disposition, job: d, done: make(chan struct{})}
+	if disposition.ack {
+		own.value, _ = d.reports()
+	}
 	if earlier := d.claim(own); earlier != nil {
 		return earlier, false
 	}
@@ -292,7 +327,8 @@ func (d *Delivery) callSettlement(ctx context.Context, own *settlement) {
 	if own.span.IsValid() {
 		ctx = trace.ContextWithSpanContext(ctx, own.span)
 	}
-	failed, err := d.client.settle(ctx, d.Queue, []string{d.Receipt}, own.disposition)
+	results := byReceipt(d.Receipt, own.value)
+	failed, err := d.client.settle(ctx, d.Queue, []string{d.Receipt}, own.disposition, results)
 	if err != nil {
 		d.unclaim()
 	} else if len(failed) > 0 {
@@ -310,7 +346,10 @@ func (d *Delivery) transact(
 	}
 	request := &bbqv1.TransactRequest{Publishes: []*bbqv1.PublishRequest{publish}}
 	if d.isLeased() {
-		request.Acks = []*bbqv1.AckRequest{{Queue: d.Queue, Receipts: []string{d.Receipt}}}
+		result, _ := d.reports()
+		request.Acks = []*bbqv1.AckRequest{
+			{Queue: d.Queue, Receipts: []string{d.Receipt}, Results: byReceipt(d.Receipt, result)},
+		}
 	}
 	response, err := d.callTransact(ctx, request)
 	if errors.Is(err, ErrLeaseLost) {
@@ -346,12 +385,19 @@ func (d *Delivery) callTransact(
 	return response.GetPublishes()[0], err
 }
 
-// onLoss registers the function that cancels the handler when the lease is lost.
-func (d *Delivery) onLoss(cancel context.CancelCauseFunc) {
+// onStop registers the functions that cancel the handler when the lease is lost, and after a CancelMessage.
+func (d *Delivery) onStop(cancel, interrupt context.CancelCauseFunc) {
 	d.mutex.Lock()
 	defer d.mutex.Unlock()
-	d.cancel = cancel
-	d.cancelIfLost()
+	d.cancel, d.interrupt = cancel, interrupt
+	d.cancelIfDue()
+}
+
+func (d *Delivery) requestCancel() {
+	d.mutex.Lock()
+	defer d.mutex.Unlock()
+	d.isCancelRequested = true
+	d.cancelIfDue()
 }
 
 func (d *Delivery) markLost(cause error) {
@@ -359,15 +405,19 @@ func (d *Delivery) markLost(cause error) {
 	defer d.mutex.Unlock()
 	if d.lost == nil {
 		d.lost = cause
-		d.cancelIfLost()
+		d.cancelIfDue()
 	}
 }
 
-// cancelIfLost spares a handler that has settled its message, because the settlement itself ends the lease.
-func (d *Delivery) cancelIfLost() {
-	if d.lost != nil && d.settled == nil && d.cancel != nil && !d.isCancelled {
+// cancelIfDue spares a handler that has settled its message, because the settlement itself ends the lease.
+func (d *Delivery) cancelIfDue() {
+	switch {
+	case d.settled != nil || d.cancel == nil || d.isCancelled:
+	case d.lost != nil:
 		d.isCancelled = true
 		d.cancel(d.lost)
+	case d.isCancelRequested:
+		d.interrupt(ErrCancelled)
 	}
 }
 

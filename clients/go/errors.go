@@ -27,6 +27,11 @@ var (
 	// ErrLeaseLost means that this consumer no longer holds a message. It is wrapped by the cause of the
 	// handler's context in that case, and by the error of a late settlement.
 	ErrLeaseLost = errors.New("the lease is lost: another consumer may have the message")
+	// ErrCancelled is the cause of a handler's context after [Client.CancelMessage].
+	ErrCancelled = errors.New("the message was cancelled")
+	// ErrMessageNotFound is wrapped by the error for an ID that no message of the queue has, or whose outcome is
+	// older than the queue's [OutcomeRetention].
+	ErrMessageNotFound = errors.New("no message has this ID")
 )
 
 // Permanent is a handler's error that no retry can fix. The message is dead-lettered immediately, with this
@@ -260,6 +265,8 @@ func serverError(status *connect.Error) *Error {
 		return nil
 	case e.Reason == "STALE_RECEIPT":
 		e.cause = ErrLeaseLost
+	case e.Reason == "MESSAGE_NOT_FOUND":
+		e.cause = ErrMessageNotFound
 	case e.Code == connect.CodeDeadlineExceeded:
 		// The server's timer may fire just before the caller's.
 		e.cause = context.DeadlineExceeded

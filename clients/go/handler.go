@@ -28,6 +28,7 @@ const (
 
 // Handler processes one message. The work must be finished when it returns, because a nil error acks the
 // message. Its context is cancelled if the lease is lost or the grace period ends; then nil does not ack.
+// After [Client.CancelMessage] it is cancelled with the cause [ErrCancelled]; then nil does ack.
 type Handler func(ctx context.Context, job *Delivery) error
 
 // Middleware wraps a handler, for logging or error reporting. It is an option of [Client.Work] that may be

@@ -22,7 +22,13 @@ import (
 const (
 	settlementsMax = 5_000
 	nackGroupsMax  = 250
+	// A heartbeat takes no further result, or progress, once it has this many bytes of them.
+	heartbeatResultBytes   = 128 << 10
+	heartbeatProgressBytes = 64 << 10
 )
+
+// progressDelay is how long a progress waits for later ones.
+const progressDelay = 100 * time.Millisecond
 
 // heartbeat is a request, and what is needed to apply its answer.
 type heartbeat struct {
@@ -52,6 +58,46 @@ func (s *session) reportBusySlots() {
 	if s.owner.busySlots(s) != s.reportedBusySlots {
 		s.requestHeartbeat()
 	}
+}
+
+// reportProgress sends a message's latest progress with the next heartbeat. It takes the lock.
+func (s *session) reportProgress(job *Delivery) {
+	s.owner.Lock()
+	defer s.owner.Unlock()
+	s.progressed[job] = struct{}{}
+	if s.isProgressScheduled {
+		return
+	}
+	s.isProgressScheduled = true
+	time.AfterFunc(progressDelay, func() {
+		s.owner.Lock()
+		defer s.owner.Unlock()
+		s.isProgressScheduled = false
+		if len(s.progressed) > 0 {
+			s.requestHeartbeat()
+		}
+	})
+}
+
+// takeProgress removes the unsent progress that fits into one heartbeat. That of a settled message is dropped.
+func (s *session) takeProgress() map[string][]byte {
+	if len(s.progressed) == 0 {
+		return nil
+	}
+	taken, size := map[string][]byte{}, 0
+	for job := range s.progressed {
+		if size >= heartbeatProgressBytes {
+			s.requestHeartbeat()
+			break
+		}
+		delete(s.progressed, job)
+		if s.started[job.Receipt] != nil {
+			_, progress := job.reports()
+			taken[job.Receipt] = progress
+			size += len(job.Receipt) + len(progress)
+		}
+	}
+	return taken
 }
 
 func (s *session) status(state bbqv1.WorkerState) *bbqv1.WorkerStatus {
@@ -132,6 +178,7 @@ func (s *session) nextHeartbeat() *heartbeat {
 		request.Renewal = s.renewal()
 	}
 	s.isHeartbeatDue, s.isRenewalDue = false, false
+	request.Progress = s.takeProgress()
 	return beat
 }
 
@@ -139,9 +186,17 @@ func (s *session) nextHeartbeat() *heartbeat {
 // group.
 func addSettlements(request *bbqv1.HeartbeatRequest, pending []*settlement) []*settlement {
 	groups := map[disposition]*bbqv1.NackRequest{}
-	count := 0
-	for ; count < min(len(pending), settlementsMax) && len(groups) < nackGroupsMax; count++ {
+	count, resultBytes := 0, 0
+	isFull := func() bool { return len(groups) >= nackGroupsMax || resultBytes >= heartbeatResultBytes }
+	for ; count < min(len(pending), settlementsMax) && !isFull(); count++ {
 		one := pending[count]
+		if one.value != nil {
+			if request.Results == nil {
+				request.Results = map[string][]byte{}
+			}
+			request.Results[one.receipt] = one.value
+			resultBytes += len(one.receipt) + len(one.value)
+		}
 		if one.disposition.ack {
 			request.Acks = append(request.Acks, one.receipt)
 			continue
@@ -191,6 +246,11 @@ func (s *session) prepareRepeat(beat *heartbeat, failure *Error) (holdsNothing b
 		beat.stream.cancel(nil)
 	}
 	s.isRenewalDue = s.isRenewalDue || beat.request.GetRenewal() != nil
+	for receipt := range beat.request.GetProgress() {
+		if job := s.started[receipt]; job != nil {
+			s.progressed[job] = struct{}{}
+		}
+	}
 	s.requestHeartbeat()
 	return len(s.started) == 0 && len(s.pending) == 0
 }
@@ -234,6 +294,7 @@ func (s *session) conclude(beat *heartbeat, response *bbqv1.HeartbeatResponse, f
 	for _, rejection := range rejected {
 		s.lose(rejection)
 	}
+	s.requestCancels(response.GetCancelled())
 	// If another renewal has become due meanwhile, a lease may have expired since this one.
 	if beat.request.GetRenewal() != nil && !s.isRenewalDue {
 		s.validUntil = beat.sentAt.Add(response.GetLeaseDuration().AsDuration())

@@ -21,6 +21,7 @@ import (
 	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/propagation"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
@@ -113,12 +114,15 @@ func (i *interceptor) waitUntilConnected(ctx context.Context) error {
 	}
 }
 
+// longPoll is a request of Receive or GetMessage.
+type longPoll interface{ GetWait() *durationpb.Duration }
+
 func (i *interceptor) WrapUnary(next connect.UnaryFunc) connect.UnaryFunc {
 	return func(ctx context.Context, request connect.AnyRequest) (connect.AnyResponse, error) {
 		limit := Deadline
 		switch message := request.Any().(type) {
-		case *bbqv1.ReceiveRequest:
-			limit += message.GetWait().AsDuration()
+		case longPoll:
+			limit += max(message.GetWait().AsDuration(), 0)
 			var cancel context.CancelCauseFunc
 			ctx, cancel = context.WithCancelCause(ctx)
 			defer cancel(nil)

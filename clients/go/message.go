@@ -31,13 +31,22 @@ type Message struct {
 	FairnessKey string
 	// Priority is 0 to 9. Higher priorities are delivered first.
 	Priority uint32
-	// Delay postpones the first delivery, by at most 30 days.
+	// Delay postpones the first delivery, by at most 10 years.
 	Delay time.Duration
+	// DeliverAt postpones the first delivery until this time on the server's clock, at most 10 years ahead. The
+	// zero time means none. It cannot be combined with Delay.
+	DeliverAt time.Time
 	// TimeToLive makes the message expire if it is not delivered in time; 0 means the queue's [TimeToLive].
 	TimeToLive time.Duration
 	// DeduplicationID is at most 256 bytes. Within the queue's [DeduplicationWindow], messages with the same
 	// ID are stored once.
 	DeduplicationID string
+	// ID names the message in its queue, for [Client.GetMessage] and [Client.CancelMessage]; at most 256 bytes.
+	// While a message with this ID is unfinished, another is not stored, and its publish says Duplicate.
+	ID string
+	// Replace takes the place of an unfinished message with the same ID. A running one may finish first, but is
+	// not retried.
+	Replace bool
 
 	// invalid is why [JSON] could not encode the body, or nil.
 	invalid error
@@ -94,7 +103,7 @@ func validate[T any](body []byte, value *T) error {
 }
 
 func (m Message) wire() *bbqv1.Message {
-	return &bbqv1.Message{
+	wire := &bbqv1.Message{
 		Body:            m.Body,
 		Attributes:      m.Attributes,
 		OrderingKey:     m.OrderingKey,
@@ -103,7 +112,15 @@ func (m Message) wire() *bbqv1.Message {
 		Delay:           duration(m.Delay),
 		TimeToLive:      duration(m.TimeToLive),
 		DeduplicationId: m.DeduplicationID,
+		Id:              m.ID,
 	}
+	if m.Replace {
+		wire.IfExists = bbqv1.IfExists_IF_EXISTS_REPLACE
+	}
+	if !m.DeliverAt.IsZero() {
+		wire.DeliverAt = timestamppb.New(m.DeliverAt)
+	}
+	return wire
 }
 
 func fromWire(wire *bbqv1.Message) Message {
@@ -116,6 +133,9 @@ func fromWire(wire *bbqv1.Message) Message {
 		Delay:           wire.GetDelay().AsDuration(),
 		TimeToLive:      wire.GetTimeToLive().AsDuration(),
 		DeduplicationID: wire.GetDeduplicationId(),
+		ID:              wire.GetId(),
+		Replace:         wire.GetIfExists() == bbqv1.IfExists_IF_EXISTS_REPLACE,
+		DeliverAt:       fromTimestamp(wire.GetDeliverAt()),
 	}
 }
 
@@ -125,7 +145,7 @@ func (m Message) check() error {
 		return fmt.Errorf("cannot encode a message as JSON: %w", m.invalid)
 	}
 	isValid := utf8.ValidString(m.OrderingKey) && utf8.ValidString(m.FairnessKey) &&
-		utf8.ValidString(m.DeduplicationID)
+		utf8.ValidString(m.DeduplicationID) && utf8.ValidString(m.ID)
 	for name, value := range m.Attributes {
 		isValid = isValid && utf8.ValidString(name) && utf8.ValidString(value)
 	}

@@ -17,7 +17,8 @@ import (
 type Published struct {
 	// Sequence is the message's sequence number in the queue.
 	Sequence uint64
-	// Duplicate is true if the deduplication ID was already known. Sequence is then the earlier message's.
+	// Duplicate is true if nothing was stored, because the DeduplicationID was already known, or an unfinished
+	// message has the same ID. Sequence is then the earlier message's.
 	Duplicate bool
 }
 
@@ -25,8 +26,8 @@ type Published struct {
 // Attributes, also after an error.
 //
 // Concurrent publishes to one queue share calls. A message waits up to 2 ms for the answer to an earlier call,
-// or for as long as a call with its OrderingKey is in flight. Each keeps its own result, deadline and span.
-// Headers from [connect.NewClientContext] are not sent; [Client.PublishAll] sends them.
+// or for as long as a call with its OrderingKey or ID is in flight. Each keeps its own result, deadline and
+// span. Headers from [connect.NewClientContext] are not sent; [Client.PublishAll] sends them.
 func (c *Client) Publish(ctx context.Context, queue string, message Message) (Published, error) {
 	protos, err := toProtos(message)
 	if err != nil {
@@ -53,11 +54,14 @@ func (c *Client) PublishAll(ctx context.Context, queue string, messages ...Messa
 	if err != nil {
 		return nil, err
 	}
-	published := make([]Published, len(results))
-	for i, result := range results {
-		published[i] = toPublished(result)
+	return allPublished(results), nil
+}
+
+func allPublished(results []*bbqv1.PublishResult) (published []Published) {
+	for _, result := range results {
+		published = append(published, toPublished(result))
 	}
-	return published, nil
+	return published
 }
 
 func toPublished(result *bbqv1.PublishResult) Published {

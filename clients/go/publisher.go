@@ -21,7 +21,7 @@ type (
 	// of its own.
 	MaxCallBytes int
 	// MaxCalls is the most concurrent calls: 1 by default. More than one hides the round trip but keeps
-	// the order only among messages with the same OrderingKey.
+	// the order only among messages with the same OrderingKey or ID.
 	MaxCalls int
 	// MaxUnconfirmed is how many messages may be unconfirmed before [Publisher.Publish] waits: 10,000 by
 	// default.

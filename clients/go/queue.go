@@ -122,6 +122,9 @@ type (
 	Paused bool
 	// Description is free text of at most 256 bytes.
 	Description string
+	// OutcomeRetention is how long the outcome of a message with a [Message.ID] is kept: 1 s to 365 days; 0 means
+	// 3 days.
+	OutcomeRetention time.Duration
 )
 
 func (o Ordering) set(settings *bbqv1.QueueSettings) string {
@@ -246,6 +249,11 @@ func (c CircuitBreaker) set(settings *bbqv1.QueueSettings) string {
 func (m MaxInFlightPerKey) set(settings *bbqv1.QueueSettings) string {
 	settings.MaxInFlightPerKey = uint32(m)
 	return "max_in_flight_per_key"
+}
+
+func (o OutcomeRetention) set(settings *bbqv1.QueueSettings) string {
+	settings.OutcomeRetention = duration(time.Duration(o))
+	return "outcome_retention"
 }
 
 // EnsureQueue creates the queue or, if it exists, updates those of the given settings that differ. Other

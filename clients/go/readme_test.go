@@ -10,7 +10,7 @@ import (
 )
 
 // The README's commands install this checkout into an empty directory, and its programs compile there. The
-// last one, which uses only generated code, also runs.
+// last two, about jobs with an ID and about generated code, also run.
 func TestTheReadmeWorksAsPrinted(t *testing.T) {
 	page, err := os.ReadFile("README.md")
 	if err != nil {
@@ -37,7 +37,7 @@ func TestTheReadmeWorksAsPrinted(t *testing.T) {
 	}
 	run(strings.ReplaceAll(install[0], "/path/to/this/checkout/clients/go", here))
 	programs := blocks(string(page), "go")
-	if len(programs) != 4 {
+	if len(programs) != 5 {
 		t.Fatalf("%d programs", len(programs))
 	}
 	for i, program := range programs {
@@ -57,7 +57,8 @@ func TestTheReadmeWorksAsPrinted(t *testing.T) {
 	t.Setenv(tokenVariable, serverProfile.Token)
 	ca := must(serverProfile.pem("ca", serverProfile.CA))
 	t.Setenv(caVariable, writeFile(directory, "ca.pem", string(ca)))
-	run(`test "$(go run ./program3)" = hello`)
+	run(`test "$(go run ./program3)" = "succeeded /exports/export-7.csv"`)
+	run(`test "$(go run ./program4)" = hello`)
 	counts(t, client, "jobs", 0, 0)
 }
 

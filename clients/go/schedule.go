@@ -20,8 +20,9 @@ type ScheduleSpec struct {
 	TimeZone string
 	// Queue must exist, in the namespace of the schedule.
 	Queue string
-	// Message has at most 16 KiB, and no DeduplicationID. The server adds the attributes bbq-schedule and
-	// bbq-scheduled-at.
+	// Message has at most 16 KiB, and no DeduplicationID or DeliverAt. The server adds the attributes
+	// bbq-schedule and bbq-scheduled-at. With an ID, runs never overlap: a time is skipped while the last run is
+	// unfinished or, with Replace, one run waits for it.
 	Message Message
 	// SkipMissed publishes nothing for missed times. By default, one message stands for all of them.
 	SkipMissed bool
@@ -39,7 +40,7 @@ type Schedule struct {
 	CreatedAt time.Time
 	// NextRuns has the next three times, or none while the schedule is paused.
 	NextRuns []time.Time
-	// Fired counts the published messages, and Skipped the missed times without one.
+	// Fired counts the published messages, and Skipped the times without one.
 	Fired, Skipped uint64
 	// LastFiredAt and LastSkippedAt are zero if that has never happened.
 	LastFiredAt, LastSkippedAt time.Time
@@ -126,6 +127,13 @@ func (c *Client) ListSchedules(ctx context.Context, queue string) ([]Schedule, e
 			return schedules, nil
 		}
 	}
+}
+
+// RunSchedule publishes a schedule's message now, even if it is paused. It fails with SCHEDULE_NOT_FOUND if
+// there is none.
+func (c *Client) RunSchedule(ctx context.Context, name string) (Published, error) {
+	response, err := c.Admin.RunSchedule(ctx, &bbqv1.RunScheduleRequest{Name: name})
+	return Published{response.GetSequence(), response.GetDuplicate()}, err
 }
 
 // DeleteSchedule deletes a schedule; its messages stay. It fails with SCHEDULE_NOT_FOUND if there is none.

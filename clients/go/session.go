@@ -82,6 +82,9 @@ type session struct {
 	started map[string]*Delivery
 	// pending has the settlements that the server has not answered, oldest first.
 	pending []*settlement
+	// progressed has the messages whose latest progress is not sent.
+	progressed          map[*Delivery]struct{}
+	isProgressScheduled bool
 
 	// validUntil is how long the leases of the waiting messages certainly last.
 	validUntil                   time.Time
@@ -94,7 +97,7 @@ type session struct {
 func newSession(client *Client, queue string, options consumerOptions, owner owner) *session {
 	s := &session{client: client, queue: queue, id: randomID(), options: options, owner: owner,
 		wake: make(chan struct{}, 1), streamsEnded: make(chan struct{}), heartbeatsEnded: make(chan struct{}),
-		state: working, started: map[string]*Delivery{}}
+		state: working, started: map[string]*Delivery{}, progressed: map[*Delivery]struct{}{}}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	go s.runStreams()
 	go s.runHeartbeats()
@@ -323,6 +326,7 @@ func (s *session) receive(stream *sessionStream, response *bbqv1.SubscribeRespon
 			s.lose(receiptError(failure))
 		}
 	}
+	s.requestCancels(response.GetCancelled())
 	if response.GetRecall() || s.state != working {
 		s.returnWaiting()
 	}
@@ -336,15 +340,30 @@ func (s *session) lose(failure *ReceiptError) {
 		job.markLost(failure)
 		return
 	}
-	i := slices.IndexFunc(s.waiting, func(job *Delivery) bool { return job.Receipt == failure.Receipt })
-	if i < 0 {
-		return
-	}
-	s.waiting = slices.Delete(s.waiting, i, i+1)
-	if failure.Reason == "EXPIRED" || failure.Reason == "TIMED_OUT" {
+	if s.removeWaiting(failure.Receipt) && (failure.Reason == "EXPIRED" || failure.Reason == "TIMED_OUT") {
 		// This refunds the attempt, unless another consumer has the message by now.
 		s.returnUnstarted(failure.Receipt)
 	}
+}
+
+// requestCancels tells the handlers of started messages, and returns waiting ones.
+func (s *session) requestCancels(receipts []string) {
+	for _, receipt := range receipts {
+		if job := s.started[receipt]; job != nil {
+			job.requestCancel()
+		} else if s.removeWaiting(receipt) {
+			s.returnUnstarted(receipt)
+		}
+	}
+}
+
+// removeWaiting reports whether the message was waiting.
+func (s *session) removeWaiting(receipt string) bool {
+	i := slices.IndexFunc(s.waiting, func(job *Delivery) bool { return job.Receipt == receipt })
+	if i >= 0 {
+		s.waiting = slices.Delete(s.waiting, i, i+1)
+	}
+	return i >= 0
 }
 
 func (s *session) returnWaiting() {

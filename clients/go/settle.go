@@ -121,17 +121,17 @@ func (c *Client) settleTraced(
 	ctx context.Context, queue string, receipts []string, disposition disposition,
 ) ([]*ReceiptError, error) {
 	ctx, span := startSettle(ctx, queue, receipts, disposition)
-	failed, err := c.settle(ctx, queue, receipts, disposition)
+	failed, err := c.settle(ctx, queue, receipts, disposition, nil)
 	span.end(err)
 	return failed, err
 }
 
 func (c *Client) settle(
-	ctx context.Context, queue string, receipts []string, disposition disposition,
+	ctx context.Context, queue string, receipts []string, disposition disposition, results map[string][]byte,
 ) ([]*ReceiptError, error) {
 	return inChunks(receipts, func(part []string) ([]*bbqv1.ReceiptFailure, error) {
 		if disposition.ack {
-			response, err := c.Queues.Ack(ctx, &bbqv1.AckRequest{Queue: queue, Receipts: part})
+			response, err := c.Queues.Ack(ctx, &bbqv1.AckRequest{Queue: queue, Receipts: part, Results: results})
 			return response.GetFailures(), err
 		}
 		request := disposition.nackRequest()

@@ -19,6 +19,11 @@ func init() {
 	testhook.Flush = func(job any) {
 		<-job.(*Delivery).client.writes.ended()
 	}
+	testhook.RequestCancel = func(job any) { job.(*Delivery).requestCancel() }
+	testhook.Progress = func(job any) []byte {
+		_, progress := job.(*Delivery).reports()
+		return progress
+	}
 	testhook.Process = func(ctx context.Context, job, handler, middleware any) error {
 		wrapped, err := wrap(handler.(Handler), middleware.([]Middleware))
 		if err == nil {

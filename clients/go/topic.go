@@ -37,6 +37,8 @@ func (b Binding) wire() *bbqv1.Binding {
 type Routed struct {
 	Queue    string
 	Sequence uint64
+	// Duplicate is true if none of the message's queues has stored it; see [Published]. It is the same for all.
+	Duplicate bool
 }
 
 // CreateTopic creates a topic. It succeeds if the topic exists.
@@ -130,7 +132,7 @@ func toRouted(results []*bbqv1.PublishResult) (routed [][]Routed) {
 
 func queuesOf(result *bbqv1.PublishResult) (queues []Routed) {
 	for _, one := range result.GetRouted() {
-		queues = append(queues, Routed{one.GetQueue(), one.GetSequence()})
+		queues = append(queues, Routed{one.GetQueue(), one.GetSequence(), result.GetDuplicate()})
 	}
 	return queues
 }

@@ -5,6 +5,7 @@ package bbq
 // Invariants:
 //   - A handler owns its slot until it returns, even if it was cancelled.
 //   - The worker does not settle the message of a cancelled handler, which may have returned unfinished.
+//   - CancelMessage is only a request: the handler's result still settles, and its error is no failure.
 
 import (
 	"cmp"
@@ -51,6 +52,9 @@ var errGraceOver = errors.New("the worker is stopping and its grace period has e
 // settles nothing, even if it is nil: the message is redelivered, unless the handler has settled it itself. It
 // keeps its slot until it returns. No handler is cancelled because the server is out of reach, and its result
 // is sent when the server is back.
+//
+// [Client.CancelMessage] cancels the handler's context too, with the cause [ErrCancelled], but the lease goes on.
+// Then nil still acks the message, and an error ends it as cancelled without being logged.
 //
 // When ctx ends or the client is closed, Work accepts no more messages and returns those that no handler has
 // started. Running handlers get the [GraceTime] to finish. Then their contexts are cancelled, they get 2 s to
@@ -261,16 +265,22 @@ func process(ctx context.Context, job *Delivery, handler Handler) {
 	ctx, span := startDeliverySpan(ctx, trace.SpanKindConsumer, "process", "process", job)
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	job.onLoss(func(cause error) {
+	// Only the end of ctx voids the handler's result.
+	handlerCtx, interrupt := context.WithCancelCause(ctx)
+	defer interrupt(nil)
+	onLoss := func(cause error) {
 		cancel(cause)
 		// The log's handler is the application's code, which must not run under the session's lock.
 		what := "bbq: a lease was lost, so its handler is cancelled; it keeps its slot until it returns"
 		go log(ctx, slog.LevelWarn, what, job, cause)
-	})
+	}
+	job.onStop(onLoss, interrupt)
 	var failure *report
-	if err := handler(ctx, job); err != nil {
+	if err := handler(handlerCtx, job); err != nil {
 		failure = newReport(err)
-		span.setError(failure.spanType, failure.message)
+		if !job.CancelRequested() {
+			span.setError(failure.spanType, failure.message)
+		}
 	}
 	span.End()
 	switch {
@@ -287,6 +297,8 @@ func process(ctx context.Context, job *Delivery, handler Handler) {
 func handleFailure(ctx context.Context, job *Delivery, err *report) disposition {
 	nack := disposition{reason: err.reason(), deadLetter: err.isPermanent}
 	switch {
+	case job.CancelRequested():
+		// Any nack ends the message as cancelled.
 	case job.Settled():
 		log(ctx, slog.LevelError, "bbq: a handler failed after its own ack or nack, so no nack follows", job,
 			err)

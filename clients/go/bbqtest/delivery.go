@@ -38,6 +38,8 @@ type Outcome struct {
 	Published []Published
 	// Extensions has the argument of each Extend.
 	Extensions []time.Duration
+	// Result is that of the ack, and Progress the latest. Only a message with an ID can have them.
+	Result, Progress []byte
 }
 
 // Published is a message for a queue, or for a topic with a routing key.
@@ -76,11 +78,15 @@ func (d *Delivery) Run(ctx context.Context, handler bbq.Handler, middleware ...b
 	return d.Outcome()
 }
 
+// CancelMessage asks the handler to stop, as [bbq.Client.CancelMessage] does. It may come before or during Run.
+func (d *Delivery) CancelMessage() { testhook.RequestCancel(d.Delivery) }
+
 // Outcome returns what has happened to the delivery so far, including an AckLater.
 func (d *Delivery) Outcome() Outcome {
 	testhook.Flush(d.Delivery)
 	d.recorder.mutex.Lock()
 	defer d.recorder.mutex.Unlock()
+	d.recorder.outcome.Progress = testhook.Progress(d.Delivery)
 	return d.recorder.outcome
 }
 
@@ -92,10 +98,10 @@ type recorder struct {
 	outcome Outcome
 }
 
-func (r *recorder) Ack(context.Context, *bbqv1.AckRequest) (*bbqv1.AckResponse, error) {
+func (r *recorder) Ack(_ context.Context, request *bbqv1.AckRequest) (*bbqv1.AckResponse, error) {
 	r.mutex.Lock()
 	defer r.mutex.Unlock()
-	r.outcome.Settlement = Acked
+	r.outcome.Settlement, r.outcome.Result = Acked, request.GetResults()[request.GetReceipts()[0]]
 	return &bbqv1.AckResponse{}, nil
 }
 
@@ -128,6 +134,9 @@ func (r *recorder) Transact(
 	r.mutex.Lock()
 	defer r.mutex.Unlock()
 	r.outcome.Settlement = Acked
+	for _, ack := range request.GetAcks() {
+		r.outcome.Result = ack.GetResults()[ack.GetReceipts()[0]]
+	}
 	publish, response := request.GetPublishes()[0], new(bbqv1.PublishResponse)
 	for _, wire := range publish.GetMessages() {
 		message := bbq.Message{
@@ -137,6 +146,11 @@ func (r *recorder) Transact(
 			Delay:           wire.GetDelay().AsDuration(),
 			TimeToLive:      wire.GetTimeToLive().AsDuration(),
 			DeduplicationID: wire.GetDeduplicationId(),
+			ID:              wire.GetId(),
+			Replace:         wire.GetIfExists() == bbqv1.IfExists_IF_EXISTS_REPLACE,
+		}
+		if wire.GetDeliverAt() != nil {
+			message.DeliverAt = wire.GetDeliverAt().AsTime()
 		}
 		r.outcome.Published = append(r.outcome.Published,
 			Published{message, publish.GetQueue(), publish.GetTopic(), publish.GetRoutingKey()})

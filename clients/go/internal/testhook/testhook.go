@@ -13,6 +13,10 @@ var (
 	Attach func(job any, queues bbqv1connect.QueueServiceClient) error
 	// Flush waits until an attached *bbq.Delivery has no settlement in flight.
 	Flush func(job any)
+	// RequestCancel tells a *bbq.Delivery of a CancelMessage.
+	RequestCancel func(job any)
+	// Progress returns the latest progress of a *bbq.Delivery, or nil.
+	Progress func(job any) []byte
 	// Process runs a bbq.Handler with a []bbq.Middleware on an attached *bbq.Delivery, as a worker does.
 	Process func(ctx context.Context, job, handler, middleware any) error
 )

@@ -1570,6 +1570,124 @@ func (x *Failure) GetFailedAt() *timestamppb.Timestamp {
 	return nil
 }
 
+type ListOutcomesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// The maximum number of results: at most 1,000. 0 means 100. A page may be short without being the last.
+	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	// `next_page_token` from the previous response; empty for the first page.
+	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListOutcomesRequest) Reset() {
+	*x = ListOutcomesRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListOutcomesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListOutcomesRequest) ProtoMessage() {}
+
+func (x *ListOutcomesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListOutcomesRequest.ProtoReflect.Descriptor instead.
+func (*ListOutcomesRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *ListOutcomesRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *ListOutcomesRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *ListOutcomesRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type ListOutcomesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One page of outcomes, without their `result`. Messages that were purged before their first delivery are not
+	// listed.
+	Outcomes []*MessageStatus `protobuf:"bytes,1,rep,name=outcomes,proto3" json:"outcomes,omitempty"`
+	// The `page_token` for the next page; empty on the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListOutcomesResponse) Reset() {
+	*x = ListOutcomesResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListOutcomesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListOutcomesResponse) ProtoMessage() {}
+
+func (x *ListOutcomesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListOutcomesResponse.ProtoReflect.Descriptor instead.
+func (*ListOutcomesResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *ListOutcomesResponse) GetOutcomes() []*MessageStatus {
+	if x != nil {
+		return x.Outcomes
+	}
+	return nil
+}
+
+func (x *ListOutcomesResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
 type ListLeasesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue name.
@@ -1584,7 +1702,7 @@ type ListLeasesRequest struct {
 
 func (x *ListLeasesRequest) Reset() {
 	*x = ListLeasesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1596,7 +1714,7 @@ func (x *ListLeasesRequest) String() string {
 func (*ListLeasesRequest) ProtoMessage() {}
 
 func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1609,7 +1727,7 @@ func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesRequest.ProtoReflect.Descriptor instead.
 func (*ListLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{20}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListLeasesRequest) GetQueue() string {
@@ -1645,7 +1763,7 @@ type ListLeasesResponse struct {
 
 func (x *ListLeasesResponse) Reset() {
 	*x = ListLeasesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1657,7 +1775,7 @@ func (x *ListLeasesResponse) String() string {
 func (*ListLeasesResponse) ProtoMessage() {}
 
 func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1670,7 +1788,7 @@ func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesResponse.ProtoReflect.Descriptor instead.
 func (*ListLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{21}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListLeasesResponse) GetLeases() []*Lease {
@@ -1712,7 +1830,7 @@ type Lease struct {
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1724,7 +1842,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1737,7 +1855,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{22}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Lease) GetSequence() uint64 {
@@ -1810,7 +1928,7 @@ type ListConsumersRequest struct {
 
 func (x *ListConsumersRequest) Reset() {
 	*x = ListConsumersRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1822,7 +1940,7 @@ func (x *ListConsumersRequest) String() string {
 func (*ListConsumersRequest) ProtoMessage() {}
 
 func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1835,7 +1953,7 @@ func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumersRequest.ProtoReflect.Descriptor instead.
 func (*ListConsumersRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{23}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListConsumersRequest) GetQueue() string {
@@ -1871,7 +1989,7 @@ type ListConsumersResponse struct {
 
 func (x *ListConsumersResponse) Reset() {
 	*x = ListConsumersResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1883,7 +2001,7 @@ func (x *ListConsumersResponse) String() string {
 func (*ListConsumersResponse) ProtoMessage() {}
 
 func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1896,7 +2014,7 @@ func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumersResponse.ProtoReflect.Descriptor instead.
 func (*ListConsumersResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{24}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListConsumersResponse) GetConsumers() []*Consumer {
@@ -1944,7 +2062,7 @@ type Consumer struct {
 
 func (x *Consumer) Reset() {
 	*x = Consumer{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1956,7 +2074,7 @@ func (x *Consumer) String() string {
 func (*Consumer) ProtoMessage() {}
 
 func (x *Consumer) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1969,7 +2087,7 @@ func (x *Consumer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Consumer.ProtoReflect.Descriptor instead.
 func (*Consumer) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{25}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Consumer) GetQueue() string {
@@ -2063,7 +2181,7 @@ type FailureFilter struct {
 
 func (x *FailureFilter) Reset() {
 	*x = FailureFilter{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2075,7 +2193,7 @@ func (x *FailureFilter) String() string {
 func (*FailureFilter) ProtoMessage() {}
 
 func (x *FailureFilter) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2088,7 +2206,7 @@ func (x *FailureFilter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailureFilter.ProtoReflect.Descriptor instead.
 func (*FailureFilter) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{26}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *FailureFilter) GetGroupId() string {
@@ -2119,7 +2237,7 @@ type ListFailuresRequest struct {
 
 func (x *ListFailuresRequest) Reset() {
 	*x = ListFailuresRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2131,7 +2249,7 @@ func (x *ListFailuresRequest) String() string {
 func (*ListFailuresRequest) ProtoMessage() {}
 
 func (x *ListFailuresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2144,7 +2262,7 @@ func (x *ListFailuresRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFailuresRequest.ProtoReflect.Descriptor instead.
 func (*ListFailuresRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{27}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListFailuresRequest) GetQueue() string {
@@ -2183,7 +2301,7 @@ type ListFailuresResponse struct {
 
 func (x *ListFailuresResponse) Reset() {
 	*x = ListFailuresResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2195,7 +2313,7 @@ func (x *ListFailuresResponse) String() string {
 func (*ListFailuresResponse) ProtoMessage() {}
 
 func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2208,7 +2326,7 @@ func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFailuresResponse.ProtoReflect.Descriptor instead.
 func (*ListFailuresResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{28}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ListFailuresResponse) GetGroups() []*FailureGroup {
@@ -2251,7 +2369,7 @@ type FailureGroup struct {
 
 func (x *FailureGroup) Reset() {
 	*x = FailureGroup{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2263,7 +2381,7 @@ func (x *FailureGroup) String() string {
 func (*FailureGroup) ProtoMessage() {}
 
 func (x *FailureGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2276,7 +2394,7 @@ func (x *FailureGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailureGroup.ProtoReflect.Descriptor instead.
 func (*FailureGroup) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{29}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *FailureGroup) GetId() string {
@@ -2337,7 +2455,7 @@ type FailedMessage struct {
 
 func (x *FailedMessage) Reset() {
 	*x = FailedMessage{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2349,7 +2467,7 @@ func (x *FailedMessage) String() string {
 func (*FailedMessage) ProtoMessage() {}
 
 func (x *FailedMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2362,7 +2480,7 @@ func (x *FailedMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailedMessage.ProtoReflect.Descriptor instead.
 func (*FailedMessage) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{30}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *FailedMessage) GetQueue() string {
@@ -2428,7 +2546,7 @@ type RetryFailuresRequest struct {
 
 func (x *RetryFailuresRequest) Reset() {
 	*x = RetryFailuresRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2440,7 +2558,7 @@ func (x *RetryFailuresRequest) String() string {
 func (*RetryFailuresRequest) ProtoMessage() {}
 
 func (x *RetryFailuresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2453,7 +2571,7 @@ func (x *RetryFailuresRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryFailuresRequest.ProtoReflect.Descriptor instead.
 func (*RetryFailuresRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{31}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *RetryFailuresRequest) GetQueue() string {
@@ -2491,7 +2609,7 @@ type RetryFailuresResponse struct {
 
 func (x *RetryFailuresResponse) Reset() {
 	*x = RetryFailuresResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2503,7 +2621,7 @@ func (x *RetryFailuresResponse) String() string {
 func (*RetryFailuresResponse) ProtoMessage() {}
 
 func (x *RetryFailuresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2516,7 +2634,7 @@ func (x *RetryFailuresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryFailuresResponse.ProtoReflect.Descriptor instead.
 func (*RetryFailuresResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{32}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *RetryFailuresResponse) GetPromoted() uint64 {
@@ -2554,7 +2672,7 @@ type DeleteFailuresRequest struct {
 
 func (x *DeleteFailuresRequest) Reset() {
 	*x = DeleteFailuresRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2566,7 +2684,7 @@ func (x *DeleteFailuresRequest) String() string {
 func (*DeleteFailuresRequest) ProtoMessage() {}
 
 func (x *DeleteFailuresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2579,7 +2697,7 @@ func (x *DeleteFailuresRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteFailuresRequest.ProtoReflect.Descriptor instead.
 func (*DeleteFailuresRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{33}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *DeleteFailuresRequest) GetQueue() string {
@@ -2615,7 +2733,7 @@ type DeleteFailuresResponse struct {
 
 func (x *DeleteFailuresResponse) Reset() {
 	*x = DeleteFailuresResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2627,7 +2745,7 @@ func (x *DeleteFailuresResponse) String() string {
 func (*DeleteFailuresResponse) ProtoMessage() {}
 
 func (x *DeleteFailuresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2640,7 +2758,7 @@ func (x *DeleteFailuresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteFailuresResponse.ProtoReflect.Descriptor instead.
 func (*DeleteFailuresResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{34}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *DeleteFailuresResponse) GetDeleted() uint64 {
@@ -2675,7 +2793,7 @@ type ExplainDeliveryRequest struct {
 
 func (x *ExplainDeliveryRequest) Reset() {
 	*x = ExplainDeliveryRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2687,7 +2805,7 @@ func (x *ExplainDeliveryRequest) String() string {
 func (*ExplainDeliveryRequest) ProtoMessage() {}
 
 func (x *ExplainDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2700,7 +2818,7 @@ func (x *ExplainDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*ExplainDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{35}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ExplainDeliveryRequest) GetQueue() string {
@@ -2753,7 +2871,7 @@ type ExplainDeliveryResponse struct {
 
 func (x *ExplainDeliveryResponse) Reset() {
 	*x = ExplainDeliveryResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2765,7 +2883,7 @@ func (x *ExplainDeliveryResponse) String() string {
 func (*ExplainDeliveryResponse) ProtoMessage() {}
 
 func (x *ExplainDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2778,7 +2896,7 @@ func (x *ExplainDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*ExplainDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{36}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ExplainDeliveryResponse) GetBlockedReason() BlockedReason {
@@ -2815,7 +2933,7 @@ type MessageFilter struct {
 
 func (x *MessageFilter) Reset() {
 	*x = MessageFilter{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2827,7 +2945,7 @@ func (x *MessageFilter) String() string {
 func (*MessageFilter) ProtoMessage() {}
 
 func (x *MessageFilter) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2840,7 +2958,7 @@ func (x *MessageFilter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MessageFilter.ProtoReflect.Descriptor instead.
 func (*MessageFilter) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{37}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *MessageFilter) GetState() MessageState {
@@ -2874,7 +2992,7 @@ type DeleteMessagesRequest struct {
 
 func (x *DeleteMessagesRequest) Reset() {
 	*x = DeleteMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2886,7 +3004,7 @@ func (x *DeleteMessagesRequest) String() string {
 func (*DeleteMessagesRequest) ProtoMessage() {}
 
 func (x *DeleteMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2899,7 +3017,7 @@ func (x *DeleteMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMessagesRequest.ProtoReflect.Descriptor instead.
 func (*DeleteMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{38}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *DeleteMessagesRequest) GetQueue() string {
@@ -2944,7 +3062,7 @@ type DeleteMessagesResponse struct {
 
 func (x *DeleteMessagesResponse) Reset() {
 	*x = DeleteMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2956,7 +3074,7 @@ func (x *DeleteMessagesResponse) String() string {
 func (*DeleteMessagesResponse) ProtoMessage() {}
 
 func (x *DeleteMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2969,7 +3087,7 @@ func (x *DeleteMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMessagesResponse.ProtoReflect.Descriptor instead.
 func (*DeleteMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{39}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *DeleteMessagesResponse) GetDeleted() uint64 {
@@ -3010,7 +3128,7 @@ type PromoteMessagesRequest struct {
 
 func (x *PromoteMessagesRequest) Reset() {
 	*x = PromoteMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3022,7 +3140,7 @@ func (x *PromoteMessagesRequest) String() string {
 func (*PromoteMessagesRequest) ProtoMessage() {}
 
 func (x *PromoteMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3035,7 +3153,7 @@ func (x *PromoteMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteMessagesRequest.ProtoReflect.Descriptor instead.
 func (*PromoteMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{40}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *PromoteMessagesRequest) GetQueue() string {
@@ -3080,7 +3198,7 @@ type PromoteMessagesResponse struct {
 
 func (x *PromoteMessagesResponse) Reset() {
 	*x = PromoteMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3092,7 +3210,7 @@ func (x *PromoteMessagesResponse) String() string {
 func (*PromoteMessagesResponse) ProtoMessage() {}
 
 func (x *PromoteMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3105,7 +3223,7 @@ func (x *PromoteMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteMessagesResponse.ProtoReflect.Descriptor instead.
 func (*PromoteMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{41}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *PromoteMessagesResponse) GetPromoted() uint64 {
@@ -3150,7 +3268,7 @@ type RedriveMessagesRequest struct {
 
 func (x *RedriveMessagesRequest) Reset() {
 	*x = RedriveMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3162,7 +3280,7 @@ func (x *RedriveMessagesRequest) String() string {
 func (*RedriveMessagesRequest) ProtoMessage() {}
 
 func (x *RedriveMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3175,7 +3293,7 @@ func (x *RedriveMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveMessagesRequest.ProtoReflect.Descriptor instead.
 func (*RedriveMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{42}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *RedriveMessagesRequest) GetQueue() string {
@@ -3222,7 +3340,8 @@ type RedriveMessagesResponse struct {
 	// The queue that the messages are moved out of. Empty if `queue` has no dead-letter queue yet.
 	DeadLetterQueue string `protobuf:"bytes,3,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
 	// The number of selected messages that stayed so far, because they were leased, scheduled, retrying or
-	// blocked, had no source queue to return to, or had lost their bodies to disk damage.
+	// blocked, had no source queue to return to, had lost their bodies to disk damage, or because the target has
+	// a newer or unfinished message with their `id`.
 	Skipped       uint64 `protobuf:"varint,4,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3230,7 +3349,7 @@ type RedriveMessagesResponse struct {
 
 func (x *RedriveMessagesResponse) Reset() {
 	*x = RedriveMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3242,7 +3361,7 @@ func (x *RedriveMessagesResponse) String() string {
 func (*RedriveMessagesResponse) ProtoMessage() {}
 
 func (x *RedriveMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3255,7 +3374,7 @@ func (x *RedriveMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveMessagesResponse.ProtoReflect.Descriptor instead.
 func (*RedriveMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{43}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *RedriveMessagesResponse) GetMoved() uint64 {
@@ -3301,7 +3420,7 @@ type Topic struct {
 
 func (x *Topic) Reset() {
 	*x = Topic{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3313,7 +3432,7 @@ func (x *Topic) String() string {
 func (*Topic) ProtoMessage() {}
 
 func (x *Topic) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3326,7 +3445,7 @@ func (x *Topic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Topic.ProtoReflect.Descriptor instead.
 func (*Topic) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{44}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *Topic) GetName() string {
@@ -3366,7 +3485,7 @@ type Binding struct {
 
 func (x *Binding) Reset() {
 	*x = Binding{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3378,7 +3497,7 @@ func (x *Binding) String() string {
 func (*Binding) ProtoMessage() {}
 
 func (x *Binding) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3391,7 +3510,7 @@ func (x *Binding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Binding.ProtoReflect.Descriptor instead.
 func (*Binding) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{45}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Binding) GetQueue() string {
@@ -3425,7 +3544,7 @@ type CreateTopicRequest struct {
 
 func (x *CreateTopicRequest) Reset() {
 	*x = CreateTopicRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3437,7 +3556,7 @@ func (x *CreateTopicRequest) String() string {
 func (*CreateTopicRequest) ProtoMessage() {}
 
 func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3450,7 +3569,7 @@ func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicRequest.ProtoReflect.Descriptor instead.
 func (*CreateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{46}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *CreateTopicRequest) GetName() string {
@@ -3470,7 +3589,7 @@ type CreateTopicResponse struct {
 
 func (x *CreateTopicResponse) Reset() {
 	*x = CreateTopicResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3482,7 +3601,7 @@ func (x *CreateTopicResponse) String() string {
 func (*CreateTopicResponse) ProtoMessage() {}
 
 func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3495,7 +3614,7 @@ func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicResponse.ProtoReflect.Descriptor instead.
 func (*CreateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{47}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *CreateTopicResponse) GetTopic() *Topic {
@@ -3517,7 +3636,7 @@ type ListTopicsRequest struct {
 
 func (x *ListTopicsRequest) Reset() {
 	*x = ListTopicsRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3529,7 +3648,7 @@ func (x *ListTopicsRequest) String() string {
 func (*ListTopicsRequest) ProtoMessage() {}
 
 func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3542,7 +3661,7 @@ func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{48}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ListTopicsRequest) GetPageSize() uint32 {
@@ -3571,7 +3690,7 @@ type ListTopicsResponse struct {
 
 func (x *ListTopicsResponse) Reset() {
 	*x = ListTopicsResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3583,7 +3702,7 @@ func (x *ListTopicsResponse) String() string {
 func (*ListTopicsResponse) ProtoMessage() {}
 
 func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3596,7 +3715,7 @@ func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{49}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ListTopicsResponse) GetTopics() []*Topic {
@@ -3623,7 +3742,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3635,7 +3754,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3648,7 +3767,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{50}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -3666,7 +3785,7 @@ type DeleteTopicResponse struct {
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3678,7 +3797,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3691,7 +3810,7 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{51}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{53}
 }
 
 type CreateBindingRequest struct {
@@ -3706,7 +3825,7 @@ type CreateBindingRequest struct {
 
 func (x *CreateBindingRequest) Reset() {
 	*x = CreateBindingRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3718,7 +3837,7 @@ func (x *CreateBindingRequest) String() string {
 func (*CreateBindingRequest) ProtoMessage() {}
 
 func (x *CreateBindingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3731,7 +3850,7 @@ func (x *CreateBindingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBindingRequest.ProtoReflect.Descriptor instead.
 func (*CreateBindingRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{52}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *CreateBindingRequest) GetTopic() string {
@@ -3756,7 +3875,7 @@ type CreateBindingResponse struct {
 
 func (x *CreateBindingResponse) Reset() {
 	*x = CreateBindingResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3768,7 +3887,7 @@ func (x *CreateBindingResponse) String() string {
 func (*CreateBindingResponse) ProtoMessage() {}
 
 func (x *CreateBindingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3781,7 +3900,7 @@ func (x *CreateBindingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBindingResponse.ProtoReflect.Descriptor instead.
 func (*CreateBindingResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{53}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{55}
 }
 
 type DeleteBindingRequest struct {
@@ -3796,7 +3915,7 @@ type DeleteBindingRequest struct {
 
 func (x *DeleteBindingRequest) Reset() {
 	*x = DeleteBindingRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3808,7 +3927,7 @@ func (x *DeleteBindingRequest) String() string {
 func (*DeleteBindingRequest) ProtoMessage() {}
 
 func (x *DeleteBindingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3821,7 +3940,7 @@ func (x *DeleteBindingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBindingRequest.ProtoReflect.Descriptor instead.
 func (*DeleteBindingRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{54}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *DeleteBindingRequest) GetTopic() string {
@@ -3846,7 +3965,7 @@ type DeleteBindingResponse struct {
 
 func (x *DeleteBindingResponse) Reset() {
 	*x = DeleteBindingResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3858,7 +3977,7 @@ func (x *DeleteBindingResponse) String() string {
 func (*DeleteBindingResponse) ProtoMessage() {}
 
 func (x *DeleteBindingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3871,7 +3990,7 @@ func (x *DeleteBindingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBindingResponse.ProtoReflect.Descriptor instead.
 func (*DeleteBindingResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{55}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{57}
 }
 
 // The configuration of a schedule.
@@ -3887,8 +4006,10 @@ type ScheduleSpec struct {
 	TimeZone string `protobuf:"bytes,2,opt,name=time_zone,json=timeZone,proto3" json:"time_zone,omitempty"`
 	// The queue to publish to. It must exist, and be in the namespace of the schedule. Required.
 	Queue string `protobuf:"bytes,3,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The message to publish: at most 16 KiB, without a `deduplication_id`. The server adds the attributes
-	// `bbq-schedule` (the name) and `bbq-scheduled-at` (the time, in RFC 3339). Default: an empty message.
+	// The message to publish: at most 16 KiB, without a `deduplication_id` or `deliver_at`. The server adds the
+	// attributes `bbq-schedule` (the name) and `bbq-scheduled-at` (the time, in RFC 3339). With an `id`, runs never
+	// overlap: a time is skipped while the last run is unfinished or, with REPLACE, one run waits for it. Default:
+	// an empty message.
 	Message *Message `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
 	// The policy for missed times. Default: FIRE_ONCE.
 	Missed MissedPolicy `protobuf:"varint,5,opt,name=missed,proto3,enum=bbq.v1.MissedPolicy" json:"missed,omitempty"`
@@ -3903,7 +4024,7 @@ type ScheduleSpec struct {
 
 func (x *ScheduleSpec) Reset() {
 	*x = ScheduleSpec{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3915,7 +4036,7 @@ func (x *ScheduleSpec) String() string {
 func (*ScheduleSpec) ProtoMessage() {}
 
 func (x *ScheduleSpec) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3928,7 +4049,7 @@ func (x *ScheduleSpec) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScheduleSpec.ProtoReflect.Descriptor instead.
 func (*ScheduleSpec) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{56}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ScheduleSpec) GetCron() string {
@@ -3998,7 +4119,8 @@ type Schedule struct {
 	LastFiredAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=last_fired_at,json=lastFiredAt,proto3" json:"last_fired_at,omitempty"`
 	// The number of messages that it has published.
 	Fired uint64 `protobuf:"varint,7,opt,name=fired,proto3" json:"fired,omitempty"`
-	// The number of missed times for which it has published nothing. At most 100 are counted for one outage.
+	// The number of times for which it has published nothing, because they were missed or the last run was
+	// unfinished. At most 100 are counted for one outage.
 	Skipped uint64 `protobuf:"varint,8,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	// When it last skipped a time. Unset if it never has.
 	LastSkippedAt *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=last_skipped_at,json=lastSkippedAt,proto3" json:"last_skipped_at,omitempty"`
@@ -4010,7 +4132,7 @@ type Schedule struct {
 
 func (x *Schedule) Reset() {
 	*x = Schedule{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4022,7 +4144,7 @@ func (x *Schedule) String() string {
 func (*Schedule) ProtoMessage() {}
 
 func (x *Schedule) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4035,7 +4157,7 @@ func (x *Schedule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Schedule.ProtoReflect.Descriptor instead.
 func (*Schedule) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{57}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *Schedule) GetName() string {
@@ -4122,7 +4244,7 @@ type CreateScheduleRequest struct {
 
 func (x *CreateScheduleRequest) Reset() {
 	*x = CreateScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4134,7 +4256,7 @@ func (x *CreateScheduleRequest) String() string {
 func (*CreateScheduleRequest) ProtoMessage() {}
 
 func (x *CreateScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4147,7 +4269,7 @@ func (x *CreateScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateScheduleRequest.ProtoReflect.Descriptor instead.
 func (*CreateScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{58}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *CreateScheduleRequest) GetName() string {
@@ -4181,7 +4303,7 @@ type CreateScheduleResponse struct {
 
 func (x *CreateScheduleResponse) Reset() {
 	*x = CreateScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4193,7 +4315,7 @@ func (x *CreateScheduleResponse) String() string {
 func (*CreateScheduleResponse) ProtoMessage() {}
 
 func (x *CreateScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4206,7 +4328,7 @@ func (x *CreateScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateScheduleResponse.ProtoReflect.Descriptor instead.
 func (*CreateScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{59}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *CreateScheduleResponse) GetSchedule() *Schedule {
@@ -4226,7 +4348,7 @@ type GetScheduleRequest struct {
 
 func (x *GetScheduleRequest) Reset() {
 	*x = GetScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4238,7 +4360,7 @@ func (x *GetScheduleRequest) String() string {
 func (*GetScheduleRequest) ProtoMessage() {}
 
 func (x *GetScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4251,7 +4373,7 @@ func (x *GetScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetScheduleRequest.ProtoReflect.Descriptor instead.
 func (*GetScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{60}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *GetScheduleRequest) GetName() string {
@@ -4271,7 +4393,7 @@ type GetScheduleResponse struct {
 
 func (x *GetScheduleResponse) Reset() {
 	*x = GetScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4283,7 +4405,7 @@ func (x *GetScheduleResponse) String() string {
 func (*GetScheduleResponse) ProtoMessage() {}
 
 func (x *GetScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4296,7 +4418,7 @@ func (x *GetScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetScheduleResponse.ProtoReflect.Descriptor instead.
 func (*GetScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{61}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *GetScheduleResponse) GetSchedule() *Schedule {
@@ -4320,7 +4442,7 @@ type ListSchedulesRequest struct {
 
 func (x *ListSchedulesRequest) Reset() {
 	*x = ListSchedulesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4332,7 +4454,7 @@ func (x *ListSchedulesRequest) String() string {
 func (*ListSchedulesRequest) ProtoMessage() {}
 
 func (x *ListSchedulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4345,7 +4467,7 @@ func (x *ListSchedulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSchedulesRequest.ProtoReflect.Descriptor instead.
 func (*ListSchedulesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{62}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ListSchedulesRequest) GetPageSize() uint32 {
@@ -4381,7 +4503,7 @@ type ListSchedulesResponse struct {
 
 func (x *ListSchedulesResponse) Reset() {
 	*x = ListSchedulesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4393,7 +4515,7 @@ func (x *ListSchedulesResponse) String() string {
 func (*ListSchedulesResponse) ProtoMessage() {}
 
 func (x *ListSchedulesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4406,7 +4528,7 @@ func (x *ListSchedulesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSchedulesResponse.ProtoReflect.Descriptor instead.
 func (*ListSchedulesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{63}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *ListSchedulesResponse) GetSchedules() []*Schedule {
@@ -4439,7 +4561,7 @@ type UpdateScheduleRequest struct {
 
 func (x *UpdateScheduleRequest) Reset() {
 	*x = UpdateScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4451,7 +4573,7 @@ func (x *UpdateScheduleRequest) String() string {
 func (*UpdateScheduleRequest) ProtoMessage() {}
 
 func (x *UpdateScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4464,7 +4586,7 @@ func (x *UpdateScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateScheduleRequest.ProtoReflect.Descriptor instead.
 func (*UpdateScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{64}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *UpdateScheduleRequest) GetName() string {
@@ -4505,7 +4627,7 @@ type UpdateScheduleResponse struct {
 
 func (x *UpdateScheduleResponse) Reset() {
 	*x = UpdateScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4517,7 +4639,7 @@ func (x *UpdateScheduleResponse) String() string {
 func (*UpdateScheduleResponse) ProtoMessage() {}
 
 func (x *UpdateScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4530,7 +4652,7 @@ func (x *UpdateScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateScheduleResponse.ProtoReflect.Descriptor instead.
 func (*UpdateScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{65}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *UpdateScheduleResponse) GetSchedule() *Schedule {
@@ -4550,7 +4672,7 @@ type DeleteScheduleRequest struct {
 
 func (x *DeleteScheduleRequest) Reset() {
 	*x = DeleteScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4562,7 +4684,7 @@ func (x *DeleteScheduleRequest) String() string {
 func (*DeleteScheduleRequest) ProtoMessage() {}
 
 func (x *DeleteScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4575,7 +4697,7 @@ func (x *DeleteScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteScheduleRequest.ProtoReflect.Descriptor instead.
 func (*DeleteScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{66}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *DeleteScheduleRequest) GetName() string {
@@ -4593,7 +4715,7 @@ type DeleteScheduleResponse struct {
 
 func (x *DeleteScheduleResponse) Reset() {
 	*x = DeleteScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4605,7 +4727,7 @@ func (x *DeleteScheduleResponse) String() string {
 func (*DeleteScheduleResponse) ProtoMessage() {}
 
 func (x *DeleteScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4618,7 +4740,107 @@ func (x *DeleteScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteScheduleResponse.ProtoReflect.Descriptor instead.
 func (*DeleteScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{67}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{69}
+}
+
+type RunScheduleRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The schedule name.
+	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RunScheduleRequest) Reset() {
+	*x = RunScheduleRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RunScheduleRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RunScheduleRequest) ProtoMessage() {}
+
+func (x *RunScheduleRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RunScheduleRequest.ProtoReflect.Descriptor instead.
+func (*RunScheduleRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{70}
+}
+
+func (x *RunScheduleRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+type RunScheduleResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The sequence number of the message in the schedule's queue.
+	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// True if nothing was published, because the message with the schedule's `id` is unfinished. `sequence` is then
+	// that message's.
+	Duplicate     bool `protobuf:"varint,2,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RunScheduleResponse) Reset() {
+	*x = RunScheduleResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RunScheduleResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RunScheduleResponse) ProtoMessage() {}
+
+func (x *RunScheduleResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RunScheduleResponse.ProtoReflect.Descriptor instead.
+func (*RunScheduleResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{71}
+}
+
+func (x *RunScheduleResponse) GetSequence() uint64 {
+	if x != nil {
+		return x.Sequence
+	}
+	return 0
+}
+
+func (x *RunScheduleResponse) GetDuplicate() bool {
+	if x != nil {
+		return x.Duplicate
+	}
+	return false
 }
 
 type GetStatsHistoryRequest struct {
@@ -4631,7 +4853,7 @@ type GetStatsHistoryRequest struct {
 
 func (x *GetStatsHistoryRequest) Reset() {
 	*x = GetStatsHistoryRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4643,7 +4865,7 @@ func (x *GetStatsHistoryRequest) String() string {
 func (*GetStatsHistoryRequest) ProtoMessage() {}
 
 func (x *GetStatsHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4656,7 +4878,7 @@ func (x *GetStatsHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatsHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetStatsHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{68}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *GetStatsHistoryRequest) GetQueue() string {
@@ -4681,7 +4903,7 @@ type GetStatsHistoryResponse struct {
 
 func (x *GetStatsHistoryResponse) Reset() {
 	*x = GetStatsHistoryResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4693,7 +4915,7 @@ func (x *GetStatsHistoryResponse) String() string {
 func (*GetStatsHistoryResponse) ProtoMessage() {}
 
 func (x *GetStatsHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4706,7 +4928,7 @@ func (x *GetStatsHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatsHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetStatsHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{69}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *GetStatsHistoryResponse) GetIntervals() []*StatsInterval {
@@ -4749,7 +4971,7 @@ type StatsInterval struct {
 
 func (x *StatsInterval) Reset() {
 	*x = StatsInterval{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4761,7 +4983,7 @@ func (x *StatsInterval) String() string {
 func (*StatsInterval) ProtoMessage() {}
 
 func (x *StatsInterval) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4774,7 +4996,7 @@ func (x *StatsInterval) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsInterval.ProtoReflect.Descriptor instead.
 func (*StatsInterval) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{70}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *StatsInterval) GetStart() *timestamppb.Timestamp {
@@ -4826,7 +5048,7 @@ type WatchStatsRequest struct {
 
 func (x *WatchStatsRequest) Reset() {
 	*x = WatchStatsRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4838,7 +5060,7 @@ func (x *WatchStatsRequest) String() string {
 func (*WatchStatsRequest) ProtoMessage() {}
 
 func (x *WatchStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4851,7 +5073,7 @@ func (x *WatchStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchStatsRequest.ProtoReflect.Descriptor instead.
 func (*WatchStatsRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{71}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *WatchStatsRequest) GetQueue() string {
@@ -4889,7 +5111,7 @@ type WatchStatsResponse struct {
 
 func (x *WatchStatsResponse) Reset() {
 	*x = WatchStatsResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4901,7 +5123,7 @@ func (x *WatchStatsResponse) String() string {
 func (*WatchStatsResponse) ProtoMessage() {}
 
 func (x *WatchStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4914,7 +5136,7 @@ func (x *WatchStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchStatsResponse.ProtoReflect.Descriptor instead.
 func (*WatchStatsResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{72}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *WatchStatsResponse) GetAt() *timestamppb.Timestamp {
@@ -4960,7 +5182,7 @@ type QueueReport struct {
 
 func (x *QueueReport) Reset() {
 	*x = QueueReport{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4972,7 +5194,7 @@ func (x *QueueReport) String() string {
 func (*QueueReport) ProtoMessage() {}
 
 func (x *QueueReport) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4985,7 +5207,7 @@ func (x *QueueReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueReport.ProtoReflect.Descriptor instead.
 func (*QueueReport) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{73}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *QueueReport) GetQueue() string {
@@ -5043,7 +5265,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5055,7 +5277,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5068,7 +5290,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{74}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *Grant) GetPermission() Permission {
@@ -5110,7 +5332,7 @@ type Token struct {
 
 func (x *Token) Reset() {
 	*x = Token{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5122,7 +5344,7 @@ func (x *Token) String() string {
 func (*Token) ProtoMessage() {}
 
 func (x *Token) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5135,7 +5357,7 @@ func (x *Token) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Token.ProtoReflect.Descriptor instead.
 func (*Token) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{75}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *Token) GetId() string {
@@ -5206,7 +5428,7 @@ type SqsAccess struct {
 
 func (x *SqsAccess) Reset() {
 	*x = SqsAccess{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5218,7 +5440,7 @@ func (x *SqsAccess) String() string {
 func (*SqsAccess) ProtoMessage() {}
 
 func (x *SqsAccess) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5231,7 +5453,7 @@ func (x *SqsAccess) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqsAccess.ProtoReflect.Descriptor instead.
 func (*SqsAccess) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{76}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *SqsAccess) GetNamespace() string {
@@ -5262,7 +5484,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5274,7 +5496,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5287,7 +5509,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{77}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *CreateTokenRequest) GetName() string {
@@ -5340,7 +5562,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5352,7 +5574,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5365,7 +5587,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{78}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *CreateTokenResponse) GetToken() *Token {
@@ -5401,7 +5623,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5413,7 +5635,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5426,7 +5648,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{79}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *ListTokensRequest) GetPageSize() uint32 {
@@ -5455,7 +5677,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5467,7 +5689,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5480,7 +5702,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{80}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *ListTokensResponse) GetTokens() []*Token {
@@ -5509,7 +5731,7 @@ type RotateTokenRequest struct {
 
 func (x *RotateTokenRequest) Reset() {
 	*x = RotateTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5521,7 +5743,7 @@ func (x *RotateTokenRequest) String() string {
 func (*RotateTokenRequest) ProtoMessage() {}
 
 func (x *RotateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5534,7 +5756,7 @@ func (x *RotateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateTokenRequest.ProtoReflect.Descriptor instead.
 func (*RotateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{81}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *RotateTokenRequest) GetId() string {
@@ -5565,7 +5787,7 @@ type RotateTokenResponse struct {
 
 func (x *RotateTokenResponse) Reset() {
 	*x = RotateTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5577,7 +5799,7 @@ func (x *RotateTokenResponse) String() string {
 func (*RotateTokenResponse) ProtoMessage() {}
 
 func (x *RotateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5590,7 +5812,7 @@ func (x *RotateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateTokenResponse.ProtoReflect.Descriptor instead.
 func (*RotateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{82}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *RotateTokenResponse) GetToken() *Token {
@@ -5624,7 +5846,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5636,7 +5858,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5649,7 +5871,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{83}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -5669,7 +5891,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5681,7 +5903,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5694,7 +5916,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{84}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *RevokeTokenResponse) GetSchedules() []string {
@@ -5712,7 +5934,7 @@ type CreateWebLoginRequest struct {
 
 func (x *CreateWebLoginRequest) Reset() {
 	*x = CreateWebLoginRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5724,7 +5946,7 @@ func (x *CreateWebLoginRequest) String() string {
 func (*CreateWebLoginRequest) ProtoMessage() {}
 
 func (x *CreateWebLoginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5737,7 +5959,7 @@ func (x *CreateWebLoginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateWebLoginRequest.ProtoReflect.Descriptor instead.
 func (*CreateWebLoginRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{85}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{89}
 }
 
 type CreateWebLoginResponse struct {
@@ -5758,7 +5980,7 @@ type CreateWebLoginResponse struct {
 
 func (x *CreateWebLoginResponse) Reset() {
 	*x = CreateWebLoginResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5770,7 +5992,7 @@ func (x *CreateWebLoginResponse) String() string {
 func (*CreateWebLoginResponse) ProtoMessage() {}
 
 func (x *CreateWebLoginResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5783,7 +6005,7 @@ func (x *CreateWebLoginResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateWebLoginResponse.ProtoReflect.Descriptor instead.
 func (*CreateWebLoginResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{86}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *CreateWebLoginResponse) GetUrl() string {
@@ -5822,7 +6044,7 @@ type BackupRequest struct {
 
 func (x *BackupRequest) Reset() {
 	*x = BackupRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5834,7 +6056,7 @@ func (x *BackupRequest) String() string {
 func (*BackupRequest) ProtoMessage() {}
 
 func (x *BackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5847,7 +6069,7 @@ func (x *BackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupRequest.ProtoReflect.Descriptor instead.
 func (*BackupRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{87}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{91}
 }
 
 type BackupResponse struct {
@@ -5862,7 +6084,7 @@ type BackupResponse struct {
 
 func (x *BackupResponse) Reset() {
 	*x = BackupResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5874,7 +6096,7 @@ func (x *BackupResponse) String() string {
 func (*BackupResponse) ProtoMessage() {}
 
 func (x *BackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5887,7 +6109,7 @@ func (x *BackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupResponse.ProtoReflect.Descriptor instead.
 func (*BackupResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{88}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *BackupResponse) GetData() []byte {
@@ -6004,7 +6226,15 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x05error\x18\x01 \x01(\tR\x05error\x12#\n" +
 	"\rconsumer_name\x18\x02 \x01(\tR\fconsumerName\x12\x12\n" +
 	"\x04peer\x18\x03 \x01(\tR\x04peer\x127\n" +
-	"\tfailed_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\bfailedAt\"e\n" +
+	"\tfailed_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\bfailedAt\"g\n" +
+	"\x13ListOutcomesRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1b\n" +
+	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"q\n" +
+	"\x14ListOutcomesResponse\x121\n" +
+	"\boutcomes\x18\x01 \x03(\v2\x15.bbq.v1.MessageStatusR\boutcomes\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"e\n" +
 	"\x11ListLeasesRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
@@ -6230,7 +6460,12 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\bschedule\x18\x01 \x01(\v2\x10.bbq.v1.ScheduleR\bschedule\"+\n" +
 	"\x15DeleteScheduleRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"\x18\n" +
-	"\x16DeleteScheduleResponse\".\n" +
+	"\x16DeleteScheduleResponse\"(\n" +
+	"\x12RunScheduleRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\"O\n" +
+	"\x13RunScheduleResponse\x12\x1a\n" +
+	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12\x1c\n" +
+	"\tduplicate\x18\x02 \x01(\bR\tduplicate\".\n" +
 	"\x16GetStatsHistoryRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\"\xa5\x01\n" +
 	"\x17GetStatsHistoryResponse\x123\n" +
@@ -6364,7 +6599,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x12PERMISSION_PUBLISH\x10\x01\x12\x16\n" +
 	"\x12PERMISSION_CONSUME\x10\x02\x12\x15\n" +
 	"\x11PERMISSION_MANAGE\x10\x03\x12\x14\n" +
-	"\x10PERMISSION_ADMIN\x10\x042\xbe\x15\n" +
+	"\x10PERMISSION_ADMIN\x10\x042\xd6\x16\n" +
 	"\fAdminService\x12E\n" +
 	"\tGetServer\x12\x18.bbq.v1.GetServerRequest\x1a\x19.bbq.v1.GetServerResponse\"\x03\x90\x02\x01\x12K\n" +
 	"\vCreateQueue\x12\x1a.bbq.v1.CreateQueueRequest\x1a\x1b.bbq.v1.CreateQueueResponse\"\x03\x90\x02\x02\x12B\n" +
@@ -6377,7 +6612,8 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"PurgeQueue\x12\x19.bbq.v1.PurgeQueueRequest\x1a\x1a.bbq.v1.PurgeQueueResponse\x12N\n" +
 	"\fPeekMessages\x12\x1b.bbq.v1.PeekMessagesRequest\x1a\x1c.bbq.v1.PeekMessagesResponse\"\x03\x90\x02\x01\x12H\n" +
 	"\n" +
-	"ListLeases\x12\x19.bbq.v1.ListLeasesRequest\x1a\x1a.bbq.v1.ListLeasesResponse\"\x03\x90\x02\x01\x12Q\n" +
+	"ListLeases\x12\x19.bbq.v1.ListLeasesRequest\x1a\x1a.bbq.v1.ListLeasesResponse\"\x03\x90\x02\x01\x12N\n" +
+	"\fListOutcomes\x12\x1b.bbq.v1.ListOutcomesRequest\x1a\x1c.bbq.v1.ListOutcomesResponse\"\x03\x90\x02\x01\x12Q\n" +
 	"\rListConsumers\x12\x1c.bbq.v1.ListConsumersRequest\x1a\x1d.bbq.v1.ListConsumersResponse\"\x03\x90\x02\x01\x12N\n" +
 	"\fListFailures\x12\x1b.bbq.v1.ListFailuresRequest\x1a\x1c.bbq.v1.ListFailuresResponse\"\x03\x90\x02\x01\x12L\n" +
 	"\rRetryFailures\x12\x1c.bbq.v1.RetryFailuresRequest\x1a\x1d.bbq.v1.RetryFailuresResponse\x12O\n" +
@@ -6396,7 +6632,8 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\vGetSchedule\x12\x1a.bbq.v1.GetScheduleRequest\x1a\x1b.bbq.v1.GetScheduleResponse\"\x03\x90\x02\x01\x12Q\n" +
 	"\rListSchedules\x12\x1c.bbq.v1.ListSchedulesRequest\x1a\x1d.bbq.v1.ListSchedulesResponse\"\x03\x90\x02\x01\x12T\n" +
 	"\x0eUpdateSchedule\x12\x1d.bbq.v1.UpdateScheduleRequest\x1a\x1e.bbq.v1.UpdateScheduleResponse\"\x03\x90\x02\x02\x12O\n" +
-	"\x0eDeleteSchedule\x12\x1d.bbq.v1.DeleteScheduleRequest\x1a\x1e.bbq.v1.DeleteScheduleResponse\x12W\n" +
+	"\x0eDeleteSchedule\x12\x1d.bbq.v1.DeleteScheduleRequest\x1a\x1e.bbq.v1.DeleteScheduleResponse\x12F\n" +
+	"\vRunSchedule\x12\x1a.bbq.v1.RunScheduleRequest\x1a\x1b.bbq.v1.RunScheduleResponse\x12W\n" +
 	"\x0fGetStatsHistory\x12\x1e.bbq.v1.GetStatsHistoryRequest\x1a\x1f.bbq.v1.GetStatsHistoryResponse\"\x03\x90\x02\x01\x12J\n" +
 	"\n" +
 	"WatchStats\x12\x19.bbq.v1.WatchStatsRequest\x1a\x1a.bbq.v1.WatchStatsResponse\"\x03\x90\x02\x010\x01\x12F\n" +
@@ -6422,7 +6659,7 @@ func file_bbq_v1_admin_service_proto_rawDescGZIP() []byte {
 }
 
 var file_bbq_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 96)
+var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 100)
 var file_bbq_v1_admin_service_proto_goTypes = []any{
 	(MessageState)(0),               // 0: bbq.v1.MessageState
 	(BlockedReason)(0),              // 1: bbq.v1.BlockedReason
@@ -6448,248 +6685,258 @@ var file_bbq_v1_admin_service_proto_goTypes = []any{
 	(*PeekedMessage)(nil),           // 21: bbq.v1.PeekedMessage
 	(*DeadLetter)(nil),              // 22: bbq.v1.DeadLetter
 	(*Failure)(nil),                 // 23: bbq.v1.Failure
-	(*ListLeasesRequest)(nil),       // 24: bbq.v1.ListLeasesRequest
-	(*ListLeasesResponse)(nil),      // 25: bbq.v1.ListLeasesResponse
-	(*Lease)(nil),                   // 26: bbq.v1.Lease
-	(*ListConsumersRequest)(nil),    // 27: bbq.v1.ListConsumersRequest
-	(*ListConsumersResponse)(nil),   // 28: bbq.v1.ListConsumersResponse
-	(*Consumer)(nil),                // 29: bbq.v1.Consumer
-	(*FailureFilter)(nil),           // 30: bbq.v1.FailureFilter
-	(*ListFailuresRequest)(nil),     // 31: bbq.v1.ListFailuresRequest
-	(*ListFailuresResponse)(nil),    // 32: bbq.v1.ListFailuresResponse
-	(*FailureGroup)(nil),            // 33: bbq.v1.FailureGroup
-	(*FailedMessage)(nil),           // 34: bbq.v1.FailedMessage
-	(*RetryFailuresRequest)(nil),    // 35: bbq.v1.RetryFailuresRequest
-	(*RetryFailuresResponse)(nil),   // 36: bbq.v1.RetryFailuresResponse
-	(*DeleteFailuresRequest)(nil),   // 37: bbq.v1.DeleteFailuresRequest
-	(*DeleteFailuresResponse)(nil),  // 38: bbq.v1.DeleteFailuresResponse
-	(*ExplainDeliveryRequest)(nil),  // 39: bbq.v1.ExplainDeliveryRequest
-	(*ExplainDeliveryResponse)(nil), // 40: bbq.v1.ExplainDeliveryResponse
-	(*MessageFilter)(nil),           // 41: bbq.v1.MessageFilter
-	(*DeleteMessagesRequest)(nil),   // 42: bbq.v1.DeleteMessagesRequest
-	(*DeleteMessagesResponse)(nil),  // 43: bbq.v1.DeleteMessagesResponse
-	(*PromoteMessagesRequest)(nil),  // 44: bbq.v1.PromoteMessagesRequest
-	(*PromoteMessagesResponse)(nil), // 45: bbq.v1.PromoteMessagesResponse
-	(*RedriveMessagesRequest)(nil),  // 46: bbq.v1.RedriveMessagesRequest
-	(*RedriveMessagesResponse)(nil), // 47: bbq.v1.RedriveMessagesResponse
-	(*Topic)(nil),                   // 48: bbq.v1.Topic
-	(*Binding)(nil),                 // 49: bbq.v1.Binding
-	(*CreateTopicRequest)(nil),      // 50: bbq.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),     // 51: bbq.v1.CreateTopicResponse
-	(*ListTopicsRequest)(nil),       // 52: bbq.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),      // 53: bbq.v1.ListTopicsResponse
-	(*DeleteTopicRequest)(nil),      // 54: bbq.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),     // 55: bbq.v1.DeleteTopicResponse
-	(*CreateBindingRequest)(nil),    // 56: bbq.v1.CreateBindingRequest
-	(*CreateBindingResponse)(nil),   // 57: bbq.v1.CreateBindingResponse
-	(*DeleteBindingRequest)(nil),    // 58: bbq.v1.DeleteBindingRequest
-	(*DeleteBindingResponse)(nil),   // 59: bbq.v1.DeleteBindingResponse
-	(*ScheduleSpec)(nil),            // 60: bbq.v1.ScheduleSpec
-	(*Schedule)(nil),                // 61: bbq.v1.Schedule
-	(*CreateScheduleRequest)(nil),   // 62: bbq.v1.CreateScheduleRequest
-	(*CreateScheduleResponse)(nil),  // 63: bbq.v1.CreateScheduleResponse
-	(*GetScheduleRequest)(nil),      // 64: bbq.v1.GetScheduleRequest
-	(*GetScheduleResponse)(nil),     // 65: bbq.v1.GetScheduleResponse
-	(*ListSchedulesRequest)(nil),    // 66: bbq.v1.ListSchedulesRequest
-	(*ListSchedulesResponse)(nil),   // 67: bbq.v1.ListSchedulesResponse
-	(*UpdateScheduleRequest)(nil),   // 68: bbq.v1.UpdateScheduleRequest
-	(*UpdateScheduleResponse)(nil),  // 69: bbq.v1.UpdateScheduleResponse
-	(*DeleteScheduleRequest)(nil),   // 70: bbq.v1.DeleteScheduleRequest
-	(*DeleteScheduleResponse)(nil),  // 71: bbq.v1.DeleteScheduleResponse
-	(*GetStatsHistoryRequest)(nil),  // 72: bbq.v1.GetStatsHistoryRequest
-	(*GetStatsHistoryResponse)(nil), // 73: bbq.v1.GetStatsHistoryResponse
-	(*StatsInterval)(nil),           // 74: bbq.v1.StatsInterval
-	(*WatchStatsRequest)(nil),       // 75: bbq.v1.WatchStatsRequest
-	(*WatchStatsResponse)(nil),      // 76: bbq.v1.WatchStatsResponse
-	(*QueueReport)(nil),             // 77: bbq.v1.QueueReport
-	(*Grant)(nil),                   // 78: bbq.v1.Grant
-	(*Token)(nil),                   // 79: bbq.v1.Token
-	(*SqsAccess)(nil),               // 80: bbq.v1.SqsAccess
-	(*CreateTokenRequest)(nil),      // 81: bbq.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 82: bbq.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),       // 83: bbq.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 84: bbq.v1.ListTokensResponse
-	(*RotateTokenRequest)(nil),      // 85: bbq.v1.RotateTokenRequest
-	(*RotateTokenResponse)(nil),     // 86: bbq.v1.RotateTokenResponse
-	(*RevokeTokenRequest)(nil),      // 87: bbq.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 88: bbq.v1.RevokeTokenResponse
-	(*CreateWebLoginRequest)(nil),   // 89: bbq.v1.CreateWebLoginRequest
-	(*CreateWebLoginResponse)(nil),  // 90: bbq.v1.CreateWebLoginResponse
-	(*BackupRequest)(nil),           // 91: bbq.v1.BackupRequest
-	(*BackupResponse)(nil),          // 92: bbq.v1.BackupResponse
-	nil,                             // 93: bbq.v1.CreateQueueRequest.LabelsEntry
-	nil,                             // 94: bbq.v1.UpdateQueueRequest.LabelsEntry
-	nil,                             // 95: bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
-	nil,                             // 96: bbq.v1.PeekMessagesRequest.AttributesEntry
-	nil,                             // 97: bbq.v1.ExplainDeliveryRequest.AttributesEntry
-	nil,                             // 98: bbq.v1.MessageFilter.AttributesEntry
-	nil,                             // 99: bbq.v1.Binding.AttributesEntry
-	(*QueueSettings)(nil),           // 100: bbq.v1.QueueSettings
-	(*Queue)(nil),                   // 101: bbq.v1.Queue
-	(*fieldmaskpb.FieldMask)(nil),   // 102: google.protobuf.FieldMask
-	(*timestamppb.Timestamp)(nil),   // 103: google.protobuf.Timestamp
-	(*Message)(nil),                 // 104: bbq.v1.Message
-	(*durationpb.Duration)(nil),     // 105: google.protobuf.Duration
-	(*QueueStats)(nil),              // 106: bbq.v1.QueueStats
+	(*ListOutcomesRequest)(nil),     // 24: bbq.v1.ListOutcomesRequest
+	(*ListOutcomesResponse)(nil),    // 25: bbq.v1.ListOutcomesResponse
+	(*ListLeasesRequest)(nil),       // 26: bbq.v1.ListLeasesRequest
+	(*ListLeasesResponse)(nil),      // 27: bbq.v1.ListLeasesResponse
+	(*Lease)(nil),                   // 28: bbq.v1.Lease
+	(*ListConsumersRequest)(nil),    // 29: bbq.v1.ListConsumersRequest
+	(*ListConsumersResponse)(nil),   // 30: bbq.v1.ListConsumersResponse
+	(*Consumer)(nil),                // 31: bbq.v1.Consumer
+	(*FailureFilter)(nil),           // 32: bbq.v1.FailureFilter
+	(*ListFailuresRequest)(nil),     // 33: bbq.v1.ListFailuresRequest
+	(*ListFailuresResponse)(nil),    // 34: bbq.v1.ListFailuresResponse
+	(*FailureGroup)(nil),            // 35: bbq.v1.FailureGroup
+	(*FailedMessage)(nil),           // 36: bbq.v1.FailedMessage
+	(*RetryFailuresRequest)(nil),    // 37: bbq.v1.RetryFailuresRequest
+	(*RetryFailuresResponse)(nil),   // 38: bbq.v1.RetryFailuresResponse
+	(*DeleteFailuresRequest)(nil),   // 39: bbq.v1.DeleteFailuresRequest
+	(*DeleteFailuresResponse)(nil),  // 40: bbq.v1.DeleteFailuresResponse
+	(*ExplainDeliveryRequest)(nil),  // 41: bbq.v1.ExplainDeliveryRequest
+	(*ExplainDeliveryResponse)(nil), // 42: bbq.v1.ExplainDeliveryResponse
+	(*MessageFilter)(nil),           // 43: bbq.v1.MessageFilter
+	(*DeleteMessagesRequest)(nil),   // 44: bbq.v1.DeleteMessagesRequest
+	(*DeleteMessagesResponse)(nil),  // 45: bbq.v1.DeleteMessagesResponse
+	(*PromoteMessagesRequest)(nil),  // 46: bbq.v1.PromoteMessagesRequest
+	(*PromoteMessagesResponse)(nil), // 47: bbq.v1.PromoteMessagesResponse
+	(*RedriveMessagesRequest)(nil),  // 48: bbq.v1.RedriveMessagesRequest
+	(*RedriveMessagesResponse)(nil), // 49: bbq.v1.RedriveMessagesResponse
+	(*Topic)(nil),                   // 50: bbq.v1.Topic
+	(*Binding)(nil),                 // 51: bbq.v1.Binding
+	(*CreateTopicRequest)(nil),      // 52: bbq.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),     // 53: bbq.v1.CreateTopicResponse
+	(*ListTopicsRequest)(nil),       // 54: bbq.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),      // 55: bbq.v1.ListTopicsResponse
+	(*DeleteTopicRequest)(nil),      // 56: bbq.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),     // 57: bbq.v1.DeleteTopicResponse
+	(*CreateBindingRequest)(nil),    // 58: bbq.v1.CreateBindingRequest
+	(*CreateBindingResponse)(nil),   // 59: bbq.v1.CreateBindingResponse
+	(*DeleteBindingRequest)(nil),    // 60: bbq.v1.DeleteBindingRequest
+	(*DeleteBindingResponse)(nil),   // 61: bbq.v1.DeleteBindingResponse
+	(*ScheduleSpec)(nil),            // 62: bbq.v1.ScheduleSpec
+	(*Schedule)(nil),                // 63: bbq.v1.Schedule
+	(*CreateScheduleRequest)(nil),   // 64: bbq.v1.CreateScheduleRequest
+	(*CreateScheduleResponse)(nil),  // 65: bbq.v1.CreateScheduleResponse
+	(*GetScheduleRequest)(nil),      // 66: bbq.v1.GetScheduleRequest
+	(*GetScheduleResponse)(nil),     // 67: bbq.v1.GetScheduleResponse
+	(*ListSchedulesRequest)(nil),    // 68: bbq.v1.ListSchedulesRequest
+	(*ListSchedulesResponse)(nil),   // 69: bbq.v1.ListSchedulesResponse
+	(*UpdateScheduleRequest)(nil),   // 70: bbq.v1.UpdateScheduleRequest
+	(*UpdateScheduleResponse)(nil),  // 71: bbq.v1.UpdateScheduleResponse
+	(*DeleteScheduleRequest)(nil),   // 72: bbq.v1.DeleteScheduleRequest
+	(*DeleteScheduleResponse)(nil),  // 73: bbq.v1.DeleteScheduleResponse
+	(*RunScheduleRequest)(nil),      // 74: bbq.v1.RunScheduleRequest
+	(*RunScheduleResponse)(nil),     // 75: bbq.v1.RunScheduleResponse
+	(*GetStatsHistoryRequest)(nil),  // 76: bbq.v1.GetStatsHistoryRequest
+	(*GetStatsHistoryResponse)(nil), // 77: bbq.v1.GetStatsHistoryResponse
+	(*StatsInterval)(nil),           // 78: bbq.v1.StatsInterval
+	(*WatchStatsRequest)(nil),       // 79: bbq.v1.WatchStatsRequest
+	(*WatchStatsResponse)(nil),      // 80: bbq.v1.WatchStatsResponse
+	(*QueueReport)(nil),             // 81: bbq.v1.QueueReport
+	(*Grant)(nil),                   // 82: bbq.v1.Grant
+	(*Token)(nil),                   // 83: bbq.v1.Token
+	(*SqsAccess)(nil),               // 84: bbq.v1.SqsAccess
+	(*CreateTokenRequest)(nil),      // 85: bbq.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),     // 86: bbq.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),       // 87: bbq.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 88: bbq.v1.ListTokensResponse
+	(*RotateTokenRequest)(nil),      // 89: bbq.v1.RotateTokenRequest
+	(*RotateTokenResponse)(nil),     // 90: bbq.v1.RotateTokenResponse
+	(*RevokeTokenRequest)(nil),      // 91: bbq.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 92: bbq.v1.RevokeTokenResponse
+	(*CreateWebLoginRequest)(nil),   // 93: bbq.v1.CreateWebLoginRequest
+	(*CreateWebLoginResponse)(nil),  // 94: bbq.v1.CreateWebLoginResponse
+	(*BackupRequest)(nil),           // 95: bbq.v1.BackupRequest
+	(*BackupResponse)(nil),          // 96: bbq.v1.BackupResponse
+	nil,                             // 97: bbq.v1.CreateQueueRequest.LabelsEntry
+	nil,                             // 98: bbq.v1.UpdateQueueRequest.LabelsEntry
+	nil,                             // 99: bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
+	nil,                             // 100: bbq.v1.PeekMessagesRequest.AttributesEntry
+	nil,                             // 101: bbq.v1.ExplainDeliveryRequest.AttributesEntry
+	nil,                             // 102: bbq.v1.MessageFilter.AttributesEntry
+	nil,                             // 103: bbq.v1.Binding.AttributesEntry
+	(*QueueSettings)(nil),           // 104: bbq.v1.QueueSettings
+	(*Queue)(nil),                   // 105: bbq.v1.Queue
+	(*fieldmaskpb.FieldMask)(nil),   // 106: google.protobuf.FieldMask
+	(*timestamppb.Timestamp)(nil),   // 107: google.protobuf.Timestamp
+	(*Message)(nil),                 // 108: bbq.v1.Message
+	(*MessageStatus)(nil),           // 109: bbq.v1.MessageStatus
+	(*durationpb.Duration)(nil),     // 110: google.protobuf.Duration
+	(*QueueStats)(nil),              // 111: bbq.v1.QueueStats
 }
 var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	6,   // 0: bbq.v1.GetServerResponse.limits:type_name -> bbq.v1.ServerLimits
-	78,  // 1: bbq.v1.GetServerResponse.grants:type_name -> bbq.v1.Grant
-	100, // 2: bbq.v1.CreateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
-	93,  // 3: bbq.v1.CreateQueueRequest.labels:type_name -> bbq.v1.CreateQueueRequest.LabelsEntry
-	101, // 4: bbq.v1.CreateQueueResponse.queue:type_name -> bbq.v1.Queue
-	101, // 5: bbq.v1.GetQueueResponse.queue:type_name -> bbq.v1.Queue
-	101, // 6: bbq.v1.ListQueuesResponse.queues:type_name -> bbq.v1.Queue
-	100, // 7: bbq.v1.UpdateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
-	102, // 8: bbq.v1.UpdateQueueRequest.update_mask:type_name -> google.protobuf.FieldMask
-	94,  // 9: bbq.v1.UpdateQueueRequest.labels:type_name -> bbq.v1.UpdateQueueRequest.LabelsEntry
-	95,  // 10: bbq.v1.UpdateQueueRequest.expected_labels:type_name -> bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
-	101, // 11: bbq.v1.UpdateQueueResponse.queue:type_name -> bbq.v1.Queue
+	82,  // 1: bbq.v1.GetServerResponse.grants:type_name -> bbq.v1.Grant
+	104, // 2: bbq.v1.CreateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
+	97,  // 3: bbq.v1.CreateQueueRequest.labels:type_name -> bbq.v1.CreateQueueRequest.LabelsEntry
+	105, // 4: bbq.v1.CreateQueueResponse.queue:type_name -> bbq.v1.Queue
+	105, // 5: bbq.v1.GetQueueResponse.queue:type_name -> bbq.v1.Queue
+	105, // 6: bbq.v1.ListQueuesResponse.queues:type_name -> bbq.v1.Queue
+	104, // 7: bbq.v1.UpdateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
+	106, // 8: bbq.v1.UpdateQueueRequest.update_mask:type_name -> google.protobuf.FieldMask
+	98,  // 9: bbq.v1.UpdateQueueRequest.labels:type_name -> bbq.v1.UpdateQueueRequest.LabelsEntry
+	99,  // 10: bbq.v1.UpdateQueueRequest.expected_labels:type_name -> bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
+	105, // 11: bbq.v1.UpdateQueueResponse.queue:type_name -> bbq.v1.Queue
 	0,   // 12: bbq.v1.PeekMessagesRequest.state:type_name -> bbq.v1.MessageState
-	96,  // 13: bbq.v1.PeekMessagesRequest.attributes:type_name -> bbq.v1.PeekMessagesRequest.AttributesEntry
+	100, // 13: bbq.v1.PeekMessagesRequest.attributes:type_name -> bbq.v1.PeekMessagesRequest.AttributesEntry
 	21,  // 14: bbq.v1.PeekMessagesResponse.messages:type_name -> bbq.v1.PeekedMessage
 	0,   // 15: bbq.v1.PeekedMessage.state:type_name -> bbq.v1.MessageState
-	103, // 16: bbq.v1.PeekedMessage.published_at:type_name -> google.protobuf.Timestamp
-	104, // 17: bbq.v1.PeekedMessage.message:type_name -> bbq.v1.Message
+	107, // 16: bbq.v1.PeekedMessage.published_at:type_name -> google.protobuf.Timestamp
+	108, // 17: bbq.v1.PeekedMessage.message:type_name -> bbq.v1.Message
 	23,  // 18: bbq.v1.PeekedMessage.last_failure:type_name -> bbq.v1.Failure
 	22,  // 19: bbq.v1.PeekedMessage.dead_letter:type_name -> bbq.v1.DeadLetter
-	103, // 20: bbq.v1.PeekedMessage.ready_at:type_name -> google.protobuf.Timestamp
-	103, // 21: bbq.v1.Failure.failed_at:type_name -> google.protobuf.Timestamp
-	26,  // 22: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
-	103, // 23: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
-	103, // 24: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
-	29,  // 25: bbq.v1.ListConsumersResponse.consumers:type_name -> bbq.v1.Consumer
-	103, // 26: bbq.v1.Consumer.connected_at:type_name -> google.protobuf.Timestamp
-	30,  // 27: bbq.v1.ListFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
-	33,  // 28: bbq.v1.ListFailuresResponse.groups:type_name -> bbq.v1.FailureGroup
-	34,  // 29: bbq.v1.FailureGroup.examples:type_name -> bbq.v1.FailedMessage
-	23,  // 30: bbq.v1.FailedMessage.failure:type_name -> bbq.v1.Failure
-	103, // 31: bbq.v1.FailedMessage.retry_at:type_name -> google.protobuf.Timestamp
-	30,  // 32: bbq.v1.RetryFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
-	30,  // 33: bbq.v1.DeleteFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
-	97,  // 34: bbq.v1.ExplainDeliveryRequest.attributes:type_name -> bbq.v1.ExplainDeliveryRequest.AttributesEntry
-	1,   // 35: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
-	0,   // 36: bbq.v1.MessageFilter.state:type_name -> bbq.v1.MessageState
-	98,  // 37: bbq.v1.MessageFilter.attributes:type_name -> bbq.v1.MessageFilter.AttributesEntry
-	41,  // 38: bbq.v1.DeleteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
-	41,  // 39: bbq.v1.PromoteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
-	49,  // 40: bbq.v1.Topic.bindings:type_name -> bbq.v1.Binding
-	103, // 41: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
-	99,  // 42: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
-	48,  // 43: bbq.v1.CreateTopicResponse.topic:type_name -> bbq.v1.Topic
-	48,  // 44: bbq.v1.ListTopicsResponse.topics:type_name -> bbq.v1.Topic
-	49,  // 45: bbq.v1.CreateBindingRequest.binding:type_name -> bbq.v1.Binding
-	49,  // 46: bbq.v1.DeleteBindingRequest.binding:type_name -> bbq.v1.Binding
-	104, // 47: bbq.v1.ScheduleSpec.message:type_name -> bbq.v1.Message
-	2,   // 48: bbq.v1.ScheduleSpec.missed:type_name -> bbq.v1.MissedPolicy
-	105, // 49: bbq.v1.ScheduleSpec.missed_after:type_name -> google.protobuf.Duration
-	60,  // 50: bbq.v1.Schedule.spec:type_name -> bbq.v1.ScheduleSpec
-	103, // 51: bbq.v1.Schedule.created_at:type_name -> google.protobuf.Timestamp
-	103, // 52: bbq.v1.Schedule.next_runs:type_name -> google.protobuf.Timestamp
-	103, // 53: bbq.v1.Schedule.last_fired_at:type_name -> google.protobuf.Timestamp
-	103, // 54: bbq.v1.Schedule.last_skipped_at:type_name -> google.protobuf.Timestamp
-	60,  // 55: bbq.v1.CreateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
-	61,  // 56: bbq.v1.CreateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	61,  // 57: bbq.v1.GetScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	61,  // 58: bbq.v1.ListSchedulesResponse.schedules:type_name -> bbq.v1.Schedule
-	60,  // 59: bbq.v1.UpdateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
-	102, // 60: bbq.v1.UpdateScheduleRequest.update_mask:type_name -> google.protobuf.FieldMask
-	61,  // 61: bbq.v1.UpdateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	74,  // 62: bbq.v1.GetStatsHistoryResponse.intervals:type_name -> bbq.v1.StatsInterval
-	105, // 63: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
-	103, // 64: bbq.v1.StatsInterval.start:type_name -> google.protobuf.Timestamp
-	105, // 65: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
-	103, // 66: bbq.v1.WatchStatsResponse.at:type_name -> google.protobuf.Timestamp
-	77,  // 67: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
-	106, // 68: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
-	3,   // 69: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
-	78,  // 70: bbq.v1.Token.grants:type_name -> bbq.v1.Grant
-	103, // 71: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
-	103, // 72: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
-	103, // 73: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
-	80,  // 74: bbq.v1.Token.sqs:type_name -> bbq.v1.SqsAccess
-	78,  // 75: bbq.v1.CreateTokenRequest.grants:type_name -> bbq.v1.Grant
-	105, // 76: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
-	80,  // 77: bbq.v1.CreateTokenRequest.sqs:type_name -> bbq.v1.SqsAccess
-	79,  // 78: bbq.v1.CreateTokenResponse.token:type_name -> bbq.v1.Token
-	79,  // 79: bbq.v1.ListTokensResponse.tokens:type_name -> bbq.v1.Token
-	105, // 80: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
-	79,  // 81: bbq.v1.RotateTokenResponse.token:type_name -> bbq.v1.Token
-	4,   // 82: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
-	7,   // 83: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
-	9,   // 84: bbq.v1.AdminService.GetQueue:input_type -> bbq.v1.GetQueueRequest
-	11,  // 85: bbq.v1.AdminService.ListQueues:input_type -> bbq.v1.ListQueuesRequest
-	13,  // 86: bbq.v1.AdminService.UpdateQueue:input_type -> bbq.v1.UpdateQueueRequest
-	15,  // 87: bbq.v1.AdminService.DeleteQueue:input_type -> bbq.v1.DeleteQueueRequest
-	17,  // 88: bbq.v1.AdminService.PurgeQueue:input_type -> bbq.v1.PurgeQueueRequest
-	19,  // 89: bbq.v1.AdminService.PeekMessages:input_type -> bbq.v1.PeekMessagesRequest
-	24,  // 90: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
-	27,  // 91: bbq.v1.AdminService.ListConsumers:input_type -> bbq.v1.ListConsumersRequest
-	31,  // 92: bbq.v1.AdminService.ListFailures:input_type -> bbq.v1.ListFailuresRequest
-	35,  // 93: bbq.v1.AdminService.RetryFailures:input_type -> bbq.v1.RetryFailuresRequest
-	37,  // 94: bbq.v1.AdminService.DeleteFailures:input_type -> bbq.v1.DeleteFailuresRequest
-	39,  // 95: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
-	42,  // 96: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
-	44,  // 97: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
-	46,  // 98: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
-	50,  // 99: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
-	52,  // 100: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
-	54,  // 101: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
-	56,  // 102: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
-	58,  // 103: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
-	62,  // 104: bbq.v1.AdminService.CreateSchedule:input_type -> bbq.v1.CreateScheduleRequest
-	64,  // 105: bbq.v1.AdminService.GetSchedule:input_type -> bbq.v1.GetScheduleRequest
-	66,  // 106: bbq.v1.AdminService.ListSchedules:input_type -> bbq.v1.ListSchedulesRequest
-	68,  // 107: bbq.v1.AdminService.UpdateSchedule:input_type -> bbq.v1.UpdateScheduleRequest
-	70,  // 108: bbq.v1.AdminService.DeleteSchedule:input_type -> bbq.v1.DeleteScheduleRequest
-	72,  // 109: bbq.v1.AdminService.GetStatsHistory:input_type -> bbq.v1.GetStatsHistoryRequest
-	75,  // 110: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
-	81,  // 111: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
-	83,  // 112: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
-	85,  // 113: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
-	87,  // 114: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
-	89,  // 115: bbq.v1.AdminService.CreateWebLogin:input_type -> bbq.v1.CreateWebLoginRequest
-	91,  // 116: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
-	5,   // 117: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
-	8,   // 118: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
-	10,  // 119: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
-	12,  // 120: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
-	14,  // 121: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
-	16,  // 122: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
-	18,  // 123: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
-	20,  // 124: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
-	25,  // 125: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
-	28,  // 126: bbq.v1.AdminService.ListConsumers:output_type -> bbq.v1.ListConsumersResponse
-	32,  // 127: bbq.v1.AdminService.ListFailures:output_type -> bbq.v1.ListFailuresResponse
-	36,  // 128: bbq.v1.AdminService.RetryFailures:output_type -> bbq.v1.RetryFailuresResponse
-	38,  // 129: bbq.v1.AdminService.DeleteFailures:output_type -> bbq.v1.DeleteFailuresResponse
-	40,  // 130: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
-	43,  // 131: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
-	45,  // 132: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
-	47,  // 133: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
-	51,  // 134: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
-	53,  // 135: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
-	55,  // 136: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
-	57,  // 137: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
-	59,  // 138: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
-	63,  // 139: bbq.v1.AdminService.CreateSchedule:output_type -> bbq.v1.CreateScheduleResponse
-	65,  // 140: bbq.v1.AdminService.GetSchedule:output_type -> bbq.v1.GetScheduleResponse
-	67,  // 141: bbq.v1.AdminService.ListSchedules:output_type -> bbq.v1.ListSchedulesResponse
-	69,  // 142: bbq.v1.AdminService.UpdateSchedule:output_type -> bbq.v1.UpdateScheduleResponse
-	71,  // 143: bbq.v1.AdminService.DeleteSchedule:output_type -> bbq.v1.DeleteScheduleResponse
-	73,  // 144: bbq.v1.AdminService.GetStatsHistory:output_type -> bbq.v1.GetStatsHistoryResponse
-	76,  // 145: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
-	82,  // 146: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
-	84,  // 147: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
-	86,  // 148: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
-	88,  // 149: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
-	90,  // 150: bbq.v1.AdminService.CreateWebLogin:output_type -> bbq.v1.CreateWebLoginResponse
-	92,  // 151: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
-	117, // [117:152] is the sub-list for method output_type
-	82,  // [82:117] is the sub-list for method input_type
-	82,  // [82:82] is the sub-list for extension type_name
-	82,  // [82:82] is the sub-list for extension extendee
-	0,   // [0:82] is the sub-list for field type_name
+	107, // 20: bbq.v1.PeekedMessage.ready_at:type_name -> google.protobuf.Timestamp
+	107, // 21: bbq.v1.Failure.failed_at:type_name -> google.protobuf.Timestamp
+	109, // 22: bbq.v1.ListOutcomesResponse.outcomes:type_name -> bbq.v1.MessageStatus
+	28,  // 23: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
+	107, // 24: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
+	107, // 25: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
+	31,  // 26: bbq.v1.ListConsumersResponse.consumers:type_name -> bbq.v1.Consumer
+	107, // 27: bbq.v1.Consumer.connected_at:type_name -> google.protobuf.Timestamp
+	32,  // 28: bbq.v1.ListFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
+	35,  // 29: bbq.v1.ListFailuresResponse.groups:type_name -> bbq.v1.FailureGroup
+	36,  // 30: bbq.v1.FailureGroup.examples:type_name -> bbq.v1.FailedMessage
+	23,  // 31: bbq.v1.FailedMessage.failure:type_name -> bbq.v1.Failure
+	107, // 32: bbq.v1.FailedMessage.retry_at:type_name -> google.protobuf.Timestamp
+	32,  // 33: bbq.v1.RetryFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
+	32,  // 34: bbq.v1.DeleteFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
+	101, // 35: bbq.v1.ExplainDeliveryRequest.attributes:type_name -> bbq.v1.ExplainDeliveryRequest.AttributesEntry
+	1,   // 36: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
+	0,   // 37: bbq.v1.MessageFilter.state:type_name -> bbq.v1.MessageState
+	102, // 38: bbq.v1.MessageFilter.attributes:type_name -> bbq.v1.MessageFilter.AttributesEntry
+	43,  // 39: bbq.v1.DeleteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
+	43,  // 40: bbq.v1.PromoteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
+	51,  // 41: bbq.v1.Topic.bindings:type_name -> bbq.v1.Binding
+	107, // 42: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
+	103, // 43: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
+	50,  // 44: bbq.v1.CreateTopicResponse.topic:type_name -> bbq.v1.Topic
+	50,  // 45: bbq.v1.ListTopicsResponse.topics:type_name -> bbq.v1.Topic
+	51,  // 46: bbq.v1.CreateBindingRequest.binding:type_name -> bbq.v1.Binding
+	51,  // 47: bbq.v1.DeleteBindingRequest.binding:type_name -> bbq.v1.Binding
+	108, // 48: bbq.v1.ScheduleSpec.message:type_name -> bbq.v1.Message
+	2,   // 49: bbq.v1.ScheduleSpec.missed:type_name -> bbq.v1.MissedPolicy
+	110, // 50: bbq.v1.ScheduleSpec.missed_after:type_name -> google.protobuf.Duration
+	62,  // 51: bbq.v1.Schedule.spec:type_name -> bbq.v1.ScheduleSpec
+	107, // 52: bbq.v1.Schedule.created_at:type_name -> google.protobuf.Timestamp
+	107, // 53: bbq.v1.Schedule.next_runs:type_name -> google.protobuf.Timestamp
+	107, // 54: bbq.v1.Schedule.last_fired_at:type_name -> google.protobuf.Timestamp
+	107, // 55: bbq.v1.Schedule.last_skipped_at:type_name -> google.protobuf.Timestamp
+	62,  // 56: bbq.v1.CreateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
+	63,  // 57: bbq.v1.CreateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	63,  // 58: bbq.v1.GetScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	63,  // 59: bbq.v1.ListSchedulesResponse.schedules:type_name -> bbq.v1.Schedule
+	62,  // 60: bbq.v1.UpdateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
+	106, // 61: bbq.v1.UpdateScheduleRequest.update_mask:type_name -> google.protobuf.FieldMask
+	63,  // 62: bbq.v1.UpdateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	78,  // 63: bbq.v1.GetStatsHistoryResponse.intervals:type_name -> bbq.v1.StatsInterval
+	110, // 64: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
+	107, // 65: bbq.v1.StatsInterval.start:type_name -> google.protobuf.Timestamp
+	110, // 66: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
+	107, // 67: bbq.v1.WatchStatsResponse.at:type_name -> google.protobuf.Timestamp
+	81,  // 68: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
+	111, // 69: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
+	3,   // 70: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
+	82,  // 71: bbq.v1.Token.grants:type_name -> bbq.v1.Grant
+	107, // 72: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
+	107, // 73: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
+	107, // 74: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
+	84,  // 75: bbq.v1.Token.sqs:type_name -> bbq.v1.SqsAccess
+	82,  // 76: bbq.v1.CreateTokenRequest.grants:type_name -> bbq.v1.Grant
+	110, // 77: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
+	84,  // 78: bbq.v1.CreateTokenRequest.sqs:type_name -> bbq.v1.SqsAccess
+	83,  // 79: bbq.v1.CreateTokenResponse.token:type_name -> bbq.v1.Token
+	83,  // 80: bbq.v1.ListTokensResponse.tokens:type_name -> bbq.v1.Token
+	110, // 81: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
+	83,  // 82: bbq.v1.RotateTokenResponse.token:type_name -> bbq.v1.Token
+	4,   // 83: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
+	7,   // 84: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
+	9,   // 85: bbq.v1.AdminService.GetQueue:input_type -> bbq.v1.GetQueueRequest
+	11,  // 86: bbq.v1.AdminService.ListQueues:input_type -> bbq.v1.ListQueuesRequest
+	13,  // 87: bbq.v1.AdminService.UpdateQueue:input_type -> bbq.v1.UpdateQueueRequest
+	15,  // 88: bbq.v1.AdminService.DeleteQueue:input_type -> bbq.v1.DeleteQueueRequest
+	17,  // 89: bbq.v1.AdminService.PurgeQueue:input_type -> bbq.v1.PurgeQueueRequest
+	19,  // 90: bbq.v1.AdminService.PeekMessages:input_type -> bbq.v1.PeekMessagesRequest
+	26,  // 91: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
+	24,  // 92: bbq.v1.AdminService.ListOutcomes:input_type -> bbq.v1.ListOutcomesRequest
+	29,  // 93: bbq.v1.AdminService.ListConsumers:input_type -> bbq.v1.ListConsumersRequest
+	33,  // 94: bbq.v1.AdminService.ListFailures:input_type -> bbq.v1.ListFailuresRequest
+	37,  // 95: bbq.v1.AdminService.RetryFailures:input_type -> bbq.v1.RetryFailuresRequest
+	39,  // 96: bbq.v1.AdminService.DeleteFailures:input_type -> bbq.v1.DeleteFailuresRequest
+	41,  // 97: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
+	44,  // 98: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
+	46,  // 99: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
+	48,  // 100: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
+	52,  // 101: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
+	54,  // 102: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
+	56,  // 103: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
+	58,  // 104: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
+	60,  // 105: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
+	64,  // 106: bbq.v1.AdminService.CreateSchedule:input_type -> bbq.v1.CreateScheduleRequest
+	66,  // 107: bbq.v1.AdminService.GetSchedule:input_type -> bbq.v1.GetScheduleRequest
+	68,  // 108: bbq.v1.AdminService.ListSchedules:input_type -> bbq.v1.ListSchedulesRequest
+	70,  // 109: bbq.v1.AdminService.UpdateSchedule:input_type -> bbq.v1.UpdateScheduleRequest
+	72,  // 110: bbq.v1.AdminService.DeleteSchedule:input_type -> bbq.v1.DeleteScheduleRequest
+	74,  // 111: bbq.v1.AdminService.RunSchedule:input_type -> bbq.v1.RunScheduleRequest
+	76,  // 112: bbq.v1.AdminService.GetStatsHistory:input_type -> bbq.v1.GetStatsHistoryRequest
+	79,  // 113: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
+	85,  // 114: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
+	87,  // 115: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
+	89,  // 116: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
+	91,  // 117: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
+	93,  // 118: bbq.v1.AdminService.CreateWebLogin:input_type -> bbq.v1.CreateWebLoginRequest
+	95,  // 119: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
+	5,   // 120: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
+	8,   // 121: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
+	10,  // 122: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
+	12,  // 123: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
+	14,  // 124: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
+	16,  // 125: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
+	18,  // 126: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
+	20,  // 127: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
+	27,  // 128: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
+	25,  // 129: bbq.v1.AdminService.ListOutcomes:output_type -> bbq.v1.ListOutcomesResponse
+	30,  // 130: bbq.v1.AdminService.ListConsumers:output_type -> bbq.v1.ListConsumersResponse
+	34,  // 131: bbq.v1.AdminService.ListFailures:output_type -> bbq.v1.ListFailuresResponse
+	38,  // 132: bbq.v1.AdminService.RetryFailures:output_type -> bbq.v1.RetryFailuresResponse
+	40,  // 133: bbq.v1.AdminService.DeleteFailures:output_type -> bbq.v1.DeleteFailuresResponse
+	42,  // 134: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
+	45,  // 135: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
+	47,  // 136: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
+	49,  // 137: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
+	53,  // 138: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
+	55,  // 139: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
+	57,  // 140: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
+	59,  // 141: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
+	61,  // 142: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
+	65,  // 143: bbq.v1.AdminService.CreateSchedule:output_type -> bbq.v1.CreateScheduleResponse
+	67,  // 144: bbq.v1.AdminService.GetSchedule:output_type -> bbq.v1.GetScheduleResponse
+	69,  // 145: bbq.v1.AdminService.ListSchedules:output_type -> bbq.v1.ListSchedulesResponse
+	71,  // 146: bbq.v1.AdminService.UpdateSchedule:output_type -> bbq.v1.UpdateScheduleResponse
+	73,  // 147: bbq.v1.AdminService.DeleteSchedule:output_type -> bbq.v1.DeleteScheduleResponse
+	75,  // 148: bbq.v1.AdminService.RunSchedule:output_type -> bbq.v1.RunScheduleResponse
+	77,  // 149: bbq.v1.AdminService.GetStatsHistory:output_type -> bbq.v1.GetStatsHistoryResponse
+	80,  // 150: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
+	86,  // 151: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
+	88,  // 152: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
+	90,  // 153: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
+	92,  // 154: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
+	94,  // 155: bbq.v1.AdminService.CreateWebLogin:output_type -> bbq.v1.CreateWebLoginResponse
+	96,  // 156: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
+	120, // [120:157] is the sub-list for method output_type
+	83,  // [83:120] is the sub-list for method input_type
+	83,  // [83:83] is the sub-list for extension type_name
+	83,  // [83:83] is the sub-list for extension extendee
+	0,   // [0:83] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_admin_service_proto_init() }
@@ -6705,7 +6952,7 @@ func file_bbq_v1_admin_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_admin_service_proto_rawDesc), len(file_bbq_v1_admin_service_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   96,
+			NumMessages:   100,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

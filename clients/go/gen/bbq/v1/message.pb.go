@@ -23,6 +23,146 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// The policy for a publish whose `Message.id` belongs to an unfinished message.
+type IfExists int32
+
+const (
+	// The same as KEEP.
+	IfExists_IF_EXISTS_UNSPECIFIED IfExists = 0
+	// The existing message stays. The new one is not stored, and its result says `duplicate`.
+	IfExists_IF_EXISTS_KEEP IfExists = 1
+	// The new message is stored at the end of the queue, and a waiting one is removed. A running one may finish,
+	// but gets no further attempt; the new one waits until then. Replacing the message of another token name needs
+	// the MANAGE permission.
+	IfExists_IF_EXISTS_REPLACE IfExists = 2
+)
+
+// Enum value maps for IfExists.
+var (
+	IfExists_name = map[int32]string{
+		0: "IF_EXISTS_UNSPECIFIED",
+		1: "IF_EXISTS_KEEP",
+		2: "IF_EXISTS_REPLACE",
+	}
+	IfExists_value = map[string]int32{
+		"IF_EXISTS_UNSPECIFIED": 0,
+		"IF_EXISTS_KEEP":        1,
+		"IF_EXISTS_REPLACE":     2,
+	}
+)
+
+func (x IfExists) Enum() *IfExists {
+	p := new(IfExists)
+	*p = x
+	return p
+}
+
+func (x IfExists) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (IfExists) Descriptor() protoreflect.EnumDescriptor {
+	return file_bbq_v1_message_proto_enumTypes[0].Descriptor()
+}
+
+func (IfExists) Type() protoreflect.EnumType {
+	return &file_bbq_v1_message_proto_enumTypes[0]
+}
+
+func (x IfExists) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use IfExists.Descriptor instead.
+func (IfExists) EnumDescriptor() ([]byte, []int) {
+	return file_bbq_v1_message_proto_rawDescGZIP(), []int{0}
+}
+
+// Where a message with an ID is in its life cycle. SUCCEEDED and all later states are final.
+type JobState int32
+
+const (
+	// Never sent.
+	JobState_JOB_STATE_UNSPECIFIED JobState = 0
+	// Waiting for its delay, the queue's `delay` or a snooze to end.
+	JobState_JOB_STATE_SCHEDULED JobState = 1
+	// Waiting for a consumer, or for an earlier message with the same ID or ordering key.
+	JobState_JOB_STATE_READY JobState = 2
+	// Leased to a consumer.
+	JobState_JOB_STATE_RUNNING JobState = 3
+	// Waiting for the next attempt after a failed one.
+	JobState_JOB_STATE_RETRYING JobState = 4
+	// Acked. In an AT_MOST_ONCE queue, that happens before the message is processed.
+	JobState_JOB_STATE_SUCCEEDED JobState = 5
+	// It became a dead letter. A redrive makes it READY again.
+	JobState_JOB_STATE_DEAD JobState = 6
+	// Removed by CancelMessage.
+	JobState_JOB_STATE_CANCELLED JobState = 7
+	// Its time to live passed.
+	JobState_JOB_STATE_EXPIRED JobState = 8
+	// Removed by a purge, a deletion, a move to another queue or DROP_OLDEST; see `MessageStatus.drop_reason`.
+	JobState_JOB_STATE_DROPPED JobState = 9
+	// A newer message with the same ID took its place. Only in ListOutcomes.
+	JobState_JOB_STATE_REPLACED JobState = 10
+)
+
+// Enum value maps for JobState.
+var (
+	JobState_name = map[int32]string{
+		0:  "JOB_STATE_UNSPECIFIED",
+		1:  "JOB_STATE_SCHEDULED",
+		2:  "JOB_STATE_READY",
+		3:  "JOB_STATE_RUNNING",
+		4:  "JOB_STATE_RETRYING",
+		5:  "JOB_STATE_SUCCEEDED",
+		6:  "JOB_STATE_DEAD",
+		7:  "JOB_STATE_CANCELLED",
+		8:  "JOB_STATE_EXPIRED",
+		9:  "JOB_STATE_DROPPED",
+		10: "JOB_STATE_REPLACED",
+	}
+	JobState_value = map[string]int32{
+		"JOB_STATE_UNSPECIFIED": 0,
+		"JOB_STATE_SCHEDULED":   1,
+		"JOB_STATE_READY":       2,
+		"JOB_STATE_RUNNING":     3,
+		"JOB_STATE_RETRYING":    4,
+		"JOB_STATE_SUCCEEDED":   5,
+		"JOB_STATE_DEAD":        6,
+		"JOB_STATE_CANCELLED":   7,
+		"JOB_STATE_EXPIRED":     8,
+		"JOB_STATE_DROPPED":     9,
+		"JOB_STATE_REPLACED":    10,
+	}
+)
+
+func (x JobState) Enum() *JobState {
+	p := new(JobState)
+	*p = x
+	return p
+}
+
+func (x JobState) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (JobState) Descriptor() protoreflect.EnumDescriptor {
+	return file_bbq_v1_message_proto_enumTypes[1].Descriptor()
+}
+
+func (JobState) Type() protoreflect.EnumType {
+	return &file_bbq_v1_message_proto_enumTypes[1]
+}
+
+func (x JobState) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use JobState.Descriptor instead.
+func (JobState) EnumDescriptor() ([]byte, []int) {
+	return file_bbq_v1_message_proto_rawDescGZIP(), []int{1}
+}
+
 // Why a receipt had no effect.
 type ReceiptFailureReason int32
 
@@ -77,11 +217,11 @@ func (x ReceiptFailureReason) String() string {
 }
 
 func (ReceiptFailureReason) Descriptor() protoreflect.EnumDescriptor {
-	return file_bbq_v1_message_proto_enumTypes[0].Descriptor()
+	return file_bbq_v1_message_proto_enumTypes[2].Descriptor()
 }
 
 func (ReceiptFailureReason) Type() protoreflect.EnumType {
-	return &file_bbq_v1_message_proto_enumTypes[0]
+	return &file_bbq_v1_message_proto_enumTypes[2]
 }
 
 func (x ReceiptFailureReason) Number() protoreflect.EnumNumber {
@@ -90,7 +230,7 @@ func (x ReceiptFailureReason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ReceiptFailureReason.Descriptor instead.
 func (ReceiptFailureReason) EnumDescriptor() ([]byte, []int) {
-	return file_bbq_v1_message_proto_rawDescGZIP(), []int{0}
+	return file_bbq_v1_message_proto_rawDescGZIP(), []int{2}
 }
 
 // A message as a producer publishes it and a consumer receives it.
@@ -109,7 +249,7 @@ type Message struct {
 	// 0 (the default) to 9. Higher priorities are delivered first. FIFO and BY_KEY queues reject a priority
 	// above 0 with PRIORITY_NOT_SUPPORTED.
 	Priority uint32 `protobuf:"varint,4,opt,name=priority,proto3" json:"priority,omitempty"`
-	// The time before the message becomes ready: at most 30 days, and less than its time to live. Unset, zero
+	// The time before the message becomes ready: at most 10 years, and less than its time to live. Unset, zero
 	// or negative means no delay. If the queue has a `delay` too, the longer one applies. FIFO and BY_KEY queues
 	// reject a delay with DELAY_NOT_SUPPORTED, and ignore it if the message comes through a topic.
 	Delay *durationpb.Duration `protobuf:"bytes,5,opt,name=delay,proto3" json:"delay,omitempty"`
@@ -124,7 +264,17 @@ type Message struct {
 	// publish order among themselves. Typically a tenant or customer ID; see also
 	// `QueueSettings.max_in_flight_per_key`. At most 256 bytes. FIFO and BY_KEY queues reject a key with
 	// FAIRNESS_KEY_NOT_SUPPORTED, and ignore it if the message comes through a topic.
-	FairnessKey   string `protobuf:"bytes,8,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
+	FairnessKey string `protobuf:"bytes,8,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
+	// Names the message within its queue, for GetMessage and CancelMessage: at most 256 bytes. Optional. The
+	// message keeps it through retries, dead-lettering and redrive. Two messages with one ID are never leased at the
+	// same time, except as dead letters, whose IDs have no effect in their dead-letter queue. An ID can be used again
+	// once its message has finished.
+	Id string `protobuf:"bytes,9,opt,name=id,proto3" json:"id,omitempty"`
+	// What happens if an unfinished message of the queue has the same `id`. Requires `id`. Default: KEEP.
+	IfExists IfExists `protobuf:"varint,10,opt,name=if_exists,json=ifExists,proto3,enum=bbq.v1.IfExists" json:"if_exists,omitempty"`
+	// When the message becomes ready, on the server's clock: at most 10 years ahead. A time in the past means no
+	// delay. Cannot be combined with `delay`, and otherwise follows its rules.
+	DeliverAt     *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=deliver_at,json=deliverAt,proto3" json:"deliver_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -215,6 +365,199 @@ func (x *Message) GetFairnessKey() string {
 	return ""
 }
 
+func (x *Message) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *Message) GetIfExists() IfExists {
+	if x != nil {
+		return x.IfExists
+	}
+	return IfExists_IF_EXISTS_UNSPECIFIED
+}
+
+func (x *Message) GetDeliverAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.DeliverAt
+	}
+	return nil
+}
+
+// The state of a message with an ID or, once it has finished, its outcome.
+type MessageStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The `Message.id`.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The current state.
+	State JobState `protobuf:"varint,2,opt,name=state,proto3,enum=bbq.v1.JobState" json:"state,omitempty"`
+	// The sequence number of the message in its queue. A redrive or a replacement changes it.
+	Sequence uint64 `protobuf:"varint,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// When the server first accepted the message.
+	PublishedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=published_at,json=publishedAt,proto3" json:"published_at,omitempty"`
+	// When a SCHEDULED or RETRYING message becomes ready. Unset if it is ready already.
+	ReadyAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=ready_at,json=readyAt,proto3" json:"ready_at,omitempty"`
+	// When the running attempt began, or the one that ended the message. Otherwise unset, and for DEAD.
+	StartedAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
+	// When the message finished. Unset before that, and for a message that was purged before its first delivery.
+	FinishedAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=finished_at,json=finishedAt,proto3" json:"finished_at,omitempty"`
+	// The number of attempts so far, including a running one.
+	Attempts uint32 `protobuf:"varint,8,opt,name=attempts,proto3" json:"attempts,omitempty"`
+	// Why the latest failed attempt failed, or why the message is dead. Empty if no attempt has failed.
+	LastError string `protobuf:"bytes,9,opt,name=last_error,json=lastError,proto3" json:"last_error,omitempty"`
+	// The latest progress that the running attempt has reported. A restart or a change of leader clears it.
+	Progress []byte `protobuf:"bytes,10,opt,name=progress,proto3" json:"progress,omitempty"`
+	// The result that came with the ack of a SUCCEEDED message. Empty if there was none.
+	Result []byte `protobuf:"bytes,11,opt,name=result,proto3" json:"result,omitempty"`
+	// True if the ack had a result that was not kept: it exceeded 16 KiB, or the server had no room for it.
+	ResultDropped bool `protobuf:"varint,12,opt,name=result_dropped,json=resultDropped,proto3" json:"result_dropped,omitempty"`
+	// True if the message is RUNNING, and its consumer has been asked to stop.
+	CancelRequested bool `protobuf:"varint,13,opt,name=cancel_requested,json=cancelRequested,proto3" json:"cancel_requested,omitempty"`
+	// For DROPPED: `purged`, `deleted`, `moved` or `overflow`.
+	DropReason string `protobuf:"bytes,14,opt,name=drop_reason,json=dropReason,proto3" json:"drop_reason,omitempty"`
+	// Changes whenever another field does. Never 0. See `GetMessageRequest.version`.
+	Version       uint64 `protobuf:"fixed64,15,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MessageStatus) Reset() {
+	*x = MessageStatus{}
+	mi := &file_bbq_v1_message_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MessageStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MessageStatus) ProtoMessage() {}
+
+func (x *MessageStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_message_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MessageStatus.ProtoReflect.Descriptor instead.
+func (*MessageStatus) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_message_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *MessageStatus) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *MessageStatus) GetState() JobState {
+	if x != nil {
+		return x.State
+	}
+	return JobState_JOB_STATE_UNSPECIFIED
+}
+
+func (x *MessageStatus) GetSequence() uint64 {
+	if x != nil {
+		return x.Sequence
+	}
+	return 0
+}
+
+func (x *MessageStatus) GetPublishedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.PublishedAt
+	}
+	return nil
+}
+
+func (x *MessageStatus) GetReadyAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ReadyAt
+	}
+	return nil
+}
+
+func (x *MessageStatus) GetStartedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.StartedAt
+	}
+	return nil
+}
+
+func (x *MessageStatus) GetFinishedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.FinishedAt
+	}
+	return nil
+}
+
+func (x *MessageStatus) GetAttempts() uint32 {
+	if x != nil {
+		return x.Attempts
+	}
+	return 0
+}
+
+func (x *MessageStatus) GetLastError() string {
+	if x != nil {
+		return x.LastError
+	}
+	return ""
+}
+
+func (x *MessageStatus) GetProgress() []byte {
+	if x != nil {
+		return x.Progress
+	}
+	return nil
+}
+
+func (x *MessageStatus) GetResult() []byte {
+	if x != nil {
+		return x.Result
+	}
+	return nil
+}
+
+func (x *MessageStatus) GetResultDropped() bool {
+	if x != nil {
+		return x.ResultDropped
+	}
+	return false
+}
+
+func (x *MessageStatus) GetCancelRequested() bool {
+	if x != nil {
+		return x.CancelRequested
+	}
+	return false
+}
+
+func (x *MessageStatus) GetDropReason() string {
+	if x != nil {
+		return x.DropReason
+	}
+	return ""
+}
+
+func (x *MessageStatus) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
 // A message that is leased to one consumer until it is settled (acked or nacked) or the lease ends.
 type Delivery struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -248,7 +591,7 @@ type Delivery struct {
 
 func (x *Delivery) Reset() {
 	*x = Delivery{}
-	mi := &file_bbq_v1_message_proto_msgTypes[1]
+	mi := &file_bbq_v1_message_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -260,7 +603,7 @@ func (x *Delivery) String() string {
 func (*Delivery) ProtoMessage() {}
 
 func (x *Delivery) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_message_proto_msgTypes[1]
+	mi := &file_bbq_v1_message_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -273,7 +616,7 @@ func (x *Delivery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Delivery.ProtoReflect.Descriptor instead.
 func (*Delivery) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_message_proto_rawDescGZIP(), []int{1}
+	return file_bbq_v1_message_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *Delivery) GetReceipt() string {
@@ -359,7 +702,7 @@ type ReceiptFailure struct {
 
 func (x *ReceiptFailure) Reset() {
 	*x = ReceiptFailure{}
-	mi := &file_bbq_v1_message_proto_msgTypes[2]
+	mi := &file_bbq_v1_message_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -371,7 +714,7 @@ func (x *ReceiptFailure) String() string {
 func (*ReceiptFailure) ProtoMessage() {}
 
 func (x *ReceiptFailure) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_message_proto_msgTypes[2]
+	mi := &file_bbq_v1_message_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -384,7 +727,7 @@ func (x *ReceiptFailure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReceiptFailure.ProtoReflect.Descriptor instead.
 func (*ReceiptFailure) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_message_proto_rawDescGZIP(), []int{2}
+	return file_bbq_v1_message_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ReceiptFailure) GetReceipt() string {
@@ -405,7 +748,7 @@ var File_bbq_v1_message_proto protoreflect.FileDescriptor
 
 const file_bbq_v1_message_proto_rawDesc = "" +
 	"\n" +
-	"\x14bbq/v1/message.proto\x12\x06bbq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x98\x03\n" +
+	"\x14bbq/v1/message.proto\x12\x06bbq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x92\x04\n" +
 	"\aMessage\x12\x12\n" +
 	"\x04body\x18\x01 \x01(\fR\x04body\x12?\n" +
 	"\n" +
@@ -417,10 +760,36 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\ftime_to_live\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\n" +
 	"timeToLive\x12)\n" +
 	"\x10deduplication_id\x18\a \x01(\tR\x0fdeduplicationId\x12!\n" +
-	"\ffairness_key\x18\b \x01(\tR\vfairnessKey\x1a=\n" +
+	"\ffairness_key\x18\b \x01(\tR\vfairnessKey\x12\x0e\n" +
+	"\x02id\x18\t \x01(\tR\x02id\x12-\n" +
+	"\tif_exists\x18\n" +
+	" \x01(\x0e2\x10.bbq.v1.IfExistsR\bifExists\x129\n" +
+	"\n" +
+	"deliver_at\x18\v \x01(\v2\x1a.google.protobuf.TimestampR\tdeliverAt\x1a=\n" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd0\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xcd\x04\n" +
+	"\rMessageStatus\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12&\n" +
+	"\x05state\x18\x02 \x01(\x0e2\x10.bbq.v1.JobStateR\x05state\x12\x1a\n" +
+	"\bsequence\x18\x03 \x01(\x04R\bsequence\x12=\n" +
+	"\fpublished_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\vpublishedAt\x125\n" +
+	"\bready_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\areadyAt\x129\n" +
+	"\n" +
+	"started_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\tstartedAt\x12;\n" +
+	"\vfinished_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"finishedAt\x12\x1a\n" +
+	"\battempts\x18\b \x01(\rR\battempts\x12\x1d\n" +
+	"\n" +
+	"last_error\x18\t \x01(\tR\tlastError\x12\x1a\n" +
+	"\bprogress\x18\n" +
+	" \x01(\fR\bprogress\x12\x16\n" +
+	"\x06result\x18\v \x01(\fR\x06result\x12%\n" +
+	"\x0eresult_dropped\x18\f \x01(\bR\rresultDropped\x12)\n" +
+	"\x10cancel_requested\x18\r \x01(\bR\x0fcancelRequested\x12\x1f\n" +
+	"\vdrop_reason\x18\x0e \x01(\tR\n" +
+	"dropReason\x12\x18\n" +
+	"\aversion\x18\x0f \x01(\x06R\aversion\"\xd0\x03\n" +
 	"\bDelivery\x12\x18\n" +
 	"\areceipt\x18\x01 \x01(\tR\areceipt\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x18\n" +
@@ -435,7 +804,24 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	" \x01(\bR\backFirst\"`\n" +
 	"\x0eReceiptFailure\x12\x18\n" +
 	"\areceipt\x18\x01 \x01(\tR\areceipt\x124\n" +
-	"\x06reason\x18\x02 \x01(\x0e2\x1c.bbq.v1.ReceiptFailureReasonR\x06reason*\x9e\x02\n" +
+	"\x06reason\x18\x02 \x01(\x0e2\x1c.bbq.v1.ReceiptFailureReasonR\x06reason*P\n" +
+	"\bIfExists\x12\x19\n" +
+	"\x15IF_EXISTS_UNSPECIFIED\x10\x00\x12\x12\n" +
+	"\x0eIF_EXISTS_KEEP\x10\x01\x12\x15\n" +
+	"\x11IF_EXISTS_REPLACE\x10\x02*\x8e\x02\n" +
+	"\bJobState\x12\x19\n" +
+	"\x15JOB_STATE_UNSPECIFIED\x10\x00\x12\x17\n" +
+	"\x13JOB_STATE_SCHEDULED\x10\x01\x12\x13\n" +
+	"\x0fJOB_STATE_READY\x10\x02\x12\x15\n" +
+	"\x11JOB_STATE_RUNNING\x10\x03\x12\x16\n" +
+	"\x12JOB_STATE_RETRYING\x10\x04\x12\x17\n" +
+	"\x13JOB_STATE_SUCCEEDED\x10\x05\x12\x12\n" +
+	"\x0eJOB_STATE_DEAD\x10\x06\x12\x17\n" +
+	"\x13JOB_STATE_CANCELLED\x10\a\x12\x15\n" +
+	"\x11JOB_STATE_EXPIRED\x10\b\x12\x15\n" +
+	"\x11JOB_STATE_DROPPED\x10\t\x12\x16\n" +
+	"\x12JOB_STATE_REPLACED\x10\n" +
+	"*\x9e\x02\n" +
 	"\x14ReceiptFailureReason\x12&\n" +
 	"\"RECEIPT_FAILURE_REASON_UNSPECIFIED\x10\x00\x12%\n" +
 	"!RECEIPT_FAILURE_REASON_SUPERSEDED\x10\x01\x12\"\n" +
@@ -458,32 +844,42 @@ func file_bbq_v1_message_proto_rawDescGZIP() []byte {
 	return file_bbq_v1_message_proto_rawDescData
 }
 
-var file_bbq_v1_message_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_bbq_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_bbq_v1_message_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_bbq_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_bbq_v1_message_proto_goTypes = []any{
-	(ReceiptFailureReason)(0),     // 0: bbq.v1.ReceiptFailureReason
-	(*Message)(nil),               // 1: bbq.v1.Message
-	(*Delivery)(nil),              // 2: bbq.v1.Delivery
-	(*ReceiptFailure)(nil),        // 3: bbq.v1.ReceiptFailure
-	nil,                           // 4: bbq.v1.Message.AttributesEntry
-	(*durationpb.Duration)(nil),   // 5: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 6: google.protobuf.Timestamp
+	(IfExists)(0),                 // 0: bbq.v1.IfExists
+	(JobState)(0),                 // 1: bbq.v1.JobState
+	(ReceiptFailureReason)(0),     // 2: bbq.v1.ReceiptFailureReason
+	(*Message)(nil),               // 3: bbq.v1.Message
+	(*MessageStatus)(nil),         // 4: bbq.v1.MessageStatus
+	(*Delivery)(nil),              // 5: bbq.v1.Delivery
+	(*ReceiptFailure)(nil),        // 6: bbq.v1.ReceiptFailure
+	nil,                           // 7: bbq.v1.Message.AttributesEntry
+	(*durationpb.Duration)(nil),   // 8: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 9: google.protobuf.Timestamp
 }
 var file_bbq_v1_message_proto_depIdxs = []int32{
-	4, // 0: bbq.v1.Message.attributes:type_name -> bbq.v1.Message.AttributesEntry
-	5, // 1: bbq.v1.Message.delay:type_name -> google.protobuf.Duration
-	5, // 2: bbq.v1.Message.time_to_live:type_name -> google.protobuf.Duration
-	6, // 3: bbq.v1.Delivery.published_at:type_name -> google.protobuf.Timestamp
-	6, // 4: bbq.v1.Delivery.lease_expires_at:type_name -> google.protobuf.Timestamp
-	1, // 5: bbq.v1.Delivery.message:type_name -> bbq.v1.Message
-	5, // 6: bbq.v1.Delivery.lease_remaining:type_name -> google.protobuf.Duration
-	5, // 7: bbq.v1.Delivery.lease_duration:type_name -> google.protobuf.Duration
-	0, // 8: bbq.v1.ReceiptFailure.reason:type_name -> bbq.v1.ReceiptFailureReason
-	9, // [9:9] is the sub-list for method output_type
-	9, // [9:9] is the sub-list for method input_type
-	9, // [9:9] is the sub-list for extension type_name
-	9, // [9:9] is the sub-list for extension extendee
-	0, // [0:9] is the sub-list for field type_name
+	7,  // 0: bbq.v1.Message.attributes:type_name -> bbq.v1.Message.AttributesEntry
+	8,  // 1: bbq.v1.Message.delay:type_name -> google.protobuf.Duration
+	8,  // 2: bbq.v1.Message.time_to_live:type_name -> google.protobuf.Duration
+	0,  // 3: bbq.v1.Message.if_exists:type_name -> bbq.v1.IfExists
+	9,  // 4: bbq.v1.Message.deliver_at:type_name -> google.protobuf.Timestamp
+	1,  // 5: bbq.v1.MessageStatus.state:type_name -> bbq.v1.JobState
+	9,  // 6: bbq.v1.MessageStatus.published_at:type_name -> google.protobuf.Timestamp
+	9,  // 7: bbq.v1.MessageStatus.ready_at:type_name -> google.protobuf.Timestamp
+	9,  // 8: bbq.v1.MessageStatus.started_at:type_name -> google.protobuf.Timestamp
+	9,  // 9: bbq.v1.MessageStatus.finished_at:type_name -> google.protobuf.Timestamp
+	9,  // 10: bbq.v1.Delivery.published_at:type_name -> google.protobuf.Timestamp
+	9,  // 11: bbq.v1.Delivery.lease_expires_at:type_name -> google.protobuf.Timestamp
+	3,  // 12: bbq.v1.Delivery.message:type_name -> bbq.v1.Message
+	8,  // 13: bbq.v1.Delivery.lease_remaining:type_name -> google.protobuf.Duration
+	8,  // 14: bbq.v1.Delivery.lease_duration:type_name -> google.protobuf.Duration
+	2,  // 15: bbq.v1.ReceiptFailure.reason:type_name -> bbq.v1.ReceiptFailureReason
+	16, // [16:16] is the sub-list for method output_type
+	16, // [16:16] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_message_proto_init() }
@@ -496,8 +892,8 @@ func file_bbq_v1_message_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_message_proto_rawDesc), len(file_bbq_v1_message_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   4,
+			NumEnums:      3,
+			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -565,8 +565,11 @@ type QueueSettings struct {
 	MaxInFlightPerKey uint32 `protobuf:"varint,21,opt,name=max_in_flight_per_key,json=maxInFlightPerKey,proto3" json:"max_in_flight_per_key,omitempty"`
 	// Not for FIFO or AT_MOST_ONCE queues. Changing it closes the circuit. Default: none.
 	CircuitBreaker *CircuitBreaker `protobuf:"bytes,22,opt,name=circuit_breaker,json=circuitBreaker,proto3" json:"circuit_breaker,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// How long GetMessage knows the outcome of a finished message with an `id`: 1 s to 365 days. While disk space is
+	// short, the oldest outcomes go earlier. Default: 3 days.
+	OutcomeRetention *durationpb.Duration `protobuf:"bytes,23,opt,name=outcome_retention,json=outcomeRetention,proto3" json:"outcome_retention,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *QueueSettings) Reset() {
@@ -749,6 +752,13 @@ func (x *QueueSettings) GetMaxInFlightPerKey() uint32 {
 func (x *QueueSettings) GetCircuitBreaker() *CircuitBreaker {
 	if x != nil {
 		return x.CircuitBreaker
+	}
+	return nil
+}
+
+func (x *QueueSettings) GetOutcomeRetention() *durationpb.Duration {
+	if x != nil {
+		return x.OutcomeRetention
 	}
 	return nil
 }
@@ -1004,7 +1014,7 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\x0eCircuitBreaker\x12\x1a\n" +
 	"\bfailures\x18\x01 \x01(\rR\bfailures\x12G\n" +
 	"\x12max_probe_interval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x10maxProbeInterval\x124\n" +
-	"\bmax_open\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\amaxOpen\"\xf0\b\n" +
+	"\bmax_open\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\amaxOpen\"\xb8\t\n" +
 	"\rQueueSettings\x12,\n" +
 	"\bordering\x18\x01 \x01(\x0e2\x10.bbq.v1.OrderingR\bordering\x120\n" +
 	"\bdelivery\x18\x02 \x01(\x0e2\x14.bbq.v1.DeliveryModeR\bdelivery\x122\n" +
@@ -1032,7 +1042,8 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\n" +
 	"rate_limit\x18\x14 \x01(\v2\x11.bbq.v1.RateLimitR\trateLimit\x120\n" +
 	"\x15max_in_flight_per_key\x18\x15 \x01(\rR\x11maxInFlightPerKey\x12?\n" +
-	"\x0fcircuit_breaker\x18\x16 \x01(\v2\x16.bbq.v1.CircuitBreakerR\x0ecircuitBreakerB\x0f\n" +
+	"\x0fcircuit_breaker\x18\x16 \x01(\v2\x16.bbq.v1.CircuitBreakerR\x0ecircuitBreaker\x12F\n" +
+	"\x11outcome_retention\x18\x17 \x01(\v2\x19.google.protobuf.DurationR\x10outcomeRetentionB\x0f\n" +
 	"\r_max_attempts\"\xa1\x02\n" +
 	"\x05Queue\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x121\n" +
@@ -1134,18 +1145,19 @@ var file_bbq_v1_queue_proto_depIdxs = []int32{
 	12, // 14: bbq.v1.QueueSettings.delay:type_name -> google.protobuf.Duration
 	6,  // 15: bbq.v1.QueueSettings.rate_limit:type_name -> bbq.v1.RateLimit
 	7,  // 16: bbq.v1.QueueSettings.circuit_breaker:type_name -> bbq.v1.CircuitBreaker
-	8,  // 17: bbq.v1.Queue.settings:type_name -> bbq.v1.QueueSettings
-	13, // 18: bbq.v1.Queue.created_at:type_name -> google.protobuf.Timestamp
-	10, // 19: bbq.v1.Queue.stats:type_name -> bbq.v1.QueueStats
-	11, // 20: bbq.v1.Queue.labels:type_name -> bbq.v1.Queue.LabelsEntry
-	13, // 21: bbq.v1.QueueStats.oldest_published_at:type_name -> google.protobuf.Timestamp
-	4,  // 22: bbq.v1.QueueStats.circuit_state:type_name -> bbq.v1.CircuitState
-	13, // 23: bbq.v1.QueueStats.circuit_opened_at:type_name -> google.protobuf.Timestamp
-	24, // [24:24] is the sub-list for method output_type
-	24, // [24:24] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	12, // 17: bbq.v1.QueueSettings.outcome_retention:type_name -> google.protobuf.Duration
+	8,  // 18: bbq.v1.Queue.settings:type_name -> bbq.v1.QueueSettings
+	13, // 19: bbq.v1.Queue.created_at:type_name -> google.protobuf.Timestamp
+	10, // 20: bbq.v1.Queue.stats:type_name -> bbq.v1.QueueStats
+	11, // 21: bbq.v1.Queue.labels:type_name -> bbq.v1.Queue.LabelsEntry
+	13, // 22: bbq.v1.QueueStats.oldest_published_at:type_name -> google.protobuf.Timestamp
+	4,  // 23: bbq.v1.QueueStats.circuit_state:type_name -> bbq.v1.CircuitState
+	13, // 24: bbq.v1.QueueStats.circuit_opened_at:type_name -> google.protobuf.Timestamp
+	25, // [25:25] is the sub-list for method output_type
+	25, // [25:25] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_queue_proto_init() }

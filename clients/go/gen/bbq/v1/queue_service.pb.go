@@ -80,6 +80,64 @@ func (WorkerState) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{0}
 }
 
+// What CancelMessage has done.
+type CancelResult int32
+
+const (
+	// Never sent.
+	CancelResult_CANCEL_RESULT_UNSPECIFIED CancelResult = 0
+	// The message is cancelled, by this call or an earlier one, and will not be delivered.
+	CancelResult_CANCEL_RESULT_CANCELLED CancelResult = 1
+	// A message with the ID is running. Its consumer is asked to stop, and it gets no further attempt. It can still
+	// succeed.
+	CancelResult_CANCEL_RESULT_REQUESTED CancelResult = 2
+	// The message had already finished in another way. Nothing has changed.
+	CancelResult_CANCEL_RESULT_TOO_LATE CancelResult = 3
+)
+
+// Enum value maps for CancelResult.
+var (
+	CancelResult_name = map[int32]string{
+		0: "CANCEL_RESULT_UNSPECIFIED",
+		1: "CANCEL_RESULT_CANCELLED",
+		2: "CANCEL_RESULT_REQUESTED",
+		3: "CANCEL_RESULT_TOO_LATE",
+	}
+	CancelResult_value = map[string]int32{
+		"CANCEL_RESULT_UNSPECIFIED": 0,
+		"CANCEL_RESULT_CANCELLED":   1,
+		"CANCEL_RESULT_REQUESTED":   2,
+		"CANCEL_RESULT_TOO_LATE":    3,
+	}
+)
+
+func (x CancelResult) Enum() *CancelResult {
+	p := new(CancelResult)
+	*p = x
+	return p
+}
+
+func (x CancelResult) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (CancelResult) Descriptor() protoreflect.EnumDescriptor {
+	return file_bbq_v1_queue_service_proto_enumTypes[1].Descriptor()
+}
+
+func (CancelResult) Type() protoreflect.EnumType {
+	return &file_bbq_v1_queue_service_proto_enumTypes[1]
+}
+
+func (x CancelResult) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use CancelResult.Descriptor instead.
+func (CancelResult) EnumDescriptor() ([]byte, []int) {
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{1}
+}
+
 type PublishRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The destination. Required.
@@ -281,8 +339,8 @@ type PublishResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The sequence number of the message in its queue; 0 for a publish to a topic.
 	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// True if the message was not stored because its deduplication ID was already known. `sequence` is then
-	// that of the original.
+	// True if the message was not stored, because its `deduplication_id` was already known, or an unfinished
+	// message with its `id` was kept. `sequence` is then that of the original.
 	Duplicate bool `protobuf:"varint,2,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
 	// For a publish to a topic, the queues that received the message. Empty if no binding matched.
 	Routed []*RoutedMessage `protobuf:"bytes,3,rep,name=routed,proto3" json:"routed,omitempty"`
@@ -694,7 +752,10 @@ type SubscribeResponse struct {
 	Number uint64 `protobuf:"varint,3,opt,name=number,proto3" json:"number,omitempty"`
 	// If true, messages have waited about 50 ms for a slot. The consumer should nack as `unstarted` all that it
 	// has not started. Sent only to a stream that was opened with `status`.
-	Recall        bool `protobuf:"varint,4,opt,name=recall,proto3" json:"recall,omitempty"`
+	Recall bool `protobuf:"varint,4,opt,name=recall,proto3" json:"recall,omitempty"`
+	// The receipts of messages for which CancelMessage was called. The consumer keeps their leases, and should stop
+	// processing them and settle: an ack still counts, and any nack ends them as cancelled.
+	Cancelled     []string `protobuf:"bytes,5,rep,name=cancelled,proto3" json:"cancelled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -757,6 +818,13 @@ func (x *SubscribeResponse) GetRecall() bool {
 	return false
 }
 
+func (x *SubscribeResponse) GetCancelled() []string {
+	if x != nil {
+		return x.Cancelled
+	}
+	return nil
+}
+
 type HeartbeatRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue name.
@@ -775,7 +843,11 @@ type HeartbeatRequest struct {
 	// At most 1,000 nacks. Their `queue` is ignored.
 	Nacks []*NackRequest `protobuf:"bytes,7,rep,name=nacks,proto3" json:"nacks,omitempty"`
 	// Set to renew leases, at the latest after `HeartbeatResponse.renew_after`, even if the worker holds none.
-	Renewal       *Renewal `protobuf:"bytes,8,opt,name=renewal,proto3" json:"renewal,omitempty"`
+	Renewal *Renewal `protobuf:"bytes,8,opt,name=renewal,proto3" json:"renewal,omitempty"`
+	// As in `AckRequest`, for `acks`.
+	Results map[string][]byte `protobuf:"bytes,9,rep,name=results,proto3" json:"results,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// By receipt, the progress of running messages; see `ExtendRequest.progress`. A larger one is ignored.
+	Progress      map[string][]byte `protobuf:"bytes,10,rep,name=progress,proto3" json:"progress,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -866,6 +938,20 @@ func (x *HeartbeatRequest) GetRenewal() *Renewal {
 	return nil
 }
 
+func (x *HeartbeatRequest) GetResults() map[string][]byte {
+	if x != nil {
+		return x.Results
+	}
+	return nil
+}
+
+func (x *HeartbeatRequest) GetProgress() map[string][]byte {
+	if x != nil {
+		return x.Progress
+	}
+	return nil
+}
+
 // Renews the leases that a worker holds, and those of the deliveries after `last_response`, which are still on
 // their way to it. No lease is shortened.
 type Renewal struct {
@@ -931,7 +1017,9 @@ type HeartbeatResponse struct {
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,2,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
 	// When to send the next `renewal`, measured in the same way: a third of `lease_duration`, and at most 20 s.
 	// Set if the request had a `renewal`.
-	RenewAfter    *durationpb.Duration `protobuf:"bytes,3,opt,name=renew_after,json=renewAfter,proto3" json:"renew_after,omitempty"`
+	RenewAfter *durationpb.Duration `protobuf:"bytes,3,opt,name=renew_after,json=renewAfter,proto3" json:"renew_after,omitempty"`
+	// Those receipts of the `renewal` whose messages are to be cancelled; see `SubscribeResponse.cancelled`.
+	Cancelled     []string `protobuf:"bytes,4,rep,name=cancelled,proto3" json:"cancelled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -983,6 +1071,13 @@ func (x *HeartbeatResponse) GetLeaseDuration() *durationpb.Duration {
 func (x *HeartbeatResponse) GetRenewAfter() *durationpb.Duration {
 	if x != nil {
 		return x.RenewAfter
+	}
+	return nil
+}
+
+func (x *HeartbeatResponse) GetCancelled() []string {
+	if x != nil {
+		return x.Cancelled
 	}
 	return nil
 }
@@ -1118,7 +1213,10 @@ type AckRequest struct {
 	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// 1 to 10,000 receipts (`limits.batch_items`).
-	Receipts      []string `protobuf:"bytes,2,rep,name=receipts,proto3" json:"receipts,omitempty"`
+	Receipts []string `protobuf:"bytes,2,rep,name=receipts,proto3" json:"receipts,omitempty"`
+	// By receipt, the results for GetMessage: at most 16 KiB each. An ack never fails over its result; see
+	// `MessageStatus.result_dropped`. The result of a message without an `id` is ignored.
+	Results       map[string][]byte `protobuf:"bytes,3,rep,name=results,proto3" json:"results,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1163,6 +1261,13 @@ func (x *AckRequest) GetQueue() string {
 func (x *AckRequest) GetReceipts() []string {
 	if x != nil {
 		return x.Receipts
+	}
+	return nil
+}
+
+func (x *AckRequest) GetResults() map[string][]byte {
+	if x != nil {
+		return x.Results
 	}
 	return nil
 }
@@ -1370,6 +1475,9 @@ type ExtendRequest struct {
 	// The new duration of each lease, measured from now, clamped to the range from 1 s to 12 h. Unset means the
 	// queue's `lease_duration`. A lease never outlasts the queue's `processing_timeout`.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,3,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
+	// By receipt, the progress for GetMessage: at most 1 KiB each. Only the latest is kept, in memory. The progress
+	// of a message without an `id` is ignored.
+	Progress      map[string][]byte `protobuf:"bytes,4,rep,name=progress,proto3" json:"progress,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1425,10 +1533,19 @@ func (x *ExtendRequest) GetLeaseDuration() *durationpb.Duration {
 	return nil
 }
 
+func (x *ExtendRequest) GetProgress() map[string][]byte {
+	if x != nil {
+		return x.Progress
+	}
+	return nil
+}
+
 type ExtendResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The receipts that had no effect. All others succeeded.
-	Failures      []*ReceiptFailure `protobuf:"bytes,1,rep,name=failures,proto3" json:"failures,omitempty"`
+	Failures []*ReceiptFailure `protobuf:"bytes,1,rep,name=failures,proto3" json:"failures,omitempty"`
+	// The receipts whose messages are to be cancelled; see `SubscribeResponse.cancelled`.
+	Cancelled     []string `protobuf:"bytes,2,rep,name=cancelled,proto3" json:"cancelled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1466,6 +1583,13 @@ func (*ExtendResponse) Descriptor() ([]byte, []int) {
 func (x *ExtendResponse) GetFailures() []*ReceiptFailure {
 	if x != nil {
 		return x.Failures
+	}
+	return nil
+}
+
+func (x *ExtendResponse) GetCancelled() []string {
+	if x != nil {
+		return x.Cancelled
 	}
 	return nil
 }
@@ -1599,6 +1723,242 @@ func (x *TransactResponse) GetPublishes() []*PublishResponse {
 	return nil
 }
 
+type GetMessageRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue that the message was published to.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// The `Message.id`. Required.
+	Id string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
+	// How long to wait for the message to finish: at most 60 s. After that, the response has its current state.
+	// Unset, zero or negative returns immediately.
+	Wait *durationpb.Duration `protobuf:"bytes,3,opt,name=wait,proto3" json:"wait,omitempty"`
+	// If not 0, the wait also ends as soon as `MessageStatus.version` differs from this, for example by a progress.
+	Version       uint64 `protobuf:"fixed64,4,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetMessageRequest) Reset() {
+	*x = GetMessageRequest{}
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetMessageRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetMessageRequest) ProtoMessage() {}
+
+func (x *GetMessageRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetMessageRequest.ProtoReflect.Descriptor instead.
+func (*GetMessageRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *GetMessageRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *GetMessageRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *GetMessageRequest) GetWait() *durationpb.Duration {
+	if x != nil {
+		return x.Wait
+	}
+	return nil
+}
+
+func (x *GetMessageRequest) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+type GetMessageResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The state or outcome.
+	Status *MessageStatus `protobuf:"bytes,1,opt,name=status,proto3" json:"status,omitempty"`
+	// Set if the call could not wait, because too many of the token or the connection (500) already do. Pause this
+	// long before the next call.
+	RetryAfter    *durationpb.Duration `protobuf:"bytes,2,opt,name=retry_after,json=retryAfter,proto3" json:"retry_after,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetMessageResponse) Reset() {
+	*x = GetMessageResponse{}
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetMessageResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetMessageResponse) ProtoMessage() {}
+
+func (x *GetMessageResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetMessageResponse.ProtoReflect.Descriptor instead.
+func (*GetMessageResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *GetMessageResponse) GetStatus() *MessageStatus {
+	if x != nil {
+		return x.Status
+	}
+	return nil
+}
+
+func (x *GetMessageResponse) GetRetryAfter() *durationpb.Duration {
+	if x != nil {
+		return x.RetryAfter
+	}
+	return nil
+}
+
+type CancelMessageRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue that the message was published to.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// The `Message.id`. Required.
+	Id            string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CancelMessageRequest) Reset() {
+	*x = CancelMessageRequest{}
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CancelMessageRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CancelMessageRequest) ProtoMessage() {}
+
+func (x *CancelMessageRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CancelMessageRequest.ProtoReflect.Descriptor instead.
+func (*CancelMessageRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *CancelMessageRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *CancelMessageRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+type CancelMessageResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// What the call has done.
+	Result CancelResult `protobuf:"varint,1,opt,name=result,proto3,enum=bbq.v1.CancelResult" json:"result,omitempty"`
+	// The state of the newest message with the ID, after the call.
+	Status        *MessageStatus `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CancelMessageResponse) Reset() {
+	*x = CancelMessageResponse{}
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CancelMessageResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CancelMessageResponse) ProtoMessage() {}
+
+func (x *CancelMessageResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_queue_service_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CancelMessageResponse.ProtoReflect.Descriptor instead.
+func (*CancelMessageResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *CancelMessageResponse) GetResult() CancelResult {
+	if x != nil {
+		return x.Result
+	}
+	return CancelResult_CANCEL_RESULT_UNSPECIFIED
+}
+
+func (x *CancelMessageResponse) GetStatus() *MessageStatus {
+	if x != nil {
+		return x.Status
+	}
+	return nil
+}
+
 var File_bbq_v1_queue_service_proto protoreflect.FileDescriptor
 
 const file_bbq_v1_queue_service_proto_rawDesc = "" +
@@ -1649,14 +2009,15 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\fWorkerStatus\x12)\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x13.bbq.v1.WorkerStateR\x05state\x12\x1d\n" +
 	"\n" +
-	"busy_slots\x18\x02 \x01(\rR\tbusySlots\"\xa1\x01\n" +
+	"busy_slots\x18\x02 \x01(\rR\tbusySlots\"\xbf\x01\n" +
 	"\x11SubscribeResponse\x120\n" +
 	"\n" +
 	"deliveries\x18\x01 \x03(\v2\x10.bbq.v1.DeliveryR\n" +
 	"deliveries\x12*\n" +
 	"\x04lost\x18\x02 \x03(\v2\x16.bbq.v1.ReceiptFailureR\x04lost\x12\x16\n" +
 	"\x06number\x18\x03 \x01(\x04R\x06number\x12\x16\n" +
-	"\x06recall\x18\x04 \x01(\bR\x06recall\"\x97\x02\n" +
+	"\x06recall\x18\x04 \x01(\bR\x06recall\x12\x1c\n" +
+	"\tcancelled\x18\x05 \x03(\tR\tcancelled\"\x95\x04\n" +
 	"\x10HeartbeatRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x18\n" +
 	"\asession\x18\x02 \x01(\tR\asession\x12\x16\n" +
@@ -1665,15 +2026,25 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\rlast_response\x18\x05 \x01(\x04R\flastResponse\x12\x12\n" +
 	"\x04acks\x18\x06 \x03(\tR\x04acks\x12)\n" +
 	"\x05nacks\x18\a \x03(\v2\x13.bbq.v1.NackRequestR\x05nacks\x12)\n" +
-	"\arenewal\x18\b \x01(\v2\x0f.bbq.v1.RenewalR\arenewal\"g\n" +
+	"\arenewal\x18\b \x01(\v2\x0f.bbq.v1.RenewalR\arenewal\x12?\n" +
+	"\aresults\x18\t \x03(\v2%.bbq.v1.HeartbeatRequest.ResultsEntryR\aresults\x12B\n" +
+	"\bprogress\x18\n" +
+	" \x03(\v2&.bbq.v1.HeartbeatRequest.ProgressEntryR\bprogress\x1a:\n" +
+	"\fResultsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\x1a;\n" +
+	"\rProgressEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"g\n" +
 	"\aRenewal\x12\x1a\n" +
 	"\breceipts\x18\x01 \x03(\tR\breceipts\x12@\n" +
-	"\x0elease_duration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\"\xc5\x01\n" +
+	"\x0elease_duration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\"\xe3\x01\n" +
 	"\x11HeartbeatResponse\x122\n" +
 	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\x12@\n" +
 	"\x0elease_duration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\x12:\n" +
 	"\vrenew_after\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\n" +
-	"renewAfter\"\xdf\x01\n" +
+	"renewAfter\x12\x1c\n" +
+	"\tcancelled\x18\x04 \x03(\tR\tcancelled\"\xdf\x01\n" +
 	"\x0eReceiveRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12!\n" +
 	"\fmax_messages\x18\x02 \x01(\rR\vmaxMessages\x12-\n" +
@@ -1683,11 +2054,15 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\x0fReceiveResponse\x120\n" +
 	"\n" +
 	"deliveries\x18\x01 \x03(\v2\x10.bbq.v1.DeliveryR\n" +
-	"deliveries\">\n" +
+	"deliveries\"\xb5\x01\n" +
 	"\n" +
 	"AckRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
-	"\breceipts\x18\x02 \x03(\tR\breceipts\"A\n" +
+	"\breceipts\x18\x02 \x03(\tR\breceipts\x129\n" +
+	"\aresults\x18\x03 \x03(\v2\x1f.bbq.v1.AckRequest.ResultsEntryR\aresults\x1a:\n" +
+	"\fResultsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"A\n" +
 	"\vAckResponse\x122\n" +
 	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\"\xdf\x01\n" +
 	"\vNackRequest\x12\x14\n" +
@@ -1700,13 +2075,18 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\tunstarted\x18\x06 \x01(\bR\tunstarted\x12\x16\n" +
 	"\x06snooze\x18\a \x01(\bR\x06snooze\"B\n" +
 	"\fNackResponse\x122\n" +
-	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\"\x83\x01\n" +
+	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\"\x81\x02\n" +
 	"\rExtendRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
 	"\breceipts\x18\x02 \x03(\tR\breceipts\x12@\n" +
-	"\x0elease_duration\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\"D\n" +
+	"\x0elease_duration\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\x12?\n" +
+	"\bprogress\x18\x04 \x03(\v2#.bbq.v1.ExtendRequest.ProgressEntryR\bprogress\x1a;\n" +
+	"\rProgressEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"b\n" +
 	"\x0eExtendResponse\x122\n" +
-	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\"\xf9\x01\n" +
+	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\x12\x1c\n" +
+	"\tcancelled\x18\x02 \x03(\tR\tcancelled\"\xf9\x01\n" +
 	"\x0fTransactRequest\x12&\n" +
 	"\x04acks\x18\x01 \x03(\v2\x12.bbq.v1.AckRequestR\x04acks\x124\n" +
 	"\tpublishes\x18\x02 \x03(\v2\x16.bbq.v1.PublishRequestR\tpublishes\x12\x1f\n" +
@@ -1715,12 +2095,32 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\x10request_sequence\x18\x05 \x01(\x04R\x0frequestSequence\x12<\n" +
 	"\x1afirst_unconfirmed_sequence\x18\x06 \x01(\x04R\x18firstUnconfirmedSequence\"I\n" +
 	"\x10TransactResponse\x125\n" +
-	"\tpublishes\x18\x01 \x03(\v2\x17.bbq.v1.PublishResponseR\tpublishes*z\n" +
+	"\tpublishes\x18\x01 \x03(\v2\x17.bbq.v1.PublishResponseR\tpublishes\"\x82\x01\n" +
+	"\x11GetMessageRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x0e\n" +
+	"\x02id\x18\x02 \x01(\tR\x02id\x12-\n" +
+	"\x04wait\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x04wait\x12\x18\n" +
+	"\aversion\x18\x04 \x01(\x06R\aversion\"\x7f\n" +
+	"\x12GetMessageResponse\x12-\n" +
+	"\x06status\x18\x01 \x01(\v2\x15.bbq.v1.MessageStatusR\x06status\x12:\n" +
+	"\vretry_after\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\n" +
+	"retryAfter\"<\n" +
+	"\x14CancelMessageRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x0e\n" +
+	"\x02id\x18\x02 \x01(\tR\x02id\"t\n" +
+	"\x15CancelMessageResponse\x12,\n" +
+	"\x06result\x18\x01 \x01(\x0e2\x14.bbq.v1.CancelResultR\x06result\x12-\n" +
+	"\x06status\x18\x02 \x01(\v2\x15.bbq.v1.MessageStatusR\x06status*z\n" +
 	"\vWorkerState\x12\x1c\n" +
 	"\x18WORKER_STATE_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14WORKER_STATE_WORKING\x10\x01\x12\x19\n" +
 	"\x15WORKER_STATE_DRAINING\x10\x02\x12\x18\n" +
-	"\x14WORKER_STATE_LEAVING\x10\x032\xfb\x03\n" +
+	"\x14WORKER_STATE_LEAVING\x10\x03*\x83\x01\n" +
+	"\fCancelResult\x12\x1d\n" +
+	"\x19CANCEL_RESULT_UNSPECIFIED\x10\x00\x12\x1b\n" +
+	"\x17CANCEL_RESULT_CANCELLED\x10\x01\x12\x1b\n" +
+	"\x17CANCEL_RESULT_REQUESTED\x10\x02\x12\x1a\n" +
+	"\x16CANCEL_RESULT_TOO_LATE\x10\x032\x98\x05\n" +
 	"\fQueueService\x12:\n" +
 	"\aPublish\x12\x16.bbq.v1.PublishRequest\x1a\x17.bbq.v1.PublishResponse\x12B\n" +
 	"\tSubscribe\x12\x18.bbq.v1.SubscribeRequest\x1a\x19.bbq.v1.SubscribeResponse0\x01\x12:\n" +
@@ -1729,7 +2129,10 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\x04Nack\x12\x13.bbq.v1.NackRequest\x1a\x14.bbq.v1.NackResponse\"\x03\x90\x02\x02\x12<\n" +
 	"\x06Extend\x12\x15.bbq.v1.ExtendRequest\x1a\x16.bbq.v1.ExtendResponse\"\x03\x90\x02\x02\x12E\n" +
 	"\tHeartbeat\x12\x18.bbq.v1.HeartbeatRequest\x1a\x19.bbq.v1.HeartbeatResponse\"\x03\x90\x02\x02\x12=\n" +
-	"\bTransact\x12\x17.bbq.v1.TransactRequest\x1a\x18.bbq.v1.TransactResponseBC\n" +
+	"\bTransact\x12\x17.bbq.v1.TransactRequest\x1a\x18.bbq.v1.TransactResponse\x12H\n" +
+	"\n" +
+	"GetMessage\x12\x19.bbq.v1.GetMessageRequest\x1a\x1a.bbq.v1.GetMessageResponse\"\x03\x90\x02\x01\x12Q\n" +
+	"\rCancelMessage\x12\x1c.bbq.v1.CancelMessageRequest\x1a\x1d.bbq.v1.CancelMessageResponse\"\x03\x90\x02\x02BC\n" +
 	"\x06bbq.v1B\x11QueueServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
 
 var (
@@ -1744,87 +2147,110 @@ func file_bbq_v1_queue_service_proto_rawDescGZIP() []byte {
 	return file_bbq_v1_queue_service_proto_rawDescData
 }
 
-var file_bbq_v1_queue_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_bbq_v1_queue_service_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_bbq_v1_queue_service_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_bbq_v1_queue_service_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_bbq_v1_queue_service_proto_goTypes = []any{
-	(WorkerState)(0),            // 0: bbq.v1.WorkerState
-	(*PublishRequest)(nil),      // 1: bbq.v1.PublishRequest
-	(*PublishResponse)(nil),     // 2: bbq.v1.PublishResponse
-	(*PublishResult)(nil),       // 3: bbq.v1.PublishResult
-	(*PublishError)(nil),        // 4: bbq.v1.PublishError
-	(*RoutedMessage)(nil),       // 5: bbq.v1.RoutedMessage
-	(*SubscribeRequest)(nil),    // 6: bbq.v1.SubscribeRequest
-	(*WorkerStatus)(nil),        // 7: bbq.v1.WorkerStatus
-	(*SubscribeResponse)(nil),   // 8: bbq.v1.SubscribeResponse
-	(*HeartbeatRequest)(nil),    // 9: bbq.v1.HeartbeatRequest
-	(*Renewal)(nil),             // 10: bbq.v1.Renewal
-	(*HeartbeatResponse)(nil),   // 11: bbq.v1.HeartbeatResponse
-	(*ReceiveRequest)(nil),      // 12: bbq.v1.ReceiveRequest
-	(*ReceiveResponse)(nil),     // 13: bbq.v1.ReceiveResponse
-	(*AckRequest)(nil),          // 14: bbq.v1.AckRequest
-	(*AckResponse)(nil),         // 15: bbq.v1.AckResponse
-	(*NackRequest)(nil),         // 16: bbq.v1.NackRequest
-	(*NackResponse)(nil),        // 17: bbq.v1.NackResponse
-	(*ExtendRequest)(nil),       // 18: bbq.v1.ExtendRequest
-	(*ExtendResponse)(nil),      // 19: bbq.v1.ExtendResponse
-	(*TransactRequest)(nil),     // 20: bbq.v1.TransactRequest
-	(*TransactResponse)(nil),    // 21: bbq.v1.TransactResponse
-	nil,                         // 22: bbq.v1.PublishError.MetadataEntry
-	(*Message)(nil),             // 23: bbq.v1.Message
-	(*durationpb.Duration)(nil), // 24: google.protobuf.Duration
-	(*Delivery)(nil),            // 25: bbq.v1.Delivery
-	(*ReceiptFailure)(nil),      // 26: bbq.v1.ReceiptFailure
+	(WorkerState)(0),              // 0: bbq.v1.WorkerState
+	(CancelResult)(0),             // 1: bbq.v1.CancelResult
+	(*PublishRequest)(nil),        // 2: bbq.v1.PublishRequest
+	(*PublishResponse)(nil),       // 3: bbq.v1.PublishResponse
+	(*PublishResult)(nil),         // 4: bbq.v1.PublishResult
+	(*PublishError)(nil),          // 5: bbq.v1.PublishError
+	(*RoutedMessage)(nil),         // 6: bbq.v1.RoutedMessage
+	(*SubscribeRequest)(nil),      // 7: bbq.v1.SubscribeRequest
+	(*WorkerStatus)(nil),          // 8: bbq.v1.WorkerStatus
+	(*SubscribeResponse)(nil),     // 9: bbq.v1.SubscribeResponse
+	(*HeartbeatRequest)(nil),      // 10: bbq.v1.HeartbeatRequest
+	(*Renewal)(nil),               // 11: bbq.v1.Renewal
+	(*HeartbeatResponse)(nil),     // 12: bbq.v1.HeartbeatResponse
+	(*ReceiveRequest)(nil),        // 13: bbq.v1.ReceiveRequest
+	(*ReceiveResponse)(nil),       // 14: bbq.v1.ReceiveResponse
+	(*AckRequest)(nil),            // 15: bbq.v1.AckRequest
+	(*AckResponse)(nil),           // 16: bbq.v1.AckResponse
+	(*NackRequest)(nil),           // 17: bbq.v1.NackRequest
+	(*NackResponse)(nil),          // 18: bbq.v1.NackResponse
+	(*ExtendRequest)(nil),         // 19: bbq.v1.ExtendRequest
+	(*ExtendResponse)(nil),        // 20: bbq.v1.ExtendResponse
+	(*TransactRequest)(nil),       // 21: bbq.v1.TransactRequest
+	(*TransactResponse)(nil),      // 22: bbq.v1.TransactResponse
+	(*GetMessageRequest)(nil),     // 23: bbq.v1.GetMessageRequest
+	(*GetMessageResponse)(nil),    // 24: bbq.v1.GetMessageResponse
+	(*CancelMessageRequest)(nil),  // 25: bbq.v1.CancelMessageRequest
+	(*CancelMessageResponse)(nil), // 26: bbq.v1.CancelMessageResponse
+	nil,                           // 27: bbq.v1.PublishError.MetadataEntry
+	nil,                           // 28: bbq.v1.HeartbeatRequest.ResultsEntry
+	nil,                           // 29: bbq.v1.HeartbeatRequest.ProgressEntry
+	nil,                           // 30: bbq.v1.AckRequest.ResultsEntry
+	nil,                           // 31: bbq.v1.ExtendRequest.ProgressEntry
+	(*Message)(nil),               // 32: bbq.v1.Message
+	(*durationpb.Duration)(nil),   // 33: google.protobuf.Duration
+	(*Delivery)(nil),              // 34: bbq.v1.Delivery
+	(*ReceiptFailure)(nil),        // 35: bbq.v1.ReceiptFailure
+	(*MessageStatus)(nil),         // 36: bbq.v1.MessageStatus
 }
 var file_bbq_v1_queue_service_proto_depIdxs = []int32{
-	23, // 0: bbq.v1.PublishRequest.messages:type_name -> bbq.v1.Message
-	3,  // 1: bbq.v1.PublishResponse.results:type_name -> bbq.v1.PublishResult
-	5,  // 2: bbq.v1.PublishResult.routed:type_name -> bbq.v1.RoutedMessage
-	4,  // 3: bbq.v1.PublishResult.error:type_name -> bbq.v1.PublishError
-	22, // 4: bbq.v1.PublishError.metadata:type_name -> bbq.v1.PublishError.MetadataEntry
-	24, // 5: bbq.v1.SubscribeRequest.lease_duration:type_name -> google.protobuf.Duration
-	7,  // 6: bbq.v1.SubscribeRequest.status:type_name -> bbq.v1.WorkerStatus
+	32, // 0: bbq.v1.PublishRequest.messages:type_name -> bbq.v1.Message
+	4,  // 1: bbq.v1.PublishResponse.results:type_name -> bbq.v1.PublishResult
+	6,  // 2: bbq.v1.PublishResult.routed:type_name -> bbq.v1.RoutedMessage
+	5,  // 3: bbq.v1.PublishResult.error:type_name -> bbq.v1.PublishError
+	27, // 4: bbq.v1.PublishError.metadata:type_name -> bbq.v1.PublishError.MetadataEntry
+	33, // 5: bbq.v1.SubscribeRequest.lease_duration:type_name -> google.protobuf.Duration
+	8,  // 6: bbq.v1.SubscribeRequest.status:type_name -> bbq.v1.WorkerStatus
 	0,  // 7: bbq.v1.WorkerStatus.state:type_name -> bbq.v1.WorkerState
-	25, // 8: bbq.v1.SubscribeResponse.deliveries:type_name -> bbq.v1.Delivery
-	26, // 9: bbq.v1.SubscribeResponse.lost:type_name -> bbq.v1.ReceiptFailure
-	7,  // 10: bbq.v1.HeartbeatRequest.status:type_name -> bbq.v1.WorkerStatus
-	16, // 11: bbq.v1.HeartbeatRequest.nacks:type_name -> bbq.v1.NackRequest
-	10, // 12: bbq.v1.HeartbeatRequest.renewal:type_name -> bbq.v1.Renewal
-	24, // 13: bbq.v1.Renewal.lease_duration:type_name -> google.protobuf.Duration
-	26, // 14: bbq.v1.HeartbeatResponse.failures:type_name -> bbq.v1.ReceiptFailure
-	24, // 15: bbq.v1.HeartbeatResponse.lease_duration:type_name -> google.protobuf.Duration
-	24, // 16: bbq.v1.HeartbeatResponse.renew_after:type_name -> google.protobuf.Duration
-	24, // 17: bbq.v1.ReceiveRequest.wait:type_name -> google.protobuf.Duration
-	24, // 18: bbq.v1.ReceiveRequest.lease_duration:type_name -> google.protobuf.Duration
-	25, // 19: bbq.v1.ReceiveResponse.deliveries:type_name -> bbq.v1.Delivery
-	26, // 20: bbq.v1.AckResponse.failures:type_name -> bbq.v1.ReceiptFailure
-	24, // 21: bbq.v1.NackRequest.delay:type_name -> google.protobuf.Duration
-	26, // 22: bbq.v1.NackResponse.failures:type_name -> bbq.v1.ReceiptFailure
-	24, // 23: bbq.v1.ExtendRequest.lease_duration:type_name -> google.protobuf.Duration
-	26, // 24: bbq.v1.ExtendResponse.failures:type_name -> bbq.v1.ReceiptFailure
-	14, // 25: bbq.v1.TransactRequest.acks:type_name -> bbq.v1.AckRequest
-	1,  // 26: bbq.v1.TransactRequest.publishes:type_name -> bbq.v1.PublishRequest
-	2,  // 27: bbq.v1.TransactResponse.publishes:type_name -> bbq.v1.PublishResponse
-	1,  // 28: bbq.v1.QueueService.Publish:input_type -> bbq.v1.PublishRequest
-	6,  // 29: bbq.v1.QueueService.Subscribe:input_type -> bbq.v1.SubscribeRequest
-	12, // 30: bbq.v1.QueueService.Receive:input_type -> bbq.v1.ReceiveRequest
-	14, // 31: bbq.v1.QueueService.Ack:input_type -> bbq.v1.AckRequest
-	16, // 32: bbq.v1.QueueService.Nack:input_type -> bbq.v1.NackRequest
-	18, // 33: bbq.v1.QueueService.Extend:input_type -> bbq.v1.ExtendRequest
-	9,  // 34: bbq.v1.QueueService.Heartbeat:input_type -> bbq.v1.HeartbeatRequest
-	20, // 35: bbq.v1.QueueService.Transact:input_type -> bbq.v1.TransactRequest
-	2,  // 36: bbq.v1.QueueService.Publish:output_type -> bbq.v1.PublishResponse
-	8,  // 37: bbq.v1.QueueService.Subscribe:output_type -> bbq.v1.SubscribeResponse
-	13, // 38: bbq.v1.QueueService.Receive:output_type -> bbq.v1.ReceiveResponse
-	15, // 39: bbq.v1.QueueService.Ack:output_type -> bbq.v1.AckResponse
-	17, // 40: bbq.v1.QueueService.Nack:output_type -> bbq.v1.NackResponse
-	19, // 41: bbq.v1.QueueService.Extend:output_type -> bbq.v1.ExtendResponse
-	11, // 42: bbq.v1.QueueService.Heartbeat:output_type -> bbq.v1.HeartbeatResponse
-	21, // 43: bbq.v1.QueueService.Transact:output_type -> bbq.v1.TransactResponse
-	36, // [36:44] is the sub-list for method output_type
-	28, // [28:36] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	34, // 8: bbq.v1.SubscribeResponse.deliveries:type_name -> bbq.v1.Delivery
+	35, // 9: bbq.v1.SubscribeResponse.lost:type_name -> bbq.v1.ReceiptFailure
+	8,  // 10: bbq.v1.HeartbeatRequest.status:type_name -> bbq.v1.WorkerStatus
+	17, // 11: bbq.v1.HeartbeatRequest.nacks:type_name -> bbq.v1.NackRequest
+	11, // 12: bbq.v1.HeartbeatRequest.renewal:type_name -> bbq.v1.Renewal
+	28, // 13: bbq.v1.HeartbeatRequest.results:type_name -> bbq.v1.HeartbeatRequest.ResultsEntry
+	29, // 14: bbq.v1.HeartbeatRequest.progress:type_name -> bbq.v1.HeartbeatRequest.ProgressEntry
+	33, // 15: bbq.v1.Renewal.lease_duration:type_name -> google.protobuf.Duration
+	35, // 16: bbq.v1.HeartbeatResponse.failures:type_name -> bbq.v1.ReceiptFailure
+	33, // 17: bbq.v1.HeartbeatResponse.lease_duration:type_name -> google.protobuf.Duration
+	33, // 18: bbq.v1.HeartbeatResponse.renew_after:type_name -> google.protobuf.Duration
+	33, // 19: bbq.v1.ReceiveRequest.wait:type_name -> google.protobuf.Duration
+	33, // 20: bbq.v1.ReceiveRequest.lease_duration:type_name -> google.protobuf.Duration
+	34, // 21: bbq.v1.ReceiveResponse.deliveries:type_name -> bbq.v1.Delivery
+	30, // 22: bbq.v1.AckRequest.results:type_name -> bbq.v1.AckRequest.ResultsEntry
+	35, // 23: bbq.v1.AckResponse.failures:type_name -> bbq.v1.ReceiptFailure
+	33, // 24: bbq.v1.NackRequest.delay:type_name -> google.protobuf.Duration
+	35, // 25: bbq.v1.NackResponse.failures:type_name -> bbq.v1.ReceiptFailure
+	33, // 26: bbq.v1.ExtendRequest.lease_duration:type_name -> google.protobuf.Duration
+	31, // 27: bbq.v1.ExtendRequest.progress:type_name -> bbq.v1.ExtendRequest.ProgressEntry
+	35, // 28: bbq.v1.ExtendResponse.failures:type_name -> bbq.v1.ReceiptFailure
+	15, // 29: bbq.v1.TransactRequest.acks:type_name -> bbq.v1.AckRequest
+	2,  // 30: bbq.v1.TransactRequest.publishes:type_name -> bbq.v1.PublishRequest
+	3,  // 31: bbq.v1.TransactResponse.publishes:type_name -> bbq.v1.PublishResponse
+	33, // 32: bbq.v1.GetMessageRequest.wait:type_name -> google.protobuf.Duration
+	36, // 33: bbq.v1.GetMessageResponse.status:type_name -> bbq.v1.MessageStatus
+	33, // 34: bbq.v1.GetMessageResponse.retry_after:type_name -> google.protobuf.Duration
+	1,  // 35: bbq.v1.CancelMessageResponse.result:type_name -> bbq.v1.CancelResult
+	36, // 36: bbq.v1.CancelMessageResponse.status:type_name -> bbq.v1.MessageStatus
+	2,  // 37: bbq.v1.QueueService.Publish:input_type -> bbq.v1.PublishRequest
+	7,  // 38: bbq.v1.QueueService.Subscribe:input_type -> bbq.v1.SubscribeRequest
+	13, // 39: bbq.v1.QueueService.Receive:input_type -> bbq.v1.ReceiveRequest
+	15, // 40: bbq.v1.QueueService.Ack:input_type -> bbq.v1.AckRequest
+	17, // 41: bbq.v1.QueueService.Nack:input_type -> bbq.v1.NackRequest
+	19, // 42: bbq.v1.QueueService.Extend:input_type -> bbq.v1.ExtendRequest
+	10, // 43: bbq.v1.QueueService.Heartbeat:input_type -> bbq.v1.HeartbeatRequest
+	21, // 44: bbq.v1.QueueService.Transact:input_type -> bbq.v1.TransactRequest
+	23, // 45: bbq.v1.QueueService.GetMessage:input_type -> bbq.v1.GetMessageRequest
+	25, // 46: bbq.v1.QueueService.CancelMessage:input_type -> bbq.v1.CancelMessageRequest
+	3,  // 47: bbq.v1.QueueService.Publish:output_type -> bbq.v1.PublishResponse
+	9,  // 48: bbq.v1.QueueService.Subscribe:output_type -> bbq.v1.SubscribeResponse
+	14, // 49: bbq.v1.QueueService.Receive:output_type -> bbq.v1.ReceiveResponse
+	16, // 50: bbq.v1.QueueService.Ack:output_type -> bbq.v1.AckResponse
+	18, // 51: bbq.v1.QueueService.Nack:output_type -> bbq.v1.NackResponse
+	20, // 52: bbq.v1.QueueService.Extend:output_type -> bbq.v1.ExtendResponse
+	12, // 53: bbq.v1.QueueService.Heartbeat:output_type -> bbq.v1.HeartbeatResponse
+	22, // 54: bbq.v1.QueueService.Transact:output_type -> bbq.v1.TransactResponse
+	24, // 55: bbq.v1.QueueService.GetMessage:output_type -> bbq.v1.GetMessageResponse
+	26, // 56: bbq.v1.QueueService.CancelMessage:output_type -> bbq.v1.CancelMessageResponse
+	47, // [47:57] is the sub-list for method output_type
+	37, // [37:47] is the sub-list for method input_type
+	37, // [37:37] is the sub-list for extension type_name
+	37, // [37:37] is the sub-list for extension extendee
+	0,  // [0:37] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_queue_service_proto_init() }
@@ -1842,8 +2268,8 @@ func file_bbq_v1_queue_service_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_queue_service_proto_rawDesc), len(file_bbq_v1_queue_service_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   22,
+			NumEnums:      2,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

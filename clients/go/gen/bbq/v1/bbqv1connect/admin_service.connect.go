@@ -55,6 +55,9 @@ const (
 	AdminServicePeekMessagesProcedure = "/bbq.v1.AdminService/PeekMessages"
 	// AdminServiceListLeasesProcedure is the fully-qualified name of the AdminService's ListLeases RPC.
 	AdminServiceListLeasesProcedure = "/bbq.v1.AdminService/ListLeases"
+	// AdminServiceListOutcomesProcedure is the fully-qualified name of the AdminService's ListOutcomes
+	// RPC.
+	AdminServiceListOutcomesProcedure = "/bbq.v1.AdminService/ListOutcomes"
 	// AdminServiceListConsumersProcedure is the fully-qualified name of the AdminService's
 	// ListConsumers RPC.
 	AdminServiceListConsumersProcedure = "/bbq.v1.AdminService/ListConsumers"
@@ -108,6 +111,9 @@ const (
 	// AdminServiceDeleteScheduleProcedure is the fully-qualified name of the AdminService's
 	// DeleteSchedule RPC.
 	AdminServiceDeleteScheduleProcedure = "/bbq.v1.AdminService/DeleteSchedule"
+	// AdminServiceRunScheduleProcedure is the fully-qualified name of the AdminService's RunSchedule
+	// RPC.
+	AdminServiceRunScheduleProcedure = "/bbq.v1.AdminService/RunSchedule"
 	// AdminServiceGetStatsHistoryProcedure is the fully-qualified name of the AdminService's
 	// GetStatsHistory RPC.
 	AdminServiceGetStatsHistoryProcedure = "/bbq.v1.AdminService/GetStatsHistory"
@@ -149,12 +155,14 @@ type AdminServiceClient interface {
 	// FAILED_PRECONDITION if the queue is bound to a topic (QUEUE_BOUND) or is another queue's dead-letter
 	// queue (QUEUE_IN_USE).
 	DeleteQueue(context.Context, *v1.DeleteQueueRequest) (*v1.DeleteQueueResponse, error)
-	// Deletes all messages that are not leased, and forgets all deduplication IDs but those of leased messages.
+	// Deletes all messages that are not leased, and forgets their deduplication IDs.
 	PurgeQueue(context.Context, *v1.PurgeQueueRequest) (*v1.PurgeQueueResponse, error)
 	// Returns messages in any state without leasing them.
 	PeekMessages(context.Context, *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error)
 	// Lists the current leases of a queue and their consumers.
 	ListLeases(context.Context, *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error)
+	// Lists the outcomes of a queue's finished messages that have an `id`, newest first.
+	ListOutcomes(context.Context, *v1.ListOutcomesRequest) (*v1.ListOutcomesResponse, error)
 	// Lists the connected consumers, including idle ones, ordered by queue name.
 	ListConsumers(context.Context, *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error)
 	// Groups a queue's failed messages by error: those that wait for a retry, and its dead letters. Each call
@@ -200,6 +208,8 @@ type AdminServiceClient interface {
 	UpdateSchedule(context.Context, *v1.UpdateScheduleRequest) (*v1.UpdateScheduleResponse, error)
 	// Deletes a schedule. The messages that it has published stay.
 	DeleteSchedule(context.Context, *v1.DeleteScheduleRequest) (*v1.DeleteScheduleResponse, error)
+	// Publishes a schedule's message now, even if it is paused. Its times and counters do not change.
+	RunSchedule(context.Context, *v1.RunScheduleRequest) (*v1.RunScheduleResponse, error)
 	// Returns the activity of the last hour.
 	GetStatsHistory(context.Context, *v1.GetStatsHistoryRequest) (*v1.GetStatsHistoryResponse, error)
 	// Streams queue statistics and rates at a fixed interval.
@@ -292,6 +302,13 @@ func NewAdminServiceClient(httpClient connect.HTTPClient, baseURL string, opts .
 			httpClient,
 			baseURL+AdminServiceListLeasesProcedure,
 			connect.WithSchema(adminServiceMethods.ByName("ListLeases")),
+			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+			connect.WithClientOptions(opts...),
+		),
+		listOutcomes: connect.NewClient[v1.ListOutcomesRequest, v1.ListOutcomesResponse](
+			httpClient,
+			baseURL+AdminServiceListOutcomesProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("ListOutcomes")),
 			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
 			connect.WithClientOptions(opts...),
 		),
@@ -415,6 +432,12 @@ func NewAdminServiceClient(httpClient connect.HTTPClient, baseURL string, opts .
 			connect.WithSchema(adminServiceMethods.ByName("DeleteSchedule")),
 			connect.WithClientOptions(opts...),
 		),
+		runSchedule: connect.NewClient[v1.RunScheduleRequest, v1.RunScheduleResponse](
+			httpClient,
+			baseURL+AdminServiceRunScheduleProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("RunSchedule")),
+			connect.WithClientOptions(opts...),
+		),
 		getStatsHistory: connect.NewClient[v1.GetStatsHistoryRequest, v1.GetStatsHistoryResponse](
 			httpClient,
 			baseURL+AdminServiceGetStatsHistoryProcedure,
@@ -482,6 +505,7 @@ type adminServiceClient struct {
 	purgeQueue      *connect.Client[v1.PurgeQueueRequest, v1.PurgeQueueResponse]
 	peekMessages    *connect.Client[v1.PeekMessagesRequest, v1.PeekMessagesResponse]
 	listLeases      *connect.Client[v1.ListLeasesRequest, v1.ListLeasesResponse]
+	listOutcomes    *connect.Client[v1.ListOutcomesRequest, v1.ListOutcomesResponse]
 	listConsumers   *connect.Client[v1.ListConsumersRequest, v1.ListConsumersResponse]
 	listFailures    *connect.Client[v1.ListFailuresRequest, v1.ListFailuresResponse]
 	retryFailures   *connect.Client[v1.RetryFailuresRequest, v1.RetryFailuresResponse]
@@ -500,6 +524,7 @@ type adminServiceClient struct {
 	listSchedules   *connect.Client[v1.ListSchedulesRequest, v1.ListSchedulesResponse]
 	updateSchedule  *connect.Client[v1.UpdateScheduleRequest, v1.UpdateScheduleResponse]
 	deleteSchedule  *connect.Client[v1.DeleteScheduleRequest, v1.DeleteScheduleResponse]
+	runSchedule     *connect.Client[v1.RunScheduleRequest, v1.RunScheduleResponse]
 	getStatsHistory *connect.Client[v1.GetStatsHistoryRequest, v1.GetStatsHistoryResponse]
 	watchStats      *connect.Client[v1.WatchStatsRequest, v1.WatchStatsResponse]
 	createToken     *connect.Client[v1.CreateTokenRequest, v1.CreateTokenResponse]
@@ -585,6 +610,15 @@ func (c *adminServiceClient) PeekMessages(ctx context.Context, req *v1.PeekMessa
 // ListLeases calls bbq.v1.AdminService.ListLeases.
 func (c *adminServiceClient) ListLeases(ctx context.Context, req *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error) {
 	response, err := c.listLeases.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
+// ListOutcomes calls bbq.v1.AdminService.ListOutcomes.
+func (c *adminServiceClient) ListOutcomes(ctx context.Context, req *v1.ListOutcomesRequest) (*v1.ListOutcomesResponse, error) {
+	response, err := c.listOutcomes.CallUnary(ctx, connect.NewRequest(req))
 	if response != nil {
 		return response.Msg, err
 	}
@@ -749,6 +783,15 @@ func (c *adminServiceClient) DeleteSchedule(ctx context.Context, req *v1.DeleteS
 	return nil, err
 }
 
+// RunSchedule calls bbq.v1.AdminService.RunSchedule.
+func (c *adminServiceClient) RunSchedule(ctx context.Context, req *v1.RunScheduleRequest) (*v1.RunScheduleResponse, error) {
+	response, err := c.runSchedule.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
 // GetStatsHistory calls bbq.v1.AdminService.GetStatsHistory.
 func (c *adminServiceClient) GetStatsHistory(ctx context.Context, req *v1.GetStatsHistoryRequest) (*v1.GetStatsHistoryResponse, error) {
 	response, err := c.getStatsHistory.CallUnary(ctx, connect.NewRequest(req))
@@ -831,12 +874,14 @@ type AdminServiceHandler interface {
 	// FAILED_PRECONDITION if the queue is bound to a topic (QUEUE_BOUND) or is another queue's dead-letter
 	// queue (QUEUE_IN_USE).
 	DeleteQueue(context.Context, *v1.DeleteQueueRequest) (*v1.DeleteQueueResponse, error)
-	// Deletes all messages that are not leased, and forgets all deduplication IDs but those of leased messages.
+	// Deletes all messages that are not leased, and forgets their deduplication IDs.
 	PurgeQueue(context.Context, *v1.PurgeQueueRequest) (*v1.PurgeQueueResponse, error)
 	// Returns messages in any state without leasing them.
 	PeekMessages(context.Context, *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error)
 	// Lists the current leases of a queue and their consumers.
 	ListLeases(context.Context, *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error)
+	// Lists the outcomes of a queue's finished messages that have an `id`, newest first.
+	ListOutcomes(context.Context, *v1.ListOutcomesRequest) (*v1.ListOutcomesResponse, error)
 	// Lists the connected consumers, including idle ones, ordered by queue name.
 	ListConsumers(context.Context, *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error)
 	// Groups a queue's failed messages by error: those that wait for a retry, and its dead letters. Each call
@@ -882,6 +927,8 @@ type AdminServiceHandler interface {
 	UpdateSchedule(context.Context, *v1.UpdateScheduleRequest) (*v1.UpdateScheduleResponse, error)
 	// Deletes a schedule. The messages that it has published stay.
 	DeleteSchedule(context.Context, *v1.DeleteScheduleRequest) (*v1.DeleteScheduleResponse, error)
+	// Publishes a schedule's message now, even if it is paused. Its times and counters do not change.
+	RunSchedule(context.Context, *v1.RunScheduleRequest) (*v1.RunScheduleResponse, error)
 	// Returns the activity of the last hour.
 	GetStatsHistory(context.Context, *v1.GetStatsHistoryRequest) (*v1.GetStatsHistoryResponse, error)
 	// Streams queue statistics and rates at a fixed interval.
@@ -970,6 +1017,13 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 		AdminServiceListLeasesProcedure,
 		svc.ListLeases,
 		connect.WithSchema(adminServiceMethods.ByName("ListLeases")),
+		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+		connect.WithHandlerOptions(opts...),
+	)
+	adminServiceListOutcomesHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceListOutcomesProcedure,
+		svc.ListOutcomes,
+		connect.WithSchema(adminServiceMethods.ByName("ListOutcomes")),
 		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
 		connect.WithHandlerOptions(opts...),
 	)
@@ -1093,6 +1147,12 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 		connect.WithSchema(adminServiceMethods.ByName("DeleteSchedule")),
 		connect.WithHandlerOptions(opts...),
 	)
+	adminServiceRunScheduleHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceRunScheduleProcedure,
+		svc.RunSchedule,
+		connect.WithSchema(adminServiceMethods.ByName("RunSchedule")),
+		connect.WithHandlerOptions(opts...),
+	)
 	adminServiceGetStatsHistoryHandler := connect.NewUnaryHandlerSimple(
 		AdminServiceGetStatsHistoryProcedure,
 		svc.GetStatsHistory,
@@ -1166,6 +1226,8 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 			adminServicePeekMessagesHandler.ServeHTTP(w, r)
 		case AdminServiceListLeasesProcedure:
 			adminServiceListLeasesHandler.ServeHTTP(w, r)
+		case AdminServiceListOutcomesProcedure:
+			adminServiceListOutcomesHandler.ServeHTTP(w, r)
 		case AdminServiceListConsumersProcedure:
 			adminServiceListConsumersHandler.ServeHTTP(w, r)
 		case AdminServiceListFailuresProcedure:
@@ -1202,6 +1264,8 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 			adminServiceUpdateScheduleHandler.ServeHTTP(w, r)
 		case AdminServiceDeleteScheduleProcedure:
 			adminServiceDeleteScheduleHandler.ServeHTTP(w, r)
+		case AdminServiceRunScheduleProcedure:
+			adminServiceRunScheduleHandler.ServeHTTP(w, r)
 		case AdminServiceGetStatsHistoryProcedure:
 			adminServiceGetStatsHistoryHandler.ServeHTTP(w, r)
 		case AdminServiceWatchStatsProcedure:
@@ -1261,6 +1325,10 @@ func (UnimplementedAdminServiceHandler) PeekMessages(context.Context, *v1.PeekMe
 
 func (UnimplementedAdminServiceHandler) ListLeases(context.Context, *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListLeases is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) ListOutcomes(context.Context, *v1.ListOutcomesRequest) (*v1.ListOutcomesResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListOutcomes is not implemented"))
 }
 
 func (UnimplementedAdminServiceHandler) ListConsumers(context.Context, *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error) {
@@ -1333,6 +1401,10 @@ func (UnimplementedAdminServiceHandler) UpdateSchedule(context.Context, *v1.Upda
 
 func (UnimplementedAdminServiceHandler) DeleteSchedule(context.Context, *v1.DeleteScheduleRequest) (*v1.DeleteScheduleResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.DeleteSchedule is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) RunSchedule(context.Context, *v1.RunScheduleRequest) (*v1.RunScheduleResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.RunSchedule is not implemented"))
 }
 
 func (UnimplementedAdminServiceHandler) GetStatsHistory(context.Context, *v1.GetStatsHistoryRequest) (*v1.GetStatsHistoryResponse, error) {

@@ -49,6 +49,11 @@ const (
 	QueueServiceHeartbeatProcedure = "/bbq.v1.QueueService/Heartbeat"
 	// QueueServiceTransactProcedure is the fully-qualified name of the QueueService's Transact RPC.
 	QueueServiceTransactProcedure = "/bbq.v1.QueueService/Transact"
+	// QueueServiceGetMessageProcedure is the fully-qualified name of the QueueService's GetMessage RPC.
+	QueueServiceGetMessageProcedure = "/bbq.v1.QueueService/GetMessage"
+	// QueueServiceCancelMessageProcedure is the fully-qualified name of the QueueService's
+	// CancelMessage RPC.
+	QueueServiceCancelMessageProcedure = "/bbq.v1.QueueService/CancelMessage"
 )
 
 // QueueServiceClient is a client for the bbq.v1.QueueService service.
@@ -79,6 +84,14 @@ type QueueServiceClient interface {
 	// (STALE_RECEIPT) if any receipt is no longer valid. If it has acks and a queue, a quota or the disk is
 	// full, the error has a `RetryInfo`: wait and retry instead of nacking.
 	Transact(context.Context, *v1.TransactRequest) (*v1.TransactResponse, error)
+	// Returns the state or outcome of the newest message with an ID, and can wait for it to finish or change. Fails
+	// with NOT_FOUND (MESSAGE_NOT_FOUND) if the ID is unknown, or its outcome is older than the queue's
+	// `outcome_retention`. The token name that published the message needs PUBLISH, and any other MANAGE. If the newest
+	// message is gone while an older one still runs, the state is RUNNING until that one has ended.
+	GetMessage(context.Context, *v1.GetMessageRequest) (*v1.GetMessageResponse, error)
+	// Removes a waiting message by its ID, or asks the consumer of a running one to stop. Errors and permissions are
+	// those of GetMessage.
+	CancelMessage(context.Context, *v1.CancelMessageRequest) (*v1.CancelMessageResponse, error)
 }
 
 // NewQueueServiceClient constructs a client for the bbq.v1.QueueService service. By default, it
@@ -144,19 +157,35 @@ func NewQueueServiceClient(httpClient connect.HTTPClient, baseURL string, opts .
 			connect.WithSchema(queueServiceMethods.ByName("Transact")),
 			connect.WithClientOptions(opts...),
 		),
+		getMessage: connect.NewClient[v1.GetMessageRequest, v1.GetMessageResponse](
+			httpClient,
+			baseURL+QueueServiceGetMessageProcedure,
+			connect.WithSchema(queueServiceMethods.ByName("GetMessage")),
+			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+			connect.WithClientOptions(opts...),
+		),
+		cancelMessage: connect.NewClient[v1.CancelMessageRequest, v1.CancelMessageResponse](
+			httpClient,
+			baseURL+QueueServiceCancelMessageProcedure,
+			connect.WithSchema(queueServiceMethods.ByName("CancelMessage")),
+			connect.WithIdempotency(connect.IdempotencyIdempotent),
+			connect.WithClientOptions(opts...),
+		),
 	}
 }
 
 // queueServiceClient implements QueueServiceClient.
 type queueServiceClient struct {
-	publish   *connect.Client[v1.PublishRequest, v1.PublishResponse]
-	subscribe *connect.Client[v1.SubscribeRequest, v1.SubscribeResponse]
-	receive   *connect.Client[v1.ReceiveRequest, v1.ReceiveResponse]
-	ack       *connect.Client[v1.AckRequest, v1.AckResponse]
-	nack      *connect.Client[v1.NackRequest, v1.NackResponse]
-	extend    *connect.Client[v1.ExtendRequest, v1.ExtendResponse]
-	heartbeat *connect.Client[v1.HeartbeatRequest, v1.HeartbeatResponse]
-	transact  *connect.Client[v1.TransactRequest, v1.TransactResponse]
+	publish       *connect.Client[v1.PublishRequest, v1.PublishResponse]
+	subscribe     *connect.Client[v1.SubscribeRequest, v1.SubscribeResponse]
+	receive       *connect.Client[v1.ReceiveRequest, v1.ReceiveResponse]
+	ack           *connect.Client[v1.AckRequest, v1.AckResponse]
+	nack          *connect.Client[v1.NackRequest, v1.NackResponse]
+	extend        *connect.Client[v1.ExtendRequest, v1.ExtendResponse]
+	heartbeat     *connect.Client[v1.HeartbeatRequest, v1.HeartbeatResponse]
+	transact      *connect.Client[v1.TransactRequest, v1.TransactResponse]
+	getMessage    *connect.Client[v1.GetMessageRequest, v1.GetMessageResponse]
+	cancelMessage *connect.Client[v1.CancelMessageRequest, v1.CancelMessageResponse]
 }
 
 // Publish calls bbq.v1.QueueService.Publish.
@@ -227,6 +256,24 @@ func (c *queueServiceClient) Transact(ctx context.Context, req *v1.TransactReque
 	return nil, err
 }
 
+// GetMessage calls bbq.v1.QueueService.GetMessage.
+func (c *queueServiceClient) GetMessage(ctx context.Context, req *v1.GetMessageRequest) (*v1.GetMessageResponse, error) {
+	response, err := c.getMessage.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
+// CancelMessage calls bbq.v1.QueueService.CancelMessage.
+func (c *queueServiceClient) CancelMessage(ctx context.Context, req *v1.CancelMessageRequest) (*v1.CancelMessageResponse, error) {
+	response, err := c.cancelMessage.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
 // QueueServiceHandler is an implementation of the bbq.v1.QueueService service.
 type QueueServiceHandler interface {
 	// Stores messages in order, and atomically unless they are `independent`. The response confirms that they
@@ -255,6 +302,14 @@ type QueueServiceHandler interface {
 	// (STALE_RECEIPT) if any receipt is no longer valid. If it has acks and a queue, a quota or the disk is
 	// full, the error has a `RetryInfo`: wait and retry instead of nacking.
 	Transact(context.Context, *v1.TransactRequest) (*v1.TransactResponse, error)
+	// Returns the state or outcome of the newest message with an ID, and can wait for it to finish or change. Fails
+	// with NOT_FOUND (MESSAGE_NOT_FOUND) if the ID is unknown, or its outcome is older than the queue's
+	// `outcome_retention`. The token name that published the message needs PUBLISH, and any other MANAGE. If the newest
+	// message is gone while an older one still runs, the state is RUNNING until that one has ended.
+	GetMessage(context.Context, *v1.GetMessageRequest) (*v1.GetMessageResponse, error)
+	// Removes a waiting message by its ID, or asks the consumer of a running one to stop. Errors and permissions are
+	// those of GetMessage.
+	CancelMessage(context.Context, *v1.CancelMessageRequest) (*v1.CancelMessageResponse, error)
 }
 
 // NewQueueServiceHandler builds an HTTP handler from the service implementation. It returns the
@@ -316,6 +371,20 @@ func NewQueueServiceHandler(svc QueueServiceHandler, opts ...connect.HandlerOpti
 		connect.WithSchema(queueServiceMethods.ByName("Transact")),
 		connect.WithHandlerOptions(opts...),
 	)
+	queueServiceGetMessageHandler := connect.NewUnaryHandlerSimple(
+		QueueServiceGetMessageProcedure,
+		svc.GetMessage,
+		connect.WithSchema(queueServiceMethods.ByName("GetMessage")),
+		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+		connect.WithHandlerOptions(opts...),
+	)
+	queueServiceCancelMessageHandler := connect.NewUnaryHandlerSimple(
+		QueueServiceCancelMessageProcedure,
+		svc.CancelMessage,
+		connect.WithSchema(queueServiceMethods.ByName("CancelMessage")),
+		connect.WithIdempotency(connect.IdempotencyIdempotent),
+		connect.WithHandlerOptions(opts...),
+	)
 	return "/bbq.v1.QueueService/", http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch r.URL.Path {
 		case QueueServicePublishProcedure:
@@ -334,6 +403,10 @@ func NewQueueServiceHandler(svc QueueServiceHandler, opts ...connect.HandlerOpti
 			queueServiceHeartbeatHandler.ServeHTTP(w, r)
 		case QueueServiceTransactProcedure:
 			queueServiceTransactHandler.ServeHTTP(w, r)
+		case QueueServiceGetMessageProcedure:
+			queueServiceGetMessageHandler.ServeHTTP(w, r)
+		case QueueServiceCancelMessageProcedure:
+			queueServiceCancelMessageHandler.ServeHTTP(w, r)
 		default:
 			http.NotFound(w, r)
 		}
@@ -373,4 +446,12 @@ func (UnimplementedQueueServiceHandler) Heartbeat(context.Context, *v1.Heartbeat
 
 func (UnimplementedQueueServiceHandler) Transact(context.Context, *v1.TransactRequest) (*v1.TransactResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.QueueService.Transact is not implemented"))
+}
+
+func (UnimplementedQueueServiceHandler) GetMessage(context.Context, *v1.GetMessageRequest) (*v1.GetMessageResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.QueueService.GetMessage is not implemented"))
+}
+
+func (UnimplementedQueueServiceHandler) CancelMessage(context.Context, *v1.CancelMessageRequest) (*v1.CancelMessageResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.QueueService.CancelMessage is not implemented"))
 }

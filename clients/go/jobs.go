@@ -1,0 +1,230 @@
+package bbq
+
+// Asking about a message by its ID: its status, waiting for its outcome, and cancelling it.
+//
+// Invariant: an outage ends a wait only after a call that does not wait has failed too. A long poll that is
+// repeated starts its wait again, so it can miss its deadline although the server is back.
+
+import (
+	"context"
+	"errors"
+	"iter"
+	"strings"
+	"time"
+
+	"connectrpc.com/connect"
+
+	bbqv1 "bbq.internal/client/gen/bbq/v1"
+)
+
+const (
+	// pollWait is the wait of one long poll. Many proxies end a call that is silent for 60 s.
+	pollWait = 30 * time.Second
+	// outcomePageSize is the server's largest page of ListOutcomes.
+	outcomePageSize = 1000
+)
+
+// JobState is where a message with an ID is in its life cycle.
+type JobState bbqv1.JobState
+
+// StateSucceeded and all states after it are final.
+const (
+	// StateScheduled is waiting for a delay or a snooze to end.
+	StateScheduled = JobState(bbqv1.JobState_JOB_STATE_SCHEDULED)
+	// StateReady is waiting for a consumer, or for an earlier message with the same ID or ordering key.
+	StateReady = JobState(bbqv1.JobState_JOB_STATE_READY)
+	// StateRunning is leased to a consumer.
+	StateRunning = JobState(bbqv1.JobState_JOB_STATE_RUNNING)
+	// StateRetrying is waiting for the next attempt after a failed one.
+	StateRetrying = JobState(bbqv1.JobState_JOB_STATE_RETRYING)
+	// StateSucceeded is acked. In an [AtMostOnce] queue, that happens before the message is processed.
+	StateSucceeded = JobState(bbqv1.JobState_JOB_STATE_SUCCEEDED)
+	// StateDead is dead-lettered. A redrive makes the message ready again.
+	StateDead = JobState(bbqv1.JobState_JOB_STATE_DEAD)
+	// StateCancelled is removed by [Client.CancelMessage].
+	StateCancelled = JobState(bbqv1.JobState_JOB_STATE_CANCELLED)
+	// StateExpired is past its time to live.
+	StateExpired = JobState(bbqv1.JobState_JOB_STATE_EXPIRED)
+	// StateDropped is removed for a [MessageStatus.DropReason].
+	StateDropped = JobState(bbqv1.JobState_JOB_STATE_DROPPED)
+	// StateReplaced has given way to a newer message with its ID. It occurs only in [Client.ListOutcomes].
+	StateReplaced = JobState(bbqv1.JobState_JOB_STATE_REPLACED)
+)
+
+// String returns the state in lower case, such as "running".
+func (s JobState) String() string {
+	return strings.ToLower(strings.TrimPrefix(bbqv1.JobState(s).String(), "JOB_STATE_"))
+}
+
+// MessageStatus is the state of a message with an ID or, once it has finished, its outcome. Its times are by
+// the server's clock, and zero if they do not apply.
+type MessageStatus struct {
+	ID    string
+	State JobState
+	// Sequence is the message's sequence number in its queue. A redrive or a replacement changes it.
+	Sequence    uint64
+	PublishedAt time.Time
+	// ReadyAt is when a scheduled or retrying message becomes ready.
+	ReadyAt time.Time
+	// StartedAt is when the running attempt began, or the one that ended the message.
+	StartedAt  time.Time
+	FinishedAt time.Time
+	// Attempts includes a running one.
+	Attempts uint32
+	// LastError is why the latest failed attempt failed, or why the message is dead.
+	LastError string
+	// Progress is the running attempt's latest. A restart or a change of leader clears it.
+	Progress []byte
+	// Result is that of a message that has succeeded; see [Delivery.SetResult].
+	Result []byte
+	// ResultDropped is true if a result was not kept: it exceeded 16 KiB, or the server had no room.
+	ResultDropped bool
+	// CancelRequested is true if the message is running, and its worker has been asked to stop.
+	CancelRequested bool
+	// DropReason is purged, deleted, moved or overflow, for [StateDropped].
+	DropReason string
+}
+
+// Finished reports whether the state is final. Only a redrive, or a new message with the ID, changes it then.
+func (s MessageStatus) Finished() bool { return s.State >= StateSucceeded }
+
+func toStatus(wire *bbqv1.MessageStatus) MessageStatus {
+	return MessageStatus{
+		ID:              wire.GetId(),
+		State:           JobState(wire.GetState()),
+		Sequence:        wire.GetSequence(),
+		PublishedAt:     fromTimestamp(wire.GetPublishedAt()),
+		ReadyAt:         fromTimestamp(wire.GetReadyAt()),
+		StartedAt:       fromTimestamp(wire.GetStartedAt()),
+		FinishedAt:      fromTimestamp(wire.GetFinishedAt()),
+		Attempts:        wire.GetAttempts(),
+		LastError:       wire.GetLastError(),
+		Progress:        wire.GetProgress(),
+		Result:          wire.GetResult(),
+		ResultDropped:   wire.GetResultDropped(),
+		CancelRequested: wire.GetCancelRequested(),
+		DropReason:      wire.GetDropReason(),
+	}
+}
+
+// GetMessage returns the status of the newest message with this ID. If there is none, its error wraps
+// [ErrMessageNotFound]. The token name that published the message needs the permission publish, and any other
+// needs manage.
+func (c *Client) GetMessage(ctx context.Context, queue, id string) (MessageStatus, error) {
+	response, err := c.Queues.GetMessage(ctx, &bbqv1.GetMessageRequest{Queue: queue, Id: id})
+	return toStatus(response.GetStatus()), err
+}
+
+// WaitForMessage waits until the message has finished, and returns its final status, whether or not it has
+// succeeded.
+//
+// Only ctx limits the wait, not [Deadline]. When its deadline passes, the error wraps
+// [context.DeadlineExceeded], and the message is not cancelled. Other errors are those of [Client.GetMessage].
+func (c *Client) WaitForMessage(ctx context.Context, queue, id string) (MessageStatus, error) {
+	request := &bbqv1.GetMessageRequest{Queue: queue, Id: id, Wait: duration(pollWait)}
+	for {
+		response, err := c.poll(ctx, request)
+		if status := toStatus(response.GetStatus()); err != nil || status.Finished() {
+			return status, err
+		}
+		c.connection.pause(ctx, response.GetRetryAfter().AsDuration())
+	}
+}
+
+// WatchMessage iterates over the message's status now and after each change, up to the final one. Of changes
+// in quick succession, it may yield only the last. If it fails like [Client.WaitForMessage], the last pair has
+// that error.
+func (c *Client) WatchMessage(ctx context.Context, queue, id string) iter.Seq2[MessageStatus, error] {
+	return func(yield func(MessageStatus, error) bool) {
+		request := &bbqv1.GetMessageRequest{Queue: queue, Id: id}
+		for {
+			response, err := c.poll(ctx, request)
+			if err != nil {
+				yield(MessageStatus{}, err)
+				return
+			}
+			status, version := toStatus(response.GetStatus()), response.GetStatus().GetVersion()
+			if version != request.GetVersion() && (!yield(status, nil) || status.Finished()) {
+				return
+			}
+			request = &bbqv1.GetMessageRequest{Queue: queue, Id: id, Wait: duration(pollWait), Version: version}
+			c.connection.pause(ctx, response.GetRetryAfter().AsDuration())
+		}
+	}
+}
+
+// poll makes one GetMessage call. It has a deadline of its own, so that a silent server is noticed although
+// that of ctx is far away.
+func (c *Client) poll(ctx context.Context, request *bbqv1.GetMessageRequest) (*bbqv1.GetMessageResponse, error) {
+	callCtx, cancel := context.WithTimeout(ctx, request.GetWait().AsDuration()+Deadline)
+	defer cancel()
+	response, err := c.Queues.GetMessage(callCtx, request)
+	failure, hasFailed := errors.AsType[*Error](err)
+	if !hasFailed || (failure.kind == final && failure.Code != connect.CodeDeadlineExceeded) {
+		return response, err
+	}
+	// A call gives up shortly before its deadline, with the error of its last attempt.
+	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) <= attemptMin+failure.RetryAfter {
+		<-ctx.Done()
+	}
+	switch {
+	case ctx.Err() != nil:
+		return nil, contextError(ctx)
+	case request.GetWait() != nil:
+		return c.poll(ctx, &bbqv1.GetMessageRequest{Queue: request.GetQueue(), Id: request.GetId()})
+	default:
+		return nil, err
+	}
+}
+
+// CancelResult is what [Client.CancelMessage] has done.
+type CancelResult bbqv1.CancelResult
+
+const (
+	// Cancelled means that the message will not be delivered.
+	Cancelled = CancelResult(bbqv1.CancelResult_CANCEL_RESULT_CANCELLED)
+	// CancelRequested means that the message is running, and its worker is asked to stop. It may still succeed,
+	// but is not retried.
+	CancelRequested = CancelResult(bbqv1.CancelResult_CANCEL_RESULT_REQUESTED)
+	// CancelTooLate means that the message had already finished in another way.
+	CancelTooLate = CancelResult(bbqv1.CancelResult_CANCEL_RESULT_TOO_LATE)
+)
+
+// String returns "cancelled", "requested" or "too_late".
+func (r CancelResult) String() string {
+	return strings.ToLower(strings.TrimPrefix(bbqv1.CancelResult(r).String(), "CANCEL_RESULT_"))
+}
+
+// Cancellation is the answer to [Client.CancelMessage].
+type Cancellation struct {
+	Result CancelResult
+	// Status is that after the call.
+	Status MessageStatus
+}
+
+// CancelMessage removes a waiting message, or asks the worker of a running one to stop. Its errors are those
+// of [Client.GetMessage].
+func (c *Client) CancelMessage(ctx context.Context, queue, id string) (Cancellation, error) {
+	response, err := c.Queues.CancelMessage(ctx, &bbqv1.CancelMessageRequest{Queue: queue, Id: id})
+	return Cancellation{CancelResult(response.GetResult()), toStatus(response.GetStatus())}, err
+}
+
+// ListOutcomes returns up to limit outcomes of the queue's messages with an ID, newest first, without their
+// results.
+func (c *Client) ListOutcomes(ctx context.Context, queue string, limit int) ([]MessageStatus, error) {
+	var outcomes []MessageStatus
+	for token := ""; len(outcomes) < limit; {
+		page, err := c.Admin.ListOutcomes(ctx, &bbqv1.ListOutcomesRequest{Queue: queue, PageToken: token,
+			PageSize: uint32(min(limit-len(outcomes), outcomePageSize))})
+		if err != nil {
+			return nil, err
+		}
+		for _, wire := range page.GetOutcomes() {
+			outcomes = append(outcomes, toStatus(wire))
+		}
+		if token = page.GetNextPageToken(); token == "" {
+			break
+		}
+	}
+	return outcomes, nil
+}
