@@ -114,6 +114,8 @@ export interface QueueSettings {
    * `maxProbeIntervalMs` (1 s) apart, until one is acked or `maxOpenMs` (1 h) has passed. Default: none.
    */
   circuitBreaker?: { failures: number; maxProbeIntervalMs?: number; maxOpenMs?: number } | null;
+  /** How long the outcome of a message with an `id` is kept: 1 s to 365 days. Default: 3 days. */
+  outcomeRetentionMs?: number | null;
 }
 
 const ORDERING = { unordered: Ordering.UNORDERED, fifo: Ordering.FIFO, "by-key": Ordering.BY_KEY };
@@ -154,6 +156,7 @@ const SETTINGS: { [Name in keyof QueueSettings]-?: (value: NonNullable<QueueSett
   circuitBreaker: ({ failures, maxProbeIntervalMs: probeMs = 1_000, maxOpenMs = 3_600_000 }) => ({
     circuitBreaker: { failures, maxProbeInterval: duration(probeMs), maxOpen: duration(maxOpenMs) },
   }),
+  outcomeRetentionMs: (value) => ({ outcomeRetention: duration(value) }),
 };
 
 /** Creates the queue, or updates those of the given settings that differ. */

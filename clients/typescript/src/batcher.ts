@@ -4,7 +4,7 @@
 //
 // Invariants:
 // - A message waits for the answer to another call for at most 2 ms, unless its order or a limit requires it.
-// - Two calls in flight never have the same ordering key.
+// - Two calls in flight never have the same ordering key or id, and messages that share one keep their order.
 // - A message whose error says that nothing was stored is never sent afterwards.
 
 import { BbqError, deadlineBeforeSend, deadlineExceeded, withStackOf } from "./error.js";
@@ -46,6 +46,8 @@ export const DEFAULT_LIMITS: BatchLimits = {
 /** A message, and the caller that waits for its result. */
 interface Entry {
   readonly message: WireMessage;
+  /** Its ordering key and its id, if it has them. */
+  readonly keys: string[];
   readonly bytes: number;
   readonly addedAt: number;
   /** Without one, the stub's timeout starts when the message is sent. */
@@ -131,7 +133,8 @@ export class Batcher implements Unfinished {
       const addedAt = now();
       const stopTimer =
         deadline === undefined ? undefined : after(deadline - addedAt, () => this.#expire(entry));
-      const entry: Entry = { message, bytes, addedAt, deadline, resolve, reject, stopTimer };
+      const keys = [message.orderingKey, message.id].filter((key) => key !== "");
+      const entry: Entry = { message, keys, bytes, addedAt, deadline, resolve, reject, stopTimer };
       this.#waiting.add(entry);
     });
   }
@@ -146,7 +149,7 @@ export class Batcher implements Unfinished {
     });
   }
 
-  /** Sends the waiting messages, as far as the limits and their ordering keys allow. */
+  /** Sends the waiting messages, as far as the limits, their ordering keys and their ids allow. */
   #flush(): void {
     this.#stopWaiting?.();
     this.#stopWaiting = undefined;
@@ -165,8 +168,13 @@ export class Batcher implements Unfinished {
   #nextBatch(): Entry[] {
     const batch: Entry[] = [];
     let bytes = 0;
+    // A message that waits for one of its keys holds back the later messages of its other key.
+    const heldBack = new Set<string>();
     for (const entry of this.#waiting) {
-      if (this.#keysInFlight.has(entry.message.orderingKey)) continue;
+      if (entry.keys.some((key) => this.#keysInFlight.has(key) || heldBack.has(key))) {
+        for (const key of entry.keys) heldBack.add(key);
+        continue;
+      }
       bytes += entry.bytes;
       const isFull = batch.length >= this.limits.callMessagesMax || bytes > this.limits.callBytesMax;
       if (isFull && batch.length > 0) break;
@@ -179,7 +187,7 @@ export class Batcher implements Unfinished {
   /** Makes one call, and gives each entry its result. Never rejects. */
   async #send(batch: Entry[]): Promise<void> {
     const messages = batch.map((entry) => entry.message);
-    const keys = messages.map((message) => message.orderingKey).filter((key) => key !== "");
+    const keys = batch.flatMap((entry) => entry.keys);
     const fromNow = this.stub.deadline();
     const deadline = Math.max(...batch.map((entry) => entry.deadline ?? fromNow));
     for (const entry of batch) entry.callDeadline = deadline;

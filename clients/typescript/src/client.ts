@@ -11,6 +11,8 @@ import { closed, type ReceiptFailure, withCallerStack } from "./error.js";
 import type { Consumer, FailureGroup, Schedule } from "./gen/bbq/v1/admin_service_pb.js";
 import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
 import type { Handler } from "./handlers.js";
+import * as jobs from "./jobs.js";
+import type { Cancellation, MessageStatus, WaitOptions } from "./jobs.js";
 import {
   checkTarget,
   type Publishable,
@@ -184,6 +186,9 @@ export class Client implements AsyncDisposable {
    * A message is acked when its handler returns and its promise resolves. If the handler throws, the message
    * is retried after the queue's backoff; see also `Permanent`, `RetryAfter` and `Snooze`. `job.signal`
    * aborts when the lease is lost or the grace period ends; the handler's outcome then settles nothing.
+   *
+   * For a message with an `id`, the handler's return value is the result, and `cancelMessage` aborts
+   * `job.signal` too; see `Delivery.setResult` and `Delivery.cancelRequested`.
    */
   work(queue: string, handler: Handler, options?: WorkOptions): Promise<void>;
   /**
@@ -264,6 +269,40 @@ export class Client implements AsyncDisposable {
     return withCallerStack(this.stub.transact(transaction));
   }
 
+  /**
+   * The status of the newest message with this `id`. Throws a `MessageNotFoundError` if there is none. The
+   * token name that published the message needs the permission `publish`, and any other `manage`.
+   */
+  getMessage(queue: string, id: string): Promise<MessageStatus> {
+    return withCallerStack(jobs.getMessage(this.stub, { queue, id }));
+  }
+
+  /**
+   * Waits until the message has finished, and returns its final status, whether or not it has succeeded.
+   * Throws a `TimeoutError` after `timeoutMs`, and otherwise like `getMessage`.
+   */
+  waitForMessage(queue: string, id: string, options: WaitOptions = {}): Promise<MessageStatus> {
+    return withCallerStack(jobs.waitForMessage(this.stub, { queue, id }, options));
+  }
+
+  /**
+   * Yields the message's status now and after each change, up to the final one. Of changes in quick
+   * succession, it may yield only the last. Throws like `waitForMessage`.
+   */
+  watchMessage(queue: string, id: string, options: WaitOptions = {}): AsyncGenerator<MessageStatus, void> {
+    return jobs.follow(this.stub, { queue, id }, "change", options);
+  }
+
+  /** Removes a waiting message, or asks the worker of a running one to stop. Throws like `getMessage`. */
+  cancelMessage(queue: string, id: string): Promise<Cancellation> {
+    return withCallerStack(jobs.cancelMessage(this.stub, { queue, id }));
+  }
+
+  /** Up to `limit` outcomes of the queue's messages with an `id`, newest first, without their results. */
+  listOutcomes(queue: string, limit = 100): Promise<MessageStatus[]> {
+    return jobs.listOutcomes(this.admin, queue, limit);
+  }
+
   /** Creates the queue, or updates those of the given settings that differ. */
   ensureQueue(name: string, settings: QueueSettings = {}): Promise<void> {
     return ensureQueue(this.admin, name, settings);
@@ -319,6 +358,12 @@ export class Client implements AsyncDisposable {
   async listSchedules(queue = ""): Promise<Schedule[]> {
     const pages = await allPages((pageToken) => this.admin.listSchedules({ queue, pageToken }));
     return pages.flatMap((page) => page.schedules);
+  }
+
+  /** Publishes a schedule's message now, even if it is paused. Throws NOT_FOUND (`SCHEDULE_NOT_FOUND`). */
+  async runSchedule(name: string): Promise<Published> {
+    const { sequence, duplicate } = await this.admin.runSchedule({ name });
+    return { sequence, duplicate, routed: [] };
   }
 
   /** Deletes a schedule, but not the messages that it has published. Throws NOT_FOUND. */

@@ -106,6 +106,7 @@ export class Connection {
     method: DescMethodUnary<I, O>,
     request: MessageInitShape<I>,
     deadline: number,
+    signal?: AbortSignal,
   ): Promise<MessageShape<O>> {
     const encoded = encode(method, request);
     const windowMs = repeatWindowMs(method);
@@ -116,7 +117,8 @@ export class Connection {
       const startedAt = now();
       try {
         const until = Math.min(deadline, uncertainSince + windowMs);
-        return await this.#send(this.#channels.ready ?? (await this.#connect(until)), encoded, until);
+        const channel = this.#channels.ready ?? (await this.#connect(until, signal));
+        return await this.#send(channel, encoded, until, signal);
       } catch (reason) {
         const error = BbqError.from(reason);
         if (error.code === "NOT_FOUND" && DELETES.has(method) && uncertainSince < Infinity)
@@ -130,7 +132,7 @@ export class Connection {
           throw outcome.withOutcome(NUMBERED.has(method) ? "stored" : "changed");
         }
         // Shortened near the deadline, so that there is time for another attempt.
-        await this.pause(Math.min(backoff.next(error), (leftMs + (error.retryAfterMs ?? 0)) / 2));
+        await this.pause(Math.min(backoff.next(error), (leftMs + (error.retryAfterMs ?? 0)) / 2), signal);
       }
     }
   }

@@ -4,9 +4,10 @@
 
 import { timestampDate } from "@bufbuild/protobuf/wkt";
 
-import { type BbqError, deadlineExceeded, ReceiptError, withCallerStack } from "./error.js";
+import { BbqError, deadlineExceeded, invalidArgument, ReceiptError, withCallerStack } from "./error.js";
+import { describe } from "./failure.js";
 import type { Delivery as WireDelivery } from "./gen/bbq/v1/message_pb.js";
-import { parseJson } from "./json.js";
+import { encodeReport, parseJson } from "./json.js";
 import { type Publishable, type Published, type Target, wireMessages } from "./message.js";
 import { checkNack, type Nack, type QueueStub } from "./stub.js";
 import { waitUpTo } from "./time.js";
@@ -14,13 +15,18 @@ import { settle, type Span } from "./tracing.js";
 import { checkArgumentCount } from "./validation.js";
 
 const UTF8 = new TextDecoder();
+/** The server's limits on a result and a progress. */
+const RESULT_BYTES_MAX = 16 * 1024;
+const PROGRESS_BYTES_MAX = 1024;
 
 /** Where a delivery's settlement goes: into a session's heartbeat, a call of its own, or a test's record. */
 export interface Settler {
   readonly queue: string;
-  readonly stub: Pick<QueueStub, "extend" | "transact" | "timeoutMs">;
-  /** Acks, or nacks if there is a `nack`. Rejects with a `ReceiptError` if the receipt is stale. */
-  settle(receipt: string, nack: Nack | undefined, span: Span): Promise<void>;
+  readonly stub: Pick<QueueStub, "extendOne" | "transact" | "timeoutMs">;
+  /** Acks with `result`, or nacks if there is a `nack`. Rejects with a `ReceiptError` for a stale receipt. */
+  settle(receipt: string, nack: Nack | undefined, span: Span, result?: Uint8Array): Promise<void>;
+  /** Sends a progress in the background. Without this, only `Delivery.extend` sends it. */
+  reportProgress?(receipt: string, progress: Uint8Array): void;
   /** Stops renewing the delivery's lease. */
   release(delivery: Delivery): void;
 }
@@ -30,8 +36,9 @@ export function directSettler(stub: QueueStub, queue: string): Settler {
   return {
     queue,
     stub,
-    async settle(receipt, nack, span) {
-      const call = () => (nack ? stub.nack(queue, [receipt], nack) : stub.ack(queue, [receipt]));
+    async settle(receipt, nack, span, result) {
+      const results = result && { [receipt]: result };
+      const call = () => (nack ? stub.nack(queue, [receipt], nack) : stub.ack(queue, [receipt], results));
       const [failure] = await span.run(call);
       if (failure !== undefined) throw new ReceiptError(failure);
     },
@@ -46,6 +53,8 @@ export function directSettler(stub: QueueStub, queue: string): Settler {
  * A delivery from an at-most-once queue is already settled, and acking it does nothing.
  */
 export class Delivery {
+  /** The id that the publisher gave the message; empty if none. */
+  readonly id: string;
   readonly body: Uint8Array;
   readonly attributes: Readonly<Record<string, string>>;
   readonly orderingKey: string;
@@ -72,7 +81,10 @@ export class Delivery {
   #isSettled = false;
   #aborter: AbortController | undefined;
   #cancelled: BbqError | undefined;
-  /** @internal Called when `signal` aborts. */
+  #cancelRequested = false;
+  #result: Uint8Array | undefined;
+  #progress: Uint8Array | undefined;
+  /** @internal Called by `cancel`. */
   onCancel: ((reason: BbqError) => void) | undefined;
 
   /** @internal */
@@ -80,6 +92,7 @@ export class Delivery {
     wire: WireDelivery,
     private readonly settler: Settler,
   ) {
+    this.id = wire.message?.id ?? "";
     this.body = wire.message?.body ?? new Uint8Array();
     this.attributes = wire.message?.attributes ?? {};
     this.orderingKey = wire.message?.orderingKey ?? "";
@@ -114,15 +127,60 @@ export class Delivery {
   }
 
   /**
-   * Aborts when work on the message should stop: the lease was lost, or the worker's grace period has ended.
-   * Pass it to long operations: `fetch(url, { signal: job.signal })`. After an abort, returning does not ack.
+   * Aborts when work on the message should stop. Pass it to long operations:
+   * `fetch(url, { signal: job.signal })`.
+   *
+   * If the lease was lost or the worker's grace period has ended, returning no longer acks. For the third
+   * cause, see `cancelRequested`.
    */
   get signal(): AbortSignal {
-    if (this.#aborter === undefined) {
-      this.#aborter = new AbortController();
-      if (this.#cancelled !== undefined) this.#aborter.abort(this.#cancelled);
+    return (this.#aborter ??= new AbortController()).signal;
+  }
+
+  /**
+   * Whether `Client.cancelMessage` was called for it, which also aborts `signal`. The lease goes on.
+   * A throw or a nack ends the message as cancelled, and a return or an ack as succeeded.
+   */
+  get cancelRequested(): boolean {
+    return this.#cancelRequested;
+  }
+
+  /**
+   * Sets the result that the ack carries, for `Client.getMessage`: bytes, a string, or else JSON. A
+   * worker calls this with what the handler returns. It does nothing for a message without an `id`.
+   *
+   * Never throws. A result that is not JSON or exceeds 16 KiB is dropped, with a line on standard error.
+   */
+  setResult(value: unknown): void {
+    if (!this.#takesReports) return;
+    const warn = (problem: string) =>
+      console.error(`bbq: the result of message ${this.sequence} of ${this.queue} is dropped: ${problem}`);
+    this.#result = undefined;
+    try {
+      if (value !== undefined) this.#result = encodeReport(value, RESULT_BYTES_MAX);
+    } catch (error) {
+      warn(describe(error));
     }
-    return this.#aborter.signal;
+    if (this.#result !== undefined && this.#result.length > RESULT_BYTES_MAX)
+      warn("it exceeds 16 KiB; store it elsewhere, and return its address");
+  }
+
+  /**
+   * Reports progress for `Client.getMessage`, encoded like a result, without waiting. A worker or
+   * subscription sends the latest one within 100 ms; for a delivery from `Client.receive`, the next `extend`
+   * does. It is ignored without an `id`. Throws INVALID_ARGUMENT if it is not JSON or exceeds 1 KiB.
+   */
+  reportProgress(value: unknown): void {
+    const progress = encodeReport(value, PROGRESS_BYTES_MAX);
+    if (progress.length > PROGRESS_BYTES_MAX)
+      throw invalidArgument("the progress exceeds 1 KiB; report a number or a short text");
+    if (!this.#takesReports) return;
+    this.#progress = progress;
+    this.settler.reportProgress?.(this.receipt, progress);
+  }
+
+  get #takesReports(): boolean {
+    return this.id !== "" && this.receipt !== "" && !this.#isSettled;
   }
 
   /**
@@ -135,7 +193,7 @@ export class Delivery {
    */
   ack(): Promise<void> {
     return this.#settle("ack", (span) =>
-      this.#withDeadline(this.settler.settle(this.receipt, undefined, span)),
+      this.#withDeadline(this.settler.settle(this.receipt, undefined, span, this.#result)),
     );
   }
 
@@ -149,7 +207,10 @@ export class Delivery {
 
   /** @internal Acks or nacks for a worker, which waits without a deadline and needs no stack. */
   settleForWorker(nack: Nack | undefined): Promise<void> {
-    return this.#settle(nack ? "nack" : "ack", (span) => this.settler.settle(this.receipt, nack, span));
+    const result = nack ? undefined : this.#result;
+    return this.#settle(nack ? "nack" : "ack", (span) =>
+      this.settler.settle(this.receipt, nack, span, result),
+    );
   }
 
   /** @internal Whether the message is from an at-most-once queue, and must go through `ackBeforeStart`. */
@@ -181,52 +242,49 @@ export class Delivery {
     return this.nack({ deadLetter: true, reason });
   }
 
-  /** Atomically acks this message and publishes others. Throws at once for an invalid message. See `ack`. */
-  ackAndPublish(to: Target, messages: Publishable | Publishable[]): Promise<void> {
+  /**
+   * Atomically acks this message and publishes others. Returns one confirmation for each, or none if the
+   * delivery was already settled. Throws at once for an invalid message. See `ack`.
+   */
+  ackAndPublish(to: Target, messages: Publishable | Publishable[]): Promise<Published[]> {
     checkArgumentCount(arguments, 2);
-    return this.#ackAndPublish(to, messages, () => {});
+    return this.#ackAndPublish(to, messages);
   }
 
-  /**
-   * Like `ackAndPublish`, to a topic. Each result's `routed` lists the queues that got that message. There
-   * are no results if the delivery was already settled.
-   */
+  /** Like `ackAndPublish`, to a topic. Each confirmation's `routed` lists the queues that got it. */
   ackAndPublishToTopic(
     topic: string,
     routingKey: string,
     messages: Publishable | Publishable[],
   ): Promise<Published[]> {
     checkArgumentCount(arguments, 3);
-    let results: Published[] = [];
-    const settled = this.#ackAndPublish({ topic, routingKey }, messages, (all) => (results = all));
-    const published = settled.then(() => results);
-    published.catch(() => {});
-    return published;
+    return this.#ackAndPublish({ topic, routingKey }, messages);
   }
 
-  #ackAndPublish(
-    to: Target,
-    messages: Publishable | Publishable[],
-    onResults: (results: Published[]) => void,
-  ): Promise<void> {
+  #ackAndPublish(to: Target, messages: Publishable | Publishable[]): Promise<Published[]> {
     const batch = Array.isArray(messages) ? messages : [messages];
     // A handler that does not await this call must fail too, or its job would be acked without a result.
     wireMessages(to, batch);
     const publishes = [{ to, messages: batch }];
-    const acks = this.receipt === "" ? [] : [{ queue: this.queue, receipts: [this.receipt] }];
+    const results = this.#result ? { [this.receipt]: this.#result } : {};
+    const acks = this.receipt === "" ? [] : [{ queue: this.queue, receipts: [this.receipt], results }];
+    let confirmations: Published[] = [];
     const commit = async () => {
-      const [results = []] = await withCallerStack(this.settler.stub.transact({ acks, publishes }));
-      onResults(results);
+      [confirmations = []] = await withCallerStack(this.settler.stub.transact({ acks, publishes }));
     };
-    return this.receipt === "" ? commit() : this.#settle("ack", commit);
+    if (this.receipt === "") return commit().then(() => confirmations);
+    const published = this.#settle("ack", commit).then(() => confirmations);
+    published.catch(() => {});
+    return published;
   }
 
   /** Extends the lease to `leaseDurationMs` from now: 1 s to 12 h. Throws `ReceiptError` if it is lost. */
   async extend(leaseDurationMs: number): Promise<void> {
     if (this.receipt === "") return;
-    const [failure] = await withCallerStack(
-      this.settler.stub.extend(this.queue, [this.receipt], leaseDurationMs),
+    const { failure, isCancelled } = await withCallerStack(
+      this.settler.stub.extendOne(this.queue, this.receipt, leaseDurationMs, this.#progress),
     );
+    if (isCancelled) this.requestCancel();
     if (failure !== undefined) throw new ReceiptError(failure);
   }
 
@@ -240,17 +298,23 @@ export class Delivery {
     return this.#settlement;
   }
 
-  /** @internal The reason with which `signal` aborted, if it did. */
+  /** @internal Why the handler's outcome no longer settles the message, if that is so. */
   get cancelled(): BbqError | undefined {
     return this.#cancelled;
   }
 
-  /** @internal Aborts `signal`. */
+  /** @internal Aborts `signal`, because the consumer no longer holds the message. */
   cancel(reason: BbqError): void {
     if (this.#cancelled !== undefined) return;
     this.#cancelled = reason;
     this.onCancel?.(reason);
-    this.#aborter?.abort(reason);
+    (this.#aborter ??= new AbortController()).abort(reason);
+  }
+
+  /** @internal Aborts `signal`, because the server has passed on a CancelMessage. */
+  requestCancel(): void {
+    this.#cancelRequested = true;
+    (this.#aborter ??= new AbortController()).abort(new BbqError("CANCELLED", "the message was cancelled"));
   }
 
   #settle(operation: "ack" | "nack", begin: (span: Span) => Promise<void>): Promise<void> {

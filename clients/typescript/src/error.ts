@@ -1,4 +1,4 @@
-// Errors: one class, `BbqError`, with a code.
+// Errors: `BbqError`, with a code, and its subclasses.
 //
 // Every error says whether the call may have had an effect. status.ts converts gRPC's errors.
 
@@ -140,6 +140,34 @@ export class ReceiptError extends BbqError {
   /** @internal */
   override copy(): ReceiptError {
     return new ReceiptError({ receipt: this.receipt, reason: this.reason as ReceiptFailureReason });
+  }
+}
+
+/** No message of the queue has the id, or its outcome is older than the queue's `outcomeRetentionMs`. */
+export class MessageNotFoundError extends BbqError {
+  override readonly name = "MessageNotFoundError";
+
+  constructor(message: string) {
+    super("NOT_FOUND", message, { reason: "MESSAGE_NOT_FOUND", unprocessed: true });
+  }
+
+  /** @internal */
+  override copy(): MessageNotFoundError {
+    return new MessageNotFoundError(this.message);
+  }
+}
+
+/** A message has not finished within the `timeoutMs` of a wait. */
+export class TimeoutError extends BbqError {
+  override readonly name = "TimeoutError";
+
+  constructor(message: string, cause?: unknown) {
+    super("DEADLINE_EXCEEDED", message, { unprocessed: true, cause });
+  }
+
+  /** @internal */
+  override copy(): TimeoutError {
+    return new TimeoutError(this.message, this.cause);
   }
 }
 

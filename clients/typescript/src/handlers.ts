@@ -16,7 +16,10 @@ import { invalidArgument } from "./error.js";
 import { isError } from "./failure.js";
 import { isThenable } from "./validation.js";
 
-/** Processes a message. It is acked on return and nacked on a throw, unless it is settled or cancelled. */
+/**
+ * Processes a message. It is acked on return and nacked on a throw, unless it is settled or its lease is
+ * lost. If it has an `id`, the return value is its result; see `Delivery.setResult`.
+ */
 export type Handler = (job: Delivery) => unknown;
 
 /**
@@ -41,7 +44,10 @@ interface Entry {
 /** Wraps `handler`; the first middleware is the outermost. Throws INVALID_ARGUMENT if one is unusable. */
 export function withMiddleware(handler: Handler, middleware: Middleware[] = []): Run {
   checkHandler(handler);
-  return middleware.reduceRight<Run>(wrap, (job) => runToEnd(handler, job));
+  return middleware.reduceRight<Run>(wrap, async (job) => {
+    const result = await runToEnd(handler, job);
+    if (result !== undefined) job.setResult(result);
+  });
 }
 
 function wrap(inner: Run, middleware: Middleware): Run {
@@ -89,10 +95,11 @@ function watched<T>(promise: Promise<T>, onUse: () => void): Promise<T> {
   };
 }
 
-async function runToEnd(handler: Handler, job: Delivery): Promise<void> {
+async function runToEnd(handler: Handler, job: Delivery): Promise<unknown> {
   const result = await handler(job);
   if (isError(result)) throw result;
   if (result !== undefined) await search({ value: result, inObject: false }, new Set());
+  return result;
 }
 
 /** Throws INVALID_ARGUMENT if the end of a call to `handler` would not be the end of its work. */

@@ -8,12 +8,15 @@ export type { Delivery } from "./delivery.js";
 export {
   BbqError,
   type ErrorCode,
+  MessageNotFoundError,
   ReceiptError,
   type ReceiptFailure,
   type ReceiptFailureReason,
+  TimeoutError,
 } from "./error.js";
 export { Permanent, RetryAfter, Snooze } from "./failure.js";
 export type { Handler, Middleware } from "./handlers.js";
+export type { Cancellation, JobState, MessageStatus, WaitOptions } from "./jobs.js";
 export { json } from "./json.js";
 export type { Message, Publishable, Published, Target } from "./message.js";
 export type { FailureFilter } from "./pages.js";

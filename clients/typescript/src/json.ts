@@ -17,16 +17,30 @@ import { isRecord, typeName } from "./validation.js";
  * anything else that JSON cannot hold: `undefined`, NaN, a bigint, a function, a Map, a promise, a cycle.
  */
 export function json<T>(value: T, options: Omit<Message, "body"> = {}): Message {
-  let body: string;
+  const message = checkMessage({ ...options, body: stringify(value) });
+  return { ...message, attributes: { "content-type": "application/json", ...message.attributes } };
+}
+
+/**
+ * Encodes a result or a progress: bytes as they are, a string as UTF-8, and anything else as in `json`.
+ * Returns a copy of at most `bytesMax + 1` bytes, which is enough to tell that it is too large.
+ */
+export function encodeReport(value: unknown, bytesMax: number): Uint8Array {
+  const bytes = types.isUint8Array(value)
+    ? value
+    : Buffer.from(typeof value === "string" ? value : stringify(value));
+  return new Uint8Array(bytes.subarray(0, bytesMax + 1));
+}
+
+function stringify(value: unknown): string {
   try {
     if (value === undefined) throw new TypeError("it is undefined");
-    body = JSON.stringify(value, checkValue);
-    if (body === undefined) throw new TypeError("its `toJSON` returns undefined");
+    const text = JSON.stringify(value, checkValue);
+    if (text === undefined) throw new TypeError("its `toJSON` returns undefined");
+    return text;
   } catch (error) {
     throw invalidArgument(`the value is not JSON: ${rootMessage(error)}`);
   }
-  const message = checkMessage({ ...options, body });
-  return { ...message, attributes: { "content-type": "application/json", ...message.attributes } };
 }
 
 /** The replacer of `JSON.stringify`. It gets `value` after `toJSON`. */

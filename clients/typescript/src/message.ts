@@ -4,10 +4,11 @@
 // everything, and every way to publish converts before its first `await`, so callers may reuse their buffers.
 
 import { create, toBinary } from "@bufbuild/protobuf";
+import { timestampFromDate } from "@bufbuild/protobuf/wkt";
 import { types } from "node:util";
 
 import { invalidArgument } from "./error.js";
-import { type Message as WireMessage, MessageSchema } from "./gen/bbq/v1/message_pb.js";
+import { IfExists, type Message as WireMessage, MessageSchema } from "./gen/bbq/v1/message_pb.js";
 import type { PublishRequest, PublishResult } from "./gen/bbq/v1/queue_service_pb.js";
 import { duration } from "./time.js";
 import { bodyHint, checkShape, isRecord, type Shape, typeName } from "./validation.js";
@@ -27,12 +28,24 @@ export interface Message {
   fairnessKey?: string;
   /** 0 (the default) to 9; higher is delivered first. */
   priority?: number;
-  /** The time before the message becomes deliverable. Default: none. */
+  /** The time before the message becomes deliverable, at most 10 years. Default: none. */
   delayMs?: number;
+  /** When the message becomes deliverable by the server's clock, within 10 years. Not with `delayMs`. */
+  deliverAt?: Date;
   /** How long the message may wait for delivery. Default: the queue's setting. */
   timeToLiveMs?: number;
   /** Messages with the same id are stored once within the queue's deduplication window. At most 256 bytes. */
   deduplicationId?: string;
+  /**
+   * Names the message in its queue, for `getMessage` and `cancelMessage`. At most 256 bytes. While a message
+   * with this id is unfinished, another is not stored, and its publish says `duplicate`.
+   */
+  id?: string;
+  /**
+   * Takes the place of an unfinished message with the same `id`. A running one may finish first, but is not
+   * retried. Default: false.
+   */
+  replace?: boolean;
 }
 
 const MESSAGE: Shape<Message> = {
@@ -42,8 +55,11 @@ const MESSAGE: Shape<Message> = {
   fairnessKey: "a string",
   priority: "a number",
   delayMs: "a number",
+  deliverAt: "a valid Date",
   timeToLiveMs: "a number",
   deduplicationId: "a string",
+  id: "a string",
+  replace: "a boolean",
 };
 
 /** A whole message, or its body alone. */
@@ -56,7 +72,10 @@ export type Target = string | { topic: string; routingKey?: string };
 export interface Published {
   /** The message's sequence number in its queue; 0 for a topic. */
   sequence: bigint;
-  /** Whether an earlier message had the same deduplication id. `sequence` is then that message's. */
+  /**
+   * Whether nothing was stored, because an earlier message had the same `deduplicationId`, or an unfinished
+   * one has the same `id`. `sequence` is then that message's.
+   */
   duplicate: boolean;
   /** For a topic: the queues that got the message, with its sequence there. Empty if no binding matches. */
   routed: { queue: string; sequence: bigint }[];
@@ -93,6 +112,7 @@ export function checkMessage(publishable: Publishable): Message {
   checkText("orderingKey", orderingKey);
   checkText("fairnessKey", fairnessKey);
   checkText("deduplicationId", deduplicationId);
+  checkText("id", message.id ?? "");
   return message;
 }
 
@@ -167,7 +187,10 @@ export function wireMessage(publishable: Publishable): WireMessage {
     fairnessKey: message.fairnessKey ?? "",
     priority: message.priority ?? 0,
     deduplicationId: message.deduplicationId ?? "",
+    id: message.id ?? "",
   });
+  if (message.replace) wire.ifExists = IfExists.REPLACE;
+  if (message.deliverAt !== undefined) wire.deliverAt = timestampFromDate(message.deliverAt);
   if (message.delayMs !== undefined) wire.delay = duration(message.delayMs);
   if (message.timeToLiveMs !== undefined) wire.timeToLive = duration(message.timeToLiveMs);
   return wire;
@@ -176,8 +199,9 @@ export function wireMessage(publishable: Publishable): WireMessage {
 /** The message's size in a request, including framing. Throws INVALID_ARGUMENT if it cannot be encoded. */
 export function encodedBytes(message: WireMessage): number {
   const { body, attributes, orderingKey, fairnessKey, priority, deduplicationId } = message;
-  const { delay, timeToLive } = message;
-  const hasOptions = orderingKey || fairnessKey || priority !== 0 || delay || timeToLive || deduplicationId;
+  const { delay, deliverAt, timeToLive, id, ifExists } = message;
+  const hasKeys = orderingKey || fairnessKey || deduplicationId || id;
+  const hasOptions = hasKeys || priority !== 0 || delay || deliverAt || timeToLive || ifExists;
   if (!hasOptions && Object.keys(attributes).length === 0) return body.length + FRAME_BYTES;
   try {
     // Encode without the body, to avoid copying it.

@@ -27,7 +27,7 @@ export interface PublisherOptions {
   callMessagesMax?: number;
   /** The maximum size of a call. Default: 256 KiB. A larger message is sent alone. */
   callBytesMax?: number;
-  /** Concurrent calls. Default: 1. More hide the round trip, but keep the order only per ordering key. */
+  /** Concurrent calls. Default: 1. More hide the round trip, but keep order only per ordering key or id. */
   callsInFlight?: number;
   /** `send` waits while this many messages are unconfirmed. Default: 10,000. */
   unconfirmedMax?: number;

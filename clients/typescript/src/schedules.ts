@@ -15,7 +15,10 @@ export interface ScheduleSettings {
   cron: string;
   /** The queue to publish to. It must exist, in the namespace of the schedule. */
   queue: string;
-  /** At most 16 KiB, without a `deduplicationId`. Default: an empty message. */
+  /**
+   * At most 16 KiB, without a `deduplicationId` or `deliverAt`. With an `id`, runs never overlap: a time is
+   * skipped while the last run is unfinished or, with `replace`, one run waits. Default: an empty message.
+   */
   message?: Publishable;
   /** An IANA time zone, such as `Europe/Berlin`. Default: `UTC`. */
   timeZone?: string;

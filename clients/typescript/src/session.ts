@@ -13,7 +13,15 @@ import { basename } from "node:path";
 import { Delivery, directSettler, type Settler } from "./delivery.js";
 import { BbqError, invalidArgument, leaseLost, ReceiptError, type ReceiptFailure } from "./error.js";
 import { QueueService, type SubscribeResponse, WorkerState } from "./gen/bbq/v1/queue_service_pb.js";
-import { failures, type Nack, type QueueStub, RECEIPTS_MAX, wireLease, wireNack } from "./stub.js";
+import {
+  failures,
+  type Nack,
+  type QueueStub,
+  RECEIPTS_MAX,
+  type Results,
+  wireLease,
+  wireNack,
+} from "./stub.js";
 import { after, Backoff, type Condition, durationMs, now } from "./time.js";
 import { NO_SPAN, type Span } from "./tracing.js";
 import { type Shape, truncate } from "./validation.js";
@@ -25,6 +33,11 @@ const ANSWER_TIMEOUT_MS = 10_000;
 /** The settlements of one heartbeat. They keep it below 1 MiB, which is nginx's default limit. */
 const SETTLEMENTS_MAX = 5_000;
 const NACK_GROUPS_MAX = 250;
+/** A heartbeat takes no further result, or progress, once it has this many bytes of them. */
+const RESULTS_BYTES_MAX = 128 * 1024;
+const PROGRESS_BYTES_MAX = 64 * 1024;
+/** How long a progress waits for later ones. */
+const PROGRESS_DELAY_MS = 100;
 /** A stream that has lasted this long resets the backoff. */
 const STABLE_STREAM_MS = 1_000;
 /** An outage is logged once it has lasted this long. */
@@ -84,6 +97,8 @@ let arrivals = 0;
 interface Settlement {
   receipt: string;
   nack: Nack | undefined;
+  /** The message's result, for an ack. */
+  value?: Uint8Array | undefined;
   /** Unset if the session itself returns an unstarted message. Ending the session has the same effect. */
   result?: { span: Span; promise: Promise<void>; resolve(): void; reject(error: BbqError): void };
 }
@@ -110,6 +125,8 @@ export class Session implements Settler {
   /** The messages that have started and have no ack or nack, by receipt. */
   readonly #started = new Map<string, Delivery>();
   readonly #pending = new Map<string, Settlement>();
+  /** The latest unsent progress, by receipt. */
+  readonly #progress = new Map<string, Uint8Array>();
 
   /** Until when the leases of the waiting messages certainly last. */
   #validUntil = 0;
@@ -119,6 +136,7 @@ export class Session implements Settler {
   #isBeating = false;
   #reportedBusySlots = 0;
   #stopRenewalTimer = () => {};
+  #stopProgressTimer: (() => void) | undefined;
 
   /** Opens the stream, in the background. */
   constructor(
@@ -145,9 +163,9 @@ export class Session implements Settler {
     return delivery;
   }
 
-  settle(receipt: string, nack: Nack | undefined, span: Span): Promise<void> {
+  settle(receipt: string, nack: Nack | undefined, span: Span, value?: Uint8Array): Promise<void> {
     if (this.#state === WorkerState.LEAVING)
-      return directSettler(this.stub, this.queue).settle(receipt, nack, span);
+      return directSettler(this.stub, this.queue).settle(receipt, nack, span, value);
     // The caller of an earlier settlement has stopped waiting, but that one still counts.
     const earlier = this.#pending.get(receipt)?.result;
     if (earlier !== undefined) return earlier.promise;
@@ -155,9 +173,18 @@ export class Session implements Settler {
     let reject!: (error: BbqError) => void;
     const promise = new Promise<void>((...callbacks) => ([resolve, reject] = callbacks));
     this.#started.delete(receipt);
-    this.#pending.set(receipt, { receipt, nack, result: { span, promise, resolve, reject } });
+    this.#pending.set(receipt, { receipt, nack, value, result: { span, promise, resolve, reject } });
     this.#requestHeartbeat();
     return promise;
+  }
+
+  reportProgress(receipt: string, progress: Uint8Array): void {
+    if (this.#isLeaving) return;
+    this.#progress.set(receipt, progress);
+    this.#stopProgressTimer ??= after(PROGRESS_DELAY_MS, () => {
+      this.#stopProgressTimer = undefined;
+      if (this.#progress.size > 0) this.#requestHeartbeat();
+    });
   }
 
   /** Forgets a started message and leaves its lease to expire. */
@@ -211,6 +238,7 @@ export class Session implements Settler {
     this.#ended.abort();
     this.#stream?.aborter.abort();
     this.#stopRenewalTimer();
+    this.#stopProgressTimer?.();
 
     const results = [...this.#pending.values()].flatMap(({ result }) => result ?? []);
     const unsent = new BbqError(
@@ -295,7 +323,7 @@ export class Session implements Settler {
     };
   }
 
-  #receive({ deliveries, lost, recall }: SubscribeResponse): void {
+  #receive({ deliveries, lost, recall, cancelled }: SubscribeResponse): void {
     for (const wire of deliveries)
       this.#waiting.push({ delivery: new Delivery(wire, this), arrival: arrivals++ });
     for (const failure of failures(lost)) {
@@ -306,6 +334,7 @@ export class Session implements Settler {
         this.#requestRenewal();
       } else this.#lose(failure);
     }
+    for (const receipt of cancelled) this.#requestCancel(receipt);
     if (recall || this.#state !== WorkerState.WORKING) this.#returnWaiting();
     this.owner.changed.notify();
   }
@@ -318,11 +347,22 @@ export class Session implements Settler {
       if (!started.settled) started.cancel(leaseLost(reason));
       return;
     }
-    const index = this.#waiting.findIndex(({ delivery }) => delivery.receipt === receipt);
-    if (index < 0) return;
-    this.#waiting.splice(index, 1);
+    if (!this.#removeWaiting(receipt)) return;
     // This refunds the attempt, unless another consumer has the message by now.
     if (reason === "EXPIRED" || reason === "TIMED_OUT") this.#returnUnstarted(receipt);
+  }
+
+  /** Tells the handler of a started message, and returns a waiting one. */
+  #requestCancel(receipt: string): void {
+    this.#started.get(receipt)?.requestCancel();
+    if (this.#removeWaiting(receipt)) this.#returnUnstarted(receipt);
+  }
+
+  /** Returns whether the message was waiting. */
+  #removeWaiting(receipt: string): boolean {
+    const index = this.#waiting.findIndex(({ delivery }) => delivery.receipt === receipt);
+    if (index >= 0) this.#waiting.splice(index, 1);
+    return index >= 0;
   }
 
   #returnWaiting(): void {
@@ -368,7 +408,8 @@ export class Session implements Settler {
 
   /** Sends one heartbeat and applies its answer. Returns the error if it has to be repeated. */
   async #beat(): Promise<BbqError | undefined> {
-    const { settlements, acks, nacks } = nextSettlements(this.#pending.values());
+    const { settlements, acks, nacks, results } = nextSettlements(this.#pending.values());
+    const progress = this.#takeProgress();
     // LEAVING would requeue the messages whose settlements did not fit.
     const state =
       this.#isLeaving && settlements.length < this.#pending.size ? WorkerState.DRAINING : this.#state;
@@ -382,9 +423,12 @@ export class Session implements Settler {
       lastResponse: stream?.lastResponse ?? 0n,
       acks,
       nacks,
+      results,
+      progress,
       ...(renews ? { renewal: this.#renewal() } : {}),
     };
-    this.#isHeartbeatDue = this.#isRenewalDue = false;
+    this.#isHeartbeatDue = this.#progress.size > 0;
+    this.#isRenewalDue = false;
     const sentAt = now();
     const span = settlements[0]?.result?.span ?? NO_SPAN;
     try {
@@ -399,6 +443,7 @@ export class Session implements Settler {
         else result?.reject(new ReceiptError(failure));
       }
       for (const failure of rejected.values()) this.#lose(failure);
+      for (const receipt of response.cancelled) this.#requestCancel(receipt);
       if (renews) {
         this.#validUntil = sentAt + durationMs(response.leaseDuration);
         this.#renewAt(sentAt + durationMs(response.renewAfter));
@@ -413,6 +458,8 @@ export class Session implements Settler {
       if (isMissed || error.transient) {
         this.#isHeartbeatDue = true;
         this.#isRenewalDue ||= renews;
+        for (const [receipt, unsent] of Object.entries(progress))
+          if (!this.#progress.has(receipt)) this.#progress.set(receipt, unsent);
         return error;
       }
       for (const { receipt, result } of settlements) {
@@ -422,6 +469,20 @@ export class Session implements Settler {
       this.#fail(error);
       return undefined;
     }
+  }
+
+  /** Removes the oldest progress that fits into one heartbeat. That of a settled message is dropped. */
+  #takeProgress(): Record<string, Uint8Array> {
+    const taken: Record<string, Uint8Array> = {};
+    let bytes = 0;
+    for (const [receipt, progress] of this.#progress) {
+      if (bytes >= PROGRESS_BYTES_MAX) break;
+      this.#progress.delete(receipt);
+      if (!this.#started.has(receipt)) continue;
+      taken[receipt] = progress;
+      bytes += receipt.length + progress.length;
+    }
+    return taken;
   }
 
   #status(state: WorkerState) {
@@ -459,20 +520,27 @@ export class Session implements Settler {
 function nextSettlements(pending: Iterable<Settlement>) {
   const settlements: Settlement[] = [];
   const acks: string[] = [];
+  const results: Results = {};
+  let resultBytes = 0;
   const groups = new Map<string, ReturnType<typeof wireNack> & { receipts: string[] }>();
   for (const settlement of pending) {
     if (settlements.length === SETTLEMENTS_MAX || groups.size === NACK_GROUPS_MAX) break;
+    if (resultBytes >= RESULTS_BYTES_MAX) break;
     settlements.push(settlement);
-    const { receipt, nack } = settlement;
+    const { receipt, nack, value } = settlement;
     if (nack === undefined) {
       acks.push(receipt);
+      if (value !== undefined) {
+        results[receipt] = value;
+        resultBytes += receipt.length + value.length;
+      }
       continue;
     }
     const key = [nack.delayMs, nack.deadLetter, nack.unstarted, nack.snooze, nack.reason].join();
     if (!groups.has(key)) groups.set(key, { ...wireNack(nack), receipts: [] });
     groups.get(key)!.receipts.push(receipt);
   }
-  return { settlements, acks, nacks: [...groups.values()] };
+  return { settlements, acks, results, nacks: [...groups.values()] };
 }
 
 /** `PROGRAM@HOST:PID`, where the program is the script's base name. Long parts are cut. */

@@ -50,10 +50,13 @@ export interface Nack {
   snooze?: boolean;
 }
 
+/** The results of messages with an id, by receipt. The server drops one of over 16 KiB. */
+export type Results = Record<string, Uint8Array>;
+
 /** Acks and publishes that commit atomically. */
 export interface Transaction {
-  /** The receipts to ack. One stale receipt aborts the transaction. */
-  acks?: { queue: string; receipts: string[] }[];
+  /** The receipts to ack, optionally with their results. One stale receipt aborts the transaction. */
+  acks?: { queue: string; receipts: string[]; results?: Results }[];
   /** The messages to publish. */
   publishes?: { to: Target; messages: Publishable[] }[];
 }
@@ -64,6 +67,11 @@ const NACK: Shape<Nack> = {
   reason: "a string",
   unstarted: "a boolean",
   snooze: "a boolean",
+};
+const ACKS: Shape<NonNullable<Transaction["acks"]>[number]> = {
+  queue: "a string",
+  receipts: "an array",
+  results: "an object with Uint8Array values",
 };
 const TRANSACTION: Shape<Transaction> = { acks: "an array", publishes: "an array" };
 
@@ -81,7 +89,7 @@ export function checkNack(options: Nack): void {
 export function checkTransaction(transaction: Transaction): void {
   checkShape("the transaction", transaction, TRANSACTION);
   for (const ack of transaction.acks ?? []) {
-    checkShape("an entry of `acks`", ack, { queue: "a string", receipts: "an array" }, ["queue", "receipts"]);
+    checkShape("an entry of `acks`", ack, ACKS, ["queue", "receipts"]);
     checkReceipts(ack.receipts);
   }
   for (const publish of transaction.publishes ?? []) {
@@ -156,9 +164,9 @@ export class QueueStub {
     throw new BbqError("INTERNAL", "the publish response does not have one result per message");
   }
 
-  ack(queue: string, receipts: string[]): Promise<ReceiptFailure[]> {
+  ack(queue: string, receipts: string[], results: Results = {}): Promise<ReceiptFailure[]> {
     const call = (receipts: string[]) =>
-      this.connection.unary(method.ack, { queue, receipts }, this.deadline());
+      this.connection.unary(method.ack, { queue, receipts, results }, this.deadline());
     return this.writes.track(inChunks(receipts, call));
   }
 
@@ -174,6 +182,18 @@ export class QueueStub {
     return inChunks(receipts, (receipts) =>
       this.connection.unary(method.extend, { ...request, receipts }, this.deadline()),
     );
+  }
+
+  /** Extends one lease, and reports its `progress` if there is one. */
+  async extendOne(queue: string, receipt: string, leaseDurationMs: number, progress: Uint8Array | undefined) {
+    const request = {
+      queue,
+      receipts: [receipt],
+      progress: progress ? { [receipt]: progress } : {},
+      ...wireLease(leaseDurationMs),
+    };
+    const response = await this.connection.unary(method.extend, request, this.deadline());
+    return { failure: failures(response.failures).at(0), isCancelled: response.cancelled.length > 0 };
   }
 
   /** The caller has run `checkTransaction`. */

@@ -21,16 +21,20 @@ import { checkMessage, type Message, type Publishable, type Target, wireMessage 
 import { loadProfile } from "./profile.js";
 import type { Nack, Transaction } from "./stub.js";
 import { waitUpTo } from "./time.js";
+import type { Span } from "./tracing.js";
 import { checkShape, type Shape } from "./validation.js";
 import { runJob } from "./worker.js";
 
 /** How long a server may take to start, and to stop before it is killed. */
 const SERVER_TIMEOUT_MS = 60_000;
 
-/** How a delivery was settled. A nack without `delayMs` is retried after the queue's backoff. */
+/**
+ * How a delivery was settled. A nack without `delayMs` is retried after the queue's backoff. Only a message
+ * with an `id` can have a `result`.
+ */
 export type Outcome =
   | { kind: "unsettled" }
-  | { kind: "acked"; published: { to: Target; message: Message }[] }
+  | { kind: "acked"; published: { to: Target; message: Message }[]; result?: Uint8Array }
   | { kind: "nacked"; reason: string; delayMs?: number }
   | { kind: "snoozed"; delayMs?: number }
   | { kind: "dead-lettered"; reason: string };
@@ -79,6 +83,16 @@ export class TestDelivery extends Delivery {
     return this.#recorder.outcome;
   }
 
+  /** Each progress that was reported. Empty for a message without an `id`. */
+  get progress(): Uint8Array[] {
+    return this.#recorder.progress;
+  }
+
+  /** Sets `cancelRequested` and aborts `signal`, as `Client.cancelMessage` does. */
+  cancelMessage(): void {
+    this.requestCancel();
+  }
+
   /** Aborts `signal`, as a lost lease does. */
   loseLease(): void {
     this.cancel(new BbqError("ABORTED", "the lease was lost: the test has ended it"));
@@ -87,15 +101,17 @@ export class TestDelivery extends Delivery {
 
 class Recorder implements Settler {
   outcome: Outcome = { kind: "unsettled" };
+  readonly progress: Uint8Array[] = [];
 
   readonly stub = {
     timeoutMs: Infinity,
-    extend: async () => [],
-    transact: async ({ publishes = [] }: Transaction) => {
+    extendOne: async () => ({ failure: undefined, isCancelled: false }),
+    transact: async ({ acks = [], publishes = [] }: Transaction) => {
       const published = publishes.flatMap(({ to, messages }) =>
         messages.map((message) => ({ to, message: checkMessage(message) })),
       );
-      this.outcome = { kind: "acked", published };
+      const [result] = Object.values(acks[0]?.results ?? {});
+      this.outcome = { kind: "acked", published, ...(result && { result }) };
       return publishes.map(({ messages }) =>
         messages.map(() => ({ sequence: 0n, duplicate: false, routed: [] })),
       );
@@ -104,13 +120,17 @@ class Recorder implements Settler {
 
   constructor(readonly queue: string) {}
 
-  async settle(_receipt: string, nack?: Nack): Promise<void> {
+  async settle(_receipt: string, nack: Nack | undefined, _span: Span, result?: Uint8Array): Promise<void> {
     const reason = nack?.reason ?? "";
     const delay = nack?.delayMs === undefined ? {} : { delayMs: nack.delayMs };
-    if (nack === undefined) this.outcome = { kind: "acked", published: [] };
+    if (nack === undefined) this.outcome = { kind: "acked", published: [], ...(result && { result }) };
     else if (nack.deadLetter) this.outcome = { kind: "dead-lettered", reason };
     else if (nack.snooze) this.outcome = { kind: "snoozed", ...delay };
     else this.outcome = { kind: "nacked", reason, ...delay };
+  }
+
+  reportProgress(_receipt: string, progress: Uint8Array): void {
+    this.progress.push(progress);
   }
 
   release(): void {}

@@ -16,8 +16,11 @@ const TYPES = {
   "a boolean": (value: unknown) => typeof value === "boolean",
   "a function": (value: unknown) => typeof value === "function",
   "an array": Array.isArray,
+  "a valid Date": (value: unknown) => types.isDate(value) && !Number.isNaN(value.getTime()),
   "an AbortSignal": (value: unknown) => typeof (value as AbortSignal | null)?.aborted === "boolean",
   "an object with string values": (value: unknown) => isRecord(value) && Object.values(value).every(isString),
+  "an object with Uint8Array values": (value: unknown) =>
+    isRecord(value) && Object.values(value).every(types.isUint8Array),
   "checked by the caller": () => true,
 };
 

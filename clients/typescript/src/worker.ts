@@ -5,6 +5,7 @@
 // - A message is acked only after its handler, and the work that the handler returned, has finished.
 // - The worker does not settle the message of a cancelled handler, which may have returned unfinished.
 // - Every handler failure and every cancellation is reported to `onError`.
+// - CancelMessage is only a request: the handler's outcome still settles, and its error is no failure.
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 
@@ -237,8 +238,9 @@ export function runJob(run: Run, job: Delivery, onError: OnError): Promise<void>
       if (job.settlement !== undefined) await job.settlement;
     } catch (error) {
       nack = nackFor(error);
-      if (!nack.snooze) span.fail(error);
-      if (!nack.snooze && job.cancelled === undefined) report(error);
+      const isFailure = !nack.snooze && !job.cancelRequested;
+      if (isFailure) span.fail(error);
+      if (isFailure && job.cancelled === undefined) report(error);
       // If a settlement of the handler's own is pending and fails, the message still needs the nack.
       if (job.settled)
         await job.settlement?.catch((failure: unknown) => failure !== error && report(failure));

@@ -12,7 +12,7 @@ import type { Message as Message$1 } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/message.proto.
  */
 export const file_bbq_v1_message: GenFile = /*@__PURE__*/
-  fileDesc("ChRiYnEvdjEvbWVzc2FnZS5wcm90bxIGYmJxLnYxIrICCgdNZXNzYWdlEgwKBGJvZHkYASABKAwSMwoKYXR0cmlidXRlcxgCIAMoCzIfLmJicS52MS5NZXNzYWdlLkF0dHJpYnV0ZXNFbnRyeRIUCgxvcmRlcmluZ19rZXkYAyABKAkSEAoIcHJpb3JpdHkYBCABKA0SKAoFZGVsYXkYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLwoMdGltZV90b19saXZlGAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhgKEGRlZHVwbGljYXRpb25faWQYByABKAkSFAoMZmFpcm5lc3Nfa2V5GAggASgJGjEKD0F0dHJpYnV0ZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBItgCCghEZWxpdmVyeRIPCgdyZWNlaXB0GAEgASgJEhAKCHNlcXVlbmNlGAIgASgEEg8KB2F0dGVtcHQYAyABKA0SMAoMcHVibGlzaGVkX2F0GAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBI0ChBsZWFzZV9leHBpcmVzX2F0GAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIgCgdtZXNzYWdlGAYgASgLMg8uYmJxLnYxLk1lc3NhZ2USMgoPbGVhc2VfcmVtYWluaW5nGAcgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhQKDGxhc3RfYXR0ZW1wdBgIIAEoCBIxCg5sZWFzZV9kdXJhdGlvbhgJIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIRCglhY2tfZmlyc3QYCiABKAgiTwoOUmVjZWlwdEZhaWx1cmUSDwoHcmVjZWlwdBgBIAEoCRIsCgZyZWFzb24YAiABKA4yHC5iYnEudjEuUmVjZWlwdEZhaWx1cmVSZWFzb24qngIKFFJlY2VpcHRGYWlsdXJlUmVhc29uEiYKIlJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fVU5TUEVDSUZJRUQQABIlCiFSRUNFSVBUX0ZBSUxVUkVfUkVBU09OX1NVUEVSU0VERUQQARIiCh5SRUNFSVBUX0ZBSUxVUkVfUkVBU09OX0VYUElSRUQQAhIfChtSRUNFSVBUX0ZBSUxVUkVfUkVBU09OX0dPTkUQAxIiCh5SRUNFSVBUX0ZBSUxVUkVfUkVBU09OX0lOVkFMSUQQBBIoCiRSRUNFSVBUX0ZBSUxVUkVfUkVBU09OX0RFQURfTEVUVEVSRUQQBRIkCiBSRUNFSVBUX0ZBSUxVUkVfUkVBU09OX1RJTUVEX09VVBAGQj4KBmJicS52MUIMTWVzc2FnZVByb3RvUAFaJGJicS5pbnRlcm5hbC9jbGllbnQvZ2VuL2JicS92MTtiYnF2MWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
+  fileDesc("ChRiYnEvdjEvbWVzc2FnZS5wcm90bxIGYmJxLnYxIpMDCgdNZXNzYWdlEgwKBGJvZHkYASABKAwSMwoKYXR0cmlidXRlcxgCIAMoCzIfLmJicS52MS5NZXNzYWdlLkF0dHJpYnV0ZXNFbnRyeRIUCgxvcmRlcmluZ19rZXkYAyABKAkSEAoIcHJpb3JpdHkYBCABKA0SKAoFZGVsYXkYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLwoMdGltZV90b19saXZlGAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhgKEGRlZHVwbGljYXRpb25faWQYByABKAkSFAoMZmFpcm5lc3Nfa2V5GAggASgJEgoKAmlkGAkgASgJEiMKCWlmX2V4aXN0cxgKIAEoDjIQLmJicS52MS5JZkV4aXN0cxIuCgpkZWxpdmVyX2F0GAsgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBoxCg9BdHRyaWJ1dGVzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASKvAwoNTWVzc2FnZVN0YXR1cxIKCgJpZBgBIAEoCRIfCgVzdGF0ZRgCIAEoDjIQLmJicS52MS5Kb2JTdGF0ZRIQCghzZXF1ZW5jZRgDIAEoBBIwCgxwdWJsaXNoZWRfYXQYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiwKCHJlYWR5X2F0GAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIuCgpzdGFydGVkX2F0GAYgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIvCgtmaW5pc2hlZF9hdBgHIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASEAoIYXR0ZW1wdHMYCCABKA0SEgoKbGFzdF9lcnJvchgJIAEoCRIQCghwcm9ncmVzcxgKIAEoDBIOCgZyZXN1bHQYCyABKAwSFgoOcmVzdWx0X2Ryb3BwZWQYDCABKAgSGAoQY2FuY2VsX3JlcXVlc3RlZBgNIAEoCBITCgtkcm9wX3JlYXNvbhgOIAEoCRIPCgd2ZXJzaW9uGA8gASgGItgCCghEZWxpdmVyeRIPCgdyZWNlaXB0GAEgASgJEhAKCHNlcXVlbmNlGAIgASgEEg8KB2F0dGVtcHQYAyABKA0SMAoMcHVibGlzaGVkX2F0GAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBI0ChBsZWFzZV9leHBpcmVzX2F0GAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIgCgdtZXNzYWdlGAYgASgLMg8uYmJxLnYxLk1lc3NhZ2USMgoPbGVhc2VfcmVtYWluaW5nGAcgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhQKDGxhc3RfYXR0ZW1wdBgIIAEoCBIxCg5sZWFzZV9kdXJhdGlvbhgJIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIRCglhY2tfZmlyc3QYCiABKAgiTwoOUmVjZWlwdEZhaWx1cmUSDwoHcmVjZWlwdBgBIAEoCRIsCgZyZWFzb24YAiABKA4yHC5iYnEudjEuUmVjZWlwdEZhaWx1cmVSZWFzb24qUAoISWZFeGlzdHMSGQoVSUZfRVhJU1RTX1VOU1BFQ0lGSUVEEAASEgoOSUZfRVhJU1RTX0tFRVAQARIVChFJRl9FWElTVFNfUkVQTEFDRRACKo4CCghKb2JTdGF0ZRIZChVKT0JfU1RBVEVfVU5TUEVDSUZJRUQQABIXChNKT0JfU1RBVEVfU0NIRURVTEVEEAESEwoPSk9CX1NUQVRFX1JFQURZEAISFQoRSk9CX1NUQVRFX1JVTk5JTkcQAxIWChJKT0JfU1RBVEVfUkVUUllJTkcQBBIXChNKT0JfU1RBVEVfU1VDQ0VFREVEEAUSEgoOSk9CX1NUQVRFX0RFQUQQBhIXChNKT0JfU1RBVEVfQ0FOQ0VMTEVEEAcSFQoRSk9CX1NUQVRFX0VYUElSRUQQCBIVChFKT0JfU1RBVEVfRFJPUFBFRBAJEhYKEkpPQl9TVEFURV9SRVBMQUNFRBAKKp4CChRSZWNlaXB0RmFpbHVyZVJlYXNvbhImCiJSRUNFSVBUX0ZBSUxVUkVfUkVBU09OX1VOU1BFQ0lGSUVEEAASJQohUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9TVVBFUlNFREVEEAESIgoeUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9FWFBJUkVEEAISHwobUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9HT05FEAMSIgoeUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9JTlZBTElEEAQSKAokUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9ERUFEX0xFVFRFUkVEEAUSJAogUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9USU1FRF9PVVQQBkI+CgZiYnEudjFCDE1lc3NhZ2VQcm90b1ABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
  * A message as a producer publishes it and a consumer receives it.
@@ -54,7 +54,7 @@ export type Message = Message$1<"bbq.v1.Message"> & {
   priority: number;
 
   /**
-   * The time before the message becomes ready: at most 30 days, and less than its time to live. Unset, zero
+   * The time before the message becomes ready: at most 10 years, and less than its time to live. Unset, zero
    * or negative means no delay. If the queue has a `delay` too, the longer one applies. FIFO and BY_KEY queues
    * reject a delay with DELAY_NOT_SUPPORTED, and ignore it if the message comes through a topic.
    *
@@ -88,6 +88,31 @@ export type Message = Message$1<"bbq.v1.Message"> & {
    * @generated from field: string fairness_key = 8;
    */
   fairnessKey: string;
+
+  /**
+   * Names the message within its queue, for GetMessage and CancelMessage: at most 256 bytes. Optional. The
+   * message keeps it through retries, dead-lettering and redrive. Two messages with one ID are never leased at the
+   * same time, except as dead letters, whose IDs have no effect in their dead-letter queue. An ID can be used again
+   * once its message has finished.
+   *
+   * @generated from field: string id = 9;
+   */
+  id: string;
+
+  /**
+   * What happens if an unfinished message of the queue has the same `id`. Requires `id`. Default: KEEP.
+   *
+   * @generated from field: bbq.v1.IfExists if_exists = 10;
+   */
+  ifExists: IfExists;
+
+  /**
+   * When the message becomes ready, on the server's clock: at most 10 years ahead. A time in the past means no
+   * delay. Cannot be combined with `delay`, and otherwise follows its rules.
+   *
+   * @generated from field: google.protobuf.Timestamp deliver_at = 11;
+   */
+  deliverAt?: Timestamp | undefined;
 };
 
 /**
@@ -96,6 +121,125 @@ export type Message = Message$1<"bbq.v1.Message"> & {
  */
 export const MessageSchema: GenMessage<Message> = /*@__PURE__*/
   messageDesc(file_bbq_v1_message, 0);
+
+/**
+ * The state of a message with an ID or, once it has finished, its outcome.
+ *
+ * @generated from message bbq.v1.MessageStatus
+ */
+export type MessageStatus = Message$1<"bbq.v1.MessageStatus"> & {
+  /**
+   * The `Message.id`.
+   *
+   * @generated from field: string id = 1;
+   */
+  id: string;
+
+  /**
+   * The current state.
+   *
+   * @generated from field: bbq.v1.JobState state = 2;
+   */
+  state: JobState;
+
+  /**
+   * The sequence number of the message in its queue. A redrive or a replacement changes it.
+   *
+   * @generated from field: uint64 sequence = 3;
+   */
+  sequence: bigint;
+
+  /**
+   * When the server first accepted the message.
+   *
+   * @generated from field: google.protobuf.Timestamp published_at = 4;
+   */
+  publishedAt?: Timestamp | undefined;
+
+  /**
+   * When a SCHEDULED or RETRYING message becomes ready. Unset if it is ready already.
+   *
+   * @generated from field: google.protobuf.Timestamp ready_at = 5;
+   */
+  readyAt?: Timestamp | undefined;
+
+  /**
+   * When the running attempt began, or the one that ended the message. Otherwise unset, and for DEAD.
+   *
+   * @generated from field: google.protobuf.Timestamp started_at = 6;
+   */
+  startedAt?: Timestamp | undefined;
+
+  /**
+   * When the message finished. Unset before that, and for a message that was purged before its first delivery.
+   *
+   * @generated from field: google.protobuf.Timestamp finished_at = 7;
+   */
+  finishedAt?: Timestamp | undefined;
+
+  /**
+   * The number of attempts so far, including a running one.
+   *
+   * @generated from field: uint32 attempts = 8;
+   */
+  attempts: number;
+
+  /**
+   * Why the latest failed attempt failed, or why the message is dead. Empty if no attempt has failed.
+   *
+   * @generated from field: string last_error = 9;
+   */
+  lastError: string;
+
+  /**
+   * The latest progress that the running attempt has reported. A restart or a change of leader clears it.
+   *
+   * @generated from field: bytes progress = 10;
+   */
+  progress: Uint8Array;
+
+  /**
+   * The result that came with the ack of a SUCCEEDED message. Empty if there was none.
+   *
+   * @generated from field: bytes result = 11;
+   */
+  result: Uint8Array;
+
+  /**
+   * True if the ack had a result that was not kept: it exceeded 16 KiB, or the server had no room for it.
+   *
+   * @generated from field: bool result_dropped = 12;
+   */
+  resultDropped: boolean;
+
+  /**
+   * True if the message is RUNNING, and its consumer has been asked to stop.
+   *
+   * @generated from field: bool cancel_requested = 13;
+   */
+  cancelRequested: boolean;
+
+  /**
+   * For DROPPED: `purged`, `deleted`, `moved` or `overflow`.
+   *
+   * @generated from field: string drop_reason = 14;
+   */
+  dropReason: string;
+
+  /**
+   * Changes whenever another field does. Never 0. See `GetMessageRequest.version`.
+   *
+   * @generated from field: fixed64 version = 15;
+   */
+  version: bigint;
+};
+
+/**
+ * Describes the message bbq.v1.MessageStatus.
+ * Use `create(MessageStatusSchema)` to create a new message.
+ */
+export const MessageStatusSchema: GenMessage<MessageStatus> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_message, 1);
 
 /**
  * A message that is leased to one consumer until it is settled (acked or nacked) or the lease ends.
@@ -183,7 +327,7 @@ export type Delivery = Message$1<"bbq.v1.Delivery"> & {
  * Use `create(DeliverySchema)` to create a new message.
  */
 export const DeliverySchema: GenMessage<Delivery> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_message, 1);
+  messageDesc(file_bbq_v1_message, 2);
 
 /**
  * A receipt that had no effect.
@@ -211,7 +355,133 @@ export type ReceiptFailure = Message$1<"bbq.v1.ReceiptFailure"> & {
  * Use `create(ReceiptFailureSchema)` to create a new message.
  */
 export const ReceiptFailureSchema: GenMessage<ReceiptFailure> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_message, 2);
+  messageDesc(file_bbq_v1_message, 3);
+
+/**
+ * The policy for a publish whose `Message.id` belongs to an unfinished message.
+ *
+ * @generated from enum bbq.v1.IfExists
+ */
+export enum IfExists {
+  /**
+   * The same as KEEP.
+   *
+   * @generated from enum value: IF_EXISTS_UNSPECIFIED = 0;
+   */
+  UNSPECIFIED = 0,
+
+  /**
+   * The existing message stays. The new one is not stored, and its result says `duplicate`.
+   *
+   * @generated from enum value: IF_EXISTS_KEEP = 1;
+   */
+  KEEP = 1,
+
+  /**
+   * The new message is stored at the end of the queue, and a waiting one is removed. A running one may finish,
+   * but gets no further attempt; the new one waits until then. Replacing the message of another token name needs
+   * the MANAGE permission.
+   *
+   * @generated from enum value: IF_EXISTS_REPLACE = 2;
+   */
+  REPLACE = 2,
+}
+
+/**
+ * Describes the enum bbq.v1.IfExists.
+ */
+export const IfExistsSchema: GenEnum<IfExists> = /*@__PURE__*/
+  enumDesc(file_bbq_v1_message, 0);
+
+/**
+ * Where a message with an ID is in its life cycle. SUCCEEDED and all later states are final.
+ *
+ * @generated from enum bbq.v1.JobState
+ */
+export enum JobState {
+  /**
+   * Never sent.
+   *
+   * @generated from enum value: JOB_STATE_UNSPECIFIED = 0;
+   */
+  UNSPECIFIED = 0,
+
+  /**
+   * Waiting for its delay, the queue's `delay` or a snooze to end.
+   *
+   * @generated from enum value: JOB_STATE_SCHEDULED = 1;
+   */
+  SCHEDULED = 1,
+
+  /**
+   * Waiting for a consumer, or for an earlier message with the same ID or ordering key.
+   *
+   * @generated from enum value: JOB_STATE_READY = 2;
+   */
+  READY = 2,
+
+  /**
+   * Leased to a consumer.
+   *
+   * @generated from enum value: JOB_STATE_RUNNING = 3;
+   */
+  RUNNING = 3,
+
+  /**
+   * Waiting for the next attempt after a failed one.
+   *
+   * @generated from enum value: JOB_STATE_RETRYING = 4;
+   */
+  RETRYING = 4,
+
+  /**
+   * Acked. In an AT_MOST_ONCE queue, that happens before the message is processed.
+   *
+   * @generated from enum value: JOB_STATE_SUCCEEDED = 5;
+   */
+  SUCCEEDED = 5,
+
+  /**
+   * It became a dead letter. A redrive makes it READY again.
+   *
+   * @generated from enum value: JOB_STATE_DEAD = 6;
+   */
+  DEAD = 6,
+
+  /**
+   * Removed by CancelMessage.
+   *
+   * @generated from enum value: JOB_STATE_CANCELLED = 7;
+   */
+  CANCELLED = 7,
+
+  /**
+   * Its time to live passed.
+   *
+   * @generated from enum value: JOB_STATE_EXPIRED = 8;
+   */
+  EXPIRED = 8,
+
+  /**
+   * Removed by a purge, a deletion, a move to another queue or DROP_OLDEST; see `MessageStatus.drop_reason`.
+   *
+   * @generated from enum value: JOB_STATE_DROPPED = 9;
+   */
+  DROPPED = 9,
+
+  /**
+   * A newer message with the same ID took its place. Only in ListOutcomes.
+   *
+   * @generated from enum value: JOB_STATE_REPLACED = 10;
+   */
+  REPLACED = 10,
+}
+
+/**
+ * Describes the enum bbq.v1.JobState.
+ */
+export const JobStateSchema: GenEnum<JobState> = /*@__PURE__*/
+  enumDesc(file_bbq_v1_message, 1);
 
 /**
  * Why a receipt had no effect.
@@ -274,5 +544,5 @@ export enum ReceiptFailureReason {
  * Describes the enum bbq.v1.ReceiptFailureReason.
  */
 export const ReceiptFailureReasonSchema: GenEnum<ReceiptFailureReason> = /*@__PURE__*/
-  enumDesc(file_bbq_v1_message, 0);
+  enumDesc(file_bbq_v1_message, 2);
 

@@ -4,7 +4,7 @@
 
 import type { GenEnum, GenFile, GenMessage, GenService } from "@bufbuild/protobuf/codegenv2";
 import { enumDesc, fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
-import type { Delivery, Message as Message$1, ReceiptFailure } from "./message_pb.js";
+import type { Delivery, Message as Message$1, MessageStatus, ReceiptFailure } from "./message_pb.js";
 import { file_bbq_v1_message } from "./message_pb.js";
 import type { Duration } from "@bufbuild/protobuf/wkt";
 import { file_google_protobuf_duration } from "@bufbuild/protobuf/wkt";
@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/queue_service.proto.
  */
 export const file_bbq_v1_queue_service: GenFile = /*@__PURE__*/
-  fileDesc("ChpiYnEvdjEvcXVldWVfc2VydmljZS5wcm90bxIGYmJxLnYxItwBCg5QdWJsaXNoUmVxdWVzdBIPCgVxdWV1ZRgBIAEoCUgAEg8KBXRvcGljGAIgASgJSAASEwoLcm91dGluZ19rZXkYAyABKAkSIQoIbWVzc2FnZXMYBCADKAsyDy5iYnEudjEuTWVzc2FnZRITCgtwcm9kdWNlcl9pZBgFIAEoCRIYChByZXF1ZXN0X3NlcXVlbmNlGAYgASgEEiIKGmZpcnN0X3VuY29uZmlybWVkX3NlcXVlbmNlGAcgASgEEhMKC2luZGVwZW5kZW50GAggASgIQggKBnRhcmdldCI5Cg9QdWJsaXNoUmVzcG9uc2USJgoHcmVzdWx0cxgBIAMoCzIVLmJicS52MS5QdWJsaXNoUmVzdWx0IoABCg1QdWJsaXNoUmVzdWx0EhAKCHNlcXVlbmNlGAEgASgEEhEKCWR1cGxpY2F0ZRgCIAEoCBIlCgZyb3V0ZWQYAyADKAsyFS5iYnEudjEuUm91dGVkTWVzc2FnZRIjCgVlcnJvchgEIAEoCzIULmJicS52MS5QdWJsaXNoRXJyb3IipAEKDFB1Ymxpc2hFcnJvchIMCgRjb2RlGAEgASgFEg8KB21lc3NhZ2UYAiABKAkSDgoGcmVhc29uGAMgASgJEjQKCG1ldGFkYXRhGAQgAygLMiIuYmJxLnYxLlB1Ymxpc2hFcnJvci5NZXRhZGF0YUVudHJ5Gi8KDU1ldGFkYXRhRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASIwCg1Sb3V0ZWRNZXNzYWdlEg0KBXF1ZXVlGAEgASgJEhAKCHNlcXVlbmNlGAIgASgEIpMCChBTdWJzY3JpYmVSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhUKDW1heF9pbl9mbGlnaHQYAiABKA0SGwoTbWF4X2luX2ZsaWdodF9ieXRlcxgDIAEoBBIxCg5sZWFzZV9kdXJhdGlvbhgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIVCg1jb25zdW1lcl9uYW1lGAUgASgJEhMKC2NvbmN1cnJlbmN5GAYgASgNEg8KB3Nlc3Npb24YByABKAkSEAoIcmVjZWlwdHMYCCADKAkSFAoMbWF4X3ByZWZldGNoGAogASgNEiQKBnN0YXR1cxgLIAEoCzIULmJicS52MS5Xb3JrZXJTdGF0dXMiRgoMV29ya2VyU3RhdHVzEiIKBXN0YXRlGAEgASgOMhMuYmJxLnYxLldvcmtlclN0YXRlEhIKCmJ1c3lfc2xvdHMYAiABKA0ifwoRU3Vic2NyaWJlUmVzcG9uc2USJAoKZGVsaXZlcmllcxgBIAMoCzIQLmJicS52MS5EZWxpdmVyeRIkCgRsb3N0GAIgAygLMhYuYmJxLnYxLlJlY2VpcHRGYWlsdXJlEg4KBm51bWJlchgDIAEoBBIOCgZyZWNhbGwYBCABKAgi0wEKEEhlYXJ0YmVhdFJlcXVlc3QSDQoFcXVldWUYASABKAkSDwoHc2Vzc2lvbhgCIAEoCRIOCgZudW1iZXIYAyABKAQSJAoGc3RhdHVzGAQgASgLMhQuYmJxLnYxLldvcmtlclN0YXR1cxIVCg1sYXN0X3Jlc3BvbnNlGAUgASgEEgwKBGFja3MYBiADKAkSIgoFbmFja3MYByADKAsyEy5iYnEudjEuTmFja1JlcXVlc3QSIAoHcmVuZXdhbBgIIAEoCzIPLmJicS52MS5SZW5ld2FsIk4KB1JlbmV3YWwSEAoIcmVjZWlwdHMYASADKAkSMQoObGVhc2VfZHVyYXRpb24YAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24ioAEKEUhlYXJ0YmVhdFJlc3BvbnNlEigKCGZhaWx1cmVzGAEgAygLMhYuYmJxLnYxLlJlY2VpcHRGYWlsdXJlEjEKDmxlYXNlX2R1cmF0aW9uGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEi4KC3JlbmV3X2FmdGVyGAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIqgBCg5SZWNlaXZlUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIUCgxtYXhfbWVzc2FnZXMYAiABKA0SJwoEd2FpdBgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIxCg5sZWFzZV9kdXJhdGlvbhgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIVCg1jb25zdW1lcl9uYW1lGAUgASgJIjcKD1JlY2VpdmVSZXNwb25zZRIkCgpkZWxpdmVyaWVzGAEgAygLMhAuYmJxLnYxLkRlbGl2ZXJ5Ii0KCkFja1JlcXVlc3QSDQoFcXVldWUYASABKAkSEAoIcmVjZWlwdHMYAiADKAkiNwoLQWNrUmVzcG9uc2USKAoIZmFpbHVyZXMYASADKAsyFi5iYnEudjEuUmVjZWlwdEZhaWx1cmUioAEKC05hY2tSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhAKCHJlY2VpcHRzGAIgAygJEigKBWRlbGF5GAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhMKC2RlYWRfbGV0dGVyGAQgASgIEg4KBnJlYXNvbhgFIAEoCRIRCgl1bnN0YXJ0ZWQYBiABKAgSDgoGc25vb3plGAcgASgIIjgKDE5hY2tSZXNwb25zZRIoCghmYWlsdXJlcxgBIAMoCzIWLmJicS52MS5SZWNlaXB0RmFpbHVyZSJjCg1FeHRlbmRSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhAKCHJlY2VpcHRzGAIgAygJEjEKDmxlYXNlX2R1cmF0aW9uGAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIjoKDkV4dGVuZFJlc3BvbnNlEigKCGZhaWx1cmVzGAEgAygLMhYuYmJxLnYxLlJlY2VpcHRGYWlsdXJlIrEBCg9UcmFuc2FjdFJlcXVlc3QSIAoEYWNrcxgBIAMoCzISLmJicS52MS5BY2tSZXF1ZXN0EikKCXB1Ymxpc2hlcxgCIAMoCzIWLmJicS52MS5QdWJsaXNoUmVxdWVzdBITCgtwcm9kdWNlcl9pZBgEIAEoCRIYChByZXF1ZXN0X3NlcXVlbmNlGAUgASgEEiIKGmZpcnN0X3VuY29uZmlybWVkX3NlcXVlbmNlGAYgASgEIj4KEFRyYW5zYWN0UmVzcG9uc2USKgoJcHVibGlzaGVzGAEgAygLMhcuYmJxLnYxLlB1Ymxpc2hSZXNwb25zZSp6CgtXb3JrZXJTdGF0ZRIcChhXT1JLRVJfU1RBVEVfVU5TUEVDSUZJRUQQABIYChRXT1JLRVJfU1RBVEVfV09SS0lORxABEhkKFVdPUktFUl9TVEFURV9EUkFJTklORxACEhgKFFdPUktFUl9TVEFURV9MRUFWSU5HEAMy+wMKDFF1ZXVlU2VydmljZRI6CgdQdWJsaXNoEhYuYmJxLnYxLlB1Ymxpc2hSZXF1ZXN0GhcuYmJxLnYxLlB1Ymxpc2hSZXNwb25zZRJCCglTdWJzY3JpYmUSGC5iYnEudjEuU3Vic2NyaWJlUmVxdWVzdBoZLmJicS52MS5TdWJzY3JpYmVSZXNwb25zZTABEjoKB1JlY2VpdmUSFi5iYnEudjEuUmVjZWl2ZVJlcXVlc3QaFy5iYnEudjEuUmVjZWl2ZVJlc3BvbnNlEjMKA0FjaxISLmJicS52MS5BY2tSZXF1ZXN0GhMuYmJxLnYxLkFja1Jlc3BvbnNlIgOQAgISNgoETmFjaxITLmJicS52MS5OYWNrUmVxdWVzdBoULmJicS52MS5OYWNrUmVzcG9uc2UiA5ACAhI8CgZFeHRlbmQSFS5iYnEudjEuRXh0ZW5kUmVxdWVzdBoWLmJicS52MS5FeHRlbmRSZXNwb25zZSIDkAICEkUKCUhlYXJ0YmVhdBIYLmJicS52MS5IZWFydGJlYXRSZXF1ZXN0GhkuYmJxLnYxLkhlYXJ0YmVhdFJlc3BvbnNlIgOQAgISPQoIVHJhbnNhY3QSFy5iYnEudjEuVHJhbnNhY3RSZXF1ZXN0GhguYmJxLnYxLlRyYW5zYWN0UmVzcG9uc2VCQwoGYmJxLnYxQhFRdWV1ZVNlcnZpY2VQcm90b1ABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjFiBnByb3RvMw", [file_bbq_v1_message, file_google_protobuf_duration]);
+  fileDesc("ChpiYnEvdjEvcXVldWVfc2VydmljZS5wcm90bxIGYmJxLnYxItwBCg5QdWJsaXNoUmVxdWVzdBIPCgVxdWV1ZRgBIAEoCUgAEg8KBXRvcGljGAIgASgJSAASEwoLcm91dGluZ19rZXkYAyABKAkSIQoIbWVzc2FnZXMYBCADKAsyDy5iYnEudjEuTWVzc2FnZRITCgtwcm9kdWNlcl9pZBgFIAEoCRIYChByZXF1ZXN0X3NlcXVlbmNlGAYgASgEEiIKGmZpcnN0X3VuY29uZmlybWVkX3NlcXVlbmNlGAcgASgEEhMKC2luZGVwZW5kZW50GAggASgIQggKBnRhcmdldCI5Cg9QdWJsaXNoUmVzcG9uc2USJgoHcmVzdWx0cxgBIAMoCzIVLmJicS52MS5QdWJsaXNoUmVzdWx0IoABCg1QdWJsaXNoUmVzdWx0EhAKCHNlcXVlbmNlGAEgASgEEhEKCWR1cGxpY2F0ZRgCIAEoCBIlCgZyb3V0ZWQYAyADKAsyFS5iYnEudjEuUm91dGVkTWVzc2FnZRIjCgVlcnJvchgEIAEoCzIULmJicS52MS5QdWJsaXNoRXJyb3IipAEKDFB1Ymxpc2hFcnJvchIMCgRjb2RlGAEgASgFEg8KB21lc3NhZ2UYAiABKAkSDgoGcmVhc29uGAMgASgJEjQKCG1ldGFkYXRhGAQgAygLMiIuYmJxLnYxLlB1Ymxpc2hFcnJvci5NZXRhZGF0YUVudHJ5Gi8KDU1ldGFkYXRhRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASIwCg1Sb3V0ZWRNZXNzYWdlEg0KBXF1ZXVlGAEgASgJEhAKCHNlcXVlbmNlGAIgASgEIpMCChBTdWJzY3JpYmVSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhUKDW1heF9pbl9mbGlnaHQYAiABKA0SGwoTbWF4X2luX2ZsaWdodF9ieXRlcxgDIAEoBBIxCg5sZWFzZV9kdXJhdGlvbhgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIVCg1jb25zdW1lcl9uYW1lGAUgASgJEhMKC2NvbmN1cnJlbmN5GAYgASgNEg8KB3Nlc3Npb24YByABKAkSEAoIcmVjZWlwdHMYCCADKAkSFAoMbWF4X3ByZWZldGNoGAogASgNEiQKBnN0YXR1cxgLIAEoCzIULmJicS52MS5Xb3JrZXJTdGF0dXMiRgoMV29ya2VyU3RhdHVzEiIKBXN0YXRlGAEgASgOMhMuYmJxLnYxLldvcmtlclN0YXRlEhIKCmJ1c3lfc2xvdHMYAiABKA0ikgEKEVN1YnNjcmliZVJlc3BvbnNlEiQKCmRlbGl2ZXJpZXMYASADKAsyEC5iYnEudjEuRGVsaXZlcnkSJAoEbG9zdBgCIAMoCzIWLmJicS52MS5SZWNlaXB0RmFpbHVyZRIOCgZudW1iZXIYAyABKAQSDgoGcmVjYWxsGAQgASgIEhEKCWNhbmNlbGxlZBgFIAMoCSKmAwoQSGVhcnRiZWF0UmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIPCgdzZXNzaW9uGAIgASgJEg4KBm51bWJlchgDIAEoBBIkCgZzdGF0dXMYBCABKAsyFC5iYnEudjEuV29ya2VyU3RhdHVzEhUKDWxhc3RfcmVzcG9uc2UYBSABKAQSDAoEYWNrcxgGIAMoCRIiCgVuYWNrcxgHIAMoCzITLmJicS52MS5OYWNrUmVxdWVzdBIgCgdyZW5ld2FsGAggASgLMg8uYmJxLnYxLlJlbmV3YWwSNgoHcmVzdWx0cxgJIAMoCzIlLmJicS52MS5IZWFydGJlYXRSZXF1ZXN0LlJlc3VsdHNFbnRyeRI4Cghwcm9ncmVzcxgKIAMoCzImLmJicS52MS5IZWFydGJlYXRSZXF1ZXN0LlByb2dyZXNzRW50cnkaLgoMUmVzdWx0c0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoDDoCOAEaLwoNUHJvZ3Jlc3NFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAw6AjgBIk4KB1JlbmV3YWwSEAoIcmVjZWlwdHMYASADKAkSMQoObGVhc2VfZHVyYXRpb24YAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24iswEKEUhlYXJ0YmVhdFJlc3BvbnNlEigKCGZhaWx1cmVzGAEgAygLMhYuYmJxLnYxLlJlY2VpcHRGYWlsdXJlEjEKDmxlYXNlX2R1cmF0aW9uGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEi4KC3JlbmV3X2FmdGVyGAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhEKCWNhbmNlbGxlZBgEIAMoCSKoAQoOUmVjZWl2ZVJlcXVlc3QSDQoFcXVldWUYASABKAkSFAoMbWF4X21lc3NhZ2VzGAIgASgNEicKBHdhaXQYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMQoObGVhc2VfZHVyYXRpb24YBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFQoNY29uc3VtZXJfbmFtZRgFIAEoCSI3Cg9SZWNlaXZlUmVzcG9uc2USJAoKZGVsaXZlcmllcxgBIAMoCzIQLmJicS52MS5EZWxpdmVyeSKPAQoKQWNrUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIQCghyZWNlaXB0cxgCIAMoCRIwCgdyZXN1bHRzGAMgAygLMh8uYmJxLnYxLkFja1JlcXVlc3QuUmVzdWx0c0VudHJ5Gi4KDFJlc3VsdHNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAw6AjgBIjcKC0Fja1Jlc3BvbnNlEigKCGZhaWx1cmVzGAEgAygLMhYuYmJxLnYxLlJlY2VpcHRGYWlsdXJlIqABCgtOYWNrUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIQCghyZWNlaXB0cxgCIAMoCRIoCgVkZWxheRgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhITCgtkZWFkX2xldHRlchgEIAEoCBIOCgZyZWFzb24YBSABKAkSEQoJdW5zdGFydGVkGAYgASgIEg4KBnNub296ZRgHIAEoCCI4CgxOYWNrUmVzcG9uc2USKAoIZmFpbHVyZXMYASADKAsyFi5iYnEudjEuUmVjZWlwdEZhaWx1cmUiywEKDUV4dGVuZFJlcXVlc3QSDQoFcXVldWUYASABKAkSEAoIcmVjZWlwdHMYAiADKAkSMQoObGVhc2VfZHVyYXRpb24YAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SNQoIcHJvZ3Jlc3MYBCADKAsyIy5iYnEudjEuRXh0ZW5kUmVxdWVzdC5Qcm9ncmVzc0VudHJ5Gi8KDVByb2dyZXNzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgMOgI4ASJNCg5FeHRlbmRSZXNwb25zZRIoCghmYWlsdXJlcxgBIAMoCzIWLmJicS52MS5SZWNlaXB0RmFpbHVyZRIRCgljYW5jZWxsZWQYAiADKAkisQEKD1RyYW5zYWN0UmVxdWVzdBIgCgRhY2tzGAEgAygLMhIuYmJxLnYxLkFja1JlcXVlc3QSKQoJcHVibGlzaGVzGAIgAygLMhYuYmJxLnYxLlB1Ymxpc2hSZXF1ZXN0EhMKC3Byb2R1Y2VyX2lkGAQgASgJEhgKEHJlcXVlc3Rfc2VxdWVuY2UYBSABKAQSIgoaZmlyc3RfdW5jb25maXJtZWRfc2VxdWVuY2UYBiABKAQiPgoQVHJhbnNhY3RSZXNwb25zZRIqCglwdWJsaXNoZXMYASADKAsyFy5iYnEudjEuUHVibGlzaFJlc3BvbnNlImgKEUdldE1lc3NhZ2VSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEgoKAmlkGAIgASgJEicKBHdhaXQYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SDwoHdmVyc2lvbhgEIAEoBiJrChJHZXRNZXNzYWdlUmVzcG9uc2USJQoGc3RhdHVzGAEgASgLMhUuYmJxLnYxLk1lc3NhZ2VTdGF0dXMSLgoLcmV0cnlfYWZ0ZXIYAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24iMQoUQ2FuY2VsTWVzc2FnZVJlcXVlc3QSDQoFcXVldWUYASABKAkSCgoCaWQYAiABKAkiZAoVQ2FuY2VsTWVzc2FnZVJlc3BvbnNlEiQKBnJlc3VsdBgBIAEoDjIULmJicS52MS5DYW5jZWxSZXN1bHQSJQoGc3RhdHVzGAIgASgLMhUuYmJxLnYxLk1lc3NhZ2VTdGF0dXMqegoLV29ya2VyU3RhdGUSHAoYV09SS0VSX1NUQVRFX1VOU1BFQ0lGSUVEEAASGAoUV09SS0VSX1NUQVRFX1dPUktJTkcQARIZChVXT1JLRVJfU1RBVEVfRFJBSU5JTkcQAhIYChRXT1JLRVJfU1RBVEVfTEVBVklORxADKoMBCgxDYW5jZWxSZXN1bHQSHQoZQ0FOQ0VMX1JFU1VMVF9VTlNQRUNJRklFRBAAEhsKF0NBTkNFTF9SRVNVTFRfQ0FOQ0VMTEVEEAESGwoXQ0FOQ0VMX1JFU1VMVF9SRVFVRVNURUQQAhIaChZDQU5DRUxfUkVTVUxUX1RPT19MQVRFEAMymAUKDFF1ZXVlU2VydmljZRI6CgdQdWJsaXNoEhYuYmJxLnYxLlB1Ymxpc2hSZXF1ZXN0GhcuYmJxLnYxLlB1Ymxpc2hSZXNwb25zZRJCCglTdWJzY3JpYmUSGC5iYnEudjEuU3Vic2NyaWJlUmVxdWVzdBoZLmJicS52MS5TdWJzY3JpYmVSZXNwb25zZTABEjoKB1JlY2VpdmUSFi5iYnEudjEuUmVjZWl2ZVJlcXVlc3QaFy5iYnEudjEuUmVjZWl2ZVJlc3BvbnNlEjMKA0FjaxISLmJicS52MS5BY2tSZXF1ZXN0GhMuYmJxLnYxLkFja1Jlc3BvbnNlIgOQAgISNgoETmFjaxITLmJicS52MS5OYWNrUmVxdWVzdBoULmJicS52MS5OYWNrUmVzcG9uc2UiA5ACAhI8CgZFeHRlbmQSFS5iYnEudjEuRXh0ZW5kUmVxdWVzdBoWLmJicS52MS5FeHRlbmRSZXNwb25zZSIDkAICEkUKCUhlYXJ0YmVhdBIYLmJicS52MS5IZWFydGJlYXRSZXF1ZXN0GhkuYmJxLnYxLkhlYXJ0YmVhdFJlc3BvbnNlIgOQAgISPQoIVHJhbnNhY3QSFy5iYnEudjEuVHJhbnNhY3RSZXF1ZXN0GhguYmJxLnYxLlRyYW5zYWN0UmVzcG9uc2USSAoKR2V0TWVzc2FnZRIZLmJicS52MS5HZXRNZXNzYWdlUmVxdWVzdBoaLmJicS52MS5HZXRNZXNzYWdlUmVzcG9uc2UiA5ACARJRCg1DYW5jZWxNZXNzYWdlEhwuYmJxLnYxLkNhbmNlbE1lc3NhZ2VSZXF1ZXN0Gh0uYmJxLnYxLkNhbmNlbE1lc3NhZ2VSZXNwb25zZSIDkAICQkMKBmJicS52MUIRUXVldWVTZXJ2aWNlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxYgZwcm90bzM", [file_bbq_v1_message, file_google_protobuf_duration]);
 
 /**
  * @generated from message bbq.v1.PublishRequest
@@ -137,8 +137,8 @@ export type PublishResult = Message<"bbq.v1.PublishResult"> & {
   sequence: bigint;
 
   /**
-   * True if the message was not stored because its deduplication ID was already known. `sequence` is then
-   * that of the original.
+   * True if the message was not stored, because its `deduplication_id` was already known, or an unfinished
+   * message with its `id` was kept. `sequence` is then that of the original.
    *
    * @generated from field: bool duplicate = 2;
    */
@@ -404,6 +404,14 @@ export type SubscribeResponse = Message<"bbq.v1.SubscribeResponse"> & {
    * @generated from field: bool recall = 4;
    */
   recall: boolean;
+
+  /**
+   * The receipts of messages for which CancelMessage was called. The consumer keeps their leases, and should stop
+   * processing them and settle: an ack still counts, and any nack ends them as cancelled.
+   *
+   * @generated from field: repeated string cancelled = 5;
+   */
+  cancelled: string[];
 };
 
 /**
@@ -473,6 +481,20 @@ export type HeartbeatRequest = Message<"bbq.v1.HeartbeatRequest"> & {
    * @generated from field: bbq.v1.Renewal renewal = 8;
    */
   renewal?: Renewal | undefined;
+
+  /**
+   * As in `AckRequest`, for `acks`.
+   *
+   * @generated from field: map<string, bytes> results = 9;
+   */
+  results: { [key: string]: Uint8Array };
+
+  /**
+   * By receipt, the progress of running messages; see `ExtendRequest.progress`. A larger one is ignored.
+   *
+   * @generated from field: map<string, bytes> progress = 10;
+   */
+  progress: { [key: string]: Uint8Array };
 };
 
 /**
@@ -537,6 +559,13 @@ export type HeartbeatResponse = Message<"bbq.v1.HeartbeatResponse"> & {
    * @generated from field: google.protobuf.Duration renew_after = 3;
    */
   renewAfter?: Duration | undefined;
+
+  /**
+   * Those receipts of the `renewal` whose messages are to be cancelled; see `SubscribeResponse.cancelled`.
+   *
+   * @generated from field: repeated string cancelled = 4;
+   */
+  cancelled: string[];
 };
 
 /**
@@ -629,6 +658,14 @@ export type AckRequest = Message<"bbq.v1.AckRequest"> & {
    * @generated from field: repeated string receipts = 2;
    */
   receipts: string[];
+
+  /**
+   * By receipt, the results for GetMessage: at most 16 KiB each. An ack never fails over its result; see
+   * `MessageStatus.result_dropped`. The result of a message without an `id` is ignored.
+   *
+   * @generated from field: map<string, bytes> results = 3;
+   */
+  results: { [key: string]: Uint8Array };
 };
 
 /**
@@ -767,6 +804,14 @@ export type ExtendRequest = Message<"bbq.v1.ExtendRequest"> & {
    * @generated from field: google.protobuf.Duration lease_duration = 3;
    */
   leaseDuration?: Duration | undefined;
+
+  /**
+   * By receipt, the progress for GetMessage: at most 1 KiB each. Only the latest is kept, in memory. The progress
+   * of a message without an `id` is ignored.
+   *
+   * @generated from field: map<string, bytes> progress = 4;
+   */
+  progress: { [key: string]: Uint8Array };
 };
 
 /**
@@ -786,6 +831,13 @@ export type ExtendResponse = Message<"bbq.v1.ExtendResponse"> & {
    * @generated from field: repeated bbq.v1.ReceiptFailure failures = 1;
    */
   failures: ReceiptFailure[];
+
+  /**
+   * The receipts whose messages are to be cancelled; see `SubscribeResponse.cancelled`.
+   *
+   * @generated from field: repeated string cancelled = 2;
+   */
+  cancelled: string[];
 };
 
 /**
@@ -865,6 +917,126 @@ export const TransactResponseSchema: GenMessage<TransactResponse> = /*@__PURE__*
   messageDesc(file_bbq_v1_queue_service, 20);
 
 /**
+ * @generated from message bbq.v1.GetMessageRequest
+ */
+export type GetMessageRequest = Message<"bbq.v1.GetMessageRequest"> & {
+  /**
+   * The queue that the message was published to.
+   *
+   * @generated from field: string queue = 1;
+   */
+  queue: string;
+
+  /**
+   * The `Message.id`. Required.
+   *
+   * @generated from field: string id = 2;
+   */
+  id: string;
+
+  /**
+   * How long to wait for the message to finish: at most 60 s. After that, the response has its current state.
+   * Unset, zero or negative returns immediately.
+   *
+   * @generated from field: google.protobuf.Duration wait = 3;
+   */
+  wait?: Duration | undefined;
+
+  /**
+   * If not 0, the wait also ends as soon as `MessageStatus.version` differs from this, for example by a progress.
+   *
+   * @generated from field: fixed64 version = 4;
+   */
+  version: bigint;
+};
+
+/**
+ * Describes the message bbq.v1.GetMessageRequest.
+ * Use `create(GetMessageRequestSchema)` to create a new message.
+ */
+export const GetMessageRequestSchema: GenMessage<GetMessageRequest> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_queue_service, 21);
+
+/**
+ * @generated from message bbq.v1.GetMessageResponse
+ */
+export type GetMessageResponse = Message<"bbq.v1.GetMessageResponse"> & {
+  /**
+   * The state or outcome.
+   *
+   * @generated from field: bbq.v1.MessageStatus status = 1;
+   */
+  status?: MessageStatus | undefined;
+
+  /**
+   * Set if the call could not wait, because too many of the token or the connection (500) already do. Pause this
+   * long before the next call.
+   *
+   * @generated from field: google.protobuf.Duration retry_after = 2;
+   */
+  retryAfter?: Duration | undefined;
+};
+
+/**
+ * Describes the message bbq.v1.GetMessageResponse.
+ * Use `create(GetMessageResponseSchema)` to create a new message.
+ */
+export const GetMessageResponseSchema: GenMessage<GetMessageResponse> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_queue_service, 22);
+
+/**
+ * @generated from message bbq.v1.CancelMessageRequest
+ */
+export type CancelMessageRequest = Message<"bbq.v1.CancelMessageRequest"> & {
+  /**
+   * The queue that the message was published to.
+   *
+   * @generated from field: string queue = 1;
+   */
+  queue: string;
+
+  /**
+   * The `Message.id`. Required.
+   *
+   * @generated from field: string id = 2;
+   */
+  id: string;
+};
+
+/**
+ * Describes the message bbq.v1.CancelMessageRequest.
+ * Use `create(CancelMessageRequestSchema)` to create a new message.
+ */
+export const CancelMessageRequestSchema: GenMessage<CancelMessageRequest> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_queue_service, 23);
+
+/**
+ * @generated from message bbq.v1.CancelMessageResponse
+ */
+export type CancelMessageResponse = Message<"bbq.v1.CancelMessageResponse"> & {
+  /**
+   * What the call has done.
+   *
+   * @generated from field: bbq.v1.CancelResult result = 1;
+   */
+  result: CancelResult;
+
+  /**
+   * The state of the newest message with the ID, after the call.
+   *
+   * @generated from field: bbq.v1.MessageStatus status = 2;
+   */
+  status?: MessageStatus | undefined;
+};
+
+/**
+ * Describes the message bbq.v1.CancelMessageResponse.
+ * Use `create(CancelMessageResponseSchema)` to create a new message.
+ */
+export const CancelMessageResponseSchema: GenMessage<CancelMessageResponse> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_queue_service, 24);
+
+/**
  * The stage of a worker's life.
  *
  * @generated from enum bbq.v1.WorkerState
@@ -905,6 +1077,48 @@ export enum WorkerState {
  */
 export const WorkerStateSchema: GenEnum<WorkerState> = /*@__PURE__*/
   enumDesc(file_bbq_v1_queue_service, 0);
+
+/**
+ * What CancelMessage has done.
+ *
+ * @generated from enum bbq.v1.CancelResult
+ */
+export enum CancelResult {
+  /**
+   * Never sent.
+   *
+   * @generated from enum value: CANCEL_RESULT_UNSPECIFIED = 0;
+   */
+  UNSPECIFIED = 0,
+
+  /**
+   * The message is cancelled, by this call or an earlier one, and will not be delivered.
+   *
+   * @generated from enum value: CANCEL_RESULT_CANCELLED = 1;
+   */
+  CANCELLED = 1,
+
+  /**
+   * A message with the ID is running. Its consumer is asked to stop, and it gets no further attempt. It can still
+   * succeed.
+   *
+   * @generated from enum value: CANCEL_RESULT_REQUESTED = 2;
+   */
+  REQUESTED = 2,
+
+  /**
+   * The message had already finished in another way. Nothing has changed.
+   *
+   * @generated from enum value: CANCEL_RESULT_TOO_LATE = 3;
+   */
+  TOO_LATE = 3,
+}
+
+/**
+ * Describes the enum bbq.v1.CancelResult.
+ */
+export const CancelResultSchema: GenEnum<CancelResult> = /*@__PURE__*/
+  enumDesc(file_bbq_v1_queue_service, 1);
 
 /**
  * The data plane, for producers and consumers.
@@ -1004,6 +1218,30 @@ export const QueueService: GenService<{
     methodKind: "unary";
     input: typeof TransactRequestSchema;
     output: typeof TransactResponseSchema;
+  },
+  /**
+   * Returns the state or outcome of the newest message with an ID, and can wait for it to finish or change. Fails
+   * with NOT_FOUND (MESSAGE_NOT_FOUND) if the ID is unknown, or its outcome is older than the queue's
+   * `outcome_retention`. The token name that published the message needs PUBLISH, and any other MANAGE. If the newest
+   * message is gone while an older one still runs, the state is RUNNING until that one has ended.
+   *
+   * @generated from rpc bbq.v1.QueueService.GetMessage
+   */
+  getMessage: {
+    methodKind: "unary";
+    input: typeof GetMessageRequestSchema;
+    output: typeof GetMessageResponseSchema;
+  },
+  /**
+   * Removes a waiting message by its ID, or asks the consumer of a running one to stop. Errors and permissions are
+   * those of GetMessage.
+   *
+   * @generated from rpc bbq.v1.QueueService.CancelMessage
+   */
+  cancelMessage: {
+    methodKind: "unary";
+    input: typeof CancelMessageRequestSchema;
+    output: typeof CancelMessageResponseSchema;
   },
 }> = /*@__PURE__*/
   serviceDesc(file_bbq_v1_queue_service, 0);
