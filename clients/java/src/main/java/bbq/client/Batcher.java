@@ -1,5 +1,7 @@
 package bbq.client;
 
+import static java.util.Collections.disjoint;
+
 import bbq.v1.PublishRequest;
 import bbq.v1.PublishResult;
 import com.google.protobuf.CodedOutputStream;
@@ -27,8 +29,9 @@ import java.util.stream.IntStream;
  * calls are {@code independent}, so the server gives each message its own result.
  *
  * <p>Invariants: a message waits for the answer to another call for at most 2 ms, unless its order or a limit
- * requires it. Two calls in flight never have the same ordering key. A message whose error says that nothing
- * was stored is never sent afterwards. An idle target has no state.
+ * requires it. Messages that share an ordering key or an id are sent in order, and never in two calls at
+ * once. A message whose error says that nothing was stored is never sent afterwards. An idle target has no
+ * state.
  */
 final class Batcher {
   /** How long a message waits for an answer before it is sent beside the calls in flight. */
@@ -45,6 +48,8 @@ final class Batcher {
   private static final class Entry {
     final Message message;
     final int bytes;
+    /** The ordering key and the id, if set. A prefix keeps the two kinds apart. */
+    final List<String> keys = new ArrayList<>();
     /** Null if the batcher's timeout starts when the message is sent. */
     final Deadline deadline;
     final CompletableFuture<Published> result = new CompletableFuture<>();
@@ -53,6 +58,12 @@ final class Batcher {
       this.message = message;
       this.deadline = deadline;
       bytes = CodedOutputStream.computeMessageSize(PublishRequest.MESSAGES_FIELD_NUMBER, message.wire());
+      if (!message.orderingKey().isEmpty()) {
+        keys.add("key:" + message.orderingKey());
+      }
+      if (!message.id().isEmpty()) {
+        keys.add("id:" + message.id());
+      }
     }
   }
 
@@ -154,7 +165,7 @@ final class Batcher {
     return target;
   }
 
-  /** Sends the waiting messages, as far as the limits and their ordering keys allow. */
+  /** Sends the waiting messages, as far as the limits and their keys allow. */
   private synchronized void flush(Target target) {
     if (target.timer != null) {
       target.timer.cancel(false);
@@ -176,9 +187,12 @@ final class Batcher {
   private List<Entry> startCall(Target target) {
     List<Entry> batch = new ArrayList<>();
     long bytes = 0;
+    Set<String> keysHeldBack = new HashSet<>();
     for (Iterator<Entry> waiting = target.waiting.iterator(); waiting.hasNext();) {
       Entry entry = waiting.next();
-      if (target.keysInFlight.contains(entry.message.orderingKey())) {
+      if (!disjoint(target.keysInFlight, entry.keys) || !disjoint(keysHeldBack, entry.keys)) {
+        // A later message must not overtake this one on its other key either.
+        keysHeldBack.addAll(entry.keys);
         continue;
       }
       bytes += entry.bytes;
@@ -189,8 +203,7 @@ final class Batcher {
       batch.add(entry);
       waiting.remove();
     }
-    batch.forEach(entry -> target.keysInFlight.add(entry.message.orderingKey()));
-    target.keysInFlight.remove("");
+    batch.forEach(entry -> target.keysInFlight.addAll(entry.keys));
     target.callsInFlight += batch.isEmpty() ? 0 : 1;
     return batch;
   }
@@ -224,7 +237,7 @@ final class Batcher {
   }
 
   private synchronized void endCall(Target target, List<Entry> batch, List<Entry> leftOver) {
-    batch.forEach(entry -> target.keysInFlight.remove(entry.message.orderingKey()));
+    batch.forEach(entry -> entry.keys.forEach(target.keysInFlight::remove));
     target.callsInFlight--;
     for (int i = leftOver.size() - 1; i >= 0; i--) {
       if (!leftOver.get(i).result.isDone()) {

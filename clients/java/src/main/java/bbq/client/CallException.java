@@ -27,7 +27,7 @@ import javax.net.ssl.SSLException;
  * <p>An error is the server's only if it has a {@link #reason}. Whatever a proxy or the network makes of a
  * call is reported as {@code UNAVAILABLE}.
  */
-public final class CallException extends BbqException {
+public sealed class CallException extends BbqException permits MessageNotFoundException {
   private static final long serialVersionUID = 1L;
   private static final String DOMAIN = "bbq.v1";
   /** The codes that gRPC gives to a broken connection, a reset stream, and HTTP's 429 and 502 to 504. */
@@ -73,6 +73,11 @@ public final class CallException extends BbqException {
   /** A final error with an unknown outcome. */
   CallException(Code code, String message) {
     this(code, message, Source.CALLER, null, Effect.UNKNOWN, null);
+  }
+
+  /** A copy, for a subclass. */
+  CallException(CallException error) {
+    this(error.code, error.getMessage(), error.source, error.answer, error.effect, error.getCause());
   }
 
   /** Converts an exception thrown by a generated stub. */

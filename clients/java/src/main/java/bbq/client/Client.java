@@ -15,6 +15,8 @@ import bbq.v1.DeleteScheduleRequest;
 import bbq.v1.DeleteTopicRequest;
 import bbq.v1.GetQueueRequest;
 import bbq.v1.GetScheduleRequest;
+import bbq.v1.ListOutcomesRequest;
+import bbq.v1.ListOutcomesResponse;
 import bbq.v1.ListSchedulesRequest;
 import bbq.v1.ListSchedulesResponse;
 import bbq.v1.ListTopicsRequest;
@@ -24,6 +26,8 @@ import bbq.v1.PublishResponse;
 import bbq.v1.QueueServiceGrpc;
 import bbq.v1.ReceiptFailure;
 import bbq.v1.ReceiveRequest;
+import bbq.v1.RunScheduleRequest;
+import bbq.v1.RunScheduleResponse;
 import bbq.v1.Schedule;
 import bbq.v1.Topic;
 import bbq.v1.TransactRequest;
@@ -36,9 +40,12 @@ import io.grpc.StatusRuntimeException;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Map;
 import java.util.Objects;
+import java.util.concurrent.TimeoutException;
 import java.util.function.Function;
 import java.util.function.Supplier;
+import java.util.stream.Stream;
 
 /**
  * A client of one server or cluster. Thread-safe.
@@ -53,6 +60,8 @@ import java.util.function.Supplier;
 public final class Client implements AutoCloseable {
   /** The default deadline of a call, retries included. */
   public static final Duration DEADLINE = Duration.ofSeconds(30);
+  /** The server's limit on the size of a page. */
+  private static final int PAGE_SIZE_MAX = 1_000;
 
   private final Connection connection;
   private final Producers producers;
@@ -237,23 +246,34 @@ public final class Client implements AutoCloseable {
   }
 
   /**
-   * Publishes one message, waits for the confirmation, and returns the message's sequence number.
+   * Publishes a schedule's message now, even if the schedule is paused. The result is a duplicate if the
+   * message has an id and the last run is unfinished. Fails with {@code SCHEDULE_NOT_FOUND} if there is none.
+   */
+  public Published runSchedule(String name) {
+    RunScheduleRequest request = RunScheduleRequest.newBuilder().setName(name).build();
+    RunScheduleResponse run = storing(() -> admin(calls -> calls.runSchedule(request)));
+    return new Published(run.getSequence(), run.getDuplicate(), Map.of());
+  }
+
+  /**
+   * Publishes one message and waits for the confirmation. The result has the message's sequence number, and
+   * says whether it was a duplicate and so not stored.
    *
    * <p>Concurrent publishes to one queue share calls: while one is in flight, the messages of other threads
    * collect for at most 2 ms. Each keeps its own result, deadline and span. A message with an ordering key
-   * waits while an earlier call with that key is in flight.
+   * or an id waits while an earlier call with the same one is in flight.
    */
-  public long publish(String queue, Message message) {
-    return publishOne(PublishRequest.newBuilder().setQueue(queue), message).sequence();
+  public Published publish(String queue, Message message) {
+    return publishOne(PublishRequest.newBuilder().setQueue(queue), message);
   }
 
-  /** Publishes a message with this UTF-8 body and returns its sequence number. */
-  public long publish(String queue, String body) {
+  /** Publishes a message with this UTF-8 body. */
+  public Published publish(String queue, String body) {
     return publish(queue, Message.of(body));
   }
 
-  /** Publishes a message with this body and returns its sequence number. */
-  public long publish(String queue, byte[] body) {
+  /** Publishes a message with this body. */
+  public Published publish(String queue, byte[] body) {
     return publish(queue, Message.of(body));
   }
 
@@ -336,6 +356,63 @@ public final class Client implements AutoCloseable {
    */
   public List<PublishResponse> transact(TransactRequest request) {
     return storing(() -> producers.transact(request, deadline()));
+  }
+
+  /**
+   * Returns the state or outcome of the newest message with this {@link Message#id(String) id}. The token
+   * name that published it needs the permission {@code publish}, and any other {@code manage}.
+   *
+   * @throws MessageNotFoundException if the id is unknown, or its outcome is no longer kept
+   */
+  public MessageStatus getMessage(String queue, String id) {
+    return messageCalls(queue, id).get();
+  }
+
+  /**
+   * Waits until the message with this id has finished, successfully or not, and returns its outcome. The wait
+   * survives lost connections and server restarts. Throws like {@link #getMessage}.
+   *
+   * @throws TimeoutException if no outcome is known after {@code timeout}; up to 5 s later if the server does
+   *     not answer. The message is not affected
+   */
+  public MessageStatus waitForMessage(String queue, String id, Duration timeout) throws TimeoutException {
+    return messageCalls(queue, id).awaitOutcome(timeout);
+  }
+
+  /**
+   * Returns the current status of the message with this id and then each new one, and ends with its outcome.
+   * Changes in quick succession may be seen as one. The stream blocks while it waits, survives lost
+   * connections and server restarts, and need not be closed. It throws like {@link #getMessage}.
+   */
+  public Stream<MessageStatus> watchMessage(String queue, String id) {
+    return messageCalls(queue, id).watch();
+  }
+
+  /**
+   * Removes the waiting message with this id, or asks the consumer of a running one to stop. Throws like
+   * {@link #getMessage}.
+   */
+  public Cancellation cancelMessage(String queue, String id) {
+    return messageCalls(queue, id).cancel();
+  }
+
+  /**
+   * Returns up to {@code max} outcomes of a queue's finished messages that have an id, newest first, without
+   * their results. Needs the permission {@code manage}.
+   */
+  public List<MessageStatus> listOutcomes(String queue, int max) {
+    List<MessageStatus> outcomes = new ArrayList<>();
+    ListOutcomesRequest.Builder request = ListOutcomesRequest.newBuilder().setQueue(queue);
+    while (outcomes.size() < max) {
+      request.setPageSize(Math.min(max - outcomes.size(), PAGE_SIZE_MAX));
+      ListOutcomesResponse page = admin(calls -> calls.listOutcomes(request.build()));
+      page.getOutcomesList().forEach(outcome -> outcomes.add(new MessageStatus(outcome)));
+      if (page.getNextPageToken().isEmpty()) {
+        break;
+      }
+      request.setPageToken(page.getNextPageToken());
+    }
+    return outcomes;
   }
 
   /** Like {@link #work(String, Handler, WorkOptions)}, with default options: 8 concurrent handlers. */
@@ -481,6 +558,10 @@ public final class Client implements AutoCloseable {
 
   private PlainCalls plainCalls(String queue) {
     return new PlainCalls(connection, producers, outstanding, queue, timeout);
+  }
+
+  private MessageCalls messageCalls(String queue, String id) {
+    return new MessageCalls(connection, queue, id, timeout);
   }
 
   private static Binding binding(String queue, String pattern) {

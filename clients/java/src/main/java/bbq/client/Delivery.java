@@ -3,10 +3,12 @@ package bbq.client;
 import static bbq.client.Tracing.TRACING;
 
 import bbq.v1.AckRequest;
+import bbq.v1.ExtendRequest;
+import bbq.v1.ExtendResponse;
 import bbq.v1.PublishRequest;
-import bbq.v1.ReceiptFailure;
 import bbq.v1.TransactRequest;
 import com.fasterxml.jackson.core.type.TypeReference;
+import com.google.protobuf.ByteString;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.List;
@@ -31,15 +33,28 @@ public final class Delivery {
   private boolean isLost;
   /** Cancels the handler; null outside a worker. */
   private Consumer<String> onLost;
+  private boolean isCancelRequested;
+  /** Interrupts the handler; null outside a worker, and once it has run. */
+  private Runnable onCancelRequested;
+  private volatile ByteString result = ByteString.EMPTY;
+  private volatile ByteString progress = ByteString.EMPTY;
 
   Delivery(bbq.v1.Delivery wire, Origin origin) {
     this.wire = wire;
     this.origin = origin;
   }
 
-  /** Returns the message as it was published. */
+  /**
+   * Returns the message as it was published, but without {@link Message#replace}, so that publishing it again
+   * cannot displace a newer message with its id.
+   */
   public Message message() {
-    return Message.of(wire.getMessage());
+    return Message.of(wire.getMessage().toBuilder().clearIfExists().build());
+  }
+
+  /** Returns the id that the message was published with, or an empty string. */
+  public String id() {
+    return wire.getMessage().getId();
   }
 
   /** Returns a copy of the body. */
@@ -113,6 +128,35 @@ public final class Delivery {
   }
 
   /**
+   * Sets the result that the ack will carry, for {@link MessageStatus#result}. A {@code byte[]} is sent as it
+   * is, a {@code String} as UTF-8, and anything else as JSON; null means no result. Does nothing if the
+   * message has no id or is settled.
+   *
+   * <p>It never throws: a result that cannot be encoded or exceeds 16 KiB is dropped with a warning.
+   */
+  public void setResult(Object value) {
+    if (!id().isEmpty() && !receipt().isEmpty() && !isSettled()) {
+      result = Reports.encodeResult(this, value);
+    }
+  }
+
+  /**
+   * Reports how far the work is, for {@link MessageStatus#progress}, encoded as in {@link #setResult}. It
+   * does not block, and only the latest value counts. A worker or subscription sends it within about 100 ms.
+   * For a message from {@code receive}, it goes with the next {@link #extend}. The progress of a message
+   * without an id is ignored.
+   *
+   * @throws IllegalArgumentException if the value cannot be encoded or exceeds 1 KiB
+   */
+  public void reportProgress(Object value) {
+    ByteString encoded = Reports.encodeProgress(value);
+    if (!id().isEmpty()) {
+      progress = encoded;
+      origin.reportProgress(this);
+    }
+  }
+
+  /**
    * Acks the message, which removes it from the queue, and waits for the response.
    *
    * <p>Only the first settlement of a delivery is sent; any later ack or nack returns its outcome. If the
@@ -178,7 +222,8 @@ public final class Delivery {
     target.addMessages(sending.injectInto(List.of(message)).get(0).wire());
     TransactRequest.Builder request = TransactRequest.newBuilder().addPublishes(target);
     if (!receipt().isEmpty()) {
-      request.addAcks(AckRequest.newBuilder().setQueue(queue()).addReceipts(receipt()));
+      request.addAcks(AckRequest.newBuilder().setQueue(queue()).addReceipts(receipt())
+          .putAllResults(Reports.byReceipt(receipt(), result)));
     }
     CompletableFuture<Void> done = new CompletableFuture<>();
     if (!receipt().isEmpty()) {
@@ -215,9 +260,17 @@ public final class Delivery {
     if (receipt().isEmpty()) {
       return;
     }
-    List<ReceiptFailure> failures = origin.extend(receipt(), lease);
-    if (!failures.isEmpty()) {
-      throw new ReceiptException(failures.get(0));
+    ExtendRequest.Builder request = ExtendRequest.newBuilder().setQueue(queue()).addReceipts(receipt())
+        .putAllProgress(Reports.byReceipt(receipt(), progress));
+    if (lease != null) {
+      request.setLeaseDuration(Times.wire(lease));
+    }
+    ExtendResponse response = origin.extend(request.build());
+    if (response.getFailuresCount() > 0) {
+      throw new ReceiptException(response.getFailures(0));
+    }
+    if (response.getCancelledCount() > 0) {
+      requestCancel();
     }
   }
 
@@ -234,6 +287,40 @@ public final class Delivery {
    */
   public synchronized boolean isLost() {
     return isLost;
+  }
+
+  /**
+   * Whether {@link Client#cancelMessage} has asked for the work to stop. The lease goes on: an ack still
+   * counts, and any nack ends the message as cancelled. A worker also interrupts the handler, once. A message
+   * from {@code receive} learns of the request in {@link #extend}.
+   */
+  public synchronized boolean isCancelRequested() {
+    return isCancelRequested;
+  }
+
+  /** Records a request to cancel, which the server repeats at each renewal. */
+  synchronized void requestCancel() {
+    isCancelRequested = true;
+    if (onCancelRequested != null && !isSettled()) {
+      onCancelRequested.run();
+      onCancelRequested = null;
+    }
+  }
+
+  /** Sets the callback for a request to cancel. It runs immediately if there is one. */
+  synchronized void onCancelRequested(Runnable callback) {
+    onCancelRequested = callback;
+    if (isCancelRequested) {
+      requestCancel();
+    }
+  }
+
+  ByteString result() {
+    return result;
+  }
+
+  ByteString progress() {
+    return progress;
   }
 
   /** Records why the lease has ended. */
@@ -274,8 +361,9 @@ public final class Delivery {
     }
     Tracing.Span span = TRACING.settle(nack.isEmpty() ? "ack" : "nack", this);
     span.endWith(result);
+    ByteString ackResult = nack.isEmpty() ? result() : ByteString.EMPTY;
     // Outside this object's lock, which a session takes while it holds its own.
-    origin.settle(new Settlement(receipt(), nack, span, result));
+    origin.settle(new Settlement(receipt(), nack, ackResult, span, result));
     return result;
   }
 

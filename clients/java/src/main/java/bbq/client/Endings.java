@@ -70,11 +70,15 @@ final class Endings {
     }
   }
 
-  /** Waits for all the work that a handler's result stands for or contains, and throws the first failure. */
-  static void await(Object result) throws Exception {
+  /**
+   * Waits for all the work that a handler's result stands for or contains, and throws the first failure.
+   * Returns the result without the futures and optionals around it, or null if it has futures inside.
+   */
+  static Object await(Object result) throws Exception {
     if (result == null) {
-      return;
+      return null;
     }
+    Object value = result;
     Deque<Object> rest = new ArrayDeque<>(List.of(result));
     Set<Object> seen = Collections.newSetFromMap(new IdentityHashMap<>(4));
     Throwable first = null;
@@ -82,7 +86,13 @@ final class Endings {
       Object next = rest.remove();
       try {
         if (seen.add(next)) {
-          Arrays.stream(awaitParts(next)).filter(Objects::nonNull).forEach(rest::add);
+          Object[] parts = awaitParts(next);
+          Arrays.stream(parts).filter(Objects::nonNull).forEach(rest::add);
+          if (next == value && (isFuture(next) || next instanceof Optional<?>)) {
+            value = parts.length == 0 ? null : parts[0];
+          } else if (isFuture(next)) {
+            value = null;
+          }
         }
       } catch (InterruptedException interrupted) {
         rest.stream().filter(Endings::isFuture).forEach(Endings::cancel);
@@ -95,6 +105,7 @@ final class Endings {
     if (first != null) {
       rethrow(first);
     }
+    return value;
   }
 
   private static boolean isFuture(Object value) {
@@ -175,9 +186,11 @@ final class Endings {
       return;
     }
     Nack nack = failure == null ? null : Nack.forFailure(failure);
-    if (nack != null && delivery.isSettled()) {
+    // A handler that was asked to stop is expected to throw.
+    boolean hasFailed = nack != null && !delivery.isCancelRequested();
+    if (hasFailed && delivery.isSettled()) {
       log(delivery, "failed after its own ack or nack, so no nack follows", failure);
-    } else if (nack != null && (!nack.snooze() || delivery.receipt().isEmpty())) {
+    } else if (hasFailed && (!nack.snooze() || delivery.receipt().isEmpty())) {
       // An at-most-once message cannot be snoozed, and is lost.
       log(delivery, nack.deadLetter() ? "failed permanently" : "failed", failure);
     }

@@ -15,6 +15,10 @@ public interface Handler {
    * <p>The thread is interrupted if the lease is lost, or if the worker's grace period ends. Returning or
    * throwing then settles nothing: the message is redelivered, unless the handler has settled it itself.
    * The handler keeps its slot until it returns.
+   *
+   * <p>The thread is also interrupted by {@link Client#cancelMessage}; see
+   * {@link Delivery#isCancelRequested}. Then the lease goes on, and a failure ends the message as cancelled.
+   * A handler that finishes its work anyway clears the interrupt flag and returns, and the message is acked.
    */
   void handle(Delivery job) throws Exception;
 
@@ -23,7 +27,10 @@ public interface Handler {
    * it, and its outcome settles the message. An interrupt cancels the future. An exception as the result
    * counts as thrown. Work that the worker cannot wait for, such as a thread, a {@link Runnable} or a
    * reactive publisher, is a failure. The same goes for the contents of a collection, map, array or
-   * {@code Optional}. Other results are ignored.
+   * {@code Optional}.
+   *
+   * <p>Any other value, or the value of the future or {@code Optional}, goes to {@link Delivery#setResult}
+   * unless it is null or contains futures.
    *
    * <p>As the subtype, it wins overload resolution for every lambda whose body is an expression. So
    * {@code client.work(queue, job -> sendAsync(job))} cannot discard the future. The price is that a call to
@@ -36,7 +43,10 @@ public interface Handler {
 
     @Override
     default void handle(Delivery job) throws Exception {
-      Endings.await(start(job));
+      Object result = Endings.await(start(job));
+      if (result != null) {
+        job.setResult(result);
+      }
     }
   }
 }

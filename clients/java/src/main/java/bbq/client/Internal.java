@@ -1,13 +1,12 @@
 package bbq.client;
 
+import bbq.v1.ExtendRequest;
+import bbq.v1.ExtendResponse;
 import bbq.v1.PublishRequest;
 import bbq.v1.PublishResponse;
 import bbq.v1.PublishResult;
-import bbq.v1.ReceiptFailure;
 import bbq.v1.TransactRequest;
 import io.grpc.Status;
-import java.time.Duration;
-import java.util.List;
 import java.util.Optional;
 
 /**
@@ -41,6 +40,21 @@ public final class Internal {
     return failure;
   }
 
+  /** Returns the encoded result that an ack of the delivery carries. */
+  public static byte[] result(Delivery delivery) {
+    return delivery.result().toByteArray();
+  }
+
+  /** Returns the latest encoded progress of the delivery. */
+  public static byte[] progress(Delivery delivery) {
+    return delivery.progress().toByteArray();
+  }
+
+  /** Makes {@link Delivery#isCancelRequested} true. */
+  public static void requestCancel(Delivery delivery) {
+    delivery.requestCancel();
+  }
+
   private record Recording(String queue, Recorder recorder) implements Origin {
     @Override
     public void settle(Settlement settlement) {
@@ -60,8 +74,8 @@ public final class Internal {
     }
 
     @Override
-    public List<ReceiptFailure> extend(String receipt, Duration lease) {
-      return List.of();
+    public ExtendResponse extend(ExtendRequest request) {
+      return ExtendResponse.getDefaultInstance();
     }
   }
 }

@@ -1,9 +1,11 @@
 package bbq.client;
 
+import bbq.v1.IfExists;
 import com.fasterxml.jackson.core.type.TypeReference;
 import com.google.protobuf.ByteString;
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
+import java.time.Instant;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
@@ -73,9 +75,17 @@ public final class Message {
     return new Message(wire.toBuilder().setPriority(priority).build());
   }
 
-  /** Delays the first delivery, by at most 30 days. */
+  /** Delays the first delivery, by at most 10 years. Overrides {@link #deliverAt(Instant)}. */
   public Message delay(Duration delay) {
-    return new Message(wire.toBuilder().setDelay(Times.wire(delay)).build());
+    return new Message(wire.toBuilder().clearDeliverAt().setDelay(Times.wire(delay)).build());
+  }
+
+  /**
+   * Delays the first delivery until this time on the server's clock, at most 10 years ahead. A time in the
+   * past means no delay. Overrides {@link #delay(Duration)}.
+   */
+  public Message deliverAt(Instant time) {
+    return new Message(wire.toBuilder().clearDelay().setDeliverAt(Times.wire(time)).build());
   }
 
   /** Makes the message expire if it is not delivered within this time. */
@@ -89,6 +99,23 @@ public final class Message {
    */
   public Message deduplicationId(String id) {
     return new Message(wire.toBuilder().setDeduplicationId(id).build());
+  }
+
+  /**
+   * Names the message within its queue, for {@link Client#getMessage} and {@link Client#cancelMessage}: at
+   * most 256 bytes; empty means no id. While a message with this id is unfinished, another one is not stored
+   * and is reported as a {@link Published#duplicate}, unless it has {@link #replace}.
+   */
+  public Message id(String id) {
+    return new Message(wire.toBuilder().setId(id).build());
+  }
+
+  /**
+   * Makes the message take the place of an unfinished one with its {@link #id(String) id}, which it must
+   * have. If that one is running, it may finish but is not retried, and this one waits until then.
+   */
+  public Message replace() {
+    return new Message(wire.toBuilder().setIfExists(IfExists.IF_EXISTS_REPLACE).build());
   }
 
   /** Returns a copy of the body. */
@@ -141,6 +168,11 @@ public final class Message {
     return wire.hasDelay() ? Optional.of(Times.duration(wire.getDelay())) : Optional.empty();
   }
 
+  /** Returns the time of the first delivery, if set. */
+  public Optional<Instant> deliverAt() {
+    return wire.hasDeliverAt() ? Optional.of(Times.instant(wire.getDeliverAt())) : Optional.empty();
+  }
+
   /** Returns the time to live, if set. */
   public Optional<Duration> timeToLive() {
     return wire.hasTimeToLive() ? Optional.of(Times.duration(wire.getTimeToLive())) : Optional.empty();
@@ -149,6 +181,16 @@ public final class Message {
   /** Returns the deduplication id, or an empty string. */
   public String deduplicationId() {
     return wire.getDeduplicationId();
+  }
+
+  /** Returns the id, or an empty string. */
+  public String id() {
+    return wire.getId();
+  }
+
+  /** Whether {@link #replace} is set. */
+  public boolean replaces() {
+    return wire.getIfExists() == IfExists.IF_EXISTS_REPLACE;
   }
 
   @Override

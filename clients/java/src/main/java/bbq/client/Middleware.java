@@ -10,7 +10,10 @@ public interface Middleware {
    */
   void around(Delivery job, Handler next) throws Exception;
 
-  /** A middleware with a result, which the worker treats like that of a {@link Handler.Async}. */
+  /**
+   * A middleware with a result, which the worker waits for like that of a {@link Handler.Async}. It does not
+   * become the message's result.
+   */
   @FunctionalInterface
   interface Async extends Middleware {
     /** Starts handling one message, and returns the future of that work. */

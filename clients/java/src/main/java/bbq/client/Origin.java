@@ -1,11 +1,10 @@
 package bbq.client;
 
+import bbq.v1.ExtendRequest;
+import bbq.v1.ExtendResponse;
 import bbq.v1.PublishResponse;
-import bbq.v1.ReceiptFailure;
 import bbq.v1.TransactRequest;
 import io.grpc.Deadline;
-import java.time.Duration;
-import java.util.List;
 import java.util.concurrent.Executor;
 
 /** Where the calls of a {@link Delivery} go: plain calls, a session, or a test's recorder. */
@@ -18,7 +17,10 @@ interface Origin {
   /** Runs a transaction with exactly one publish. */
   PublishResponse transact(TransactRequest request);
 
-  List<ReceiptFailure> extend(String receipt, Duration lease);
+  ExtendResponse extend(ExtendRequest request);
+
+  /** Sends the latest progress of a delivery soon. Without a session, it goes with the next extension. */
+  default void reportProgress(Delivery delivery) {}
 
   /** Stops renewing the lease of a delivery. */
   default void release(Delivery delivery) {}

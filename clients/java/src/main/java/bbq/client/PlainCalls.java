@@ -2,14 +2,17 @@ package bbq.client;
 
 import bbq.v1.AckRequest;
 import bbq.v1.ExtendRequest;
+import bbq.v1.ExtendResponse;
 import bbq.v1.PublishResponse;
 import bbq.v1.QueueServiceGrpc;
 import bbq.v1.ReceiptFailure;
 import bbq.v1.TransactRequest;
+import com.google.protobuf.ByteString;
 import io.grpc.Deadline;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Map;
 import java.util.concurrent.Executor;
 import java.util.function.Function;
 
@@ -43,10 +46,13 @@ final class PlainCalls implements Origin {
   }
 
   List<ReceiptFailure> ack(List<String> receipts) {
-    return inChunks(receipts, chunk -> {
-      AckRequest request = AckRequest.newBuilder().setQueue(queue).addAllReceipts(chunk).build();
-      return connection.unary(QueueServiceGrpc.getAckMethod(), request, deadline()).getFailuresList();
-    });
+    return inChunks(receipts, chunk -> ack(chunk, Map.of()));
+  }
+
+  private List<ReceiptFailure> ack(List<String> receipts, Map<String, ByteString> results) {
+    AckRequest request =
+        AckRequest.newBuilder().setQueue(queue).addAllReceipts(receipts).putAllResults(results).build();
+    return connection.unary(QueueServiceGrpc.getAckMethod(), request, deadline()).getFailuresList();
   }
 
   List<ReceiptFailure> nack(List<String> receipts, Nack how) {
@@ -63,8 +69,7 @@ final class PlainCalls implements Origin {
       if (lease != null) {
         request.setLeaseDuration(Times.wire(lease));
       }
-      return connection.unary(QueueServiceGrpc.getExtendMethod(), request.build(), deadline())
-          .getFailuresList();
+      return extend(request.build()).getFailuresList();
     });
   }
 
@@ -77,10 +82,11 @@ final class PlainCalls implements Origin {
   public void settle(Settlement settlement) {
     outstanding.track(settlement.result());
     List<String> receipts = List.of(settlement.receipt());
+    Map<String, ByteString> results = Reports.byReceipt(settlement.receipt(), settlement.ackResult());
     background.execute(() -> {
       try {
-        List<ReceiptFailure> failures = settlement.span()
-            .within(() -> settlement.nack().map(how -> nack(receipts, how)).orElseGet(() -> ack(receipts)));
+        List<ReceiptFailure> failures = settlement.span().within(
+            () -> settlement.nack().map(how -> nack(receipts, how)).orElseGet(() -> ack(receipts, results)));
         settlement.complete(failures.isEmpty() ? null : failures.get(0));
       } catch (RuntimeException error) {
         settlement.result().completeExceptionally(error);
@@ -98,8 +104,8 @@ final class PlainCalls implements Origin {
   }
 
   @Override
-  public List<ReceiptFailure> extend(String receipt, Duration lease) {
-    return extend(List.of(receipt), lease);
+  public ExtendResponse extend(ExtendRequest request) {
+    return connection.unary(QueueServiceGrpc.getExtendMethod(), request, deadline());
   }
 
   @Override

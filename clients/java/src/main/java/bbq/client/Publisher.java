@@ -26,7 +26,7 @@ public final class Publisher implements AutoCloseable {
    * @param callMessagesMax the most messages per call: 1 to 10,000
    * @param callBytesMax the most bytes per call; a larger message is sent in a call of its own
    * @param callsInFlight the most concurrent calls; more than one hides the round trip, but keeps the order
-   *     only within each ordering key
+   *     only within each ordering key and each id
    * @param unconfirmedMax how many messages may be unconfirmed before {@code publish} blocks
    */
   public record Options(int callMessagesMax, int callBytesMax, int callsInFlight, int unconfirmedMax) {

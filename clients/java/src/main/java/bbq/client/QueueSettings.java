@@ -155,6 +155,14 @@ public final class QueueSettings {
     return with("deduplication_window", window);
   }
 
+  /**
+   * How long the outcome of a finished message with an id is kept: 1 s to 365 days, 3 days by default. While
+   * disk space is short, the oldest outcomes go earlier.
+   */
+  public QueueSettings outcomeRetention(Duration time) {
+    return with("outcome_retention", time);
+  }
+
   /** Whether only one consumer at a time gets messages while the others stand by. False by default. */
   public QueueSettings singleActiveConsumer(boolean single) {
     return with("single_active_consumer", single);

@@ -29,8 +29,11 @@ public final class ScheduleSpec {
   }
 
   /**
-   * The message to publish: at most 16 KiB, without a deduplication id; empty by default. The server adds the
-   * attributes {@code bbq-schedule} and {@code bbq-scheduled-at}.
+   * The message to publish: at most 16 KiB, without a deduplication id or {@code deliverAt}; empty by
+   * default. The server adds the attributes {@code bbq-schedule} and {@code bbq-scheduled-at}.
+   *
+   * <p>With an {@link Message#id(String) id}, runs never overlap: a time is skipped while the last run is
+   * unfinished or, with {@link Message#replace}, one run waits for it.
    */
   public ScheduleSpec message(Message message) {
     return new ScheduleSpec(wire.toBuilder().setMessage(message.wire()));

@@ -6,6 +6,8 @@ import static bbq.v1.WorkerState.WORKER_STATE_DRAINING;
 import static bbq.v1.WorkerState.WORKER_STATE_LEAVING;
 import static bbq.v1.WorkerState.WORKER_STATE_WORKING;
 
+import bbq.v1.ExtendRequest;
+import bbq.v1.ExtendResponse;
 import bbq.v1.HeartbeatRequest;
 import bbq.v1.HeartbeatResponse;
 import bbq.v1.NackRequest;
@@ -18,6 +20,7 @@ import bbq.v1.SubscribeResponse;
 import bbq.v1.TransactRequest;
 import bbq.v1.WorkerState;
 import bbq.v1.WorkerStatus;
+import com.google.protobuf.ByteString;
 import io.grpc.Context;
 import io.grpc.Deadline;
 import io.grpc.ManagedChannel;
@@ -29,10 +32,13 @@ import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.Deque;
 import java.util.HashMap;
+import java.util.Iterator;
 import java.util.LinkedHashMap;
+import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
 import java.util.concurrent.Future;
@@ -51,16 +57,20 @@ import java.util.concurrent.atomic.AtomicLong;
 final class Session implements Origin {
   /** How long the server may take to answer a heartbeat, or to send the first response of a stream. */
   private static final Duration ANSWER_TIMEOUT = Duration.ofSeconds(10);
-  /** The settlements of one heartbeat. They keep it below 1 MiB, which is nginx's default limit. */
+  /** The limits of one heartbeat. They keep it below 1 MiB, which is nginx's default limit. */
   private static final int SETTLEMENTS_MAX = 5_000;
   private static final int NACK_GROUPS_MAX = 250;
+  private static final int RESULTS_BYTES_MAX = 128 * 1024;
+  private static final int PROGRESS_REPORTS_MAX = 64;
+  /** How long progress waits for a heartbeat that is sent anyway. It bounds the rate of the others. */
+  private static final Duration PROGRESS_DELAY = Duration.ofMillis(100);
   /** A stream that has lasted this long resets the backoff. */
   private static final Duration STABLE_STREAM = Duration.ofSeconds(1);
   /** An outage is logged once it has lasted this long. */
   private static final Duration OUTAGE_UNLOGGED = Duration.ofSeconds(3);
   /** How long leaving tries to reach the server. */
   private static final Duration LEAVE_TIMEOUT = Duration.ofSeconds(2);
-  private static final Optional<Nack> UNSTARTED = Optional.of(Nack.notStarted());
+  static final Optional<Nack> UNSTARTED = Optional.of(Nack.notStarted());
   private static final AtomicLong ARRIVALS = new AtomicLong();
 
   /** The worker or subscription that takes a session's messages. Its methods are called under its lock. */
@@ -109,6 +119,9 @@ final class Session implements Origin {
   /** The messages that have started and have no ack or nack, by receipt. */
   private final Map<String, Delivery> started = new HashMap<>();
   private final Map<String, Settlement> pending = new LinkedHashMap<>();
+  /** The receipts whose latest progress is in no heartbeat yet. */
+  private final Set<String> progressDue = new LinkedHashSet<>();
+  private boolean isProgressTimerSet;
 
   /** Until when, by {@code System.nanoTime}, the leases of the waiting messages certainly last. */
   private long validUntil = System.nanoTime();
@@ -272,8 +285,22 @@ final class Session implements Origin {
   }
 
   @Override
-  public List<ReceiptFailure> extend(String receipt, Duration lease) {
-    return plain.extend(receipt, lease);
+  public ExtendResponse extend(ExtendRequest request) {
+    return plain.extend(request);
+  }
+
+  @Override
+  public void reportProgress(Delivery delivery) {
+    synchronized (lock) {
+      if (!started.containsKey(delivery.receipt())) {
+        return;
+      }
+      progressDue.add(delivery.receipt());
+      if (!isProgressTimerSet) {
+        isProgressTimerSet = true;
+        Threads.after(PROGRESS_DELAY, this::onProgressTimer);
+      }
+    }
   }
 
   /** Forgets a started message and leaves its lease to expire. */
@@ -354,6 +381,9 @@ final class Session implements Origin {
           answerTimer.cancel(false);
           connection.answered();
           hasOpened = true;
+          // A restart or a change of leader has cleared the progress on the server.
+          started.values().stream().filter(delivery -> !delivery.progress().isEmpty())
+              .forEach(delivery -> progressDue.add(delivery.receipt()));
           requestRenewal();
         }
         lastResponse = response.getNumber() == 0 ? lastResponse : response.getNumber();
@@ -423,6 +453,7 @@ final class Session implements Origin {
         lose(failure);
       }
     }
+    response.getCancelledList().forEach(this::cancel);
     if (response.getRecall() || state != WORKER_STATE_WORKING) {
       returnWaiting();
     }
@@ -445,6 +476,16 @@ final class Session implements Origin {
     }
   }
 
+  /** Passes on a request to cancel. A started message keeps its lease until it is settled. */
+  private void cancel(String receipt) {
+    Delivery running = started.get(receipt);
+    if (running != null) {
+      running.requestCancel();
+    } else if (waiting.removeIf(one -> one.delivery().receipt().equals(receipt))) {
+      returnUnstarted(receipt);
+    }
+  }
+
   private void returnWaiting() {
     waitingReceipts().forEach(this::returnUnstarted);
     waiting.clear();
@@ -452,7 +493,7 @@ final class Session implements Origin {
 
   private void returnUnstarted(String receipt) {
     if (state != WORKER_STATE_LEAVING) {
-      settle(new Settlement(receipt, UNSTARTED, Tracing.NONE, new CompletableFuture<>()));
+      settle(new Settlement(receipt, UNSTARTED, ByteString.EMPTY, Tracing.NONE, new CompletableFuture<>()));
     }
   }
 
@@ -466,6 +507,15 @@ final class Session implements Origin {
     synchronized (lock) {
       if (state != WORKER_STATE_LEAVING) {
         isRenewalDue = true;
+        requestHeartbeat();
+      }
+    }
+  }
+
+  private void onProgressTimer() {
+    synchronized (lock) {
+      isProgressTimerSet = false;
+      if (!progressDue.isEmpty() && state != WORKER_STATE_LEAVING) {
         requestHeartbeat();
       }
     }
@@ -528,7 +578,8 @@ final class Session implements Origin {
       if (isRenewalDue && state != WORKER_STATE_LEAVING) {
         request.setRenewal(renewal());
       }
-      isHeartbeatDue = false;
+      addProgress(request);
+      isHeartbeatDue = !progressDue.isEmpty();
       isRenewalDue = false;
       return new Beat(request.build(), settlements, opened, System.nanoTime());
     }
@@ -538,19 +589,35 @@ final class Session implements Origin {
   private List<Settlement> addSettlements(HeartbeatRequest.Builder request) {
     List<Settlement> settlements = new ArrayList<>();
     Map<Nack, NackRequest.Builder> groups = new LinkedHashMap<>();
+    int resultsBytes = 0;
     for (Settlement settlement : pending.values()) {
-      if (settlements.size() == SETTLEMENTS_MAX || groups.size() == NACK_GROUPS_MAX) {
+      resultsBytes += settlement.ackResult().size();
+      if (settlements.size() == SETTLEMENTS_MAX || groups.size() == NACK_GROUPS_MAX
+          || resultsBytes > RESULTS_BYTES_MAX) {
         break;
       }
       settlements.add(settlement);
       if (settlement.nack().isEmpty()) {
-        request.addAcks(settlement.receipt());
+        request.addAcks(settlement.receipt())
+            .putAllResults(Reports.byReceipt(settlement.receipt(), settlement.ackResult()));
       } else {
         groups.computeIfAbsent(settlement.nack().get(), Nack::wire).addReceipts(settlement.receipt());
       }
     }
     groups.values().forEach(request::addNacks);
     return settlements;
+  }
+
+  /** Adds the progress that has been due the longest, as far as it fits. */
+  private void addProgress(HeartbeatRequest.Builder request) {
+    Iterator<String> due = progressDue.iterator();
+    while (due.hasNext() && request.getProgressCount() < PROGRESS_REPORTS_MAX) {
+      Delivery running = started.get(due.next());
+      due.remove();
+      if (running != null) {
+        request.putProgress(running.receipt(), running.progress());
+      }
+    }
   }
 
   private Renewal.Builder renewal() {
@@ -573,6 +640,7 @@ final class Session implements Origin {
     synchronized (lock) {
       beat.settlements().forEach(settlement -> pending.remove(settlement.receipt(), settlement));
       failures.values().forEach(this::lose);
+      response.getCancelledList().forEach(this::cancel);
       if (beat.request().hasRenewal() && !hasEnded()) {
         validUntil = beat.sentAt() + Times.duration(response.getLeaseDuration()).toNanos();
         long elapsed = System.nanoTime() - beat.sentAt();
@@ -601,6 +669,7 @@ final class Session implements Origin {
         boolean isLeaving = beat.request().getStatus().getState() == WORKER_STATE_LEAVING;
         isHeartbeatDue = !isLeaving || !started.isEmpty() || !pending.isEmpty();
         isRenewalDue |= beat.request().hasRenewal();
+        progressDue.addAll(beat.request().getProgressMap().keySet());
         return isHeartbeatDue;
       }
       beat.settlements().forEach(settlement -> pending.remove(settlement.receipt(), settlement));

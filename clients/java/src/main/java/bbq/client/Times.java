@@ -13,6 +13,10 @@ final class Times {
         .setNanos(duration.getNano()).build();
   }
 
+  static Timestamp wire(Instant time) {
+    return Timestamp.newBuilder().setSeconds(time.getEpochSecond()).setNanos(time.getNano()).build();
+  }
+
   static Duration duration(com.google.protobuf.Duration wire) {
     return Duration.ofSeconds(wire.getSeconds(), wire.getNanos());
   }

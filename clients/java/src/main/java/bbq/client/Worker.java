@@ -23,8 +23,8 @@ import java.util.stream.Collectors;
  * Implements {@link Client#work}: runs a handler for each message of one or more queues, in shared slots.
  *
  * <p>Invariants: a handler owns its slot until it returns, even if it was cancelled. The worker does not
- * settle the message of a cancelled handler. An interrupt meant for one message never reaches the handler of
- * the next. Every way to stop gives the handlers the same grace period.
+ * settle a message whose lease is lost. An interrupt meant for one message never reaches the handler of the
+ * next. Every way to stop gives the handlers the same grace period.
  */
 final class Worker implements Session.Owner {
   /** How long cancelled handlers get to return before their messages are requeued anyway. */
@@ -256,6 +256,11 @@ final class Worker implements Session.Owner {
     }
 
     void run() {
+      if (delivery.isCancelRequested()) {
+        // The request came while this thread was starting.
+        delivery.settle(Session.UNSTARTED);
+        return;
+      }
       if (delivery.needsAckFirst() && !ackBeforeStart()) {
         return;
       }
@@ -267,6 +272,7 @@ final class Worker implements Session.Owner {
               delivery, "is cancelled, because " + why + "; it keeps its slot until it returns", null);
           interrupt();
         });
+        delivery.onCancelRequested(this::interrupt);
         Throwable failure = Endings.run(handlers.get(session), delivery);
         delivery.onLost(null);
         setThread(null);

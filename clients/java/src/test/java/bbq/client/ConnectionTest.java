@@ -63,7 +63,7 @@ class ConnectionTest {
         Relay relay = new Relay()) {
       String urls = unusedUrl() + ",http://127.0.0.1:" + silent.getLocalPort() + "," + relay.url();
       try (Client client = Client.connect(Profile.of(urls, null, null), Duration.ZERO)) {
-        assertEquals(1, client.publish(newQueue(), "x"));
+        assertEquals(1, client.publish(newQueue(), "x").sequence());
       }
     }
   }
@@ -96,7 +96,7 @@ class ConnectionTest {
     String queue = newQueue();
     try (Relay relay = new Relay(); Client client = relay.client()) {
       relay.once("Publish", Call::loseAnswer);
-      assertEquals(1, client.publish(queue, "x"));
+      assertEquals(1, client.publish(queue, "x").sequence());
       assertEquals(List.of(2, 1), List.of(relay.calls("Publish").size(), peek(queue).size()));
     }
   }
@@ -124,7 +124,7 @@ class ConnectionTest {
         Subscription jobs = client.subscribe(queue)) {
       for (long sequence = 1; sequence <= 10; sequence++) {
         relay.goAway(InsecureServerCredentials.create());
-        assertEquals(sequence, client.publish(queue, "x"));
+        assertEquals(sequence, client.publish(queue, "x").sequence());
         jobs.next().orElseThrow().ack();
       }
       assertEquals(List.of(10, 1), List.of(relay.calls("Publish").size(), relay.calls("Subscribe").size()));
@@ -147,7 +147,7 @@ class ConnectionTest {
       BlockingQueue<Call> polls = relay.hold("Receive");
       BlockingQueue<Call> publishes = relay.hold("Publish");
       var polled = inBackground(() -> client.receive(queue, 1, Duration.ofSeconds(60)));
-      var published = inBackground(() -> client.publish(queue, "x"));
+      var published = inBackground(() -> client.publish(queue, "x").sequence());
       next(polls);
       Call publish = next(publishes);
       var closed = CompletableFuture.runAsync(client::close, Threads::run);

@@ -53,7 +53,7 @@ class PublishTest {
     List<CompletableFuture<Long>> results = new ArrayList<>();
     List<Call> inFlight = new ArrayList<>();
     for (int i = 0; i < 10; i++) {
-      results.add(inBackground(() -> client.publish(queue, "x")));
+      results.add(inBackground(() -> client.publish(queue, "x").sequence()));
       inFlight.add(next(held));
     }
     inFlight.forEach(Call::forward);
@@ -76,6 +76,26 @@ class PublishTest {
     first.get();
     client.publish(ordered, Message.of("a3").orderingKey("a"));
     assertEquals(List.of(List.of("a1"), List.of("b1"), List.of("a3")), sentBodies());
+  }
+
+  @Test
+  void aMessageWaitsForItsIdAndIsNotOvertakenOnItsOrderingKey() throws Exception {
+    String ordered = newQueue(new QueueSettings().ordering(QueueSettings.Ordering.BY_KEY));
+    BlockingQueue<Call> held = relay.hold("Publish");
+    Publisher publisher = client.publisher(ordered, new Publisher.Options(10, 1_000, 8, 10));
+    publisher.publish(Message.of("old").id("a").orderingKey("i"));
+    Call first = next(held);
+    relay.pass("Publish");
+    publisher.publish(Message.of("newer").id("a").replace().orderingKey("j"));
+    publisher.publish(Message.of("behind").orderingKey("j"));
+    publisher.publish(Message.of("newest").id("a").replace().orderingKey("k"));
+    publisher.publish(Message.of("unrelated").orderingKey("a")).get();
+    first.forward();
+    publisher.close();
+    assertEquals(
+        List.of(List.of("old"), List.of("unrelated"), List.of("newer", "behind", "newest")), sentBodies());
+    assertEquals(List.of("unrelated", "behind", "newest"),
+        Fixtures.peek(ordered).stream().map(one -> one.getMessage().getBody().toStringUtf8()).toList());
   }
 
   @Test

@@ -179,6 +179,13 @@ final class Relay extends HandlerRegistry implements AutoCloseable {
       downstream.close(error.getStatus(), Objects.requireNonNullElseGet(error.getTrailers(), Metadata::new));
     }
 
+    /** Answers a unary call in the server's place. */
+    void answer(com.google.protobuf.Message response) {
+      downstream.sendHeaders(new Metadata());
+      downstream.sendMessage(response.toByteArray());
+      downstream.close(Status.OK, new Metadata());
+    }
+
     void forward() {
       send(new ClientCall.Listener<>() {
         @Override

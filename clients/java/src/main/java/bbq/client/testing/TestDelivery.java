@@ -98,6 +98,22 @@ public final class TestDelivery {
     return recorder.outcome(failure);
   }
 
+  /** Returns the handler's encoded result. Empty if it has none, or if the message has no id. */
+  public byte[] result() {
+    return Internal.result(delivery());
+  }
+
+  /** Returns the latest encoded progress that the handler has reported. Empty if there is none. */
+  public byte[] progress() {
+    return Internal.progress(delivery());
+  }
+
+  /** Builds the delivery and makes its {@link Delivery#isCancelRequested} true. No thread is interrupted. */
+  public TestDelivery requestCancel() {
+    Internal.requestCancel(delivery());
+    return this;
+  }
+
   /** Runs a handler on this thread, and settles the delivery by the same code as a worker. */
   public Outcome run(Handler handler) {
     return run(handler, new WorkOptions());
