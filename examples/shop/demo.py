@@ -70,10 +70,11 @@ with ExitStack() as cleanup:
     print("Ctrl+C stops everything.\n", flush=True)
     start(sys.executable, HERE / "web.py", str(port))
     start(sys.executable, HERE / "payments.py")
+    start(sys.executable, HERE / "office.py")
     start("node", HERE / "mails.mjs")
     for customer in itertools.cycle(["alice", "bob", "carol", "dave", "erin", "mallory"]):
         time.sleep(1)
         # The handler may still be starting.
         with suppress(ConnectionRefusedError), closing(HTTPConnection("127.0.0.1", port)) as connection:
             connection.request("POST", "/orders", customer)
-            connection.getresponse()
+            connection.getresponse().read()

@@ -2,11 +2,16 @@
 
 import json
 import os
+import re
 import shlex
+import shutil
+import signal
 import subprocess
 import sys
+import tempfile
 import time
 from contextlib import ExitStack
+from glob import glob
 from pathlib import Path
 
 import pytest
@@ -17,6 +22,10 @@ sys.path.append(str(ROOT / "tests/python"))
 from launcher import HOST, TIMEOUT, Process, Server, clean_environment, free_port
 
 BINARY = Path(os.environ["BBQ_BINARY"])
+
+
+def blocks(page):
+    return re.findall(r"<!-- test:guide -->\n```\w+\n(.*?)```", (ROOT / "docs" / page).read_text(), re.DOTALL)
 
 
 class Shell(ExitStack):
@@ -60,3 +69,42 @@ class Shell(ExitStack):
 def shell(tmp_path):
     with Shell(tmp_path) as shell:
         yield shell
+
+
+class Postgres:
+    """A PostgreSQL on a Unix socket in `directory`. Call it to run SQL."""
+
+    def __init__(self, shell, directory):
+        found = [*glob("/usr/lib/postgresql/*/bin/initdb"), *filter(None, [shutil.which("initdb")])]
+        assert found, "PostgreSQL is missing; install it, on Debian with `apt-get install postgresql`"
+        self._shell = shell
+        self._programs = programs = Path(found[0]).parent
+        run_as = ""
+        if os.geteuid() == 0:
+            shutil.chown(directory, "nobody")
+            run_as = "setpriv --reuid nobody"
+        shell.run(f"cd /; {run_as} {programs}/initdb --no-sync --auth trust --no-locale -E UTF8 -U postgres {directory}")
+        shell.environment |= {"PGHOST": directory, "PGUSER": "postgres"}
+        self._command = f"exec {run_as} {programs}/postgres -D {directory} -k {directory} -h ''"
+        self._start()
+
+    def __call__(self, sql):
+        return self._shell.run(f"{self._programs}/psql -XqAt -v ON_ERROR_STOP=1 <<'END'\n{sql}\nEND").strip()
+
+    def _start(self):
+        self._server = self._shell.start(self._command, until="ready to accept")
+
+    def stop(self):
+        self._server.stop(signal.SIGINT)
+
+    def restart(self):
+        self.stop()
+        self._start()
+
+
+@pytest.fixture
+def postgres(shell):
+    with tempfile.TemporaryDirectory() as directory:
+        server = Postgres(shell, directory)
+        yield server
+        server.stop()

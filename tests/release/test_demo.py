@@ -1,13 +1,17 @@
 """Runs the shop of `make demo`, which examples/shop/install has put into target/demo."""
 
+import json
 import os
 import re
 import signal
+import socket
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
-from urllib.request import ProxyHandler, build_opener
+from urllib.request import ProxyHandler, Request, build_opener
 
+from bbq_client import Client
 from conftest import BINARY, ROOT
-from launcher import eventually
+from launcher import HOST, eventually, free_port
 
 
 def test_the_shop_survives_its_leader_and_leaves_nothing_behind(shell):
@@ -22,5 +26,42 @@ def test_the_shop_survives_its_leader_and_leaves_nothing_behind(shell):
     assert b"<title>" in fetch(page).read()
     eventually("the other mails", lambda: all(text in demo.output() for text in ("to zoe", "to bob", "newsletter")))
     assert demo.stop(signal.SIGINT) == 0
-    assert len(children) == 6 and not any(Path(f"/proc/{child}").exists() for child in children)
+    assert len(children) == 7 and not any(Path(f"/proc/{child}").exists() for child in children)
     assert not Path(re.search(r"--profile (\S+)/bbq-data", demo.output())[1]).exists()
+
+
+def test_the_shop_follows_replaces_and_cancels_its_jobs(shell):
+    shop, port = ROOT / "examples/shop", free_port()
+
+    def ask(method, path, body=""):
+        request = Request(f"http://{HOST}:{port}/{path}", body.encode(), method=method)
+        return json.load(build_opener(ProxyHandler({})).open(request))
+
+    def is_listening():
+        with socket.socket() as probe:
+            return probe.connect_ex((HOST, port)) == 0
+
+    shell.serve()
+    shell.run(f"bbq apply -f '{shop}/queues.toml'")
+    client = shell.enter_context(Client.connect(shell.directory / "bbq-data/client.toml"))
+    shell.start(f"exec python '{shop}/web.py' {port}")
+    eventually("the shop to listen", is_listening)
+
+    now = datetime.now(timezone.utc)
+    next_year = now + timedelta(days=400)
+    for customer in ("alice", "bob"):
+        ask("PUT", f"reminders/{customer}", next_year.isoformat())
+    assert abs(datetime.fromisoformat(ask("GET", "reminders/alice")["due"]) - next_year) < timedelta(hours=1)
+    ask("PUT", "reminders/alice", now.isoformat())
+    assert ask("DELETE", "reminders/bob") == {"cancel": "cancelled"}
+    for name in ("tea", "green tea"):
+        ask("PUT", "products/7", name)
+    export = f"exports/{ask('POST', 'exports')['id']}"
+
+    office = shell.start(f"exec python '{shop}/office.py'")
+    eventually("a progress", lambda: ask("GET", export)["progress"].startswith("page"))
+    assert eventually("the result", lambda: ask("GET", export)["result"])["file"].endswith(".csv")
+    assert client.wait_for_message("reminders", "alice", 60).state == "succeeded"
+    assert client.wait_for_message("search", "7", 60).state == "succeeded"
+    assert re.findall("search: .*", office.output()) == ["search: 7 is 'green tea'"]
+    eventually("a skipped stocktaking", lambda: client.get_schedule("stocktaking").skipped)

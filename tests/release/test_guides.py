@@ -1,20 +1,11 @@
 """Runs the blocks of the tutorial, and of the outbox and cluster guides, as they are printed."""
 
-import os
 import re
-import shutil
 import signal
-import tempfile
-from glob import glob
-from pathlib import Path
 
 import pytest
-from conftest import ROOT
+from conftest import blocks
 from launcher import HOST, eventually, free_port
-
-
-def blocks(page):
-    return re.findall(r"<!-- test:guide -->\n```\w+\n(.*?)```", (ROOT / "docs" / page).read_text(), re.DOTALL)
 
 
 def test_the_tutorial_ends_with_a_deployed_worker(shell):
@@ -28,24 +19,6 @@ def test_the_tutorial_ends_with_a_deployed_worker(shell):
     assert "not an address" in shell.run(retry)
     assert [job["body"] for job in shell.json("bbq peek mails")] == ["nobody"]
     shell.start(deploy.replace("localhost:6789", shell.address), until="sent to grace@example.org")
-
-
-@pytest.fixture
-def postgres(shell):
-    """A PostgreSQL on a Unix socket. Yields a function that runs SQL."""
-    found = [*glob("/usr/lib/postgresql/*/bin/initdb"), *filter(None, [shutil.which("initdb")])]
-    assert found, "PostgreSQL is missing; install it, on Debian with `apt-get install postgresql`"
-    programs = Path(found[0]).parent
-    with tempfile.TemporaryDirectory() as directory:
-        run_as = ""
-        if os.geteuid() == 0:
-            shutil.chown(directory, "nobody")
-            run_as = "setpriv --reuid nobody"
-        shell.run(f"cd /; {run_as} {programs}/initdb --no-sync --auth trust --no-locale -E UTF8 -U postgres {directory}")
-        server = shell.start(f"exec {run_as} {programs}/postgres -D {directory} -k {directory} -h ''", until="ready to accept")
-        shell.environment |= {"PGHOST": directory, "PGUSER": "postgres"}
-        yield lambda sql: shell.run(f"{programs}/psql -XqAt -v ON_ERROR_STOP=1 <<'END'\n{sql}\nEND").strip()
-        server.stop(signal.SIGINT)
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import asyncio
 import re
 
 import pytest
-from bbq_client import AsyncClient, Message, Profile, proto
+from bbq_client import AsyncClient, Profile, proto
 from conftest import ROOT
 
 BATCH = 200
@@ -19,10 +19,6 @@ async def leases(client, numbers):
         missing -= len(jobs)
 
 
-async def deduplication_ids(client, numbers):
-    await client.publish_all("jobs", [Message(b"", deduplication_id=f"{number:036}") for number in numbers])
-
-
 async def queues(client, numbers):
     await asyncio.gather(*(client.call(proto.CreateQueueRequest(name=f"queue-{number}")) for number in numbers))
 
@@ -30,14 +26,14 @@ async def queues(client, numbers):
 def documented_amounts():
     lines = re.findall(r"^\| .*", (ROOT / "docs/memory.md").read_text(), re.MULTILINE)
     budgets, *rows = [re.sub("[ ,]", "", line).split("|")[2:-1] for line in lines]
-    for add, row in zip((leases, deduplication_ids, queues), rows, strict=True):
+    for add, row in zip((leases, queues), rows, strict=True):
         yield from ((add, budget, int(amount)) for budget, amount in zip(budgets, row, strict=True))
 
 
 @pytest.mark.parametrize(("add", "budget", "amount"), list(documented_amounts()))
 def test_a_budget_holds_its_documented_amount(shell, add, budget, amount):
     shell.serve(f"bbq serve --memory {budget}")
-    shell.run("bbq queue create jobs --deduplication-window 1h")
+    shell.run("bbq queue create jobs")
 
     async def fill():
         async with AsyncClient.connect(Profile.load(shell.directory / "bbq-data/client.toml")) as client:

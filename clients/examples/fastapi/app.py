@@ -36,8 +36,8 @@ async def health():
 @app.post("/orders", status_code=202)
 async def create_order(order: Order, request: Request):
     # Returns once the server has stored the message.
-    sequence = await request.state.bbq.publish("orders", Message.json(order))
-    return {"sequence": sequence}
+    published = await request.state.bbq.publish("orders", Message.json(order))
+    return {"sequence": published.sequence}
 
 
 @app.exception_handler(BbqError)

@@ -27,8 +27,8 @@ def create_order():
     if not isinstance(order, dict) or not isinstance(order.get("id"), int):
         return {"error": 'expected {"id": NUMBER}'}, 400
     # Returns once the server has stored the message.
-    sequence = client.publish("orders", Message.json({"id": order["id"]}))
-    return {"sequence": sequence}, 202
+    published = client.publish("orders", Message.json({"id": order["id"]}))
+    return {"sequence": published.sequence}, 202
 
 
 @app.errorhandler(BbqError)

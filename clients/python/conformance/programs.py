@@ -230,7 +230,7 @@ async def fork_under_asyncio(profile: Profile, queue: str) -> None:
         pending = await publisher.publish("parent")
 
         async def child() -> None:
-            expect_equal("the child's sequence number", await client.publish(queue, "call"), 1)
+            expect_equal("the child's sequence number", (await client.publish(queue, "call")).sequence, 1)
             await publisher.publish("batch")
 
         run_child(lambda: asyncio.run(child()))

@@ -38,7 +38,7 @@ class Calls(ServerTest):
         proxy = await self.start_proxy()
         client = await self.connect(proxy.profile)
         proxy.error_pages = [502, 404, 500]
-        self.assertEqual(await client.publish(self.queue, "x"), 1)
+        self.assertEqual((await client.publish(self.queue, "x")).sequence, 1)
         proxy.error_pages = [502]
         publish = proto.PublishRequest(queue=self.queue, messages=[proto.Message(body=b"y")])
         await client.call(proto.TransactRequest(publishes=[publish]))

@@ -143,7 +143,7 @@ with Client.connect() as client:
     threading.Thread(target=client.work, args=("forks", lambda job: job.ack_and_publish("forks", "x"))).start()
     for number in range(1, 51):
         if (pid := os.fork()) == 0:
-            os._exit(client.publish("children", "x"))
+            os._exit(client.publish("children", "x").sequence)
         assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == number
 """
     run(program, tmp_path)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from bbq_client import Closed, DeadlineExceeded, FailedPrecondition, Message, NotFound
+from bbq_client import Closed, DeadlineExceeded, FailedPrecondition, Message, NotFound, Published
 from servers import ServerTest
 
 
@@ -12,7 +12,8 @@ class Publishing(ServerTest):
     async def test_concurrent_publishes_share_a_call(self) -> None:
         proxy = await self.start_proxy()
         client = await self.connect(proxy.profile)
-        sequences = await asyncio.gather(*(client.publish(self.queue, "x") for _ in range(20)))
+        published = await asyncio.gather(*(client.publish(self.queue, "x") for _ in range(20)))
+        sequences = [each.sequence for each in published]
         self.assertEqual((sequences, len(proxy.calls)), (list(range(1, 21)), 1))
 
     async def test_a_publish_takes_one_round_trip_while_others_are_in_flight(self) -> None:
@@ -32,7 +33,7 @@ class Publishing(ServerTest):
         queue, proxy = await self.new_queue(ordering="by_key"), await self.start_proxy()
         client = await self.connect(proxy.profile)
 
-        def publish(body: str) -> asyncio.Task[int]:
+        def publish(body: str) -> asyncio.Task[Published]:
             return asyncio.create_task(client.publish(queue, Message(body, ordering_key=body[0])))
 
         proxy.answering.clear()
@@ -46,6 +47,26 @@ class Publishing(ServerTest):
         calls = [[message.body for message in request.messages] for _, request in proxy.calls]
         self.assertEqual(calls, [[b"a1"], [b"b1"], [b"a3"]])
 
+    async def test_a_message_waits_for_the_earlier_ones_with_its_id(self) -> None:
+        queue, proxy = await self.new_queue(ordering="by_key"), await self.start_proxy()
+        client = await self.connect(proxy.profile)
+
+        def publish(body: str, key: str, id: str) -> asyncio.Task[Published]:
+            message = Message(body, ordering_key=key, id=id, replace=True)
+            return asyncio.create_task(client.publish(queue, message))
+
+        proxy.answering.clear()
+        publishing = [publish("x1", "a", "x")]
+        await self.until(lambda: proxy.calls)
+        publishing += [publish("x2", "b", "x"), publish("y1", "a", "y"), publish("y2", "c", "y")]
+        publishing.append(publish("z1", "d", "z"))
+        await self.until(lambda: len(proxy.calls) == 2)
+        proxy.answering.set()
+        await asyncio.gather(*publishing)
+        calls = [[message.body for message in request.messages] for _, request in proxy.calls]
+        self.assertEqual(calls, [[b"x1"], [b"z1"], [b"x2", b"y1", b"y2"]])
+        self.assertEqual([each.message.body for each in await self.stored(queue)], [b"z1", b"x2", b"y2"])
+
     async def test_each_caller_of_a_shared_call_keeps_its_deadline(self) -> None:
         proxy = await self.start_proxy()
         client = await self.connect(proxy.profile)
@@ -55,14 +76,14 @@ class Publishing(ServerTest):
         with self.assertRaises(DeadlineExceeded):
             await hasty
         proxy.answering.set()
-        self.assertEqual(await patient, 1)
+        self.assertEqual((await patient).sequence, 1)
 
     async def test_a_refused_message_fails_alone(self) -> None:
         messages = [Message("a"), Message("b", deduplication_id="needs a window"), Message("c")]
         publishing = (self.client.publish(self.queue, message) for message in messages)
         first, refused, last = await asyncio.gather(*publishing, return_exceptions=True)
         assert isinstance(refused, FailedPrecondition)
-        self.assertEqual((first, last), (1, 2))
+        self.assertEqual((first, last), (Published(1, False), Published(2, False)))
         self.assertEqual((refused.reason, refused.is_unprocessed), ("DEDUPLICATION_DISABLED", True))
 
     async def test_messages_with_too_many_copies_for_one_call_go_into_the_next(self) -> None:

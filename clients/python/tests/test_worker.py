@@ -138,7 +138,7 @@ class Tasks(ServerTest):
         results = await asyncio.gather(
             *(job.ack_and_publish(out, "y") for job in jobs), return_exceptions=True
         )
-        self.assertEqual([type(result) for result in results], [type(None), Aborted, type(None)])
+        self.assertEqual([type(result) for result in results], [list, Aborted, list])
         self.assertEqual([job.is_settled for job in jobs], [True, False, True])
         self.assertEqual(len(await self.stored(out)), 2)
 

@@ -12,7 +12,8 @@ from .client import DEADLINE, AsyncClient
 from .delivery import AsyncDelivery, Delivery
 from .errors import *  # noqa: F403
 from .errors import __all__ as _errors
-from .message import Message, Nack, Published
+from .jobs import Cancellation, JobState, MessageStatus
+from .message import Message, Nack, Published, Routes
 from .profile import Profile
 from .publisher import AsyncPublisher
 from .settings import CircuitBreaker, RateLimit, RetryBackoff
@@ -24,11 +25,14 @@ __all__ = [
     "AsyncDelivery",
     "AsyncPublisher",
     "AsyncSubscription",
+    "Cancellation",
     "CircuitBreaker",
     "Client",
     "Delivery",
     "Handler",
+    "JobState",
     "Message",
+    "MessageStatus",
     "Middleware",
     "Nack",
     "Profile",
@@ -37,6 +41,7 @@ __all__ = [
     "RateLimit",
     "RetryAfter",
     "RetryBackoff",
+    "Routes",
     "Snooze",
     "Subscription",
     "proto",

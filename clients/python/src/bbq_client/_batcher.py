@@ -4,7 +4,7 @@ The calls are `independent`, so the server gives each message its own result.
 
 Invariants:
 - A message waits for the answer to another call for at most 2 ms, unless its order or a limit requires it.
-- Two calls in flight never have the same ordering key.
+- Two calls in flight never have the same ordering key or message id.
 - A message whose error says that nothing was stored is never sent afterwards.
 """
 
@@ -60,6 +60,10 @@ class _Entry(NamedTuple):
     caller: Caller
 
 
+def _keys_of(messages: Sequence[proto.Message]) -> set[str]:
+    return {key for message in messages for key in (message.ordering_key, message.id) if key}
+
+
 class Batcher:
     """The pending messages for one target. `on_idle` is called whenever there are none left."""
 
@@ -77,6 +81,7 @@ class Batcher:
         self._waiting: deque[_Entry] = deque()
         # The deadline and the messages of each call in flight.
         self._calls: dict[Call, tuple[float, list[_Entry]]] = {}
+        # Ordering keys and message ids. One that equals the other only waits needlessly.
         self._keys_in_flight: set[str] = set()
         self._is_idle = True
         self._flush_handle: asyncio.Handle | None = None
@@ -101,7 +106,7 @@ class Batcher:
         self._flush_handle = self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        """Sends the waiting messages, as far as the limits and their ordering keys allow."""
+        """Sends the waiting messages, as far as the limits, their ordering keys and their ids allow."""
         self._flush_handle = None
         while len(self._calls) < self._limits.calls_in_flight and (batch := self._next_batch()):
             self._start(batch)
@@ -117,11 +122,14 @@ class Batcher:
         batch: list[_Entry] = []
         held_back: list[_Entry] = []
         size, waiting = 0, self._waiting
+        blocked = self._keys_in_flight.copy()
         while waiting and len(batch) < self._limits.call_messages_max:
             entry = waiting.popleft()
             if entry.caller.done():
                 continue
-            if self._keys_in_flight and entry.message.ordering_key in self._keys_in_flight:
+            if blocked and not blocked.isdisjoint(keys := _keys_of([entry.message])):
+                # A later message must not overtake it by its other key.
+                blocked |= keys
                 held_back.append(entry)
                 continue
             size += entry.message.ByteSize() + FRAMING_BYTES
@@ -139,7 +147,7 @@ class Batcher:
         deadline = max(entry.deadline for entry in batch)
         if deadline == math.inf:
             deadline = self._stub.deadline()
-        keys = {message.ordering_key for message in messages} - {""}
+        keys = _keys_of(messages)
         self._keys_in_flight |= keys
         call = Call(self._stub.rpc, request, deadline)
         self._calls[call] = deadline, batch

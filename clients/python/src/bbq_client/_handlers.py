@@ -57,10 +57,11 @@ def may_hold_work(result: object) -> bool:
     return isinstance(result, BaseException) or bool(_find_work(result, {}))
 
 
-async def finish(result: object) -> None:
+async def finish(result: object) -> object:
     """Waits for all the work in a handler's result, and then raises the first error of that work.
 
-    Raises TypeError if some of it cannot be awaited. A result that is an exception is raised.
+    Raises TypeError if some of it cannot be awaited. A result that is an exception is raised. Returns the
+    result or, if that is an awaitable or a future, its value.
     """
     if isinstance(result, BaseException):
         raise result
@@ -77,11 +78,13 @@ async def finish(result: object) -> None:
             results = [await _on_this_loop(pending[0])]
         else:
             results = await asyncio.gather(*(_collect_error(item, errors) for item in pending))
+        result = next((value for item, value in zip(pending, results, strict=True) if item is result), result)
         if kinds:
             text = f"the handler returned {kinds[0]}, which has not run to its end; finish it first"
             errors.append(TypeError(text))
     for error in errors:
         raise error
+    return result
 
 
 async def _collect_error(pending: object, errors: list[BaseException]) -> object:

@@ -8,6 +8,8 @@ Invariants:
 - Any other ending, including a BaseException and a cancellation that is not the worker's, is a nack.
 - A message is settled either by its handler or by the worker, never by both.
 - The worker does not settle the message of a handler that it cancelled, which may have returned unfinished.
+- `cancel_message` is only a request: it interrupts what the handler awaits, never a middleware or the wait
+  for a thread, and the message is settled as usual once they have returned.
 """
 
 from __future__ import annotations
@@ -112,6 +114,8 @@ class Handling:
                     error = self._threads.bridge.run(
                         self._finish_on_loop(self._finish_result(result), result)
                     )
+                else:
+                    self._keep(0, result)
             except BaseException as raised:
                 error = raised
             self._record(error, span)
@@ -124,7 +128,7 @@ class Handling:
         if error is None or self._threads.bridge.process.is_inherited:
             return
         self._nack = nack_for(error)
-        if not self._nack.snooze:
+        if not self._nack.snooze and not delivery.is_cancelled:
             span.fail(error)
             if self._has_result:
                 _warn(delivery, "failed", headline(error), error)
@@ -176,8 +180,35 @@ class Handling:
             await self._finish_calls()
 
     async def _finish_result(self, result: object) -> None:
-        await finish(result)
+        await self._finish(0, result)
         await self._finish_calls()
+
+    def _is_handler_of_job(self, index: int) -> bool:
+        """Whether the step is the handler, and the message has an id."""
+        return index + 1 == len(self._steps) and bool(self.delivery.id)
+
+    async def _finish(self, index: int, result: object) -> None:
+        """Waits for the work that a step has returned."""
+        if self._is_handler_of_job(index) and inspect.isawaitable(result):
+            self._keep(index, await self._interruptibly(finish(result)))
+        else:
+            self._keep(index, await finish(result))
+
+    def _keep(self, index: int, value: object) -> None:
+        """Makes the handler's value the message's result."""
+        if value is not None and self._is_handler_of_job(index):
+            (self._blocking_delivery or self.delivery).set_result(value)
+
+    async def _interruptibly(self, work: Awaitable[Result]) -> Result:
+        """Awaits the handler's work, which gets CancelledError if the message is or has been cancelled."""
+        delivery = self.delivery
+        task = delivery._handler_task = asyncio.current_task()
+        if task is not None and delivery.is_cancelled:
+            task.cancel()
+        try:
+            return await work
+        finally:
+            delivery._handler_task = None
 
     async def _finish_calls(self) -> None:
         self._late_errors = []
@@ -197,7 +228,11 @@ class Handling:
         function, is_coroutine = self._steps[index]
         if is_coroutine:
             try:
-                result = await function(self.delivery, *self._next_argument(index))
+                if self._is_handler_of_job(index):
+                    self.delivery.raise_if_cancelled()
+                    result = await self._interruptibly(function(self.delivery))
+                else:
+                    result = await function(self.delivery, *self._next_argument(index))
             except BaseException as error:
                 self._end_if_forked(error)
                 raise
@@ -207,7 +242,7 @@ class Handling:
             if raised is not None:
                 raise raised
         if result is not None:
-            await finish(result)
+            await self._finish(index, result)
 
     def _start_in_thread(self, index: int) -> asyncio.Future[tuple[Any, BaseException | None]]:
         outcome = self._threads.bridge.loop.create_future()
@@ -228,6 +263,8 @@ class Handling:
         if self._blocking_delivery is None:
             self._blocking_delivery = _HandlerDelivery(self.delivery, self._threads.bridge, self._calls)
         try:
+            if index + 1 == len(self._steps):
+                self.delivery.raise_if_cancelled()
             result = self._steps[index].function(self._blocking_delivery, *self._next_argument(index))
         except BaseException as error:
             self._end_if_forked(error)
@@ -252,9 +289,9 @@ class Handling:
         if self._steps[index].is_async:
             work = self._call(index)
         elif may_hold_work(result := self._call_here(index)):
-            work = finish(result)
+            work = self._finish(index, result)
         else:
-            return None
+            return self._keep(index, result)
         if (error := bridge.run(self._finish_on_loop(work, result))) is not None:
             raise error
 

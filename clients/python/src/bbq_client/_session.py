@@ -1,8 +1,8 @@
 """A consumer's session on one queue; see docs/protocol.md.
 
-A Subscribe stream brings messages. Heartbeats settle them, renew their leases, and say how much more the
-consumer can take. `take` and `next_arrival` may be called from any thread: whoever removes a message from its
-deque owns it. Everything else runs on the event loop.
+A Subscribe stream brings messages. Heartbeats settle them, renew their leases, carry their progress, and say
+how much more the consumer can take. `take` and `next_arrival` may be called from any thread: whoever removes
+a message from its deque owns it. Everything else runs on the event loop.
 
 Invariants:
 - One heartbeat is in flight. A settlement stays pending until a heartbeat with it is answered.
@@ -27,14 +27,15 @@ from ._rpc import Attempt, Backoff
 from ._status import transport_failure
 from ._stub import ITEMS_MAX, QueueStub, nack_request
 from ._tasks import Background, Condition
-from .delivery import AsyncDelivery, Settler
+from .delivery import PROGRESS_DELAY, AsyncDelivery, Settler
 from .errors import BbqError, Closed, DeadlineExceeded, ReceiptError
 from .message import Nack, Seconds, duration, seconds
 
 # Seconds that the server may take to answer a heartbeat, or to send the first response of a stream.
 ANSWER_TIMEOUT = 10.0
-# The settlements of one heartbeat. They keep it below 1 MiB, which is nginx's default limit.
+# The contents of one heartbeat. They keep it below 1 MiB, which is nginx's default limit.
 SETTLEMENTS_MAX, NACK_GROUPS_MAX = 5_000, 250
+RESULTS_BYTES_MAX, PROGRESS_REPORTS_MAX = 128 * 1024, 64
 # A stream that has lasted this many seconds resets the backoff.
 STABLE_STREAM = 1.0
 # An outage is logged once it has lasted this many seconds.
@@ -132,6 +133,8 @@ class Session(Settler):
         self._held: dict[str, AsyncDelivery] = {}
         # The messages whose ack or nack the server has not answered, by receipt.
         self._pending: dict[str, AsyncDelivery] = {}
+        # The messages with a progress that has not been sent, by receipt.
+        self._progressed: dict[str, AsyncDelivery] = {}
 
         # Until when the leases of the waiting messages certainly last.
         self._valid_until = 0.0
@@ -171,6 +174,18 @@ class Session(Settler):
         self._held.pop(delivery.receipt, None)
         if self._state == DRAINING:
             self._owner.on_change()
+
+    def report_progress(self, delivery: AsyncDelivery) -> None:
+        if self._state == LEAVING:
+            return
+        if not self._progressed:
+            self._rpc.loop.call_later(PROGRESS_DELAY, self._request_heartbeat_for_progress)
+        self._progressed[delivery.receipt] = delivery
+
+    def _request_heartbeat_for_progress(self) -> None:
+        # Another heartbeat may have taken it along.
+        if self._progressed and self._state != LEAVING:
+            self._request_heartbeat()
 
     def holds(self, delivery: AsyncDelivery) -> bool:
         """Whether the server counts `delivery` against this session's credit."""
@@ -292,6 +307,8 @@ class Session(Settler):
                 self._request_renewal()
             else:
                 self._lose(lost)
+        for receipt in response.cancelled:
+            self._cancel(receipt)
         if response.recall:
             self._return_waiting()
         self._owner.on_change()
@@ -306,6 +323,17 @@ class Session(Settler):
         if failure.why in ("EXPIRED", "TIMED_OUT"):
             # This refunds the attempt, unless another consumer has the message by now.
             self._return_unstarted(delivery)
+
+    def _cancel(self, receipt: str) -> None:
+        """Returns a message that has not started. One that has is asked to stop, and keeps its lease."""
+        if (delivery := self._held.get(receipt)) is None:
+            return
+        try:
+            self._waiting.remove(delivery)
+        except ValueError:
+            return delivery._request_cancel()
+        del self._held[receipt]
+        self._return_unstarted(delivery)
 
     def _return_waiting(self) -> None:
         for delivery in _pop_all(self._waiting):
@@ -348,7 +376,8 @@ class Session(Settler):
         """Sends one heartbeat and applies its answer. Raises if it has to be repeated."""
         request, settled = self._next_heartbeat()
         stream, sent_at = self._stream, monotonic()
-        self._is_heartbeat_due, self._is_renewal_due = len(settled) < len(self._pending), False
+        self._is_heartbeat_due = len(settled) < len(self._pending) or bool(self._progressed)
+        self._is_renewal_due = False
         try:
             # The call belongs to the trace of its first settlement.
             with _tracing.use_context(settled[0]._span.context if settled else None):
@@ -364,6 +393,7 @@ class Session(Settler):
                 return self._fail(error)
             self._is_heartbeat_due = True
             self._is_renewal_due |= request.HasField("renewal")
+            self._progressed |= {each: self._held[each] for each in request.progress if each in self._held}
             raise
 
         failures = {failure.receipt: ReceiptError.of(failure) for failure in response.failures}
@@ -371,6 +401,8 @@ class Session(Settler):
             self._resolve(delivery, failures.get(delivery.receipt))
         for failure in failures.values():
             self._lose(failure)
+        for receipt in response.cancelled:
+            self._cancel(receipt)
         if request.HasField("renewal"):
             self._on_renewed(sent_at, response)
 
@@ -379,9 +411,14 @@ class Session(Settler):
         settled: list[AsyncDelivery] = []
         acks: list[str] = []
         nacks: dict[Nack, list[str]] = {}
+        results: dict[str, bytes] = {}
+        results_bytes = 0
         for receipt, delivery in itertools.islice(self._pending.items(), SETTLEMENTS_MAX):
-            if len(nacks) == NACK_GROUPS_MAX:
+            if len(nacks) == NACK_GROUPS_MAX or results_bytes >= RESULTS_BYTES_MAX:
                 break
+            if delivery._result and delivery._nack is None:
+                results[receipt] = delivery._result
+                results_bytes += len(receipt) + len(delivery._result)
             settled.append(delivery)
             (acks if delivery._nack is None else nacks.setdefault(delivery._nack, [])).append(receipt)
         # LEAVING would requeue the messages whose settlements did not fit.
@@ -395,7 +432,12 @@ class Session(Settler):
             last_response=self._stream.last_response if self._stream else 0,
             acks=acks,
             nacks=[nack_request("", receipts, nack) for nack, receipts in nacks.items()],
+            results=results,
         )
+        for receipt in list(itertools.islice(self._progressed, PROGRESS_REPORTS_MAX)):
+            progress = self._progressed.pop(receipt)._take_progress()
+            if receipt in self._held:
+                request.progress[receipt] = progress
         if self._is_renewal_due and self._state != LEAVING:
             renewed = (
                 list(self._held) if self._auto_extend else [each.receipt for each in list(self._waiting)]

@@ -49,7 +49,10 @@ def status_error(status: Status, address: str) -> BbqError:
         )
         error.is_unprocessed, error._needs_person = status.is_refused, status.code not in _DOWN_CODES
         return error
-    return _CLASSES.get(status.code, errors.Internal)(
+    kind = _CLASSES.get(status.code, errors.Internal)
+    if info.reason == "MESSAGE_NOT_FOUND":
+        kind = errors.MessageNotFound
+    return kind(
         message,
         reason=info.reason,
         retry_after=None if retry is None else seconds(retry.retry_delay),

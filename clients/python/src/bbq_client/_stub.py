@@ -12,7 +12,7 @@ import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 from google.protobuf.message import Message as WireMessage
 
@@ -33,8 +33,16 @@ PRODUCERS_MAX = 1_000
 SHARED_MAX, SHARED_BYTES_MAX = 64, 16 * 1024
 
 Numbered = proto.PublishRequest | proto.TransactRequest
-# A receipt, its publish, and a future: the response if the shared call committed, None to go on alone.
-Member = tuple[str, proto.PublishRequest, asyncio.Future[proto.PublishResponse | None]]
+
+
+class Ack(NamedTuple):
+    receipt: str
+    # Empty if there is none.
+    result: bytes
+
+
+# An ack, its publish, and a future: the response if the shared call committed, None to go on alone.
+Member = tuple[Ack, proto.PublishRequest, asyncio.Future[proto.PublishResponse | None]]
 
 
 class Writes:
@@ -164,6 +172,10 @@ class QueueStub:
             return self._in_chunks(receipts, lambda chunk: proto.AckRequest(queue=queue, receipts=chunk))
         return self._in_chunks(receipts, lambda chunk: nack_request(queue, chunk, nack))
 
+    async def ack(self, queue: str, ack: Ack) -> list[ReceiptError]:
+        response: proto.AckResponse = await Call(self.rpc, _ack_request(queue, [ack]), self.deadline()).run()
+        return [ReceiptError.of(failure) for failure in response.failures]
+
     def extend(
         self, queue: str, receipts: Sequence[str], lease: Seconds | None
     ) -> Awaitable[list[ReceiptError]]:
@@ -186,24 +198,24 @@ class QueueStub:
         return failed
 
     async def ack_and_publish(
-        self, queue: str, receipt: str, publish: proto.PublishRequest
+        self, queue: str, ack: Ack, publish: proto.PublishRequest
     ) -> Sequence[proto.PublishResult]:
-        """Acks and publishes atomically. `receipt` is empty for a message of an at-most-once queue.
+        """Acks and publishes atomically. The receipt is empty for a message of an at-most-once queue.
 
         The transactions of one loop iteration share a call, which costs far more CPU time than a message. If
         the server refuses that call, each goes on alone, so that a stale receipt fails only its own.
         """
         deadline = self.deadline()
         with self.writes:
-            if receipt and publish.ByteSize() <= SHARED_BYTES_MAX:
+            if ack.receipt and publish.ByteSize() + len(ack.result) <= SHARED_BYTES_MAX:
                 key = queue, publish.queue, publish.topic, self.timeout
                 if key not in self._transactions:
                     self.rpc.loop.call_soon(self._share, key, queue, deadline)
                 committed: asyncio.Future[proto.PublishResponse | None] = self.rpc.loop.create_future()
-                self._transactions.setdefault(key, []).append((receipt, publish, committed))
+                self._transactions.setdefault(key, []).append((ack, publish, committed))
                 if (response := await committed) is not None:
                     return response.results
-            (alone,) = await self._transact(Call, queue, [receipt] if receipt else [], [publish], deadline)
+            (alone,) = await self._transact(Call, queue, [ack] if ack.receipt else [], [publish], deadline)
             return alone.results
 
     def _share(self, key: object, queue: str, deadline: float) -> None:
@@ -218,11 +230,11 @@ class QueueStub:
             task.add_done_callback(self._tasks.discard)
 
     async def _commit_shared(self, queue: str, members: list[Member], deadline: float) -> None:
-        receipts, publishes, futures = zip(*members, strict=True)
+        acks, publishes, futures = zip(*members, strict=True)
         outcomes: Sequence[proto.PublishResponse | BbqError | None]
         outcomes = [Closed("the event loop stopped during the call")] * len(members)
         try:
-            outcomes = await self._transact(_SharedCall, queue, receipts, publishes, deadline)
+            outcomes = await self._transact(_SharedCall, queue, acks, publishes, deadline)
         except BbqError as error:
             outcomes = [None if error.is_unprocessed else error] * len(members)
         finally:
@@ -238,12 +250,12 @@ class QueueStub:
         self,
         call: type[Call],
         queue: str,
-        receipts: Sequence[str],
+        acks: Sequence[Ack],
         publishes: Sequence[proto.PublishRequest],
         deadline: float,
     ) -> Sequence[proto.PublishResponse]:
-        acks = [proto.AckRequest(queue=queue, receipts=receipts)] if receipts else []
-        with self._numbered(request := proto.TransactRequest(acks=acks, publishes=publishes)):
+        request = proto.TransactRequest(acks=[_ack_request(queue, acks)] if acks else [], publishes=publishes)
+        with self._numbered(request):
             response: proto.TransactResponse = await call(self.rpc, request, deadline).run()
         if len(response.publishes) != len(publishes):
             raise Internal("the transaction's response does not have one result per publish")
@@ -263,6 +275,11 @@ def results_of(
     if len(response.results) != len(request.messages):
         raise Internal("the publish response does not have one result per message")
     return response.results
+
+
+def _ack_request(queue: str, acks: Sequence[Ack]) -> proto.AckRequest:
+    results = {ack.receipt: ack.result for ack in acks if ack.result}
+    return proto.AckRequest(queue=queue, receipts=[ack.receipt for ack in acks], results=results)
 
 
 def nack_request(queue: str, receipts: Sequence[str], nack: Nack) -> proto.NackRequest:

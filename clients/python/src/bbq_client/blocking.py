@@ -28,7 +28,8 @@ from ._threads import LoopThread, inherited_error
 from .client import BYTES_MAX, DEADLINE, AsyncClient
 from .delivery import Delivery
 from .errors import Closed, LoopStopped, ReceiptError
-from .message import Message, Nack, Published, Seconds, routes, to_wire
+from .jobs import Cancellation, MessageStatus
+from .message import Message, Nack, Published, Routes, Seconds, routes, to_wire
 from .profile import Profile
 from .publisher import AsyncPublisher, Pipeline, closed_error
 from .settings import ScheduleSettings, Settings
@@ -145,13 +146,13 @@ class Client:
             with suppress(Closed):
                 thread.run(_close(stream))
 
-    def publish(self, queue: str, message: Message | bytes | str) -> int:
-        """Publishes one message, waits for the confirmation and returns its sequence number."""
+    def publish(self, queue: str, message: Message | bytes | str) -> Published:
+        """Publishes one message, and waits for the confirmation: its `sequence`, and `duplicate`."""
         wire = to_wire(message)
         with _tracing.send(queue, [wire]) as span:
-            sequence = self._publish((queue, "", ""), wire).sequence
-            span.set_message_id(sequence)
-        return sequence
+            result = self._publish((queue, "", ""), wire)
+            span.set_message_id(result.sequence)
+        return Published(result.sequence, result.duplicate)
 
     def _publish(self, target: Target, message: proto.Message) -> proto.PublishResult:
         """Needs no task, and leaves as little as possible to the one thread that all callers share."""
@@ -161,9 +162,7 @@ class Client:
         """Publishes messages atomically and in order."""
         return self._run(self._client.publish_all(queue, messages))
 
-    def publish_to_topic(
-        self, topic: str, routing_key: str, message: Message | bytes | str
-    ) -> dict[str, int]:
+    def publish_to_topic(self, topic: str, routing_key: str, message: Message | bytes | str) -> Routes:
         """Publishes one message to a topic. Returns its sequence number in each queue that got it."""
         wire = to_wire(message)
         with _tracing.send(topic, [wire]):
@@ -171,7 +170,7 @@ class Client:
 
     def publish_all_to_topic(
         self, topic: str, routing_key: str, messages: Sequence[Message | bytes | str]
-    ) -> list[dict[str, int]]:
+    ) -> list[Routes]:
         """Publishes to a topic atomically. Returns, per message, its sequence number in each queue."""
         return self._run(self._client.publish_all_to_topic(topic, routing_key, messages))
 
@@ -243,6 +242,26 @@ class Client:
         """Extends leases to `lease` seconds from now. Returns an error for each rejected receipt."""
         return self._run(self._client.extend(queue, receipts, lease))
 
+    def get_message(self, queue: str, id: str) -> MessageStatus:
+        """Returns the status of the newest message with this id. Raises MessageNotFound."""
+        return self._run(self._client.get_message(queue, id))
+
+    def wait_for_message(self, queue: str, id: str, timeout: Seconds | None = None) -> MessageStatus:
+        """Returns the status once the message has finished. Raises TimeoutError after `timeout` seconds."""
+        return self._run(self._client.wait_for_message(queue, id, timeout))
+
+    def watch_message(self, queue: str, id: str) -> Iterator[MessageStatus]:
+        """Yields the message's status, and then each new one until it has finished."""
+        return self._iterate(self._client.watch_message(queue, id))
+
+    def cancel_message(self, queue: str, id: str) -> Cancellation:
+        """Removes a waiting message, or asks the worker of a running one to stop. Raises MessageNotFound."""
+        return self._run(self._client.cancel_message(queue, id))
+
+    def list_outcomes(self, queue: str, *, limit: int = 100) -> list[MessageStatus]:
+        """Returns up to `limit` outcomes of messages with an id, newest first and without their results."""
+        return self._run(self._client.list_outcomes(queue, limit=limit))
+
     def ensure_queue(self, name: str, **settings: Unpack[Settings]) -> None:
         """Creates the queue, or updates those of the given settings that differ."""
         self._run(self._client.ensure_queue(name, **settings))
@@ -288,6 +307,10 @@ class Client:
     def delete_schedule(self, name: str) -> None:
         """Deletes a schedule, but not the messages that it has published. Raises NotFound."""
         self._run(self._client.delete_schedule(name))
+
+    def run_schedule(self, name: str) -> Published:
+        """Publishes a schedule's message now, even if it is paused. Raises NotFound."""
+        return self._run(self._client.run_schedule(name))
 
     def list_failures(self, queue: str, *, group_id: str = "", search: str = "") -> list[proto.FailureGroup]:
         """Returns a queue's waiting retries and dead letters, grouped by error, largest group first."""

@@ -17,7 +17,7 @@ from typing import Any, Unpack
 
 from google.protobuf.message import Message as WireMessage
 
-from . import _process, _tracing, proto, settings
+from . import _process, _tracing, jobs, proto, settings
 from ._batcher import Limits, Target
 from ._handling import Handler, Middleware
 from ._native import Hub
@@ -29,7 +29,8 @@ from ._stub import QueueStub
 from ._threads import Bridge
 from .delivery import AsyncDelivery, Settler
 from .errors import AlreadyExists, Closed, ReceiptError
-from .message import Message, Nack, Published, Seconds, all_to_wire, duration, routes, to_wire
+from .jobs import Cancellation, MessageStatus
+from .message import Message, Nack, Published, Routes, Seconds, all_to_wire, duration, routes, to_wire
 from .profile import Profile
 from .publisher import AsyncPublisher, Pipeline
 from .subscription import AsyncSubscription
@@ -39,6 +40,8 @@ from .worker import GRACE, Worker
 DEADLINE = 30.0
 # The default size limit of a batch of published messages.
 BYTES_MAX = 256 * 1024
+# The server's limit on the items of a page.
+PAGE_SIZE_MAX = 1_000
 
 
 class AsyncClient:
@@ -164,17 +167,18 @@ class AsyncClient:
         finally:
             attempt.cancel()
 
-    async def publish(self, queue: str, message: Message | bytes | str) -> int:
-        """Publishes one message, waits for the confirmation and returns its sequence number.
+    async def publish(self, queue: str, message: Message | bytes | str) -> Published:
+        """Publishes one message, and waits for the confirmation: its `sequence`, and `duplicate`.
 
-        Concurrent publishes to the same queue share calls, and each keeps its own result and deadline. A
-        message that is cancelled or expires before it is put into a call is not stored.
+        Concurrent publishes to the same queue share calls, and each keeps its own result and deadline. Those
+        with one `ordering_key` or `id` keep their order. A message whose publish is cancelled or expires
+        before it is put into a call is not stored.
         """
         wire = to_wire(message)
         with _tracing.send(queue, [wire]) as span:
-            sequence = (await self._enqueue((queue, "", ""), wire)).sequence
-            span.set_message_id(sequence)
-        return sequence
+            result = await self._enqueue((queue, "", ""), wire)
+            span.set_message_id(result.sequence)
+        return Published(result.sequence, result.duplicate)
 
     def _enqueue(self, target: Target, message: proto.Message) -> asyncio.Future[proto.PublishResult]:
         return self._state.publish(target, message, self._deadline)
@@ -186,9 +190,7 @@ class AsyncClient:
             results = await self._stub.publish(proto.PublishRequest(queue=queue, messages=wires))
         return [Published(result.sequence, result.duplicate) for result in results]
 
-    async def publish_to_topic(
-        self, topic: str, routing_key: str, message: Message | bytes | str
-    ) -> dict[str, int]:
+    async def publish_to_topic(self, topic: str, routing_key: str, message: Message | bytes | str) -> Routes:
         """Publishes one message to a topic. Returns its sequence number in each queue that got it.
 
         Concurrent publishes with the same topic and routing key share calls; see `publish`.
@@ -199,7 +201,7 @@ class AsyncClient:
 
     async def publish_all_to_topic(
         self, topic: str, routing_key: str, messages: Sequence[Message | bytes | str]
-    ) -> list[dict[str, int]]:
+    ) -> list[Routes]:
         """Publishes to a topic atomically. Returns, per message, its sequence number in each queue."""
         wires = all_to_wire(messages)
         with _tracing.send(topic, wires, batch=True):
@@ -263,6 +265,11 @@ class AsyncClient:
         finished. It is nacked if either raises; see `Permanent`, `RetryAfter` and `Snooze`. A handler that is
         not a coroutine function runs in a thread and gets a blocking `Delivery`.
 
+        If the message has an id, what the handler returns is its result; see `AsyncDelivery.set_result`.
+        `cancel_message` raises CancelledError in an async handler, and a thread sees it in `is_cancelled`.
+        The lease is renewed until the handler ends. If it raises, the message is cancelled and nothing is
+        logged. If it returns, the message has succeeded.
+
         Unless `max_in_flight` is set, the server sends fast jobs ahead, about 15 ms of work. It recalls
         those that wait too long for a slot, without counting an attempt.
 
@@ -312,6 +319,8 @@ class AsyncClient:
             response = await self.call(request, deadline=self.deadline + request.wait.seconds + 1)
             settler = Settler(self._stub)
             deliveries = [AsyncDelivery(queue, wire, settler) for wire in response.deliveries]
+            for delivery in deliveries:
+                delivery._lease = lease
             span.record_deliveries(deliveries)
         return deliveries
 
@@ -333,6 +342,47 @@ class AsyncClient:
         Returns an error for each receipt that the server rejected.
         """
         return await self._stub.extend(queue, receipts, lease)
+
+    async def get_message(self, queue: str, id: str) -> MessageStatus:
+        """Returns the status of the newest message with this id.
+
+        Raises MessageNotFound if the id is unknown, or its outcome older than the `outcome_retention`. The
+        token name that published the message needs the grant `publish`, and any other `manage`.
+        """
+        return jobs.status_of((await self.call(proto.GetMessageRequest(queue=queue, id=id))).status)
+
+    async def wait_for_message(self, queue: str, id: str, timeout: Seconds | None = None) -> MessageStatus:
+        """Waits until the message has finished, in whatever way, and returns its status.
+
+        Raises TimeoutError after `timeout` seconds (None: no limit), which does not cancel the message. A
+        restart of the server is waited for, as by any call. See `get_message` for other errors.
+        """
+        return await jobs.wait_until_finished(self._stub, queue, id, timeout)
+
+    async def watch_message(self, queue: str, id: str) -> AsyncIterator[MessageStatus]:
+        """Yields the message's status, and then each new one until it has finished.
+
+        Changes in quick succession may be seen as one. See `get_message` for the errors.
+        """
+        async for status in jobs.watch(self._stub, queue, id):
+            yield status
+
+    async def cancel_message(self, queue: str, id: str) -> Cancellation:
+        """Removes a waiting message, or asks the worker of a running one to stop. See `get_message`."""
+        return jobs.cancellation_of(await self.call(proto.CancelMessageRequest(queue=queue, id=id)))
+
+    async def list_outcomes(self, queue: str, *, limit: int = 100) -> list[MessageStatus]:
+        """Returns up to `limit` outcomes of messages with an id, newest first and without their results."""
+        request = proto.ListOutcomesRequest(queue=queue)
+        outcomes: list[MessageStatus] = []
+        while len(outcomes) < limit:
+            request.page_size = min(limit - len(outcomes), PAGE_SIZE_MAX)
+            page: proto.ListOutcomesResponse = await self.call(request)
+            outcomes += map(jobs.status_of, page.outcomes)
+            if not page.next_page_token:
+                break
+            request.page_token = page.next_page_token
+        return outcomes
 
     async def ensure_queue(self, name: str, **given: Unpack[settings.Settings]) -> None:
         """Creates the queue, or updates those of the given settings that differ."""
@@ -407,6 +457,14 @@ class AsyncClient:
     async def delete_schedule(self, name: str) -> None:
         """Deletes a schedule, but not the messages that it has published. Raises NotFound."""
         await self.call(proto.DeleteScheduleRequest(name=name))
+
+    async def run_schedule(self, name: str) -> Published:
+        """Publishes a schedule's message now, even if it is paused. Raises NotFound.
+
+        It is a `duplicate` if the message has an `id` without `replace`, and the last run is unfinished.
+        """
+        response: proto.RunScheduleResponse = await self.call(proto.RunScheduleRequest(name=name))
+        return Published(response.sequence, response.duplicate)
 
     async def list_failures(
         self, queue: str, *, group_id: str = "", search: str = ""

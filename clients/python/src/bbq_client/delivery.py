@@ -9,17 +9,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
 from . import _log, _tracing, proto
-from ._stub import QueueStub
+from ._stub import Ack, QueueStub
 from ._tasks import Background
 from ._threads import Bridge, inherited_error
-from .errors import BbqError, Closed, DeadlineExceeded, FailedPrecondition, ReceiptError
-from .message import Message, Nack, Received, Seconds, routes, to_wire
+from .errors import BbqError, Closed, DeadlineExceeded, FailedPrecondition, InvalidArgument, ReceiptError
+from .jobs import PROGRESS_BYTES_MAX, RESULT_BYTES_MAX, encode_value
+from .message import Message, Nack, Published, Received, Routes, Seconds, duration, routes, to_wire
 
 Result = TypeVar("Result")
+
+# Seconds that a progress waits for a newer one before it is sent.
+PROGRESS_DELAY = 0.1
 
 
 class Settler:
@@ -27,6 +32,8 @@ class Settler:
 
     def __init__(self, stub: QueueStub) -> None:
         self.stub = stub
+        # The deliveries whose progress a task of `_send_progress` is sending.
+        self._reporting: set[AsyncDelivery] = set()
 
     def settle(self, delivery: AsyncDelivery) -> None:
         """Sends the delivery's ack or nack, and later calls its `_resolve`."""
@@ -37,11 +44,29 @@ class Settler:
     def release(self, delivery: AsyncDelivery) -> None:
         """Forgets a started delivery. Its lease is left to expire."""
 
+    def report_progress(self, delivery: AsyncDelivery) -> None:
+        """Sends what the delivery's `_take_progress` returns, soon."""
+        if delivery not in self._reporting:
+            self._reporting.add(delivery)
+            Background(partial(self._send_progress, delivery))
+
+    async def _send_progress(self, delivery: AsyncDelivery) -> None:
+        """Makes one call at a time, so that an older progress cannot overtake a newer one."""
+        while delivery._is_progress_due and not delivery.is_settled:
+            await asyncio.sleep(PROGRESS_DELAY)
+            # The ack reports a lost lease or a server that is out of reach.
+            with suppress(BbqError):
+                await delivery._extend({delivery.receipt: delivery._take_progress()})
+        self._reporting.discard(delivery)
+
     async def _call(self, delivery: AsyncDelivery) -> None:
         errors: Sequence[BbqError]
         try:
             with _tracing.use_context(delivery._span.context):
-                errors = await self.stub.settle(delivery.queue, [delivery.receipt], delivery._nack)
+                if delivery._nack is None:
+                    errors = await self.stub.ack(delivery.queue, Ack(delivery.receipt, delivery._result))
+                else:
+                    errors = await self.stub.settle(delivery.queue, [delivery.receipt], delivery._nack)
         except BbqError as error:
             errors = [error]
         # One that failed because the client was closed stays counted, for the report of the backlog.
@@ -59,10 +84,12 @@ class AsyncDelivery(Received):
     Attributes:
         is_settled: Whether an ack or nack has been started on this object.
         is_lost: Whether work on the message should stop, because another consumer may get it.
+        is_cancelled: Whether `cancel_message` has asked to stop. The lease goes on: an ack still counts, and
+            any nack ends the message as cancelled. After `receive`, `extend` and `report_progress` update it.
     """
 
     # The defaults are in the class, because a worker creates many deliveries and changes little in each.
-    is_settled = is_lost = False
+    is_settled = is_lost = is_cancelled = False
     # Its place in the order in which messages arrived.
     _arrival = 0
     # The settlement: None for an ack.
@@ -77,6 +104,13 @@ class AsyncDelivery(Received):
     _is_abandoned = False
     # Cancels the handler that is working on this delivery, and takes the reason.
     _on_cancel: Callable[[str], None] | None = None
+    # The task that is awaiting the handler, and that `cancel_message` interrupts.
+    _handler_task: asyncio.Task[Any] | None = None
+    _result = _progress = b""
+    # Whether the settler has been told of a progress, and has not taken it yet.
+    _is_progress_due = False
+    # The duration that `receive` or the last `extend` asked for. A progress renews the lease for as long.
+    _lease: Seconds | None = None
 
     def __init__(self, queue: str, wire: proto.Delivery, settler: Settler) -> None:
         super().__init__(queue, wire)
@@ -115,16 +149,53 @@ class AsyncDelivery(Received):
         """Extends the lease to `lease` seconds from now. Raises ReceiptError if it is lost."""
         self._check_process()
         if self.receipt:
-            for failed in await self._settler.stub.extend(self.queue, [self.receipt], lease):
-                raise failed
+            self._lease = lease
+            await self._extend({})
 
-    async def ack_and_publish(self, queue: str, *messages: Message | bytes | str) -> None:
+    def set_result(self, value: object) -> None:
+        """Sets the result that the ack will carry. In `work`, the handler can return it instead.
+
+        Bytes are sent as they are, a str as UTF-8, and anything else as JSON; None is no result. It never
+        raises: a value that cannot be encoded or exceeds 16 KiB is logged, and is not kept. It has no effect
+        on a message without an id, or on one that is settled.
+        """
+        if not self.id or self.is_settled:
+            return
+        self._result = b""
+        try:
+            encoded = b"" if value is None else encode_value(value)
+        except Exception as error:
+            line = "%s: the result of message %d cannot be encoded, and is not kept"
+            return _log.warning(line, self.queue, self.sequence, error=error)
+        if len(encoded) > RESULT_BYTES_MAX:
+            line = "%s: the result of message %d has %d bytes, and is not kept; the limit is %d"
+            _log.warning(line, self.queue, self.sequence, len(encoded), RESULT_BYTES_MAX)
+        # One byte too many makes the server record that the result was dropped.
+        self._result = encoded[: RESULT_BYTES_MAX + 1]
+
+    def report_progress(self, value: object) -> None:
+        """Sets the progress that `get_message` shows, encoded like a result. It does not wait.
+
+        The latest value is sent after 0.1 s. Raises InvalidArgument if it cannot be encoded or exceeds 1 KiB.
+        It has no effect on a message without an id. After `receive`, it also renews the lease.
+        """
+        self._check_process()
+        if self._store_progress(value):
+            self._settler.report_progress(self)
+
+    def raise_if_cancelled(self) -> None:
+        """Raises `asyncio.CancelledError` if `is_cancelled`. In a handler, that ends the job as cancelled."""
+        if self.is_cancelled:
+            raise asyncio.CancelledError("the message was cancelled")
+
+    async def ack_and_publish(self, queue: str, *messages: Message | bytes | str) -> list[Published]:
         """Atomically acks this message and publishes to `queue`. On failure the delivery stays unsettled."""
-        await self._transact(proto.PublishRequest(queue=queue, messages=map(to_wire, messages)))
+        results = await self._transact(proto.PublishRequest(queue=queue, messages=map(to_wire, messages)))
+        return [Published(result.sequence, result.duplicate) for result in results]
 
     async def ack_and_publish_to_topic(
         self, topic: str, routing_key: str, *messages: Message | bytes | str
-    ) -> list[dict[str, int]]:
+    ) -> list[Routes]:
         """Like `ack_and_publish`. Returns, per message, its sequence number in each queue that got it."""
         publish = proto.PublishRequest(topic=topic, routing_key=routing_key, messages=map(to_wire, messages))
         return routes(await self._transact(publish))
@@ -132,6 +203,36 @@ class AsyncDelivery(Received):
     def _check_process(self) -> None:
         if self._settler.stub.process.is_inherited:
             raise inherited_error()
+
+    def _store_progress(self, value: object) -> bool:
+        """Returns whether the settler has to be told. Thread-safe."""
+        try:
+            encoded = encode_value(value)
+        except (ValueError, TypeError, RecursionError) as error:
+            raise InvalidArgument(f"the progress cannot be encoded: {error}") from error
+        if len(encoded) > PROGRESS_BYTES_MAX:
+            raise InvalidArgument(f"the progress has {len(encoded)} bytes; the limit is {PROGRESS_BYTES_MAX}")
+        self._progress = encoded
+        if self._is_progress_due or self.is_settled or not self.id or not self.receipt:
+            return False
+        self._is_progress_due = True
+        return True
+
+    def _take_progress(self) -> bytes:
+        # Reset first, so that a progress that a thread stores from now on is announced again.
+        self._is_progress_due = False
+        return self._progress
+
+    async def _extend(self, progress: dict[str, bytes]) -> None:
+        stub = self._settler.stub
+        request = proto.ExtendRequest(
+            queue=self.queue, receipts=[self.receipt], lease_duration=duration(self._lease), progress=progress
+        )
+        response: proto.ExtendResponse = await stub.call(request, stub.timeout)
+        if response.cancelled:
+            self._request_cancel()
+        for failure in response.failures:
+            raise ReceiptError.of(failure)
 
     async def _transact(self, publish: proto.PublishRequest) -> Sequence[proto.PublishResult]:
         self._check_process()
@@ -141,7 +242,8 @@ class AsyncDelivery(Received):
         self.is_settled, span = True, _tracing.settle("ack", self)
         try:
             with _tracing.send(publish.queue or publish.topic, publish.messages, batch=True):
-                results = await self._settler.stub.ack_and_publish(self.queue, self.receipt, publish)
+                ack = Ack(self.receipt, self._result)
+                results = await self._settler.stub.ack_and_publish(self.queue, ack, publish)
         except BaseException as error:
             span.end(error)
             self.is_settled = False
@@ -226,6 +328,14 @@ class AsyncDelivery(Received):
         if not self.is_settled:
             self._cancel(why)
 
+    def _request_cancel(self) -> None:
+        """Passes on a `cancel_message`, which the server repeats with each renewal."""
+        if not self.is_cancelled:
+            self.is_cancelled = True
+            # A handler that is settling its message has done its work.
+            if self._handler_task is not None and not self.is_settled:
+                self._handler_task.cancel()
+
     def _cancel(self, why: str) -> None:
         was_lost, self.is_lost = self.is_lost, True
         # Read once, because the handler's thread may reset it.
@@ -258,8 +368,13 @@ class Delivery(Received):
 
     @property
     def is_lost(self) -> bool:
-        """Whether the handler is cancelled. Returning or raising then settles nothing."""
+        """Whether the lease is lost or the grace period over. Returning or raising then settles nothing."""
         return self._delivery.is_lost
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether `cancel_message` has asked to stop. Raise to do so: returning still counts as a success."""
+        return self._delivery.is_cancelled
 
     def _run(self, call: Coroutine[Any, Any, Result]) -> Result:
         return self._bridge.run(call)
@@ -292,12 +407,27 @@ class Delivery(Received):
         """See `AsyncDelivery.extend`."""
         return self._run(self._delivery.extend(lease))
 
-    def ack_and_publish(self, queue: str, *messages: Message | bytes | str) -> None:
+    def set_result(self, value: object) -> None:
+        """See `AsyncDelivery.set_result`."""
+        if not self._is_acked:
+            self._delivery.set_result(value)
+
+    def report_progress(self, value: object) -> None:
+        """See `AsyncDelivery.report_progress`."""
+        if self._delivery._store_progress(value):
+            with suppress(Closed):
+                self._bridge.call_soon(self._delivery._settler.report_progress, self._delivery)
+
+    def raise_if_cancelled(self) -> None:
+        """See `AsyncDelivery.raise_if_cancelled`."""
+        self._delivery.raise_if_cancelled()
+
+    def ack_and_publish(self, queue: str, *messages: Message | bytes | str) -> list[Published]:
         """See `AsyncDelivery.ack_and_publish`."""
         return self._run(self._delivery.ack_and_publish(queue, *messages))
 
     def ack_and_publish_to_topic(
         self, topic: str, routing_key: str, *messages: Message | bytes | str
-    ) -> list[dict[str, int]]:
+    ) -> list[Routes]:
         """See `AsyncDelivery.ack_and_publish_to_topic`."""
         return self._run(self._delivery.ack_and_publish_to_topic(topic, routing_key, *messages))

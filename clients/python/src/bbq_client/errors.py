@@ -20,6 +20,7 @@ __all__ = [
     "Internal",
     "InvalidArgument",
     "InvalidJson",
+    "MessageNotFound",
     "NotFound",
     "Permanent",
     "PermissionDenied",
@@ -81,10 +82,14 @@ class BbqError(Exception):
 
 
 class NotFound(BbqError):
-    """The queue, topic, schedule or token does not exist."""
+    """The queue, topic, schedule, token or message does not exist."""
 
     code = "NOT_FOUND"
     _implies_unprocessed = True
+
+
+class MessageNotFound(NotFound):
+    """The queue knows no message with this id: there was none, or its outcome is no longer kept."""
 
 
 class AlreadyExists(BbqError):

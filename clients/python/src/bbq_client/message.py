@@ -12,6 +12,7 @@ from datetime import datetime, timedelta, timezone
 from typing import Any, TypedDict, TypeVar, Unpack, overload
 
 from google.protobuf.duration_pb2 import Duration
+from google.protobuf.timestamp_pb2 import Timestamp
 
 from . import _json, proto
 from .errors import InvalidArgument, InvalidJson
@@ -48,6 +49,17 @@ def seconds(time: Seconds | Duration) -> float:
     return time
 
 
+def _timestamp(time: datetime | None) -> Timestamp | None:
+    if time is None:
+        return None
+    _check_type("deliver_at", time, datetime)
+    if time.utcoffset() is None:
+        raise ValueError("deliver_at has no time zone; give it a tzinfo, such as timezone.utc")
+    wire = Timestamp()
+    wire.FromDatetime(time.astimezone(timezone.utc))
+    return wire
+
+
 class MessageOptions(TypedDict, total=False):
     """The fields of `Message` other than its body."""
 
@@ -58,6 +70,9 @@ class MessageOptions(TypedDict, total=False):
     time_to_live: Seconds | None
     deduplication_id: str
     fairness_key: str
+    id: str
+    replace: bool
+    deliver_at: datetime | None
 
 
 @dataclass(slots=True)
@@ -69,11 +84,17 @@ class Message:
         attributes: Metadata: at most 64 entries and 64 KiB. Keys that start with `bbq-` are reserved.
         ordering_key: In a `by_key` queue, messages with the same key keep their order. At most 256 bytes.
         priority: 0 to 9; higher is delivered first.
-        delay: The time before the message becomes deliverable. None: no delay.
+        delay: The time before the message becomes deliverable: at most 10 years. None: no delay.
         time_to_live: How long the message may wait for delivery. None: the queue's setting.
-        deduplication_id: Messages with the same id are stored once within the queue's deduplication window.
+        deduplication_id: Messages that share it are stored once within the queue's deduplication window.
         fairness_key: In an `unordered` queue, a key with many waiting messages does not delay those with
             few. At most 256 bytes.
+        id: Names the message within its queue, for `get_message` and `cancel_message`. At most 256 bytes.
+            While a message with this id is unfinished, another is not stored, and is a `duplicate`.
+        replace: Store the message even then. It takes the place of a waiting one, or waits for a running one,
+            which gets no further attempt. Needs an `id`.
+        deliver_at: When the message becomes deliverable, instead of `delay`: a datetime with a time zone, at
+            most 10 years ahead. A time in the past means now.
     """
 
     body: bytes | str
@@ -84,6 +105,9 @@ class Message:
     time_to_live: Seconds | None = None
     deduplication_id: str = ""
     fairness_key: str = ""
+    id: str = ""
+    replace: bool = False
+    deliver_at: datetime | None = None
 
     @classmethod
     def json(cls, value: object, **options: Unpack[MessageOptions]) -> Message:
@@ -117,6 +141,9 @@ def to_wire(given: Message | bytes | str) -> proto.Message:
             time_to_live=duration(given.time_to_live),
             deduplication_id=given.deduplication_id,
             fairness_key=given.fairness_key,
+            id=given.id,
+            if_exists=proto.IF_EXISTS_REPLACE if given.replace else None,
+            deliver_at=_timestamp(given.deliver_at),
         )
     except (ValueError, TypeError, OverflowError) as error:
         raise InvalidArgument(f"the message cannot be encoded: {error}; nothing was stored") from error
@@ -137,10 +164,12 @@ def _check(message: object) -> None:
     _check_type("priority", message.priority, int)
     _check_type("deduplication_id", message.deduplication_id, str)
     _check_type("fairness_key", message.fairness_key, str)
+    _check_type("id", message.id, str)
+    _check_type("replace", message.replace, bool)
 
 
 def _check_type(name: str, value: object, expected: type) -> None:
-    if isinstance(value, bool) or not isinstance(value, expected):
+    if (isinstance(value, bool) and expected is int) or not isinstance(value, expected):
         raise TypeError(f"{name} must be {expected.__name__}, got {_type_name(value)}")
 
 
@@ -159,15 +188,43 @@ def all_to_wire(given: Sequence[Message | bytes | str]) -> list[proto.Message]:
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """A publish confirmation. If `duplicate`, `sequence` is that of the earlier message with the same id."""
+    """A publish confirmation.
+
+    Attributes:
+        sequence: The message's number in its queue. For a duplicate, that of the earlier message.
+        duplicate: Nothing was stored: the `deduplication_id` was known, or the `id` is in use.
+    """
 
     sequence: int
     duplicate: bool
 
 
-def routes(results: Iterable[proto.PublishResult]) -> list[dict[str, int]]:
-    """Per message published to a topic: the queues that got it, with its sequence number in each."""
-    return [{route.queue: route.sequence for route in result.routed} for result in results]
+class Routes(dict[str, int]):
+    """The confirmation of a publish to a topic: the message's sequence number in each matching queue.
+
+    Attributes:
+        duplicate: Nothing was stored, because the message is a duplicate in all of them; see `Published`.
+    """
+
+    duplicate = False
+
+
+def routes(results: Iterable[proto.PublishResult]) -> list[Routes]:
+    """Converts the results of a publish to a topic, one per message."""
+    converted = []
+    for result in results:
+        converted.append(queues := Routes((route.queue, route.sequence) for route in result.routed))
+        queues.duplicate = result.duplicate
+    return converted
+
+
+def parse_json(name: str, data: bytes, kind: object) -> Any:
+    """Raises InvalidJson, which calls the data `name`."""
+    try:
+        return _json.decode(data, kind)
+    except (ValueError, RecursionError) as error:
+        wanted = "JSON" if kind is object else f"JSON of type {getattr(kind, '__name__', kind)}"
+        raise InvalidJson(f"the {name} is not valid {wanted}: {error}") from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,11 +283,12 @@ class Received:
         `kind` is a dataclass, a TypedDict, a pydantic model or an annotation such as `list[int]`. Unknown
         keys are ignored. Raises InvalidJson, which makes the message a dead letter unless it is caught.
         """
-        try:
-            return _json.decode(self.body, kind)
-        except (ValueError, RecursionError) as error:
-            wanted = "JSON" if kind is object else f"JSON of type {getattr(kind, '__name__', kind)}"
-            raise InvalidJson(f"the body is not valid {wanted}: {error}") from None
+        return parse_json("body", self.body, kind)
+
+    @property
+    def id(self) -> str:
+        """The id that the publisher gave the message; empty if none."""
+        return self._wire.message.id
 
     @property
     def attributes(self) -> dict[str, str]:

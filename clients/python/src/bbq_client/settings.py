@@ -50,7 +50,8 @@ class CircuitBreaker:
 class ScheduleSettings(TypedDict, total=False):
     """A schedule's optional settings. An omitted setting keeps its value or default."""
 
-    # At most 16 KiB, without a `deduplication_id`. Default: an empty message.
+    # At most 16 KiB, without a `deduplication_id` or `deliver_at`. With an `id`, runs never overlap: a time
+    # is skipped while the last run is unfinished or, with `replace`, one run waits. Default: empty.
     message: Message | bytes | str
     # An IANA time zone, such as Europe/Berlin. Default: UTC.
     time_zone: str
@@ -83,6 +84,8 @@ class Settings(TypedDict, total=False):
     delay: Seconds
     discard_dead_letters: bool
     dead_letter_expired: bool
+    # How long the outcome of a message with an id is kept: 1 s to 365 days. Default: 3 days.
+    outcome_retention: Seconds
     # None removes the rate limit or the circuit breaker, and 0 the limit per `fairness_key`.
     rate_limit: RateLimit | None
     max_in_flight_per_key: int
@@ -95,7 +98,14 @@ _ENUMS = {
     "durability": proto.Durability,
     "overflow": proto.Overflow,
 }
-_DURATIONS = ("lease_duration", "time_to_live", "deduplication_window", "processing_timeout", "delay")
+_DURATIONS = (
+    "lease_duration",
+    "time_to_live",
+    "deduplication_window",
+    "processing_timeout",
+    "delay",
+    "outcome_retention",
+)
 
 
 def to_wire(settings: Settings) -> proto.QueueSettings:

@@ -18,18 +18,17 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Literal, TypedDict, Unpack
+from typing import Any, Literal, TypedDict, Unpack
 
 from . import _process, proto
 from ._handling import Handler, Handling, Middleware, steps_of
 from ._native import Hub
-from ._stub import QueueStub
+from ._stub import Ack, QueueStub
 from ._threads import Bridge, HandlerThreads, LoopThread
 from .blocking import Client
 from .client import DEADLINE
 from .delivery import AsyncDelivery, Delivery, Settler
-from .errors import ReceiptError
-from .message import Message, Received, Seconds, seconds, to_wire
+from .message import Message, Received, seconds, to_wire
 from .profile import Profile
 
 __all__ = [
@@ -72,6 +71,8 @@ class Outcome:
         delay: That of a nack or a snooze, in seconds. None: the queue's backoff.
         published: The messages that were published with the ack.
         extensions: The seconds of each `extend`.
+        result: The encoded result of the ack. Only a message with an id has one.
+        progress: The latest encoded progress. Only a message with an id has one.
         error: After `run_handler`, the exception that ended the handler or its middleware.
     """
 
@@ -81,6 +82,8 @@ class Outcome:
     published: list[Publication] = field(default_factory=list)
     extensions: list[float] = field(default_factory=list)
     error: BaseException | None = None
+    result: bytes = b""
+    progress: bytes = b""
 
 
 class DeliveryOptions(TypedDict, total=False):
@@ -105,15 +108,17 @@ class _Recorder(QueueStub):
         self.timeout, self.process, self.outcome = DEADLINE, _process.current(), Outcome()
 
     async def ack_and_publish(
-        self, queue: str, receipt: str, publish: proto.PublishRequest
+        self, queue: str, ack: Ack, publish: proto.PublishRequest
     ) -> Sequence[proto.PublishResult]:
         self.outcome.kind = "acked"
+        self.outcome.result = ack.result
         self.outcome.published = [Publication(publish, message) for message in publish.messages]
         return [proto.PublishResult() for _ in publish.messages]
 
-    async def extend(self, queue: str, receipts: Sequence[str], lease: Seconds | None) -> list[ReceiptError]:
-        self.outcome.extensions.append(seconds(lease or 0))
-        return []
+    async def call(self, request: Any, timeout: float) -> proto.ExtendResponse:
+        """A delivery uses this only to extend its lease."""
+        self.outcome.extensions.append(seconds(request.lease_duration))
+        return proto.ExtendResponse()
 
 
 class _RecordingSettler(Settler):
@@ -123,10 +128,14 @@ class _RecordingSettler(Settler):
         outcome, nack = self.stub.outcome, delivery._nack
         if nack is None:
             outcome.kind = "acked"
+            outcome.result = delivery._result
         else:
             outcome.kind = "dead_lettered" if nack.dead_letter else "snoozed" if nack.snooze else "nacked"
             outcome.reason, outcome.delay = nack.reason, None if nack.delay is None else seconds(nack.delay)
         delivery._resolve(None)
+
+    def report_progress(self, delivery: AsyncDelivery) -> None:
+        self.stub.outcome.progress = delivery._take_progress()
 
 
 class AsyncRecordingDelivery(AsyncDelivery):

@@ -319,6 +319,24 @@ class Failure(_message.Message):
     failed_at: _timestamp_pb2.Timestamp
     def __init__(self, error: _Optional[str] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., failed_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
+class ListOutcomesRequest(_message.Message):
+    __slots__ = ("queue", "page_size", "page_token")
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    queue: str
+    page_size: int
+    page_token: str
+    def __init__(self, queue: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+
+class ListOutcomesResponse(_message.Message):
+    __slots__ = ("outcomes", "next_page_token")
+    OUTCOMES_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    outcomes: _containers.RepeatedCompositeFieldContainer[_message_pb2.MessageStatus]
+    next_page_token: str
+    def __init__(self, outcomes: _Optional[_Iterable[_Union[_message_pb2.MessageStatus, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+
 class ListLeasesRequest(_message.Message):
     __slots__ = ("queue", "page_size", "page_token")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
@@ -819,6 +837,20 @@ class DeleteScheduleRequest(_message.Message):
 class DeleteScheduleResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class RunScheduleRequest(_message.Message):
+    __slots__ = ("name",)
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    def __init__(self, name: _Optional[str] = ...) -> None: ...
+
+class RunScheduleResponse(_message.Message):
+    __slots__ = ("sequence", "duplicate")
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    DUPLICATE_FIELD_NUMBER: _ClassVar[int]
+    sequence: int
+    duplicate: bool
+    def __init__(self, sequence: _Optional[int] = ..., duplicate: bool = ...) -> None: ...
 
 class GetStatsHistoryRequest(_message.Message):
     __slots__ = ("queue",)

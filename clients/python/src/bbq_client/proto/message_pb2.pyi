@@ -8,6 +8,26 @@ from typing import ClassVar as _ClassVar, Mapping as _Mapping, Optional as _Opti
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class IfExists(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    IF_EXISTS_UNSPECIFIED: _ClassVar[IfExists]
+    IF_EXISTS_KEEP: _ClassVar[IfExists]
+    IF_EXISTS_REPLACE: _ClassVar[IfExists]
+
+class JobState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    JOB_STATE_UNSPECIFIED: _ClassVar[JobState]
+    JOB_STATE_SCHEDULED: _ClassVar[JobState]
+    JOB_STATE_READY: _ClassVar[JobState]
+    JOB_STATE_RUNNING: _ClassVar[JobState]
+    JOB_STATE_RETRYING: _ClassVar[JobState]
+    JOB_STATE_SUCCEEDED: _ClassVar[JobState]
+    JOB_STATE_DEAD: _ClassVar[JobState]
+    JOB_STATE_CANCELLED: _ClassVar[JobState]
+    JOB_STATE_EXPIRED: _ClassVar[JobState]
+    JOB_STATE_DROPPED: _ClassVar[JobState]
+    JOB_STATE_REPLACED: _ClassVar[JobState]
+
 class ReceiptFailureReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     RECEIPT_FAILURE_REASON_UNSPECIFIED: _ClassVar[ReceiptFailureReason]
@@ -17,6 +37,20 @@ class ReceiptFailureReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     RECEIPT_FAILURE_REASON_INVALID: _ClassVar[ReceiptFailureReason]
     RECEIPT_FAILURE_REASON_DEAD_LETTERED: _ClassVar[ReceiptFailureReason]
     RECEIPT_FAILURE_REASON_TIMED_OUT: _ClassVar[ReceiptFailureReason]
+IF_EXISTS_UNSPECIFIED: IfExists
+IF_EXISTS_KEEP: IfExists
+IF_EXISTS_REPLACE: IfExists
+JOB_STATE_UNSPECIFIED: JobState
+JOB_STATE_SCHEDULED: JobState
+JOB_STATE_READY: JobState
+JOB_STATE_RUNNING: JobState
+JOB_STATE_RETRYING: JobState
+JOB_STATE_SUCCEEDED: JobState
+JOB_STATE_DEAD: JobState
+JOB_STATE_CANCELLED: JobState
+JOB_STATE_EXPIRED: JobState
+JOB_STATE_DROPPED: JobState
+JOB_STATE_REPLACED: JobState
 RECEIPT_FAILURE_REASON_UNSPECIFIED: ReceiptFailureReason
 RECEIPT_FAILURE_REASON_SUPERSEDED: ReceiptFailureReason
 RECEIPT_FAILURE_REASON_EXPIRED: ReceiptFailureReason
@@ -26,7 +60,7 @@ RECEIPT_FAILURE_REASON_DEAD_LETTERED: ReceiptFailureReason
 RECEIPT_FAILURE_REASON_TIMED_OUT: ReceiptFailureReason
 
 class Message(_message.Message):
-    __slots__ = ("body", "attributes", "ordering_key", "priority", "delay", "time_to_live", "deduplication_id", "fairness_key")
+    __slots__ = ("body", "attributes", "ordering_key", "priority", "delay", "time_to_live", "deduplication_id", "fairness_key", "id", "if_exists", "deliver_at")
     class AttributesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -42,6 +76,9 @@ class Message(_message.Message):
     TIME_TO_LIVE_FIELD_NUMBER: _ClassVar[int]
     DEDUPLICATION_ID_FIELD_NUMBER: _ClassVar[int]
     FAIRNESS_KEY_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    IF_EXISTS_FIELD_NUMBER: _ClassVar[int]
+    DELIVER_AT_FIELD_NUMBER: _ClassVar[int]
     body: bytes
     attributes: _containers.ScalarMap[str, str]
     ordering_key: str
@@ -50,7 +87,44 @@ class Message(_message.Message):
     time_to_live: _duration_pb2.Duration
     deduplication_id: str
     fairness_key: str
-    def __init__(self, body: _Optional[bytes] = ..., attributes: _Optional[_Mapping[str, str]] = ..., ordering_key: _Optional[str] = ..., priority: _Optional[int] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., time_to_live: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., deduplication_id: _Optional[str] = ..., fairness_key: _Optional[str] = ...) -> None: ...
+    id: str
+    if_exists: IfExists
+    deliver_at: _timestamp_pb2.Timestamp
+    def __init__(self, body: _Optional[bytes] = ..., attributes: _Optional[_Mapping[str, str]] = ..., ordering_key: _Optional[str] = ..., priority: _Optional[int] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., time_to_live: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., deduplication_id: _Optional[str] = ..., fairness_key: _Optional[str] = ..., id: _Optional[str] = ..., if_exists: _Optional[_Union[IfExists, str]] = ..., deliver_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+
+class MessageStatus(_message.Message):
+    __slots__ = ("id", "state", "sequence", "published_at", "ready_at", "started_at", "finished_at", "attempts", "last_error", "progress", "result", "result_dropped", "cancel_requested", "drop_reason", "version")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    PUBLISHED_AT_FIELD_NUMBER: _ClassVar[int]
+    READY_AT_FIELD_NUMBER: _ClassVar[int]
+    STARTED_AT_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_AT_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
+    LAST_ERROR_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    RESULT_FIELD_NUMBER: _ClassVar[int]
+    RESULT_DROPPED_FIELD_NUMBER: _ClassVar[int]
+    CANCEL_REQUESTED_FIELD_NUMBER: _ClassVar[int]
+    DROP_REASON_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    state: JobState
+    sequence: int
+    published_at: _timestamp_pb2.Timestamp
+    ready_at: _timestamp_pb2.Timestamp
+    started_at: _timestamp_pb2.Timestamp
+    finished_at: _timestamp_pb2.Timestamp
+    attempts: int
+    last_error: str
+    progress: bytes
+    result: bytes
+    result_dropped: bool
+    cancel_requested: bool
+    drop_reason: str
+    version: int
+    def __init__(self, id: _Optional[str] = ..., state: _Optional[_Union[JobState, str]] = ..., sequence: _Optional[int] = ..., published_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., ready_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., started_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., finished_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., attempts: _Optional[int] = ..., last_error: _Optional[str] = ..., progress: _Optional[bytes] = ..., result: _Optional[bytes] = ..., result_dropped: bool = ..., cancel_requested: bool = ..., drop_reason: _Optional[str] = ..., version: _Optional[int] = ...) -> None: ...
 
 class Delivery(_message.Message):
     __slots__ = ("receipt", "sequence", "attempt", "published_at", "lease_expires_at", "message", "lease_remaining", "last_attempt", "lease_duration", "ack_first")

@@ -14,10 +14,21 @@ class WorkerState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     WORKER_STATE_WORKING: _ClassVar[WorkerState]
     WORKER_STATE_DRAINING: _ClassVar[WorkerState]
     WORKER_STATE_LEAVING: _ClassVar[WorkerState]
+
+class CancelResult(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    CANCEL_RESULT_UNSPECIFIED: _ClassVar[CancelResult]
+    CANCEL_RESULT_CANCELLED: _ClassVar[CancelResult]
+    CANCEL_RESULT_REQUESTED: _ClassVar[CancelResult]
+    CANCEL_RESULT_TOO_LATE: _ClassVar[CancelResult]
 WORKER_STATE_UNSPECIFIED: WorkerState
 WORKER_STATE_WORKING: WorkerState
 WORKER_STATE_DRAINING: WorkerState
 WORKER_STATE_LEAVING: WorkerState
+CANCEL_RESULT_UNSPECIFIED: CancelResult
+CANCEL_RESULT_CANCELLED: CancelResult
+CANCEL_RESULT_REQUESTED: CancelResult
+CANCEL_RESULT_TOO_LATE: CancelResult
 
 class PublishRequest(_message.Message):
     __slots__ = ("queue", "topic", "routing_key", "messages", "producer_id", "request_sequence", "first_unconfirmed_sequence", "independent")
@@ -117,19 +128,35 @@ class WorkerStatus(_message.Message):
     def __init__(self, state: _Optional[_Union[WorkerState, str]] = ..., busy_slots: _Optional[int] = ...) -> None: ...
 
 class SubscribeResponse(_message.Message):
-    __slots__ = ("deliveries", "lost", "number", "recall")
+    __slots__ = ("deliveries", "lost", "number", "recall", "cancelled")
     DELIVERIES_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     RECALL_FIELD_NUMBER: _ClassVar[int]
+    CANCELLED_FIELD_NUMBER: _ClassVar[int]
     deliveries: _containers.RepeatedCompositeFieldContainer[_message_pb2.Delivery]
     lost: _containers.RepeatedCompositeFieldContainer[_message_pb2.ReceiptFailure]
     number: int
     recall: bool
-    def __init__(self, deliveries: _Optional[_Iterable[_Union[_message_pb2.Delivery, _Mapping]]] = ..., lost: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ..., number: _Optional[int] = ..., recall: bool = ...) -> None: ...
+    cancelled: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, deliveries: _Optional[_Iterable[_Union[_message_pb2.Delivery, _Mapping]]] = ..., lost: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ..., number: _Optional[int] = ..., recall: bool = ..., cancelled: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
-    __slots__ = ("queue", "session", "number", "status", "last_response", "acks", "nacks", "renewal")
+    __slots__ = ("queue", "session", "number", "status", "last_response", "acks", "nacks", "renewal", "results", "progress")
+    class ResultsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bytes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
+    class ProgressEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bytes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
@@ -138,6 +165,8 @@ class HeartbeatRequest(_message.Message):
     ACKS_FIELD_NUMBER: _ClassVar[int]
     NACKS_FIELD_NUMBER: _ClassVar[int]
     RENEWAL_FIELD_NUMBER: _ClassVar[int]
+    RESULTS_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
     queue: str
     session: str
     number: int
@@ -146,7 +175,9 @@ class HeartbeatRequest(_message.Message):
     acks: _containers.RepeatedScalarFieldContainer[str]
     nacks: _containers.RepeatedCompositeFieldContainer[NackRequest]
     renewal: Renewal
-    def __init__(self, queue: _Optional[str] = ..., session: _Optional[str] = ..., number: _Optional[int] = ..., status: _Optional[_Union[WorkerStatus, _Mapping]] = ..., last_response: _Optional[int] = ..., acks: _Optional[_Iterable[str]] = ..., nacks: _Optional[_Iterable[_Union[NackRequest, _Mapping]]] = ..., renewal: _Optional[_Union[Renewal, _Mapping]] = ...) -> None: ...
+    results: _containers.ScalarMap[str, bytes]
+    progress: _containers.ScalarMap[str, bytes]
+    def __init__(self, queue: _Optional[str] = ..., session: _Optional[str] = ..., number: _Optional[int] = ..., status: _Optional[_Union[WorkerStatus, _Mapping]] = ..., last_response: _Optional[int] = ..., acks: _Optional[_Iterable[str]] = ..., nacks: _Optional[_Iterable[_Union[NackRequest, _Mapping]]] = ..., renewal: _Optional[_Union[Renewal, _Mapping]] = ..., results: _Optional[_Mapping[str, bytes]] = ..., progress: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class Renewal(_message.Message):
     __slots__ = ("receipts", "lease_duration")
@@ -157,14 +188,16 @@ class Renewal(_message.Message):
     def __init__(self, receipts: _Optional[_Iterable[str]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
-    __slots__ = ("failures", "lease_duration", "renew_after")
+    __slots__ = ("failures", "lease_duration", "renew_after", "cancelled")
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     LEASE_DURATION_FIELD_NUMBER: _ClassVar[int]
     RENEW_AFTER_FIELD_NUMBER: _ClassVar[int]
+    CANCELLED_FIELD_NUMBER: _ClassVar[int]
     failures: _containers.RepeatedCompositeFieldContainer[_message_pb2.ReceiptFailure]
     lease_duration: _duration_pb2.Duration
     renew_after: _duration_pb2.Duration
-    def __init__(self, failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., renew_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    cancelled: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., renew_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., cancelled: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReceiveRequest(_message.Message):
     __slots__ = ("queue", "max_messages", "wait", "lease_duration", "consumer_name")
@@ -187,12 +220,21 @@ class ReceiveResponse(_message.Message):
     def __init__(self, deliveries: _Optional[_Iterable[_Union[_message_pb2.Delivery, _Mapping]]] = ...) -> None: ...
 
 class AckRequest(_message.Message):
-    __slots__ = ("queue", "receipts")
+    __slots__ = ("queue", "receipts", "results")
+    class ResultsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bytes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     RECEIPTS_FIELD_NUMBER: _ClassVar[int]
+    RESULTS_FIELD_NUMBER: _ClassVar[int]
     queue: str
     receipts: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ...) -> None: ...
+    results: _containers.ScalarMap[str, bytes]
+    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., results: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class AckResponse(_message.Message):
     __slots__ = ("failures",)
@@ -225,20 +267,31 @@ class NackResponse(_message.Message):
     def __init__(self, failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ...) -> None: ...
 
 class ExtendRequest(_message.Message):
-    __slots__ = ("queue", "receipts", "lease_duration")
+    __slots__ = ("queue", "receipts", "lease_duration", "progress")
+    class ProgressEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bytes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     RECEIPTS_FIELD_NUMBER: _ClassVar[int]
     LEASE_DURATION_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
     queue: str
     receipts: _containers.RepeatedScalarFieldContainer[str]
     lease_duration: _duration_pb2.Duration
-    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    progress: _containers.ScalarMap[str, bytes]
+    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., progress: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class ExtendResponse(_message.Message):
-    __slots__ = ("failures",)
+    __slots__ = ("failures", "cancelled")
     FAILURES_FIELD_NUMBER: _ClassVar[int]
+    CANCELLED_FIELD_NUMBER: _ClassVar[int]
     failures: _containers.RepeatedCompositeFieldContainer[_message_pb2.ReceiptFailure]
-    def __init__(self, failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ...) -> None: ...
+    cancelled: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ..., cancelled: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class TransactRequest(_message.Message):
     __slots__ = ("acks", "publishes", "producer_id", "request_sequence", "first_unconfirmed_sequence")
@@ -259,3 +312,39 @@ class TransactResponse(_message.Message):
     PUBLISHES_FIELD_NUMBER: _ClassVar[int]
     publishes: _containers.RepeatedCompositeFieldContainer[PublishResponse]
     def __init__(self, publishes: _Optional[_Iterable[_Union[PublishResponse, _Mapping]]] = ...) -> None: ...
+
+class GetMessageRequest(_message.Message):
+    __slots__ = ("queue", "id", "wait", "version")
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    WAIT_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    queue: str
+    id: str
+    wait: _duration_pb2.Duration
+    version: int
+    def __init__(self, queue: _Optional[str] = ..., id: _Optional[str] = ..., wait: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., version: _Optional[int] = ...) -> None: ...
+
+class GetMessageResponse(_message.Message):
+    __slots__ = ("status", "retry_after")
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    RETRY_AFTER_FIELD_NUMBER: _ClassVar[int]
+    status: _message_pb2.MessageStatus
+    retry_after: _duration_pb2.Duration
+    def __init__(self, status: _Optional[_Union[_message_pb2.MessageStatus, _Mapping]] = ..., retry_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+
+class CancelMessageRequest(_message.Message):
+    __slots__ = ("queue", "id")
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    queue: str
+    id: str
+    def __init__(self, queue: _Optional[str] = ..., id: _Optional[str] = ...) -> None: ...
+
+class CancelMessageResponse(_message.Message):
+    __slots__ = ("result", "status")
+    RESULT_FIELD_NUMBER: _ClassVar[int]
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    result: CancelResult
+    status: _message_pb2.MessageStatus
+    def __init__(self, result: _Optional[_Union[CancelResult, str]] = ..., status: _Optional[_Union[_message_pb2.MessageStatus, _Mapping]] = ...) -> None: ...

@@ -1,0 +1,111 @@
+"""Converts between Django's task results and the outcomes of messages.
+
+An outcome has no body, so a result that is made from one has no arguments. Its result is the return value as
+JSON, and its error starts with the path of the exception's class.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from datetime import datetime
+from enum import Enum
+from typing import Any
+
+from django.conf import settings
+from django.tasks import Task, TaskResult, TaskResultStatus
+from django.tasks.base import TaskError
+from django.utils import timezone
+
+from .._failures import report
+from ..jobs import MessageStatus
+
+_CLASS_PATH = re.compile(r"(\w+(?:\.[\w<>]+)+)(?:: |\n|$)")
+
+
+class TaskAborted(Exception):
+    """Stands for a failure that the task did not raise, such as a lost worker or a cancelled message."""
+
+
+class _Value(Enum):
+    NOT_KEPT = "not kept"
+
+
+class Result(TaskResult):
+    """A task result that does not pass off a lost return value as None."""
+
+    __slots__ = ()
+
+    @property
+    def return_value(self) -> Any:
+        """Also raises ValueError if the task has succeeded, but its return value was not kept."""
+        if (value := super().return_value) is _Value.NOT_KEPT:
+            raise ValueError("the return value was not kept: it was not JSON, exceeded 16 KiB or had no room")
+        return value
+
+
+def new_result(task: Task, id: str, args: Any, kwargs: Any) -> Result:
+    """A result that is READY, and has no times."""
+    return Result(
+        task=task,
+        id=id,
+        status=TaskResultStatus.READY,
+        enqueued_at=None,
+        started_at=None,
+        finished_at=None,
+        last_attempted_at=None,
+        args=args,
+        kwargs=kwargs,
+        backend=task.backend,
+        errors=[],
+        worker_ids=[],
+    )
+
+
+def update(result: Result, **fields: object) -> None:
+    """Sets fields although the class is frozen, as `TaskResult.refresh` does."""
+    for name, value in fields.items():
+        object.__setattr__(result, name, value)
+
+
+def result_of(task: Task, status: MessageStatus) -> Result:
+    result = new_result(task, status.id, None, None)
+    update(
+        result,
+        enqueued_at=as_configured(status.published_at),
+        started_at=as_configured(status.started_at),
+        last_attempted_at=as_configured(status.started_at),
+        finished_at=as_configured(status.finished_at),
+        # Django counts the attempts by this list. An outcome does not name its workers.
+        worker_ids=[""] * status.attempts,
+    )
+    if status.last_error:
+        result.errors.append(error_of(status.last_error))
+    if status.state == "succeeded":
+        value = json.loads(status.result) if status.result else _Value.NOT_KEPT
+        update(result, status=TaskResultStatus.SUCCESSFUL, _return_value=value)
+    elif status.state == "running":
+        update(result, status=TaskResultStatus.RUNNING)
+    elif status.finished:
+        update(result, status=TaskResultStatus.FAILED)
+        if status.state != "dead" or not result.errors:
+            result.errors.append(error_of(f"the task's message is {status.state}"))
+    return result
+
+
+def reason_for(error: BaseException) -> str:
+    """The client's usual reason for a nack, with the full path of the exception's class."""
+    kind = type(error)
+    return f"{kind.__module__}.{kind.__qualname__}" + report(error).removeprefix(kind.__name__)
+
+
+def error_of(reason: str) -> TaskError:
+    """The inverse of `reason_for`. Any other reason is the server's."""
+    match = _CLASS_PATH.match(reason)
+    path = match[1] if match else f"{__name__}.{TaskAborted.__name__}"
+    return TaskError(exception_class_path=path, traceback=reason)
+
+
+def as_configured(time: datetime | None) -> datetime | None:
+    """A project without USE_TZ expects local times without a time zone."""
+    return time if time is None or settings.USE_TZ else timezone.make_naive(time)

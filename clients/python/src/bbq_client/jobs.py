@@ -1,0 +1,184 @@
+"""Messages with an id: their status, the wait for it, and the encoding of results and progress."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from datetime import datetime, timezone
+from time import monotonic
+from typing import Any, Literal, TypeVar, cast, overload
+
+from . import _json, proto
+from ._stub import QueueStub
+from .errors import DeadlineExceeded
+from .message import Seconds, duration, parse_json, seconds
+
+Value = TypeVar("Value")
+
+# The server's limits.
+RESULT_BYTES_MAX, PROGRESS_BYTES_MAX = 16 * 1024, 1024
+# The seconds of one long poll. Proxies commonly end a call that is silent for 60.
+POLL_MAX = 30.0
+# Seconds beyond a timeout that the answer to the last poll may take.
+ANSWER_SLACK = 1.0
+
+JobState = Literal[
+    "scheduled",
+    "ready",
+    "running",
+    "retrying",
+    "succeeded",
+    "dead",
+    "cancelled",
+    "expired",
+    "dropped",
+    "replaced",
+]
+CancelResult = Literal["cancelled", "requested", "too_late"]
+
+
+@dataclass(frozen=True, slots=True)
+class MessageStatus:
+    """The state of a message with an id or, once it has finished, its outcome. Times are in UTC.
+
+    Attributes:
+        state: "succeeded" and the later values of `JobState` are final. Only `list_outcomes` has "replaced".
+        finished: Whether the state is final. A redrive or a new message can use the id again.
+        sequence: The message's number in its queue. A redrive or a replacement changes it.
+        ready_at: When a scheduled or retrying message becomes ready.
+        started_at: When the running attempt began, or the one that ended the message.
+        attempts: The attempts so far, including a running one.
+        last_error: Why the latest failed attempt failed, or why the message is dead. Empty if none has.
+        progress: The latest of the running attempt. Empty if there is none, also after a server restart.
+        result: That of a message that has succeeded. Empty if there was none.
+        result_dropped: Whether a result was not kept: it exceeded 16 KiB, or the server had no room.
+        cancel_requested: Whether the message is running, and its worker has been asked to stop.
+        drop_reason: For "dropped": "purged", "deleted", "moved" or "overflow".
+    """
+
+    id: str
+    state: JobState
+    finished: bool
+    sequence: int
+    published_at: datetime | None
+    ready_at: datetime | None
+    started_at: datetime | None
+    finished_at: datetime | None
+    attempts: int
+    last_error: str
+    progress: bytes
+    result: bytes
+    result_dropped: bool
+    cancel_requested: bool
+    drop_reason: str
+
+    @overload
+    def result_json(self, kind: type[Value]) -> Value: ...
+
+    @overload
+    def result_json(self, kind: object = object) -> Any: ...
+
+    def result_json(self, kind: object = object) -> Any:
+        """Parses `result` as `Delivery.json` parses a body. Raises InvalidJson, also if it is empty."""
+        return parse_json("result", self.result, kind)
+
+
+@dataclass(frozen=True, slots=True)
+class Cancellation:
+    """The answer of `cancel_message`.
+
+    Attributes:
+        result: "cancelled" if the message will not be delivered. "requested" if it is running: its worker is
+            asked to stop, and it can still succeed. "too_late" if it had finished in another way.
+        status: The message's status after the call.
+    """
+
+    result: CancelResult
+    status: MessageStatus
+
+
+def status_of(wire: proto.MessageStatus) -> MessageStatus:
+    def time(name: Any) -> datetime | None:
+        return getattr(wire, name).ToDatetime(timezone.utc) if wire.HasField(name) else None
+
+    return MessageStatus(
+        id=wire.id,
+        state=cast(JobState, _name(proto.JobState, wire.state)),
+        finished=_is_finished(wire),
+        sequence=wire.sequence,
+        published_at=time("published_at"),
+        ready_at=time("ready_at"),
+        started_at=time("started_at"),
+        finished_at=time("finished_at"),
+        attempts=wire.attempts,
+        last_error=wire.last_error,
+        progress=wire.progress,
+        result=wire.result,
+        result_dropped=wire.result_dropped,
+        cancel_requested=wire.cancel_requested,
+        drop_reason=wire.drop_reason,
+    )
+
+
+def cancellation_of(wire: proto.CancelMessageResponse) -> Cancellation:
+    return Cancellation(cast(CancelResult, _name(proto.CancelResult, wire.result)), status_of(wire.status))
+
+
+def _is_finished(wire: proto.MessageStatus) -> bool:
+    return wire.state >= proto.JOB_STATE_SUCCEEDED
+
+
+def _name(enum: Any, number: int) -> str:
+    """An enum value in lower case, without its prefix. One of a newer server is "unspecified"."""
+    name: str = enum.Name(number if number in enum.values() else 0)
+    return name.removeprefix(enum.Name(0).removesuffix("UNSPECIFIED")).lower()
+
+
+def encode_value(value: object) -> bytes:
+    """Encodes a result or a progress: bytes as they are, a str as UTF-8, and anything else as JSON."""
+    if isinstance(value, bytes | bytearray | memoryview):
+        return bytes(value)
+    return value.encode() if isinstance(value, str) else _json.encode(value)
+
+
+async def wait_until_finished(stub: QueueStub, queue: str, id: str, timeout: Seconds | None) -> MessageStatus:
+    limit = math.inf if timeout is None else max(seconds(timeout), 0)
+    ends_at = monotonic() + limit
+    try:
+        async with asyncio.timeout(None if limit == math.inf else limit + ANSWER_SLACK):
+            while not _is_finished(wire := await _poll(stub, queue, id, ends_at - monotonic())):
+                if monotonic() >= ends_at:
+                    raise TimeoutError
+    except TimeoutError:
+        raise TimeoutError(f"message {id!r} of {queue} was not seen to finish within {limit:g} s") from None
+    return status_of(wire)
+
+
+async def watch(stub: QueueStub, queue: str, id: str) -> AsyncIterator[MessageStatus]:
+    version = 0
+    while True:
+        wire = await _poll(stub, queue, id, POLL_MAX if version else 0, version)
+        if wire.version != version:
+            version = wire.version
+            yield status_of(wire)
+        if _is_finished(wire):
+            return
+
+
+async def _poll(stub: QueueStub, queue: str, id: str, wait: float, version: int = 0) -> proto.MessageStatus:
+    """Waits up to `wait` seconds for the message to finish, or to differ from a `version` other than 0."""
+    wait = min(max(wait, 0), POLL_MAX)
+    request = proto.GetMessageRequest(queue=queue, id=id, wait=duration(wait), version=version)
+    response: proto.GetMessageResponse
+    try:
+        response = await stub.call(request, wait + stub.timeout)
+    except DeadlineExceeded:
+        if not wait:
+            raise
+        # A poll that is repeated after a restart begins its wait anew, and may outlast the deadline.
+        return await _poll(stub, queue, id, 0)
+    if not _is_finished(response.status) and response.HasField("retry_after"):
+        await asyncio.sleep(min(seconds(response.retry_after), wait))
+    return response.status

@@ -1,0 +1,204 @@
+"""Runs the Django guide and its backend with PostgreSQL, in the environment that `install-django` has made."""
+
+import signal
+
+import pytest
+from conftest import ROOT, blocks
+from launcher import TIMEOUT, eventually
+
+MANAGE = """
+import os, sys
+from django.core.management import execute_from_command_line
+os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+execute_from_command_line(sys.argv)
+"""
+# Connections are kept forever and have no health checks, so Django itself never notices a restart.
+SETTINGS = """
+SECRET_KEY = "test"
+INSTALLED_APPS = ["shop"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "CONN_MAX_AGE": None}}
+"""
+TASKS = """
+import os, time
+from asgiref.sync import sync_to_async
+from django.db import connection
+from django.tasks.signals import task_enqueued, task_finished, task_started
+
+def sql(statement, *values):
+    with connection.cursor() as cursor:
+        cursor.execute(statement, values)
+
+@task
+def record(name):
+    sql("INSERT INTO done (name) VALUES (%s)", str(name))
+
+@task(takes_context=True, queue_name="mails")
+async def describe(context, name, *, copies):
+    await sync_to_async(record.func)(name)
+    return [context.task_result.id, context.attempt, context.task_result.task.priority, copies]
+
+class Declined(Exception):
+    pass
+
+@task
+def decline():
+    raise Declined("no funds")
+
+@task(takes_context=True)
+def lose_connection(context):
+    if context.attempt == 1:
+        sql("SELECT pg_terminate_backend(pg_backend_pid())")
+
+@task
+def produce(kind):
+    return {"nothing": None, "large": "x" * 20_000, "no JSON": object()}[kind]
+
+@task
+def wait_for(path):
+    print("waiting", flush=True)
+    while not os.path.exists(path):
+        time.sleep(0.01)
+
+def announce(signal, task_result, **_):
+    print("signal", task_result.task.name, task_result.status, flush=True)
+    if signal is not task_enqueued:
+        raise RuntimeError("a receiver must not fail the task")
+
+for each in (task_enqueued, task_started, task_finished):
+    each.connect(announce)
+"""
+PRELUDE = """
+import unittest
+from datetime import timedelta
+from django.tasks import default_task_backend as backend
+from django.tasks.exceptions import TaskResultDoesNotExist, TaskResultMismatch
+from django.utils import timezone
+from bbq_client import Message
+from bbq_client.django import TaskAborted
+from shop.tasks import *
+
+raises = unittest.TestCase().assertRaises
+
+def finish(result):
+    backend.client.wait_for_message(backend.bbq_queue(result.task.queue_name), result.id)
+    result.refresh()
+    return result
+"""
+
+
+class Site:
+    """The guide's project, with more tasks and a table `done`."""
+
+    def __init__(self, shell):
+        self._shell = shell
+        settings, tasks, self._worker, self.example = blocks("django.md")
+        (shell.directory / "shop").mkdir()
+        for name, text in {"manage.py": MANAGE, "settings.py": SETTINGS + settings, "shop/tasks.py": tasks + TASKS}.items():
+            (shell.directory / name).write_text(text)
+        shell.environment["PATH"] = f"{ROOT}/target/django/venv/bin:{shell.environment['PATH']}"
+        shell.environment.pop("PYTHONPATH", None)
+
+    def start_worker(self, arguments=""):
+        return self._shell.start(f"exec {self._worker.strip()} {arguments}", until="Running the tasks")
+
+    def run(self, program, prelude=PRELUDE):
+        """Runs Python code in the project, and returns what it prints."""
+        (self._shell.directory / "program.py").write_text(prelude + program)
+        return self._shell.run("python manage.py shell --no-imports -c 'import program'")
+
+
+@pytest.fixture
+def site(shell, postgres):
+    shell.serve()
+    postgres("CREATE TABLE done (number serial, name text)")
+    return Site(shell)
+
+
+def test_the_django_guide_prints_its_result_and_each_signal_is_sent(site):
+    worker = site.start_worker()
+    assert site.run(site.example, prelude="").splitlines() == ["signal total READY", "SUCCESSFUL 42"]
+    assert worker.stop(signal.SIGTERM) == 0
+    signals = [line for line in worker.output().splitlines() if line.startswith("signal")]
+    assert signals == ["signal total RUNNING", "signal total SUCCESSFUL"]
+
+
+def test_a_django_result_tells_what_happened(site):
+    site.start_worker()
+    printed = site.run("""
+from asgiref.sync import async_to_sync
+result = finish(async_to_sync(describe.using(priority=-7).aenqueue)("ada", copies=2))
+assert result.return_value == [result.id, 1, -7, 2] and len(result.id) < 64
+assert (result.args, result.kwargs) == (["ada"], {"copies": 2})
+fetched = async_to_sync(describe.aget_result)(result.id)
+assert (fetched.task, fetched.args, fetched.attempts) == (result.task, None, 1)
+assert fetched.enqueued_at <= fetched.started_at <= fetched.finished_at
+raises(TaskResultMismatch, total.get_result, result.id)
+for unknown in ("", "../x", result.id[:-32] + "0" * 32, "0" * 12 + result.id[12:]):
+    raises(TaskResultDoesNotExist, backend.get_result, unknown)
+
+failed = finish(decline.enqueue())
+assert (failed.status, failed.attempts, failed.errors[0].exception_class) == ("FAILED", 1, Declined)
+assert "no funds" in failed.errors[0].traceback and "in decline" in failed.errors[0].traceback
+retried = finish(lose_connection.enqueue())
+assert (retried.status, retried.attempts) == ("SUCCESSFUL", 2)
+
+assert finish(produce.enqueue("nothing")).return_value is None
+for kind in ("large", "no JSON"):
+    lossy = finish(produce.enqueue(kind))
+    assert (lossy.status, lossy.attempts) == ("SUCCESSFUL", 1)
+    raises(ValueError, lambda: lossy.return_value)
+
+backend.client.publish("django.default", Message.json({"task": "os.abort"}, id="no task"))
+assert "not declared" in backend.client.wait_for_message("django.default", "no task").last_error
+print(result.id)
+""")
+    # This process has not imported the task.
+    fetch = f"from django.tasks import default_task_backend as backend; print(backend.get_result({printed.split()[-1]!r}).task.name)"
+    assert site.run(fetch, prelude="") == "describe\n"
+
+
+def test_django_tasks_run_by_priority_and_not_before_their_time(site, postgres):
+    later = site.run("""
+later = record.using(run_after=timezone.now() + timedelta(days=400), priority=100).enqueue("later")
+for priority in (-100, -1, 0, 1, 100):
+    record.using(priority=priority).enqueue(priority)
+describe.using(priority=100).enqueue("another queue", copies=1)
+print(later.id)
+""").split()[-1]
+    site.start_worker("default --concurrency 1")
+    eventually("five tasks", lambda: int(postgres("SELECT count(*) FROM done")) >= 5)
+    assert postgres("SELECT name FROM done ORDER BY number").split() == ["100", "1", "0", "-1", "-100"]
+    site.run(f"""
+later = record.get_result({later!r})
+assert later.status == "READY"
+backend.client.cancel_message("django.default", later.id)
+assert (finish(later).status, later.errors[0].exception_class) == ("FAILED", TaskAborted)
+""")
+
+
+def test_a_django_worker_does_all_tasks_at_their_first_attempt_after_postgresql_restarts(site, postgres):
+    site.start_worker()
+    twenty = """
+results = [record.enqueue(number) for number in range(20)]
+assert {(finish(result).status, result.attempts) for result in results} == {("SUCCESSFUL", 1)}
+"""
+    site.run(twenty)
+    assert int(postgres("SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'INSERT%'")) > 0
+    postgres.restart()
+    site.run(twenty)
+    assert postgres("SELECT count(*) FROM done") == "40"
+
+
+def test_a_stopping_django_worker_finishes_its_task_and_takes_no_other(shell, site):
+    worker = site.start_worker("--concurrency 1 --grace 600")
+    running = site.run("print(wait_for.enqueue('go').id)").split()[-1]
+    worker.wait_for_output("waiting")
+    worker.send_signal(signal.SIGTERM)
+    site.run(f"""
+running, other = wait_for.get_result({running!r}), total.enqueue([])
+assert running.status == "RUNNING"
+open("go", "w").close()
+assert (finish(running).status, running.attempts) == ("SUCCESSFUL", 1)
+assert total.get_result(other.id).status == "READY"
+""")
+    assert worker.wait(TIMEOUT) == 0
