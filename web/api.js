@@ -118,11 +118,12 @@ export function waitForRetry() {
   return new Promise((wake) => waiting.push(wake));
 }
 
-/** The server responded with an error. */
+/** The server responded with an error. `reason` is that of its ErrorInfo, such as `MESSAGE_NOT_FOUND`. */
 class ApiError extends Error {
-  constructor(code, message) {
+  constructor(code, message, reason) {
     super(message);
     this.code = code;
+    this.reason = reason;
   }
 }
 
@@ -206,9 +207,10 @@ function connectionError(reason) {
   return new ConnectionError(reason);
 }
 
-function apiError({ code, message }) {
+function apiError({ code, message, details = [] }) {
   if (code === "unauthenticated") logOut(message);
-  return new ApiError(code, message || code);
+  const info = details.find(({ type }) => type === "google.rpc.ErrorInfo");
+  return new ApiError(code, message || code, info?.debug?.reason);
 }
 
 /** Connect's envelope: one byte of flags, four of length, then JSON. */

@@ -15,8 +15,10 @@ import {
   waitForRetry,
 } from "./api.js";
 import { ClusterView } from "./cluster.js";
+import { FailuresView } from "./failures.js";
 import { age } from "./format.js";
 import { currentRoute, listenForKeys, routes, showHelp } from "./navigation.js";
+import { JobView } from "./queue/job.js";
 import { QueueView } from "./queue/view.js";
 import { QueuesView } from "./queues/view.js";
 import { SchedulesView } from "./schedules/view.js";
@@ -29,6 +31,7 @@ const STALE_AFTER = 6000;
 
 const views = {
   queues: new QueuesView(),
+  failures: new FailuresView(),
   workers: new WorkersView(),
   schedules: new SchedulesView(),
   topics: new TopicsView(),
@@ -37,15 +40,20 @@ const views = {
 
 let current = null;
 
+/** The view for a route: the current one if it fits, so that it keeps its state. */
+function viewFor({ view, queue, section, item }) {
+  if (!queue || view !== "queues") return views[view] ?? views.queues;
+  if (section === "jobs" && item) {
+    const isSame = current instanceof JobView && current.name === queue && current.id === item;
+    return isSame ? current : new JobView(queue, item);
+  }
+  return current instanceof QueueView && current.name === queue ? current : new QueueView(queue);
+}
+
 /** Opens and closes views when the URL or the session changes. */
 function syncView() {
-  const { view, queue, section } = currentRoute();
-  let next = null;
-  if (session.server) {
-    const isSame = current instanceof QueueView && current.name === queue;
-    next =
-      queue && view === "queues" ? (isSame ? current : new QueueView(queue)) : (views[view] ?? views.queues);
-  }
+  const route = currentRoute();
+  const next = session.server ? viewFor(route) : null;
   if (next !== current) {
     const before = current;
     before?.close();
@@ -55,21 +63,20 @@ function syncView() {
     // list restores its scroll position in the first.
     afterRender(() => afterRender(focusView));
   }
-  if (current instanceof QueueView) current.section = section;
+  if (current instanceof QueueView) current.section = route.section;
 }
 
 function page() {
   syncView();
   if (!current) return login();
   document.title = `${current.title} – BBQ`;
+  const active = Object.values(views).includes(current) ? current : views.queues;
   return html`
     <a class="skip" href="#main" @click=${skip}>Skip to the content</a>
     <nav aria-label="Main">
       <strong>BBQ</strong>
       <div class="views">
-        ${Object.entries(views).map(([name, view]) =>
-          tab(view.title, routes[name], view === (current instanceof QueueView ? views.queues : current)),
-        )}
+        ${Object.entries(views).map(([name, view]) => tab(view.title, routes[name], view === active))}
       </div>
       <span class="gap"></span>
       ${staleness()}

@@ -9,6 +9,16 @@ const PAGE_SIZE = 1000;
 /** The number of rows shown at first, and added by the "more" button. */
 const ROWS_STEP = 100;
 
+async function loadPages(method, request, field, signal) {
+  let [pageToken, items] = ["", []];
+  do {
+    const page = await call(method, { ...request, pageToken, pageSize: PAGE_SIZE }, signal);
+    items = items.concat(page[field] ?? []);
+    pageToken = page.nextPageToken ?? "";
+  } while (pageToken);
+  return items;
+}
+
 export class Listing {
   readAt = 0;
   items = [];
@@ -21,10 +31,12 @@ export class Listing {
 
   /**
    * The RPC `method` with `request` returns the items in `field`. The filter searches `textOf(item)`, and
-   * `compare` may change the server's order.
+   * `compare` may change the server's order. A list that takes more than one RPC has `load(signal)` instead.
+   * `interval` is the least time between two loads, in milliseconds.
    */
-  constructor({ method, request, field, textOf, compare = () => 0 }) {
-    this.#source = { method, request, field, textOf, compare };
+  constructor({ method, request, field, load, textOf, compare = () => 0, interval = 2000 }) {
+    load ??= (signal) => loadPages(method, request, field, signal);
+    this.#source = { load, textOf, compare, interval };
   }
 
   open() {
@@ -32,7 +44,7 @@ export class Listing {
     this.#poller = new Poller(
       (signal) => this.#read(signal),
       // A long list is reloaded less often.
-      () => Math.max(2000, 20 * this.#loadTime),
+      () => Math.max(this.#source.interval, 20 * this.#loadTime),
       onError,
     );
   }
@@ -47,15 +59,9 @@ export class Listing {
   }
 
   async #read(signal) {
-    const { method, request, field, compare } = this.#source;
+    const { load, compare } = this.#source;
     const from = performance.now();
-    let [pageToken, items] = ["", []];
-    do {
-      const page = await call(method, { ...request, pageToken, pageSize: PAGE_SIZE }, signal);
-      items = items.concat(page[field] ?? []);
-      pageToken = page.nextPageToken ?? "";
-    } while (pageToken);
-    this.items = items.sort(compare);
+    this.items = (await load(signal)).sort(compare);
     this.#loadTime = performance.now() - from;
     this.readAt = Date.now();
     this.#error = "";

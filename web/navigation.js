@@ -9,17 +9,21 @@ const encode = encodeURIComponent;
 
 export const routes = {
   queues: "#/queues",
+  failures: "#/failures",
   workers: "#/workers",
   schedules: "#/schedules",
   topics: "#/topics",
   cluster: "#/cluster",
   queue: (name, section = "") => `#/queues/${encode(name)}${section && `/${section}`}`,
+  job: (queue, id) => `${routes.queue(queue, "jobs")}/${encode(id)}`,
+  failure: (queue, groupId) => `${routes.queue(queue, "failures")}/${encode(groupId)}`,
 };
 
-/** `{ view: "queues", queue: "shop/mails", section: "consumers" }` */
+/** `{ view: "queues", queue: "shop/mails", section: "jobs", item: "receipt-1041" }` */
 export function currentRoute() {
-  const [view = "", queue = "", section = ""] = location.hash.replace(/^#\//, "").split("/").map(decoded);
-  return { view: view || "queues", queue, section };
+  const parts = location.hash.replace(/^#\//, "").split("/").map(decoded);
+  const [view = "", queue = "", section = "", item = ""] = parts;
+  return { view: view || "queues", queue, section, item };
 }
 
 function decoded(text) {
@@ -45,10 +49,11 @@ const GLOBAL_KEYS = {
   k: { run: () => move(-1) },
   Enter: { description: "open the row" },
   1: { description: "queues", run: () => navigate(routes.queues) },
-  2: { description: "workers", run: () => navigate(routes.workers) },
-  3: { description: "schedules", run: () => navigate(routes.schedules) },
-  4: { description: "topics", run: () => navigate(routes.topics) },
-  5: { description: "cluster", run: () => navigate(routes.cluster) },
+  2: { description: "failures", run: () => navigate(routes.failures) },
+  3: { description: "workers", run: () => navigate(routes.workers) },
+  4: { description: "schedules", run: () => navigate(routes.schedules) },
+  5: { description: "topics", run: () => navigate(routes.topics) },
+  6: { description: "cluster", run: () => navigate(routes.cluster) },
   "?": { description: "this help", run: () => showHelp() },
 };
 

@@ -63,13 +63,13 @@ export function closeDialog(value) {
 }
 
 /** Asks for confirmation of an irreversible action. */
-export const confirmAction = (title, text, label) =>
+export const confirmAction = (title, text, label, declineLabel = "Cancel") =>
   openDialog(
     title,
     () => html`
       <p>${text}</p>
       <footer>
-        <button type="button" @click=${() => closeDialog(false)}>Cancel</button>
+        <button type="button" @click=${() => closeDialog(false)}>${declineLabel}</button>
         <button type="button" class="danger" @click=${() => closeDialog(true)}>${label}</button>
       </footer>
     `,
@@ -240,11 +240,11 @@ export const withCode = (text) =>
       .map((part, index) => (index % 2 ? html`<code>${part}</code>` : part))}</bdi
   >`;
 
-/** Renders an ExplainDelivery response, followed by `link`. */
-export function explanation(response, link = nothing) {
+/** Renders an ExplainDelivery response. */
+export function explanation(response) {
   if (!response?.explanation) return nothing;
   // Further lines are a stack trace, which the message's details show.
   return html`<p class="explanation">
-    ${withCode(response.explanation.split("\n")[0])} ${withCode(response.advice ?? "")} ${link}
+    ${withCode(response.explanation.split("\n")[0])} ${withCode(response.advice ?? "")}
   </p>`;
 }

@@ -2,7 +2,7 @@
 
 import test from "node:test";
 import assert from "node:assert/strict";
-import { open, row, violations } from "./browser.js";
+import { open, row, viewOpened, violations } from "./browser.js";
 import { TcpProxy, call, createQueue, deadLetter, loginFragment, publish, tokenFor } from "./server.js";
 
 test("a wrong token returns to the login with the server's error", async () => {
@@ -76,7 +76,7 @@ test("a lost connection is shown with the age of the data, and recovers", async 
 for (const [colorScheme, ...rules] of [["light"], ["dark", "color-contrast"]]) {
   test(`axe-core finds no violations, ${colorScheme}`, async () => {
     const [queue, failed] = [`seen-${colorScheme}`, `seen-${colorScheme}-failed`];
-    await deadLetter(queue, failed, "timeout", "one", '{"two": 2}');
+    await deadLetter(queue, failed, "timeout", { body: "one", id: "one" }, '{"two": 2}');
     await publish(queue, "waits");
     await call("AdminService/CreateTopic", { name: `topic-${colorScheme}` });
     await call("AdminService/CreateBinding", {
@@ -85,18 +85,22 @@ for (const [colorScheme, ...rules] of [["light"], ["dark", "color-contrast"]]) {
     });
     const scenario = async (page) => {
       const check = async (what) => assert.deepEqual(await violations(page, ...rules), [], what);
-      await row(page, queue, "1");
+      await row(page, `${queue} failing`, "1");
       await check("queues");
       for (const path of [
+        "/failures",
         "/workers",
         "/schedules",
         "/topics",
         "/cluster",
+        `/queues/${queue}/jobs`,
+        `/queues/${queue}/jobs/one`,
         `/queues/${queue}/failures`,
         `/queues/${queue}/settings`,
         `/queues/${queue}/consumers`,
       ]) {
         await page.evaluate((path) => (location.hash = path), path);
+        await viewOpened(page);
         await page.getByText("Loading…").first().waitFor({ state: "hidden" });
         await check(path);
       }

@@ -5,7 +5,17 @@ import assert from "node:assert/strict";
 import { readFileSync, readdirSync } from "node:fs";
 import { PHONE, open, sidewaysScrollers } from "./browser.js";
 import { fileOf } from "./packages.js";
-import { call, createQueue, deadLetter, fail, publish, subscribe } from "./server.js";
+import {
+  call,
+  createQueue,
+  deadLetter,
+  fail,
+  publish,
+  receive,
+  reportProgress,
+  subscribe,
+  succeed,
+} from "./server.js";
 
 const ATTACK =
   `"'><img src=x onerror=alert(1)><script>alert(2)</script>` +
@@ -47,7 +57,8 @@ test("hostile errors and long names stay text, and fit a phone", async (t) => {
       assert.deepEqual(await sidewaysScrollers(page), [], page.url());
     };
     for (const [path, text] of [
-      ["/queues", "Dead letters"],
+      ["/queues", "Failing"],
+      ["/failures", queue],
       ["/workers", "<img"],
       ["/schedules", "@yearly"],
       [`/queues/${queue}`, "<img"],
@@ -57,8 +68,40 @@ test("hostile errors and long names stay text, and fit a phone", async (t) => {
       await visit(path, text);
       await check();
     }
-    await page.getByRole("button", { expanded: false }).click();
+    await page.getByRole("button", { name: "<img", expanded: false }).click();
     await page.getByLabel("Error", { exact: true }).getByText(ATTACK).waitFor();
+    await check();
+  });
+});
+
+test("a job's ID, progress, error and result stay text, and fit a phone", async () => {
+  const [queue, id] = ["hostile-jobs", ATTACK + "W".repeat(100)];
+  await createQueue(queue);
+  await fail(queue, ATTACK, [{ body: "x", id }], { delay: "0s" });
+  const [{ receipt }] = await receive(queue);
+  await reportProgress(queue, receipt, ATTACK);
+  await open(`/queues/${queue}`, async (page) => {
+    await page.setViewportSize(PHONE);
+    const check = async () => {
+      assert.equal(await page.locator("img, body script, [href^=javascript]").count(), 0);
+      assert.deepEqual(await sidewaysScrollers(page), [], page.url());
+    };
+    await page.getByRole("cell", { name: id }).click();
+    await page.getByRole("link", { name: id }).waitFor();
+    await check();
+    await page.getByRole("link", { name: id }).click();
+    for (const name of ["Progress", "Last error"]) {
+      assert.equal(await page.getByLabel(name).textContent(), ATTACK);
+    }
+    await page.keyboard.press("c");
+    await page.getByRole("dialog", { name: id }).waitFor();
+    await check();
+    await page.getByRole("button", { name: "Keep it" }).click();
+    await succeed(queue, receipt, ATTACK);
+    assert.equal(await page.getByLabel("Result", { exact: true }).textContent(), ATTACK);
+    await check();
+    await page.getByRole("link", { name: queue }).click();
+    await page.getByRole("rowheader", { name: id }).waitFor();
     await check();
   });
 });

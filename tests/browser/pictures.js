@@ -11,10 +11,30 @@ import {
   loginFragment,
   publish,
   receive,
+  reportProgress,
   subscribe,
+  succeed,
 } from "./server.js";
 
 const directory = process.argv[2];
+
+async function fillJobs() {
+  const queue = "exports";
+  const job = (id) => ({ body: "{}", id });
+  await createQueue(queue, { leaseDuration: "3600s" });
+  for (const id of ["export-1038", "export-1039"]) {
+    await publish(queue, job(id));
+    const [{ receipt }] = await receive(queue);
+    await succeed(queue, receipt, JSON.stringify({ file: `${id}.csv` }));
+  }
+  await fail(queue, "PermissionError: the account is closed", [job("export-1040")], { deadLetter: true });
+  await publish(queue, job("export-1041"));
+  await call("QueueService/CancelMessage", { queue, id: "export-1041" });
+  const reset = "ConnectionError: connection reset by peer\n    at query (orders.js:52)";
+  await fail(queue, reset, [job("export-1042")], { delay: "0s" });
+  const [{ receipt }] = await receive(queue);
+  await reportProgress(queue, receipt, "4,200 of 9,000 rows");
+}
 
 async function fill() {
   for (const name of ["invoices", "reports", "shop/orders"]) await createQueue(name);
@@ -45,7 +65,8 @@ async function fill() {
     ["weekly-report", "0 8 * * 1", "America/New_York", "reports", true],
   ]) {
     if (queue === "shop-sync") await createQueue(queue);
-    await call("AdminService/CreateSchedule", { name, spec: { cron, timeZone, queue, paused } });
+    const message = queue === "shop-sync" ? { id: `schedule:${name}` } : {};
+    await call("AdminService/CreateSchedule", { name, spec: { cron, timeZone, queue, message, paused } });
   }
 }
 
@@ -64,6 +85,7 @@ function history() {
 }
 
 await fill();
+await fillJobs();
 const workers = await Promise.all([
   subscribe("thumbnails", "resizer-1", 3),
   subscribe("thumbnails", "resizer-2", 3),
@@ -72,7 +94,7 @@ const workers = await Promise.all([
 const hour = history();
 const browser = await chromium.launch({ executablePath });
 for (const colorScheme of ["light", "dark"]) {
-  const page = await browser.newPage({ colorScheme, viewport: { width: 1080, height: 480 } });
+  const page = await browser.newPage({ colorScheme, viewport: { width: 1080, height: 510 } });
   await page.route("**/GetStatsHistory", (route) =>
     route.request().postDataJSON().queue ? route.continue() : route.fulfill({ json: hour }),
   );
@@ -106,12 +128,15 @@ for (const colorScheme of ["light", "dark"]) {
   await page.setViewportSize({ width: 360, height: 720 });
   await page.locator(".tabs").evaluate((tabs) => tabs.scrollIntoView());
   await take("phone");
-  await page.setViewportSize({ width: 1080, height: 280 });
-  for (const [name, text] of [
-    ["workers", "reporter-1"],
-    ["schedules", "weekly-report"],
+  for (const [name, path, text, height] of [
+    ["jobs", "queues/exports/jobs", "export-1038", 620],
+    ["job", "queues/exports/jobs/export-1042", "4,200", 420],
+    ["all-failures", "failures", "TimeoutError", 280],
+    ["workers", "workers", "reporter-1", 280],
+    ["schedules", "schedules", "weekly-report", 280],
   ]) {
-    await page.goto(`${address}/#/${name}`);
+    await page.setViewportSize({ width: 1080, height });
+    await page.goto(`${address}/#/${path}`);
     await page.getByText(text).waitFor();
     await take(name);
   }

@@ -118,6 +118,21 @@ test("a dead letter is not shown as ready, and links to its queue and back", asy
   });
 });
 
+test("a failing queue opens with one sentence and a button, and has the details on request", async () => {
+  await createQueue("ailing");
+  await fail("ailing", "timeout", ["a", "b"]);
+  await fail("ailing", "no such mailbox", ["c"], { deadLetter: true });
+  await open("/queues/ailing", async (page) => {
+    await page.getByText("2 messages wait for a retry, and 1 message has failed for good.").waitFor();
+    await button(page, "Details").waitFor();
+    assert.doesNotMatch(await page.getByRole("main").innerText(), /bbq |\dT\d/);
+    await button(page, "Details").click();
+    await page.getByText("bbq message promote").waitFor();
+    await page.getByRole("link", { name: "See the failures" }).click();
+    await page.getByRole("button", { name: "no such mailbox" }).waitFor();
+  });
+});
+
 test("failures are grouped by error, searched, retried, and deleted only after confirmation", async () => {
   await createQueue("failing");
   const trace = "timeout after 30 s\n  at send (mail.js:7)";

@@ -29,11 +29,13 @@ export async function loginFragment(secret = token) {
 
 export const createQueue = (name, settings = {}) => call("AdminService/CreateQueue", { name, settings });
 
-/** Each message is a body, or `{ body, attributes, delay }`. */
+const base64 = (text) => Buffer.from(text).toString("base64");
+
+/** Each message is a body, or `{ body, id, attributes, delay }`. */
 export function publish(queue, ...messages) {
   const encoded = messages.map((message) => {
     const { body, ...rest } = message.body === undefined ? { body: message } : message;
-    return { body: Buffer.from(body).toString("base64"), ...rest };
+    return { body: base64(body), ...rest };
   });
   return call("QueueService/Publish", { queue, messages: encoded });
 }
@@ -42,6 +44,12 @@ export async function receive(queue, maxMessages = 10) {
   const request = { queue, maxMessages, wait: "10s", consumerName: "resizer-3" };
   return (await call("QueueService/Receive", request)).deliveries;
 }
+
+export const reportProgress = (queue, receipt, progress) =>
+  call("QueueService/Extend", { queue, receipts: [receipt], progress: { [receipt]: base64(progress) } });
+
+export const succeed = (queue, receipt, result) =>
+  call("QueueService/Ack", { queue, receipts: [receipt], results: { [receipt]: base64(result) } });
 
 /** Creates `source` with the dead-letter queue `failed`, and dead-letters one message per body. */
 export async function deadLetter(source, failed, reason, ...bodies) {

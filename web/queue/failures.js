@@ -9,7 +9,7 @@ import { repeat } from "../vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { Poller, call, hasPermission } from "../api.js";
 import { age, count, dateTime, oneLine, plural, since, until } from "../format.js";
-import { routes } from "../navigation.js";
+import { currentRoute, routes } from "../navigation.js";
 import {
   confirmAction,
   dimmed,
@@ -24,7 +24,7 @@ import { Actions } from "./actions.js";
 import { preview, reasonText } from "./message.js";
 
 /** The least time between two scans that the user did not ask for, in milliseconds. */
-const RESCAN_INTERVAL = 30_000;
+export const RESCAN_INTERVAL = 30_000;
 /** A scan stops after this many calls, until the user asks for more. */
 const PAGES_STEP = 4;
 /** The server returns at most this many groups per call, and examples per group. */
@@ -34,7 +34,7 @@ const EXAMPLES_MAX = 50;
 const BODY_PREFIX_BYTES = 256;
 
 /** The merged pages of ListFailures for one filter. */
-class Scan {
+export class Scan {
   /** Largest first: `{ id, summary, retrying, dead, examples }`. */
   groups = [];
   deadLetterQueue = "";
@@ -90,7 +90,7 @@ class Scan {
 
 const sizeOf = ({ retrying, dead }) => retrying + dead;
 
-const failedAt = ({ failure }) => Date.parse(failure?.failedAt) || 0;
+export const failedAt = ({ failure }) => Date.parse(failure?.failedAt) || 0;
 
 export class Failures {
   #queue;
@@ -116,6 +116,8 @@ export class Failures {
   open() {
     if (!hasPermission("MANAGE", this.#queue)) return;
     this.#isRequested = true;
+    const { item } = currentRoute();
+    if (item) this.#open = { id: item };
     const onError = (error) => {
       [this.#error, this.#scan, this.#isRequested] = [error.message, null, false];
       requestRender();
@@ -163,8 +165,8 @@ export class Failures {
     this.#scanTime = performance.now() - from;
     this.#scannedAt = Date.now();
     [this.#error, this.#isRequested] = ["", false];
-    const isListed = this.#scan.groups.some(({ id }) => id === this.#open?.id);
-    this.#open = isListed ? { ...this.#open, examples: null } : null;
+    const group = this.#scan.groups.find(({ id }) => id === this.#open?.id);
+    this.#open = group ? { message: keyOf(group.examples[0]), ...this.#open, examples: null } : null;
     requestRender();
   }
 
@@ -414,7 +416,7 @@ export class Failures {
 
 const keyOf = (example) => `${example?.queue} ${example?.sequence}`;
 
-const summaryOf = ({ summary }) => oneLine(reasonText(summary)) || "no reason given";
+export const summaryOf = ({ summary }) => oneLine(reasonText(summary)) || "no reason given";
 
 /** `2 waiting retries and 1 dead letter` */
 function describe({ retrying, dead }) {

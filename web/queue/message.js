@@ -78,7 +78,9 @@ export class MessageDetails {
 
   /** `actions` is false if the user may not change messages. `close` closes the pane. */
   template(actions, close) {
-    const { sequence } = this.#peeked;
+    const { sequence, message, deadLetter } = this.#peeked;
+    // The story of a dead letter is that of the queue where it died.
+    const job = message?.id && routes.job(deadLetter?.sourceQueue ?? this.#queue, message.id);
     return html`
       <div class="heading">
         <h2>Message ${sequence}</h2>
@@ -86,6 +88,7 @@ export class MessageDetails {
         <span class="gap"></span>
         <button type="button" @click=${close}>Close</button>
       </div>
+      ${job ? html`<p class="job-link">Job <a href=${job}><bdi>${oneLine(message.id)}</bdi></a></p>` : nothing}
       ${isDeadLetter(this.#peeked) && lacksConsumer(this.#explanation) ? nothing : explanation(this.#explanation)}
       ${isDeadLetter(this.#peeked) ? deadLetterInfo(this.#peeked) : nothing}
       ${actions && this.#isListed ? this.#buttons(actions) : nothing} ${this.#body.template()}
@@ -142,6 +145,7 @@ function metadata(peeked) {
       ${field("fairness key", message.fairnessKey)}
       ${field("priority", message.priority && String(message.priority))}
       ${field("delay", message.delay && duration(milliseconds(message.delay)))}
+      ${field("deliver at", message.deliverAt && dateTime(message.deliverAt))}
       ${field("time to live", message.timeToLive && duration(milliseconds(message.timeToLive)))}
       ${field("deduplication id", message.deduplicationId)}
     </dl>
@@ -162,15 +166,17 @@ const SHOWN_BYTES = 32 * 1024;
 
 const FORMATS = { json: "JSON", text: "Text", hex: "Hex" };
 
-/** A message body, shown as JSON, text or hex. The initial format is the first that fits. */
-class Body {
+/** A message body or a result, shown as JSON, text or hex. The initial format is the first that fits. */
+export class Body {
+  #name;
   #bytes;
   #text;
   #json;
   #format;
   #isExpanded = false;
 
-  constructor(base64) {
+  constructor(base64, name = "Body") {
+    this.#name = name;
     this.#bytes = bytesOf(base64);
     this.#text = textOf(this.#bytes);
     this.#json = this.#text && /^\s*[{[]/.test(this.#text) ? prettyJson(this.#text) : null;
@@ -182,8 +188,8 @@ class Body {
     const length = this.#bytes.length;
     return html`
       <div class="heading">
-        <h3>Body <span class="hint">${size(length)}</span></h3>
-        <div class="choice" role="group" aria-label="Show the body as">
+        <h3>${this.#name} <span class="hint">${size(length)}</span></h3>
+        <div class="choice" role="group" aria-label=${`Show the ${this.#name.toLowerCase()} as`}>
           ${Object.entries(FORMATS).map(
             ([format, name]) =>
               html`<button
@@ -199,7 +205,7 @@ class Body {
       </div>
       ${
         length
-          ? html`<pre class="body" tabindex="0" aria-label="Body">${this.#content()}</pre>`
+          ? html`<pre class="body" tabindex="0" aria-label=${this.#name}>${this.#content()}</pre>`
           : html`<p class="hint">The body is empty.</p>`
       }
       ${

@@ -268,6 +268,7 @@ export class Messages {
     }
     const mayChange = hasPermission("MANAGE", this.#queue);
     const withReasons = this.#list.some(reasonOf);
+    const withIds = this.#list.some(({ message }) => message?.id);
     const withKeys = this.#list.some(({ message }) => message?.fairnessKey);
     const more = html`<button type="button" class="more" @click=${() => this.#loadMore()}>
       More messages
@@ -292,6 +293,7 @@ export class Messages {
                 : nothing
             }
             <th class="numeric" scope="col">number</th>
+            ${withIds ? html`<th scope="col">ID</th>` : nothing}
             <th scope="col">state</th>
             <th class="numeric medium" scope="col">attempts</th>
             <th class="numeric medium" scope="col">age</th>
@@ -304,7 +306,7 @@ export class Messages {
           ${repeat(
             this.#list,
             (message) => message.sequence,
-            (message) => this.#row(message, { mayChange, withKeys, withReasons }),
+            (message) => this.#row(message, { mayChange, withIds, withKeys, withReasons }),
           )}
         </tbody>
       </table>
@@ -312,7 +314,7 @@ export class Messages {
     `;
   }
 
-  #row(peeked, { mayChange, withKeys, withReasons }) {
+  #row(peeked, { mayChange, withIds, withKeys, withReasons }) {
     const { sequence, publishedAt, message } = peeked;
     return html`<tr
       data-row
@@ -337,6 +339,7 @@ export class Messages {
           : nothing
       }
       <th class="numeric" scope="row"><button type="button" data-open>${sequence}</button></th>
+      ${withIds ? html`<td class="key id"><bdi>${oneLine(message?.id ?? "")}</bdi></td>` : nothing}
       <td>${stateOf(peeked)}</td>
       <td class="numeric medium">${attemptsOf(peeked)}</td>
       <td class="numeric medium">${age(since(publishedAt))}</td>

@@ -13,11 +13,24 @@ export const MESSAGE_FIELDS = html`
   </label>
 `;
 
+const ID_FIELDS = html`
+  <label
+    >ID
+    <input name="id" spellcheck="false" autocapitalize="off" placeholder="optional, to find or cancel it" />
+  </label>
+  <label class="check">
+    <input name="replace" type="checkbox" /> Replace an unfinished message with this ID
+  </label>
+`;
+
 const ORDERING_KEY_FIELD = html`<label>Ordering key <input name="orderingKey" spellcheck="false" /></label>`;
 
 const UNORDERED_FIELDS = html`
   <label>Fairness key <input name="fairnessKey" spellcheck="false" /></label>
-  <label>Delay in seconds <input name="delay" type="number" min="0" step="any" /></label>
+  <div class="pair">
+    <label>Delay in seconds <input name="delay" type="number" min="0" step="any" /></label>
+    <label>Or deliver at (local time) <input name="deliverAt" type="datetime-local" /></label>
+  </div>
 `;
 
 const base64 = (text) =>
@@ -26,8 +39,10 @@ const base64 = (text) =>
 /** The message that a form describes. Throws if its attributes are invalid. */
 export function messageOf(form) {
   const message = { body: base64(form.get("body")), attributes: parseAttributes(form.get("attributes")) };
-  for (const key of ["orderingKey", "fairnessKey"]) if (form.get(key)) message[key] = form.get(key);
+  for (const key of ["id", "orderingKey", "fairnessKey"]) if (form.get(key)) message[key] = form.get(key);
   if (Number(form.get("delay"))) message.delay = `${form.get("delay")}s`;
+  if (form.get("deliverAt")) message.deliverAt = new Date(form.get("deliverAt")).toISOString();
+  if (form.get("replace")) message.ifExists = "IF_EXISTS_REPLACE";
   return message;
 }
 
@@ -42,8 +57,11 @@ export function publish({ name, settings }) {
     try {
       const messages = [messageOf(new FormData(event.target))];
       const { results } = await call("QueueService/Publish", { queue: name, messages });
+      const [{ sequence, duplicate }] = results;
+      // The dialog stays open, so that the user can choose another ID, or to replace.
+      if (duplicate) throw new Error(`Nothing was published: the unfinished message ${sequence} has this ID.`);
       closeDialog(true);
-      showSuccess(`Published message ${results[0].sequence}.`);
+      showSuccess(`Published message ${sequence}.`);
     } catch (failure) {
       error = failure.message;
       requestRender();
@@ -58,7 +76,7 @@ export function publish({ name, settings }) {
     `Publish to ${name}`,
     () => html`
       <form @submit=${submit} @keydown=${submitOnCtrlEnter}>
-        ${MESSAGE_FIELDS} ${moreFields} ${errorMessage(error)}
+        ${MESSAGE_FIELDS} ${ID_FIELDS} ${moreFields} ${errorMessage(error)}
         <footer>
           <button type="button" @click=${() => closeDialog()}>Cancel</button>
           <button type="submit" class="primary">Publish</button>

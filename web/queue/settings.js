@@ -187,6 +187,7 @@ const SETTINGS = [
     "a full queue rejects publishes, or deletes its oldest ready messages",
   ],
   ["deduplicationWindow", time("none"), "for how long a repeated deduplication id is ignored"],
+  ["outcomeRetention", time("3 d"), "for how long a finished job can be found by its ID"],
 ];
 
 /** Converts a JSON name such as `leaseDuration` to the documented `lease_duration`. */

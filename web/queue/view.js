@@ -1,13 +1,15 @@
 // The view of one queue: its delivery status, statistics, chart and actions, above the tabs for messages,
-// failures, workers, schedules and settings.
+// jobs, failures, workers, schedules and settings.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { Poller, call, hasPermission, stream } from "../api.js";
 import { Chart } from "../chart.js";
 import { age, count, plural, rate, since, size, syncClock } from "../format.js";
-import { navigate, routes } from "../navigation.js";
+import { currentRoute, navigate, routes } from "../navigation.js";
+import { DEAD_SUFFIX, LIVE_STATES, deadLetterQueueName, depthOf } from "../queues/catalog.js";
 import { Schedules } from "../schedules/view.js";
 import {
+  afterRender,
   confirmAction,
   errorMessage,
   explanation,
@@ -17,16 +19,16 @@ import {
   showError,
   showSuccess,
   sparkline,
+  withCode,
 } from "../ui.js";
 import { Consumers } from "./consumers.js";
 import { Failures } from "./failures.js";
+import { Jobs } from "./jobs.js";
 import { lacksConsumer } from "./message.js";
 import { Messages } from "./messages.js";
 import { publish } from "./publish.js";
 import { settingsTable } from "./settings.js";
 
-/** The fields of `QueueStats` that count the messages that can still be delivered. */
-const LIVE_STATES = ["ready", "leased", "scheduled", "retrying", "blocked"];
 const RATES = {
   published: "published/s",
   delivered: "delivered/s",
@@ -35,6 +37,7 @@ const RATES = {
 };
 const SECTIONS = {
   "": { name: "Messages", key: "m" },
+  jobs: { name: "Jobs", key: "o" },
   failures: { name: "Failures", key: "e" },
   consumers: { name: "Workers", key: "w" },
   schedules: { name: "Schedules", key: "t" },
@@ -56,8 +59,17 @@ const REMEDIES = {
   BLOCKED_REASON_FULL: "settings",
 };
 
-/** A queue without a `dead_letter_queue` gets one with this suffix when it first needs it. */
-const DEAD_SUFFIX = ".dead";
+/** The reasons whose explanation adds nothing to the banner of a failing queue. */
+const REDUNDANT_REASONS = [
+  "BLOCKED_REASON_RETRYING",
+  "BLOCKED_REASON_FAILING",
+  "BLOCKED_REASON_DEAD_LETTERED",
+  "BLOCKED_REASON_CIRCUIT_OPEN",
+  "BLOCKED_REASON_ORDER",
+  "BLOCKED_REASON_EMPTY",
+  "BLOCKED_REASON_LEASED",
+  "BLOCKED_REASON_SCHEDULED",
+];
 
 export class QueueView {
   readAt = 0;
@@ -73,6 +85,7 @@ export class QueueView {
   #rates = {};
   #samples = { published: [], delivered: [], redelivered: [], acked: [] };
   #explanation = null;
+  #showsDetails = false;
   #error = "";
   #pollers = [];
   #section = "";
@@ -85,6 +98,7 @@ export class QueueView {
     const changed = () => this.#pollers[1]?.refresh();
     this.#tabs = {
       "": new Messages(name, changed),
+      jobs: new Jobs(name),
       failures: new Failures(name, changed),
       consumers: new Consumers(name),
       schedules: new Schedules(name),
@@ -158,6 +172,8 @@ export class QueueView {
 
   async #read(signal) {
     const { queue } = await call("AdminService/GetQueue", { name: this.name }, signal);
+    // A link to one group of failures should land on it.
+    if (!this.#queue && currentRoute().item) scrollToTabs();
     this.#queue = queue;
     this.#setStats(queue.stats);
     this.#error = "";
@@ -172,12 +188,12 @@ export class QueueView {
       (name && (await optional("AdminService/GetQueue", { name }))?.queue) || null;
     const [explanation, deadLetterQueue, source] = await Promise.all([
       optional("AdminService/ExplainDelivery", { queue: this.name }),
-      other(deadLetterQueueOf(queue)),
+      other(deadLetterQueueName(queue)),
       other(this.name.endsWith(DEAD_SUFFIX) && this.name.slice(0, -DEAD_SUFFIX.length)),
     ]);
     this.#explanation = explanation;
     this.#deadLetterQueue = deadLetterQueue;
-    this.#defaultSource = source && deadLetterQueueOf(source) === this.name ? source.name : "";
+    this.#defaultSource = source && deadLetterQueueName(source) === this.name ? source.name : "";
     requestRender();
   }
 
@@ -273,46 +289,91 @@ export class QueueView {
             >`,
         )}
       </nav>
-      ${this.#tab()}
+      <div class="tab">${this.#tab()}</div>
     `;
   }
 
-  /** Whether messages are delivered, and if not, why. */
+  /** Whether messages are delivered, and if not, why: a sentence, with the server's full text on request. */
   #status() {
     const reason = this.#explanation?.blockedReason;
     const sources = this.#sources.map(
       (name, index) => html`${index ? ", " : ""}<a href=${routes.queue(name, "failures")}>${name}</a>`,
     );
-    // The circuit's banner says the same, and comes from the statistics, which every token may read.
+    const circuit = this.#circuitBanner();
+    const failures = circuit ? null : this.#failureBanner();
+    const hasBanner = Boolean(circuit ?? failures);
     const isRedundant =
-      reason === "BLOCKED_REASON_CIRCUIT_OPEN" || (sources.length && lacksConsumer(this.#explanation));
+      (hasBanner && REDUNDANT_REASONS.includes(reason)) ||
+      (sources.length && lacksConsumer(this.#explanation));
+    // The counts of failures change too often to be announced.
     return html`
-      <div role="status">${this.#circuitBanner()}</div>
+      <div role="status">${circuit}</div>
+      ${failures}
       ${sources.length ? html`<p class="explanation">This queue holds the dead letters of ${sources}.</p>` : nothing}
-      ${isRedundant ? nothing : explanation(this.#explanation, this.#linkTo(REMEDIES[reason]))}
+      ${isRedundant ? nothing : this.#summary(hasBanner)}
+      ${this.#showsDetails ? html`<div class="full">${explanation(this.#explanation)}</div>` : nothing}
     `;
   }
 
-  #linkTo(section) {
+  /** The first sentence of the server's explanation. A banner already has the failures and the details. */
+  #summary(hasBanner) {
+    if (!this.#explanation?.explanation) return nothing;
+    const { explanation, advice, blockedReason } = this.#explanation;
+    const [sentence, ...rest] = explanation.split(/(?<=\.)\s/);
+    const remedy = REMEDIES[blockedReason];
+    return html`<p class="explanation summary">
+      ${withCode(sentence)} ${hasBanner && remedy === "failures" ? nothing : this.#buttonTo(remedy)}
+      ${!hasBanner && (rest.length || advice) ? this.#detailsButton() : nothing}
+    </p>`;
+  }
+
+  #buttonTo(section) {
     if (!section || section === this.#section || !hasPermission("MANAGE", this.name)) return nothing;
-    return html`<a href=${routes.queue(this.name, section)}
-      >See the ${SECTIONS[section].name.toLowerCase()}.</a
+    return html`<a class="button" href=${routes.queue(this.name, section)} @click=${scrollToTabs}
+      >See the ${SECTIONS[section].name.toLowerCase()}</a
     >`;
   }
 
+  #detailsButton() {
+    if (!this.#explanation) return nothing;
+    const toggle = () => ((this.#showsDetails = !this.#showsDetails), requestRender());
+    return html`<button type="button" class="plain" aria-expanded=${this.#showsDetails} @click=${toggle}>
+      Details
+    </button>`;
+  }
+
+  #banner(sentence, tone) {
+    return html`<div class="banner ${tone}">
+      <p>${sentence}</p>
+      ${this.#buttonTo("failures")} ${this.#detailsButton()}
+    </div>`;
+  }
+
+  /** Like the circuit's banner, it comes from the statistics, which every token may read. */
+  #failureBanner() {
+    const { retrying, dead } = this.#stats;
+    const moved = depthOf(this.#deadLetterQueue);
+    // Other queues may share a dead-letter queue that the settings name, so its messages need not be ours.
+    const named = this.#queue.settings.deadLetterQueue;
+    const own = dead + (named ? 0 : moved);
+    const clauses = [
+      retrying && `${plural(retrying, "message")} ${retrying === 1 ? "waits" : "wait"} for a retry`,
+      own && `${plural(own, "message")} ${own === 1 ? "has" : "have"} failed for good`,
+      named && moved && `${plural(moved, "dead letter")} ${moved === 1 ? "is" : "are"} in ${named}`,
+    ].filter(Boolean);
+    if (clauses.length) return this.#banner(`${clauses.join(", and ")}.`, "failing");
+    const keepsFailing = this.#explanation?.blockedReason === "BLOCKED_REASON_FAILING";
+    return keepsFailing ? this.#banner("Messages are delivered, but keep failing.", "failing") : null;
+  }
+
   #circuitBanner() {
-    const link = this.#linkTo("failures");
     if (["CIRCUIT_STATE_OPEN", "CIRCUIT_STATE_HALF_OPEN"].includes(this.#circuit.state)) {
-      return html`<p class="circuit open">
-        <strong>The circuit is open.</strong> After a run of failures, one message at a time is delivered as a
-        probe, and failures use no attempts. The first ack closes the circuit. ${link}
-      </p>`;
+      const text = "Only probes are delivered, until one succeeds.";
+      return this.#banner(html`<strong>The circuit is open.</strong> ${text}`, "failing");
     }
-    if (this.#circuit.state !== "CIRCUIT_STATE_TIMED_OUT") return nothing;
-    return html`<p class="circuit">
-      <strong>The circuit breaker has timed out.</strong> No probe succeeded within <code>max_open</code>, so
-      all messages are delivered again, and failures use attempts. The next ack resets it. ${link}
-    </p>`;
+    if (this.#circuit.state !== "CIRCUIT_STATE_TIMED_OUT") return null;
+    const text = "All messages are delivered again, and failures use attempts.";
+    return this.#banner(html`<strong>The circuit breaker has timed out.</strong> ${text}`, "");
   }
 
   #tab() {
@@ -346,12 +407,18 @@ export class QueueView {
   }
 }
 
-const deadLetterQueueOf = ({ name, settings }) =>
-  settings.discardDeadLetters ? "" : settings.deadLetterQueue || name + DEAD_SUFFIX;
+/** On a phone, the tabs start below the screen. */
+function scrollToTabs() {
+  afterRender(() => {
+    const tabs = document.querySelector(".tabs");
+    if (tabs?.getBoundingClientRect().top > innerHeight / 2) tabs.scrollIntoView();
+  });
+}
 
 /** It names the queue, because other queues may share it. */
-function deadLettersLink({ name, stats = {} }) {
-  const number = LIVE_STATES.reduce((sum, state) => sum + Number(stats[state] ?? 0), 0);
+function deadLettersLink(queue) {
+  const { name } = queue;
+  const number = depthOf(queue);
   return html`<a class=${number ? "dead" : nothing} href=${routes.queue(name)}
     >${count(number)} <small>in ${name}</small></a
   >`;

@@ -11,6 +11,36 @@ const PAGE_SIZE = 1000;
 /** Statistics count as live for this many milliseconds. */
 const LIVE_FOR = 5000;
 
+/** A queue without a `dead_letter_queue` gets one with this suffix when it first needs it. */
+export const DEAD_SUFFIX = ".dead";
+
+/** The fields of `QueueStats` that count the messages that can still be delivered. */
+export const LIVE_STATES = ["ready", "leased", "scheduled", "retrying", "blocked"];
+
+/** The number of messages that a queue can still deliver; 0 without a queue. */
+export const depthOf = (queue) =>
+  LIVE_STATES.reduce((sum, state) => sum + Number(queue?.stats?.[state] ?? 0), 0);
+
+/** The name of a queue's dead-letter queue, which need not exist. Empty if it discards its dead letters. */
+export const deadLetterQueueName = ({ name, settings }) =>
+  settings?.discardDeadLetters ? "" : settings?.deadLetterQueue || name + DEAD_SUFFIX;
+
+export const deadLetterQueueOf = (queue, queues) => queues.get(deadLetterQueueName(queue));
+
+/** For `mails.dead`, the queue `mails`, if its dead letters go there. */
+export function namesakeSourceOf({ name }, queues) {
+  const source = name.endsWith(DEAD_SUFFIX) && queues.get(name.slice(0, -DEAD_SUFFIX.length));
+  return source && deadLetterQueueName(source) === name ? source : null;
+}
+
+export const isDeadLetterQueue = (queue, queues) => Boolean(queue.source || namesakeSourceOf(queue, queues));
+
+/** Whether several queues send their dead letters to this one. */
+export function isShared(queue, queues) {
+  const namesake = namesakeSourceOf(queue, queues);
+  return Boolean(queue.isShared || (queue.source && namesake && queue.source !== namesake.name));
+}
+
 export class Catalog {
   /** By name: `{ name, settings, stats, oldest, published, acked, samples, readAt, listedIn }`. */
   queues = new Map();
@@ -41,15 +71,7 @@ export class Catalog {
       for (const { name, settings } of page.queues ?? []) {
         if (!settings.deadLetterQueue) continue;
         const target = this.#entry(settings.deadLetterQueue);
-        target.isDeadLetterQueue = true;
         target.isShared ||= (target.source ??= name) !== name;
-      }
-      // The default dead-letter queue exists only once it has been needed, so the link starts from it.
-      for (const { name } of page.queues ?? []) {
-        const source = name.endsWith(".dead") && this.queues.get(name.slice(0, -".dead".length));
-        if (!source?.settings || source.settings.deadLetterQueue || source.settings.discardDeadLetters) continue;
-        source.defaultDeadLetterQueue = name;
-        this.#entry(name).isDeadLetterQueue = true;
       }
       pageToken = page.nextPageToken ?? "";
       onUpdate();

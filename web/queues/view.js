@@ -1,7 +1,9 @@
 // The queue list: the chart of all queues, and the live statistics of each, with filters and sorting.
+//
+// A queue such as `mails.dead` has no row of its own: its messages are the dead letters in the row of `mails`.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
-import { Poller } from "../api.js";
+import { Poller, hasPermission } from "../api.js";
 import { Chart } from "../chart.js";
 import { age, count, plural, rate, since } from "../format.js";
 import { navigate, routes } from "../navigation.js";
@@ -17,7 +19,14 @@ import {
   virtualRows,
   visibleRange,
 } from "../ui.js";
-import { Catalog } from "./catalog.js";
+import {
+  Catalog,
+  deadLetterQueueOf,
+  depthOf,
+  isDeadLetterQueue,
+  isShared,
+  namesakeSourceOf,
+} from "./catalog.js";
 
 const countColumn = (name) => ({
   value: (queue) => queue.stats[name] ?? 0,
@@ -34,8 +43,8 @@ const rateColumn = (name) => ({
 });
 
 /** Messages are ready but no consumer is connected. That is normal for a dead-letter queue. */
-const lacksConsumer = (queue) =>
-  queue.stats.ready > 0 && queue.stats.consumers === 0 && !queue.isDeadLetterQueue;
+const lacksConsumer = (queue, queues) =>
+  queue.stats.ready > 0 && queue.stats.consumers === 0 && !isDeadLetterQueue(queue, queues);
 
 const isPaused = (queue) => Boolean(queue.settings?.paused);
 
@@ -44,22 +53,31 @@ const isCircuitOpen = (queue) => Boolean(queue.stats.isCircuitOpen);
 const link = ({ name, settings }) =>
   html`<a data-open href=${routes.queue(name)} title=${settings?.description || nothing}>${name}</a>`;
 
-const badges = (queue) => [
-  isPaused(queue) ? html`<span class="badge">paused</span>` : nothing,
-  isCircuitOpen(queue) ? html`<span class="badge open">circuit open</span>` : nothing,
-];
+function badges(queue, queues) {
+  const failing = isFailing(queue, queues) ? html`<span class="badge failing">failing</span>` : nothing;
+  return [
+    isPaused(queue) ? html`<span class="badge">paused</span>` : nothing,
+    isCircuitOpen(queue) ? html`<span class="badge open">circuit open</span>` : failing,
+  ];
+}
 
-const deadLetterQueueOf = (queue) => queue.settings?.deadLetterQueue || queue.defaultDeadLetterQueue;
+/** A queue's dead letters: those in a dead-letter queue of its own, plus those waiting to be moved. */
+function ownDeadLetters(queue, queues) {
+  const target = deadLetterQueueOf(queue, queues);
+  return (queue.stats.dead ?? 0) + (target && !isShared(target, queues) ? depthOf(target) : 0);
+}
 
-/**
- * A queue's dead letters: those in its dead-letter queue, plus those waiting to be moved there. The messages
- * of a shared dead-letter queue count for that queue, because they may come from any source.
- */
-function deadLetters(queue, queues) {
-  const target = queues.get(deadLetterQueueOf(queue));
-  const stats = queue.isShared ? queue.stats : target?.isShared ? null : target?.stats;
-  if (!stats) return queue.stats.dead;
-  return queue.stats.dead + stats.ready + stats.leased + stats.scheduled + stats.retrying + stats.blocked;
+/** The messages of a shared dead-letter queue count for that queue, because they may come from any source. */
+const deadLetters = (queue, queues) =>
+  ownDeadLetters(queue, queues) + (isShared(queue, queues) ? depthOf(queue) : 0);
+
+const isFailing = (queue, queues) =>
+  queue.stats.retrying > 0 || isCircuitOpen(queue) || ownDeadLetters(queue, queues) > 0;
+
+/** The queue whose row stands for this one, if any. One with failures of its own keeps its row. */
+function foldedInto(queue, queues) {
+  const source = namesakeSourceOf(queue, queues);
+  return source && !isShared(queue, queues) && !isFailing(queue, queues) ? source : null;
 }
 
 /**
@@ -71,7 +89,7 @@ const columns = (queues) => ({
     header: "queue",
     isText: true,
     value: (queue) => queue.name,
-    cell: (queue) => html`<div class="name">${[link(queue), ...badges(queue)]}</div>`,
+    cell: (queue) => html`<div class="name">${[link(queue), ...badges(queue, queues)]}</div>`,
   },
   ready: { header: "ready", ...countColumn("ready") },
   leased: { header: "leased", needs: "medium", ...countColumn("leased") },
@@ -83,11 +101,12 @@ const columns = (queues) => ({
     value: (queue) => deadLetters(queue, queues),
     cell: (queue) => {
       const number = deadLetters(queue, queues);
-      const target = deadLetterQueueOf(queue);
+      const target = deadLetterQueueOf(queue, queues);
       if (!number) return zero(0);
-      return target
-        ? html`<a class="dead" href=${routes.queue(target)} title=${`in ${target}`}>${count(number)}</a>`
-        : count(number);
+      if (!target) return count(number);
+      const isFolded = foldedInto(target, queues) && hasPermission("MANAGE", queue.name);
+      const href = isFolded ? routes.queue(queue.name, "failures") : routes.queue(target.name);
+      return html`<a class="dead" href=${href} title=${`in ${target.name}`}>${count(number)}</a>`;
     },
   },
   oldest: {
@@ -103,19 +122,20 @@ const columns = (queues) => ({
     header: "workers",
     value: (queue) => queue.stats.consumers ?? 0,
     cell: (queue) =>
-      lacksConsumer(queue)
+      lacksConsumer(queue, queues)
         ? html`<span class="alarm" title="Messages are ready, but no consumer is connected">0</span>`
         : zero(queue.stats.consumers),
   },
 });
 
-/** A rare filter is offered only while a queue matches it. */
+/** A rare filter is offered only while a queue matches it. `needs` is as for a column. */
 const FILTERS = {
   all: { name: "All", has: () => true },
+  failing: { name: "Failing", has: isFailing, isAlarm: true },
   noConsumer: { name: "No worker", has: lacksConsumer, isAlarm: true },
   circuitOpen: { name: "Circuit open", has: isCircuitOpen, isAlarm: true, isRare: true },
-  dead: { name: "Dead letters", has: (queue, queues) => deadLetters(queue, queues) > 0 },
-  paused: { name: "Paused", has: isPaused },
+  dead: { name: "Dead letters", needs: "medium", has: (queue, queues) => deadLetters(queue, queues) > 0 },
+  paused: { name: "Paused", has: isPaused, isRare: true },
 };
 
 /** With more queues than this, the list is sorted at most once per RESORT_INTERVAL milliseconds. */
@@ -211,7 +231,10 @@ export class QueuesView {
 
   async #refresh(signal) {
     const [from, to] = visibleRange(this.#shown.length);
-    const names = this.#shown.slice(from, to).map((queue) => queue.name);
+    const names = this.#shown.slice(from, to).flatMap((queue) => {
+      const target = deadLetterQueueOf(queue, this.#catalog.queues);
+      return target && foldedInto(target, this.#catalog.queues) ? [queue.name, target.name] : [queue.name];
+    });
     if (!this.#isAtEnd && !this.#catalog.isComplete && to === this.#shown.length && to > 0) {
       this.#isAtEnd = true;
       this.#pollers[1].refresh();
@@ -251,7 +274,11 @@ export class QueuesView {
   #filterAndSort() {
     const { queues } = this.#catalog;
     const text = this.#text.trim().toLowerCase();
-    const found = [...queues.values()].filter((queue) => queue.name.toLowerCase().includes(text));
+    const matches = (queue) => queue?.name.toLowerCase().includes(text);
+    // A folded queue shows if the text finds it but not its source.
+    const found = [...queues.values()].filter(
+      (queue) => matches(queue) && !matches(foldedInto(queue, queues)),
+    );
     const { value } = this.#columns[this.#sort.column];
     const sign = this.#sort.isDescending ? -1 : 1;
     const byName = (a, b) => (a.name < b.name ? -1 : 1);
@@ -305,11 +332,11 @@ export class QueuesView {
         />
         <div class="choice" role="group" aria-label="Which queues">
           ${filters.map(
-            ([kind, { name, isAlarm }]) =>
+            ([kind, { name, isAlarm, needs = "" }]) =>
               html`<button
                 type="button"
                 aria-pressed=${kind === this.#kind}
-                class=${isAlarm && this.#counts[kind] ? "alarm" : ""}
+                class=${isAlarm && this.#counts[kind] ? "alarm" : needs}
                 @click=${() => this.#setFilter({ kind })}
               >
                 ${name}

@@ -10,7 +10,22 @@ import { closeDialog, errorMessage, openDialog, requestRender, showSuccess } fro
 /** The preview waits for a pause of this many milliseconds in the typing. */
 const PREVIEW_DELAY = 400;
 
-const MISSED = { MISSED_POLICY_FIRE_ONCE: "publish once for all of them", MISSED_POLICY_SKIP: "skip them" };
+const MISSED = { MISSED_POLICY_FIRE_ONCE: "publish once for all", MISSED_POLICY_SKIP: "skip them" };
+
+/** What happens at a time when the last run is unfinished. The ID and `if_exists` of the message decide. */
+const OVERLAPS = { allow: "run anyway", skip: "skip this time", wait: "let one run wait for it" };
+
+function overlapOf({ id, ifExists } = {}) {
+  if (!id) return "allow";
+  return ifExists === "IF_EXISTS_REPLACE" ? "wait" : "skip";
+}
+
+/** The message of the schedule `name` with this overlap policy. An ID that it already has stays. */
+function withOverlap({ id, ifExists, ...message } = {}, name, overlap) {
+  if (overlap === "allow") return message;
+  const policy = overlap === "wait" ? "IF_EXISTS_REPLACE" : "IF_EXISTS_KEEP";
+  return { ...message, id: id || `schedule:${name}`, ifExists: policy };
+}
 
 /** `2026-03-29T03:00:00+02:00` is `2026-03-29 03:00`. */
 export const wallClock = (local = "") => local.slice(0, 19).replace("T", " ").replace(/:00$/, "");
@@ -24,22 +39,28 @@ export function createSchedule(queue) {
     method: "AdminService/CreateSchedule",
     fields: html`${textField("Name", "name")} ${specFields({ queue, timeZone })}`,
     moreFields: MESSAGE_FIELDS,
-    request: (form) => ({
-      name: form.get("name").trim(),
-      spec: { ...specOf(form), message: messageOf(form) },
-    }),
+    request(form) {
+      const name = form.get("name").trim();
+      const message = withOverlap(messageOf(form), name, form.get("overlap"));
+      return { name, spec: { ...specOf(form), message } };
+    },
     done: "Created",
   });
 }
 
-/** Resolves to true if the schedule was changed. Its message stays, because the body need not be text. */
+/** Resolves to true if the schedule was changed. The body stays, because it need not be text. */
 export function editSchedule({ name, spec }) {
   return openForm({
     title: `Edit the schedule ${name}`,
     label: "Change",
     method: "AdminService/UpdateSchedule",
     fields: specFields(spec),
-    request: (form) => ({ name, spec: specOf(form), updateMask: SPEC_FIELDS.join() }),
+    request(form) {
+      const changes = specOf(form);
+      const overlap = form.get("overlap");
+      if (overlap !== overlapOf(spec.message)) changes.message = withOverlap(spec.message, name, overlap);
+      return { name, spec: changes, updateMask: Object.keys(changes).join() };
+    },
     done: "Changed",
   });
 }
@@ -62,21 +83,27 @@ const textField = (label, name, value = "", { placeholder = nothing, list = noth
       autocomplete="off"
   /></label>`;
 
-const specFields = ({ queue, cron, timeZone, missed }) => html`
+const selectField = (label, name, options, selected) =>
+  html`<label
+    >${label}
+    <select name=${name}>
+      ${Object.entries(options).map(
+        ([value, text]) => html`<option value=${value} ?selected=${value === selected}>${text}</option>`,
+      )}
+    </select>
+  </label>`;
+
+const specFields = ({ queue, cron, timeZone, missed, message }) => html`
   ${textField("Queue", "queue", queue)}
   ${textField("Cron expression", "cron", cron, { placeholder: "minute hour day month weekday: 0 3 * * *" })}
   ${textField("Time zone", "timeZone", timeZone, { list: "time-zones" })}
   <datalist id="time-zones">
     ${Intl.supportedValuesOf("timeZone").map((zone) => html`<option value=${zone}></option>`)}
   </datalist>
-  <label
-    >If times are missed
-    <select name="missed">
-      ${Object.entries(MISSED).map(
-        ([policy, text]) => html`<option value=${policy} ?selected=${policy === missed}>${text}</option>`,
-      )}
-    </select>
-  </label>
+  <div class="pair">
+    ${selectField("If times are missed", "missed", MISSED, missed)}
+    ${selectField("If the last run is unfinished", "overlap", OVERLAPS, overlapOf(message))}
+  </div>
 `;
 
 function openForm({ title, label, method, fields, moreFields = nothing, request, done }) {

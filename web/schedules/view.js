@@ -45,6 +45,19 @@ export class Schedules extends Listing {
     if (await editSchedule(schedule)) this.refresh();
   }
 
+  async #run({ name, spec }) {
+    try {
+      const { sequence, duplicate } = await call("AdminService/RunSchedule", { name });
+      showSuccess(
+        duplicate
+          ? `Nothing was published: the last run of ${name} is unfinished.`
+          : `The schedule ${name} published message ${sequence} to ${spec.queue}.`,
+      );
+    } catch (error) {
+      showError(`Running the schedule ${name} failed`, error);
+    }
+  }
+
   async #pauseOrResume({ name, spec }) {
     const paused = !spec.paused;
     try {
@@ -111,7 +124,7 @@ export class Schedules extends Listing {
       >
         ${label}
       </button>`;
-    return html`${button("Edit", this.#edit)}
+    return html`${button("Run now", this.#run)} ${button("Edit", this.#edit)}
     ${button(schedule.spec.paused ? "Resume" : "Pause", this.#pauseOrResume)}
     ${button("Delete", this.#delete)}`;
   }
@@ -166,12 +179,20 @@ function nextRun({ spec, problem, nextRuns: [next] = [], nextRunsLocal = [] }) {
   </span>`;
 }
 
+/** The runs of a schedule share one ID, which names the latest. */
+function jobLink({ queue, message }) {
+  if (!message?.id) return nothing;
+  return secondLine(html`<a href=${routes.job(queue, message.id)} title="See the latest run">no overlap</a>`);
+}
+
 const COLUMNS = [
   {
     header: "schedule",
     class: "wraps",
-    cell: ({ name, problem }) =>
-      html`${name}${problem ? html` <span class="problem">${withCode(problem)}</span>` : nothing}`,
+    cell: ({ name, spec, problem }) =>
+      html`${name}${jobLink(spec)}${
+        problem ? html` <span class="problem">${withCode(problem)}</span>` : nothing
+      }`,
   },
   {
     header: "queue",

@@ -1,0 +1,188 @@
+// Messages with an ID: finding, following and cancelling one, outcomes, and the forms that set IDs.
+
+import test from "node:test";
+import assert from "node:assert/strict";
+import { button, open, row, waitForStatus } from "./browser.js";
+import {
+  bodies,
+  call,
+  createQueue,
+  fail,
+  publish,
+  receive,
+  reportProgress,
+  succeed,
+  tokenFor,
+} from "./server.js";
+
+const job = (id, more = {}) => ({ body: "x", id, ...more });
+
+const statusOf = async (queue, id) => (await call("QueueService/GetMessage", { queue, id })).status;
+
+const story = (page) => page.getByRole("region", { name: "Job" });
+
+const inState = (page, state) => story(page).getByText(state, { exact: true }).waitFor();
+
+test("a job is found by its ID, and followed through a failure and its progress to its result", async () => {
+  const [queue, id] = ["shop/exports", "2027/week 1?#%"];
+  await createQueue(queue);
+  await publish(queue, job(id));
+  await open(`/queues/${encodeURIComponent(queue)}/jobs`, async (page) => {
+    await page.getByRole("searchbox").fill(id);
+    await page.keyboard.press("Enter");
+    await inState(page, "ready");
+
+    const [first] = await receive(queue);
+    const nack = { queue, receipts: [first.receipt], reason: "timeout\n  at load", delay: "3600s" };
+    await call("QueueService/Nack", nack);
+    await inState(page, "retrying");
+    assert.equal(await page.getByLabel("Last error").textContent(), nack.reason);
+
+    await call("AdminService/PromoteMessages", { queue, sequences: [first.sequence] });
+    const [{ receipt }] = await receive(queue);
+    await story(page).getByText("A worker is on attempt 2.").waitFor();
+    for (const progress of ["10 of 80 rows", "70 of 80 rows"]) {
+      await reportProgress(queue, receipt, progress);
+      await page.getByLabel("Progress").getByText(progress).waitFor();
+    }
+
+    await succeed(queue, receipt, '{"rows":80}');
+    await inState(page, "succeeded");
+    assert.equal(await page.getByLabel("Result", { exact: true }).textContent(), '{\n  "rows": 80\n}');
+    assert.equal(await button(page, "Cancel").count(), 0);
+  });
+});
+
+test("an unknown ID and an unknown queue are told apart, and a job shows once it exists", async () => {
+  await open("/queues/late/jobs/one", async (page) => {
+    await page.getByRole("alert").filter({ hasText: "late" }).waitFor();
+    await createQueue("late");
+    await page.getByText("This queue has no job with this ID.").waitFor();
+    await publish("late", job("one"));
+    await inState(page, "ready");
+  });
+});
+
+test("a waiting job is cancelled after confirmation, and a running one is asked to stop", async () => {
+  await createQueue("stopped");
+  await publish("stopped", job("running"), job("waiting", { delay: "3600s" }));
+  await receive("stopped");
+  await open("/queues/stopped/jobs/waiting", async (page) => {
+    await button(story(page), "Cancel").click();
+    await button(page, "Keep it").click();
+    await page.getByRole("dialog").waitFor({ state: "hidden" });
+    assert.equal((await statusOf("stopped", "waiting")).state, "JOB_STATE_SCHEDULED");
+    await button(story(page), "Cancel").click();
+    await button(page, "Cancel the job").click();
+    await inState(page, "cancelled");
+
+    await page.evaluate(() => (location.hash = "/queues/stopped/jobs/running"));
+    await inState(page, "running");
+    await button(story(page), "Cancel").click();
+    await button(page, "Cancel the job").click();
+    await waitForStatus(page, "The job can still succeed.");
+    await story(page).getByText("Its worker has been asked to stop.").waitFor();
+  });
+});
+
+test("outcomes are listed newest first, a page at a time, and lead to their jobs", async () => {
+  await createQueue("ended");
+  await publish("ended", ...Array.from({ length: 50 }, (_, number) => job(`old-${number}`)));
+  const receipts = (await receive("ended", 50)).map(({ receipt }) => receipt);
+  await call("QueueService/Ack", { queue: "ended", receipts });
+  await fail("ended", "no such mailbox\n  at send", [job("newest")], { deadLetter: true });
+  await open("/queues/ended/jobs", async (page) => {
+    await row(page, "newest", "dead", "no such mailbox");
+    const ids = page.getByRole("rowheader");
+    assert.equal(await ids.first().textContent(), "newest");
+    assert.equal(await ids.count(), 50);
+    await button(page, "More outcomes").click();
+    await ids.nth(50).waitFor();
+    await page.getByRole("link", { name: "newest" }).click();
+    await story(page).getByText("The queue gave up after 1 attempt.").waitFor();
+  });
+});
+
+test("a dead letter shows its ID, and leads to the job in its source queue", async () => {
+  await createQueue("traced");
+  await fail("traced", "timeout", [job("mail-7")], { deadLetter: true });
+  await open("/queues/traced.dead", async (page) => {
+    await button(await row(page, "1", "mail-7"), "1").click();
+    await page.getByRole("link", { name: "mail-7" }).click();
+    await page.getByRole("heading", { name: "Queues / traced / mail-7" }).waitFor();
+    await inState(page, "dead");
+  });
+});
+
+test("a token that may only publish sees no outcomes, and not the job of another token", async () => {
+  await createQueue("private");
+  await publish("private", job("theirs"));
+  const scenario = async (page) => {
+    await page.getByText("manage permission on a queue can see its jobs").waitFor();
+    await page.getByRole("searchbox").fill("theirs");
+    await button(page, "Find").click();
+    await page.getByRole("alert").filter({ hasText: "theirs" }).waitFor();
+    assert.equal(await story(page).count(), 0);
+  };
+  await open("/queues/private/jobs", scenario, { as: await tokenFor("PUBLISH") });
+});
+
+test("a publish with a taken ID says that nothing was stored, and can replace at a date", async () => {
+  await createQueue("reminded");
+  await publish("reminded", { body: "old", id: "call" });
+  await open("/queues/reminded", async (page) => {
+    const dialog = page.getByRole("dialog");
+    await button(page, "Publish a message").click();
+    await dialog.getByRole("textbox", { name: "Body" }).fill("new");
+    await dialog.getByRole("textbox", { name: "ID" }).fill("call");
+    await button(page, "Publish").click();
+    await dialog.getByRole("alert").filter({ hasText: "Nothing was published" }).waitFor();
+    assert.deepEqual(await bodies("reminded"), ["old"]);
+
+    const local = `${new Date().getFullYear() + 2}-03-01T09:30`;
+    await dialog.getByLabel("Replace").check();
+    await dialog.getByLabel("deliver at").fill(local);
+    await button(page, "Publish").click();
+    await row(page, "2", "call", "scheduled", "new");
+    const { readyAt } = await statusOf("reminded", "call");
+    assert.equal(Math.round((Date.parse(readyAt) - Date.parse(local)) / 60_000), 0);
+  });
+});
+
+test("a schedule runs now, skips while a run is unfinished, and keeps its body when edited", async () => {
+  await createQueue("synced");
+  await open("/queues/synced/schedules", async (page) => {
+    const dialog = page.getByRole("dialog");
+    await button(page, "Add a schedule").click();
+    await dialog.getByLabel("Name", { exact: true }).fill("sync");
+    await dialog.getByLabel("Cron expression").fill("0 3 29 2 *");
+    await dialog.getByLabel("If the last run is unfinished").selectOption("skip this time");
+    await dialog.getByRole("textbox", { name: "Body" }).fill("stock");
+    await button(page, "Create").click();
+    await button(page, "Run now sync").click();
+    await waitForStatus(page, "The schedule sync published message 1 to synced.");
+    assert.equal((await statusOf("synced", "schedule:sync")).state, "JOB_STATE_READY");
+    await button(page, "Run now sync").click();
+    await waitForStatus(page, "Nothing was published");
+
+    await page.getByRole("link", { name: "no overlap" }).waitFor();
+    await button(page, "Edit sync").click();
+    assert.equal(await dialog.getByLabel("If the last run is unfinished").inputValue(), "skip");
+    await dialog.getByLabel("If the last run is unfinished").selectOption("run anyway");
+    await button(page, "Change").click();
+    await page.getByText("no overlap").waitFor({ state: "hidden" });
+    await button(page, "Run now sync").click();
+    await waitForStatus(page, "published message 2");
+    assert.deepEqual(await bodies("synced"), ["stock", "stock"]);
+  });
+});
+
+test("the retention of outcomes is changed", async () => {
+  await createQueue("retained");
+  await open("/queues/retained/settings", async (page) => {
+    await page.getByRole("button", { name: "outcome_retention: 3 d" }).click();
+    await page.getByRole("dialog").getByRole("textbox").fill("12h");
+    await page.keyboard.press("Enter");
+    await waitForStatus(page, "outcome_retention of retained is now 12 h.");
+  });
+});

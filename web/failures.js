@@ -1,0 +1,137 @@
+// The failures of all queues: one row for each queue and error, which leads to that queue's failures tab.
+//
+// ListFailures reads the messages of one queue, so the view scans rarely, and a bounded number of queues.
+
+import { html, nothing } from "./vendor/lit-html/lit-html.js";
+import { hasPermission, managesAny } from "./api.js";
+import { age, count, since } from "./format.js";
+import { Listing } from "./listing.js";
+import { routes } from "./navigation.js";
+import { RESCAN_INTERVAL, Scan, failedAt, summaryOf } from "./queue/failures.js";
+import { Catalog, deadLetterQueueOf, depthOf, isDeadLetterQueue } from "./queues/catalog.js";
+import { dimmed, scrollContainer, table } from "./ui.js";
+
+const QUEUES_MAX = 100;
+
+export class FailuresView {
+  title = "Failures";
+  /** The view shows the age of its scan itself. */
+  readAt = 0;
+  /** Whether the scan left out queues, messages or errors. */
+  #isPartial = false;
+  #groups = new Listing({
+    load: (signal) => this.#scan(signal),
+    interval: RESCAN_INTERVAL,
+    textOf: (group) => `${group.queue} ${summaryOf(group)}`,
+    compare: (one, other) => lastFailedAt(other) - lastFailedAt(one),
+  });
+
+  open() {
+    if (managesAny()) this.#groups.open();
+  }
+
+  close() {
+    this.#groups.close();
+  }
+
+  keys() {
+    return { Escape: { description: "show all failures again", run: () => this.#groups.filter("") } };
+  }
+
+  async #scan(signal) {
+    const names = await candidates(signal);
+    const groups = [];
+    let isPartial = names.length > QUEUES_MAX;
+    for (const queue of names.slice(0, QUEUES_MAX)) {
+      try {
+        const scan = await new Scan(queue, {}).advance(signal);
+        groups.push(...scan.groups.map((group) => ({ ...group, queue })));
+        isPartial ||= scan.hasMore || scan.isTruncated;
+      } catch (error) {
+        // The queue may have been deleted since it was listed.
+        if (error.code !== "not_found") throw error;
+      }
+    }
+    this.#isPartial = isPartial;
+    return groups;
+  }
+
+  template() {
+    if (!managesAny()) {
+      return html`<header class="bar"><h1>Failures</h1></header>
+        <p class="empty">Only a token with the manage permission on a queue can see its failures.</p>`;
+    }
+    const { readAt } = this.#groups;
+    return html`
+      <header class="bar">
+        <h1>Failures</h1>
+        ${this.#groups.filterField("Filter by error or queue")}
+        <span class="gap"></span>
+        <span class="hint">${readAt ? `Scanned ${age(Date.now() - readAt)} ago` : nothing}</span>
+        <button type="button" @click=${() => this.#groups.refresh()}>Reload</button>
+      </header>
+      ${scrollContainer(html`
+        <div class="compact">
+          ${this.#groups.template(
+            (groups) => table("Failures", COLUMNS, groups, ({ queue, id }) => `${queue} ${id}`),
+            "No waiting retries or dead letters were found.",
+          )}
+        </div>
+        ${
+          this.#isPartial
+            ? html`<p class="hint">
+                This is a part only: the scan covers ${count(QUEUES_MAX)} queues at most, and the first
+                failures of each. A queue's own page scans further.
+              </p>`
+            : nothing
+        }
+      `)}
+    `;
+  }
+}
+
+/**
+ * The names of the queues that may have failed messages, the likeliest first. Any queue with messages may,
+ * because a retry whose backoff has ended counts as ready.
+ */
+async function candidates(signal) {
+  const catalog = new Catalog();
+  await catalog.list(
+    "",
+    () => true,
+    signal,
+    () => {},
+  );
+  const { queues } = catalog;
+  const found = [];
+  for (const queue of queues.values()) {
+    if (!queue.settings || !hasPermission("MANAGE", queue.name)) continue;
+    const failed = queue.stats.retrying + queue.stats.dead + depthOf(deadLetterQueueOf(queue, queues));
+    // The messages of a dead-letter queue are found through their source.
+    const mayHaveMore = depthOf(queue) > 0 && !isDeadLetterQueue(queue, queues);
+    if (failed || mayHaveMore) found.push({ name: queue.name, failed });
+  }
+  return found.sort((one, other) => other.failed - one.failed).map(({ name }) => name);
+}
+
+const lastFailedAt = ({ examples: [latest = {}] }) => failedAt(latest);
+
+const countOf = (number, tone) => (number ? html`<span class=${tone}>${count(number)}</span>` : dimmed("0"));
+
+const COLUMNS = [
+  {
+    header: "error",
+    class: "wraps",
+    cell: (group) =>
+      html`<a data-open href=${routes.failure(group.queue, group.id)}><bdi>${summaryOf(group)}</bdi></a>`,
+  },
+  { header: "queue", class: "wraps own-line", cell: ({ queue }) => queue },
+  { header: "retrying", class: "numeric", cell: ({ retrying }) => countOf(retrying, "warning") },
+  { header: "dead", class: "numeric", cell: ({ dead }) => countOf(dead, "alarm") },
+  {
+    header: "last",
+    class: "numeric",
+    cell: ({ examples: [latest] }) =>
+      latest?.failure?.failedAt ? `${age(since(latest.failure.failedAt))} ago` : nothing,
+  },
+];

@@ -1,0 +1,221 @@
+// The view of one message with an ID: its state, times, progress, last error and result, followed live.
+//
+// Invariant: IDs, progress, errors and results are untrusted, and are only ever rendered as text.
+
+import { html, nothing } from "../vendor/lit-html/lit-html.js";
+import { Poller, call, hasPermission } from "../api.js";
+import { age, dateTime, duration, milliseconds, oneLine, plural, since, until } from "../format.js";
+import { navigate, routes } from "../navigation.js";
+import {
+  confirmAction,
+  dimmed,
+  errorMessage,
+  requestRender,
+  scrollContainer,
+  showError,
+  showSuccess,
+} from "../ui.js";
+import { Body, preview, reasonText } from "./message.js";
+
+/** Shorter than STALE_AFTER in app.js, so that a job without news does not look like a lost connection. */
+const WAIT = "4s";
+/** The pause between two calls, in milliseconds. It bounds the calls for a job that reports often. */
+const PAUSE = 250;
+/** A finished job is still read, because a redrive or a publish can use its ID again. */
+const FINISHED_PAUSE = 3000;
+
+const DROP_REASONS = {
+  purged: "Its queue was purged.",
+  deleted: "It was deleted.",
+  moved: "It was moved to another queue.",
+  overflow: "The queue was full, and dropped it for a newer message.",
+};
+
+const dueIn = (readyAt) => (readyAt && until(readyAt) ? `in ${age(until(readyAt) + 999)}` : "now");
+
+/** For each `JobState`: the colour of its badge, and a sentence about a status in that state. */
+const STATES = {
+  scheduled: { tone: "neutral", describe: ({ readyAt }) => `It is due ${dueIn(readyAt)}.` },
+  ready: { tone: "neutral", describe: () => "It waits for its turn and a worker." },
+  running: {
+    tone: "active",
+    describe: ({ cancelRequested, attempts }) =>
+      cancelRequested ? "Its worker has been asked to stop." : `A worker is on attempt ${attempts}.`,
+  },
+  retrying: { tone: "", describe: ({ readyAt }) => `The next attempt is due ${dueIn(readyAt)}.` },
+  succeeded: { tone: "success", isFinal: true, describe: () => "Its worker acked it." },
+  dead: {
+    tone: "failing",
+    isFinal: true,
+    describe: ({ attempts = 0 }) => `The queue gave up after ${plural(attempts, "attempt")}.`,
+  },
+  cancelled: { tone: "neutral", isFinal: true, describe: () => "It gets no further attempt." },
+  expired: { tone: "", isFinal: true, describe: () => "Its time to live passed." },
+  dropped: { tone: "", isFinal: true, describe: ({ dropReason }) => DROP_REASONS[dropReason] },
+  replaced: { tone: "neutral", isFinal: true, describe: () => "A newer message took its place." },
+};
+
+const CANCEL_RESULTS = {
+  CANCEL_RESULT_CANCELLED: "The job is cancelled.",
+  CANCEL_RESULT_REQUESTED: "The worker is asked to stop. The job can still succeed.",
+  CANCEL_RESULT_TOO_LATE: "Too late: the job had already finished.",
+};
+
+/** `JOB_STATE_READY` is `ready`. */
+const stateName = ({ state }) => state.replace("JOB_STATE_", "").toLowerCase();
+
+const stateOf = (status) => STATES[stateName(status)] ?? { tone: "neutral", describe: () => "" };
+
+export const stateBadge = (status) =>
+  html`<span class="badge state ${stateOf(status).tone}">${stateName(status)}</span>`;
+
+/** How long the attempt took that ended the job; empty if none did. */
+export function runTime({ startedAt, finishedAt }) {
+  if (!startedAt || !finishedAt) return "";
+  const time = Math.max(0, Date.parse(finishedAt) - Date.parse(startedAt));
+  return time < 1000 ? `${time} ms` : duration(time);
+}
+
+export class JobView {
+  readAt = 0;
+  #status = null;
+  #result = null;
+  #pause = PAUSE;
+  #error = null;
+  #poller = null;
+
+  /** `name` is that of the queue. */
+  constructor(name, id) {
+    this.name = name;
+    this.id = id;
+    this.title = oneLine(id);
+  }
+
+  open() {
+    const onError = (error) => {
+      this.#error = error;
+      this.#status = null;
+      this.readAt = 0;
+      requestRender();
+    };
+    this.#poller = new Poller(
+      (signal) => this.#read(signal),
+      () => this.#pause,
+      onError,
+    );
+  }
+
+  close() {
+    this.#poller.stop();
+  }
+
+  keys() {
+    const back = () => navigate(routes.queue(this.name, "jobs"));
+    return {
+      Escape: { description: "back to the queue's jobs", run: back },
+      ...(this.#canCancel && { c: { description: "cancel the job", run: () => this.#cancel() } }),
+    };
+  }
+
+  /** A token that may read a job may also cancel it. */
+  get #canCancel() {
+    return Boolean(this.#status) && !stateOf(this.#status).isFinal && !this.#status.cancelRequested;
+  }
+
+  async #read(signal) {
+    const wait = this.#status && { wait: WAIT, version: this.#status.version };
+    const request = { queue: this.name, id: this.id, ...wait };
+    const { status, retryAfter } = await call("QueueService/GetMessage", request, signal);
+    // The same result keeps the format that the user has chosen.
+    if (!this.#status || status.result !== this.#status.result) {
+      this.#result = status.result ? new Body(status.result, "Result") : null;
+    }
+    this.#status = status;
+    this.#pause = Math.max(milliseconds(retryAfter), stateOf(status).isFinal ? FINISHED_PAUSE : PAUSE);
+    this.#error = null;
+    this.readAt = Date.now();
+    requestRender();
+  }
+
+  async #cancel() {
+    const text = "A waiting job is removed for good. A running one is asked to stop, and is not retried.";
+    const title = html`Cancel <bdi>${oneLine(this.id)}</bdi>?`;
+    if (!(await confirmAction(title, text, "Cancel the job", "Keep it"))) return;
+    try {
+      const { result } = await call("QueueService/CancelMessage", { queue: this.name, id: this.id });
+      showSuccess(CANCEL_RESULTS[result]);
+    } catch (error) {
+      showError("Cancelling the job failed", error);
+    }
+    this.#poller.refresh();
+  }
+
+  template() {
+    return scrollContainer(html`
+      <header class="bar">
+        <h1>
+          <a href=${routes.queues}>Queues</a> /
+          <a href=${routes.queue(this.name, "jobs")}>${this.name}</a> / <bdi>${oneLine(this.id)}</bdi>
+        </h1>
+      </header>
+      ${this.#status ? this.#story(this.#status) : this.#placeholder()}
+    `);
+  }
+
+  #placeholder() {
+    if (!this.#error) return html`<p class="empty">Loading…</p>`;
+    if (this.#error.reason !== "MESSAGE_NOT_FOUND") return errorMessage(this.#error.message);
+    return html`<p class="empty">
+      This queue has no job with this ID. A finished job is forgotten after the queue's
+      <a href=${routes.queue(this.name, "settings")}>outcome_retention</a>.
+    </p>`;
+  }
+
+  #story(status) {
+    const { progress, lastError, resultDropped } = status;
+    const hasFailed = ["retrying", "dead"].includes(stateName(status));
+    return html`<section class="job" aria-label="Job">
+      <div class="headline">
+        <p><span role="status">${stateBadge(status)}</span> ${stateOf(status).describe(status)}</p>
+        ${
+          hasFailed && hasPermission("MANAGE", this.name)
+            ? html`<a class="button" href=${routes.queue(this.name, "failures")}>See the failures</a>`
+            : nothing
+        }
+        ${this.#canCancel ? html`<button type="button" @click=${() => this.#cancel()}>Cancel</button>` : nothing}
+      </div>
+      ${progress ? textBlock("Progress", preview(progress, Infinity)) : nothing} ${facts(status)}
+      ${lastError ? textBlock("Last error", reasonText(lastError)) : nothing} ${this.#result?.template()}
+      ${
+        resultDropped
+          ? html`<p class="warning">The result was not kept: it exceeded 16 KiB, or the disk was full.</p>`
+          : nothing
+      }
+    </section>`;
+  }
+}
+
+const textBlock = (name, text) =>
+  html`<h2>${name}</h2>
+    <pre class="trace" tabindex="0" aria-label=${name}>${text}</pre>`;
+
+function facts(status) {
+  const { publishedAt, readyAt, startedAt, finishedAt, attempts = 0, sequence } = status;
+  const past = (at) => at && html`${dateTime(at)} ${dimmed(`${age(since(at))} ago`)}`;
+  const rows = [
+    ["published", past(publishedAt)],
+    ["due", readyAt && html`${dateTime(readyAt)} ${dimmed(dueIn(readyAt))}`],
+    ["started", past(startedAt)],
+    ["finished", past(finishedAt)],
+    ["ran for", runTime(status)],
+    ["attempts", String(attempts)],
+    ["number", sequence],
+  ].filter(([, value]) => value);
+  return html`<dl>
+    ${rows.map(
+      ([name, value]) =>
+        html`<dt>${name}</dt>
+          <dd>${value}</dd>`,
+    )}
+  </dl>`;
+}

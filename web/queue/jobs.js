@@ -1,0 +1,142 @@
+// The jobs tab of a queue: finds a message by its ID, and lists the outcomes of those that finished last.
+
+import { html, nothing } from "../vendor/lit-html/lit-html.js";
+import { Poller, call, hasPermission } from "../api.js";
+import { age, dateTime, oneLine, since } from "../format.js";
+import { navigate, routes } from "../navigation.js";
+import { errorMessage, requestRender, table } from "../ui.js";
+import { runTime, stateBadge } from "./job.js";
+import { reasonText } from "./message.js";
+
+/** The number of outcomes shown at first, and added by the "more" button. */
+const ROWS_STEP = 50;
+const PAGE_SIZE_MAX = 1000;
+/** The list shows this many characters of an error. The job's view has all of it. */
+const ERROR_LENGTH_MAX = 120;
+
+export class Jobs {
+  #queue;
+  /** Null until they are loaded. */
+  #outcomes = null;
+  #rowsMax = ROWS_STEP;
+  #hasMore = false;
+  #error = "";
+  #poller = null;
+
+  constructor(queue) {
+    this.#queue = queue;
+  }
+
+  open() {
+    if (!hasPermission("MANAGE", this.#queue)) return;
+    const onError = (error) => ((this.#error = error.message), requestRender());
+    this.#poller = new Poller(
+      (signal) => this.#read(signal),
+      // A longer list is reloaded less often.
+      () => (3000 * this.#rowsMax) / ROWS_STEP,
+      onError,
+    );
+  }
+
+  close() {
+    this.#poller?.stop();
+    this.#poller = null;
+  }
+
+  refresh() {
+    this.#poller?.refresh();
+  }
+
+  keys() {
+    return {};
+  }
+
+  async #read(signal) {
+    const outcomes = [];
+    let pageToken = "";
+    // A page may be short without being the last.
+    do {
+      const pageSize = Math.min(PAGE_SIZE_MAX, this.#rowsMax - outcomes.length);
+      const request = { queue: this.#queue, pageSize, pageToken };
+      const page = await call("AdminService/ListOutcomes", request, signal);
+      outcomes.push(...(page.outcomes ?? []));
+      pageToken = page.nextPageToken ?? "";
+    } while (pageToken && outcomes.length < this.#rowsMax);
+    this.#outcomes = outcomes;
+    this.#hasMore = pageToken !== "";
+    this.#error = "";
+    requestRender();
+  }
+
+  #find(event) {
+    event.preventDefault();
+    navigate(routes.job(this.#queue, new FormData(event.target).get("id")));
+  }
+
+  template() {
+    const label = "Find a job by its ID";
+    return html`
+      <form class="bar find" @submit=${(event) => this.#find(event)}>
+        <input
+          type="search"
+          name="id"
+          aria-label=${label}
+          placeholder=${label}
+          required
+          spellcheck="false"
+          autocapitalize="off"
+        />
+        <button type="submit">Find</button>
+      </form>
+      <h2 class="bar">Recent outcomes</h2>
+      ${this.#list()}
+    `;
+  }
+
+  #list() {
+    if (!hasPermission("MANAGE", this.#queue)) {
+      return html`<p class="empty">
+        Only a token with the manage permission on a queue can see its jobs. With the publish permission, it
+        can find those that it has published.
+      </p>`;
+    }
+    if (this.#error) return errorMessage(this.#error);
+    if (!this.#outcomes) return html`<p class="empty">Loading…</p>`;
+    if (!this.#outcomes.length) {
+      return html`<p class="empty">
+        No job has finished recently. A job is a message that was published with an ID.
+      </p>`;
+    }
+    const more = () => ((this.#rowsMax += ROWS_STEP), this.refresh());
+    return html`
+      <div class="compact">
+        ${table("Outcomes", columns(this.#queue), this.#outcomes, ({ sequence }) => sequence)}
+      </div>
+      ${this.#hasMore ? html`<button type="button" class="more" @click=${more}>More outcomes</button>` : nothing}
+    `;
+  }
+}
+
+function errorStart({ lastError }) {
+  if (!lastError) return nothing;
+  const line = oneLine(reasonText(lastError).split("\n")[0]);
+  return html`<bdi>${line.length > ERROR_LENGTH_MAX ? `${line.slice(0, ERROR_LENGTH_MAX)}…` : line}</bdi>`;
+}
+
+const columns = (queue) => [
+  {
+    header: "ID",
+    class: "wraps",
+    cell: ({ id }) => html`<a data-open href=${routes.job(queue, id)}><bdi>${oneLine(id)}</bdi></a>`,
+  },
+  { header: "outcome", class: "unlabelled", cell: stateBadge },
+  {
+    header: "finished",
+    class: "numeric unlabelled",
+    cell: ({ finishedAt: at }) =>
+      at ? html`<time datetime=${at} title=${dateTime(at)}>${age(since(at))} ago</time>` : nothing,
+  },
+  { header: "ran for", class: "numeric", cell: (status) => runTime(status) || nothing },
+  { header: "attempts", class: "numeric", cell: ({ attempts }) => attempts ?? nothing },
+  { header: "last error", class: "wraps unlabelled own-line", cell: errorStart },
+];
