@@ -13,6 +13,12 @@ Unix epoch. A job's body is its id in 8 digits and 192 random characters. Every 
                                            the handler only notes when it started.
   report   path                            Writes two 64-bit floats for each id: when its handler started and
                                            ended, or 0.
+
+The systems in results.py also have these:
+
+  echo         concurrency                   Starts a worker whose handler returns each job's body as its result.
+  round_trips  tasks, warm_up_s, measured_s  Each task publishes a job with an id and waits for its result, in a loop.
+                                             Returns the `latencies_ms` of those that began after the warm-up.
 """
 
 import json

@@ -18,6 +18,14 @@ export async function connect(profile) {
         },
       };
     },
+    async echo(name, concurrency) {
+      await client.ensureQueue(name);
+      void client.work(name, (job) => job.text(), { concurrency });
+    },
+    caller: (name) => async (id, body) => {
+      await client.publish(name, { body, id });
+      return Buffer.from((await client.waitForMessage(name, id)).result).toString();
+    },
     work(name, concurrency, handle) {
       void client.work(name, (job) => handle(job.text()), concurrency ? { concurrency } : {});
     },

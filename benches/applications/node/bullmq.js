@@ -1,6 +1,6 @@
 // BullMQ on ioredis. driver/rows.py describes the tuned settings for the page.
 
-import { Queue, Worker } from "bullmq";
+import { Queue, QueueEvents, Worker } from "bullmq";
 
 export function connect(address, settings) {
   const [host, port] = address.split(":");
@@ -20,6 +20,18 @@ export function connect(address, settings) {
         fill: (bodies) => queue.addBulk(bodies.map((data) => ({ name: "job", data }))),
         count: () => queue.getJobCountByTypes("waiting", "active", "delayed", "failed"),
       };
+    },
+    async echo(name, concurrency) {
+      // Finished jobs are kept, or a caller could miss the result.
+      await new Worker(name, async (job) => job.data, { connection, concurrency }).waitUntilReady();
+    },
+    async caller(name) {
+      const queue = new Queue(name, queueOptions);
+      const events = new QueueEvents(name, { connection });
+      await events.waitUntilReady();
+      events.setMaxListeners(0);
+      queue.setMaxListeners(0);
+      return async (jobId, body) => (await queue.add("job", body, { jobId })).waitUntilFinished(events);
     },
     work(name, concurrency, handle) {
       new Worker(name, (job) => handle(job.data), { ...workerOptions, concurrency }).on("error", console.error);

@@ -74,6 +74,27 @@ const commands = {
     return { at };
   },
 
+  async echo({ queue, concurrency }) {
+    await system.echo(queue, concurrency);
+    return {};
+  },
+
+  async round_trips({ queue, tasks, warm_up_s, measured_s }) {
+    const call = await system.caller(queue);
+    const from = now() + warm_up_s;
+    const latencies_ms = [];
+    let jobs = 0;
+    async function task() {
+      for (let began = now(); began < from + measured_s; began = now()) {
+        const text = body(jobs++);
+        if ((await call(`job-${tasks}-${jobs}`, text)) !== text) throw new Error("a job has another's result");
+        if (began >= from) latencies_ms.push(1000 * (now() - began));
+      }
+    }
+    await Promise.all(Array.from({ length: tasks }, task));
+    return { latencies_ms };
+  },
+
   report({ queue, path }) {
     writeFileSync(path, timesByQueue.get(queue));
     return {};

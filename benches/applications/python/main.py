@@ -6,7 +6,7 @@ import sys
 import time
 from pathlib import Path
 
-from workload import Publishing, Times
+from workload import Publishing, RoundTrips, Times
 
 MODULES = {
     "bbq-asyncio": "with_bbq_asyncio",
@@ -39,11 +39,19 @@ def main():
         system.work(queue, concurrency, times)
         return {"at": at}
 
+    def echo(queue, concurrency):
+        system.open(queue)
+        system.echo(queue, concurrency)
+        return {}
+
+    def round_trips(queue, tasks, warm_up_s, measured_s):
+        return system.round_trips(queue, RoundTrips(tasks, warm_up_s, measured_s))
+
     def report(queue, path):
         Path(path).write_bytes(times_by_queue[queue].values)
         return {}
 
-    commands = {command.__name__: command for command in (publish, fill, count, work, report)}
+    commands = {command.__name__: command for command in (publish, fill, count, work, echo, round_trips, report)}
     print("{}", flush=True)
     for line in sys.stdin:
         request = json.loads(line)

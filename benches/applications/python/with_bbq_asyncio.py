@@ -4,7 +4,7 @@ import asyncio
 import functools
 import threading
 
-from bbq_client import AsyncClient, proto
+from bbq_client import AsyncClient, Message, proto
 from workload import batches
 
 
@@ -32,6 +32,19 @@ class System:
     def count(self, queue):
         stats = self.start(self.client.call(proto.GetQueueRequest(name=queue))).result().queue.stats
         return stats.ready + stats.scheduled + stats.retrying + stats.leased
+
+    def echo(self, queue, concurrency):
+        async def handler(job):
+            return job.body
+
+        self.workers.append(self.start(self.client.work(queue, handler, concurrency=concurrency)))
+
+    def round_trips(self, queue, round_trips):
+        async def call(text):
+            await self.client.publish(queue, Message(text, id=text[:32]))
+            return (await self.client.wait_for_message(queue, text[:32])).result.decode()
+
+        return self.start(round_trips.in_tasks(call)).result()
 
     def work(self, queue, concurrency, times):
         async def handler(job):

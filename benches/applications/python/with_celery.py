@@ -1,4 +1,4 @@
-"""Celery on Redis, without a result backend. driver/rows.py describes the tuned settings for the page."""
+"""Celery on Redis. Only `echo` has a result backend. driver/rows.py describes the tuned settings for the page."""
 
 import os
 import sys
@@ -34,7 +34,11 @@ class System:
         def job(text):
             self.times.handle(text)
 
-        self.job = job
+        @self.app.task(name="echo", lazy=False, ignore_result=False)
+        def echo(text):
+            return text
+
+        self.job, self.echo_job = job, echo
 
     def open(self, queue):
         """Celery creates a queue at its first use."""
@@ -51,6 +55,14 @@ class System:
 
     def count(self, queue):
         return sum(self.redis.pipeline().llen(queue).hlen("unacked").execute())
+
+    def echo(self, queue, concurrency):
+        self.app.conf.result_backend = self.app.conf.broker_url
+        self.work(queue, concurrency, None)
+
+    def round_trips(self, queue, round_trips):
+        self.app.conf.result_backend = self.app.conf.broker_url
+        return round_trips.in_threads(lambda text: self.echo_job.apply_async((text,), queue=queue).get(timeout=60))
 
     def work(self, queue, concurrency, times):
         self.times = times

@@ -61,6 +61,36 @@ class Publishing:
         return {"jobs": next(self.ids), "measured": measured}
 
 
+class RoundTrips(Publishing):
+    """One timed run, in which each task publishes a job and waits for its result, which must be its body."""
+
+    def __init__(self, tasks, warm_up_s, measured_s):
+        super().__init__(tasks, warm_up_s, measured_s)
+        self.latencies_ms = []
+
+    def in_threads(self, call):
+        def timed(text):
+            began = time.monotonic()
+            self.record(began, text, call(text))
+
+        super().in_threads(timed)
+        return {"latencies_ms": self.latencies_ms}
+
+    async def in_tasks(self, call):
+        async def timed(text):
+            began = time.monotonic()
+            self.record(began, text, await call(text))
+
+        await super().in_tasks(timed)
+        return {"latencies_ms": self.latencies_ms}
+
+    def record(self, began, text, result):
+        if result != text:
+            raise ValueError("a job has another's result")
+        if began >= self.start:
+            self.latencies_ms.append(1000 * (time.monotonic() - began))
+
+
 class Times:
     """When each job started and ended. The memory is shared, because Celery runs handlers in forked processes."""
 
