@@ -321,7 +321,7 @@ async fn a_redrive_moves_or_mentions_the_dead_letters_that_are_left_in_the_defau
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_purge_frees_the_deduplication_id_of_a_redriven_message_but_deleting_it_does_not() {
+async fn the_deduplication_id_of_a_redriven_message_outlasts_its_deletion_and_a_purge() {
     let server = Server::start().await;
     server.run(&["queue", "create", "jobs", "--deduplication-window", "1h"]).await.ok();
     let client = server.client().await;
@@ -333,8 +333,8 @@ async fn a_purge_frees_the_deduplication_id_of_a_redriven_message_but_deleting_i
     assert_eq!(server.run(&publish).await.code, Some(0));
     assert_eq!(queue_stats(&client, "jobs").await.ready, 0);
     assert_eq!(client.purge_queue("jobs").await.unwrap(), 0);
-    server.run(&publish).await.ok();
-    assert_eq!(queue_stats(&client, "jobs").await.ready, 1);
+    assert_eq!(server.run(&publish).await.code, Some(0));
+    assert_eq!(queue_stats(&client, "jobs").await.ready, 0);
 }
 
 /// A redrive respects the target's limits and reports how many messages it moved.

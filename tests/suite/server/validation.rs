@@ -65,14 +65,14 @@ async fn an_invalid_message_field_is_rejected_with_its_index() {
     let (_server, mut raw) = server_with_queue().await;
     let second = Some(Duration { seconds: 1, nanos: 0 });
     let negative = Some(Duration { seconds: -1, nanos: 0 });
-    let two_months = Some(Duration { seconds: 60 * 86_400, nanos: 0 });
+    let eleven_years = Some(Duration { seconds: 11 * 365 * 86_400, nanos: 0 });
     let attributes =
         |key: String, value: String| Message { attributes: [(key, value)].into(), ..Default::default() };
     let many = (0..65).map(|n| (n.to_string(), String::new())).collect();
     for (field, message) in [
         ("ordering_key", Message { ordering_key: "k".repeat(257), ..Default::default() }),
         ("priority", Message { priority: 10, ..Default::default() }),
-        ("delay", Message { delay: two_months, ..Default::default() }),
+        ("delay", Message { delay: eleven_years, ..Default::default() }),
         ("time_to_live", Message { time_to_live: negative, ..Default::default() }),
         ("time_to_live", Message { time_to_live: Some(Duration::default()), ..Default::default() }),
         ("delay", Message { time_to_live: second, delay: second, ..Default::default() }),
