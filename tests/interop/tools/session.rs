@@ -118,6 +118,11 @@ fn check_section(transport: &str, heading: &str, printed: &str) {
         "Single messages" => {
             assert_eq!((first("promoted"), first("deleted")), ("1".into(), "1".into()));
         }
+        "Messages with an id" => {
+            assert_eq!(first("status")["state"], "JOB_STATE_SCHEDULED");
+            assert_eq!(first("result"), "CANCEL_RESULT_CANCELLED");
+            assert_eq!(first("outcomes")[0]["id"], "reminder-7");
+        }
         "Failures" => {
             assert_eq!(first("groups")[0]["summary"], "no such address");
             assert_eq!((first("promoted"), first("deleted")), ("1".into(), "1".into()));
@@ -153,7 +158,7 @@ async fn run_session(tool: &str, transport: &str) {
     for (heading, printed) in &printed[2..] {
         check_section(transport, heading, printed);
     }
-    assert_eq!(printed.len(), 17, "a section has no block: {printed:?}");
+    assert_eq!(printed.len(), 18, "a section has no block: {printed:?}");
     assert_eq!(shell.server.run(&["queue", "list", "--json"]).await.ok(), "");
     assert_eq!(shell.server.run(&["topic", "list", "--json"]).await.ok(), "");
     let tokens = shell.server.run(&["token", "list", "--json"]).await.json();
