@@ -223,7 +223,6 @@ pub(super) fn check_limits(state: &State, publication: &Publication) -> Result<(
 pub(super) struct Load {
     pub(super) messages: u64,
     pub(super) bytes: u64,
-
     pub(super) delayed_messages: u64,
 }
 

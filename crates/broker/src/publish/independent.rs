@@ -246,7 +246,6 @@ impl Admission {
             let after = Load {
                 messages: before.messages + copy.messages,
                 bytes: before.bytes + copy.bytes,
-
                 delayed_messages: before.delayed_messages + copy.delayed_messages,
             };
             let old = demand_of(queue, &no_acks, before)?;
