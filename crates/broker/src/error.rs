@@ -109,7 +109,8 @@ pub enum BrokerError {
     /// `free` and `needed` are in bytes.
     #[error(
         "the server's disk is nearly full: {} are free, and publishing needs {} (store.reserve_bytes); \
-         consume, purge or delete queues, or free disk space, and publish again",
+         consume, purge or delete queues, or free disk space, and publish again. The oldest outcomes are being \
+         removed; lower outcome_retention to keep fewer",
         format_mebibytes(*.free), format_mebibytes(*.needed)
     )]
     DiskLow { free: u64, needed: u64 },

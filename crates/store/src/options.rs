@@ -96,7 +96,8 @@ impl StoreOptions {
     /// Lowers the limits on memory to fit `budget`.
     ///
     /// The share of the store pays for sled's cache, which takes about four times its nominal size, for two
-    /// of sled's segments, and for the blob file and the large message that a checkpoint is writing.
+    /// of sled's segments, for the filter of ids, and for the blob file and the large message that a checkpoint is
+    /// writing.
     pub fn fit(&mut self, budget: MemoryBudget) {
         self.budget = budget;
         cap(&mut self.memtable_lease_bytes_max, budget.memtable());
@@ -111,6 +112,11 @@ impl StoreOptions {
     /// The most new pages that the memtables hold. Each may have just one message, and a sub-queue to itself.
     pub(crate) fn new_pages_max(&self) -> u64 {
         self.memtable_lease_bytes_max / 4 / (SUB_QUEUE_COST + PAGE_COST)
+    }
+
+    /// The most memory for the Bloom filter of ids.
+    pub(crate) fn id_filter_bytes_max(&self) -> u64 {
+        self.budget.store() / 5
     }
 
     /// The most rows in one sled transaction, where each takes up to 3 KiB.

@@ -143,7 +143,9 @@ impl Store {
     /// Looks an id up in the memtables, and in what `lookups` has read from the disk.
     #[must_use]
     pub fn lookup_id(&self, lookups: &IdLookups, key: IdKey) -> IdLookup {
-        lookups.find(key, self.id_changes(), &self.id_usages)
+        let may_be_on_disk =
+            || self.id_usages.contains_key(&key.into()) && self.shared.id_filter.may_contain(key);
+        lookups.find(key, self.id_changes(), may_be_on_disk)
     }
 
     /// Begins the search for the last `count` outcomes of a queue before a position.

@@ -25,6 +25,7 @@ use crate::encoding::rows::{self, PageKey};
 use crate::encoding::{to_u64, to_usize};
 use crate::env::{Disk, yield_point};
 use crate::error::{catch_panic, with_advice};
+use crate::ids::hashes::MergeCursors;
 use crate::ids::tables::{IdUsages, load_usages};
 use crate::ids::writer::IdWriter;
 use crate::journal::{self, FreeSegments, Journal, PanicGuard, Progress};
@@ -57,6 +58,7 @@ pub(super) struct CheckpointWorker {
     /// Pages that have lost their records. They are removed once no backup is in progress.
     dead_pages: Vec<PageKey>,
     id_usages: IdUsages,
+    merge_cursors: MergeCursors,
     progress: Progress,
     events: UnboundedSender<StoreEvent>,
     /// Requests that arrived while a checkpoint was waiting for the journal.
@@ -84,6 +86,7 @@ impl CheckpointWorker {
             chunk_compactor: ChunkCompactor::default(),
             dead_pages: Vec::new(),
             id_usages: IdUsages::new(),
+            merge_cursors: MergeCursors::default(),
             progress,
             events,
             postponed_requests: VecDeque::new(),
@@ -371,7 +374,8 @@ impl CheckpointWorker {
         }
         plan.sweeps.clone_from(&sweeps);
         let state = Arc::clone(&self.state);
-        let mut id_writer = IdWriter::new(&state, &self.options);
+        let shared = Arc::clone(&self.shared);
+        let mut id_writer = IdWriter::new(&state, &shared.id_filter, &self.options);
         catch_panic(|| id_writer.write(&memtable.ids, &self.id_usages))?;
         self.state.flush()?;
         self.yield_point().await;
@@ -386,6 +390,7 @@ impl CheckpointWorker {
         self.yield_point().await;
         let changed_queues = dirty.keys().chain(&memtable.deleted_queues).copied();
         catch_panic(|| id_writer.remove_expired(changed_queues, &mut self.id_usages, engine.now))?;
+        catch_panic(|| id_writer.finish(&self.id_usages, &mut self.merge_cursors))?;
         self.yield_point().await;
         self.purge_journal(applied.index)?;
         if let Some(request) = backup {

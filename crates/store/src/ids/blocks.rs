@@ -5,6 +5,9 @@
 //! key     | prefix | upper bound u128 |
 //! value   | length of the entries u16 | LZ4 block of the entries |
 //! entry   | key u128 | value, with a varint length |
+//!
+//! key     | 0 | prefix |
+//! value   | MapSize, with postcard |
 //! ```
 //!
 //! A block holds the keys above the previous block's bound, up to its own. It is split when it grows, so keys that
@@ -17,17 +20,21 @@ use std::collections::btree_map::OccupiedEntry;
 use std::ops::Bound;
 
 use lz4_flex::block;
+use serde::{Deserialize, Serialize};
 
 use crate::ReadError;
-use crate::encoding::{Input, Malformed, put_bytes};
+use crate::encoding::{Input, Malformed, derived, put_bytes};
 use crate::env::tree::Tree;
 use crate::state::commit::RowWrites;
 
 /// The keys and values of a block, in ascending order.
 pub(crate) type Entries = Vec<(u128, Vec<u8>)>;
 
-/// Selects one map of a tree.
+/// Selects one map of a tree. Its first byte is not [`SIZES`].
 pub(crate) type Prefix = [u8; 6];
+
+/// The first byte of the rows with the maps' sizes.
+pub(super) const SIZES: u8 = 0;
 
 const KEY_BYTES: usize = size_of::<u128>();
 
@@ -38,6 +45,18 @@ pub(super) struct BlockMap<'a> {
     pub(super) prefix: Prefix,
     /// The size of the entries above which a block is split.
     pub(super) block_bytes: usize,
+}
+
+/// An empty map has no row for its size.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MapSize {
+    /// The length of the keys and values of its blocks.
+    pub(super) bytes: u64,
+    pub(super) entries: u64,
+}
+
+pub(super) fn size_key(prefix: Prefix) -> Vec<u8> {
+    [&[SIZES][..], &prefix].concat()
 }
 
 /// A block with its upper bound.
@@ -101,6 +120,11 @@ impl BlockMap<'_> {
         [&self.prefix[..], &bound.to_be_bytes()].concat()
     }
 
+    pub(super) fn size(self) -> Result<MapSize, ReadError> {
+        let row = self.tree.get(size_key(self.prefix))?;
+        row.map_or_else(|| Ok(MapSize::default()), |row| derived::decode(&row).map_err(damaged))
+    }
+
     pub(super) fn get(self, key: u128) -> Result<Option<Vec<u8>>, ReadError> {
         let Some(row) = self.tree.range(self.row_key(key)..=self.row_key(u128::MAX)).next() else {
             return Ok(None);
@@ -129,17 +153,15 @@ impl BlockMap<'_> {
         })
     }
 
-    /// The first `count` entries from `key` on.
-    pub(super) fn first_from(self, key: u128, count: usize) -> Result<Entries, ReadError> {
-        let mut found = Entries::new();
-        let mut blocks = self.blocks(key, Bound::Unbounded);
-        while found.len() < count
-            && let Some(block) = blocks.next()
-        {
-            found.extend(block?.entries.into_iter().filter(|&(other, _)| other >= key));
-        }
-        found.truncate(count);
-        Ok(found)
+    /// The entries from `key` on, read block by block. Only for the writer: a concurrent split can show one twice.
+    pub(super) fn entries_from(self, key: u128) -> impl Iterator<Item = Result<(u128, Vec<u8>), ReadError>> {
+        self.blocks(key, Bound::Unbounded).flat_map(move |block| {
+            let (entries, error) = match block {
+                Ok(block) => (block.entries, None),
+                Err(error) => (Entries::new(), Some(Err(error))),
+            };
+            entries.into_iter().filter(move |&(other, _)| other >= key).map(Ok).chain(error)
+        })
     }
 
     /// The last `count` entries before `key`, in descending order.

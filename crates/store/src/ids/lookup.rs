@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use bbq_types::{AckResult, IdKey, IdKind, IdRecord, MessageOutcome, QueueId};
 
 use super::changes::{IdChanges, all_of};
-use super::tables::{IdSet, IdUsages, LogKey};
+use super::tables::{IdSet, LogKey};
 use crate::ReadError;
 use crate::state::StateDb;
 
@@ -62,13 +62,13 @@ impl IdLookups {
         &'a self,
         key: IdKey,
         memtables: impl Iterator<Item = &'a IdChanges> + Clone,
-        usages: &IdUsages,
+        may_be_on_disk: impl FnOnce() -> bool,
     ) -> IdLookup {
         let flushed = std::iter::successors(self.flushed.0.get(), |(_, next)| next.0.get());
         let mut layers = flushed.map(|(changes, _)| &**changes).chain(memtables);
         let record = match (layers.clone().filter_map(|layer| layer.find(key)).last(), self.read.get(&key)) {
             (Some(record), _) | (None, Some(Some(record))) => record,
-            (None, None) if usages.contains_key(&key.into()) => return IdLookup::Cold,
+            (None, None) if may_be_on_disk() => return IdLookup::Cold,
             (None, _) => return IdLookup::Missing,
         };
         let outcome = layers.find_map(|layer| layer.outcomes.get(&(key.queue, record.holder.sequence)));

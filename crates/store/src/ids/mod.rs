@@ -1,14 +1,17 @@
 //! The index of message ids and deduplication ids, with the outcomes of their messages.
 //!
 //! New ids and outcomes collect in the memtable (`changes`), and a checkpoint writes them to sled (`writer`), where
-//! they are packed into `blocks` of three `tables`. A `lookup` combines both. Neither its memory nor what is
-//! read of it at startup grows with the number of ids.
+//! they are packed into `blocks`: the `tables` of each queue, and the `hashes` of all. A `lookup` combines both, and
+//! a `filter` of bounded size tells it that most new ids are not on disk.
 //!
 //! Each node removes expired ids at its own pace. That is safe, because the leader ignores them, and replaying a
 //! command needs no lookup.
 
+mod batch;
 mod blocks;
 pub(crate) mod changes;
+pub(crate) mod filter;
+pub(crate) mod hashes;
 pub(crate) mod lookup;
 pub(crate) mod tables;
 pub(crate) mod writer;

@@ -1,30 +1,27 @@
-//! The tree `ids`. For each queue and kind of id, it has three [`BlockMap`]s and a row with their size.
+//! The tree `ids`. It has two [`BlockMap`]s for each queue and kind of id, and the levels of [`hashes`].
 //!
 //! ```text
-//! prefix   | table u8 | queue u32 | kind u8 |
-//!
-//! table       key                                   value
-//! 0 size      (a single row)                        bytes u64
-//! 1 hashes    hash                                  the sequence of the newest message with the id
-//! 2 records   sequence                              IdRecord
-//! 3 log       time u56 | sequence u64 | tag u8      nothing, or the end of a purged range
+//! table       prefix                        key                                 value
+//! hashes      | 1 | 0 u32 | level u8 |      hash, mixed with queue and kind     HashEntry
+//! records     | 2 | queue u32 | kind u8 |   sequence                            IdRecord
+//! log         | 3 | queue u32 | kind u8 |   time u56 | sequence u64 | tag u8    nothing, or the end of a purged range
 //! ```
 //!
 //! The *log* lists the records in the order in which they expire: a deduplication id by its publish time, and a
 //! message id by the time of its outcome. A tag above 0 stands for the messages of priority `tag - 1` that a purge has
 //! removed from that sequence on. Values are encoded with postcard.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bbq_types::{IdKey, IdKind, IdRecord, Priority, QueueId, Sequence, Timestamp};
 
-use super::blocks::{self, BlockMap, Prefix, damaged};
+use super::blocks::{self, BlockMap, MapSize, Prefix, SIZES, damaged};
+use super::hashes::{self, HashEntry};
 use crate::ReadError;
-use crate::encoding::{Input, Malformed, derived, to_u64};
+use crate::encoding::{Malformed, derived, to_u64};
 use crate::state::StateDb;
 
-const SIZE: u8 = 0;
-const HASHES: u8 = 1;
+pub(super) const HASHES: u8 = 1;
 const RECORDS: u8 = 2;
 const LOG: u8 = 3;
 
@@ -46,6 +43,8 @@ impl From<IdKey> for IdSet {
 pub struct IdUsage {
     /// The size of its rows. sled takes about twice as much.
     pub bytes: u64,
+    /// The number of records.
+    pub ids: u64,
     /// The time of the oldest outcome, or of the oldest deduplication id.
     pub oldest: Option<Timestamp>,
     /// When a checkpoint next has something to remove.
@@ -95,15 +94,6 @@ impl IdSet {
         Ok(Self { queue: QueueId(u32::from_be_bytes([a, b, c, d])), kind: derived::decode(&[kind])? })
     }
 
-    pub(super) fn size_key(self) -> Prefix {
-        self.prefix(SIZE)
-    }
-
-    /// Its blocks are small, because nearly every new id rewrites one.
-    pub(super) fn hashes(self, state: &StateDb) -> BlockMap<'_> {
-        BlockMap { tree: &state.ids, prefix: self.prefix(HASHES), block_bytes: 1024 }
-    }
-
     pub(super) fn records(self, state: &StateDb) -> BlockMap<'_> {
         BlockMap { tree: &state.ids, prefix: self.prefix(RECORDS), block_bytes: 4096 }
     }
@@ -117,73 +107,84 @@ impl IdSet {
         value.map(|value| derived::decode(&value).map_err(damaged)).transpose()
     }
 
-    pub(super) fn stored_bytes(self, state: &StateDb) -> Result<u64, ReadError> {
-        state.ids.get(self.size_key())?.map_or(Ok(0), |row| Input::new(&row).u64().map_err(damaged))
-    }
-
     /// `None` if the set has no rows.
     pub(super) fn usage(self, state: &StateDb) -> Result<Option<IdUsage>, ReadError> {
-        let bytes @ 1.. = self.stored_bytes(state)? else { return Ok(None) };
-        let oldest = self.log(state).first_from(0, 1)?.pop().map(|(key, _)| LogKey(key).time());
+        let records = self.records(state).size()?;
+        let bytes = records.bytes + records.entries * hashes::ENTRY_BYTES + self.log(state).size()?.bytes;
+        if bytes == 0 {
+            return Ok(None);
+        }
+        let oldest = self.log(state).entries_from(0).next().transpose()?.map(|(key, _)| LogKey(key).time());
         let expires_at = match state.queue(self.queue)? {
             Some(queue) => oldest.map(|oldest| queue.id_expires_at(self.kind, oldest)),
             // Rows that were written ahead of a new queue's first checkpoint are not those of a deleted queue.
             None => (self.queue < state.applied()?.1.next_queue).then_some(Timestamp(0)),
         };
-        Ok(Some(IdUsage { bytes, oldest, expires_at }))
+        Ok(Some(IdUsage { bytes, ids: records.entries, oldest, expires_at }))
     }
 }
 
 /// The record of the newest message with an id.
 pub(crate) fn find(state: &StateDb, key: IdKey) -> Result<Option<IdRecord>, ReadError> {
-    let set = IdSet::from(key);
-    let Some(sequence) = set.hashes(state).get(u128::from_be_bytes(key.hash.0))? else { return Ok(None) };
-    let record = set.record(state, derived::decode(&sequence).map_err(damaged)?)?;
+    let Some(sequence) = hashes::find(state, key)? else { return Ok(None) };
+    let record = IdSet::from(key).record(state, sequence)?;
     Ok(record.filter(|record| record.hash == key.hash))
 }
 
 pub(crate) fn load_usages(state: &StateDb) -> Result<IdUsages, ReadError> {
+    let mut sets = BTreeSet::new();
+    for key in state.ids.range([SIZES, RECORDS]..[SIZES, LOG + 1]).keys() {
+        sets.insert(prefix_in_size_key(&key?).and_then(IdSet::from_prefix).map_err(damaged)?);
+    }
     let mut usages = IdUsages::new();
-    for key in state.ids.range([SIZE]..[SIZE + 1]).keys() {
-        let prefix = Prefix::try_from(&*key?).map_err(|_| Malformed("the key has the wrong length"));
-        let set = prefix.and_then(IdSet::from_prefix).map_err(damaged)?;
+    for set in sets {
         usages.extend(set.usage(state)?.map(|usage| (set, usage)));
     }
     Ok(usages)
 }
 
-/// Decodes a row, and returns its set and what it adds to the set's size. A row of sizes counts negatively.
-pub(crate) fn check_row(key: &[u8], value: &[u8]) -> Result<(IdSet, u64), Malformed> {
-    if let Ok(prefix @ [SIZE, ..]) = Prefix::try_from(key) {
-        return Ok((IdSet::from_prefix(prefix)?, Input::new(value).u64()?.wrapping_neg()));
+fn prefix_in_size_key(key: &[u8]) -> Result<Prefix, Malformed> {
+    key.get(1..).and_then(|prefix| prefix.try_into().ok()).ok_or(Malformed("the key has the wrong length"))
+}
+
+/// Decodes a row. Returns its map, and the size of the whole map or of this block.
+pub(crate) fn check_row(key: &[u8], value: &[u8]) -> Result<(Prefix, MapSize), Malformed> {
+    if key.first() == Some(&SIZES) {
+        return Ok((prefix_in_size_key(key)?, derived::decode(value)?));
     }
     let (prefix, _, entries) = blocks::decode(key, value)?;
     for (_, value) in &entries {
         match prefix[0] {
-            HASHES => _ = derived::decode::<Sequence>(value)?,
+            HASHES => _ = derived::decode::<HashEntry>(value)?,
             RECORDS => _ = derived::decode::<IdRecord>(value)?,
             LOG => _ = derived::decode::<Option<Sequence>>(value)?,
             _ => return Err(Malformed("unknown table")),
         }
     }
-    Ok((IdSet::from_prefix(prefix)?, to_u64(key.len() + value.len())))
+    Ok((prefix, MapSize { bytes: to_u64(key.len() + value.len()), entries: to_u64(entries.len()) }))
 }
 
-/// Reads every row, and fails if one is malformed, or if a set's rows don't add up to its size.
+/// Reads every row, and fails if one is malformed, or if a map's blocks don't add up to its size.
 pub(crate) fn verify(state: &StateDb) -> Result<(), ReadError> {
-    let mut differences = BTreeMap::<IdSet, u64>::new();
+    let mut recorded = BTreeMap::new();
+    let mut counted = BTreeMap::<Prefix, MapSize>::new();
     for row in &state.ids {
         let (key, value) = row?;
-        let (set, bytes) = check_row(&key, &value).map_err(damaged)?;
-        let difference = differences.entry(set).or_default();
-        *difference = difference.wrapping_add(bytes);
-    }
-    match differences.into_iter().find(|&(_, difference)| difference != 0) {
-        Some((set, _)) => {
-            Err(ReadError::Damaged(format!("ids of queue {}: rows are missing or modified", set.queue.0)))
+        let (prefix, size) = check_row(&key, &value).map_err(damaged)?;
+        let total = counted.entry(prefix).or_default();
+        if key[0] == SIZES {
+            recorded.insert(prefix, size);
+        } else {
+            total.bytes += size.bytes;
+            total.entries += size.entries;
         }
-        None => Ok(()),
     }
+    let owner = match counted.into_iter().find(|(prefix, size)| recorded.get(prefix) != Some(size)) {
+        None => return Ok(()),
+        Some(([HASHES, ..], _)) => "all queues".to_owned(),
+        Some((prefix, _)) => format!("queue {}", IdSet::from_prefix(prefix).map_err(damaged)?.queue.0),
+    };
+    Err(ReadError::Damaged(format!("ids of {owner}: rows are missing or modified")))
 }
 
 #[cfg(test)]

@@ -9,34 +9,30 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bbq_types::{
-    AckResult, IdKind, IdRecord, MessageOutcome, QueueId, QueueRecord, Sequence, SubQueue, Timestamp,
+    AckResult, IdKey, IdKind, IdRecord, MessageOutcome, QueueId, QueueRecord, Sequence, SubQueue, Timestamp,
 };
-use sled::transaction::TransactionError;
 
-use super::blocks::{BlockMap, damaged};
+use super::batch::BlockBatch;
+use super::blocks::damaged;
 use super::changes::{IdChanges, all_of};
+use super::filter::IdFilter;
+use super::hashes::{self, HashEntry, MergeCursors};
 use super::tables::{IdSet, IdUsages, LogKey};
 use crate::encoding::{Malformed, derived, to_u64};
-use crate::env::tree;
 use crate::state::StateDb;
-use crate::state::commit::RowWrites;
 use crate::{ReadError, StoreOptions};
 
-/// The most rows in one transaction. sled keeps a copy of a page for each, and blocks readers meanwhile.
-const BATCH_ROWS_MAX: usize = 512;
-const BATCH_BYTES_MAX: usize = 512 << 10;
 /// A checkpoint removes up to this many expired ids, and as many more as it has added.
 const REMOVALS_MIN: usize = 20_000;
-/// How many records are read before they are removed, which bounds the memory for their results.
-const RECORDS_PER_READ: usize = 256;
+/// For each id that a checkpoint adds, it may read this many keys to rebuild the filter. That takes about as long as
+/// the lookup that the filter saves.
+const FILTER_KEYS_PER_ID: u64 = 200;
 
 pub(crate) struct IdWriter<'a> {
     state: &'a StateDb,
-    rows_max: usize,
-    rows: RowWrites,
-    bytes: usize,
-    /// The sizes of the sets that `rows` change, with those changes.
-    sizes: BTreeMap<IdSet, u64>,
+    filter: &'a IdFilter,
+    filter_bytes_max: u64,
+    batch: BlockBatch<'a>,
     /// The sets whose usage is out of date.
     changed: BTreeSet<IdSet>,
     added: usize,
@@ -50,23 +46,89 @@ struct RecordUpdate<'a> {
 }
 
 /// What one checkpoint removes from a set.
-#[derive(Default)]
 struct Removals {
-    /// Each hash with the newest of its sequences that are removed.
-    hashes: BTreeMap<u128, Sequence>,
-    records: BTreeMap<u128, Option<Vec<u8>>>,
+    set: IdSet,
+    /// Each key of `hashes` with the sequence of its record.
+    ids: Vec<(u128, Sequence)>,
     /// `None` removes an entry. A purged range that is only partly removed gets a new one.
     log: BTreeMap<u128, Option<Vec<u8>>>,
-    examined: usize,
+    /// How many more entries may be read.
+    budget: usize,
 }
 
 impl Removals {
     fn add(&mut self, record: &IdRecord) {
-        let sequence = record.holder.sequence;
-        let newest = self.hashes.entry(u128::from_be_bytes(record.hash.0)).or_default();
-        *newest = sequence.max(*newest);
-        self.records.insert(sequence.0.into(), None);
+        self.ids.push((hash_key(self.set, record), record.holder.sequence));
     }
+
+    /// Finds the ids that have expired at `now`.
+    fn find_expired(
+        &mut self,
+        state: &StateDb,
+        queue: &QueueRecord,
+        now: Timestamp,
+    ) -> Result<(), ReadError> {
+        let mut sequences = BTreeMap::new();
+        for entry in self.set.log(state).entries_from(0) {
+            let (key, value) = entry?;
+            let key = LogKey(key);
+            if queue.id_expires_at(self.set.kind, key.time()) > now || self.budget == 0 {
+                break;
+            }
+            self.log.insert(key.0, None);
+            self.budget -= 1;
+            match derived::decode(&value).map_err(damaged)? {
+                None => _ = sequences.insert(key.sequence().0.into(), ()),
+                Some(until) => self.find_purged(state, key, until)?,
+            }
+        }
+        while let Some((&first, ())) = sequences.first_key_value() {
+            // This only reads, because the block is not written back.
+            self.set.records(state).block_for(first)?.merge(&mut sequences, &mut |_, stored, ()| {
+                stored.map(derived::decode).transpose()?.inspect(|record| self.add(record));
+                Ok(None)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Finds the records of the purged range at `key`, and logs the rest that exceeds the budget.
+    fn find_purged(&mut self, state: &StateDb, key: LogKey, until: Sequence) -> Result<(), ReadError> {
+        let priority = key.purged_priority().ok_or(Malformed("a purge has no priority")).map_err(damaged)?;
+        for entry in self.set.records(state).entries_from(key.sequence().0.into()) {
+            let record: IdRecord = derived::decode(&entry?.1).map_err(damaged)?;
+            let sequence = record.holder.sequence;
+            if sequence >= until {
+                break;
+            }
+            if self.budget == 0 {
+                let rest = LogKey::of_purge(key.time(), sequence, priority);
+                self.log.insert(rest.0, Some(derived::encode(&Some(until))));
+                break;
+            }
+            self.budget -= 1;
+            if record.outcome.is_none() && record.holder.sub_queue == SubQueue::of(priority) {
+                self.add(&record);
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds the entries of a deleted queue.
+    fn find_all(&mut self, state: &StateDb) -> Result<(), ReadError> {
+        for entry in self.set.records(state).entries_from(0).take(self.budget) {
+            self.add(&derived::decode(&entry?.1).map_err(damaged)?);
+        }
+        for entry in self.set.log(state).entries_from(0).take(self.budget) {
+            self.log.insert(entry?.0, None);
+        }
+        self.budget -= self.ids.len().max(self.log.len());
+        Ok(())
+    }
+}
+
+fn hash_key(IdSet { queue, kind }: IdSet, record: &IdRecord) -> u128 {
+    hashes::key_of(IdKey { queue, kind, hash: record.hash })
 }
 
 fn both_sets(queue: QueueId) -> [IdSet; 2] {
@@ -74,13 +136,12 @@ fn both_sets(queue: QueueId) -> [IdSet; 2] {
 }
 
 impl<'a> IdWriter<'a> {
-    pub(crate) fn new(state: &'a StateDb, options: &StoreOptions) -> Self {
+    pub(crate) fn new(state: &'a StateDb, filter: &'a IdFilter, options: &StoreOptions) -> Self {
         Self {
             state,
-            rows_max: options.transaction_rows_max().min(BATCH_ROWS_MAX),
-            rows: RowWrites::new(),
-            bytes: 0,
-            sizes: BTreeMap::new(),
+            filter,
+            filter_bytes_max: options.id_filter_bytes_max(),
+            batch: BlockBatch::new(state, options),
             changed: BTreeSet::new(),
             added: 0,
         }
@@ -96,20 +157,27 @@ impl<'a> IdWriter<'a> {
             .flat_map(both_sets)
             .filter(|it| usages.contains_key(it));
         let sets: BTreeSet<_> = changes.records.keys().map(|&(set, _)| set).chain(stored).collect();
-        sets.into_iter().try_for_each(|set| self.write_set(set, changes))?;
+        sets.iter().try_for_each(|&set| self.write_set(set, changes))?;
+        self.changed.extend(sets);
         self.added += changes.records.len();
-        self.commit()
+        // The records ascend, so an id's newest message comes last.
+        let mut entries = BTreeMap::new();
+        for (&(set, sequence), record) in &changes.records {
+            let key = hash_key(set, record);
+            self.filter.insert(key);
+            entries.insert(key, HashEntry { sequence, is_tombstone: false });
+        }
+        hashes::insert(&mut self.batch, entries)?;
+        self.batch.commit()
     }
 
     fn write_set(&mut self, set: IdSet, changes: &IdChanges) -> Result<(), ReadError> {
         let mut records = BTreeMap::<u128, RecordUpdate<'_>>::new();
-        let mut hashes = BTreeMap::new();
         let mut log = BTreeMap::new();
         let log_entry =
             |key: LogKey, purged_until: Option<Sequence>| (key.0, Some(derived::encode(&purged_until)));
         for (&(_, sequence), record) in changes.records.range(all_of(set)) {
             records.entry(sequence.0.into()).or_default().new = Some(record);
-            hashes.insert(u128::from_be_bytes(record.hash.0), Some(derived::encode(&sequence)));
             if set.kind == IdKind::Deduplication {
                 log.extend([log_entry(LogKey::new(record.published_at, sequence), None)]);
             }
@@ -120,7 +188,7 @@ impl<'a> IdWriter<'a> {
         let purges = changes.purges.iter().filter(|it| it.0 == set.queue && set.kind == IdKind::Message);
         log.extend(purges.map(|&(_, key, until)| log_entry(key, Some(until))));
 
-        self.update(set, set.records(self.state), records, |_, stored, RecordUpdate { new, outcome }| {
+        self.batch.update(set.records(self.state), records, |_, stored, RecordUpdate { new, outcome }| {
             let mut record = match (new, stored) {
                 (Some(new), _) => new.clone(),
                 (None, Some(stored)) => derived::decode(stored)?,
@@ -140,14 +208,13 @@ impl<'a> IdWriter<'a> {
             }
             Ok(Some(derived::encode(&record)))
         })?;
-        self.replace(set, set.log(self.state), log)?;
-        self.replace(set, set.hashes(self.state), hashes)
+        self.batch.replace(set.log(self.state), log)
     }
 
     /// Removes a bounded number of the ids that have expired at `now`, and brings `usages` up to date. Call it after
     /// the checkpoint's transaction, with the queues whose rows that has changed or deleted.
     pub(crate) fn remove_expired(
-        mut self,
+        &mut self,
         changed_queues: impl Iterator<Item = QueueId>,
         usages: &mut IdUsages,
         now: Timestamp,
@@ -157,18 +224,42 @@ impl<'a> IdWriter<'a> {
         let due =
             usages.iter().filter_map(|(&set, usage)| Some((usage.expires_at.filter(|&at| at <= now)?, set)));
         let mut budget = REMOVALS_MIN + self.added;
+        let mut found = Vec::new();
         for (_, set) in due.collect::<BTreeSet<_>>() {
-            let examined = match self.state.queue(set.queue)? {
-                Some(queue) => self.remove_from(set, &queue, now, budget)?,
-                None => self.clear(set, budget)?,
-            };
-            budget = budget.saturating_sub(examined);
+            let mut removals = Removals { set, ids: Vec::new(), log: BTreeMap::new(), budget };
+            match self.state.queue(set.queue)? {
+                Some(queue) => removals.find_expired(self.state, &queue, now)?,
+                None => removals.find_all(self.state)?,
+            }
+            budget = removals.budget;
+            found.push(removals);
             if budget == 0 {
                 break;
             }
         }
-        self.commit()?;
+
+        // Sorted, so that the tombstone of an id's newest message comes last.
+        let ids: BTreeSet<_> = found.iter().flat_map(|removals| &removals.ids).collect();
+        let tombstones =
+            ids.into_iter().map(|&(key, sequence)| (key, HashEntry { sequence, is_tombstone: true }));
+        hashes::insert(&mut self.batch, tombstones.collect())?;
+        for Removals { set, ids, log, .. } in found {
+            let records = ids.into_iter().map(|(_, sequence)| (sequence.0.into(), None));
+            self.batch.replace(set.records(self.state), records.collect())?;
+            self.batch.replace(set.log(self.state), log)?;
+            self.changed.insert(set);
+        }
+        self.batch.commit()?;
         self.refresh(usages)
+    }
+
+    /// Merges the levels of `hashes` and rebuilds parts of the filter, as far as this checkpoint has made that due.
+    pub(crate) fn finish(mut self, usages: &IdUsages, cursors: &mut MergeCursors) -> Result<(), ReadError> {
+        hashes::merge(&mut self.batch, cursors, usages.values().map(|usage| usage.ids).sum())?;
+        if self.added == 0 {
+            return Ok(());
+        }
+        self.filter.rebuild(self.state, self.filter_bytes_max, FILTER_KEYS_PER_ID * to_u64(self.added))
     }
 
     fn refresh(&mut self, usages: &mut IdUsages) -> Result<(), ReadError> {
@@ -177,157 +268,5 @@ impl<'a> IdWriter<'a> {
             usages.extend(set.usage(self.state)?.map(|usage| (set, usage)));
         }
         Ok(())
-    }
-
-    /// Removes up to `budget` expired ids of a set. Returns how many records it has examined.
-    fn remove_from(
-        &mut self,
-        set: IdSet,
-        queue: &QueueRecord,
-        now: Timestamp,
-        budget: usize,
-    ) -> Result<usize, ReadError> {
-        let mut removals = Removals::default();
-        let mut expired = BTreeMap::new();
-        for (key, value) in set.log(self.state).first_from(0, budget)? {
-            let key = LogKey(key);
-            if queue.id_expires_at(set.kind, key.time()) > now || removals.examined >= budget {
-                break;
-            }
-            removals.log.insert(key.0, None);
-            removals.examined += 1;
-            match derived::decode(&value).map_err(damaged)? {
-                None => _ = expired.insert(key.sequence().0.into(), ()),
-                Some(until) => self.find_purged(set, key, until, budget, &mut removals)?,
-            }
-        }
-        // This only reads, block by block.
-        self.update(set, set.records(self.state), expired, |_, stored, ()| {
-            stored.map(derived::decode).transpose()?.inspect(|record| removals.add(record));
-            Ok(stored.map(<[u8]>::to_vec))
-        })?;
-        self.update(set, set.hashes(self.state), removals.hashes, |_, stored, removed| {
-            // A newer message may have taken the id.
-            let newest = stored.map(derived::decode::<Sequence>).transpose()?;
-            Ok(stored.filter(|_| newest != Some(removed)).map(<[u8]>::to_vec))
-        })?;
-        self.replace(set, set.records(self.state), removals.records)?;
-        self.replace(set, set.log(self.state), removals.log)?;
-        Ok(removals.examined)
-    }
-
-    /// Adds the records of the purged range at `key` to `removals`, and logs the rest that exceeds the budget.
-    fn find_purged(
-        &self,
-        set: IdSet,
-        key: LogKey,
-        until: Sequence,
-        budget: usize,
-        removals: &mut Removals,
-    ) -> Result<(), ReadError> {
-        let priority = key.purged_priority().ok_or(Malformed("a purge has no priority")).map_err(damaged)?;
-        let mut next = key.sequence();
-        loop {
-            let values = set.records(self.state).first_from(next.0.into(), RECORDS_PER_READ)?;
-            for (_, value) in &values {
-                let record: IdRecord = derived::decode(value).map_err(damaged)?;
-                next = record.holder.sequence.next();
-                if next <= until
-                    && record.outcome.is_none()
-                    && record.holder.sub_queue == SubQueue::of(priority)
-                {
-                    removals.add(&record);
-                }
-            }
-            removals.examined += values.len();
-            if values.is_empty() || next >= until {
-                return Ok(());
-            }
-            if removals.examined >= budget {
-                removals.log.insert(
-                    LogKey::of_purge(key.time(), next, priority).0,
-                    Some(derived::encode(&Some(until))),
-                );
-                return Ok(());
-            }
-        }
-    }
-
-    /// Removes about `budget` entries of a deleted queue. Returns how many it has removed.
-    fn clear(&mut self, set: IdSet, budget: usize) -> Result<usize, ReadError> {
-        let mut removed = 0;
-        for map in [set.hashes(self.state), set.records(self.state), set.log(self.state)] {
-            let mut from = Some(0);
-            while let Some(key) = from.filter(|_| removed < budget) {
-                let block = map.block_for(key)?;
-                removed += block.entries.len();
-                self.stage(set, block.stored_bytes, map.rows_for(block.bound, &[]))?;
-                from = block.bound.checked_add(1);
-            }
-        }
-        Ok(removed)
-    }
-
-    /// Sets entries of a map. `None` removes one.
-    fn replace(
-        &mut self,
-        set: IdSet,
-        map: BlockMap<'_>,
-        values: BTreeMap<u128, Option<Vec<u8>>>,
-    ) -> Result<(), ReadError> {
-        self.update(set, map, values, |_, _, value| Ok(value))
-    }
-
-    /// Changes entries of a map; see `Block::merge`. Reads don't see a staged write, so a map must not be updated
-    /// again before the next `commit`.
-    fn update<U>(
-        &mut self,
-        set: IdSet,
-        map: BlockMap<'_>,
-        mut updates: BTreeMap<u128, U>,
-        mut apply: impl FnMut(u128, Option<&[u8]>, U) -> Result<Option<Vec<u8>>, Malformed>,
-    ) -> Result<(), ReadError> {
-        while let Some((&first, _)) = updates.first_key_value() {
-            let mut block = map.block_for(first)?;
-            if block.merge(&mut updates, &mut apply)? {
-                self.stage(set, block.stored_bytes, map.rows_for(block.bound, &block.entries))?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Adds `rows`, which replace a row of `old_bytes`, to the next transaction.
-    fn stage(&mut self, set: IdSet, old_bytes: usize, rows: RowWrites) -> Result<(), ReadError> {
-        let new_bytes: usize =
-            rows.iter().filter_map(|(key, value)| Some(key.len() + value.as_ref()?.len())).sum();
-        let size = self.sizes.get(&set).map_or_else(|| set.stored_bytes(self.state), |&size| Ok(size))?;
-        self.sizes.insert(set, (size + to_u64(new_bytes)).saturating_sub(to_u64(old_bytes)));
-        self.changed.insert(set);
-        self.bytes += new_bytes;
-        self.rows.extend(rows);
-        if self.rows.len() >= self.rows_max || self.bytes >= BATCH_BYTES_MAX { self.commit() } else { Ok(()) }
-    }
-
-    fn commit(&mut self) -> Result<(), ReadError> {
-        for (set, size) in std::mem::take(&mut self.sizes) {
-            self.rows.push((set.size_key().to_vec(), (size > 0).then(|| size.to_be_bytes().to_vec())));
-        }
-        if self.rows.is_empty() {
-            return Ok(());
-        }
-        // Each transaction starts new write buffers in sled.
-        self.state.flush()?;
-        let result = tree::transaction([&self.state.ids], |[ids]| {
-            self.rows.iter().try_for_each(|(key, value)| match value {
-                Some(value) => ids.insert(&key[..], &value[..]).map(drop),
-                None => ids.remove(&key[..]).map(drop),
-            })
-        });
-        self.rows.clear();
-        self.bytes = 0;
-        result.map_err(|error| match error {
-            TransactionError::Abort(()) => ReadError::State("the sled transaction was aborted".to_owned()),
-            TransactionError::Storage(error) => error.into(),
-        })
     }
 }

@@ -23,6 +23,7 @@ use super::{BYTES_PER_FLUSH, SharedStateDb, StateDb, database, recovery};
 use crate::directory::{self, Directory, compaction_paths, rename};
 use crate::encoding::{page, to_u64};
 use crate::error::{Context, catch_panic};
+use crate::ids::tables::load_usages;
 use crate::{Compacted, OpenError, ReadError, StoreOptions, space};
 
 /// How many times larger than its live rows the file must be before it is compacted.
@@ -205,7 +206,9 @@ fn disk_usage(state: &StateDb) -> Result<u64, OpenError> {
 
 /// Estimates the size of the live rows. Stops early and returns `None` if they exceed `limits`.
 fn estimate_live_bytes(state: &StateDb, limits: &CopyLimits) -> Result<Option<u64>, ReadError> {
+    // The totals of the queues, ids and pages can rule a copy out without a scan.
     let mut backlog_bytes: u64 = state.queue_records()?.iter().map(|queue| queue.sub_queues.bytes()).sum();
+    backlog_bytes += load_usages(state)?.values().map(|usage| usage.bytes).sum::<u64>();
     for row in &state.page_records {
         let (key, value) = row?;
         backlog_bytes += page::decode_record(&key, &value).map_or(0, |(_, record)| record.bytes);

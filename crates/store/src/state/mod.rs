@@ -54,6 +54,7 @@ use crate::env::tree::{TransactionResult, TransactionalTree, Tree};
 use crate::env::{Env, KvStore, OsEnv, Spool, Threads};
 use crate::error::catch_panic;
 use crate::event::DamageReporter;
+use crate::ids::filter::IdFilter;
 use crate::{OpenError, ReadError, StoreOptions};
 
 /// The maximum number of bytes to write between two calls of `StateDb::flush`. sled itself writes several
@@ -520,6 +521,7 @@ pub(crate) struct SharedStateDb {
     pub(crate) damage: DamageReporter,
     /// Counts the steps of the checkpoint thread, which tells a long checkpoint from a hung one.
     pub(crate) checkpoint_steps: AtomicU64,
+    pub(crate) id_filter: IdFilter,
     /// Keeps the directory locked during a swap, and after a failed one.
     _directory: Option<Arc<Directory>>,
 }
@@ -531,6 +533,7 @@ impl SharedStateDb {
         Self {
             state: RwLock::new(Ok(state)),
             checkpoint_steps: AtomicU64::new(0),
+            id_filter: IdFilter::default(),
             threads,
             damage: DamageReporter::default(),
             _directory: directory,

@@ -1,5 +1,6 @@
 //! The index of ids, fed with changes directly.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -8,6 +9,8 @@ use bbq_types::{
     AckResult, Change, Command, IdChange, IdHolder, IdKey, IdKind, IdRecord, MessageOutcome, OutcomeKind,
     Priority, PublisherId, QueueId, Sequence, SubQueue, Timestamp,
 };
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::lifecycle::create;
@@ -80,6 +83,10 @@ impl Harness {
         }
     }
 
+    fn needs_read(&self, id: u64) -> bool {
+        self.store.lookup_id(&self.store.id_lookups(), key(id)) == IdLookup::Cold
+    }
+
     fn known_ids(&self, ids: Range<u64>) -> Vec<u64> {
         let lookups = self.read_ids(ids.clone());
         ids.filter(|&id| self.record_of(&lookups, id).is_some()).collect()
@@ -128,6 +135,55 @@ fn only_the_expired_outcomes_are_removed_and_they_leave_no_rows() {
     assert!(harness.store.id_usages().is_empty() && harness.store.shared.get().unwrap().ids.is_empty());
 }
 
+/// Ids are added, taken again and removed over many checkpoints, so that entries and tombstones meet in every level.
+#[test]
+fn each_id_leads_to_its_newest_message_through_merges_and_restarts() {
+    const IDS: u64 = 12_000;
+    let directory = tempfile::tempdir().unwrap();
+    let mut harness = with_queue(directory.path());
+    let mut rng = StdRng::seed_from_u64(1);
+    // The sequence of each id's newest message, and the round that has published and acked it.
+    let mut newest = BTreeMap::new();
+    for round in 1..=24 {
+        let first = rng.random_range(0..IDS - 1500);
+        let ids = first..first + rng.random_range(1..1500);
+        let offset = round * IDS;
+        harness.add_ids(ids.clone(), offset);
+        harness.ack_at(round, ids.clone().map(|id| id + offset));
+        newest.extend(ids.map(|id| (id, (id + offset, round))));
+        let kept_from = round.saturating_sub(9);
+        harness.evict_before(kept_from, 1);
+        newest.retain(|_, &mut (_, round)| round >= kept_from);
+        if round % 10 == 0 {
+            drop(harness);
+            harness = Harness::open(directory.path(), 0);
+        }
+        let sample: Vec<_> = (0..300).map(|_| rng.random_range(0..IDS)).collect();
+        for id in sample {
+            let expected = newest.get(&id).map(|&(sequence, _)| sequence);
+            let found = harness.record_of(&harness.read_ids(id..id + 1), id);
+            assert_eq!(found.map(|record| record.holder.sequence.0), expected, "id {id} in round {round}");
+        }
+        assert!(newest.keys().all(|&id| harness.needs_read(id)), "the filter denies an id in round {round}");
+    }
+    harness.evict_before(25, 1);
+    assert!(harness.store.shared.get().unwrap().ids.is_empty());
+}
+
+#[test]
+fn few_new_ids_need_a_read_of_the_disk() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut harness = with_queue(directory.path());
+    harness.add_ids(1..10_000, 0);
+    harness.checkpoint();
+    drop(harness);
+    let mut harness = Harness::open(directory.path(), 0);
+    harness.add_ids(10_000..10_100, 0);
+    harness.checkpoint();
+    assert!((1..10_100).all(|id| harness.needs_read(id)));
+    assert!((20_000..30_000).filter(|&id| harness.needs_read(id)).count() < 200);
+}
+
 #[test]
 fn a_large_purge_and_a_deleted_queue_are_removed_in_steps() {
     let directory = tempfile::tempdir().unwrap();
@@ -157,7 +213,7 @@ fn a_missing_row_is_detected() {
     assert_eq!(check(path, |_, _| ()).unwrap().damage.items, []);
 
     let state = StateDb::open(Directory::open(Arc::new(OsEnv), path, 4 << 20).unwrap(), &options()).unwrap();
-    state.ids.remove(state.ids.iter().keys().nth(3).unwrap().unwrap()).unwrap();
+    state.ids.remove(state.ids.iter().keys().next_back().unwrap().unwrap()).unwrap();
     state.persist().unwrap();
     drop(state);
     assert!(open(path, &options()).unwrap_err().to_string().contains("ids of queue 0"));

@@ -3,9 +3,9 @@
 //!
 //! | ALPN | open to | carries |
 //! |---|---|---|
-//! | `bbq-peer/8` | members | frames: Raft messages or a snapshot |
-//! | `bbq-call/8` | members | HTTP/2: forwarded calls |
-//! | `bbq-query/8` | any key | one small frame and its reply: a join, a survey of the peers, or a request for the member list |
+//! | `bbq-peer/9` | members | frames: Raft messages or a snapshot |
+//! | `bbq-call/9` | members | HTTP/2: forwarded calls |
+//! | `bbq-query/9` | any key | one small frame and its reply: a join, a survey of the peers, or a request for the member list |
 //!
 //! A frame is a big-endian `u32` length and that many bytes. On the first two protocols, the accepting node
 //! first sends one byte: 1 if the peer's key belongs to a member, and 0 before it closes the connection.
@@ -45,7 +45,7 @@ use tonic::body::Body;
 /// with every incompatible change to what they exchange, which includes the store's entries and snapshots.
 macro_rules! alpn {
     ($name:literal) => {
-        concat!($name, "/8").as_bytes()
+        concat!($name, "/9").as_bytes()
     };
 }
 
