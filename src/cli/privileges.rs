@@ -1,7 +1,7 @@
 //! Lets root run an offline command as the owner of the data directory.
 //!
 //! The server can then open the files that the command creates, and a link in the directory cannot make the
-//! command write where its owner may not. Asking for `sudo -u` instead would not do: systemd's dynamic user
+//! command write where its owner may not. Asking for `sudo -u` instead would not do: a `DynamicUser` of systemd
 //! exists only while the server runs.
 
 use std::fs;
@@ -15,8 +15,8 @@ use bbq_os::platform;
 
 /// Does nothing unless this process is root's and `directory` belongs to another user.
 ///
-/// Root's permission to read stays only if the owner cannot reach `directory` or read `input`: systemd puts the
-/// data directory below one that only root may enter, and a backup is private.
+/// Root's permission to read stays only if the owner cannot reach `directory` or read `input`: `DynamicUser` puts
+/// the data directory below one that only root may enter, and a backup is private.
 pub(super) fn become_owner_of(directory: &Path, input: Option<&Path>) -> Result<()> {
     let Ok(metadata) = fs::metadata(directory) else { return Ok(()) };
     let uid = metadata.uid();

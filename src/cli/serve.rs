@@ -75,10 +75,12 @@ impl Serve {
         };
         let join_token = self.join_file.map(read_token_file).transpose()?.or(self.join);
         let join_token = join_token.as_deref().map(str::trim);
-        // A closed standard output must not stop the server.
-        let served =
-            server::run(config, sources, join_token, |addresses| _ = print(&banner(addresses, &data_dir)))
-                .await;
+        let announce = |addresses: &Addresses| {
+            // A closed standard output must not stop the server.
+            _ = print(&banner(addresses, &data_dir));
+            notify_systemd();
+        };
+        let served = server::run(config, sources, join_token, announce).await;
         served.map_err(|error| server::with_damage_advice(error, &data_dir))
     }
 
@@ -100,11 +102,20 @@ impl Serve {
     }
 }
 
+/// Completes the start of a unit with `Type=notify`. Does nothing outside of one.
+///
+/// This does not wait for a leader, as `/readyz` does, or nodes could not be started one after the other.
+fn notify_systemd() {
+    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+        tracing::warn!(%error, "cannot tell systemd that the server has started (NOTIFY_SOCKET)");
+    }
+}
+
 /// Lists the server's addresses and suggests the next commands.
 fn banner(addresses: &Addresses, data_dir: &Path) -> String {
-    let Addresses { calls, operations, plaintext, web, sqs } = addresses;
-    let mut text =
-        format!("bbq serves https://{calls} (HTTP/3 and HTTP/2), data in {}\n", data_dir.display());
+    let Addresses { calls, has_http3, operations, plaintext, web, sqs } = addresses;
+    let protocols = if *has_http3 { "HTTP/3 and HTTP/2" } else { "HTTP/2" };
+    let mut text = format!("bbq serves https://{calls} ({protocols}), data in {}\n", data_dir.display());
     if let Some(operations) = operations {
         let _ = writeln!(text, "operations at http://{operations} (/healthz /readyz /metrics)");
     }

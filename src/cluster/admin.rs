@@ -1,6 +1,6 @@
 //! The cluster administration calls: status, invite, transfer-leader, remove and rotate-ca.
 //!
-//! They run on the leader. The first invitation turns a standalone server into a cluster of one node.
+//! They run on the leader. The first invitation, or the first peer with the secret, turns a standalone server into a cluster of one node.
 //! A new node joins as a learner (see `admission`); the Raft driver promotes it once it has caught up.
 
 use std::sync::Arc;
@@ -41,8 +41,14 @@ impl ClusterAdmin {
         let membership = match cluster.peers.members.membership() {
             Some(membership) => membership,
             None => {
-                let new =
-                    Membership::new(super::new_cluster_id(), FIRST_NODE_ID, address, cluster.context.listen);
+                let key = cluster.first_key.clone();
+                let new = Membership::with_key(
+                    key,
+                    super::new_cluster_id(),
+                    FIRST_NODE_ID,
+                    address,
+                    cluster.context.listen,
+                );
                 let adopted = cluster.peers.members.adopt(new.clone()).await;
                 adopted.map_err(|error| not_ready_error(&format!("{error:#}")))?;
                 new

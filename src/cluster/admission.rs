@@ -4,8 +4,8 @@
 //! Invariants:
 //! - A join token admits one key, under the node id that it reserves. The entry that adds the node also
 //!   deletes the token's [`Invitation`].
-//! - The secret admits only a node that answers at an address in `cluster.peers`. It replaces the member that had
-//!   this address, unless that one is still in contact.
+//! - The secret admits only a node that answers at its address, which must be in `cluster.peers` if that is set. It
+//!   replaces the member that had this address, unless that one is still in contact.
 //! - A request with the key of a member changes nothing and succeeds, so a new node can repeat its request.
 
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use bbq_transport::nodes::RemoteNode;
 use super::query::{JoinReply, JoinRequest, PeerReply, PeerRequest};
 use super::secret::{Direction, Keys, Sealed, Secret};
 use super::trust::MemberList;
-use super::{Cluster, JoinToken};
+use super::{Cluster, ClusterAdmin, JoinToken};
 use crate::config::is_host_and_port;
 use crate::service::ClusterError;
 
@@ -157,19 +157,27 @@ async fn commit_join(
     Ok(())
 }
 
-/// Answers a listed peer, and admits it if it asks for that. `None` if it does not have the secret.
+/// Answers a peer, and admits it if it asks for that. A standalone server first becomes a cluster. `None` if the peer
+/// does not have the secret.
 pub(super) async fn answer_peer(cluster: Arc<Cluster>, remote: RemoteNode, sealed: Sealed) -> Option<Sealed> {
     let members = &cluster.peers.members;
     let settings = &cluster.context.config.cluster;
-    let own = members.membership()?;
-    let keys = Keys { asking: remote.public_key.clone(), answering: own.key.public_key() };
+    let own_key = members.membership().map_or_else(|| cluster.first_key.clone(), |own| own.key);
+    let keys = Keys { asking: remote.public_key.clone(), answering: own_key.public_key() };
     let opened = Secret::load(settings).await.and_then(|secret| {
         let request: PeerRequest = secret.open(Direction::Request, &keys, &sealed)?;
         Ok((secret, request))
     });
     let (secret, request) =
         opened.inspect_err(|error| members.log.refused(&remote, &format!("{error:#}"))).ok()?;
-    let mut reply = PeerReply { cluster: own.cluster, ..PeerReply::new(settings) };
+    // A server with peers has founded or joined its cluster at its start.
+    if settings.peers.is_empty() && cluster.broker_handle().is_some() && cluster.config().cluster_id == 0 {
+        let founded = ClusterAdmin(Arc::clone(&cluster)).bootstrap().await;
+        founded
+            .inspect_err(|error| members.log.refused(&remote, &format!("it cannot join: {error}")))
+            .ok()?;
+    }
+    let mut reply = PeerReply { cluster: members.membership()?.cluster, ..PeerReply::new(settings) };
     if request.wants_to_join {
         match add_peer(&cluster, &remote, request).await {
             Ok(()) => {
@@ -191,7 +199,8 @@ async fn add_peer(cluster: &Cluster, remote: &RemoteNode, request: PeerRequest) 
     if cluster.broker_handle().is_none() {
         return Err(ClusterError::Unavailable("it is not the leader".into()));
     }
-    if !cluster.context.config.cluster.peers.contains(&address) {
+    let listed = &cluster.context.config.cluster.peers;
+    if !listed.is_empty() && !listed.contains(&address) {
         return Err(refuse(format!("{address} is not in the leader's cluster.peers")));
     }
     match cluster.peers.members.identify(&address).await {

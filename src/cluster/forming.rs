@@ -232,7 +232,7 @@ impl Candidate {
             Query { peer: Some(secret.seal(Direction::Request, &keys, &request)), ..Query::default() };
         match connection.ask(query.encode_to_vec().into(), CONF_CHANGE_TIMEOUT * 2).await {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                bail!("it did not answer; check that it has cluster.peers and the same secret")
+                bail!("it did not answer; check that it has the same secret")
             }
             reply => secret.open(Direction::Reply, &keys, &prost::Message::decode(reply?)?),
         }

@@ -48,12 +48,22 @@ impl Membership {
     /// An identity with a new key, as the only member of `cluster`.
     #[must_use]
     pub fn new(cluster: u64, node: u64, address: String, listen: SocketAddr) -> Self {
+        Self::with_key(NodeKey::generate(), cluster, node, address, listen)
+    }
+
+    pub(super) fn with_key(
+        key: NodeKey,
+        cluster: u64,
+        node: u64,
+        address: String,
+        listen: SocketAddr,
+    ) -> Self {
         let mut membership = Self {
             cluster,
             node,
             address,
             listen,
-            key: NodeKey::generate(),
+            key,
             members: Vec::new(),
             members_index: 0,
             resolved: ResolvedNames::new(),

@@ -38,7 +38,7 @@ use bbq_auth::Authenticator;
 use bbq_broker::{ExitRole, Handle, Leadership, NodeHandle, Stopped, wall_clock};
 use bbq_limits::MemoryPressure;
 use bbq_raft::{ClusterConfig, ClusterStatus, ConfChange, NodeCommand, ProposeError};
-use bbq_transport::nodes::NodeHandler;
+use bbq_transport::nodes::{NodeHandler, NodeKey};
 use bbq_transport::tls::GeneratedCertificate;
 use bbq_types::WallTime;
 pub use forming::{Formed, form};
@@ -106,6 +106,8 @@ pub struct Cluster {
     /// Signalled (by cancelling it) when a cluster has gone on without this server's data.
     superseded: CancellationToken,
     repair_requests: RepairRequests,
+    /// The key that a standalone server gets when it becomes a cluster. It answers peers with it before that.
+    first_key: NodeKey,
     /// Serializes bootstrapping, invitations, joins and rotations of the CA.
     join_lock: tokio::sync::Mutex<()>,
 }
@@ -131,6 +133,7 @@ impl Cluster {
             stopping: CancellationToken::new(),
             superseded: CancellationToken::new(),
             repair_requests: RepairRequests::default(),
+            first_key: NodeKey::generate(),
             join_lock: tokio::sync::Mutex::default(),
         })
     }
@@ -410,7 +413,9 @@ impl Cluster {
                 let addresses: Vec<_> = current.nodes.iter().map(|node| node.address.clone()).collect();
                 self.peers.members.set_config(&current);
                 follow_authority(&self.hooks.certificate, &current);
-                self.nodes_header.send_replace(router::nodes_header(&addresses));
+                // In a mesh, a client that dialed the nodes would get past its sidecar.
+                self.nodes_header
+                    .send_replace(router::nodes_header(&addresses).filter(|_| !self.context.config.mesh));
             }
             if config.changed().await.is_err() {
                 return;

@@ -109,7 +109,9 @@ pub(super) struct InboundNodes(pub(super) Arc<Cluster>);
 impl NodeHandler for InboundNodes {
     fn key(&self) -> Option<NodeKey> {
         let members = &self.0.peers.members;
-        let key = members.membership().map(|membership| membership.key);
+        let admits_peers = self.0.context.config.cluster.secret_file.is_some();
+        let first_key = || admits_peers.then(|| self.0.first_key.clone());
+        let key = members.membership().map(|membership| membership.key).or_else(first_key);
         if key.is_none() {
             members.log.warn_rarely(
                 "a cluster's node expects a member at this address, but this server is standalone. If it \
@@ -153,13 +155,13 @@ impl NodeHandler for InboundNodes {
     fn answer(&self, remote: RemoteNode, query: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         Box::pin(async move {
             let members = &self.0.peers.members;
-            let own_cluster = members.membership()?.cluster;
             let mut query = Query::decode(query).ok();
             if let Some(sealed) = query.as_mut().and_then(|query| query.peer.take()) {
                 // In its own task, so that a broken connection does not interrupt the replacement of a member.
                 let reply = tokio::spawn(admission::answer_peer(Arc::clone(&self.0), remote, sealed));
                 return Some(reply.await.ok()??.encode_to_vec().into());
             }
+            let own_cluster = members.membership()?.cluster;
             let Some(query) = query.filter(|query| query.cluster == own_cluster) else {
                 members.log.refused(&remote, "its query is malformed or meant for another cluster");
                 return None;

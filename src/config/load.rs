@@ -231,7 +231,8 @@ impl ConfigKeys {
         };
         let audit = audit::AuditSettings { file: path() };
         let jwt = JwtSettings { ca: path(), ..JwtSettings::default() };
-        let auth = AuthSettings { admin_token_file: path(), ..AuthSettings::default() };
+        let auth =
+            AuthSettings { admin_token_file: path(), app_token_file: path(), ..AuthSettings::default() };
         let cluster = ClusterSection { secret_file: path(), ..ClusterSection::default() };
         let all = toml::Table::try_from(Config { cluster, auth, tls, jwt, audit, ..Config::default() })
             .unwrap_or_default();

@@ -44,6 +44,9 @@ pub struct Config {
     /// The `host:port` at which clients and other nodes reach this server. Empty, the default, means
     /// `listen`.
     pub advertise: String,
+    /// Whether clients reach the server through a service mesh. It then serves no HTTP/3, which sidecars don't
+    /// intercept, and doesn't tell clients the addresses of the nodes. Default: false.
+    pub mesh: bool,
     /// The plain HTTP address for health and metrics. Default: `127.0.0.1:6790`. Empty or `off` disables it.
     pub operations_listen: Listen<SocketAddr>,
     /// The data directory, which only one server can use at a time. Default: `bbq-data`.
@@ -99,14 +102,15 @@ pub struct Config {
     pub operations: Http1Settings,
 }
 
-/// The `[cluster]` section. Without `peers`, a server is standalone until `bbq cluster invite` is run.
+/// The `[cluster]` section. Without `peers`, a server is standalone until it admits another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterSection {
     /// The `host:port` of each node, including this one's `advertise`: none, or at least three. Servers with the
     /// same list and secret form one cluster, and none of them serves alone.
     pub peers: Vec<String>,
-    /// A file with the secret that admits the `peers`: at least 32 bytes. It is read at each use.
+    /// A file with the secret that admits the `peers`: at least 32 bytes. It is read at each use. A server
+    /// without `peers` admits every server that has the secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret_file: Option<PathBuf>,
     /// Whether the `peers` found a cluster if none of them has one. Set it to false once the cluster exists, so
@@ -124,7 +128,7 @@ pub struct Tls {
     /// A PEM file with the private key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<PathBuf>,
-    /// A PEM file with a CA's certificate and its PKCS #8 key, which a new server or cluster uses instead of
+    /// A PEM file with a CA's certificate and its key, which a new server or cluster uses instead of
     /// generating a CA. It has no effect later.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca_file: Option<PathBuf>,
@@ -151,6 +155,9 @@ pub struct AuthSettings {
     /// one: `bbq_`, 12 hexadecimal digits, `_` and 43 random characters.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub admin_token_file: Option<PathBuf>,
+    /// A file like `admin_token_file`, for a first token named `app`, which has `manage` on every queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub app_token_file: Option<PathBuf>,
     /// Proxies whose `x-forwarded-client-cert` is trusted. Each can impersonate any certificate identity.
     pub proxies: Vec<Proxy>,
 }
@@ -210,6 +217,9 @@ pub struct SqsSection {
     /// and can replay a request for 15 minutes, or a presigned URL until it expires. It never sees a secret.
     /// Default: false.
     pub plaintext: bool,
+    /// Declares that the data directory and the backups are on encrypted disks, which BBQ cannot check. SQS queues
+    /// then accept and report `SqsManagedSseEnabled`. It encrypts nothing. Default: false.
+    pub encrypted_disk: bool,
     /// The memory for large requests and responses, in bytes.
     #[serde(skip)]
     pub buffer_bytes: usize,
@@ -247,6 +257,7 @@ impl Default for Config {
         Self {
             listen: SocketAddr::from(([127, 0, 0, 1], 6789)),
             advertise: String::new(),
+            mesh: false,
             operations_listen: Listen(Some(SocketAddr::from(([127, 0, 0, 1], 6790)))),
             data_dir: PathBuf::from("bbq-data"),
             memory: Memory::Auto,

@@ -49,14 +49,32 @@ pub fn request_admin_token(directory: &Path) -> anyhow::Result<PathBuf> {
     Ok(directory.join(PROFILE_FILE))
 }
 
-/// Reads `auth.admin_token_file`, if that is set. Blocks.
-pub(super) fn read_first_secret(config: &Config) -> anyhow::Result<Option<String>> {
-    let Some(path) = &config.auth.admin_token_file else { return Ok(None) };
-    let context = || format!("auth.admin_token_file ({})", path.display());
-    files::verify(path, files::Origin::Explicit, files::Content::Secret).with_context(context)?;
-    let secret = fs::read_to_string(path).with_context(context)?.trim().to_owned();
-    token_id_of(&secret).ok_or(CreateError::Secret).with_context(context)?;
-    Ok(Some(secret))
+/// The contents of `auth.admin_token_file` and `auth.app_token_file`.
+pub(super) struct FirstSecrets {
+    admin: Option<String>,
+    app: Option<String>,
+}
+
+impl FirstSecrets {
+    /// Blocks.
+    pub(super) fn read(config: &Config) -> anyhow::Result<Self> {
+        let read = |setting: &str, path: &Path| {
+            let context = || format!("{setting} ({})", path.display());
+            files::verify(path, files::Origin::Explicit, files::Content::Secret).with_context(context)?;
+            let secret = fs::read_to_string(path).with_context(context)?.trim().to_owned();
+            token_id_of(&secret).ok_or(CreateError::Secret).with_context(context)?;
+            anyhow::Ok(secret)
+        };
+        let auth = &config.auth;
+        let admin =
+            auth.admin_token_file.as_ref().map(|path| read("auth.admin_token_file", path)).transpose()?;
+        let app = auth.app_token_file.as_ref().map(|path| read("auth.app_token_file", path)).transpose()?;
+        ensure!(
+            app.is_none() || app.as_deref().map(token_id_of) != admin.as_deref().map(token_id_of),
+            "auth.app_token_file and auth.admin_token_file have the same token id; give each file a token of its own"
+        );
+        Ok(Self { admin, app })
+    }
 }
 
 /// Issues admin tokens together with their profile.
@@ -69,8 +87,7 @@ pub(super) struct AdminTokenIssuer {
     pub(super) table: Arc<TokenTable>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) audit: Option<Arc<AuditLog>>,
-    /// The content of `auth.admin_token_file`.
-    pub(super) first_secret: Option<String>,
+    pub(super) first_secrets: FirstSecrets,
 }
 
 impl AdminTokenIssuer {
@@ -84,7 +101,9 @@ impl AdminTokenIssuer {
         if self.take_request()? {
             self.issue_on_request().await?;
         } else if !self.table.has_admin(now()) {
-            self.issue(self.first_secret.as_deref()).await?;
+            // The admin token comes last, so that a start after a crash repeats both steps.
+            self.import_app_token().await?;
+            self.issue(self.first_secrets.admin.as_deref()).await?;
         } else if path.exists() {
             save_profile(&Profile { url: https_url(self.address), ..Profile::load(&path)? }, &path)?;
         } else {
@@ -101,12 +120,21 @@ impl AdminTokenIssuer {
 
     /// Answers requests for as long as the server runs.
     pub(super) async fn serve_requests(self) {
-        let mut unverified_secret = self.first_secret.as_deref();
+        let mut unverified_secret = self.first_secrets.admin.as_deref();
+        let mut unverified_app_id = self.first_secrets.app.as_deref().and_then(token_id_of);
         loop {
             sleep(REQUEST_INTERVAL).await;
             // A new member has no tokens until it has received the cluster's.
             if let Some(secret) = unverified_secret.take_if(|_| self.table.has_admin(now())) {
                 self.withdraw_if_unknown(secret);
+            }
+            if let Some(id) = unverified_app_id.take_if(|_| self.table.has_admin(now()))
+                && !self.table.contains(id)
+            {
+                tracing::warn!(
+                    "the token in auth.app_token_file is not valid here, because it was revoked or the data is older \
+                     than the setting; give the applications a token from `bbq token create`"
+                );
             }
             let path = self.config.data_dir.join(REQUEST_FILE);
             if spawn_blocking(move || path.exists()).await.unwrap_or(false)
@@ -168,7 +196,7 @@ impl AdminTokenIssuer {
 
     /// Gives a node that has joined a profile, if the first admin token comes from a file.
     pub(super) fn write_first_profile(&self) -> anyhow::Result<()> {
-        let secret = self.first_secret.as_deref().filter(|_| !self.profile_path().exists());
+        let secret = self.first_secrets.admin.as_deref().filter(|_| !self.profile_path().exists());
         secret.map_or(Ok(()), |secret| self.write_profile(secret))
     }
 
@@ -176,8 +204,19 @@ impl AdminTokenIssuer {
         let peers = &self.config.cluster.peers;
         let url = if peers.is_empty() { https_url(self.address) } else { profile_url(peers) };
         let token = Some(secret.to_owned());
-        let profile = Profile { ca: self.ca.clone(), token, discovery: true, ..Profile::new(url) };
+        let profile =
+            Profile { ca: self.ca.clone(), token, discovery: !self.config.mesh, ..Profile::new(url) };
         save_profile(&profile, &self.profile_path())
+    }
+
+    async fn import_app_token(&self) -> anyhow::Result<()> {
+        let Some(secret) = &self.first_secrets.app else { return Ok(()) };
+        let broker = self.cluster.broker_handle().context("this node is no longer the leader")?;
+        let plan = |table: &TokenTable| {
+            let grant = Grant { permission: Permission::Manage, queues: QueuePattern::All };
+            anyhow::Ok(table.plan_import(secret, "app", vec![grant], now())?)
+        };
+        TokenWriter::new(Arc::clone(&self.table), broker).commit(plan).await.map(drop)
     }
 
     /// Creates an admin token with `secret`, or with a random one. Returns its ID.

@@ -45,7 +45,7 @@ pub(super) fn read_authority(config: &Config) -> anyhow::Result<Option<Authority
         std::fs::read(path).with_context(|| format!("cannot read {} (tls.ca_file)", path.display()))?;
     let authority = Authority::from_pem(&text).map_err(|problem| {
         anyhow!(
-            "{} (tls.ca_file) {problem}; it needs a self-signed certificate and its PKCS #8 key",
+            "{} (tls.ca_file) {problem}; it needs a self-signed certificate and its private key",
             path.display()
         )
     })?;

@@ -70,8 +70,9 @@ const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The addresses that the server listens on.
 #[derive(Clone, Debug)]
 pub struct Addresses {
-    /// HTTP/3 over UDP and HTTP/2 over TCP.
+    /// HTTP/2 over TCP and, if `has_http3`, HTTP/3 over UDP.
     pub calls: SocketAddr,
+    pub has_http3: bool,
     /// Health and metrics.
     pub operations: Option<SocketAddr>,
     /// HTTP/2 without TLS.
@@ -111,15 +112,22 @@ pub async fn run(
     jwks::check_local_files(&config.jwt)?;
     files::verify(&config.data_dir, files::Origin::Explicit, files::Content::Secret).context("data_dir")?;
 
-    let first_admin_secret = admin_token::read_first_secret(&config)?;
+    let first_secrets = admin_token::FirstSecrets::read(&config)?;
     let first_authority = first_start::read_authority(&config)?;
-    let secrets = [&config.cluster.secret_file, &config.auth.admin_token_file, &config.tls.ca_file];
+    let secrets = [
+        &config.cluster.secret_file,
+        &config.auth.admin_token_file,
+        &config.auth.app_token_file,
+        &config.tls.ca_file,
+    ];
     secrets.into_iter().flatten().for_each(|path| files::warn_if_readable(path));
 
     let membership = Membership::load_to_serve(&config.data_dir)?;
     // Bind first, so that a port conflict is reported before a possibly long recovery.
     let (sockets, config) = ports::bind(config, join_token.is_some(), membership.as_ref())?;
     let grpc_address = sockets.address()?;
+    // A closed port makes clients fall back to HTTP/2 at once.
+    let udp_socket = (!config.mesh).then_some(sockets.udp);
     let web_listener = ports::bind_web(&config, grpc_address).context("web.listen")?;
     let sqs_listener = config.sqs.listen.0.map(bind_tcp).transpose().context("sqs.listen")?;
     let mut tasks = JoinSet::new();
@@ -221,7 +229,7 @@ pub async fn run(
         table: Arc::clone(&tokens),
         cluster: Arc::clone(&cluster),
         audit,
-        first_secret: first_admin_secret,
+        first_secrets,
     };
     if is_new_member {
         admin_tokens.write_first_profile()?;
@@ -250,22 +258,24 @@ pub async fn run(
         age => Drain::new().with_connection_age(Duration::from_millis(age)),
     };
     let observer = connections::observer();
-    let reset_key = reset_key::load_or_create(&config.data_dir);
-    let endpoint = quic::endpoint(sockets.udp, &identity, &config.quic, &reset_key)?;
-    let http3 = config.http3.clone();
     let http2 = config.http2.clone();
     let env = ListenerEnv {
         drain: drain.clone(),
         observer: observer.clone(),
         windows: WindowPool::new(config.budget),
     };
-    tasks.spawn(h3::serve(endpoint, identity.clone(), router.clone(), http3, env.clone()));
+    let alt_svc_port = udp_socket.is_some().then_some(grpc_address.port());
+    if let Some(socket) = udp_socket {
+        let reset_key = reset_key::load_or_create(&config.data_dir);
+        let endpoint = quic::endpoint(socket, &identity, &config.quic, &reset_key)?;
+        tasks.spawn(h3::serve(endpoint, identity.clone(), router.clone(), config.http3.clone(), env.clone()));
+    }
     tasks.spawn(h2::serve_tls(
         sockets.tcp,
         (&identity, Some(on_peer_connection)),
         router.clone(),
         http2.clone(),
-        Some(grpc_address.port()),
+        alt_svc_port,
         env.clone(),
     )?);
     if let Some(listener) = bind_plaintext(&config)? {
@@ -294,6 +304,7 @@ pub async fn run(
     }
     ready(&Addresses {
         calls: grpc_address,
+        has_http3: alt_svc_port.is_some(),
         operations,
         plaintext: config.plaintext.listen.0.clone(),
         web,

@@ -3,9 +3,10 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use bbq_client::proto::{GetClusterResponse, NodeRole, QueueSettings};
+use bbq_client::proto::{GetClusterResponse, ListQueuesRequest, NodeRole, QueueSettings};
 use bbq_client::{Client, Pem, Profile, Transport};
 use bbq_harness::ports::non_ephemeral_address;
+use bbq_harness::raw::Raw;
 use bbq_harness::waiting::eventually;
 use bbq_harness::{Cli, Server, Setup};
 use bbq_os::files::{self, PRIVATE_MODE};
@@ -63,14 +64,17 @@ impl Plan {
 
     /// A client that was configured before any server had started.
     fn client(&self) -> Client {
+        Client::connect_lazily(&self.profile()).unwrap()
+    }
+
+    fn profile(&self) -> Profile {
         let urls: Vec<_> = self.addresses.iter().map(|address| format!("https://{address}")).collect();
-        let profile = Profile {
+        Profile {
             ca: Some(Pem::Inline(self.ca.clone())),
             token: Some(ADMIN_TOKEN.to_owned()),
             transport: Transport::Http2,
             ..Profile::new(urls.join(","))
-        };
-        Client::connect_lazily(&profile).unwrap()
+        }
     }
 
     /// Waits until three voters are up at the planned addresses, and the highest node id is `last_id`.
@@ -177,6 +181,57 @@ async fn one_server_grows_to_three_and_they_all_move() {
     let _moved_alone = plan.peer(2).launch();
     plan.until_formed(3).await;
     assert_eq!(plan.receive_one().await.body(), "confirmed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_server_with_the_secret_admits_two_peers_and_no_stranger() {
+    let plan = Plan::new();
+    let mut single = plan.standalone(0).env("BBQ_CLUSTER__SECRET_FILE", &plan.path("secret")).start().await;
+    plan.publish_one().await;
+    plan.write("wrong", "a secret that is long enough, but not the right one");
+    let stranger = plan.peer(1).env("BBQ_CLUSTER__SECRET_FILE", &plan.path("wrong")).launch();
+    single.process.stderr.contains("it has another secret").await;
+    assert!(!single.data().join("identity-0").exists());
+    drop(stranger);
+
+    let _others = [1, 2].map(|index| plan.peer(index).launch());
+    plan.until_formed(3).await;
+    single.kill().await;
+    assert_eq!(plan.receive_one().await.body(), "confirmed");
+    let _first = plan.peer(0).launch();
+    plan.until_formed(3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_app_token_manages_queues_only_and_stays_revoked() {
+    let plan = Plan::new();
+    let token = ADMIN_TOKEN.replace("0123456789ab", "ba9876543210");
+    plan.write("app", &token);
+    let setup = || plan.standalone(0).env("BBQ_AUTH__APP_TOKEN_FILE", &plan.path("app"));
+    let mut server = setup().start().await;
+    let app = Client::connect_lazily(&Profile { token: Some(token), ..plan.profile() }).unwrap();
+    app.create_queue("q", QueueSettings::default()).await.unwrap();
+    assert!(app.backup().await.is_err());
+
+    server.run(&["token", "revoke", "ba9876543210"]).await.ok();
+    server.stop().await;
+    let server = setup().start().await;
+    server.process.stderr.contains("auth.app_token_file is not valid here").await;
+    assert!(app.publish("q", "refused").await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_in_a_mesh_has_no_udp_port_and_names_no_nodes() {
+    let plan = Plan::new();
+    let peer = |index| plan.peer(index).env("BBQ_MESH", "true");
+    let _others = [1, 2].map(|index| peer(index).launch());
+    let node = peer(0).start().await;
+    plan.until_formed(3).await;
+    std::net::UdpSocket::bind(plan.addresses[0]).unwrap();
+
+    let mut raw = Raw::with_token(&node, ADMIN_TOKEN).await;
+    let response = raw.admin.list_queues(ListQueuesRequest::default()).await.unwrap();
+    assert!(["bbq-nodes", "alt-svc"].iter().all(|&name| !response.metadata().contains_key(name)));
 }
 
 #[tokio::test(flavor = "multi_thread")]

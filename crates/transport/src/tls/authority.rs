@@ -16,7 +16,7 @@ use rcgen::{
     KeyUsagePurpose,
 };
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, UnixTime};
 
 use super::{IdentityError, pem, x509};
 
@@ -80,7 +80,8 @@ impl Authority {
         Ok(Self { root: parameters.self_signed(key)?.into(), key: key.serialize_pem(), previous: None })
     }
 
-    /// Parses and verifies the output of [`Self::to_pem`].
+    /// Parses and verifies the output of [`Self::to_pem`]. The key may also be in PKCS #1 or SEC 1, as Helm and
+    /// cert-manager write it.
     ///
     /// # Errors
     /// Says what is wrong with the text.
@@ -104,9 +105,9 @@ impl Authority {
             verify(&previous.root, &previous.root)?;
             verify(&previous.cross_certificate, &previous.root)?;
         }
-        let key = PrivatePkcs8KeyDer::from_pem_slice(text)
+        let key = PrivateKeyDer::from_pem_slice(text)
             .ok()
-            .and_then(|key| KeyPair::try_from(&key).ok())
+            .and_then(|key| KeyPair::try_from(&to_pkcs8(key, &root)?).ok())
             .filter(|key| x509::public_key(&root).as_deref() == Some(key.public_key_raw()))
             .ok_or("has no private key that matches the CA's certificate")?;
         Ok(Self { root, key: key.serialize_pem(), previous })
@@ -196,6 +197,23 @@ impl Authority {
     fn issuer(&self) -> Result<Issuer<'static, KeyPair>, rcgen::Error> {
         Issuer::from_ca_cert_der(&self.root, KeyPair::from_pem(&self.key)?)
     }
+}
+
+/// Wraps the key of `certificate` in a `PrivateKeyInfo` (RFC 5208, section 5), which is all that rcgen reads.
+fn to_pkcs8(key: PrivateKeyDer<'static>, certificate: &[u8]) -> Option<PrivatePkcs8KeyDer<'static>> {
+    if let PrivateKeyDer::Pkcs8(key) = key {
+        return Some(key);
+    }
+    let algorithm = x509::public_key_algorithm(certificate)?;
+    let der = yasna::construct_der(|writer| {
+        writer.write_sequence(|fields| {
+            let version = 0;
+            fields.next().write_u8(version);
+            fields.next().write_der(&algorithm);
+            fields.next().write_bytes(key.secret_der());
+        });
+    });
+    Some(der.into())
 }
 
 fn ca_parameters() -> CertificateParams {

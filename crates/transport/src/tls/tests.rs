@@ -8,6 +8,7 @@ use std::time::Duration;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::pki_types::UnixTime;
+use rustls::pki_types::pem::PemObject as _;
 
 use super::*;
 
@@ -292,4 +293,22 @@ fn a_certificate_is_renewed_before_it_expires_and_keeps_its_names() {
     assert_eq!(x509::server_names(&presented(&generated)[0]), expected);
     expected.push("new.example.com".to_owned());
     assert_eq!(x509::server_names(&presented(&start(&["new.example.com"]))[0]), expected);
+}
+
+#[test]
+fn an_authority_reads_a_key_in_sec1() {
+    let authority = Authority::generate().unwrap();
+    let pkcs8 = rustls::pki_types::PrivatePkcs8KeyDer::from_pem_slice(authority.to_pem().as_bytes()).unwrap();
+    let sec1 = yasna::parse_der(pkcs8.secret_pkcs8_der(), |reader| {
+        reader.read_sequence(|fields| {
+            let _version_and_algorithm = (fields.next().read_der()?, fields.next().read_der()?);
+            fields.next().read_bytes()
+        })
+    });
+    let key = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, sec1.unwrap());
+    let text = format!(
+        "{}-----BEGIN EC PRIVATE KEY-----\n{key}\n-----END EC PRIVATE KEY-----\n",
+        authority.root_pem()
+    );
+    assert_eq!(Authority::from_pem(text.as_bytes()), Ok(authority));
 }

@@ -36,6 +36,15 @@ pub(super) fn server_names(certificate: &[u8]) -> Vec<String> {
     alternative_names(certificate).into_iter().flatten().filter_map(name_to_string).collect()
 }
 
+/// The `AlgorithmIdentifier` of the subject's public key, as DER.
+pub(super) fn public_key_algorithm(certificate: &[u8]) -> Option<Vec<u8>> {
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    let fields = yasna::parse_der(parsed.public_key().raw, |reader| {
+        reader.read_sequence(|fields| Ok((fields.next().read_der()?, fields.next().read_der()?)))
+    });
+    fields.ok().map(|(algorithm, _key)| algorithm)
+}
+
 /// The subject's common name.
 pub(super) fn common_name(certificate: &[u8]) -> Option<String> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
