@@ -79,7 +79,8 @@ impl Gateways<'_> {
         let scheme = if identity.is_some() { "https" } else { "http" };
         let idle = Duration::from_millis(config.limits.upload_idle_ms);
         let buffers = Buffers::new(config.sqs.buffer_bytes as u64, pressure, idle);
-        let sqs = Sqs::new(client, authenticator, buffers, self.drain.clone(), readiness, scheme);
+        let options = bbq_sqs::Options { scheme, is_disk_encrypted: config.sqs.encrypted_disk };
+        let sqs = Sqs::new(client, authenticator, buffers, self.drain.clone(), readiness, options);
         let settings = config.http2.clone();
         let drain = self.drain.clone();
         let observer = Arc::clone(&self.observer);

@@ -20,8 +20,8 @@ use bbq_broker::{
 use bbq_types::DisconnectCause;
 use bbq_types::{
     Consumer, Duration, LEASE_MAX, LEASE_MIN, PROGRESS_BYTES_MAX, ProducerName, ProducerRequest,
-    RETRY_DELAY_MAX, Receipt, ReceiptFailure as Failure, Retry, SessionId, UNCONFIRMED_REQUESTS_MAX,
-    split_u128,
+    RETRY_DELAY_MAX, Receipt, ReceiptFailure as Failure, Retry, SessionId, SignedBy,
+    UNCONFIRMED_REQUESTS_MAX, split_u128,
 };
 use futures_util::{Stream, stream};
 use tokio::time::{Sleep, sleep_until};
@@ -73,7 +73,12 @@ impl QueueService for Services {
 
     async fn ack(&self, request: Request<AckRequest>) -> Result<Response<AckResponse>, Status> {
         let (mut services, caller) = self.for_caller(&request)?;
-        let failures = services.ack_all(&caller, request.into_inner()).await?;
+        // Only the calls of the SQS endpoint are signed, also when another node has forwarded them.
+        let is_from_sqs = request.extensions().get::<SignedBy>().is_some();
+        let AckRequest { queue, receipts, results } = request.into_inner();
+        let settlement =
+            if is_from_sqs { Settlement::AckAnyAttempt } else { jobs::ack_settlement(&receipts, &results) };
+        let failures = services.settle(&caller, &queue, &receipts, settlement).await?;
         Ok(Response::new(AckResponse { failures }))
     }
 
@@ -475,11 +480,6 @@ impl Services {
             sending::deliveries(stream::iter([Ok(SubscribeResponse { deliveries, ..Default::default() })]));
         let body = keep_leases_at_end(body, lease_guard);
         Ok(with_body(ReceiveResponse::default(), |_| sending::evictable(body, unsent)))
-    }
-
-    async fn ack_all(&mut self, caller: &Caller, request: AckRequest) -> Result<Vec<ReceiptFailure>, Status> {
-        let settlement = jobs::ack_settlement(&request.receipts, &request.results);
-        self.settle(caller, &request.queue, &request.receipts, settlement).await
     }
 
     async fn nack_all(

@@ -297,7 +297,7 @@ fn check_settlement(receipts: &[Result<Receipt, ReceiptFailure>], kind: &Settlem
         assert_eq!(receipt.to_string().parse(), Ok(*receipt));
     }
     match kind {
-        Settlement::Ack => {}
+        Settlement::Ack | Settlement::AckAnyAttempt => {}
         Settlement::AckWithResults(results) => {
             assert!(results.iter().all(|(_, result)| result.bytes() <= bbq_types::RESULT_BYTES_MAX));
         }

@@ -30,13 +30,19 @@ pub(crate) fn settle(
     let default_duration = queue.record().settings.lease_duration;
     let mut parsed = ParsedReceipts::new(id, receipts);
     let lease_refs = std::mem::take(&mut parsed.lease_refs);
-    let is_ack = matches!(settlement, Settlement::Ack | Settlement::AckWithResults(_));
+    let is_ack =
+        matches!(settlement, Settlement::Ack | Settlement::AckWithResults(_) | Settlement::AckAnyAttempt);
     let mut pending_results = None;
     let requested = lease_refs.len();
     let (label, command) = match settlement {
         Settlement::Ack => ("ack", Command::Ack { queue: id, lease_refs }),
         Settlement::AckWithResults(results) => {
             pending_results = Some(PendingResults::new(state, results));
+            ("ack", Command::Ack { queue: id, lease_refs })
+        }
+        Settlement::AckAnyAttempt => {
+            let lease_refs =
+                lease_refs.into_iter().map(|it| latest_attempt(queue, it).unwrap_or(it)).collect();
             ("ack", Command::Ack { queue: id, lease_refs })
         }
         Settlement::Nack { retry, reason } => {
@@ -66,6 +72,21 @@ pub(crate) fn settle(
         results.apply(state, batch);
     }
     Ok(parsed.into_failures(failures))
+}
+
+/// The attempt that has superseded `earlier`, if an ack of `earlier` may stand for it.
+fn latest_attempt(queue: &Queue, earlier: LeaseRef) -> Option<LeaseRef> {
+    // In an ordered queue, the next message would start while the latest attempt still runs. In an at-most-once
+    // queue, an ack is the permission to start.
+    if queue.is_ordered() || queue.at_most_once() {
+        return None;
+    }
+    let state = queue.delivery_state(earlier.sequence)?;
+    // Only the epoch shows that it is the same message: a restored server assigns the sequences again that were
+    // used after its backup.
+    let is_same_message = earlier.epoch == state.epoch;
+    (is_same_message && (1..state.attempt.0).contains(&earlier.attempt.0))
+        .then_some(LeaseRef { attempt: state.attempt, ..earlier })
 }
 
 /// Shortens the reason of a nack of `messages` if the disk, the memory or the quota has no room for it. A nack

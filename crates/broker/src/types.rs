@@ -29,6 +29,9 @@ pub enum Settlement {
     Ack,
     /// Like `Ack`, with results for some of the receipts.
     AckWithResults(Results),
+    /// Like `Ack`, but an unordered queue also accepts the receipt of an earlier attempt, as SQS does. That attempt
+    /// must have been made in the same epoch as the latest.
+    AckAnyAttempt,
     /// Processing failed.
     Nack {
         /// Whether and when to redeliver the messages.

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - An attribute reads back as it was written, because Terraform waits for that.
-//! - Encryption is never reported, because BBQ does not encrypt its data directory.
+//! - Encryption is reported only while the operator declares the disk encrypted, because BBQ encrypts nothing itself.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
@@ -29,6 +29,7 @@ const RECEIVE_COUNT_MAX: u32 = 1000;
 const ALLOWED_SOURCES_MAX: usize = 10;
 /// The label with the ARN of the dead-letter queue as the client wrote it, which can name any region.
 const DEAD_LETTER_ARN: &str = "deadLetterTargetArn";
+const ENCRYPTION: &str = "SqsManagedSseEnabled";
 
 /// The attributes that a queue has only at times. Asking for them is no error.
 pub(super) const OPTIONAL: [&str; 9] = [
@@ -100,12 +101,6 @@ fn boolean(name: &str, text: &str) -> Result<bool, Error> {
 fn one_of(name: &str, text: &str, choices: [&str; 2]) -> Result<String, Error> {
     let choice = choices.contains(&text).then(|| text.to_owned());
     choice.ok_or_else(|| invalid(name, &format!("Must be {}.", choices.join(" or "))))
-}
-
-fn no_encryption(name: &str) -> Error {
-    let reason = "BBQ does not encrypt messages itself. Leave this attribute off, and keep the data directory \
-                  on an encrypted disk.";
-    invalid(name, reason)
 }
 
 fn redrive_policy(arn: &str, max_receive_count: u32) -> String {
@@ -210,8 +205,12 @@ impl Changes {
             }
             "Policy" => return Err(invalid(name, "Must be a JSON object.")),
             "KmsMasterKeyId" if text.is_empty() => String::new(),
-            "SqsManagedSseEnabled" if !boolean(name, text)? => "false".to_owned(),
-            "KmsMasterKeyId" | "SqsManagedSseEnabled" => return Err(no_encryption(name)),
+            "KmsMasterKeyId" => {
+                let reason = "BBQ cannot encrypt with a KMS key. Leave this attribute off, and keep the data \
+                              directory on an encrypted disk.";
+                return Err(invalid(name, reason));
+            }
+            ENCRYPTION => self.store(name, &boolean(name, text)?),
             "KmsDataKeyReusePeriodSeconds" => match number(name, text, 60..=DAY)? {
                 KEY_REUSE_DEFAULT => self.store(name, ""),
                 period => self.store(name, &period),
@@ -260,6 +259,17 @@ fn check_redrive_allow_policy(text: &str) -> Result<&str, Error> {
 }
 
 impl Call {
+    /// Refuses to promise encryption that the operator has not declared.
+    pub(super) fn check_encryption(&self, changes: &Changes) -> Result<(), Error> {
+        let is_wanted = changes.values.get(ENCRYPTION).is_some_and(|value| value == "true");
+        if is_wanted && !self.endpoint.options.is_disk_encrypted {
+            let reason = "BBQ does not encrypt messages itself. Set this attribute to false, or keep the data \
+                          directory on an encrypted disk and start the server with sqs.encrypted_disk = true.";
+            return Err(invalid(ENCRYPTION, reason));
+        }
+        Ok(())
+    }
+
     /// Checks the dead-letter queue that `changes` give to `source`, if any, and puts it into their settings.
     pub(super) async fn resolve_dead_letter_queue(
         &self,
@@ -302,6 +312,9 @@ impl Call {
         let stored = |name, default: &str| (name, label(queue, name).unwrap_or(default).to_owned());
         let created_at = queue.created_at.unwrap_or_default().seconds.to_string();
         let retention = if config.retention == 0 { RETENTION_MAX } else { config.retention };
+        // As in SQS, it is on unless a client has turned it off.
+        let is_encrypted =
+            self.endpoint.options.is_disk_encrypted && label(queue, ENCRYPTION) != Some("false");
         let mut attributes = BTreeMap::from([
             ("QueueArn", self.arn(&queue.name)),
             ("ApproximateNumberOfMessages", (stats.ready + stats.blocked).to_string()),
@@ -315,7 +328,7 @@ impl Call {
             ("MessageRetentionPeriod", retention.to_string()),
             ("DelaySeconds", config.delay.max(seconds(settings.delay)).to_string()),
             ("ReceiveMessageWaitTimeSeconds", config.wait.to_string()),
-            ("SqsManagedSseEnabled", "false".to_owned()),
+            (ENCRYPTION, is_encrypted.to_string()),
             stored("Policy", ""),
             stored("RedriveAllowPolicy", ""),
             stored("KmsDataKeyReusePeriodSeconds", ""),

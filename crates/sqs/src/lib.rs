@@ -45,7 +45,7 @@ use http::header::{AUTHORIZATION, HOST};
 use http::request::Parts;
 use http::{Extensions, HeaderMap, Method, Request, Response};
 use http_body_util::Full;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 use tower_service::Service;
@@ -54,8 +54,8 @@ pub use self::body::Buffers;
 use self::body::Sender;
 use self::error::{Error, ErrorKind};
 use self::input::{Input, Protocol};
-use self::queue_config::ConfigCache;
-use self::signature::Signature;
+use self::queue_config::{ACCOUNT, ConfigCache};
+use self::signature::{Signature, SignedFor};
 
 /// How long a request waits for a key that this node does not know yet. A follower learns of a new token
 /// shortly after its creator does, and clients do not retry a failed authentication.
@@ -66,14 +66,22 @@ const NEW_KEY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Clone)]
 pub struct Sqs(Arc<Endpoint>);
 
+/// What the endpoint tells its clients about the server.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// The listener's scheme, `http` or `https`. It appears in queue URLs.
+    pub scheme: &'static str,
+    /// Whether the operator has declared the disks encrypted, which allows `SqsManagedSseEnabled`.
+    pub is_disk_encrypted: bool,
+}
+
 struct Endpoint {
     client: LocalClient,
     authenticator: Arc<Authenticator>,
     buffers: Buffers,
     drain: Drain,
     readiness: Readiness,
-    /// `http` or `https`.
-    scheme: &'static str,
+    options: Options,
     configs: ConfigCache,
 }
 
@@ -85,6 +93,7 @@ struct Call {
     prefix: String,
     /// The region that the client has signed for. It only appears in ARNs.
     region: String,
+    signed_for: SignedFor,
     headers: HeaderMap,
     /// The extensions of each gRPC call: the peer, its connection and the signer.
     extensions: Extensions,
@@ -93,7 +102,6 @@ struct Call {
 }
 
 impl Sqs {
-    /// `scheme` is that of the listener, and appears in queue URLs.
     #[must_use]
     pub fn new(
         client: LocalClient,
@@ -101,7 +109,7 @@ impl Sqs {
         buffers: Buffers,
         drain: Drain,
         readiness: Readiness,
-        scheme: &'static str,
+        options: Options,
     ) -> Self {
         Self(Arc::new(Endpoint {
             client,
@@ -109,7 +117,7 @@ impl Sqs {
             buffers,
             drain,
             readiness,
-            scheme,
+            options,
             configs: ConfigCache::default(),
         }))
     }
@@ -190,6 +198,7 @@ impl Endpoint {
             identity: key.identity,
             prefix: if key.namespace.is_empty() { key.namespace } else { key.namespace + "/" },
             region: signature.region,
+            signed_for: signature.signed_for,
             headers: head.headers,
             extensions: head.extensions,
             response_permit: Mutex::default(),
@@ -223,9 +232,21 @@ impl Endpoint {
     }
 }
 
+/// Answers the one action of Amazon's STS that Terraform and its modules need: they ask for the account, and build
+/// ARNs from it.
+fn perform_for_sts(action: &str) -> Result<Value, Error> {
+    if action != "GetCallerIdentity" {
+        return Err(Error::invalid_action(action));
+    }
+    Ok(json!({ "Account": ACCOUNT, "Arn": format!("arn:aws:iam::{ACCOUNT}:root"), "UserId": ACCOUNT }))
+}
+
 impl Call {
     /// Parses the input of `action`, and returns the future of its result.
     fn perform(&self, action: &str, input: Input) -> Result<BoxFuture<'_, Result<Value, Error>>, Error> {
+        if self.signed_for == SignedFor::Sts {
+            return Ok(Box::pin(std::future::ready(perform_for_sts(action))));
+        }
         Ok(match action {
             "SendMessage" => Box::pin(self.send_message(input.parse()?)),
             "SendMessageBatch" => Box::pin(self.send_message_batch(input.parse()?)),
@@ -265,9 +286,9 @@ impl Call {
     /// The URL of a queue, as this client reaches it. A proxy that ends TLS says so in `x-forwarded-proto`.
     fn queue_url(&self, name: &queue_config::Name) -> String {
         let is_https = self.header("x-forwarded-proto").is_some_and(|scheme| scheme.starts_with("https"));
-        let scheme = if is_https { "https" } else { self.endpoint.scheme };
+        let scheme = if is_https { "https" } else { self.endpoint.options.scheme };
         let host = self.header(HOST.as_str()).unwrap_or("localhost");
-        format!("{scheme}://{host}/{}/{}", queue_config::ACCOUNT, name.short())
+        format!("{scheme}://{host}/{ACCOUNT}/{}", name.short())
     }
 
     /// The wall clock, in milliseconds since the Unix epoch.
@@ -285,6 +306,7 @@ impl Call {
             identity: Arc::clone(&self.identity),
             prefix: self.prefix.clone(),
             region: self.region.clone(),
+            signed_for: self.signed_for,
             headers: HeaderMap::new(),
             extensions,
             response_permit: Mutex::default(),

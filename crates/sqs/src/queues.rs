@@ -103,6 +103,7 @@ impl Call {
         check_tags(&tags, &proto::Queue::default())?;
         let name = self.name(&short).ok_or_else(Error::no_queue)?;
         let mut changes = Changes::for_new_queue(is_fifo).with(&attributes, is_fifo)?;
+        self.check_encryption(&changes)?;
         let result = json!({ "QueueUrl": self.queue_url(&name) });
         let existing = match self.find_queue(&name).await? {
             Some(queue) => queue,
@@ -165,6 +166,7 @@ impl Call {
         let wanted = Changes::default().with(&attributes, is_fifo)?.values;
         attributes.retain(|name, _| current.get(name.as_str()) != wanted.get(name));
         let mut changes = Changes::default().with(&attributes, is_fifo)?;
+        self.check_encryption(&changes)?;
         if !config.deduplicates && attributes.contains_key("ContentBasedDeduplication") {
             changes.add_deduplication_window();
         }

@@ -1,7 +1,8 @@
 //! Receiving and deleting messages, and changing their visibility.
 //!
 //! A message in flight is a lease from `Receive`, and its receipt handle is that lease's receipt. Deleting it
-//! is an ack, a new visibility timeout is an extension, and a timeout of 0 is a nack.
+//! is an ack, a new visibility timeout is an extension, and a timeout of 0 is a nack. In a standard queue, the server
+//! accepts this endpoint's ack even if the message has been received again.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -81,6 +82,30 @@ fn milliseconds(time: prost_types::Timestamp) -> i64 {
 fn invalid_handle(handle: &str) -> Error {
     let message = format!("The input receipt handle \"{}\" is not a valid receipt handle.", echo(handle));
     ErrorKind::ReceiptHandleIsInvalid.with(message)
+}
+
+/// The codes for a handle that can no longer be used.
+#[derive(Clone, Copy)]
+struct StaleCodes {
+    /// The message is gone, or has been received again.
+    outdated: ErrorKind,
+    /// The message is visible.
+    not_in_flight: ErrorKind,
+}
+
+impl StaleCodes {
+    const SINGLE: Self =
+        Self { outdated: ErrorKind::InvalidParameterValue, not_in_flight: ErrorKind::MessageNotInflight };
+    /// Amazon has another code for an entry of a batch. Clients such as gocloud.dev and Apache Beam drop the entries
+    /// that have it, and take any other code for a failure of the whole batch.
+    const BATCH: Self = Self {
+        outdated: ErrorKind::ReceiptHandleIsInvalid,
+        not_in_flight: ErrorKind::ReceiptHandleIsInvalid,
+    };
+
+    fn outdated_handle(self, handle: &str, reason: &str) -> Error {
+        Error { kind: self.outdated, ..Error::invalid_value("ReceiptHandle", handle, reason) }
+    }
 }
 
 fn by_receipt(failures: Vec<proto::ReceiptFailure>) -> HashMap<String, Failure> {
@@ -191,7 +216,7 @@ impl Call {
     pub(super) async fn delete_message(&self, input: ReceiptInput) -> Result<Value, Error> {
         let name = self.name_from_url(input.queue_url)?;
         let handle = required("ReceiptHandle", input.receipt_handle)?;
-        self.delete_all(&name, vec![handle]).await?.pop().unwrap_or(Ok(Value::Null))
+        self.delete_all(&name, vec![handle], StaleCodes::SINGLE).await?.pop().unwrap_or(Ok(Value::Null))
     }
 
     pub(super) async fn delete_message_batch(&self, input: BatchInput<ReceiptInput>) -> Result<Value, Error> {
@@ -199,14 +224,15 @@ impl Call {
         let mut entries = input.entries.unwrap_or_default();
         let ids = batch::take_ids("DeleteMessageBatch", &mut entries, |entry| entry.id.take())?;
         let handles = entries.into_iter().map(|entry| entry.receipt_handle.unwrap_or_default()).collect();
-        Ok(batch::result(ids, self.delete_all(&name, handles).await?))
+        Ok(batch::result(ids, self.delete_all(&name, handles, StaleCodes::BATCH).await?))
     }
 
-    /// As in SQS, an outdated handle is an error only in a FIFO queue. It deletes nothing in either kind.
+    /// As in SQS, an outdated handle is an error only in a FIFO queue.
     async fn delete_all(
         &self,
         name: &Name,
         handles: Vec<String>,
+        codes: StaleCodes,
     ) -> Result<Vec<Result<Value, Error>>, Error> {
         let request =
             proto::AckRequest { queue: name.full(), receipts: handles.clone(), results: Default::default() };
@@ -214,9 +240,7 @@ impl Call {
         let is_fifo = !failures.is_empty() && self.config(name).await?.is_fifo();
         let result = |handle: &String| match failures.get(handle).filter(|_| handle != NO_LEASE) {
             Some(Failure::Invalid) => Err(invalid_handle(handle)),
-            Some(_) if is_fifo => {
-                Err(Error::invalid_value("ReceiptHandle", handle, "The receipt handle has expired."))
-            }
+            Some(_) if is_fifo => Err(codes.outdated_handle(handle, "The receipt handle has expired.")),
             Some(_) | None => Ok(Value::Null),
         };
         Ok(handles.iter().map(result).collect())
@@ -224,7 +248,7 @@ impl Call {
 
     pub(super) async fn change_message_visibility(&self, mut input: ReceiptInput) -> Result<Value, Error> {
         let name = self.name_from_url(input.queue_url.take())?;
-        self.change_all(&name, vec![input]).await?.pop().unwrap_or(Ok(Value::Null))
+        self.change_all(&name, vec![input], StaleCodes::SINGLE).await?.pop().unwrap_or(Ok(Value::Null))
     }
 
     pub(super) async fn change_message_visibility_batch(
@@ -234,7 +258,7 @@ impl Call {
         let name = self.name_from_url(input.queue_url)?;
         let mut entries = input.entries.unwrap_or_default();
         let ids = batch::take_ids("ChangeMessageVisibilityBatch", &mut entries, |entry| entry.id.take())?;
-        Ok(batch::result(ids, self.change_all(&name, entries).await?))
+        Ok(batch::result(ids, self.change_all(&name, entries, StaleCodes::BATCH).await?))
     }
 
     /// Makes one call for each distinct timeout.
@@ -242,6 +266,7 @@ impl Call {
         &self,
         name: &Name,
         entries: Vec<ReceiptInput>,
+        codes: StaleCodes,
     ) -> Result<Vec<Result<Value, Error>>, Error> {
         let parse = |entry: ReceiptInput| {
             let timeout =
@@ -258,19 +283,19 @@ impl Call {
         for (timeout, handles) in handles {
             failures.insert(timeout, self.set_visibility(name, handles, timeout).await?);
         }
-        let result =
-            |(timeout, handle): (u32, String)| match failures.get(&timeout).and_then(|it| it.get(&handle)) {
-                None => Ok(Value::Null),
-                Some(Failure::Expired) if timeout == 0 => Ok(Value::Null),
-                Some(Failure::Expired) => {
-                    Err(ErrorKind::MessageNotInflight.with("The specified message isn't in flight."))
-                }
-                Some(Failure::Invalid) if handle != NO_LEASE => Err(invalid_handle(&handle)),
-                Some(_) => {
-                    let reason = "Message does not exist or is not available for visibility timeout change.";
-                    Err(Error::invalid_value("ReceiptHandle", &handle, reason))
-                }
-            };
+        let result = |(timeout, handle): (u32, String)| match failures
+            .get(&timeout)
+            .and_then(|it| it.get(&handle))
+        {
+            None => Ok(Value::Null),
+            Some(Failure::Expired) if timeout == 0 => Ok(Value::Null),
+            Some(Failure::Expired) => Err(codes.not_in_flight.with("The specified message isn't in flight.")),
+            Some(Failure::Invalid) if handle != NO_LEASE => Err(invalid_handle(&handle)),
+            Some(_) => {
+                let reason = "Message does not exist or is not available for visibility timeout change.";
+                Err(codes.outdated_handle(&handle, reason))
+            }
+        };
         Ok(entries.into_iter().map(|entry| entry.and_then(result)).collect())
     }
 

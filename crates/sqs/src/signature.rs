@@ -18,7 +18,6 @@ use super::error::{Error, ErrorKind, echo};
 use super::input::{TARGET_HEADER, decode_form};
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
-const SERVICE: &str = "sqs";
 const TERMINATOR: &str = "aws4_request";
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 const SIGNATURE_PARAMETER: &str = "X-Amz-Signature";
@@ -31,10 +30,27 @@ const SIGNED_HEADERS_MAX: usize = 100;
 /// Everything but the unreserved characters of RFC 3986.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
+/// The service in a signature's scope.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SignedFor {
+    Sqs,
+    Sts,
+}
+
+impl SignedFor {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Sqs => "sqs",
+            Self::Sts => "sts",
+        }
+    }
+}
+
 /// A request's claim to be signed, which is well formed and current, but not verified yet.
 pub(super) struct Signature {
     pub(super) access_key_id: String,
     pub(super) region: String,
+    pub(super) signed_for: SignedFor,
     /// The time of signing, in [`TIME_FORMAT`].
     timestamp: String,
     /// Header names in ascending order, separated by `;`.
@@ -121,12 +137,13 @@ impl Signature {
                 "Credential must have the date of X-Amz-Date, and a region of at most 64 bytes",
             ));
         }
-        if service != SERVICE {
+        let Some(signed_for) = [SignedFor::Sqs, SignedFor::Sts].into_iter().find(|it| it.as_str() == service)
+        else {
             return Err(ErrorKind::SignatureDoesNotMatch.with(format!(
-                "The request is signed for the service {:?}, but this endpoint serves only 'sqs'.",
+                "The request is signed for the service {:?}, but this endpoint serves only 'sqs' and 'sts'.",
                 echo(service)
             )));
-        }
+        };
         let signed_headers = fields.signed_headers.unwrap_or_default();
         let names = || signed_headers.split(';');
         let covers = |header| names().any(|name| name == header);
@@ -146,6 +163,7 @@ impl Signature {
         Ok(Self {
             access_key_id: access_key_id.to_owned(),
             region: region.to_owned(),
+            signed_for,
             timestamp: timestamp.to_owned(),
             signed_headers: signed_headers.to_owned(),
             tag: tag.map_err(|_| incomplete("Signature must be 64 hexadecimal digits"))?,
@@ -156,7 +174,7 @@ impl Signature {
     /// Checks the signature against the request as it was received, in constant time.
     pub(super) fn verify(&self, secret: &str, head: &Parts, body: &[u8]) -> Result<(), Error> {
         let date = self.timestamp.get(..8).unwrap_or_default();
-        let scope = [date, &self.region, SERVICE, TERMINATOR];
+        let scope = [date, &self.region, self.signed_for.as_str(), TERMINATOR];
         let new_key = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
         let derive = |key: hmac::Key, part: &&str| new_key(hmac::sign(&key, part.as_bytes()).as_ref());
         let key = scope.iter().fold(new_key(format!("AWS4{secret}").as_bytes()), derive);

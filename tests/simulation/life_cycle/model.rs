@@ -635,6 +635,7 @@ impl Model {
             log.count("late calls beside pages");
         }
         let expected = match (self.check_receipt(receipt), settlement) {
+            (_, Settlement::AckAnyAttempt) => unreachable!("no simulated worker is an SQS client"),
             (Err(ReceiptFailure::Gone), Settlement::Ack | Settlement::AckWithResults(_)) => Ok(()),
             (Err(failure), _) => Err(failure),
             (Ok(()), Settlement::Ack | Settlement::AckWithResults(_)) => {

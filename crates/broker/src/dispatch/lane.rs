@@ -42,6 +42,8 @@ pub(super) struct LaneReader<'a> {
     pub(super) lane: Lane,
     /// `None` if no tracked or blocked message of the lane's priority is ready.
     tracked: Option<Peekable<Box<dyn Iterator<Item = Position> + 'a>>>,
+    /// The position of the last tracked or blocked message that the reader has moved past.
+    last_tracked: Option<Position>,
     /// See [`Queue::next_on_disk`].
     pub(super) paged: Option<Position>,
     untracked: Option<Untracked<'a>>,
@@ -55,12 +57,30 @@ impl<'a> LaneReader<'a> {
             has_tracked.then(|| (Box::new(queue.next_in(lane)) as Box<dyn Iterator<Item = _>>).peekable());
         let untracked =
             (lane.kind == LaneKind::Common).then(|| Untracked::new(sources, SubQueue::of(lane.priority)));
-        Self { sources, lane, tracked, paged: queue.next_on_disk(lane), untracked }
+        Self { sources, lane, tracked, last_tracked: None, paged: queue.next_on_disk(lane), untracked }
     }
 
     /// Leaves out the untracked messages from here on.
     pub(super) fn skip_untracked(&mut self) {
         self.untracked = None;
+    }
+
+    /// Whether a retry that the reader has not reached yet became ready before `position`.
+    pub(super) fn has_retry_before(&self, position: Position) -> bool {
+        let mut earlier = self.sources.queue.resident_in(self.lane).take_while(|&it| it < position);
+        earlier.any(|it| it.ready_at != Timestamp(0) && Some(it) > self.last_tracked)
+    }
+
+    /// The next untracked messages before `end` that are in memory, without moving past them. `None` if there
+    /// can be none.
+    pub(super) fn untracked_before(&self, end: Sequence) -> Option<impl Iterator<Item = Found> + use<'a>> {
+        let sources = self.sources;
+        let untracked = self.untracked.as_ref().filter(|it| it.remaining > 0 && it.from < end)?;
+        let mut untracked = Untracked { hot: None, peeked: None, ..*untracked };
+        Some(std::iter::from_fn(move || {
+            let message = untracked.peek(sources).ok()??;
+            if message.sequence < end { untracked.take() } else { None }
+        }))
     }
 
     pub(super) fn next(&mut self) -> Next {
@@ -77,10 +97,11 @@ impl<'a> LaneReader<'a> {
                 return untracked.take().map_or(Next::End, Next::Message);
             }
         }
-        let Some(Position { sequence, .. }) = self.tracked.as_mut().and_then(Iterator::next) else {
+        let Some(position) = self.tracked.as_mut().and_then(Iterator::next) else {
             return if self.paged.is_some() { Next::Paged } else { Next::End };
         };
-        self.sources.find_tracked(sequence).map_or(Next::TrackedOnDisk, Next::Message)
+        self.last_tracked = Some(position);
+        self.sources.find_tracked(position.sequence).map_or(Next::TrackedOnDisk, Next::Message)
     }
 }
 
@@ -94,7 +115,8 @@ impl Sources<'_> {
         Some(Found { sub_queue, message, is_untracked: false })
     }
 
-    fn position_of_untracked(&self, message: &StoredMessage) -> Position {
+    /// The position that a message has until it is tracked or blocked.
+    pub(super) fn position_of_untracked(&self, message: &StoredMessage) -> Position {
         let ready_at = message.published_at.after(self.queue.settings().delay).min(self.now);
         Position { ready_at, sequence: message.sequence }
     }

@@ -22,6 +22,7 @@ mod selector;
 mod slot;
 pub(super) mod streams;
 pub(super) mod unsent;
+mod upcoming;
 mod workers;
 
 use std::collections::BTreeSet;

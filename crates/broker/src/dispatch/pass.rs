@@ -3,7 +3,8 @@
 //!
 //! Higher priorities go first. Within a priority, the common lane and the key lanes take turns, one message
 //! each, and suspects go before or after them, in turns. A message that cannot be delivered for a reason of its own is *set aside*, so
-//! that it holds up no other: behind its ordering key, in the lane of its fairness key, or with the suspects.
+//! that it holds up no other: behind its ordering key, in the lane of its fairness key, or with the suspects. A
+//! Receive call is filled from one ordering key before the next; see `upcoming`.
 //!
 //! Invariants:
 //! - A pass changes nothing but the consumers' credit, and never waits for the disk.
@@ -16,19 +17,21 @@ use std::ops::ControlFlow::{self, Break, Continue};
 
 use bbq_engine::Eligibility;
 use bbq_types::{
-    Epoch, FairnessKey, Lane, LaneKind, LeaseCandidate, LeaseOwnerId, MessageRef, OrderingKey, Priority,
-    Sequence, StoredMessage, SubQueue,
+    Epoch, FairnessKey, Lane, LaneKind, LeaseCandidate, LeaseOwnerId, MessageRef, OrderingKey, Position,
+    Priority, Sequence, StoredMessage, SubQueue,
 };
 
 use super::blocked::Blocked;
 use super::buffer::{FOLLOWERS_MAX, Need};
 use super::lane::{Found, LaneReader, Next, Sources};
-use super::ring::ConsumerRing;
+use super::ring::{ConsumerRing, EligibleConsumers};
 use super::selector::ConsumerSelector;
+use super::upcoming::{SEARCH_DISTANCE, Upcoming, UpcomingMessage};
 use crate::accounts::Capacity;
 use crate::maintenance::expiry::is_expired;
 
-/// The maximum number of messages that one pass handles, which bounds the size of an entry.
+/// The maximum number of messages that one pass handles apart from [`Upcoming`] ones, which bounds the size of an
+/// entry.
 const PASS_MESSAGES_MAX: usize = 2048;
 /// The most lanes, or heads of ordering keys, that a pass goes past because they are on disk.
 const ON_DISK_MAX: usize = 256;
@@ -104,6 +107,7 @@ struct Pass<'a> {
     leases_by_key: HashMap<FairnessKey, u32>,
     /// For each ordering key so far, the consumer that may get its next message, if any may.
     owner_by_key: HashMap<OrderingKey, Option<LeaseOwnerId>>,
+    upcoming: Upcoming,
     /// The most important reason for which a lane has ended early.
     stalled: Blocked,
     skipped_tombstones: usize,
@@ -132,6 +136,7 @@ pub(super) fn plan_pass(
         owner_indexes: HashMap::new(),
         leases_by_key: HashMap::new(),
         owner_by_key: HashMap::new(),
+        upcoming: Upcoming::default(),
         stalled: Blocked::NoneReady,
         skipped_tombstones: 0,
         on_disk: 0,
@@ -139,6 +144,9 @@ pub(super) fn plan_pass(
     };
     let flow = queue.ready_priorities().try_for_each(|priority| pass.serve_priority(priority));
     let blocked = flow.break_value().unwrap_or(pass.stalled);
+    while let Some(UpcomingMessage { found, key, reserved_for }) = pass.upcoming.pop_until_last_reserved() {
+        pass.add(reserved_for, Keys::Ordering(Some(key)), found);
+    }
     (pass.plan, blocked)
 }
 
@@ -207,7 +215,7 @@ impl<'a> Pass<'a> {
         if !self.selector.has_credit(self.ring) {
             return Break(self.why_no_consumer());
         }
-        if self.room.capacity.leases == 0 {
+        if self.room.capacity.leases <= self.upcoming.reserved_count() {
             return Break(Blocked::LeaseMemory);
         }
         let removed = self.plan.expired.len() + self.plan.lost.len() + self.skipped_tombstones;
@@ -293,8 +301,8 @@ impl<'a> Pass<'a> {
             return Continue(Step::Passed);
         }
         match (queue.is_by_key(), found.is_untracked) {
-            (true, true) => self.offer_by_key(found),
-            (true, false) => self.offer_head(lane, found),
+            (true, true) => self.offer_by_key(reader, found),
+            (true, false) => self.offer_head(reader, found),
             (false, _) => self.offer(lane, found),
         }
     }
@@ -371,9 +379,10 @@ impl<'a> Pass<'a> {
     }
 
     /// Leases the head of an ordering key, together with the messages that are queued behind it.
-    fn offer_head(&mut self, lane: Lane, found: Found) -> Flow<Step> {
+    fn offer_head(&mut self, reader: &LaneReader<'a>, found: Found) -> Flow<Step> {
         let head = found.message.sequence;
-        let is_suspect = lane.kind == LaneKind::Suspects;
+        let published = self.sources.position_of_untracked(&found.message);
+        let is_suspect = reader.lane.kind == LaneKind::Suspects;
         let Some(lease_owner) = self.assign(&found) else {
             return if is_suspect {
                 Continue(self.stall(Blocked::Suspects))
@@ -386,6 +395,9 @@ impl<'a> Pass<'a> {
         if let Some(key) = key {
             let holds_all = !is_suspect && self.assign_followers(lease_owner, key, head);
             self.owner_by_key.insert(key, holds_all.then_some(lease_owner));
+            if holds_all {
+                self.reserve_upcoming(reader, lease_owner, key, published);
+            }
         }
         Continue(Step::Leased)
     }
@@ -395,9 +407,12 @@ impl<'a> Pass<'a> {
         // A stream gets requeued messages as their turn comes. A Receive call would need one poll for each.
         let with_requeued = self.ring.is_polling(lease_owner);
         let (followers, has_more) = self.sources.queue.followers(head, FOLLOWERS_MAX, with_requeued);
-        for follower in followers {
-            let found =
-                self.sources.find_tracked(follower).filter(|found| self.is_deliverable(&found.message));
+        let sources = self.sources;
+        let followers = followers.into_iter().map(|follower| sources.find_tracked(follower));
+        // A retry has its turn after the messages that were published before it became ready, even those of its key.
+        let just_blocked = if has_more { Vec::new() } else { self.blocked_in_this_pass(key) };
+        for found in followers.chain(just_blocked.into_iter().map(Some)) {
+            let found = found.filter(|found| self.is_deliverable(&found.message));
             let Some(found) = found.filter(|_| self.check_room().is_continue()) else { return false };
             if !self.selector.assign_to(self.ring, lease_owner, found.message.content.size()) {
                 return false;
@@ -407,16 +422,66 @@ impl<'a> Pass<'a> {
         !has_more
     }
 
-    /// Leases an untracked message of a BY_KEY queue, or blocks it if its key is busy.
-    fn offer_by_key(&mut self, found: Found) -> Flow<Step> {
+    fn blocked_in_this_pass(&self, key: OrderingKey) -> Vec<Found> {
+        if !self.owner_by_key.contains_key(&key) {
+            return Vec::new();
+        }
+        let planned = self.plan.candidates.iter().zip(&self.plan.messages);
+        planned
+            .filter(|(candidate, _)| candidate.key == Some(key) && candidate.terms_index.is_none())
+            .map(|(_, (sub_queue, message))| Found {
+                sub_queue: *sub_queue,
+                message: message.clone(),
+                is_untracked: false,
+            })
+            .collect()
+    }
+
+    /// Reserves the untracked messages of `key` for a Receive call that has got all earlier ones. `published` is the
+    /// place in publish order of the first that it has just got.
+    fn reserve_upcoming(
+        &mut self,
+        reader: &LaneReader<'a>,
+        lease_owner: LeaseOwnerId,
+        key: OrderingKey,
+        published: Position,
+    ) {
         let queue = self.sources.queue;
+        // An at-most-once message has no lease that would keep its key from other calls.
+        let holds_key = self.ring.is_polling(lease_owner) && !queue.at_most_once();
+        if !holds_key || !self.ring.has_credit(EligibleConsumers::Only(lease_owner)) {
+            return;
+        }
+        // The messages that a search passes are blocked, which puts them in front of all retries. One that has
+        // overtaken a retry in this way starts no search, or a steady backlog would keep that retry waiting for ever.
+        if self.upcoming.is_empty()
+            && let Some(messages) = reader.untracked_before(published.sequence.plus(SEARCH_DISTANCE))
+            && !reader.has_retry_before(published)
+        {
+            let messages = messages
+                .filter(|found| !queue.is_deleted(reader.lane.priority, found.message.sequence))
+                .take_while(|found| self.is_deliverable(&found.message))
+                .take(usize::try_from(self.room.capacity.look_ahead).unwrap_or(usize::MAX));
+            self.upcoming = Upcoming::new(messages);
+        }
+        let charge = |size| self.selector.assign_to(self.ring, lease_owner, size);
+        self.upcoming.reserve(key, lease_owner, self.room.capacity.leases, charge);
+    }
+
+    /// Leases an untracked message of a BY_KEY queue, or blocks it if its key is busy.
+    fn offer_by_key(&mut self, reader: &LaneReader<'a>, found: Found) -> Flow<Step> {
+        let queue = self.sources.queue;
+        let sequence = found.message.sequence;
+        let published = self.sources.position_of_untracked(&found.message);
         let key = found.message.content.envelope().and_then(|envelope| envelope.key);
         let eligibility = key.map_or(Eligibility::Anyone, |key| match self.owner_by_key.get(&key) {
             Some(Some(lease_owner)) => Eligibility::Only(self.epoch, *lease_owner),
             Some(None) => Eligibility::Nobody,
-            None => queue.key_eligibility(key, found.message.sequence),
+            None => queue.key_eligibility(key, sequence),
         });
+        let reserved_for = self.upcoming.next_reserved_for();
         let lease_owner = match eligibility {
+            _ if reserved_for.is_some() => reserved_for,
             Eligibility::Anyone => match self.assign(&found) {
                 None => return Break(self.why_no_consumer()),
                 lease_owner => lease_owner,
@@ -431,6 +496,10 @@ impl<'a> Pass<'a> {
         self.room.capacity.look_ahead -= u64::from(lease_owner.is_none());
         self.owner_by_key.extend(key.map(|key| (key, lease_owner)));
         self.add(lease_owner, Keys::Ordering(key), found);
+        self.upcoming.advance_past(sequence);
+        if let (Some(lease_owner), Some(key), None) = (lease_owner, key, reserved_for) {
+            self.reserve_upcoming(reader, lease_owner, key, published);
+        }
         Continue(if lease_owner.is_some() { Step::Leased } else { Step::Passed })
     }
 

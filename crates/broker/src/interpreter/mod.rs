@@ -28,6 +28,7 @@
 //! resume q t%x a#1 b#1                 session x resumes as stream t             ok expired
 //!
 //! ack a#1 b#1, extend 10s a#1          one result per receipt                    ok gone, expired
+//! ack any a#1                          ack as the SQS endpoint does
 //! nack [after 5s|dead|unstarted] a#1
 //! snooze 5s a#1
 //!
@@ -173,6 +174,7 @@ async fn run_line(script: &mut Script, words: &[&str]) -> Outcome {
         ["release", queue, name, "uncounted"] => script.release(queue, name, Disconnect::Server).await,
         ["resume", queue, name, receipts @ ..] => script.resume(queue, name, receipts).await,
 
+        ["ack", "any", receipts @ ..] => script.settle(receipts, Settlement::AckAnyAttempt).await,
         ["ack", receipts @ ..] => script.settle(receipts, Settlement::Ack).await,
         ["extend", duration, receipts @ ..] => {
             script.settle(receipts, Settlement::Extend(Some(parse_duration(duration)))).await

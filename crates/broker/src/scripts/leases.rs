@@ -351,3 +351,39 @@ fn a_receipt_of_a_deleted_queue_settles_nothing() {
          extend 9s a#1 -> no-queue",
     );
 }
+
+#[test]
+fn an_ack_of_any_attempt_removes_a_message_that_was_leased_again() {
+    check(
+        "queue q
+         publish q a b
+         receive q 2 2s by r -> a#1 b#1
+         advance 2s
+         receive q 2 2s by v -> a#2 b#2
+         ack a#1             -> superseded
+         ack any a#0 a#3     -> invalid invalid
+         ack any a#1
+         ack a#2
+         nack after 60s b#2
+         depth q             -> 0 ready 0 leased 1 delayed
+         ack any b#1
+         depth q             -> 0 ready 0 leased",
+    );
+}
+
+#[test]
+fn an_ack_of_any_attempt_reaches_neither_into_another_epoch_nor_into_an_ordered_queue() {
+    for (queue, key, pause) in
+        [("q", "", "restart after 2s"), ("q fifo", "", "advance 2s"), ("q by-key", "@k", "advance 2s")]
+    {
+        check(&format!(
+            "queue {queue}
+             publish q a{key}
+             receive q 2s by r -> a#1
+             {pause}
+             receive q by v    -> a#2
+             ack any a#1       -> superseded
+             depth q           -> 0 ready 1 leased"
+        ));
+    }
+}

@@ -2,7 +2,7 @@
 //!
 //! In `a1@a`, `a1` is the label and `a` the ordering key. The envelope with the key takes 18 bytes.
 
-use crate::interpreter::check;
+use crate::interpreter::{check, check_unpaged};
 
 #[test]
 fn a_message_waits_for_the_previous_one() {
@@ -432,5 +432,80 @@ fn a_snooze_keeps_the_order() {
          lease q   -> none
          advance 5s
          lease q 2 -> a#2 b#3",
+    );
+}
+
+#[test]
+fn a_receive_is_filled_from_one_key_before_the_next() {
+    check(
+        "queue q by-key
+         publish q a1@a b1@b c1@c a2@a b2@b c2@c a3@a b3@b c3@c d1@d c4@c
+         receive q 3 by r -> a1#1 a2#1 a3#1
+         receive q 4 by v -> b1#1 b2#1 c1#1 b3#1
+         receive q 9 by w -> d1#1
+         ack c1#1
+         receive q 9 by w -> c2#1 c3#1 c4#1",
+    );
+}
+
+#[test]
+fn a_receive_blocks_nothing_if_its_keys_have_no_further_messages() {
+    check(
+        "queue q by-key
+         publish q a@a b@b c1@c c2@c
+         receive q 2 by r -> a#1 b#1
+         depth q          -> 2 ready 2 leased",
+    );
+}
+
+#[test]
+fn the_search_for_a_key_passes_removed_messages_and_ends_at_one_without_a_key() {
+    for (message, then, received) in
+        [("x@a", "remove q x", "a2#1"), ("x@a^1s", "advance 1s", "a2#1"), ("x", "advance 1s", "b1#1")]
+    {
+        check(&format!(
+            "queue q by-key ttl:60s
+             publish q a1@a b1@b {message} a2@a
+             {then}
+             receive q 2 by r -> a1#1 {received}"
+        ));
+    }
+}
+
+#[test]
+fn the_search_for_a_key_is_bounded() {
+    check(
+        "queue q by-key
+         publish q a1@a b{1..999}@b a2@a
+         receive q 2 by r -> a1#1 b1#1",
+    );
+}
+
+#[test]
+fn a_message_that_has_overtaken_a_retry_lets_no_further_ones_overtake_it() {
+    check_unpaged(
+        "queue q by-key
+         publish q r@r a1@a
+         receive q by r   -> r#1
+         advance 1s
+         nack r#1
+         advance 1s
+         publish q b1@b a2@a c1@c b2@b
+         receive q 2 by v -> a1#1 a2#1
+         receive q 2 by w -> b1#1 r#2",
+    );
+}
+
+#[test]
+fn a_retry_is_received_with_the_messages_that_its_key_has_got_before_and_since() {
+    check(
+        "queue q by-key
+         publish q a1@a
+         receive q 1s by r -> a1#1
+         publish q a2@a
+         advance 1s
+         publish q b1@b a3@a
+         receive q 3 by v  -> a1#2 a2#1 a3#1
+         receive q 3 by w  -> b1#1",
     );
 }

@@ -51,6 +51,14 @@ class Order(Case):
         self.assertEqual(bodies(self.receive(url, VisibilityTimeout=0)), ["a1", "a2", "a3", "b1"])
         self.assertEqual(bodies(self.receive(url)), ["a1", "a2", "a3", "b1"])
 
+    def test_ten_receives_of_interleaved_groups_get_one_group_each(self):
+        url, groups = self.fifo(ContentBasedDeduplication="true"), "abcdefghij"
+        for number in range(10):
+            entries = [{"Id": it, "MessageBody": f"{it}{number}", "MessageGroupId": it} for it in groups]
+            self.sqs.send_message_batch(QueueUrl=url, Entries=entries)
+        for group in groups:
+            self.assertEqual(bodies(self.receive(url)), [f"{group}{number}" for number in range(10)])
+
     def test_a_returned_message_leaves_the_later_ones_with_their_consumer(self):
         url = self.fifo()
         self.send_to_group(url, "a", "a1", "a2")
@@ -66,6 +74,7 @@ class Order(Case):
         old = self.receive_one(url, VisibilityTimeout=0)
         self.receive_one(url)
         self.assertIn("expired", self.fails("InvalidParameterValue", self.delete, url, old))
+        self.assertEqual(self.counts(url), (0, 1, 0))
 
     def test_a_new_delay_applies_to_the_messages_that_wait(self):
         url = self.fifo(DelaySeconds=900)

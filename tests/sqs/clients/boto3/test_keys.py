@@ -75,6 +75,15 @@ class Signatures(Case):
         self.assertEqual(self.outcome(self.sign(service="sns")), mismatch)
         self.assertEqual(self.outcome(self.sign(headers={}) | LIST), (400, "IncompleteSignature"))
 
+    def test_a_signature_for_sts_gets_the_account_and_nothing_else(self):
+        def call(action, key=self.key):
+            body, form = f"Action={action}".encode(), {"Content-Type": "application/x-www-form-urlencoded"}
+            return exchange(self.cluster.url, self.sign(key, body=body, headers=form, service="sts"), body)[2]
+
+        self.assertIn("<Account>000000000000</Account>", call("GetCallerIdentity"))
+        self.assertIn("InvalidAction", call("ListQueues"))
+        self.assertIn("SignatureDoesNotMatch", call("GetCallerIdentity", self.key | {"secret_access_key": "wrong"}))
+
     def test_nothing_but_a_signature_authenticates(self):
         token = self.cluster.json("token", "create", "bearer", "--grant", "manage")["secret"]
         self.assertEqual(self.outcome(LIST), (403, "MissingAuthenticationToken"))

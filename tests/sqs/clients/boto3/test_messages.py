@@ -218,15 +218,27 @@ class Visibility(Case):
         self.delete(url, message)
         self.fails("InvalidParameterValue", self.change, url, message, 5)
 
-    def test_deleting_twice_or_with_an_outdated_handle_is_no_error(self):
+    def test_an_older_handle_deletes_a_message_that_was_received_again(self):
         url = self.queue()
         self.send(url)
         old, new = self.receive_one(url, VisibilityTimeout=0), self.receive_one(url)
+        self.change(url, new, 3600)
+        self.fails("InvalidParameterValue", self.change, url, old, 0)
         self.delete(url, old)
-        self.assertEqual(self.counts(url), (0, 1, 0), "another consumer has the message")
-        self.delete(url, new)
-        self.delete(url, new)
         self.assertEqual(self.counts(url), (0, 0, 0))
+        for message in [new, new, old]:
+            self.delete(url, message)
+
+    def test_a_handle_deletes_nothing_in_a_new_queue_with_the_old_name(self):
+        url = self.queue()
+        self.send(url)
+        old = self.receive_one(url)
+        self.sqs.delete_queue(QueueUrl=url)
+        self.send(self.create(short(url), {}))
+        for _ in range(2):
+            self.receive_one(url, VisibilityTimeout=0)
+        self.fails("ReceiptHandleIsInvalid", self.delete, url, old)
+        self.assertEqual(self.counts(url), (1, 0, 0))
 
     def test_a_handle_works_only_in_its_queue(self):
         url, other = self.queue(), self.queue()
@@ -274,6 +286,30 @@ class Batches(Case):
         response = self.sqs.delete_message_batch(QueueUrl=url, Entries=entries)
         self.assertEqual(self.outcomes(response), (["a", "b", "c"], {"bad": "ReceiptHandleIsInvalid"}))
         self.assertEqual(self.counts(url), (0, 0, 0))
+
+    def test_every_unusable_handle_in_a_batch_is_invalid(self):
+        for url in [self.queue(), self.fifo(ContentBasedDeduplication="true")]:
+            send = lambda body: self.send(url, body, MessageGroupId=body)
+            send("deleted")
+            messages = {"deleted": self.receive_one(url), "garbage": {"ReceiptHandle": "x" * 5000}}
+            self.delete(url, messages["deleted"])
+            send("again")
+            messages["older"] = self.receive_one(url, VisibilityTimeout=0)
+            self.receive_one(url)
+            send("visible")
+            messages["visible"] = self.receive_one(url, VisibilityTimeout=0)
+            entries = [{"Id": id, "ReceiptHandle": it["ReceiptHandle"]} for id, it in messages.items()]
+            invalid = lambda *ids: dict.fromkeys(ids, "ReceiptHandleIsInvalid")
+
+            for timeout, unchanged in [(5, []), (0, ["visible"])]:
+                timed = [{**entry, "VisibilityTimeout": timeout} for entry in entries]
+                response = self.sqs.change_message_visibility_batch(QueueUrl=url, Entries=timed)
+                self.assertEqual(self.outcomes(response), (unchanged, invalid(*messages.keys() - unchanged)))
+            self.assertEqual(self.counts(url), (1, 1, 0))
+
+            kept = ["older"] if url.endswith(".fifo") else []
+            _, failed = self.outcomes(self.sqs.delete_message_batch(QueueUrl=url, Entries=entries))
+            self.assertEqual((failed, self.counts(url)), (invalid("garbage", *kept), (0, len(kept), 0)))
 
     def test_a_batch_has_one_to_ten_entries_with_distinct_valid_ids(self):
         url = self.queue()

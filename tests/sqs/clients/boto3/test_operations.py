@@ -50,6 +50,12 @@ class Operations(Case):
         url = self.fifo(ContentBasedDeduplication="true")
         self.sqs.tag_queue(QueueUrl=url, Tags={"team": "mail"})
 
+        standard = self.queue()
+        self.send(standard)
+        older, _ = self.receive_one(standard, VisibilityTimeout=0), self.receive_one(standard)
+        self.delete(standard, older)
+        self.assertEqual(self.counts(standard), (0, 0, 0), "a forwarded delete accepts an older handle too")
+
         with send_raw(follower, self.poll(follower, url)):
             self.until_consumers(url, 1)
         self.until_consumers(url, 0)

@@ -3,6 +3,7 @@
 import json
 
 from case import NO_QUEUE, Case, bodies, connect, short
+from support import Cluster
 
 
 class CreateQueue(Case):
@@ -98,11 +99,6 @@ class Attributes(Case):
     def test_read_only_attributes_cannot_be_set(self):
         self.fails("InvalidAttributeName", self.set, self.queue(), QueueArn="arn")
 
-    def test_encryption_is_refused_instead_of_pretended(self):
-        url = self.queue(SqsManagedSseEnabled="false", KmsMasterKeyId="")
-        self.assertIn("encrypt", self.fails("InvalidAttributeValue", self.set, url, SqsManagedSseEnabled="true"))
-        self.fails("InvalidAttributeValue", self.queue, KmsMasterKeyId="alias/aws/sqs")
-
     def test_a_policy_is_stored_as_written_and_an_empty_one_removes_it(self):
         policy = '{"Version": "2012-10-17",\n "Statement": [{"Sid": "<&>"}]}'
         url = self.queue(Policy=policy)
@@ -116,6 +112,32 @@ class Attributes(Case):
         other = connect(self.cluster.url, self.key, region_name="eu-north-1")
         arn = other.get_queue_attributes(QueueUrl=url, AttributeNames=["QueueArn"])["Attributes"]["QueueArn"]
         self.assertEqual(arn, f"arn:aws:sqs:eu-north-1:000000000000:{short(url)}")
+
+
+class Encryption(Case):
+    def test_it_is_refused_instead_of_pretended(self):
+        url, on = self.queue(SqsManagedSseEnabled="false", KmsMasterKeyId=""), {"SqsManagedSseEnabled": "true"}
+        self.assertIn("sqs.encrypted_disk", self.fails("InvalidAttributeValue", self.set, url, **on))
+        self.fails("InvalidAttributeValue", self.queue, **on)
+        self.fails("InvalidAttributeValue", self.queue, KmsMasterKeyId="alias/aws/sqs")
+
+    def test_it_reads_back_as_written_while_the_disk_is_declared_encrypted(self):
+        cluster = self.enterContext(Cluster(settings=["sqs.encrypted_disk=true"]))
+        self.sqs = connect(cluster.url, cluster.key())
+        encrypted = lambda url: self.attributes(url)["SqsManagedSseEnabled"]
+        self.assertEqual(encrypted(self.queue()), "true")
+        for first, second in [("false", "true"), ("true", "false")]:
+            url = self.queue(SqsManagedSseEnabled=first)
+            self.assertEqual(self.create(short(url), {"SqsManagedSseEnabled": first}), url)
+            self.assertEqual(encrypted(url), first)
+            self.set(url, SqsManagedSseEnabled=second)
+            self.assertEqual(encrypted(url), second)
+        self.fails("InvalidAttributeValue", self.queue, KmsMasterKeyId="alias/aws/sqs")
+
+        url = self.queue(SqsManagedSseEnabled="true")
+        cluster.nodes[0].stop()
+        cluster.nodes[0].start("--set=sqs.encrypted_disk=false")
+        self.assertEqual(encrypted(url), "false")
 
 
 class ListAndDelete(Case):

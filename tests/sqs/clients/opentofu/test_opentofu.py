@@ -7,6 +7,8 @@ from support import ProgramTest, doc_block
 
 
 class OpenTofu(ProgramTest):
+    settings = ["sqs.encrypted_disk=true"]
+
     def tofu(self, *arguments):
         return self.execute(self.work / "conda/bin/tofu", *arguments, "-no-color", timeout=600)
 
