@@ -9,7 +9,7 @@ config: |
 quotas: |
   [quotas.namespaces]
   shop = { messages = 1_000_000 }
-extraEnv: [{ name: BBQ_DRAIN_TIMEOUT_MS, value: "20000" }]
+extraEnv: [{ name: BBQ_DRAIN_TIMEOUT_MS, value: "20000" }, { name: BBQ_LISTEN, value: "[::]:6789" }]
 extraVolumes:
   - { name: clients, secret: { secretName: client-ca } }
   - { name: keys, configMap: { name: jwks } }
@@ -17,11 +17,38 @@ extraVolumeMounts:
   - { name: clients, mountPath: /etc/bbq-clients, readOnly: true }
   - { name: keys, mountPath: /etc/bbq-keys, readOnly: true }
 podAnnotations: { config.linkerd.io/opaque-ports: "6789" }
-names: [queue.example.com]
+existingSecret: queue-secrets
+tls: { existingSecret: queue-tls, host: queue.example.com, ca: PEM, names: [queue.example.org] }
+mesh: true
+sqs: { enabled: true, plaintext: true, encryptedDisk: true }
+web: { expose: true }
+mayFound: false
+nameOverride: queue
+fullnameOverride: queues
+clusterDomain: cluster.example
+commonLabels: { team: platform }
+podLabels: { tier: data }
+service:
+  type: LoadBalancer
+  annotations: { example.com/internal: "true" }
+  labels: { exposed: "true" }
+  externalTrafficPolicy: Local
+  loadBalancerClass: example.com/internal
+  loadBalancerSourceRanges: [10.0.0.0/8]
+serviceAccount: { create: true, name: queue-account, annotations: { example.com/role: queue }, automount: true }
+podSecurityContext: { runAsUser: null, runAsGroup: null, fsGroup: null }
+securityContext: { runAsNonRoot: true }
+affinity:
+  nodeAffinity:
+    requiredDuringSchedulingIgnoredDuringExecution:
+      nodeSelectorTerms: [{ matchExpressions: [{ key: disk, operator: Exists }] }]
+priorityClassName: high
+schedulerName: custom
+runtimeClassName: sandboxed
 resources: { requests: { cpu: 500m, memory: 1Gi } }
 nodeSelector: { disk: ssd }
 tolerations: [{ key: queues, operator: Exists }]
-whenUnsatisfiable: DoNotSchedule
+topologySpreadConstraints: [{ maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: DoNotSchedule }]
 networkPolicy:
   clients: [{ podSelector: { matchLabels: { uses: bbq } } }]
   metrics: [{ namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: monitoring } } }]

@@ -204,7 +204,7 @@ groups:
       # Delete this alert if you don't use `bbq backup`. It uses Prometheus's history, because a server
       # forgets the time of its last backup when it restarts.
       - alert: BbqNoBackup
-        expr: time() - max by (job) (max_over_time(bbq_last_backup_timestamp_seconds[2d])) > 36 * 3600
+        expr: time() - max by (job, namespace, service) (max_over_time(bbq_last_backup_timestamp_seconds[2d])) > 36 * 3600
         for: 1h
         labels: { severity: warning }
         annotations:

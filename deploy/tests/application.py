@@ -16,10 +16,10 @@ JOB = 0.2
 
 
 class Application:
-    def __init__(self, release, profile, queue, cleanup):
-        self._release, self._queue = release, queue
+    def __init__(self, servers, profile, queue, cleanup):
+        self._servers, self._queue = servers, queue
         self._waits, self._handled, self._stopping = [], [], threading.Event()
-        release.admin.ensure_queue(queue)
+        servers.admin.ensure_queue(queue)
         # A worker reports a failed ack or a lost lease only in the log.
         self._log = BufferingHandler(capacity=1_000_000)
         self._log.addFilter(lambda record: record.getMessage().startswith(f"{queue}: message "))
@@ -53,12 +53,16 @@ class Application:
                 raise task.exception() or AssertionError("the application ended")
 
     def handled_each_message_once(self):
+        assert not self.handled_each_message(), "handled twice"
+        assert [record.getMessage() for record in self._log.buffer] == []
+
+    def handled_each_message(self):
+        """Stops the producer. Returns the messages that were handled more than once."""
         self.goes_on()
         self._stopping.set()
         self._producing.result()
-        eventually("an empty queue", lambda: (stats := self._release.stats(self._queue)).ready + stats.leased + stats.scheduled + stats.retrying == 0)
+        eventually("an empty queue", lambda: (stats := self._servers.stats(self._queue)).ready + stats.leased + stats.scheduled + stats.retrying == 0)
         confirmed, handled = Counter(range(len(self._waits))), Counter(self._handled)
         print(f"{self._queue}: {len(confirmed)} messages, the slowest publish took {max(self._waits):.1f} s")
         assert not confirmed - handled, "lost"
-        assert not handled - confirmed, "handled twice"
-        assert [record.getMessage() for record in self._log.buffer] == []
+        return handled - confirmed

@@ -1,4 +1,4 @@
-"""These tests need bbq, helm and envoy on the PATH, and tests/python in PYTHONPATH. deploy/check runs them."""
+"""These tests need bbq and the tools that they test on the PATH, and tests/python in PYTHONPATH. deploy/check runs them."""
 
 import os
 from contextlib import ExitStack
@@ -7,7 +7,7 @@ import pytest
 
 # The tests start programs while gRPC runs. Its handlers for fork are of no use before an exec.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
-pytest.register_assert_rewrite("application", "chart")
+pytest.register_assert_rewrite("application")
 
 
 @pytest.fixture

@@ -78,20 +78,20 @@ def end_mutual_tls(listener, clusters, authority, identity, forwarding="SANITIZE
 class Envoy:
     """`kind` is the name of a file. With `-defaults` after it, only TLS and the route's timeout are set."""
 
-    def __init__(self, kind, release, cleanup, ports=None, name="bbq"):
+    def __init__(self, kind, servers, cleanup, ports=None, name="bbq"):
         self.protocol, _, defaults = kind.partition("-")
         port, self._admin = free_port(), free_port()
         text = (FILES / f"{self.protocol}.yaml").read_text()
-        config = yaml.safe_load(text.replace("/etc/bbq/ca.pem", str(release.ca)).replace("sni: bbq", f"sni: {name}"))
+        config = yaml.safe_load(text.replace("/etc/bbq/ca.pem", str(servers.ca)).replace("sni: bbq", f"sni: {name}"))
         (listener,), (cluster,) = config["static_resources"]["listeners"], config["static_resources"]["clusters"]
         listener |= _address(port)
-        ports = ports or [pod.port for pod in release.pods]
+        ports = ports or [node.port for node in servers.nodes]
         cluster["load_assignment"]["endpoints"] = _endpoints(ports)
         if defaults:
             _keep_only_defaults(listener, cluster)
         self._adjust(listener, cluster)
         _start(config, self._admin, cleanup)
-        self.profile = Profile(f"http://{HOST}:{port}", token=release.profile.token)
+        self.profile = Profile(f"http://{HOST}:{port}", token=servers.profile.token)
         # Plain gRPC, because our client would hide failures by trying again.
         self._channel = cleanup.enter_context(grpc.insecure_channel(f"{HOST}:{port}", [("grpc.enable_retries", 0)]))
         self._options = {"metadata": [("authorization", f"Bearer {self.profile.token}")], "timeout": TIMEOUT}
@@ -112,9 +112,9 @@ class Envoy:
     def count(self, name):
         return _count(self._admin, name)
 
-    def node(self, pod, key):
+    def node(self, node, key):
         """Returns what Envoy knows about one node."""
-        return fetch(self._admin, "/clusters").partition(f"bbq::{HOST}:{pod.port}::{key}::")[2].split()[0]
+        return fetch(self._admin, "/clusters").partition(f"bbq::{HOST}:{node.port}::{key}::")[2].split()[0]
 
     def drain(self):
         assert fetch(self._admin, "/drain_listeners?graceful", "POST")
@@ -123,9 +123,9 @@ class Envoy:
 class MutualEnvoy(Envoy):
     """Ends mutual TLS, with the settings in docs/mesh.md. Its own certificate is for `identity`."""
 
-    def __init__(self, kind, release, cleanup, authority, identity, forwarding="SANITIZE_SET"):
+    def __init__(self, kind, servers, cleanup, authority, identity, forwarding="SANITIZE_SET"):
         self._authority, self._identity, self._forwarding = authority, identity, forwarding
-        super().__init__(kind, release, cleanup)
+        super().__init__(kind, servers, cleanup)
 
     def _adjust(self, listener, cluster):
         end_mutual_tls(listener, [cluster], self._authority, self._identity, self._forwarding)
@@ -158,11 +158,11 @@ class RoutingEnvoy:
         if not second:
             clusters.pop()
             routes(listener)[:] = [route for route in routes(listener) if route.get("route", {}).get("cluster") != "second"]
-        for cluster, release in zip(clusters, [default, second]):
-            cluster["load_assignment"]["endpoints"] = _endpoints(pod.port for pod in release.pods)
+        for cluster, servers in zip(clusters, [default, second]):
+            cluster["load_assignment"]["endpoints"] = _endpoints(node.port for node in servers.nodes)
             tls = cluster["transport_socket"]["typed_config"]
             tls["sni"] = "bbq"
-            tls["common_tls_context"]["validation_context"]["trusted_ca"]["filename"] = str(release.ca)
+            tls["common_tls_context"]["validation_context"]["trusted_ca"]["filename"] = str(servers.ca)
         if adjust:
             adjust(listener, clusters)
         if self._process:

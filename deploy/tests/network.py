@@ -27,10 +27,14 @@ def _until_closed(work, *arguments):
 
 
 class Relay:
-    """Passes each new connection to one of the ports that `targets` returns. Answers wait while `answering` is clear."""
+    """Passes each new connection to one of the ports that `targets` returns. Answers wait while `answering` is clear.
 
-    def __init__(self, targets, port=None):
-        self.port, self._targets = port or free_port(), targets
+    `udp_targets` replaces `targets` for UDP.
+    """
+
+    def __init__(self, targets, udp_targets=None):
+        self.port = free_port()
+        self._targets = {socket.SOCK_STREAM: targets, socket.SOCK_DGRAM: udp_targets or targets}
         self.answering = threading.Event()
         self.answering.set()
         self._tcp = socket.create_server((HOST, self.port))
@@ -41,7 +45,7 @@ class Relay:
         _until_closed(self._receive)
 
     def _connect(self, kind):
-        if not (targets := self._targets()):
+        if not (targets := self._targets[kind]()):
             raise ConnectionRefusedError
         server = socket.socket(type=kind)
         server.connect((HOST, random.choice(targets)))

@@ -1,89 +1,27 @@
-"""The chart's pods, behind their Service."""
+"""What the chart renders. test_kubernetes.py installs it."""
 
-import json
-import shutil
+import re
+import subprocess
+from pathlib import Path
 
 import pytest
-from application import Application
-from chart import HELM, Release, render
+import yaml
+
+DEPLOY = Path(__file__).parent.parent
+CHART = DEPLOY / "helm/bbq"
+EVERY_OPTION = ["--values", DEPLOY / "helm/every-option.yaml"]
 
 
-@pytest.mark.parametrize("nodes", [1, 3])
-def test_a_rolling_restart_fails_no_call_and_loses_no_message(nodes, tmp_path, cleanup):
-    release = Release(tmp_path, nodes, cleanup)
-    application = Application(release, release.profile, "orders", cleanup)
-    release.roll()
-    application.handled_each_message_once()
+def helm_template(*options, chart=CHART):
+    command = ["helm", "template", "bbq", chart, "--kube-version", "1.34.0", *options]
+    return subprocess.run(command, capture_output=True, text=True)
 
 
-def assert_leads_with_message(release, pod, node_id):
-    """Proves that the pod has the cluster's data, and has no cluster of its own."""
-    pod.wait_until_ready()
-    release.wait_until_whole()
-    assert f"node {node_id} is the leader" in release.bbq("cluster", "transfer-leader", str(node_id))
-    assert json.loads(release.bbq("--json", "queue", "show", "jobs"))["ready"] == 1
-    assert (pod.directory / "bbq-data/ca.pem").read_text() == release.ca.read_text()
-
-
-@pytest.mark.parametrize("number", [0, 2])
-def test_a_pod_that_lost_its_volume_rejoins_by_itself(number, tmp_path, cleanup):
-    release = Release(tmp_path, 3, cleanup)
-    release.admin.publish("jobs", "hello")
-    # The saved identities do not depend on the CA.
-    release.ca.write_text(release.bbq("cluster", "rotate-ca"))
-    release.bbq("cluster", "rotate-ca", "--finish")
-    pod = release.pods[number]
-    pod.lose_volume()
-    pod.start()
-    assert_leads_with_message(release, pod, number + 1)
-    assert release.node_ids() == [1, 2, 3]
-
-
-def test_a_first_pod_without_its_volume_waits_for_the_others_after_a_power_loss(tmp_path, cleanup):
-    release = Release(tmp_path, 3, cleanup)
-    release.admin.publish("jobs", "hello")
-    first, *others = release.pods
-    for pod in release.pods:
-        pod.kill()
-    first.lose_volume()
-    first.start()
-    first.wait_until_logged("asking the other nodes for a snapshot")
-    for pod in others:
-        pod.start()
-    assert_leads_with_message(release, first, 1)
-
-
-def test_a_removed_pod_stays_out_until_setup_lets_it_join_as_a_new_node(tmp_path, cleanup):
-    release = Release(tmp_path, 3, cleanup)
-    release.admin.publish("jobs", "hello")
-    first = release.pods[0]
-    release.bbq("cluster", "transfer-leader", "2")
-    release.bbq("cluster", "remove", "1")
-    first.lose_volume()
-    first.start()
-    first.wait_until_logged("was removed from its cluster")
-
-    shutil.rmtree(release.identities)
-    first.lose_volume()
-    first.start()
-    first.wait_until_logged("waiting for deploy/helm/setup")
-    release.setup()
-    assert_leads_with_message(release, first, 4)
-    assert release.node_ids() == [2, 3, 4]
-
-
-def test_one_node_becomes_three_and_no_pod_ever_keeps_the_admin_token(tmp_path, cleanup):
-    release = Release(tmp_path, 1, cleanup)
-    release.admin.publish("jobs", "hello")
-    release.pods[0].stop()
-    release.pods[0].start()
-    release.scale(3)
-    assert_leads_with_message(release, release.pods[2], 3)
-    for pod in release.pods:
-        pod.stop()
-    for directory in [pod.directory for pod in release.pods] + [release.identities, tmp_path / "etc"]:
-        files = [path for path in directory.rglob("*") if path.is_file()]
-        assert files and not [path for path in files if path.name == "client.toml" or release.profile.token.encode() in path.read_bytes()]
+def render(*options, chart=CHART):
+    """Returns the first object of each kind."""
+    result = helm_template(*options, chart=chart)
+    assert result.returncode == 0, result.stderr
+    return {found["kind"]: found for found in reversed(list(yaml.safe_load_all(result.stdout))) if found}
 
 
 def test_a_change_of_quotas_restarts_no_pod():
@@ -94,18 +32,86 @@ def test_a_change_of_quotas_restarts_no_pod():
     assert with_quotas["StatefulSet"] == plain["StatefulSet"] != with_config["StatefulSet"]
 
 
-def test_the_server_mounts_no_secret():
-    pod = render("--set", "nodes=3")["StatefulSet"]["spec"]["template"]["spec"]
+def test_the_usual_values_reach_the_pod():
+    objects = render(*EVERY_OPTION)
+    values = yaml.safe_load(EVERY_OPTION[1].read_text())
+    template = objects["StatefulSet"]["spec"]["template"]
+    pod = template["spec"]
     (container,) = pod["containers"]
-    assert [mount["name"] for mount in container["volumeMounts"]] == ["data", "config"]
-    (init,) = pod["initContainers"]
-    assert {"name": "identities", "mountPath": "/etc/bbq-identities", "readOnly": True} in init["volumeMounts"]
-    assert [volume["secret"]["secretName"] for volume in pod["volumes"] if "secret" in volume] == ["bbq-identities"]
+    for key in ["affinity", "nodeSelector", "tolerations", "priorityClassName", "imagePullSecrets"]:
+        assert pod[key] == values[key]
+    assert template["metadata"]["labels"].items() >= {"team": "platform", "tier": "data"}.items()
+    assert all(found["metadata"]["labels"]["team"] == "platform" for found in objects.values())
+    assert pod["serviceAccountName"] == objects["ServiceAccount"]["metadata"]["name"] == "queue-account"
+    assert "runAsUser" not in pod["securityContext"]
+    assert values["extraVolumes"][0] in pod["volumes"] and values["extraVolumeMounts"][0] in container["volumeMounts"]
+    assert [variable["value"] for variable in container["env"] if variable["name"] == "BBQ_LISTEN"] == ["[::]:6789"]
+    assert "Secret" not in objects
 
 
-def test_existing_secrets_and_variables_reach_the_container():
-    pod = render("--values", HELM / "every-option.yaml")["StatefulSet"]["spec"]["template"]["spec"]
-    (container,) = pod["containers"]
-    assert {"name": "clients", "secret": {"secretName": "client-ca"}} in pod["volumes"]
-    assert {"name": "clients", "mountPath": "/etc/bbq-clients", "readOnly": True} in container["volumeMounts"]
-    assert {"name": "BBQ_DRAIN_TIMEOUT_MS", "value": "20000"} in container["env"]
+def test_the_service_and_the_network_policy_have_the_ports_that_are_on():
+    for options, expected in [([], {"TCP 6789", "UDP 6789"}), (EVERY_OPTION, {"TCP 6789", "TCP 9324", "TCP 6791"})]:
+        objects = render(*options)
+        for ports in [objects["Service"]["spec"]["ports"], objects["NetworkPolicy"]["spec"]["ingress"][0]["ports"]]:
+            assert {f"{port['protocol']} {port['port']}" for port in ports} == expected
+
+
+def test_it_is_a_subchart_with_an_alias_and_a_condition(tmp_path):
+    dependency = {"name": "bbq", "alias": "queue", "version": "*", "condition": "queue.enabled"}
+    (tmp_path / "Chart.yaml").write_text(yaml.dump({"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": [dependency]}))
+    subprocess.run(["helm", "package", CHART, "--destination", tmp_path / "charts"], check=True)
+    objects = render("--set", "queue.enabled=true,queue.nodes=3,global.region=north", chart=tmp_path)
+    assert (objects["StatefulSet"]["metadata"]["name"], objects["StatefulSet"]["spec"]["replicas"]) == ("bbq-queue", 3)
+
+
+@pytest.mark.parametrize(
+    ("value", "remedy"),
+    [
+        ("nodes=2", "nodes"),
+        ("existingSecret=mine", "requires `nodes`"),
+        ("config=[sqs]", "sqs.enabled=true"),
+        ("serviceMonitor.enabled=true", "networkPolicy.metrics"),
+        ("replicas=3", "replicas"),
+    ],
+)
+def test_values_that_would_not_work_are_refused(value, remedy):
+    result = helm_template("--set", value)
+    assert result.returncode != 0 and remedy in result.stderr
+
+
+def target_labels(endpoint, namespace):
+    """The labels that the Prometheus operator gives a pod behind a ServiceMonitor."""
+    labels = {"job": "bbq-nodes", "service": "bbq-nodes", "namespace": namespace, "pod": "bbq-0", "instance": "10.0.0.1:6790"}
+    discovered = {"__meta_kubernetes_namespace": namespace, "__meta_kubernetes_pod_name": "bbq-0"}
+    for rule in endpoint.get("relabelings", []):
+        joined = rule.get("separator", ";").join(discovered[name] for name in rule.get("sourceLabels", []))
+        labels[rule["targetLabel"]] = rule.get("replacement", joined)
+    return labels
+
+
+def test_every_alert_fires_under_the_labels_of_the_service_monitor(tmp_path):
+    (endpoint,) = render(*EVERY_OPTION)["ServiceMonitor"]["spec"]["endpoints"]
+
+    def scraped(series, namespace):
+        own = dict(re.findall(r'(\w+)="([^"]*)"', series))
+        own.pop("job", None)
+        target = target_labels(endpoint, namespace)
+        labels = target | own if endpoint.get("honorLabels") else own | target
+        return series.partition("{")[0] + "{" + ",".join(f'{name}="{value}"' for name, value in labels.items()) + "}"
+
+    tests = yaml.safe_load((DEPLOY / "prometheus/rules_test.yaml").read_text())
+    every_alert = tests["tests"][0]
+    for entry in every_alert["input_series"]:
+        entry["series"] = scraped(entry["series"], "shop")
+    # The backups of another release don't count.
+    every_alert["input_series"].append({"series": scraped("bbq_last_backup_timestamp_seconds", "other"), "values": "0+60x120"})
+    every_alert["promql_expr_test"].append(
+        {
+            "expr": 'group by (namespace) (ALERTS{alertname="BbqDiskShareNearlyUsed"})',
+            "eval_time": "2h",
+            "exp_samples": [{"labels": '{namespace="mail"}', "value": 1}],
+        }
+    )
+    tests |= {"tests": [every_alert], "rule_files": [str(DEPLOY / "prometheus/rules.yaml")]}
+    (tmp_path / "test.yaml").write_text(yaml.dump(tests))
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yaml"], check=True)

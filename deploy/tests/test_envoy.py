@@ -7,10 +7,10 @@ import pytest
 from application import Application
 from bbq_client import Client
 from certificates import Authority
-from chart import Release
 from envoy import Envoy, MutualEnvoy
 from launcher import eventually
 from network import Relay
+from servers import Servers
 
 SHIPPED = ["http2", "http3"]
 ALL = [*SHIPPED, "http2-defaults", "http3-defaults"]
@@ -18,12 +18,12 @@ ALL = [*SHIPPED, "http2-defaults", "http3-defaults"]
 
 @pytest.fixture
 def one(tmp_path, cleanup):
-    return Release(tmp_path, 1, cleanup)
+    return Servers(tmp_path, 1, cleanup)
 
 
 @pytest.fixture
 def three(tmp_path, cleanup):
-    return Release(tmp_path, 3, cleanup)
+    return Servers(tmp_path, 3, cleanup)
 
 
 def take_a_job(envoy, cleanup):
@@ -62,16 +62,16 @@ def test_a_worker_keeps_a_job_that_outlasts_its_lease_and_the_default_route_time
 
 @pytest.mark.parametrize("kind", ALL)
 def test_a_worker_keeps_its_job_when_the_server_drains(kind, one, cleanup):
-    envoy, (pod,) = Envoy(kind, one, cleanup), one.pods
+    envoy, (node,) = Envoy(kind, one, cleanup), one.nodes
     job = take_a_job(envoy, cleanup)
     bystander = envoy.subscribe()
     bystander.initial_metadata()
-    pod.stop()
+    node.stop()
     with pytest.raises(grpc.RpcError):
         list(bystander)
     assert bystander.code() is grpc.StatusCode.UNAVAILABLE
     assert b"DRAINING" in dict(bystander.trailing_metadata())["grpc-status-details-bin"]
-    pod.start()
+    node.start()
     eventually("the worker to subscribe again", lambda: one.stats().consumers == 1)
     assert one.admin.extend("jobs", [job.receipt]) == []
     job.ack()
@@ -88,8 +88,11 @@ def test_an_application_goes_on_while_envoy_drains(kind, one, cleanup):
 
 
 def test_a_rolling_restart_of_three_nodes_fails_no_call_and_loses_no_message(three, cleanup):
-    applications = [Application(three, Envoy(kind, three, cleanup).profile, kind, cleanup) for kind in ALL]
-    three.roll()
+    envoys = {kind: Envoy(kind, three, cleanup) for kind in ALL}
+    applications = [Application(three, envoy.profile, kind, cleanup) for kind, envoy in envoys.items()]
+    for node in three.nodes:
+        three.restart(node)
+        eventually("its return", lambda: all(envoy.node(node, "health_flags") == "healthy" for envoy in envoys.values()))
     for application in applications:
         application.handled_each_message_once()
 
@@ -97,7 +100,7 @@ def test_a_rolling_restart_of_three_nodes_fails_no_call_and_loses_no_message(thr
 @pytest.mark.parametrize("kind", SHIPPED)
 @pytest.mark.parametrize(("numbering", "copies"), [({"producer_id": "p" * 32, "request_sequence": 1, "first_unconfirmed_sequence": 1}, 1), ({}, 2)])
 def test_a_publish_that_envoy_retries_is_stored_once_if_it_is_numbered(kind, numbering, copies, one, cleanup):
-    network = Relay(lambda: [one.pods[0].port])
+    network = Relay(lambda: [one.nodes[0].port])
     envoy = Envoy(kind, one, cleanup, [network.port])
     # Let Envoy connect while the relay still forwards responses.
     envoy.publish().result()
@@ -113,19 +116,19 @@ def test_a_publish_that_envoy_retries_is_stored_once_if_it_is_numbered(kind, num
 
 @pytest.mark.parametrize("kind", SHIPPED)
 def test_a_dead_node_is_ejected_without_a_failed_call_and_gets_calls_again_later(kind, three, cleanup):
-    envoy, pod = Envoy(kind, three, cleanup), three.follower()
+    envoy, node = Envoy(kind, three, cleanup), three.follower()
     confirmed = []
 
     def after_a_publish(key):
         call = len(confirmed) + 1
         confirmed.append(envoy.publish(producer_id="p" * 32, request_sequence=call, first_unconfirmed_sequence=call).result())
-        return envoy.node(pod, key)
+        return envoy.node(node, key)
 
     eventually("a call to the node", lambda: after_a_publish("rq_success") != "0")
-    pod.kill()
+    node.kill()
     eventually("its ejection", lambda: "failed_outlier_check" in after_a_publish("health_flags"))
-    before = envoy.node(pod, "rq_success")
-    pod.start()
+    before = envoy.node(node, "rq_success")
+    node.start()
     eventually("its return", lambda: after_a_publish("rq_success") != before)
     assert three.stats().ready == len(confirmed)
     assert "bbq-nodes" not in dict(envoy.publish().initial_metadata())
@@ -135,7 +138,7 @@ def test_a_dead_node_is_ejected_without_a_failed_call_and_gets_calls_again_later
 def test_a_subscription_ends_when_its_node_hangs(kind, one, cleanup):
     stream = Envoy(kind, one, cleanup).subscribe()
     eventually("the subscription", lambda: one.stats().consumers == 1)
-    one.pods[0].process.send_signal(signal.SIGSTOP)
+    one.nodes[0].process.send_signal(signal.SIGSTOP)
     with pytest.raises(grpc.RpcError):
         list(stream)
     # Envoy resets the stream, and sends no status.
@@ -145,8 +148,8 @@ def test_a_subscription_ends_when_its_node_hangs(kind, one, cleanup):
 @pytest.mark.parametrize("kind", SHIPPED)
 def test_a_worker_goes_on_after_its_node_crashed(kind, one, cleanup):
     application = Application(one, Envoy(kind, one, cleanup).profile, kind, cleanup)
-    one.pods[0].kill()
-    one.pods[0].start()
+    one.nodes[0].kill()
+    one.nodes[0].start()
     application.goes_on()
 
 
@@ -161,7 +164,7 @@ def test_envoy_refuses_a_certificate_for_another_name(kind, one, cleanup):
 def test_only_a_named_envoy_gives_a_client_the_rights_of_its_certificate(kind, tmp_path, cleanup):
     proxy, mail, admin, stranger = (f"spiffe://prod/{name}" for name in ["envoy", "mail", "admin", "stranger"])
     shop, authority = "shop.example.com", Authority(tmp_path)
-    one = Release(tmp_path, 1, cleanup, f'tls.client_ca = "{authority.file}"\nauth.proxies = ["{proxy}"]')
+    one = Servers(tmp_path, 1, cleanup, f'tls.client_ca = "{authority.file}"\nauth.proxies = ["{proxy}"]')
     one.admin.ensure_queue("other")
     for number, (name, grant) in enumerate({mail: "publish:jobs", shop: "publish:jobs", admin: "admin", proxy: "admin"}.items()):
         one.bbq("token", "create", f"token-{number}", "--for", name, "--grant", grant)

@@ -16,11 +16,11 @@ import pytest
 import yaml
 from bbq_client import Client, Message, Nack, Profile, proto
 from certificates import Authority
-from chart import Release
 from envoy import FILES, RoutingEnvoy, end_mutual_tls, routes
 from issuer import Issuer
 from launcher import HOST, TIMEOUT, Server, eventually
 from network import fetch
+from servers import Servers
 
 PAGE = (Path(__file__).parents[2] / "docs/scaling.md").read_text()
 QUEUES = {"default": "billing/invoices", "second": "shop/mails"}
@@ -46,7 +46,7 @@ def clusters(tmp_path, issuer, cleanup):
 
 def install(root, config, cleanup):
     """Returns the clusters by their names in namespaces.yaml."""
-    return {name: Release(root / name, 1, cleanup, config) for name in QUEUES}
+    return {name: Servers(root / name, 1, cleanup, config) for name in QUEUES}
 
 
 def connect(envoy, jwt, cleanup):
@@ -61,10 +61,10 @@ def stats(admin, queue):
     return admin.call(proto.GetQueueRequest(name=queue)).queue.stats
 
 
-def freeze(pod):
+def freeze(node):
     """Returns once the signal has taken effect."""
-    pod.process.send_signal(signal.SIGSTOP)
-    os.waitpid(pod.process.pid, os.WUNTRACED)
+    node.process.send_signal(signal.SIGSTOP)
+    os.waitpid(node.process.pid, os.WUNTRACED)
 
 
 class PlainClient:
@@ -149,34 +149,34 @@ def test_one_client_with_one_jwt_uses_namespaces_of_both_clusters(clusters, jwt,
 @pytest.mark.parametrize("how", ["killed", "frozen"])
 @pytest.mark.parametrize(("lost", "other"), [("second", "default"), ("default", "second")])
 def test_the_loss_of_one_cluster_does_not_touch_the_other(lost, other, how, clusters, jwt, cleanup):
-    envoy, (pod,) = RoutingEnvoy(cleanup, **clusters), clusters[lost].pods
+    envoy, (node,) = RoutingEnvoy(cleanup, **clusters), clusters[lost].nodes
     client, waiting = connect(envoy, jwt, cleanup), f"{QUEUES[lost]}-waiting"
     traffic = {name: Traffic(client, queue, cleanup) for name, queue in QUEUES.items()}
     client.ensure_queue(waiting)
 
     # The cluster is frozen before it is killed, so that calls are pending then.
-    freeze(pod)
+    freeze(node)
     pending = ThreadPoolExecutor(1).submit(client.publish, waiting, "hello")
     traffic[other].goes_on()
     if how == "killed":
-        pod.kill()
+        node.kill()
     eventually("Envoy to miss the cluster", lambda: envoy.count(f"cluster.{lost}.upstream_cx_connect_fail") > 0)
     traffic[other].handled_each_message_once(clusters[other].admin)
     assert not pending.done()
 
     if how == "killed":
-        pod.start()
+        node.start()
     else:
-        pod.process.send_signal(signal.SIGCONT)
+        node.process.send_signal(signal.SIGCONT)
     pending.result(TIMEOUT)
     assert clusters[lost].stats(waiting).ready == 1
     traffic[lost].handled_each_message_once(clusters[lost].admin)
 
 
 def test_a_publish_to_a_lost_cluster_does_not_use_up_the_sequence_window_of_the_other(clusters, jwt, cleanup):
-    envoy, (pod,), threads = RoutingEnvoy(cleanup, **clusters), clusters["second"].pods, ThreadPoolExecutor(32)
+    envoy, (node,), threads = RoutingEnvoy(cleanup, **clusters), clusters["second"].nodes, ThreadPoolExecutor(32)
     client = connect(envoy, jwt, cleanup)
-    pod.kill()
+    node.kill()
     pending = threads.submit(client.publish, "shop/mails", "hello")
     eventually("the publish to reach Envoy", lambda: envoy.count("cluster.second.upstream_cx_connect_fail") > 0)
     # More calls than a producer may make beyond its oldest unconfirmed one. `publish_all` never shares a call.
@@ -185,7 +185,7 @@ def test_a_publish_to_a_lost_cluster_does_not_use_up_the_sequence_window_of_the_
         call.result(TIMEOUT)
     assert clusters["default"].stats().ready == len(calls)
     # Closing the client would wait for the publish. It ends because the queue does not exist.
-    pod.start()
+    node.start()
     pending.exception(TIMEOUT)
 
 
@@ -202,12 +202,12 @@ def test_calls_to_a_frozen_cluster_do_not_fill_the_shared_connection(resource, c
             del options["explicit_http_config"]["http2_protocol_options"]["connection_keepalive"]
 
     envoy = RoutingEnvoy(cleanup, **clusters, adjust=never_give_up)
-    plain, (pod,) = PlainClient(envoy, jwt, cleanup), clusters["second"].pods
+    plain, (node,) = PlainClient(envoy, jwt, cleanup), clusters["second"].nodes
     clusters["second"].admin.ensure_queue("shop/mails")
     # Large uploads make the server widen its window, so that Envoy will later block on the socket.
     for call in [plain.publish("shop/mails", "shop", bytes(4 << 20)) for _ in range(3)]:
         call.result()
-    freeze(pod)
+    freeze(node)
     count, body = (envoy.streams_max + 1, b"") if resource == "streams" else (16, bytes(4 << 20))
     stuck = []
     while len(stuck) < count:
@@ -221,10 +221,10 @@ def test_calls_to_a_frozen_cluster_do_not_fill_the_shared_connection(resource, c
 
 
 def test_envoy_answers_probes_itself_but_no_health_checks(clusters, cleanup):
-    envoy, (pod,) = RoutingEnvoy(cleanup, **clusters), clusters["default"].pods
+    envoy, (node,) = RoutingEnvoy(cleanup, **clusters), clusters["default"].nodes
     check = cleanup.enter_context(grpc.insecure_channel(envoy.address)).unary_unary("/grpc.health.v1.Health/Check")
     check(b"", TIMEOUT, wait_for_ready=True)
-    freeze(pod)
+    freeze(node)
     assert check.future(b"", TIMEOUT, [("bbq-probe", "1")]).code() is grpc.StatusCode.UNKNOWN
     assert envoy.count("http.bbq.rq_direct_response") == 1
 
@@ -265,7 +265,7 @@ def serve_restored(directory, config, cleanup):
     server = cleanup.enter_context(Server("bbq", directory, arguments=["--data-dir", data]))
     eventually("the admin's profile", (data / "client.toml").exists)
     admin = cleanup.enter_context(Client.connect(data / "client.toml", wait=TIMEOUT))
-    return SimpleNamespace(ca=data / "ca.pem", pods=[server], admin=admin)
+    return SimpleNamespace(ca=data / "ca.pem", nodes=[server], admin=admin)
 
 
 def test_the_documented_move_loses_and_doubles_nothing(tmp_path, issuer, jwt, cleanup):
@@ -274,8 +274,8 @@ def test_the_documented_move_loses_and_doubles_nothing(tmp_path, issuer, jwt, cl
     def run(commands):
         subprocess.run(["sh", "-eu", "-c", commands], cwd=tmp_path, check=True, timeout=3 * TIMEOUT)
 
-    old = Release(tmp_path / "old", 1, cleanup, issuer.config + PATIENT)
-    url = f"https://{HOST}:{old.pods[0].port}"
+    old = Servers(tmp_path / "old", 1, cleanup, issuer.config + PATIENT)
+    url = f"https://{HOST}:{old.nodes[0].port}"
     (tmp_path / "old.toml").write_text(f'url = "{url}"\nca = "{old.ca}"\ntoken = "{old.profile.token}"\n')
     envoy, queue = RoutingEnvoy(cleanup, old), "shop/mails"
     client = connect(envoy, jwt, cleanup)
@@ -319,13 +319,13 @@ def test_the_documented_move_loses_and_doubles_nothing(tmp_path, issuer, jwt, cl
 
 
 def test_the_documented_queries_name_metrics_that_a_server_exports(tmp_path, cleanup):
-    one = Release(tmp_path, 1, cleanup)
+    one = Servers(tmp_path, 1, cleanup)
     one.admin.publish("jobs", "hello")
     # `bbq_grants` is a claim, and a standalone server has no cluster metrics.
     names = set(re.findall(r"\bbbq_(?!grants|cluster_)\w+", PAGE))
 
     def missing():
-        return names - set(re.findall(r"^\w+", fetch(one.pods[0].ports["operations"], "/metrics", timeout=TIMEOUT), re.MULTILINE))
+        return names - set(re.findall(r"^\w+", fetch(one.nodes[0].ports["operations"], "/metrics", timeout=TIMEOUT), re.MULTILINE))
 
     # The metrics of queues appear with the next checkpoint.
     eventually(f"the metrics {missing()}", lambda: not missing())

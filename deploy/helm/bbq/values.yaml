@@ -1,5 +1,6 @@
-# 1 or 3. You can scale from 1 to 3 later, but never back: the cluster would lose its quorum.
-nodes: 1
+# 1 or 3. One node can become three later, but three can't become one. If it is not set, a new installation gets one
+# node, and an upgrade keeps what it finds. `helm template` can't see that, so `existingSecret` requires this value.
+nodes: null
 
 # Build it with deploy/docker/Dockerfile, and push it to your registry.
 image:
@@ -15,7 +16,42 @@ storage:
   # The cluster's default, if empty.
   className: ""
 
-# A bbq.toml. The chart itself sets `listen`, `operations_listen`, `advertise` and `tls.names`.
+# A Secret with the keys cluster.secret, admin.token, app.token and ca-with-key.pem; see README.md. If it is empty,
+# Helm generates one. `helm template`, and so Argo CD, would generate another each time, and needs this value.
+existingSecret: ""
+
+tls:
+  # A Secret of the type kubernetes.io/tls with your own certificate. The nodes issue their own, if empty.
+  existingSecret: ""
+  # The name in your own certificate by which clients call the Service. NAME.NAMESPACE.svc, if empty.
+  host: ""
+  # The CA of your own certificate, as PEM. Clients trust their system's roots, if empty.
+  ca: ""
+  # Further names for the certificate that the nodes issue. A name that was added once stays in it.
+  names: []
+
+# For a service mesh: no UDP and no discovery of nodes, so that all calls pass through the sidecars.
+mesh: false
+
+# The endpoint for clients of Amazon SQS, on port 9324 of the Service. It uses TLS unless `plaintext` is true.
+sqs:
+  enabled: false
+  plaintext: false
+  # Declares the volumes encrypted, so that queues may have SqsManagedSseEnabled.
+  encryptedDisk: false
+
+# Serves the web page on port 6791 of the Service, with TLS. Otherwise only `kubectl port-forward` reaches it.
+web:
+  expose: false
+
+# Whether three nodes without data found a new cluster. Set it to false once the cluster exists, so that the loss of
+# all volumes is an outage, and not a new, empty cluster.
+mayFound: true
+
+# Runs the pods without servers, for a restore or after the loss of a majority; see README.md.
+maintenance: false
+
+# A bbq.toml. The chart itself sets the addresses, `mesh`, the peers and the paths of its Secrets.
 config: ""
 # config: |
 #   [limits]
@@ -38,30 +74,72 @@ extraVolumeMounts: []
 # extraVolumes: [{ name: clients, secret: { secretName: client-ca } }]
 # extraVolumeMounts: [{ name: clients, mountPath: /etc/bbq-clients, readOnly: true }]
 
-# Extra names for the certificate. A name that was added once stays in it.
-names: []
-
-# A node may need 5 s to leave the Service, then `drain_timeout_ms`, then 60 s for the last checkpoint.
-terminationGracePeriodSeconds: 90
-
-podAnnotations: {}
 # A node sizes itself to its memory limit, which must be 128Mi or more.
 resources:
   limits:
     memory: 1Gi
+
+# A node may need 5 s to leave the Service, then `drain_timeout_ms`, then 60 s for the last checkpoint.
+terminationGracePeriodSeconds: 90
+
+nameOverride: ""
+fullnameOverride: ""
+clusterDomain: cluster.local
+commonLabels: {}
+podLabels: {}
+podAnnotations: {}
+
+service:
+  type: ClusterIP
+  annotations: {}
+  labels: {}
+  # For the types NodePort and LoadBalancer. Add the name that outside clients use to `tls.names`.
+  externalTrafficPolicy: ""
+  loadBalancerClass: ""
+  loadBalancerSourceRanges: []
+
+serviceAccount:
+  create: true
+  # The release's name if `create` is true, and `default` otherwise.
+  name: ""
+  annotations: {}
+  # BBQ never calls the API of Kubernetes, but a sidecar may.
+  automount: false
+
+# On OpenShift, set the three ids to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  # Otherwise each start would make the private keys group-readable and group-writable.
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+
 nodeSelector: {}
 tolerations: []
-# Spreads the nodes over different machines if possible. DoNotSchedule makes that mandatory.
-whenUnsatisfiable: ScheduleAnyway
+affinity: {}
+priorityClassName: ""
+schedulerName: ""
+runtimeClassName: ""
+# If empty, three nodes are spread over different machines where that is possible. An entry without a `labelSelector`
+# gets that of the pods.
+topologySpreadConstraints: []
 
 networkPolicy:
   enabled: true
-  # Who may call BBQ, as peers of a NetworkPolicy. Everybody in the cluster, if empty.
+  # Who may call BBQ, as peers of a NetworkPolicy. Everybody, if empty.
   clients: []
-  # Who may read the metrics. Nobody, if empty. Prometheus needs an entry here.
+  # Who may read the metrics. Nobody, if empty. `serviceMonitor` needs an entry for Prometheus.
   metrics: []
 
-# For the Prometheus operator.
+# For the Prometheus operator. Its labels are those that deploy/prometheus/rules.yaml expects.
 serviceMonitor:
   enabled: false
   labels: {}

@@ -1,33 +1,121 @@
+{{- define "bbq.appName" -}}
+{{ .Values.nameOverride | default .Chart.Name }}
+{{- end }}
+
+{{/* Short enough for the suffixes of the pods' labels. */}}
 {{- define "bbq.name" -}}
-{{- if contains .Chart.Name .Release.Name -}}
-{{ .Release.Name | trunc 50 | trimSuffix "-" }}
-{{- else -}}
-{{ printf "%s-%s" .Release.Name .Chart.Name | trunc 50 | trimSuffix "-" }}
-{{- end -}}
+{{- $app := include "bbq.appName" . -}}
+{{- $name := contains $app .Release.Name | ternary .Release.Name (printf "%s-%s" .Release.Name $app) -}}
+{{ .Values.fullnameOverride | default $name | trunc 50 | trimSuffix "-" }}
 {{- end }}
 
 {{- define "bbq.selector" -}}
-app.kubernetes.io/name: {{ .Chart.Name }}
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/name: {{ include "bbq.appName" . | quote }}
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
-{{- define "bbq.labels" -}}
-{{ include "bbq.selector" . }}
-app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
-app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
+{{/* An object's metadata. Takes a dictionary with `root`, and optionally `suffix`, `labels` and `annotations`. */}}
+{{- define "bbq.metadata" -}}
+{{- $chart := .root.Chart -}}
+{{- $own := include "bbq.selector" .root | fromYaml -}}
+{{- $_ := set $own "app.kubernetes.io/version" $chart.AppVersion -}}
+{{- $_ := set $own "app.kubernetes.io/managed-by" .root.Release.Service -}}
+{{- $_ := set $own "helm.sh/chart" (printf "%s-%s" $chart.Name $chart.Version | replace "+" "_") -}}
+metadata:
+  name: {{ include "bbq.name" .root }}{{ .suffix }}
+  namespace: {{ .root.Release.Namespace | quote }}
+  labels:
+    {{- merge $own (.labels | default dict) .root.Values.commonLabels | toYaml | nindent 4 }}
+  {{- with .annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+{{- end }}
+
+{{/* The number of nodes. The volumes tell whether there is a cluster, also after an uninstall. */}}
+{{- define "bbq.nodes" -}}
+{{- $name := include "bbq.name" . -}}
+{{- $isCluster := false -}}
+{{- range list 1 2 -}}
+{{- $isCluster = or $isCluster (not (empty (lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name .)))) -}}
+{{- end -}}
+{{- if and .Values.existingSecret (not .Values.nodes) -}}
+{{- fail "existingSecret requires `nodes`, 1 or 3: `helm template` can't see how many are running, and one too few stops a cluster" -}}
+{{- else if and $isCluster (eq (int .Values.nodes) 1) -}}
+{{- fail (printf "%s has the volumes of three nodes, and one of them alone can't serve; set nodes=3. To start afresh, uninstall it and delete the claims data-%s-*" $name $name) -}}
+{{- end -}}
+{{ .Values.nodes | default (ternary 3 1 $isCluster) | int }}
 {{- end }}
 
 {{/* The DNS suffix of a node's address. */}}
 {{- define "bbq.domain" -}}
-{{ include "bbq.name" . }}-nodes.{{ .Release.Namespace }}.svc
+{{ include "bbq.name" . }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
-{{/* The host names by which clients reach a node, as JSON. Kubernetes substitutes the pod's name. */}}
-{{- define "bbq.names" -}}
-{{- $service := include "bbq.name" . -}}
-{{- $inNamespace := printf "%s.%s" $service .Release.Namespace -}}
-{{- $names := list $service $inNamespace (printf "%s.svc" $inNamespace) (printf "%s.svc.cluster.local" $inNamespace) -}}
-{{- $own := printf "$(NODE).%s" (include "bbq.domain" .) -}}
-{{- concat $names (list $own) .Values.names | toJson -}}
+{{- define "bbq.url" -}}
+https://{{ .Values.tls.host | default (printf "%s.%s.svc" (include "bbq.name" .) .Release.Namespace) }}:6789
+{{- end }}
+
+{{/* The ports that clients call, as a JSON list. */}}
+{{- define "bbq.ports" -}}
+{{- /* Without appProtocol, Istio would read the name `http2` as HTTP/2 without TLS. */ -}}
+{{- $ports := list (dict "name" "http2" "protocol" "TCP" "port" 6789 "appProtocol" "tls") -}}
+{{- if not .Values.mesh -}}
+{{- $ports = append $ports (dict "name" "http3" "protocol" "UDP" "port" 6789) -}}
+{{- end -}}
+{{- if .Values.sqs.enabled -}}
+{{- $ports = append $ports (dict "name" "sqs" "protocol" "TCP" "port" 9324 "appProtocol" (ternary "http" "tls" .Values.sqs.plaintext)) -}}
+{{- else if or (regexMatch `(?m)^\s*(\[sqs\]|sqs\s*[.=])` .Values.config) (contains "BBQ_SQS__LISTEN" (toJson .Values.extraEnv)) -}}
+{{- fail "SQS is configured, but the Service has no port for it; set sqs.enabled=true, which also sets its address" -}}
+{{- end -}}
+{{- if .Values.web.expose -}}
+{{- $ports = append $ports (dict "name" "web" "protocol" "TCP" "port" 6791 "appProtocol" "tls") -}}
+{{- end -}}
+{{ toJson $ports }}
+{{- end }}
+
+{{/* The container's variables, as a YAML map. Kubernetes substitutes the pod's name for $(NODE). */}}
+{{- define "bbq.env" -}}
+{{- $name := include "bbq.name" . -}}
+{{- $domain := include "bbq.domain" . -}}
+{{- $service := printf "%s.%s" $name .Release.Namespace -}}
+{{- $names := list $name $service (printf "%s.svc" $service) (printf "%s.svc.%s" $service .Values.clusterDomain) -}}
+BBQ_CONFIG: /etc/bbq/config/bbq.toml
+BBQ_LISTEN: 0.0.0.0:6789
+BBQ_OPERATIONS_LISTEN: 0.0.0.0:6790
+BBQ_WEB__LISTEN: {{ ternary "0.0.0.0" "127.0.0.1" .Values.web.expose }}:6791
+BBQ_ADVERTISE: $(NODE).{{ $domain }}:6789
+BBQ_MESH: "{{ .Values.mesh }}"
+BBQ_TLS__NAMES: {{ concat $names (compact (list .Values.tls.host)) .Values.tls.names | toJson | quote }}
+BBQ_TLS__CA_FILE: /etc/bbq/secret/ca-with-key.pem
+BBQ_AUTH__ADMIN_TOKEN_FILE: /etc/bbq/secret/admin.token
+BBQ_AUTH__APP_TOKEN_FILE: /etc/bbq/secret/app.token
+# A single node has the secret too. Kubernetes restarts it only when the two new pods are ready, so it must admit them.
+BBQ_CLUSTER__SECRET_FILE: /etc/bbq/secret/cluster.secret
+{{- if eq (include "bbq.nodes" .) "3" }}
+BBQ_CLUSTER__PEERS: '["{{ $name }}-0.{{ $domain }}:6789", "{{ $name }}-1.{{ $domain }}:6789", "{{ $name }}-2.{{ $domain }}:6789"]'
+BBQ_CLUSTER__MAY_FOUND: "{{ .Values.mayFound }}"
+{{- end }}
+{{- if .Values.sqs.enabled }}
+BBQ_SQS__LISTEN: 0.0.0.0:9324
+{{- if .Values.sqs.plaintext }}
+BBQ_SQS__PLAINTEXT: "true"
+{{- end }}
+{{- if .Values.sqs.encryptedDisk }}
+BBQ_SQS__ENCRYPTED_DISK: "true"
+{{- end }}
+{{- end }}
+# For `kubectl exec POD -- bbq ...`.
+BBQ_TOKEN_FILE: /etc/bbq/secret/admin.token
+{{- if .Values.tls.existingSecret }}
+BBQ_TLS__CERTIFICATE: /etc/bbq/tls/tls.crt
+BBQ_TLS__KEY: /etc/bbq/tls/tls.key
+BBQ_URL: {{ include "bbq.url" . }}
+{{- if .Values.tls.ca }}
+BBQ_CA_FILE: /etc/bbq/config/ca.pem
+{{- end }}
+{{- else }}
+BBQ_URL: https://127.0.0.1:6789
+BBQ_CA_FILE: /data/bbq-data/ca.pem
+{{- end }}
 {{- end }}

@@ -1,11 +1,8 @@
 {{- /* With a single node, a budget would either do nothing or block every drain of its machine. */ -}}
-{{- if gt (int .Values.nodes) 1 }}
+{{- if eq (include "bbq.nodes" .) "3" }}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
-metadata:
-  name: {{ include "bbq.name" . }}
-  labels:
-    {{- include "bbq.labels" . | nindent 4 }}
+{{ include "bbq.metadata" (dict "root" .) }}
 spec:
   maxUnavailable: 1
   selector:

@@ -1,10 +1,10 @@
 {{- if .Values.networkPolicy.enabled }}
+{{- if and .Values.serviceMonitor.enabled (not .Values.networkPolicy.metrics) }}
+{{- fail "the NetworkPolicy would keep Prometheus from the metrics; name its pods or its namespace in networkPolicy.metrics" }}
+{{- end }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
-metadata:
-  name: {{ include "bbq.name" . }}
-  labels:
-    {{- include "bbq.labels" . | nindent 4 }}
+{{ include "bbq.metadata" (dict "root" .) }}
 spec:
   podSelector:
     matchLabels:
@@ -12,10 +12,9 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - ports:
-        - protocol: UDP
-          port: 6789
-        - protocol: TCP
-          port: 6789
+        {{- range include "bbq.ports" . | fromJsonArray }}
+        - {{ pick . "protocol" "port" | toJson }}
+        {{- end }}
       {{- with .Values.networkPolicy.clients }}
       from:
         # The other nodes.

@@ -1,135 +1,78 @@
 {{- $name := include "bbq.name" . }}
-{{- $isCluster := gt (int .Values.nodes) 1 }}
-{{- $image := printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) }}
+{{- $nodes := include "bbq.nodes" . | int }}
+{{- $selector := include "bbq.selector" . | fromYaml }}
 apiVersion: apps/v1
 kind: StatefulSet
-metadata:
-  name: {{ $name }}
-  labels:
-    {{- include "bbq.labels" . | nindent 4 }}
+{{ include "bbq.metadata" (dict "root" .) }}
 spec:
   serviceName: {{ $name }}-nodes
-  replicas: {{ .Values.nodes }}
+  replicas: {{ $nodes }}
   # With ordered startup, the first pod would wait for a majority that never starts.
   podManagementPolicy: Parallel
   # Time for a restarted node to catch up before the next one stops.
   minReadySeconds: 10
   selector:
     matchLabels:
-      {{- include "bbq.selector" . | nindent 6 }}
+      {{- toYaml $selector | nindent 6 }}
   template:
     metadata:
       labels:
-        {{- include "bbq.selector" . | nindent 8 }}
+        {{- merge (dict) $selector .Values.podLabels .Values.commonLabels | toYaml | nindent 8 }}
       annotations:
         # Without the quotas, which the server reloads.
-        checksum/config: {{ list .Values.config (.Files.Glob "files/*").AsConfig | join "\n" | sha256sum }}
+        checksum/config: {{ sha256sum .Values.config | quote }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      automountServiceAccountToken: false
+      serviceAccountName: {{ .Values.serviceAccount.name | default (ternary $name "default" .Values.serviceAccount.create) }}
+      automountServiceAccountToken: {{ .Values.serviceAccount.automount }}
       # The variables injected for a Service named bbq-something could be mistaken for BBQ_ settings.
       enableServiceLinks: false
-      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+      terminationGracePeriodSeconds: {{ ternary 1 .Values.terminationGracePeriodSeconds .Values.maintenance }}
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        # Otherwise each start would make the private keys group-readable and group-writable.
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile:
-          type: RuntimeDefault
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets:
-        {{- toYaml . | nindent 8 }}
+        {{- toYaml .Values.podSecurityContext | nindent 8 }}
+      {{- range $key := list "imagePullSecrets" "nodeSelector" "tolerations" "affinity" "priorityClassName" "schedulerName" "runtimeClassName" }}
+      {{- with get $.Values $key }}
+      {{ $key }}: {{ toJson . }}
       {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector:
-        {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- if $isCluster }}
       topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: {{ .Values.whenUnsatisfiable }}
-          labelSelector:
-            matchLabels:
-              {{- include "bbq.selector" . | nindent 14 }}
-      initContainers:
-        - name: restore-identity
-          image: {{ $image | quote }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          command: [sh, /etc/bbq/restore-identity.sh, "/etc/bbq-identities/$(NODE)"]
-          workingDir: /data
-          env:
-            - name: NODE
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.name
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
-          {{- with .Values.resources }}
-          resources:
-            {{- toYaml . | nindent 12 }}
-          {{- end }}
-          volumeMounts:
-            - name: data
-              mountPath: /data
-            - name: config
-              mountPath: /etc/bbq
-              readOnly: true
-            - name: identities
-              mountPath: /etc/bbq-identities
-              readOnly: true
-      {{- end }}
+        {{- $overMachines := dict "maxSkew" 1 "topologyKey" "kubernetes.io/hostname" "whenUnsatisfiable" "ScheduleAnyway" }}
+        {{- range .Values.topologySpreadConstraints | default (list $overMachines) }}
+        - {{ set (deepCopy .) "labelSelector" (.labelSelector | default (dict "matchLabels" $selector)) | toJson }}
+        {{- end }}
       containers:
         - name: bbq
-          image: {{ $image | quote }}
+          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          {{- if $isCluster }}
-          command: [sh, /etc/bbq/start.sh]
-          {{- else }}
-          command: [bbq, serve]
-          {{- end }}
+          command: {{ ternary "[sleep, infinity]" "[bbq, serve]" .Values.maintenance }}
           workingDir: /data
           env:
             - name: NODE
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
-            - name: BBQ_CONFIG
-              value: /etc/bbq/bbq.toml
-            - name: BBQ_LISTEN
-              value: 0.0.0.0:6789
-            - name: BBQ_OPERATIONS_LISTEN
-              value: 0.0.0.0:6790
-            - name: BBQ_ADVERTISE
-              value: $(NODE).{{ include "bbq.domain" . }}:6789
-            - name: BBQ_TLS__NAMES
-              value: {{ include "bbq.names" . | squote }}
+            {{- $env := include "bbq.env" . | fromYaml }}
+            {{- /* Kubernetes refuses a name that comes twice. */}}
+            {{- range .Values.extraEnv }}{{ $_ := unset $env .name }}{{ end }}
+            {{- range $variable, $value := $env }}
+            - name: {{ $variable }}
+              value: {{ quote $value }}
+            {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
           ports:
-            - name: http3
-              protocol: UDP
-              containerPort: 6789
-            - name: http2
-              protocol: TCP
-              containerPort: 6789
+            {{- range include "bbq.ports" . | fromJsonArray }}
+            - name: {{ .name }}
+              protocol: {{ .protocol }}
+              containerPort: {{ .port }}
+            {{- end }}
             - name: operations
               protocol: TCP
               containerPort: 6790
-          # Ten minutes, because a node may have to wait for deploy/helm/setup.
+          {{- if not .Values.maintenance }}
           startupProbe:
             httpGet:
               path: /healthz
@@ -154,21 +97,25 @@ spec:
               exec:
                 # Wait until the Service stops routing new connections to this pod.
                 command: [sleep, "5"]
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
-          {{- with .Values.resources }}
-          resources:
-            {{- toYaml . | nindent 12 }}
           {{- end }}
+          securityContext:
+            {{- toYaml .Values.securityContext | nindent 12 }}
+          resources:
+            {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - name: data
               mountPath: /data
             - name: config
-              mountPath: /etc/bbq
+              mountPath: /etc/bbq/config
               readOnly: true
+            - name: secret
+              mountPath: /etc/bbq/secret
+              readOnly: true
+            {{- if .Values.tls.existingSecret }}
+            - name: tls
+              mountPath: /etc/bbq/tls
+              readOnly: true
+            {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -176,12 +123,14 @@ spec:
         - name: config
           configMap:
             name: {{ $name }}
-        {{- if $isCluster }}
-        - name: identities
+        - name: secret
           secret:
-            secretName: {{ $name }}-identities
-            # deploy/helm/setup creates the Secret once the nodes have joined.
-            optional: true
+            secretName: {{ .Values.existingSecret | default $name }}
+            defaultMode: 0440
+        {{- with .Values.tls.existingSecret }}
+        - name: tls
+          secret:
+            secretName: {{ . }}
             defaultMode: 0440
         {{- end }}
         {{- with .Values.extraVolumes }}

@@ -1,13 +1,7 @@
 {{- if .Values.serviceMonitor.enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
-metadata:
-  name: {{ include "bbq.name" . }}
-  labels:
-    {{- include "bbq.labels" . | nindent 4 }}
-    {{- with .Values.serviceMonitor.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+{{ include "bbq.metadata" (dict "root" . "labels" .Values.serviceMonitor.labels) }}
 spec:
   selector:
     matchLabels:
@@ -15,4 +9,13 @@ spec:
       app.kubernetes.io/component: nodes
   endpoints:
     - port: operations
+      # Otherwise the pod's namespace would replace the label for a namespace of queues.
+      honorLabels: true
+      relabelings:
+        - targetLabel: job
+          replacement: bbq
+        # A pod gets a new address with each restart, and an alert would begin anew.
+        - sourceLabels: [__meta_kubernetes_namespace, __meta_kubernetes_pod_name]
+          separator: /
+          targetLabel: instance
 {{- end }}

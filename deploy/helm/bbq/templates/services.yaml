@@ -1,32 +1,23 @@
+{{- $service := .Values.service }}
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ include "bbq.name" . }}
-  labels:
-    {{- include "bbq.labels" . | nindent 4 }}
+{{ include "bbq.metadata" (dict "root" . "labels" $service.labels "annotations" $service.annotations) }}
 spec:
+  type: {{ $service.type }}
+  {{- range $key := list "externalTrafficPolicy" "loadBalancerClass" "loadBalancerSourceRanges" }}
+  {{- with get $service $key }}
+  {{ $key }}: {{ toJson . }}
+  {{- end }}
+  {{- end }}
   selector:
     {{- include "bbq.selector" . | nindent 4 }}
   ports:
-    - name: http3
-      protocol: UDP
-      port: 6789
-      targetPort: http3
-    - name: http2
-      protocol: TCP
-      port: 6789
-      targetPort: http2
-      # Istio would read the name as HTTP/2 without TLS.
-      appProtocol: tls
+    {{- include "bbq.ports" . | fromJsonArray | toYaml | nindent 4 }}
 ---
 # Gives each node an address of its own.
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ include "bbq.name" . }}-nodes
-  labels:
-    {{- include "bbq.labels" . | nindent 4 }}
-    app.kubernetes.io/component: nodes
+{{ include "bbq.metadata" (dict "root" . "suffix" "-nodes" "labels" (dict "app.kubernetes.io/component" "nodes")) }}
 spec:
   clusterIP: None
   # A node is ready once it reaches the others, and for that they need its address.
@@ -34,17 +25,11 @@ spec:
   selector:
     {{- include "bbq.selector" . | nindent 4 }}
   ports:
-    - name: http3
-      protocol: UDP
-      port: 6789
-      targetPort: http3
-    - name: http2
+    - name: nodes
       protocol: TCP
       port: 6789
-      targetPort: http2
-      # Istio would read the name as HTTP/2 without TLS.
       appProtocol: tls
     - name: operations
       protocol: TCP
       port: 6790
-      targetPort: operations
+      appProtocol: http

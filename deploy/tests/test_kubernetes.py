@@ -1,0 +1,198 @@
+"""The packaged chart on a real Kubernetes, with the commands of its README. Run it with machines/kubernetes."""
+
+import base64
+import json
+import os
+import re
+import ssl
+import subprocess
+import time
+import urllib.error
+import urllib.request
+from pathlib import Path
+
+import pytest
+import yaml
+from application import Application
+from bbq_client import Client, Profile, proto
+from certificates import Authority
+from launcher import eventually
+
+CHART = Path(__file__).parent.parent / "helm/bbq"
+README = (CHART / "README.md").read_text()
+# In seconds. Kubernetes restarts three pods in about two minutes.
+COMMAND_TIMEOUT = 600
+
+
+def guide(heading):
+    """The first block of code in a section of the README."""
+    return re.search(rf"^#+ {heading}\n.*?^```\w+\n(.*?)^```", README, re.DOTALL | re.MULTILINE)[1]
+
+
+class Namespace:
+    """A namespace with the restricted Pod Security Standard, and a shell whose kubectl and helm use it."""
+
+    def __init__(self, directory, cleanup):
+        self.name, self.directory, self._cleanup = f"test-{os.urandom(3).hex()}", directory, cleanup
+        (directory / "kubeconfig").write_bytes(Path(os.environ["KUBECONFIG"]).read_bytes())
+        self._env = os.environ | {"KUBECONFIG": str(directory / "kubeconfig"), "chart": "./chart.tgz", "image": "bbq"}
+        self.url, self.admin = f"https://bbq.{self.name}.svc:6789", None
+        self.run(f"""
+            kubectl create namespace {self.name}
+            kubectl label namespace {self.name} pod-security.kubernetes.io/enforce=restricted
+            kubectl config set-context --current --namespace {self.name}
+            helm package {CHART} && mv bbq-*.tgz chart.tgz""")
+        cleanup.callback(self.run, f"kubectl delete namespace {self.name} --wait=false")
+        # pytest shows it if the test has failed.
+        cleanup.callback(self.run, "kubectl get pods; kubectl logs --prefix --tail=40 -l app.kubernetes.io/name=bbq || true")
+
+    def run(self, commands, succeeds=True):
+        """Returns the standard output, or the standard error of commands that must fail."""
+        begun = time.monotonic()
+        result = subprocess.run(
+            ["bash", "-euo", "pipefail", "-c", commands], cwd=self.directory, env=self._env, capture_output=True, text=True, timeout=COMMAND_TIMEOUT
+        )
+        print(f"$ {commands.strip()}\n{result.stdout}{result.stderr}({time.monotonic() - begun:.0f} s)")
+        assert (result.returncode == 0) == succeeds
+        return result.stdout if succeeds else result.stderr
+
+    def connect(self):
+        """Connects `admin` with what the Secret gives applications, and returns its profile."""
+        data = json.loads(self.run("kubectl get secret bbq-client -o json"))["data"]
+        ca, token = (base64.b64decode(data[key]).decode() for key in ["ca.pem", "token"])
+        profile = Profile(self.url, ca=ca, token=token.strip())
+        self.admin = self._cleanup.enter_context(Client.connect(profile))
+        return profile
+
+    def stats(self, queue="jobs"):
+        return self.admin.call(proto.GetQueueRequest(name=queue)).queue.stats
+
+    def members(self):
+        """Waits until a node may fail."""
+        lines = self.run("kubectl exec bbq-0 -- bbq --json cluster status --wait").splitlines()
+        return [json.loads(line) for line in lines]
+
+    def start_worker(self):
+        """The README's pod, which prints the messages of `jobs`. It uses HTTP/3."""
+        pod = yaml.safe_load(guide("Connect an application"))
+        pod["spec"]["containers"][0]["securityContext"] = {
+            "runAsNonRoot": True,
+            "allowPrivilegeEscalation": False,
+            "capabilities": {"drop": ["ALL"]},
+            "seccompProfile": {"type": "RuntimeDefault"},
+        }
+        (self.directory / "worker.json").write_text(json.dumps(pod))
+        self.run("kubectl create -f worker.json; kubectl wait --for=condition=Ready --timeout=120s pod/worker")
+
+    def assert_worker_gets(self, body):
+        self.admin.publish("jobs", body)
+        eventually(f"the worker to print {body}", lambda: body in self.run("kubectl logs worker"))
+        assert self.run("kubectl get pod worker -o jsonpath={.status.containerStatuses[0].restartCount}") == "0"
+
+    def drain(self):
+        jobs = self.admin.receive("jobs", max_messages=10, wait=10)
+        self.admin.ack("jobs", [job.receipt for job in jobs])
+        return [job.body for job in jobs]
+
+
+@pytest.fixture
+def namespace(tmp_path, cleanup):
+    return Namespace(tmp_path, cleanup)
+
+
+def test_under_load_it_grows_is_upgraded_and_survives_a_lost_volume_and_an_eviction(namespace, cleanup):
+    namespace.run("helm install bbq $chart --set image.tag=old --wait; kubectl exec bbq-0 -- bbq queue create jobs")
+    profile = namespace.connect()
+    namespace.start_worker()
+    namespace.admin.ensure_queue("backlog")
+    namespace.admin.publish_all("backlog", [os.urandom(1000) for _ in range(5000)])
+    application = Application(namespace, profile, "orders", cleanup)
+
+    def check(step, ids):
+        assert sorted(member["node"] for member in namespace.members()) == ids
+        application.goes_on()
+        namespace.assert_worker_gets(step)
+        assert namespace.stats("backlog").ready == 5000
+
+    namespace.run(guide("Upgrade and grow"))
+    check("grown", [1, 2, 3])
+
+    # This upgrade changes the image by forgetting its tag, and forgets the number of nodes too.
+    namespace.run("helm upgrade bbq $chart --set image.repository=bbq --wait")
+    assert namespace.run("kubectl get pods -l app.kubernetes.io/name=bbq -o jsonpath={..spec..image}").split() == ["bbq:0.1.0"] * 3
+    check("upgraded", [1, 2, 3])
+    assert "set nodes=3" in namespace.run("helm upgrade bbq $chart --set nodes=1", succeeds=False)
+
+    def evict(pod, succeeds=True):
+        eviction = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}})
+        path = f"/api/v1/namespaces/{namespace.name}/pods/{pod}/eviction"
+        return namespace.run(f"echo '{eviction}' | kubectl create --raw {path} -f -", succeeds)
+
+    evict("bbq-0")
+    assert "disruption budget" in evict("bbq-1", succeeds=False)
+    namespace.run("kubectl wait --for=jsonpath={.status.availableReplicas}=2 --timeout=120s statefulset/bbq")
+    namespace.run("kubectl wait --for=jsonpath={.status.availableReplicas}=3 --timeout=300s statefulset/bbq")
+    check("evicted", [1, 2, 3])
+    application.handled_each_message_once()
+
+    # The leader loses its machine without warning.
+    application = Application(namespace, profile, "mails", cleanup)
+    lost = next(member["node"] for member in namespace.members() if "bbq-1." in member["address"])
+    namespace.run(f"kubectl exec bbq-0 -- bbq cluster transfer-leader {lost}")
+    namespace.run(guide("A lost volume").replace("delete pod bbq-1", "delete pod bbq-1 --grace-period=1"))
+    check("replaced", sorted({1, 2, 3, 4} - {lost}))
+    application.handled_each_message()
+
+
+def test_three_nodes_come_back_from_a_lost_majority_a_backup_and_an_uninstall(namespace):
+    namespace.run(guide("Install"))
+    namespace.connect()
+    assert len(namespace.members()) == 3
+    namespace.admin.publish("jobs", "in the backup")
+    namespace.run(guide("Back up"))
+    namespace.admin.publish("jobs", "after the backup")
+    namespace.members()
+
+    namespace.run("kubectl delete pvc data-bbq-0 data-bbq-1 --wait=false; kubectl delete pod bbq-0 bbq-1 --grace-period=1")
+    namespace.run(guide("Stop the servers") + guide("Recover from a lost majority") + guide("Start the servers"))
+    assert namespace.drain() == [b"in the backup", b"after the backup"]
+
+    namespace.run(guide("Stop the servers") + guide("Restore a backup") + guide("Start the servers"))
+    namespace.run("helm uninstall bbq; kubectl wait --for=delete --timeout=120s pods --all; helm install bbq $chart --wait")
+    assert len(namespace.members()) == 3
+    assert namespace.drain() == [b"in the backup"]
+
+
+def test_without_helms_state_it_forms_a_cluster_and_a_second_render_changes_nothing(namespace):
+    commands = guide("Install without Helm's state")
+    namespace.run(commands)
+    namespace.run(commands[commands.index("helm template") :])
+    assert namespace.run("kubectl get statefulset bbq -o jsonpath={.metadata.generation}") == "1"
+    assert "immutable" in namespace.run("for _ in 1 2; do helm template other $chart -s templates/secrets.yaml | kubectl apply -f -; done", succeeds=False)
+    assert len(namespace.members()) == 3
+    namespace.connect()
+    namespace.admin.ensure_queue("jobs")
+    namespace.start_worker()
+    namespace.assert_worker_gets("hello")
+
+
+def test_an_own_certificate_serves_a_cluster_its_page_and_sqs_in_a_mesh(namespace):
+    host = f"bbq.{namespace.name}.svc"
+    authority = Authority(namespace.directory)
+    for name, content in zip(["tls.key", "tls.crt"], authority.issue(host)):
+        (namespace.directory / name).write_bytes(content)
+    namespace.run(f"""
+        kubectl create secret tls own --key tls.key --cert tls.crt
+        helm install bbq $chart --wait --set-file tls.ca={authority.file} \\
+            --set nodes=3,tls.existingSecret=own,sqs.enabled=true,web.expose=true,mesh=true""")
+    assert len(namespace.members()) == 3
+    namespace.connect()
+    namespace.admin.ensure_queue("jobs")
+    https = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=authority.file))
+    browser = urllib.request.build_opener(urllib.request.ProxyHandler({}), https)
+    assert b"<html" in browser.open(f"https://{host}:6791/").read()
+    with pytest.raises(urllib.error.HTTPError) as unsigned:
+        browser.open(f"https://{host}:9324/", b"Action=ListQueues")
+    assert b"MissingAuthenticationToken" in unsigned.value.read()
+    # No UDP socket has the port 6789.
+    assert namespace.run("kubectl exec bbq-0 -- sh -c 'grep -c :1A85 /proc/net/udp || true'") == "0\n"
