@@ -69,6 +69,7 @@ def test_it_is_a_subchart_with_an_alias_and_a_condition(tmp_path):
     [
         ("nodes=2", "nodes"),
         ("existingSecret=mine", "requires `nodes`"),
+        ("mayFound=false", "needs nodes=3"),
         ("config=[sqs]", "sqs.enabled=true"),
         ("serviceMonitor.enabled=true", "networkPolicy.metrics"),
         ("replicas=3", "replicas"),
@@ -77,6 +78,12 @@ def test_it_is_a_subchart_with_an_alias_and_a_condition(tmp_path):
 def test_values_that_would_not_work_are_refused(value, remedy):
     result = helm_template("--set", value)
     assert result.returncode != 0 and remedy in result.stderr
+
+
+@pytest.mark.parametrize("release", ["123", "a.b", "x" * 53])
+def test_every_release_name_gives_a_valid_service(release):
+    text = subprocess.check_output(["helm", "template", release, CHART, "--kube-version", "1.34.0", "-s", "templates/services.yaml"])
+    assert all(re.fullmatch("[a-z][-a-z0-9]{0,62}", found["metadata"]["name"]) for found in yaml.safe_load_all(text))
 
 
 def target_labels(endpoint, namespace):

@@ -150,7 +150,10 @@ def test_three_nodes_come_back_from_a_lost_majority_a_backup_and_an_uninstall(na
     assert len(namespace.members()) == 3
     namespace.admin.publish("jobs", "in the backup")
     namespace.run(guide("Back up"))
+    assert (namespace.directory / "bbq.backup").stat().st_mode & 0o077 == 0
     namespace.admin.publish("jobs", "after the backup")
+    assert "stop the servers first" in namespace.run(guide("Restore a backup"), succeeds=False)
+    namespace.run("kubectl exec bbq-0 -- rm -r restored")
     namespace.members()
 
     namespace.run("kubectl delete pvc data-bbq-0 data-bbq-1 --wait=false; kubectl delete pod bbq-0 bbq-1 --grace-period=1")
@@ -174,6 +177,10 @@ def test_without_helms_state_it_forms_a_cluster_and_a_second_render_changes_noth
     namespace.admin.ensure_queue("jobs")
     namespace.start_worker()
     namespace.assert_worker_gets("hello")
+    namespace.run(guide("A token for each application"))
+    mailer = f"BBQ_URL={namespace.url} BBQ_CA_FILE=ca.pem BBQ_TOKEN_FILE=token bbq"
+    namespace.run(f"{mailer} queue create mails/out")
+    namespace.run(f"{mailer} queue purge jobs", succeeds=False)
 
 
 def test_an_own_certificate_serves_a_cluster_its_page_and_sqs_in_a_mesh(namespace):
@@ -194,5 +201,20 @@ def test_an_own_certificate_serves_a_cluster_its_page_and_sqs_in_a_mesh(namespac
     with pytest.raises(urllib.error.HTTPError) as unsigned:
         browser.open(f"https://{host}:9324/", b"Action=ListQueues")
     assert b"MissingAuthenticationToken" in unsigned.value.read()
+    namespace.run("helm upgrade bbq $chart --reuse-values --set mesh=false --dry-run=server >/dev/null")
     # No UDP socket has the port 6789.
     assert namespace.run("kubectl exec bbq-0 -- sh -c 'grep -c :1A85 /proc/net/udp || true'") == "0\n"
+
+
+def test_changes_that_would_split_the_queue_or_lock_clients_out_are_refused(namespace):
+    namespace.run("helm install bbq $chart --server-side=false --wait; kubectl scale statefulset bbq --replicas=2")
+    eventually("the second pod to fail", lambda: "nodes=3" in namespace.run("kubectl logs bbq-1 || true"))
+    namespace.run("kubectl scale statefulset bbq --replicas=1")
+    assert "never joined" in namespace.run("helm upgrade bbq $chart", succeeds=False)
+    namespace.run("kubectl delete pvc data-bbq-1")
+    assert "delete the Service" in namespace.run("helm upgrade bbq $chart --set mesh=true", succeeds=False)
+    assert "another CA" in namespace.run("helm upgrade bbq $chart --set tls.ca=other", succeeds=False)
+    namespace.run("kubectl delete service bbq; helm upgrade bbq $chart --set mesh=true --wait")
+    assert namespace.run("kubectl get service bbq -o jsonpath={.spec.ports[*].protocol}") == "TCP"
+    namespace.run("helm uninstall bbq; kubectl delete secret bbq bbq-client")
+    assert "restore that Secret" in namespace.run("helm install bbq $chart", succeeds=False)

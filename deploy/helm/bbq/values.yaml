@@ -106,7 +106,7 @@ serviceAccount:
   # BBQ never calls the API of Kubernetes, but a sidecar may.
   automount: false
 
-# On OpenShift, set the three ids to null.
+# On OpenShift, set the three ids to null. Don't change `runAsUser` later: the files on the volumes keep their owner.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 10001

@@ -2,10 +2,11 @@
 {{ .Values.nameOverride | default .Chart.Name }}
 {{- end }}
 
-{{/* Short enough for the suffixes of the pods' labels. */}}
+{{/* A valid name for a Service, and short enough for the suffixes of the pods' labels. */}}
 {{- define "bbq.name" -}}
 {{- $app := include "bbq.appName" . -}}
 {{- $name := contains $app .Release.Name | ternary .Release.Name (printf "%s-%s" .Release.Name $app) -}}
+{{- $name = regexReplaceAll "^[0-9]" $name "bbq-${0}" | replace "." "-" -}}
 {{ .Values.fullnameOverride | default $name | trunc 50 | trimSuffix "-" }}
 {{- end }}
 
@@ -32,19 +33,24 @@ metadata:
   {{- end }}
 {{- end }}
 
-{{/* The number of nodes. The volumes tell whether there is a cluster, also after an uninstall. */}}
+{{/* The number of nodes. The claims tell whether there may be a cluster, also after an uninstall or a rollback. */}}
 {{- define "bbq.nodes" -}}
 {{- $name := include "bbq.name" . -}}
-{{- $isCluster := false -}}
+{{- $hasClaims := false -}}
 {{- range list 1 2 -}}
-{{- $isCluster = or $isCluster (not (empty (lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name .)))) -}}
+{{- $hasClaims = or $hasClaims (not (empty (lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name .)))) -}}
 {{- end -}}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
+{{- $runsAlone := and $running (not (contains "BBQ_CLUSTER__PEERS" (toJson $running.spec))) -}}
+{{- $nodes := .Values.nodes | default (ternary 3 1 (and $hasClaims (not $runsAlone))) | int -}}
 {{- if and .Values.existingSecret (not .Values.nodes) -}}
 {{- fail "existingSecret requires `nodes`, 1 or 3: `helm template` can't see how many are running, and one too few stops a cluster" -}}
-{{- else if and $isCluster (eq (int .Values.nodes) 1) -}}
-{{- fail (printf "%s has the volumes of three nodes, and one of them alone can't serve; set nodes=3. To start afresh, uninstall it and delete the claims data-%s-*" $name $name) -}}
+{{- else if and $hasClaims (eq $nodes 1) -}}
+{{- fail (printf "%s has the claims of three nodes, and one node of a cluster can't serve alone; set nodes=3. If the other two have never joined, you can instead delete data-%s-1 and data-%s-2" $name $name $name) -}}
+{{- else if and (eq $nodes 1) (not .Values.mayFound) -}}
+{{- fail "mayFound=false needs nodes=3; a single node that has lost its volume always starts empty" -}}
 {{- end -}}
-{{ .Values.nodes | default (ternary 3 1 $isCluster) | int }}
+{{ $nodes }}
 {{- end }}
 
 {{/* The DNS suffix of a node's address. */}}
@@ -104,6 +110,9 @@ BBQ_SQS__PLAINTEXT: "true"
 {{- if .Values.sqs.encryptedDisk }}
 BBQ_SQS__ENCRYPTED_DISK: "true"
 {{- end }}
+{{- end }}
+{{- if .Values.maintenance }}
+MAINTENANCE: "true"
 {{- end }}
 # For `kubectl exec POD -- bbq ...`.
 BBQ_TOKEN_FILE: /etc/bbq/secret/admin.token

@@ -46,7 +46,17 @@ spec:
         - name: bbq
           image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          command: {{ ternary "[sleep, infinity]" "[bbq, serve]" .Values.maintenance }}
+          {{- if .Values.maintenance }}
+          command: [sleep, infinity]
+          {{- else if eq $nodes 1 }}
+          # After `kubectl scale`, each further pod would be a separate server behind the same Service.
+          command:
+            - sh
+            - -c
+            - test "$NODE" = {{ $name }}-0 && exec bbq serve; echo "scale back to 1, and then upgrade with nodes=3" >&2; exit 1
+          {{- else }}
+          command: [bbq, serve]
+          {{- end }}
           workingDir: /data
           env:
             - name: NODE

@@ -1,4 +1,12 @@
 {{- $service := .Values.service }}
+{{- /* A client-side patch tells ports apart by their numbers alone, so removing UDP would remove TCP too. */}}
+{{- with lookup "v1" "Service" .Release.Namespace (include "bbq.name" .) }}
+{{- $hasUdp := contains "UDP" (toJson .spec.ports) }}
+{{- $isServerSide := contains `"operation":"Apply"` (toJson .metadata.managedFields) }}
+{{- if and (eq $hasUdp $.Values.mesh) (not $isServerSide) }}
+{{- fail (printf "without server-side apply, changing `mesh` would break the Service's ports; delete the Service %s, and upgrade again" .metadata.name) }}
+{{- end }}
+{{- end }}
 apiVersion: v1
 kind: Service
 {{ include "bbq.metadata" (dict "root" . "labels" $service.labels "annotations" $service.annotations) }}
