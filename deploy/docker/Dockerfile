@@ -1,4 +1,4 @@
-# From the top of the repository: docker build -f deploy/docker/Dockerfile -t bbq .
+# From the top of the repository: docker build -f deploy/docker/Dockerfile -t bbq:0.1.0 .
 FROM rust:1.95-bookworm AS build
 WORKDIR /source
 COPY . .
@@ -8,15 +8,22 @@ RUN strip --strip-debug target/dist/bbq
 
 # The same Debian as above, because the binary uses its C library.
 FROM debian:bookworm-slim
+# The public CAs, for an identity provider, a collector of traces, or a server with a public certificate.
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /source/target/dist/bbq /usr/local/bin/bbq
-RUN install -d -o 10001 -g 10001 /data
+COPY deploy/docker/bbq.toml /etc/bbq/
+COPY deploy/docker/healthcheck /usr/local/bin/
+# The checkout's modes depend on the builder's umask, and the server refuses settings that others can write.
+RUN chmod 644 /etc/bbq/bbq.toml && chmod 755 /usr/local/bin/healthcheck && install -d -o 10001 -g 10001 /data
 # A numeric user, so that Kubernetes can verify runAsNonRoot.
 USER 10001:10001
 # The server keeps its data in ./bbq-data, and the commands look for their profile there.
 WORKDIR /data
 VOLUME /data
-ENV BBQ_LISTEN=0.0.0.0:6789
-EXPOSE 6789/udp 6789/tcp
+ENV BBQ_LISTEN=0.0.0.0:6789 BBQ_CONFIG=/etc/bbq/bbq.toml
+EXPOSE 6789/udp 6789/tcp 6791/tcp
+# The start period is for the recovery after a crash. The first success ends it.
+HEALTHCHECK --interval=5s --timeout=5s --start-period=5m CMD ["healthcheck"]
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["bbq"]
 CMD ["serve"]

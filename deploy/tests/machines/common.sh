@@ -15,7 +15,8 @@ fail() {
 # Repeats a command for up to five minutes, and shows its output if it never succeeds.
 retry() {
     for _ in $(seq 300); do
-        "$@" &>/dev/null && return
+        # In a trap, a bare `return` would give the status with which the script is exiting.
+        "$@" &>/dev/null && return 0
         sleep 1
     done
     "$@"
