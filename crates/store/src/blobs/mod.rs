@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bbq_types::{Sequence, StoredMessage};
 pub(crate) use format::{Pointer, encode_index};
 use sled::IVec;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::ReadError;
 use crate::encoding::{Malformed, to_u64, to_usize};
@@ -51,11 +52,13 @@ pub(crate) struct BlobFiles {
     /// For each file, the bytes that became garbage since the last `take_new_garbage`. `BlobGc` uses them
     /// only as a hint.
     new_garbage: Mutex<BTreeMap<u64, u64>>,
+    /// For each value that `correct` has failed on, a hash of its offset and of its file as that was read.
+    uncorrectable: Mutex<BTreeSet<u64>>,
 }
 
 impl BlobFiles {
     pub(crate) fn new(disk: Arc<dyn Disk>, directory: PathBuf) -> Self {
-        Self { disk, directory, new_garbage: Mutex::default() }
+        Self { disk, directory, new_garbage: Mutex::default(), uncorrectable: Mutex::default() }
     }
 
     /// Resolves a row of `tree` to its value. Returns `None` if the row was removed concurrently.
@@ -106,9 +109,24 @@ impl BlobFiles {
         let range = start..start + usize::from(pointer.bytes);
         let is_valid = |value: &[u8]| pointer.verify(key, value).is_ok();
         let by_own_parity = || {
-            redundancy::correct(file.get(range.clone())?.to_vec(), &self.read_redundancy(pointer)?, is_valid)
+            let redundancy = file
+                .get(to_usize(pointer.redundancy_offset.into())..)?
+                .get(..pointer.redundancy_bytes.into())?;
+            redundancy::correct(file.get(range.clone())?.to_vec(), redundancy, is_valid)
         };
-        by_own_parity().or_else(|| redundancy::correct_by_stripe(&file, range.clone(), is_valid))
+        // On a busy machine, a search that fails can outlast the timeout of the peer that has asked for the value.
+        // Its next request must not start the same search again.
+        let attempt = xxh3_64_with_seed(&file, pointer.offset.into());
+        let uncorrectable = || self.uncorrectable.lock().unwrap_or_else(PoisonError::into_inner);
+        if uncorrectable().contains(&attempt) {
+            return None;
+        }
+        let corrected =
+            by_own_parity().or_else(|| redundancy::correct_by_stripe(&file, range.clone(), is_valid));
+        if corrected.is_none() {
+            uncorrectable().insert(attempt);
+        }
+        corrected
     }
 
     /// Reads a whole file, with zeros in place of the sectors that the disk cannot read.
