@@ -10,7 +10,7 @@ MAKEFLAGS += --no-print-directory
 
 # A server to test, such as that of `make release`, in place of the one that the target would build.
 BINARY ?=
-# Limits `make test-faults` and `make test-interop` to the tests that have this in their names.
+# Limits `make test-faults`, `make test-interop` and `make test-deploy` to the tests that have this in their names.
 ONLY ?=
 # Rounds of kill -9 and recovery in `make soak`, of power cuts in `make powerloss`, and seeds of `make sim`.
 ROUNDS ?= 500
@@ -28,6 +28,8 @@ SQS ?=
 # Seconds for each target of `make fuzz`, and which of them; all without names.
 TIME ?= 60
 TARGETS ?=
+# The Linux servers of `make packages` and `make test-packages`. BINARY stands for that of this machine's architecture.
+ARCHITECTURES ?= x86_64 aarch64
 # The clients that `make packages` builds beside the server. CLIENTS= builds none.
 CLIENTS ?= $(patsubst clients/%/package,%,$(wildcard clients/*/package))
 
@@ -35,6 +37,7 @@ CACHE_HOME := $(or $(XDG_CACHE_HOME),$(if $(HOME),$(HOME)/.cache,$(CURDIR)/.tool
 export BBQ_TOOLS ?= $(CACHE_HOME)/bbq-tools
 pin = $(shell cat $(addprefix tools/,$(1)) | cksum | cut -d ' ' -f 1)
 
+ACTIONLINT := $(BBQ_TOOLS)/actionlint-$(call pin,actionlint.txt)/bin/actionlint
 BUF := $(BBQ_TOOLS)/buf-$(call pin,package-lock.json)/bin/buf
 GRPCURL := $(BBQ_TOOLS)/grpcurl-$(call pin,go.mod go.sum)/bin/grpcurl
 CARGO_DENY := $(BBQ_TOOLS)/cargo-deny-$(call pin,requirements.txt)/bin/cargo-deny
@@ -54,6 +57,8 @@ STEP := @tools/step
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 DEBUG_BINARY := $(abspath $(or $(BINARY),$(TARGET)/debug/bbq))
 RELEASE_BINARY := $(abspath $(or $(BINARY),$(TARGET)/release/bbq))
+portable = $(or $(if $(filter $(1),$(shell uname -m)),$(BINARY)),$(TARGET)/portable/$(1)-unknown-linux-gnu/release/bbq)
+PORTABLE_BINARIES := $(foreach architecture,$(ARCHITECTURES),$(call portable,$(architecture)))
 PREPARE := env BBQ_CLIENTS_TARGET=$(CURDIR)/target/clients
 SCENARIOS_BINARY := $(abspath $(TARGET)/debug/bbq-scenarios)
 # The selected packages decide the features of the dependencies. INTEROP gives those of `cargo test`, whose build is
@@ -66,8 +71,8 @@ TEST := env BBQ_BINARY=$(DEBUG_BINARY) BBQ_TEST_SCENARIOS=$(SCENARIOS_BINARY) ca
 OPTIMISED_TEST := BBQ_ACCEPTANCE=1 cargo test --locked --release --package bbq-faults --package bbq-simulation
 LONG_RUN := BBQ_BINARY=$(RELEASE_BINARY) $(OPTIMISED_TEST) --test faults -- --nocapture
 
-.PHONY: help demo lint check-macos generate test-faults test-interop test-full test-network test-deploy test-sqs \
-	test-release sim powerloss cluster-test soak hostile fuzz crash-test release packages released FORCE
+.PHONY: help demo lint check-macos check-workflows generate test-faults test-interop test-full test-network test-deploy test-sqs \
+	test-release test-packages sim powerloss cluster-test soak hostile fuzz crash-test release packages released FORCE
 
 help:
 	@sed -n 's/^\([a-z%-]*\):[^#]*## \(.*\)/make \1	\2/p' Makefile | sed 's/-%/-NAME/' | expand -t 19
@@ -92,6 +97,9 @@ lint: $(BUF) $(CARGO_DENY) ## Check formats, lints, licences, advisories and API
 check-macos: ## Check that the server compiles for macOS
 	$(STEP) 'check: macOS' tools/check-macos
 
+check-workflows: $(ACTIONLINT) ## Check .github/workflows with actionlint; needs micromamba or Go
+	$(STEP) 'check: workflows' $(ACTIONLINT) .github/workflows/*.yml
+
 generate: $(BUF) $(DEBUG_BINARY) ## Format proto/, and generate the clients' code, docs/api.md and docs/cli.md again
 	$(BUF) format --write proto
 	tools/reference $(DEBUG_BINARY) $(BUF)
@@ -111,7 +119,8 @@ test-interop: $(DEBUG_BINARY) $(SCENARIOS_BINARY) $(BUF) $(GRPCURL) $(PROMTOOL) 
 	$(STEP) 'Debian packages' clients/examples/install
 	$(STEP) 'interop' $(TEST) $(INTEROP) --test interop -- --skip ::slow:: $(ONLY)
 ifeq ($(ONLY),)
-	$(STEP) 'SQS: boto3' env SQS_TESTS=test_messages SQS_REPEATED_TESTS=Batches tests/sqs/run $(DEBUG_BINARY) boto3
+	$(STEP) 'SQS: boto3' env SQS_TESTS='test_messages test_fifo Encryption Signatures' SQS_REPEATED_TESTS=Batches \
+		tests/sqs/run $(DEBUG_BINARY) boto3
 	$(STEP) 'reference pages' tools/reference $(DEBUG_BINARY) $(BUF) --check
 	$(STEP) 'stored data, tutorial' tests/release/run $(DEBUG_BINARY) --quick
 endif
@@ -125,16 +134,19 @@ test-network: $(DEBUG_BINARY) ## Every client on a bad network, with the time go
 	BBQ_ACCEPTANCE=1 BBQ_NETWORK=$(SCENARIOS) $(if $(RTT),BBQ_NETWORK_RTT_MS=$(RTT)) \
 		$(TEST) $(INTEROP) --test interop -- --nocapture clients::network::
 
-test-deploy: $(DEBUG_BINARY) $(ENVOY) $(HELM) $(VALIDATE) ## Check deploy/: the chart, rolling restarts, Envoy, the systemd unit
+test-deploy: $(RELEASE_BINARY) $(ENVOY) $(HELM) $(VALIDATE) $(PROMTOOL) ## Run deploy/ on real Kubernetes, Consul, Envoy, Docker and systemd; ONLY=kubernetes for some; needs root, cgroup v1 and micromamba
 	$(STEP) 'Python client' $(PREPARE) clients/python/conformance/prepare
-	@PATH="$(CURDIR)/target/clients/python/venv/bin:$(dir $(ENVOY)):$(dir $(HELM)):$(dir $(VALIDATE)):$$PATH" \
-		PYTHONPATH=$(dir $(VALIDATE)).. deploy/check $(DEBUG_BINARY)
+	@PATH="$(CURDIR)/target/clients/python/venv/bin:$(dir $(ENVOY)):$(dir $(HELM)):$(dir $(VALIDATE)):$(dir $(PROMTOOL)):$$PATH" \
+		PYTHONPATH=$(dir $(VALIDATE)).. deploy/check $(RELEASE_BINARY) $(ONLY)
 
 test-sqs: $(DEBUG_BINARY) ## Run real SQS clients, such as Celery, Spring and OpenTofu; SQS='celery spring' for some; needs root
 	@BBQ_ACCEPTANCE=1 tests/sqs/run $(DEBUG_BINARY) $(SQS)
 
 test-release: $(DEBUG_BINARY) ## Install and start the server's packages, and run the demo, the guides and an upgrade from BBQ_PREVIOUS_BINARY; needs root, PostgreSQL and dpkg
 	@tests/release/run $(DEBUG_BINARY)
+
+test-packages: ## Check the servers that `make packages` has built, and run the quick start on each under QEMU; needs micromamba, and qemu-user or root
+	@tests/packages/run target/packages/server $(ARCHITECTURES)
 
 # Long runs, on the release build
 
@@ -171,10 +183,10 @@ release: ## The binary to publish, target/packages/bbq: with LTO and PGO, with S
 	@tools/provenance record target/packages/bbq tools/release target/packages/bbq
 	$(STEP) 'SBOM, checksums' tools/checksums
 
-packages: $(RELEASE_BINARY) ## Build the packages of the server and the clients in target/packages; needs Python, objdump and dpkg-deb
+packages: $(PORTABLE_BINARIES) ## Build the packages of the server, for x86-64 and Arm, and of the clients in target/packages; needs Linux, rustup, Python, readelf and dpkg-deb
 	$(STEP) 'Python tools' $(PREPARE) clients/python/conformance/prepare
 	@rm -rf target/packages/server
-	$(STEP) 'package: server' tools/package-server $(RELEASE_BINARY) target/packages/server
+	@for binary in $^; do tools/step 'package: server' tools/package-server $$binary target/packages/server; done
 	@for client in $(CLIENTS); do rm -rf target/packages/$$client; tools/step "package: $$client" $(PREPARE) \
 	bash -c "clients/$$client/conformance/prepare && clients/$$client/package target/packages/$$client"; done
 	$(STEP) 'SBOM, checksums' tools/checksums
@@ -194,8 +206,11 @@ $(RELEASE_BINARY): FORCE
 	@tools/provenance record $@ cargo build --locked --release
 endif
 
+$(TARGET)/portable/%/release/bbq: FORCE
+	@tools/provenance record $@ tools/zigbuild build $* --release --target-dir $(TARGET)/portable
+
 $(SCENARIOS_BINARY): FORCE
 	$(STEP) 'build: interop' cargo build $(INTEROP) --bin bbq-scenarios --test interop
 
-$(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(CARGO_DENY) $(ENVOY) $(HELM) $(VALIDATE):
+$(ACTIONLINT) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(CARGO_DENY) $(ENVOY) $(HELM) $(VALIDATE):
 	$(STEP) 'tool: $(@F)' tools/install $(@F) $(@:/bin/$(@F)=)
