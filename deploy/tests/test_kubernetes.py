@@ -128,10 +128,14 @@ def test_under_load_it_grows_is_upgraded_and_survives_a_lost_volume_and_an_evict
         path = f"/api/v1/namespaces/{namespace.name}/pods/{pod}/eviction"
         return namespace.run(f"echo '{eviction}' | kubectl create --raw {path} -f -", succeeds)
 
+    def uid():
+        return namespace.run("kubectl get pod bbq-0 --ignore-not-found -o jsonpath={.metadata.uid}")
+
+    evicted = uid()
     evict("bbq-0")
     assert "disruption budget" in evict("bbq-1", succeeds=False)
-    namespace.run("kubectl wait --for=jsonpath={.status.availableReplicas}=2 --timeout=120s statefulset/bbq")
-    namespace.run("kubectl wait --for=jsonpath={.status.availableReplicas}=3 --timeout=300s statefulset/bbq")
+    eventually("a new pod", lambda: uid() not in ["", evicted])
+    namespace.run("kubectl wait --for=condition=Ready --timeout=300s pod/bbq-0")
     check("evicted", [1, 2, 3])
     application.handled_each_message_once()
 
