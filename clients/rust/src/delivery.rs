@@ -14,7 +14,7 @@ use crate::message::proto_duration;
 use crate::proto::publish_request::Target;
 use crate::settlement::{AckHandle, Disposition, Settlement, Signals, Source, by_receipt};
 use crate::spans::MessageTrace;
-use crate::{CallError, Error, FailedReceipt, Message, Nack, proto, spans};
+use crate::{CallError, Error, FailedReceipt, Message, Nack, Published, proto, spans};
 
 /// The largest result that the server keeps: 16 KiB. See [`Delivery::set_result`].
 pub const RESULT_BYTES_MAX: usize = 16 << 10;
@@ -220,14 +220,16 @@ impl Delivery {
     }
 
     /// Atomically acks this message and publishes another to `queue`, which must be in the same namespace.
+    /// This message is acked even if the other is a duplicate.
     ///
     /// Not cancel safe: if the future is dropped, the transaction may or may not have committed.
     ///
     /// # Errors
     /// [`Error::Aborted`] if the lease was lost, and those of [`Client::publish`]. If
     /// [`Error::is_unprocessed`] is true, nothing was acked or published; otherwise the outcome is unknown.
-    pub async fn ack_and_publish(self, queue: &str, message: impl Into<Message>) -> Result<(), Error> {
-        self.ack_and_publish_to(Target::Queue(queue.to_owned()), "", message.into()).await.map(drop)
+    pub async fn ack_and_publish(self, queue: &str, message: impl Into<Message>) -> Result<Published, Error> {
+        let result = self.ack_and_publish_to(Target::Queue(queue.to_owned()), "", message.into()).await?;
+        Ok(Published::of(&result))
     }
 
     /// Like [`ack_and_publish`](Self::ack_and_publish), but publishes to `topic` with `routing_key`. Returns
@@ -241,7 +243,10 @@ impl Delivery {
         routing_key: &str,
         message: impl Into<Message>,
     ) -> Result<Vec<proto::RoutedMessage>, Error> {
-        self.ack_and_publish_to(Target::Topic(topic.to_owned()), routing_key, message.into()).await
+        Ok(self
+            .ack_and_publish_to(Target::Topic(topic.to_owned()), routing_key, message.into())
+            .await?
+            .routed)
     }
 
     async fn ack_and_publish_to(
@@ -249,7 +254,7 @@ impl Delivery {
         target: Target,
         routing_key: &str,
         message: Message,
-    ) -> Result<Vec<proto::RoutedMessage>, Error> {
+    ) -> Result<proto::PublishResult, Error> {
         let ack = proto::AckRequest {
             queue: self.queue().to_owned(),
             receipts: vec![self.handle.receipt.clone()],
@@ -274,9 +279,10 @@ impl Delivery {
         if let Some(ack_span) = ack_span {
             ack_span.end(&result);
         }
-        let results = result?.into_iter().flat_map(|response| response.results);
+        let mut results = result?.into_iter().flat_map(|response| response.results);
         self.handle.mark_settled();
-        Ok(results.flat_map(|result| result.routed).collect())
+        // A delivery of the test helpers has no server, and so no result.
+        Ok(results.next().unwrap_or_default())
     }
 
     /// Sets the lease's deadline to `lease` (1 s to 12 h) from now.

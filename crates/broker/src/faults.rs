@@ -74,7 +74,7 @@ fn id_keys_of(state: &State, request: &Request) -> Vec<IdKey> {
     }
 }
 
-/// What a call needs in memory.
+/// The ids and messages that a call needs in memory.
 #[derive(Default)]
 struct Needs {
     /// The ids that only the disk knows.

@@ -66,7 +66,7 @@ const NEW_KEY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Clone)]
 pub struct Sqs(Arc<Endpoint>);
 
-/// What the endpoint tells its clients about the server.
+/// The properties of the server that the endpoint reports to its clients.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     /// The listener's scheme, `http` or `https`. It appears in queue URLs.

@@ -71,7 +71,7 @@ pub enum StoreEvent {
     },
     /// A checkpoint is durable, and the journal segments that it covers were purged.
     Checkpointed {
-        /// What the index of ids holds now.
+        /// The usage of the index of ids after this checkpoint.
         id_usages: Arc<crate::ids::tables::IdUsages>,
         /// The last entry that it covers.
         applied: LogId,

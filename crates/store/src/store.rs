@@ -154,7 +154,7 @@ impl Store {
         OutcomeSearch::new(queue, before, count, &self.id_changes().collect::<Vec<_>>())
     }
 
-    /// What the index of ids held after the last checkpoint.
+    /// The usage of the index of ids after the last checkpoint.
     #[must_use]
     pub fn id_usages(&self) -> &Arc<IdUsages> {
         &self.id_usages

@@ -1,4 +1,4 @@
-# What the scripts in this directory share. Each runs a command beside a real Kubernetes, Docker or systemd, in new
+# Functions for the scripts in this directory. Each runs a command beside a real Kubernetes, Consul, Docker or systemd, in new
 # namespaces without a route out, and in children of the caller's cgroups. None pulls an image or changes a setting of
 # the machine.
 #

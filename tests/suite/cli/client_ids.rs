@@ -127,8 +127,12 @@ async fn a_job_can_publish_its_successor_with_its_ack() {
     let (_server, client) = start_with(&["a"]).await;
     let job = client.receive("q", 1, Duration::from_secs(30), None).await.unwrap().remove(0);
     let successor = job.message().clone().delay(Duration::from_secs(3600));
-    job.ack_and_publish("q", successor).await.unwrap();
+    assert!(!job.ack_and_publish("q", successor.clone()).await.unwrap().duplicate);
     assert_eq!(client.get_message("q", "a").await.unwrap().state(), JobState::Scheduled);
+
+    client.publish("q", "another job").await.unwrap();
+    let job = client.receive("q", 1, Duration::from_secs(30), None).await.unwrap().remove(0);
+    assert!(job.ack_and_publish("q", successor).await.unwrap().duplicate);
 }
 
 #[tokio::test(flavor = "multi_thread")]

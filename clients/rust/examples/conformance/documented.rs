@@ -6,7 +6,8 @@ use bbq_client::{Delivery, HandlerError, Message};
 
 async fn double(job: Delivery) -> Result<(), HandlerError> {
     let number: u32 = job.json()?;
-    Ok(job.ack_and_publish("doubled", Message::json(&(2 * number))?).await?)
+    job.ack_and_publish("doubled", Message::json(&(2 * number))?).await?;
+    Ok(())
 }
 
 async fn numbers_are_doubled() {

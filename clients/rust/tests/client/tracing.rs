@@ -131,7 +131,7 @@ async fn a_handler_works_within_the_trace_of_its_message() {
     let stop = CancellationToken::new();
     let handler = async |job: Delivery| -> Result<(), HandlerError> {
         match job.sequence() {
-            1 => Ok(job.ack_and_publish("next", "y").await?),
+            1 => Ok(job.ack_and_publish("next", "y").await.map(drop)?),
             _ => Err("no such picture".into()),
         }
     };

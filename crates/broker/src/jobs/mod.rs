@@ -38,7 +38,7 @@ pub struct JobRef {
     pub only_if_published_by: Option<PublisherId>,
 }
 
-/// What a cancellation has done.
+/// The result of a cancellation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cancellation {
     Cancelled,

@@ -1,4 +1,4 @@
-//! What a worker reports about messages with an id: their results, and their progress.
+//! The results and the progress that workers report for messages with an id.
 //!
 //! Invariant: a report never fails its call. What cannot be kept is dropped.
 

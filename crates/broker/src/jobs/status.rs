@@ -30,7 +30,7 @@ pub enum JobState {
     },
 }
 
-/// What is known of a message with an id; see `bbq.v1.MessageStatus`.
+/// The status of a message with an id; see `bbq.v1.MessageStatus`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobStatus {
     pub id: String,

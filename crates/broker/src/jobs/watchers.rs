@@ -1,4 +1,4 @@
-//! What only the leader knows of unfinished messages with an id: their progress, and the calls that wait for them.
+//! The progress of unfinished messages with an id, and the calls that wait for them. Only the leader has these.
 //!
 //! A waiting call is woken by closing its channel, and then asks again. So it is harmless to wake one too often.
 
@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 /// The memory of a progress besides its content, in bytes.
 const PROGRESS_OVERHEAD_BYTES: usize = 96;
 
-/// What a call waits for.
+/// The event that ends the wait of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitFor {
     Outcome,

@@ -38,7 +38,7 @@ impl From<IdKey> for IdSet {
     }
 }
 
-/// What an [`IdSet`] holds on disk.
+/// The size and age of an [`IdSet`] on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IdUsage {
     /// The size of its rows. sled takes about twice as much.

@@ -45,7 +45,7 @@ struct RecordUpdate<'a> {
     outcome: Option<&'a MessageOutcome>,
 }
 
-/// What one checkpoint removes from a set.
+/// The entries that one checkpoint removes from a set.
 struct Removals {
     set: IdSet,
     /// Each key of `hashes` with the sequence of its record.
