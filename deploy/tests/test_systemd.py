@@ -87,7 +87,7 @@ class TestDebianPackage:
         sh(OWN_CERTIFICATE.splitlines()[0])
         sh.until(call("renewed.test"), "jobs")
         sh(": >/etc/bbq/server.key; systemctl reload bbq")
-        sh.until("journalctl -u bbq -n 1", "certificate not reloaded")
+        sh.until("journalctl -u bbq -n 5", "certificate not reloaded")
         assert "jobs" in sh(call("renewed.test"))
 
     def test_the_server_waits_for_the_clock(self, sh):
