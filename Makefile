@@ -122,7 +122,7 @@ ifeq ($(ONLY),)
 	$(STEP) 'SQS: boto3' env SQS_TESTS='test_messages test_fifo Encryption Signatures' SQS_REPEATED_TESTS=Batches \
 		tests/sqs/run $(DEBUG_BINARY) boto3
 	$(STEP) 'reference pages' tools/reference $(DEBUG_BINARY) $(BUF) --check
-	$(STEP) 'stored data, tutorial' tests/release/run $(DEBUG_BINARY) --quick
+	$(STEP) 'stored data, guides' tests/release/run $(DEBUG_BINARY) --quick
 endif
 
 test-full: $(DEBUG_BINARY) $(SCENARIOS_BINARY) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(ENVOY) ## `cargo test`, test-faults and test-interop at full size and with their slow tests; ONLY=clients:: for some
@@ -142,7 +142,7 @@ test-deploy: $(RELEASE_BINARY) $(ENVOY) $(HELM) $(VALIDATE) $(PROMTOOL) ## Run d
 test-sqs: $(DEBUG_BINARY) ## Run real SQS clients, such as Celery, Spring and OpenTofu; SQS='celery spring' for some; needs root
 	@BBQ_ACCEPTANCE=1 tests/sqs/run $(DEBUG_BINARY) $(SQS)
 
-test-release: $(DEBUG_BINARY) ## Install and start the server's packages, and run the demo, the guides and an upgrade from BBQ_PREVIOUS_BINARY; needs root, PostgreSQL and dpkg
+test-release: $(DEBUG_BINARY) $(GRPCURL) ## Install and start the server's packages, and run the demo, the guides and an upgrade from BBQ_PREVIOUS_BINARY; needs root, PostgreSQL and dpkg
 	@tests/release/run $(DEBUG_BINARY)
 
 test-packages: ## Check the servers that `make packages` has built, and run the quick start on each under QEMU; needs micromamba, and qemu-user or root
