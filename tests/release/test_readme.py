@@ -1,0 +1,27 @@
+"""Checks the README's excerpt of the API, and runs its grpcurl call and its generated client."""
+
+import os
+import re
+import shutil
+
+from conftest import ROOT, blocks
+from launcher import eventually
+
+SERVICE, GRPCURL, GENERATE, CLIENT = blocks("../README.md")
+
+
+def test_the_four_calls_are_those_of_the_proto_file():
+    calls = re.findall(r"rpc .*\)", SERVICE)
+    declared = re.findall(r"rpc .*\)", (ROOT / "proto/bbq/v1/queue_service.proto").read_text())
+    assert len(calls) == 4 and set(calls) <= set(declared)
+
+
+def test_a_generated_client_acks_what_grpcurl_has_published(shell):
+    shell.serve()
+    (shell.directory / "bin/grpcurl").symlink_to(os.environ["BBQ_TEST_GRPCURL"])
+    shutil.copytree(ROOT / "proto", shell.directory / "proto")
+    address = shell.address.replace("127.0.0.1", "localhost")
+    (shell.directory / "client.py").write_text(CLIENT.replace("localhost:6789", address))
+    publish = GRPCURL.replace("localhost:6789", address)
+    shell.start(f"bbq queue create jobs\n{publish}{GENERATE}exec python client.py", until="hello\n")
+    eventually("the ack", lambda: [(queue["ready"], queue["leased"]) for queue in shell.json("bbq queue show jobs")] == [(0, 0)])
