@@ -24,6 +24,8 @@ services:
     image: bbq:0.1.0
     pull_policy: never
     restart: unless-stopped
+    # Reaps the processes that a job leaves behind.
+    init: true
     entrypoint: [sh, -c]
     command: ["bbq queue create jobs && exec bbq subscribe jobs --exec 'echo \"working on $$(cat)\"'"]
     # Running jobs get 25 s to finish.

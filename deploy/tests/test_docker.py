@@ -59,13 +59,18 @@ def test_the_host_and_another_container_reach_the_server_and_its_page(sh):
 
 
 def test_messages_survive_a_restart_and_a_restore(sh):
-    sh(f"{RUN}{CONNECT}{BACKUP}docker stop bbq")
+    token = sh(f"{RUN}{CONNECT}{BACKUP}docker stop bbq; echo $BBQ_TOKEN").split()[-1]
     assert sh("docker inspect -f '{{.State.ExitCode}}' bbq") == "0"
     sh("docker start bbq")
     sh.until("docker exec bbq bbq peek jobs", "hello")
     sh("docker rm -f bbq; docker network rm bbq")
     sh(RUN.replace("-v bbq:", "-v restored:"))
-    assert "hello" in sh("docker exec bbq bbq peek jobs")
+    assert "hello" in sh(f"BBQ_URL=https://localhost:6789 BBQ_CA_FILE=ca.pem BBQ_TOKEN={token} '{BINARY}' peek jobs")
+
+
+def test_the_data_is_on_the_volume_under_another_working_directory(sh):
+    sh(run_with("--workdir /tmp -e BBQ_PROFILE=/data/bbq-data/client.toml"))
+    sh("docker exec bbq test -e /data/bbq-data/FORMAT")
 
 
 def test_variables_turn_on_sqs_and_metrics_and_the_server_sees_its_memory_limit(sh):

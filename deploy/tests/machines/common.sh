@@ -2,6 +2,8 @@
 # namespaces without a route out, and in children of the caller's cgroups. None pulls an image or changes a setting of
 # the machine.
 #
+# A mount namespace keeps the machine's mounts alive, so the power-cut tests hang while one of these scripts runs.
+#
 # They need root, cgroup v1, apt-get and micromamba, and keep their downloads in BBQ_TOOLS.
 
 cache=${BBQ_TOOLS:-${XDG_CACHE_HOME:-$HOME/.cache}/bbq-tools}/machines
