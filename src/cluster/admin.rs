@@ -1,7 +1,8 @@
 //! The cluster administration calls: status, invite, transfer-leader, remove and rotate-ca.
 //!
-//! They run on the leader. The first invitation, or the first peer with the secret, turns a standalone server into a cluster of one node.
-//! A new node joins as a learner (see `admission`); the Raft driver promotes it once it has caught up.
+//! They run on the leader. The first invitation, or the first peer with the secret, turns a standalone server into a
+//! cluster of one node. A new node joins as a learner (see `admission`); the Raft driver promotes it once it has
+//! caught up.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -93,7 +93,7 @@ pub struct Admission {
 
 /// Decides on and serves the connections that other nodes open.
 pub trait NodeHandler: Send + Sync {
-    /// This node's key; `None` on a standalone server, which accepts no nodes.
+    /// This node's key; `None` on a standalone server without a cluster secret, which accepts no nodes.
     fn key(&self) -> Option<NodeKey>;
 
     /// Takes note of the TLS server name that a peer has sent. The peer has proved nothing yet.
