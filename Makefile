@@ -100,7 +100,7 @@ check-macos: ## Check that the server compiles for macOS
 check-workflows: $(ACTIONLINT) ## Check .github/workflows with actionlint; needs micromamba or Go
 	$(STEP) 'check: workflows' $(ACTIONLINT) .github/workflows/*.yml
 
-generate: $(BUF) $(DEBUG_BINARY) ## Format proto/, and generate the clients' code, docs/api.md and docs/cli.md again
+generate: $(BUF) $(DEBUG_BINARY) ## Format proto/, and generate the clients' code, docs/reference/api.md and docs/reference/cli.md again
 	$(BUF) format --write proto
 	tools/reference $(DEBUG_BINARY) $(BUF)
 	@for template in clients/*/buf.gen.yaml; do language=$$(basename $$(dirname $$template)); \
@@ -162,7 +162,7 @@ cluster-test: $(RELEASE_BINARY) ## Three and five nodes: ROUNDS=200 faults of no
 	BBQ_CLUSTER_WALK=$(WALK) $(if $(SEED),BBQ_CLUSTER_SEED=$(SEED)) $(LONG_RUN) every_file::
 
 soak: $(RELEASE_BINARY) ## ROUNDS=500 rounds of kill -9 and MINUTES=30 of churn
-	BBQ_SOAK_ROUNDS=$(ROUNDS) BBQ_SOAK_MINUTES=$(MINUTES) BBQ_SOAK_CHART=$(CURDIR)/docs/soak.svg $(LONG_RUN) kills:: soak::
+	BBQ_SOAK_ROUNDS=$(ROUNDS) BBQ_SOAK_MINUTES=$(MINUTES) BBQ_SOAK_CHART=$(CURDIR)/docs/images/soak.svg $(LONG_RUN) kills:: soak::
 
 hostile: $(RELEASE_BINARY) ## All attacks of tests/faults/hostile/, ten times as long
 	BBQ_HOSTILE=full $(LONG_RUN) hostile::
@@ -177,7 +177,7 @@ crash-test: $(RELEASE_BINARY) ## Kill workers and servers under BBQ and Celery f
 bench-%: FORCE ## Run a benchmark; `make bench-help` lists them
 	@benches/run $* $(if $(BINARY),$(RELEASE_BINARY))
 
-# Releases; see docs/releasing.md
+# Releases; see docs/internals/releasing.md
 
 release: ## The binary to publish, target/packages/bbq: with LTO and PGO, with SBOM and checksums
 	@tools/provenance record target/packages/bbq tools/release target/packages/bbq

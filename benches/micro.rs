@@ -1,6 +1,6 @@
 //! Microbenchmarks of the engine, the memtable and the chunk codec: `make bench-micro`.
 //!
-//! `bbq bench` measures the whole path through a server; docs/performance.md relates the two.
+//! `bbq bench` measures the whole path through a server; docs/reference/performance.md relates the two.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark should panic on any unexpected error")]
 

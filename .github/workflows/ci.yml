@@ -37,7 +37,7 @@ jobs:
       # Other tests of the suite read /proc.
       - run: cargo test --locked --test suite -- the_quick_start the_readme
 
-  # Publishes nothing. The packages are kept with the run; see docs/releasing.md.
+  # Publishes nothing. The packages are kept with the run; see docs/internals/releasing.md.
   packages:
     if: github.ref_type == 'tag'
     needs: linux

@@ -1,7 +1,7 @@
 package bbq
 
 // The interceptor gives every call of the generated clients a channel, headers, a deadline, retries and typed errors.
-// docs/protocol.md specifies the retries.
+// docs/reference/protocol.md specifies the retries.
 //
 // Invariant: a call that may have had an effect is repeated only if it is idempotent.
 

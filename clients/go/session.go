@@ -1,7 +1,7 @@
 package bbq
 
 // A consumer's session on one queue: the Subscribe stream that brings messages, and the messages that the
-// consumer holds. heartbeat.go settles and renews them. docs/protocol.md specifies both.
+// consumer holds. heartbeat.go settles and renews them. docs/reference/protocol.md specifies both.
 //
 // Invariants:
 //   - A message starts only while the last renewal is known to be in effect.

@@ -16,7 +16,7 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-// The spans and their relations are specified under "Tracing" in docs/protocol.md. There are none unless the
+// The spans and their relations are specified under "Tracing" in docs/reference/protocol.md. There are none unless the
 // application sets a tracer provider. Background work, such as extending leases, is not traced.
 
 const (

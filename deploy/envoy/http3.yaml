@@ -1,4 +1,4 @@
-# Envoy beside an application: plain HTTP/2 in, HTTP/3 to BBQ. docs/mesh.md explains the settings.
+# Envoy beside an application: plain HTTP/2 in, HTTP/3 to BBQ. docs/operations/mesh.md explains the settings.
 #
 #   envoy -c http3.yaml
 #

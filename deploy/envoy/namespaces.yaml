@@ -1,5 +1,5 @@
 # Envoy beside an application, in front of two BBQ clusters: the namespace `shop` goes to `second`, and everything
-# else to `default`. docs/scaling.md explains the routing, and docs/mesh.md the settings shared with http2.yaml.
+# else to `default`. docs/operations/scaling.md explains the routing, and docs/operations/mesh.md the settings shared with http2.yaml.
 #
 #   envoy -c namespaces.yaml
 #

@@ -247,7 +247,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The cluster has lost confirmed messages, and {{ $labels.instance }} has kept them."
-          description: "They are in a directory `lost-*` in its data directory. docs/cluster.md says how to get them out. Delete that directory afterwards."
+          description: "They are in a directory `lost-*` in its data directory. docs/operations/cluster.md says how to get them out. Delete that directory afterwards."
 
       - alert: BbqNodeRepaired
         expr: bbq_cluster_repairs_total > 0 unless bbq_cluster_repairs_total == bbq_cluster_repairs_total offset 1h

@@ -53,7 +53,7 @@ def _start(config, admin_port, cleanup):
 
 
 def end_mutual_tls(listener, clusters, authority, identity, forwarding="SANITIZE_SET"):
-    """Applies the settings in docs/mesh.md. Envoy's own certificate is for `identity`."""
+    """Applies the settings in docs/operations/mesh.md. Envoy's own certificate is for `identity`."""
     key, certificate = ({"inline_string": pem.decode()} for pem in authority.issue(identity))
     own = {"tls_certificates": [{"certificate_chain": certificate, "private_key": key}]}
     trusted = {"trusted_ca": {"filename": str(authority.file)}}
@@ -121,7 +121,7 @@ class Envoy:
 
 
 class MutualEnvoy(Envoy):
-    """Ends mutual TLS, with the settings in docs/mesh.md. Its own certificate is for `identity`."""
+    """Ends mutual TLS, with the settings in docs/operations/mesh.md. Its own certificate is for `identity`."""
 
     def __init__(self, kind, servers, cleanup, authority, identity, forwarding="SANITIZE_SET"):
         self._authority, self._identity, self._forwarding = authority, identity, forwarding

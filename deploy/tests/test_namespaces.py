@@ -1,4 +1,4 @@
-"""Two clusters behind one real Envoy, and the commands and queries of docs/scaling.md."""
+"""Two clusters behind one real Envoy, and the commands and queries of docs/operations/scaling.md."""
 
 import itertools
 import os
@@ -22,7 +22,7 @@ from launcher import HOST, TIMEOUT, Server, eventually
 from network import fetch
 from servers import Servers
 
-PAGE = (Path(__file__).parents[2] / "docs/scaling.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/operations/scaling.md").read_text()
 QUEUES = {"default": "billing/invoices", "second": "shop/mails"}
 # In seconds. No deadline, lease or session ends in these tests, however slow the machine is.
 HOUR = 3600

@@ -1,4 +1,4 @@
-//! Generates the table of settings in `docs/settings.md`.
+//! Generates the table of settings in `docs/reference/settings.md`.
 //!
 //! The descriptions are the doc comments of the sections' structs, the defaults those of [`Config`].
 
@@ -96,7 +96,7 @@ fn the_settings_page_is_current_and_short() {
     let mut table = "| key | unit | default | meaning |\n|---|---|---|---|\n".to_owned();
     rows.iter().for_each(|row| writeln!(table, "{row}").unwrap());
 
-    let path = "docs/settings.md";
+    let path = "docs/reference/settings.md";
     let page = fs::read_to_string(root.join(path)).unwrap();
     let (before, rest) = page.split_once(BEGIN).expect("the start marker is missing");
     let (_, after) = rest.split_once(END).expect("the end marker is missing");

@@ -1,4 +1,4 @@
-//! Generates `docs/errors.md`, and checks the table of reasons against the source.
+//! Generates `docs/reference/errors.md`, and checks the table of reasons against the source.
 
 use std::fs;
 
@@ -36,7 +36,7 @@ fn the_errors_page_is_current() {
         format!("| `{name}` | {code} | {applied} | {meaning} | {action} | {} |\n", details.join(", "))
     };
     let rows: String = Reason::ALL.iter().map(row).collect();
-    check_or_update("docs/errors.md", &format!("{HEADER}{rows}"));
+    check_or_update("docs/reference/errors.md", &format!("{HEADER}{rows}"));
 }
 
 /// Together, the two checks make the table list exactly the reasons that the server can send.

@@ -1,4 +1,4 @@
-//! Generates `docs/metrics.md`, and checks the table of metrics against the source.
+//! Generates `docs/reference/metrics.md`, and checks the table of metrics against the source.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -14,7 +14,7 @@ const HEADER: &str = "\
 <!-- Generated from crates/api/src/metric_specs.rs. Do not edit. -->
 
 The server exports these Prometheus metrics at `/metrics` on `operations_listen`. Many appear only after their
-first event. [Operations](operations.md) covers scraping, alerts and the dashboard.
+first event. [Operations](../operations/running.md) covers scraping, alerts and the dashboard.
 ";
 /// String literals that look like metric names: the prefix of tokens, a C library, a JWT claim, and log targets.
 const NOT_METRICS: [&str; 6] = ["bbq_", "bbq_fsync", "bbq_grants", "bbq_auth", "bbq_transport", "bbq_web"];
@@ -30,7 +30,7 @@ fn the_metrics_page_is_current() {
             writeln!(page, "| `{name}` | {} | {} | {help} |", kind.as_str(), labels.join(", ")).unwrap();
         }
     }
-    check_or_update("docs/metrics.md", &page);
+    check_or_update("docs/reference/metrics.md", &page);
 }
 
 /// The server's source, without its unit tests.

@@ -1,4 +1,4 @@
-// Takes the screenshots of docs/web.md: `BBQ_PICTURES=$PWD/docs make test-interop ONLY=browser::`.
+// Takes the screenshots of docs/operations/web.md: `BBQ_PICTURES=$PWD/docs/images make test-interop ONLY=browser::`.
 
 import { join } from "node:path";
 import { browser as executablePath, chromium } from "./packages.js";

@@ -1,4 +1,5 @@
-//! Tests docs/other-languages.md: generates, builds and runs the C++ client, and generates other clients.
+//! Tests docs/guides/other-languages.md: generates, builds and runs the C++ client, and generates other
+//! clients.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::symlink;
@@ -8,7 +9,7 @@ use std::process::{Command, Output};
 use bbq_harness::pages::{DocShell, block, page, tool};
 use bbq_harness::root;
 
-const PAGE: &str = "docs/other-languages.md";
+const PAGE: &str = "docs/guides/other-languages.md";
 
 /// Asserts prerequisites, each a program name or a shell command.
 fn require(needed: &[&str]) {

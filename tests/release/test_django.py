@@ -91,7 +91,7 @@ class Site:
 
     def __init__(self, shell):
         self._shell = shell
-        settings, tasks, self._worker, self.example = blocks("django.md")
+        settings, tasks, self._worker, self.example = blocks("guides/django.md")
         (shell.directory / "shop").mkdir()
         for name, text in {"manage.py": MANAGE, "settings.py": SETTINGS + settings, "shop/tasks.py": tasks + TASKS}.items():
             (shell.directory / name).write_text(text)

@@ -24,7 +24,7 @@ def test_the_tutorial_ends_with_a_deployed_worker(shell):
 @pytest.fixture
 def insert(shell, postgres):
     """Sets up the outbox guide's table and relay.py. Returns its INSERT statement."""
-    table, insert, relay = blocks("outbox.md")
+    table, insert, relay = blocks("guides/outbox.md")
     shell.serve()
     postgres(table)
     (shell.directory / "relay.py").write_text(relay)
@@ -75,7 +75,7 @@ def test_neither_a_batch_nor_a_row_that_can_never_fit_blocks_the_outbox(shell, p
 
 
 def test_a_cluster_forms_from_its_files_and_returns_from_a_backup_with_the_same_ca(shell):
-    files, settings = blocks("cluster.md")
+    files, settings = blocks("operations/cluster.md")
     shell.run(files)
     addresses = [f"{HOST}:{free_port()}" for _ in range(3)]
     for number, address in enumerate(addresses, 1):

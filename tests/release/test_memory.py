@@ -1,4 +1,4 @@
-"""Fills a server with each amount in the table of docs/memory.md."""
+"""Fills a server with each amount in the table of docs/operations/memory.md."""
 
 import asyncio
 import re
@@ -24,7 +24,7 @@ async def queues(client, numbers):
 
 
 def documented_amounts():
-    lines = re.findall(r"^\| .*", (ROOT / "docs/memory.md").read_text(), re.MULTILINE)
+    lines = re.findall(r"^\| .*", (ROOT / "docs/operations/memory.md").read_text(), re.MULTILINE)
     budgets, *rows = [re.sub("[ ,]", "", line).split("|")[2:-1] for line in lines]
     for add, row in zip((leases, queues), rows, strict=True):
         yield from ((add, budget, int(amount)) for budget, amount in zip(budgets, row, strict=True))

@@ -1,4 +1,4 @@
-"""Behaviour that docs/migrating.md warns of, because other queues differ."""
+"""Behaviour that docs/guides/migrating.md warns of, because other queues differ."""
 
 from launcher import eventually
 

@@ -1,4 +1,4 @@
-"""Checks promises of scaling.md, production.md, compatibility.md and tools.md in docs/."""
+"""Checks promises of the pages on scaling, production, compatibility and tools."""
 
 import re
 from contextlib import closing
@@ -37,7 +37,7 @@ def test_a_copied_cluster_keeps_the_tokens_but_shares_no_later_token_or_revocati
 
 
 def test_the_old_cluster_can_take_a_namespace_back_after_the_new_one_has_resumed_it(shell):
-    page = (ROOT / "docs/scaling.md").read_text().replace("old.toml", "bbq-data/client.toml")
+    page = (ROOT / "docs/operations/scaling.md").read_text().replace("old.toml", "bbq-data/client.toml")
     pause, copy, resume, _ = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
     shell.serve()
     # The first invitation turns the server into a cluster.

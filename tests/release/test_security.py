@@ -1,4 +1,4 @@
-"""Checks promises of docs/security.md and docs/mesh.md that need a running server and an operator's tools."""
+"""Checks promises of docs/operations/security.md and docs/operations/mesh.md that need a running server and an operator's tools."""
 
 import base64
 import json

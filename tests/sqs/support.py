@@ -27,8 +27,8 @@ def clean_environment():
 
 
 def doc_block(name):
-    """The text of the code block that follows `<!-- test:NAME -->` in docs/sqs.md."""
-    page = (ROOT / "docs/sqs.md").read_text()
+    """The text of the code block that follows `<!-- test:NAME -->` in docs/guides/sqs.md."""
+    page = (ROOT / "docs/guides/sqs.md").read_text()
     return re.search(rf"<!-- test:{re.escape(name)} -->\n```\w*\n(.*?)```", page, re.DOTALL).group(1)
 
 

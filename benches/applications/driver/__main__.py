@@ -23,7 +23,7 @@ from rows import ROWS
 from servers import Servers
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE = ROOT / "docs/benchmarks-applications.md"
+PAGE = ROOT / "docs/reference/benchmarks-applications.md"
 
 
 def parse_flags():
@@ -39,7 +39,7 @@ def parse_flags():
     flag("--seconds", type=float, default=0.8, help="about how long a run measures, after its warm-up (default: %(default)s)")
     flag("--only", type=lambda text: text.split(","), default=[], help="only these rows, such as go or node/bbq,celery/tuned")
     flag("--dir", type=path, help="where the servers keep their data, on a real disk (default: the temporary directory)")
-    flag("--out", type=path, default=PAGE, help="the page; docs/benchmarks-applications.md, the default, needs a known commit")
+    flag("--out", type=path, default=PAGE, help="the page; docs/reference/benchmarks-applications.md, the default, needs a known commit")
     flags = parser.parse_args()
     if flags.rounds < 1 or flags.seconds <= 0:
         parser.error("--rounds and --seconds must be positive")

@@ -1,4 +1,4 @@
-# A complete worker on generated gRPC code alone. docs/other-languages.md shows how to use it.
+# A complete worker on generated gRPC code alone. docs/guides/other-languages.md shows how to use it.
 #
 # One loop owns all state. The stream, the handlers, the signals and a timer only put events into its inbox.
 # A handler keeps its slot until it returns, and its result is kept until the server has answered.

@@ -1,6 +1,6 @@
 package bbqtest_test
 
-// The examples of docs/testing.md, exactly as they are printed there.
+// The examples of docs/guides/testing.md, exactly as they are printed there.
 
 import (
 	"context"
@@ -43,7 +43,7 @@ func TestAnOrderIsStored(t *testing.T) {
 }
 
 func TestTheGuidePrintsTheseExamples(t *testing.T) {
-	guide, err := os.ReadFile("../../../docs/testing.md")
+	guide, err := os.ReadFile("../../../docs/guides/testing.md")
 	own, ownErr := os.ReadFile("guide_test.go")
 	blocks := strings.Split(string(guide), "```go\n")[1:]
 	if err != nil || ownErr != nil || len(blocks) != 2 {

@@ -291,8 +291,8 @@ async def testing(harness: Harness) -> None:
 
 
 def documented_tests() -> None:
-    """Runs the Python blocks of docs/testing.md."""
-    page = (Path(__file__).resolve().parents[3] / "docs" / "testing.md").read_text()
+    """Runs the Python blocks of docs/guides/testing.md."""
+    page = (Path(__file__).resolve().parents[3] / "docs/guides/testing.md").read_text()
     names: dict[str, Any] = {}
     for block in re.findall("(?s)```python\n(.*?)```", page):
         exec(block, names)

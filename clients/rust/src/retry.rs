@@ -1,4 +1,4 @@
-//! Which failed calls may be repeated, and after what delay. See "Retries" in docs/protocol.md.
+//! Which failed calls may be repeated, and after what delay. See "Retries" in docs/reference/protocol.md.
 //!
 //! Invariant: a call that is neither idempotent nor deduplicated is repeated only if the server certainly did
 //! not process it.

@@ -1,5 +1,5 @@
 //! OpenTelemetry spans, and trace context propagation in message attributes. See "Tracing" in
-//! docs/protocol.md.
+//! docs/reference/protocol.md.
 //!
 //! Background work such as extending leases has no span. Without the `opentelemetry` feature, `no_spans.rs`
 //! replaces this module with no-ops.

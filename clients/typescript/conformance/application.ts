@@ -198,7 +198,7 @@ async function testing(): Promise<void> {
   assert(!existsSync(directory), "its directory is left");
   if (existsSync(`/proc/self/task/${process.pid}/children`)) assert.equal(children(), "");
 
-  // `prepare` takes this program from docs/testing.md.
+  // `prepare` takes this program from docs/guides/testing.md.
   const { stdout } = await node("--test-reporter=tap", fileURLToPath(new URL("guide.js", import.meta.url)));
   assert.match(stdout, /^# pass 2$/m);
 }

@@ -1,5 +1,5 @@
 // A consumer's session on one queue: a Subscribe stream that brings messages, and a Heartbeat that settles
-// them, renews their leases and says how much more the consumer can take. See docs/protocol.md.
+// them, renews their leases and says how much more the consumer can take. See docs/reference/protocol.md.
 //
 // Invariants:
 // - One heartbeat is in flight. A settlement stays pending until a heartbeat with it is answered.

@@ -74,7 +74,7 @@ export class Condition {
   }
 }
 
-/** The pauses between the attempts of a call; see "Retries" in docs/protocol.md. */
+/** The pauses between the attempts of a call; see "Retries" in docs/reference/protocol.md. */
 export class Backoff {
   #failures = 0;
 

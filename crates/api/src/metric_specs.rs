@@ -1,7 +1,7 @@
 //! The name, type, labels and help text of every Prometheus metric.
 //!
-//! The `# HELP` lines of `/metrics` and `docs/metrics.md` are generated from this table. Recording a sample
-//! does not consult it.
+//! The `# HELP` lines of `/metrics` and `docs/reference/metrics.md` are generated from this table. Recording
+//! a sample does not consult it.
 //!
 //! Invariant: the table lists exactly the metrics that the server emits. A test compares it with the string
 //! literals in `src/`, so code must spell out a metric's whole name.
@@ -37,7 +37,7 @@ pub struct Spec {
     pub help: &'static str,
 }
 
-/// A section of `docs/metrics.md`.
+/// A section of `docs/reference/metrics.md`.
 #[derive(Clone, Copy, Debug)]
 pub struct Section {
     pub title: &'static str,
@@ -170,7 +170,7 @@ sections! {
     }
 
     "Memory",
-    "[Memory](memory.md) explains the budget and its shares." {
+    "[Memory](../operations/memory.md) explains the budget and its shares." {
         Gauge bbq_memory_budget_bytes() "Memory that the server may use, in bytes.";
         Gauge bbq_memory_used_bytes() "Resident heap and stacks, in bytes; 0 without `/proc`.";
         Gauge bbq_memory_low() "1 while publishes are refused for lack of memory.";
@@ -182,7 +182,7 @@ sections! {
     }
 
     "Storage",
-    "[Operations](operations.md) says what to do about a full or damaged disk." {
+    "[Operations](../operations/running.md) says what to do about a full or damaged disk." {
         Gauge bbq_disk_free_bytes() "Free space for the data directory, in bytes.";
         Gauge bbq_disk_stalled() "1 while a disk write has made no progress for seconds.";
         Gauge bbq_publishes_refused()
@@ -222,7 +222,7 @@ sections! {
     }
 
     "Cluster",
-    "Each node of a [cluster](cluster.md) reports its own view." {
+    "Each node of a [cluster](../operations/cluster.md) reports its own view." {
         Gauge bbq_cluster_is_leader() "1 if this node is the leader.";
         Gauge bbq_cluster_has_leader() "1 if this node knows a leader.";
         Gauge bbq_cluster_nodes() "Members of the cluster, including those that do not vote.";
@@ -243,7 +243,7 @@ sections! {
     }
 
     "Security and telemetry",
-    "[Security](security.md) covers certificates, JWTs, quotas and the audit log." {
+    "[Security](../operations/security.md) covers certificates, JWTs, quotas and the audit log." {
         Gauge bbq_build_info(version) "Always 1; the label gives the server's version.";
         Gauge bbq_config_last_reload_successful()
             "0 if the last reload of the configuration failed, so that the old quotas still apply; \

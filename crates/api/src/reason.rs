@@ -1,6 +1,6 @@
 //! The error reasons of the API, and the only code that builds a status with a `google.rpc.ErrorInfo`.
 //!
-//! The page `docs/errors.md` is generated from this file, and the clients' conformance tests
+//! The page `docs/reference/errors.md` is generated from this file, and the clients' conformance tests
 //! iterate over [`Reason::ALL`].
 //!
 //! Invariants: a reason is always sent with the gRPC code listed here, and its name never changes.

@@ -1,7 +1,8 @@
 //! A stub broker for fuzzing the service layer.
 //!
-//! It asserts that every request that reaches it is within the bounds of `docs/api.md`, and executes
-//! none of them. Every call fails as in a shutdown, except that looking up a queue returns an empty one.
+//! It asserts that every request that reaches it is within the bounds of `docs/reference/api.md`, and
+//! executes none of them. Every call fails as in a shutdown, except that looking up a queue returns an empty
+//! one.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};

@@ -2,7 +2,7 @@
 //!
 //! It verifies a request's signature, and translates the action into calls of the gRPC API. Those pass through
 //! the regular router and middleware, so they meet the same grants, limits, metrics and audit log as any other
-//! call. `docs/sqs.md` has the mapping and the differences.
+//! call. `docs/guides/sqs.md` has the mapping and the differences.
 //!
 //! Invariants:
 //! - No action is parsed before its signature has been verified.

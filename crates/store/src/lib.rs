@@ -2,7 +2,8 @@
 //!
 //! Every change is first appended to the journal (the write-ahead log and Raft log). Its effects on messages
 //! are buffered in a memtable. A checkpoint flushes the memtable to the state database (sled) and to blob
-//! files, after which the journal up to that entry can be purged. `docs/format.md` describes the files.
+//! files, after which the journal up to that entry can be purged. `docs/internals/format.md` describes the
+//! files.
 //!
 //! Invariants:
 //! - An entry reported as durable survives a power loss.

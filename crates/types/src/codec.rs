@@ -1,8 +1,8 @@
 //! The parts of the encoding of commands and records that serde cannot derive.
 //!
 //! The store encodes them with postcard, whose layout follows from the order of fields and variants;
-//! `docs/format.md` has the rules. This file has the exceptions: newtypes that must be validated, values that
-//! have a more compact form, and adapters for `#[serde(with)]`.
+//! `docs/internals/format.md` has the rules. This file has the exceptions: newtypes that must be validated,
+//! values that have a more compact form, and adapters for `#[serde(with)]`.
 //!
 //! Invariant: decoding is safe on any input. It does not panic, and allocates in proportion to the input.
 

@@ -106,7 +106,8 @@ pub enum TopicCommand {
 
 /// An input of the state machine.
 ///
-/// The order of the variants and of their fields is the layout in the journal; see `docs/format.md`.
+/// The order of the variants and of their fields is the layout in the journal; see
+/// `docs/internals/format.md`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Begins a new epoch after a restart or a leader change, and releases the leases of the old epoch's

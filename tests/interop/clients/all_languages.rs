@@ -168,7 +168,7 @@ async fn every_job_completes_exactly_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_documented_workers_work() {
     for language in super::prepared().await {
-        super::work::run_page(language, &root().join("docs/workers.md")).await;
+        super::work::run_page(language, &root().join("docs/guides/workers.md")).await;
         if language.name == "python" {
             super::work::run_page(language, &root().join("README.md")).await;
         }

@@ -1,4 +1,4 @@
-//! Runs the session in docs/tools.md verbatim, with `grpcurl` and with `buf curl`.
+//! Runs the session in docs/guides/tools.md verbatim, with `grpcurl` and with `buf curl`.
 
 use bbq_harness::Process;
 use bbq_harness::pages::{Block, DocShell, blocks, page, tool};
@@ -7,7 +7,7 @@ use tokio::process::Command;
 
 /// The methods that the session calls, `package.Service/Method`.
 fn calls() -> Vec<String> {
-    let blocks = blocks(&page("docs/tools.md"), "session");
+    let blocks = blocks(&page("docs/guides/tools.md"), "session");
     let called = |line: &str| {
         let (_, rest) = line.split_once("./call ")?;
         rest.split(' ').next().map(ToOwned::to_owned)
@@ -150,7 +150,7 @@ fn check_section(transport: &str, heading: &str, printed: &str) {
 
 async fn run_session(tool: &str, transport: &str) {
     let shell = DocShell::start().await;
-    let page = page("docs/tools.md");
+    let page = page("docs/guides/tools.md");
     let mut session: Vec<Block> = blocks(&page, tool);
     session.extend(blocks(&page, "session"));
     let printed = shell.run_blocks(&session, &[tool]).await;

@@ -1,5 +1,5 @@
-//! The rules of `docs/flow-control.md`, as the model of a queue applies them: the rate limit and the
-//! circuit breaker.
+//! The rules of `docs/reference/flow-control.md`, as the model of a queue applies them: the rate limit and
+//! the circuit breaker.
 //!
 //! A restart changes neither the rate limit's history nor the circuit. Times are in milliseconds since the
 //! start of the run.

@@ -1,4 +1,4 @@
-//! The model of a cron schedule, by the rules of `docs/schedules.md`.
+//! The model of a cron schedule, by the rules of `docs/reference/schedules.md`.
 //!
 //! Every time of a schedule that is not paused fires once, is counted as skipped, or waits while the schedule
 //! shows a problem. The model does not predict when a blocked schedule tries again; it takes that from the

@@ -4,7 +4,14 @@ use bbq_harness::Cli;
 use bbq_harness::pages::{DocShell, block, blocks, page};
 
 /// Pages whose commands need only a server and run from top to bottom.
-const PAGES: [&str; 6] = ["queues", "flow-control", "schedules", "operations", "security", "performance"];
+const PAGES: [&str; 6] = [
+    "reference/queues",
+    "reference/flow-control",
+    "reference/schedules",
+    "reference/performance",
+    "operations/running",
+    "operations/security",
+];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_documented_commands_work() {

@@ -10,7 +10,7 @@ use bbq_harness::root;
 #[test]
 fn relative_links_resolve() {
     let pages = pages();
-    assert!(pages.len() >= 5, "README.md, CHANGELOG.md and docs/ were not found, only {pages:?}");
+    assert!(pages.contains(&root().join("docs/guides/retry.md")), "found only {pages:?}");
     let broken: Vec<_> = pages.iter().flat_map(|page| broken_links(page, &read(page))).collect();
     assert!(broken.is_empty(), "{}", broken.join("\n"));
 }
@@ -107,14 +107,21 @@ fn headings(text: &str) -> impl Iterator<Item = String> {
     text.lines().filter(|line| line.starts_with('#')).map(anchor)
 }
 
+/// The pages in the root, in `docs/` and in its folders.
 fn pages() -> Vec<PathBuf> {
-    [root().to_owned(), root().join("docs")]
-        .iter()
-        .filter_map(|directory| fs::read_dir(directory).ok())
-        .flatten()
-        .map(|entry| entry.expect("the repository can be read").path())
+    let docs = root().join("docs");
+    let folders = entries(&docs).into_iter().filter(|path| path.is_dir());
+    [root().to_owned(), docs.clone()]
+        .into_iter()
+        .chain(folders)
+        .flat_map(|directory| entries(&directory))
         .filter(|path| path.extension().is_some_and(|extension| extension == "md"))
         .collect()
+}
+
+fn entries(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).expect("the repository can be read");
+    entries.map(|entry| entry.expect("the repository can be read").path()).collect()
 }
 
 fn read(path: &Path) -> String {

@@ -251,7 +251,7 @@ async fn restored_schedules_treat_the_times_since_the_backup_as_missed() {
     assert_restored_schedules_miss_times(&Server::start().await, &[]).await;
 }
 
-/// Step 3 of "Moving a namespace" in `docs/scaling.md`.
+/// Step 3 of "Moving a namespace" in `docs/operations/scaling.md`.
 #[tokio::test(flavor = "multi_thread")]
 async fn schedules_move_to_a_new_cluster_with_their_namespace() {
     let server = Server::start().await;

@@ -357,7 +357,7 @@ async fn explain_names_the_memory_that_has_run_out() {
         scene.fail(receipts.to_vec(), &"e".repeat(1000)).await;
     }
     let figures = ["194,000 blocked messages", "37,000 failing keys"];
-    assert!(figures.iter().all(|figure| include_str!("../../../docs/memory.md").contains(figure)));
+    assert!(figures.iter().all(|figure| include_str!("../../../docs/operations/memory.md").contains(figure)));
     scene.expect(0, Reason::LookAhead, &figures).await;
     scene.connect("worker-1").await;
     scene

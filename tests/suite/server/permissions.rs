@@ -1,5 +1,5 @@
 //! Every kind of caller tries every method in the descriptors. The results must match the table in
-//! docs/security.md.
+//! docs/operations/security.md.
 
 use bbq_harness::authority::{CertificateAuthority, HOUR};
 use bbq_harness::issuer::JwtIssuer;
@@ -136,6 +136,10 @@ async fn each_call_needs_the_permission_that_the_security_page_names() {
     }
     let table: Vec<_> =
         rows.iter().map(|(needs, calls)| format!("| {needs} | {} |", calls.join(", "))).collect();
-    let page = page("docs/security.md");
-    assert!(table.iter().all(|row| page.contains(row)), "docs/security.md must have:\n{}", table.join("\n"));
+    let page = page("docs/operations/security.md");
+    assert!(
+        table.iter().all(|row| page.contains(row)),
+        "docs/operations/security.md must have:\n{}",
+        table.join("\n")
+    );
 }

@@ -1,4 +1,4 @@
-"""Calls to the server, with deadlines and retries; see "Errors" in docs/protocol.md.
+"""Calls to the server, with deadlines and retries; see "Errors" in docs/reference/protocol.md.
 
 A failed call is repeated until its deadline if the server asks for that, or after a transport failure.
 

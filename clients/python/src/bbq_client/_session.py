@@ -1,4 +1,4 @@
-"""A consumer's session on one queue; see docs/protocol.md.
+"""A consumer's session on one queue; see docs/reference/protocol.md.
 
 A Subscribe stream brings messages. Heartbeats settle them, renew their leases, carry their progress, and say
 how much more the consumer can take. `take` and `next_arrival` may be called from any thread: whoever removes

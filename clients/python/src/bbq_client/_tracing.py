@@ -1,4 +1,4 @@
-"""OpenTelemetry spans and context propagation; see "Tracing" in docs/protocol.md.
+"""OpenTelemetry spans and context propagation; see "Tracing" in docs/reference/protocol.md.
 
 Everything here is a no-op unless `opentelemetry-api` is installed and a tracer provider is set.
 Background work, such as extending leases, has no spans.

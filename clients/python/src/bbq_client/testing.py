@@ -1,4 +1,4 @@
-"""Helpers for testing code that uses BBQ. See docs/testing.md.
+"""Helpers for testing code that uses BBQ. See docs/guides/testing.md.
 
 A `RecordingDelivery` needs no server and records how it is settled. `run_handler` runs a handler on one, as a
 worker does. `EphemeralServer` starts a real server for integration tests.

@@ -20,13 +20,13 @@ pub async fn testing(context: &Context) -> Outcome {
 }
 
 fn the_page_shows_what_is_run() -> Outcome {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/testing.md"))?;
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guides/testing.md"))?;
     let blocks: Vec<_> =
         page.split("```rust\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
     expect_eq("the number of Rust blocks", blocks.len(), 2)?;
     for block in blocks {
         let is_run = include_str!("documented.rs").contains(&block.replace("#[tokio::test]\n", ""));
-        expect(is_run, "documented.rs lacks this block of docs/testing.md", &block)?;
+        expect(is_run, "documented.rs lacks this block of docs/guides/testing.md", &block)?;
     }
     Ok(())
 }

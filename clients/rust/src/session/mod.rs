@@ -1,5 +1,5 @@
 //! A consumer's session on one queue: a Subscribe stream that brings messages, and a Heartbeat that settles
-//! them, renews their leases and says how much more the consumer can take. See docs/protocol.md.
+//! them, renews their leases and says how much more the consumer can take. See docs/reference/protocol.md.
 //!
 //! `state` makes the decisions, and this module's task does the I/O.
 //!

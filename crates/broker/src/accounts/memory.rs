@@ -194,7 +194,7 @@ mod tests {
         }
     }
 
-    /// The table is in `docs/memory.md`.
+    /// The table is in `docs/operations/memory.md`.
     #[test]
     fn one_queue_can_block_the_documented_number_of_messages() {
         for (mebibytes, alone, at_least) in

@@ -1,4 +1,4 @@
-//! Lists, copies and damages the files of a data directory. docs/format.md describes their layout.
+//! Lists, copies and damages the files of a data directory. docs/internals/format.md describes their layout.
 
 use std::fs;
 use std::ops::Range;

@@ -226,7 +226,7 @@ async fn the_documented_ruby_worker_works() {
     let server = Server::start().await;
     server.run(&["queue", "create", "jobs"]).await.ok();
     server.run(&["publish", "jobs", "hello"]).await.ok();
-    let page = super::root().join("docs/other-languages.md");
+    let page = super::root().join("docs/guides/other-languages.md");
     let program = super::runner::blocks(&page, "<!-- test:worker ruby -->\n```").remove(0);
     let program = program.replace("6789", &server.address.port().to_string()).replace("bbq-data/", "");
     std::fs::write(server.data().join("main.rb"), program).unwrap();

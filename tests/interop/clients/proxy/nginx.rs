@@ -1,4 +1,4 @@
-//! nginx with the settings of docs/mesh.md, as a single process that touches no system directory.
+//! nginx with the settings of docs/operations/mesh.md, as a single process that touches no system directory.
 
 use bbq_harness::pages::tool;
 use tokio::process::Command;

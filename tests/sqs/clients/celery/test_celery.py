@@ -113,7 +113,7 @@ class Tls(CeleryTest):
     settings = ["sqs.listen=0.0.0.0:9324"]
 
     def test_the_documented_line_makes_a_worker_trust_the_authority(self):
-        line = re.search(r"`(import os, botocore.*?)`", (ROOT / "docs/sqs.md").read_text()).group(1)
+        line = re.search(r"`(import os, botocore.*?)`", (ROOT / "docs/guides/sqs.md").read_text()).group(1)
         with (self.directory / "tasks.py").open("a") as tasks:
             tasks.write(f'app.conf.broker_transport_options["is_secure"] = True\n{line}\n')
         self.environment["AWS_CA_BUNDLE"] = str(self.cluster.nodes[0].data / "ca.pem")

@@ -415,7 +415,7 @@ type PublishError struct {
 	Code int32 `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`
 	// The explanation, for people.
 	Message string `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
-	// As in `google.rpc.ErrorInfo`, such as `QUEUE_FULL`; see docs/errors.md.
+	// As in `google.rpc.ErrorInfo`, such as `QUEUE_FULL`; see docs/reference/errors.md.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	// As in `google.rpc.ErrorInfo`.
 	Metadata      map[string]string `protobuf:"bytes,4,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`

@@ -1,4 +1,4 @@
-"""A backend for Django's Tasks framework, and the command `manage.py bbq_worker`. See docs/django.md.
+"""A backend for Django's Tasks framework, and the command `manage.py bbq_worker`. See docs/guides/django.md.
 
 It needs Django 6. The rest of `bbq_client` does not import this package.
 """

@@ -1,4 +1,4 @@
-"""The messages and enums of the API, as protoc generates them; see docs/api.md.
+"""The messages and enums of the API, as protoc generates them; see docs/reference/api.md.
 
 They are registered under this package's name, so they do not clash with your own stubs of the API.
 """

@@ -3395,7 +3395,7 @@ export const PermissionSchema: GenEnum<Permission> = /*@__PURE__*/
 /**
  * The control plane: queues, topics, tokens, inspection and backups.
  *
- * Errors carry a `google.rpc.ErrorInfo` whose reasons are listed in docs/errors.md.
+ * Errors carry a `google.rpc.ErrorInfo` whose reasons are listed in docs/reference/errors.md.
  *
  * @generated from service bbq.v1.AdminService
  */

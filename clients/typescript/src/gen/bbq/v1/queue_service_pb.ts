@@ -187,7 +187,7 @@ export type PublishError = Message<"bbq.v1.PublishError"> & {
   message: string;
 
   /**
-   * As in `google.rpc.ErrorInfo`, such as `QUEUE_FULL`; see docs/errors.md.
+   * As in `google.rpc.ErrorInfo`, such as `QUEUE_FULL`; see docs/reference/errors.md.
    *
    * @generated from field: string reason = 3;
    */
@@ -1123,7 +1123,7 @@ export const CancelResultSchema: GenEnum<CancelResult> = /*@__PURE__*/
 /**
  * The data plane, for producers and consumers.
  *
- * Errors carry a `google.rpc.ErrorInfo` whose reasons are listed in docs/errors.md. Any call that names a
+ * Errors carry a `google.rpc.ErrorInfo` whose reasons are listed in docs/reference/errors.md. Any call that names a
  * queue can fail with NOT_FOUND (QUEUE_NOT_FOUND) or PERMISSION_DENIED (PERMISSION_MISSING).
  *
  * @generated from service bbq.v1.QueueService

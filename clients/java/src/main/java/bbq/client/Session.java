@@ -46,7 +46,7 @@ import java.util.concurrent.atomic.AtomicLong;
 
 /**
  * A consumer's session on one queue: a Subscribe stream that brings messages, and a Heartbeat that settles
- * them, renews their leases and says how much more the consumer can take. See docs/protocol.md.
+ * them, renews their leases and says how much more the consumer can take. See docs/reference/protocol.md.
  *
  * <p>Invariants: one heartbeat is in flight, and a settlement stays pending until a heartbeat with it is
  * answered. A message starts only while the last renewal is known to be in effect. Only the server

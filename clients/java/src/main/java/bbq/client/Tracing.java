@@ -9,7 +9,7 @@ import java.util.function.Supplier;
 /**
  * The client's tracing hooks. This base class does nothing; {@link OpenTelemetryTracing} replaces it if the
  * OpenTelemetry API is on the class path. Background work, such as extending leases, is not traced. See
- * "Tracing" in docs/protocol.md.
+ * "Tracing" in docs/reference/protocol.md.
  */
 class Tracing {
   static final Tracing TRACING = load();

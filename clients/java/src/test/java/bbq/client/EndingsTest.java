@@ -135,7 +135,7 @@ class EndingsTest {
   @Test
   void theExamplesOfTheTestingGuideAreThoseThatTheRunnerExecutes() throws IOException {
     String executed = squeezed(Files.readString(Path.of("src/test/java/bbq/conformance/Guide.java")));
-    String guide = Files.readString(Path.of("../../docs/testing.md"));
+    String guide = Files.readString(Path.of("../../docs/guides/testing.md"));
     List<String> blocks = Pattern.compile("```java\n(.*?)```", Pattern.DOTALL).matcher(guide).results()
         .map(block -> block.group(1)).toList();
     assertEquals(2, blocks.size());

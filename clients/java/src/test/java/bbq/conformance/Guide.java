@@ -11,7 +11,7 @@ import bbq.client.testing.TestServer;
 import java.time.Duration;
 import java.util.function.Consumer;
 
-/** The examples of docs/testing.md. The scenario {@code testing} runs them, and a unit test compares them. */
+/** The examples of docs/guides/testing.md. The scenario {@code testing} runs them, and a unit test compares them. */
 final class Guide {
   private Guide() {}
 
