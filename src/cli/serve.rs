@@ -81,7 +81,7 @@ impl Serve {
             notify_systemd();
         };
         let served = server::run(config, sources, join_token, announce).await;
-        served.map_err(|error| server::with_damage_advice(error, &data_dir))
+        served.map_err(|error| server::with_advice(error, &data_dir))
     }
 
     /// The overrides from the flags. A dedicated flag such as `--listen` wins over `--set`.

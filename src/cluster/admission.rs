@@ -162,8 +162,7 @@ async fn commit_join(
 pub(super) async fn answer_peer(cluster: Arc<Cluster>, remote: RemoteNode, sealed: Sealed) -> Option<Sealed> {
     let members = &cluster.peers.members;
     let settings = &cluster.context.config.cluster;
-    let own_key = members.membership().map_or_else(|| cluster.first_key.clone(), |own| own.key);
-    let keys = Keys { asking: remote.public_key.clone(), answering: own_key.public_key() };
+    let keys = Keys { asking: remote.public_key.clone(), answering: cluster.node_key().public_key() };
     let opened = Secret::load(settings).await.and_then(|secret| {
         let request: PeerRequest = secret.open(Direction::Request, &keys, &sealed)?;
         Ok((secret, request))

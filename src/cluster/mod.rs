@@ -138,6 +138,11 @@ impl Cluster {
         })
     }
 
+    /// The key with which this server answers other nodes.
+    fn node_key(&self) -> NodeKey {
+        self.peers.members.membership().map_or_else(|| self.first_key.clone(), |own| own.key)
+    }
+
     /// Ends the forwarded calls, so that they do not delay shutdown.
     pub fn stop_forwarding(&self) {
         if let Route::Forward(forwarder) = &*self.route.borrow() {

@@ -110,17 +110,16 @@ impl NodeHandler for InboundNodes {
     fn key(&self) -> Option<NodeKey> {
         let members = &self.0.peers.members;
         let admits_peers = self.0.context.config.cluster.secret_file.is_some();
-        let first_key = || admits_peers.then(|| self.0.first_key.clone());
-        let key = members.membership().map(|membership| membership.key).or_else(first_key);
-        if key.is_none() {
+        if members.membership().is_none() && !admits_peers {
             members.log.warn_rarely(
                 "a cluster's node expects a member at this address, but this server is standalone. If it \
                  was that member and has lost its data directory, stop it, remove the member \
                  (`bbq cluster remove`), and let it join again with an empty data directory. With \
                  cluster.peers, a node does that by itself",
             );
+            return None;
         }
-        key
+        Some(self.0.node_key())
     }
 
     fn on_dialed(&self, server_name: &str) {

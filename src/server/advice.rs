@@ -1,12 +1,15 @@
-//! The remedy for a damaged data directory, which depends on whether other nodes have its data.
+//! The remedy for an unusable data directory. For damage, it depends on whether other nodes have the data.
 //!
 //! The store's errors name only the file and the fault. `bbq serve` and `bbq check` add the remedy from here.
 //!
 //! Invariant: a member of a cluster is never told to restore a backup. It would serve old data on its own.
 
+use std::io;
 use std::path::Path;
 
 use bbq_broker::Stopped;
+use rustix::io::Errno;
+use rustix::process::{getegid, geteuid};
 
 use crate::cluster::{self, Membership};
 
@@ -59,11 +62,40 @@ impl DirectoryOwner {
     }
 }
 
-/// Appends the remedy to the error that ended the server in `directory`, if that is damage. Blocks.
+/// Appends the remedy to the error that ended the server in `directory`, if that is damaged or belongs to
+/// another user. Blocks.
 #[must_use]
-pub fn with_damage_advice(error: anyhow::Error, directory: &Path) -> anyhow::Error {
-    if !cluster::is_damage(&error) && !matches!(error.downcast_ref(), Some(Stopped::Damaged(_))) {
-        return error;
+pub fn with_advice(error: anyhow::Error, directory: &Path) -> anyhow::Error {
+    if cluster::is_damage(&error) || matches!(error.downcast_ref(), Some(Stopped::Damaged(_))) {
+        return anyhow::anyhow!("{error:#}; {}", DirectoryOwner::of(directory).damage_advice());
     }
-    anyhow::anyhow!("{error:#}; {}", DirectoryOwner::of(directory).damage_advice())
+    // The text is searched because sled and the store put the cause into their messages.
+    let text = format!("{error:#}");
+    let directory = directory.display().to_string();
+    if text.contains(&directory) && text.contains(&io::Error::from(Errno::ACCESS).to_string()) {
+        let owner = format!("{}:{}", geteuid().as_raw(), getegid().as_raw());
+        return anyhow::anyhow!(
+            "{text}; the data directory must belong to the server's user. As root, run `mkdir -p {directory} \
+             && chown -R {owner} {directory}`; for a container, run it on the host's path of the volume"
+        );
+    }
+    error
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn advice_for(path: &str, errno: Errno) -> String {
+        let error = bbq_store::OpenError::Io { action: "open", path: path.into(), error: errno.into() };
+        with_advice(error.into(), Path::new("/data")).to_string()
+    }
+
+    #[test]
+    fn only_a_forbidden_data_directory_is_answered_with_chown() {
+        let chown = format!("chown -R {}:{} /data`", geteuid().as_raw(), getegid().as_raw());
+        assert!(advice_for("/data/LOCK", Errno::ACCESS).contains(&chown));
+        assert!(!advice_for("/etc/bbq/key.pem", Errno::ACCESS).contains("chown"));
+        assert!(!advice_for("/data/LOCK", Errno::NOSPC).contains("chown"));
+    }
 }

@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use admin_token::AdminTokenIssuer;
 pub use admin_token::request_admin_token;
-pub use advice::{DirectoryOwner, with_damage_advice};
+pub use advice::{DirectoryOwner, with_advice};
 use anyhow::Context as _;
 use bbq_api::local::LocalClient;
 use bbq_auth::Authenticator;

@@ -243,7 +243,8 @@ reasons! {
     ClusterBusy = "CLUSTER_BUSY", Unavailable, Unknown, Some(500), [],
         "Another cluster change is in progress, or this one did not complete." => "Retry after the delay.";
     StoreBehind = "STORE_BEHIND", Unavailable, No, Some(500), [],
-        "Checkpoints are not keeping up with writes." => "Retry after the delay.";
+        "The server cannot write this now: checkpoints are behind, or a node with more disk space is taking over."
+            => "Retry after the delay.";
     StoreFailed = "STORE_FAILED", Unavailable, Unknown, Some(500), [],
         "The disk failed and the server is exiting."
             => "Retry if the call is idempotent.";

@@ -108,12 +108,13 @@ impl SharedLimit {
         reason: Reason::TooManyCalls,
         resource: "calls in flight",
         setting: "memory",
-        advice: "wait for some to finish, or raise `memory`",
+        advice: "wait for some to finish, use several token names, or, on a small server, raise `memory`",
     };
     /// Streams and long polls.
     pub const STREAMS: Self = Self {
         resource: "streams and long polls",
-        advice: "close some, let each take more messages at a time, or raise `memory`",
+        advice: "close some, let each take more messages at a time, use several token names, or, on a small \
+                 server, raise `memory`",
         ..Self::CALLS
     };
     /// The consumers on one connection.
@@ -127,9 +128,9 @@ impl SharedLimit {
     pub const CONNECTIONS: Self = Self {
         reason: Reason::TooManyConnections,
         resource: "connections",
-        setting: "memory",
-        advice: "close some connections, send more calls over each connection, or raise `memory` and, for TCP, \
-                 the limit on open files",
+        setting: "a limit of the listener",
+        advice: "close some, share one client in each process, or use several token names. For gRPC and SQS, \
+                 you can also raise `memory` and, for TCP, the limit on open files",
     };
     /// Buffered request bytes.
     pub const UPLOADS: Self = Self {

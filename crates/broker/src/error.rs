@@ -104,7 +104,7 @@ pub enum BrokerError {
     Settings(SettingsError),
     /// Temporary backpressure: the store has too much to write, or leadership is moving away from a full
     /// disk.
-    #[error("the store is behind on its writes; try again in a moment")]
+    #[error("the store cannot take this write now; try again in a moment")]
     StoreBehind,
     /// `free` and `needed` are in bytes.
     #[error(
@@ -318,7 +318,8 @@ pub enum BrokerError {
     /// `owner` is the name of the caller's access token.
     #[error(
         "token {owner} has {producers} producers that published within the last 10 minutes, and cannot have \
-         more; reuse one client for many calls, leave producer_id unset, or raise the server's `memory`"
+         more; reuse one client for many calls, leave producer_id unset, or, on a small server, raise \
+         `memory`"
     )]
     TooManyProducers { owner: String, producers: usize },
     #[error("the server is shutting down; connect again in a moment")]

@@ -45,6 +45,9 @@ impl BackupArgs {
 
     async fn download(&self, client: &Client, stop: &CancellationToken) -> Result<BackupInfo> {
         let path = &self.file;
+        if path == Path::new("-") {
+            bail!("a backup can't go to standard output, because it is verified once written; name a file");
+        }
         if fs::symlink_metadata(path).is_ok() {
             bail!("{} already exists; specify another file, or remove it first", path.display());
         }

@@ -175,6 +175,8 @@ async fn a_failed_backup_leaves_no_file() {
     let file = directory.path().join("b");
     let missing = server.run(&["backup", directory.path().join("no/b").to_str().unwrap()]).await.error_line();
     assert!(missing.contains("cannot create"), "{missing}");
+    let piped = server.cli(&["backup", "-"]).current_dir(directory.path()).run().await.error_line();
+    assert!(piped.contains("name a file"), "{piped}");
     server.kill().await;
     let mut backup = server.cli(&["backup", file.to_str().unwrap()]).spawn();
     backup.signal(Signal::TERM);
