@@ -13,7 +13,7 @@ const HEADER: &str = "\
 
 An error has a gRPC code, a human-readable message, and a `google.rpc.ErrorInfo` with the domain `bbq.v1` and
 one of the reasons below. Reasons are stable, so branch on them and not on the message.
-[The protocol](protocol.md#errors) says when to repeat a call.
+[The protocol](protocol.md#errors) says when to repeat a call, and [Limits](limits.md) has the figure behind each limit.
 
 `ErrorInfo.metadata` always has `applied`: `no` if the call certainly changed nothing, otherwise `unknown`. Read
 it from the error, because a call that works in steps, such as Redrive, reports `unknown` with any reason.

@@ -3,6 +3,7 @@
 //! Such a test fails if its page is stale. With `UPDATE_DOCS=1` it rewrites the page instead.
 
 mod errors;
+mod limits;
 mod metrics;
 
 use std::fs;

@@ -198,6 +198,31 @@ impl CallPools {
     }
 }
 
+/// How many calls of each kind a caller gets who has no other calls, and the server to itself.
+#[cfg(test)]
+pub(crate) struct LoneCalls {
+    pub(crate) streams: u64,
+    pub(crate) unary: u64,
+    pub(crate) settling: u64,
+}
+
+#[cfg(test)]
+impl LoneCalls {
+    /// Takes calls from pools of `total` calls until one is refused.
+    pub(crate) fn measure(total: usize) -> Self {
+        let count = |acquire: fn(&CallPools, &Owner) -> Result<Permit<Owner>, ShareExhausted>| {
+            let pools = CallPools::new(total as u64, 0);
+            let permits: Vec<_> = std::iter::from_fn(|| acquire(&pools, &Owner::UnixSocket).ok()).collect();
+            permits.len() as u64
+        };
+        Self {
+            streams: count(|pools, owner| pools.streams.try_acquire(owner, 1)),
+            unary: count(CallPools::acquire_unary),
+            settling: count(CallPools::acquire_settling),
+        }
+    }
+}
+
 /// The permits that a call with a token holds until its response ends.
 pub struct Permits {
     _quota: Option<Permit<Owner>>,

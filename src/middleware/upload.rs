@@ -106,6 +106,12 @@ impl UploadLayer {
     pub fn pressure(&self) -> &MemoryPressure {
         &self.0.pressure
     }
+
+    /// The memory for the large requests of all callers, in bytes.
+    #[cfg(test)]
+    pub(crate) fn large_request_bytes(&self) -> u64 {
+        self.0.main.usage(&Owner::UnixSocket).limit
+    }
 }
 
 impl<S> Layer<S> for UploadLayer {

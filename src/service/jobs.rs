@@ -29,7 +29,7 @@ const RETRY_AFTER: Duration = Duration::seconds(1);
 
 /// The `GetMessage` calls that are waiting.
 #[derive(Clone)]
-pub(super) struct WaitingCalls {
+pub(crate) struct WaitingCalls {
     by_token: FairSemaphore<Arc<str>>,
     by_connection: FairSemaphore<Arc<str>>,
 }
@@ -37,11 +37,17 @@ pub(super) struct WaitingCalls {
 impl WaitingCalls {
     /// `calls` is the limit on all calls. A lone token's waiting calls may take a quarter of it, which leaves an
     /// eighth for its streams.
-    pub(super) fn new(calls: usize) -> Self {
+    pub(crate) fn new(calls: usize) -> Self {
         Self {
             by_token: FairSemaphore::new(FairShare::new(calls as u64 / 2)),
             by_connection: FairSemaphore::new(FairShare::default()),
         }
+    }
+
+    /// How many calls of all tokens may wait.
+    #[cfg(test)]
+    pub(crate) fn limit(&self) -> u64 {
+        self.by_token.usage(&"".into()).limit
     }
 
     fn admit(&self, caller: &Caller) -> Option<[Permit<Arc<str>>; 2]> {

@@ -45,6 +45,8 @@ use bbq_transport::body;
 use bbq_types::FairShare;
 pub use caller::{Caller, NAMESPACE_HEADER, Principal, TokenGrant};
 pub use cluster::{ClusterControl, ClusterError, ClusterReply, ClusterServer, RotationStep};
+#[cfg(test)]
+pub(crate) use jobs::WaitingCalls;
 use proto::admin_service_server::AdminServiceServer;
 use proto::queue_service_server::QueueServiceServer;
 pub use response::attach_guards;

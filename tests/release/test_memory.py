@@ -1,4 +1,4 @@
-"""Fills a server with each amount in the table of docs/operations/memory.md."""
+"""Fills a server with the leases and the queues that docs/reference/limits.md promises."""
 
 import asyncio
 import re
@@ -8,6 +8,7 @@ from bbq_client import AsyncClient, Profile, proto
 from conftest import ROOT
 
 BATCH = 200
+BUDGETS = ["128MiB", "256MiB", "1GiB"]
 
 
 async def leases(client, numbers):
@@ -24,13 +25,20 @@ async def queues(client, numbers):
 
 
 def documented_amounts():
-    lines = re.findall(r"^\| .*", (ROOT / "docs/operations/memory.md").read_text(), re.MULTILINE)
-    budgets, *rows = [re.sub("[ ,]", "", line).split("|")[2:-1] for line in lines]
-    for add, row in zip((leases, queues), rows, strict=True):
-        yield from ((add, budget, int(amount)) for budget, amount in zip(budgets, row, strict=True))
+    """A table's header has two budgets, and each row has an amount for both."""
+    adders = {"leased messages": leases, "queues": queues}
+    amounts = {}
+    for line in re.findall(r"^\| (.*) \|$", (ROOT / "docs/reference/limits.md").read_text(), re.MULTILINE):
+        name, _scope, *cells = line.split(" | ")
+        values = [re.sub("[ ,]", "", cell) for cell in cells[:2]]
+        if name == "limit":
+            budgets = values
+        elif name in adders:
+            amounts |= {(adders[name], budget): int(value) for budget, value in zip(budgets, values, strict=True)}
+    return [(add, budget, amounts[add, budget]) for add in adders.values() for budget in BUDGETS]
 
 
-@pytest.mark.parametrize(("add", "budget", "amount"), list(documented_amounts()))
+@pytest.mark.parametrize(("add", "budget", "amount"), documented_amounts())
 def test_a_budget_holds_its_documented_amount(shell, add, budget, amount):
     shell.serve(f"bbq serve --memory {budget}")
     shell.run("bbq queue create jobs")

@@ -57,7 +57,7 @@ mod task;
 mod types;
 mod waits;
 
-pub use accounts::{Capacity, Exceeded, Limit, Pool};
+pub use accounts::{Capacity, Exceeded, Limit, LoneNamespace, Pool};
 pub use activity::Activity;
 pub use admin::consumers::{ConsumerPosition, ConsumerView};
 pub use admin::explain::{BlockedReason, DelayCause, ExplainTarget, RouteExplanation, UnroutableTopic};

@@ -136,4 +136,10 @@ impl BrokerSettings {
         self.state_bytes = budget.state();
         cap(&mut self.paging_threshold_bytes, budget.state() / 6);
     }
+
+    /// The part of `state_bytes` that access tokens may take.
+    #[must_use]
+    pub fn token_bytes_max(&self) -> u64 {
+        self.state_bytes / 4
+    }
 }

@@ -357,7 +357,10 @@ async fn explain_names_the_memory_that_has_run_out() {
         scene.fail(receipts.to_vec(), &"e".repeat(1000)).await;
     }
     let figures = ["194,000 blocked messages", "37,000 failing keys"];
-    assert!(figures.iter().all(|figure| include_str!("../../../docs/operations/memory.md").contains(figure)));
+    for (amount, name) in figures.map(|figure| figure.split_once(' ').unwrap()) {
+        let row = format!("| {name} | queue | {amount} |");
+        assert!(include_str!("../../../docs/reference/limits.md").contains(&row), "{row}");
+    }
     scene.expect(0, Reason::LookAhead, &figures).await;
     scene.connect("worker-1").await;
     scene

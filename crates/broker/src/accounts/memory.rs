@@ -162,6 +162,36 @@ impl Pools {
     }
 }
 
+/// The memory that a namespace gets which has the server to itself. `docs/reference/limits.md` is generated from it.
+#[derive(Clone, Copy, Debug)]
+pub struct LoneNamespace(Pools);
+
+impl LoneNamespace {
+    #[must_use]
+    pub fn new(settings: &BrokerSettings) -> Self {
+        Self(Pools::new(settings))
+    }
+
+    /// Its share of `pool` while the other pools are empty.
+    #[must_use]
+    pub fn share(&self, pool: Pool) -> u64 {
+        self.0.remaining(pool, 0)
+    }
+
+    /// Its share of `pool` while the other pools are full.
+    #[must_use]
+    pub fn reserved_share(&self, pool: Pool) -> u64 {
+        let used = PoolBytes::from_fn(|other| if other == pool { 0 } else { self.0.total });
+        Pools { used, ..self.0 }.remaining(pool, 0)
+    }
+
+    /// The memory for the retained results of all callers.
+    #[must_use]
+    pub fn retained_results_limit(&self) -> u64 {
+        self.0.retained_results_limit()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use bbq_types::{MemoryBudget, remaining_queue_share};
@@ -194,7 +224,7 @@ mod tests {
         }
     }
 
-    /// The table is in `docs/operations/memory.md`.
+    /// `docs/reference/limits.md` follows the code. This test keeps its figures from falling unnoticed.
     #[test]
     fn one_queue_can_block_the_documented_number_of_messages() {
         for (mebibytes, alone, at_least) in

@@ -28,7 +28,7 @@ pub(crate) use self::disk::Disk;
 use self::disk::Growth;
 pub(crate) use self::limit::format_mebibytes;
 pub use self::limit::{Exceeded, Limit};
-pub use self::memory::Pool;
+pub use self::memory::{LoneNamespace, Pool};
 use self::memory::{PoolBytes, Pools};
 use crate::settings::BrokerSettings;
 

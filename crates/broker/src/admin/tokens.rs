@@ -18,7 +18,7 @@ pub(crate) fn change(
     changes: Vec<RowChange>,
     reply: Reply<()>,
 ) -> Outgoing {
-    let limit = state.settings().state_bytes / 4;
+    let limit = state.settings().token_bytes_max();
     let tokens = state.engine().rows(RowKind::Token);
     let is_new = |change: &RowChange| change.value.is_some() && tokens.get(&change.key.name).is_none();
     if state.engine().rows_memory_bytes(RowKind::Token) >= limit && changes.iter().all(is_new) {
