@@ -1,7 +1,8 @@
 """BBQ beside the job queues of Node.js, Python and Go, as applications use them.
 
-`make bench-applications` builds the programs and runs this. It exits with 1 if a run failed or a mix missed its goal;
-the page is written anyway, and says so.
+`make bench-applications` builds the programs and runs this. Without flags it measures the rows and columns of the
+README's table once, in about 12 minutes. It exits with 1 if a run failed or a mix missed its goal; the page is written
+anyway, and says so.
 """
 
 import argparse
@@ -24,6 +25,7 @@ from servers import Servers
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGE = ROOT / "docs/reference/benchmarks-applications.md"
+MIXED_PAGE = ROOT / "docs/reference/benchmarks-mixed-jobs.md"
 
 
 def parse_flags():
@@ -34,39 +36,53 @@ def parse_flags():
     flag = parser.add_argument
     flag("--bbq", type=path, default=ROOT / "target/packages/bbq", help="the server (default: that of `make release`)")
     flag("--programs", type=path, default=ROOT / "target/applications", help="where benches/applications/install built")
-    flag("--part", choices=["throughput", "mixed"], help="only the jobs a second, or only the mixes of fast and slow jobs")
-    flag("--rounds", type=int, default=5, help="how often the rows' throughput is measured in turn (default: 5)")
-    flag("--seconds", type=float, default=0.8, help="about how long a run measures, after its warm-up (default: %(default)s)")
+    flag("--seconds", type=float, default=30, help="about how long a run measures (default: %(default)s)")
+    flag("--rounds", type=int, default=1, help="how often the rows are measured in turn (default: %(default)s)")
+    flag("--concurrency", type=int, nargs="+", choices=throughput.CONCURRENCIES, default=[8], help="a worker's slots (default: 8)")
+    flag("--peer-defaults", action="store_true", help="also measure each peer with its default settings")
+    flag("--mixed", action="store_true", help="instead of jobs a second, measure waits in mixes of fast and slow jobs")
     flag("--only", type=lambda text: text.split(","), default=[], help="only these rows, such as go or node/bbq,celery/tuned")
     flag("--dir", type=path, help="where the servers keep their data, on a real disk (default: the temporary directory)")
-    flag("--out", type=path, default=PAGE, help="the page; docs/reference/benchmarks-applications.md, the default, needs a known commit")
+    flag("--out", type=path, help=f"the page (default: {PAGE.name} or {MIXED_PAGE.name} in docs/reference, if the build is known)")
     flags = parser.parse_args()
+    flags.out = flags.out or (MIXED_PAGE if flags.mixed else PAGE)
+    flags.concurrency = sorted(set(flags.concurrency))
     if flags.rounds < 1 or flags.seconds <= 0:
         parser.error("--rounds and --seconds must be positive")
+    if flags.mixed:
+        rows = [row for row in ROWS if row.is_bbq]
+    else:
+        rows = [row for row in ROWS if row.is_bbq or row.settings == "tuned" or flags.peer_defaults]
     for selector in flags.only:
-        if not any(row.is_selected_by([selector]) for row in ROWS):
-            parser.error(f"{selector} matches none of {', '.join(row.name for row in ROWS)}")
-    return flags
+        if not any(row.is_selected_by([selector]) for row in rows):
+            parser.error(f"{selector} matches none of {', '.join(row.name for row in rows)}")
+    return flags, [row for row in rows if row.is_selected_by(flags.only)]
 
 
-def find_commit(flags, rows):
-    """The commit of the checkout, the server and the programs. Without one, docs/ is not written."""
-    checked = subprocess.run([ROOT / "tools/provenance", "check", flags.bbq], capture_output=True, text=True)
-    commit, problem = checked.stdout.strip(), checked.stderr.strip()
-    if checked.returncode == 0:
+def find_build(flags, rows):
+    """The `page.Build` of the server and the programs, or None if it is unknown. Then docs/ is not written."""
+
+    def provenance(question):
+        answer = subprocess.run([ROOT / "tools/provenance", question, flags.bbq], capture_output=True, text=True)
+        if answer.returncode != 0:
+            raise Failure(answer.stderr.strip())
+        return answer.stdout.strip()
+
+    try:
+        commit = provenance("check")
         stamps = {flags.programs / row.language / "commit" for row in rows}
-        if all(stamp.exists() and stamp.read_text().strip() == commit for stamp in stamps):
-            return commit
-        problem = f"the programs were not built from {commit[:8]}; run benches/applications/install again"
-    if flags.out == PAGE:
-        sys.exit(f"{problem}\nTo measure anyway, write a page that names no commit: --out FILE")
-    return None
+        if not all(stamp.exists() and stamp.read_text().strip() == commit for stamp in stamps):
+            raise Failure(f"the programs were not built from {commit[:8]}; run benches/applications/install again")
+        return page.Build(commit, provenance("build"))
+    except Failure as problem:
+        if flags.out in (PAGE, MIXED_PAGE):
+            sys.exit(f"{problem}\nTo measure anyway, write a page that names no build: --out FILE")
+        return None
 
 
 def main():
-    flags = parse_flags()
-    rows = [row for row in ROWS if row.is_selected_by(flags.only) and (row.is_bbq or flags.part != "mixed")]
-    commit = find_commit(flags, rows)
+    flags, rows = parse_flags()
+    build = find_build(flags, rows)
     # Servers and clients would take settings from these variables.
     for name in [name for name in os.environ if name.startswith("BBQ_")]:
         del os.environ[name]
@@ -74,7 +90,7 @@ def main():
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     adopt_orphans()
     results = page.Results()
-    rates, waits, failures = results.rates, results.waits, results.failures
+    runs, waits, failures = results.runs, results.waits, results.failures
 
     with tempfile.TemporaryDirectory(prefix="bbq-applications-", dir=flags.dir) as scratch:
         machine = page.describe_machine(scratch)
@@ -95,22 +111,23 @@ def main():
             results.noise.append(max(others_cpu_s() - others_before, 0) / took / os.cpu_count())
             print(f"  ({took:.1f} s; other programs used {results.noise[-1]:.0%} of the CPU)", flush=True)
 
-        if flags.part != "mixed":
-            rates.update({row: {case: [] for case in throughput.CASES} for row in rows})
-            print(f"jobs a second: publish, then workers of concurrency {throughput.CONCURRENCIES}")
-            for number in range(1, flags.rounds + 1):
-                for row in rows if number % 2 else reversed(rows):
-                    with run(row, f"round {number}") as start_program:
-                        throughput.measure(row, rates[row], start_program, flags.seconds)
-                        print(*(f"{runs[-1]:9,.0f}" for runs in rates[row].values()), end="")
-        if flags.part != "throughput" and (bbq_rows := [row for row in rows if row.is_bbq]):
+        if flags.mixed:
             print("ms that a job waited while a slot was free (while a worker was not full), for each mix")
-            for row in bbq_rows:
+            for row in rows:
                 with run(row, "mixed") as start_program:
                     waits[row] = mixed.measure(start_program)
                     print(*(f"{mix.slot_free_ms:5.0f} ({mix.worker_not_full_ms:.0f})" for mix in waits[row].values()), end="")
+        else:
+            runs.update({row: {case: [] for case in ["publish", *flags.concurrency]} for row in rows})
+            print(f"jobs a second: publish, then workers of concurrency {flags.concurrency}")
+            for number in range(1, flags.rounds + 1):
+                for row in rows if number % 2 else reversed(rows):
+                    with run(row, f"round {number}") as start_program:
+                        for case, result in throughput.measure(row, flags.concurrency, start_program, flags.seconds):
+                            runs[row][case].append(result)
+                            print(f"{result.rate:9,.0f} for {result.seconds:4.1f} s", end="", flush=True)
 
-    flags.out.write_text(page.render(results, flags=flags, commit=commit, rows=rows, servers=servers, machine=machine))
+    flags.out.write_text(page.render(results, flags=flags, build=build, rows=rows, servers=servers, machine=machine))
     print(f"wrote {flags.out}")
     if failures:
         sys.exit(f"{len(failures)} runs failed")

@@ -24,10 +24,18 @@ SERVERS = {"bbq": "BBQ", "redis": "Redis", "postgres": "PostgreSQL"}
 NOISE_MAX = 0.1
 
 
+@dataclass(frozen=True)
+class Build:
+    #: Of the server and the clients.
+    commit: str
+    #: The command that built the server, such as `make release`.
+    command: str
+
+
 @dataclass
 class Results:
-    #: By row and case: the jobs a second of each round.
-    rates: dict = field(default_factory=dict)
+    #: By row and case: the `throughput.Run` of each round.
+    runs: dict = field(default_factory=dict)
     #: By row and mix: its `mixed.Waits`.
     waits: dict = field(default_factory=dict)
     failures: list = field(default_factory=list)
@@ -85,24 +93,49 @@ def table(header, lines, figures=True):
     return "\n".join("| " + " | ".join(cells) + " |" for cells in [header, rule, *lines])
 
 
-def throughput_section(language, rates):
-    rows = [row for row in rates if row.language == language]
-    tuned = [row for row in rows if row.settings == "tuned"]
+def span(values, text):
+    """The lowest and the highest value, or one if they read the same."""
+    return "–".join(dict.fromkeys([text(min(values)), text(max(values))]))
+
+
+def throughput_section(language, runs, flags):
+    rows = [row for row in runs if row.language == language]
+
+    def median(row, case):
+        return statistics.median(run.rate for run in runs[row][case])
 
     def cells(row, case):
-        runs = rates[row][case]
-        if not runs:
-            return ["failed", ""]
-        median = statistics.median(runs)
-        best = max((statistics.median(rates[peer][case]) for peer in tuned if rates[peer][case]), default=0)
-        spread = f"**{figure(median)}** ({figure(min(runs))}–{figure(max(runs))})"
-        return [spread, f"{median / best:.2f}" if best else ""]
+        own = runs[row][case]
+        if not own:
+            return ["failed", "", ""]
+        rate = f"**{figure(median(row, case))}**"
+        if flags.rounds > 1:
+            rate += f" ({span([run.rate for run in own], figure)})"
+        peers = [median(peer, case) for peer in rows if peer.settings == "tuned" and runs[peer][case]]
+        ratio = f"{median(row, case) / max(peers):.2f}" if peers else ""
+        jobs = span([run.jobs for run in own], figure)
+        seconds = span([run.seconds for run in own], "{:.1f}".format)
+        return [rate, ratio, f"{jobs} jobs in {seconds} s"]
 
-    titles = [f"publish from {throughput.TASKS} tasks"]
-    titles += [f"worker, concurrency {concurrency}" for concurrency in throughput.CONCURRENCIES]
-    header = ["jobs a second", *(cell for title in titles for cell in (title, "×"))]
-    lines = [[row.label, *(cell for case in throughput.CASES for cell in cells(row, case))] for row in rows]
+    titles = {"publish": f"publish from {throughput.TASKS} tasks"}
+    titles |= {concurrency: f"worker with {concurrency} slots" for concurrency in flags.concurrency}
+    header = ["jobs a second", *(cell for title in titles.values() for cell in (title, "×", "measured"))]
+    lines = [[row.label, *(cell for case in titles for cell in cells(row, case))] for row in rows]
     return f"## {LANGUAGES[language]}\n\n{table(header, lines)}"
+
+
+def legend(flags):
+    if flags.rounds == 1:
+        figures = (
+            "**Each figure comes from a single run**, so this page can't show how much it varies. "
+            "Don't rely on a small difference. `--rounds` repeats the runs."
+        )
+    else:
+        figures = f"Each figure is the **median** (lowest–highest) of {flags.rounds} alternating runs. Where ranges overlap, call it a tie."
+    peers = 'A "tuned" peer has its best documented settings at BBQ\'s durability.'
+    if flags.peer_defaults:
+        peers += ' The rows with "defaults" change nothing in the peer or its server.'
+    return f"{figures}\n\n{peers} × compares with the fastest tuned peer in that column. Servers and clients share the machine's cores."
 
 
 def mixed_section(waits):
@@ -112,9 +145,7 @@ def mixed_section(waits):
 
     header = ["ms", *(LANGUAGES[row.language] + row.label.removeprefix("BBQ") for row in waits)]
     lines = [[name, *(cell(results[name]) for results in waits.values())] for name in mixed.MIXES]
-    return f"""## Jobs of 1 ms, 100 ms and 10 s
-
-{mixed.WORKERS} BBQ worker processes with default settings ({mixed.SLOTS} slots each) share a queue. The **first figure** is the longest time for which \
+    return f"""{mixed.WORKERS} BBQ worker processes with default settings ({mixed.SLOTS} slots each) share a queue. The **first figure** is the longest time for which \
 a published job had not started while a slot stayed free, in one run after a warm-up. The goal is {mixed.GOAL_MS} ms at most.
 A handler counts as taking the slot of its worker that has been free longest. The figure in parentheses is stricter: the longest time for which a job \
 waited while one worker never had all slots taken at once. It also grows when a worker keeps starting 1 ms jobs but lacks CPU time.
@@ -123,18 +154,29 @@ waited while one worker never had all slots taken at once. It also grows when a 
 
 
 def method_section(flags):
+    durability = "BBQ, River and the tuned rows fsync a job before they confirm it, and ack it after its handler."
+    if flags.peer_defaults:
+        durability += ' Redis by default only writes occasional snapshots, so a crash loses confirmed jobs in the rows that say "no fsync".'
     return f"""## How we measure
 
-- **Jobs** are 200 bytes: an id and random text. The peers add their own envelope. Both Python peers parse Redis's replies with hiredis, also in the rows with defaults.
-- **Publish.** One process has {throughput.TASKS} tasks, goroutines or threads. Each publishes one job and waits for its confirmation. Dramatiq and Celery use threads.
-- **Worker.** One worker process drains a backlog, while nothing is published. Its handler only notes the job's id and the time. The figure counts handler starts, so it leaves out the start of the process and the last acks.
-- **Runs** measure about {flags.seconds:g} s. A warm-up comes first: {throughput.WARM_UP["node"] * flags.seconds:g} s in Node.js, for its JIT compiler, and {throughput.WARM_UP["go"] * flags.seconds:g} s otherwise. A backlog is sized by the worker's speed in the previous round, up to {throughput.BACKLOG_MAX:,} jobs. Rows take turns, each with a restarted, empty server. Short runs can miss later work, such as compaction, checkpoints and vacuum, and Node.js may still be getting faster.
+- **Jobs** are 200 bytes: an id and random text. The peers add their own envelope. Both Python peers parse Redis's replies with hiredis.
+- **Publish.** One process has {throughput.TASKS} tasks, goroutines or threads. Each publishes one job and waits for its confirmation. Dramatiq and Celery use threads. \
+The figure counts the confirmations in {flags.seconds:g} s, after a warm-up of {throughput.PUBLISH_WARM_UP_S:g} s.
+- **Worker.** One new worker process drains a backlog, while nothing is published. Its handler only notes the job's id and the time. \
+The clock starts with the first handler. It stops when every job has been handled and the server answers that it holds no job, whether waiting or without an ack. \
+So a job counts only once the server has its ack, also in a system that sends acks late or in batches.
+- **Asking the server** takes some of its time, so we ask every {throughput.POLL_MAX_S:g} s during a run, and more often towards its end, down to every {1000 * throughput.POLL_MIN_S:g} ms. The wait for the last answer is part of the measured time.
+- **The backlog** is sized to last a little over {flags.seconds:g} s, by the speed of another worker process in a short warm-up run. That is an estimate, so the tables say how long each run took. \
+The backlog consists of the jobs of the publishing run, and more that are added in bulk. If the publishing run left too many, they stay in the server, and the worker gets a queue of its own. \
+The worker starts as soon as the backlog is complete.
+- **Rows** take turns, each with a restarted, empty server. A run can miss work that a server does less often than every {flags.seconds:g} s, such as PostgreSQL's checkpoints and vacuum.
 - **Checks.** After publishing, the server must hold as many jobs as were confirmed. A worker must handle every job of its backlog, and leave none without an ack.
-- **Durability.** BBQ, River and the tuned rows fsync a job before they confirm it, and ack it after its handler. Redis by default only writes occasional snapshots, so a crash loses confirmed jobs in the rows that say "no fsync".
+- **Durability.** {durability}
 - **Connections** are on loopback: with TLS for BBQ, in plaintext for the others.
 
-The programs are in [benches/applications](../benches/applications). `make bench-applications APPLICATIONS=--help` lists the flags. \
-[benchmarks.md](benchmarks.md) compares the servers, with clients in Rust."""
+The programs are in [benches/applications](../../benches/applications). `make bench-applications APPLICATIONS=--help` lists the flags, \
+which add the peers' default settings and workers with 64 slots. [Another page](benchmarks-mixed-jobs.md) measures how long a job waits when fast and slow jobs share a queue, \
+and [benchmarks.md](benchmarks.md) compares the servers, with clients in Rust."""
 
 
 def versions_section(rows, flags, servers, machine):
@@ -155,30 +197,32 @@ def versions_section(rows, flags, servers, machine):
     return f"## Versions and settings\n\n{table(['', 'versions', 'settings', 'server'], lines, figures=False)}\n\n{machine}"
 
 
-def render(results, *, flags, commit, rows, servers, machine):
-    rates, waits, failures = results.rates, results.waits, results.failures
+def render(results, *, flags, build, rows, servers, machine):
     today = datetime.datetime.now(datetime.UTC).date()
-    source = (
-        f"The server and the clients were built from commit `{commit[:12]}`."
-        if commit
-        else "**The server or the clients are not from a known commit.**"
-    )
-    sections = ["# Benchmarks as applications use a job queue", f"`make bench-applications` wrote this page on {today}. {source}"]
+    source = "**The server or the clients are not from a known build.**"
+    if build:
+        source = (
+            f"The server and the clients were built from commit `{build.commit[:12]}`. "
+            f"The server is the build of `{build.command}`."
+        )
+    if flags.mixed:
+        title, command = "Jobs of 1 ms, 100 ms and 10 s", "make bench-applications APPLICATIONS=--mixed"
+    else:
+        title, command = "Benchmarks as applications use a job queue", "make bench-applications"
+    sections = [f"# {title}", f"`{command}` wrote this page on {today}. {source}"]
     if noisy := sum(part > NOISE_MAX for part in results.noise):
         sections.append(
             f"**The machine was not quiet**: in {noisy} of the rows' {len(results.noise)} turns, other programs used over "
-            f"{100 * NOISE_MAX:.0f} % of it. Those runs are included, so check the ranges before you trust a ratio."
+            f"{100 * NOISE_MAX:.0f} % of it. Those runs are included."
         )
-    if rates:
-        sections.append(
-            f"Each figure is the **median** (lowest–highest) of {flags.rounds} alternating runs. Where ranges overlap, call it a tie.\n"
-            'A peer has two rows: "tuned" has its best documented settings at BBQ\'s durability, and "defaults" changes nothing in it or its server.\n'
-            "× compares with the fastest tuned peer in that column. Servers and clients share the machine's cores."
-        )
-        sections += [throughput_section(language, rates) for language in dict.fromkeys(row.language for row in rates)]
-    if waits:
-        sections.append(mixed_section(waits))
-    if failures:
-        sections.append("## Failed runs\n\n" + "\n".join(f"- {failure}" for failure in failures))
-    sections += [method_section(flags), versions_section(rows, flags, servers, machine)]
+    if results.runs:
+        languages = dict.fromkeys(row.language for row in rows)
+        sections += [legend(flags), *(throughput_section(language, results.runs, flags) for language in languages)]
+    if results.waits:
+        sections.append(mixed_section(results.waits))
+    if results.failures:
+        sections.append("## Failed runs\n\n" + "\n".join(f"- {failure}" for failure in results.failures))
+    if results.runs:
+        sections.append(method_section(flags))
+    sections.append(versions_section(rows, flags, servers, machine))
     return "\n\n".join(sections) + "\n"

@@ -1,8 +1,10 @@
 """Runs the programs in node/, python/ and go/, which all behave alike.
 
-A program takes the arguments SYSTEM SETTINGS ROLE ADDRESS. ROLE is `producer` or `worker`. It connects, prints
-`{}`, and then answers each line of JSON on standard input with one on standard output. Times are seconds since the
-Unix epoch. A job's body is its id in 8 digits and 192 random characters. Every command has a `queue`:
+A program takes the arguments SYSTEM SETTINGS ROLE ADDRESS. ROLE is `producer`, which first sets up the database if
+the system has one, or `other`. It connects, prints `{}`, and then answers each line of JSON on standard input with
+one on standard output. Times are seconds since the Unix epoch.
+
+A job's body is its id in 8 digits and 192 random characters. Every command has a `queue`:
 
   publish  tasks, warm_up_s, measured_s    Publishes ids from 0, one at a time from each task. Returns `jobs`, and
                                            how many were confirmed in the time after the warm-up, `measured`.
@@ -40,7 +42,7 @@ class Program(Process):
             "python": [home / "venv/bin/python", home / "main.py"],
             "go": [home / "program"],
         }[row.language]
-        role = "producer" if name == "producer" else "worker"
+        role = "producer" if name == "producer" else "other"
         options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "env": os.environ | row.environment}
         super().__init__(name, [*command, row.system, row.settings, role, address], directory, **options)
         self.is_connected = False
@@ -57,11 +59,11 @@ class Program(Process):
             self.child.stdin.flush()
         except BrokenPipeError:
             raise self.failure("ended") from None
-        return self.read()
+        return self.read(ANSWER_MAX_S + fields.get("measured_s", 0))
 
-    def read(self):
-        if not select.select([self.child.stdout], [], [], ANSWER_MAX_S)[0]:
-            raise self.failure(f"did not answer in {ANSWER_MAX_S} s")
+    def read(self, timeout_s=ANSWER_MAX_S):
+        if not select.select([self.child.stdout], [], [], timeout_s)[0]:
+            raise self.failure(f"did not answer in {timeout_s:g} s")
         line = self.child.stdout.readline()
         if not line:
             raise self.failure("ended")

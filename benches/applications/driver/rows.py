@@ -15,7 +15,7 @@ class Row:
     server: str
     label: str
     description: str
-    #: Rough jobs a second at concurrency 8 and 64. They only size the backlogs of the first round.
+    #: Rough jobs a second at concurrency 8 and 64. They only size the warm-up run.
     guess: tuple[int, int]
     environment: dict[str, str] = field(default_factory=dict)
 
@@ -34,7 +34,7 @@ class Row:
 
 
 ROWS = [
-    Row("node", "bbq", "defaults", "bbq", "BBQ", "defaults; HTTP/2 with TLS", (40_000, 45_000)),
+    Row("node", "bbq", "defaults", "bbq", "BBQ", "defaults; HTTP/2 with TLS", (70_000, 80_000)),
     Row(
         "node", "bullmq", "tuned", "redis", "BullMQ, tuned",
         "`enableAutoPipelining` of ioredis in the producer, `removeOnComplete: { count: 0 }` in the worker",
@@ -44,12 +44,12 @@ ROWS = [
     Row(
         "python", "bbq-asyncio", "defaults", "bbq", "BBQ, asyncio",
         "`AsyncClient` with defaults; HTTP/2 with TLS",
-        (12_000, 15_000),
+        (25_000, 35_000),
     ),
     Row(
         "python", "bbq-threads", "defaults", "bbq", "BBQ, threads",
         "`Client` with defaults; HTTP/2 with TLS",
-        (6_000, 10_000),
+        (50_000, 45_000),
     ),
     Row(
         "python", "dramatiq", "tuned", "redis", "Dramatiq, tuned",

@@ -41,9 +41,9 @@ func connectRiver(address, settings, role string) system {
 		// The database is kept between rounds, because creating one takes long.
 		must(must(rivermigrate.New(riverpgxv5.New(s.pool), nil)).Migrate(ctx, rivermigrate.DirectionUp, nil))
 		must(s.pool.Exec(ctx, "TRUNCATE river_job, river_leader"))
-		// A producer keeps the default cooldown. A shorter one would only make it send more notifications.
-		s.client = must(river.NewClient(riverpgxv5.New(s.pool), &river.Config{Logger: s.config.Logger}))
 	}
+	// Publishing keeps the default cooldown. A shorter one would only send more notifications.
+	s.client = must(river.NewClient(riverpgxv5.New(s.pool), &river.Config{Logger: s.config.Logger}))
 	return s
 }
 
@@ -68,7 +68,7 @@ func (s *riverSystem) count(queue string) (jobs int) {
 }
 
 func (s *riverSystem) work(queue string, concurrency int, handle func([]byte)) {
-	// A run is too short for autovacuum, which gives the planner these statistics in production.
+	// Autovacuum gives the planner these statistics in production, but comes by only once a minute.
 	must(s.pool.Exec(ctx, "ANALYZE river_job (id, state, queue, priority, scheduled_at)"))
 	config := s.config
 	config.Queues = map[string]river.QueueConfig{queue: {MaxWorkers: concurrency}}

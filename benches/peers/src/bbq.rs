@@ -1,19 +1,23 @@
-//! BBQ: servers with default settings, and its own `bbq bench` as the client.
+//! BBQ: servers with default settings, and the Rust client.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use bbq_client::{Client, Message, Profile, Subscription};
+use bytes::Bytes;
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use crate::case::{Publishing, Workload};
-use crate::figures::Timing;
+use crate::peer::{self, Peer};
 use crate::process::{Process, end_all, free_ports};
+use crate::run::{Run, Times, times};
 use crate::settings::Nodes;
 
+const QUEUE: &str = "bench";
 /// The timeout for `bbq cluster` commands, including the wait for a complete cluster.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 
@@ -31,15 +35,22 @@ pub enum Transport {
 /// Running servers.
 pub struct Bbq {
     nodes: Vec<Process>,
-    program: PathBuf,
-    profile: PathBuf,
-    transport: Transport,
+    profile: Profile,
+}
+
+/// A producer's connection.
+pub struct Producer(Client);
+
+/// A consumer's subscription, on a connection of its own.
+pub struct Consumer {
+    subscription: Subscription,
+    client: Client,
 }
 
 impl Bbq {
     /// Starts the servers with their data in `directory`. Waits until a cluster can tolerate one failure.
     pub async fn start(program: &Path, directory: &Path, transport: Transport, nodes: Nodes) -> Result<Self> {
-        let mut profile = directory.join("1/data/client.toml");
+        let profile = directory.join("1/data/client.toml");
         let mut servers = Vec::new();
         let mut urls = Vec::new();
         for number in 1..=nodes.count() {
@@ -65,61 +76,81 @@ impl Bbq {
         if nodes == Nodes::Three {
             ask(program, &profile, &["status", "--wait"]).await?;
         }
+        let mut profile = Profile::load(&profile)?;
+        profile.transport = match transport {
+            Transport::Http3 => bbq_client::Transport::Http3,
+            Transport::Http2 | Transport::Plaintext => bbq_client::Transport::Http2,
+        };
         // The first node is the leader.
         if let Some(url) = urls.first() {
-            let text = std::fs::read_to_string(&profile)?;
-            let token =
-                text.lines().find(|line| line.starts_with("token =")).context("the profile has no token")?;
-            profile.set_file_name("plaintext.toml");
-            std::fs::write(&profile, format!("url = \"{url}\"\n{token}\n"))?;
+            profile.url.clone_from(url);
+            profile.ca = None;
         }
-        Ok(Self { nodes: servers, program: program.to_owned(), profile, transport })
+        let bbq = Self { nodes: servers, profile };
+        bbq.connect().await?.create_queue(QUEUE, bbq_client::proto::QueueSettings::default()).await?;
+        Ok(bbq)
     }
 
-    /// Runs `workload`.
-    pub async fn bench(&self, workload: &Workload) -> Result<Timing> {
-        let mut command = Command::new(&self.program);
-        command.args(["bench", "--json", "--profile"]).arg(&self.profile).kill_on_drop(true);
-        match self.transport {
-            Transport::Http3 => {}
-            Transport::Http2 | Transport::Plaintext => _ = command.arg("--http2"),
-        }
-        let Workload { messages, rate, size, publishing, producers, consumers, window } = *workload;
-        let mut flag = |name: &str, value: u64| _ = command.arg(format!("--{name}={value}"));
-        flag("messages", messages);
-        flag("size", size.into());
-        flag("producers", producers.into());
-        flag("consumers", consumers.into());
-        flag("window", window.into());
-        if let Some(rate) = rate {
-            flag("rate", rate.into());
-        }
-        match publishing {
-            Publishing::Batches => {}
-            Publishing::Awaited(tasks) => flag("tasks", tasks.into()),
-            Publishing::SingleRequests(calls) => {
-                flag("batch", 1);
-                flag("calls", calls.into());
-            }
-        }
-        let output = command.output().await.context("bbq bench can't be run")?;
-        if !output.status.success() {
-            bail!("bbq bench failed ({}): {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
-        }
-        let measured: Value =
-            serde_json::from_slice(&output.stdout).context("bbq bench did not answer in JSON")?;
-        let figure =
-            |name: &str| measured[name].as_f64().with_context(|| format!("bbq bench measured no {name}"));
-        Ok(Timing {
-            per_s: figure("end_to_end_per_s")?,
-            p50_us: figure("p50_us")?,
-            p99_us: figure("p99_us")?,
-        })
+    async fn connect(&self) -> Result<Client> {
+        Ok(Client::connect(self.profile.clone()).await?)
+    }
+}
+
+impl Peer for Bbq {
+    type Producer = Producer;
+    type Consumer = Consumer;
+
+    async fn producer(&self) -> Result<Producer> {
+        Ok(Producer(self.connect().await?))
     }
 
-    /// Kills the servers, whose data is not needed again.
-    pub async fn end(self) -> Result<()> {
+    async fn consumer(&self, window: u16) -> Result<Consumer> {
+        let client = self.connect().await?;
+        let builder = client.subscribe(QUEUE).max_in_flight(window.into()).max_in_flight_bytes(256 << 20);
+        Ok(Consumer { subscription: builder.start().await?, client })
+    }
+
+    async fn left(&self) -> Result<u64> {
+        let stats = self.connect().await?.get_queue(QUEUE).await?.stats.unwrap_or_default();
+        Ok(stats.ready + stats.leased)
+    }
+
+    async fn end(self) -> Result<()> {
         end_all(self.nodes, Signal::KILL).await
+    }
+}
+
+impl peer::Producer for Producer {
+    const BATCH: u16 = 256;
+
+    async fn publish(&self, bodies: Vec<Vec<u8>>) -> Result<()> {
+        let messages = bodies.into_iter().map(|body| Message::new(Bytes::from(body))).collect();
+        self.0.publish_all(QUEUE, messages).await?;
+        Ok(())
+    }
+
+    async fn publish_one(&self, body: Vec<u8>) -> Result<()> {
+        self.0.publish(QUEUE, Message::new(Bytes::from(body))).await?;
+        Ok(())
+    }
+}
+
+impl peer::Consumer for Consumer {
+    async fn consume(mut self, run: Arc<Run>) -> Result<Times> {
+        let mut times = times()?;
+        while !run.is_done() {
+            let delivery = tokio::select! {
+                biased;
+                delivery = self.subscription.next() => delivery.context("BBQ ended the subscription")??,
+                () = run.done() => break,
+            };
+            run.received(delivery.body(), &mut times).await?;
+            delivery.ack_later();
+        }
+        // Returns when the server has the last acks.
+        self.subscription.close().await;
+        self.client.close().await;
+        Ok(times)
     }
 }
 

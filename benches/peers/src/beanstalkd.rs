@@ -173,7 +173,7 @@ impl peer::Consumer for Consumer {
                     () = run.done(), if asked == 0 => return Ok(times),
                 };
                 if let Some(job) = job {
-                    run.received(&job.body, &mut times)?;
+                    run.received(&job.body, &mut times).await?;
                     request.extend_from_slice(format!("delete {}\r\n", job.id).as_bytes());
                     deletes += 1;
                 }

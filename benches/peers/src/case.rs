@@ -1,5 +1,7 @@
 //! The benchmark cases: the load of each, and which systems take part.
 
+use std::time::Duration;
+
 use clap::ValueEnum;
 
 use crate::settings::{Nodes, Settings};
@@ -20,12 +22,20 @@ pub enum Case {
     Awaited,
     /// 1 KiB, one message per publish request, at full load
     Single,
+    /// 1 KiB in batches, at full load, on top of --backlog messages; runs only if --cases names it
+    Backlog,
 }
 
 /// The cases of a group share one start of the servers. The paced case runs first, so that cleanup after a
 /// full load can't disturb it.
-pub const GROUPS: [&[Case]; 5] =
-    [&[Case::Paced, Case::Batches], &[Case::Small], &[Case::Large], &[Case::Awaited], &[Case::Single]];
+pub const GROUPS: [&[Case]; 6] = [
+    &[Case::Paced, Case::Batches],
+    &[Case::Small],
+    &[Case::Large],
+    &[Case::Awaited],
+    &[Case::Single],
+    &[Case::Backlog],
+];
 
 /// How a producer publishes.
 #[derive(Clone, Copy, Debug)]
@@ -41,8 +51,10 @@ pub enum Publishing {
 /// The parameters of one run.
 #[derive(Clone, Copy, Debug)]
 pub struct Workload {
-    /// The total number of messages.
-    pub messages: u64,
+    /// How long the producers publish.
+    pub duration: Duration,
+    /// The number of messages that are published beforehand, and that the queue holds throughout.
+    pub backlog: u64,
     /// Total messages per second; `None` means full load.
     pub rate: Option<u32>,
     /// Bytes of each body.
@@ -60,24 +72,27 @@ impl Case {
     /// Whether `system` takes part without `--all`.
     pub fn includes(self, system: System, nodes: Nodes) -> bool {
         match self {
-            Self::Batches | Self::Paced => true,
+            Self::Batches | Self::Paced | Self::Backlog => true,
             Self::Small | Self::Large | Self::Awaited | Self::Single => {
                 nodes == Nodes::One && (system.is_bbq() || matches!(system, System::Redis | System::RedisTls))
             }
         }
     }
 
-    /// The workload of this case for a given number of messages.
-    pub fn workload(self, settings: &Settings, messages: u64) -> Workload {
+    /// The workload of this case.
+    pub fn workload(self, settings: &Settings) -> Workload {
         let Settings { producers, consumers, window, .. } = *settings;
         let (size, rate, publishing) = match self {
-            Self::Batches => (1024, None, Publishing::Batches),
+            Self::Batches | Self::Backlog => (1024, None, Publishing::Batches),
             Self::Paced => (1024, Some(settings.rate), Publishing::Batches),
             Self::Small => (64, None, Publishing::Batches),
             Self::Large => (64 * 1024, None, Publishing::Batches),
             Self::Awaited => (1024, None, Publishing::Awaited(settings.calls_in_flight())),
             Self::Single => (1024, None, Publishing::SingleRequests(settings.calls_in_flight())),
         };
-        Workload { messages, rate, size, publishing, producers, consumers, window }
+        let seconds = if self == Self::Paced { settings.paced_seconds } else { settings.seconds };
+        let duration = Duration::from_secs_f64(seconds);
+        let backlog = if self == Self::Backlog { settings.backlog } else { 0 };
+        Workload { duration, backlog, rate, size, publishing, producers, consumers, window }
     }
 }

@@ -36,16 +36,14 @@ pub fn draw(settings: &Settings, outcomes: &[Outcome]) -> String {
     let rows = measured.iter().fold(0.0, |rows, _| rows + 1.0);
     let height = TOP + rows * ROW + 46.0;
     let fastest = measured.iter().map(|(_, speed)| speed.median).fold(1.0, f64::max);
-    let mut svg = format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" font-family=\"sans-serif\" \
-         font-size=\"13\" role=\"img\">\n<title>Messages a second and latency, side by side</title>\n\
-         <rect width=\"{WIDTH}\" height=\"{height}\" fill=\"#ffffff\"/>\n"
-    );
+    let mut svg = begin("Messages a second and latency, side by side", height);
     label(&mut svg, SPEED.0, 30.0, "start", "#0f172a\" font-weight=\"bold", "messages a second, end to end");
     label(&mut svg, SPEED.0, 50.0, "start", "#64748b", &title(settings, first));
-    let title = format!("ms at {} msg/s: p50 to p99", grouped(f64::from(settings.rate)));
-    label(&mut svg, LATENCY.0, 30.0, "start", "#0f172a\" font-weight=\"bold", &title);
-    axis(&mut svg, TOP + rows * ROW, decades);
+    if !latencies.is_empty() {
+        let title = format!("ms at {} msg/s: p50 to p99", grouped(f64::from(settings.rate)));
+        label(&mut svg, LATENCY.0, 30.0, "start", "#0f172a\" font-weight=\"bold", &title);
+        axis(&mut svg, TOP + rows * ROW, decades);
+    }
     let mut y = TOP;
     for (outcome, speed) in measured {
         let colour = colour(outcome.system);
@@ -65,9 +63,20 @@ pub fn draw(settings: &Settings, outcomes: &[Outcome]) -> String {
         }
         y += ROW;
     }
-    let note = "pale: confirms before it fsyncs; all others fsync first";
-    label(&mut svg, SPEED.0, height - 12.0, "start", "#64748b", note);
+    if outcomes.iter().any(|outcome| outcome.system == System::NatsDefault) {
+        let note = "pale: confirms before it fsyncs; all others fsync first";
+        label(&mut svg, SPEED.0, height - 12.0, "start", "#64748b", note);
+    }
     svg + "</svg>\n"
+}
+
+/// The start of an SVG document with a white background.
+pub fn begin(title: &str, height: f64) -> String {
+    format!(
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" font-family=\"sans-serif\" \
+         font-size=\"13\" role=\"img\">\n<title>{title}</title>\n\
+         <rect width=\"{WIDTH}\" height=\"{height}\" fill=\"#ffffff\"/>\n"
+    )
 }
 
 fn colour(system: System) -> &'static str {
@@ -122,7 +131,8 @@ fn spread(svg: &mut String, y: f64, colour: &str, latency: [f64; 2], decades: (f
     );
 }
 
-fn label(svg: &mut String, x: f64, y: f64, anchor: &str, fill: &str, text: &str) {
+/// Appends a line of text.
+pub fn label(svg: &mut String, x: f64, y: f64, anchor: &str, fill: &str, text: &str) {
     _ = writeln!(
         svg,
         "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\" fill=\"{fill}\">{text}</text>"

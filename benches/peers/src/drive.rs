@@ -1,105 +1,185 @@
-//! Drives any system with the same workload that `bbq bench` generates for BBQ.
+//! Drives every system with the same producers and consumers.
 //!
 //! Invariants: no producer has more unconfirmed messages than the window. The clock starts at the first
-//! publish, after all clients have connected, and stops when the server has the last ack.
+//! publish, after the backlog is filled and all clients have connected. It stops when the server has the last
+//! ack.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, interval_at, sleep, sleep_until};
 
 use crate::case::{Publishing, Workload};
-use crate::figures::Timing;
+use crate::figures::{Figures, Timing};
 use crate::peer::{Consumer, Peer, Producer};
 use crate::run::{Run, times};
+use crate::usage::{Usage, servers_peak_mib};
 
 /// The maximum size of a batch in bytes, as in BBQ's client.
 const BATCH_BYTES_MAX: u32 = 1 << 20;
-/// How long a server may take to report an empty queue. Some update their counters after they confirm.
-const EMPTY_MAX: Duration = Duration::from_secs(10);
-const EMPTY_POLL: Duration = Duration::from_millis(100);
+/// How long a server may take to report its count. Some update their counters after they confirm.
+const COUNT_MAX: Duration = Duration::from_secs(30);
+const COUNT_POLL: Duration = Duration::from_millis(100);
+const SECOND: Duration = Duration::from_secs(1);
 
-/// Runs `workload` against `peer`, and checks that the queue is empty afterwards.
-pub async fn drive<P: Peer>(peer: &P, workload: &Workload) -> Result<Timing> {
-    let timing = measure(peer, workload).await?;
-    empty(peer).await?;
-    Ok(timing)
+/// Runs `workload` against `peer`, and checks that exactly the messages that have not arrived are left.
+pub async fn drive<P: Peer>(peer: &P, workload: &Workload) -> Result<Figures> {
+    let run = Arc::new(Run::new(workload.backlog, usize::try_from(workload.size)?));
+    let filling = Instant::now();
+    if workload.backlog > 0 {
+        let producers = connect_producers(peer, workload).await?;
+        let backlog = workload.backlog;
+        produce_all(&run, producers, workload, move |run| run.queued() < backlog).await?;
+    }
+    let fill_time = filling.elapsed();
+
+    let before = Usage::now()?;
+    let timing = measure(peer, &run, workload).await?;
+    expect_left(peer, run.queued()).await?;
+    let after = Usage::now()?;
+    #[expect(clippy::cast_precision_loss, reason = "figures for people")]
+    let server_cpu_us = after.servers_since(before) * 1e6 / run.received_count() as f64;
+    let others = after.others_since(before);
+    Ok(Figures { timing, fill_time, server_cpu_us, server_peak_mib: servers_peak_mib(), others })
 }
 
-async fn measure<P: Peer>(peer: &P, workload: &Workload) -> Result<Timing> {
-    let run = Arc::new(Run::new(workload.messages, usize::try_from(workload.size)?));
+async fn measure<P: Peer>(peer: &P, run: &Arc<Run>, workload: &Workload) -> Result<Timing> {
     let mut consumers = JoinSet::new();
     for _ in 0..workload.consumers {
         let consumer = peer.consumer(workload.window).await?;
-        consumers.spawn(consumer.consume(Arc::clone(&run)));
+        consumers.spawn(consumer.consume(Arc::clone(run)));
     }
-    let mut connected = Vec::new();
-    for _ in 0..workload.producers {
-        connected.push(peer.producer().await?);
-    }
+    let producers = connect_producers(peer, workload).await?;
     let begun = Instant::now();
-    let mut producers = JoinSet::new();
-    for (place, producer) in (0..).zip(connected) {
-        producers.spawn(produce(Arc::clone(&run), producer, *workload, place));
-    }
-    let mut all = times()?;
+    let until = begun + workload.duration;
     let publish = async {
-        while let Some(ended) = producers.join_next().await {
-            ended.context("a producer failed")??;
-        }
-        anyhow::Ok(())
+        let longest = produce_all(run, producers, workload, move |_| Instant::now() < until).await?;
+        run.sent_all();
+        anyhow::Ok(longest)
     };
     let consume = async {
+        let mut all = times()?;
         while let Some(ended) = consumers.join_next().await {
             all.add(ended.context("a consumer failed")??)?;
         }
-        anyhow::Ok(())
+        anyhow::Ok(all)
     };
-    tokio::try_join!(publish, consume)?;
-    Ok(Timing::new(workload.messages, begun.elapsed(), &all))
+    let count = async { anyhow::Ok(count_each_second(run, begun, until).await) };
+    let (longest_publish, latencies, each_second) = tokio::try_join!(publish, consume, count)?;
+    Ok(Timing::new(begun.elapsed(), &latencies, longest_publish, each_second))
 }
 
-async fn produce<P: Producer>(run: Arc<Run>, producer: P, workload: Workload, place: u32) -> Result<()> {
+/// The number of messages that arrive in each whole second between `begun` and `until`.
+async fn count_each_second(run: &Run, begun: Instant, until: Instant) -> Vec<f64> {
+    let mut ticks = interval_at(begun + SECOND, SECOND);
+    let mut counts = Vec::new();
+    let mut before = 0;
+    for _ in 0..(until - begun).as_secs() {
+        ticks.tick().await;
+        let received = run.received_count();
+        #[expect(clippy::cast_precision_loss, reason = "figures for people")]
+        counts.push((received - before) as f64);
+        before = received;
+    }
+    counts
+}
+
+async fn connect_producers<P: Peer>(peer: &P, workload: &Workload) -> Result<Vec<P::Producer>> {
+    try_join_all((0..workload.producers).map(|_| peer.producer())).await
+}
+
+/// Runs each producer in a task of its own. Returns the longest wait for a confirmation.
+async fn produce_all<P: Producer>(
+    run: &Arc<Run>,
+    producers: Vec<P>,
+    workload: &Workload,
+    goes_on: impl Fn(&Run) -> bool + Copy + Send + 'static,
+) -> Result<Duration> {
+    let mut tasks = JoinSet::new();
+    for (place, producer) in (0..).zip(producers) {
+        tasks.spawn(produce(Arc::clone(run), producer, *workload, place, goes_on));
+    }
+    let mut longest = Duration::ZERO;
+    while let Some(ended) = tasks.join_next().await {
+        longest = longest.max(ended.context("a producer failed")??);
+    }
+    Ok(longest)
+}
+
+/// Publishes while `goes_on` holds. Returns the longest wait for a confirmation.
+async fn produce<P: Producer>(
+    run: Arc<Run>,
+    producer: P,
+    workload: Workload,
+    place: u32,
+    goes_on: impl Fn(&Run) -> bool,
+) -> Result<Duration> {
     let mut pace = Pace::new(workload.rate, place, workload.producers);
     let fitting = u16::try_from(BATCH_BYTES_MAX / workload.size).unwrap_or(u16::MAX);
     let (batch_max, window) = match workload.publishing {
-        // The peers' libraries send one request per call, and pipeline them.
         Publishing::Awaited(calls) | Publishing::SingleRequests(calls) => (1, calls),
         Publishing::Batches => (P::BATCH.min(workload.window).min(fitting), workload.window),
     };
     let mut calls = FuturesUnordered::new();
-    let mut unconfirmed = 0;
-    let mut left = share(workload.messages, workload.producers.into(), place.into());
-    while left > 0 {
+    let mut unconfirmed = Unconfirmed::default();
+    while goes_on(&run) {
         let due = loop {
             tokio::select! {
                 biased;
-                () = pace.due() => break pace.take(u64::from(batch_max).min(left)),
-                Some(confirmed) = calls.next() => unconfirmed -= confirmed?,
+                () = async { pace.due().await; run.room().await } => break pace.take(batch_max.into()),
+                Some(confirmed) = calls.next() => unconfirmed.confirm(confirmed?),
             }
         };
-        while unconfirmed + due > u64::from(window) {
+        while unconfirmed.messages + due > u64::from(window) {
             let Some(confirmed) = calls.next().await else { break };
-            unconfirmed -= confirmed?;
+            unconfirmed.confirm(confirmed?);
         }
-        let bodies: Vec<_> = (0..due).map(|_| run.body()).collect();
-        let call = producer.publish(bodies);
-        calls.push(async move { call.await.map(|()| due) });
-        unconfirmed += due;
-        left -= due;
+        calls.push(publish(&producer, workload.publishing, (0..due).map(|_| run.body()).collect()));
+        unconfirmed.messages += due;
     }
     while let Some(confirmed) = calls.next().await {
-        confirmed?;
+        unconfirmed.confirm(confirmed?);
     }
-    Ok(())
+    Ok(unconfirmed.longest_wait)
 }
 
-/// The share of `total` for one of `parts`.
-fn share(total: u64, parts: u64, place: u64) -> u64 {
-    total / parts + u64::from(place < total % parts)
+async fn publish<P: Producer>(producer: &P, how: Publishing, bodies: Vec<Vec<u8>>) -> Result<Confirmed> {
+    let messages = bodies.len() as u64;
+    let begun = Instant::now();
+    match how {
+        Publishing::Batches | Publishing::SingleRequests(_) => producer.publish(bodies).await?,
+        Publishing::Awaited(_) => {
+            for body in bodies {
+                producer.publish_one(body).await?;
+            }
+        }
+    }
+    Ok(Confirmed { messages, wait: begun.elapsed() })
+}
+
+/// A publish that has been confirmed.
+#[derive(Clone, Copy)]
+struct Confirmed {
+    messages: u64,
+    wait: Duration,
+}
+
+/// A producer's use of its window.
+#[derive(Default)]
+struct Unconfirmed {
+    messages: u64,
+    longest_wait: Duration,
+}
+
+impl Unconfirmed {
+    fn confirm(&mut self, confirmed: Confirmed) {
+        self.messages -= confirmed.messages;
+        self.longest_wait = self.longest_wait.max(confirmed.wait);
+    }
 }
 
 /// The send schedule of one producer. A producer that falls behind catches up.
@@ -138,31 +218,25 @@ impl Pace {
     }
 }
 
-async fn empty<P: Peer>(peer: &P) -> Result<()> {
-    let until = Instant::now() + EMPTY_MAX;
+async fn expect_left<P: Peer>(peer: &P, expected: u64) -> Result<()> {
+    let until = Instant::now() + COUNT_MAX;
     loop {
         let left = peer.left().await?;
-        if left == 0 {
+        if left == expected {
             return Ok(());
         }
         if Instant::now() > until {
-            bail!("{left} messages are left in the queue although every one was received and acked");
+            bail!(
+                "{left} messages are left in the queue, although all but {expected} were received and acked"
+            );
         }
-        sleep(EMPTY_POLL).await;
+        sleep(COUNT_POLL).await;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// The shares of all producers add up to the whole.
-    #[test]
-    fn shares_add_up() {
-        for total in [0, 1, 7, 200_000] {
-            assert_eq!((0..3).map(|place| share(total, 3, place)).sum::<u64>(), total);
-        }
-    }
 
     /// A producer that falls behind sends its overdue messages at once, but never more than the limit.
     #[tokio::test(start_paused = true)]

@@ -6,19 +6,27 @@ use std::time::Duration;
 use crate::run::Times;
 
 /// The figures that the clients measure.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Timing {
     /// Messages per second, from the first publish to the last ack.
     pub per_s: f64,
     /// Latency from sending a message to its delivery.
     pub p50_us: f64,
     pub p99_us: f64,
+    /// The longest wait for the confirmation of a publish.
+    pub longest_publish: Duration,
+    /// The number of messages that arrived in each whole second.
+    pub each_second: Vec<f64>,
 }
 
 /// The figures of one run.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Figures {
     pub timing: Timing,
+    /// How long it took to publish the backlog, before the measurement.
+    pub fill_time: Duration,
+    /// The peak resident memory since the servers started, summed over their processes.
+    pub server_peak_mib: f64,
     /// CPU time per message, summed over all nodes.
     pub server_cpu_us: f64,
     /// The fraction of the machine's CPU that other programs used.
@@ -34,16 +42,24 @@ pub struct Spread {
 }
 
 impl Timing {
+    /// `latencies` has an entry for each message that arrived.
     #[expect(clippy::cast_precision_loss, reason = "figures for people")]
-    pub fn new(messages: u64, took: Duration, times: &Times) -> Self {
-        let at = |quantile| times.value_at_quantile(quantile) as f64;
-        Self { per_s: messages as f64 / took.as_secs_f64(), p50_us: at(0.5), p99_us: at(0.99) }
+    pub fn new(took: Duration, latencies: &Times, longest_publish: Duration, each_second: Vec<f64>) -> Self {
+        let at = |quantile| latencies.value_at_quantile(quantile) as f64;
+        let per_s = latencies.len() as f64 / took.as_secs_f64();
+        Self { per_s, p50_us: at(0.5), p99_us: at(0.99), longest_publish, each_second }
+    }
+
+    /// The messages per second in the slowest `seconds` in a row; 0 for a shorter run.
+    pub fn slowest(&self, seconds: u8) -> f64 {
+        let sums = self.each_second.windows(seconds.into()).map(|counts| counts.iter().sum::<f64>());
+        sums.reduce(f64::min).unwrap_or_default() / f64::from(seconds)
     }
 }
 
 impl fmt::Display for Figures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Timing { per_s, p50_us, p99_us } = self.timing;
+        let Timing { per_s, p50_us, p99_us, .. } = self.timing;
         write!(f, "{per_s:.0} msg/s, p50 {p50_us:.0} us, p99 {p99_us:.0} us, ")?;
         write!(f, "server CPU {:.1} us, others {:.0} %", self.server_cpu_us, self.others * 100.0)
     }

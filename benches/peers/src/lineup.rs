@@ -1,14 +1,15 @@
-//! Schedules the runs and chooses their message counts.
+//! Schedules the runs.
 //!
 //! Only one system runs at a time, and every run follows an unmeasured warm-up. No run is discarded: a
 //! failure is recorded with its reason.
 
 use std::fs::File;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::ValueEnum as _;
 
-use crate::case::{Case, GROUPS};
+use crate::case::{Case, GROUPS, Workload};
 use crate::figures::Figures;
 use crate::outcome::Outcome;
 use crate::server::Server;
@@ -16,10 +17,7 @@ use crate::settings::{Nodes, Settings};
 use crate::system::System;
 use crate::tables::title;
 
-/// The warm-up, as a fraction of `--seconds`.
-const WARM_UP: f64 = 0.125;
-/// The initial estimate of a system's throughput, in messages per second.
-const FIRST_GUESS: f64 = 1000.0;
+const WARM_UP: Duration = Duration::from_millis(500);
 /// After this many failures in a case, a system is not tried again.
 const ERRORS_MAX: usize = 2;
 
@@ -84,29 +82,9 @@ async fn turn(settings: &Settings, rows: &mut Vec<&mut Outcome>) -> Result<()> {
 }
 
 async fn run(settings: &Settings, server: &Server, row: &Outcome) -> Result<Figures> {
-    let load = async |per_s: f64, seconds: f64| {
-        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a rough count")]
-        let messages = ((per_s * seconds) as u64).max(settings.producers.into());
-        server.measure(&row.case.workload(settings, messages), settings.run_max()).await
-    };
-    let warm_up = settings.seconds * WARM_UP;
-    if row.case == Case::Paced {
-        load(settings.rate.into(), warm_up).await?;
-        return load(settings.rate.into(), settings.paced_seconds).await;
-    }
-    if let Some(speed) = row.speed() {
-        load(speed.median, warm_up).await?;
-        return load(speed.median, settings.seconds).await;
-    }
-    // `bbq bench` takes a count, not a time. So the first round finds each speed with growing warm-ups.
-    let mut guess = FIRST_GUESS;
-    loop {
-        let per_s = load(guess, warm_up * 2.0).await?.timing.per_s;
-        if per_s < guess * 2.0 {
-            return load(per_s, settings.seconds).await;
-        }
-        guess = per_s;
-    }
+    let workload = row.case.workload(settings);
+    server.measure(&Workload { duration: WARM_UP, backlog: 0, ..workload }).await?;
+    server.measure(&workload).await
 }
 
 #[cfg(test)]

@@ -26,20 +26,21 @@ mod server;
 mod settings;
 mod system;
 mod tables;
+mod timeline;
 mod usage;
 
 use anyhow::{Result, bail};
 use clap::Parser as _;
 use tokio::signal::unix::{SignalKind, signal};
 
-// `bbq bench` does not use the system's slow allocator, so the peers' clients don't either.
+// With the system's allocator, the clients would take more of the cores that they share with the servers.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let settings = settings::Settings::parse();
-    let commit = provenance::commit_of_binary(&settings)?;
+    let build = provenance::build_of_binary(&settings)?;
     let machine = machine::Machine::look(&settings.directory())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -55,7 +56,7 @@ async fn main() -> Result<()> {
         if outcomes.iter().all(|outcome| outcome.runs.is_empty()) {
             bail!("nothing was measured; check --only, --cases and --nodes, or add --all");
         }
-        report::write(&settings, &machine, commit.as_deref(), round, &outcomes)?;
+        report::write(&settings, &machine, build.as_ref(), round, &outcomes)?;
     }
     Ok(())
 }

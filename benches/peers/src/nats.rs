@@ -190,7 +190,7 @@ impl peer::Consumer for Consumer {
                 message = self.messages.next() => message.context("NATS ended the messages")??,
                 () = run.done() => break,
             };
-            run.received(&message.payload, &mut times)?;
+            run.received(&message.payload, &mut times).await?;
             message.ack().await.map_err(|error| anyhow!("NATS takes no ack: {error}"))?;
         }
         // Acks have no response, but the server handles requests in order.

@@ -31,8 +31,13 @@ pub trait Producer: Send + Sync + 'static {
     /// The batch size that suits the system best, given the number of messages that are due.
     const BATCH: u16;
 
-    /// Sends `bodies` and returns when all are confirmed. Calls may be concurrent.
+    /// Sends `bodies` in one request or pipeline, and returns when all are confirmed. Calls may be concurrent.
     fn publish(&self, bodies: Vec<Vec<u8>>) -> impl Future<Output = Result<()>> + Send;
+
+    /// Passes one message to the client library, which may pipeline or combine concurrent calls.
+    fn publish_one(&self, body: Vec<u8>) -> impl Future<Output = Result<()>> + Send {
+        self.publish(vec![body])
+    }
 }
 
 /// Receives messages and acks them.

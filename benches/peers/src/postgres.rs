@@ -165,7 +165,7 @@ impl peer::Consumer for Consumer {
                 continue;
             }
             for row in &rows {
-                run.received(row.get(0), &mut times)?;
+                run.received(row.get(0), &mut times).await?;
             }
             // One round trip commits this lease and begins the next.
             self.client.batch_execute("COMMIT; BEGIN").await?;

@@ -1,24 +1,34 @@
-//! Finds the commit that BBQ's binary was built from, so that the page names no other.
+//! Finds how BBQ's binary was built, so that the page names no other build.
 
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::settings::{PUBLISHED_DIRECTORY, Settings};
 
-/// Returns `None` if the commit is unknown, which is an error for the page that the project publishes.
-pub fn commit_of_binary(settings: &Settings) -> Result<Option<String>> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tools/provenance");
-    let checked = Command::new(script).arg("check").arg(&settings.bbq).output();
-    let checked = checked.context("cannot run tools/provenance")?;
-    if checked.status.success() {
-        return Ok(Some(String::from_utf8_lossy(&checked.stdout).trim().to_owned()));
+/// The origin of a binary.
+pub struct Build {
+    pub commit: String,
+    /// The command that built it, such as `make release`.
+    pub command: String,
+}
+
+/// Returns `None` if the build is unknown, which is an error for a page that the project publishes.
+pub fn build_of_binary(settings: &Settings) -> Result<Option<Build>> {
+    match ask("check", &settings.bbq) {
+        Ok(commit) => Ok(Some(Build { commit, command: ask("build", &settings.bbq)? })),
+        Err(error) if settings.out.starts_with(PUBLISHED_DIRECTORY) => {
+            bail!("{error}To measure anyway, write a page that names no commit: --out PAGE")
+        }
+        Err(_) => Ok(None),
     }
-    ensure!(
-        settings.out != Path::new(PUBLISHED_DIRECTORY),
-        "{}To measure anyway, write a page that names no commit: --out DIRECTORY",
-        String::from_utf8_lossy(&checked.stderr)
-    );
-    Ok(None)
+}
+
+fn ask(question: &str, binary: &Path) -> Result<String> {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tools/provenance");
+    let answer = Command::new(script).arg(question).arg(binary).output();
+    let answer = answer.context("cannot run tools/provenance")?;
+    ensure!(answer.status.success(), "{}", String::from_utf8_lossy(&answer.stderr));
+    Ok(String::from_utf8_lossy(&answer.stdout).trim().to_owned())
 }

@@ -191,7 +191,7 @@ impl peer::Consumer for Consumer {
         let mut times = times()?;
         let tag = self.deliveries.tag();
         let mut deliveries = self.deliveries.ready_chunks(usize::from(self.window));
-        loop {
+        while !run.is_done() {
             let chunk = tokio::select! {
                 biased;
                 chunk = deliveries.next() => chunk.context("RabbitMQ ended the deliveries")?,
@@ -200,7 +200,7 @@ impl peer::Consumer for Consumer {
             let mut last = None;
             for delivery in chunk {
                 let delivery = delivery?;
-                run.received(&delivery.data, &mut times)?;
+                run.received(&delivery.data, &mut times).await?;
                 last = Some(delivery.delivery_tag);
             }
             if let Some(last) = last {

@@ -165,7 +165,7 @@ impl peer::Consumer for Consumer {
             }
             unacked = Vec::with_capacity(entries.len());
             for (id, body) in entries {
-                run.received(&body, &mut times)?;
+                run.received(&body, &mut times).await?;
                 unacked.push(id);
             }
         }

@@ -7,66 +7,73 @@ use std::fmt::Write as _;
 use anyhow::{Context as _, Result};
 use clap::ValueEnum as _;
 
-use crate::chart;
+use crate::case::Case;
 use crate::machine::Machine;
 use crate::outcome::Outcome;
+use crate::provenance::Build;
+use crate::run::LEAD_MAX;
 use crate::settings::{Nodes, Settings, command};
 use crate::system::System;
-use crate::tables;
+use crate::{chart, tables, timeline};
 
 /// The fraction of CPU that other programs may use before the page warns. Kernel threads alone reach this
 /// much while a server writes at full speed.
 const OTHERS_MAX: f64 = 0.15;
-/// The page warns if it has fewer rounds.
-const ROUNDS_MIN: u32 = 5;
 
-/// Writes the page and its chart with the results after `rounds` rounds. `commit` is that of BBQ's binary.
+/// Writes the page and its chart with the results after `rounds` rounds.
 pub fn write(
     settings: &Settings,
     machine: &Machine,
-    commit: Option<&str>,
+    build: Option<&Build>,
     rounds: u32,
     outcomes: &[Outcome],
 ) -> Result<()> {
+    let (heading, description, chart) = if outcomes.iter().all(|outcome| outcome.case == Case::Backlog) {
+        ("Servers on a backlog", "Messages a second over time", timeline::draw(settings, outcomes))
+    } else {
+        ("Servers side by side", "The first table as bars", chart::draw(settings, outcomes))
+    };
+    let chart_path = settings.out.with_extension("svg");
+    let chart_name = chart_path.file_name().context("--out names no file")?.display();
     let page = [
-        head(machine, commit, rounds),
+        format!("# {heading}, for {} s\n\n", settings.seconds),
+        head(machine, build, rounds),
         disturbed(outcomes),
-        "![The first table as bars, with latency beside it](benchmarks.svg)\n\n".to_owned(),
+        format!("![{description}]({chart_name})\n\n"),
         tables::all(settings, outcomes),
         failures(settings, outcomes),
         method(settings, outcomes),
         versions(settings, outcomes),
         machine_of(machine),
     ];
-    for (name, content) in
-        [("benchmarks.md", page.concat()), ("benchmarks.svg", chart::draw(settings, outcomes))]
-    {
-        let path = settings.out.join(name);
-        let written = std::fs::create_dir_all(&settings.out).and_then(|()| std::fs::write(&path, content));
-        written.with_context(|| format!("{} can't be written", path.display()))?;
+    for (path, content) in [(&settings.out, page.concat()), (&chart_path, chart)] {
+        std::fs::write(path, content).with_context(|| format!("{} can't be written", path.display()))?;
         eprintln!("wrote {}", path.display());
     }
     Ok(())
 }
 
-fn head(machine: &Machine, commit: Option<&str>, rounds: u32) -> String {
-    let built_from =
-        commit.map(|commit| format!(", with BBQ built from commit `{commit:.12}`")).unwrap_or_default();
-    let runs = if rounds == 1 { "one run".to_owned() } else { format!("{rounds} alternating runs") };
-    let mut text = format!(
-        "# Benchmarks\n\n\
-         `{}` wrote this page on {}{built_from}. Run it to get the figures for your machine.\n\n\
-         Each figure is the **median** (lowest–highest) of {runs}. Where ranges overlap, call it a tie.\n\
-         Connections are plaintext unless the row says TLS. Ratios compare with plaintext Redis.\n\
-         Servers fsync before they confirm, unless the row says \"no fsync\". Servers and clients share {} cores.\n\n",
+fn head(machine: &Machine, build: Option<&Build>, rounds: u32) -> String {
+    let built = build.map_or_else(String::new, |Build { commit, command }| {
+        format!(" BBQ was built with `{command}` from commit `{commit:.12}`.")
+    });
+    let figures = match rounds {
+        1 => "Each figure is from one run, so small differences mean nothing.".to_owned(),
+        _ => format!(
+            "Each figure is the **median** (lowest–highest) of {rounds} alternating runs. \
+             Where ranges overlap, call it a tie."
+        ),
+    };
+    format!(
+        "`{}` wrote this page on {}.{built} Run it to get the figures for your machine.\n\n\
+         {figures}\n\
+         Connections are plaintext unless the name says TLS. \
+         Servers fsync before they confirm, unless the name says \"no fsync\". \
+         Servers and clients share {} cores.\n\n",
         command(std::env::args().skip(1)),
         machine.date,
         machine.cores,
-    );
-    if rounds < ROUNDS_MIN {
-        _ = write!(text, "**Too few runs**: don't quote figures from fewer than {ROUNDS_MIN}.\n\n");
-    }
-    text
+    )
 }
 
 /// A warning, if other programs used too much of the machine.
@@ -101,34 +108,51 @@ fn failures(settings: &Settings, outcomes: &[Outcome]) -> String {
 fn method(settings: &Settings, outcomes: &[Outcome]) -> String {
     let Settings { producers, consumers, window, seconds, paced_seconds, .. } = settings;
     let calls = settings.calls_in_flight();
+    let has = |case| outcomes.iter().any(|outcome| outcome.case == case);
     let mut text = format!(
         "## How we measure\n\n\
          - **Load.** {producers} producers and {consumers} consumers use one queue, each over its own loopback connection. \
-         Each holds up to {window} unconfirmed or unacked messages. Every publish is confirmed and every message acked.\n\
-         - **Bodies** are an 8-byte time stamp, then random bytes cut from a pool of at least 4 MiB at varying offsets.\n\
-         - **Batches** hold up to 1 MiB, or less where the settings below say so. \
-         **Awaited publishes** pass one message to the client library, from {calls} tasks per producer: \
-         BBQ's client lets them share requests, and Redis's pipelines them. \
-         **Single requests** keep BBQ's client from sharing, so they show what one request costs. \
-         Consumers still read and ack in batches.\n\
-         - **At a fixed rate** the producers take turns, so messages come evenly.\n\
-         - **Runs** take about {seconds} s at full load and {paced_seconds} s at a fixed rate, after a warm-up. \
-         Systems take turns, on new data directories in each round. \
-         Short runs can miss later work, such as compaction, checkpoints and vacuum.\n\
-         - **Messages a second** count from the first publish to the last ack. \
-         **p50 and p99** are the time from sending a message to its arrival at a consumer.\n\
-         - **Server CPU** is the user and system time of all processes of all nodes. \
-         It counts from connecting the clients until the queue is empty. Kernel threads are not included.\n\
-         - **Clients** are `bbq bench` for BBQ and [benches/peers](../benches/peers) for the others, all in Rust. \
+         Each holds up to {window} unconfirmed or unacked messages. Every publish is confirmed and every message acked. \
+         Producers wait when they are {LEAD_MAX} messages ahead, so a figure is a rate that both sides keep up.\n\
+         - **Runs** take {seconds} s at full load, after a warm-up. Systems take turns, on new data directories in each \
+         round. Afterwards, the queue must hold exactly the messages that were not received.\n\
+         - **Messages a second** count from the first publish to the last ack that the server confirms.\n\
+         - **Bodies** are an 8-byte time stamp, then random bytes cut from a pool of 4 MiB at varying offsets. \
+         **Batches** hold up to 1 MiB, or less where the settings below say so.\n\
+         - **Server CPU** is the user and system time of all processes of all nodes. Kernel threads are not included.\n\
+         - **Clients** are in [benches/peers](../../benches/peers), all in Rust and with one driver. \
          A slow client lowers its server's figures.\n\
          - **Loopback** takes large packets. Over a network with 1,500 bytes a packet, HTTP/3 needs more CPU.\n"
     );
+    if has(Case::Backlog) {
+        text += "- **The backlog** is published first. Consumers wait whenever the queue is down to it, so it keeps its \
+            size, and every message that they receive has waited behind it. **Peak memory** is the resident memory of \
+            the server's lasting processes, without the page cache.\n";
+    }
+    if has(Case::Awaited) {
+        _ = writeln!(
+            text,
+            "- **Awaited publishes** pass one message to the client library, {calls} at a time per producer: \
+             BBQ's client lets them share requests, and Redis's pipelines them."
+        );
+    }
+    if has(Case::Single) {
+        text += "- **Single requests** keep BBQ's client from sharing, so they show what one request costs. \
+            Consumers still read and ack in batches.\n";
+    }
+    if has(Case::Paced) {
+        _ = writeln!(
+            text,
+            "- **At a fixed rate** a run takes {paced_seconds} s, and the producers take turns, so messages come evenly. \
+             **p50 and p99** are the time from sending a message to its arrival at a consumer."
+        );
+    }
     if outcomes.iter().any(|outcome| outcome.nodes == Nodes::Three) {
         text += "- **Three nodes** each keep every message, and clients connect to the leader. The nodes share the cores \
             and the disk, so the figures show what replication costs. BBQ always uses TLS between nodes; the others \
             use plaintext here.\n";
     }
-    text + "\n`make bench-peers PEERS=--all` runs every system in every case. `PEERS=--help` lists the other flags.\n\n"
+    text + "\n`make bench-peers PEERS=--help` lists the other flags.\n\n"
 }
 
 fn versions(settings: &Settings, outcomes: &[Outcome]) -> String {
@@ -228,7 +252,7 @@ mod tests {
 
     #[test]
     fn the_command_on_the_page_has_no_paths() {
-        let arguments = "--bbq /a --rounds 7 --out=/b".split(' ').map(str::to_owned);
+        let arguments = "--bbq /a --rounds 7 --dir=/b".split(' ').map(str::to_owned);
         assert_eq!(command(arguments), "make bench-peers PEERS='--rounds 7'");
     }
 }

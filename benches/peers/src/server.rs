@@ -1,7 +1,4 @@
 //! A running system of any kind, and one measured run against it.
-//!
-//! CPU time is read here for all systems alike: before the clients connect, and when the queue is empty
-//! again.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,7 +10,7 @@ use crate::bbq::{Bbq, Transport};
 use crate::beanstalkd::Beanstalkd;
 use crate::case::Workload;
 use crate::drive::drive;
-use crate::figures::{Figures, Timing};
+use crate::figures::Figures;
 use crate::nats::{Nats, Sync};
 use crate::peer::Peer as _;
 use crate::postgres::Postgres;
@@ -22,14 +19,17 @@ use crate::rabbitmq::RabbitMq;
 use crate::redis::{Encryption, Redis};
 use crate::settings::{Nodes, Settings};
 use crate::system::{System, program_home};
-use crate::usage::Usage;
 
 /// Time for the server to notice that the last run's consumers are gone.
 const PAUSE: Duration = Duration::from_millis(30);
+/// A run that has not ended this long after its last publish has lost a message.
+const DRAIN_MAX: Duration = Duration::from_secs(120);
+/// The slowest rate at which a backlog may be filled, in messages per second.
+const FILL_RATE_MIN: u64 = 2_000;
 
 /// All nodes of a system.
 pub enum Server {
-    Bbq(Bbq),
+    Bbq(Box<Bbq>),
     Redis(Box<Redis>),
     RabbitMq(RabbitMq),
     Postgres(Postgres),
@@ -46,9 +46,9 @@ impl Server {
         let redis = |encryption| Redis::start(program, path, encryption);
         let nats = |sync| Nats::start(program, path, sync, nodes, unacked_max);
         Ok(match system {
-            System::BbqPlain => Self::Bbq(bbq(Transport::Plaintext).await?),
-            System::BbqHttp2 => Self::Bbq(bbq(Transport::Http2).await?),
-            System::BbqHttp3 => Self::Bbq(bbq(Transport::Http3).await?),
+            System::BbqPlain => Self::Bbq(Box::new(bbq(Transport::Plaintext).await?)),
+            System::BbqHttp2 => Self::Bbq(Box::new(bbq(Transport::Http2).await?)),
+            System::BbqHttp3 => Self::Bbq(Box::new(bbq(Transport::Http3).await?)),
             System::Redis => Self::Redis(Box::new(redis(Encryption::Plaintext).await?)),
             System::RedisTls => Self::Redis(Box::new(redis(Encryption::Tls).await?)),
             System::Rabbitmq => {
@@ -62,21 +62,18 @@ impl Server {
         })
     }
 
-    /// Runs `workload`, which leaves the queue empty. Fails after `limit`.
-    #[expect(clippy::cast_precision_loss, reason = "figures for people")]
-    pub async fn measure(&self, workload: &Workload, limit: Duration) -> Result<Figures> {
+    /// Runs `workload`, which leaves only its backlog in the queue.
+    pub async fn measure(&self, workload: &Workload) -> Result<Figures> {
         sleep(PAUSE).await;
-        let before = Usage::now()?;
+        let fill = Duration::from_secs(workload.backlog / FILL_RATE_MIN);
+        let limit = fill + workload.duration + DRAIN_MAX;
         let ended = timeout(limit, self.run(workload)).await;
-        let timing = ended.with_context(|| format!("the run did not end in {} s", limit.as_secs()))??;
-        let after = Usage::now()?;
-        let server_cpu_us = after.servers_since(before) * 1e6 / workload.messages as f64;
-        Ok(Figures { timing, server_cpu_us, others: after.others_since(before) })
+        ended.with_context(|| format!("the run did not end in {} s", limit.as_secs()))?
     }
 
-    async fn run(&self, workload: &Workload) -> Result<Timing> {
+    async fn run(&self, workload: &Workload) -> Result<Figures> {
         match self {
-            Self::Bbq(bbq) => bbq.bench(workload).await,
+            Self::Bbq(peer) => drive(peer.as_ref(), workload).await,
             Self::Redis(peer) => drive(peer.as_ref(), workload).await,
             Self::RabbitMq(peer) => drive(peer, workload).await,
             Self::Postgres(peer) => drive(peer, workload).await,

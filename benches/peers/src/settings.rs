@@ -1,7 +1,6 @@
 //! The command-line flags and their defaults.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::{Parser, ValueEnum};
@@ -9,14 +8,14 @@ use clap::{Parser, ValueEnum};
 use crate::case::Case;
 use crate::system::System;
 
-/// Where the project's own benchmark page is.
+/// The directory of the project's own benchmark pages.
 pub const PUBLISHED_DIRECTORY: &str = "docs";
 
 /// The flags.
 #[derive(Clone, Debug, Parser)]
 #[command(about = "BBQ and other queues under the same workload, side by side", version)]
 pub struct Settings {
-    /// About how long a run at full load takes
+    /// How long the producers publish in a run at full load
     #[arg(long, default_value_t = 3.0, value_parser = seconds)]
     pub seconds: f64,
     /// How long a paced run takes
@@ -25,6 +24,9 @@ pub struct Settings {
     /// Messages a second in all, in paced runs
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub rate: u32,
+    /// The messages that wait in the queue throughout the case backlog
+    #[arg(long, default_value_t = 5_000_000)]
+    pub backlog: u64,
     /// Publishes in flight for each producer, in the cases awaited and single; at most --window
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=1000))]
     calls: u16,
@@ -62,9 +64,8 @@ pub struct Settings {
     /// The program of NATS [default: the one on the PATH]
     #[arg(long)]
     pub nats_server: Option<PathBuf>,
-    /// The directory that benchmarks.md and benchmarks.svg are written to; the default needs a binary whose
-    /// commit is known
-    #[arg(long, default_value = PUBLISHED_DIRECTORY)]
+    /// The page to write, with its chart beside it; a page in docs/ needs a binary whose commit is known
+    #[arg(long, default_value = "docs/reference/benchmarks-short.md")]
     pub out: PathBuf,
 }
 
@@ -101,23 +102,18 @@ impl Settings {
             && self.nodes.contains(&nodes)
             && (self.all || case.includes(system, nodes))
             && (self.only.is_empty() || self.only.contains(&system))
-            && (self.cases.is_empty() || self.cases.contains(&case))
+            && (self.cases.contains(&case) || (self.cases.is_empty() && case != Case::Backlog))
     }
 
     /// Single calls in flight for each producer.
     pub fn calls_in_flight(&self) -> u16 {
         self.calls.min(self.window)
     }
-
-    /// A run that takes longer has lost a message.
-    pub fn run_max(&self) -> Duration {
-        Duration::from_secs_f64(30.0 + 10.0 * self.seconds.max(self.paced_seconds))
-    }
 }
 
-/// The command that repeats a run with `arguments`. It leaves out paths, which differ between machines.
+/// The command that repeats a run with `arguments`. It leaves out the paths that differ between machines.
 pub fn command(mut arguments: impl Iterator<Item = String>) -> String {
-    const PATHS: [&str; 4] = ["--dir", "--bbq", "--nats-server", "--out"];
+    const PATHS: [&str; 3] = ["--dir", "--bbq", "--nats-server"];
     let mut flags = Vec::new();
     while let Some(argument) = arguments.next() {
         if PATHS.contains(&argument.as_str()) {

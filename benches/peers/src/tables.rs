@@ -24,11 +24,30 @@ const P99: Column = Column { head: "p99, ms", figure: |run| run.timing.p99_us, s
 const CPU: Column =
     Column { head: "server CPU per message, µs", figure: |run| run.server_cpu_us, shown: rounded };
 
+/// The figures of [`Case::Backlog`].
+const ENDURANCE: [Column; 7] = [
+    SPEED,
+    Column { head: "in the slowest 10 s", figure: |run| run.timing.slowest(10), shown: rounded },
+    Column { head: "in the slowest second", figure: |run| run.timing.slowest(1), shown: rounded },
+    Column {
+        head: "longest publish, ms",
+        figure: |run| run.timing.longest_publish.as_secs_f64() * 1e6,
+        shown: ms,
+    },
+    CPU,
+    Column { head: "peak memory, MiB", figure: |run| run.server_peak_mib, shown: rounded },
+    Column { head: "filling the backlog, s", figure: |run| run.fill_time.as_secs_f64(), shown: rounded },
+];
+
 /// All tables with their headings.
 pub fn all(settings: &Settings, outcomes: &[Outcome]) -> String {
     let mut text = String::new();
     for rows in outcomes.chunk_by(|a, b| (a.nodes, a.case) == (b.nodes, b.case)) {
         let Some(first) = rows.first() else { continue };
+        if first.case == Case::Backlog {
+            text += &endurance(settings, first, rows);
+            continue;
+        }
         let columns: &[Column] = if first.case == Case::Paced { &[P50, P99, CPU] } else { &[SPEED, CPU] };
         let redis = find(outcomes, System::Redis, Nodes::One, first.case);
         let ratio = match first.nodes {
@@ -56,6 +75,18 @@ pub fn all(settings: &Settings, outcomes: &[Outcome]) -> String {
     text
 }
 
+/// The table of [`Case::Backlog`]. It has many figures and few systems, so each system is a column.
+fn endurance(settings: &Settings, first: &Outcome, rows: &[Outcome]) -> String {
+    let names: Vec<_> = rows.iter().map(|row| row.system.name()).collect();
+    let mut text = format!("## {}\n\n| | {} |\n", title(settings, first), names.join(" | "));
+    _ = writeln!(text, "|---|{}", "---:|".repeat(rows.len()));
+    for column in ENDURANCE {
+        let cells: Vec<_> = rows.iter().map(|row| column.cell(row)).collect();
+        _ = writeln!(text, "| {} | {} |", column.head, cells.join(" | "));
+    }
+    text + "\n"
+}
+
 /// The heading of the table that has `row`.
 pub fn title(settings: &Settings, row: &Outcome) -> String {
     let case = match row.case {
@@ -65,6 +96,10 @@ pub fn title(settings: &Settings, row: &Outcome) -> String {
         Case::Large => "64 KiB in batches, full load",
         Case::Awaited => "1 KiB in awaited publishes, full load",
         Case::Single => "1 KiB in single requests, full load",
+        #[expect(clippy::cast_precision_loss, reason = "figures for people")]
+        Case::Backlog => {
+            &format!("1 KiB in batches, full load on a backlog of {}", grouped(settings.backlog as f64))
+        }
     };
     match row.nodes {
         Nodes::One => case.to_owned(),
@@ -73,15 +108,20 @@ pub fn title(settings: &Settings, row: &Outcome) -> String {
 }
 
 impl Column {
-    /// The median with its range, and the ratio.
-    fn cells(&self, row: &Outcome, redis: Option<&Outcome>) -> String {
+    /// The median, with its range if there are several runs.
+    fn cell(&self, row: &Outcome) -> String {
         let Some(Spread { median, low, high }) = row.spread(self.figure) else {
-            return "not measured | -".to_owned();
+            return "not measured".to_owned();
         };
-        let redis = redis.and_then(|redis| redis.spread(self.figure));
-        let ratio = redis.map_or_else(|| "-".to_owned(), |redis| rounded(median / redis.median));
         let [median, low, high] = [median, low, high].map(self.shown);
-        format!("**{median}** ({low}–{high}) | {ratio}")
+        if row.runs.len() == 1 { median } else { format!("**{median}** ({low}–{high})") }
+    }
+
+    /// The figure, and its ratio to that of Redis.
+    fn cells(&self, row: &Outcome, redis: Option<&Outcome>) -> String {
+        let both = row.spread(self.figure).zip(redis.and_then(|redis| redis.spread(self.figure)));
+        let ratio = both.map_or_else(|| "-".to_owned(), |(own, redis)| rounded(own.median / redis.median));
+        format!("{} | {ratio}", self.cell(row))
     }
 }
 
@@ -93,11 +133,8 @@ mod tests {
     use crate::figures::Timing;
 
     fn tables(case: Case, rows: &[(System, &[f64])]) -> String {
-        let run = |&per_s: &f64| Figures {
-            timing: Timing { per_s, p50_us: 1.0, p99_us: 1.0 },
-            server_cpu_us: 1.0,
-            others: 0.0,
-        };
+        let run =
+            |&per_s: &f64| Figures { timing: Timing { per_s, ..Timing::default() }, ..Figures::default() };
         let rows = rows.iter().map(|&(system, speeds)| Outcome {
             system,
             nodes: Nodes::One,

@@ -1,8 +1,6 @@
-//! CPU time during a run: how much the servers used, and how much went to other programs.
+//! The CPU time and memory that the servers use, and the CPU time that goes to other programs.
 //!
-//! Every descendant of this process counts as a server. That holds because only one system runs at a time,
-//! and
-//! `bbq bench` starts and ends between two readings.
+//! Every descendant of this process counts as a server. That holds because only one system runs at a time.
 
 use std::fs::{read_dir, read_to_string};
 use std::time::{Duration, Instant};
@@ -59,6 +57,16 @@ impl Usage {
         let whole = (self.at - earlier.at).as_secs_f64() * self.cores;
         (1.0 - (known(self) - known(earlier)) / whole).max(0.0)
     }
+}
+
+/// The sum of the peak resident memory of the servers' running processes, in MiB.
+pub fn servers_peak_mib() -> f64 {
+    let peak_kib = |server: &Stat| {
+        let status = read_to_string(format!("/proc/{}/status", server.pid)).ok()?;
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
+        line.split_whitespace().next()?.parse::<f64>().ok()
+    };
+    tree().unwrap_or_default().iter().skip(1).filter_map(peak_kib).sum::<f64>() / 1024.0
 }
 
 fn clients_and_servers_s() -> Option<(f64, f64)> {
