@@ -20,7 +20,7 @@ def remind(job: Delivery) -> None:
 
 
 def reindex(job: Delivery) -> None:
-    print(f"search: {job.id} is {job.body.decode()!r}", flush=True)
+    print(f"search: {job.id} is {job.text()!r}", flush=True)
 
 
 def take_stock(job: Delivery) -> None:

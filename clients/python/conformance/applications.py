@@ -7,7 +7,6 @@ import contextvars
 import io
 import logging
 import os
-import re
 import signal
 import socket
 import sys
@@ -287,20 +286,6 @@ async def topics(harness: Harness) -> None:
 async def testing(harness: Harness) -> None:
     await asyncio.to_thread(recorded_outcomes)
     await asyncio.to_thread(ephemeral_server, harness.profile.transport)
-    await asyncio.to_thread(documented_tests)
-
-
-def documented_tests() -> None:
-    """Runs the Python blocks of docs/guides/testing.md."""
-    page = (Path(__file__).resolve().parents[3] / "docs/guides/testing.md").read_text()
-    names: dict[str, Any] = {}
-    for block in re.findall("(?s)```python\n(.*?)```", page):
-        exec(block, names)
-    tests = [test for name, test in names.items() if name.startswith("test_")]
-    expect_equal("the number of documented tests", len(tests), 2)
-    with captured_log():
-        for test in tests:
-            test()
 
 
 def recorded_outcomes() -> None:

@@ -30,6 +30,12 @@ def run(handler: Any, *middleware: Any) -> Outcome:
     return run_handler(handler, RecordingDelivery(), middleware=middleware)
 
 
+@pytest.mark.parametrize("delivery", [RecordingDelivery, AsyncRecordingDelivery])
+def test_text_decodes_the_body_as_utf_8_and_replaces_invalid_bytes(delivery: Any) -> None:
+    assert delivery("Grüße 🔥").text() == "Grüße 🔥"
+    assert delivery(b"a\xffb").text() == "a\N{REPLACEMENT CHARACTER}b"
+
+
 def raising(error: BaseException) -> Outcome:
     def handler(job: Any) -> None:
         raise error

@@ -225,7 +225,7 @@ impl Delivery {
     /// Not cancel safe: if the future is dropped, the transaction may or may not have committed.
     ///
     /// # Errors
-    /// [`Error::Aborted`] if the lease was lost, and those of [`Client::publish`]. If
+    /// [`Error::Aborted`] if the lease was lost, and those of [`crate::Client::publish`]. If
     /// [`Error::is_unprocessed`] is true, nothing was acked or published; otherwise the outcome is unknown.
     pub async fn ack_and_publish(self, queue: &str, message: impl Into<Message>) -> Result<Published, Error> {
         let result = self.ack_and_publish_to(Target::Queue(queue.to_owned()), "", message.into()).await?;

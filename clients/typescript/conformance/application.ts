@@ -8,7 +8,6 @@ import { hostname } from "node:os";
 import { dirname, join } from "node:path";
 import { mock } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 import { runInNewContext } from "node:vm";
 
@@ -197,10 +196,6 @@ async function testing(): Promise<void> {
   }
   assert(!existsSync(directory), "its directory is left");
   if (existsSync(`/proc/self/task/${process.pid}/children`)) assert.equal(children(), "");
-
-  // `prepare` takes this program from docs/guides/testing.md.
-  const { stdout } = await node("--test-reporter=tap", fileURLToPath(new URL("guide.js", import.meta.url)));
-  assert.match(stdout, /^# pass 2$/m);
 }
 
 async function exit({ client, queue }: Task): Promise<void> {

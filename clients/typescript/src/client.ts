@@ -62,7 +62,9 @@ export interface Binding {
 
 /** A topic and its bindings. */
 export interface Topic {
+  /** The topic's name. */
   name: string;
+  /** The queues that get its messages, and which messages each gets. */
   bindings: (Required<Binding> & { queue: string })[];
 }
 
@@ -143,7 +145,11 @@ export class Client implements AsyncDisposable {
   /**
    * Publishes one message and resolves when it is confirmed. Concurrent publishes to one target share a
    * call, but each has its own result and deadline. A lone one is sent at once.
-   * Throws INVALID_ARGUMENT, before sending anything, for a value that is not a `Publishable`.
+   * A confirmed message is on disk, unless the queue's `durability` is `buffered`.
+   *
+   * Throws INVALID_ARGUMENT, before sending anything, for a value that is not a `Publishable`. Throws
+   * NOT_FOUND if the queue does not exist, and RESOURCE_EXHAUSTED if the message is too large or the queue, a
+   * quota or the disk is full. After an error, the message may have been stored unless `unprocessed` is true.
    */
   async publish(to: Target, message: Publishable): Promise<Published> {
     checkArgumentCount(arguments, 2);
@@ -189,6 +195,9 @@ export class Client implements AsyncDisposable {
    *
    * For a message with an `id`, the handler's return value is the result, and `cancelMessage` aborts
    * `job.signal` too; see `Delivery.setResult` and `Delivery.cancelRequested`.
+   *
+   * Lost connections and server restarts do not stop the worker. It throws if its subscription fails for
+   * good, such as with NOT_FOUND for a missing queue, and INVALID_ARGUMENT for an unusable handler or option.
    */
   work(queue: string, handler: Handler, options?: WorkOptions): Promise<void>;
   /**
@@ -303,7 +312,10 @@ export class Client implements AsyncDisposable {
     return jobs.listOutcomes(this.admin, queue, limit);
   }
 
-  /** Creates the queue, or updates those of the given settings that differ. */
+  /**
+   * Creates the queue, or updates those of the given settings that differ. Throws INVALID_ARGUMENT for a
+   * value out of range, and PERMISSION_DENIED without the grant `manage`.
+   */
   ensureQueue(name: string, settings: QueueSettings = {}): Promise<void> {
     return ensureQueue(this.admin, name, settings);
   }
@@ -424,6 +436,7 @@ export class Client implements AsyncDisposable {
     if (failure !== undefined) throw failure;
   }
 
+  /** Calls `close`, for `await using`. */
   async [Symbol.asyncDispose](): Promise<void> {
     await this.close();
   }

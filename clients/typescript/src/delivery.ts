@@ -47,7 +47,8 @@ export function directSettler(stub: QueueStub, queue: string): Settler {
 }
 
 /**
- * A message that is leased to this consumer until it is settled or the lease expires.
+ * The `job` that a handler gets: a message that is leased to this consumer until it is settled or the lease
+ * expires.
  *
  * A subscription extends the lease indefinitely unless `autoExtend` is false, so settle every delivery.
  * A delivery from an at-most-once queue is already settled, and acking it does nothing.
@@ -55,12 +56,17 @@ export function directSettler(stub: QueueStub, queue: string): Settler {
 export class Delivery {
   /** The id that the publisher gave the message; empty if none. */
   readonly id: string;
+  /** The payload as bytes, even if it was published as a string. `text` and `json` decode it. */
   readonly body: Uint8Array;
+  /** The metadata that the publisher set, as in `job.attributes.template`; may be empty. */
   readonly attributes: Readonly<Record<string, string>>;
+  /** The key within which a `by-key` queue keeps order; empty if none. */
   readonly orderingKey: string;
   /** The key by which an `unordered` queue shares out deliveries; empty if none. */
   readonly fairnessKey: string;
+  /** 0 to 9, higher first. */
   readonly priority: number;
+  /** The id that the publisher set for deduplication; empty if none. */
   readonly deduplicationId: string;
   /** The opaque token that settles this delivery, from any client. Empty in an at-most-once queue. */
   readonly receipt: string;

@@ -33,11 +33,12 @@ from .message import Nack
 Result = TypeVar("Result")
 Call = Coroutine[Any, Any, Any]
 Handler = Callable[[AsyncDelivery], Awaitable[object]] | Callable[[Delivery], object]
-# The second argument runs the remaining middleware and the handler, and raises what they raise.
+"""What `work` calls for each message. Returning acks the message, and raising nacks it."""
 Middleware = (
     Callable[[AsyncDelivery, Callable[[], Awaitable[None]]], Awaitable[object]]
     | Callable[[Delivery, Callable[[], None]], object]
 )
+"""Wraps a handler. Its second argument runs the later middleware and the handler, and raises as they do."""
 
 
 class Step(NamedTuple):

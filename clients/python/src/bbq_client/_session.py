@@ -56,25 +56,30 @@ _arrivals = itertools.count()
 class ConsumerOptions(TypedDict, total=False):
     """Options of `work` and `subscribe`."""
 
-    # The maximum number of unsettled messages per queue. Default: 100. In `work` it is `concurrency`, plus a
-    # prefetch of up to 1,000 while jobs are fast; a value that you set is a hard limit.
     max_in_flight: int
-    # The maximum size of the unsettled messages. Default: 16 MiB.
+    """The maximum number of unsettled messages per queue. Default: 100.
+
+    In `work` the default is `concurrency`, plus a prefetch of up to 1,000 while jobs are fast; a value that
+    you set is a hard limit.
+    """
     max_in_flight_bytes: int
-    # The lease duration. Default: the queue's setting.
+    """The maximum size of the unsettled messages, in bytes. Default: 16 MiB."""
     lease: Seconds
-    # The name that `bbq leases` and a message's last failure show. Default: PROGRAM@HOST:PID.
+    """The lease duration: 1 s to 12 h. Default: the queue's setting."""
     consumer_name: str
+    """The name that `bbq leases` and a message's last failure show. Default: PROGRAM@HOST:PID."""
 
 
 class SubscribeOptions(ConsumerOptions, total=False):
     """Options of `subscribe`."""
 
-    # Whether leases are extended until their messages are settled. Default: True.
     auto_extend: bool
-    # How many messages the application works on at once. Default: 1. With 0, the server sends several
-    # messages of one order ahead.
+    """Whether leases are extended until their messages are settled. Default: True."""
     concurrency: int
+    """How many messages the application works on at once. Default: 1.
+
+    With 0, the server sends several messages of one order ahead.
+    """
 
 
 def check_options(options: ConsumerOptions) -> None:

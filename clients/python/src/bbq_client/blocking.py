@@ -102,7 +102,11 @@ class Client:
         return client
 
     def close(self) -> None:
-        """See `AsyncClient.close`."""
+        """Shuts down this client and all clients that share its connection, in this process.
+
+        Stops workers as SIGTERM does, and waits up to 10 s for the publishes and acks that have started.
+        Later calls raise Closed. Raises the first error of a message pending in a publisher.
+        """
         self._close(sys.exception())
 
     def _close(self, cause: BaseException | None) -> None:
@@ -147,7 +151,16 @@ class Client:
                 thread.run(_close(stream))
 
     def publish(self, queue: str, message: Message | bytes | str) -> Published:
-        """Publishes one message, and waits for the confirmation: its `sequence`, and `duplicate`."""
+        """Publishes one message, and waits for the confirmation: its `sequence`, and `duplicate`.
+
+        `message` is a body, or a `Message` to set attributes, a delay or an id too. A confirmed message is on
+        disk, unless the queue's `durability` is "buffered".
+
+        Raises NotFound if the queue does not exist, InvalidArgument for an invalid message, and
+        ResourceExhausted if the message is too large or the queue, a quota or the disk is full. Transient
+        failures are retried until the deadline, 30 s by default. After an error, the message may have been
+        stored unless the error's `is_unprocessed` is true.
+        """
         wire = to_wire(message)
         with _tracing.send(queue, [wire]) as span:
             result = self._publish((queue, "", ""), wire)
@@ -159,7 +172,7 @@ class Client:
         return self._thread.wait(partial(self._client._enqueue, target, message))
 
     def publish_all(self, queue: str, messages: Sequence[Message | bytes | str]) -> list[Published]:
-        """Publishes messages atomically and in order."""
+        """Publishes up to 10,000 messages atomically and in order. Raises like `publish`."""
         return self._run(self._client.publish_all(queue, messages))
 
     def publish_to_topic(self, topic: str, routing_key: str, message: Message | bytes | str) -> Routes:
@@ -214,8 +227,24 @@ class Client:
     ) -> None:
         """Calls `handler` for each message, in `concurrency` threads, until SIGTERM, SIGINT or `close`.
 
+        The message is acked when the handler returns. If the handler raises, the message is retried after
+        the queue's backoff; see also `Permanent`, `RetryAfter` and `Snooze`. Lost connections and server
+        restarts do not stop the worker. `AsyncClient.work` describes results, cancellation and middleware.
+
         Under gevent the threads are greenlets. An async handler runs on the client's event loop and must not
-        call this blocking client. See `AsyncClient.work`.
+        call this blocking client.
+
+        Args:
+            queue: The name of a queue, or a dict from queue to handler.
+            handler: A function that takes a `Delivery`. Omit it if `queue` is a dict.
+            concurrency: How many handlers run at once, for all queues together. At least 1.
+            grace: The seconds that running handlers may take after the worker is stopped. Default: 25.
+            middleware: Wrappers around the handler, the first one outermost.
+            **options: See `ConsumerOptions`.
+
+        Raises:
+            BbqError: A subscription has failed for good, such as with NotFound for a missing queue.
+            Aborted: Cancelled handlers have held all slots for `grace` seconds.
         """
         worker = Worker(queue, handler, middleware, concurrency, grace, options)
         thread = self._thread
@@ -247,7 +276,11 @@ class Client:
         return self._run(self._client.get_message(queue, id))
 
     def wait_for_message(self, queue: str, id: str, timeout: Seconds | None = None) -> MessageStatus:
-        """Returns the status once the message has finished. Raises TimeoutError after `timeout` seconds."""
+        """Waits until the message has finished, in whatever way, and returns its status.
+
+        Raises MessageNotFound for an unknown id, and TimeoutError after `timeout` seconds (None: no limit),
+        which does not cancel the message.
+        """
         return self._run(self._client.wait_for_message(queue, id, timeout))
 
     def watch_message(self, queue: str, id: str) -> Iterator[MessageStatus]:
@@ -263,7 +296,11 @@ class Client:
         return self._run(self._client.list_outcomes(queue, limit=limit))
 
     def ensure_queue(self, name: str, **settings: Unpack[Settings]) -> None:
-        """Creates the queue, or updates those of the given settings that differ."""
+        """Creates the queue, or updates those of the given settings that differ.
+
+        `Settings` lists the keyword arguments and their defaults. Raises TypeError for an unknown setting,
+        InvalidArgument for a value out of range, and PermissionDenied without the grant `manage`.
+        """
         self._run(self._client.ensure_queue(name, **settings))
 
     def create_topic(self, name: str) -> None:
@@ -433,7 +470,7 @@ class Subscription:
         return Delivery(delivery, self._thread)
 
     def close(self) -> None:
-        """See `AsyncSubscription.close`."""
+        """Sends the pending acks and nacks, and returns all other messages. See `AsyncSubscription.close`."""
         self._close(sys.exception())
 
     def _close(self, cause: BaseException | None) -> None:

@@ -36,8 +36,8 @@ from .publisher import AsyncPublisher, Pipeline
 from .subscription import AsyncSubscription
 from .worker import GRACE, Worker
 
-# The default deadline of a call, including retries, in seconds.
 DEADLINE = 30.0
+"""The default deadline of a call, including retries, in seconds."""
 # The default size limit of a batch of published messages.
 BYTES_MAX = 256 * 1024
 # The server's limit on the items of a page.
@@ -173,6 +173,11 @@ class AsyncClient:
         Concurrent publishes to the same queue share calls, and each keeps its own result and deadline. Those
         with one `ordering_key` or `id` keep their order. A message whose publish is cancelled or expires
         before it is put into a call is not stored.
+
+        Raises NotFound if the queue does not exist, InvalidArgument for an invalid message, and
+        ResourceExhausted if the message is too large or the queue, a quota or the disk is full. Transient
+        failures are retried until the deadline, 30 s by default. After an error, the message may have been
+        stored unless the error's `is_unprocessed` is true.
         """
         wire = to_wire(message)
         with _tracing.send(queue, [wire]) as span:
@@ -260,6 +265,7 @@ class AsyncClient:
         """Calls `handler` for each message, `concurrency` at a time, until SIGTERM, SIGINT or `close`.
 
         For several queues, pass a dict from queue to handler. They share the `concurrency` slots.
+        `grace` is in seconds, 25 by default, and `ConsumerOptions` lists the other options.
 
         The message is acked once the handler has returned and any awaitable or future that it returned has
         finished. It is nacked if either raises; see `Permanent`, `RetryAfter` and `Snooze`. A handler that is
@@ -385,7 +391,11 @@ class AsyncClient:
         return outcomes
 
     async def ensure_queue(self, name: str, **given: Unpack[settings.Settings]) -> None:
-        """Creates the queue, or updates those of the given settings that differ."""
+        """Creates the queue, or updates those of the given settings that differ.
+
+        `Settings` lists the keyword arguments and their defaults. Raises TypeError for an unknown setting,
+        InvalidArgument for a value out of range, and PermissionDenied without the grant `manage`.
+        """
         wanted = settings.to_wire(given)
         try:
             await self.call(proto.CreateQueueRequest(name=name, settings=wanted))

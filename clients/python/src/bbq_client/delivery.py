@@ -350,13 +350,18 @@ def _log_unsettled(delivery: Received, error: BaseException) -> None:
 
 
 class Delivery(Received):
-    """The blocking counterpart of `AsyncDelivery`, for threaded handlers and the blocking client."""
+    """The `job` that a handler gets: a message that is leased to this consumer until it is settled.
+
+    In `work`, returning from the handler acks the message and raising nacks it, so a handler need not call
+    `ack` or `nack`. An async handler gets an `AsyncDelivery`, which has the same members.
+    """
 
     __slots__ = ("_bridge", "_delivery", "_is_acked")
 
     def __init__(self, delivery: AsyncDelivery, bridge: Bridge) -> None:
         self._wire, self.body, self.queue = delivery._wire, delivery.body, delivery.queue
         self.receipt = delivery.receipt
+        """The opaque `str` that settles this delivery, from any client. Empty in an at-most-once queue."""
         self._delivery, self._bridge = delivery, bridge
         # Covers the gap until the event loop runs the scheduled `ack_later`.
         self._is_acked = False
@@ -380,11 +385,15 @@ class Delivery(Received):
         return self._bridge.run(call)
 
     def ack(self) -> None:
-        """See `AsyncDelivery.ack`."""
+        """Removes the message from the queue. Raises ReceiptError if it was redelivered or dead-lettered.
+
+        Only the first settlement counts: a later ack or nack has the same outcome. If it failed with an error
+        other than ReceiptError, calling the same method with the same arguments retries it.
+        """
         return self._run(self._delivery.ack())
 
     def ack_later(self) -> None:
-        """See `AsyncDelivery.ack_later`."""
+        """Acks without waiting for the server. A failure is logged, and the message may be redelivered."""
         try:
             self._bridge.call_soon(self._delivery.ack_later)
             self._is_acked = bool(self.receipt)
@@ -392,42 +401,61 @@ class Delivery(Received):
             _log_unsettled(self, error)
 
     def nack(self, *, delay: Seconds | None = None, reason: str = "") -> None:
-        """See `AsyncDelivery.nack`."""
+        """Requeues the message after `delay` seconds, by default the queue's backoff. Raises like `ack`.
+
+        The attempt counts as failed. `reason` is kept as the message's last failure, cut to 1 KiB.
+        """
         return self._run(self._delivery.nack(delay=delay, reason=reason))
 
     def snooze(self, delay: Seconds) -> None:
-        """See `AsyncDelivery.snooze`."""
+        """Requeues the message after `delay` seconds, without counting the attempt. Raises like `ack`."""
         return self._run(self._delivery.snooze(delay))
 
     def dead_letter(self, reason: str = "") -> None:
-        """See `AsyncDelivery.dead_letter`."""
+        """Dead-letters the message immediately, without further attempts. Raises like `ack`."""
         return self._run(self._delivery.dead_letter(reason))
 
     def extend(self, lease: Seconds) -> None:
-        """See `AsyncDelivery.extend`."""
+        """Extends the lease to `lease` seconds from now: 1 s to 12 h. Raises ReceiptError if it is lost.
+
+        `work` and `subscribe` extend leases by themselves; `receive` does not.
+        """
         return self._run(self._delivery.extend(lease))
 
     def set_result(self, value: object) -> None:
-        """See `AsyncDelivery.set_result`."""
+        """Sets the result that the ack will carry. In `work`, the handler can return it instead.
+
+        Bytes are sent as they are, a str as UTF-8, and anything else as JSON; None is no result. It never
+        raises: a value that cannot be encoded or exceeds 16 KiB is logged, and is not kept. It has no effect
+        on a message without an id, or on one that is settled.
+        """
         if not self._is_acked:
             self._delivery.set_result(value)
 
     def report_progress(self, value: object) -> None:
-        """See `AsyncDelivery.report_progress`."""
+        """Sets the progress that `get_message` shows, encoded like a result. It does not wait.
+
+        The latest value is sent after 0.1 s. Raises InvalidArgument if it cannot be encoded or exceeds 1 KiB.
+        It has no effect on a message without an id. After `receive`, it also renews the lease.
+        """
         if self._delivery._store_progress(value):
             with suppress(Closed):
                 self._bridge.call_soon(self._delivery._settler.report_progress, self._delivery)
 
     def raise_if_cancelled(self) -> None:
-        """See `AsyncDelivery.raise_if_cancelled`."""
+        """Raises `asyncio.CancelledError` if `is_cancelled`. In a handler, that ends the job as cancelled."""
         self._delivery.raise_if_cancelled()
 
     def ack_and_publish(self, queue: str, *messages: Message | bytes | str) -> list[Published]:
-        """See `AsyncDelivery.ack_and_publish`."""
+        """Atomically acks this message and publishes to `queue`. Returns a confirmation per message.
+
+        Raises FailedPrecondition if the delivery is already settled, Aborted if its receipt is stale, and
+        otherwise like `Client.publish`. On failure the delivery stays unsettled.
+        """
         return self._run(self._delivery.ack_and_publish(queue, *messages))
 
     def ack_and_publish_to_topic(
         self, topic: str, routing_key: str, *messages: Message | bytes | str
     ) -> list[Routes]:
-        """See `AsyncDelivery.ack_and_publish_to_topic`."""
+        """Like `ack_and_publish`. Returns, per message, its sequence number in each queue that got it."""
         return self._run(self._delivery.ack_and_publish_to_topic(topic, routing_key, *messages))

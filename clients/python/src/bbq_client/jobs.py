@@ -36,6 +36,7 @@ JobState = Literal[
     "dropped",
     "replaced",
 ]
+"""The state of a message with an id. "succeeded" and the values after it are final."""
 CancelResult = Literal["cancelled", "requested", "too_late"]
 
 

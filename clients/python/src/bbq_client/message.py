@@ -19,8 +19,8 @@ from .errors import InvalidArgument, InvalidJson
 
 Value = TypeVar("Value")
 
-# A duration.
 Seconds = float | timedelta
+"""A duration: a number of seconds, or a `timedelta`."""
 
 # The server's limits on a nack's delay, in seconds, and on its reason.
 DELAY_MAX = 30 * 86_400
@@ -258,18 +258,22 @@ class Nack:
 
 
 class Received:
-    """The read-only part of a delivery: `body`, `queue`, `receipt` and the properties below.
-
-    `receipt` is the opaque token that settles this delivery. It is empty in an at-most-once queue.
-    """
+    """The read-only part of a delivery."""
 
     __slots__ = ("_wire", "body", "queue", "receipt")
 
     def __init__(self, queue: str, wire: proto.Delivery) -> None:
         self._wire = wire
         self.queue = queue
+        """The name of the message's queue, a `str`."""
         self.body = wire.message.body
+        """The payload as `bytes`, even if it was published as a `str`. `text()` decodes it."""
         self.receipt = wire.receipt
+        """The opaque `str` that settles this delivery, from any client. Empty in an at-most-once queue."""
+
+    def text(self) -> str:
+        """The body as UTF-8. Invalid bytes become U+FFFD; use `body.decode()` to get an error instead."""
+        return self.body.decode(errors="replace")
 
     @overload
     def json(self, kind: type[Value]) -> Value: ...
@@ -292,7 +296,7 @@ class Received:
 
     @property
     def attributes(self) -> dict[str, str]:
-        """A copy of the message's attributes."""
+        """A copy of the metadata that the publisher set, as in `job.attributes["template"]`; may be empty."""
         return dict(self._wire.message.attributes)
 
     @property

@@ -50,46 +50,72 @@ class CircuitBreaker:
 class ScheduleSettings(TypedDict, total=False):
     """A schedule's optional settings. An omitted setting keeps its value or default."""
 
-    # At most 16 KiB, without a `deduplication_id` or `deliver_at`. With an `id`, runs never overlap: a time
-    # is skipped while the last run is unfinished or, with `replace`, one run waits. Default: empty.
     message: Message | bytes | str
-    # An IANA time zone, such as Europe/Berlin. Default: UTC.
+    """The message to publish: at most 16 KiB, without a `deduplication_id` or `deliver_at`. Default: empty.
+
+    With an `id`, runs never overlap: a time is skipped while the last run is unfinished or, with `replace`,
+    one run waits.
+    """
     time_zone: str
-    # Whether missed times publish one message (the default) or none.
+    """An IANA time zone, such as Europe/Berlin. Default: UTC."""
     missed: Literal["fire_once", "skip"]
-    # A time is missed if it could not fire for this long: 1 s to 30 days. Default: 10 s.
+    """Whether missed times publish one message (the default) or none."""
     missed_after: Seconds
+    """A time is missed if it could not fire for this long: 1 s to 30 days. Default: 10 s."""
     paused: bool
+    """Whether the schedule publishes nothing at its times. Default: False."""
 
 
 class Settings(TypedDict, total=False):
-    """A queue's settings; see proto/bbq/v1/queue.proto. An omitted setting keeps its value or default."""
+    """The keyword arguments of `ensure_queue`. An omitted setting keeps its value or default."""
 
     ordering: Literal["unordered", "fifo", "by_key"]
+    """The delivery order. Default: "unordered". It can change only while the queue is empty."""
     delivery: Literal["at_least_once", "at_most_once"]
+    """The delivery guarantee. Default: "at_least_once". It can change only while the queue is empty."""
     durability: Literal["synced", "buffered"]
+    """What a confirmed message survives: a power failure ("synced", the default) or only a server crash."""
     lease_duration: Seconds
+    """How long the server waits for a consumer that it does not hear from: 1 s to 12 h. Default: 30 s."""
     max_attempts: int
+    """A message is dead-lettered after this many attempts; 0 is no limit. Default: 25 if unordered, else 0.
+    """
     retry_backoff: RetryBackoff | Seconds
+    """The delay before a retry. A duration means a constant delay. Default: 1 s, doubling up to 1 h."""
     dead_letter_queue: str
+    """The queue that receives dead letters. Default: `NAME.dead`."""
     time_to_live: Seconds
+    """The time from a publish until its message expires. Default: no limit."""
     max_messages: int
+    """The maximum number of messages in the queue. Default, and 0: no limit."""
     max_bytes: int
+    """The maximum total size of the messages in the queue, in bytes. Default, and 0: no limit."""
     overflow: Literal["reject", "drop_oldest"]
+    """Whether a full queue rejects publishes (the default) or drops its oldest messages."""
     deduplication_window: Seconds
+    """How long a `deduplication_id` is remembered: at most 24 h. Default: no deduplication."""
     single_active_consumer: bool
+    """Whether only one consumer at a time gets messages, while the others stand by. Default: False."""
     paused: bool
+    """A paused queue accepts publishes but delivers nothing. Default: False."""
     description: str
+    """Free text, at most 256 bytes. Default: empty."""
     processing_timeout: Seconds
+    """The longest time from a delivery to its ack or nack: 1 s to 30 days. Default: no limit."""
     delay: Seconds
+    """The time from a publish until its message becomes ready: at most 30 days. Default: none."""
     discard_dead_letters: bool
+    """Whether dead letters are deleted instead of kept. Not with `dead_letter_queue`. Default: False."""
     dead_letter_expired: bool
-    # How long the outcome of a message with an id is kept: 1 s to 365 days. Default: 3 days.
+    """Whether an expired message becomes a dead letter instead of being deleted. Default: False."""
     outcome_retention: Seconds
-    # None removes the rate limit or the circuit breaker, and 0 the limit per `fairness_key`.
+    """How long the outcome of a message with an id is kept: 1 s to 365 days. Default: 3 days."""
     rate_limit: RateLimit | None
+    """Limits the rate of deliveries. Default, and None: no limit."""
     max_in_flight_per_key: int
+    """The maximum number of leased messages with the same `fairness_key`. Default, and 0: no limit."""
     circuit_breaker: CircuitBreaker | None
+    """Holds the queue back while its messages keep failing. Default, and None: no circuit breaker."""
 
 
 _ENUMS = {
