@@ -46,6 +46,7 @@ NGINX := $(BBQ_TOOLS)/nginx-system/bin/nginx
 ENVOY := $(BBQ_TOOLS)/envoy-$(call pin,envoy.txt)/bin/envoy
 HELM := $(BBQ_TOOLS)/helm-$(call pin,helm.txt)/bin/helm
 VALIDATE := $(BBQ_TOOLS)/kubernetes-validate-$(call pin,kubernetes-validate.txt)/bin/kubernetes-validate
+ZENSICAL := $(BBQ_TOOLS)/zensical-$(call pin,zensical.txt)/bin/zensical
 
 # Tests that run these tools read their paths from the environment.
 export BBQ_TEST_BUF := $(BUF)
@@ -71,7 +72,7 @@ TEST := env BBQ_BINARY=$(DEBUG_BINARY) BBQ_TEST_SCENARIOS=$(SCENARIOS_BINARY) ca
 OPTIMISED_TEST := BBQ_ACCEPTANCE=1 cargo test --locked --release --package bbq-faults --package bbq-simulation
 LONG_RUN := BBQ_BINARY=$(RELEASE_BINARY) $(OPTIMISED_TEST) --test faults -- --nocapture
 
-.PHONY: help demo lint check-macos check-workflows generate test-faults test-interop test-full test-network test-deploy test-sqs \
+.PHONY: help demo docs lint check-macos check-workflows generate test-faults test-interop test-full test-network test-deploy test-sqs \
 	test-release test-packages sim powerloss cluster-test soak hostile fuzz crash-test release packages released FORCE
 
 help:
@@ -80,6 +81,10 @@ help:
 demo: $(RELEASE_BINARY) ## Run three nodes and a small shop until Ctrl+C; needs Python and Node.js
 	$(STEP) 'install the shop' examples/shop/install target/demo
 	@exec target/demo/venv/bin/python target/demo/demo.py $(RELEASE_BINARY)
+
+docs: $(ZENSICAL) ## Build the documentation site, with the clients' API references, in target/docs; needs Python, Node.js, Go, Java and Maven
+	$(STEP) 'site' tools/docs $(ZENSICAL)
+	@echo 'To read and search it at http://localhost:8000, run: python3 -m http.server --bind localhost --directory target/docs'
 
 # Checks and generated files
 
@@ -212,5 +217,5 @@ $(TARGET)/portable/%/release/bbq: FORCE
 $(SCENARIOS_BINARY): FORCE
 	$(STEP) 'build: interop' cargo build $(INTEROP) --bin bbq-scenarios --test interop
 
-$(ACTIONLINT) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(CARGO_DENY) $(ENVOY) $(HELM) $(VALIDATE):
+$(ACTIONLINT) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(CARGO_DENY) $(ENVOY) $(HELM) $(VALIDATE) $(ZENSICAL):
 	$(STEP) 'tool: $(@F)' tools/install $(@F) $(@:/bin/$(@F)=)
