@@ -91,7 +91,7 @@ class Site:
 
     def __init__(self, shell):
         self._shell = shell
-        settings, tasks, self._worker, self.example = blocks("guides/django.md")
+        settings, tasks, self._worker, self.example, self.output = blocks("guides/django.md")
         (shell.directory / "shop").mkdir()
         for name, text in {"manage.py": MANAGE, "settings.py": SETTINGS + settings, "shop/tasks.py": tasks + TASKS}.items():
             (shell.directory / name).write_text(text)
@@ -116,10 +116,13 @@ def site(shell, postgres):
 
 def test_the_django_guide_prints_its_result_and_each_signal_is_sent(site):
     worker = site.start_worker()
-    assert site.run(site.example, prelude="").splitlines() == ["signal total READY", "SUCCESSFUL 42"]
+    # Each of the example's three tasks is announced when it is enqueued, before its line is printed.
+    printed = site.run(site.example, prelude="").splitlines()
+    assert printed[0::2] == ["signal total READY"] * 3
+    assert printed[1::2] == site.output.splitlines()
     assert worker.stop(signal.SIGTERM) == 0
     signals = [line for line in worker.output().splitlines() if line.startswith("signal")]
-    assert signals == ["signal total RUNNING", "signal total SUCCESSFUL"]
+    assert signals == [f"signal total {status}" for status in ("RUNNING", "SUCCESSFUL", "RUNNING", "FAILED")]
 
 
 def test_a_django_result_tells_what_happened(site):

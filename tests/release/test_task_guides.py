@@ -1,6 +1,7 @@
-"""Runs every program in docs/guides against a server of its own, and compares its output with the page's.
+"""Runs the programs of the task guides against a server of their own, and compares their output with the page's.
 
 An example is three blocks in a row: the program in Python, the same in TypeScript, and what both print.
+Two guides differ: the testing guide shows test files with their runners' reports, and test_django.py runs Django's.
 """
 
 import os
@@ -11,12 +12,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from conftest import ROOT
+from conftest import ROOT, blocks
 from launcher import TIMEOUT
 
 GUIDES = ROOT / "docs/guides"
 INDEX = GUIDES / "README.md"
-PAGES = sorted(set(GUIDES.glob("*.md")) - {INDEX})
+LISTED = [GUIDES / name for name in re.findall(r"\]\(([\w-]+\.md)\) \|$", INDEX.read_text(), re.MULTILINE)]
+PAGES = [page for page in LISTED if page.stem not in ("django", "testing")]
 # Where clients/typescript/conformance/prepare builds the client.
 TYPESCRIPT_CLIENT = Path(os.environ.get("BBQ_CLIENTS_TARGET", ROOT / "target/clients")).resolve() / "typescript"
 BLOCK = re.compile(r"^(?P<marker><!-- test:guide -->\n)?```(?P<language>\w*)\n(?P<text>.*?)^```$", re.DOTALL | re.MULTILINE)
@@ -46,18 +48,22 @@ def anchors(page):
 
 EXAMPLES = [example for page in PAGES for example in examples(page)]
 each_example = pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example.name)
+PYTHON_TESTS, PYTEST_REPORT, TYPESCRIPT_TESTS, NODE_REPORT = blocks("guides/testing.md")
+
+
+def test_each_page_with_a_typescript_example_is_in_the_index():
+    assert set(LISTED) >= {page for page in GUIDES.glob("*.md") if "<!-- test:guide -->\n```ts\n" in page.read_text()}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_a_guide_is_in_the_index_and_all_its_blocks_belong_to_examples(page):
-    assert f"]({page.name})" in INDEX.read_text()
-    blocks = list(BLOCK.finditer(page.read_text()))
-    assert [block["language"] for block in blocks] == ["python", "ts", "text"] * max(len(examples(page)), 1)
-    assert all(block["marker"] for block in blocks)
+def test_all_blocks_of_a_guide_belong_to_examples(page):
+    found = list(BLOCK.finditer(page.read_text()))
+    assert [block["language"] for block in found] == ["python", "ts", "text"] * max(len(examples(page)), 1)
+    assert all(block["marker"] for block in found)
 
 
 def test_the_links_of_the_guides_resolve():
-    for page in [INDEX, *PAGES]:
+    for page in [INDEX, *LISTED]:
         for file, anchor in re.findall(r"\]\((?!\w+://)([^)#]*)#?([^)]*)\)", prose(page)):
             target = GUIDES / file if file else page
             assert target.exists(), f"{page.name} links to {file}"
@@ -76,10 +82,11 @@ def compiled(tmp_path_factory):
     (directory / "node_modules").mkdir()
     (directory / "node_modules/bbq-client").symlink_to(TYPESCRIPT_CLIENT)
     (directory / "node_modules/@types").symlink_to(TYPESCRIPT_CLIENT / "node_modules/@types")
-    for example in EXAMPLES:
-        (directory / f"{example.name}.mts").write_text(example.typescript)
+    programs = {f"{example.name}.mts": example.typescript for example in EXAMPLES} | {"ship.test.mts": TYPESCRIPT_TESTS}
+    for name, text in programs.items():
+        (directory / name).write_text(text)
     options = "--strict --noUncheckedIndexedAccess --verbatimModuleSyntax --skipLibCheck --types node --target es2022 --module nodenext"
-    command = [TYPESCRIPT_CLIENT / "node_modules/.bin/tsc", *options.split(), *(f"{example.name}.mts" for example in EXAMPLES)]
+    command = [TYPESCRIPT_CLIENT / "node_modules/.bin/tsc", *options.split(), *programs]
     return Compiled(directory, subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=TIMEOUT))
 
 
@@ -101,3 +108,15 @@ def test_the_typescript_program_prints_what_its_guide_says(shell, example, compi
     shell.serve()
     program = compiled.directory / f"{example.name}.mjs"
     assert shell.run(f"exec node {shlex.quote(str(program))}") == example.output
+
+
+def test_pytest_reports_what_the_testing_guide_says(shell):
+    (shell.directory / "test_ship.py").write_text(PYTHON_TESTS)
+    # The option makes a worker that fails in its thread fail the test.
+    report = shell.run("exec python -m pytest -v -W error::pytest.PytestUnhandledThreadExceptionWarning")
+    assert re.findall(r"^\S+::\w+ \w+", report, re.MULTILINE) == PYTEST_REPORT.splitlines()
+
+
+def test_node_reports_what_the_testing_guide_says(shell, compiled):
+    report = shell.run(f"exec node --test --test-reporter=spec {shlex.quote(str(compiled.directory / 'ship.test.mjs'))}")
+    assert re.findall(r"^(.*) \([\d.]+ms\)$", report, re.MULTILINE) == NODE_REPORT.splitlines()

@@ -4,10 +4,11 @@ use bbq_harness::Cli;
 use bbq_harness::pages::{DocShell, block, blocks, page};
 
 /// Pages whose commands need only a server and run from top to bottom.
-const PAGES: [&str; 6] = [
+const PAGES: [&str; 7] = [
     "reference/queues",
     "reference/flow-control",
     "reference/schedules",
+    "reference/jobs",
     "reference/performance",
     "operations/running",
     "operations/security",
