@@ -73,6 +73,8 @@ plugins:
           paths: [../../clients/python/src]
           options:
             filters: ["!^_"]
+            # Shows a class with the parameters and defaults of its constructor.
+            merge_init_into_class: true
             inherited_members: true
             members_order: source
             separate_signature: true

@@ -29,7 +29,7 @@ type Delivery struct {
 	Sequence uint64
 	// Attempt starts at 1. Snoozed deliveries, and those that were returned unstarted, do not count.
 	Attempt uint32
-	// LastAttempt is true if the queue's [MaxAttempts] allows no further attempt.
+	// LastAttempt is true if the queue's [MaxAttempts] allows no further attempt. A circuit breaker can repeat it.
 	LastAttempt bool
 	// Receipt identifies this delivery, and lets any client settle it.
 	Receipt string

@@ -119,6 +119,22 @@ func TestAResultComesWithTheAckAndABadOneDoesNotFailTheJob(t *testing.T) {
 	is(t, "a late cancel", must(client.CancelMessage(t.Context(), queue, "text")).Result, CancelTooLate)
 }
 
+func TestAResultAfterTheAckIsLogged(t *testing.T) {
+	logs := logged(t)
+	_, client := proxied(t)
+	queue := newQueue(t, client)
+	fillWithIDs(t, client, queue, "late")
+	done := make(chan error, 1)
+	defer begin(t, client, queue, func(ctx context.Context, job *Delivery) error {
+		err := job.Ack(ctx)
+		job.SetResult("late")
+		done <- err
+		return nil
+	})()
+	is(t, "the ack", <-done, nil)
+	is(t, "warnings", logs.lines("before you settle"), 1)
+}
+
 func TestManyResultsAndMuchProgressAreSpreadOverHeartbeats(t *testing.T) {
 	ctx := t.Context()
 	proxy, client := proxied(t)

@@ -23,15 +23,20 @@ const (
 
 var (
 	errResultTooLarge   = errors.New("it exceeds 16 KiB; store it elsewhere, and set its address as the result")
+	errResultTooLate    = errors.New("call SetResult before you settle the message")
 	errProgressTooLarge = errors.New("it exceeds 1 KiB; report a number or a short text")
 )
 
 // SetResult sets the result that the ack carries, for [Client.GetMessage]. A []byte or a string is sent as it
 // is, nil means no result, and any other value is encoded by [encoding/json]. It does nothing for a message
-// without an ID, or one that is settled.
+// without an ID.
 //
-// A result that has no JSON form or exceeds 16 KiB is logged and dropped, and the ack still counts.
+// A result that has no JSON form, exceeds 16 KiB or comes after the ack is logged and dropped, and the ack still
+// counts. So call it before [Delivery.AckAndPublish].
 func (d *Delivery) SetResult(value any) {
+	if d.ID != "" && d.Settled() && d.Receipt != "" && value != nil {
+		log(context.Background(), slog.LevelWarn, "bbq: a result is dropped", d, errResultTooLate)
+	}
 	if !d.takesReports() {
 		return
 	}

@@ -261,6 +261,21 @@ def test_the_result_is_the_handlers_under_any_middleware() -> None:
             assert run_handler(handler, job, middleware=[middleware]).result == b"7"
 
 
+def test_a_result_after_the_ack_is_logged(caplog: Any) -> None:
+    def late(job: Delivery) -> str:
+        job.ack_and_publish("next", "x")
+        return "late"
+
+    def passes_on_the_confirmations(job: Delivery) -> object:
+        return job.ack_and_publish("next", "x")
+
+    run_handler(passes_on_the_confirmations, RecordingDelivery(Message("x", id="a")))
+    run_handler(late, RecordingDelivery("without an id"))
+    assert caplog.text == ""
+    assert run_handler(late, RecordingDelivery(Message("x", id="a"))).result == b""
+    assert "call set_result before you settle" in caplog.text
+
+
 def test_without_an_id_a_return_value_is_not_encoded() -> None:
     value = mock.NonCallableMock(["model_dump"])
     assert run_handler(lambda job: value, RecordingDelivery("x")).kind == "acked"

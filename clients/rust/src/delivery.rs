@@ -104,7 +104,8 @@ impl Delivery {
         self.handle.attempt
     }
 
-    /// Whether this is the last attempt. If it fails, the message is dead-lettered.
+    /// Whether this is the last attempt. If it fails, the message is dead-lettered, unless the queue's
+    /// circuit breaker repeats the attempt.
     #[must_use]
     pub fn last_attempt(&self) -> bool {
         self.last_attempt

@@ -74,7 +74,7 @@ export class Delivery {
   readonly sequence: bigint;
   /** The attempt number, from 1. A snooze, a shutdown and an unstarted delivery do not count. */
   readonly attempt: number;
-  /** Whether this is the last attempt that the queue's `maxAttempts` allows. */
+  /** Whether this is the last attempt that `maxAttempts` allows. A circuit breaker can repeat it. */
   readonly lastAttempt: boolean;
   /** When the message was published, by the server's clock. */
   readonly publishedAt: Date | undefined;
@@ -89,6 +89,8 @@ export class Delivery {
   #cancelled: BbqError | undefined;
   #cancelRequested = false;
   #result: Uint8Array | undefined;
+  /** What `ackAndPublish` has returned. A handler that passes it on does not mean it as a result. */
+  #confirmations: Published[] | undefined;
   #progress: Uint8Array | undefined;
   /** @internal Called by `cancel`. */
   onCancel: ((reason: BbqError) => void) | undefined;
@@ -155,12 +157,18 @@ export class Delivery {
    * Sets the result that the ack carries, for `Client.getMessage`: bytes, a string, or else JSON. A
    * worker calls this with what the handler returns. It does nothing for a message without an `id`.
    *
-   * Never throws. A result that is not JSON or exceeds 16 KiB is dropped, with a line on standard error.
+   * Never throws. A result that is not JSON, exceeds 16 KiB or comes after the ack is dropped, with a line
+   * on standard error. So call this before `ackAndPublish`.
    */
   setResult(value: unknown): void {
-    if (!this.#takesReports) return;
+    if (this.id === "" || this.receipt === "") return;
     const warn = (problem: string) =>
       console.error(`bbq: the result of message ${this.sequence} of ${this.queue} is dropped: ${problem}`);
+    if (this.#isSettled) {
+      if (value !== undefined && value !== this.#confirmations)
+        warn("call setResult before you settle the message");
+      return;
+    }
     this.#result = undefined;
     try {
       if (value !== undefined) this.#result = encodeReport(value, RESULT_BYTES_MAX);
@@ -279,7 +287,7 @@ export class Delivery {
       [confirmations = []] = await withCallerStack(this.settler.stub.transact({ acks, publishes }));
     };
     if (this.receipt === "") return commit().then(() => confirmations);
-    const published = this.#settle("ack", commit).then(() => confirmations);
+    const published = this.#settle("ack", commit).then(() => (this.#confirmations = confirmations));
     published.catch(() => {});
     return published;
   }

@@ -84,6 +84,15 @@ test("a return value is the result, and a bad one does not fail the job", TIMEOU
   assert.equal((await client.cancelMessage(queue, "text")).result, "too-late");
 });
 
+test("a result after the ack is logged", async (context) => {
+  const warnings = context.mock.method(console, "error", () => {});
+  await runHandler((job) => job.ackAndPublish("next", "x"), new TestDelivery({ body: "x", id: "a" }));
+  assert.equal(warnings.mock.callCount(), 0);
+  const late: Handler = (job) => job.ackAndPublish("next", "x").then(() => "late");
+  await runHandler(late, new TestDelivery({ body: "x", id: "a" }));
+  assert.match(String(warnings.mock.calls[0]?.arguments[0]), /call setResult before you settle/);
+});
+
 test("many results and much progress are spread over heartbeats", TIMEOUT, async (context) => {
   const { proxy, client, queue } = await setUp(context);
   const ids = Array.from({ length: 100 }, (_, index) => String(index));

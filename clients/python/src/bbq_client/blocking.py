@@ -334,7 +334,10 @@ class Client:
         return self._run(self._client.ensure_schedule(name, cron=cron, queue=queue, **given))
 
     def get_schedule(self, name: str) -> proto.Schedule:
-        """Returns a schedule with its next runs. Raises NotFound (SCHEDULE_NOT_FOUND)."""
+        """Returns a schedule with its next runs. Raises NotFound (SCHEDULE_NOT_FOUND).
+
+        It is the API's message `Schedule`, so convert a time with `next_runs[0].ToDatetime(timezone.utc)`.
+        """
         return self._run(self._client.get_schedule(name))
 
     def list_schedules(self, queue: str = "") -> list[proto.Schedule]:

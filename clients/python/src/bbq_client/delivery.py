@@ -107,6 +107,8 @@ class AsyncDelivery(Received):
     # The task that is awaiting the handler, and that `cancel_message` interrupts.
     _handler_task: asyncio.Task[Any] | None = None
     _result = _progress = b""
+    # What `ack_and_publish` has returned. A handler that passes it on does not mean it as a result.
+    _confirmations: object = None
     # Whether the settler has been told of a progress, and has not taken it yet.
     _is_progress_due = False
     # The duration that `receive` or the last `extend` asked for. A progress renews the lease for as long.
@@ -156,10 +158,12 @@ class AsyncDelivery(Received):
         """Sets the result that the ack will carry. In `work`, the handler can return it instead.
 
         Bytes are sent as they are, a str as UTF-8, and anything else as JSON; None is no result. It never
-        raises: a value that cannot be encoded or exceeds 16 KiB is logged, and is not kept. It has no effect
-        on a message without an id, or on one that is settled.
+        raises: a value that cannot be encoded or exceeds 16 KiB is logged, and is not kept. Neither is one
+        that comes after the ack, so call this before `ack_and_publish`. A message without an id has no result.
         """
-        if not self.id or self.is_settled:
+        if self.is_settled:
+            return self._drop_late_result(value)
+        if not self.id:
             return
         self._result = b""
         try:
@@ -191,14 +195,21 @@ class AsyncDelivery(Received):
     async def ack_and_publish(self, queue: str, *messages: Message | bytes | str) -> list[Published]:
         """Atomically acks this message and publishes to `queue`. On failure the delivery stays unsettled."""
         results = await self._transact(proto.PublishRequest(queue=queue, messages=map(to_wire, messages)))
-        return [Published(result.sequence, result.duplicate) for result in results]
+        self._confirmations = published = [Published(each.sequence, each.duplicate) for each in results]
+        return published
 
     async def ack_and_publish_to_topic(
         self, topic: str, routing_key: str, *messages: Message | bytes | str
     ) -> list[Routes]:
         """Like `ack_and_publish`. Returns, per message, its sequence number in each queue that got it."""
         publish = proto.PublishRequest(topic=topic, routing_key=routing_key, messages=map(to_wire, messages))
-        return routes(await self._transact(publish))
+        self._confirmations = routed = routes(await self._transact(publish))
+        return routed
+
+    def _drop_late_result(self, value: object) -> None:
+        if self.id and self.receipt and value is not None and value is not self._confirmations:
+            line = "%s: the result of message %d is not kept; call set_result before you settle the message"
+            _log.warning(line, self.queue, self.sequence)
 
     def _check_process(self) -> None:
         if self._settler.stub.process.is_inherited:
@@ -426,11 +437,12 @@ class Delivery(Received):
         """Sets the result that the ack will carry. In `work`, the handler can return it instead.
 
         Bytes are sent as they are, a str as UTF-8, and anything else as JSON; None is no result. It never
-        raises: a value that cannot be encoded or exceeds 16 KiB is logged, and is not kept. It has no effect
-        on a message without an id, or on one that is settled.
+        raises: a value that cannot be encoded or exceeds 16 KiB is logged, and is not kept. Neither is one
+        that comes after the ack, so call this before `ack_and_publish`. A message without an id has no result.
         """
-        if not self._is_acked:
-            self._delivery.set_result(value)
+        if self._is_acked:
+            return self._delivery._drop_late_result(value)
+        self._delivery.set_result(value)
 
     def report_progress(self, value: object) -> None:
         """Sets the progress that `get_message` shows, encoded like a result. It does not wait.

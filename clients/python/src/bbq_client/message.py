@@ -311,7 +311,7 @@ class Received:
 
     @property
     def last_attempt(self) -> bool:
-        """Whether this is the last attempt that the queue's `max_attempts` allows."""
+        """Whether this is the last attempt that `max_attempts` allows. A circuit breaker can repeat it."""
         return self._wire.last_attempt
 
     @property

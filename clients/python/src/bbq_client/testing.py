@@ -89,16 +89,16 @@ class Outcome:
 class DeliveryOptions(TypedDict, total=False):
     """The properties of a built delivery."""
 
-    # Default: "test".
     queue: str
-    # Default: 1.
+    """The name of its queue. Default: "test"."""
     sequence: int
-    # Default: 1.
+    """Its number in the queue. Default: 1."""
     attempt: int
-    # Default: False.
+    """The number of this attempt. Default: 1."""
     last_attempt: bool
-    # Added to those of the message.
+    """Whether the queue allows no further attempt. Default: False."""
     attributes: dict[str, str]
+    """Added to those of the message."""
 
 
 class _Recorder(QueueStub):

@@ -578,7 +578,8 @@ type Delivery struct {
 	// The time left on the lease when the server sent this delivery. Measure it from arrival with a monotonic
 	// clock; unlike `lease_expires_at`, it is not affected by clock skew. Unset without a receipt.
 	LeaseRemaining *durationpb.Duration `protobuf:"bytes,7,opt,name=lease_remaining,json=leaseRemaining,proto3" json:"lease_remaining,omitempty"`
-	// True if the queue's `max_attempts` allows no further attempt.
+	// True if the queue's `max_attempts` allows no further attempt. A circuit breaker can still repeat this one,
+	// so act on a final failure in a consumer of the dead-letter queue.
 	LastAttempt bool `protobuf:"varint,8,opt,name=last_attempt,json=lastAttempt,proto3" json:"last_attempt,omitempty"`
 	// The length of the lease. Extend it by this much, about three times per lease. Unset without a receipt.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,9,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`

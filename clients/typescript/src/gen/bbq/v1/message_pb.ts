@@ -300,7 +300,8 @@ export type Delivery = Message$1<"bbq.v1.Delivery"> & {
   leaseRemaining?: Duration | undefined;
 
   /**
-   * True if the queue's `max_attempts` allows no further attempt.
+   * True if the queue's `max_attempts` allows no further attempt. A circuit breaker can still repeat this one,
+   * so act on a final failure in a consumer of the dead-letter queue.
    *
    * @generated from field: bool last_attempt = 8;
    */

@@ -109,7 +109,7 @@ public final class Delivery {
     return wire.getAttempt();
   }
 
-  /** Whether the queue's {@code max_attempts} allows no attempt after this one. */
+  /** Whether {@code max_attempts} allows no attempt after this one. A circuit breaker can repeat it. */
   public boolean isLastAttempt() {
     return wire.getLastAttempt();
   }
@@ -130,13 +130,20 @@ public final class Delivery {
   /**
    * Sets the result that the ack will carry, for {@link MessageStatus#result}. A {@code byte[]} is sent as it
    * is, a {@code String} as UTF-8, and anything else as JSON; null means no result. Does nothing if the
-   * message has no id or is settled.
+   * message has no id.
    *
-   * <p>It never throws: a result that cannot be encoded or exceeds 16 KiB is dropped with a warning.
+   * <p>It never throws: a result that cannot be encoded, exceeds 16 KiB or comes after the ack is dropped
+   * with a warning. So call this before {@link #ackAndPublish(String, Message)}.
    */
   public void setResult(Object value) {
-    if (!id().isEmpty() && !receipt().isEmpty() && !isSettled()) {
+    if (id().isEmpty() || receipt().isEmpty()) {
+      return;
+    }
+    if (!isSettled()) {
       result = Reports.encodeResult(this, value);
+    } else if (value != null && !(value instanceof Published)) {
+      // A lambda that ends with ackAndPublish returns its confirmation, without meaning it as a result.
+      Endings.log(this, "has a result that is dropped; call setResult before you settle the message", null);
     }
   }
 

@@ -158,6 +158,18 @@ class JobsTest {
   }
 
   @Test
+  void aResultAfterTheAckIsLogged() throws Exception {
+    client.publish(queue, job("late"));
+    try (Subscription jobs = client.subscribe(queue)) {
+      Delivery job = jobs.next().orElseThrow();
+      job.setResult(job.ackAndPublish(newQueue(), "x"));
+      assertEquals(List.of(), logged);
+      job.setResult("late");
+      assertEquals(1, logged.size(), logged.toString());
+    }
+  }
+
+  @Test
   void manyResultsAreSpreadOverHeartbeats() throws Exception {
     client.publishAll(queue, IntStream.range(0, 40).mapToObj(i -> job("job" + i)).toList());
     try (Subscription jobs = client.subscribe(queue)) {
