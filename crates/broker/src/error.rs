@@ -1,8 +1,8 @@
 //! The broker's errors: [`BrokerError`] for a failed call, and [`Stopped`] for a failure of the broker
 //! itself.
 //!
-//! Clients see these messages, so each names what was refused, the limit involved, and the remedy. The
-//! service layer maps every [`BrokerError`] to a gRPC status with a stable reason.
+//! Clients see these messages, so each names what was refused, the limit involved, and the remedy.
+//! `status.rs` maps every [`BrokerError`] to a gRPC status with a stable reason.
 
 use std::sync::Arc;
 

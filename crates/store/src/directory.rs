@@ -240,7 +240,7 @@ fn ensure_empty(root: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Atomically writes `FORMAT`, a single line: `bbq format 10 sled-segment-bytes <size> crc32 <checksum>`.
+/// Atomically writes `FORMAT`, a single line: `bbq format <number> sled-segment-bytes <size> crc32 <checksum>`.
 fn write_format(disk: &dyn Disk, root: &Path, sled_segment_bytes: u64) -> Result<(), OpenError> {
     let temporary = root.join("FORMAT.new");
     let mut file = File::create(&temporary).context("create", &temporary)?;

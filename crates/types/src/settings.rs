@@ -1,8 +1,8 @@
 //! Queue settings, including size limits.
 //!
 //! [`each_setting`] is the single table of settings. Macros derive [`QueueSettings`] and the protobuf
-//! conversion from it. A new setting needs a row there, a field in `queue.proto`, a command-line flag and a
-//! new `bbq_store::FORMAT`, because the store encodes the settings in the order of the table.
+//! conversion from it. The store encodes the settings in the order of the table, so a new one changes the
+//! stored format. CONTRIBUTING.md lists all steps.
 
 use std::fmt;
 use std::num::NonZeroU32;

@@ -1,4 +1,5 @@
-//! The documentation: its commands run, and its links resolve.
+//! The documentation: its commands run, its links resolve, and its checklists have been followed.
 
 mod commands;
 mod links;
+mod queue_settings;
