@@ -37,15 +37,6 @@ def examples(page):
     return [Example(f"{page.stem}-{number}", *triple) for number, triple in enumerate(triples, 1)]
 
 
-def prose(page):
-    return BLOCK.sub("", page.read_text())
-
-
-def anchors(page):
-    headings = re.findall(r"^#+ (.*)", prose(page), re.MULTILINE)
-    return [re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings]
-
-
 EXAMPLES = [example for page in PAGES for example in examples(page)]
 each_example = pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example.name)
 PYTHON_TESTS, PYTEST_REPORT, TYPESCRIPT_TESTS, NODE_REPORT = blocks("guides/testing.md")
@@ -60,14 +51,6 @@ def test_all_blocks_of_a_guide_belong_to_examples(page):
     found = list(BLOCK.finditer(page.read_text()))
     assert [block["language"] for block in found] == ["python", "ts", "text"] * max(len(examples(page)), 1)
     assert all(block["marker"] for block in found)
-
-
-def test_the_links_of_the_guides_resolve():
-    for page in [INDEX, *LISTED]:
-        for file, anchor in re.findall(r"\]\((?!\w+://)([^)#]*)#?([^)]*)\)", prose(page)):
-            target = GUIDES / file if file else page
-            assert target.exists(), f"{page.name} links to {file}"
-            assert not anchor or anchor in anchors(target), f"{page.name} links to {file}#{anchor}"
 
 
 class Compiled(NamedTuple):

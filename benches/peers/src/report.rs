@@ -108,12 +108,14 @@ fn failures(settings: &Settings, outcomes: &[Outcome]) -> String {
 fn method(settings: &Settings, outcomes: &[Outcome]) -> String {
     let Settings { producers, consumers, window, seconds, paced_seconds, .. } = settings;
     let calls = settings.calls_in_flight();
+    #[expect(clippy::cast_precision_loss, reason = "figures for people")]
+    let lead = grouped(LEAD_MAX as f64);
     let has = |case| outcomes.iter().any(|outcome| outcome.case == case);
     let mut text = format!(
         "## How we measure\n\n\
          - **Load.** {producers} producers and {consumers} consumers use one queue, each over its own loopback connection. \
          Each holds up to {window} unconfirmed or unacked messages. Every publish is confirmed and every message acked. \
-         Producers wait when they are {LEAD_MAX} messages ahead, so a figure is a rate that both sides keep up.\n\
+         Producers wait when they are {lead} messages ahead, so a figure is a rate that both sides keep up.\n\
          - **Runs** take {seconds} s at full load, after a warm-up. Systems take turns, on new data directories in each \
          round. Afterwards, the queue must hold exactly the messages that were not received.\n\
          - **Messages a second** count from the first publish to the last ack that the server confirms.\n\

@@ -45,7 +45,7 @@ const TABLE_HEAD: &str = "\
 | case                   | messages | CPU, µs |   fill |  drain | × plain | growth | read, B | peak, MiB | batch | client, µs | seconds |
 |------------------------|---------:|--------:|-------:|-------:|--------:|-------:|--------:|----------:|------:|-----------:|--------:|";
 
-/// Measure the server's cost per message with retries, keys, delays, priorities and times to live
+/// Measure the server's cost per message with ids, retries, keys, delays, priorities and times to live
 #[derive(Debug, Args)]
 pub(super) struct Shapes {
     /// The number of messages. With several numbers, separated by commas, the growth of the cost is reported
@@ -89,6 +89,8 @@ enum Shape {
     KeyLimit,
     /// A BY_KEY queue with 10,000 ordering keys.
     OrderingKeys,
+    /// Each message has a random id, so that the server keeps its outcome.
+    Ids,
 }
 
 impl Shape {
@@ -97,7 +99,7 @@ impl Shape {
         match (self, other) {
             // A BY_KEY queue refuses delays, priorities and fairness keys.
             (Self::OrderingKeys, shape) | (shape, Self::OrderingKeys) => {
-                matches!(shape, Self::Retries | Self::Ttl)
+                matches!(shape, Self::Retries | Self::Ttl | Self::Ids)
             }
             _ => !(chooses_keys(self) && chooses_keys(other)),
         }
@@ -174,6 +176,9 @@ impl Case {
         }
         if self.has(Shape::OrderingKeys) {
             message = message.ordering_key(format!("order-{}", random.random_range(0..10_000)));
+        }
+        if self.has(Shape::Ids) {
+            message = message.id(format!("{:032x}", random.random::<u128>()));
         }
         if let Some(busy_keys) = self.busy_keys() {
             let is_light = self.has(Shape::HeavyKeys) && random.random_bool(0.2);
