@@ -104,6 +104,6 @@ mod tests {
     fn all_adds_the_other_cases() {
         let rows = |flags: &str| plan(&Settings::parse_from(flags.split(' '))).len();
         assert_eq!(rows("peers --only postgres"), 2);
-        assert_eq!(rows("peers --only postgres --all"), 5);
+        assert_eq!(rows("peers --only postgres --all"), 6);
     }
 }
