@@ -72,7 +72,10 @@ pub fn with_advice(error: anyhow::Error, directory: &Path) -> anyhow::Error {
     // The text is searched because sled and the store put the cause into their messages.
     let text = format!("{error:#}");
     let directory = directory.display().to_string();
-    if text.contains(&directory) && text.contains(&io::Error::from(Errno::ACCESS).to_string()) {
+    let directory = directory.trim_end_matches('/');
+    // A whole path must match, or the directory `bbq` would be blamed for /etc/bbq/key.pem.
+    let is_named = ['/', ':'].iter().any(|end| text.contains(&format!(" {directory}{end}")));
+    if !directory.is_empty() && is_named && text.contains(&io::Error::from(Errno::ACCESS).to_string()) {
         let owner = format!("{}:{}", geteuid().as_raw(), getegid().as_raw());
         return anyhow::anyhow!(
             "{text}; the data directory must belong to the server's user. As root, run `mkdir -p {directory} \
@@ -96,6 +99,9 @@ mod tests {
         let chown = format!("chown -R {}:{} /data`", geteuid().as_raw(), getegid().as_raw());
         assert!(advice_for("/data/LOCK", Errno::ACCESS).contains(&chown));
         assert!(!advice_for("/etc/bbq/key.pem", Errno::ACCESS).contains("chown"));
+        assert!(advice_for("/data", Errno::ACCESS).contains(&chown));
+        assert!(!advice_for("/etc/data/key.pem", Errno::ACCESS).contains("chown"));
+        assert!(!advice_for("/database/key.pem", Errno::ACCESS).contains("chown"));
         assert!(!advice_for("/data/LOCK", Errno::NOSPC).contains("chown"));
     }
 }
