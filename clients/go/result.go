@@ -34,7 +34,7 @@ var (
 // A result that has no JSON form, exceeds 16 KiB or comes after the ack is logged and dropped, and the ack still
 // counts. So call it before [Delivery.AckAndPublish].
 func (d *Delivery) SetResult(value any) {
-	if d.ID != "" && d.Settled() && d.Receipt != "" && value != nil {
+	if d.ID != "" && d.isLeased() && d.Settled() && value != nil {
 		log(context.Background(), slog.LevelWarn, "bbq: a result is dropped", d, errResultTooLate)
 	}
 	if !d.takesReports() {

@@ -18,7 +18,8 @@ const TOP: f64 = 74.0;
 const NAMES: f64 = 210.0;
 const SPEED: (f64, f64) = (222.0, 540.0);
 const LATENCY: (f64, f64) = (640.0, 920.0);
-const OURS: &str = "#c2410c";
+/// The colour of BBQ in every chart.
+pub const OURS: &str = "#c2410c";
 const THEIRS: &str = "#64748b";
 const UNSAFE: &str = "#cbd5e1";
 

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use crate::chart::{begin, label};
+use crate::chart::{OURS, begin, label};
 use crate::outcome::Outcome;
 use crate::report::grouped;
 use crate::settings::Settings;
@@ -16,7 +16,6 @@ const TOP: f64 = 56.0;
 const BOTTOM: f64 = 380.0;
 const TEXT: &str = "#0f172a";
 const AXIS: &str = "#64748b";
-const OURS: &str = "#c2410c";
 const THEIRS: [&str; 4] = ["#0369a1", "#4d7c0f", "#7e22ce", "#475569"];
 /// The number of steps between the labels of the time axis.
 const TIME_STEPS: u8 = 10;
