@@ -40,7 +40,7 @@ async fn confirmed_operations_survive_repeated_kills() {
     }
     assert_eq!(tally.missing(&["confirmed", "acked", "clients killed"]), None);
     if is_long || is_acceptance() {
-        assert_eq!(tally.missing(&["hashes compared"]), None);
+        assert_eq!(tally.missing(&["hashes compared", "outcomes compared"]), None);
     }
     // A short run on a busy machine may end before these occur.
     if is_long {

@@ -66,6 +66,7 @@ pub struct Rig {
     scratch: PathBuf,
     backups: u64,
     compactions: usize,
+    outcomes: u64,
     pub workload: Arc<Workload>,
 }
 
@@ -79,6 +80,7 @@ impl Rig {
             scratch: scratch.to_owned(),
             backups: 0,
             compactions: 0,
+            outcomes: 0,
             workload: Arc::new(Workload::of_process(scratch, 0)),
         }
     }
@@ -142,9 +144,12 @@ impl Rig {
         server.kill().await;
         self.compare(&server.log());
         let mut server = self.start(rng).await;
+        let (wrong, checked) = workload::find_wrong_outcomes(&self.actor(&server.profile())).await;
+        self.outcomes += checked;
         server.kill().await;
         self.compare(&server.log());
         self.workload.history.assert_holds();
+        assert!(wrong.is_empty(), "{} wrong outcomes; the first: {}", wrong.len(), wrong[0]);
     }
 
     /// Restores the latest backup, starts a server on it and checks its messages.
@@ -169,6 +174,7 @@ impl Rig {
         tally.add_events(&self.workload.history.events());
         tally.add("restored", self.backups);
         tally.add("compactions", self.compactions as u64);
+        tally.add("outcomes compared", self.outcomes);
         tally.add("hashes compared", self.hashes.compared);
         eprintln!("so far: {tally}");
     }

@@ -13,8 +13,9 @@ use bbq_client::{Message, proto};
 use bbq_harness::workload::link::{CallResult, Failure, LeaseInfo, Link, Received, Settle};
 use bbq_harness::workload::queues::{QUEUES, name};
 use bbq_types::{
-    Attributes, Content, Envelope, IdHash, OrderingKey, Priority, ProducerId, ProducerName, ProducerRequest,
-    QueueSettings, Receipt, Retry, RoutingKey, Sequence, SettingsField,
+    Attributes, Content, Envelope, IdClaim, IdHash, MessageId, OrderingKey, Priority, ProducerId,
+    ProducerName, ProducerRequest, PublisherId, QueueSettings, Receipt, Retry, RoutingKey, Sequence,
+    SettingsField,
 };
 use futures_util::StreamExt as _;
 use prost::Message as _;
@@ -344,7 +345,11 @@ fn encode(message: Message) -> Content {
         delay: message.delay.map(time).unwrap_or_default(),
         time_to_live: message.time_to_live.map(time),
         fairness_key: None,
-        id: None,
+        id: message.id.parse::<u128>().ok().map(|id| MessageId {
+            hash: id.into(),
+            publisher: PublisherId::default(),
+            claim: IdClaim::Keep,
+        }),
     };
     Content::new(&envelope, &proto::Message::from(message).encode_to_vec())
 }

@@ -103,8 +103,8 @@ impl Soak {
         {
             // Some backlogs rise while others fall.
             let wave = Some(Wave { started: Instant::now() + self.wave / 8 * number, length: self.wave });
-            // With a long window, the stored deduplication ids would look like a leak.
-            let pace = Pace { wave, deduplication_window_ms: 30_000, ..self.pace };
+            // With a long retention, the stored ids would look like a leak.
+            let pace = Pace { wave, retention_ms: 30_000, ..self.pace };
             let link =
                 Remote::new(&server.profile(), transport, number.into()).prefixed(&format!("w{number}-"));
             let actor = Arc::new(Workload::new(pace)).over(link);

@@ -11,10 +11,15 @@ use crate::history::{Event, RestoredMessage};
 
 /// Creates the workload's queues. Idempotent.
 pub async fn create_queues(actor: &Actor<impl Link>) -> CallResult<()> {
-    let deduplication_window = Duration(actor.workload.pace.deduplication_window_ms);
+    let retention = Duration(actor.workload.pace.retention_ms);
     // Dead-letter queues first.
     for queue in actor.workload.queues().rev() {
-        actor.link.create(queue, QueueSettings { deduplication_window, ..settings(queue) }).await?;
+        let settings = QueueSettings {
+            deduplication_window: retention,
+            outcome_retention: retention,
+            ..settings(queue)
+        };
+        actor.link.create(queue, settings).await?;
     }
     Ok(())
 }

@@ -21,6 +21,7 @@ const DEAD_LETTER: &str = "bbq-dead-letter-";
 
 pub fn new(rng: &mut SmallRng, queue: Queue, id: Id) -> Message {
     let mut message = Message::new(body(rng, id));
+    message.id = message_id(id).unwrap_or_default();
     // At most one attribute: map order is random, so with several a seed would not reproduce the run.
     if rng.random_ratio(1, 5) {
         message = message.attribute("color", rng.random_range(0..9).to_string());
@@ -39,6 +40,11 @@ pub fn new(rng: &mut SmallRng, queue: Queue, id: Id) -> Message {
         message.time_to_live = Some(Duration::from_millis(ttl));
     }
     message
+}
+
+/// The `Message.id` of every third message. None is used twice, so they don't change what is delivered.
+pub fn message_id(id: Id) -> Option<String> {
+    id.0.is_multiple_of(3).then(|| id.0.to_string())
 }
 
 fn body(rng: &mut SmallRng, id: Id) -> Vec<u8> {

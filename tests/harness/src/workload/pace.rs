@@ -14,7 +14,8 @@ pub struct Pace {
     pub backlog: u64,
     /// With `None`, consumers receive as fast as they can.
     pub wave: Option<Wave>,
-    pub deduplication_window_ms: u64,
+    /// How long the server keeps deduplication ids and outcomes.
+    pub retention_ms: u64,
 }
 
 /// Makes backlogs rise and fall. The server stores the same after each wave, so any growth is a leak.
@@ -25,9 +26,9 @@ pub struct Wave {
 }
 
 impl Pace {
-    /// The deduplication window is long, because a wall-clock jump can delay a retry by hours.
+    /// The retention is long, because a wall-clock jump can delay a retry by hours.
     pub const FULL: Self =
-        Self { slowdown: 2, batch: 40, backlog: 200, wave: None, deduplication_window_ms: 24 * 3_600_000 };
+        Self { slowdown: 2, batch: 40, backlog: 200, wave: None, retention_ms: 24 * 3_600_000 };
     /// Small batches, because a simulation has few steps.
     pub const SIMULATED: Self = Self { slowdown: 1, batch: 12, backlog: 150, ..Self::FULL };
 

@@ -50,6 +50,10 @@ impl Remote {
         Self { prefix: prefix.into(), ..self }
     }
 
+    pub(super) async fn job_state(&self, queue: &str, id: &str) -> Result<proto::JobState, Error> {
+        Ok(self.client.get_message(&self.name(queue), id).await?.state())
+    }
+
     fn name(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
     }
@@ -120,6 +124,7 @@ impl Remote {
             })),
             time_to_live: time(settings.time_to_live),
             deduplication_window: time(settings.deduplication_window),
+            outcome_retention: time(settings.outcome_retention),
             single_active_consumer: settings.single_active_consumer,
             ..Default::default()
         }
