@@ -144,12 +144,11 @@ impl Rig {
         server.kill().await;
         self.compare(&server.log());
         let mut server = self.start(rng).await;
-        let (wrong, checked) = workload::find_wrong_outcomes(&self.actor(&server.profile())).await;
-        self.outcomes += checked;
+        let outcomes = workload::read_outcomes(&self.actor(&server.profile())).await;
         server.kill().await;
         self.compare(&server.log());
         self.workload.history.assert_holds();
-        assert!(wrong.is_empty(), "{} wrong outcomes; the first: {}", wrong.len(), wrong[0]);
+        self.outcomes += outcomes.assert_holds();
     }
 
     /// Restores the latest backup, starts a server on it and checks its messages.

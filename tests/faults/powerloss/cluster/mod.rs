@@ -205,9 +205,7 @@ async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
     load.history.record(Event::Down);
     workload::drain(&actor()).await.unwrap();
     load.history.assert_holds_with_retries();
-    let (wrong, checked) = workload::find_wrong_outcomes(&actor()).await;
-    assert!(wrong.is_empty(), "{} wrong outcomes; the first: {}", wrong.len(), wrong[0]);
-    all.done.add("outcomes compared", checked);
+    all.done.add("outcomes compared", workload::read_outcomes(&actor()).await.assert_holds());
     ledger.assert_holds(&machines).await;
     all.reads += register.assert_holds();
     all.done.add_events(&load.history.events());

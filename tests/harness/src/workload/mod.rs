@@ -23,7 +23,7 @@ pub use consumers::drain;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use link::Link;
-pub use outcomes::find_wrong_outcomes;
+pub use outcomes::{Outcomes, read_outcomes};
 pub use pace::{Pace, Wave};
 use queues::{DEAD, ORDERS, PAUSED, PURGED, has_producer};
 pub use remote::{Remote, depth};

@@ -13,10 +13,24 @@ use crate::history::{Event, Outcome, Queue, Verdict};
 /// Queues in which each id is stored once, and only an ack ends a message.
 const CHECKED: [Queue; 7] = [ORDERS, TARGETS[0], TARGETS[1], "fifo", "keyed", DELAYED, PRIORITIZED];
 
-/// Describes each message with an id whose ack was confirmed, but whose state is not SUCCEEDED.
-///
-/// Also returns how many messages it has looked up.
-pub async fn find_wrong_outcomes(actor: &Actor<Remote>) -> (Vec<String>, u64) {
+/// The result of [`read_outcomes`].
+#[must_use]
+pub struct Outcomes {
+    checked: u64,
+    wrong: Vec<String>,
+}
+
+impl Outcomes {
+    /// Panics unless every message was reported as SUCCEEDED. Returns how many were looked up.
+    pub fn assert_holds(&self) -> u64 {
+        let Self { checked, wrong } = self;
+        assert!(wrong.is_empty(), "{} wrong outcomes of {checked}; the first: {}", wrong.len(), wrong[0]);
+        *checked
+    }
+}
+
+/// Looks up each message with an id whose ack was confirmed.
+pub async fn read_outcomes(actor: &Actor<Remote>) -> Outcomes {
     let mut ids = HashMap::new();
     let mut wrong = Vec::new();
     let mut checked = 0;
@@ -36,5 +50,5 @@ pub async fn find_wrong_outcomes(actor: &Actor<Remote>) -> (Vec<String>, u64) {
             _ => {}
         }
     }
-    (wrong, checked)
+    Outcomes { checked, wrong }
 }
