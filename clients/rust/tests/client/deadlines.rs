@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use bbq_client::{Client, Error, Profile, Transport, proto::ReceiveResponse};
+use bbq_client::{
+    Client, Error, Profile, Transport,
+    proto::{AckResponse, ReceiveResponse},
+};
 use tonic::{Code, metadata::MetadataMap};
 
 use crate::{
@@ -89,6 +92,8 @@ async fn deadlines_of_settlements_do_not_mix() {
         let _settlement = delivery.ack();
         let call = fake.ack().await;
         assert!(bounds.contains(&seconds(&call.metadata)), "{:?}", call.metadata);
+        // Without a response, the next call could be a retry of this one.
+        call.respond(Ok(AckResponse::default()));
     }
 }
 
