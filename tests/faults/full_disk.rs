@@ -27,6 +27,8 @@ const SMALL: [&str; 8] = [
 /// No checkpoints, so that the journal fills the disk.
 const NO_CHECKPOINTS: [&str; 4] =
     ["--set", "store.checkpoint_interval_ms=3600000", "--set", "store.checkpoint_journal_bytes=1073741824"];
+/// Free space is measured, and outcomes are evicted, once per checkpoint interval.
+const FREQUENT_CHECKPOINTS: &str = "store.checkpoint_interval_ms=100";
 
 /// The size of the test file system.
 const DISK_MIB: u64 = 96;
@@ -55,6 +57,11 @@ impl SmallDisk {
         Setup::at(&self.data()).args(&SMALL)
     }
 
+    /// For [`start_cluster`].
+    fn node_setup(&self) -> Setup {
+        Setup::at(&self.data()).operations_listen(non_ephemeral_address())
+    }
+
     /// Uses up the remaining space, as another process might.
     fn fill(&self) {
         let mut file = File::options().create(true).append(true).open(self.ballast()).unwrap();
@@ -62,7 +69,15 @@ impl SmallDisk {
         while file.write(&block).is_ok() {}
     }
 
-    /// Undoes [`Self::fill`].
+    /// Leaves 4 MiB free: less than the reserve, but enough for writes to succeed.
+    fn nearly_fill(&self) {
+        const BYTES_LEFT: u64 = 4 << 20;
+        let status = rustix::fs::statvfs(self.0.path()).unwrap();
+        let ballast = vec![b'x'; usize::try_from(status.f_bavail * status.f_frsize - BYTES_LEFT).unwrap()];
+        std::fs::write(self.ballast(), ballast).unwrap();
+    }
+
+    /// Undoes [`Self::fill`] and [`Self::nearly_fill`].
     fn free(&self) {
         std::fs::remove_file(self.ballast()).unwrap();
     }
@@ -117,6 +132,11 @@ async fn start(setup: Setup) -> (Server, Client) {
     // Over TCP, a dead server is noticed immediately.
     let client = server.client_over(Transport::Http2).await;
     (server, client)
+}
+
+async fn start_cluster(setups: [Setup; 3]) -> Cluster {
+    let settings: Vec<_> = SMALL.into_iter().filter(|&word| word != "--set").collect();
+    Cluster::start_from(setups.into(), &[&settings[..], &[FREQUENT_CHECKPOINTS]].concat()).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -320,10 +340,7 @@ mod slow {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_with_a_nearly_full_disk_recovers_when_the_backlog_is_gone() {
     let disk = SmallDisk::new();
-    let small = Setup::at(&disk.data()).operations_listen(non_ephemeral_address());
-    let settings: Vec<_> = SMALL.into_iter().filter(|&word| word != "--set").collect();
-    let mut cluster =
-        Cluster::start_from(vec![Cluster::new_setup(), Cluster::new_setup(), small], &settings).await;
+    let mut cluster = start_cluster([Cluster::new_setup(), Cluster::new_setup(), disk.node_setup()]).await;
     let client = cluster.admin();
     client.create_queue("q", proto::QueueSettings::default()).await.unwrap();
     for _ in 0..36 {
@@ -333,9 +350,7 @@ async fn a_follower_with_a_nearly_full_disk_recovers_when_the_backlog_is_gone() 
     }
     cluster.until_caught_up(2).await;
     cluster.stop(2).await;
-    disk.fill();
-    let ballast = File::options().write(true).open(disk.ballast()).unwrap();
-    ballast.set_len(ballast.metadata().unwrap().len().saturating_sub(4 << 20)).unwrap();
+    disk.nearly_fill();
     cluster.restart(2).await;
     cluster
         .until_status("the disk is low", |status| cluster.find(status, 2).filter(|node| node.disk_low))
@@ -347,4 +362,47 @@ async fn a_follower_with_a_nearly_full_disk_recovers_when_the_backlog_is_gone() 
     cluster.until_voter(2).await;
     cluster.kill(1).await;
     eventually("the other two serve", async || client.publish("q", "after").await.ok()).await;
+}
+
+/// Creates the queue `q`, and finishes the job `done` in it.
+async fn finish_a_job(client: &Client) {
+    client.create_queue("q", proto::QueueSettings::default()).await.unwrap();
+    client.publish("q", Message::new("0.").id("done")).await.unwrap();
+    consume(client, 0, 1).await;
+}
+
+async fn until_the_outcome_is_evicted(client: &Client) {
+    let is_evicted = async || matches!(client.get_message("q", "done").await, Err(Error::NotFound(_)));
+    eventually("the outcome is evicted", async || is_evicted().await.then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_nearly_full_disk_evicts_outcomes() {
+    let disk = SmallDisk::new();
+    let (_server, client) = start(disk.setup().args(&["--set", FREQUENT_CHECKPOINTS])).await;
+    finish_a_job(&client).await;
+    disk.nearly_fill();
+    until_the_outcome_is_evicted(&client).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_evicts_outcomes_only_if_a_majority_is_short_of_disk() {
+    let disks = [SmallDisk::new(), SmallDisk::new()];
+    let mut cluster =
+        start_cluster([disks[0].node_setup(), disks[1].node_setup(), Cluster::new_setup()]).await;
+    finish_a_job(&cluster.admin()).await;
+
+    // The other node with space is down, so the nearly full one is a part of every quorum.
+    cluster.stop(2).await;
+    disks[0].nearly_fill();
+    let client = cluster.client_of(1).with_deadline(Duration::from_secs(1));
+    let is_refused = async || client.publish("q", "").await.is_err_and(|error| is_disk_low(&error));
+    eventually("publishes are refused", async || is_refused().await.then_some(())).await;
+    cluster.restart(2).await;
+    let client = cluster.admin();
+    eventually("publishes succeed again", async || client.publish("q", "").await.ok()).await;
+    assert_eq!(client.get_message("q", "done").await.unwrap().state(), proto::JobState::Succeeded);
+
+    disks[1].nearly_fill();
+    until_the_outcome_is_evicted(&client).await;
 }

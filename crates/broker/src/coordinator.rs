@@ -559,8 +559,8 @@ impl Coordinator {
     }
 
     /// Removes the producers and ids whose retention has ended, and the oldest outcomes if disk space is short.
-    pub(crate) fn prune(&mut self, batch: &mut Batch) {
-        jobs::evict_outcomes_if_needed(&mut self.state, batch);
+    pub(crate) fn prune(&mut self, batch: &mut Batch, quorum_disk_free_max: Option<u64>) {
+        jobs::evict_outcomes_if_needed(&mut self.state, batch, quorum_disk_free_max);
         let mut expiries = self.state.store().id_usages().values().filter_map(|usage| usage.expires_at);
         // An idle server takes no checkpoint without an entry.
         if self.state.engine().needs_pruning(batch.now) || expiries.any(|at| at <= batch.now) {

@@ -110,6 +110,20 @@ pub(super) fn quorum_disk_free(raft: &RaftNode) -> Option<u64> {
     free.into_iter().rev().nth(voters.len() / 2).filter(|_| voters.len() > 1)
 }
 
+/// An upper bound for [`quorum_disk_free`], for decisions that cannot be undone: a voter that is unreachable or
+/// has not reported counts as having unlimited space. A nearly full disk counts as 0.
+pub(super) fn quorum_disk_free_max(raft: &RaftNode) -> u64 {
+    let free_max = |&node: &u64| match raft.peer_report(node).filter(|_| raft.is_reachable(node)) {
+        Some(report) if report.disk_low => 0,
+        Some(report) if report.disk_free > 0 => report.disk_free,
+        _ => u64::MAX,
+    };
+    let voters = &raft.config().voters;
+    let mut free: Vec<_> = voters.iter().map(free_max).collect();
+    free.sort_unstable();
+    free.into_iter().rev().nth(voters.len() / 2).unwrap_or(u64::MAX)
+}
+
 pub(super) fn peer_disk_space(raft: &RaftNode) -> PeerDiskSpace {
     // If no disk is full, a missing quorum is a connectivity problem and not reported here.
     let any_disk_low = raft.config().voters.iter().any(|node| raft.is_disk_low(*node));

@@ -262,14 +262,22 @@ pub(crate) fn list_outcomes(
 }
 
 /// Gives up the oldest outcomes of the namespaces that are about to run out of disk space. Deduplication ids stay.
-pub(crate) fn evict_outcomes_if_needed(state: &mut State, batch: &mut Batch) {
+///
+/// An eviction is replicated and final. In a cluster it therefore needs a majority of the voters to report a
+/// shortage, and `quorum_free_max` decides in place of the leader's own disk.
+pub(crate) fn evict_outcomes_if_needed(state: &mut State, batch: &mut Batch, quorum_free_max: Option<u64>) {
     let usages = std::sync::Arc::clone(state.store().id_usages());
-    let is_disk_low = state.check_disk_space().is_err();
+    let mut disk = state.disk();
+    match quorum_free_max {
+        Some(free) => disk.headroom = free.saturating_sub(disk.reserve),
+        None if state.check_disk_space().is_err() => disk.headroom = 0,
+        None => {}
+    }
     for (set, usage) in usages.iter().filter(|(set, _)| set.kind == IdKind::Message) {
         let Some((queue, oldest)) = state.engine().queue(set.queue).zip(usage.oldest) else { continue };
         // Each eviction waits until the checkpoints have carried out the last one.
         let may_evict = oldest >= queue.record().outcomes_from;
-        if may_evict && (is_disk_low || state.accounts().is_short_of_disk(set.queue, state.disk())) {
+        if may_evict && state.accounts().is_short_of_disk(set.queue, disk) {
             let before = oldest.after(Duration(batch.now.since(oldest).0 / EVICTION_DIVISOR + 1));
             metrics::counter!("bbq_outcome_evictions_total").increment(1);
             state.apply(batch, Command::EvictOutcomes { queue: set.queue, before });
