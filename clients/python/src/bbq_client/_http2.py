@@ -232,7 +232,8 @@ class Connection(asyncio.Protocol):
         self._flush()
 
     def _open_streams(self) -> None:
-        while self._waiting:
+        # h2 checks the limit too, but visits every open stream to do so.
+        while self._waiting and len(self._streams) < self._h2.remote_settings.max_concurrent_streams:
             stream, headers, body = self._waiting[0]
             if stream.status is None:
                 stream_id = self._h2.get_next_available_stream_id()

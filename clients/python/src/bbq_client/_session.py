@@ -268,7 +268,7 @@ class Session(Settler):
             self._owner.on_change()
             if stream is not None and monotonic() - stream.opened_at >= STABLE_STREAM:
                 backoff, log_at = Backoff(), monotonic() + OUTAGE_LOGGED_AFTER
-            if monotonic() >= log_at:
+            if monotonic() >= log_at and self._state != LEAVING:
                 log_at = math.inf
                 _log.warning("%s: waiting for the server: %s", self.queue, error)
             await self._rpc.channel.sleep(backoff.next(error))
