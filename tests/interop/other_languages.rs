@@ -96,7 +96,8 @@ mod slow {
             .unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let by_buf = files(&directory.path().join("generated"));
-        assert_eq!(by_buf.len(), 16, "{:?}", by_buf.keys());
+        // A header and a source file, for the messages and for the services.
+        assert_eq!(by_buf.len(), 4 * files(&root().join("proto/bbq")).len(), "{:?}", by_buf.keys());
         assert!(
             by_buf.keys().eq(by_script_files.keys()),
             "{:?}, {:?}",

@@ -34,9 +34,20 @@ async fn create_topic(raw_client: &Raw) {
     raw_client.admin.clone().create_topic(topic).await.unwrap();
 }
 
-async fn bind(raw_client: &Raw, binding: Binding) {
+async fn bind(raw_client: &Raw, binding: Binding) -> Result<(), tonic::Status> {
     let request = proto::CreateBindingRequest { topic: "greedy".to_owned(), binding: Some(binding) };
-    raw_client.admin.clone().create_binding(request).await.unwrap();
+    raw_client.admin.clone().create_binding(request).await.map(drop)
+}
+
+/// Creates `300 * scale()` bindings, or as many as the token's share of memory holds.
+async fn bind_many(raw_client: &Raw, binding: impl Fn(usize) -> Binding) {
+    for number in 1..=300 * scale() {
+        if let Err(status) = bind(raw_client, binding(number)).await {
+            assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
+            assert!(number > 300, "binding {number} was refused: {status}");
+            return;
+        }
+    }
 }
 
 /// Publishes `messages`. Returns false if a broker limit rejected them.
@@ -152,7 +163,9 @@ mod slow {
             create_topic(&greedy).await;
             for queue in (0..200 * scale()).map(|number| format!("greedy-{number}")) {
                 create_queue(&greedy, &queue).await;
-                bind(&greedy, Binding { queue, pattern: "#".to_owned(), ..Binding::default() }).await;
+                bind(&greedy, Binding { queue, pattern: "#".to_owned(), ..Binding::default() })
+                    .await
+                    .unwrap();
             }
             let (other, _) = tenant(server, "other").await;
             let mut publishes = JoinSet::new();
@@ -179,14 +192,12 @@ mod slow {
         attack("a topic whose bindings nearly match", &[], async |server: &Server| {
             let (greedy, _) = tenant(server, "greedy").await;
             create_topic(&greedy).await;
-            for number in 1..=300 * scale() {
-                let binding = Binding {
-                    queue: "greedy".to_owned(),
-                    attributes: attributes_ending_in(number),
-                    ..Binding::default()
-                };
-                bind(&greedy, binding).await;
-            }
+            bind_many(&greedy, |number| Binding {
+                queue: "greedy".to_owned(),
+                attributes: attributes_ending_in(number),
+                ..Binding::default()
+            })
+            .await;
             let message = proto::Message { attributes: attributes_ending_in(0), ..message("x") };
             for _ in 0..5 {
                 let request = proto::PublishRequest {
@@ -215,13 +226,13 @@ mod slow {
         attack("patterns full of wildcards", &[], async |server: &Server| {
             let (greedy, _) = tenant(server, "greedy").await;
             create_topic(&greedy).await;
-            // Each word of a pattern takes memory, so a token's share holds only about 500 of these.
-            for number in 1..=280 + 20 * scale() {
+            bind_many(&greedy, |number| {
                 // Avoid long common prefixes between patterns.
                 let bits = (0..40).map(|bit| if number >> (bit % 16) & 1 == 1 { "#.a." } else { "#.*." });
                 let pattern = format!("{}{number}", bits.collect::<String>());
-                bind(&greedy, Binding { queue: "greedy".to_owned(), pattern, ..Binding::default() }).await;
-            }
+                Binding { queue: "greedy".to_owned(), pattern, ..Binding::default() }
+            })
+            .await;
             for _ in 0..20 {
                 let request = proto::PublishRequest {
                     target: Some(Target::Topic("greedy".to_owned())),
