@@ -65,7 +65,9 @@ class Publishing(ServerTest):
         await asyncio.gather(*publishing)
         calls = [[message.body for message in request.messages] for _, request in proxy.calls]
         self.assertEqual(calls, [[b"x1"], [b"z1"], [b"x2", b"y1", b"y2"]])
-        self.assertEqual([each.message.body for each in await self.stored(queue)], [b"z1", b"x2", b"y2"])
+        # z1 shares no key or id with the others, so the server may store it before or after them.
+        stored = [each.message.body for each in await self.stored(queue)]
+        self.assertIn(stored, ([b"z1", b"x2", b"y2"], [b"x2", b"y2", b"z1"]))
 
     async def test_each_caller_of_a_shared_call_keeps_its_deadline(self) -> None:
         proxy = await self.start_proxy()
