@@ -105,9 +105,7 @@ pub(super) fn quorum_disk_free(raft: &RaftNode) -> Option<u64> {
     let reports = reachable.filter_map(|node| raft.peer_report(*node));
     // A node reports 0 until its first tick.
     let reports = reports.filter(|report| report.disk_free > 0 || report.disk_low);
-    let mut free: Vec<_> = reports.map(|report| report.disk_free).collect();
-    free.sort_unstable();
-    free.into_iter().rev().nth(voters.len() / 2).filter(|_| voters.len() > 1)
+    quorum_value(reports.map(|report| report.disk_free), voters.len()).filter(|_| voters.len() > 1)
 }
 
 /// An upper bound for [`quorum_disk_free`], for decisions that cannot be undone: a voter that is unreachable or
@@ -119,9 +117,14 @@ pub(super) fn quorum_disk_free_max(raft: &RaftNode) -> u64 {
         _ => u64::MAX,
     };
     let voters = &raft.config().voters;
-    let mut free: Vec<_> = voters.iter().map(free_max).collect();
-    free.sort_unstable();
-    free.into_iter().rev().nth(voters.len() / 2).unwrap_or(u64::MAX)
+    quorum_value(voters.iter().map(free_max), voters.len()).unwrap_or(u64::MAX)
+}
+
+/// The largest value that a majority of `voters` reaches. `None` if there are too few `values`.
+fn quorum_value(values: impl Iterator<Item = u64>, voters: usize) -> Option<u64> {
+    let mut values: Vec<_> = values.collect();
+    values.sort_unstable();
+    values.into_iter().rev().nth(voters / 2)
 }
 
 pub(super) fn peer_disk_space(raft: &RaftNode) -> PeerDiskSpace {
