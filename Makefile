@@ -162,9 +162,9 @@ powerloss: $(RELEASE_BINARY) ## ROUNDS=500 power cuts, on a FUSE disk that drops
 	BBQ_POWERLOSS_ROUNDS=$(ROUNDS) $(if $(SEED),BBQ_POWERLOSS_SEED=$(SEED)) $(LONG_RUN) powerloss::
 
 cluster-test: ROUNDS = 200
-cluster-test: $(RELEASE_BINARY) ## Three and five nodes: ROUNDS=200 faults of nodes, networks and disks, then damage to every file; needs root and /dev/fuse
-	BBQ_CLUSTER_ROUNDS=$(ROUNDS) $(if $(SEED),BBQ_CLUSTER_SEED=$(SEED)) $(LONG_RUN) powerloss::cluster
+cluster-test: $(RELEASE_BINARY) ## Three and five nodes: damage to every file, then ROUNDS=200 faults of nodes, networks and disks; needs root and /dev/fuse
 	BBQ_CLUSTER_WALK=$(WALK) $(if $(SEED),BBQ_CLUSTER_SEED=$(SEED)) $(LONG_RUN) every_file::
+	BBQ_CLUSTER_ROUNDS=$(ROUNDS) $(if $(SEED),BBQ_CLUSTER_SEED=$(SEED)) $(LONG_RUN) powerloss::cluster
 
 soak: $(RELEASE_BINARY) ## ROUNDS=500 rounds of kill -9 and MINUTES=30 of churn
 	BBQ_SOAK_ROUNDS=$(ROUNDS) BBQ_SOAK_MINUTES=$(MINUTES) BBQ_SOAK_CHART=$(CURDIR)/docs/images/soak.svg $(LONG_RUN) kills:: soak::
