@@ -30,7 +30,7 @@ use crate::middleware::admission::AdmissionSettings;
 use crate::middleware::metrics::CallObserver;
 use crate::middleware::peer::Peer;
 use crate::middleware::{admission, auth, deadline, metrics, peer, revocation, upload};
-use crate::service::{Caller, ClusterServer, NAMESPACE_HEADER, Services, attach_guards};
+use crate::service::{Attempts, Caller, ClusterServer, NAMESPACE_HEADER, Services, attach_guards};
 
 /// The services that bypass the authentication layer. The KEDA scaler authenticates a token in the request.
 const PUBLIC_PREFIXES: [&str; 1] = ["/externalscaler.ExternalScaler/"];
@@ -47,6 +47,7 @@ pub(super) fn build(
     uploads: upload::UploadLayer,
 ) -> Stack {
     let request_bytes = config.limits.request_bytes;
+    let attempts = Attempts::default();
     let stack = ServiceBuilder::new()
         // First, so that all other layers have the peer and the span.
         .layer(peer::layer(peer_of))
@@ -64,7 +65,7 @@ pub(super) fn build(
         .layer(admission::layer(admission_settings(config, uploads.pressure().clone())))
         .layer(uploads)
         .map_response(attach_guards)
-        .map_request(attach_caller)
+        .map_request(move |request| attach_caller(request, &attempts))
         .map_response(move |response| translate_oversize(response, request_bytes))
         .service(build_routes(services, cluster));
     BoxCloneSyncService::new(stack.map_err(|never: Infallible| never))
@@ -140,7 +141,7 @@ pub(super) fn peer_of(request: &Request<Body>) -> Option<Peer> {
 }
 
 /// Adds the service's [`Caller`] to an authenticated request.
-fn attach_caller(mut request: Request<Body>) -> Request<Body> {
+fn attach_caller(mut request: Request<Body>, attempts: &Attempts) -> Request<Body> {
     let namespace = request.headers().get(NAMESPACE_HEADER).cloned();
     let extensions = request.extensions_mut();
     if let (Some(identity), Some(peer)) = (extensions.get::<Arc<Identity>>(), extensions.get::<Peer>()) {
@@ -153,6 +154,7 @@ fn attach_caller(mut request: Request<Body>) -> Request<Body> {
             disconnect: connection.map(|info| info.disconnect.clone()).unwrap_or_default(),
             audit: audit::enter_handler(extensions),
             namespace,
+            attempts: attempts.clone(),
         };
         extensions.insert(caller);
     }

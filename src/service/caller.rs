@@ -18,6 +18,7 @@ use http::HeaderValue;
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
+use super::attempts::Attempts;
 use super::audit::AuditContext;
 use super::{Services, status};
 
@@ -35,6 +36,7 @@ pub struct Caller {
     pub audit: AuditContext,
     /// The request's [`NAMESPACE_HEADER`], by which a proxy may have chosen this cluster.
     pub namespace: Option<HeaderValue>,
+    pub attempts: Attempts,
 }
 
 /// The header in which a client repeats the namespace of its request. Empty means the default namespace.
@@ -45,8 +47,11 @@ pub(super) const VIEW_PERMISSIONS: [Permission; 3] =
     [Permission::Consume, Permission::Publish, Permission::Manage];
 
 impl Caller {
+    /// Every handler begins with this. Fails with `ATTEMPT_SUPERSEDED` if the client has repeated the call.
     pub(super) fn from_request<T>(request: &Request<T>) -> Result<Self, Status> {
-        request.extensions().get::<Self>().cloned().ok_or_else(status::no_caller)
+        let caller = request.extensions().get::<Self>().ok_or_else(status::no_caller)?;
+        caller.attempts.admit(caller.principal.name(), request.metadata())?;
+        Ok(caller.clone())
     }
 
     /// Records that the call concerns the queue or topic `name`. Fails with `NAMESPACE_MISMATCH` if the call

@@ -213,6 +213,7 @@ async fn call_service(services: Services, call: &str, request: &[u8]) -> Code {
     body.put_slice(request);
     let caller = Caller {
         namespace: None,
+        attempts: super::Attempts::default(),
         principal: Arc::new(TestPrincipal),
         peer: "peer".to_owned(),
         transport: "h3",

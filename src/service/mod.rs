@@ -6,6 +6,7 @@
 //! Invariants: every field is validated once, here. An unsupported value is rejected, never ignored.
 
 mod admin_service;
+mod attempts;
 mod audit;
 mod autoscaler;
 mod backup;
@@ -36,6 +37,7 @@ mod wire;
 
 use std::sync::Arc;
 
+pub use attempts::Attempts;
 pub use audit::{AuditContext, AuditFields};
 pub use backup::backup_chunks;
 use bbq_api::{proto, status};

@@ -6,8 +6,10 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tonic::Request;
 
 use crate::Error;
+use crate::producer::random_id;
 
 /// The snake_case names of the RPCs that have an `idempotency_level`. `build.rs` generates the list.
 const IDEMPOTENT_METHODS: &[&str] = &include!(concat!(env!("OUT_DIR"), "/repeatable.rs"));
@@ -15,6 +17,7 @@ const DELETE_METHODS: [&str; 5] =
     ["delete_queue", "delete_topic", "delete_binding", "delete_schedule", "revoke_token"];
 /// The server remembers a producer for 10 minutes. One minute is left as a margin for transit.
 const DEDUPLICATION_WINDOW: Duration = Duration::from_secs(9 * 60);
+const ATTEMPT_HEADER: &str = "bbq-attempt";
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
@@ -51,6 +54,29 @@ impl RetryPolicy {
     }
 }
 
+/// Numbers the attempts of a call, so that the server can refuse one that arrives after a later one.
+pub(crate) struct Attempts {
+    /// `None` if the call needs no numbers.
+    id: Option<String>,
+    count: u64,
+}
+
+impl Attempts {
+    /// Admin calls and cancellations get an id. Receipts and sequence numbers protect the other calls.
+    pub(crate) fn for_method(service: &str, method: &str) -> Self {
+        Self { id: (service != "queue_service" || method == "cancel_message").then(random_id), count: 0 }
+    }
+
+    /// Adds the header of the next attempt to `request`.
+    pub(crate) fn number<M>(&mut self, mut request: Request<M>) -> Request<M> {
+        self.count += 1;
+        if let Some(value) = self.id.as_ref().and_then(|id| format!("{id}.{}", self.count).parse().ok()) {
+            request.metadata_mut().insert(ATTEMPT_HEADER, value);
+        }
+        request
+    }
+}
+
 /// Exponential backoff with full jitter.
 #[derive(Debug, Default)]
 pub(crate) struct Backoff {
@@ -77,6 +103,13 @@ impl Backoff {
 mod tests {
     use super::*;
     use crate::CallError;
+
+    #[test]
+    fn admin_calls_have_an_attempt_header_and_publishes_have_none() {
+        let headers =
+            |service, method| Attempts::for_method(service, method).number(Request::new(())).metadata().len();
+        assert_eq!((headers("admin_service", "delete_queue"), headers("queue_service", "publish")), (1, 0));
+    }
 
     #[test]
     fn the_first_repeat_is_immediate_and_later_ones_stay_within_a_doubling_bound() {

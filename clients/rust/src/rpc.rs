@@ -17,7 +17,7 @@ use crate::namespace::{self, Named};
 use crate::proto::admin_service_client::AdminServiceClient;
 use crate::proto::cluster_service_client::ClusterServiceClient;
 use crate::proto::queue_service_client::QueueServiceClient;
-use crate::retry::{Backoff, RetryPolicy};
+use crate::retry::{Attempts, Backoff, RetryPolicy};
 use crate::{Error, spans};
 
 /// The size limit for responses. Most stay below 4 MiB, but one large queue message can exceed that.
@@ -32,6 +32,7 @@ macro_rules! call {
     ($rpc:expr, $service:ident, $method:ident, $request:expr) => {
         $rpc.call_with_retries(
             $crate::retry::RetryPolicy::for_method(stringify!($method)),
+            $crate::retry::Attempts::for_method(stringify!($service), stringify!($method)),
             &$request,
             |route, request| async move { $crate::rpc::$service(route).$method(request).await },
         )
@@ -94,6 +95,7 @@ impl Rpc {
     pub(crate) async fn call_with_retries<M, R, F>(
         &self,
         policy: RetryPolicy,
+        mut attempts: Attempts,
         message: &M,
         call: impl Fn(Route, Request<M>) -> F,
     ) -> Result<R, Error>
@@ -115,7 +117,8 @@ impl Rpc {
                     let known = previous.take().or_else(|| self.channel.failure());
                     return Err(known.unwrap_or(Error::no_connection(self.deadline)));
                 };
-                let result = self.send(route?, deadline, message.clone(), &call).await;
+                let numbered = |route, request| call(route, attempts.number(request));
+                let result = self.send(route?, deadline, message.clone(), numbered).await;
                 result.map_err(|error| error.after(previous.as_ref()))
             });
             let error = match attempt.await {

@@ -223,6 +223,9 @@ reasons! {
     SessionTaken = "SESSION_TAKEN", Aborted, No, Some(20), [],
         "Another stream took over this session. That can be an earlier request that arrived late."
             => "Subscribe again, unless you have opened the other stream on purpose.";
+    AttemptSuperseded = "ATTEMPT_SUPERSEDED", Aborted, No, None, [],
+        "An attempt with the same ID and a higher number in `bbq-attempt` has arrived first."
+            => "Use the answer to that attempt. Give each call a new ID.";
     UploadStalled = "UPLOAD_STALLED", Aborted, No, Some(200), [],
         "No request data arrived for `limits.upload_idle_ms`." => "Send the request again.";
     MethodNotFound = "METHOD_NOT_FOUND", Unimplemented, No, None, [],

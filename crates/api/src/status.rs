@@ -158,6 +158,14 @@ pub fn namespace_mismatch(name: &str, namespace: &str) -> Status {
     Reason::NamespaceMismatch.error(message).with("namespace", namespace).into()
 }
 
+#[must_use]
+pub fn attempt_superseded(number: u64, latest: u64) -> Status {
+    Reason::AttemptSuperseded.status(format!(
+        "attempt {number} of this call arrived after attempt {latest}, and did nothing; if this is another \
+         call, give it a new ID in the header bbq-attempt"
+    ))
+}
+
 pub fn too_many_reads(caller: &str) -> Status {
     let message =
         format!("{caller} has too many concurrent calls that read topics or messages; retry shortly");

@@ -1,5 +1,6 @@
 //! One server over real sockets, one module per feature.
 
+mod attempts;
 mod audit;
 mod auth;
 mod backup;

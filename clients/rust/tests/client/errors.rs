@@ -41,6 +41,29 @@ async fn any_other_status_is_a_transport_failure_that_only_an_idempotent_call_su
 }
 
 #[tokio::test]
+async fn the_attempts_of_a_call_share_an_id_and_are_numbered() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Auto).await;
+    let mut ids = Vec::new();
+    for _ in 0..2 {
+        let answer = async {
+            let mut headers = Vec::new();
+            for status in [Status::unavailable("no route"), refusal(Code::NotFound, "NEVER", None)] {
+                let call = fake.cancellation().await;
+                headers.push(call.metadata.get("bbq-attempt").unwrap().to_str().unwrap().to_owned());
+                call.respond(Err(status));
+            }
+            headers
+        };
+        let (_, headers) = within(async { tokio::join!(client.cancel_message("q", "job"), answer) }).await;
+        let id = headers[0].strip_suffix(".1").unwrap().to_owned();
+        assert_eq!(headers[1], format!("{id}.2"));
+        ids.push(id);
+    }
+    assert_ne!(ids[0], ids[1]);
+}
+
+#[tokio::test]
 async fn a_proxys_page_is_not_read_as_grpc() {
     for status in [200, 404, 502] {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

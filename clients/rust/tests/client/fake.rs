@@ -118,6 +118,7 @@ pub struct Fake {
     pub receives: mpsc::UnboundedReceiver<Call<ReceiveRequest, ReceiveResponse>>,
     pub acks: mpsc::UnboundedReceiver<Call<AckRequest, AckResponse>>,
     pub transactions: mpsc::UnboundedReceiver<Call<TransactRequest, TransactResponse>>,
+    cancellations: mpsc::UnboundedReceiver<Call<CancelMessageRequest, CancelMessageResponse>>,
     pub subscribes: mpsc::UnboundedReceiver<SubscribeCall>,
     /// The heartbeats with an ack or nack. The server answers the others by itself.
     heartbeats: mpsc::UnboundedReceiver<Call<HeartbeatRequest, HeartbeatResponse>>,
@@ -233,9 +234,10 @@ impl Fake {
         let (receive, receives) = mpsc::unbounded_channel();
         let (ack, acks) = mpsc::unbounded_channel();
         let (transact, transactions) = mpsc::unbounded_channel();
+        let (cancel, cancellations) = mpsc::unbounded_channel();
         let (subscribe, subscribes) = mpsc::unbounded_channel();
         let (heartbeat, heartbeats) = mpsc::unbounded_channel();
-        let service = Service { publish, receive, ack, transact, subscribe, heartbeat };
+        let service = Service { publish, receive, ack, transact, cancel, subscribe, heartbeat };
         let routes = Routes::new(QueueServiceServer::new(service)).prepare();
         tokio::spawn(http3::serve(endpoint.clone(), routes.clone()));
         let identity = Identity::from_pem(&certificate.pem, &certificate.key);
@@ -251,6 +253,7 @@ impl Fake {
             receives,
             acks,
             transactions,
+            cancellations,
             subscribes,
             heartbeats,
             certificate,
@@ -298,6 +301,10 @@ impl Fake {
         within(self.transactions.recv()).await.unwrap()
     }
 
+    pub async fn cancellation(&mut self) -> Call<CancelMessageRequest, CancelMessageResponse> {
+        within(self.cancellations.recv()).await.unwrap()
+    }
+
     pub async fn settling_heartbeat(&mut self) -> Call<HeartbeatRequest, HeartbeatResponse> {
         within(self.heartbeats.recv()).await.unwrap()
     }
@@ -329,6 +336,7 @@ struct Service {
     receive: Inbox<ReceiveRequest, ReceiveResponse>,
     ack: Inbox<AckRequest, AckResponse>,
     transact: Inbox<TransactRequest, TransactResponse>,
+    cancel: Inbox<CancelMessageRequest, CancelMessageResponse>,
     subscribe: mpsc::UnboundedSender<SubscribeCall>,
     heartbeat: Inbox<HeartbeatRequest, HeartbeatResponse>,
 }
@@ -409,8 +417,8 @@ impl QueueService for Service {
 
     async fn cancel_message(
         &self,
-        _: Request<CancelMessageRequest>,
+        request: Request<CancelMessageRequest>,
     ) -> Result<Response<CancelMessageResponse>, Status> {
-        Err(Status::unimplemented("CancelMessage"))
+        forward(&self.cancel, request).await
     }
 }
