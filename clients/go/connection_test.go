@@ -8,6 +8,7 @@ import (
 	"runtime"
 	"runtime/debug"
 	"sync/atomic"
+	"strings"
 	"testing"
 	"time"
 
@@ -95,6 +96,26 @@ func TestAfterALostAnswerOnlyIdempotentCallsAreRepeated(t *testing.T) {
 	must(client.Admin.DeleteQueue(ctx, &bbqv1.DeleteQueueRequest{Name: queue}))
 	_, err = client.Admin.DeleteQueue(ctx, &bbqv1.DeleteQueueRequest{Name: queue})
 	is(t, "a second delete", CodeOf(err), connect.CodeNotFound)
+}
+
+func TestTheAttemptsOfAdminCallsAndCancellationsAreNumbered(t *testing.T) {
+	proxy, client := proxied(t)
+	ctx, queue := t.Context(), newQueue(t, client)
+	must(client.Publish(ctx, queue, Message{ID: "job"}))
+	proxy.once("CancelMessage", call.loseAnswer)
+	proxy.once("DeleteQueue", call.loseAnswer)
+	must(client.CancelMessage(ctx, queue, "job"))
+	must(client.Admin.DeleteQueue(ctx, &bbqv1.DeleteQueueRequest{Name: queue}))
+
+	header := func(method string, index int) string {
+		return proxy.seen(method)[index].request.Header.Get("bbq-attempt")
+	}
+	for _, method := range []string{"CancelMessage", "DeleteQueue"} {
+		id, _, _ := strings.Cut(header(method, 0), ".")
+		same(t, method, []string{header(method, 0), header(method, 1)}, []string{id + ".1", id + ".2"})
+	}
+	is(t, "a shared ID", header("CancelMessage", 0) == header("DeleteQueue", 0), false)
+	is(t, "Publish", header("Publish", 0), "")
 }
 
 func TestAnUnknownOutcomeStaysUnknownAfterARefusedRepeat(t *testing.T) {

@@ -8,6 +8,7 @@ package bbq
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"math"
@@ -38,6 +39,8 @@ const (
 	// The upper bound of the jitter between attempts doubles from backoffMin to backoffMax.
 	backoffMin = 100 * time.Millisecond
 	backoffMax = time.Second
+	// attemptHeader lets the server refuse an attempt that arrives after a later one.
+	attemptHeader = "Bbq-Attempt"
 )
 
 // withDeadline applies limit unless ctx already has a deadline.
@@ -154,7 +157,11 @@ func (i *interceptor) retry(
 	var uncertainSince time.Time
 	// refusal is BBQ's answer to the latest attempt that it has refused.
 	var refusal *Error
-	for {
+	id := attemptID(request)
+	for number := 1; ; number++ {
+		if id != "" {
+			request.Header().Set(attemptHeader, fmt.Sprintf("%s.%d", id, number))
+		}
 		started := time.Now()
 		response, _, failure := i.attempt(ctx, request, next)
 		if failure == nil {
@@ -260,6 +267,16 @@ func (i *interceptor) failed(ctx context.Context, used *channel, err error) *Err
 		i.connection.moveOn(used)
 	}
 	return failure
+}
+
+// attemptID returns a new ID for attemptHeader, or "" for a call whose receipts or sequence number make a
+// late attempt harmless.
+func attemptID(request connect.AnyRequest) string {
+	_, isCancel := request.Any().(*bbqv1.CancelMessageRequest)
+	if !isCancel && strings.HasPrefix(request.Spec().Procedure, "/bbq.v1.QueueService/") {
+		return ""
+	}
+	return fmt.Sprintf("%016x%016x", rand.Uint64(), rand.Uint64())
 }
 
 // repeatWindow returns how long a request may be repeated after an attempt with an unknown outcome.

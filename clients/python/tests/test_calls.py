@@ -12,6 +12,7 @@ from bbq_client import (
     CertificateError,
     ConnectFailed,
     DeadlineExceeded,
+    Message,
     Profile,
     Unavailable,
     proto,
@@ -51,6 +52,19 @@ class Calls(ServerTest):
         with self.assertRaisesRegex(Unavailable, "HTTP status 502.*not known") as raised:
             await client.receive(self.queue)
         self.assertEqual((len(proxy.calls), raised.exception.is_unprocessed), (1, False))
+
+    async def test_the_attempts_of_admin_calls_and_cancellations_are_numbered(self) -> None:
+        proxy = await self.start_proxy()
+        client = await self.connect(proxy.profile)
+        await client.publish(self.queue, Message("x", id="job"))
+        proxy.error_pages = [502]
+        await client.cancel_message(self.queue, "job")
+        proxy.error_pages = [502]
+        await client.call(proto.CreateTopicRequest(name=self.queue))
+        headers = [headers.get("bbq-attempt", "") for headers, _ in proxy.calls]
+        cancel, create = headers[1].removesuffix(".1"), headers[3].removesuffix(".1")
+        self.assertEqual(headers, ["", f"{cancel}.1", f"{cancel}.2", f"{create}.1", f"{create}.2"])
+        self.assertNotEqual(cancel, create)
 
     async def test_a_transport_failure_moves_the_client_to_the_next_address(self) -> None:
         first, second = await self.start_proxy(), await self.start_proxy()

@@ -4,6 +4,8 @@
 //
 // Invariant: a call that may have had an effect is repeated only if it is idempotent.
 
+import { randomUUID } from "node:crypto";
+
 import {
   create,
   type DescMessage,
@@ -40,6 +42,8 @@ const DELETES = new Set<DescMethod>(
     (name) => AdminService.method[name],
   ),
 );
+/** Lets the server refuse an attempt that arrives after a later one. */
+const ATTEMPT_HEADER = "bbq-attempt";
 /** With less time left than this, a deadline counts as passed. */
 const ATTEMPT_TIME_MIN_MS = 20;
 
@@ -48,6 +52,8 @@ interface Encoded<O extends DescMessage> {
   method: DescMethod & { output: O };
   namespace: string;
   bytes: Buffer;
+  /** The value of `ATTEMPT_HEADER`. */
+  attempt?: string;
 }
 
 /** Closes the channel of a client that was dropped without `close`. */
@@ -113,7 +119,10 @@ export class Connection {
     const calledAt = now();
     /** The start of the first attempt that may have had an effect. */
     let uncertainSince = Infinity;
-    for (const backoff = new Backoff(); ;) {
+    const id = needsAttemptHeader(method) ? randomUUID() : undefined;
+    const backoff = new Backoff();
+    for (let attempt = 1; ; attempt++) {
+      if (id !== undefined) encoded.attempt = `${id}.${attempt}`;
       const startedAt = now();
       try {
         const until = Math.min(deadline, uncertainSince + windowMs);
@@ -216,7 +225,7 @@ export class Connection {
 
   #send<O extends DescMessage>(
     channel: Channel,
-    { method, namespace, bytes }: Encoded<O>,
+    { method, namespace, bytes, attempt }: Encoded<O>,
     deadline: number,
     signal?: AbortSignal,
   ): Promise<MessageShape<O>> {
@@ -229,6 +238,7 @@ export class Connection {
         resolve(response!);
       };
       const metadata = this.#metadata(namespace);
+      if (attempt !== undefined) metadata.set(ATTEMPT_HEADER, attempt);
       const decode = decoder(method.output);
       const call = channel.client.makeUnaryRequest(
         path(method),
@@ -310,6 +320,11 @@ export class Connection {
 function repeatWindowMs(method: DescMethod): number {
   if (NUMBERED.has(method)) return NUMBERED_WINDOW_MS;
   return method.idempotency !== Idempotency.IDEMPOTENCY_UNKNOWN || DELETES.has(method) ? Infinity : 0;
+}
+
+/** The other calls have receipts or sequence numbers that make a late attempt harmless. */
+function needsAttemptHeader(method: DescMethod): boolean {
+  return method.parent !== QueueService || method === QueueService.method.cancelMessage;
 }
 
 /** Throws INVALID_ARGUMENT if the request cannot be encoded. */

@@ -141,6 +141,19 @@ test("a delete whose answer is lost succeeds, and a purge is not repeated", TIME
   await assert.rejects(client.admin.deleteQueue({ name: queue }), { reason: "QUEUE_NOT_FOUND" });
 });
 
+test("the attempts of admin calls and cancellations are numbered", TIMEOUT, async (context) => {
+  const { proxy, client, queue } = await setUp(context);
+  proxy.intercept("CancelMessage", loseAnswer, 1);
+  await client.publish(queue, { body: "x", id: "job" });
+  await client.cancelMessage(queue, "job");
+  proxy.intercept("DeleteQueue", loseAnswer, 1);
+  await client.admin.deleteQueue({ name: queue });
+  const headers = proxy.calls.slice(-5).map((call) => String(call.headers["bbq-attempt"] ?? ""));
+  const [cancel, remove] = [headers[1]!, headers[3]!].map((header) => header.split(".")[0]);
+  assert.deepEqual(headers, ["", `${cancel}.1`, `${cancel}.2`, `${remove}.1`, `${remove}.2`]);
+  assert.notEqual(cancel, remove);
+});
+
 test("a stream that the server refuses is sent again, whatever the call", TIMEOUT, async (context) => {
   const { proxy, client, queue } = await setUp(context);
   proxy.intercept("Receive", ({ stream }) => stream.close(constants.NGHTTP2_REFUSED_STREAM), 1);

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+import secrets
 from typing import Any, NamedTuple
 
 from google.protobuf.descriptor_pb2 import MethodOptions
@@ -35,6 +36,8 @@ ATTEMPT_TIME_MIN = 0.02
 NUMBERED_WINDOW = 9 * 60.0
 # Seconds between warnings while the client waits for the server or for a renewed credential.
 WARN_EVERY = 10.0
+# Lets the server refuse an attempt that arrives after a later one.
+_ATTEMPT_HEADER = "bbq-attempt"
 # The reasons that say that a node cannot serve any call now.
 _OUT_OF_SERVICE = ("NO_LEADER", "DRAINING")
 # The calls that are idempotent if NOT_FOUND from a repeat counts as success.
@@ -129,7 +132,9 @@ class Rpc:
 class Attempt:
     """A request that is sent once, and its responses."""
 
-    def __init__(self, rpc: Rpc, connection: Connection, request: Message, deadline: float) -> None:
+    def __init__(
+        self, rpc: Rpc, connection: Connection, request: Message, deadline: float, numbering: str = ""
+    ) -> None:
         self._rpc, self._connection, self._deadline = rpc, connection, deadline
         self._method, node = METHODS[type(request)], connection.node
         timeout = deadline - rpc.loop.time()
@@ -137,6 +142,8 @@ class Attempt:
         metadata = [*rpc.credentials.headers(), *_tracing.headers()]
         if namespace := namespace_of(request):
             metadata.append((NAMESPACE_HEADER, namespace))
+        if numbering:
+            metadata.append((_ATTEMPT_HEADER, numbering))
         headers += [(name.lower().encode(), value.encode()) for name, value in metadata]
         self._response = connection.start(headers, request.SerializeToString())
 
@@ -202,6 +209,10 @@ class Call:
             raise TypeError(f"{type(request).__name__} is not a request of `bbq_client.proto`")
         self._rpc, self._request, self._deadline = rpc, request, deadline
         self._method = METHODS[type(request)]
+        # The other calls have receipts or sequence numbers that make a late attempt harmless.
+        is_queue_call = self._method.path.startswith("/bbq.v1.QueueService/")
+        needs_id = not is_queue_call or isinstance(request, proto.CancelMessageRequest)
+        self._id, self._attempts = secrets.token_hex(16) if needs_id else "", 0
         # The start of the first attempt that may have had an effect.
         self._uncertain_since = math.inf
         # The latest NO_LEADER or DRAINING. At the deadline it says more than a timeout.
@@ -238,8 +249,10 @@ class Call:
         if (now := self._rpc.loop.time()) >= deadline:
             raise DeadlineExceeded("the deadline passed before the call was sent", unprocessed=True)
         self._uncertain_since = min(before, now)
+        self._attempts += 1
+        numbering = self._id and f"{self._id}.{self._attempts}"
         try:
-            return await Attempt(self._rpc, connection, self._request, deadline).single()
+            return await Attempt(self._rpc, connection, self._request, deadline, numbering).single()
         except BbqError as error:
             if error.is_unprocessed:
                 self._uncertain_since = before

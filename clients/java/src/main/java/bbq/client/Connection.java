@@ -11,17 +11,20 @@ import io.grpc.Context;
 import io.grpc.Contexts;
 import io.grpc.Deadline;
 import io.grpc.ManagedChannel;
+import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status;
 import io.grpc.StatusRuntimeException;
 import io.grpc.protobuf.ProtoMethodDescriptorSupplier;
 import io.grpc.stub.ClientCalls;
+import io.grpc.stub.MetadataUtils;
 import java.io.InputStream;
 import java.lang.ref.Cleaner;
 import java.time.Duration;
 import java.util.List;
 import java.util.Optional;
 import java.util.Set;
+import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
 
 /**
@@ -41,6 +44,9 @@ final class Connection {
       AdminServiceGrpc.getDeleteQueueMethod(), AdminServiceGrpc.getDeleteTopicMethod(),
       AdminServiceGrpc.getDeleteBindingMethod(), AdminServiceGrpc.getDeleteScheduleMethod(),
       AdminServiceGrpc.getRevokeTokenMethod());
+  /** Lets the server refuse an attempt that arrives after a later one. */
+  private static final Metadata.Key<String> ATTEMPT_HEADER =
+      Metadata.Key.of("bbq-attempt", Metadata.ASCII_STRING_MARSHALLER);
   /** With less time left than this, a deadline counts as passed. */
   private static final Duration ATTEMPT_MIN = Duration.ofMillis(20);
   private static final Namespaces NAMESPACES = new Namespaces();
@@ -129,10 +135,15 @@ final class Connection {
     Deadline until = deadline;
     boolean mayBeApplied = false;
     CallException unavailable = null;
-    while (true) {
+    UUID id = needsAttemptHeader(method) ? UUID.randomUUID() : null;
+    for (long attempt = 1; ; attempt++) {
+      Metadata headers = new Metadata();
+      if (id != null) {
+        headers.put(ATTEMPT_HEADER, id + "." + attempt);
+      }
       Deadline repeatable = repeatableUntil(method);
       try {
-        return send(connect(until), method, request, until);
+        return send(connect(until), method, request, headers, until);
       } catch (CallException error) {
         if (mayBeApplied && error.code() == Status.Code.NOT_FOUND && DELETES.contains(method)) {
           return method.parseResponse(InputStream.nullInputStream());
@@ -163,7 +174,7 @@ final class Connection {
   <Q, R> R probe(MethodDescriptor<Q, R> method, Q request, Deadline deadline) {
     ManagedChannel channel = connect(deadline);
     try {
-      return send(channel, method, request, deadline);
+      return send(channel, method, request, new Metadata(), deadline);
     } catch (CallException error) {
       if (error.code() == Status.Code.DEADLINE_EXCEEDED) {
         channels.abandon(channel);
@@ -242,15 +253,24 @@ final class Connection {
     }
   }
 
-  private <Q, R> R send(ManagedChannel channel, MethodDescriptor<Q, R> method, Q request, Deadline deadline) {
+  private <Q, R> R send(
+      ManagedChannel channel, MethodDescriptor<Q, R> method, Q request, Metadata headers, Deadline deadline) {
     try {
       CallOptions options = CallOptions.DEFAULT.withDeadline(deadline);
-      R response = ClientCalls.blockingUnaryCall(withHeaders(channel), method, options, request);
+      Channel sender = ClientInterceptors.intercept(
+          withHeaders(channel), MetadataUtils.newAttachHeadersInterceptor(headers));
+      R response = ClientCalls.blockingUnaryCall(sender, method, options, request);
       answered();
       return response;
     } catch (StatusRuntimeException status) {
       throw failed(channel, status, deadline);
     }
+  }
+
+  /** The other calls have receipts or sequence numbers that make a late attempt harmless. */
+  private static boolean needsAttemptHeader(MethodDescriptor<?, ?> method) {
+    return !QueueServiceGrpc.SERVICE_NAME.equals(method.getServiceName())
+        || method.equals(QueueServiceGrpc.getCancelMessageMethod());
   }
 
   private static boolean isNodeUnavailable(CallException error) {

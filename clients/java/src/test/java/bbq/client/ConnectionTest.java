@@ -8,6 +8,7 @@ import static bbq.client.Fixtures.peek;
 import static bbq.client.Fixtures.until;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertNotEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -22,9 +23,11 @@ import java.io.IOException;
 import java.net.InetAddress;
 import java.net.ServerSocket;
 import java.time.Duration;
+import java.util.Arrays;
 import java.util.List;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
+import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 
@@ -114,6 +117,24 @@ class ConnectionTest {
       DeleteQueueRequest delete = DeleteQueueRequest.newBuilder().setName(queue).build();
       client.admin(calls -> calls.deleteQueue(delete));
       assertThrows(CallException.class, () -> client.admin(calls -> calls.deleteQueue(delete)));
+    }
+  }
+
+  @Test
+  void theAttemptsOfAdminCallsAndCancellationsAreNumbered() throws IOException {
+    String queue = newQueue();
+    try (Relay relay = new Relay(); Client client = relay.client()) {
+      client.publish(queue, Message.of("x").id("job"));
+      relay.once("CancelMessage", Call::loseAnswer);
+      client.cancelMessage(queue, "job");
+      relay.once("DeleteQueue", Call::loseAnswer);
+      client.admin(calls -> calls.deleteQueue(DeleteQueueRequest.newBuilder().setName(queue).build()));
+      List<String> headers = Stream.of("Publish", "CancelMessage", "DeleteQueue")
+          .flatMap(method -> relay.calls(method).stream()).map(call -> call.header("bbq-attempt")).toList();
+      String cancel = headers.get(1).split("\\.")[0];
+      String delete = headers.get(3).split("\\.")[0];
+      assertEquals(Arrays.asList(null, cancel + ".1", cancel + ".2", delete + ".1", delete + ".2"), headers);
+      assertNotEquals(cancel, delete);
     }
   }
 
