@@ -269,8 +269,8 @@ func (i *interceptor) failed(ctx context.Context, used *channel, err error) *Err
 	return failure
 }
 
-// attemptID returns a new ID for attemptHeader, or "" for a call whose receipts or sequence number make a
-// late attempt harmless.
+// attemptID returns a new ID for attemptHeader, or "" for a call that has none. See "Late attempts" in
+// docs/reference/protocol.md.
 func attemptID(request connect.AnyRequest) string {
 	_, isCancel := request.Any().(*bbqv1.CancelMessageRequest)
 	if !isCancel && strings.HasPrefix(request.Spec().Procedure, "/bbq.v1.QueueService/") {

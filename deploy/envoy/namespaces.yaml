@@ -43,7 +43,7 @@ static_resources:
                           direct_response: { status: 204 }
                         # These are safe to retry. Remove Publish and Transact if one of your clients sends no `producer_id`.
                         - match:
-                            safe_regex: &idempotent { regex: '/bbq\.v1\.QueueService/(Publish|Transact|Ack|Nack|Extend|Heartbeat|GetMessage|CancelMessage)' }
+                            safe_regex: &idempotent { regex: '/bbq\.v1\.QueueService/(Publish|Transact|Ack|Nack|Extend|Heartbeat|GetMessage)' }
                             headers: &shop [{ name: bbq-namespace, string_match: { exact: shop } }] # YOURS
                           route:
                             cluster: second

@@ -16,7 +16,7 @@ use tonic::metadata::MetadataMap;
 
 /// The header `ID.NUMBER`: a random id of the call, and the number of the attempt, from 1.
 const ATTEMPT_HEADER: &str = "bbq-attempt";
-/// How many repeated calls are remembered. Beyond it, the oldest is forgotten.
+/// How many repeated calls are remembered. Beyond it, the caller with the most loses its oldest.
 const REPEATED_CALLS_MAX: usize = 10_000;
 
 /// The latest attempt of each recently repeated call. Clones share the table.
@@ -27,8 +27,8 @@ pub struct Attempts(Arc<Mutex<Table>>);
 struct Table {
     /// By the hash of the caller's name and the call's id.
     latest: HashMap<u64, u64>,
-    /// The keys of `latest`, oldest first.
-    order: VecDeque<u64>,
+    /// The keys of `latest`, oldest first, by the hash of the caller's name. No list is empty.
+    by_caller: HashMap<u64, VecDeque<u64>>,
     hasher: RandomState,
 }
 
@@ -50,21 +50,26 @@ impl Attempts {
             return Err(status::attempt_superseded(number, latest));
         }
         if number > latest {
-            table.record(key, number);
+            table.record(caller, key, number);
         }
         Ok(())
     }
 }
 
 impl Table {
-    fn record(&mut self, key: u64, number: u64) {
+    fn record(&mut self, caller: &str, key: u64, number: u64) {
         if self.latest.insert(key, number).is_none() {
-            self.order.push_back(key);
+            self.by_caller.entry(self.hasher.hash_one(caller)).or_default().push_back(key);
         }
-        if self.order.len() > REPEATED_CALLS_MAX
-            && let Some(oldest) = self.order.pop_front()
+        if self.latest.len() > REPEATED_CALLS_MAX
+            && let Some((&largest, keys)) = self.by_caller.iter_mut().max_by_key(|(_, keys)| keys.len())
+            && let Some(oldest) = keys.pop_front()
         {
             self.latest.remove(&oldest);
+            keys.shrink_to(2 * keys.len());
+            if keys.is_empty() {
+                self.by_caller.remove(&largest);
+            }
         }
     }
 }
@@ -94,6 +99,14 @@ mod tests {
         assert!(!is_admitted(&attempts, "shop", "a.1"));
         assert!(!is_admitted(&attempts, "shop", "a.2"));
         assert!(is_admitted(&attempts, "mail", "a.1"));
+    }
+
+    #[test]
+    fn one_caller_cannot_evict_the_calls_of_another() {
+        let attempts = Attempts::default();
+        assert!(is_admitted(&attempts, "shop", "a.2"));
+        assert!((0..2 * REPEATED_CALLS_MAX).all(|id| is_admitted(&attempts, "mail", &format!("{id}.2"))));
+        assert!(!is_admitted(&attempts, "shop", "a.1"));
     }
 
     #[test]

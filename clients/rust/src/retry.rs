@@ -62,7 +62,7 @@ pub(crate) struct Attempts {
 }
 
 impl Attempts {
-    /// Admin calls and cancellations get an id. Receipts and sequence numbers protect the other calls.
+    /// Admin calls and cancellations get an id. See "Late attempts" in docs/reference/protocol.md.
     pub(crate) fn for_method(service: &str, method: &str) -> Self {
         Self { id: (service != "queue_service" || method == "cancel_message").then(random_id), count: 0 }
     }

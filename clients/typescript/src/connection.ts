@@ -322,7 +322,7 @@ function repeatWindowMs(method: DescMethod): number {
   return method.idempotency !== Idempotency.IDEMPOTENCY_UNKNOWN || DELETES.has(method) ? Infinity : 0;
 }
 
-/** The other calls have receipts or sequence numbers that make a late attempt harmless. */
+/** See "Late attempts" in docs/reference/protocol.md for the calls that need it. */
 function needsAttemptHeader(method: DescMethod): boolean {
   return method.parent !== QueueService || method === QueueService.method.cancelMessage;
 }

@@ -13,7 +13,7 @@ use bbq_api::status::InvalidField;
 use bytes::Bytes;
 use futures_util::stream::unfold;
 use http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, USER_AGENT};
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{Full, StreamBody};
 use prost_reflect::{DescriptorError, MessageDescriptor, MethodDescriptor};
@@ -113,7 +113,7 @@ fn to_grpc_request(
 ) -> Result<Request<Body>, Status> {
     let (mut head, body) = request.into_parts();
     let mut headers = HeaderMap::new();
-    for name in [AUTHORIZATION, USER_AGENT] {
+    for name in [AUTHORIZATION, USER_AGENT, HeaderName::from_static("bbq-attempt")] {
         if let Some(value) = head.headers.remove(&name) {
             headers.insert(name, value);
         }

@@ -216,6 +216,7 @@ async fn an_invalid_request_is_rejected_with_the_reason() {
         "connect-timeout-ms",
     )
     .await;
+    assert_rejected(list().header("bbq-attempt", "first"), b"{}", "invalid_argument", "bbq-attempt").await;
     assert_rejected(
         list().header("origin", "http://evil.example"),
         b"{}",

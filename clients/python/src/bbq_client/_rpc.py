@@ -209,7 +209,7 @@ class Call:
             raise TypeError(f"{type(request).__name__} is not a request of `bbq_client.proto`")
         self._rpc, self._request, self._deadline = rpc, request, deadline
         self._method = METHODS[type(request)]
-        # The other calls have receipts or sequence numbers that make a late attempt harmless.
+        # See "Late attempts" in docs/reference/protocol.md for the calls that need an id.
         is_queue_call = self._method.path.startswith("/bbq.v1.QueueService/")
         needs_id = not is_queue_call or isinstance(request, proto.CancelMessageRequest)
         self._id, self._attempts = secrets.token_hex(16) if needs_id else "", 0

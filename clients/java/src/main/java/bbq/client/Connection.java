@@ -267,7 +267,7 @@ final class Connection {
     }
   }
 
-  /** The other calls have receipts or sequence numbers that make a late attempt harmless. */
+  /** See "Late attempts" in docs/reference/protocol.md for the calls that need it. */
   private static boolean needsAttemptHeader(MethodDescriptor<?, ?> method) {
     return !QueueServiceGrpc.SERVICE_NAME.equals(method.getServiceName())
         || method.equals(QueueServiceGrpc.getCancelMessageMethod());
