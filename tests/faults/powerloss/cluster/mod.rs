@@ -112,12 +112,22 @@ impl Stats {
 /// Checkpoints are frequent, so that a fault often hits one. Half of the runs retain no journal, so that even
 /// a short absence needs a snapshot.
 fn settings(seed: u64) -> Vec<&'static str> {
-    let journal = if (seed / 2).is_multiple_of(2) {
+    let journal = if has_small_segments(seed) {
         ["store.segment_bytes=65536", "store.journal_keep_bytes=0"]
     } else {
         ["store.segment_bytes=2097152", "store.journal_keep_bytes=134217728"]
     };
     [&["store.checkpoint_interval_ms=200", "store.reserve_bytes=1048576"], &journal[..]].concat()
+}
+
+fn has_small_segments(seed: u64) -> bool {
+    (seed / 2).is_multiple_of(2)
+}
+
+/// The delay of each sync on a disk that is slow, but keeps up with the load. A new segment costs several
+/// syncs, so at 10 ms a node writes only about 1.3 MB/s of small segments, and never catches up.
+fn slow_sync_delay(seed: u64) -> Duration {
+    Duration::from_millis(if has_small_segments(seed) { 2 } else { 10 })
 }
 
 async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
@@ -162,7 +172,11 @@ async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
         load.history.record(Event::LeaderChanged);
         let mut round =
             Round { machines: &mut machines, probe: &probe, ledger: &mut ledger, rng: &mut rng, node };
-        let second = if round.rng.random_bool(0.8) { round.begin_second_fault(fault).await } else { None };
+        let second = if round.rng.random_bool(0.8) {
+            round.begin_second_fault(fault, slow_sync_delay(seed)).await
+        } else {
+            None
+        };
         let role = if node == leader { "the leader" } else { "a follower" };
         eprintln!("{fault:?}: node index {node}, {role}; second fault: {second:?}");
         let started = Instant::now();

@@ -22,8 +22,12 @@ pub enum SecondFault {
 }
 
 impl Round<'_> {
-    /// Draws a fault that can go with `first`, and injects it.
-    pub async fn begin_second_fault(&mut self, first: ClusterFault) -> Option<SecondFault> {
+    /// Draws a fault that can go with `first`, and injects it. A slow disk delays each sync by `sync_delay`.
+    pub async fn begin_second_fault(
+        &mut self,
+        first: ClusterFault,
+        sync_delay: Duration,
+    ) -> Option<SecondFault> {
         use ClusterFault as First;
         let size = self.machines.indexes().end;
         let other = (self.node + self.rng.random_range(1..size)) % size;
@@ -58,7 +62,7 @@ impl Round<'_> {
                 let flip = async || files::damage_content(&bodies, self.ledger.newest_body(), extent);
                 eventually("a checkpoint has the body", flip).await;
             }
-            SecondFault::SlowDisk(index) => self.machines.disks[index].slow(Duration::from_millis(10)),
+            SecondFault::SlowDisk(index) => self.machines.disks[index].slow(sync_delay),
             SecondFault::NearlyFullDisk(index) => self.machines.disks[index].disk().is_nearly_full = true,
         }
         Some(fault)
