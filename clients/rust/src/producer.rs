@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio_util::task::TaskTracker;
 
 use crate::namespace::Named as _;
+use crate::retry::random_id;
 use crate::rpc::{Rpc, call};
 use crate::{Error, proto};
 
@@ -129,11 +130,6 @@ impl Drop for PendingRequest {
     fn drop(&mut self) {
         self.producer.window().unconfirmed.remove(&self.sequence);
     }
-}
-
-/// A unique id: 16 random bytes in hex.
-pub(crate) fn random_id() -> String {
-    format!("{:032x}", rand::random::<u128>())
 }
 
 #[cfg(test)]

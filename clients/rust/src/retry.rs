@@ -9,7 +9,6 @@ use tokio::time::Instant;
 use tonic::Request;
 
 use crate::Error;
-use crate::producer::random_id;
 
 /// The snake_case names of the RPCs that have an `idempotency_level`. `build.rs` generates the list.
 const IDEMPOTENT_METHODS: &[&str] = &include!(concat!(env!("OUT_DIR"), "/repeatable.rs"));
@@ -75,6 +74,11 @@ impl Attempts {
         }
         request
     }
+}
+
+/// A unique id: 16 random bytes in hex.
+pub(crate) fn random_id() -> String {
+    format!("{:032x}", rand::random::<u128>())
 }
 
 /// Exponential backoff with full jitter.

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::message::proto_duration;
-use crate::producer::random_id;
+use crate::retry::random_id;
 use crate::session::{Options, Owner, Session, State, Taken};
 use crate::settlement::{Source as _, nack_after_panic};
 use crate::{Client, Delivery, Error, proto, spans};

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::handler::Next;
-use crate::producer::random_id;
+use crate::retry::random_id;
 use crate::session::{Options, Owner, Session, State, Taken};
 use crate::settlement::{AckHandle, Disposition};
 use crate::{CallError, Client, Delivery, Error, Nack, proto, warnings};
