@@ -276,7 +276,7 @@ func attemptID(request connect.AnyRequest) string {
 	if !isCancel && strings.HasPrefix(request.Spec().Procedure, "/bbq.v1.QueueService/") {
 		return ""
 	}
-	return fmt.Sprintf("%016x%016x", rand.Uint64(), rand.Uint64())
+	return randomID()
 }
 
 // repeatWindow returns how long a request may be repeated after an attempt with an unknown outcome.

@@ -24,7 +24,6 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Optional;
 import java.util.Set;
-import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
 
 /**
@@ -135,7 +134,7 @@ final class Connection {
     Deadline until = deadline;
     boolean mayBeApplied = false;
     CallException unavailable = null;
-    UUID id = needsAttemptHeader(method) ? UUID.randomUUID() : null;
+    String id = needsAttemptHeader(method) ? RandomId.generate() : null;
     for (long attempt = 1; ; attempt++) {
       Metadata headers = new Metadata();
       if (id != null) {
