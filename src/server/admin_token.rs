@@ -23,7 +23,7 @@ use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::first_start::{PROFILE_FILE, https_url, save_profile, update_profile_addresses};
+use super::first_start::{PROFILE_FILE, ProfileFile, https_url, update_profile_addresses};
 use super::tokens::{TokenWriter, now};
 use crate::cluster::{Cluster, Route, profile_url};
 use crate::config::Config;
@@ -98,14 +98,17 @@ impl AdminTokenIssuer {
     /// another valid admin token behind.
     pub(super) async fn start_standalone(&self) -> anyhow::Result<()> {
         let path = self.profile_path();
+        // The table may still be empty until the writer has brought it up to date.
+        let writer = self.writer()?;
         if self.take_request()? {
-            self.issue_on_request().await?;
+            self.issue_on_request(&writer).await?;
         } else if !self.table.has_admin(now()) {
             // The admin token comes last, so that a start after a crash repeats both steps.
-            self.import_app_token().await?;
-            self.issue(self.first_secrets.admin.as_deref()).await?;
+            self.import_app_token(&writer).await?;
+            self.issue(&writer, self.first_secrets.admin.as_deref()).await?;
         } else if path.exists() {
-            save_profile(&Profile { url: https_url(self.address), ..Profile::load(&path)? }, &path)?;
+            let file = ProfileFile::lock(&self.config.data_dir);
+            file.save(&Profile { url: https_url(self.address), ..file.load()? })?;
         } else {
             tracing::warn!(
                 profile = %path.display(),
@@ -154,9 +157,9 @@ impl AdminTokenIssuer {
             "the token in auth.admin_token_file is not valid here, because it was revoked or the existing data had \
              an admin token already; use one of that data's tokens, and remove the setting"
         );
-        let path = self.profile_path();
-        if Profile::load(&path).is_ok_and(|profile| profile.token.as_deref() == Some(secret)) {
-            _ = fs::remove_file(path);
+        let file = ProfileFile::lock(&self.config.data_dir);
+        if file.load().is_ok_and(|profile| profile.token.as_deref() == Some(secret)) {
+            _ = file.remove();
         }
     }
 
@@ -169,7 +172,7 @@ impl AdminTokenIssuer {
                 !is_follower,
                 "this node is not the leader; run the command on the node whose bbq_cluster_is_leader is 1"
             );
-            self.issue_on_request().await?;
+            self.issue_on_request(&self.writer()?).await?;
         }
         Ok(())
     }
@@ -185,8 +188,8 @@ impl AdminTokenIssuer {
         Ok(exists)
     }
 
-    async fn issue_on_request(&self) -> anyhow::Result<()> {
-        let detail = format!("new token {}: admin", self.issue(None).await?);
+    async fn issue_on_request(&self, writer: &TokenWriter) -> anyhow::Result<()> {
+        let detail = format!("new token {}: admin", self.issue(writer, None).await?);
         if let Some(audit) = &self.audit {
             let entry = AuditEntry::new(now(), "RecoverToken", "OK");
             audit.write(Class::Change, AuditEntry { object: Some("admin"), detail: Some(&detail), ..entry });
@@ -206,22 +209,20 @@ impl AdminTokenIssuer {
         let token = Some(secret.to_owned());
         let profile =
             Profile { ca: self.ca.clone(), token, discovery: !self.config.mesh, ..Profile::new(url) };
-        save_profile(&profile, &self.profile_path())
+        ProfileFile::lock(&self.config.data_dir).save(&profile)
     }
 
-    async fn import_app_token(&self) -> anyhow::Result<()> {
+    async fn import_app_token(&self, writer: &TokenWriter) -> anyhow::Result<()> {
         let Some(secret) = &self.first_secrets.app else { return Ok(()) };
-        let broker = self.cluster.broker_handle().context("this node is no longer the leader")?;
         let plan = |table: &TokenTable| {
             let grant = Grant { permission: Permission::Manage, queues: QueuePattern::All };
             anyhow::Ok(table.plan_import(secret, "app", vec![grant], now())?)
         };
-        TokenWriter::new(Arc::clone(&self.table), broker).commit(plan).await.map(drop)
+        writer.commit(plan).await.map(drop)
     }
 
     /// Creates an admin token with `secret`, or with a random one. Returns its ID.
-    async fn issue(&self, secret: Option<&str>) -> anyhow::Result<String> {
-        let broker = self.cluster.broker_handle().context("this node is no longer the leader")?;
+    async fn issue(&self, writer: &TokenWriter, secret: Option<&str>) -> anyhow::Result<String> {
         let path = self.profile_path();
         let plan = |table: &TokenTable| {
             let grant = Grant { permission: Permission::Admin, queues: QueuePattern::All };
@@ -232,7 +233,7 @@ impl AdminTokenIssuer {
             self.write_profile(plan.result.1.expose())?;
             anyhow::Ok(plan)
         };
-        let (token, _) = TokenWriter::new(Arc::clone(&self.table), broker).commit(plan).await?;
+        let (token, _) = writer.commit(plan).await?;
         let addresses: Vec<_> = self.cluster.config().nodes.into_iter().map(|node| node.address).collect();
         if !addresses.is_empty() {
             update_profile_addresses(&self.config, &addresses);
@@ -243,6 +244,11 @@ impl AdminTokenIssuer {
             "created an admin token and a profile that contains it"
         );
         Ok(token.id)
+    }
+
+    fn writer(&self) -> anyhow::Result<TokenWriter> {
+        let broker = self.cluster.broker_handle().context("this node is no longer the leader")?;
+        Ok(TokenWriter::new(Arc::clone(&self.table), broker))
     }
 
     fn profile_path(&self) -> PathBuf {

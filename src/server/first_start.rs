@@ -1,8 +1,8 @@
 //! Sets up the certificates, and keeps the client profile current.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context as _, anyhow};
 use bbq_client::{Pem, Profile};
@@ -99,23 +99,48 @@ pub(super) fn verify_tls_files(tls: &Tls) -> anyhow::Result<()> {
 
 /// Updates the profile, if there is one, with the addresses of all cluster nodes.
 pub(super) fn update_profile_addresses(config: &Config, addresses: &[String]) {
-    let path = config.data_dir.join(PROFILE_FILE);
-    let Ok(mut profile) = Profile::load(&path) else { return };
+    let file = ProfileFile::lock(&config.data_dir);
+    let Ok(mut profile) = file.load() else { return };
     let url = cluster::profile_url(addresses);
     if profile.url != url {
         profile.url = url;
-        if let Err(error) = save_profile(&profile, &path) {
+        if let Err(error) = file.save(&profile) {
             tracing::warn!(%error, "cannot update the profile with the cluster's addresses");
         }
     }
 }
 
-pub(super) fn save_profile(profile: &Profile, path: &Path) -> anyhow::Result<()> {
-    let context = || format!("cannot write the profile {}", path.display());
-    profile.save(path).with_context(context)?;
-    // Otherwise a power loss could keep the token, which is in the journal, and lose its secret.
-    let directory = std::fs::File::open(path.with_file_name("."));
-    directory.and_then(|directory| directory.sync_all()).with_context(context)
+/// Exclusive access to the profile, so that an update of its addresses cannot bring back a token that was
+/// replaced or withdrawn meanwhile. All methods block.
+pub(super) struct ProfileFile {
+    path: PathBuf,
+    _guard: MutexGuard<'static, ()>,
+}
+
+impl ProfileFile {
+    pub(super) fn lock(data_dir: &Path) -> Self {
+        static LOCK: Mutex<()> = Mutex::new(());
+        Self {
+            path: data_dir.join(PROFILE_FILE),
+            _guard: LOCK.lock().unwrap_or_else(PoisonError::into_inner),
+        }
+    }
+
+    pub(super) fn load(&self) -> anyhow::Result<Profile> {
+        Ok(Profile::load(&self.path)?)
+    }
+
+    pub(super) fn save(&self, profile: &Profile) -> anyhow::Result<()> {
+        let context = || format!("cannot write the profile {}", self.path.display());
+        profile.save(&self.path).with_context(context)?;
+        // Otherwise a power loss could keep the token, which is in the journal, and lose its secret.
+        let directory = std::fs::File::open(self.path.with_file_name("."));
+        directory.and_then(|directory| directory.sync_all()).with_context(context)
+    }
+
+    pub(super) fn remove(self) -> std::io::Result<()> {
+        std::fs::remove_file(self.path)
+    }
 }
 
 pub(super) fn https_url(address: SocketAddr) -> String {
@@ -130,4 +155,31 @@ pub(super) fn replace_wildcard_address(address: SocketAddr) -> SocketAddr {
         ip => ip,
     };
     SocketAddr::new(ip, address.port())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_update_of_the_addresses_does_not_bring_back_a_removed_profile() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = Config { data_dir: directory.path().to_owned(), ..Config::default() };
+        let file = || ProfileFile::lock(&config.data_dir);
+        for _ in 0..10 {
+            file().save(&Profile::new("https://first:1")).unwrap();
+            let (updated, updates) = std::sync::mpsc::channel();
+            std::thread::scope(|scope| {
+                scope.spawn(|| {
+                    for port in 1..5 {
+                        update_profile_addresses(&config, &[format!("node:{port}")]);
+                        updated.send(()).unwrap();
+                    }
+                });
+                updates.recv().unwrap();
+                file().remove().unwrap();
+            });
+            assert!(!config.data_dir.join(PROFILE_FILE).exists());
+        }
+    }
 }

@@ -240,12 +240,15 @@ async fn a_grown_cluster_says_that_it_keeps_its_own_token_and_ca() {
     let mut single = Setup::at(Path::new(&plan.path("node-2"))).listen(plan.addresses[2]).start().await;
     single.stop().await;
     let profile = single.data().join("client.toml");
+    let token = || Profile::load(&profile).unwrap().token;
+    let first_token = token();
     let status = Cli::new(&["--profile", profile.to_str().unwrap(), "cluster", "status", "--wait"]);
     // The command starts while no node accepts connections.
     let mut status = status.spawn();
     status.stderr.contains("waiting for a node that is running").await;
     let nodes = plan.launch_all();
     assert!(status.wait().await.success());
+    assert_eq!(token(), first_token, "the founder has created a second admin token");
     for node in &nodes {
         node.process.stderr.contains("tls.ca_file has no effect").await;
         node.process.stderr.contains("auth.admin_token_file is not valid here").await;
