@@ -29,6 +29,10 @@ impl ClusterAdmin {
     /// # Errors
     /// If the server has no address for other nodes, or cannot store its identity.
     pub async fn bootstrap(&self) -> Result<(), ClusterError> {
+        run_to_completion(Self(Arc::clone(&self.0)).bootstrap_exclusively()).await
+    }
+
+    async fn bootstrap_exclusively(self) -> Result<(), ClusterError> {
         let cluster = &self.0;
         let _guard = cluster.join_lock.lock().await;
         let not_ready_error = |error: &dyn std::fmt::Display| ClusterError::NotReady(error.to_string());
@@ -203,15 +207,17 @@ impl service::ClusterControl for ClusterAdmin {
     }
 
     fn rotate_ca(&self, step: RotationStep) -> ClusterReply<'_, proto::RotateCaResponse> {
-        // In a task of its own, so that a cancelled call does not release the lock in the middle of a step.
         let cluster = Arc::clone(&self.0);
-        let rotation = async move {
+        Box::pin(run_to_completion(async move {
             let _guard = cluster.join_lock.lock().await;
             Ok(proto::RotateCaResponse { ca: cluster.rotate_ca(step).await?.root_pem() })
-        };
-        Box::pin(async move {
-            let stopped = |_| ClusterError::Unavailable("the server is shutting down".into());
-            tokio::spawn(rotation).await.map_err(stopped)?
-        })
+        }))
     }
+}
+
+/// Runs `change` in a task of its own, so that a cancelled call does not release a lock in the middle of it.
+async fn run_to_completion<T: Send + 'static>(
+    change: impl Future<Output = Result<T, ClusterError>> + Send + 'static,
+) -> Result<T, ClusterError> {
+    tokio::spawn(change).await.map_err(|_| ClusterError::Unavailable("the server is shutting down".into()))?
 }

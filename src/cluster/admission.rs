@@ -125,7 +125,10 @@ fn find_invitation<'a>(
 async fn add_node(cluster: &Cluster, remote: &RemoteNode, request: &JoinRequest) -> Result<(), ClusterError> {
     let now = agreed_time_ms(cluster).await;
     let check = || {
-        let role = if cluster.broker_handle().is_some() { Role::Leader } else { Role::Follower };
+        // A node that has just become the leader may not have filled its token table yet.
+        let broker =
+            cluster.broker_handle().inspect(|broker| cluster.authenticator.table.update(broker.tokens()));
+        let role = if broker.is_some() { Role::Leader } else { Role::Follower };
         let mut config = cluster.config();
         // A follower's tokens may be out of date.
         config.invitations.retain(|invitation| role == Role::Follower || !is_revoked(cluster, invitation));

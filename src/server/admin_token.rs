@@ -248,7 +248,10 @@ impl AdminTokenIssuer {
 
     fn writer(&self) -> anyhow::Result<TokenWriter> {
         let broker = self.cluster.broker_handle().context("this node is no longer the leader")?;
-        Ok(TokenWriter::new(Arc::clone(&self.table), broker))
+        let writer = TokenWriter::new(Arc::clone(&self.table), broker.clone());
+        // The table ignores the tokens of a broker that has stopped.
+        ensure!(broker.tokens().has_changed().is_ok(), "the broker has stopped");
+        Ok(writer)
     }
 
     fn profile_path(&self) -> PathBuf {
