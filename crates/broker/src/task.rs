@@ -5,6 +5,7 @@
 //!
 //! Invariant: a response is sent only after every entry that it could have observed is committed.
 
+use std::pin::pin;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -13,6 +14,7 @@ use bbq_raft::replica::{RecoveryError, Replica};
 use bbq_raft::{DriverEvent, RaftDriver};
 use bbq_store::{NotifyOn, Opened, StoreEvent};
 use bbq_types::{FairShare, RowKind};
+use futures_util::FutureExt as _;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
@@ -191,8 +193,11 @@ impl Broker {
         let mut checkpoints = tokio::time::interval(interval);
         checkpoints.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_step = Duration::ZERO;
+        let mut timers_first = false;
         while !self.is_finished() && !self.is_deposed() {
-            let wake = self.wait(&mut checkpoints).await;
+            let wake = self.wait(&mut checkpoints, timers_first).await;
+            // When steps are slow, the driver's tick is due before each of them, and would starve the timers.
+            timers_first = matches!(wake, WakeReason::DriverEvent(_));
             if let WakeReason::BrokerEvent(_) | WakeReason::Call = wake {
                 self.inbox.coalesce().await;
             }
@@ -248,7 +253,8 @@ impl Broker {
             || self.driver.next_log_id(replica).is_none()
     }
 
-    async fn wait(&mut self, checkpoints: &mut Interval) -> WakeReason {
+    /// Waits for a reason to take a step. The driver has priority over the timers, unless `timers_first`.
+    async fn wait(&mut self, checkpoints: &mut Interval, timers_first: bool) -> WakeReason {
         let can_append = !self.is_backpressured();
         let has_calls = can_append && self.coordinator.has_admissible_calls(&self.inbox.calls);
         let now = self.clock.now();
@@ -257,11 +263,20 @@ impl Broker {
         let has_pending_work = can_append && self.has_pending_work();
         let inbox = &mut self.inbox;
         let driver = &mut self.driver;
+        let mut timers = pin!(async {
+            tokio::select! {
+                biased;
+                _ = checkpoints.tick() => WakeReason::Checkpoint,
+                () = self.stats.wait_until_due() => WakeReason::Stats,
+            }
+        });
+        if timers_first && let Some(wake) = timers.as_mut().now_or_never() {
+            return wake;
+        }
         tokio::select! {
             biased;
             event = driver.next() => WakeReason::DriverEvent(event),
-            _ = checkpoints.tick() => WakeReason::Checkpoint,
-            () = self.stats.wait_until_due() => WakeReason::Stats,
+            wake = timers => wake,
             event = inbox.events.recv(), if can_append => WakeReason::BrokerEvent(event),
             () = std::future::ready(()), if has_calls => WakeReason::Call,
             () = std::future::ready(()), if has_pending_work => WakeReason::PendingWork,

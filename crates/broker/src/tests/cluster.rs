@@ -546,3 +546,23 @@ async fn a_node_restored_from_an_old_copy_is_detected_by_an_up_to_date_node() {
     assert!(error.contains("another node lost acknowledged entries"), "{error}");
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn a_driver_that_is_always_ready_does_not_starve_the_checkpoint_timer() {
+    let cluster = Cluster::new(1);
+    let (_, leader) = cluster.leader().await;
+    let mut metrics = leader.queue_metrics();
+    // The timer publishes the metrics, and also ticks once at the start.
+    assert!(metrics.changed().await);
+    tokio::time::pause();
+    let commands = &cluster.members[0].as_ref().unwrap().node.commands;
+    let request_status = |_| {
+        let (reply, status) = oneshot::channel();
+        commands.send(NodeCommand::Status(reply)).ok().unwrap();
+        status
+    };
+    let mut statuses: Vec<_> = (0..30_000).map(request_status).collect();
+    tokio::time::advance(StdDuration::from_millis(StoreOptions::default().checkpoint_interval_ms + 1)).await;
+    assert!(metrics.changed().await);
+    assert!(statuses.pop().unwrap().try_recv().is_err(), "the timer has waited for all commands");
+}
