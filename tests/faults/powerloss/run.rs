@@ -9,6 +9,7 @@ use bbq_client::{Pem, Profile, Transport, proto};
 use bbq_harness::history::{Event, VIOLATIONS};
 use bbq_harness::process::has_panicked;
 use bbq_harness::server::READY_BANNER;
+use bbq_harness::waiting::{poll_until_some, while_progressing};
 use bbq_harness::{Process, Server, TIMEOUT, within};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -61,8 +62,9 @@ impl Run {
     /// Runs `rounds` power cuts, then checks the history.
     pub async fn rounds(&mut self, rounds: u64) {
         for round in 1..=rounds {
-            // On a busy machine, all other cuts may come before the server has started.
-            if round.is_multiple_of(5) {
+            // On a busy machine, all other cuts may come before the server has started. Short runs have
+            // three rounds.
+            if round % 5 == 3 {
                 self.round_under_load().await;
             } else {
                 self.round().await;
@@ -153,7 +155,14 @@ impl Run {
     pub async fn round_with_fault(&mut self, fault: Fault, expected: &str) {
         let (mounted, mut server, tasks) = self.under_load().await;
         tokio::time::sleep(Duration::from_millis(self.rng.random_range(50..500))).await;
+        let faults_before = mounted.disk().counters.faults;
         mounted.disk().faults.push(fault);
+        // How soon the server makes the call that fails depends on the machine.
+        let triggered = poll_until_some(async || {
+            let has_failed = mounted.disk().counters.faults > faults_before;
+            (has_failed || server.process.try_wait().is_some()).then_some(())
+        });
+        while_progressing("the fault", || mounted.disk().counters.syncs, triggered).await;
         assert_eq!(server.process.wait().await.code(), Some(1), "{}", server.log());
         rig::end(tasks).await;
         self.rig.workload.history.record(Event::Down);
