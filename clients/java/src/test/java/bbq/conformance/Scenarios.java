@@ -518,7 +518,8 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
 
   /** Runs a worker until SIGTERM, and reports no result. */
   private void work() {
-    client.ensureQueue(queue);
+    // The first call loads Netty and TLS, which takes longer than the default deadline on a busy machine.
+    client.withDeadline(Duration.ofMinutes(10)).ensureQueue(queue);
     client.ensureQueue(queue + "-results");
     Runner.startsWorking();
     client.work(queue, this::handle);
