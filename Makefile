@@ -132,8 +132,10 @@ endif
 
 test-full: $(DEBUG_BINARY) $(SCENARIOS_BINARY) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(ENVOY) ## `cargo test`, test-faults and test-interop at full size and with their slow tests; ONLY=clients:: for some
 	$(STEP) 'Debian packages' clients/examples/install
-	$(STEP) 'all tests' env BBQ_ACCEPTANCE=1 BBQ_CLIENTS=full BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) \
-		$(TEST) $(PACKAGES) --no-fail-fast -- --skip clients::network:: $(ONLY)
+	$(STEP) 'all but interop' env BBQ_ACCEPTANCE=1 $(TEST) $(PACKAGES) --exclude bbq-interop --no-fail-fast -- $(ONLY)
+	@# Each of these tests runs many servers and clients. Six at once starve each other past their deadlines.
+	$(STEP) 'interop' env BBQ_ACCEPTANCE=1 BBQ_CLIENTS=full BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) \
+		$(TEST) $(INTEROP) --test interop -- --test-threads 2 --skip clients::network:: $(ONLY)
 
 test-network: $(DEBUG_BINARY) ## Every client on a bad network, with the time goals; SCENARIOS=mtu,slow for some, RTT=100 ms; needs root
 	BBQ_ACCEPTANCE=1 BBQ_NETWORK=$(SCENARIOS) $(if $(RTT),BBQ_NETWORK_RTT_MS=$(RTT)) \
