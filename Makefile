@@ -93,6 +93,7 @@ lint: $(BUF) $(CARGO_DENY) ## Check formats, lints, licences, advisories and API
 	$(STEP) 'format: proto' $(BUF) format --diff --exit-code proto
 	$(STEP) 'lint: proto' $(BUF) lint proto
 	$(STEP) 'API as released' $(BUF) breaking proto --against proto/released.binpb
+	$(STEP) 'lock file: fuzz' cargo update --workspace --locked --manifest-path fuzz/Cargo.toml
 	$(STEP) 'licences, sources' $(CARGO_DENY) --locked --workspace check bans licenses sources
 	@tools/advisories $(CARGO_DENY)
 	$(STEP) 'lint: Go' clients/go/lint
