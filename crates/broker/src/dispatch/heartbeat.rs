@@ -3,12 +3,13 @@
 //! Invariants:
 //! - A lease is renewed only if the worker lists it or it is in transit (see `progress`), so a forgotten message expires.
 //! - Repeating a heartbeat is harmless, and so is one that a later one has overtaken.
+//! - A renewal that arrives after its worker has crashed delays redelivery by one wait for a reconnect at most.
 
 use std::sync::Arc;
 
 use bbq_types::{
-    Command, Consumer, Duration, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, QueueId, QueueName, Receipt,
-    ReceiptFailure, SessionId, Timestamp,
+    Command, Consumer, Duration, LEASE_MIN, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, QueueId,
+    QueueName, Receipt, ReceiptFailure, SessionId, Timestamp,
 };
 
 use bytes::Bytes;
@@ -68,7 +69,11 @@ pub(crate) fn apply(
     let mut first_index = 0;
     for (settlement, receipts) in &heartbeat.settlements {
         let failures = if let &Settlement::Extend(duration) = settlement {
-            let duration = duration.unwrap_or(default_duration);
+            let mut duration = duration.unwrap_or(default_duration);
+            if stream.is_none() {
+                // The worker may have died since it sent this. One that lives is told to renew sooner.
+                duration = duration.min(Duration(state.settings().session_reconnect_ms).max(LEASE_MIN));
+            }
             result.lease_duration = Some(duration);
             result.cancelled = cancelled_among(state, id, receipts);
             let in_transit = stream.map(|stream| leases_in_transit(state, consumers, id, stream, heartbeat));

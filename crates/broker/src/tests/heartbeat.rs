@@ -153,6 +153,28 @@ async fn a_renewal_shortens_no_lease_and_reports_each_failure_at_its_place() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_renewal_without_a_stream_lasts_only_as_long_as_the_wait_for_a_reconnect() {
+    let wait_ms = BrokerSettings::default().session_reconnect_ms;
+    let long_renewal = Settlement::Extend(Some(Duration(100 * wait_ms)));
+    let test = Test::new(QueueSettings::default(), 1).await;
+    let mut worker = test.worker(1, 1, busy(0)).await;
+    let held = worker.take(1).await;
+    // Replacing the stream with that of another session closes it.
+    worker.stream = test.worker(2, 1, busy(0)).await.stream;
+    test.depth().await;
+
+    // A worker that lives keeps its lease by renewing as often as the answer says.
+    for _ in 0..6 {
+        test.advance(wait_ms / 3).await;
+        let result = test.beat(&mut worker, &[(long_renewal.clone(), &held)]).await;
+        assert_eq!((result.failures, result.lease_duration), (vec![], Some(Duration(wait_ms))));
+    }
+    // The last renewal may have been sent just before a crash.
+    test.advance(wait_ms + 1).await;
+    assert_eq!(worker.take(1).await[0].sequence, held[0].sequence);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_at_most_once_worker_removes_only_the_messages_that_it_acks() {
     let test = Test::new(at_most_once(), 100).await;
     let mut worker = test.worker(1, 4, busy(0)).await;
