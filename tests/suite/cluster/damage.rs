@@ -199,6 +199,30 @@ async fn two_damaged_nodes_of_three_wait_and_delete_nothing() {
     ledger.assert_holds(&cluster).await;
 }
 
+/// Node 2 cannot tell whether its torn record was confirmed together with node 1, whose log is unknown.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_node_and_a_torn_write_make_three_nodes_wait_for_an_operator() {
+    let (mut cluster, mut ledger) = cluster_with_data().await;
+    ledger.publish(&cluster.client(), 1, 1).await;
+    cluster.until_settled().await;
+    for index in [1, 2, 0] {
+        cluster.kill(index).await;
+    }
+    files::remove(&cluster.data(1).join("state"));
+    files::flip_last_record(&cluster.data(2));
+    cluster.launch(1);
+    cluster.launch(2);
+    cluster.restart(0).await;
+    until_waiting_for(&cluster, &[1, 2]).await;
+
+    for index in cluster.indexes() {
+        cluster.kill(index).await;
+    }
+    cluster.run(&["cluster", "force-new", cluster.data(0).to_str().unwrap()]).await.ok();
+    cluster.restart(0).await;
+    ledger.assert_holds(&cluster).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_directory_is_an_older_copy_is_repaired() {
     let (mut cluster, mut ledger) = cluster_with_data().await;

@@ -420,7 +420,10 @@ impl Round<'_> {
         self.ledger.publish(&self.machines.admin(), 1, 1).await;
         self.kill(&[self.node]).await;
         self.kill(&intact).await;
-        if self.rng.random() {
+        if self.has_torn_write([&lagging[..], &intact].concat()).await {
+            // A second node in doubt can cost the majority, and then the cluster must wait for an operator.
+            eprintln!("    a kill tore another node's last write, so no tail is removed");
+        } else if self.rng.random() {
             files::flip_last_record(&self.machines.data(self.node));
         } else {
             files::cut_last_records(&self.machines.data(self.node), 4);
@@ -430,6 +433,18 @@ impl Round<'_> {
         sleep(Duration::from_secs(2)).await;
         self.restart(&intact).await;
         self.until_scrubbed().await;
+    }
+
+    /// Whether the journal of one of these stopped nodes ends in an incomplete record.
+    async fn has_torn_write(&self, nodes: Vec<usize>) -> bool {
+        for index in nodes {
+            let report = self.machines.run(&["check", self.machines.data(index).to_str().unwrap()]).await;
+            // The check fails if the second fault has damaged a body.
+            if report.stdout.contains("torn write") {
+                return true;
+            }
+        }
+        false
     }
 
     async fn return_to_an_unknown_leader(&mut self) {
