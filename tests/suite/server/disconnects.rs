@@ -27,6 +27,9 @@ use tonic::transport::Endpoint;
 const WAITS: [&str; 4] =
     ["--set", "broker.session_reconnect_ms=1000000", "--set", "broker.session_grace_ms=2000000"];
 const LEASE_SECONDS: i64 = 3600;
+/// On a busy machine, a follower can miss the leader's heartbeats. It then ends the streams that it forwards,
+/// and their cases are repeated.
+const ATTEMPTS: u32 = 3;
 
 #[derive(Clone, Copy, Debug)]
 enum Wire {
@@ -70,6 +73,10 @@ impl Node {
             ["--set", &format!("plaintext.listen={plaintext}"), "--set", &format!("web.listen={web}")];
         Self { server: Setup::new().args(&WAITS).args(&listeners).args(args).start().await, plaintext, web }
     }
+
+    fn leader_losses(&self) -> usize {
+        self.server.log().matches("no leader is known").count()
+    }
 }
 
 /// A leader, and a follower without a vote, so that leadership never moves.
@@ -100,13 +107,22 @@ impl Cluster {
         let nodes = [("leader", &self.leader), ("follower", &self.follower)];
         let runs = nodes.iter().flat_map(|node| cases.iter().map(move |case| (node, case)));
         join_all(runs.map(async |(&(role, node), &(wire, fault, expected))| {
-            let queue = format!("{role}-{wire:?}-{fault:?}").to_lowercase().replace(['(', ')'], "-");
-            let mut worker = self.worker(node, wire, &queue, "worker").await;
-            worker.suffer(fault);
-            if matches!(fault, Fault::Stall) {
-                self.client.publish(&queue, vec![b'x'; 1 << 20]).await.unwrap();
+            let name = format!("{role}-{wire:?}-{fault:?}").to_lowercase().replace(['(', ')'], "-");
+            for attempt in 1..=ATTEMPTS {
+                let queue = format!("{name}-{attempt}");
+                let leader_losses = node.leader_losses();
+                let mut worker = self.worker(node, wire, &queue, "worker").await;
+                worker.suffer(fault);
+                if matches!(fault, Fault::Stall) {
+                    self.client.publish(&queue, vec![b'x'; 1 << 20]).await.unwrap();
+                }
+                let concluded = until_ended(&self.client, &queue, expected).await;
+                let was_aborted = concluded == Disconnect::Server && node.leader_losses() > leader_losses;
+                if !was_aborted || attempt == ATTEMPTS {
+                    assert_eq!(concluded, expected, "{queue}");
+                    break;
+                }
             }
-            assert_ended(&self.client, &queue, expected).await;
         }))
         .await;
     }
@@ -134,8 +150,13 @@ async fn conclusion(client: &Client, queue: &str) -> Disconnect {
 }
 
 async fn assert_ended(client: &Client, queue: &str, expected: Disconnect) {
+    assert_eq!(until_ended(client, queue, expected).await, expected, "{queue}");
+}
+
+/// Waits until the stream has ended, and returns what the leader concluded.
+async fn until_ended(client: &Client, queue: &str, expected: Disconnect) -> Disconnect {
     let what = format!("{queue}: the stream ends as {expected:?}");
-    let concluded = eventually(&what, async || {
+    eventually(&what, async || {
         // Many of these loops run at once, for seconds.
         tokio::time::sleep(Duration::from_millis(200)).await;
         if stats(client, queue).await.consumers > 0 {
@@ -143,8 +164,8 @@ async fn assert_ended(client: &Client, queue: &str, expected: Disconnect) {
         }
         // The leases may be shortened just after the consumer is gone.
         Some(conclusion(client, queue).await).filter(|&concluded| concluded != Silent || expected == Silent)
-    });
-    assert_eq!(concluded.await, expected, "{queue}");
+    })
+    .await
 }
 
 /// Relays one TCP connection. Dropping it resets the connection.
