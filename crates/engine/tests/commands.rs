@@ -3,14 +3,16 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::str::FromStr as _;
 use std::sync::Arc;
 
 use bbq_engine::{Effects, Engine, Outcome, PublishError, RouteBudget, RouteError, TopicOutcome};
 use bbq_types::{
     Attributes, BINDINGS_MAX, Binding, Command, Consumer, Content, DeliveryMode, Duration, Envelope, Fanout,
-    LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseTerms, Ordering, PackedAttributes, Priority, Publication,
-    QueueId, QueueName, QueueSettings, Sequence, SessionId, StreamEnd, Timestamp, TopicCommand,
+    LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, Ordering, PackedAttributes, Priority,
+    Publication, QueueId, QueueName, QueueSettings, Retry, Sequence, SessionId, StreamEnd, Timestamp,
+    TopicCommand,
 };
 
 const QUEUE: QueueId = QueueId(0);
@@ -21,17 +23,31 @@ fn budget(copies: u64) -> RouteBudget {
     RouteBudget { copies, comparisons: u64::MAX }
 }
 
+fn stream_terms(stream: u64, session: u64) -> LeaseTerms {
+    let consumer = Arc::new(Consumer { session: Some(SessionId([session, 0])), ..Consumer::default() });
+    LeaseTerms {
+        lease_owner: LeaseOwner::Stream(LeaseOwnerId(stream)),
+        duration: Duration::seconds(30),
+        consumer,
+    }
+}
+
 struct Fixture {
     engine: Engine,
     effects: Effects,
+    now: Timestamp,
     /// What was last published.
     content: Content,
 }
 
 impl Fixture {
     fn new(queues: &[&str]) -> Self {
-        let mut fixture =
-            Self { engine: Engine::default(), effects: Effects::default(), content: Content("".into()) };
+        let mut fixture = Self {
+            engine: Engine::default(),
+            effects: Effects::default(),
+            now: Timestamp(1),
+            content: Content("".into()),
+        };
         for name in queues {
             fixture.apply(Command::CreateQueue {
                 name: name.parse().unwrap(),
@@ -43,7 +59,7 @@ impl Fixture {
     }
 
     fn apply(&mut self, command: Command) -> Outcome {
-        self.engine.apply(Timestamp(1), command, &mut self.effects)
+        self.engine.apply(self.now, command, &mut self.effects)
     }
 
     /// An engine with one queue, which holds `count` messages with this envelope.
@@ -61,9 +77,10 @@ impl Fixture {
 
     /// Asks for leases, whether or not the messages are available, and returns those that are granted.
     fn lease(&mut self, stream: u64, sequences: &[u64]) -> Vec<u64> {
-        let consumer = Arc::new(Consumer { session: Some(SessionId([stream, 0])), ..Consumer::default() });
-        let lease_owner = LeaseOwner::Stream(LeaseOwnerId(stream));
-        let terms = vec![LeaseTerms { lease_owner, duration: Duration::seconds(30), consumer }];
+        self.lease_on(stream_terms(stream, stream), sequences)
+    }
+
+    fn lease_on(&mut self, terms: LeaseTerms, sequences: &[u64]) -> Vec<u64> {
         let candidate = |&sequence: &u64| LeaseCandidate {
             sequence: Sequence(sequence),
             size: self.content.size(),
@@ -73,7 +90,7 @@ impl Fixture {
             fairness_key: None,
         };
         let candidates = sequences.iter().map(candidate).collect();
-        let outcome = self.apply(Command::Lease { queue: QUEUE, terms, candidates });
+        let outcome = self.apply(Command::Lease { queue: QUEUE, terms: vec![terms], candidates });
         self.engine.verify();
         let Outcome::Leased(leases) = outcome else { panic!("a lease gave {outcome:?}") };
         leases.iter().map(|lease| lease.sequence.0).collect()
@@ -115,6 +132,61 @@ fn a_lease_command_cannot_break_an_order() {
         assert_eq!(fixture.lease(1, &[3]), NONE);
         assert_eq!(fixture.lease(1, &[2, 3]), [2, 3]);
     }
+}
+
+/// Consumers lease, lose and take back the messages of one ordering group at random. `Engine::verify` checks
+/// after each step that one of them holds the group.
+#[test]
+fn no_sequence_of_late_calls_gives_an_ordering_group_two_owners() {
+    for seed in 0..1000 {
+        let (ordering, key) = [(Ordering::Fifo, None), (Ordering::ByKey, Some(7_u128.into()))][seed % 2];
+        let settings = QueueSettings::defaults_for(ordering, DeliveryMode::AtLeastOnce);
+        let settings = QueueSettings { retry_backoff: None, max_attempts: 0, ..settings };
+        let mut fixture = Fixture::with_messages(settings, &Envelope { key, ..Envelope::default() }, 3);
+        for step in 1..=40 {
+            let random = BuildHasherDefault::<DefaultHasher>::default().hash_one((seed, step));
+            take_random_step(&mut fixture, step, random.to_le_bytes());
+            fixture.engine.verify();
+        }
+    }
+}
+
+/// `id` is unique, and names the lease owner if the step makes a new one.
+fn take_random_step(fixture: &mut Fixture, id: u64, [kind, subset, choice, ..]: [u8; 8]) {
+    let queue = QUEUE;
+    let tracked = fixture.engine.queue(queue).unwrap().tracked();
+    let lease_refs: Vec<_> = tracked
+        .filter(|(sequence, _)| subset >> sequence.0 & 1 == 1)
+        .map(|(&sequence, state)| LeaseRef { sequence, attempt: state.attempt, epoch: state.epoch })
+        .collect();
+    let sequences = &[1, 2, 3][..=usize::from(choice % 3)];
+    let terms = stream_terms(id, u64::from(choice % 2));
+    let lease_owner = fixture.engine.any_stream_owner(queue).map_or(LeaseOwnerId(0), |(_, owner)| owner);
+    let (ended_by, limit, wait) = (StreamEnd::Consumer, 1 + u32::from(choice % 3), Duration::seconds(10));
+    let command = match kind % 32 {
+        0..=3 => return drop(fixture.lease_on(terms, sequences)),
+        4..=7 => {
+            let lease_owner = LeaseOwner::Receive(LeaseOwnerId(id));
+            let terms = LeaseTerms { lease_owner, consumer: Arc::default(), ..terms };
+            return drop(fixture.lease_on(terms, sequences));
+        }
+        8..=15 => {
+            fixture.now = fixture.now.after(Duration::seconds(60));
+            Command::FireTimers { limit }
+        }
+        16..=24 => Command::Extend { queue, lease_refs, duration: Duration::seconds(30 * u64::from(limit)) },
+        25 | 26 => Command::Resume { queue, terms, lease_refs },
+        27 => {
+            let retry =
+                [Retry::Backoff, Retry::Unstarted, Retry::After(wait), Retry::Never][usize::from(choice % 4)];
+            Command::Nack { queue, lease_refs, retry, reason: "".into() }
+        }
+        28 => Command::Ack { queue, lease_refs: lease_refs.into_iter().take(1).collect() },
+        29 => Command::Release { queue, lease_owner, ended_by, limit },
+        30 => Command::Detach { queue, lease_owner, ended_by, wait, limit },
+        _ => Command::StartEpoch { limit, grace: wait },
+    };
+    fixture.apply(command);
 }
 
 /// Otherwise another consumer could get a message while earlier ones are still leased.

@@ -408,6 +408,23 @@ fn late_calls_of_a_receive_count_in_any_order_until_its_group_is_leased_again() 
 }
 
 #[test]
+fn a_stream_takes_no_lease_back_while_a_receive_holds_a_later_message() {
+    for (ordering, key) in [("fifo", ""), ("by-key", "@a")] {
+        check(&format!(
+            "queue q {ordering}
+             publish q a1{key} a2{key}
+             receive q 2 1s by r -> a1#1 a2#1
+             advance 1s
+             lease q 1 1s by s%x -> a1#2
+             advance 1s
+             extend 9s a2#1
+             extend 9s a1#2      -> expired
+             resume q t%x a1#2   -> expired"
+        ));
+    }
+}
+
+#[test]
 fn a_stream_takes_a_lease_back_only_if_it_holds_the_earlier_messages() {
     check(
         "queue q fifo

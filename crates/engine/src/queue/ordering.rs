@@ -135,27 +135,28 @@ impl Queue {
         lease.fairness_key.is_none_or(|key| self.key_credit(key) > 0)
     }
 
-    /// Whether a tracked message can get its lapsed lease back. A stream must hold the message before it in
-    /// its ordering group, if there is one. For a `Receive` call it is enough that nobody else holds the
-    /// group.
+    /// Whether a tracked message can get its lapsed lease back. Nobody else may hold its ordering group, and
+    /// a stream must also hold the message before it, if there is one.
     pub(crate) fn may_restore(&self, sequence: Sequence, lease: &Lease) -> bool {
         let Some(key) = self.ordering_group(sequence) else { return self.has_key_credit(lease) };
         let group = key.and_then(|key| self.keys.groups.get(&key));
-        if matches!(lease.lease_owner, LeaseOwner::Receive(_)) {
-            let lease_of = |sequence: &Sequence| self.delivery_state(*sequence)?.lease();
-            let held = match group {
-                Some(group) => group.tracked.iter().find_map(lease_of),
-                None => self.leased.first().and_then(lease_of),
+        if matches!(lease.lease_owner, LeaseOwner::Stream(_)) {
+            let previous = if let Some(group) = group {
+                group.tracked_before(sequence).last()
+            } else {
+                let mut earlier = self.tracked.range(..sequence).rev();
+                earlier.find(|(_, state)| !state.is_dead()).map(|(previous, _)| previous)
             };
-            return held.is_none_or(|held| owner_key(held) == owner_key(lease));
+            if let Some(&previous) = previous {
+                return self.eligibility_after(previous).allows(lease);
+            }
         }
-        let previous = if let Some(group) = group {
-            group.tracked_before(sequence).last()
-        } else {
-            let mut earlier = self.tracked.range(..sequence).rev();
-            earlier.find(|(_, state)| !state.is_dead()).map(|(previous, _)| previous)
+        let lease_of = |sequence: &Sequence| self.delivery_state(*sequence)?.lease();
+        let held = match group {
+            Some(group) => group.tracked.iter().find_map(lease_of),
+            None => self.leased.first().and_then(lease_of),
         };
-        previous.is_none_or(|&previous| self.eligibility_after(previous).allows(lease))
+        held.is_none_or(|held| owner_key(held) == owner_key(lease))
     }
 
     /// The message's ordering group: `Some(None)` in a `FIFO` queue, which is a single group, and
