@@ -162,7 +162,9 @@ fn take_random_step(fixture: &mut Fixture, id: u64, [kind, subset, choice, ..]: 
     let sequences = &[1, 2, 3][..=usize::from(choice % 3)];
     let terms = stream_terms(id, u64::from(choice % 2));
     let lease_owner = fixture.engine.any_stream_owner(queue).map_or(LeaseOwnerId(0), |(_, owner)| owner);
-    let (ended_by, limit, wait) = (StreamEnd::Consumer, 1 + u32::from(choice % 3), Duration::seconds(10));
+    let ended_by = StreamEnd::Consumer;
+    let limit = 1 + u32::from(choice % 3);
+    let wait = Duration::seconds(10);
     let command = match kind % 32 {
         0..=3 => return drop(fixture.lease_on(terms, sequences)),
         4..=7 => {
