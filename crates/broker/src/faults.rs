@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use bbq_store::{IdLookup, IdLookups};
+use bbq_store::{IdDetail, IdLookup, IdLookups, IdQuery};
 use bbq_types::{
     FoundIds, IdKey, IdRecord, QueueId, QueueName, Receipt, ReceiptFailure, ScheduleName, Sequence,
 };
@@ -28,7 +28,7 @@ use crate::types::PublishCall;
 use crate::{cron, jobs, publish};
 
 /// Ids with their records on disk.
-type ReadIds = Vec<(IdKey, Option<IdRecord>)>;
+type ReadIds = Vec<(IdQuery, Option<IdRecord>)>;
 
 /// The most rounds that are in progress at once.
 const ROUNDS_MAX: usize = 4;
@@ -46,11 +46,11 @@ pub(crate) enum Call {
 pub(crate) type ReadyCall = (Call, FoundIds);
 
 impl Call {
-    fn id_keys(&self, state: &State) -> Vec<IdKey> {
+    fn id_queries(&self, state: &State) -> Vec<IdQuery> {
         match self {
-            Self::Request(_, request) => id_keys_of(state, request),
-            Self::Publish(call) => publish::id_keys(state, call),
-            Self::Schedule(name) => cron::id_key(state, name).into_iter().collect(),
+            Self::Request(_, request) => id_queries_of(state, request),
+            Self::Publish(call) => queries(publish::id_keys(state, call), IdDetail::Summary),
+            Self::Schedule(name) => queries(cron::id_key(state, name), IdDetail::Summary),
         }
     }
 
@@ -60,25 +60,31 @@ impl Call {
     }
 }
 
-fn id_keys_of(state: &State, request: &Request) -> Vec<IdKey> {
+fn id_queries_of(state: &State, request: &Request) -> Vec<IdQuery> {
     match request {
-        Request::Conditional(_, request) => id_keys_of(state, request),
-        Request::GetJob { job, .. } | Request::CancelJob { job, .. } => job.key(state).into_iter().collect(),
-        Request::MoveMessages { messages, .. } => messages
-            .iter()
-            .filter_map(|moved| {
+        Request::Conditional(_, request) => id_queries_of(state, request),
+        Request::GetJob { job, .. } | Request::CancelJob { job, .. } => {
+            queries(job.key(state), IdDetail::Full)
+        }
+        Request::MoveMessages { messages, .. } => {
+            let keys = messages.iter().filter_map(|moved| {
                 jobs::key_after_move(&moved.message, state.engine().queue_by_name(&moved.to)?)
-            })
-            .collect(),
+            });
+            queries(keys, IdDetail::Summary)
+        }
         _ => Vec::new(),
     }
+}
+
+fn queries(keys: impl IntoIterator<Item = IdKey>, detail: IdDetail) -> Vec<IdQuery> {
+    keys.into_iter().map(|key| IdQuery { key, detail }).collect()
 }
 
 /// The ids and messages that a call needs in memory.
 #[derive(Default)]
 struct Needs {
     /// The ids that only the disk knows.
-    cold_ids: BTreeSet<IdKey>,
+    cold_ids: BTreeSet<IdQuery>,
     found: FoundIds,
     names: Names,
 }
@@ -86,9 +92,9 @@ struct Needs {
 impl Needs {
     fn add(&mut self, state: &State, batch: &Batch, lookups: &IdLookups, call: &Call) {
         let has_pages = state.engine().memory().queues.pages > 0;
-        for key in call.id_keys(state) {
+        for query @ IdQuery { key, .. } in call.id_queries(state) {
             let Some(queue) = state.engine().queue(key.queue) else { continue };
-            match state.store().lookup_id(lookups, key) {
+            match state.store().lookup_id(lookups, query) {
                 IdLookup::Found(record) if jobs::is_retained(queue, key.kind, &record, batch) => {
                     if has_pages && record.outcome.is_none() {
                         let sequence = std::iter::once(record.holder.sequence);
@@ -97,7 +103,7 @@ impl Needs {
                     self.found.insert(key, record);
                 }
                 IdLookup::Found(_) | IdLookup::Missing => {}
-                IdLookup::Cold => _ = self.cold_ids.insert(key),
+                IdLookup::Cold => _ = self.cold_ids.insert(query),
             }
         }
         if has_pages {
@@ -242,8 +248,8 @@ impl Round {
     /// Starts to read the cold ids of `needs`, and pins and fetches its messages that are not pinned yet.
     fn load(&mut self, state: &State, batch: &mut Batch, pins: &mut Pins, mut needs: Needs) {
         if !needs.cold_ids.is_empty() {
-            let keys = Vec::from_iter(needs.cold_ids);
-            self.id_read = Some(batch.read(move |reader| reader.find_ids(keys)));
+            let queries = Vec::from_iter(needs.cold_ids);
+            self.id_read = Some(batch.read(move |reader| reader.find_ids(queries)));
         }
         for (&queue, Named { sequences, among }) in &mut needs.names.0 {
             let pinned = self.pinned.entry(queue).or_default();

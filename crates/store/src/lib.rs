@@ -45,7 +45,7 @@ pub use directory::{DirectoryLock, check_format_version, has_data, lock_director
 pub use encoding::entry::{EntryBuilder, is_config as is_config_entry};
 pub use error::{OpenError, ReadError, catch_panic_message, is_media_error};
 pub use event::{Compacted, DiskCheck, NotifyOn, StoreEvent};
-pub use ids::lookup::{IdLookup, IdLookups, OutcomePage, OutcomeSearch};
+pub use ids::lookup::{IdDetail, IdLookup, IdLookups, IdQuery, OutcomePage, OutcomeSearch};
 pub use ids::tables::{IdSet, IdUsage, IdUsages, LogKey};
 pub use journal::{
     CatchUpReader, ClusterConfigFile, EntryBatch, Journal, JournalReader, JournalSummary, Records, Replay,

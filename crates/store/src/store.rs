@@ -10,8 +10,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bbq_types::{
-    Change, DirtyRecords, EngineRecord, IdKey, LogId, PageEntry, PageId, QueueId, Sequence, StoredMessage,
-    SubQueue, SubQueueId,
+    Change, DirtyRecords, EngineRecord, LogId, PageEntry, PageId, QueueId, Sequence, StoredMessage, SubQueue,
+    SubQueueId,
 };
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::Instant;
@@ -23,7 +23,7 @@ use crate::env::{Disk, Env, OsEnv, Threads};
 use crate::error::{self, Context};
 use crate::event::DamageReporter;
 use crate::ids::changes::IdChanges;
-use crate::ids::lookup::{Flushed, IdLookup, IdLookups, OutcomeSearch};
+use crate::ids::lookup::{Flushed, IdLookup, IdLookups, IdQuery, OutcomeSearch};
 use crate::ids::tables::{IdUsages, LogKey};
 use crate::memtable::{Memtable, MemtableLookup, Usage, drop_in_background};
 use crate::repair::ValueRepair;
@@ -142,10 +142,11 @@ impl Store {
 
     /// Looks an id up in the memtables, and in what `lookups` has read from the disk.
     #[must_use]
-    pub fn lookup_id(&self, lookups: &IdLookups, key: IdKey) -> IdLookup {
+    pub fn lookup_id(&self, lookups: &IdLookups, query: IdQuery) -> IdLookup {
+        let key = query.key;
         let may_be_on_disk =
             || self.id_usages.contains_key(&key.into()) && self.shared.id_filter.may_contain(key);
-        lookups.find(key, self.id_changes(), may_be_on_disk)
+        lookups.find(query, self.id_changes(), may_be_on_disk)
     }
 
     /// Begins the search for the last `count` outcomes of a queue before a position.

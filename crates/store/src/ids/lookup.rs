@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use bbq_types::{AckResult, IdKey, IdKind, IdRecord, MessageOutcome, QueueId};
 
 use super::changes::{IdChanges, all_of};
-use super::tables::{IdSet, LogKey};
+use super::tables::{self, IdSet, LogKey};
 use crate::ReadError;
 use crate::state::StateDb;
 
@@ -33,8 +33,36 @@ impl Flushed {
 /// start, and drop it soon.
 #[derive(Debug)]
 pub struct IdLookups {
-    read: HashMap<IdKey, Option<IdRecord>>,
+    read: HashMap<IdQuery, Option<IdRecord>>,
     flushed: Arc<Flushed>,
+}
+
+/// An id to look up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct IdQuery {
+    pub key: IdKey,
+    pub detail: IdDetail,
+}
+
+/// How much of a record the caller needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum IdDetail {
+    /// The outcome may lack its result and error text. One call can name 10,000 ids, whose results take 160 MiB.
+    Summary,
+    Full,
+}
+
+impl IdQuery {
+    pub(crate) fn read(self, state: &StateDb) -> Result<Option<IdRecord>, ReadError> {
+        let mut record = tables::find(state, self.key)?;
+        if self.detail == IdDetail::Summary
+            && let Some(IdRecord { outcome: Some(outcome), .. }) = &mut record
+        {
+            outcome.result = AckResult::None;
+            outcome.error = None;
+        }
+        Ok(record)
+    }
 }
 
 /// The answer for one id.
@@ -53,20 +81,22 @@ impl IdLookups {
     }
 
     /// Adds the result of [`Reader::find_ids`](crate::Reader::find_ids).
-    pub fn extend(&mut self, read: Vec<(IdKey, Option<IdRecord>)>) {
+    pub fn extend(&mut self, read: Vec<(IdQuery, Option<IdRecord>)>) {
         self.read.extend(read);
     }
 
     /// `memtables` are oldest first.
     pub(crate) fn find<'a>(
         &'a self,
-        key: IdKey,
+        query: IdQuery,
         memtables: impl Iterator<Item = &'a IdChanges> + Clone,
         may_be_on_disk: impl FnOnce() -> bool,
     ) -> IdLookup {
+        let key = query.key;
         let flushed = std::iter::successors(self.flushed.0.get(), |(_, next)| next.0.get());
         let mut layers = flushed.map(|(changes, _)| &**changes).chain(memtables);
-        let record = match (layers.clone().filter_map(|layer| layer.find(key)).last(), self.read.get(&key)) {
+        let record = match (layers.clone().filter_map(|layer| layer.find(key)).last(), self.read.get(&query))
+        {
             (Some(record), _) | (None, Some(Some(record))) => record,
             (None, None) if may_be_on_disk() => return IdLookup::Cold,
             (None, _) => return IdLookup::Missing,

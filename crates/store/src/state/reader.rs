@@ -7,7 +7,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use bbq_types::{Content, IdKey, IdRecord, PageEntry, PageId, QueueId, Sequence, StoredMessage, SubQueueId};
+use bbq_types::{Content, IdRecord, PageEntry, PageId, QueueId, Sequence, StoredMessage, SubQueueId};
 use bytes::Bytes;
 use sled::IVec;
 use tokio::sync::oneshot;
@@ -18,8 +18,7 @@ use crate::encoding::Malformed;
 use crate::encoding::chunk::{self, ContentLocation, DecodedChunk, Slot};
 use crate::encoding::rows::{ChunkKey, PageKey};
 use crate::error::catch_panic;
-use crate::ids::lookup::{OutcomePage, OutcomeSearch};
-use crate::ids::tables;
+use crate::ids::lookup::{IdQuery, OutcomePage, OutcomeSearch};
 
 /// Reads messages that are not in a memtable. Cheap to clone. Keeps the data directory locked while it
 /// exists. Damage that a read finds is also sent to the store's owner as a `StoreEvent::Damaged`.
@@ -115,13 +114,13 @@ impl Reader {
     }
 
     /// Reads the records of the newest messages with the given ids, for [`IdLookups::extend`](crate::IdLookups::extend).
-    /// Fastest if `keys` ascends.
+    /// Fastest if `queries` ascends.
     ///
     /// # Errors
     /// Fails if the index is unreadable or corrupt.
-    pub fn find_ids(&self, keys: Vec<IdKey>) -> Result<Vec<(IdKey, Option<IdRecord>)>, ReadError> {
+    pub fn find_ids(&self, queries: Vec<IdQuery>) -> Result<Vec<(IdQuery, Option<IdRecord>)>, ReadError> {
         self.read(|ReadTransaction { state }| {
-            keys.into_iter().map(|key| Ok((key, tables::find(state, key)?))).collect()
+            queries.into_iter().map(|query| Ok((query, query.read(state)?))).collect()
         })
     }
 

@@ -19,7 +19,7 @@ use crate::check::check;
 use crate::directory::Directory;
 use crate::env::OsEnv;
 use crate::state::StateDb;
-use crate::{IdLookup, IdLookups, open};
+use crate::{IdDetail, IdLookup, IdLookups, IdQuery, open};
 
 const QUEUE: QueueId = QueueId(0);
 
@@ -71,12 +71,12 @@ impl Harness {
 
     fn read_ids(&self, ids: Range<u64>) -> IdLookups {
         let mut lookups = self.store.id_lookups();
-        lookups.extend(self.store.reader().find_ids(ids.map(key).collect()).unwrap());
+        lookups.extend(self.store.reader().find_ids(ids.map(query).collect()).unwrap());
         lookups
     }
 
     fn record_of(&self, lookups: &IdLookups, id: u64) -> Option<IdRecord> {
-        match self.store.lookup_id(lookups, key(id)) {
+        match self.store.lookup_id(lookups, query(id)) {
             IdLookup::Found(record) => Some(record),
             IdLookup::Missing => None,
             IdLookup::Cold => panic!("{id} has been read"),
@@ -84,13 +84,34 @@ impl Harness {
     }
 
     fn needs_read(&self, id: u64) -> bool {
-        self.store.lookup_id(&self.store.id_lookups(), key(id)) == IdLookup::Cold
+        self.store.lookup_id(&self.store.id_lookups(), query(id)) == IdLookup::Cold
     }
 
     fn known_ids(&self, ids: Range<u64>) -> Vec<u64> {
         let lookups = self.read_ids(ids.clone());
         ids.filter(|&id| self.record_of(&lookups, id).is_some()).collect()
     }
+}
+
+fn query(id: u64) -> IdQuery {
+    IdQuery { key: key(id), detail: IdDetail::Full }
+}
+
+#[test]
+fn a_summary_holds_no_result_and_does_not_answer_a_query_for_one() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut harness = with_queue(directory.path());
+    harness.add_ids(1..2, 0);
+    harness.ack_at(5, 1..2);
+    harness.change_ids([IdChange::Result(Sequence(1), AckResult::Kept("result".into()))]);
+    harness.checkpoint();
+
+    let mut lookups = harness.store.id_lookups();
+    let summary = IdQuery { detail: IdDetail::Summary, ..query(1) };
+    let read = harness.store.reader().find_ids(vec![summary]).unwrap();
+    assert_eq!(read[0].1.clone().unwrap().outcome.unwrap().result, AckResult::None);
+    lookups.extend(read);
+    assert_eq!(harness.store.lookup_id(&lookups, query(1)), IdLookup::Cold);
 }
 
 #[test]
