@@ -67,6 +67,27 @@ def announce(signal, task_result, **_):
 for each in (task_enqueued, task_started, task_finished):
     each.connect(announce)
 """
+LAZY_MODULE = """
+def __getattr__(name):
+    if name == "Lazy":
+        import some_script
+    raise AttributeError(name)
+"""
+REPORTS = """
+from django.tasks import task
+
+@task
+def daily():
+    return 1
+
+@task(backend="immediate")
+def weekly():
+    return 7
+"""
+REPORTS_SETTINGS = """
+TASKS["default"]["OPTIONS"] = {"TASK_MODULES": ["reports"]}
+TASKS["immediate"] = {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"}
+"""
 PRELUDE = """
 import unittest
 from datetime import timedelta
@@ -150,14 +171,49 @@ for kind in ("large", "no JSON"):
     lossy = finish(produce.enqueue(kind))
     assert (lossy.status, lossy.attempts) == ("SUCCESSFUL", 1)
     raises(ValueError, lambda: lossy.return_value)
-
-backend.client.publish("django.default", Message.json({"task": "os.abort"}, id="no task"))
-assert "not declared" in backend.client.wait_for_message("django.default", "no task").last_error
 print(result.id)
 """)
     # This process has not imported the task.
     fetch = f"from django.tasks import default_task_backend as backend; print(backend.get_result({printed.split()[-1]!r}).task.name)"
     assert site.run(fetch, prelude="") == "describe\n"
+
+
+def test_neither_a_django_message_nor_its_error_causes_an_import(shell, site):
+    (shell.directory / "some_script.py").write_text("open('imported', 'w').close()")
+    (shell.directory / "shop/__init__.py").write_text(LAZY_MODULE)
+    site.run("""
+for path in ("some_script.Error", "shop.Lazy", "os.abort"):
+    result = total.enqueue([])
+    (job,) = backend.client.receive("django.default", wait=60)
+    job.dead_letter(f"{path}: forged")
+    (error,) = finish(result).errors
+    assert error.exception_class_path == path
+    raises(ValueError, lambda: error.exception_class)
+""")
+    shell.run("bbq queue update django.default --max-attempts 2")
+    site.start_worker()
+    site.run("""
+for path in ("some_script.x", "shop.Lazy", "os.abort", "shop.tasks.sql"):
+    backend.client.publish("django.default", Message.json({"task": path}, id=path))
+    status = backend.client.wait_for_message("django.default", path)
+    assert (status.state, status.attempts) == ("dead", 2)
+    assert path in status.last_error and "TASK_MODULES" in status.last_error
+""")
+    assert not (shell.directory / "imported").exists()
+
+
+def test_a_django_worker_runs_the_tasks_of_the_listed_modules(shell, site):
+    (shell.directory / "reports.py").write_text(REPORTS)
+    with (shell.directory / "settings.py").open("a") as settings:
+        settings.write(REPORTS_SETTINGS)
+    site.start_worker()
+    id = site.run("""
+from reports import daily, weekly
+assert finish(weekly.using(backend="default").enqueue()).return_value == 7
+print(finish(daily.enqueue()).id)
+""").split()[-1]
+    # This process has not imported the task.
+    site.run(f"assert backend.get_result({id!r}).return_value == 1")
 
 
 def test_django_tasks_run_by_priority_and_not_before_their_time(site, postgres):

@@ -17,8 +17,10 @@ import re
 import secrets
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from importlib import import_module
 from typing import Any
 
+from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.tasks import Task
 from django.tasks.backends.base import BaseTaskBackend
@@ -26,7 +28,7 @@ from django.tasks.base import TASK_MAX_PRIORITY, TASK_MIN_PRIORITY
 from django.tasks.exceptions import TaskResultDoesNotExist
 from django.tasks.signals import task_enqueued
 from django.utils import timezone
-from django.utils.module_loading import autodiscover_modules
+from django.utils.module_loading import module_has_submodule
 
 from ..blocking import Client
 from ..errors import NotFound, PermissionDenied
@@ -37,6 +39,7 @@ DEFAULT_OPTIONS: dict[str, Any] = {
     "PROFILE": None,
     "QUEUE_PREFIX": "django.",
     "RETRY_ON": ("django.db.OperationalError", "django.db.InterfaceError"),
+    "TASK_MODULES": (),
 }
 _RESULT_ID = re.compile(r"([0-9a-f]{12})-([0-9a-f]{12})-([0-9a-f]{2})-[0-9a-f]{32}")
 
@@ -52,6 +55,8 @@ class BbqBackend(BaseTaskBackend):
         QUEUE_PREFIX: Precedes a name in QUEUES to form that of the BBQ queue. Default: "django.".
         RETRY_ON: The dotted paths of the exceptions after which a task is retried. Default: Django's
             OperationalError and InterfaceError, which a lost database connection raises.
+        TASK_MODULES: The dotted paths of the modules that declare tasks, besides each app's `tasks`.
+            Default: none.
     """
 
     supports_defer = True
@@ -67,6 +72,8 @@ class BbqBackend(BaseTaskBackend):
             known = ", ".join(DEFAULT_OPTIONS)
             raise ImproperlyConfigured(f"TASKS[{alias!r}] has no option {min(unknown)!r}; there are {known}")
         self.options = {**DEFAULT_OPTIONS, **params.get("OPTIONS", {})}
+        if isinstance(self.options["TASK_MODULES"], str):
+            raise ImproperlyConfigured(f"TASK_MODULES of TASKS[{alias!r}] is a string; make it a list")
 
     @property
     def client(self) -> Client:
@@ -86,6 +93,25 @@ class BbqBackend(BaseTaskBackend):
         """Django calls this for each task that is declared."""
         super().validate_task(task)
         _tasks[_digest(task.module_path)] = task
+
+    def import_tasks(self) -> None:
+        """Imports each app's `tasks` and the TASK_MODULES, and registers their tasks."""
+        with_tasks = [app for app in apps.get_app_configs() if module_has_submodule(app.module, "tasks")]
+        for name in [*(f"{app.name}.tasks" for app in with_tasks), *self.options["TASK_MODULES"]]:
+            # `validate_task` misses a task of another backend, which `using(backend=...)` can send here.
+            for value in list(vars(import_module(name)).values()):
+                # `isinstance` would evaluate Django's lazy objects.
+                if issubclass(type(value), Task):
+                    _tasks.setdefault(_digest(value.module_path), value)
+
+    def registered_task(self, path: str) -> Task:
+        """Returns the task with this dotted path, or raises LookupError. Imports nothing."""
+        if (task := _tasks.get(_digest(path))) is None:
+            raise LookupError(
+                f"this worker has no task {path!r}; declare it with @task in an app's `tasks` module, "
+                f"or add its module to TASKS[{self.alias!r}]['OPTIONS']['TASK_MODULES']"
+            )
+        return task
 
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Result:
         """Returns once the server has stored the task. It does not wait for a database transaction."""
@@ -120,7 +146,7 @@ class BbqBackend(BaseTaskBackend):
         queue_name = next((name for name in self.queues if _digest(name) == match[1]), None)
         priority = int(match[3], 16) + TASK_MIN_PRIORITY
         if match[2] not in _tasks:
-            autodiscover_modules("tasks")
+            self.import_tasks()
         if queue_name is None or priority > TASK_MAX_PRIORITY or match[2] not in _tasks:
             raise TaskResultDoesNotExist(f"{result_id} names no queue and task that this process knows")
         return dataclasses.replace(

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 from datetime import datetime
 from enum import Enum
-from typing import Any
+from inspect import getattr_static
+from typing import Any, cast
 
 from django.conf import settings
 from django.tasks import Task, TaskResult, TaskResultStatus
@@ -25,6 +27,25 @@ _CLASS_PATH = re.compile(r"(\w+(?:\.[\w<>]+)+)(?:: |\n|$)")
 
 class TaskAborted(Exception):
     """Stands for a failure that the task did not raise, such as a lost worker or a cancelled message."""
+
+
+class _Error(TaskError):
+    """Any consumer of the queue can write the class's path, so it is not imported as Django would."""
+
+    __slots__ = ()
+
+    @property
+    def exception_class(self) -> type[BaseException]:
+        """Raises ValueError unless the path names an exception in a module that is already imported."""
+        module, _, name = self.exception_class_path.rpartition(".")
+        # `getattr` and `isinstance` could make a lazy module or object import something.
+        found: Any = getattr_static(sys.modules.get(module), name, None)
+        if issubclass(type(found), type) and issubclass(found, BaseException):
+            return cast(type[BaseException], found)
+        raise ValueError(
+            f"{self.exception_class_path!r} is not an exception that this process has imported; "
+            "import its module, or use `exception_class_path`"
+        )
 
 
 class _Value(Enum):
@@ -103,7 +124,7 @@ def error_of(reason: str) -> TaskError:
     """The inverse of `reason_for`. Any other reason is the server's."""
     match = _CLASS_PATH.match(reason)
     path = match[1] if match else f"{__name__}.{TaskAborted.__name__}"
-    return TaskError(exception_class_path=path, traceback=reason)
+    return _Error(exception_class_path=path, traceback=reason)
 
 
 def as_configured(time: datetime | None) -> datetime | None:

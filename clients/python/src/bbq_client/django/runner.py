@@ -1,7 +1,7 @@
 """The worker's handler: runs the task that a message names, and sends Django's signals.
 
 Invariants:
-- Only a function that is declared with `@task` is called.
+- A message only selects among the registered tasks. It never causes an import.
 - A task starts with database connections that have just answered, or with none.
 - Once a task has returned, nothing fails it: not its return value, a signal's receiver or the cleanup.
 """
@@ -16,7 +16,7 @@ from datetime import datetime
 from typing import Any
 
 from django import db
-from django.tasks import Task, TaskContext, TaskResultStatus
+from django.tasks import TaskContext, TaskResultStatus
 from django.tasks.signals import task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
@@ -25,7 +25,6 @@ from django.utils.module_loading import import_string
 from .. import _process
 from .._failures import nack_for
 from ..delivery import Delivery
-from ..errors import Permanent
 from .backend import BbqBackend
 from .results import Result, as_configured, error_of, new_result, reason_for, update
 
@@ -62,12 +61,10 @@ class Runner:
         body = job.json(_Body)
         try:
             # A failure is retried, because during a deployment another worker may have the task.
-            task = import_string(body.task)
-        except Exception as error:
+            task = self._backend.registered_task(body.task)
+        except LookupError as error:
             job.nack(reason=reason_for(error))
             raise
-        if not isinstance(task, Task):
-            raise Permanent(f"{body.task} is not declared with @task")
         task = task.using(
             backend=self._backend.alias,
             queue_name=self._queue_name,

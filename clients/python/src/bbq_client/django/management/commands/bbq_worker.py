@@ -26,7 +26,7 @@ class Command(BaseCommand):
             "--concurrency",
             type=int,
             default=8,
-            help="The number of threads, each with its own database connection. Default: %(default)s.",
+            help="The threads per queue, each with its own database connection. Default: %(default)s.",
         )
         parser.add_argument(
             "--grace",
@@ -43,6 +43,7 @@ class Command(BaseCommand):
         if unknown := set(names) - backend.queues:
             known = ", ".join(sorted(backend.queues))
             raise CommandError(f"TASKS[{backend.alias!r}] has no queue {min(unknown)!r}; there are {known}")
+        backend.import_tasks()
         runners = {backend.bbq_queue(name): Runner(backend, name) for name in names}
         try:
             for name in names:
