@@ -38,9 +38,8 @@ type Delivery struct {
 	LeaseExpiresAt time.Time
 
 	client *Client
-	// session is nil for a delivery from Receive. Its owner's lock guards arrivedAt and hasCredit.
-	session   *session
-	arrivedAt time.Time
+	// session is nil for a delivery from Receive. Its owner's lock guards hasCredit.
+	session *session
 	// hasCredit is set while the server counts a started message against the session's limit.
 	hasCredit bool
 	// needsAckFirst is set if the message must go through ackBeforeStart.

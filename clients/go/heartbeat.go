@@ -53,9 +53,17 @@ func (s *session) requestRenewal() {
 	s.requestHeartbeat()
 }
 
+// reportFreedSlot is called when a handler has returned. The server sends nothing for a slot that it believes
+// to be busy.
+func (s *session) reportFreedSlot() {
+	if s.reportedBusySlots > 0 {
+		s.reportBusySlots()
+	}
+}
+
 // reportBusySlots sends a heartbeat if the owner's busy slots have changed since the last one.
 func (s *session) reportBusySlots() {
-	if s.owner.busySlots(s) != s.reportedBusySlots {
+	if s.owner.busySlots() != s.reportedBusySlots {
 		s.requestHeartbeat()
 	}
 }
@@ -101,7 +109,7 @@ func (s *session) takeProgress() map[string][]byte {
 }
 
 func (s *session) status(state bbqv1.WorkerState) *bbqv1.WorkerStatus {
-	s.reportedBusySlots = s.owner.busySlots(s)
+	s.reportedBusySlots = s.owner.busySlots()
 	return &bbqv1.WorkerStatus{State: state, BusySlots: s.reportedBusySlots}
 }
 
@@ -162,7 +170,7 @@ func (s *session) nextHeartbeat() *heartbeat {
 		return nil
 	}
 	s.heartbeatNumber++
-	request := &bbqv1.HeartbeatRequest{Queue: s.queue, Session: s.id, Number: s.heartbeatNumber}
+	request := &bbqv1.HeartbeatRequest{Queue: s.queue, Session: s.options.sessionID, Number: s.heartbeatNumber}
 	beat := &heartbeat{request: request, sentAt: time.Now(), settlements: addSettlements(request, s.pending)}
 	state := s.state
 	if state == leaving && len(beat.settlements) < len(s.pending) {

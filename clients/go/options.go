@@ -3,6 +3,7 @@ package bbq
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"sync"
@@ -27,12 +28,19 @@ type ReceiveOption interface {
 }
 
 // GraceTime is how long running handlers may continue after [Client.Work] is stopped: 25 s by default. The
-// worker also fails if cancelled handlers hold all of its slots for this long, or for 2 s if that is longer.
+// worker also fails if cancelled handlers hold all slots of a queue for this long, but at least 2 s.
 type GraceTime time.Duration
 
-// Concurrency is how many messages are processed at once: by default 8 for [Client.Work] and 1 for
-// [Client.Subscribe]; 0 means 1.
+// Concurrency is how many messages of each queue are processed at once: by default 8 for [Client.Work] and 1
+// for [Client.Subscribe]; 0 means 1.
 type Concurrency uint32
+
+// QueueConcurrency overrides the [Concurrency] for the queues that it names; 0 means 1. [Client.WorkQueues]
+// fails if one of them has no handler.
+type QueueConcurrency map[string]uint32
+
+// inFlightDefault is a subscription's default [MaxInFlight]. The server's own is one message at a time.
+const inFlightDefault = 100
 
 // MaxInFlight is the most messages leased from one queue, up to 10,000. The default, 0, means 100 for
 // [Client.Subscribe]. For [Client.Work] it means the [Concurrency] and a prefetch of up to 1,000, which the
@@ -56,13 +64,17 @@ type consumerOptions struct {
 	lease, grace          time.Duration
 	name                  string
 	middleware            []Middleware
+	queueConcurrency      QueueConcurrency
+	// sessionID is the same for all queues of a worker, so that the server sees its crash as one event.
+	sessionID string
 }
 
 func (g GraceTime) apply(opts *consumerOptions) { opts.grace = time.Duration(g) }
 func (c Concurrency) apply(opts *consumerOptions) {
 	opts.concurrency = max(uint32(c), 1)
 }
-func (m MaxInFlight) apply(opts *consumerOptions) { opts.inFlight = uint32(m) }
+func (q QueueConcurrency) apply(opts *consumerOptions) { maps.Copy(opts.queueConcurrency, q) }
+func (m MaxInFlight) apply(opts *consumerOptions)      { opts.inFlight = uint32(m) }
 func (m MaxInFlightBytes) apply(opts *consumerOptions) {
 	opts.inFlightBytes = uint64(m)
 }

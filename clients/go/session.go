@@ -36,14 +36,14 @@ const (
 // errStreamUnanswered is the cause with which a session cancels a stream that has no first response.
 var errStreamUnanswered = errors.New("the stream got no response")
 
-// owner is the worker or subscription that takes a session's messages. Its lock guards all of its sessions,
+// owner is the worker's queue or subscription that takes a session's messages. Its lock guards the session,
 // and is held when its other methods are called.
 type owner interface {
 	sync.Locker
 	// changed is called whenever a message may have become startable, or the session may have drained.
 	changed()
-	// busySlots counts the slots that are taken by work for which the session holds no credit.
-	busySlots(s *session) uint32
+	// busySlots counts this queue's running handlers that hold no lease.
+	busySlots() uint32
 	// fail reports the error that has ended the stream or the heartbeats for good. The owner then stops.
 	fail(err error)
 }
@@ -60,7 +60,6 @@ type sessionStream struct {
 type session struct {
 	client  *Client
 	queue   string
-	id      string
 	options consumerOptions
 	owner   owner
 	// ctx ends when the session has left.
@@ -95,7 +94,7 @@ type session struct {
 
 // newSession opens the stream in the background. The caller holds the owner's lock, and must call leave.
 func newSession(client *Client, queue string, options consumerOptions, owner owner) *session {
-	s := &session{client: client, queue: queue, id: randomID(), options: options, owner: owner,
+	s := &session{client: client, queue: queue, options: options, owner: owner,
 		wake: make(chan struct{}, 1), streamsEnded: make(chan struct{}), heartbeatsEnded: make(chan struct{}),
 		state: working, started: map[string]*Delivery{}, progressed: map[*Delivery]struct{}{}}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
@@ -104,15 +103,12 @@ func newSession(client *Client, queue string, options consumerOptions, owner own
 	return s
 }
 
-// peek returns the oldest waiting message if it may start now, or nil.
-func (s *session) peek() *Delivery {
-	if len(s.waiting) == 0 || !time.Now().Before(s.validUntil) {
-		return nil
-	}
-	return s.waiting[0]
+// canStart reports whether a message is waiting and may start now.
+func (s *session) canStart() bool {
+	return len(s.waiting) > 0 && time.Now().Before(s.validUntil)
 }
 
-// take starts the message that peek has returned. The owner must settle or release it.
+// take starts the oldest waiting message, and requires canStart. The owner must settle or release it.
 func (s *session) take() *Delivery {
 	job := s.waiting[0]
 	s.waiting[0] = nil
@@ -267,7 +263,7 @@ func (s *session) subscribeRequest() *bbqv1.SubscribeRequest {
 	}
 	return &bbqv1.SubscribeRequest{
 		Queue:            s.queue,
-		Session:          s.id,
+		Session:          s.options.sessionID,
 		Status:           s.status(s.state),
 		Receipts:         receipts[:min(len(receipts), receiptsMax)],
 		Concurrency:      s.options.concurrency,
@@ -305,17 +301,14 @@ func (s *session) read(ctx context.Context, stream *sessionStream, request *bbqv
 }
 
 func (s *session) receive(stream *sessionStream, response *bbqv1.SubscribeResponse) {
-	now := time.Now()
 	if stream.openedAt.IsZero() {
-		stream.openedAt = now
+		stream.openedAt = time.Now()
 		s.hasOpened = true
 		s.requestRenewal()
 	}
 	stream.lastResponse = max(stream.lastResponse, response.GetNumber())
 	for _, wire := range response.GetDeliveries() {
-		job := s.client.delivery(s.queue, wire, s)
-		job.arrivedAt = now
-		s.waiting = append(s.waiting, job)
+		s.waiting = append(s.waiting, s.client.delivery(s.queue, wire, s))
 	}
 	for _, failure := range response.GetLost() {
 		if failure.GetReason() == bbqv1.ReceiptFailureReason_RECEIPT_FAILURE_REASON_EXPIRED {

@@ -5,6 +5,7 @@ package bbq
 // Invariant: only closing gives up the leases, never a lost connection.
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"iter"
@@ -40,8 +41,8 @@ type subscriber struct {
 	acking []*Delivery
 }
 
-func (s *subscriber) changed()                  { s.broadcast() }
-func (s *subscriber) busySlots(*session) uint32 { return 0 }
+func (s *subscriber) changed()          { s.broadcast() }
+func (s *subscriber) busySlots() uint32 { return 0 }
 func (s *subscriber) fail(err error) {
 	if s.failure == nil {
 		s.failure = err
@@ -51,10 +52,11 @@ func (s *subscriber) fail(err error) {
 // Subscribe opens a subscription. The end of ctx closes it; until then or Close, it keeps its client alive. If
 // the server rejects the subscription, [Subscription.Next] returns that error.
 func (c *Client) Subscribe(ctx context.Context, queue string, options ...SubscribeOption) *Subscription {
-	opts := consumerOptions{concurrency: 1}
+	opts := consumerOptions{concurrency: 1, sessionID: randomID()}
 	for _, option := range options {
 		option.apply(&opts)
 	}
+	opts.inFlight = cmp.Or(opts.inFlight, inFlightDefault)
 	s := &Subscription{ended: make(chan struct{})}
 	s.closed, s.markClosed = context.WithCancel(ctx)
 	s.consumer.Lock()
@@ -123,7 +125,7 @@ func (s *Subscription) take(ctx context.Context) (*Delivery, error) {
 	consumer.Lock()
 	defer consumer.Unlock()
 	isReady := func() bool {
-		return s.closed.Err() != nil || len(consumer.acking) > 0 || s.session.peek() != nil
+		return s.closed.Err() != nil || len(consumer.acking) > 0 || s.session.canStart()
 	}
 	switch {
 	case !consumer.wait(ctx, isReady):

@@ -1,9 +1,9 @@
 package bbq
 
-// Workers: a handler for each message of one or more queues, with shared slots and a graceful stop.
+// Workers: a handler for each message of one or more queues, with a graceful stop.
 //
 // Invariants:
-//   - A handler owns its slot until it returns, even if it was cancelled.
+//   - Each queue has its own slots. A handler owns its slot until it returns, even if it was cancelled.
 //   - The worker does not settle the message of a cancelled handler, which may have returned unfinished.
 //   - CancelMessage is only a request: the handler's result still settles, and its error is no failure.
 
@@ -29,7 +29,7 @@ const (
 	cleanupTimeout = 2 * time.Second
 	// prefetchMax is the most messages that the server may send to a worker beyond its concurrency.
 	prefetchMax = 1000
-	// slotsInterval is how often the server is told about a change in the busy slots, at most.
+	// slotsInterval is how often the server is told about a rise in the busy slots, at most.
 	slotsInterval = 50 * time.Millisecond
 )
 
@@ -68,27 +68,31 @@ func (c *Client) Work(ctx context.Context, queue string, handler Handler, option
 	return c.WorkQueues(ctx, map[string]Handler{queue: handler}, options...)
 }
 
-// WorkQueues is [Client.Work] for several queues, with a handler for each. They share the slots of one
-// [Concurrency], and messages start in the order of their arrival. If one queue fails for good, the whole
+// WorkQueues is [Client.Work] for several queues, with a handler for each. Each queue has its own
+// [Concurrency] slots, or those that [QueueConcurrency] gives it. If one queue fails for good, the whole
 // worker stops and returns that error.
 func (c *Client) WorkQueues(ctx context.Context, handlers map[string]Handler, options ...WorkOption) error {
-	opts := consumerOptions{concurrency: concurrencyDefault, grace: graceDefault}
+	opts := consumerOptions{concurrency: concurrencyDefault, grace: graceDefault,
+		queueConcurrency: QueueConcurrency{}, sessionID: randomID()}
 	for _, option := range options {
 		option.apply(&opts)
-	}
-	if opts.inFlight == 0 {
-		opts.inFlight, opts.prefetch = min(opts.concurrency, receiptsMax), prefetchMax
 	}
 	if len(handlers) == 0 {
 		return errors.New("a worker needs at least one queue")
 	}
-	w := &worker{options: opts, handlers: map[string]Handler{}, running: map[*Delivery]struct{}{}}
+	for queue := range opts.queueConcurrency {
+		if _, ok := handlers[queue]; !ok {
+			return fmt.Errorf("QueueConcurrency names the queue %q, which has no handler", queue)
+		}
+	}
+	w := &worker{grace: opts.grace}
 	for queue, handler := range handlers {
 		wrapped, err := wrap(handler, opts.middleware)
 		if err != nil {
 			return err
 		}
-		w.handlers[queue] = wrapped
+		w.queues = append(w.queues,
+			&workerQueue{worker: w, name: queue, handler: wrapped, running: map[*Delivery]struct{}{}})
 	}
 	defer c.workers.begin().Done()
 	if c.closing.Err() != nil {
@@ -100,8 +104,8 @@ func (c *Client) WorkQueues(ctx context.Context, handlers map[string]Handler, op
 	ctx, w.requestStop = context.WithCancel(ctx)
 	defer w.requestStop()
 	w.Lock()
-	for queue := range handlers {
-		w.sessions = append(w.sessions, newSession(c, queue, opts, w))
+	for _, q := range w.queues {
+		q.session = newSession(c, q.name, opts.forQueue(q.name), q)
 	}
 	w.Unlock()
 	select {
@@ -111,20 +115,38 @@ func (c *Client) WorkQueues(ctx context.Context, handlers map[string]Handler, op
 	return w.stop()
 }
 
-// worker is the state of one call of [Client.WorkQueues], and the owner of its sessions.
+// forQueue returns a worker's options for one of its queues.
+func (o consumerOptions) forQueue(queue string) consumerOptions {
+	if concurrency, ok := o.queueConcurrency[queue]; ok {
+		o.concurrency = max(concurrency, 1)
+	}
+	if o.inFlight == 0 {
+		o.inFlight, o.prefetch = min(o.concurrency, receiptsMax), prefetchMax
+	}
+	return o
+}
+
+// worker is the state of one call of [Client.WorkQueues].
 type worker struct {
-	options  consumerOptions
-	handlers map[string]Handler
+	grace time.Duration
 	// ctx is the parent of the handlers' contexts. Once it has ended, no handler starts.
 	ctx            context.Context
 	cancelHandlers context.CancelCauseFunc
 	requestStop    context.CancelFunc
 
 	monitor
-	sessions []*session
-	running  map[*Delivery]struct{}
+	queues []*workerQueue
 	// failure is the error that has stopped the worker, or nil.
 	failure error
+}
+
+// workerQueue has the slots of one queue, and owns its session. The worker's lock guards it.
+type workerQueue struct {
+	*worker
+	name    string
+	handler Handler
+	session *session
+	running map[*Delivery]struct{}
 	// isWatching is set while checkSlots is scheduled.
 	isWatching bool
 	// stuckSince is since when cancelled handlers have held all slots, or zero.
@@ -134,58 +156,26 @@ type worker struct {
 // stop drains the sessions, waits for the handlers and leaves.
 func (w *worker) stop() error {
 	w.Lock()
-	for _, session := range w.sessions {
-		session.drain()
+	for _, q := range w.queues {
+		q.session.drain()
 	}
-	grace := w.options.grace
-	if w.isStuck() {
-		// The handlers have had their grace period.
-		grace = 0
-	}
-	isBusy := func(s *session) bool { return !s.isDrained() }
-	w.waitFor(grace, func() bool { return len(w.running) == 0 && !slices.ContainsFunc(w.sessions, isBusy) })
+	isRunning := func(q *workerQueue) bool { return len(q.running) > 0 }
+	// Stuck handlers have had their grace period.
+	isBusy := func(q *workerQueue) bool { return (isRunning(q) && !q.isStuck()) || !q.session.isDrained() }
+	w.waitFor(w.grace, func() bool { return !slices.ContainsFunc(w.queues, isBusy) })
 	w.cancelHandlers(errGraceOver)
-	w.waitFor(cleanupTimeout, func() bool { return len(w.running) == 0 })
-	stillRunning, failure := w.describeRunning(), w.failure
+	w.waitFor(cleanupTimeout, func() bool { return !slices.ContainsFunc(w.queues, isRunning) })
+	stillRunning, failure := describeRunning(w.queues...), w.failure
 	w.Unlock()
 	if stillRunning != "" {
 		slog.Error("bbq: the worker has stopped, but cancelled handlers still run", "messages", stillRunning)
 	}
 	var left sync.WaitGroup
-	for _, session := range w.sessions {
-		left.Go(session.leave)
+	for _, q := range w.queues {
+		left.Go(q.session.leave)
 	}
 	left.Wait()
 	return failure
-}
-
-// changed starts the oldest messages, as long as slots are free.
-func (w *worker) changed() {
-	for len(w.running) < int(w.options.concurrency) && w.ctx.Err() == nil {
-		var oldest *Delivery
-		for _, session := range w.sessions {
-			if job := session.peek(); job != nil && (oldest == nil || job.arrivedAt.Before(oldest.arrivedAt)) {
-				oldest = job
-			}
-		}
-		if oldest == nil {
-			break
-		}
-		oldest.session.take()
-		w.running[oldest] = struct{}{}
-		w.watchSlots()
-		go w.handle(oldest, w.handlers[oldest.Queue])
-	}
-	w.broadcast()
-}
-
-func (w *worker) busySlots(s *session) (busy uint32) {
-	for job := range w.running {
-		if job.session != s || !job.hasCredit {
-			busy++
-		}
-	}
-	return busy
 }
 
 func (w *worker) fail(err error) {
@@ -193,68 +183,89 @@ func (w *worker) fail(err error) {
 	w.requestStop()
 }
 
+// changed starts the oldest messages, as long as slots are free.
+func (q *workerQueue) changed() {
+	for len(q.running) < int(q.session.options.concurrency) && q.ctx.Err() == nil && q.session.canStart() {
+		job := q.session.take()
+		q.running[job] = struct{}{}
+		q.watchSlots()
+		go q.handle(job)
+	}
+	q.broadcast()
+}
+
+func (q *workerQueue) busySlots() (busy uint32) {
+	for job := range q.running {
+		if !job.hasCredit {
+			busy++
+		}
+	}
+	return busy
+}
+
 // handle runs a handler and frees its slot. It takes the lock.
-func (w *worker) handle(job *Delivery, handler Handler) {
+func (q *workerQueue) handle(job *Delivery) {
 	if !job.needsAckFirst {
-		process(w.ctx, job, handler)
-	} else if acked, err := job.ackBeforeStart(w.ctx); acked != nil {
-		process(w.ctx, acked, handler)
+		process(q.ctx, job, q.handler)
+	} else if acked, err := job.ackBeforeStart(q.ctx); acked != nil {
+		process(q.ctx, acked, q.handler)
 	} else if err != nil {
 		what := "bbq: an at-most-once message was being acked and has not started, so it may be lost"
-		log(w.ctx, slog.LevelWarn, what, job, errGraceOver)
+		log(q.ctx, slog.LevelWarn, what, job, errGraceOver)
 	}
-	w.Lock()
-	defer w.Unlock()
-	delete(w.running, job)
-	w.stuckSince = time.Time{}
-	job.session.release(job)
-	w.changed()
+	q.Lock()
+	defer q.Unlock()
+	delete(q.running, job)
+	q.stuckSince = time.Time{}
+	q.session.release(job)
+	q.session.reportFreedSlot()
+	q.changed()
 }
 
 // watchSlots schedules checkSlots, which runs while handlers do and once more after the last has returned.
-func (w *worker) watchSlots() {
-	if !w.isWatching && w.ctx.Err() == nil {
-		w.isWatching = true
-		time.AfterFunc(slotsInterval, w.checkSlots)
+func (q *workerQueue) watchSlots() {
+	if !q.isWatching && q.ctx.Err() == nil {
+		q.isWatching = true
+		time.AfterFunc(slotsInterval, q.checkSlots)
 	}
 }
 
 // checkSlots reports busy slots, and fails the worker if it is stuck. It takes the lock.
-func (w *worker) checkSlots() {
-	w.Lock()
-	defer w.Unlock()
-	w.isWatching = false
-	for _, session := range w.sessions {
-		session.reportBusySlots()
-	}
+func (q *workerQueue) checkSlots() {
+	q.Lock()
+	defer q.Unlock()
+	q.isWatching = false
+	q.session.reportBusySlots()
 	cancelled := 0
-	for job := range w.running {
+	for job := range q.running {
 		if job.wasCancelled() {
 			cancelled++
 		}
 	}
-	if cancelled == int(w.options.concurrency) && w.stuckSince.IsZero() {
-		w.stuckSince = time.Now()
+	if cancelled == int(q.session.options.concurrency) && q.stuckSince.IsZero() {
+		q.stuckSince = time.Now()
 	}
 	// A stop that was requested does not turn into a failure.
-	if w.isStuck() && w.sessions[0].state == working {
-		w.fail(&Error{Code: connect.CodeAborted,
-			Message: "all slots are held by cancelled handlers that do not return: " + w.describeRunning() +
-				"; make them watch their context, and restart the process"})
+	if q.isStuck() && q.session.state == working {
+		q.fail(&Error{Code: connect.CodeAborted,
+			Message: "all slots of a queue are held by cancelled handlers that do not return: " +
+				describeRunning(q) + "; make them watch their context, and restart the process"})
 	}
-	if len(w.running) > 0 {
-		w.watchSlots()
+	if len(q.running) > 0 {
+		q.watchSlots()
 	}
 }
 
-func (w *worker) isStuck() bool {
-	return !w.stuckSince.IsZero() && time.Since(w.stuckSince) >= max(w.options.grace, cleanupTimeout)
+func (q *workerQueue) isStuck() bool {
+	return !q.stuckSince.IsZero() && time.Since(q.stuckSince) >= max(q.grace, cleanupTimeout)
 }
 
-func (w *worker) describeRunning() string {
+func describeRunning(queues ...*workerQueue) string {
 	var names []string
-	for job := range w.running {
-		names = append(names, fmt.Sprintf("message %d of %s", job.Sequence, job.Queue))
+	for _, q := range queues {
+		for job := range q.running {
+			names = append(names, fmt.Sprintf("message %d of %s", job.Sequence, job.Queue))
+		}
 	}
 	slices.Sort(names)
 	return strings.Join(names, ", ")

@@ -55,6 +55,36 @@ func TestEachQueueOfAWorkerHasItsHandlerAndOneFailureEndsAll(t *testing.T) {
 	counts(t, client, second, 0, 0)
 }
 
+func TestTheQueuesOfAWorkerHaveTheirOwnSlotsAndOneSession(t *testing.T) {
+	proxy, client := proxied(t)
+	first, second, started := newQueue(t, client), newQueue(t, client), make(chan struct{}, 6)
+	ctx, stop := context.WithCancel(t.Context())
+	hold := func(context.Context, *Delivery) error {
+		started <- struct{}{}
+		<-ctx.Done()
+		return nil
+	}
+	handlers := map[string]Handler{first: hold, second: hold}
+	says(t, client.WorkQueues(ctx, handlers, QueueConcurrency{"typo": 1}), "typo", "no handler")
+	for queue := range handlers {
+		fill(t, client, queue, "a", "b", "c")
+	}
+	wait := background(t, func() error {
+		return client.WorkQueues(ctx, handlers, Concurrency(2), QueueConcurrency{first: 1})
+	})
+	for range 3 {
+		receive(t, started)
+	}
+	counts(t, client, first, 2, 1)
+	counts(t, client, second, 1, 2)
+	session := func(i int) string {
+		return decode(proxy.seen("Subscribe")[i], new(bbqv1.SubscribeRequest)).GetSession()
+	}
+	is(t, "the session", session(0), session(1))
+	stop()
+	check(wait())
+}
+
 func TestAHandlerThatSettlesAndRunsOnKeepsItsSlot(t *testing.T) {
 	proxy, client := proxied(t)
 	queue, finish := newQueue(t, client), make(chan struct{})

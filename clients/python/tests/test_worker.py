@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections import Counter
 from typing import Any
 
 from bbq_client import Aborted, AsyncDelivery, Client, Delivery, InvalidArgument, Nack, NotFound, proto
+from bbq_client._pacing import STALLED_AFTER
 from servers import TIMEOUT, ServerTest, next_delivery
 
 
@@ -26,7 +28,7 @@ class Threads(ServerTest):
         await self.until_counts(self.queue, ready=0, leased=0)
         self.assertEqual(sorted(handled), list(range(1, 3001)))
 
-    async def test_several_queues_share_the_slots(self) -> None:
+    async def test_each_queue_has_its_own_slots(self) -> None:
         other, started = await self.new_queue(), []
 
         def handler(label: str) -> Any:
@@ -36,15 +38,17 @@ class Threads(ServerTest):
 
             return handle
 
-        await self.client.publish_all(self.queue, ["x"] * 2)
-        await self.start({self.queue: handler("one"), other: handler("other")}, concurrency=2)
-        await self.until(lambda: len(started) == 2)
-        await self.client.publish_all(other, ["x"] * 3)
-        await self.until_counts(other, consumers=1)
-        self.assertEqual(len(started), 2)
-        self.release.set()
-        await self.until_counts(other, ready=0, leased=0)
-        self.assertEqual(Counter(started), {("one", self.queue): 2, ("other", other): 3})
+        for queue in self.queue, other:
+            await self.client.publish_all(queue, ["x"] * 10)
+        await self.start({self.queue: handler("one"), other: handler("other")}, concurrency={self.queue: 2})
+        await self.until(lambda: len(started) == 10)
+        await self.until_counts(self.queue, leased=2)
+        await self.until_counts(other, leased=8)
+        self.assertEqual(Counter(started), {("one", self.queue): 2, ("other", other): 8})
+
+    async def test_concurrency_names_only_queues_with_a_handler(self) -> None:
+        with self.assertRaisesRegex(ValueError, "'typo', which has no handler"):
+            await self.client.work(self.queue, print, concurrency={"typo": 2})
 
     async def test_a_worker_fails_if_one_of_its_subscriptions_does(self) -> None:
         working = await self.start({self.queue: print, "missing": print})
@@ -60,7 +64,7 @@ class Threads(ServerTest):
             self.release.wait(TIMEOUT)
 
         await self.client.publish_all(queue, ["x"] * 10)
-        working = await self.start(queue, hang, concurrency=2, grace=0)
+        working = await self.start({queue: hang, self.queue: print}, concurrency=2, grace=0)
         with self.assertRaisesRegex(Aborted, f"message [12] of {queue}, message [12] of {queue}"):
             await asyncio.wait_for(working, TIMEOUT)
         self.assertEqual([job.is_lost for job in started], [True, True])
@@ -92,6 +96,52 @@ class Threads(ServerTest):
         await asyncio.to_thread(self.blocking.close)
         await working
         await self.until_counts(queue, ready=2000 - len(handled))
+
+
+class BlockedLoop(ServerTest):
+    """Each job blocks the event loop until the server has the acks of the jobs before it."""
+
+    async def asyncSetUp(self) -> None:
+        await super().asyncSetUp()
+        self.observer = await asyncio.to_thread(Client.connect, self.profile)
+        self.addAsyncCleanup(asyncio.to_thread, self.observer.close)
+        await self.client.publish_all(self.queue, ["x"] * 2)
+        self.unacked: list[int] = []
+
+    def block(self) -> None:
+        deadline = time.monotonic() + TIMEOUT / 2
+        while True:
+            time.sleep(STALLED_AFTER)
+            stats = self.observer.call(proto.GetQueueRequest(name=self.queue)).queue.stats
+            if stats.ready + stats.leased + len(self.unacked) == 2 or time.monotonic() > deadline:
+                return self.unacked.append(stats.ready + stats.leased)
+
+    async def check_worker(self, awaits: int) -> None:
+        async def handler(job: AsyncDelivery) -> None:
+            for _ in range(awaits):
+                await asyncio.sleep(0)
+            self.block()
+
+        self.working = asyncio.create_task(self.client.work(self.queue, handler, lease=600))
+        await self.until(lambda: len(self.unacked) >= 2)
+        self.assertEqual(self.unacked, [2, 1])
+
+    async def test_a_heartbeat_is_sent_between_handlers(self) -> None:
+        await self.check_worker(awaits=0)
+
+    async def test_a_heartbeat_is_sent_between_handlers_that_await_first(self) -> None:
+        await self.check_worker(awaits=3)
+
+    async def test_a_heartbeat_is_sent_between_the_tasks_that_read_a_subscription(self) -> None:
+        async def consume() -> None:
+            job = await anext(jobs)
+            self.block()
+            job.ack_later()
+
+        async with self.client.subscribe(self.queue, lease=600) as jobs, asyncio.timeout(TIMEOUT):
+            await self.until_counts(self.queue, leased=2)
+            await asyncio.gather(consume(), consume())
+        self.assertEqual(self.unacked, [2, 1])
 
 
 class Tasks(ServerTest):

@@ -28,7 +28,7 @@ pub async fn round_trip(channel: Channel) -> Result<String, Failure> {
     })
     .await?;
 
-    let request = SubscribeRequest { queue: queue.clone(), max_in_flight: 1, ..Default::default() };
+    let request = SubscribeRequest { queue: queue.clone(), ..Default::default() };
     let mut responses = stub.subscribe(request).await?.into_inner();
     while let Some(mut response) = responses.message().await? {
         // A response without deliveries only keeps the stream open.

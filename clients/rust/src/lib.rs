@@ -46,6 +46,7 @@ mod message;
 mod namespace;
 #[cfg(not(feature = "opentelemetry"))]
 mod no_spans;
+mod pacing;
 mod panic;
 mod producer;
 mod profile;

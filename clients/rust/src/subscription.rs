@@ -14,10 +14,14 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::message::proto_duration;
+use crate::pacing::Turn;
 use crate::retry::random_id;
 use crate::session::{Options, Owner, Session, State, Taken};
 use crate::settlement::{Source as _, nack_after_panic};
 use crate::{Client, Delivery, Error, proto, spans};
+
+/// The default of `max_in_flight`. The server's own is one message at a time.
+const DEFAULT_MAX_IN_FLIGHT: u32 = 100;
 
 /// The options of a subscription; created by [`Client::subscribe`].
 #[derive(Clone)]
@@ -41,6 +45,7 @@ pub struct Subscription {
     next_change: Pin<Box<OwnedNotified>>,
     /// The next delivery, while its ack is pending.
     taken: Option<Taken>,
+    turn: Turn,
     has_reported_end: bool,
     /// Cancelled to end the session.
     leave: CancellationToken,
@@ -111,6 +116,9 @@ impl SubscribeBuilder {
             return Err(Error::closed());
         }
         options.request.session = random_id();
+        if options.request.max_in_flight == 0 {
+            options.request.max_in_flight = DEFAULT_MAX_IN_FLIGHT;
+        }
         let changed = Arc::new(Notify::new());
         let leave = client.end_sessions.child_token();
         let owner = Owner {
@@ -121,8 +129,16 @@ impl SubscribeBuilder {
         };
         let (session, task) = Session::spawn(&client, options, owner);
         let next_change = Box::pin(Arc::clone(&changed).notified_owned());
-        let mut subscription =
-            Subscription { session, task, changed, next_change, taken: None, has_reported_end: false, leave };
+        let mut subscription = Subscription {
+            session,
+            task,
+            changed,
+            next_change,
+            taken: None,
+            turn: Turn::default(),
+            has_reported_end: false,
+            leave,
+        };
         let opened = std::future::poll_fn(|cx| subscription.poll_opened(cx));
         match tokio::time::timeout(client.rpc.deadline, opened).await {
             Ok(opened) => opened.map(|()| subscription),
@@ -164,6 +180,7 @@ impl Subscription {
     }
 
     fn poll_delivery(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
+        ready!(self.turn.poll_ready(cx));
         loop {
             if let Some(mut taken) = self.taken.take().or_else(|| self.session.take()) {
                 match taken.poll_permission(cx) {
@@ -174,6 +191,7 @@ impl Subscription {
                     Poll::Ready(false) => continue,
                     Poll::Ready(true) => {}
                 }
+                self.turn.begin();
                 let delivery = taken.delivery;
                 spans::record_receive(delivery.queue(), &delivery.handle().trace);
                 return Poll::Ready(Some(Ok(delivery)));

@@ -1,5 +1,6 @@
 //! [`Work`]: the options of a worker, and the ways to stop it. The `worker` module runs it.
 
+use std::collections::BTreeMap;
 use std::future::IntoFuture;
 use std::io;
 use std::time::Duration;
@@ -11,18 +12,15 @@ use tokio_util::sync::CancellationToken;
 
 use crate::handler::{Middleware, Next};
 use crate::message::proto_duration;
-use crate::receipts::RECEIPTS_MAX;
 use crate::rpc::TIMEOUT_MAX;
 use crate::worker::{Settings, Worker};
-use crate::{Client, Delivery, Error, HandlerError, proto};
+use crate::{CallError, Client, Delivery, Error, HandlerError, proto};
 
 /// The default time for handlers to finish at shutdown. With the 4 s that may follow it, it stays within
 /// Kubernetes' default termination grace period of 30 s.
 const DEFAULT_GRACE: Duration = Duration::from_secs(25);
-/// The default number of concurrent handlers.
+/// The default number of concurrent handlers of each queue.
 const DEFAULT_CONCURRENCY: u32 = 8;
-/// The most messages that the server may prefetch, unless `max_in_flight` is set.
-const PREFETCH_MAX: u32 = 1000;
 
 /// A configured worker, created by [`Client::work`]. Await it to run it. It resolves to `Ok` after it has been
 /// stopped, or to the final error of any of its queues, such as [`Error::NotFound`].
@@ -67,8 +65,8 @@ impl Client {
     ///
     /// Dropping a future does not stop the blocking code or the tasks that it has spawned. Move the
     /// [`Delivery`] into them, and let them watch [`Delivery::lost`]: a cancelled handler keeps its slot until
-    /// its `Delivery` is dropped. If cancelled handlers hold all slots for the grace period, the worker fails
-    /// with [`Error::Aborted`], so that a supervisor can restart the process.
+    /// its `Delivery` is dropped. If cancelled handlers hold all slots of a queue for the grace period, the
+    /// worker fails with [`Error::Aborted`], so that a supervisor can restart the process.
     ///
     /// [`Client::cancel_message`] also drops the handler's future, and [`Delivery::cancel_requested`] tells that
     /// this was the reason. The lease is renewed until the `Delivery` is dropped, and the message then ends as
@@ -99,6 +97,7 @@ impl Client {
                     concurrency: DEFAULT_CONCURRENCY,
                     ..Default::default()
                 },
+                concurrency_by_queue: BTreeMap::new(),
                 grace: DEFAULT_GRACE,
                 messages_max: None,
             },
@@ -109,15 +108,15 @@ impl Client {
 }
 
 impl Work {
-    /// Also works on `queue`, with a handler of its own. All queues share the worker's slots, options and
-    /// middleware, and messages start in the order of their arrival. Naming a queue again replaces its handler.
+    /// Also works on `queue`, with a handler and slots of its own. All queues have the worker's options and
+    /// middleware, and stop together. Naming a queue again replaces its handler.
     ///
     /// ```no_run
     /// # use bbq_client::{Client, Delivery, Error};
     /// # async fn resize(job: Delivery) -> Result<(), Error> { Ok(()) }
     /// # async fn send(job: Delivery) -> Result<(), Error> { Ok(()) }
     /// # async fn example(client: Client) -> Result<(), Error> {
-    /// client.work("pictures", resize).queue("mails", send).concurrency(16).await
+    /// client.work("pictures", resize).queue("mails", send).queue_concurrency("pictures", 2).await
     /// # }
     /// ```
     pub fn queue<F, T, E>(mut self, queue: impl Into<String>, handler: F) -> Self
@@ -132,9 +131,16 @@ impl Work {
         self
     }
 
-    /// The maximum number of handlers that run at once, for all queues together; 8 by default. 0 is treated as 1.
+    /// The maximum number of handlers that run at once, for each queue; 8 by default. 0 is treated as 1.
     pub fn concurrency(mut self, messages: u32) -> Self {
         self.settings.request.concurrency = messages.max(1);
+        self
+    }
+
+    /// Overrides [`concurrency`](Work::concurrency) for one queue. 0 is treated as 1. The worker fails with
+    /// [`Error::InvalidArgument`] if it has no handler for `queue`.
+    pub fn queue_concurrency(mut self, queue: impl Into<String>, messages: u32) -> Self {
+        self.settings.concurrency_by_queue.insert(queue.into(), messages.max(1));
         self
     }
 
@@ -213,17 +219,16 @@ impl Work {
     }
 
     async fn run(self) -> Result<(), Error> {
-        let Self { client, handlers, middleware, mut settings, until, grace_until } = self;
+        let Self { client, handlers, middleware, settings, until, grace_until } = self;
         if client.rpc.channel.is_closed() {
             return Err(Error::closed());
         }
-        let request = &mut settings.request;
-        if let Some(messages_max) = settings.messages_max.and_then(|max| u32::try_from(max).ok()) {
-            request.concurrency = request.concurrency.min(messages_max);
-        }
-        if request.max_in_flight == 0 {
-            request.max_in_flight = request.concurrency.min(u32::try_from(RECEIPTS_MAX).unwrap_or(u32::MAX));
-            request.max_prefetch = PREFETCH_MAX;
+        for queue in settings.concurrency_by_queue.keys() {
+            if !handlers.iter().any(|(name, _)| name == queue) {
+                return Err(Error::InvalidArgument(CallError::local(format!(
+                    "`queue_concurrency` names the queue {queue}, which has no handler; add one with `queue`"
+                ))));
+            }
         }
         let mut stop_requests = until.map_or_else(stop_on_signals, stop_once);
         let stop = client.stop_workers.child_token();

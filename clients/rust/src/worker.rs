@@ -1,11 +1,12 @@
-//! The task of a worker: starts a handler for each message of its queues, in shared slots, and stops in stages.
+//! The task of a worker: starts a handler for each message of its queues, and stops in stages.
 //!
 //! Invariants:
+//! - Each queue has its own slots. All use one session ID, which tells the server that they are one worker.
 //! - A handler owns its slot until it has ended. A cancelled one has ended when its `Delivery` is dropped.
 //! - Every way to stop is the same: drain, wait for the grace period, cancel the rest, and leave.
 //! - No handler's failure can end the worker; the `handler` module settles each message.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::handler::Next;
+use crate::pacing::paced;
+use crate::receipts::RECEIPTS_MAX;
 use crate::retry::random_id;
 use crate::session::{Options, Owner, Session, State, Taken};
 use crate::settlement::{AckHandle, Disposition};
@@ -23,20 +26,39 @@ use crate::{CallError, Client, Delivery, Error, Nack, proto, warnings};
 
 /// How long cancelled handlers get to end before their messages are requeued anyway.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the server is told about a change in the busy slots, at most.
+/// How often the server is told about a rise in the busy slots, at most.
 const SLOTS_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// The most messages that the server may prefetch, unless `max_in_flight` is set.
+const PREFETCH_MAX: u32 = 1000;
 
 pub(crate) struct Settings {
     /// Without a queue and a session.
     pub(crate) request: proto::SubscribeRequest,
+    /// Overrides `request.concurrency`.
+    pub(crate) concurrency_by_queue: BTreeMap<String, u32>,
     pub(crate) grace: Duration,
     /// How many handlers to start before stopping; `None` for no limit.
     pub(crate) messages_max: Option<u64>,
 }
 
+impl Settings {
+    fn request_for(&self, queue: String) -> proto::SubscribeRequest {
+        let mut concurrency =
+            self.concurrency_by_queue.get(&queue).copied().unwrap_or(self.request.concurrency);
+        if let Some(messages_max) = self.messages_max.and_then(|max| u32::try_from(max).ok()) {
+            concurrency = concurrency.min(messages_max);
+        }
+        let mut request = proto::SubscribeRequest { queue, concurrency, ..self.request.clone() };
+        if request.max_in_flight == 0 {
+            request.max_in_flight = concurrency.min(u32::try_from(RECEIPTS_MAX).unwrap_or(u32::MAX));
+            request.max_prefetch = PREFETCH_MAX;
+        }
+        request
+    }
+}
+
 pub(crate) struct Worker {
     queues: Vec<Queue>,
-    concurrency: usize,
     grace: Duration,
     /// How many more handlers to start; `None` for no limit.
     starts_left: Option<u64>,
@@ -45,9 +67,6 @@ pub(crate) struct Worker {
     /// Notified by the sessions.
     changed: Arc<Notify>,
     check_slots_at: Option<Instant>,
-    /// Since when cancelled handlers have held all slots.
-    stuck_since: Option<Instant>,
-    stuck: Option<Error>,
     stop: CancellationToken,
     /// Cancelled when the grace period is over.
     grace_over: CancellationToken,
@@ -58,11 +77,18 @@ struct Queue {
     session: Arc<Session>,
     task: JoinHandle<()>,
     handler: Next,
+    free_slots: u32,
+    /// Since when cancelled handlers have held all slots.
+    stuck_since: Option<Instant>,
+    /// Set once they have done so for the grace period.
+    stuck: Option<Error>,
 }
 
 struct Job {
     queue_index: usize,
     handle: Arc<AckHandle>,
+    /// Whether the session counts it in `busy_slots`.
+    is_reported_busy: bool,
 }
 
 impl Worker {
@@ -70,13 +96,15 @@ impl Worker {
     pub(crate) fn new(
         client: &Client,
         handlers: impl Iterator<Item = (String, Next)>,
-        Settings { request, grace, messages_max }: Settings,
+        mut settings: Settings,
         stop: CancellationToken,
     ) -> Self {
         let changed = Arc::new(Notify::new());
         let leave = CancellationToken::new();
+        settings.request.session = random_id();
         let open = |(queue, handler)| {
-            let request = proto::SubscribeRequest { queue, session: random_id(), ..request.clone() };
+            let request = settings.request_for(queue);
+            let free_slots = request.concurrency;
             let options = Options { request, auto_extend: true };
             let owner = Owner {
                 changed: Arc::clone(&changed),
@@ -85,19 +113,16 @@ impl Worker {
                 settlement_deadline: None,
             };
             let (session, task) = Session::spawn(client, options, owner);
-            Queue { session, task, handler }
+            Queue { session, task, handler, free_slots, stuck_since: None, stuck: None }
         };
         Self {
             queues: handlers.map(open).collect(),
-            concurrency: usize::try_from(request.concurrency).unwrap_or(usize::MAX),
-            grace,
-            starts_left: messages_max,
+            grace: settings.grace,
+            starts_left: settings.messages_max,
             tasks: JoinSet::new(),
             running: HashMap::new(),
             changed,
             check_slots_at: None,
-            stuck_since: None,
-            stuck: None,
             stop,
             grace_over: CancellationToken::new(),
             leave,
@@ -112,28 +137,29 @@ impl Worker {
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
-            () = self.work_until(|worker| worker.stuck.is_some() || is_finished(worker)) => {}
+            () = self.work_until(|worker| worker.stuck().is_some() || is_finished(worker)) => {}
         }
 
         self.drain();
-        // Stuck handlers have had their grace period.
-        if self.stuck.is_none() {
-            let _ = interrupt.run_until_cancelled(timeout(self.grace, self.work_until(Self::is_idle))).await;
-        }
+        let _ = interrupt.run_until_cancelled(timeout(self.grace, self.work_until(Self::is_idle))).await;
 
         self.grace_over.cancel();
         for job in self.running.values() {
             job.handle.lost.cancel();
         }
         if timeout(CLEANUP_TIMEOUT, self.work_until(|worker| worker.running.is_empty())).await.is_err() {
-            let running = self.describe_running();
+            let running = describe(self.running.values());
             warnings::warn(&format!("the worker has stopped, but the handlers of {running} still run"));
         }
 
         self.leave.cancel();
         join_all(self.queues.iter_mut().map(|queue| &mut queue.task)).await;
         let failure = self.queues.iter().find_map(|queue| queue.session.read(|state| state.error().cloned()));
-        self.stuck.or(failure).map_or(Ok(()), Err)
+        self.stuck().cloned().or(failure).map_or(Ok(()), Err)
+    }
+
+    fn stuck(&self) -> Option<&Error> {
+        self.queues.iter().find_map(|queue| queue.stuck.as_ref())
     }
 
     fn drain(&self) {
@@ -142,15 +168,18 @@ impl Worker {
         }
     }
 
-    /// Whether leaving would lose no result.
+    /// Whether leaving would lose no result. Stuck handlers have had their grace period.
     fn is_idle(&self) -> bool {
-        self.running.is_empty() && !self.queues.iter().any(|it| it.session.read(State::has_pending_results))
+        self.running.values().all(|job| self.queues[job.queue_index].stuck.is_some())
+            && !self.queues.iter().any(|it| it.session.read(State::has_pending_results))
     }
 
     /// Starts handlers and frees their slots until `is_done`. Cancel safe.
     async fn work_until(&mut self, is_done: impl Fn(&Self) -> bool) {
         loop {
-            while self.start_next() {}
+            for queue_index in 0..self.queues.len() {
+                while self.start_next(queue_index) {}
+            }
             if is_done(self) {
                 return;
             }
@@ -170,10 +199,9 @@ impl Worker {
                     for ended in std::iter::once(ended).chain(others) {
                         let id = ended.map_or_else(|error| error.id(), |(id, ())| id);
                         if let Some(job) = self.running.remove(&id) {
-                            job.handle.release();
+                            self.queues[job.queue_index].free_slot(&job);
                         }
                     }
-                    self.stuck_since = None;
                 }
                 () = self.changed.notified() => {}
                 () = sleep_until(self.check_slots_at.unwrap_or(now)), if self.check_slots_at.is_some() => {}
@@ -181,68 +209,83 @@ impl Worker {
         }
     }
 
-    /// Starts the oldest message that may start, if a slot is free. Returns whether it did.
-    fn start_next(&mut self) -> bool {
-        if self.running.len() >= self.concurrency {
+    /// Starts a queue's oldest message, if it may start and a slot is free. Returns whether it did.
+    fn start_next(&mut self, queue_index: usize) -> bool {
+        let queue = &mut self.queues[queue_index];
+        if queue.free_slots == 0 {
             return false;
         }
-        let now = Instant::now();
-        let arrivals =
-            self.queues.iter().enumerate().filter_map(|(index, queue)| {
-                Some((queue.session.read(|state| state.next_arrival(now))?, index))
-            });
-        let Some((_, queue_index)) = arrivals.min() else { return false };
-        let queue = &self.queues[queue_index];
-        // The session may have returned the message meanwhile, and then another queue's is next.
-        let Some(taken) = queue.session.take() else { return true };
+        let Some(taken) = queue.session.take() else { return false };
+        queue.free_slots -= 1;
         self.starts_left = self.starts_left.map(|left| left.saturating_sub(1));
         if self.starts_left == Some(0) {
             self.drain();
         }
         let handle = Arc::clone(taken.delivery.handle());
+        let handler = &self.queues[queue_index].handler;
         let task = match taken.ack {
-            None => self.tasks.spawn(run_handler(&queue.handler, taken.delivery, &self.grace_over)),
-            Some(_) => self.tasks.spawn(run_after_ack(queue.handler.clone(), taken, self.grace_over.clone())),
+            None => self.tasks.spawn(paced(run_handler(handler, taken.delivery, &self.grace_over))),
+            Some(_) => {
+                self.tasks.spawn(paced(run_after_ack(handler.clone(), taken, self.grace_over.clone())))
+            }
         };
-        self.running.insert(task.id(), Job { queue_index, handle });
+        self.running.insert(task.id(), Job { queue_index, handle, is_reported_busy: false });
         true
     }
 
-    /// Tells each session how many slots are taken by work that it has no lease for, and notices if all are.
+    /// Tells each session how many of its handlers have no lease, and notices if a queue is stuck.
     fn check_slots(&mut self, now: Instant) {
         self.check_slots_at = None;
-        for (index, queue) in self.queues.iter().enumerate() {
+        for (index, queue) in self.queues.iter_mut().enumerate() {
             queue.session.update(|state| {
-                let is_held = |job: &Job| job.queue_index == index && state.holds(&job.handle.receipt);
-                let busy = self.running.values().filter(|job| !is_held(job)).count();
-                state.set_busy_slots(u32::try_from(busy).unwrap_or(u32::MAX));
+                let mut busy_slots = 0;
+                for job in self.running.values_mut().filter(|job| job.queue_index == index) {
+                    job.is_reported_busy = !state.holds(&job.handle.receipt);
+                    busy_slots += u32::from(job.is_reported_busy);
+                }
+                state.set_busy_slots(busy_slots);
             });
-        }
-        // A handler that ignores a cancel request still has its lease, and may finish its work.
-        let may_finish = |Job { queue_index, handle }: &Job| {
-            handle.is_cancel_requested()
-                && self.queues[*queue_index].session.read(|state| state.holds(&handle.receipt))
-        };
-        let cancelled =
-            self.running.values().filter(|job| job.handle.lost.is_cancelled() && !may_finish(job)).count();
-        // Even without a grace period, a handler gets time to clean up.
-        if cancelled >= self.concurrency
-            && now >= *self.stuck_since.get_or_insert(now) + self.grace.max(CLEANUP_TIMEOUT)
-            && !self.stop.is_cancelled()
-        {
-            self.stuck = Some(Error::Aborted(CallError::local(format!(
-                "all slots are held by cancelled handlers that do not end: {}; make them watch \
-                 `Delivery::lost`, and restart the process",
-                self.describe_running()
-            ))));
+            let jobs = self.running.values().filter(|job| job.queue_index == index);
+            // Even without a grace period, a handler gets time to clean up.
+            if queue.free_slots == 0
+                && jobs.clone().all(Job::is_abandoned)
+                && now >= *queue.stuck_since.get_or_insert(now) + self.grace.max(CLEANUP_TIMEOUT)
+                && !self.stop.is_cancelled()
+            {
+                queue.stuck = Some(Error::Aborted(CallError::local(format!(
+                    "all slots of a queue are held by cancelled handlers that do not end: {}; make them \
+                     watch `Delivery::lost`, and restart the process",
+                    describe(jobs)
+                ))));
+            }
         }
     }
+}
 
-    fn describe_running(&self) -> String {
-        let describe =
-            |Job { handle, .. }: &Job| format!("message {} of {}", handle.sequence, handle.source.queue());
-        self.running.values().map(describe).collect::<Vec<_>>().join(", ")
+impl Queue {
+    fn free_slot(&mut self, job: &Job) {
+        job.handle.release();
+        self.free_slots += 1;
+        self.stuck_since = None;
+        // The server sends nothing for this slot until it knows.
+        if job.is_reported_busy {
+            self.session.update(State::free_busy_slot);
+        }
     }
+}
+
+impl Job {
+    /// Whether the handler was cancelled, and its result no longer counts.
+    fn is_abandoned(&self) -> bool {
+        // A handler that ignores a cancel request still has its lease, and may finish its work.
+        let may_finish = self.handle.is_cancel_requested() && !self.is_reported_busy;
+        self.handle.lost.is_cancelled() && !may_finish
+    }
+}
+
+fn describe<'a>(jobs: impl Iterator<Item = &'a Job>) -> String {
+    let name = |Job { handle, .. }: &Job| format!("message {} of {}", handle.sequence, handle.source.queue());
+    jobs.map(name).collect::<Vec<_>>().join(", ")
 }
 
 /// Starts the handler. The future ends when its slot is free again.

@@ -202,7 +202,7 @@ export class Client implements AsyncDisposable {
   work(queue: string, handler: Handler, options?: WorkOptions): Promise<void>;
   /**
    * Works on several queues, each with its own handler: `work({ mails: sendMail, reports: buildReport })`.
-   * They share the `concurrency`. If one subscription fails for good, the worker stops and throws that error.
+   * Each has its own slots. If one subscription fails for good, the worker stops and throws that error.
    */
   work(handlers: Record<string, Handler>, options?: WorkOptions): Promise<void>;
   async work(first: string | Record<string, Handler>, ...rest: unknown[]): Promise<void> {

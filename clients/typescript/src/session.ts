@@ -6,7 +6,6 @@
 // - A message starts only while the last renewal is known to be in effect.
 // - Only the server ends a lease. Nothing is cancelled because the server is out of reach.
 
-import { randomBytes } from "node:crypto";
 import { hostname } from "node:os";
 import { basename } from "node:path";
 
@@ -28,6 +27,8 @@ import { type Shape, truncate } from "./validation.js";
 
 const { method } = QueueService;
 
+/** The default of `maxInFlight`. The server's own is one message at a time. */
+const IN_FLIGHT_DEFAULT = 100;
 /** How long the server may take to answer a heartbeat, or to send the first response of a stream. */
 const ANSWER_TIMEOUT_MS = 10_000;
 /** The settlements of one heartbeat. They keep it below 1 MiB, which is nginx's default limit. */
@@ -82,16 +83,11 @@ export interface Owner {
   readonly changed: Condition;
   /** How many messages the server may send beyond `maxInFlight`. */
   readonly maxPrefetch: number;
-  /** The slots that are taken by work that `session` has no lease for. */
-  busySlots(session: Session): number;
+  /** The same for all queues of a worker, so that the server sees its crash as one event. */
+  readonly sessionId: string;
+  /** The number of this queue's running handlers that hold no lease. */
+  busySlots(): number;
 }
-
-/** A message that has not started. `arrival` orders the messages of all sessions. */
-interface Waiting {
-  delivery: Delivery;
-  arrival: number;
-}
-let arrivals = 0;
 
 /** An ack, or a nack, that the server has not answered yet. */
 interface Settlement {
@@ -114,14 +110,14 @@ class Stream {
 export class Session implements Settler {
   /** The error that has ended the stream or the heartbeats for good. The owner then stops the session. */
   error: BbqError | undefined;
-  readonly #id = randomBytes(16).toString("hex");
   #state = WorkerState.WORKING;
   /** Aborts when the session has ended. */
   readonly #ended = new AbortController();
   #stream: Stream | undefined;
   #hasOpened = false;
 
-  #waiting: Waiting[] = [];
+  /** The messages that have not started. */
+  #waiting: Delivery[] = [];
   /** The messages that have started and have no ack or nack, by receipt. */
   readonly #started = new Map<string, Delivery>();
   readonly #pending = new Map<string, Settlement>();
@@ -149,16 +145,15 @@ export class Session implements Settler {
     process.nextTick(() => void this.#readStreams());
   }
 
-  /** The `arrival` of the message that `take` would return. Infinity if none may start now. */
-  get nextArrival(): number {
-    const [first] = this.#waiting;
-    return first !== undefined && now() < this.#validUntil ? first.arrival : Infinity;
+  /** Whether `take` has a message. */
+  get canStart(): boolean {
+    return this.#waiting.length > 0 && now() < this.#validUntil;
   }
 
   /** Starts the oldest waiting message, if it may start. The owner must settle or `release` it. */
   take(): Delivery | undefined {
-    if (this.nextArrival === Infinity) return undefined;
-    const { delivery } = this.#waiting.shift()!;
+    if (!this.canStart) return undefined;
+    const delivery = this.#waiting.shift()!;
     this.#started.set(delivery.receipt, delivery);
     return delivery;
   }
@@ -200,7 +195,12 @@ export class Session implements Settler {
 
   /** Sends a heartbeat if the owner's busy slots have changed since the last one. */
   reportBusySlots(): void {
-    if (this.owner.busySlots(this) !== this.#reportedBusySlots) this.#requestHeartbeat();
+    if (this.owner.busySlots() !== this.#reportedBusySlots) this.#requestHeartbeat();
+  }
+
+  /** Called when a handler has returned. The server sends nothing for a slot that it believes to be busy. */
+  reportFreedSlot(): void {
+    if (this.#reportedBusySlots > 0) this.reportBusySlots();
   }
 
   /** Takes no more messages, and returns the waiting ones. The started ones keep their leases. */
@@ -309,14 +309,15 @@ export class Session implements Settler {
 
   #subscribeRequest() {
     const { options } = this;
+    const { maxInFlight = 0 } = options;
     return {
       queue: this.queue,
-      session: this.#id,
+      session: this.owner.sessionId,
       status: this.#status(this.#state),
       receipts: [...this.#started.keys(), ...this.#pending.keys()].slice(0, RECEIPTS_MAX),
       concurrency: options.concurrency ?? 1,
       consumerName: options.consumerName ?? defaultConsumerName(),
-      maxInFlight: options.maxInFlight ?? 0,
+      maxInFlight: maxInFlight === 0 ? IN_FLIGHT_DEFAULT : maxInFlight,
       maxInFlightBytes: byteLimit(options.maxInFlightBytes),
       maxPrefetch: this.owner.maxPrefetch,
       ...wireLease(options.leaseDurationMs),
@@ -324,8 +325,7 @@ export class Session implements Settler {
   }
 
   #receive({ deliveries, lost, recall, cancelled }: SubscribeResponse): void {
-    for (const wire of deliveries)
-      this.#waiting.push({ delivery: new Delivery(wire, this), arrival: arrivals++ });
+    for (const wire of deliveries) this.#waiting.push(new Delivery(wire, this));
     for (const failure of failures(lost)) {
       const isRenewed = this.options.autoExtend !== false || !this.#started.has(failure.receipt);
       if (failure.reason === "EXPIRED" && isRenewed) {
@@ -360,13 +360,13 @@ export class Session implements Settler {
 
   /** Returns whether the message was waiting. */
   #removeWaiting(receipt: string): boolean {
-    const index = this.#waiting.findIndex(({ delivery }) => delivery.receipt === receipt);
+    const index = this.#waiting.findIndex((delivery) => delivery.receipt === receipt);
     if (index >= 0) this.#waiting.splice(index, 1);
     return index >= 0;
   }
 
   #returnWaiting(): void {
-    for (const { delivery } of this.#waiting.splice(0)) this.#returnUnstarted(delivery.receipt);
+    for (const delivery of this.#waiting.splice(0)) this.#returnUnstarted(delivery.receipt);
   }
 
   #returnUnstarted(receipt: string): void {
@@ -417,7 +417,7 @@ export class Session implements Settler {
     const stream = this.#stream?.openedAt === undefined ? undefined : this.#stream;
     const request = {
       queue: this.queue,
-      session: this.#id,
+      session: this.owner.sessionId,
       number: ++this.#heartbeatNumber,
       status: this.#status(state),
       lastResponse: stream?.lastResponse ?? 0n,
@@ -486,12 +486,12 @@ export class Session implements Settler {
   }
 
   #status(state: WorkerState) {
-    this.#reportedBusySlots = this.owner.busySlots(this);
+    this.#reportedBusySlots = this.owner.busySlots();
     return { state, busySlots: this.#reportedBusySlots };
   }
 
   #renewal() {
-    const waiting = this.#waiting.map(({ delivery }) => delivery.receipt);
+    const waiting = this.#waiting.map((delivery) => delivery.receipt);
     const started = this.options.autoExtend === false ? [] : this.#started.keys();
     return { receipts: [...started, ...waiting], ...wireLease(this.options.leaseDurationMs) };
   }

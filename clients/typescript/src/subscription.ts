@@ -2,7 +2,10 @@
 //
 // Invariant: only closing gives up the leases, never a lost connection.
 
+import { randomUUID } from "node:crypto";
+
 import type { Delivery } from "./delivery.js";
+import { isTurnOver, nextTurn } from "./pacing.js";
 import { Session, SUBSCRIBE_OPTIONS, type SubscribeOptions } from "./session.js";
 import type { QueueStub } from "./stub.js";
 import { Condition } from "./time.js";
@@ -34,7 +37,7 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
     private readonly open: Set<Subscription>,
   ) {
     checkShape("the subscribe options", options, SUBSCRIBE_OPTIONS);
-    const owner = { changed: this.#changed, maxPrefetch: 0, busySlots: () => 0 };
+    const owner = { changed: this.#changed, maxPrefetch: 0, sessionId: randomUUID(), busySlots: () => 0 };
     this.#session = new Session(stub, queue, options, owner);
     open.add(this);
     this.#signal = options.signal;
@@ -50,13 +53,14 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
   async next(): Promise<IteratorResult<Delivery>> {
     const session = this.#session;
     while (!this.#isClosed) {
+      while (isTurnOver()) await nextTurn();
       const taken = session.take();
       const delivery = taken?.needsAckFirst ? await taken.ackBeforeStart() : taken;
       if (delivery !== undefined) {
         recordReceive(delivery);
         return { done: false, value: delivery };
       }
-      await this.#changed.until(() => this.#isClosed || session.nextArrival < Infinity);
+      await this.#changed.until(() => this.#isClosed || session.canStart);
     }
     if (session.error !== undefined) throw session.error;
     return { done: true, value: undefined };

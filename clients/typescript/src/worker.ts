@@ -1,24 +1,25 @@
-// Workers: call a handler for each message of one or more queues, with shared slots and graceful shutdown.
+// Workers: call a handler for each message of one or more queues, and shut down gracefully.
 //
 // Invariants:
-// - A handler owns its slot until it returns, even if it was cancelled.
+// - Each queue has its own slots. A handler owns its slot until it returns, even if it was cancelled.
 // - A message is acked only after its handler, and the work that the handler returned, has finished.
 // - The worker does not settle the message of a cancelled handler, which may have returned unfinished.
 // - Every handler failure and every cancellation is reported to `onError`.
 // - CancelMessage is only a request: the handler's outcome still settles, and its error is no failure.
 
-import { setImmediate as nextTurn } from "node:timers/promises";
+import { randomUUID } from "node:crypto";
 
 import type { Delivery } from "./delivery.js";
 import { BbqError, invalidArgument } from "./error.js";
 import { forgetAtExit, reportAtExit, type Unfinished } from "./exit.js";
 import { nackFor, stackTrace } from "./failure.js";
 import { type Handler, type Middleware, type Run, withMiddleware } from "./handlers.js";
-import { type Owner, Session, SUBSCRIBE_OPTIONS, type SubscribeOptions } from "./session.js";
+import { isTurnOver, nextTurn } from "./pacing.js";
+import { Session, SUBSCRIBE_OPTIONS, type SubscribeOptions } from "./session.js";
 import type { Nack, QueueStub } from "./stub.js";
 import { after, Condition, now } from "./time.js";
 import { process as processing } from "./tracing.js";
-import { checkShape, isRecord, type Shape } from "./validation.js";
+import { checkShape, isRecord, type Shape, typeName } from "./validation.js";
 
 const CONCURRENCY = 8;
 const GRACE_MS = 25_000;
@@ -27,18 +28,21 @@ const CLEANUP_TIMEOUT_MS = 2_000;
 const IN_FLIGHT_MAX = 10_000;
 /** How many messages the server may send beyond `maxInFlight`. It chooses the number. */
 const PREFETCH_MAX = 1_000;
-/** How often the server is told about a change in the busy slots, at most. */
+/** How often the server is told about a rise in the busy slots, at most. */
 const SLOTS_CHECK_MS = 50;
-/** How long the worker starts handlers without giving the event loop a turn. */
-const TURN_MAX_MS = 10;
+/** How many microtasks a handler gets before the next one starts. */
+const HEAD_START = 8;
 const GRACE_OVER = "the worker is stopping, and its grace period has ended";
 
 type OnError = (error: unknown, job: Delivery) => void;
 
 /** Options of `Client.work`. */
-export interface WorkOptions extends Omit<SubscribeOptions, "signal" | "autoExtend"> {
-  /** How many handlers run at once, for all queues together. Default: 8. */
-  concurrency?: number;
+export interface WorkOptions extends Omit<SubscribeOptions, "signal" | "autoExtend" | "concurrency"> {
+  /**
+   * How many handlers of each queue run at once. Default: 8. An object such as `{ reports: 2 }` sets the
+   * number for the queues that it names.
+   */
+  concurrency?: number | Record<string, number>;
   /**
    * A hard limit on each queue's unsettled messages, including buffered ones: 1 to 10,000. Default:
    * `concurrency`, plus up to 1,000 that the server prefetches while jobs are fast.
@@ -48,7 +52,7 @@ export interface WorkOptions extends Omit<SubscribeOptions, "signal" | "autoExte
   signal?: AbortSignal;
   /**
    * How long running handlers may take after the worker is stopped. Default: 25 s. The worker also fails if
-   * cancelled handlers hold all of its slots for this long.
+   * cancelled handlers hold all slots of a queue for this long.
    */
   graceMs?: number;
   /** Receives handler errors, lost leases and failed settlements. Default: they go to standard error. */
@@ -59,139 +63,146 @@ export interface WorkOptions extends Omit<SubscribeOptions, "signal" | "autoExte
 
 const OPTIONS: Shape<WorkOptions> = {
   ...SUBSCRIBE_OPTIONS,
+  concurrency: "checked by the caller",
   graceMs: "a number",
   onError: "a function",
   middleware: "an array",
 };
 
-export class Worker implements Owner, Unfinished {
+/** One queue of a worker, with its slots. */
+interface Queue {
+  readonly session: Session;
+  readonly run: Run;
+  readonly concurrency: number;
+  readonly running: Set<Delivery>;
+  stopStuckTimer?: (() => void) | undefined;
+  /** Set once cancelled handlers have held all slots for the grace period. */
+  stuck?: BbqError;
+}
+
+export class Worker implements Unfinished {
   /** Settles when the worker has stopped. Rejects with the error that stopped it, if any. */
   readonly finished: Promise<void>;
-  readonly changed = new Condition();
-  readonly maxPrefetch: number;
-  readonly #concurrency: number;
+  readonly #changed = new Condition();
   readonly #graceMs: number;
   readonly #onError: OnError;
-  readonly #queues: { session: Session; run: Run }[];
-  readonly #running = new Set<Delivery>();
+  readonly #queues: Queue[];
   #isStopping = false;
   #isGraceOver = false;
-  /** Set once cancelled handlers have held all slots for the grace period. */
-  #stuck: BbqError | undefined;
   #stopSlotsTimer: (() => void) | undefined;
-  #stopStuckTimer: (() => void) | undefined;
 
   /** Starts to work. Throws INVALID_ARGUMENT for an unusable handler or option. */
   constructor(stub: QueueStub, handlers: Record<string, Handler>, options: WorkOptions) {
     checkShape("the worker options", options, OPTIONS);
     const { signal, graceMs = GRACE_MS, onError = logFailure, middleware, ...rest } = options;
-    const { concurrency = CONCURRENCY, maxInFlight = Math.min(concurrency, IN_FLIGHT_MAX) } = options;
-    if (!Number.isInteger(concurrency) || concurrency < 1)
-      throw invalidArgument(`concurrency is ${concurrency}; it must be 1 or more`);
     if (!isRecord(handlers) || Object.keys(handlers).length === 0)
       throw invalidArgument("pass a queue and a handler, or an object with a handler for each queue");
-    const runs = Object.entries(handlers).map(([queue, one]) => ({
-      queue,
-      run: withMiddleware(one, middleware),
+    for (const name of isRecord(options.concurrency) ? Object.keys(options.concurrency) : [])
+      if (!Object.hasOwn(handlers, name))
+        throw invalidArgument(`concurrency names the queue ${name}, which has no handler`);
+    // All arguments are checked before the first session opens.
+    const checked = Object.entries(handlers).map(([name, handler]) => ({
+      name,
+      run: withMiddleware(handler, middleware),
+      concurrency: concurrencyOf(name, options),
     }));
-    this.maxPrefetch = options.maxInFlight === undefined ? PREFETCH_MAX : 0;
-    this.#concurrency = concurrency;
     this.#graceMs = graceMs;
     this.#onError = onError;
-    const subscribe = (queue: string) =>
-      new Session(stub, queue, { ...rest, concurrency, maxInFlight }, this);
-    this.#queues = runs.map(({ queue, run }) => ({ session: subscribe(queue), run }));
+    const maxPrefetch = options.maxInFlight === undefined ? PREFETCH_MAX : 0;
+    const sessionId = randomUUID();
+    this.#queues = checked.map(({ name, run, concurrency }) => {
+      const { maxInFlight = Math.min(concurrency, IN_FLIGHT_MAX) } = options;
+      const running = new Set<Delivery>();
+      const busySlots = (): number => [...running].filter((job) => !session.holds(job)).length;
+      const owner = { changed: this.#changed, maxPrefetch, sessionId, busySlots };
+      const session = new Session(stub, name, { ...rest, concurrency, maxInFlight }, owner);
+      return { session, run, concurrency, running };
+    });
     this.finished = this.#work(signal);
   }
 
   /** Starts to stop, and returns `finished`. */
   stop(): Promise<void> {
     this.#isStopping = true;
-    this.changed.notify();
+    this.#changed.notify();
     return this.finished;
   }
 
-  busySlots(session: Session): number {
-    let busy = 0;
-    for (const job of this.#running) if (job.queue !== session.queue || !session.holds(job)) busy += 1;
-    return busy;
+  get #running(): Delivery[] {
+    return this.#queues.flatMap(({ running }) => [...running]);
   }
 
   describeLoss(): string | undefined {
     const queues = this.#queues.map(({ session }) => session.queue).join(", ");
-    return this.#running.size > 0 ? `${this.#running.size} handlers of ${queues} are running` : undefined;
+    return this.#running.length > 0 ? `${this.#running.length} handlers of ${queues} are running` : undefined;
   }
 
   async #work(signal: AbortSignal | undefined): Promise<void> {
     const sessions = this.#queues.map(({ session }) => session);
-    const failure = () => this.#stuck ?? sessions.find(({ error }) => error !== undefined)?.error;
+    const hasFailed = ({ stuck, session }: Queue) => stuck !== undefined || session.error !== undefined;
     const stopListening = onStop(signal, () => void this.stop());
     reportAtExit(this);
     void this.#startHandlers();
-    await this.changed.until(() => this.#isStopping || failure() !== undefined);
+    await this.#changed.until(() => this.#isStopping || this.#queues.some(hasFailed));
     this.#isStopping = true;
 
     for (const session of sessions) session.drain();
-    const isIdle = (session: Session) => session.isDrained;
-    // Stuck handlers have had their grace period.
-    const graceMs = this.#stuck === undefined ? this.#graceMs : 0;
-    await this.changed.until(() => this.#running.size === 0 && sessions.every(isIdle), graceMs);
+    await this.#changed.until(() => this.#queues.every(isDrained), this.#graceMs);
 
     this.#isGraceOver = true;
     const reason = new BbqError("CANCELLED", GRACE_OVER);
     for (const job of this.#running) job.cancel(reason);
-    if (!(await this.changed.until(() => this.#running.size === 0, CLEANUP_TIMEOUT_MS)))
-      console.error(`bbq: the worker has stopped, but the handlers of ${this.#describeRunning()} still run`);
+    if (!(await this.#changed.until(() => this.#running.length === 0, CLEANUP_TIMEOUT_MS)))
+      console.error(`bbq: the worker has stopped, but the handlers of ${describe(this.#running)} still run`);
 
     await Promise.all(sessions.map((session) => session.leave()));
     this.#stopSlotsTimer?.();
-    this.#stopStuckTimer?.();
-    this.changed.notify();
+    for (const queue of this.#queues) queue.stopStuckTimer?.();
+    this.#changed.notify();
     stopListening();
     forgetAtExit(this);
-    const error = failure();
-    if (error !== undefined) throw error;
+    const failed = this.#queues.find(hasFailed);
+    if (failed !== undefined) throw failed.stuck ?? failed.session.error;
   }
 
   /** One loop starts all handlers, so that none inherits the async context of another. */
   async #startHandlers(): Promise<void> {
-    let turnAt = now();
     while (!this.#isGraceOver) {
-      const queue = this.#nextQueue();
-      const job = queue?.session.take();
-      if (queue !== undefined && job !== undefined) void this.#handle(queue.session, queue.run, job);
-      else await this.changed.until(() => this.#isGraceOver || this.#nextQueue() !== undefined);
-      // Handlers that never wait for I/O would otherwise hold up heartbeats, recalls and signals.
-      if (now() - turnAt < TURN_MAX_MS) continue;
-      await nextTurn();
-      turnAt = now();
+      let hasStarted = false;
+      for (const queue of this.#queues) {
+        if (queue.running.size >= queue.concurrency) continue;
+        while (isTurnOver()) await nextTurn();
+        const job = queue.session.take();
+        if (job === undefined) continue;
+        hasStarted = true;
+        void this.#handle(queue, job);
+        // A handler that blocks after awaiting a cached value must do so before the turn is checked again.
+        for (let count = 0; count < HEAD_START && queue.running.size > 0; count += 1) await undefined;
+      }
+      if (!hasStarted) await this.#changed.until(() => this.#isGraceOver || this.#queues.some(canStart));
     }
   }
 
-  /** The queue with the oldest message that may start, if a slot is free. */
-  #nextQueue(): { session: Session; run: Run } | undefined {
-    if (this.#running.size >= this.#concurrency) return undefined;
-    const oldest = this.#queues.reduce((a, b) => (b.session.nextArrival < a.session.nextArrival ? b : a));
-    return oldest.session.nextArrival < Infinity ? oldest : undefined;
-  }
-
-  async #handle(session: Session, run: Run, job: Delivery): Promise<void> {
-    this.#running.add(job);
+  async #handle(queue: Queue, job: Delivery): Promise<void> {
+    const { session, run, running } = queue;
+    running.add(job);
     this.#watchSlots();
     if (job.needsAckFirst) {
       const acked = await job.ackBeforeStart();
+      while (isTurnOver()) await nextTurn();
       if (acked !== undefined && !this.#isGraceOver) {
-        this.#running.delete(job);
-        return this.#handle(session, run, acked);
+        running.delete(job);
+        return this.#handle(queue, acked);
       }
       if (acked !== undefined)
         reportSafely(this.#onError, new BbqError("CANCELLED", `it is lost unstarted: ${GRACE_OVER}`), acked);
     } else await runJob(run, job, this.#onError);
-    this.#running.delete(job);
-    this.#stopStuckTimer?.();
-    this.#stopStuckTimer = undefined;
+    running.delete(job);
+    queue.stopStuckTimer?.();
+    queue.stopStuckTimer = undefined;
     this.#watchSlots();
     session.release(job);
+    session.reportFreedSlot();
   }
 
   /** Checks the slots every 50 ms while handlers run, and once more after the last has returned. */
@@ -199,30 +210,48 @@ export class Worker implements Owner, Unfinished {
     if (this.#stopSlotsTimer !== undefined || this.#isGraceOver) return;
     this.#stopSlotsTimer = after(SLOTS_CHECK_MS, () => {
       this.#stopSlotsTimer = undefined;
-      for (const { session } of this.#queues) session.reportBusySlots();
-      const cancelled = [...this.#running].filter((job) => job.cancelled !== undefined);
-      if (cancelled.length >= this.#concurrency)
-        this.#stopStuckTimer ??= after(Math.max(this.#graceMs, CLEANUP_TIMEOUT_MS), () =>
-          this.#failAsStuck(),
-        );
-      if (this.#running.size > 0) this.#watchSlots();
+      for (const queue of this.#queues) {
+        queue.session.reportBusySlots();
+        const cancelled = [...queue.running].filter((job) => job.cancelled !== undefined);
+        if (cancelled.length >= queue.concurrency)
+          queue.stopStuckTimer ??= after(Math.max(this.#graceMs, CLEANUP_TIMEOUT_MS), () =>
+            this.#failAsStuck(queue),
+          );
+      }
+      if (this.#running.length > 0) this.#watchSlots();
     });
   }
 
-  #failAsStuck(): void {
+  #failAsStuck(queue: Queue): void {
     // Stopping cancels handlers too. That must neither fail a clean stop nor hide the error that caused it.
     if (this.#isStopping) return;
-    const problem = `all slots are held by cancelled handlers that do not return: ${this.#describeRunning()}`;
-    this.#stuck = new BbqError(
+    const problem = "all slots of a queue are held by cancelled handlers that do not return";
+    queue.stuck = new BbqError(
       "ABORTED",
-      `${problem}; make them observe \`job.signal\`, and restart the process`,
+      `${problem}: ${describe(queue.running)}; make them observe \`job.signal\`, and restart the process`,
     );
-    this.changed.notify();
+    this.#changed.notify();
   }
+}
 
-  #describeRunning(): string {
-    return [...this.#running].map(({ sequence, queue }) => `message ${sequence} of ${queue}`).join(", ");
-  }
+function concurrencyOf(queue: string, { concurrency }: WorkOptions): number {
+  const given = isRecord(concurrency) ? new Map(Object.entries(concurrency)).get(queue) : concurrency;
+  if (given === undefined) return CONCURRENCY;
+  if (Number.isInteger(given) && given >= 1) return given;
+  throw invalidArgument(`the concurrency of ${queue} must be an integer, 1 or more, got ${typeName(given)}`);
+}
+
+function canStart({ session, running, concurrency }: Queue): boolean {
+  return running.size < concurrency && session.canStart;
+}
+
+/** Whether leaving would lose no result. Stuck handlers have had their grace period. */
+function isDrained({ session, running, stuck }: Queue): boolean {
+  return (running.size === 0 || stuck !== undefined) && session.isDrained;
+}
+
+function describe(jobs: Iterable<Delivery>): string {
+  return [...jobs].map(({ sequence, queue }) => `message ${sequence} of ${queue}`).join(", ");
 }
 
 /** Runs a handler on one delivery, and starts its settlement. Never rejects. */

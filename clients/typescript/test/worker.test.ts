@@ -104,22 +104,26 @@ test("an async `onError` that rejects is logged and does not end the process", T
   await logged.opened;
 });
 
-test("several queues share the slots, and a deleted one ends the worker", TIMEOUT, async (context) => {
-  const { client, queue } = await setUp(context);
+test("each queue has its own slots, and a deleted one ends the worker", TIMEOUT, async (context) => {
+  const { proxy, client, queue } = await setUp(context);
   const other = await createQueue();
   for (const name of [queue, other]) await client.publishAll(name, new Array(20).fill(name));
-  const full = gate();
-  let [running, most] = [0, 0];
+  const finish = gate();
+  let started = 0;
   const handlerOf = (name: string) => async (job: Delivery) => {
     assert.equal(job.text(), name);
-    most = Math.max(most, ++running);
-    if (running === 3) full.open();
-    await full.opened.then(() => turn());
-    running -= 1;
+    started += 1;
+    await finish.opened;
   };
-  const done = client.work({ [queue]: handlerOf(queue), [other]: handlerOf(other) }, { concurrency: 3 });
+  const handlers = { [queue]: handlerOf(queue), [other]: handlerOf(other) };
+  await assert.rejects(client.work(handlers, { concurrency: { typo: 3 } }), /typo, which has no handler/);
+  const done = client.work(handlers, { concurrency: { [queue]: 3 } });
+  await until(() => started === 11);
+  await untilCounts(queue, { ready: 17, leased: 3 });
+  await untilCounts(other, { ready: 12, leased: 8 });
+  assert.equal(new Set(proxy.requests(QueueService.method.heartbeat).map(({ session }) => session)).size, 1);
+  finish.open();
   for (const name of [queue, other]) await untilCounts(name, EMPTY);
-  assert.equal(most, 3);
   const failed = assert.rejects(done, { reason: "QUEUE_NOT_FOUND", message: new RegExp(other) });
   await server.client.admin.deleteQueue({ name: other });
   await failed;
@@ -151,7 +155,7 @@ test("cancelled handlers keep their slots, and end the worker if they hold all",
   let started = 0;
   const options = { concurrency: 2, graceMs: 0, settings: { processingTimeoutMs: 1_000 } };
   const { done, reported } = await working(context, [..."abcdef"], () => (started++, forever()), options);
-  await assert.rejects(done, /all slots are held .*: message 1 of \S+, message 2 of/);
+  await assert.rejects(done, /all slots of a queue are held .*: message 1 of \S+, message 2 of/);
   assert.equal(started, 2);
   assert.match(reported[0]!, /the lease was lost: the queue's processing timeout has passed/);
 });
@@ -164,6 +168,34 @@ test("handlers that never wait for I/O do not starve the heartbeats", TIMEOUT, a
   await client.publishAll(queue, new Array(50).fill("x"));
   await untilCounts(queue, EMPTY);
   assert(proxy.requests(QueueService.method.heartbeat).every(({ acks }) => acks.length < 50));
+});
+
+/** A job that blocks the event loop. `fired` has, for each call, how many earlier calls' timers had fired. */
+function blocker() {
+  const fired: number[] = [];
+  let count = 0;
+  const block = () => {
+    fired.push(count);
+    setTimeout(() => (count += 1));
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 20);
+  };
+  return { fired, block };
+}
+
+test("the event loop runs between handlers that block after an await", TIMEOUT, async (context) => {
+  const { fired, block } = blocker();
+  await working(context, [..."abcd"], () => Promise.resolve().then(block));
+  await until(() => fired.length === 4);
+  assert.deepEqual(fired, [0, 1, 2, 3]);
+});
+
+test("the event loop runs between the blocking iterations of a subscription", TIMEOUT, async (context) => {
+  const { fired, block } = blocker();
+  const { client, queue } = await setUp(context);
+  await client.publishAll(queue, [..."abcd"]);
+  const subscription = client.subscribe(queue);
+  while (fired.length < 4) await subscription.next().then(block);
+  assert.deepEqual(fired, [0, 1, 2, 3]);
 });
 
 test("a handler does not inherit the async context of another", TIMEOUT, async (context) => {

@@ -1,7 +1,7 @@
 """A consumer's session on one queue; see docs/reference/protocol.md.
 
 A Subscribe stream brings messages. Heartbeats settle them, renew their leases, carry their progress, and say
-how much more the consumer can take. `take` and `next_arrival` may be called from any thread: whoever removes
+how much more the consumer can take. `take` may be called from any thread: whoever removes
 a message from its deque owns it. Everything else runs on the event loop.
 
 Invariants:
@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-import secrets
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
@@ -31,6 +30,8 @@ from .delivery import PROGRESS_DELAY, AsyncDelivery, Settler
 from .errors import BbqError, Closed, DeadlineExceeded, ReceiptError
 from .message import Nack, Seconds, duration, seconds
 
+# The default of `max_in_flight`. The server's own is one message at a time.
+IN_FLIGHT_DEFAULT = 100
 # Seconds that the server may take to answer a heartbeat, or to send the first response of a stream.
 ANSWER_TIMEOUT = 10.0
 # The contents of one heartbeat. They keep it below 1 MiB, which is nginx's default limit.
@@ -49,8 +50,6 @@ WORKING, DRAINING, LEAVING = (
     proto.WORKER_STATE_LEAVING,
 )
 _UNSTARTED = Nack(unstarted=True)
-# Orders the messages of all sessions.
-_arrivals = itertools.count()
 
 
 class ConsumerOptions(TypedDict, total=False):
@@ -93,12 +92,14 @@ class Owner(Protocol):
 
     # How many messages the server may send beyond `max_in_flight`.
     max_prefetch: int
+    # The same for all queues of a worker, so that the server sees its crash as one event.
+    session_id: str
 
     def on_change(self) -> None:
         """Called when a message may have become startable, or the session may have drained or failed."""
 
-    def busy_slots(self, session: Session) -> int:
-        """The slots that are taken by work that `session` has no lease for."""
+    def busy_slots(self) -> int:
+        """The number of this queue's running handlers that hold no lease."""
 
 
 class _Stream:
@@ -118,8 +119,8 @@ class Session(Settler):
         self._auto_extend, self._lease = options.get("auto_extend", True), duration(options.get("lease"))
         self._request = proto.SubscribeRequest(
             queue=queue,
-            session=secrets.token_hex(16),
-            max_in_flight=options.get("max_in_flight", 0),
+            session=owner.session_id,
+            max_in_flight=options.get("max_in_flight") or IN_FLIGHT_DEFAULT,
             max_in_flight_bytes=options.get("max_in_flight_bytes", 0),
             max_prefetch=owner.max_prefetch,
             lease_duration=self._lease,
@@ -154,12 +155,6 @@ class Session(Settler):
     def startable(self) -> int:
         """The number of messages that `take` would return now."""
         return len(self._waiting) if monotonic() < self._valid_until else 0
-
-    def next_arrival(self) -> float:
-        """The place in the order of arrival of the message that `take` would return. Infinite if none."""
-        with suppress(IndexError):
-            return self._waiting[0]._arrival if monotonic() < self._valid_until else math.inf
-        return math.inf
 
     def take(self) -> AsyncDelivery | None:
         """Starts the oldest waiting message, if it may start. The owner must settle or `release` it."""
@@ -203,7 +198,7 @@ class Session(Settler):
 
     def report_busy_slots(self) -> None:
         """Sends a heartbeat if the owner's busy slots have changed since the last one."""
-        if self._owner.busy_slots(self) != self._reported_busy_slots:
+        if self._owner.busy_slots() != self._reported_busy_slots:
             self._request_heartbeat()
 
     def drain(self) -> None:
@@ -299,7 +294,6 @@ class Session(Settler):
     def _receive(self, response: proto.SubscribeResponse) -> None:
         for wire in response.deliveries:
             delivery = AsyncDelivery(self.queue, wire, self)
-            delivery._arrival = next(_arrivals)
             if self._state == WORKING:
                 self._held[delivery.receipt] = delivery
                 self._waiting.append(delivery)
@@ -452,7 +446,7 @@ class Session(Settler):
         return request, settled
 
     def _status(self, state: proto.WorkerState) -> proto.WorkerStatus:
-        busy_slots = self._reported_busy_slots = self._owner.busy_slots(self)
+        busy_slots = self._reported_busy_slots = self._owner.busy_slots()
         return proto.WorkerStatus(state=state, busy_slots=busy_slots)
 
     def _resolve(self, delivery: AsyncDelivery, error: BbqError | None) -> None:

@@ -18,6 +18,7 @@ from google.protobuf.message import Message as WireMessage
 
 from . import _process, proto
 from ._namespaces import namespace_of
+from ._pacing import Pacer
 from ._rpc import Call, Rpc
 from ._tasks import Condition
 from .errors import BbqError, Closed, Internal, ReceiptError
@@ -111,6 +112,7 @@ class QueueStub:
     def __init__(self, rpc: Rpc, timeout: float) -> None:
         self.rpc, self.timeout, self.process = rpc, timeout, _process.current()
         self.writes = Writes()
+        self.pacer = Pacer(rpc.loop)
         # Kept alive by whatever uses this stub, so that the connection is not closed under it.
         self._owner: object = None
         # One per namespace, because namespaces may be served by different clusters.

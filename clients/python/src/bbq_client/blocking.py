@@ -34,7 +34,7 @@ from .profile import Profile
 from .publisher import AsyncPublisher, Pipeline, closed_error
 from .settings import ScheduleSettings, Settings
 from .subscription import AsyncSubscription
-from .worker import GRACE, Worker
+from .worker import CONCURRENCY, GRACE, Worker
 
 Result = TypeVar("Result")
 
@@ -220,7 +220,7 @@ class Client:
         queue: str | Mapping[str, Handler],
         handler: Handler | None = None,
         *,
-        concurrency: int = 8,
+        concurrency: int | Mapping[str, int] = CONCURRENCY,
         grace: float = GRACE,
         middleware: Sequence[Middleware] = (),
         **options: Unpack[ConsumerOptions],
@@ -237,14 +237,15 @@ class Client:
         Args:
             queue: The name of a queue, or a dict from queue to handler.
             handler: A function that takes a `Delivery`. Omit it if `queue` is a dict.
-            concurrency: How many handlers run at once, for all queues together. At least 1.
+            concurrency: How many handlers of each queue run at once: at least 1, and 8 by default. A dict
+                such as `{"resize": 2}` sets the number for the queues that it names.
             grace: The seconds that running handlers may take after the worker is stopped. Default: 25.
             middleware: Wrappers around the handler, the first one outermost.
             **options: See `ConsumerOptions`.
 
         Raises:
             BbqError: A subscription has failed for good, such as with NotFound for a missing queue.
-            Aborted: Cancelled handlers have held all slots for `grace` seconds.
+            Aborted: Cancelled handlers have held all slots of a queue for `grace` seconds.
         """
         worker = Worker(queue, handler, middleware, concurrency, grace, options)
         thread = self._thread

@@ -34,7 +34,7 @@ from .message import Message, Nack, Published, Routes, Seconds, all_to_wire, dur
 from .profile import Profile
 from .publisher import AsyncPublisher, Pipeline
 from .subscription import AsyncSubscription
-from .worker import GRACE, Worker
+from .worker import CONCURRENCY, GRACE, Worker
 
 DEADLINE = 30.0
 """The default deadline of a call, including retries, in seconds."""
@@ -257,14 +257,15 @@ class AsyncClient:
         queue: str | Mapping[str, Handler],
         handler: Handler | None = None,
         *,
-        concurrency: int = 8,
+        concurrency: int | Mapping[str, int] = CONCURRENCY,
         grace: float = GRACE,
         middleware: Sequence[Middleware] = (),
         **options: Unpack[ConsumerOptions],
     ) -> None:
         """Calls `handler` for each message, `concurrency` at a time, until SIGTERM, SIGINT or `close`.
 
-        For several queues, pass a dict from queue to handler. They share the `concurrency` slots.
+        For several queues, pass a dict from queue to handler. Each has its own `concurrency` slots, 8 by
+        default. A dict such as `concurrency={"resize": 2}` sets the number for the queues that it names.
         `grace` is in seconds, 25 by default, and `ConsumerOptions` lists the other options.
 
         The message is acked once the handler has returned and any awaitable or future that it returned has
@@ -289,7 +290,7 @@ class AsyncClient:
 
         Cancelling `work` stops it like a signal, and cancelling it while it stops ends the grace period. It
         stops and raises if a queue's subscription fails for good, or with Aborted if cancelled handlers have
-        held all slots for `grace` seconds.
+        held all slots of a queue for `grace` seconds.
 
         A signal stops the workers of all threads, provided that one worker runs in the main thread.
         """

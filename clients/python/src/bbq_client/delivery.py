@@ -90,8 +90,6 @@ class AsyncDelivery(Received):
 
     # The defaults are in the class, because a worker creates many deliveries and changes little in each.
     is_settled = is_lost = is_cancelled = False
-    # Its place in the order in which messages arrived.
-    _arrival = 0
     # The settlement: None for an ack.
     _nack: Nack | None = None
     _span = _tracing.NO_SPAN

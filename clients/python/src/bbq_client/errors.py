@@ -114,7 +114,7 @@ class FailedPrecondition(BbqError):
 
 
 class Aborted(BbqError):
-    """A transaction has a stale receipt, an upload stalled, or all of a worker's slots are stuck."""
+    """A transaction has a stale receipt, an upload stalled, or a worker's slots for a queue are stuck."""
 
     code = "ABORTED"
     _implies_unprocessed = True

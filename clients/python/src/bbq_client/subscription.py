@@ -6,6 +6,7 @@ Invariant: only closing gives up the leases, never a lost connection.
 from __future__ import annotations
 
 import asyncio
+import secrets
 import sys
 from collections import deque
 from collections.abc import AsyncIterator
@@ -41,7 +42,7 @@ class AsyncSubscription:
     ) -> None:
         """The subscription is in `registry` until it is closed."""
         check_options(options)
-        self._process, self._registry = stub.process, registry
+        self._process, self._pacer, self._registry = stub.process, stub.pacer, registry
         self._changed = _Owner()
         self._session = Session(stub, queue, options, self._changed)
         self._closing: Background | None = None
@@ -62,6 +63,8 @@ class AsyncSubscription:
             self._turn_ends_at = monotonic() + TURN_MAX
         session = self._session
         while True:
+            if not self._pacer.may_run():
+                await self._pacer.wait()
             delivery = self._acking.popleft() if self._acking else session.take()
             if delivery is not None and delivery._wire.ack_first:
                 try:
@@ -123,8 +126,12 @@ class _Owner(Condition):
 
     max_prefetch = 0
 
+    def __init__(self) -> None:
+        super().__init__()
+        self.session_id = secrets.token_hex(16)
+
     def on_change(self) -> None:
         self.notify()
 
-    def busy_slots(self, session: Session) -> int:
+    def busy_slots(self) -> int:
         return 0

@@ -216,10 +216,9 @@ impl Session {
         let (mut next, mut stream) = opened?;
         let mut heartbeat_missed = std::pin::pin!(self.heartbeat_missed.notified());
         while let Some(response) = next {
-            let now = Instant::now();
-            opened_at.get_or_insert(now);
+            opened_at.get_or_insert_with(Instant::now);
             self.rpc.channel.record_accepted();
-            self.update(|state| state.receive(response, now));
+            self.update(|state| state.receive(response));
             self.owner.changed.notify_one();
             next = tokio::select! {
                 next = stream.next() => next?,

@@ -47,8 +47,8 @@ pub(crate) struct State {
     last_response: Option<u64>,
     has_opened: bool,
 
-    /// The messages that have not started, with the time of their arrival.
-    waiting: VecDeque<(Instant, proto::Delivery)>,
+    /// The messages that have not started.
+    waiting: VecDeque<proto::Delivery>,
     /// The other leased messages, by receipt.
     leases: HashMap<String, Lease>,
     pending: VecDeque<Queued>,
@@ -144,16 +144,12 @@ impl State {
         }
     }
 
-    /// When the message arrived that `take` would return.
-    pub(crate) fn next_arrival(&self, now: Instant) -> Option<Instant> {
-        let (arrival, _) = self.waiting.front()?;
-        self.valid_until.is_some_and(|until| now < until).then_some(*arrival)
-    }
-
     /// Starts the oldest waiting message, if it may start.
     pub(crate) fn take(&mut self, now: Instant) -> Option<(proto::Delivery, Signals)> {
-        self.next_arrival(now)?;
-        let (_, delivery) = self.waiting.pop_front()?;
+        if self.valid_until.is_none_or(|until| until <= now) {
+            return None;
+        }
+        let delivery = self.waiting.pop_front()?;
         let signals = Signals::of(&delivery);
         self.leases.insert(delivery.receipt.clone(), Lease::Started(signals.clone()));
         Some((delivery, signals))
@@ -222,6 +218,11 @@ impl State {
         self.busy_slots = busy_slots;
     }
 
+    /// Reports that one of the handlers counted by `set_busy_slots` has ended.
+    pub(crate) fn free_busy_slot(&mut self) {
+        self.set_busy_slots(self.busy_slots.saturating_sub(1));
+    }
+
     /// Takes no more messages, and returns the waiting ones. The started ones keep their leases.
     pub(crate) fn drain(&mut self) {
         if self.stage == WorkerState::Working {
@@ -274,12 +275,12 @@ impl State {
         self.forget_waiting();
     }
 
-    pub(crate) fn receive(&mut self, response: proto::SubscribeResponse, now: Instant) {
+    pub(crate) fn receive(&mut self, response: proto::SubscribeResponse) {
         self.has_opened = true;
         // A stream's first response calls for a renewal.
         self.is_renewal_due |= self.last_response.is_none();
         self.last_response = self.last_response.max(Some(response.number));
-        self.waiting.extend(response.deliveries.into_iter().map(|delivery| (now, delivery)));
+        self.waiting.extend(response.deliveries);
         let mut lost = reasons(response.lost);
         lost.retain(|receipt, reason| {
             let is_renewed = self.options.auto_extend || !self.leases.contains_key(receipt);
@@ -439,7 +440,7 @@ impl State {
     fn renewal(&self) -> proto::Renewal {
         let is_renewed = |lease: &Lease| self.options.auto_extend && !matches!(lease, Lease::Settling);
         let started = self.leases.iter().filter(|(_, lease)| is_renewed(lease)).map(|(receipt, _)| receipt);
-        let waiting = self.waiting.iter().map(|(_, delivery)| &delivery.receipt);
+        let waiting = self.waiting.iter().map(|delivery| &delivery.receipt);
         proto::Renewal {
             receipts: started.chain(waiting).cloned().collect(),
             lease_duration: self.options.request.lease_duration,
@@ -497,7 +498,7 @@ impl State {
     /// Removes the waiting messages whose receipts match, and returns those.
     fn remove_waiting(&mut self, matches: impl Fn(&str) -> bool) -> Vec<String> {
         let mut removed = Vec::new();
-        self.waiting.retain_mut(|(_, proto::Delivery { receipt, .. })| {
+        self.waiting.retain_mut(|proto::Delivery { receipt, .. }| {
             let stays = !matches(receipt);
             if !stays {
                 removed.push(std::mem::take(receipt));
@@ -565,7 +566,7 @@ mod tests {
             ..Default::default()
         };
         let deliveries = receipts.iter().map(delivery).collect();
-        state.receive(proto::SubscribeResponse { deliveries, ..Default::default() }, now);
+        state.receive(proto::SubscribeResponse { deliveries, ..Default::default() });
         exchange(&mut state, now, Vec::new());
         state
     }
@@ -608,7 +609,7 @@ mod tests {
         let mut state = holding(&["a", "b"], now);
         let (_, Signals { lost, .. }) = state.take(now).unwrap();
         let expired = vec![failure("a", Reason::Expired), failure("b", Reason::Expired)];
-        state.receive(proto::SubscribeResponse { lost: expired.clone(), ..Default::default() }, now);
+        state.receive(proto::SubscribeResponse { lost: expired.clone(), ..Default::default() });
         assert!(state.take(now).is_none() && !lost.is_cancelled());
         exchange(&mut state, now, expired);
         assert!(state.take(now).is_none() && lost.is_cancelled());

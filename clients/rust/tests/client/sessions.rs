@@ -79,3 +79,27 @@ async fn a_worker_leaves_only_after_its_last_result_is_answered() {
     assert_eq!(within(worker).await.unwrap(), Ok(()));
     stream.cancelled().await;
 }
+
+#[tokio::test]
+async fn the_queues_of_a_worker_have_one_session_and_their_own_concurrency() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Auto).await;
+    let succeed = |_: Delivery| async { Ok::<_, Error>(()) };
+    let work = || client.work("a", succeed).queue_concurrency("b", 2).until(std::future::pending());
+    let without_handler = within(work().into_future()).await;
+    assert!(matches!(without_handler, Err(Error::InvalidArgument(_))), "{without_handler:?}");
+
+    tokio::spawn(work().queue("b", succeed).into_future());
+    let mut streams = [fake.stream().await, fake.stream().await];
+    streams.sort_by_key(|stream| stream.request.queue.clone());
+    assert_eq!(streams[0].request.session, streams[1].request.session);
+    assert_eq!(streams.map(|it| (it.request.concurrency, it.request.max_in_flight)), [(8, 8), (2, 2)]);
+}
+
+#[tokio::test]
+async fn a_subscription_asks_for_its_default_window() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Auto).await;
+    let _subscription = within(client.subscribe("q").start()).await.unwrap();
+    assert_eq!(fake.stream().await.request.max_in_flight, 100);
+}

@@ -452,7 +452,7 @@ public final class Client implements AutoCloseable {
   }
 
   /**
-   * Like {@link #work(String, Handler, WorkOptions)}, for several queues that share the worker's concurrency.
+   * Like {@link #work(String, Handler, WorkOptions)}, for several queues, each with its own slots.
    * A permanent error of one queue stops the whole worker.
    */
   public void work(QueueHandlers handlers, WorkOptions options) {

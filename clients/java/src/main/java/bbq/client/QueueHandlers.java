@@ -14,14 +14,16 @@ import java.util.Objects;
 @SuppressWarnings("overloads") // See Handler.Async.
 public final class QueueHandlers {
   private final Map<String, Handler> byQueue;
+  private final Map<String, Integer> concurrencyByQueue;
 
   /** Starts without a queue. */
   public QueueHandlers() {
-    this(Map.of());
+    this(Map.of(), Map.of());
   }
 
-  private QueueHandlers(Map<String, Handler> byQueue) {
+  private QueueHandlers(Map<String, Handler> byQueue, Map<String, Integer> concurrencyByQueue) {
     this.byQueue = byQueue;
+    this.concurrencyByQueue = concurrencyByQueue;
   }
 
   /**
@@ -37,12 +39,33 @@ public final class QueueHandlers {
     if (all.put(queue, handler) != null) {
       throw new IllegalArgumentException("the queue " + queue + " has two handlers; remove one");
     }
-    return new QueueHandlers(Collections.unmodifiableMap(all));
+    return new QueueHandlers(Collections.unmodifiableMap(all), concurrencyByQueue);
   }
 
   /** Like {@link #on(String, Handler)}, and waits for the future that the handler returns. */
   public QueueHandlers on(String queue, Handler.Async handler) {
     return on(queue, (Handler) handler);
+  }
+
+  /**
+   * Returns a copy in which {@code queue} has this concurrency instead of {@link WorkOptions#concurrency()}.
+   *
+   * @throws IllegalArgumentException if the queue has no handler yet, or {@code messages} is below 1
+   */
+  public QueueHandlers concurrency(String queue, int messages) {
+    if (!byQueue.containsKey(queue)) {
+      throw new IllegalArgumentException("the queue " + queue + " has no handler; add it first, with on");
+    }
+    if (messages < 1) {
+      throw new IllegalArgumentException("concurrency is " + messages + "; it must be at least 1");
+    }
+    Map<String, Integer> all = new LinkedHashMap<>(concurrencyByQueue);
+    all.put(queue, messages);
+    return new QueueHandlers(byQueue, all);
+  }
+
+  WorkOptions optionsOf(String queue, WorkOptions defaults) {
+    return defaults.concurrency(concurrencyByQueue.getOrDefault(queue, defaults.concurrency()));
   }
 
   Map<String, Handler> byQueue() {

@@ -42,7 +42,6 @@ import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
 import java.util.concurrent.Future;
-import java.util.concurrent.atomic.AtomicLong;
 
 /**
  * A consumer's session on one queue: a Subscribe stream that brings messages, and a Heartbeat that settles
@@ -71,19 +70,15 @@ final class Session implements Origin {
   /** How long leaving tries to reach the server. */
   private static final Duration LEAVE_TIMEOUT = Duration.ofSeconds(2);
   static final Optional<Nack> UNSTARTED = Optional.of(Nack.notStarted());
-  private static final AtomicLong ARRIVALS = new AtomicLong();
 
   /** The worker or subscription that takes a session's messages. Its methods are called under its lock. */
   interface Owner {
     /** A message may have become startable, or the session may have opened, drained or failed. */
     void changed();
 
-    /** Returns the number of slots that are taken by work that {@code session} has no lease for. */
-    int busySlots(Session session);
+    /** Returns the number of this queue's running handlers that hold no lease. */
+    int busySlots();
   }
-
-  /** A message that has not started. {@code arrival} orders the messages of all sessions. */
-  private record Waiting(Delivery delivery, long arrival) {}
 
   /** One heartbeat. {@code stream} is null unless one had had its first response when it was sent. */
   private record Beat(HeartbeatRequest request, List<Settlement> settlements, Stream stream, long sentAt) {}
@@ -115,7 +110,8 @@ final class Session implements Origin {
   /** The error that has ended the stream or the heartbeats for good. */
   private CallException fatalError;
 
-  private final Deque<Waiting> waiting = new ArrayDeque<>();
+  /** The messages that have not started. */
+  private final Deque<Delivery> waiting = new ArrayDeque<>();
   /** The messages that have started and have no ack or nack, by receipt. */
   private final Map<String, Delivery> started = new HashMap<>();
   private final Map<String, Settlement> pending = new LinkedHashMap<>();
@@ -138,7 +134,7 @@ final class Session implements Origin {
     this.plain = plain;
     this.owner = owner;
     this.lock = lock;
-    subscription = options.setQueue(plain.queue()).setSession(RandomId.generate()).build();
+    subscription = options.setQueue(plain.queue()).build();
   }
 
   // The owner's side
@@ -171,14 +167,9 @@ final class Session implements Origin {
     return !waiting.isEmpty() && System.nanoTime() - validUntil < 0;
   }
 
-  /** Orders the next message among those of other sessions. Requires {@link #canStart}. */
-  long nextArrival() {
-    return waiting.element().arrival();
-  }
-
   /** Starts the oldest message, which the owner must settle or release. Requires {@link #canStart}. */
   Delivery take() {
-    Delivery delivery = waiting.remove().delivery();
+    Delivery delivery = waiting.remove();
     started.put(delivery.receipt(), delivery);
     return delivery;
   }
@@ -191,8 +182,15 @@ final class Session implements Origin {
 
   /** Sends a heartbeat if the owner's busy slots have changed since the last one. */
   void reportBusySlots() {
-    if (owner.busySlots(this) != reportedBusySlots) {
+    if (owner.busySlots() != reportedBusySlots) {
       requestHeartbeat();
+    }
+  }
+
+  /** Called when a handler has returned. The server sends nothing for a slot that it believes to be busy. */
+  void reportFreedSlot() {
+    if (reportedBusySlots > 0) {
+      reportBusySlots();
     }
   }
 
@@ -442,7 +440,7 @@ final class Session implements Origin {
 
   private void receive(SubscribeResponse response) {
     for (bbq.v1.Delivery wire : response.getDeliveriesList()) {
-      waiting.add(new Waiting(new Delivery(wire, this), ARRIVALS.getAndIncrement()));
+      waiting.add(new Delivery(wire, this));
     }
     for (ReceiptFailure failure : response.getLostList()) {
       if (failure.getReason() == RECEIPT_FAILURE_REASON_EXPIRED) {
@@ -467,7 +465,7 @@ final class Session implements Origin {
       running.markLost("its lease is lost: " + ReceiptException.explain(failure.getReason()));
       return;
     }
-    boolean wasWaiting = waiting.removeIf(one -> one.delivery().receipt().equals(receipt));
+    boolean wasWaiting = waiting.removeIf(one -> one.receipt().equals(receipt));
     boolean ranOut = failure.getReason() == RECEIPT_FAILURE_REASON_EXPIRED
         || failure.getReason() == RECEIPT_FAILURE_REASON_TIMED_OUT;
     if (wasWaiting && ranOut) {
@@ -481,7 +479,7 @@ final class Session implements Origin {
     Delivery running = started.get(receipt);
     if (running != null) {
       running.requestCancel();
-    } else if (waiting.removeIf(one -> one.delivery().receipt().equals(receipt))) {
+    } else if (waiting.removeIf(one -> one.receipt().equals(receipt))) {
       returnUnstarted(receipt);
     }
   }
@@ -498,7 +496,7 @@ final class Session implements Origin {
   }
 
   private List<String> waitingReceipts() {
-    return waiting.stream().map(Waiting::delivery).map(Delivery::receipt).toList();
+    return waiting.stream().map(Delivery::receipt).toList();
   }
 
   // The heartbeats
@@ -628,7 +626,7 @@ final class Session implements Origin {
   }
 
   private WorkerStatus status(WorkerState reported) {
-    reportedBusySlots = owner.busySlots(this);
+    reportedBusySlots = owner.busySlots();
     return WorkerStatus.newBuilder().setState(reported).setBusySlots(reportedBusySlots).build();
   }
 

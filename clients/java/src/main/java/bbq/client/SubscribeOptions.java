@@ -16,6 +16,9 @@ import java.time.Duration;
  */
 public record SubscribeOptions(
     int maxInFlight, long maxInFlightBytes, int concurrency, Duration lease, String consumerName) {
+  /** The server's own default is one message at a time. */
+  private static final int IN_FLIGHT_DEFAULT = 100;
+
   /** The defaults. */
   public SubscribeOptions() {
     this(0, 0, 1, null, "");
@@ -46,9 +49,10 @@ public record SubscribeOptions(
     return new SubscribeOptions(maxInFlight, maxInFlightBytes, concurrency, lease, name);
   }
 
-  SubscribeRequest.Builder wire() {
+  SubscribeRequest.Builder wire(String sessionId) {
     SubscribeRequest.Builder request = SubscribeRequest.newBuilder()
-        .setMaxInFlight(maxInFlight)
+        .setSession(sessionId)
+        .setMaxInFlight(maxInFlight == 0 ? IN_FLIGHT_DEFAULT : maxInFlight)
         .setMaxInFlightBytes(maxInFlightBytes)
         .setConcurrency(concurrency)
         .setConsumerName(ConsumerName.orDefault(consumerName));

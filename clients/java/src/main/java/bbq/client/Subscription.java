@@ -34,7 +34,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
 
   Subscription(Connection connection, PlainCalls plain, SubscribeOptions options, Outstanding outstanding) {
     this.outstanding = outstanding;
-    session = new Session(connection, plain, options.wire(), new Owner(), lock);
+    session = new Session(connection, plain, options.wire(RandomId.generate()), new Owner(), lock);
   }
 
   private final class Owner implements Session.Owner {
@@ -48,7 +48,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     }
 
     @Override
-    public int busySlots(Session asking) {
+    public int busySlots() {
       return 0;
     }
   }

@@ -8,7 +8,8 @@ import java.util.stream.Stream;
 /**
  * The options of a worker: {@code new WorkOptions().concurrency(20)}.
  *
- * @param concurrency how many handlers run at once, for all queues together; 8 by default
+ * @param concurrency how many handlers of each queue run at once; 8 by default.
+ *     {@link QueueHandlers#concurrency} overrides it for one queue
  * @param maxInFlight the most messages of each queue that are leased at once, running or buffered. 0, the
  *     default, means {@code concurrency} plus up to 1,000 that the server prefetches while jobs are fast
  * @param lease how long the worker may be disconnected before its messages are redelivered: 1 s to 12 h; null
@@ -16,7 +17,7 @@ import java.util.stream.Stream;
  * @param consumerName the name shown by {@code bbq leases}; at most 128 bytes. Empty means
  *     {@code PROGRAM@HOST:PID}
  * @param grace how long running handlers may continue after a stop; 25 s by default. The worker also fails if
- *     cancelled handlers hold all of its slots for this long
+ *     cancelled handlers hold all slots of a queue for this long
  * @param stopsOnSignals whether the JVM's shutdown, as after SIGTERM or SIGINT, stops the worker and waits
  *     for it; true by default. Interrupting the thread in {@code work} or closing the client always
  *     stops it
@@ -83,9 +84,9 @@ public record WorkOptions(
     return middleware((Middleware) inner);
   }
 
-  SubscribeRequest.Builder wire() {
+  SubscribeRequest.Builder wire(String sessionId) {
     int inFlight = maxInFlight > 0 ? maxInFlight : Math.min(concurrency, IN_FLIGHT_MAX);
-    return new SubscribeOptions(inFlight, 0, concurrency, lease, consumerName).wire()
+    return new SubscribeOptions(inFlight, 0, concurrency, lease, consumerName).wire(sessionId)
         .setMaxPrefetch(maxInFlight > 0 ? 0 : PREFETCH_MAX);
   }
 }

@@ -5,12 +5,12 @@ import static bbq.client.Tracing.TRACING;
 import io.grpc.Deadline;
 import io.grpc.Status;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.Arrays;
+import java.util.Collection;
 import java.util.Collections;
-import java.util.LinkedHashMap;
 import java.util.LinkedHashSet;
 import java.util.List;
-import java.util.Map;
 import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
@@ -20,41 +20,40 @@ import java.util.function.Function;
 import java.util.stream.Collectors;
 
 /**
- * Implements {@link Client#work}: runs a handler for each message of one or more queues, in shared slots.
+ * Implements {@link Client#work}: runs a handler for each message of one or more queues. Each queue has its
+ * own slots.
  *
  * <p>Invariants: a handler owns its slot until it returns, even if it was cancelled. The worker does not
  * settle a message whose lease is lost. An interrupt meant for one message never reaches the handler of the
  * next. Every way to stop gives the handlers the same grace period.
  */
-final class Worker implements Session.Owner {
+final class Worker {
   /** How long cancelled handlers get to return before their messages are requeued anyway. */
   private static final Duration CLEANUP_TIMEOUT = Duration.ofSeconds(2);
-  /** How often the server is told about a change in the busy slots, at most. */
+  /** How often the server is told about a rise in the busy slots, at most. */
   private static final Duration SLOTS_CHECK = Duration.ofMillis(50);
   private static final String EXIT = "java.lang.Runtime.exit";
 
   private final WorkOptions options;
-  private final Map<Session, Handler> handlers = new LinkedHashMap<>();
+  private final List<Slots> queues = new ArrayList<>();
+  /** The same for all queues, so that the server sees a crash of the worker as one event. */
+  private final String sessionId = RandomId.generate();
   private final ExecutorService pool = Threads.forHandlers();
   private final Executor threads = TRACING.withCurrentContext(pool);
   private final CompletableFuture<Void> stopped = new CompletableFuture<>();
   /** Guards the fields below and the sessions. Only the thread in {@link #run} waits on it. */
   private final Object lock = new Object();
-  private final Set<Attempt> running = new LinkedHashSet<>();
   /** Whether a handler has run since the last check of the slots. */
   private boolean isCheckDue;
-  /** When the worker fails as stuck; null unless cancelled handlers hold all slots. */
-  private Deadline stuckAt;
   private boolean isStopping;
   private boolean isGraceOver;
   private CallException failure;
 
   Worker(
-      Connection connection, Function<String, PlainCalls> plain, QueueHandlers queues, WorkOptions options) {
+      Connection connection, Function<String, PlainCalls> plain, QueueHandlers byName, WorkOptions options) {
     this.options = options;
-    queues.byQueue().forEach((queue, handler) -> handlers.put(
-        new Session(connection, plain.apply(queue), options.wire(), this, lock),
-        Endings.wrap(handler, options.middleware())));
+    byName.byQueue().forEach((queue, handler) ->
+        queues.add(new Slots(connection, plain.apply(queue), handler, byName.optionsOf(queue, options))));
   }
 
   /** Blocks until the worker has stopped. Throws the error that has stopped it, if any. */
@@ -64,12 +63,12 @@ final class Worker implements Session.Owner {
         // The shutdown hook does not know a worker that starts after it.
         isStopping |= options.stopsOnSignals() && Threads.isJvmExiting();
         if (!isStopping) {
-          handlers.keySet().forEach(Session::open);
+          sessions().forEach(Session::open);
         }
         superviseUntilStop();
         drain();
       }
-      Session.leaveAll(List.copyOf(handlers.keySet()));
+      Session.leaveAll(sessions());
     } finally {
       pool.shutdown();
       stopped.complete(null);
@@ -89,7 +88,7 @@ final class Worker implements Session.Owner {
     synchronized (lock) {
       isStopping = true;
       // A handler that closes the client cannot return before the worker has stopped.
-      running.removeIf(attempt -> attempt.thread == Thread.currentThread());
+      queues.forEach(slots -> slots.running.removeIf(attempt -> attempt.thread == Thread.currentThread()));
       lock.notifyAll();
     }
   }
@@ -97,37 +96,11 @@ final class Worker implements Session.Owner {
   /** Reacts to the JVM's shutdown, and returns whether that should stop this worker. */
   boolean onExit() {
     synchronized (lock) {
-      List<Attempt> exiting = running.stream().filter(Attempt::failIfExiting).toList();
-      exiting.forEach(running::remove);
+      List<Attempt> exiting = running().stream().filter(Attempt::failIfExiting).toList();
+      queues.forEach(slots -> slots.running.removeAll(exiting));
       isStopping |= !exiting.isEmpty();
       return isStopping || options.stopsOnSignals();
     }
-  }
-
-  @Override
-  public void changed() {
-    for (Session session : handlers.keySet()) {
-      if (failure == null && session.fatalError() != null) {
-        failure = session.fatalError();
-        isStopping = true;
-      }
-    }
-    for (Attempt attempt = nextAttempt(); attempt != null; attempt = nextAttempt()) {
-      Attempt first = attempt;
-      threads.execute(() -> runSlot(first));
-    }
-    if (isStopping) {
-      lock.notifyAll();
-    }
-  }
-
-  @Override
-  public int busySlots(Session session) {
-    int busy = 0;
-    for (Attempt attempt : running) {
-      busy += attempt.session == session && session.holds(attempt.delivery) ? 0 : 1;
-    }
-    return busy;
   }
 
   /** Checks the slots every 50 ms while handlers run, and once more after the last has returned. */
@@ -136,9 +109,9 @@ final class Worker implements Session.Owner {
       while (!isStopping) {
         Waits.until(lock, () -> isStopping || isCheckDue, Waits.NEVER);
         if (!Waits.until(lock, () -> isStopping, Waits.deadline(SLOTS_CHECK))) {
-          isCheckDue = !running.isEmpty();
-          handlers.keySet().forEach(Session::reportBusySlots);
-          failIfStuck();
+          isCheckDue = !running().isEmpty();
+          sessions().forEach(Session::reportBusySlots);
+          queues.forEach(Slots::failIfStuck);
         }
       }
     } catch (InterruptedException interrupted) {
@@ -147,98 +120,136 @@ final class Worker implements Session.Owner {
     }
   }
 
-  private void failIfStuck() {
-    if (running.size() < options.concurrency() || !running.stream().allMatch(one -> one.delivery.isLost())) {
-      stuckAt = null;
-    } else if (stuckAt == null) {
-      // Even without a grace period, a handler gets time to clean up.
-      stuckAt = Waits.deadline(Collections.max(List.of(options.grace(), CLEANUP_TIMEOUT)));
-    } else if (stuckAt.isExpired()) {
-      isStopping = true;
-      failure = new CallException(Status.Code.ABORTED, "all slots are held by cancelled handlers that do not "
-          + "return: " + describeRunning() + "; make them react to interrupts, and restart the process");
-    }
-  }
-
   /** Gives the handlers their grace period, and then cancels them. */
   private void drain() {
-    handlers.keySet().forEach(Session::drain);
-    // Stuck handlers have had their grace period.
-    boolean isStuck = stuckAt != null && stuckAt.isExpired();
-    Waits.uninterruptibly(lock, this::isIdle, Waits.deadline(isStuck ? Duration.ZERO : options.grace()));
+    sessions().forEach(Session::drain);
+    Waits.uninterruptibly(
+        lock, () -> queues.stream().allMatch(Slots::isDrained), Waits.deadline(options.grace()));
     isGraceOver = true;
-    running.forEach(Attempt::endGrace);
-    if (!Waits.uninterruptibly(lock, running::isEmpty, Waits.deadline(CLEANUP_TIMEOUT))) {
-      Log.warn("the worker has stopped, but the handlers of " + describeRunning() + " still run");
+    running().forEach(Attempt::endGrace);
+    if (!Waits.uninterruptibly(lock, () -> running().isEmpty(), Waits.deadline(CLEANUP_TIMEOUT))) {
+      Log.warn("the worker has stopped, but the handlers of " + describe(running()) + " still run");
     }
   }
 
-  private boolean isIdle() {
-    return running.isEmpty() && handlers.keySet().stream().allMatch(Session::isDrained);
+  private List<Session> sessions() {
+    return queues.stream().map(slots -> slots.session).toList();
   }
 
-  /** Gives a free slot to the oldest message that may start. Returns null if either is missing. */
-  private Attempt nextAttempt() {
-    if (isGraceOver || running.size() >= options.concurrency()) {
-      return null;
+  private List<Attempt> running() {
+    return queues.stream().flatMap(slots -> slots.running.stream()).toList();
+  }
+
+  private static String describe(Collection<Attempt> running) {
+    return running.stream().map(one -> "message " + one.delivery.sequence() + " of " + one.delivery.queue())
+        .collect(Collectors.joining(", "));
+  }
+
+  /** The slots of one queue. */
+  private final class Slots implements Session.Owner {
+    final Session session;
+    private final Handler handler;
+    private final int concurrency;
+    final Set<Attempt> running = new LinkedHashSet<>();
+    /** When the worker fails as stuck; null unless cancelled handlers hold all slots. */
+    private Deadline stuckAt;
+
+    Slots(Connection connection, PlainCalls plain, Handler handler, WorkOptions own) {
+      this.handler = Endings.wrap(handler, own.middleware());
+      concurrency = own.concurrency();
+      session = new Session(connection, plain, own.wire(sessionId), this, lock);
     }
-    Session oldest = null;
-    for (Session session : handlers.keySet()) {
+
+    @Override
+    public void changed() {
+      if (failure == null && session.fatalError() != null) {
+        failure = session.fatalError();
+        isStopping = true;
+      }
+      for (Attempt attempt = nextAttempt(); attempt != null; attempt = nextAttempt()) {
+        Attempt first = attempt;
+        threads.execute(() -> runSlot(first));
+      }
       if (isStopping) {
-        // No message may start after a stop, even before the thread in `run` has woken.
-        session.drain();
-      }
-      if (session.canStart() && (oldest == null || session.nextArrival() < oldest.nextArrival())) {
-        oldest = session;
+        lock.notifyAll();
       }
     }
-    if (oldest == null) {
-      return null;
-    }
-    Attempt attempt = new Attempt(oldest, oldest.take());
-    running.add(attempt);
-    if (!isCheckDue) {
-      isCheckDue = true;
-      lock.notifyAll();
-    }
-    return attempt;
-  }
 
-  /** Runs one handler after another on this thread, for as long as messages wait. */
-  private void runSlot(Attempt first) {
-    for (Attempt attempt = first; attempt != null;) {
-      try {
-        attempt.run();
-      } catch (RuntimeException | Error unexpected) {
-        Endings.log(attempt.delivery, "was not settled, and may be redelivered", unexpected);
+    @Override
+    public int busySlots() {
+      int busy = 0;
+      for (Attempt attempt : running) {
+        busy += session.holds(attempt.delivery) ? 0 : 1;
       }
-      synchronized (lock) {
-        attempt.session.release(attempt.delivery);
-        running.remove(attempt);
+      return busy;
+    }
+
+    void failIfStuck() {
+      if (running.size() < concurrency || !running.stream().allMatch(one -> one.delivery.isLost())) {
         stuckAt = null;
-        attempt = nextAttempt();
-        if (isStopping) {
-          lock.notifyAll();
+      } else if (stuckAt == null) {
+        // Even without a grace period, a handler gets time to clean up.
+        stuckAt = Waits.deadline(Collections.max(List.of(options.grace(), CLEANUP_TIMEOUT)));
+      } else if (stuckAt.isExpired()) {
+        isStopping = true;
+        failure = new CallException(Status.Code.ABORTED,
+            "all slots of a queue are held by cancelled handlers that do not return: " + describe(running)
+                + "; make them react to interrupts, and restart the process");
+      }
+    }
+
+    /** Whether leaving would lose no result. Stuck handlers have had their grace period. */
+    boolean isDrained() {
+      boolean isStuck = stuckAt != null && stuckAt.isExpired();
+      return (running.isEmpty() || isStuck) && session.isDrained();
+    }
+
+    /** Gives a free slot to the oldest message that may start. Returns null if either is missing. */
+    private Attempt nextAttempt() {
+      if (isStopping || running.size() >= concurrency || !session.canStart()) {
+        return null;
+      }
+      Attempt attempt = new Attempt(handler, session.take());
+      running.add(attempt);
+      if (!isCheckDue) {
+        isCheckDue = true;
+        lock.notifyAll();
+      }
+      return attempt;
+    }
+
+    /** Runs one handler after another on this thread, for as long as messages wait. */
+    private void runSlot(Attempt first) {
+      for (Attempt attempt = first; attempt != null;) {
+        try {
+          attempt.run();
+        } catch (RuntimeException | Error unexpected) {
+          Endings.log(attempt.delivery, "was not settled, and may be redelivered", unexpected);
+        }
+        synchronized (lock) {
+          session.release(attempt.delivery);
+          running.remove(attempt);
+          session.reportFreedSlot();
+          stuckAt = null;
+          attempt = nextAttempt();
+          if (isStopping) {
+            lock.notifyAll();
+          }
         }
       }
     }
   }
 
-  private String describeRunning() {
-    return running.stream().map(one -> "message " + one.delivery.sequence() + " of " + one.delivery.queue())
-        .collect(Collectors.joining(", "));
-  }
-
   /** One run of a handler. */
   private final class Attempt {
-    final Session session;
+    final Handler handler;
     /** An at-most-once message is replaced once it is acked, under the worker's lock. */
     Delivery delivery;
     /** Null unless the handler is running. */
     volatile Thread thread;
 
-    Attempt(Session session, Delivery delivery) {
-      this.session = session;
+    Attempt(Handler handler, Delivery delivery) {
+      this.handler = handler;
       this.delivery = delivery;
     }
 
@@ -273,7 +284,7 @@ final class Worker implements Session.Owner {
           interrupt();
         });
         delivery.onCancelRequested(this::interrupt);
-        Throwable failure = Endings.run(handlers.get(session), delivery);
+        Throwable failure = Endings.run(handler, delivery);
         delivery.onLost(null);
         setThread(null);
         span.end(failure);

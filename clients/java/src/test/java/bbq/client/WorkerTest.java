@@ -97,6 +97,26 @@ class WorkerTest {
   }
 
   @Test
+  void theQueuesOfAWorkerHaveTheirOwnSlotsAndOneSession() throws Exception {
+    String other = newQueue();
+    List.of(queue, queue, other, other, other).forEach(name -> admin().publish(name, "x"));
+    BlockingQueue<String> started = new LinkedBlockingQueue<>();
+    Handler hold = job -> {
+      started.add(job.queue());
+      new CountDownLatch(1).await();
+    };
+    QueueHandlers handlers = new QueueHandlers().on(queue, hold).on(other, hold).concurrency(other, 2);
+    assertThrows(IllegalArgumentException.class, () -> handlers.concurrency("typo", 2));
+    try (Relay relay = new Relay(); Client own = relay.client()) {
+      Threads.run(() -> own.work(handlers, new WorkOptions().concurrency(1).grace(Duration.ZERO)));
+      List<String> queues = List.of(next(started), next(started), next(started));
+      assertEquals(2, queues.stream().filter(other::equals).count());
+      assertEquals(1, relay.calls("Heartbeat").stream()
+          .map(call -> call.request(HeartbeatRequest.parser()).getSession()).distinct().count());
+    }
+  }
+
+  @Test
   void aRejectedTransactionRetriesTheMessage() throws Exception {
     admin().publish(queue, "x");
     BlockingQueue<Integer> attempts = new LinkedBlockingQueue<>();
