@@ -92,7 +92,7 @@ async fn requeue(transport: Transport) {
             publishes.add_duration(publish);
         }
 
-        assert!(again.iter().all(|delivery| delivery.attempt == 2));
+        assert!(again.iter().all(|delivery| delivery.attempt == 1));
         let receipts: Vec<_> = again.iter().map(|delivery| &delivery.receipt).collect();
         assert_eq!(waiting.ack(QUEUE, &receipts).await, Ok(Vec::new()));
         drop(second);

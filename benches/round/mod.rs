@@ -88,6 +88,7 @@ impl Harness {
             lease_owner: LeaseOwner::Stream(LeaseOwnerId(1)),
             duration: Duration::seconds(30),
             consumer,
+            is_final: false,
         };
         self.apply(Command::Lease { queue: self.queue, terms: vec![terms], candidates });
     }

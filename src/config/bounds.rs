@@ -30,7 +30,8 @@ const BOUNDS: &[Bound] = &[
     ("limits.batch_items", 1, 100_000),
     ("limits.stream_heartbeat_ms", 0, HOUR_MS),
     ("limits.connection_age_ms", 0, 24 * HOUR_MS),
-    ("limits.in_flight_messages", 1, MILLION),
+    // The clients' subscriptions ask for 100 messages by default.
+    ("limits.in_flight_messages", 100, MILLION),
     ("broker.routed_messages", 1, 10 * MILLION),
     ("broker.session_grace_ms", 0, HOUR_MS),
     ("broker.session_reconnect_ms", 0, HOUR_MS),

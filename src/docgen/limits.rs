@@ -116,7 +116,8 @@ fn figures(budget: MemoryBudget, constants: &Constants) -> HashMap<&'static str,
     let stored = namespace.share(Pool::Stored);
     let pages = namespace.share(Pool::Pages) / cost("PAGE_RECORD_BYTES");
     let name_bytes = NAME_BYTES as u64;
-    let leases_per_stream = constants.value("IN_FLIGHT_MESSAGES_DEFAULT", "");
+    // The default window of the clients' subscriptions.
+    let leases_per_stream = 100;
     let lease_bytes = cost("TRACKED_BYTES") + cost("LEASE_OWNER_BYTES").div_ceil(leases_per_stream);
     let failing_key_bytes = cost("TRACKED_BYTES") + cost("FAILED_CONSUMER_BYTES") + name_bytes;
     let schedule_bytes = RowKind::Schedule.memory_bytes(&"a".repeat(NAME_BYTES), &[0; 1024]);

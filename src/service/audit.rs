@@ -194,6 +194,12 @@ impl Describe for Duration {
     }
 }
 
+impl Describe for Option<Duration> {
+    fn describe(&self) -> String {
+        self.as_ref().map_or_else(|| "(default)".to_owned(), Duration::describe)
+    }
+}
+
 impl Describe for Option<QueueName> {
     fn describe(&self) -> String {
         self.as_ref().map_or_else(|| "(default)".to_owned(), ToString::to_string)

@@ -394,12 +394,15 @@ impl Subject<'_> {
                     "{} of queue {queue} {} reached the in-flight limit of messages or bytes, with {leased} leased in total.{}",
                     pluralize(*consumers, "consumer"),
                     if *consumers == 1 { "has" } else { "have" },
-                    oldest.as_ref().map_or_else(String::new, |(sequence, lease)| format!(
-                        " Message {sequence} is leased to {}.",
-                        self.describe_lease_owner(lease)
-                    )),
+                    self.describe_oldest_lease(oldest.as_ref()),
                 ),
-                format!("Start more workers, or see what they are processing: `bbq leases {queue}`."),
+                match oldest {
+                    Some((_, lease)) if lease.is_of_plain_stream() => format!(
+                        "Check that this consumer acks or nacks every delivery. Start more workers, or see what \
+                         they are processing: `bbq leases {queue}`."
+                    ),
+                    _ => format!("Start more workers, or see what they are processing: `bbq leases {queue}`."),
+                },
             ),
             BlockedReason::WorkersThrottled { consumer, until } => (
                 proto::BlockedReason::WorkerThrottled,
@@ -414,16 +417,17 @@ impl Subject<'_> {
                      throttled. A worker's first ack ends that."
                 ),
             ),
-            BlockedReason::ActiveConsumerBusy { standby_consumers: waiting, leased } => (
+            BlockedReason::ActiveConsumerBusy { standby_consumers: waiting, leased, oldest } => (
                 proto::BlockedReason::Busy,
                 format!(
                     "Queue {queue} has single_active_consumer set, and the active consumer has reached its \
-                     in-flight limit of {leased}. {} on standby.",
+                     in-flight limit of {leased}. {} on standby.{}",
                     if *waiting == 1 {
                         "1 other consumer is".to_owned()
                     } else {
                         format!("{waiting} other consumers are")
                     },
+ self.describe_oldest_lease(oldest.as_ref()),
                 ),
                 format!("Run `bbq leases {queue}` to see what it is processing. More workers will not help."),
             ),
@@ -472,6 +476,9 @@ impl Subject<'_> {
                     self.describe_lease_expiry(lease)
                 ),
                 match lease.lease_owner {
+                    _ if lease.is_final => {
+                        "The consumer must ack or nack it to free its slot. It is never redelivered."
+                    }
                     _ if self.view.record.settings.processing_timeout > Duration(0) => {
                         "If its jobs need longer, raise the queue's processing_timeout."
                     }
@@ -492,8 +499,8 @@ impl Subject<'_> {
                 proto::BlockedReason::Busy,
                 format!(
                     "Message {sequence} is suspected of crashing consumers: {crashes} disconnected while \
-                     they held it. A consumer holds one such message at a time, and none can take another \
-                     now{}.",
+                     they held it. A worker holds one such message at a time in all its queues, and none \
+                     can take another now{}.",
                     held.map(|held| format!(": one holds message {held}")).unwrap_or_default()
                 ),
                 format!("Start more workers, or see what they are processing: `bbq leases {queue}`."),
@@ -856,6 +863,13 @@ impl Subject<'_> {
     fn describe_lease_owner(&self, lease: &Lease) -> String {
         let held_for = truncate_to_seconds(self.clock.since(lease.granted_at));
         format!("{}, which has held it for {held_for}", describe_consumer(&lease.consumer))
+    }
+
+    /// A sentence to append, with its leading space. Empty if nothing is leased.
+    fn describe_oldest_lease(&self, oldest: Option<&(Sequence, Lease)>) -> String {
+        oldest.map_or_else(String::new, |(sequence, lease)| {
+            format!(" Message {sequence} is leased to {}.", self.describe_lease_owner(lease))
+        })
     }
 
     fn describe_lease_expiry(&self, lease: &Lease) -> String {

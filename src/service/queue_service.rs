@@ -357,8 +357,6 @@ impl ProducerFields<'_> {
     }
 }
 
-/// The default of `SubscribeRequest.max_in_flight`.
-const IN_FLIGHT_MESSAGES_DEFAULT: u32 = 100;
 /// The default of `SubscribeRequest.max_in_flight_bytes`.
 const IN_FLIGHT_BYTES_DEFAULT: u64 = 16 << 20;
 const RECEIVE_MESSAGES_MAX: u32 = 1000;
@@ -401,7 +399,7 @@ impl Services {
             messages: validate::bounded(
                 "max_in_flight",
                 request.max_in_flight,
-                IN_FLIGHT_MESSAGES_DEFAULT,
+                request.concurrency.max(1),
                 limits.in_flight_messages,
             )?,
             bytes: validate::bounded(
@@ -635,8 +633,16 @@ fn failure_reason(error: Failure) -> proto::ReceiptFailureReason {
 }
 
 fn delivery_to_proto(delivery: Delivery, clock: &ClockView) -> proto::Delivery {
-    let Delivery { receipt, attempt, is_last_attempt, lease_expires_at, ack_first, lease_duration, message } =
-        delivery;
+    let Delivery {
+        receipt,
+        attempt,
+        is_last_attempt,
+        lease_expires_at,
+        ack_first,
+        lease_duration,
+        message,
+        ..
+    } = delivery;
     proto::Delivery {
         receipt: if lease_expires_at.is_some() { receipt_text(&receipt) } else { String::new() },
         sequence: message.sequence.0,

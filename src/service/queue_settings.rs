@@ -87,7 +87,9 @@ pub(super) fn parse_fields(
     } = &settings;
     let reject =
         |field: SettingsField, problem| Err(InvalidField::new(format!("settings.{}", field.name()), problem));
-    if !(LEASE_MIN..=LEASE_MAX).contains(lease) {
+    if let Some(lease) = lease
+        && !(LEASE_MIN..=LEASE_MAX).contains(lease)
+    {
         return reject(SettingsField::LeaseDuration, format!("must be 1s to 12h, got {lease}"));
     }
     if !(Duration::seconds(1)..=OUTCOME_RETENTION_MAX).contains(retention) {
@@ -180,6 +182,18 @@ impl ProtoField for Duration {
 
     fn to_proto(&self) -> Self::Value {
         (*self > Self(0)).then(|| wire::duration(*self))
+    }
+}
+
+impl ProtoField for Option<Duration> {
+    type Value = Option<prost_types::Duration>;
+
+    fn read(field: &'static str, value: &Self::Value, _: Self) -> Result<Self, InvalidField> {
+        value.map(|value| duration(field, value)).transpose()
+    }
+
+    fn to_proto(&self) -> Self::Value {
+        self.map(wire::duration)
     }
 }
 

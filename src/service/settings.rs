@@ -28,7 +28,7 @@ pub struct RequestLimits {
     /// The maximum age of a connection, in milliseconds, with 10 % jitter. Reconnecting lets a load balancer
     /// rebalance long-lived streams. Default: 0, which means no limit.
     pub connection_age_ms: u64,
-    /// The largest `max_in_flight` that a subscriber may request. Default: 10,000.
+    /// The largest `max_in_flight` that a subscriber may request, at least 100. Default: 10,000.
     pub in_flight_messages: u32,
     /// How long a client may take for its handshake, and for the headers of a request, in milliseconds.
     /// Default: 10 s. A connection that has made no authenticated call after twice that time is closed.

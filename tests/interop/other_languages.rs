@@ -70,7 +70,7 @@ mod slow {
         assert_eq!(shell.counts("cpp-example").await, (0, 0));
         // The example also works on an existing queue, and prints the server's error message.
         let printed = shell.run(&commands, &[]).await.ok();
-        assert!(printed.contains("received 5 two, attempt 2\n"), "{printed}");
+        assert!(printed.contains("received 5 two, attempt 1\n"), "{printed}");
         let failed = shell.run(&commands.replace("\"$TOKEN\"", "wrong"), &[]).await;
         assert_eq!(failed.code, Some(1), "{failed:?}");
         assert!(failed.stderr.contains("code 16: the bearer token is unknown"), "{failed:?}");

@@ -231,7 +231,8 @@ fn command(engine: &Engine, id: LogId, scheduler: &Scheduler) -> Command {
             };
             let lease_owner = LeaseOwner::Receive(LeaseOwnerId(draw(5)));
             let consumer = Arc::new(Consumer::default());
-            let offers = vec![LeaseTerms { lease_owner, duration: Duration(5 + draw(50)), consumer }];
+            let offers =
+                vec![LeaseTerms { lease_owner, duration: Duration(5 + draw(50)), consumer, is_final: false }];
             Command::Lease { queue: queue_id, terms: offers, candidates: all.map(pick).collect() }
         }
         70..88 => Command::Ack { queue: queue_id, lease_refs: lease_refs() },

@@ -161,7 +161,12 @@ const SETTINGS = [
     choice("DURABILITY_", "SYNCED", "BUFFERED"),
     "with SYNCED a confirmed message survives a power cut",
   ],
-  ["leaseDuration", time("30 s"), "how long a consumer may keep a message before it has to extend the lease"],
+  [
+    "leaseDuration",
+    time("automatic"),
+    "how long a consumer may keep a message before it has to extend the lease. Automatic is 30 s, but the " +
+      "processing timeout or 30 min for a stream without a session",
+  ],
   ["processingTimeout", time("no limit"), "after this long an attempt fails, even if its lease is extended"],
   ["maxAttempts", attempts, "after this many attempts a message becomes a dead letter"],
   ["retryBackoff", backoff, "how long a failed message waits"],

@@ -86,7 +86,9 @@ impl Cancel {
         let mut successor = second_client.subscribe(&self.queue).max_in_flight(self.held).start().await?;
         let started = Instant::now();
         drop(holder);
-        let redeliveries = self.receive_all(&mut successor, 2).await?;
+        // The end of a stream counts only for a message that it held alone.
+        let attempt = if self.held == 1 { 2 } else { 1 };
+        let redeliveries = self.receive_all(&mut successor, attempt).await?;
         let elapsed = started.elapsed();
         for delivery in redeliveries {
             delivery.ack_later();

@@ -102,6 +102,8 @@ void Run(const std::string& address, const std::string& ca_file, const std::stri
   bbq::v1::SubscribeRequest subscribe;
   subscribe.set_queue(queue);
   subscribe.set_consumer_name("cpp-example");
+  // By default, the next message arrives only after an Ack or Nack.
+  subscribe.set_max_in_flight(3);
   auto stream = queues->Subscribe(&stream_context, subscribe);
   std::vector<bbq::v1::Delivery> held;
   bbq::v1::SubscribeResponse response;

@@ -17,7 +17,6 @@ use super::admin::{peek, tokens, topics};
 use super::batch::{Batch, CHUNK_MESSAGES, Stage, prepare_response};
 use super::cron::CronIndex;
 use super::dispatch::Dispatcher;
-use super::dispatch::delivery::StreamEvent;
 use super::dispatch::heartbeat;
 use super::dispatch::streams::{self, Streams};
 use super::dispatch::unsent::UnsentShares;
@@ -25,7 +24,7 @@ use super::error::{BrokerError, Stopped};
 use super::events::BrokerEvent;
 use super::faults::{Call, PageFaults, ReadyCall};
 use super::inbox::{Request, SharedInbox};
-use super::jobs::{CancelNotice, reports};
+use super::jobs::reports;
 use super::maintenance::backup::Backups;
 use super::maintenance::dead_letters::{DeadLetters, ensure_default};
 use super::maintenance::expiry::Expiry;
@@ -111,7 +110,7 @@ impl Coordinator {
 
     /// Fails every consumer with `error`, and gives up the replica.
     pub(crate) fn shut_down(mut self, error: &BrokerError) -> Replica {
-        self.streams.consumers_mut().close_all(error);
+        self.state.consumers_mut().close_all(error);
         self.state.into_replica()
     }
 
@@ -152,7 +151,7 @@ impl Coordinator {
         has_waiters: &dyn Fn() -> bool,
     ) -> Result<(), Stopped> {
         let state = &mut self.state;
-        heartbeat::recall_waiting(state, batch, self.streams.consumers_mut());
+        heartbeat::recall_waiting(state, batch);
         if self.streams.protect_undelivered(state, batch) {
             leases::fire_timers(state, batch, has_waiters);
         }
@@ -216,7 +215,6 @@ impl Coordinator {
     }
 
     fn run_call(&mut self, batch: &mut Batch, (call, found): ReadyCall) {
-        self.streams.consumers_mut().catch_up(&mut self.state, batch);
         match call {
             Call::Request(permit, request) => self.run_request(batch, permit.owner(), request, &found),
             Call::Schedule(name) => _ = cron::resume(&mut self.cron, &mut self.state, batch, &name, &found),
@@ -262,15 +260,15 @@ impl Coordinator {
                 }
             }
             Request::ReceiveTimeout(lease_owner) => {
-                return self.streams.consumers_mut().on_receive_timeout(state, batch.now, lease_owner);
+                state.consumers_mut().on_receive_timeout(batch.now, lease_owner);
+                return state.wake_queue_of(lease_owner);
             }
             Request::Settle { queue, receipts, settlement, reply } => {
                 prepare_response(reply, leases::settle(state, batch, &queue, &receipts, settlement))
             }
-            Request::Heartbeat { queue, heartbeat: beat, reply } => prepare_response(
-                reply,
-                heartbeat::apply(state, batch, self.streams.consumers_mut(), &queue, &beat),
-            ),
+            Request::Heartbeat { queue, heartbeat: beat, reply } => {
+                prepare_response(reply, heartbeat::apply(state, batch, &queue, &beat))
+            }
             Request::Progress { queue, receipts, progress, reply } => {
                 let cancelled = state.queue_id(&queue).map(|id| {
                     reports::record_progress(state, id, &progress);
@@ -285,10 +283,7 @@ impl Coordinator {
                 prepare_response(reply, jobs::get(state, batch, &job, found, wait_for))
             }
             Request::CancelJob { job, reply } => {
-                let notify = |batch: &mut Batch, CancelNotice { lease_owner, receipt }| {
-                    self.streams.consumers().notify(batch, lease_owner, StreamEvent::Cancelled(receipt));
-                };
-                prepare_response(reply, jobs::cancel(state, batch, &job, found, notify))
+                prepare_response(reply, jobs::cancel(state, batch, &job, found))
             }
             Request::Outcomes { queue, page_request, reply } => {
                 jobs::list_outcomes(state, batch, &queue, page_request, reply)
@@ -309,7 +304,7 @@ impl Coordinator {
                 let id = state.queue_id(&queue);
                 let result = admin::delete(state, batch, queue.clone());
                 if let (Ok(id), Ok(_)) = (id, &result) {
-                    self.streams.consumers_mut().close_queue(state, batch, id, &BrokerError::NoQueue(queue));
+                    state.consumers_mut().close_queue(batch, id, &BrokerError::NoQueue(queue));
                 }
                 prepare_response(reply, result)
             }
@@ -332,12 +327,10 @@ impl Coordinator {
             Request::Explain { queue, message, reply } => {
                 let reason = state.queue_id(&queue).and_then(|id| {
                     // The dispatcher would run at the end of this step anyway.
-                    let consumers = self.streams.consumers_mut();
-                    let blocked = self.dispatcher.dispatch(state, batch, consumers, &mut self.pager, id);
+                    let blocked = self.dispatcher.dispatch(state, batch, &mut self.pager, id);
                     let stall_reason = self.dead_letters.stall_reason(state, id);
                     let queue = state.queue_by_name(&queue)?;
-                    Ok(Explainer { state, consumers, queue, now: batch.now, blocked, stall_reason }
-                        .explain(message))
+                    Ok(Explainer { state, queue, now: batch.now, blocked, stall_reason }.explain(message))
                 });
                 prepare_response(reply, reason)
             }
@@ -352,13 +345,7 @@ impl Coordinator {
             }
             Request::Consumers { queue, after, count, reply } => prepare_response(
                 reply,
-                admin::consumers::list(
-                    state,
-                    self.streams.consumers(),
-                    queue.as_ref(),
-                    after.as_ref(),
-                    count,
-                ),
+                admin::consumers::list(state, batch.now, queue.as_ref(), after.as_ref(), count),
             ),
             Request::History { queues, reply } => {
                 let (engine, statistics) = state.engine_and_statistics();
@@ -445,7 +432,7 @@ impl Coordinator {
             BrokerEvent::Disconnected(lease_owner, disconnect) => {
                 self.streams.on_disconnect(state, batch, lease_owner, disconnect);
             }
-            BrokerEvent::Sent(lease_owner) => self.streams.consumers_mut().on_sent(state, lease_owner),
+            BrokerEvent::Sent(lease_owner) => streams::on_sent(state, lease_owner),
             BrokerEvent::ReadFinished(result) => result?,
             BrokerEvent::Drain(done) => {
                 state.watchers_mut().wake_all();
@@ -502,7 +489,7 @@ impl Coordinator {
         self.dead_letters.run(&mut self.state, batch, self.pager.pins_mut())?;
         self.trim(batch)?;
         batch.begin_stage(Stage::Deliveries);
-        self.dispatcher.run(&mut self.state, batch, self.streams.consumers_mut(), &mut self.pager)?;
+        self.dispatcher.run(&mut self.state, batch, &mut self.pager)?;
         self.pager.page_out(&mut self.state, batch);
         if !self.pager.is_behind(&self.state) {
             self.publisher.on_pager_caught_up();
@@ -516,7 +503,6 @@ impl Coordinator {
         batch.begin_stage(Stage::DeadLetters);
         self.trimmer.run(&mut self.state, batch)?;
         self.publisher.release_responses(&mut self.state, batch, &mut self.trimmer);
-        self.streams.consumers_mut().catch_up(&mut self.state, batch);
         Ok(())
     }
 

@@ -269,7 +269,7 @@ impl Listener {
 
     fn check_settings(&mut self, queue: &QueueName, settings: &QueueSettings) {
         self.check_queue(queue);
-        check_lease_duration(&settings.lease_duration);
+        settings.lease_duration.iter().for_each(check_lease_duration);
         assert!(settings.deduplication_window <= DEDUPLICATION_MAX);
         assert!(settings.delay <= DELAY_MAX && settings.processing_timeout <= DELAY_MAX);
         if let Some(RetryBackoff { initial, multiplier_thousandths, max }) = settings.retry_backoff {

@@ -27,7 +27,6 @@ pub(crate) fn settle(
 ) -> Result<Vec<FailedReceipt>, BrokerError> {
     let queue = state.queue_by_name(name)?;
     let id = queue.record().id;
-    let default_duration = queue.record().settings.lease_duration;
     let mut parsed = ParsedReceipts::new(id, receipts);
     let lease_refs = std::mem::take(&mut parsed.lease_refs);
     let is_ack =
@@ -52,10 +51,7 @@ pub(crate) fn settle(
                 Command::Nack { queue: id, lease_refs, retry, reason },
             )
         }
-        Settlement::Extend(duration) => (
-            "extend",
-            Command::Extend { queue: id, lease_refs, duration: duration.unwrap_or(default_duration) },
-        ),
+        Settlement::Extend(duration) => ("extend", Command::Extend { queue: id, lease_refs, duration }),
     };
     let mut failures = Vec::new();
     if requested > 0

@@ -1,24 +1,23 @@
-//! The replica, and what the leader derives from every change to it: accounts, statistics and wake-ups.
+//! The replica, and what the leader derives from every change to it: accounts, statistics, the consumers' credit and
+//! wake-ups.
 //!
-//! Features own the rest of their state. They learn of each other's commands through [`Waits`] and the notices
-//! that collect here.
+//! Features own the rest of their state. They learn of each other's commands through [`Waits`].
 //!
 //! Invariant: the broker changes the engine only through [`State::apply`].
 
-use std::collections::HashMap;
-
-use bbq_engine::{Effects, EndedLease, Engine, Outcome, Queue, RestoredLease};
+use bbq_engine::{Effects, Engine, Outcome, Queue};
 use bbq_raft::PeerDiskSpace;
 use bbq_raft::replica::Replica;
 use bbq_store::{DiskSpace, Store};
 use bbq_types::{
-    Change, CircuitState, Command, Excess, Overflow, QueueId, QueueName, RETAINED_BYTES_MAX, Sequence,
+    Change, CircuitState, Command, Excess, LeaseOwnerId, Overflow, QueueId, QueueName, RETAINED_BYTES_MAX,
     Timestamp, TopicName,
 };
 
 use super::accounts::{Account, Accounts, Disk, Exceeded, Item, Pool};
 use super::activity::{Activity, Statistics};
 use super::batch::Batch;
+use super::dispatch::consumers::Consumers;
 use super::error::BrokerError;
 use super::jobs::watchers::Watchers;
 use super::recent::{QueueEvent, RecentEvent, RecentEvents, RecentPast};
@@ -37,23 +36,12 @@ pub(crate) struct State {
     removals: RemovalLog,
     recent: RecentEvents,
     watchers: Watchers,
-    /// The number of consumers of each queue that has any, and of all queues.
-    consumer_counts: HashMap<QueueId, usize>,
-    consumer_total: usize,
-    lease_notices: Vec<LeaseNotice>,
+    consumers: Consumers,
     /// What DROP_OLDEST queues have stored since the trimmer last looked.
     inflow: Vec<(QueueId, Excess)>,
     peer_disk_space: PeerDiskSpace,
     /// The free bytes that a majority of the voters has. `None` on a standalone server, or while unknown.
     quorum_disk_free: Option<u64>,
-}
-
-/// Something that a command has done to a lease, and that concerns its consumer.
-pub(crate) enum LeaseNotice {
-    Restored(RestoredLease),
-    Ended(EndedLease),
-    /// A message may have been acked after its lease had expired.
-    AckedLate(QueueId, Sequence),
 }
 
 impl State {
@@ -67,9 +55,7 @@ impl State {
             removals: RemovalLog::new(),
             recent: RecentEvents::default(),
             watchers: Watchers::default(),
-            consumer_counts: HashMap::new(),
-            consumer_total: 0,
-            lease_notices: Vec::new(),
+            consumers: Consumers::default(),
             inflow: Vec::new(),
             peer_disk_space: PeerDiskSpace::NoAlternative,
             quorum_disk_free: None,
@@ -90,10 +76,11 @@ impl State {
         );
         let named = Item::named_by(&command);
         let memory_before = self.engine().memory();
+        let suspects_before = self.engine().leased_suspects().count();
         let outcome = batch.apply(&mut self.replica.engine, command, &mut effects);
 
         let changed = effects.changed_queues.iter().copied().map(Item::Queue).chain(named);
-        self.accounts.update(&self.replica.engine, changed, self.consumer_total);
+        self.accounts.update(&self.replica.engine, changed, self.consumers.len());
         self.statistics.record_effects(&effects);
         for failures in effects.failures.chunk_by(|a, b| a.queue == b.queue && a.kind == b.kind) {
             let Some(last) = failures.last() else { continue };
@@ -110,6 +97,9 @@ impl State {
         if changes_catalog {
             self.waits.wake(Wake::Catalog);
         }
+        if self.engine().leased_suspects().count() < suspects_before {
+            self.waits.wake(Wake::SuspectReleased);
+        }
         let memory = self.engine().memory();
         // A nack can grow the total, and yet free the memory of a lease.
         if memory.total() < memory_before.total()
@@ -125,12 +115,11 @@ impl State {
         }
         let settled = effects.changes.iter().filter(|change| matches!(change, Change::Settled { .. }));
         let has_late_ack = is_ack && effects.ended_leases.len() < settled.count();
-        self.lease_notices.extend(effects.restored_leases.into_iter().map(LeaseNotice::Restored));
-        self.lease_notices.extend(effects.ended_leases.into_iter().map(LeaseNotice::Ended));
+        self.consumers.follow_leases(batch, &effects);
         for change in &effects.changes {
             match change {
                 &Change::Settled { queue, sequence, .. } if has_late_ack => {
-                    self.lease_notices.push(LeaseNotice::AckedLate(queue, sequence));
+                    self.consumers.on_late_ack(queue, sequence);
                 }
                 Change::Stored { queue, messages, .. } if self.drops_oldest(*queue) => {
                     let bytes = messages.iter().map(|content| u64::from(content.size())).sum();
@@ -152,7 +141,7 @@ impl State {
     pub(crate) fn wake_queue(&mut self, id: QueueId) {
         let queue = self.replica.engine.queue(id);
         let jobs = [
-            (Job::Dispatch, self.consumer_counts.contains_key(&id)),
+            (Job::Dispatch, self.consumer_count(id) > 0),
             (Job::MoveDeadLetters, queue.is_none_or(|queue| queue.dead_count() > 0)),
             (Job::Expire, queue.is_none_or(Queue::may_expire)),
             (Job::PageOut, queue.is_none_or(|queue| queue.lane_count() > 0)),
@@ -161,11 +150,6 @@ impl State {
             self.waits.make_runnable(job, id);
         }
         self.waits.wake(Wake::Queue(id));
-    }
-
-    /// Takes the notices that have collected, oldest first.
-    pub(crate) fn take_lease_notices(&mut self) -> Vec<LeaseNotice> {
-        std::mem::take(&mut self.lease_notices)
     }
 
     pub(crate) fn has_inflow(&self) -> bool {
@@ -177,27 +161,35 @@ impl State {
         std::mem::take(&mut self.inflow)
     }
 
-    /// Records that a consumer of `queue` has come or gone.
-    pub(crate) fn set_consumer_count(&mut self, queue: QueueId, count: usize) {
-        let before = if count > 0 {
-            self.consumer_counts.insert(queue, count)
-        } else {
-            self.consumer_counts.remove(&queue)
-        };
-        self.consumer_total = self.consumer_total + count - before.unwrap_or(0);
-        if count > 0 {
+    /// The connected consumers. Their credit reflects every command so far.
+    pub(crate) fn consumers(&self) -> &Consumers {
+        &self.consumers
+    }
+
+    pub(crate) fn consumers_mut(&mut self) -> &mut Consumers {
+        &mut self.consumers
+    }
+
+    /// Borrows the consumers mutably while the replica is being read.
+    pub(crate) fn replica_and_consumers(&mut self) -> (&Replica, &mut Consumers) {
+        (&self.replica, &mut self.consumers)
+    }
+
+    /// Schedules a dispatch for the queue of a consumer, if that is connected.
+    pub(crate) fn wake_queue_of(&mut self, consumer: LeaseOwnerId) {
+        if let Some(queue) = self.consumers.queue_of(consumer) {
             self.waits.make_runnable(Job::Dispatch, queue);
         }
     }
 
     /// The number of Subscribe streams and pending Receive calls of a queue.
     pub(crate) fn consumer_count(&self, queue: QueueId) -> u64 {
-        self.consumer_counts.get(&queue).map_or(0, |&count| count as u64)
+        self.consumers.ring(queue).map_or(0, |ring| ring.len() as u64)
     }
 
     /// The sum of [`Self::consumer_count`] over all queues.
     pub(crate) fn consumer_total(&self) -> u64 {
-        self.consumer_total as u64
+        self.consumers.len() as u64
     }
 
     pub(crate) fn watchers(&self) -> &Watchers {

@@ -72,7 +72,7 @@ pub struct ConsumerOptions {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WorkerStatus {
     pub state: WorkerState,
-    /// The slots that handlers of other queues take, or handlers whose lease has ended.
+    /// The slots of handlers that still run although their lease has ended.
     pub busy_slots: u32,
 }
 

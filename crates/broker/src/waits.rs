@@ -30,6 +30,8 @@ pub(crate) enum Wake {
     Catalog,
     /// Some kind of state takes less memory than before.
     Memory,
+    /// The lease of a suspect has ended, so its worker can take one from another queue.
+    SuspectReleased,
     /// The pager has caught up.
     Pager,
     /// A checkpoint has made room in the memtable.

@@ -39,7 +39,8 @@ pub(super) struct SettingsArgs {
     #[arg(long, value_enum)]
     #[serde(deserialize_with = "field::choice")]
     durability: Option<DurabilityFlag>,
-    /// How long the server waits for a consumer that it does not hear from, 1s to 12h [default: 30s]
+    /// How long the server waits for a consumer that it does not hear from, 1s to 12h; 0s for the default
+    /// [default: 30s; for a stream without a session, the processing timeout or 30m]
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     #[serde(deserialize_with = "field::duration")]
     lease_duration: Option<Duration>,
@@ -318,7 +319,7 @@ impl TryFrom<SettingsArgs> for proto::QueueSettings {
             ordering: ordering.into(),
             delivery: delivery.into(),
             durability: durability.into(),
-            lease_duration: settings.lease_duration.map(to_proto_duration),
+            lease_duration: settings.lease_duration.filter(|lease| !lease.is_zero()).map(to_proto_duration),
             max_attempts: settings.max_attempts,
             retry_backoff,
             dead_letter_queue: settings.dead_letter_queue.unwrap_or_default(),
@@ -417,7 +418,6 @@ pub(super) fn with_defaults(mut settings: proto::QueueSettings) -> proto::QueueS
         },
     );
     let wire = |duration: bbq_types::Duration| Some(to_proto_duration(duration.into()));
-    settings.lease_duration = settings.lease_duration.or(wire(defaults.lease_duration));
     settings.outcome_retention = settings.outcome_retention.or(wire(defaults.outcome_retention));
     settings.max_attempts = settings.max_attempts.or(Some(defaults.max_attempts));
     let backoff = match defaults.retry_backoff {

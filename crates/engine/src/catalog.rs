@@ -165,6 +165,7 @@ impl Engine {
             self.opaque_rows.mark_dirty(RowKey::labels(id));
         }
         self.footprint = self.footprint.minus(queue.counted_footprint);
+        self.leased_suspects.remove_queue(id);
         self.withdrawn.remove_queue(id);
         self.blocked_count -= queue.blocked_count();
         self.tracked_count -= queue.tracked_count();

@@ -1,4 +1,4 @@
-//! Secondary indexes over leased and delayed messages: leases by owner, and timers by deadline.
+//! Secondary indexes over leased and delayed messages: leases by owner, suspects by worker, and timers by deadline.
 //!
 //! The *owner* of a lease is the `Subscribe` stream or `Receive` call that holds it. Owner ids are reused
 //! after each restart or leader change, which begins a new *epoch*. A lease can outlive its epoch, so an
@@ -12,7 +12,9 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use bbq_types::{Epoch, Lease, LeaseOwner, LeaseOwnerId, QueueId, Sequence, SessionId, Timestamp};
+use bbq_types::{
+    DeliveryState, Epoch, Lease, LeaseOwner, LeaseOwnerId, QueueId, Sequence, SessionId, Timestamp,
+};
 
 pub(super) fn owner_key(lease: &Lease) -> (Epoch, LeaseOwnerId) {
     (lease.epoch, lease.lease_owner.id())
@@ -194,6 +196,59 @@ impl LeaseOwners {
     ) -> BTreeMap<OwnerKey, &BTreeSet<Sequence>> {
         let owners = self.streams.iter().chain(&self.sessions).chain(&self.receives);
         owners.filter(|((.., queue), _)| exists(*queue)).map(|(&key, leased)| (key, leased)).collect()
+    }
+}
+
+/// The scope of a crash: a session with all its queues, or else a single stream or call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CrashScope {
+    Session(SessionId),
+    Owner(Epoch, LeaseOwnerId),
+}
+
+impl CrashScope {
+    #[must_use]
+    pub fn new(session: Option<SessionId>, epoch: Epoch, lease_owner: LeaseOwnerId) -> Self {
+        session.map_or(Self::Owner(epoch, lease_owner), Self::Session)
+    }
+}
+
+/// The leased messages that are suspected of crashing workers. A worker has several only if it took back an
+/// expired lease.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct LeasedSuspects(BTreeSet<(CrashScope, QueueId, Sequence)>);
+
+impl LeasedSuspects {
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether `scope` holds a suspect in any queue, even while it is disconnected.
+    #[must_use]
+    pub fn has_any_in(&self, scope: CrashScope) -> bool {
+        self.0.range((scope, QueueId(0), Sequence(0))..).next().is_some_and(|&(first, ..)| first == scope)
+    }
+
+    fn scope_of(state: &DeliveryState) -> Option<CrashScope> {
+        let lease = state.lease().filter(|_| state.is_suspect())?;
+        Some(CrashScope::new(lease.consumer.session, lease.epoch, lease.lease_owner.id()))
+    }
+
+    pub(super) fn insert(&mut self, queue: QueueId, sequence: Sequence, state: &DeliveryState) {
+        if let Some(scope) = Self::scope_of(state) {
+            self.0.insert((scope, queue, sequence));
+        }
+    }
+
+    pub(super) fn remove(&mut self, queue: QueueId, sequence: Sequence, state: &DeliveryState) {
+        if let Some(scope) = Self::scope_of(state) {
+            self.0.remove(&(scope, queue, sequence));
+        }
+    }
+
+    pub(super) fn remove_queue(&mut self, deleted: QueueId) {
+        self.0.retain(|&(_, queue, _)| queue != deleted);
     }
 }
 

@@ -12,9 +12,9 @@ use std::cmp::{Ordering, Reverse};
 use std::sync::Arc;
 
 use bbq_types::{
-    Attempt, Change, DeliveryState, DeliveryStatus, Duration, Epoch, History, Lane, LaneKind, LapsedLease,
-    Lease, LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, OnExpiry, OutcomeKind, QueueId,
-    QueueSettings, Receipt, ReceiptFailure, Retry, Sequence, SubQueue, Timestamp,
+    Attempt, Change, DeliveryState, DeliveryStatus, Duration, Epoch, History, LEASE_DEFAULT, Lane, LaneKind,
+    LapsedLease, Lease, LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, OnExpiry,
+    OutcomeKind, QueueId, QueueSettings, Receipt, ReceiptFailure, Retry, Sequence, SubQueue, Timestamp,
 };
 
 use super::index::owner_key;
@@ -90,7 +90,11 @@ impl Engine {
         let is_start = queue.at_most_once();
         let if_gone = if is_start { Err(ReceiptFailure::Gone) } else { Ok(()) };
         self.for_each_lease(id, lease_refs, 0..lease_refs.len(), if_gone, |engine, sequence| {
-            if is_start && engine.delivery_state(id, sequence).is_some_and(DeliveryState::is_cancelled) {
+            // The consumer of a final lease has not waited for a permission, and reports finished work.
+            let must_not_start = |state: &DeliveryState| {
+                state.is_cancelled() && !state.lease().is_some_and(|lease| lease.is_final)
+            };
+            if is_start && engine.delivery_state(id, sequence).is_some_and(must_not_start) {
                 engine.settle(id, sequence, OutcomeKind::Cancelled, effects);
                 return Err(ReceiptFailure::Gone);
             }
@@ -139,7 +143,7 @@ impl Engine {
         &mut self,
         id: QueueId,
         lease_refs: &[LeaseRef],
-        duration: Duration,
+        duration: Option<Duration>,
         effects: &mut Effects,
     ) -> Outcome {
         let now = self.record.now;
@@ -149,6 +153,8 @@ impl Engine {
             engine.check_processing_time(id, sequence)?;
             engine.hold_lease(id, sequence, effects)?;
             engine.update_lease(id, sequence, effects, |settings, lease| {
+                let default = if lease.is_of_plain_stream() { lease.duration } else { LEASE_DEFAULT };
+                let duration = duration.or(settings.lease_duration).unwrap_or(default);
                 lease.deadline = settings.lease_deadline(lease.granted_at, now, duration);
             });
             Ok(())
@@ -227,14 +233,7 @@ impl Engine {
         };
         if epoch == self.record.epoch {
             let size = state.size;
-            let is_suspect = state.is_suspect();
-            effects.restored_leases.push(RestoredLease {
-                queue: id,
-                sequence,
-                lease_owner,
-                size,
-                is_suspect,
-            });
+            effects.restored_leases.push(RestoredLease { queue: id, sequence, lease_owner, size });
         }
         self.set_delivery_state(id, sequence, state, effects);
         Ok(())
@@ -409,6 +408,7 @@ impl Engine {
             DeliveryStatus::Leased(lease) => {
                 self.timers.insert(lease.deadline, id, sequence);
                 self.lease_owners.insert(lease, id, sequence);
+                self.leased_suspects.insert(id, sequence, state);
                 self.withdrawn.insert(id, sequence, state);
             }
             DeliveryStatus::Delayed { until } => self.timers.insert(*until, id, sequence),
@@ -430,6 +430,7 @@ impl Engine {
         };
         self.timers.remove(lease.deadline, id, sequence);
         self.lease_owners.remove(lease, id, sequence);
+        self.leased_suspects.remove(id, sequence, state);
         self.withdrawn.remove(id, state);
     }
 }
@@ -444,6 +445,7 @@ pub(super) fn new_lease(settings: &QueueSettings, terms: &LeaseTerms, now: Times
         consumer: Arc::clone(&terms.consumer),
         on_expiry: OnExpiry::Count,
         fairness_key: None,
+        is_final: terms.is_final,
     }
 }
 

@@ -43,6 +43,7 @@ use bbq_types::{
 use boxed_map::BoxedMap;
 pub use catalog::DeadLetterTarget;
 use ids::Withdrawn;
+pub use index::{CrashScope, LeasedSuspects};
 use index::{LeaseOwners, Timers};
 pub use memory::{
     BLOCKED_BYTES, DELAYED_RUN_BYTES, Footprint, PAGE_RECORD_BYTES, SCHEDULED_BYTES, SHORT_TEXT_BYTES,
@@ -72,6 +73,7 @@ pub struct Engine {
     ids_by_name: BTreeMap<QueueName, QueueId>,
     timers: Timers,
     lease_owners: LeaseOwners,
+    leased_suspects: LeasedSuspects,
     /// For each dead-letter queue, which need not exist, the queues that refer to it.
     dead_letter_sources: BTreeMap<QueueName, BTreeSet<QueueId>>,
     topics: Topics,
@@ -192,6 +194,11 @@ impl Engine {
             .filter(|(queue, _)| self.queues.contains_key(queue))
     }
 
+    #[must_use]
+    pub fn leased_suspects(&self) -> &LeasedSuspects {
+        &self.leased_suspects
+    }
+
     /// When the earliest lease or delay ends.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Timestamp> {
@@ -308,11 +315,11 @@ impl Engine {
             Command::Extend { queue, lease_refs, duration } => {
                 self.extend(queue, &lease_refs, duration, effects)
             }
-            Command::Release { queue, lease_owner, ended_by, limit } => {
-                self.release(queue, lease_owner, ended_by, limit, effects)
+            Command::Release { queue, lease_owner, end, limit } => {
+                self.release(queue, lease_owner, end, limit, effects)
             }
-            Command::Detach { queue, lease_owner, ended_by, wait, limit } => {
-                self.detach((queue, lease_owner), ended_by, wait, limit, effects)
+            Command::Detach { queue, lease_owner, end, wait, limit } => {
+                self.detach((queue, lease_owner), end, wait, limit, effects)
             }
             Command::FireTimers { limit } => self.fire_timers(limit, effects),
             Command::PageOut { queue, sequences } => self.page_out(queue, &sequences, effects),
@@ -356,6 +363,7 @@ impl Engine {
     pub fn verify(&self) {
         let mut timers = Timers::default();
         let mut lease_owners = LeaseOwners::default();
+        let mut leased_suspects = LeasedSuspects::default();
         let mut withdrawn = Withdrawn::default();
         let mut sources = BTreeMap::<_, BTreeSet<_>>::new();
         for (&id, queue) in self.queues.iter() {
@@ -385,6 +393,7 @@ impl Engine {
                 if let DeliveryStatus::Delayed { until } = state.status {
                     timers.insert(until, id, sequence);
                 }
+                leased_suspects.insert(id, sequence, state);
                 withdrawn.insert(id, sequence, state);
                 let Some(lease) = state.lease() else { continue };
                 assert!(lease.epoch >= state.epoch, "a lease is older than its attempt");
@@ -396,6 +405,7 @@ impl Engine {
         self.topics.verify(&self.queues);
         self.verify_memory();
         self.producers.verify();
+        assert_eq!(self.leased_suspects, leased_suspects, "the index of suspects is out of date");
         assert_eq!(self.withdrawn, withdrawn, "the index of withdrawn messages is out of date");
         let blocked = self.queues.values().map(Queue::blocked_count).sum::<u64>();
         assert_eq!(self.blocked_count, blocked, "wrong blocked count");

@@ -120,8 +120,6 @@ pub enum Updated {
 pub struct Resumed {
     /// The number and size of the messages whose leases the consumer kept.
     pub kept_credit: Credit,
-    /// The indexes of the receipts whose leases the consumer kept.
-    pub kept: Vec<usize>,
     /// The index and cause of each receipt that failed.
     pub failures: Vec<(usize, ReceiptFailure)>,
 }
@@ -138,7 +136,7 @@ pub struct GrantedLease {
 /// Why a lease ended, from the consumer's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseEnd {
-    /// The consumer acked or snoozed the message.
+    /// The consumer acked or snoozed the message, or gave up a cancelled one.
     Settled,
     /// The consumer nacked the message as failed.
     Failed,
@@ -181,7 +179,6 @@ pub struct RestoredLease {
     pub lease_owner: LeaseOwnerId,
     /// The message's size in bytes.
     pub size: u32,
-    pub is_suspect: bool,
 }
 
 /// An attempt that failed, whether or not it counted.

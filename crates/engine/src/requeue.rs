@@ -2,8 +2,8 @@
 //! message is ready, delayed or dead afterwards.
 //!
 //! A nack, an expired lease and a processing timeout count as attempts. A crash counts only if it can be
-//! attributed to the message: the consumer held no other one, or the message is a *suspect* because two
-//! consumers have already crashed while they held it. A consumer holds at most one suspect.
+//! attributed to the message: the worker held no other one, or the message is a *suspect* because two
+//! workers have already crashed while they held it. A worker holds at most one suspect.
 //! A circuit breaker can excuse the first three.
 //!
 //! Invariant: in a FIFO queue or within an ordering key, requeueing a stream's message revokes the leases of
@@ -31,11 +31,9 @@ pub(super) enum RequeueCause<'a> {
     Expired,
     /// The attempt took longer than `processing_timeout`.
     TimedOut,
-    /// The consumer ended a stream that had no session.
-    StreamEnded,
-    /// A session did not return. It held other messages too.
+    /// A plain stream ended, or a session did not return. The worker held other messages too.
     Crash,
-    /// A session did not return. It held only this message.
+    /// Like `Crash`, but the worker held only this message.
     CrashAlone,
     /// The server ended the stream, and its consumer did not resume the lease in time.
     Unclaimed,
@@ -49,7 +47,6 @@ impl RequeueCause<'_> {
             Self::Nack(Retry::Backoff | Retry::After(_) | Retry::Never, _)
             | Self::Expired
             | Self::TimedOut
-            | Self::StreamEnded
             | Self::CrashAlone => true,
             Self::Crash => state.is_suspect(),
             Self::Nack(Retry::Unstarted | Retry::Snooze(_), _) | Self::Unclaimed | Self::Returned => false,
@@ -62,7 +59,7 @@ impl RequeueCause<'_> {
     }
 
     /// How the attempt failed, and the text of the message's last failure. `None` if it did not fail.
-    fn error(self) -> Option<(FailureKind, Arc<str>)> {
+    fn error(self, lease: &Lease) -> Option<(FailureKind, Arc<str>)> {
         Some(match self {
             Self::Nack(Retry::Unstarted | Retry::Snooze(_), _) | Self::Unclaimed | Self::Returned => {
                 return None;
@@ -71,7 +68,9 @@ impl RequeueCause<'_> {
             Self::Nack(..) => (FailureKind::Nack, "nacked without a reason".into()),
             Self::Expired => (FailureKind::Timeout, "the lease expired".into()),
             Self::TimedOut => (FailureKind::Timeout, "processing_timeout was exceeded".into()),
-            Self::StreamEnded => (FailureKind::Crash, "the consumer's stream ended".into()),
+            Self::Crash | Self::CrashAlone if lease.consumer.session.is_none() => {
+                (FailureKind::Crash, "the consumer's stream ended".into())
+            }
             Self::Crash | Self::CrashAlone => {
                 (FailureKind::Crash, "the consumer disconnected and did not return".into())
             }
@@ -81,9 +80,9 @@ impl RequeueCause<'_> {
     /// Whether the consumer may still be working on the message, and can take its lease back.
     fn is_lapse(self, lease: &Lease) -> bool {
         match self {
-            Self::Expired | Self::TimedOut | Self::Crash | Self::CrashAlone => true,
-            Self::Unclaimed => lease.consumer.session.is_some(),
-            Self::Nack(..) | Self::StreamEnded | Self::Returned => false,
+            Self::Expired | Self::TimedOut => true,
+            Self::Crash | Self::CrashAlone | Self::Unclaimed => lease.consumer.session.is_some(),
+            Self::Nack(..) | Self::Returned => false,
         }
     }
 
@@ -94,9 +93,7 @@ impl RequeueCause<'_> {
             Self::Nack(..) => LeaseEnd::Failed,
             Self::Expired => LeaseEnd::Expired,
             Self::TimedOut => LeaseEnd::TimedOut,
-            Self::StreamEnded | Self::Crash | Self::CrashAlone | Self::Unclaimed | Self::Returned => {
-                LeaseEnd::Released
-            }
+            Self::Crash | Self::CrashAlone | Self::Unclaimed | Self::Returned => LeaseEnd::Released,
         }
     }
 }
@@ -115,10 +112,17 @@ impl Engine {
         let Some(lease) = old.lease() else { return 0 };
         let ran_out = matches!(cause, RequeueCause::Expired | RequeueCause::TimedOut);
         let is_streamed = matches!(lease.lease_owner, LeaseOwner::Stream(_));
-        if let Some(kind) = withdrawn_as(&old) {
-            let later = if is_streamed && ran_out { queue.leased_after(sequence) } else { Vec::new() };
+        if let Some(kind) = outcome_without_retry(&old) {
+            // Revoking final leases would remove their messages too.
+            let revokes = is_streamed && ran_out && !lease.is_final;
+            let later = if revokes { queue.leased_after(sequence) } else { Vec::new() };
             later.iter().for_each(|&later| self.revoke(id, later, effects));
-            self.remove_tracked(id, sequence, kind, cause.lease_end(), effects);
+            let end = match cause.lease_end() {
+                // The consumer has stopped as it was asked to, which is no sign of a broken worker.
+                LeaseEnd::Failed if old.is_cancelled() => LeaseEnd::Settled,
+                end => end,
+            };
+            self.remove_tracked(id, sequence, kind, end, effects);
             return 1 + later.len() as u64;
         }
         let now = self.record.now;
@@ -131,7 +135,7 @@ impl Engine {
             }
             self.dirty_queues.insert(id);
         }
-        let failure = cause.error().map(|(kind, error)| {
+        let failure = cause.error(lease).map(|(kind, error)| {
             let failure = Failure { error, consumer: Arc::clone(&lease.consumer), at: now };
             effects.failures.push(FailedAttempt { queue: id, sequence, kind, failure: failure.clone() });
             failure
@@ -169,7 +173,7 @@ impl Engine {
     /// nor the skipped one counts.
     pub(super) fn revoke(&mut self, id: QueueId, sequence: Sequence, effects: &mut Effects) {
         let Some(old) = self.delivery_state(id, sequence).cloned() else { return };
-        if let Some(kind) = withdrawn_as(&old) {
+        if let Some(kind) = outcome_without_retry(&old) {
             return self.remove_tracked(id, sequence, kind, LeaseEnd::Revoked, effects);
         }
         self.remove_from_indexes(id, sequence, &old);
@@ -224,9 +228,14 @@ impl Engine {
     }
 }
 
-/// The outcome of a withdrawn message whose lease ends without an ack. `None` for any other message.
-fn withdrawn_as(state: &DeliveryState) -> Option<OutcomeKind> {
-    state.withdrawal().map(|it| if it.is_cancelled { OutcomeKind::Cancelled } else { OutcomeKind::Replaced })
+/// The outcome of a message that is removed even if its lease ends without an ack. `None` for any other message.
+fn outcome_without_retry(state: &DeliveryState) -> Option<OutcomeKind> {
+    match state.withdrawal() {
+        Some(withdrawal) if withdrawal.is_cancelled => Some(OutcomeKind::Cancelled),
+        Some(_) => Some(OutcomeKind::Replaced),
+        // The same outcome as for an at-most-once consumer that acks before it starts.
+        None => state.lease()?.is_final.then_some(OutcomeKind::Acked),
+    }
 }
 
 /// How a lease has ended.
@@ -260,7 +269,6 @@ fn state_after(
         // A lost machine delays nothing, but a message that keeps crashing consumers does so less often.
         RequeueCause::Crash | RequeueCause::CrashAlone => old.is_suspect().then(backoff),
         RequeueCause::Nack(Retry::Never | Retry::Unstarted, _)
-        | RequeueCause::StreamEnded
         | RequeueCause::Unclaimed
         | RequeueCause::Returned => None,
     };

@@ -50,6 +50,13 @@ impl Engine {
         })
     }
 
+    /// Whether an owner of the current epoch may have started on more than one of its messages.
+    #[must_use]
+    pub fn may_run_several(&self, queue: QueueId, lease_owner: LeaseOwnerId) -> bool {
+        let leases = self.leases_of((self.record.epoch, lease_owner, queue));
+        leases.filter(|&(_, may_have_started)| may_have_started).nth(1).is_some()
+    }
+
     /// Any stream that holds leases in `queue`. The stream itself may have ended.
     #[must_use]
     pub fn any_stream_owner(&self, queue: QueueId) -> Option<(Epoch, LeaseOwnerId)> {
@@ -60,12 +67,12 @@ impl Engine {
         &mut self,
         id: QueueId,
         lease_owner: LeaseOwnerId,
-        ended_by: StreamEnd,
+        end: StreamEnd,
         limit: u32,
         effects: &mut Effects,
     ) -> Outcome {
         let key = (self.record.epoch, lease_owner, id);
-        Outcome::Requeued { messages: self.requeue_leases_of(key, ended_by, limit, effects) }
+        Outcome::Requeued { messages: self.requeue_leases_of(key, end, limit, effects) }
     }
 
     /// Releases up to `limit` leases held by streams of earlier epochs, and returns how many ended.
@@ -90,13 +97,7 @@ impl Engine {
     }
 
     /// Requeues up to `limit` of an owner's messages, and returns how many leases ended.
-    fn requeue_leases_of(
-        &mut self,
-        key: OwnerKey,
-        ended_by: StreamEnd,
-        limit: u32,
-        effects: &mut Effects,
-    ) -> u64 {
+    fn requeue_leases_of(&mut self, key: OwnerKey, end: StreamEnd, limit: u32, effects: &mut Effects) -> u64 {
         let (epoch, lease_owner, id) = key;
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let leased = || self.lease_owners.leased_sequences(epoch, lease_owner, id);
@@ -109,10 +110,10 @@ impl Engine {
         }
         let leases: Vec<_> = self.leases_of(key).take(limit).collect();
         let requeue = |(sequence, may_have_started)| {
-            let cause = match ended_by {
-                StreamEnd::Consumer if may_have_started => RequeueCause::StreamEnded,
-                StreamEnd::Consumer => RequeueCause::Returned,
-                StreamEnd::Server => RequeueCause::Unclaimed,
+            let cause = match end {
+                StreamEnd::CrashAlone if may_have_started => RequeueCause::CrashAlone,
+                StreamEnd::Crash if may_have_started => RequeueCause::Crash,
+                StreamEnd::CrashAlone | StreamEnd::Crash | StreamEnd::Server => RequeueCause::Unclaimed,
             };
             self.requeue(id, sequence, cause, effects)
         };
@@ -135,13 +136,12 @@ impl Engine {
     pub(super) fn detach(
         &mut self,
         (id, lease_owner): (QueueId, LeaseOwnerId),
-        ended_by: StreamEnd,
+        end: StreamEnd,
         wait: Duration,
         limit: u32,
         effects: &mut Effects,
     ) -> Outcome {
         let mut leases: Vec<_> = self.leases_of((self.record.epoch, lease_owner, id)).collect();
-        let started = leases.iter().filter(|&&(_, may_have_started)| may_have_started).count();
         leases.retain(|&(sequence, _)| {
             let lease = self.delivery_state(id, sequence).and_then(|state| state.lease());
             lease.is_some_and(|lease| lease.on_expiry == OnExpiry::Count)
@@ -151,10 +151,10 @@ impl Engine {
         for &(sequence, may_have_started) in &leases {
             self.update_lease(id, sequence, effects, |_, lease| {
                 lease.deadline = lease.deadline.min(until);
-                lease.on_expiry = match ended_by {
-                    StreamEnd::Consumer if may_have_started && started == 1 => OnExpiry::CrashAlone,
-                    StreamEnd::Consumer if may_have_started => OnExpiry::Crash,
-                    StreamEnd::Consumer | StreamEnd::Server => OnExpiry::Requeue,
+                lease.on_expiry = match end {
+                    StreamEnd::CrashAlone if may_have_started => OnExpiry::CrashAlone,
+                    StreamEnd::Crash if may_have_started => OnExpiry::Crash,
+                    StreamEnd::CrashAlone | StreamEnd::Crash | StreamEnd::Server => OnExpiry::Requeue,
                 };
             });
         }
@@ -190,12 +190,10 @@ impl Engine {
                 Ok(size) => {
                     resumed.kept_credit.messages += 1;
                     resumed.kept_credit.bytes += u64::from(size);
-                    resumed.kept.push(index);
                 }
                 Err(failure) => resumed.failures.push((index, failure)),
             }
         }
-        resumed.kept.sort_unstable();
         resumed.failures.sort_unstable_by_key(|&(index, _)| index);
         Outcome::Resumed(resumed)
     }
@@ -238,6 +236,7 @@ impl Engine {
         let lease = Lease {
             granted_at: old.granted_at,
             fairness_key: old.fairness_key,
+            is_final: old.is_final,
             deadline: queue.settings().lease_deadline(old.granted_at, now, terms.duration),
             ..new_lease(queue.settings(), terms, now, self.record.epoch)
         };

@@ -29,6 +29,7 @@ fn stream_terms(stream: u64, session: u64) -> LeaseTerms {
         lease_owner: LeaseOwner::Stream(LeaseOwnerId(stream)),
         duration: Duration::seconds(30),
         consumer,
+        is_final: false,
     }
 }
 
@@ -162,7 +163,7 @@ fn take_random_step(fixture: &mut Fixture, id: u64, [kind, subset, choice, ..]: 
     let sequences = &[1, 2, 3][..=usize::from(choice % 3)];
     let terms = stream_terms(id, u64::from(choice % 2));
     let lease_owner = fixture.engine.any_stream_owner(queue).map_or(LeaseOwnerId(0), |(_, owner)| owner);
-    let ended_by = StreamEnd::Consumer;
+    let end = StreamEnd::Crash;
     let limit = 1 + u32::from(choice % 3);
     let wait = Duration::seconds(10);
     let command = match kind % 32 {
@@ -176,7 +177,9 @@ fn take_random_step(fixture: &mut Fixture, id: u64, [kind, subset, choice, ..]: 
             fixture.now = fixture.now.after(Duration::seconds(60));
             Command::FireTimers { limit }
         }
-        16..=24 => Command::Extend { queue, lease_refs, duration: Duration::seconds(30 * u64::from(limit)) },
+        16..=24 => {
+            Command::Extend { queue, lease_refs, duration: Some(Duration::seconds(30 * u64::from(limit))) }
+        }
         25 | 26 => Command::Resume { queue, terms, lease_refs },
         27 => {
             let retry =
@@ -184,8 +187,8 @@ fn take_random_step(fixture: &mut Fixture, id: u64, [kind, subset, choice, ..]: 
             Command::Nack { queue, lease_refs, retry, reason: "".into() }
         }
         28 => Command::Ack { queue, lease_refs: lease_refs.into_iter().take(1).collect() },
-        29 => Command::Release { queue, lease_owner, ended_by, limit },
-        30 => Command::Detach { queue, lease_owner, ended_by, wait, limit },
+        29 => Command::Release { queue, lease_owner, end, limit },
+        30 => Command::Detach { queue, lease_owner, end, wait, limit },
         _ => Command::StartEpoch { limit, grace: wait },
     };
     fixture.apply(command);
@@ -200,7 +203,7 @@ fn an_ordered_queue_is_released_from_the_back() {
     for _ in 0..3 {
         assert_eq!(fixture.lease(2, &[1, 2, 3]), NONE);
         let lease_owner = LeaseOwnerId(1);
-        let step = Command::Release { queue: QUEUE, lease_owner, ended_by: StreamEnd::Consumer, limit: 1 };
+        let step = Command::Release { queue: QUEUE, lease_owner, end: StreamEnd::Crash, limit: 1 };
         assert_eq!(fixture.apply(step), Outcome::Requeued { messages: 1 });
     }
     assert_eq!(fixture.lease(2, &[1, 2, 3]), [1, 2, 3]);
@@ -214,7 +217,7 @@ fn detaching_a_session_and_firing_timers_keep_to_their_limits() {
         let step = Command::Detach {
             queue: QUEUE,
             lease_owner: LeaseOwnerId(1),
-            ended_by: StreamEnd::Consumer,
+            end: StreamEnd::Crash,
             wait: Duration::default(),
             limit: 2,
         };
@@ -233,7 +236,7 @@ fn a_purge_in_steps_forgets_the_id_of_a_message_whose_lease_ends_before_its_step
     fixture.lease(1, &[1]);
     fixture.apply(Command::PurgeUntracked { queue: QUEUE });
     let lease_owner = LeaseOwnerId(1);
-    fixture.apply(Command::Release { queue: QUEUE, lease_owner, ended_by: StreamEnd::Server, limit: 1 });
+    fixture.apply(Command::Release { queue: QUEUE, lease_owner, end: StreamEnd::Server, limit: 1 });
     fixture.apply(Command::PurgeTracked { queue: QUEUE, from: Sequence(0), until: Sequence(2), limit: 1 });
     fixture.publish(&envelope, 1);
     assert_eq!(fixture.lease(1, &[1, 2]), [2]);

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bbq_api::proto;
 use bbq_api::reason::Reason;
-use bbq_types::QueueName;
+use bbq_types::{LEASE_DEFAULT, QueueName};
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
@@ -100,7 +100,8 @@ impl QueueConfig {
     pub(super) fn of(queue: &proto::Queue) -> Self {
         let settings = queue.settings.clone().unwrap_or_default();
         let number = |attribute| label(queue, attribute).and_then(|text| text.parse::<u32>().ok());
-        let lease = seconds(settings.lease_duration);
+        let lease =
+            seconds(settings.lease_duration.or_else(|| Duration::from(LEASE_DEFAULT).try_into().ok()));
         let deduplicates = settings.deduplication_window.is_some();
         Self {
             ordering: settings.ordering(),

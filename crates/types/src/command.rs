@@ -24,6 +24,8 @@ pub struct LeaseTerms {
     pub duration: Duration,
     #[serde(with = "crate::codec::shared")]
     pub consumer: Arc<Consumer>,
+    /// See [`Lease::is_final`](crate::Lease::is_final). A resumed lease keeps its own value.
+    pub is_final: bool,
 }
 
 /// A message that the dispatcher selected to be leased or blocked.
@@ -52,13 +54,16 @@ pub struct MessageRef {
     pub priority: Priority,
 }
 
-/// Who ended a stream. It decides whether the consumer is held responsible for the messages that it held.
+/// How a stream ended. It decides which of the attempts in progress count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StreamEnd {
-    /// The consumer cancelled the stream, lost its connection or fell silent.
-    Consumer,
+    /// The consumer cancelled the stream, lost its connection or fell silent, while its worker may have been
+    /// running several messages. Only the attempt of a suspect counts.
+    Crash,
     /// The server closed the stream, so no attempt counts.
     Server,
+    /// Like `Crash`, but the worker was running only one message in all its queues. That attempt counts.
+    CrashAlone,
 }
 
 /// Which messages a [`Command::Move`] may take.
@@ -199,7 +204,7 @@ pub enum Command {
         /// The maximum number of producers to remove.
         limit: u32,
     },
-    /// Leases messages to consumers. In an at-most-once queue, the messages are removed instead.
+    /// Leases messages to consumers.
     ///
     /// One command covers all consumers of a dispatch pass, because untracked messages can only be taken in
     /// sequence order.
@@ -227,13 +232,15 @@ pub enum Command {
     Extend {
         queue: QueueId,
         lease_refs: Vec<LeaseRef>,
-        duration: Duration,
+        /// `None` means the queue's `lease_duration`. If that is unset too, a plain stream's lease is renewed by its
+        /// original length, and any other by [`LEASE_DEFAULT`](crate::LEASE_DEFAULT).
+        duration: Option<Duration>,
     },
     /// Requeues the messages that are leased to a call, or to a stream without a session, that has ended.
     Release {
         queue: QueueId,
         lease_owner: LeaseOwnerId,
-        ended_by: StreamEnd,
+        end: StreamEnd,
         /// The maximum number of leases to release.
         limit: u32,
     },
@@ -241,7 +248,7 @@ pub enum Command {
     Detach {
         queue: QueueId,
         lease_owner: LeaseOwnerId,
-        ended_by: StreamEnd,
+        end: StreamEnd,
         /// The leases end after this long at the latest.
         wait: Duration,
         /// The maximum number of leases to detach.

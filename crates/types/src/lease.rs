@@ -30,7 +30,7 @@ pub struct Consumer {
     pub peer: String,
     /// `h3`, `h2`, `h2c` or `web`.
     pub transport: String,
-    /// Set if the consumer can resume its leases after a reconnect.
+    /// Set if the consumer can resume its leases after a reconnect. A worker has one session for all its queues.
     pub session: Option<SessionId>,
 }
 
@@ -98,6 +98,17 @@ pub struct Lease {
     pub on_expiry: OnExpiry,
     /// The key whose `max_in_flight_per_key` the lease counts towards. Only set in an unordered queue.
     pub fairness_key: Option<FairnessKey>,
+    /// Whether the message is removed however the lease ends. Set in an at-most-once queue, unless the consumer
+    /// acks each message before it starts. Such a lease only holds the consumer's slot and the ordering group.
+    pub is_final: bool,
+}
+
+impl Lease {
+    /// Whether the lease belongs to a *plain stream*, which is a stream without a session.
+    #[must_use]
+    pub fn is_of_plain_stream(&self) -> bool {
+        matches!(self.lease_owner, LeaseOwner::Stream(_)) && self.consumer.session.is_none()
+    }
 }
 
 /// The consequence of a lease reaching its deadline. It changes when the stream of a session ends.
@@ -270,7 +281,7 @@ impl DeliveryState {
         self.attempt.0.saturating_sub(self.uncounted)
     }
 
-    /// Whether the message is suspected of crashing its consumers. A consumer holds at most one suspect at a
+    /// Whether the message is suspected of crashing its consumers. A worker holds at most one suspect at a
     /// time, so that a further crash can be attributed to it.
     #[must_use]
     pub fn is_suspect(&self) -> bool {

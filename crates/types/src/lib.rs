@@ -85,8 +85,8 @@ pub use retry::{
 };
 pub use sequence_set::SequenceSet;
 pub use settings::{
-    DEDUPLICATION_MAX, DESCRIPTION_MAX, DeliveryMode, Durability, Excess, LEASE_MAX, LEASE_MIN,
-    LimitExceeded, LimitUnit, Limits, OUTCOME_RETENTION_MAX, Ordering, Overflow, QueueSettings,
+    DEDUPLICATION_MAX, DESCRIPTION_MAX, DeliveryMode, Durability, Excess, LEASE_DEFAULT, LEASE_MAX,
+    LEASE_MIN, LimitExceeded, LimitUnit, Limits, OUTCOME_RETENTION_MAX, Ordering, Overflow, QueueSettings,
     SettingsError, SettingsField,
 };
 pub use state_list::StateList;

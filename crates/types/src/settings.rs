@@ -30,7 +30,7 @@ pub enum DeliveryMode {
     /// Redelivered until it is acked.
     #[default]
     AtLeastOnce,
-    /// Removed when it is delivered.
+    /// Never delivered again once a consumer may have started on it.
     AtMostOnce,
 }
 
@@ -46,7 +46,12 @@ pub enum Durability {
 
 /// The shortest lease.
 pub const LEASE_MIN: Duration = Duration::seconds(1);
-/// The longest lease.
+/// The lease of sessions and Receive calls, unless the call or the queue sets one.
+pub const LEASE_DEFAULT: Duration = Duration::seconds(30);
+/// The same for a plain stream in a queue without a `processing_timeout`. It is the default of RabbitMQ's
+/// `consumer_timeout`.
+const PLAIN_STREAM_LEASE_DEFAULT: Duration = Duration::seconds(30 * 60);
+/// The longest lease that a call or a queue can set.
 pub const LEASE_MAX: Duration = Duration::seconds(12 * 60 * 60);
 /// The longest deduplication window.
 pub const DEDUPLICATION_MAX: Duration = Duration::seconds(24 * 60 * 60);
@@ -71,8 +76,9 @@ macro_rules! each_setting {
             2 delivery Delivery: DeliveryMode = DeliveryMode::AtLeastOnce, fixed;
             /// The failures that a confirmed publish survives.
             3 durability Durability: Durability = Durability::Synced;
-            /// The default lease duration: `LEASE_MIN` to `LEASE_MAX`.
-            4 lease_duration LeaseDuration: Duration = Duration::seconds(30);
+            /// The lease of consumers that choose none: `LEASE_MIN` to `LEASE_MAX`. For `None`, see
+            /// [`QueueSettings::default_lease`] and [`QueueSettings::plain_stream_lease`].
+            4 lease_duration LeaseDuration: Option<Duration> = None;
             /// Counted attempts after which a message is dead-lettered. Zero means no limit. See
             /// [`QueueSettings::defaults_for`] for other kinds of queue.
             5 max_attempts MaxAttempts: u32 = 25;
@@ -226,6 +232,20 @@ impl QueueSettings {
             description: "Dead letters; created by the server".to_owned(),
             ..Self::default()
         }
+    }
+
+    /// The lease of a session or a Receive call that chooses none.
+    #[must_use]
+    pub fn default_lease(&self) -> Duration {
+        self.lease_duration.unwrap_or(LEASE_DEFAULT)
+    }
+
+    /// The lease of a stream without a session that chooses none. The open stream shows that its consumer is
+    /// alive, so this only bounds a forgotten ack, or a death that a proxy hides.
+    #[must_use]
+    pub fn plain_stream_lease(&self) -> Duration {
+        let timeout = Some(self.processing_timeout).filter(|&timeout| timeout > Duration(0));
+        self.lease_duration.or(timeout).unwrap_or(PLAIN_STREAM_LEASE_DEFAULT)
     }
 
     /// When an attempt that began at `granted_at` runs into `processing_timeout`. `None` without a timeout.

@@ -90,7 +90,11 @@ mod slow {
             };
             // So few fit into memory, and no call is reset.
             publish(3).await;
-            let request = proto::SubscribeRequest { queue: "large".to_owned(), ..Default::default() };
+            let request = proto::SubscribeRequest {
+                queue: "large".to_owned(),
+                max_in_flight: 100,
+                ..Default::default()
+            };
             let block = call(server, "/bbq.v1.QueueService/Subscribe");
             let body = wire_h3::message(&request);
             let each = 16 * scale();

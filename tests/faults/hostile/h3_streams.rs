@@ -87,7 +87,11 @@ async fn http_3_peers_that_never_read_do_not_block_other_clients() {
         for _ in 0..4 {
             let raw = Raw::connect(server).await;
             for _ in 0..16 * scale() {
-                let request = proto::SubscribeRequest { queue: "large".to_owned(), ..Default::default() };
+                let request = proto::SubscribeRequest {
+                    queue: "large".to_owned(),
+                    max_in_flight: 100,
+                    ..Default::default()
+                };
                 held.push(raw.subscribe(&request).await);
             }
             held.push(raw.subscribe(&proto::SubscribeRequest::default()).await);

@@ -103,7 +103,7 @@ const EXPECTED: &[&str] = &[
     "revoked",
     "snoozed",
     "spared",
-    "stream ended",
+    "ended at most once",
     "streams fell silent",
     "superseded",
     "timed out",

@@ -93,9 +93,7 @@ enum End {
     Nack(Retry),
     Expired,
     TimedOut,
-    /// A stream without a session ended.
-    StreamEnded,
-    /// A session that held other messages too did not return.
+    /// A consumer that held other messages too ended its stream, and no session returned.
     Crash,
     CrashAlone,
     /// The server ended the stream, or the consumer cannot have started on the message.
@@ -395,6 +393,10 @@ impl Model {
         }
     }
 
+    fn is_at_most_once(&self) -> bool {
+        self.settings.delivery == DeliveryMode::AtMostOnce
+    }
+
     fn is_of_old_stream(&self, lease: &Lease) -> bool {
         lease.holder.is_stream && lease.epoch < self.epoch
     }
@@ -469,6 +471,15 @@ impl Model {
         let ran_out = matches!(end, End::Expired | End::TimedOut);
         let later: Vec<_> =
             self.peers(sequence).map(|(other, _)| other).filter(|&it| it > sequence).collect();
+        if end == End::Expired {
+            self.expiries.insert(lease.holder.id, log.now);
+        }
+        if self.is_at_most_once() {
+            log.note("ended at most once", format_args!("{} {sequence} by {end:?}", self.name));
+            let kind = self.entries[&sequence].withdrawn_as.unwrap_or(OutcomeKind::Acked);
+            self.remove(sequence, kind, (log.now, log.now));
+            return;
+        }
         if let Some(kind) = self.entries[&sequence].withdrawn_as {
             log.note("withdrawn", format_args!("{} {sequence}: {kind:?} by {end:?}", self.name));
             self.remove(sequence, kind, (log.now, log.now));
@@ -489,7 +500,6 @@ impl Model {
             End::Nack(Retry::Backoff | Retry::After(_) | Retry::Never) => ("failed", true),
             End::Expired => ("lease expired", true),
             End::TimedOut => ("timed out", true),
-            End::StreamEnded => ("stream ended", true),
             End::CrashAlone => ("crashed alone", true),
             End::Crash if was_suspect => ("crashed as a suspect", true),
             End::Crash => ("crashed with others", false),
@@ -499,9 +509,9 @@ impl Model {
             End::Revoked => ("revoked", false),
         };
         let can_be_restored = match end {
-            End::Expired | End::TimedOut | End::Crash | End::CrashAlone => true,
-            End::Unclaimed => lease.holder.session.is_some(),
-            End::Nack(_) | End::StreamEnded | End::Returned | End::Revoked => false,
+            End::Expired | End::TimedOut => true,
+            End::Crash | End::CrashAlone | End::Unclaimed => lease.holder.session.is_some(),
+            End::Nack(_) | End::Returned | End::Revoked => false,
         };
         let Entry { attempts, uncounted, crashes, .. } = *entry;
         entry.lapsed = can_be_restored.then_some(Lapsed { lease, attempts, uncounted, crashes });
@@ -533,7 +543,6 @@ impl Model {
             End::Crash | End::CrashAlone => entry.crashes += 1,
             End::Nack(retry) if retry != Retry::Unstarted => entry.crashes = 0,
             End::Revoked => entry.receipt = None,
-            End::Expired => _ = self.expiries.insert(lease.holder.id, now),
             _ => {}
         }
         let max_attempts = if settings.max_attempts == 0 { u32::MAX } else { settings.max_attempts };
@@ -594,11 +603,10 @@ impl Model {
         let held: Vec<_> = held.collect();
         let started = held.iter().filter(|(_, may_have_started)| *may_have_started).count();
         for (sequence, may_have_started) in held {
-            let end = match holder.session {
+            let end = match started {
                 _ if how == Disconnect::Server || !may_have_started => End::Unclaimed,
-                None => End::StreamEnded,
-                Some(_) if started == 1 => End::CrashAlone,
-                Some(_) => End::Crash,
+                1 => End::CrashAlone,
+                _ => End::Crash,
             };
             if holder.session.is_none() {
                 self.end(sequence, end, log);
@@ -636,7 +644,11 @@ impl Model {
         }
         let expected = match (self.check_receipt(receipt), settlement) {
             (_, Settlement::AckAnyAttempt) => unreachable!("no simulated worker is an SQS client"),
-            (Err(ReceiptFailure::Gone), Settlement::Ack | Settlement::AckWithResults(_)) => Ok(()),
+            (Err(ReceiptFailure::Gone), Settlement::Ack | Settlement::AckWithResults(_))
+                if !self.is_at_most_once() =>
+            {
+                Ok(())
+            }
             (Err(failure), _) => Err(failure),
             (Ok(()), Settlement::Ack | Settlement::AckWithResults(_)) => {
                 let attempt = self.latest_lease(sequence).map(|lease| self.attempt(sequence, &lease));
@@ -668,8 +680,8 @@ impl Model {
             (Ok(()), Settlement::Extend(duration)) => {
                 let held = self.check_time(sequence, now).and_then(|()| self.hold(sequence, answer, log));
                 held.map(|lease| {
-                    let duration = duration.unwrap_or(self.settings.lease_duration);
-                    let deadline = self.timeout(lease.granted).min(now + duration.0);
+                    let duration = duration.map_or(lease.holder.lease_duration, |duration| duration.0);
+                    let deadline = self.timeout(lease.granted).min(now + duration);
                     self.entry(sequence).lease = Some(Lease { deadline, ..lease });
                 })
             }
@@ -802,7 +814,7 @@ impl Model {
         }
         self.check_flow_control(sequence, &which, log);
         self.streaks.entry(holder.worker()).and_modify(|streak| streak.at = now);
-        if self.settings.delivery == DeliveryMode::AtMostOnce {
+        if self.is_at_most_once() && !holder.is_stream {
             log.count("delivered at most once");
             self.entry(sequence).attempts += 1;
             return self.remove(sequence, OutcomeKind::Acked, (now, now));

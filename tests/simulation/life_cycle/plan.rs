@@ -249,7 +249,7 @@ impl Plan {
     pub fn with_busy_key() -> Self {
         let mut plan = Self::with_killers(0, 10_000);
         plan.queues[0].settings.max_in_flight_per_key = NonZeroU32::new(1);
-        plan.queues[0].settings.lease_duration = Duration(1000);
+        plan.queues[0].settings.lease_duration = Some(Duration(1000));
         plan.workers.truncate(2);
         let flood = Envelope { fairness_key: Some(FairnessKey::from(4_u128)), ..Envelope::default() };
         Self { flood: Some(flood), publish_gap: 4000, fault_gap: Some(1500), ..plan }
@@ -334,7 +334,7 @@ pub fn draw_setting(rng: &mut SmallRng, queue: &str, field: SettingsField, setti
             settings.durability = pick(rng, &[Durability::Synced, Durability::Buffered]);
         }
         SettingsField::LeaseDuration => {
-            settings.lease_duration = Duration(pick(rng, &[1000, 2000, 5000, settings.lease_duration.0]));
+            settings.lease_duration = pick(rng, &[Some(1000), Some(2000), Some(5000), None]).map(Duration);
         }
         SettingsField::MaxAttempts if retries => {
             settings.max_attempts = pick(rng, &[0, 1, 2, 3, 3, settings.max_attempts]);

@@ -530,7 +530,8 @@ impl Run<'_> {
                 let duration = worker.lease_duration(&self.books[worker.options.queue].queue.settings);
                 worker.extend_at = now + duration / 3;
                 let receipts = worker.receipts();
-                self.settle(handle, index, &receipts, Settlement::Extend(Some(Duration(duration)))).await;
+                let extension = Settlement::Extend(worker.options.lease.map(Duration));
+                self.settle(handle, index, &receipts, extension).await;
             }
             Action::Finish(task, outcome) => {
                 let receipt = worker.tasks.remove(task).receipt;

@@ -107,7 +107,12 @@ impl Worker {
     }
 
     pub fn lease_duration(&self, settings: &QueueSettings) -> u64 {
-        self.options.lease.unwrap_or(settings.lease_duration.0)
+        let default = match (self.options.style, settings.processing_timeout.0) {
+            (Style::Stream, 0) => 30 * 60_000,
+            (Style::Stream, timeout) => timeout,
+            (Style::Session | Style::Poller, _) => 30_000,
+        };
+        self.options.lease.or(settings.lease_duration.map(|lease| lease.0)).unwrap_or(default)
     }
 
     /// The `concurrency` that the server is told.

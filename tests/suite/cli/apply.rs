@@ -136,7 +136,7 @@ async fn an_inconsistent_file_is_rejected_as_a_whole() {
         ("[topics.t]\nbindings = [{ queue = \"made\", pattern = \"x..y\" }]", "it contains an empty word"),
         ("[topics.\"t t\"]", "topic \"t t\""),
         ("[queues.a]\ndead_letter_queue = \"b\"\n[queues.b]\ndead_letter_queue = \"a\"", "a -> b, b -> a"),
-        ("[queues.a]\nlease_duration = \"0s\"", "queue a: settings.lease_duration"),
+        ("[queues.a]\nlease_duration = \"500ms\"", "queue a: settings.lease_duration"),
     ] {
         let (_directory, path) = file(&format!("{valid}{text}\n"));
         for dry in [&["--dry-run"][..], &[]] {
@@ -356,4 +356,25 @@ async fn pruning_resumes_nothing_that_an_operator_has_paused() {
     server.run(&["queue", "pause", "q"]).await.ok();
     server.run(&["schedule", "pause", "s"]).await.ok();
     assert_eq!(server.run(&prune).await.ok(), "= queue q\n= schedule s\n");
+}
+
+/// An explicit 30 s would shorten the leases of streams without a session.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unset_lease_duration_stays_unset_and_can_be_restored() {
+    let server = Server::start().await;
+    let lease = async || {
+        server.run(&["queue", "show", "jobs", "--json"]).await.json()[0]["settings"]["lease_duration"].clone()
+    };
+    let (_directory, path) = file("[queues.jobs]\nmax_messages = 5");
+    let prune = ["apply", "-f", &path, "--prune"];
+    server.run(&["queue", "create", "jobs"]).await.ok();
+    server.run(&prune).await.ok();
+    assert_eq!(lease().await, Value::Null);
+
+    for unset in [&prune[..], &["queue", "update", "jobs", "--lease-duration", "0s"]] {
+        server.run(&["queue", "update", "jobs", "--lease-duration", "30s"]).await.ok();
+        assert_eq!(lease().await, "30s");
+        server.run(unset).await.ok();
+        assert_eq!(lease().await, Value::Null, "{unset:?}");
+    }
 }

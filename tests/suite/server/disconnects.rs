@@ -208,8 +208,12 @@ struct Worker {
 impl Worker {
     async fn start(leader: &Server, node: &Node, wire: Wire, queue: &str, session: &str) -> Self {
         let token = leader.profile().token.unwrap();
-        let request =
-            proto::SubscribeRequest { queue: queue.into(), session: session.into(), ..Default::default() };
+        let request = proto::SubscribeRequest {
+            queue: queue.into(),
+            session: session.into(),
+            max_in_flight: 100,
+            ..Default::default()
+        };
         let (relay, channel) = match wire {
             Wire::H3(idle_seconds) => {
                 let relay = Relay::to(node.server.address).await;
@@ -222,7 +226,8 @@ impl Worker {
             }
             Wire::Web => {
                 let relay = TcpRelay::to(node.web).await;
-                let json = serde_json::json!({ "queue": queue, "session": session }).to_string();
+                let json =
+                    serde_json::json!({ "queue": queue, "session": session, "maxInFlight": 100 }).to_string();
                 let length = u32::try_from(json.len()).unwrap();
                 let head = format!(
                     "POST /bbq.v1.QueueService/Subscribe HTTP/1.1\r\nhost: {}\r\ncontent-length: {}\r\n\

@@ -1,5 +1,5 @@
 //! A consumer's messages are requeued when it leaves, resets its stream, disconnects or is killed, over both
-//! transports. The attempt counts if the stream has no session; the Rust client and the CLI always have one.
+//! transports. It holds several messages, so no attempt counts.
 //!
 //! Leases last an hour here, so lease expiry never causes the requeue.
 
@@ -57,9 +57,9 @@ impl Fixture {
         subscribe(&self.client).await
     }
 
-    /// Asserts that `waiting` gets every message with this attempt number, and acks them.
-    async fn assert_redelivered_to(&self, mut waiting: Subscription, attempt: u32) {
-        let got = take(&mut waiting, attempt).await;
+    /// Asserts that `waiting` gets every message, and acks them.
+    async fn assert_redelivered_to(&self, mut waiting: Subscription) {
+        let got = take(&mut waiting).await;
         for ack in got.into_iter().map(Delivery::ack).collect::<Vec<_>>() {
             within("an ack", ack).await.unwrap();
         }
@@ -79,13 +79,13 @@ async fn subscribe(client: &Client) -> Subscription {
     within("subscribing", builder.start()).await.unwrap()
 }
 
-/// Receives all messages in order, and asserts their attempt number.
-async fn take(from: &mut Subscription, attempt: u32) -> Vec<Delivery> {
+/// Receives all messages in order, and asserts that none has used an attempt.
+async fn take(from: &mut Subscription) -> Vec<Delivery> {
     let mut got = Vec::new();
     for n in 0..HELD {
         let delivery = within(&format!("message {n}"), from.next()).await.unwrap().unwrap();
         assert_eq!(delivery.body(), format!("message {n}").as_bytes());
-        assert_eq!(delivery.attempt(), attempt);
+        assert_eq!(delivery.attempt(), 1);
         got.push(delivery);
     }
     got
@@ -98,9 +98,8 @@ async fn rounds(transport: Transport, count: usize, mut leave: impl AsyncFnMut(&
         fixture.publish().await;
         let holder = leave(&fixture).await;
         let waiting = fixture.waiting().await;
-        let attempt = if matches!(holder, Holder::Drops(_) | Holder::Closes(..)) { 1 } else { 2 };
         let kept = holder.leave().await;
-        fixture.assert_redelivered_to(waiting, attempt).await;
+        fixture.assert_redelivered_to(waiting).await;
         drop(kept);
     }
 }
@@ -157,7 +156,7 @@ async fn dropped(transport: Transport) {
             holders.push(fixture.server.client_over(transport).await);
         }
         let mut subscription = subscribe(&holders[0]).await;
-        take(&mut subscription, 1).await;
+        take(&mut subscription).await;
         Holder::Drops(subscription)
     })
     .await;
@@ -178,7 +177,7 @@ async fn a_closed_client_requeues_uncounted() {
     rounds(Transport::Http3, 200, async |fixture| {
         let client = fixture.server.client_over(Transport::Http3).await;
         let mut subscription = subscribe(&client).await;
-        take(&mut subscription, 1).await;
+        take(&mut subscription).await;
         Holder::Closes(client, subscription)
     })
     .await;
@@ -312,7 +311,7 @@ async fn killing_a_consumer_requeues() {
         consumer.stdout.lines(HELD as usize).await;
         let waiting = fixture.waiting().await;
         consumer.kill().await;
-        fixture.assert_redelivered_to(waiting, 1).await;
+        fixture.assert_redelivered_to(waiting).await;
     }
 }
 
@@ -327,6 +326,6 @@ async fn killing_a_busy_consumer_requeues() {
         let waiting = fixture.waiting().await;
         // Don't wait for the process: its commands may keep its output open a little longer.
         consumer.signal(Signal::KILL);
-        fixture.assert_redelivered_to(waiting, 1).await;
+        fixture.assert_redelivered_to(waiting).await;
     }
 }

@@ -202,7 +202,7 @@ async fn a_draining_worker_keeps_its_leases_and_gets_no_new_ones() {
 
 /// Neither the wait for a session nor the backoff applies, and `concurrency` does not limit what counts.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cancelled_stream_without_a_session_is_redelivered_at_once_and_counted() {
+async fn a_cancelled_stream_without_a_session_is_redelivered_at_once_and_counted_only_if_alone() {
     let server = fill(Server::start_with(&LONG_RECONNECT).await, &["a", "b", "c"], 0).await;
     let backoff = proto::RetryBackoff { initial: lease(3600), ..Default::default() };
     let settings = proto::QueueSettings { retry_backoff: Some(backoff), ..Default::default() };
@@ -212,7 +212,14 @@ async fn a_cancelled_stream_without_a_session_is_redelivered_at_once_and_counted
     assert_eq!(attempts(&worker.take(3).await), [(1, 1), (2, 1), (3, 1)]);
     let mut next = Worker::start(&server, subscription()).await;
     drop(worker.stream);
-    assert_eq!(attempts(&next.take(3).await), [(1, 2), (2, 2), (3, 2)]);
+    let held = next.take(3).await;
+    assert_eq!(attempts(&held), [(1, 1), (2, 1), (3, 1)]);
+
+    next.ack(&held[0].receipt).await;
+    next.ack(&held[1].receipt).await;
+    let mut last = Worker::start(&server, subscription()).await;
+    drop(next.stream);
+    assert_eq!(attempts(&last.take(1).await), [(3, 2)]);
 }
 
 /// The worker is dead, but its connection has not timed out yet.
@@ -325,4 +332,15 @@ async fn a_worker_keeps_its_messages_at_the_max_connection_age() {
     let mut worker = Worker::start(&server, in_session(&[held[0].receipt.clone()])).await;
     worker.ack(&held[0].receipt).await;
     server.until_counts(QUEUE, 0, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn by_default_a_stream_gets_one_message_per_handler_with_a_long_lease() {
+    let server = server_with(&["m"; 9], 1).await;
+    for (concurrency, window) in [(0, 1), (4, 4)] {
+        let request =
+            SubscribeRequest { queue: QUEUE.to_owned(), concurrency, ..SubscribeRequest::default() };
+        let held = Worker::start(&server, request).await.take(window).await;
+        assert_eq!((held.len(), held[0].lease_duration), (window, lease(30 * 60)));
+    }
 }

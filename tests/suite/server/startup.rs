@@ -188,17 +188,23 @@ async fn an_invalid_setting_is_reported_with_its_source() {
 async fn flags_override_the_environment_which_overrides_the_file() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("bbq.toml");
-    std::fs::write(&file, "[limits]\nin_flight_messages = 1\nbatch_items = 1\nmessage_bytes = 2000\n")
+    std::fs::write(&file, "[limits]\nin_flight_messages = 100\nbatch_items = 1\nmessage_bytes = 2000\n")
         .unwrap();
     let setup = Setup::new()
-        .args(&["--config", file.to_str().unwrap(), "--set", "limits.in_flight_messages=3", "--print-config"])
+        .args(&[
+            "--config",
+            file.to_str().unwrap(),
+            "--set",
+            "limits.in_flight_messages=300",
+            "--print-config",
+        ])
         .env("BBQ_LIMITS__IN_FLIGHT_MESSAGES", "2")
         .env("BBQ_LIMITS__BATCH_ITEMS", "2");
     let directory = setup.data();
     let printed = setup.run().await.ok();
     let config: toml::Table = printed.parse().unwrap();
     let limit = |key: &str| config["limits"][key].as_integer().unwrap();
-    assert_eq!((limit("in_flight_messages"), limit("batch_items"), limit("message_bytes")), (3, 2, 2000));
+    assert_eq!((limit("in_flight_messages"), limit("batch_items"), limit("message_bytes")), (300, 2, 2000));
     assert!(!directory.exists(), "printing the configuration created {}", directory.display());
 }
 

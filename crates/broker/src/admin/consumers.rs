@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use bbq_types::{Consumer, Credit, LeaseOwnerId, QueueName, QueueOrigin, Sequence, Timestamp};
 
-use crate::dispatch::consumers::Consumers;
 use crate::error::BrokerError;
 use crate::state::State;
 
@@ -35,12 +34,13 @@ pub struct ConsumerView {
 /// Up to `count` consumers after `after`, of one queue or of all.
 pub(crate) fn list(
     state: &State,
-    consumers: &Consumers,
+    now: Timestamp,
     queue: Option<&QueueName>,
     after: Option<&ConsumerPosition>,
     count: usize,
 ) -> Result<Vec<ConsumerView>, BrokerError> {
     let engine = state.engine();
+    let consumers = state.consumers();
 
     let mut queues = match queue {
         Some(name) => vec![state.queue_by_name(name)?.record()],
@@ -55,7 +55,7 @@ pub(crate) fn list(
         ids.into_iter().filter_map(move |id| {
             let (identity, connected_at, is_receive) = consumers.describe(id)?;
             let (max_in_flight, held) = consumers.ring(record.id)?.load(id)?;
-            let is_throttled = consumers.ring(record.id)?.throttled_until(id).is_some();
+            let is_throttled = consumers.ring(record.id)?.is_paced(id, now);
             let leases = engine.stream_leases(record.id, id).take(SEQUENCES_MAX);
             let sequences = leases.map(|(lease_ref, _)| lease_ref.sequence).collect();
             let position = (record.name.clone(), id);

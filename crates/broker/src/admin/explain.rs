@@ -8,13 +8,12 @@ use std::sync::Arc;
 
 use bbq_engine::{COMPARISONS_MAX, Depth, FailureKind, Queue, Removals, RouteBudget, RouteError};
 use bbq_types::{
-    Consumer, DeliveryState, DeliveryStatus, Duration, Failure, FairnessKey, Lane, LaneKind, Lease,
-    LeaseOwner, LimitExceeded, OrderingKey, PackedAttributes, Priority, QueueName, QueueOrigin, RateLimit,
-    RoutingKey, Sequence, Timestamp, TopicName,
+    Consumer, DeliveryState, DeliveryStatus, Duration, Failure, FairnessKey, LEASE_DEFAULT, Lane, LaneKind,
+    Lease, LeaseOwner, LimitExceeded, OrderingKey, PackedAttributes, Priority, QueueName, QueueOrigin,
+    RateLimit, RoutingKey, Sequence, Timestamp, TopicName,
 };
 
 use crate::dispatch::blocked::Blocked;
-use crate::dispatch::consumers::Consumers;
 use crate::error::BrokerError;
 use crate::maintenance::stalled::StallReason;
 use crate::state::State;
@@ -71,6 +70,8 @@ pub enum BlockedReason {
         standby_consumers: u64,
         /// The number of leased messages in the queue.
         leased: u64,
+        /// The lease that has been held for longest.
+        oldest: Option<(Sequence, Lease)>,
     },
     /// The queue has messages, but none is ready.
     NoneReady {
@@ -182,7 +183,6 @@ impl BlockedReason {
 /// Explains one queue, right after it has been dispatched.
 pub(crate) struct Explainer<'a> {
     pub(crate) state: &'a State,
-    pub(crate) consumers: &'a Consumers,
     pub(crate) queue: &'a Queue,
     pub(crate) now: Timestamp,
     /// Why the dispatcher has stopped.
@@ -298,7 +298,7 @@ impl Explainer<'_> {
         Some(match &state.status {
             DeliveryStatus::Leased(lease) => {
                 let is_connected = lease.epoch == self.state.engine().record().epoch
-                    && self.consumers.is_connected(lease.lease_owner.id());
+                    && self.state.consumers().is_connected(lease.lease_owner.id());
                 let is_disconnected = matches!(lease.lease_owner, LeaseOwner::Stream(_)) && !is_connected;
                 BlockedReason::Leased { lease: lease.clone(), attempt: attempts, is_disconnected }
             }
@@ -386,13 +386,24 @@ impl Explainer<'_> {
                 leased,
             },
             Blocked::Paused => BlockedReason::Paused,
-            Blocked::NoCredit => starvation(queue, target).unwrap_or(if settings.single_active_consumer {
-                BlockedReason::ActiveConsumerBusy { standby_consumers: consumers.saturating_sub(1), leased }
-            } else {
-                BlockedReason::Busy { consumers, leased, oldest: oldest_lease(queue) }
-            }),
+            Blocked::NoCredit => {
+                let oldest = oldest_lease(queue);
+                // A consumer that may have forgotten to ack matters more than the order of the waiting messages.
+                let may_be_forgotten = oldest.as_ref().is_some_and(|(_, lease)| {
+                    lease.is_of_plain_stream() && self.now.since(lease.granted_at) > LEASE_DEFAULT
+                });
+                match starvation(queue, target) {
+                    Some(starvation) if !may_be_forgotten => starvation,
+                    _ if settings.single_active_consumer => BlockedReason::ActiveConsumerBusy {
+                        standby_consumers: consumers.saturating_sub(1),
+                        leased,
+                        oldest,
+                    },
+                    _ => BlockedReason::Busy { consumers, leased, oldest },
+                }
+            }
             Blocked::WorkersThrottled(lease_owner, until) => {
-                let consumer = self.consumers.describe(lease_owner).map(|(consumer, ..)| consumer);
+                let consumer = self.state.consumers().describe(lease_owner).map(|(consumer, ..)| consumer);
                 BlockedReason::WorkersThrottled { consumer: consumer.unwrap_or_default(), until }
             }
             Blocked::Throttled(_) => starvation(queue, target)

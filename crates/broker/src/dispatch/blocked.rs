@@ -11,7 +11,7 @@ pub(crate) enum Blocked {
     NoneReady,
     /// The ready messages wait for earlier ones of their ordering group.
     Order,
-    /// The ready messages are suspects, and every consumer with credit holds one.
+    /// The ready messages are suspects, and every worker with credit holds one.
     Suspects,
     /// The fairness keys of the ready messages are at `max_in_flight_per_key`.
     KeyLimit,

@@ -11,10 +11,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
-use bbq_engine::{EndedLease, LeaseEnd};
+use bbq_engine::{Effects, EndedLease, LeaseEnd, Queue};
 use bbq_types::{
-    Consumer, Duration, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, QueueId, ReceiptFailure, SessionId,
-    Timestamp,
+    Consumer, Duration, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, QueueId, ReceiptFailure, Sequence,
+    SessionId, Timestamp,
 };
 use tokio::sync::mpsc;
 
@@ -22,15 +22,13 @@ use super::delivery::{Delivery, DeliveryBatch, SendState, StreamEvent, split_int
 
 use super::progress::Progress;
 use super::ring::ConsumerRing;
-use super::slot::NewConsumer;
+use super::slot::{ConsumerSlot, NewConsumer};
 
 use super::unsent::UnsentCounters;
 use crate::batch::{Batch, Outgoing, prepare_response};
 use crate::error::BrokerError;
 
-use crate::state::{LeaseNotice, State};
 use crate::types::Reply;
-use crate::waits::Job;
 
 /// How long a message may wait for a slot before it is recalled, and the time between two checks.
 pub(super) const RECALL_AFTER: Duration = Duration(50);
@@ -60,6 +58,15 @@ struct QueueConsumers {
     timed_out_receives: Vec<(LeaseOwnerId, Timestamp)>,
 }
 
+/// The connected streams of one worker.
+#[derive(Default)]
+struct Session {
+    streams: BTreeMap<QueueId, LeaseOwnerId>,
+    /// Whether a stream has ended with work in progress since the worker last opened one. The streams of a crashed
+    /// worker end one after the other, and the last must not appear to have been the only busy one.
+    has_lost_busy_stream: bool,
+}
+
 /// All connected consumers.
 #[derive(Default)]
 pub(crate) struct Consumers {
@@ -69,8 +76,8 @@ pub(crate) struct Consumers {
     empty_rings: HashMap<QueueId, ConsumerRing>,
     /// The length of `empty_rings` at which those that are no longer needed are swept out.
     empty_rings_sweep_at: usize,
-    /// The current stream of each session.
-    sessions: HashMap<(QueueId, SessionId), LeaseOwnerId>,
+    /// The sessions that have a connected stream.
+    sessions: HashMap<SessionId, Session>,
 
     pub(super) unsent_batches: UnsentBatches,
     /// The streams that hold more messages than they have slots for.
@@ -80,13 +87,7 @@ pub(crate) struct Consumers {
 }
 
 impl Consumers {
-    pub(super) fn register(
-        &mut self,
-        state: &mut State,
-        id: LeaseOwnerId,
-        slot: NewConsumer,
-        consumer: ConnectedConsumer,
-    ) {
+    pub(super) fn register(&mut self, id: LeaseOwnerId, slot: NewConsumer, consumer: ConnectedConsumer) {
         if self.empty_rings.len() > self.empty_rings_sweep_at {
             self.empty_rings.retain(|_, ring| ring.is_worth_keeping(consumer.connected_at));
             self.empty_rings_sweep_at = 2 * self.empty_rings.len();
@@ -97,25 +98,30 @@ impl Consumers {
 
             timed_out_receives: Vec::new(),
         });
-        queue_consumers.ring.join(id, slot, Arc::clone(&consumer.unsent));
-        state.set_consumer_count(consumer.queue, queue_consumers.ring.len());
+        queue_consumers.ring.join(id, &slot, Arc::clone(&consumer.unsent));
         if let Some(session) = consumer.identity.session {
-            self.sessions.insert((consumer.queue, session), id);
+            let session = self.sessions.entry(session).or_default();
+            session.streams.insert(consumer.queue, id);
+            session.has_lost_busy_stream = false;
         }
         self.by_id.insert(id, consumer);
     }
 
     /// Unregisters a consumer. Its leases are not affected.
-    pub(super) fn unregister(&mut self, state: &mut State, id: LeaseOwnerId) -> Option<ConnectedConsumer> {
+    pub(super) fn unregister(&mut self, id: LeaseOwnerId) -> Option<ConnectedConsumer> {
         let consumer = self.by_id.remove(&id)?;
-        if let Some(session) = consumer.identity.session {
-            self.sessions.remove(&(consumer.queue, session));
+        if let Some(session_id) = consumer.identity.session
+            && let Some(session) = self.sessions.get_mut(&session_id)
+        {
+            session.streams.remove(&consumer.queue);
+            if session.streams.is_empty() {
+                self.sessions.remove(&session_id);
+            }
             self.recall_timers.clear(id);
             self.prefetch_timers.clear(id);
         }
         if let Some(queue_consumers) = self.by_queue.get_mut(&consumer.queue) {
             queue_consumers.ring.leave(id);
-            state.set_consumer_count(consumer.queue, queue_consumers.ring.len());
             if queue_consumers.ring.is_empty() {
                 if queue_consumers.ring.is_worth_keeping(consumer.connected_at) {
                     self.empty_rings.insert(consumer.queue, std::mem::take(&mut queue_consumers.ring));
@@ -126,16 +132,57 @@ impl Consumers {
         Some(consumer)
     }
 
-    /// The terms for a consumer's next leases. `default_duration` applies unless the consumer chose its own
-    /// duration.
-    pub(super) fn lease_terms(&self, id: LeaseOwnerId, default_duration: Duration) -> Option<LeaseTerms> {
+    /// Tells a stream's session that the stream has been lost. Call it before [`Self::unregister`].
+    pub(super) fn record_lost_stream(&mut self, id: LeaseOwnerId) {
+        if self.is_busy(id)
+            && let Some(session) = self.consumer(id).and_then(|consumer| consumer.identity.session)
+        {
+            self.sessions.entry(session).and_modify(|session| session.has_lost_busy_stream = true);
+        }
+    }
+
+    /// Whether the worker of a stream runs anything besides the messages that are leased to that stream.
+    pub(super) fn has_other_work(&self, id: LeaseOwnerId) -> bool {
+        let session = self.consumer(id).and_then(|consumer| self.sessions.get(&consumer.identity.session?));
+        session.is_some_and(|session| {
+            session.has_lost_busy_stream
+                || self.slot(id).is_some_and(|slot| slot.busy_slots() > 0)
+                || session.streams.values().any(|&other| other != id && self.is_busy(other))
+        })
+    }
+
+    fn is_busy(&self, id: LeaseOwnerId) -> bool {
+        self.slot(id).is_some_and(|slot| slot.held.messages > 0 || slot.busy_slots() > 0)
+    }
+
+    fn slot(&self, id: LeaseOwnerId) -> Option<&ConsumerSlot> {
+        self.ring(self.queue_of(id)?)?.slot(id)
+    }
+
+    /// The terms for a consumer's next leases.
+    pub(super) fn lease_terms(&self, id: LeaseOwnerId, queue: &Queue) -> Option<LeaseTerms> {
         let consumer = self.by_id.get(&id)?;
-        let lease_owner = match consumer.channel {
-            DeliveryChannel::Stream(_) => LeaseOwner::Stream(id),
-            DeliveryChannel::Receive { .. } => LeaseOwner::Receive(id),
+        let settings = queue.settings();
+        let (lease_owner, default_duration) = match (&consumer.channel, consumer.identity.session) {
+            (DeliveryChannel::Stream(_), None) => (LeaseOwner::Stream(id), settings.plain_stream_lease()),
+            (DeliveryChannel::Stream(_), Some(_)) => (LeaseOwner::Stream(id), settings.default_lease()),
+            (DeliveryChannel::Receive { .. }, _) => (LeaseOwner::Receive(id), settings.default_lease()),
         };
-        let duration = consumer.lease_duration.unwrap_or(default_duration);
-        Some(LeaseTerms { lease_owner, duration, consumer: Arc::clone(&consumer.identity) })
+        let sends_heartbeats = consumer.progress.is_some();
+        Some(LeaseTerms {
+            lease_owner,
+            duration: consumer.lease_duration.unwrap_or(default_duration),
+            consumer: Arc::clone(&consumer.identity),
+            is_final: queue.at_most_once() && !sends_heartbeats,
+        })
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
+    pub(crate) fn queue_of(&self, id: LeaseOwnerId) -> Option<QueueId> {
+        self.consumer(id).map(|consumer| consumer.queue)
     }
 
     pub(crate) fn is_connected(&self, id: LeaseOwnerId) -> bool {
@@ -148,7 +195,7 @@ impl Consumers {
 
     /// The connected stream of a session, if any.
     pub(super) fn stream_of_session(&self, queue: QueueId, session: SessionId) -> Option<LeaseOwnerId> {
-        self.sessions.get(&(queue, session)).copied()
+        self.sessions.get(&session)?.streams.get(&queue).copied()
     }
 
     pub(super) fn ring_mut(&mut self, queue: QueueId) -> Option<&mut ConsumerRing> {
@@ -181,10 +228,6 @@ impl Consumers {
         self.by_queue.get(&queue).map(|queue_consumers| &queue_consumers.ring)
     }
 
-    pub(super) fn sends_heartbeats(&self, id: LeaseOwnerId) -> bool {
-        self.consumer(id).is_some_and(|consumer| consumer.progress.is_some())
-    }
-
     pub(super) fn progress_mut(&mut self, id: LeaseOwnerId) -> Option<&mut Progress> {
         self.by_id.get_mut(&id)?.progress.as_mut()
     }
@@ -197,13 +240,7 @@ impl Consumers {
     }
 
     /// Adds deliveries for a consumer to the batch. This completes a Receive call, even with no deliveries.
-    pub(super) fn deliver(
-        &mut self,
-        state: &mut State,
-        batch: &mut Batch,
-        id: LeaseOwnerId,
-        deliveries: Vec<Delivery>,
-    ) {
+    pub(super) fn deliver(&mut self, batch: &mut Batch, id: LeaseOwnerId, deliveries: Vec<Delivery>) {
         if let Some(deadline) = deliveries.first().and_then(|delivery| delivery.lease_expires_at)
             && let Some(consumer) = self.by_id.get(&id).filter(|it| it.identity.session.is_some())
         {
@@ -229,7 +266,7 @@ impl Consumers {
             DeliveryChannel::Receive { .. } => {
                 let deliveries = self.unsent_batches.track_batch(id, unsent, deliveries);
                 if let Some(DeliveryChannel::Receive { reply }) =
-                    self.unregister(state, id).map(|consumer| consumer.channel)
+                    self.unregister(id).map(|consumer| consumer.channel)
                 {
                     batch.send_after_commit(prepare_response(reply, Ok(deliveries)));
                 }
@@ -237,23 +274,16 @@ impl Consumers {
         }
     }
 
-    /// Follows what the commands since the last call have done to leases: returns and charges credit, and
-    /// notifies each stream of the leases that it did not end itself. Call it before using or changing consumers.
-    pub(crate) fn catch_up(&mut self, state: &mut State, batch: &mut Batch) {
+    /// Follows a command's changes to leases: returns and charges credit, and notifies each stream of the leases
+    /// that it did not end itself.
+    pub(crate) fn follow_leases(&mut self, batch: &mut Batch, effects: &Effects) {
+        for lease in &effects.restored_leases {
+            self.ring_mut(lease.queue).into_iter().for_each(|ring| ring.on_lease_restored(lease));
+        }
         let mut lost: BTreeMap<LeaseOwnerId, Vec<_>> = BTreeMap::new();
-        for notice in state.take_lease_notices() {
-            match notice {
-                LeaseNotice::Restored(lease) => {
-                    self.ring_mut(lease.queue).into_iter().for_each(|ring| ring.on_lease_restored(&lease));
-                }
-                LeaseNotice::Ended(lease) => {
-                    if let Some(failure) = self.on_lease_ended(lease, batch.now) {
-                        lost.entry(lease.lease_owner).or_default().push((lease.receipt, failure));
-                    }
-                }
-                LeaseNotice::AckedLate(queue, sequence) => {
-                    self.ring_mut(queue).into_iter().for_each(|ring| _ = ring.on_ack(sequence));
-                }
+        for &lease in &effects.ended_leases {
+            if let Some(failure) = self.on_lease_ended(lease, batch.now) {
+                lost.entry(lease.lease_owner).or_default().push((lease.receipt, failure));
             }
         }
         for (lease_owner, receipts) in lost {
@@ -261,10 +291,15 @@ impl Consumers {
         }
     }
 
+    /// Records that a message may have been acked after its lease had expired.
+    pub(crate) fn on_late_ack(&mut self, queue: QueueId, sequence: Sequence) {
+        self.ring_mut(queue).into_iter().for_each(|ring| _ = ring.on_ack(sequence));
+    }
+
     /// Returns what to tell the consumer, if it did not end the lease itself.
     fn on_lease_ended(&mut self, mut lease: EndedLease, now: Timestamp) -> Option<ReceiptFailure> {
         if lease.end == LeaseEnd::Released && self.by_id.contains_key(&lease.lease_owner) {
-            // See `Streams::detach_stalled`.
+            // See `streams::detach_stalled`.
             lease.end = LeaseEnd::Expired;
         }
         let queue = lease.receipt.queue;
@@ -281,17 +316,15 @@ impl Consumers {
     }
 
     /// Records that a Receive call's wait has ended. It is completed when its queue is next dispatched.
-    pub(crate) fn on_receive_timeout(&mut self, state: &mut State, now: Timestamp, id: LeaseOwnerId) {
-        let Some(queue) = self.by_id.get(&id).map(|consumer| consumer.queue) else { return };
+    pub(crate) fn on_receive_timeout(&mut self, now: Timestamp, id: LeaseOwnerId) {
+        let Some(queue) = self.queue_of(id) else { return };
         self.by_queue.entry(queue).and_modify(|it| it.timed_out_receives.push((id, now)));
-        state.waits_mut().make_runnable(Job::Dispatch, queue);
     }
 
     /// Sends an empty response to the Receive calls whose wait ended at least `grace` ago. Returns when that
     /// is so for the next one.
     pub(super) fn complete_timed_out_receives(
         &mut self,
-        state: &mut State,
         batch: &mut Batch,
         queue: QueueId,
         grace: Duration,
@@ -300,7 +333,7 @@ impl Consumers {
         timed_out.retain(|(id, _)| self.by_id.contains_key(id));
         let completed: Vec<_> = timed_out.extract_if(.., |(_, at)| at.after(grace) <= batch.now).collect();
         let next = timed_out.first().map(|(_, at)| at.after(grace));
-        completed.into_iter().for_each(|(id, _)| self.deliver(state, batch, id, Vec::new()));
+        completed.into_iter().for_each(|(id, _)| self.deliver(batch, id, Vec::new()));
         next
     }
 
@@ -312,34 +345,20 @@ impl Consumers {
     }
 
     /// Puts a consumer back into the rotation after it has sent some deliveries.
-    pub(crate) fn on_sent(&mut self, state: &mut State, id: LeaseOwnerId) {
-        let Some(queue) = self.by_id.get(&id).map(|consumer| consumer.queue) else { return };
+    pub(crate) fn on_sent(&mut self, id: LeaseOwnerId) {
+        let Some(queue) = self.queue_of(id) else { return };
         self.ring_mut(queue).into_iter().for_each(|ring| ring.readmit(id));
-        state.waits_mut().make_runnable(Job::Dispatch, queue);
     }
 
     /// Ends the consumers of a queue that has been deleted.
-    pub(crate) fn close_queue(
-        &mut self,
-        state: &mut State,
-        batch: &mut Batch,
-        queue: QueueId,
-        error: &BrokerError,
-    ) {
-        self.catch_up(state, batch);
-        self.ids_of_queue(queue).into_iter().for_each(|id| self.close(state, batch, id, error.clone()));
+    pub(crate) fn close_queue(&mut self, batch: &mut Batch, queue: QueueId, error: &BrokerError) {
+        self.ids_of_queue(queue).into_iter().for_each(|id| self.close(batch, id, error.clone()));
     }
 
     /// Ends a consumer's stream or call with `error`. Does not release the consumer's leases.
-    pub(crate) fn close(
-        &mut self,
-        state: &mut State,
-        batch: &mut Batch,
-        id: LeaseOwnerId,
-        error: BrokerError,
-    ) {
+    pub(crate) fn close(&mut self, batch: &mut Batch, id: LeaseOwnerId, error: BrokerError) {
         self.unsent_batches.withdraw_all(id);
-        match self.unregister(state, id).map(|consumer| consumer.channel) {
+        match self.unregister(id).map(|consumer| consumer.channel) {
             Some(DeliveryChannel::Stream(stream)) => {
                 batch.send_after_commit(to_stream(stream, StreamEvent::End(error)));
             }
@@ -351,9 +370,9 @@ impl Consumers {
     }
 
     /// Ends a stream with OK. Does not release its leases.
-    pub(super) fn finish(&mut self, state: &mut State, id: LeaseOwnerId) {
+    pub(super) fn finish(&mut self, id: LeaseOwnerId) {
         self.unsent_batches.withdraw_all(id);
-        self.unregister(state, id);
+        self.unregister(id);
     }
 
     /// Fails every consumer with `error` immediately, bypassing the outbox. Called when the broker stops.

@@ -42,10 +42,12 @@ pub struct Delivery {
     /// Whether this attempt reaches the queue's `max_attempts`.
     pub is_last_attempt: bool,
     /// When the lease ends. `None` if the broker has acked the message, as it does in an at-most-once queue for a
-    /// consumer that sends no heartbeats.
+    /// Receive call.
     pub lease_expires_at: Option<Timestamp>,
     /// Whether the consumer may start the message only once it has acked it.
     pub ack_first: bool,
+    /// Whether the message is removed however its lease ends.
+    pub is_final: bool,
     /// The length of the lease, before `processing_timeout` is applied.
     pub lease_duration: Duration,
     pub message: StoredMessage,
@@ -55,7 +57,7 @@ pub struct Delivery {
 #[derive(Debug)]
 pub(crate) struct DeliveryBatch {
     deliveries: Vec<Delivery>,
-    /// `None` if there are no leases, and hence nothing to withdraw.
+    /// `None` if the messages cannot return to their queue, so that withdrawing would lose them.
     send_state: Option<Arc<SendState>>,
     permit: SendPermit,
 }
@@ -83,8 +85,8 @@ impl DeliveryBatch {
     pub(crate) fn new(deliveries: Vec<Delivery>, unsent: Arc<UnsentCounters>) -> Self {
         let bytes = deliveries.iter().map(|delivery| u64::from(delivery.message.content.size())).sum();
         let messages = u32::try_from(deliveries.len()).unwrap_or(u32::MAX);
-        let has_leases = deliveries.first().is_some_and(|delivery| delivery.lease_expires_at.is_some());
-        let send_state = has_leases.then(|| {
+        let can_return = deliveries.first().is_some_and(|delivery| !delivery.is_final);
+        let send_state = can_return.then(|| {
             let lease_refs = deliveries.iter().map(|delivery| LeaseRef::from(delivery.receipt)).collect();
             Arc::new(SendState { state: AtomicU8::new(WAITING), lease_refs })
         });

@@ -56,14 +56,13 @@ pub struct HeartbeatResult {
 pub(crate) fn apply(
     state: &mut State,
     batch: &mut Batch,
-    consumers: &mut Consumers,
     name: &QueueName,
     heartbeat: &Heartbeat,
 ) -> Result<HeartbeatResult, BrokerError> {
     let queue = state.queue_by_name(name)?;
     let id = queue.record().id;
-    let default_duration = queue.settings().lease_duration;
-    let stream = consumers.stream_of_session(id, heartbeat.session);
+    let default_duration = queue.settings().default_lease();
+    let stream = state.consumers().stream_of_session(id, heartbeat.session);
     let mut result = HeartbeatResult::default();
 
     let mut first_index = 0;
@@ -76,7 +75,7 @@ pub(crate) fn apply(
             }
             result.lease_duration = Some(duration);
             result.cancelled = cancelled_among(state, id, receipts);
-            let in_transit = stream.map(|stream| leases_in_transit(state, consumers, id, stream, heartbeat));
+            let in_transit = stream.map(|stream| leases_in_transit(state, id, stream, heartbeat));
             renew(state, batch, id, name, receipts, in_transit.unwrap_or_default(), duration)?
         } else {
             settle(state, batch, name, receipts, settlement.clone())?
@@ -85,14 +84,13 @@ pub(crate) fn apply(
         first_index += receipts.len();
     }
     record_progress(state, id, &heartbeat.progress);
-    consumers.catch_up(state, batch);
 
     if let Some(stream) = stream {
-        update_credit(batch.now, consumers, id, stream, heartbeat);
+        update_credit(batch.now, state.consumers_mut(), id, stream, heartbeat);
         state.waits_mut().make_runnable(Job::Dispatch, id);
     }
     if heartbeat.status.state == WorkerState::Leaving {
-        stream.into_iter().for_each(|stream| consumers.finish(state, stream));
+        stream.into_iter().for_each(|stream| state.consumers_mut().finish(stream));
         end_session(state, batch, id, heartbeat.session);
     }
     Ok(result)
@@ -101,12 +99,11 @@ pub(crate) fn apply(
 /// The leases of `stream` that its worker cannot know of yet.
 fn leases_in_transit(
     state: &State,
-    consumers: &Consumers,
     queue: QueueId,
     stream: LeaseOwnerId,
     heartbeat: &Heartbeat,
 ) -> Vec<LeaseRef> {
-    let progress = consumers.consumer(stream).and_then(|consumer| consumer.progress.as_ref());
+    let progress = state.consumers().consumer(stream).and_then(|consumer| consumer.progress.as_ref());
     let Some(since) = progress.and_then(|it| it.in_transit_since(heartbeat.last_response)) else {
         return Vec::new();
     };
@@ -137,7 +134,7 @@ fn renew(
     let (indexes, due): (Vec<_>, Vec<_>) = receipts.iter().copied().enumerate().filter(is_due).unzip();
 
     if !in_transit.is_empty() {
-        state.apply(batch, Command::Extend { queue: id, lease_refs: in_transit, duration });
+        state.apply(batch, Command::Extend { queue: id, lease_refs: in_transit, duration: Some(duration) });
     }
     let failures = settle(state, batch, name, &due, Settlement::Extend(Some(duration)))?;
     Ok(failures.into_iter().map(|(position, failure)| (indexes[position], failure)).collect())
@@ -165,6 +162,7 @@ fn end_session(state: &mut State, batch: &mut Batch, queue: QueueId, session: Se
         let terms = LeaseTerms {
             lease_owner: LeaseOwner::Stream(LeaseOwnerId(0)),
             duration: Duration(0),
+            is_final: false,
             consumer: Arc::new(Consumer { session: Some(session), ..Consumer::default() }),
         };
         state.apply(batch, Command::Resume { queue, terms, lease_refs: Vec::new() });
@@ -173,37 +171,22 @@ fn end_session(state: &mut State, batch: &mut Batch, queue: QueueId, session: Se
 
 /// Asks the workers whose messages have waited too long for a slot to give them back. Taking them back unasked
 /// would race with their start.
-pub(crate) fn recall_waiting(state: &mut State, batch: &mut Batch, consumers: &mut Consumers) {
-    consumers.catch_up(state, batch);
+pub(crate) fn recall_waiting(state: &mut State, batch: &mut Batch) {
     for _ in 0..RECALL_CHECKS_MAX {
-        let Some(stream) = consumers.recall_timers.pop_due(batch.now) else { break };
-        let Some(queue) = consumers.consumer(stream).map(|consumer| consumer.queue) else { continue };
-        if has_overdue_messages(state, consumers, queue, stream, batch.now) {
-            consumers.notify(batch, stream, StreamEvent::Recall);
+        let Some(stream) = state.consumers_mut().recall_timers.pop_due(batch.now) else { break };
+        let Some(queue) = state.consumers().queue_of(stream) else { continue };
+        if has_overdue_messages(state, queue, stream, batch.now) {
+            state.consumers().notify(batch, stream, StreamEvent::Recall);
         }
-        consumers.watch_for_recall(batch.now, queue, stream);
+        state.consumers_mut().watch_for_recall(batch.now, queue, stream);
     }
 }
 
-fn has_overdue_messages(
-    state: &State,
-    consumers: &Consumers,
-    id: QueueId,
-    stream: LeaseOwnerId,
-    now: Timestamp,
-) -> bool {
-    let Some((queue, ring)) = state.engine().queue(id).zip(consumers.ring(id)) else { return false };
-    let Some(surplus) = ring.surplus(stream) else { return false };
-    let mut wait_max = Duration(RECALL_AFTER.0 + surplus.ack_delay.0);
-    if surplus.is_standby && !ring.has_free_slot() {
-        // This message keeps the queue's place at a worker that is busy with others. Nobody else could start it,
-        // so it returns only before it has lost much of its processing time.
-        let timeout = queue.settings().processing_timeout;
-        if timeout == Duration(0) {
-            return false;
-        }
-        wait_max = wait_max.max(Duration(timeout.0 / 10));
-    }
+fn has_overdue_messages(state: &State, id: QueueId, stream: LeaseOwnerId, now: Timestamp) -> bool {
+    let Some(surplus) = state.consumers().ring(id).and_then(|ring| ring.surplus(stream)) else {
+        return false;
+    };
+    let wait_max = Duration(RECALL_AFTER.0 + surplus.ack_delay.0);
     let leases = state.engine().stream_leases(id, stream);
     leases.filter(|(_, lease)| now.since(lease.granted_at) >= wait_max).nth(surplus.slots as usize).is_some()
 }

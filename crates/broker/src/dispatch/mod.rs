@@ -28,9 +28,11 @@ mod workers;
 use std::collections::BTreeSet;
 
 use bbq_engine::{Depth, GrantedLease, Outcome};
+use bbq_raft::replica::Replica;
 use bbq_store::Pressure;
 use bbq_types::{
-    Attempt, Command, Duration, LeaseTerms, MessageRef, QueueId, REASON_DISK_DAMAGE, Receipt, Timestamp,
+    Attempt, Command, Duration, LeaseOwner, LeaseTerms, MessageRef, QueueId, REASON_DISK_DAMAGE, Receipt,
+    Timestamp,
 };
 
 use self::blocked::Blocked;
@@ -48,7 +50,7 @@ use crate::maintenance::expiry::expire;
 use crate::paging::{BodyCache, Pager};
 use crate::removals::WarningLimiter;
 use crate::state::State;
-use crate::waits::Job;
+use crate::waits::{Job, Wake};
 
 /// The most queues that one step dispatches. Those that have nothing to deliver use no other budget.
 const QUEUES_PER_STEP_MAX: usize = 4096;
@@ -85,17 +87,15 @@ impl Dispatcher {
         &mut self,
         state: &mut State,
         batch: &mut Batch,
-        consumers: &mut Consumers,
         pager: &mut Pager,
     ) -> Result<(), Stopped> {
         self.read_ahead.finish_reads(state)?;
-        consumers.catch_up(state, batch);
         for _ in 0..state.waits().runnable_count(Job::Dispatch).min(QUEUES_PER_STEP_MAX) {
             if !batch.has_budget() {
                 break;
             }
             let Some(id) = state.waits_mut().next_runnable(Job::Dispatch) else { break };
-            self.dispatch(state, batch, consumers, pager, id);
+            self.dispatch(state, batch, pager, id);
         }
         Ok(())
     }
@@ -105,24 +105,25 @@ impl Dispatcher {
         &mut self,
         state: &mut State,
         batch: &mut Batch,
-        consumers: &mut Consumers,
         pager: &mut Pager,
         id: QueueId,
     ) -> Blocked {
         let mut needs = BTreeSet::new();
         let blocked = loop {
-            consumers.catch_up(state, batch);
-            let (mut plan, blocked) = self.plan(state, batch, consumers, pager, id);
+            let (mut plan, blocked) = self.plan(state, batch, pager, id);
+            if plan.has_waiting_suspect {
+                state.waits_mut().block(Job::Dispatch, id, Wake::SuspectReleased);
+            }
             needs.append(&mut plan.needs);
             plan.paged_lanes.iter().for_each(|&lane| pager.supply(id, lane));
-            if self.waits_for_first_read(id, &needs, &plan, consumers) {
-                consumers.ring_mut(id).into_iter().for_each(|ring| plan.unassign_all(ring));
+            if self.waits_for_first_read(id, &needs, &plan, state.consumers()) {
+                state.consumers_mut().ring_mut(id).into_iter().for_each(|ring| plan.unassign_all(ring));
                 break Blocked::Disk;
             }
             if plan.is_empty() {
                 break blocked;
             }
-            self.apply(state, batch, consumers, id, plan);
+            self.apply(state, batch, id, plan);
             if batch.bytes() >= state.settings().entry_bytes || !batch.has_budget() {
                 break Blocked::Budget;
             }
@@ -139,10 +140,15 @@ impl Dispatcher {
         // A Receive call that does not wait must still get the messages that are merely on their way.
         let is_delivery_near = matches!(blocked, Blocked::Disk | Blocked::Pager | Blocked::Budget);
         let grace = if is_delivery_near { RECEIVE_GRACE } else { Duration(0) };
-        let grace_end = consumers.complete_timed_out_receives(state, batch, id, grace);
+        let consumers_before = state.consumer_count(id);
+        let grace_end = state.consumers_mut().complete_timed_out_receives(batch, id, grace);
+        if (1..consumers_before).contains(&state.consumer_count(id)) {
+            // A call that has left may have been the single active consumer, or the last healthy worker.
+            state.waits_mut().make_runnable(Job::Dispatch, id);
+        }
         let throttle_end =
             if let Blocked::Throttled(throttle) = blocked { Some(throttle.until) } else { None };
-        let pause_end = consumers.ring(id).and_then(ring::ConsumerRing::next_deadline);
+        let pause_end = state.consumers().ring(id).and_then(ring::ConsumerRing::next_deadline);
         let wake_at = [grace_end, throttle_end, pause_end].into_iter().flatten().min();
         state.waits_mut().set_timer(Job::Dispatch, id, wake_at);
         blocked
@@ -181,16 +187,9 @@ impl Dispatcher {
         }
     }
 
-    fn plan(
-        &self,
-        state: &State,
-        batch: &Batch,
-        consumers: &mut Consumers,
-        pager: &Pager,
-        id: QueueId,
-    ) -> (Plan, Blocked) {
-        let engine = state.engine();
-        let store = state.store();
+    fn plan(&self, state: &mut State, batch: &Batch, pager: &Pager, id: QueueId) -> (Plan, Blocked) {
+        let room = Room { capacity: state.accounts().capacity(id), is_pager_behind: pager.is_behind(state) };
+        let (Replica { engine, store, .. }, consumers) = state.replica_and_consumers();
         let Some((queue, ring)) = engine.queue(id).zip(consumers.ring_mut(id)) else {
             return (Plan::default(), Blocked::NoConsumer);
         };
@@ -204,8 +203,7 @@ impl Dispatcher {
             ring.update_active(engine.any_stream_owner(id), epoch);
         }
         let sources = Sources { store, queue, buffer: self.read_ahead.buffer(id), now: batch.now };
-        let room = Room { capacity: state.accounts().capacity(id), is_pager_behind: pager.is_behind(state) };
-        plan_pass(sources, ring, epoch, room)
+        plan_pass(sources, ring, engine, room)
     }
 
     fn dead_letter_lost(
@@ -230,14 +228,7 @@ impl Dispatcher {
         }
     }
 
-    fn apply(
-        &mut self,
-        state: &mut State,
-        batch: &mut Batch,
-        consumers: &mut Consumers,
-        id: QueueId,
-        mut plan: Plan,
-    ) {
+    fn apply(&mut self, state: &mut State, batch: &mut Batch, id: QueueId, mut plan: Plan) {
         if !plan.expired.is_empty() {
             expire(state, batch, id, std::mem::take(&mut plan.expired));
         }
@@ -250,31 +241,30 @@ impl Dispatcher {
                 plan.candidates.iter().zip(&plan.messages).filter(|(it, _)| it.terms_index.is_some());
             self.read_ahead
                 .remove(id, leased.map(|(_, (sub_queue, message))| (*sub_queue, message.sequence)));
-            apply_leases(state, batch, consumers, id, plan);
+            apply_leases(state, batch, id, plan);
         }
     }
 }
 
 /// Applies a plan as one `Command::Lease`, and sends each consumer the leases that the engine granted.
 ///
-/// An at-most-once message is acked before it is processed. A worker does that when it has a slot for the message, and
-/// can give it back until then. For any other consumer, the ack is in the same log entry as the lease.
-fn apply_leases(state: &mut State, batch: &mut Batch, consumers: &mut Consumers, id: QueueId, plan: Plan) {
+/// In an at-most-once queue, a worker acks a message when it has a slot for it, and can give it back until then. Any
+/// other stream gets a final lease. A Receive call needs no flow control, so its messages are acked at once.
+fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
     let Plan { owners, candidates, messages, .. } = plan;
     let Some(queue) = state.engine().queue(id) else { return };
-    let default_duration = queue.record().settings.lease_duration;
     let at_most_once = queue.at_most_once();
     let attempts_max = queue.settings().max_attempts;
     let terms: Vec<LeaseTerms> =
-        owners.iter().filter_map(|&owner| consumers.lease_terms(owner, default_duration)).collect();
+        owners.iter().filter_map(|&owner| state.consumers().lease_terms(owner, queue)).collect();
     debug_assert_eq!(terms.len(), owners.len(), "every assigned consumer must be connected");
-    let timing = |(&owner, terms): (_, &LeaseTerms)| {
-        let keeps_lease = !at_most_once || consumers.sends_heartbeats(owner);
+    let timing = |terms: &LeaseTerms| {
+        let keeps_lease = !at_most_once || matches!(terms.lease_owner, LeaseOwner::Stream(_));
         let deadline =
             keeps_lease.then(|| queue.settings().lease_deadline(batch.now, batch.now, terms.duration));
-        (terms.duration, deadline)
+        (terms.duration, deadline, terms.is_final)
     };
-    let timings: Vec<_> = owners.iter().zip(&terms).map(timing).collect();
+    let timings: Vec<_> = terms.iter().map(timing).collect();
     let outcome = state.apply(batch, Command::Lease { queue: id, terms, candidates: candidates.clone() });
     let mut granted = match outcome {
         Outcome::Leased(granted) => granted.into_iter().peekable(),
@@ -291,8 +281,8 @@ fn apply_leases(state: &mut State, batch: &mut Batch, consumers: &mut Consumers,
         let Some(GrantedLease { attempt, sequence, counted_attempts }) =
             granted.next_if(|granted| granted.sequence == candidate.sequence)
         else {
-            if let Some(ring) = consumers.ring_mut(id) {
-                ring.unassign(owner, candidate.sequence, candidate.size);
+            if let Some(ring) = state.consumers_mut().ring_mut(id) {
+                ring.unassign(owner, candidate.size);
             }
             continue;
         };
@@ -301,13 +291,14 @@ fn apply_leases(state: &mut State, batch: &mut Batch, consumers: &mut Consumers,
         let has_history = || state.engine().queue(id)?.delivery_state(sequence)?.history.as_ref();
         redelivered += u64::from(attempt > Attempt(1) && has_history().is_some());
         let receipt = Receipt { queue: id, sequence, attempt, epoch };
-        let (lease_duration, lease_expires_at) = timings.get(index).copied().unwrap_or_default();
+        let (lease_duration, lease_expires_at, is_final) = timings.get(index).copied().unwrap_or_default();
         deliveries.push(Delivery {
             receipt,
             attempt: counted_attempts,
             is_last_attempt: attempts_max > 0 && counted_attempts >= attempts_max,
             lease_expires_at,
-            ack_first: at_most_once && lease_expires_at.is_some(),
+            ack_first: at_most_once && !is_final,
+            is_final,
             lease_duration,
             message,
         });
@@ -323,7 +314,7 @@ fn apply_leases(state: &mut State, batch: &mut Batch, consumers: &mut Consumers,
     activity.redelivered += redelivered;
     for (owner, deliveries) in owners.into_iter().zip(by_owner) {
         if !deliveries.is_empty() {
-            consumers.deliver(state, batch, owner, deliveries);
+            state.consumers_mut().deliver(batch, owner, deliveries);
         }
     }
 }

@@ -15,7 +15,7 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::ops::ControlFlow::{self, Break, Continue};
 
-use bbq_engine::Eligibility;
+use bbq_engine::{Eligibility, Engine};
 use bbq_types::{
     Epoch, FairnessKey, Lane, LaneKind, LeaseCandidate, LeaseOwnerId, MessageRef, OrderingKey, Position,
     Priority, Sequence, StoredMessage, SubQueue,
@@ -53,6 +53,8 @@ pub(super) struct Plan {
     pub(super) needs: BTreeSet<Need>,
     /// The lanes with paged messages that the pass has reached.
     pub(super) paged_lanes: Vec<Lane>,
+    /// Whether no worker could take a suspect, even if the pass has ended for another reason.
+    pub(super) has_waiting_suspect: bool,
 }
 
 impl Plan {
@@ -64,7 +66,7 @@ impl Plan {
     pub(super) fn unassign_all(&self, ring: &mut ConsumerRing) {
         for candidate in &self.candidates {
             if let Some(&owner) = candidate.terms_index.and_then(|index| self.owners.get(index as usize)) {
-                ring.unassign(owner, candidate.sequence, candidate.size);
+                ring.unassign(owner, candidate.size);
             }
         }
     }
@@ -94,7 +96,7 @@ type Flow<T = ()> = ControlFlow<Blocked, T>;
 struct Pass<'a> {
     sources: Sources<'a>,
     ring: &'a mut ConsumerRing,
-    selector: ConsumerSelector,
+    selector: ConsumerSelector<'a>,
     epoch: Epoch,
     /// Counts down.
     room: Room,
@@ -120,15 +122,15 @@ struct Pass<'a> {
 pub(super) fn plan_pass(
     sources: Sources<'_>,
     ring: &mut ConsumerRing,
-    epoch: Epoch,
+    engine: &Engine,
     room: Room,
 ) -> (Plan, Blocked) {
     let queue = sources.queue;
     let mut pass = Pass {
         sources,
         ring,
-        selector: ConsumerSelector::throttled(queue, epoch, sources.now),
-        epoch,
+        selector: ConsumerSelector::new(engine, queue, sources.now),
+        epoch: engine.record().epoch,
         room,
         may_expire: queue.may_expire(),
         fifo_barrier: queue.fifo_barrier(),
@@ -241,6 +243,7 @@ impl<'a> Pass<'a> {
     }
 
     fn stall(&mut self, reason: Blocked) -> Step {
+        self.plan.has_waiting_suspect |= reason == Blocked::Suspects;
         self.stalled = self.stalled.max(reason);
         Step::LaneEnded
     }
@@ -341,7 +344,7 @@ impl<'a> Pass<'a> {
         if found.is_untracked {
             self.selector.assign(self.ring, size, None)
         } else if queue.is_suspect(sequence) {
-            self.selector.assign_suspect(self.ring, sequence, size)
+            self.selector.assign_suspect(self.ring, size)
         } else {
             self.selector.assign(self.ring, size, queue.last_failed_by(sequence))
         }

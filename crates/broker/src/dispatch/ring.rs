@@ -11,8 +11,8 @@
 //!   FIFO queue or from one ordering key (an *ordering group*), because it would otherwise reorder them.
 //! - **Failures.** A retry goes to another worker than the one that failed it, if one has credit. A worker
 //!   that only fails is throttled (see [`workers`](super::workers)).
-//! - **Suspects.** A consumer holds at most one message that is suspected of crashing consumers, beside its
-//!   other messages. If it crashes, that message is charged.
+//! - **Suspects.** In all its queues, a worker holds at most one message that is suspected of crashing workers,
+//!   beside its other messages. If it crashes, that message is charged.
 //! - **Processing timeouts** run from the delivery. In a queue that has one, a consumer gets no message that
 //!   it cannot start at once. The same holds under a rate limit, which counts deliveries and is meant for starts.
 
@@ -55,8 +55,6 @@ pub struct ConsumerRing {
     prefetching: VecDeque<LeaseOwnerId>,
     /// Consumers that lacked byte credit for a message, keyed by the bytes that they have left.
     byte_limited: BTreeSet<(u64, LeaseOwnerId)>,
-    /// The suspects of each consumer that holds any. It has several only if it took back an expired lease.
-    suspects: BTreeMap<LeaseOwnerId, Vec<Sequence>>,
     workers: Workers,
     /// Whether the queue has a single active consumer. Its failures don't throttle it, because the standby
     /// consumers would get nothing in its place.
@@ -71,13 +69,13 @@ pub struct ConsumerRing {
 }
 
 impl ConsumerRing {
-    pub fn join(&mut self, lease_owner: LeaseOwnerId, consumer: NewConsumer, unsent: Arc<UnsentCounters>) {
+    pub fn join(&mut self, lease_owner: LeaseOwnerId, consumer: &NewConsumer, unsent: Arc<UnsentCounters>) {
         // Streams without a session may share a name or a connection, and must not share a throttle.
         let worker = match consumer.is_polling || consumer.identity.session.is_some() {
             true => consumer.identity.worker_id(),
             false => WorkerId::of(lease_owner),
         };
-        let mut slot = ConsumerSlot::new(&consumer, unsent, worker, self.next_join_index);
+        let mut slot = ConsumerSlot::new(consumer, unsent, worker, self.next_join_index);
         slot.update_limit(self.start);
         // A consumer that is shutting down does not take over the work of a throttled one.
         if slot.requested_messages > 0 {
@@ -86,9 +84,6 @@ impl ConsumerRing {
         self.by_join_order.insert(slot.join_index, lease_owner);
         self.next_join_index += 1;
         self.slots.insert(lease_owner, slot);
-        if !consumer.suspects.is_empty() {
-            self.suspects.insert(lease_owner, consumer.suspects);
-        }
         self.readmit(lease_owner);
     }
 
@@ -122,8 +117,9 @@ impl ConsumerRing {
         slot.update_limit(self.start);
         if slot.requested_messages == 0 {
             self.workers.on_leave(slot.worker, lease_owner, None);
-            self.readmit_woken();
         }
+        self.workers.on_alive(slot.worker);
+        self.readmit_woken();
     }
 
     pub fn leave(&mut self, lease_owner: LeaseOwnerId) {
@@ -132,7 +128,6 @@ impl ConsumerRing {
             self.byte_limited.remove(&(slot.free_bytes(), lease_owner));
             self.workers.on_leave(slot.worker, lease_owner, slot.is_polling.then_some(slot.held.messages));
         }
-        self.suspects.remove(&lease_owner);
         for line in [&mut self.rotation, &mut self.prefetching] {
             if line.len() > 64 && line.len() > 2 * self.slots.len() {
                 line.retain(|lease_owner| self.slots.contains_key(lease_owner));
@@ -150,10 +145,9 @@ impl ConsumerRing {
 
     /// Returns the credit for a lease that has ended, and records what its end says about the consumer.
     pub fn on_lease_ended(&mut self, ended: &EndedLease, now: Timestamp) {
-        let &EndedLease { receipt, lease_owner, end, size, held_for, was_in_crash, .. } = ended;
+        let &EndedLease { lease_owner, end, size, held_for, was_in_crash, .. } = ended;
         self.record_outcome(ended, now);
         self.return_credit(lease_owner, size);
-        self.forget_suspect(lease_owner, receipt.sequence);
         let Some(slot) = self.slots.get_mut(&lease_owner) else { return };
         match end {
             // A crash makes suspects of all that a consumer holds, so it should hold little while one is near.
@@ -191,14 +185,14 @@ impl ConsumerRing {
             self.workers.on_received_lease_ended(worker);
         }
         match ended.end {
-            LeaseEnd::Settled => self.workers.on_success(worker),
+            LeaseEnd::Settled => self.workers.forget_failures(worker),
             // A polling worker that is dead gets nothing anyway.
             LeaseEnd::Expired if ended.receiver.is_none() => {
-                self.workers.on_expiry(worker, ended.receipt.sequence);
+                self.workers.on_expiry(worker, ended);
             }
-            LeaseEnd::Failed if self.has_single_active => self.workers.on_success(worker),
+            LeaseEnd::Failed if self.has_single_active => self.workers.forget_failures(worker),
             LeaseEnd::Failed | LeaseEnd::Expired | LeaseEnd::TimedOut if !self.has_single_active => {
-                self.workers.on_failure(worker);
+                self.workers.on_failure(worker, ended);
             }
             _ => {}
         }
@@ -211,33 +205,22 @@ impl ConsumerRing {
 
     /// Charges the credit for an expired lease that its consumer took back, which shows that it is alive.
     pub fn on_lease_restored(&mut self, restored: &RestoredLease) {
-        let &RestoredLease { sequence, lease_owner, size, is_suspect, .. } = restored;
+        let &RestoredLease { sequence, lease_owner, size, .. } = restored;
         self.readmit(lease_owner);
         let Some(slot) = self.slots.get_mut(&lease_owner) else { return };
         slot.held.messages += 1;
         slot.held.bytes += u64::from(size);
         slot.is_stalled = false;
         self.workers.take_expired(sequence);
-        self.workers.on_success(slot.worker);
+        self.workers.forget_failures(slot.worker);
         self.readmit_woken();
-        if is_suspect {
-            self.suspects.entry(lease_owner).or_default().push(sequence);
-        }
-    }
-
-    fn forget_suspect(&mut self, lease_owner: LeaseOwnerId, sequence: Sequence) {
-        let Some(suspects) = self.suspects.get_mut(&lease_owner) else { return };
-        suspects.retain(|&suspect| suspect != sequence);
-        if suspects.is_empty() {
-            self.suspects.remove(&lease_owner);
-        }
     }
 
     /// Handles an ack. If the message's lease had expired, ends the throttle of the worker that held it, and
     /// returns `true`.
     pub fn on_ack(&mut self, sequence: Sequence) -> bool {
         let Some(worker) = self.workers.take_expired(sequence) else { return false };
-        self.workers.on_success(worker);
+        self.workers.forget_failures(worker);
         for lease_owner in self.workers.take_woken() {
             self.slots.entry(lease_owner).and_modify(|slot| slot.is_stalled = false);
             self.readmit(lease_owner);
@@ -246,9 +229,8 @@ impl ConsumerRing {
     }
 
     /// Undoes the assignment of a message that the engine did not lease.
-    pub fn unassign(&mut self, lease_owner: LeaseOwnerId, sequence: Sequence, size: u32) {
+    pub fn unassign(&mut self, lease_owner: LeaseOwnerId, size: u32) {
         self.return_credit(lease_owner, size);
-        self.forget_suspect(lease_owner, sequence);
         if let Some(slot) = self.slots.get(&lease_owner) {
             // No notification is needed: the consumer is already back in the ring.
             let _ = slot.unsent.subtract_sent(Credit { messages: 1, bytes: u64::from(size) });
@@ -412,8 +394,13 @@ impl ConsumerRing {
     }
 
     /// Finds one of `candidates` that holds no suspect and has credit for `size` bytes.
-    pub(super) fn find_for_suspect(&self, candidates: EligibleConsumers, size: u32) -> Option<LeaseOwnerId> {
-        let holds_none = |lease_owner: &LeaseOwnerId| !self.suspects.contains_key(lease_owner);
+    pub(super) fn find_for_suspect(
+        &self,
+        candidates: EligibleConsumers,
+        size: u32,
+        holds_suspect: impl Fn(&Self, LeaseOwnerId) -> bool,
+    ) -> Option<LeaseOwnerId> {
+        let holds_none = |lease_owner: &LeaseOwnerId| !holds_suspect(self, *lease_owner);
         let fits = |lease_owner: &LeaseOwnerId| self.fits(*lease_owner, size);
         if candidates == EligibleConsumers::All {
             let byte_limited = self.byte_limited.last().map(|&(_, lease_owner)| lease_owner);
@@ -430,12 +417,11 @@ impl ConsumerRing {
     pub(super) fn assign_suspect(
         &mut self,
         candidates: EligibleConsumers,
-        sequence: Sequence,
         size: u32,
+        holds_suspect: impl Fn(&Self, LeaseOwnerId) -> bool,
     ) -> Option<LeaseOwnerId> {
-        let lease_owner = self.find_for_suspect(candidates, size)?;
+        let lease_owner = self.find_for_suspect(candidates, size, holds_suspect)?;
         self.charge(lease_owner, size);
-        self.suspects.insert(lease_owner, vec![sequence]);
         // Let the next search begin after this consumer.
         let index = self.rotation.iter().position(|&other| other == lease_owner)?;
         self.rotation.rotate_left(index + 1);
@@ -455,10 +441,10 @@ impl ConsumerRing {
         self.workers.next_deadline()
     }
 
-    /// The end of a throttled consumer's pause, which may have passed. `None` unless it is throttled.
+    /// Whether a consumer gets only one message per pause at `now`.
     #[must_use]
-    pub fn throttled_until(&self, lease_owner: LeaseOwnerId) -> Option<Timestamp> {
-        self.workers.throttled_until(self.slots.get(&lease_owner)?.worker)
+    pub fn is_paced(&self, lease_owner: LeaseOwnerId, now: Timestamp) -> bool {
+        self.slots.get(&lease_owner).is_some_and(|slot| self.workers.is_paced(slot.worker, now))
     }
 
     /// If all consumers with free credit are throttled, the one that next accepts more, and when. While a
@@ -544,13 +530,8 @@ impl ConsumerRing {
         self.slots.get(&lease_owner)?.surplus()
     }
 
-    /// Whether some consumer could start a message at once.
-    pub(super) fn has_free_slot(&self) -> bool {
-        let is_free =
-            |slot: &ConsumerSlot| !slot.is_full() && self.workers.throttled_until(slot.worker).is_none();
-        let mut slots =
-            self.rotation.iter().take(SCAN_MAX).filter_map(|lease_owner| self.slots.get(lease_owner));
-        !self.has_single_active && slots.any(is_free)
+    pub(super) fn slot(&self, lease_owner: LeaseOwnerId) -> Option<&ConsumerSlot> {
+        self.slots.get(&lease_owner)
     }
 
     /// Whether the consumer is a Receive call.
@@ -570,22 +551,10 @@ mod tests {
 
     use super::*;
     use crate::dispatch::workers::PAUSE_MAX;
+    use crate::dispatch::workers::tests::ended_lease;
 
     fn end_lease(ring: &mut ConsumerRing, id: u64, sequence: u64, end: LeaseEnd) {
-        let receipt =
-            Receipt { queue: QueueId(0), sequence: Sequence(sequence), attempt: Attempt(1), epoch: Epoch(1) };
-        ring.on_lease_ended(
-            &EndedLease {
-                receipt,
-                lease_owner: LeaseOwnerId(id),
-                receiver: None,
-                end,
-                size: 1,
-                held_for: Duration(1),
-                was_in_crash: false,
-            },
-            Timestamp(0),
-        );
+        ring.on_lease_ended(&ended_lease(id, sequence, end), Timestamp(0));
     }
 
     fn credit(messages: u32, bytes: u64) -> Credit {
@@ -594,7 +563,7 @@ mod tests {
 
     fn join(ring: &mut ConsumerRing, id: u64, credit: Credit) -> Arc<UnsentCounters> {
         let unsent = Arc::new(UnsentCounters::default());
-        ring.join(LeaseOwnerId(id), NewConsumer::new(credit, 0), Arc::clone(&unsent));
+        ring.join(LeaseOwnerId(id), &NewConsumer::new(credit, 0), Arc::clone(&unsent));
         unsent
     }
 
@@ -611,14 +580,14 @@ mod tests {
         let order: Vec<_> = std::iter::from_fn(|| ring.assign(1)).map(|lease_owner| lease_owner.0).collect();
         assert_eq!(order, [1, 2, 3, 1, 2, 3]);
         assert!(!ring.has_credit(EligibleConsumers::All));
-        ring.unassign(LeaseOwnerId(2), Sequence(1), 1);
+        ring.unassign(LeaseOwnerId(2), 1);
         assert_eq!(ring.assign(1), Some(LeaseOwnerId(2)));
     }
 
     /// A consumer with one handler that has earned a prefetch of `messages`, and holds nothing.
     fn join_prefetching(ring: &mut ConsumerRing, id: u64, messages: u32) {
         let consumer = NewConsumer { prefetch_max: messages, ..NewConsumer::new(credit(1, 100), 1) };
-        ring.join(LeaseOwnerId(id), consumer, Arc::default());
+        ring.join(LeaseOwnerId(id), &consumer, Arc::default());
         let prefetch = &mut ring.slots.get_mut(&LeaseOwnerId(id)).unwrap().prefetch;
         prefetch.on_delivery(0);
         (0..messages).for_each(|_| prefetch.on_settled(Duration(1)));
@@ -631,8 +600,8 @@ mod tests {
         join(&mut ring, 2, credit(3, 100));
         let order: Vec<_> = (0..5).map_while(|_| assign(&mut ring, 1)).collect();
         assert_eq!(order, [1, 2, 2, 2, 1]);
-        ring.unassign(LeaseOwnerId(1), Sequence(5), 1);
-        ring.unassign(LeaseOwnerId(2), Sequence(2), 1);
+        ring.unassign(LeaseOwnerId(1), 1);
+        ring.unassign(LeaseOwnerId(2), 1);
         let order: Vec<_> = std::iter::from_fn(|| assign(&mut ring, 1)).collect();
         assert_eq!(order, [2, 1, 1, 1]);
         assert!(!ring.has_credit(EligibleConsumers::All));
@@ -665,7 +634,7 @@ mod tests {
         assert_eq!(ring.assign(50), Some(LeaseOwnerId(2)));
         assert_eq!(ring.assign(50), Some(LeaseOwnerId(2)));
         assert_eq!(ring.assign(50), None);
-        ring.unassign(LeaseOwnerId(1), Sequence(1), 50);
+        ring.unassign(LeaseOwnerId(1), 50);
         assert_eq!(ring.assign(50), Some(LeaseOwnerId(1)));
     }
 
@@ -688,26 +657,10 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_suspect_does_not_hide_the_one_that_the_consumer_got_meanwhile() {
-        let mut ring = ConsumerRing::default();
-        let lease_owner = LeaseOwnerId(1);
-        let all = EligibleConsumers::All;
-        ring.join(lease_owner, NewConsumer::new(credit(9, 100), 0), Arc::default());
-        assert_eq!(ring.assign_suspect(all, Sequence(2), 1), Some(lease_owner));
-        let queue = bbq_types::QueueId(1);
-        let sequence = Sequence(1);
-        ring.on_lease_restored(&RestoredLease { queue, sequence, lease_owner, size: 1, is_suspect: true });
-        ring.forget_suspect(lease_owner, sequence);
-        assert_eq!(ring.assign_suspect(all, Sequence(3), 1), None);
-        ring.forget_suspect(lease_owner, Sequence(2));
-        assert_eq!(ring.assign_suspect(all, Sequence(3), 1), Some(lease_owner));
-    }
-
-    #[test]
     fn a_consumer_with_zero_credit_gets_nothing_even_after_settling() {
         let mut ring = ConsumerRing::default();
         let consumer = NewConsumer { held: credit(2, 2), ..NewConsumer::new(credit(0, 0), 0) };
-        ring.join(LeaseOwnerId(1), consumer, Arc::default());
+        ring.join(LeaseOwnerId(1), &consumer, Arc::default());
         end_lease(&mut ring, 1, 1, LeaseEnd::Settled);
         end_lease(&mut ring, 1, 9, LeaseEnd::Expired);
         ring.fire_timers(Timestamp(PAUSE_MAX.0));
@@ -716,7 +669,7 @@ mod tests {
         {
             assert!(!ring.has_credit(candidates));
             assert_eq!(ring.assign_among(candidates, 1, None), None);
-            assert_eq!(ring.assign_suspect(candidates, Sequence(1), 1), None);
+            assert_eq!(ring.assign_suspect(candidates, 1, |_, _| false), None);
         }
     }
 
@@ -743,7 +696,7 @@ mod tests {
             !ring.has_credit(EligibleConsumers::Active)
                 && ring.has_credit(EligibleConsumers::Only(LeaseOwnerId(5)))
         );
-        ring.unassign(LeaseOwnerId(7), Sequence(1), 1);
+        ring.unassign(LeaseOwnerId(7), 1);
         assert_eq!(take(&mut ring), Some(7));
         ring.leave(LeaseOwnerId(7));
         assert_eq!(take(&mut ring), Some(3));
@@ -795,29 +748,11 @@ mod tests {
     }
 
     #[test]
-    fn a_consumer_holds_one_suspect_beside_its_other_messages() {
-        let mut ring = ConsumerRing::default();
-        join(&mut ring, 1, credit(9, 100));
-        join(&mut ring, 2, credit(9, 100));
-        let suspect = |ring: &mut ConsumerRing, sequence| {
-            ring.assign_suspect(EligibleConsumers::All, Sequence(sequence), 1)
-                .map(|lease_owner| lease_owner.0)
-        };
-        assert_eq!([assign(&mut ring, 1), assign(&mut ring, 1)], [Some(1), Some(2)]);
-        assert_eq!([7, 8, 9].map(|sequence| suspect(&mut ring, sequence)), [Some(1), Some(2), None]);
-        assert_eq!([assign(&mut ring, 1), assign(&mut ring, 1)], [Some(1), Some(2)]);
-        end_lease(&mut ring, 2, 2, LeaseEnd::Settled);
-        assert_eq!(suspect(&mut ring, 9), None, "that was not its suspect");
-        end_lease(&mut ring, 2, 8, LeaseEnd::Settled);
-        assert_eq!(suspect(&mut ring, 9), Some(2));
-    }
-
-    #[test]
     fn a_suspect_does_not_wait_behind_consumers_that_have_left() {
         let mut ring = ConsumerRing::default();
         (0..200).for_each(|id| _ = join(&mut ring, id, credit(1, 100)));
         (0..90).for_each(|id| ring.leave(LeaseOwnerId(id)));
-        assert_eq!(ring.assign_suspect(EligibleConsumers::All, Sequence(1), 1), Some(LeaseOwnerId(90)));
+        assert_eq!(ring.assign_suspect(EligibleConsumers::All, 1, |_, _| false), Some(LeaseOwnerId(90)));
     }
 
     #[test]
@@ -852,7 +787,7 @@ mod tests {
         for (id, concurrent) in [(1, false), (2, true)] {
             ring.join(
                 LeaseOwnerId(id),
-                NewConsumer::new(credit(3, 100), u32::from(concurrent)),
+                &NewConsumer::new(credit(3, 100), u32::from(concurrent)),
                 Arc::default(),
             );
             let candidates = EligibleConsumers::Only(LeaseOwnerId(id));

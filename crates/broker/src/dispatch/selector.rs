@@ -3,14 +3,18 @@
 //! The [`ConsumerRing`] knows who has credit. The selector knows who may get the queue's next message, which
 //! can change with each message that a pass assigns.
 
-use bbq_engine::{Eligibility, Queue};
-use bbq_types::{Consumer, Epoch, LeaseOwnerId, Sequence, Timestamp};
+use std::collections::BTreeSet;
+
+use bbq_engine::{CrashScope, Eligibility, Engine, Queue};
+use bbq_types::{Consumer, LeaseOwnerId, Timestamp};
 
 use super::ring::{ConsumerRing, EligibleConsumers};
 
 /// Applies a queue's ordering and flow control to its [`ConsumerRing`] for the duration of one pass.
-#[derive(Clone, Copy, Debug)]
-pub struct ConsumerSelector {
+pub struct ConsumerSelector<'a> {
+    engine: &'a Engine,
+    /// The consumers that this pass has given a suspect, which the engine does not know yet.
+    given_suspect: BTreeSet<LeaseOwnerId>,
     /// `None` if no consumer is eligible.
     candidates: Option<EligibleConsumers>,
     /// Whether the consumer that gets one message must also get the following ones.
@@ -19,9 +23,11 @@ pub struct ConsumerSelector {
     allowance: u64,
 }
 
-impl ConsumerSelector {
+impl<'a> ConsumerSelector<'a> {
+    /// A selector that assigns no more than the queue's flow control allows at `now`.
     #[must_use]
-    pub fn new(queue: &Queue, epoch: Epoch) -> Self {
+    pub fn new(engine: &'a Engine, queue: &Queue, now: Timestamp) -> Self {
+        let epoch = engine.record().epoch;
         let candidates = match queue.eligibility() {
             Eligibility::Anyone if queue.settings().single_active_consumer => Some(EligibleConsumers::Active),
             Eligibility::Anyone => Some(EligibleConsumers::All),
@@ -30,13 +36,20 @@ impl ConsumerSelector {
             }
             Eligibility::Only(..) | Eligibility::Nobody => None,
         };
-        Self { candidates, is_fifo: queue.is_fifo(), allowance: u64::MAX }
+        Self {
+            engine,
+            given_suspect: BTreeSet::new(),
+            candidates,
+            is_fifo: queue.is_fifo(),
+            allowance: queue.lease_allowance(now),
+        }
     }
 
-    /// Like [`Self::new`], but assigns no more than the queue's flow control allows at `now`.
-    #[must_use]
-    pub fn throttled(queue: &Queue, epoch: Epoch, now: Timestamp) -> Self {
-        Self { allowance: queue.lease_allowance(now), ..Self::new(queue, epoch) }
+    /// Whether the worker of a consumer holds a suspect, in this queue or another.
+    fn holds_suspect(&self, ring: &ConsumerRing, lease_owner: LeaseOwnerId) -> bool {
+        let session = ring.slot(lease_owner).and_then(|slot| slot.session);
+        let scope = CrashScope::new(session, self.engine.record().epoch, lease_owner);
+        self.given_suspect.contains(&lease_owner) || self.engine.leased_suspects().has_any_in(scope)
     }
 
     fn eligible(&self) -> Option<EligibleConsumers> {
@@ -60,17 +73,16 @@ impl ConsumerSelector {
     /// Whether an eligible consumer can take a suspect of `size` bytes.
     #[must_use]
     pub fn can_assign_suspect(&self, ring: &ConsumerRing, size: u32) -> bool {
-        self.eligible().is_some_and(|candidates| ring.find_for_suspect(candidates, size).is_some())
+        self.eligible().is_some_and(|candidates| {
+            ring.find_for_suspect(candidates, size, |ring, id| self.holds_suspect(ring, id)).is_some()
+        })
     }
 
     /// Assigns a suspect of `size` bytes to an eligible consumer. In a FIFO queue, nothing may follow it.
-    pub fn assign_suspect(
-        &mut self,
-        ring: &mut ConsumerRing,
-        sequence: Sequence,
-        size: u32,
-    ) -> Option<LeaseOwnerId> {
-        let lease_owner = ring.assign_suspect(self.eligible()?, sequence, size)?;
+    pub fn assign_suspect(&mut self, ring: &mut ConsumerRing, size: u32) -> Option<LeaseOwnerId> {
+        let lease_owner =
+            ring.assign_suspect(self.eligible()?, size, |ring, id| self.holds_suspect(ring, id))?;
+        self.given_suspect.insert(lease_owner);
         self.allowance -= 1;
         if self.is_fifo {
             self.candidates = None;

@@ -1,12 +1,11 @@
 //! The credit of one consumer: how many more messages and bytes it may hold.
 //!
 //! Its limit is what it has asked for, less the slots that its worker has reported as busy. Beyond the limit it
-//! may hold a [prefetch](super::prefetch). A worker that has no slot for the queue may hold one *standby*
-//! message, or the jobs of its other queues could take every slot that becomes free.
+//! may hold a [prefetch](super::prefetch).
 
 use std::sync::Arc;
 
-use bbq_types::{Consumer, Credit, Duration, Sequence, WorkerId};
+use bbq_types::{Consumer, Credit, Duration, SessionId, WorkerId};
 
 use super::prefetch::Prefetch;
 use super::unsent::UnsentCounters;
@@ -26,8 +25,6 @@ pub struct NewConsumer {
     pub concurrency: u32,
     /// The credit that its resumed leases use.
     pub held: Credit,
-    /// The suspects among its resumed leases.
-    pub suspects: Vec<Sequence>,
     /// Whether it is a Receive call, which gets only one batch.
     pub is_polling: bool,
     pub identity: Arc<Consumer>,
@@ -44,7 +41,6 @@ impl NewConsumer {
             prefetch_max: 0,
             concurrency,
             held: Credit::default(),
-            suspects: Vec::new(),
             is_polling: false,
             identity: Arc::default(),
             status: None,
@@ -71,8 +67,6 @@ pub(super) enum Start {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Surplus {
     pub(super) slots: u32,
-    /// Whether it holds only its standby message.
-    pub(super) is_standby: bool,
     /// How long a lease may outlast its job. An ack can wait for the heartbeat before its own.
     pub(super) ack_delay: Duration,
 }
@@ -97,6 +91,7 @@ pub(super) struct ConsumerSlot {
     /// [`Consumer::worker_id`], by which its failures are recognized. Differs from `worker` for a stream
     /// without a session.
     pub(super) identity: WorkerId,
+    pub(super) session: Option<SessionId>,
     /// A lease has expired or timed out, and the consumer has settled nothing since.
     pub(super) is_stalled: bool,
     pub(super) is_polling: bool,
@@ -132,6 +127,7 @@ impl ConsumerSlot {
             unsent,
             worker,
             identity: consumer.identity.worker_id(),
+            session: consumer.identity.session,
             is_stalled: false,
             is_polling: consumer.is_polling,
             position: SlotPosition::Parked,
@@ -157,7 +153,12 @@ impl ConsumerSlot {
             concurrency @ 1.. if start == Start::OnArrival => self.requested_messages.min(concurrency),
             _ => self.requested_messages,
         };
-        self.limit.messages = slots.saturating_sub(self.status.map_or(0, |status| status.busy_slots));
+        self.limit.messages = slots.saturating_sub(self.busy_slots());
+    }
+
+    /// The number of handlers that run without a lease.
+    pub(super) fn busy_slots(&self) -> u32 {
+        self.status.map_or(0, |status| status.busy_slots)
     }
 
     /// `None` unless the consumer can be asked to give messages back, and holds more than it has slots for.
@@ -165,17 +166,13 @@ impl ConsumerSlot {
         let slots = self.limit.messages;
         let leased = self.held.messages;
         let round_trip = self.prefetch.shortest_lease().unwrap_or_default().min(ROUND_TRIP_MAX);
-        let surplus = Surplus { slots, is_standby: leased == 1, ack_delay: Duration(2 * round_trip.0) };
+        let surplus = Surplus { slots, ack_delay: Duration(2 * round_trip.0) };
         (self.status.is_some() && self.requested_messages > 0 && leased > slots).then_some(surplus)
     }
 
     /// The most that the consumer may hold now.
     pub(super) fn credit(&self) -> Credit {
-        let standby = self.requested_messages.min(1);
-        Credit {
-            messages: self.limit.messages.saturating_add(self.prefetch.messages()).max(standby),
-            ..self.limit
-        }
+        Credit { messages: self.limit.messages.saturating_add(self.prefetch.messages()), ..self.limit }
     }
 
     /// Whether any further message would be prefetched.

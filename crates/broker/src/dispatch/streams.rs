@@ -3,7 +3,8 @@
 //! When a stream without a session ends, its messages are requeued immediately. A *session* is an id under
 //! which a later stream can take over the leases, so those are only *detached*: they last for a time that
 //! depends on how the stream ended (see [`Disconnect`]). Either is split into chunks over several log
-//! entries.
+//! entries. Both follow one crash rule, for which the leader decides whether the worker was running a single
+//! message (see [`StreamEnd`]).
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use bbq_types::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-use super::consumers::{ConnectedConsumer, Consumers, DeliveryChannel, WithdrawnDeliveries};
+use super::consumers::{ConnectedConsumer, DeliveryChannel, WithdrawnDeliveries};
 use super::delivery::{DeliveryBatch, OpenedStream};
 use super::progress::Progress;
 use super::slot::NewConsumer;
@@ -36,16 +37,53 @@ const EXAMINED_LEASES_MAX: usize = 10_000;
 /// How often the consumers that wait for memory are looked at. No event reports that memory is free.
 const ADMISSION_INTERVAL: Duration = Duration(5);
 
+/// A consumer that is gone, and whose leases must be released or detached.
+#[derive(Clone, Copy)]
+struct Departure {
+    lease_owner: LeaseOwnerId,
+    disconnect: Disconnect,
+    /// Whether the worker is known to have been running more than one message.
+    ran_several: bool,
+}
+
+impl Departure {
+    /// Call this while the consumer is still registered.
+    fn new(state: &State, lease_owner: LeaseOwnerId, disconnect: Disconnect) -> Self {
+        let ran_several = disconnect != Disconnect::Server && state.consumers().has_other_work(lease_owner);
+        Self { lease_owner, disconnect, ran_several }
+    }
+
+    /// Releases or detaches one chunk of the leases. Returns whether more may remain.
+    fn release_chunk(&mut self, state: &mut State, batch: &mut Batch) -> bool {
+        let lease_owner = self.lease_owner;
+        let Some((queue, _)) = state.engine().find_lease_owner(lease_owner) else { return false };
+        // This is remembered, because the last chunk may have a single lease.
+        self.ran_several = self.ran_several || state.engine().may_run_several(queue, lease_owner);
+        let crash = if self.ran_several { StreamEnd::Crash } else { StreamEnd::CrashAlone };
+        let (end, wait) = match self.disconnect {
+            Disconnect::Closed => (crash, Duration(state.settings().session_reconnect_ms)),
+            Disconnect::Silent => (crash, LEASE_MAX),
+            Disconnect::Server => (StreamEnd::Server, Duration(state.settings().session_grace_ms)),
+        };
+        let limit = CHUNK_MESSAGES;
+        if state.engine().is_session_owner(queue, lease_owner) {
+            let outcome = state.apply(batch, Command::Detach { queue, lease_owner, end, wait, limit });
+            return outcome == Outcome::Detached { messages: limit.into() };
+        }
+        state.apply(batch, Command::Release { queue, lease_owner, end, limit });
+        state.engine().find_lease_owner(lease_owner).is_some()
+    }
+}
+
 /// Connects and disconnects consumers, and releases the leases of those that are gone.
 pub(crate) struct Streams {
-    consumers: Consumers,
     unsent_shares: Arc<UnsentShares>,
     /// When the consumers that wait for memory are next looked at.
     next_admission_at: Timestamp,
     /// How each stream ended whose unsent deliveries are still being withdrawn.
-    withdrawing: HashMap<LeaseOwnerId, Disconnect>,
+    withdrawing: HashMap<LeaseOwnerId, Departure>,
     /// Disconnected consumers whose leases are not all released or detached yet.
-    releases: VecDeque<(LeaseOwnerId, Disconnect)>,
+    releases: VecDeque<Departure>,
     /// Whether the broker is draining, in which case new consumers are refused.
     draining: bool,
     /// The callers of `drain`, which are notified once draining is complete.
@@ -55,7 +93,6 @@ pub(crate) struct Streams {
 impl Streams {
     pub(crate) fn new(unsent_shares: Arc<UnsentShares>) -> Self {
         Self {
-            consumers: Consumers::default(),
             unsent_shares,
             next_admission_at: Timestamp::default(),
             withdrawing: HashMap::new(),
@@ -88,15 +125,12 @@ impl Streams {
         let mut slot = NewConsumer::new(options.credit, options.concurrency);
         slot.prefetch_max = options.prefetch_max;
         slot.status = options.status;
-        self.consumers.catch_up(state, batch);
-        let failures = self.resume_session(state, batch, queue, lease_owner, options, &mut slot);
-        // `slot` has the resumed leases already, so they must not be charged to the new stream again.
-        self.consumers.catch_up(state, batch);
+        let failures = resume_session(state, batch, queue, lease_owner, options, &mut slot);
         let (channel, receiver) = mpsc::unbounded_channel();
         let unsent = self.unsent_shares.new_counters(caller, lease_owner);
         let consumer =
             new_consumer(queue, batch.now, options, Arc::clone(&unsent), DeliveryChannel::Stream(channel));
-        self.register(state, lease_owner, slot, consumer);
+        register(state, lease_owner, slot, consumer);
         Ok(OpenedStream { receiver, failures, unsent })
     }
 
@@ -118,38 +152,16 @@ impl Streams {
         };
         let unsent = self.unsent_shares.new_counters(caller, lease_owner);
         let consumer = new_consumer(queue, now, options, unsent, DeliveryChannel::Receive { reply });
-        self.register(state, lease_owner, NewConsumer::polling(options.credit), consumer);
+        register(state, lease_owner, NewConsumer::polling(options.credit), consumer);
         None
     }
 
-    /// Treats a worker that lets a lease expire while it holds prefetched messages like one that has fallen silent.
-    /// It may hold hundreds that it never started, so the rules for a crash decide which attempts count. Returns
-    /// whether no such worker remains; until then no lease may be expired.
-    fn detach_stalled(&mut self, state: &mut State, batch: &mut Batch) -> bool {
-        let mut examined = 0;
-        while examined < EXAMINED_LEASES_MAX && batch.has_budget() {
-            let Some(stream) = self.consumers.prefetch_timers.pop_due(batch.now) else { break };
-            let Some(queue) = self.consumers.consumer(stream).map(|consumer| consumer.queue) else {
-                continue;
-            };
-            let leases = state.engine().stream_leases(queue, stream).inspect(|_| examined += 1);
-            let Some(deadline) = leases.map(|(_, lease)| lease.deadline).min() else { continue };
-            let needs_timer = match deadline <= batch.now {
-                true => release_chunk(state, batch, stream, Disconnect::Silent),
-                false => self.consumers.ring(queue).is_some_and(|ring| ring.holds_prefetched(stream)),
-            };
-            if needs_timer {
-                self.consumers.prefetch_timers.set(stream, deadline);
-            }
-        }
-        self.consumers.prefetch_timers.next_deadline().is_none_or(|at| at > batch.now)
-    }
     /// When the sessions of earlier epochs lose their leases, or the next unsent batch is overdue, or a
     /// stream's leases must be examined.
     pub(crate) fn next_deadline(&self, state: &State) -> Option<Timestamp> {
         let engine = state.engine();
         let old_sessions_deadline = engine.has_old_sessions().then(|| engine.record().sessions_until);
-        let consumers = &self.consumers;
+        let consumers = state.consumers();
         let deadlines = [
             old_sessions_deadline,
             self.next_admission(),
@@ -159,72 +171,11 @@ impl Streams {
         ];
         deadlines.into_iter().flatten().min()
     }
-    /// Registers a consumer and schedules its queue.
-    fn register(
-        &mut self,
-        state: &mut State,
-        id: LeaseOwnerId,
-        slot: NewConsumer,
-        consumer: ConnectedConsumer,
-    ) {
-        let queue = consumer.queue;
-        self.consumers.register(state, id, slot, consumer);
-        if self.consumers.ring(queue).is_some_and(|ring| ring.holds_prefetched(id)) {
-            self.consumers.prefetch_timers.set(id, Timestamp::default());
-        }
-    }
-    /// Resumes a session: transfers to the new stream the leases whose receipts the consumer presented, and
-    /// records them in `slot`. Closes the session's previous stream if that is still connected. Returns the
-    /// receipts whose leases are lost.
-    fn resume_session(
-        &mut self,
-        state: &mut State,
-        batch: &mut Batch,
-        queue: QueueId,
-        lease_owner: LeaseOwnerId,
-        options: &ConsumerOptions,
-        slot: &mut NewConsumer,
-    ) -> Vec<FailedReceipt> {
-        let Some(session) = options.consumer.session else { return Vec::new() };
-        if let Some(previous_stream) = self.consumers.stream_of_session(queue, session) {
-            self.consumers.close(state, batch, previous_stream, BrokerError::SessionTaken);
-        }
-        let parsed = ParsedReceipts::new(queue, &options.receipts);
-        let Some(settings) = state.engine().queue(queue).map(Queue::settings) else { return Vec::new() };
-        if parsed.lease_refs.is_empty() && !state.engine().has_session(queue, session) {
-            return parsed.into_failures(Vec::new());
-        }
-        let terms = LeaseTerms {
-            lease_owner: LeaseOwner::Stream(lease_owner),
-            duration: options.lease_duration.unwrap_or(settings.lease_duration),
-            consumer: options.consumer.clone(),
-        };
-        let command = Command::Resume { queue, terms, lease_refs: parsed.lease_refs.clone() };
-        let Outcome::Resumed(Resumed { kept_credit, kept, failures }) = state.apply(batch, command) else {
-            return Vec::new();
-        };
-        let kept =
-            kept.into_iter().filter_map(|index| parsed.lease_refs.get(index)).map(|kept| kept.sequence);
-        let queue = state.engine().queue(queue);
-        slot.held = kept_credit;
-        slot.suspects =
-            kept.filter(|&sequence| queue.is_some_and(|queue| queue.is_suspect(sequence))).collect();
-        parsed.into_failures(failures)
-    }
-
-    pub(crate) fn consumers(&self) -> &Consumers {
-        &self.consumers
-    }
-
-    pub(crate) fn consumers_mut(&mut self) -> &mut Consumers {
-        &mut self.consumers
-    }
 
     /// Deals with the deliveries that have not started, whose expiry would count as an attempt. Returns whether
     /// none is left, so that leases may expire.
     pub(crate) fn protect_undelivered(&mut self, state: &mut State, batch: &mut Batch) -> bool {
-        self.consumers.catch_up(state, batch);
-        self.withdraw_unsent(state, batch) && self.detach_stalled(state, batch)
+        self.withdraw_unsent(state, batch) && detach_stalled(state, batch)
     }
 
     /// Resolves the queue for a new consumer, unless the broker is draining.
@@ -245,7 +196,7 @@ impl Streams {
         }
         self.next_admission_at = now.after(ADMISSION_INTERVAL);
         for lease_owner in self.unsent_shares.admit_waiters(now) {
-            self.consumers.on_sent(state, lease_owner);
+            on_sent(state, lease_owner);
         }
         if self.unsent_shares.has_waiters() {
             self.unsent_shares.evict_stalled(now);
@@ -258,22 +209,25 @@ impl Streams {
         state: &mut State,
         batch: &mut Batch,
         lease_owner: LeaseOwnerId,
-        mut disconnect: Disconnect,
+        disconnect: Disconnect,
     ) {
-        self.consumers.catch_up(state, batch);
-        match self.consumers.unregister(state, lease_owner) {
+        let mut departure = Departure::new(state, lease_owner, disconnect);
+        state.consumers_mut().record_lost_stream(lease_owner);
+        // Another consumer may take over, for example as the single active one.
+        state.wake_queue_of(lease_owner);
+        match state.consumers_mut().unregister(lease_owner) {
             Some(ConnectedConsumer { queue, identity, channel: DeliveryChannel::Stream(_), .. }) => {
                 state.record_event(batch.now, queue, QueueEvent::ConsumerLeft(identity), 1);
             }
             Some(_) => {}
             // The broker had already closed the stream or completed the call.
-            None => disconnect = Disconnect::Server,
+            None => departure.disconnect = Disconnect::Server,
         }
-        if self.consumers.unsent_batches.on_disconnect(lease_owner) {
-            self.withdrawing.insert(lease_owner, disconnect);
+        if state.consumers_mut().unsent_batches.on_disconnect(lease_owner) {
+            self.withdrawing.insert(lease_owner, departure);
             self.withdraw_unsent(state, batch);
         } else {
-            self.release_leases(state, batch, lease_owner, disconnect);
+            self.release_leases(state, batch, departure);
         }
     }
 
@@ -281,33 +235,27 @@ impl Streams {
     /// detached.
     pub(crate) fn drain(&mut self, state: &mut State, batch: &mut Batch, done: oneshot::Sender<()>) {
         self.draining = true;
-        self.consumers.catch_up(state, batch);
-        for lease_owner in self.consumers.ids() {
-            self.consumers.close(state, batch, lease_owner, BrokerError::Draining);
-            self.release_leases(state, batch, lease_owner, Disconnect::Server);
+        for lease_owner in state.consumers().ids() {
+            let departure = Departure::new(state, lease_owner, Disconnect::Server);
+            state.consumers_mut().close(batch, lease_owner, BrokerError::Draining);
+            self.release_leases(state, batch, departure);
         }
         self.drain_waiters.push(done);
     }
 
     /// Handles the first chunk of a disconnected consumer's leases now if the batch has budget left, and
     /// leaves the rest for later.
-    fn release_leases(
-        &mut self,
-        state: &mut State,
-        batch: &mut Batch,
-        lease_owner: LeaseOwnerId,
-        disconnect: Disconnect,
-    ) {
-        if !batch.has_budget() || release_chunk(state, batch, lease_owner, disconnect) {
-            self.releases.push_back((lease_owner, disconnect));
+    fn release_leases(&mut self, state: &mut State, batch: &mut Batch, mut departure: Departure) {
+        if !batch.has_budget() || departure.release_chunk(state, batch) {
+            self.releases.push_back(departure);
         }
     }
 
     /// Releases or detaches one pending chunk. Returns `false` if there was none.
     pub(crate) fn release_next_chunk(&mut self, state: &mut State, batch: &mut Batch) -> bool {
-        let Some((lease_owner, disconnect)) = self.releases.pop_front() else { return false };
-        if release_chunk(state, batch, lease_owner, disconnect) {
-            self.releases.push_back((lease_owner, disconnect));
+        let Some(mut departure) = self.releases.pop_front() else { return false };
+        if departure.release_chunk(state, batch) {
+            self.releases.push_back(departure);
         }
         true
     }
@@ -327,10 +275,10 @@ impl Streams {
             if !batch.has_budget() {
                 break;
             }
-            let is_ordered = |queue| state.engine().queue(queue).is_some_and(Queue::is_ordered);
+            let (replica, consumers) = state.replica_and_consumers();
+            let is_ordered = |queue| replica.engine.queue(queue).is_some_and(Queue::is_ordered);
 
-            let Some(withdrawn) =
-                self.consumers.unsent_batches.withdraw(batch.now, CHUNK_MESSAGES, is_ordered)
+            let Some(withdrawn) = consumers.unsent_batches.withdraw(batch.now, CHUNK_MESSAGES, is_ordered)
             else {
                 return true;
             };
@@ -340,36 +288,85 @@ impl Streams {
                 let reason = "".into();
                 state.apply(batch, Command::Nack { queue, lease_refs, retry, reason });
             }
-            if let Some((lease_owner, disconnect)) =
-                disconnected.and_then(|id| self.withdrawing.remove_entry(&id))
-            {
-                self.release_leases(state, batch, lease_owner, disconnect);
+            if let Some(departure) = disconnected.and_then(|id| self.withdrawing.remove(&id)) {
+                self.release_leases(state, batch, departure);
             }
         }
-        self.consumers.unsent_batches.next_deadline().is_none_or(|at| at > batch.now)
+        state.consumers().unsent_batches.next_deadline().is_none_or(|at| at > batch.now)
     }
 }
 
-/// Releases or detaches one chunk of a disconnected consumer's leases. Returns whether more may remain.
-fn release_chunk(
+/// Registers a consumer and schedules its queue.
+fn register(state: &mut State, id: LeaseOwnerId, slot: NewConsumer, consumer: ConnectedConsumer) {
+    let queue = consumer.queue;
+    state.consumers_mut().register(id, slot, consumer);
+    state.wake_queue_of(id);
+    if state.consumers().ring(queue).is_some_and(|ring| ring.holds_prefetched(id)) {
+        state.consumers_mut().prefetch_timers.set(id, Timestamp::default());
+    }
+}
+
+/// Resumes a session: transfers to the new stream the leases whose receipts the consumer presented, and
+/// records them in `slot`. Closes the session's previous stream if that is still connected. Returns the
+/// receipts whose leases are lost.
+fn resume_session(
     state: &mut State,
     batch: &mut Batch,
+    queue: QueueId,
     lease_owner: LeaseOwnerId,
-    disconnect: Disconnect,
-) -> bool {
-    let Some((queue, _)) = state.engine().find_lease_owner(lease_owner) else { return false };
-    let (ended_by, wait) = match disconnect {
-        Disconnect::Closed => (StreamEnd::Consumer, Duration(state.settings().session_reconnect_ms)),
-        Disconnect::Silent => (StreamEnd::Consumer, LEASE_MAX),
-        Disconnect::Server => (StreamEnd::Server, Duration(state.settings().session_grace_ms)),
-    };
-    let limit = CHUNK_MESSAGES;
-    if state.engine().is_session_owner(queue, lease_owner) {
-        let outcome = state.apply(batch, Command::Detach { queue, lease_owner, ended_by, wait, limit });
-        return outcome == Outcome::Detached { messages: limit.into() };
+    options: &ConsumerOptions,
+    slot: &mut NewConsumer,
+) -> Vec<FailedReceipt> {
+    let Some(session) = options.consumer.session else { return Vec::new() };
+    if let Some(previous_stream) = state.consumers().stream_of_session(queue, session) {
+        state.consumers_mut().close(batch, previous_stream, BrokerError::SessionTaken);
     }
-    state.apply(batch, Command::Release { queue, lease_owner, ended_by, limit });
-    state.engine().find_lease_owner(lease_owner).is_some()
+    let parsed = ParsedReceipts::new(queue, &options.receipts);
+    let Some(settings) = state.engine().queue(queue).map(Queue::settings) else { return Vec::new() };
+    if parsed.lease_refs.is_empty() && !state.engine().has_session(queue, session) {
+        return parsed.into_failures(Vec::new());
+    }
+    let terms = LeaseTerms {
+        lease_owner: LeaseOwner::Stream(lease_owner),
+        duration: options.lease_duration.unwrap_or(settings.default_lease()),
+        is_final: false,
+        consumer: options.consumer.clone(),
+    };
+    let command = Command::Resume { queue, terms, lease_refs: parsed.lease_refs.clone() };
+    let Outcome::Resumed(Resumed { kept_credit, failures }) = state.apply(batch, command) else {
+        return Vec::new();
+    };
+    slot.held = kept_credit;
+    parsed.into_failures(failures)
+}
+
+/// Treats a worker that lets a lease expire while it holds prefetched messages like one that has fallen silent.
+/// It may hold hundreds that it never started, so the rules for a crash decide which attempts count. Returns
+/// whether no such worker remains; until then no lease may be expired.
+fn detach_stalled(state: &mut State, batch: &mut Batch) -> bool {
+    let mut examined = 0;
+    while examined < EXAMINED_LEASES_MAX && batch.has_budget() {
+        let Some(stream) = state.consumers_mut().prefetch_timers.pop_due(batch.now) else { break };
+        let Some(queue) = state.consumers().queue_of(stream) else {
+            continue;
+        };
+        let leases = state.engine().stream_leases(queue, stream).inspect(|_| examined += 1);
+        let Some(deadline) = leases.map(|(_, lease)| lease.deadline).min() else { continue };
+        let needs_timer = match deadline <= batch.now {
+            true => Departure::new(state, stream, Disconnect::Silent).release_chunk(state, batch),
+            false => state.consumers().ring(queue).is_some_and(|ring| ring.holds_prefetched(stream)),
+        };
+        if needs_timer {
+            state.consumers_mut().prefetch_timers.set(stream, deadline);
+        }
+    }
+    state.consumers().prefetch_timers.next_deadline().is_none_or(|at| at > batch.now)
+}
+
+/// Schedules a consumer again after its transport has taken some deliveries.
+pub(crate) fn on_sent(state: &mut State, lease_owner: LeaseOwnerId) {
+    state.consumers_mut().on_sent(lease_owner);
+    state.wake_queue_of(lease_owner);
 }
 
 /// Releases one chunk of the leases of sessions that did not return after a restart or leader change.

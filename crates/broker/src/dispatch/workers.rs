@@ -1,8 +1,9 @@
 //! Throttles the workers of a queue that only fail, so that they don't use up the attempts of good messages.
 //!
-//! A *worker* is the process behind one or more consumers (see [`WorkerId`]). A *throttled* worker gets one
-//! message per pause, and its first success ends that. It is throttled if it fails [`FAILURES_MIN`] times in a
-//! row while another worker is healthy, or if its stream lets a lease expire, because then it may be dead.
+//! A *worker* is the process behind one or more consumers (see [`WorkerId`]). If it fails [`FAILURES_MIN`] times
+//! in a row while another worker is healthy, it is *throttled*: it leaves the retries to the healthy ones. If those
+//! were different messages, it is also *paced*: it gets one message per pause. A stream that lets a lease expire
+//! is paced too, because it may be dead. A success ends all that, and so does enough time without a failure.
 //! This state is local to the leader.
 //!
 //! Invariants:
@@ -11,6 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use bbq_engine::EndedLease;
 use bbq_types::{Duration, LeaseOwnerId, Sequence, Timestamp, WorkerId};
 
 /// The failures in a row from which a worker is not healthy. With more, it could use three attempts of a message.
@@ -18,6 +20,10 @@ const FAILURES_MIN: u32 = 2;
 const PAUSE_MIN: Duration = Duration(10);
 /// Also the pause after an expired lease. Both HTTP/2 and HTTP/3 detect a dead peer within this time.
 pub(super) const PAUSE_MAX: Duration = Duration::seconds(11);
+/// Pacing lasts until the next message has had the time to fail like the last one, and this much longer.
+const PACING_MARGIN: Duration = Duration::seconds(5);
+/// The most time that pacing allows for that failure. A worker that fails more slowly takes few messages anyway.
+const TIME_TO_FAIL_MAX: Duration = Duration::seconds(60);
 /// How long after its pause a throttled worker leaves the failures of throttled workers to the healthy ones.
 const RETRY_WAIT: Duration = Duration::seconds(30);
 /// How long a polling worker that holds nothing counts as present between two calls.
@@ -35,6 +41,8 @@ pub(super) struct Workers {
     by_id: HashMap<WorkerId, Worker>,
     /// The healthy workers, by the time until which they count as present.
     healthy: BTreeSet<(Timestamp, WorkerId)>,
+    /// The workers that have a streak, by its `forget_at`.
+    streaks: BTreeSet<(Timestamp, WorkerId)>,
     throttles: BTreeMap<WorkerId, Throttle>,
     /// When each throttled worker next accepts more.
     timers: BTreeSet<(Timestamp, WorkerId)>,
@@ -52,17 +60,24 @@ struct Worker {
     consumers: BTreeSet<LeaseOwnerId>,
     /// The leases that it holds from Receive calls.
     received: u32,
-    /// Its failures since its last success.
-    failures: u32,
+    streak: Option<Streak>,
     /// When its last Receive call or lease ended. `None` if it has never polled.
     polled_at: Option<Timestamp>,
     changed_at: Timestamp,
 }
 
+/// A worker's recent failures since its last success.
+#[derive(Clone, Copy, Debug)]
+struct Streak {
+    failures: u32,
+    last_message: Sequence,
+    forget_at: Timestamp,
+}
+
 impl Worker {
     /// Until when the worker can be expected to take messages. `None` unless it is healthy.
     fn healthy_until(&self) -> Option<Timestamp> {
-        if self.failures >= FAILURES_MIN {
+        if self.streak.is_some_and(|streak| streak.failures >= FAILURES_MIN) {
             None
         } else if self.consumers.is_empty() {
             Some(self.polled_at?.after(if self.received > 0 { ABSENCE_MAX } else { POLL_GAP }))
@@ -73,14 +88,17 @@ impl Worker {
 
     /// Whether anything is lost if the worker is forgotten while it has no consumer.
     fn is_worth_keeping(&self, now: Timestamp) -> bool {
-        (self.failures > 0 || self.received > 0) && now < self.changed_at.after(ABSENCE_MAX)
+        (self.streak.is_some() || self.received > 0) && now < self.changed_at.after(ABSENCE_MAX)
     }
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Throttle {
     cause: Cause,
-    since: Timestamp,
+    /// The length of the current pause.
+    pause: Duration,
+    /// No pause lasts beyond this time.
+    paced_until: Timestamp,
     /// The end of the current pause.
     until: Timestamp,
 }
@@ -92,21 +110,42 @@ enum Cause {
 }
 
 impl Throttle {
-    /// Starts the next pause. It is as long as the throttle has lasted, so pauses double.
-    fn paused_at(self, now: Timestamp) -> Self {
-        Self { until: self.until.max(now.after(now.since(self.since).clamp(PAUSE_MIN, PAUSE_MAX))), ..self }
+    /// A throttle that does not pace its worker yet.
+    fn new(cause: Cause, pause: Duration, now: Timestamp) -> Self {
+        Self { cause, pause, paced_until: now, until: now }
+    }
+
+    /// Starts a pause after `failure`, and paces the worker until it could have failed again.
+    fn paced_after(self, failure: &EndedLease, now: Timestamp) -> Self {
+        let until = self.until.max(now.after(self.pause));
+        let paced_until = until.after(failure.held_for.min(TIME_TO_FAIL_MAX)).after(PACING_MARGIN);
+        Self { until, paced_until, ..self }
+    }
+
+    /// Starts the pause after a delivery, which is twice as long as the last.
+    fn after_delivery(self, now: Timestamp) -> Self {
+        let pause = Duration(2 * self.pause.0).min(PAUSE_MAX);
+        Self { pause, until: now.after(pause).min(self.paced_until), ..self }
     }
 }
 
 impl Workers {
+    /// Advances the time, and forgets the failures that are too old to say anything about their workers.
     pub(super) fn set_time(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
+        while let Some(&(_, id)) = self.streaks.first().filter(|&&(at, _)| at <= self.now) {
+            self.forget_failures(id);
+        }
     }
 
     pub(super) fn on_join(&mut self, id: WorkerId, consumer: LeaseOwnerId) {
         self.sweep();
         self.update(id, |worker| _ = worker.consumers.insert(consumer));
-        // A worker that connects is not dead.
+        self.on_alive(id);
+    }
+
+    /// Records that a worker has connected or sent a heartbeat, so it is not dead.
+    pub(super) fn on_alive(&mut self, id: WorkerId) {
         if self.throttles.get(&id).is_some_and(|throttle| throttle.cause == Cause::ExpiredLease) {
             self.set_throttle(id, None);
         }
@@ -134,37 +173,50 @@ impl Workers {
     }
 
     pub(super) fn on_delivery(&mut self, id: WorkerId) {
-        if let Some(throttle) = self.throttles.get(&id) {
-            self.set_throttle(id, Some(throttle.paused_at(self.now)));
+        if let Some(throttle) = self.pacing(id) {
+            self.set_throttle(id, Some(throttle.after_delivery(self.now)));
         }
     }
 
-    pub(super) fn on_success(&mut self, id: WorkerId) {
-        if self.by_id.get(&id).is_some_and(|worker| worker.failures > 0) {
-            self.update(id, |worker| worker.failures = 0);
+    /// Makes a worker healthy again, as after a success.
+    pub(super) fn forget_failures(&mut self, id: WorkerId) {
+        if self.by_id.get(&id).is_some_and(|worker| worker.streak.is_some()) {
+            self.update(id, |worker| worker.streak = None);
         }
         self.set_throttle(id, None);
     }
 
     /// Records a nack, a processing timeout, or the expiry of a lease from a Receive call.
-    pub(super) fn on_failure(&mut self, id: WorkerId) {
-        self.update(id, |worker| worker.failures = worker.failures.saturating_add(1));
-        let is_failing = self.by_id.get(&id).is_some_and(|worker| worker.failures >= FAILURES_MIN);
-        let throttle = (is_failing && self.has_healthy()).then(|| {
-            let since = self.throttles.get(&id).map_or(self.now, |throttle| throttle.since);
-            Throttle { cause: Cause::Failures, since, until: self.now }.paused_at(self.now)
-        });
-        self.set_throttle(id, throttle);
+    pub(super) fn on_failure(&mut self, id: WorkerId, failure: &EndedLease) {
+        let streak = self.by_id.get(&id).and_then(|worker| worker.streak);
+        let failures = streak.map_or(1, |streak| streak.failures.saturating_add(1));
+        let last_message = failure.receipt.sequence;
+        let mut throttle = match self.pacing(id) {
+            Some(throttle) => Throttle { cause: Cause::Failures, ..throttle },
+            None => Throttle::new(Cause::Failures, PAUSE_MIN, self.now),
+        };
+        // If the same message fails again, that may be its own fault, and other messages need not wait.
+        if streak.is_some_and(|streak| streak.last_message != last_message) {
+            throttle = throttle.paced_after(failure, self.now);
+        }
+        let forget_at = throttle.paced_until.after(RETRY_WAIT);
+        self.update(id, |worker| worker.streak = Some(Streak { failures, last_message, forget_at }));
+        self.set_throttle(id, (failures >= FAILURES_MIN && self.has_healthy()).then_some(throttle));
     }
 
     /// Records that a stream has let its lease on a message expire.
-    pub(super) fn on_expiry(&mut self, id: WorkerId, sequence: Sequence) {
-        self.update(id, |worker| worker.failures = worker.failures.max(FAILURES_MIN));
+    pub(super) fn on_expiry(&mut self, id: WorkerId, expired: &EndedLease) {
+        let sequence = expired.receipt.sequence;
+        let mut throttle =
+            Throttle::new(Cause::ExpiredLease, PAUSE_MAX, self.now).paced_after(expired, self.now);
         // Leases that expire one after the other don't prolong the pause.
-        if self.throttles.get(&id).is_none_or(|throttle| throttle.cause != Cause::ExpiredLease) {
-            let until = self.now.after(PAUSE_MAX);
-            self.set_throttle(id, Some(Throttle { cause: Cause::ExpiredLease, since: self.now, until }));
+        if let Some(current) = self.pacing(id).filter(|current| current.cause == Cause::ExpiredLease) {
+            throttle.until = current.until;
         }
+        let forget_at = throttle.paced_until.after(RETRY_WAIT);
+        let streak = Streak { failures: FAILURES_MIN, last_message: sequence, forget_at };
+        self.update(id, |worker| worker.streak = Some(streak));
+        self.set_throttle(id, Some(throttle));
         self.expired.insert(sequence, id);
         if self.expired.len() > EXPIRED_MAX {
             self.expired.pop_first();
@@ -179,6 +231,15 @@ impl Workers {
     /// The end of the worker's pause, which may have passed. `None` unless it is throttled.
     pub(super) fn throttled_until(&self, id: WorkerId) -> Option<Timestamp> {
         self.throttles.get(&id).map(|throttle| throttle.until)
+    }
+
+    /// The worker's throttle, if that still paces it.
+    fn pacing(&self, id: WorkerId) -> Option<Throttle> {
+        self.throttles.get(&id).copied().filter(|throttle| self.now < throttle.paced_until)
+    }
+
+    pub(super) fn is_paced(&self, id: WorkerId, now: Timestamp) -> bool {
+        self.throttles.get(&id).is_some_and(|throttle| now < throttle.paced_until)
     }
 
     pub(super) fn is_paused(&self, id: WorkerId) -> bool {
@@ -231,11 +292,15 @@ impl Workers {
         self.healthy.last().is_some_and(|&(until, _)| self.now < until)
     }
 
-    /// Changes a worker, and keeps `healthy` in step.
+    /// Changes a worker, and keeps `healthy` and `streaks` in step.
     fn update(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker)) {
         let worker = self.by_id.entry(id).or_default();
         let before = worker.healthy_until();
+        if let Some(streak) = worker.streak {
+            self.streaks.remove(&(streak.forget_at, id));
+        }
         change(worker);
+        self.streaks.extend(worker.streak.map(|streak| (streak.forget_at, id)));
         worker.changed_at = self.now;
         let after = worker.healthy_until();
         if before != after {
@@ -282,7 +347,7 @@ impl Workers {
         };
         let forgotten = absent.into_iter().enumerate().filter(|&(rank, (_, worker))| !is_kept(rank, worker));
         for id in forgotten.map(|(_, (&id, _))| id).collect::<Vec<_>>() {
-            self.set_throttle(id, None);
+            self.forget_failures(id);
             if let Some(until) = self.by_id.remove(&id).and_then(|worker| worker.healthy_until()) {
                 self.healthy.remove(&(until, id));
             }
@@ -292,8 +357,28 @@ impl Workers {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
+    use bbq_engine::LeaseEnd;
+    use bbq_types::{Attempt, Epoch, QueueId, Receipt};
+
     use super::*;
+
+    pub(crate) fn ended_lease(consumer: u64, sequence: u64, end: LeaseEnd) -> EndedLease {
+        EndedLease {
+            receipt: Receipt {
+                queue: QueueId(0),
+                sequence: Sequence(sequence),
+                attempt: Attempt(1),
+                epoch: Epoch(1),
+            },
+            lease_owner: LeaseOwnerId(consumer),
+            receiver: None,
+            end,
+            size: 1,
+            held_for: Duration(1),
+            was_in_crash: false,
+        }
+    }
 
     #[test]
     fn workers_that_come_and_go_do_not_grow_the_table() {
@@ -303,10 +388,17 @@ mod tests {
             let id = WorkerId::of(number);
             workers.on_join(id, LeaseOwnerId(number));
             workers.on_leave(id, LeaseOwnerId(number), Some(3));
-            (0..number % 3).for_each(|_| workers.on_failure(id));
+            for sequence in 0..number % 3 {
+                workers.on_failure(id, &ended_lease(number, sequence, LeaseEnd::Failed));
+            }
         }
-        let sizes =
-            [workers.by_id.len(), workers.healthy.len(), workers.throttles.len(), workers.timers.len()];
+        let sizes = [
+            workers.by_id.len(),
+            workers.healthy.len(),
+            workers.throttles.len(),
+            workers.timers.len(),
+            workers.streaks.len(),
+        ];
         assert!(sizes.iter().all(|&size| size <= 3 * ABSENT_MAX), "{sizes:?}");
     }
 }

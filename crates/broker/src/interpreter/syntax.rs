@@ -197,7 +197,7 @@ pub fn apply_settings(settings: &mut QueueSettings, words: &[&str]) {
                 Some(("per-key", leases)) => settings.max_in_flight_per_key = NonZeroU32::new(number(leases)),
                 Some(("backoff", terms)) => settings.retry_backoff = backoff(terms),
                 Some(_) => panic!("not a setting: {other}"),
-                None => settings.lease_duration = parse_duration(other),
+                None => settings.lease_duration = Some(parse_duration(other)),
             },
         }
     }

@@ -12,14 +12,15 @@ pub(crate) mod watchers;
 use bbq_engine::{Cancelled, Outcome, Queue, TOMBSTONE_BYTES};
 use bbq_store::{LogKey, Reader};
 use bbq_types::{
-    Command, Content, Duration, FoundIds, IdClaim, IdHash, IdKey, IdKind, IdRecord, LeaseOwnerId,
-    MessageOutcome, OutcomeKind, PublisherId, QueueName, Receipt, Sequence, StoredMessage, TakenIds,
+    Command, Content, Duration, FoundIds, IdClaim, IdHash, IdKey, IdKind, IdRecord, MessageOutcome,
+    OutcomeKind, PublisherId, QueueName, Receipt, Sequence, StoredMessage, TakenIds,
 };
 
 use self::status::{JobState, JobStatus};
 use self::watchers::{Changed, WaitFor};
 use crate::accounts::Pool;
 use crate::batch::{Batch, Outgoing, prepare_response};
+use crate::dispatch::delivery::StreamEvent;
 use crate::error::BrokerError;
 use crate::maintenance::attributes::dead_letter_attribute;
 use crate::state::State;
@@ -45,12 +46,6 @@ pub enum Cancellation {
     /// A message with the id is leased, and its consumer is asked to stop.
     Requested,
     TooLate,
-}
-
-/// A lease whose consumer is to be told of a cancellation.
-pub(crate) struct CancelNotice {
-    pub(crate) lease_owner: LeaseOwnerId,
-    pub(crate) receipt: Receipt,
 }
 
 fn message_key(queue: &Queue, hash: IdHash) -> IdKey {
@@ -184,13 +179,12 @@ pub(crate) fn get(
     Ok((status, changed))
 }
 
-/// Cancels a message. Passes the notice for the consumer of a leased one to `notify`.
+/// Cancels a message. If it is leased to a stream, tells that stream.
 pub(crate) fn cancel(
     state: &mut State,
     batch: &mut Batch,
     job: &JobRef,
     found: &FoundIds,
-    notify: impl FnOnce(&mut Batch, CancelNotice),
 ) -> Result<(Cancellation, JobStatus), BrokerError> {
     let mut record = job.authorized_record(state, found)?.clone();
     let queue = state.queue_by_name(&job.queue)?;
@@ -216,10 +210,10 @@ pub(crate) fn cancel(
         let lease = delivery_state.lease().filter(|lease| lease.epoch == state.engine().record().epoch)?;
         let receipt =
             Receipt { queue: id, sequence, attempt: delivery_state.attempt, epoch: delivery_state.epoch };
-        Some(CancelNotice { lease_owner: lease.lease_owner.id(), receipt })
+        Some((lease.lease_owner.id(), receipt))
     });
-    if let Some(notice) = notice {
-        notify(batch, notice);
+    if let Some((lease_owner, receipt)) = notice {
+        state.consumers().notify(batch, lease_owner, StreamEvent::Cancelled(receipt));
     }
     let status = status_of(state, batch, job, record)?;
     let result = match status.state {

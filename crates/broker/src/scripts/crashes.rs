@@ -288,3 +288,60 @@ fn a_session_that_leaves_returns_its_messages_at_once_and_uncounted() {
          extend 9s a#1    -> expired",
     );
 }
+
+#[test]
+fn a_crash_is_one_event_for_all_queues_of_a_worker() {
+    for wait in ["0s", "3s"] {
+        check(&format!(
+            "restart reconnect:{wait}
+             queue p attempts:1
+             queue q attempts:1
+             publish p report
+             publish q image
+             join p w%x
+             join q w%x
+             release p w%x
+             release q w%x
+             advance 3s
+             ready p -> report#1
+             ready q -> image#1"
+        ));
+    }
+}
+
+#[test]
+fn a_message_is_alone_if_the_other_queues_of_its_worker_are_idle() {
+    for (first, second) in [("p", "q"), ("q", "p")] {
+        check(&format!(
+            "queue p
+             queue q attempts:1 keep-dead
+             publish q image
+             join p w%x
+             join q w%x
+             release {first} w%x
+             release {second} w%x
+             reason image -> max_attempts"
+        ));
+    }
+}
+
+#[test]
+fn a_worker_holds_one_suspect_in_all_its_queues() {
+    let crash = "join p v%v\n join q v%v\n release p v%v\n release q v%v";
+    for end in ["ack report#3", "delete p", "remove p report"] {
+        check(&format!(
+            "queue p
+             queue q
+             publish p report
+             publish q image
+             {crash}
+             {crash}
+             join p w%x
+             join q w%x
+             delivered p -> w%x:report#3
+             delivered q -> none
+             {end}
+             delivered q -> w%x:image#3"
+        ));
+    }
+}

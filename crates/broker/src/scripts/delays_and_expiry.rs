@@ -164,7 +164,7 @@ fn an_at_most_once_message_can_be_delayed() {
          lease q 2 -> b#1
          advance 1s
          lease q 2 -> a#1
-         restart   -> 0 released
+         restart   -> 2 released
          depth q   -> 0 ready 0 leased",
     );
 }

@@ -14,6 +14,7 @@ mod jobs;
 mod leases;
 mod limits;
 mod ordering;
+mod plain_streams;
 mod publish;
 mod queue_delay;
 mod restarts;

@@ -247,11 +247,11 @@ fn expiry_and_release_preserve_key_order() {
          join q s
          delivered q      -> s:a1#1 s:a2#1 s:b1#1 s:b2#1
          release q s      -> 4 released
-         depth q          -> 2 ready 0 leased
-         ready q          -> a2#1 b2#1
-         lease q 30s by t -> a2#2
+         lease q 30s by t -> a1#2
+         lease q 60s by u -> b1#2
+         lease q by v     -> none
          advance 30s
-         ready q          -> b2#1",
+         lease q 9 by v   -> a2#3",
     );
 }
 

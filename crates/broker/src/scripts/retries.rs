@@ -98,8 +98,8 @@ fn a_queue_without_dead_letters_discards_a_message_after_its_last_attempt() {
          lease q 3   -> a#1 b#1 c#1
          nack a#1 b#1 c#1
          join q t
-         nack a#2
-         release q t -> 2 released
+         nack a#2 c#2
+         release q t -> 1 released
          depth q     -> 0 ready 0 leased
          ack a#2     -> dead-lettered
          nack b#2    -> dead-lettered",

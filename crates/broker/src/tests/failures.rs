@@ -64,7 +64,8 @@ impl Farm {
         let opened = Rig::store(dir.path(), &options);
         let (handle, broker) = start_with_clock(Box::new(wall), opened, BrokerSettings::default()).unwrap();
         let rig = Rig { handle, task: tokio::spawn(broker.run()) };
-        let queue = rig.create(QueueSettings { lease_duration: Duration::seconds(3600), ..settings }).await;
+        let queue =
+            rig.create(QueueSettings { lease_duration: Some(Duration::seconds(3600)), ..settings }).await;
         let worker = |&slots: &u32| Worker { link, slots, stream: None, running: Vec::new(), calls: 0 };
         let workers = slots.iter().map(worker).collect();
         let mut farm = Self { rig, queue, workers, now: 0, step: 100, _guards: (dir, clock) };
@@ -243,6 +244,51 @@ async fn a_throttled_worker_is_listed_and_recovers_by_itself() {
     assert_eq!(farm.throttled().await, ["worker-2"]);
     farm.run(15_000, |_, _| Job::AckAfter(1000)).await;
     assert_eq!((farm.throttled().await.len(), farm.workers[2].running.len()), (0, 4));
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_bad_message_slows_no_worker_down() {
+    for link in [Link::Stream, Link::Session, Link::Polling] {
+        let mut farm = Farm::new(without_backoff(attempts(3)), link, &[20; 2]).await;
+        farm.publish(1).await;
+        farm.run(500, |_, _| Job::FailAfter(0)).await;
+        assert_eq!(farm.outcome().await, (0, 1), "{link:?}");
+        farm.publish(40).await;
+        farm.run(200, |_, _| HANG).await;
+        assert_eq!([0, 1].map(|index| farm.workers[index].running.len()), [20; 2], "{link:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_that_stops_failing_fills_its_slots_without_an_ack() {
+    let mut farm = Farm::new(attempts(1), Link::Session, &[20; 2]).await;
+    farm.publish(6).await;
+    farm.run(100, |worker, _| if worker == 0 { Job::AckAfter(0) } else { Job::FailAfter(0) }).await;
+    assert_eq!(farm.throttled().await, ["worker-1"]);
+    farm.publish(40).await;
+    farm.run(6000, |_, _| HANG).await;
+    assert_eq!((farm.throttled().await.len(), farm.workers[1].running.len()), (0, 20));
+}
+
+#[tokio::test(start_paused = true)]
+async fn failures_that_are_minutes_apart_are_no_streak() {
+    let mut farm = Farm::new(attempts(1), Link::Session, &[1; 2]).await;
+    let handler = |worker, _| if worker == 0 { HANG } else { Job::FailAfter(0) };
+    farm.step = 1000;
+    farm.publish(2).await;
+    farm.run(120_000, handler).await;
+    farm.publish(1).await;
+    farm.run(1000, handler).await;
+    assert_eq!((farm.workers[1].calls, farm.throttled().await.len()), (2, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_that_fails_slowly_stays_throttled() {
+    let mut farm = Farm::new(attempts(3), Link::Session, &[20; 2]).await;
+    farm.step = 1000;
+    farm.publish(500).await;
+    farm.run(200_000, |worker, _| if worker == 0 { HANG } else { Job::FailAfter(10_000) }).await;
+    assert!(farm.workers[1].calls < 60, "{} calls", farm.workers[1].calls);
 }
 
 #[tokio::test(start_paused = true)]

@@ -39,7 +39,7 @@ impl Test {
             &BrokerSettings::default(),
             Instant::now(),
         );
-        let queue = rig.create(QueueSettings { lease_duration: Duration(LEASE_MS), ..settings }).await;
+        let queue = rig.create(QueueSettings { lease_duration: Some(Duration(LEASE_MS)), ..settings }).await;
         rig.publish(&queue, &vec!["m"; messages]).await;
         Self { rig, queue, _directory: directory, _clock: clock }
     }
@@ -239,30 +239,43 @@ async fn busy_slots_get_no_messages_whatever_an_overtaken_heartbeat_says() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_standby_message_is_recalled_only_for_a_worker_that_can_start_it() {
-    let test = Test::new(QueueSettings::default(), 1).await;
+async fn a_worker_without_a_free_slot_holds_no_message() {
+    let test = Test::new(QueueSettings::default(), 5).await;
     let mut worker = test.worker(1, 2, busy(2)).await;
-    let held = worker.take(1).await;
-    test.advance(500).await;
-    assert!(!worker.was_recalled());
+    assert_eq!(test.depth().await.leased, 0);
 
-    let mut idle = test.worker(2, 1, busy(0)).await;
+    worker.status = busy(1);
+    test.beat(&mut worker, &[]).await;
+    worker.take(1).await;
+    worker.status = busy(2);
+    test.beat(&mut worker, &[]).await;
     test.advance(50).await;
     assert!(worker.was_recalled());
-    test.beat(&mut worker, &[(nack(Retry::Unstarted), &held)]).await;
-    assert_eq!(idle.take(1).await[0].sequence, held[0].sequence);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_standby_message_is_recalled_before_it_has_lost_much_of_its_processing_time() {
-    let settings = QueueSettings { processing_timeout: Duration(2000), ..QueueSettings::default() };
-    let test = Test::new(settings, 1).await;
-    let mut worker = test.worker(1, 2, busy(2)).await;
+async fn a_message_is_not_alone_in_a_crash_beside_a_handler_without_a_lease() {
+    let test = Test::new(QueueSettings { max_attempts: 1, ..QueueSettings::default() }, 1).await;
+    let mut worker = test.worker(1, 2, busy(1)).await;
     worker.take(1).await;
-    test.advance(150).await;
+    drop(worker);
+    test.depth().await;
+    test.advance(LEASE_MS + 1).await;
+    assert_eq!(test.depth().await.ready, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_heartbeat_ends_the_pause_after_an_expired_lease() {
+    let test = Test::new(QueueSettings::default(), 1).await;
+    let mut worker = test.worker(1, 4, busy(0)).await;
+    worker.take(1).await;
+    // Polling again marks the delivery as sent.
     assert!(!worker.was_recalled());
-    test.advance(50).await;
-    assert!(worker.was_recalled());
+    test.advance(LEASE_MS + 1).await;
+    test.rig.publish(&test.queue, &["m"; 4]).await;
+    assert_eq!(test.depth().await.leased, 0);
+    test.beat(&mut worker, &[]).await;
+    assert_eq!(test.depth().await.leased, 4);
 }
 
 #[tokio::test(start_paused = true)]

@@ -33,7 +33,7 @@ fn open(path: &Path, reconnect_minutes: u64) -> Rig {
 }
 
 fn immediate_retries(ordering: Ordering) -> QueueSettings {
-    let lease_duration = Duration(LEASE_MINUTES * MINUTE_MS);
+    let lease_duration = Some(Duration(LEASE_MINUTES * MINUTE_MS));
     QueueSettings { ordering, lease_duration, retry_backoff: None, ..QueueSettings::default() }
 }
 

@@ -8,8 +8,8 @@ use std::time::Duration as StdDuration;
 use bbq_store::env::FaultyDisk;
 use bbq_store::{self as store, StoreOptions};
 use bbq_types::{
-    Content, DeliveryMode, Durability, Duration, Envelope, Overflow, Priority, QueueName, QueueSettings,
-    Receipt, ReceiptFailure, Retry, Sequence,
+    Content, Durability, Duration, Envelope, Overflow, Priority, QueueName, QueueSettings, Receipt,
+    ReceiptFailure, Retry, Sequence,
 };
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -313,20 +313,6 @@ async fn a_receive_waits_for_a_message_until_its_timeout() {
 }
 
 #[tokio::test]
-async fn an_at_most_once_message_is_removed_on_delivery() {
-    let dir = tempfile::tempdir().unwrap();
-    let rig = Rig::open(dir.path());
-    let settings = QueueSettings { delivery: DeliveryMode::AtMostOnce, ..QueueSettings::default() };
-    let queue = rig.create(settings).await;
-    rig.publish(&queue, &["a", "b", "c"]).await;
-    let mut first = rig.subscribe(&queue, 1).await;
-    assert_eq!(next(&mut first, 3).await, pairs(&["a", "b", "c"], 1), "credit returns as the stream is read");
-    drop(first);
-    assert_eq!(rig.handle.show(queue.clone()).await.unwrap().depth.messages(), 0);
-    rig.stop().await;
-}
-
-#[tokio::test]
 async fn a_buffered_queue_confirms_and_delivers() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
@@ -343,7 +329,7 @@ async fn an_expired_lease_is_redelivered() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let settings = QueueSettings {
-        lease_duration: Duration::seconds(1),
+        lease_duration: Some(Duration::seconds(1)),
         retry_backoff: None,
         ..QueueSettings::default()
     };

@@ -54,9 +54,7 @@ async fn an_unsent_delivery_is_requeued_once_without_counting_the_attempt() {
     assert_eq!(got, expected);
     // Withdrawn deliveries are skipped, which frees their credit.
     drop(honest);
-    rig.publish(&queue, &["f"]).await;
-    // Its short lease may expire before it is read, so its number of deliveries varies.
-    assert_eq!(next(&mut stalled, 1).await[0].0, "f");
+    assert_eq!(stalled.next().await.unwrap().unwrap()[0].attempt, 1);
     rig.stop().await;
 }
 

@@ -339,7 +339,7 @@ mod tests {
     fn file_matches_golden_bytes_and_round_trips() {
         let (file, _) = sample();
         let header = [
-            b"BBQBACK\0\0\0\0\x0d".to_vec(),
+            b"BBQBACK\0\0\0\0\x0e".to_vec(),
             vec![0, 0, 0, 0, 0, 0, 1, 2],
             vec![0, 0, 0, 0, 0, 0, 0, 1],
             vec![0, 0, 0, 0, 0, 0, 3, 4],
@@ -359,7 +359,7 @@ mod tests {
     }
 
     /// The checksum of the whole sample.
-    const GOLDEN_CRC: &str = "d1f2dd64";
+    const GOLDEN_CRC: &str = "a41a14e5";
 
     #[test]
     fn truncation_is_reported_with_its_offset() {

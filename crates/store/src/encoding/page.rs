@@ -159,6 +159,7 @@ mod tests {
             duration: Duration(u64::MAX),
             consumer: Arc::clone(&consumer),
             on_expiry: OnExpiry::Crash,
+            is_final: false,
             fairness_key: Some(FairnessKey::MAX),
         };
         let history = History {

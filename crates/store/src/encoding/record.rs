@@ -107,6 +107,7 @@ mod tests {
             duration: Duration(8),
             consumer: consumer.clone(),
             on_expiry: OnExpiry::Count,
+            is_final: false,
             fairness_key: None,
         }
     }
@@ -139,8 +140,8 @@ mod tests {
             &[0, 1, 1, 1, b'n', 1, b'p', 2, b'h', b'3', 0], // one piece, one consumer
             &[2, 0, 0, 5],                                  // two references to it, five states
             &[0, 1, 1, 0, 2, 3, 0, 0, 0, 9, 0],
-            &[2, 2, 1, 0, 2, 3, 0, 0, 0, 0, 2, 0, 4, 5, 6, 7, 8, 0, 0],
-            &[3, 3, 1, 0, 2, 3, 0, 0, 0, 0, 2, 0, 4, 5, 6, 7, 8, 0, 0],
+            &[2, 2, 1, 0, 2, 3, 0, 0, 0, 0, 2, 0, 4, 5, 6, 7, 8, 0, 0, 0],
+            &[3, 3, 1, 0, 2, 3, 0, 0, 0, 0, 2, 0, 4, 5, 6, 7, 8, 0, 0, 0],
             &[4, 0, 1, 0, 2, 3, 0, 0, 0, 0, 1, 0xac, 2],
             &[5, 4, 1, 0, 2, 3, 0, 0, 0, 0, 5, 3, b'w', b'h', b'y'],
         ];
@@ -206,10 +207,10 @@ mod tests {
         let golden: [&[u8]; 6] = [
             &[0, 1, 3, 1, b'a', 0, 0, 0, 1, b'b', 0, 0, 0, 1, b'c', 0, 0, 0],
             &[3, 0, 1, 2, 1],
-            &[0, 2, 1, 1, 2, 1, 1, 1, b'e', 10], // up to the last failure
-            &[1, 0, 4, 5, 6, 7, 8, 2, 0, 1, 3],  // the lapsed lease
+            &[0, 2, 1, 1, 2, 1, 1, 1, b'e', 10],   // up to the last failure
+            &[1, 0, 4, 5, 6, 7, 8, 2, 0, 0, 1, 3], // the lapsed lease
             &[&[1][..], &[9; 16], &[1, 1, 11, 0]].concat(), // the withdrawal
-            &[2, 3, 0, 0, 0, 0, 2, 0, 4, 5, 6, 7, 8, 0, 0],
+            &[2, 3, 0, 0, 0, 0, 2, 0, 4, 5, 6, 7, 8, 0, 0, 0],
         ];
         assert_eq!(pieces[0][8..], golden.concat());
         assert_eq!(decode_pieces(Sequence(10), &pieces), states);

@@ -107,6 +107,7 @@ impl Model {
                     duration: terms.duration,
                     consumer: terms.consumer.clone(),
                     on_expiry: bbq_types::OnExpiry::Count,
+                    is_final: false,
                     fairness_key: None,
                 };
                 let leases: Vec<Lease> = terms.iter().map(lease).collect();
@@ -285,6 +286,7 @@ impl Model {
             }
         };
         let terms_of = |n| LeaseTerms {
+            is_final: false,
             lease_owner: LeaseOwner::Receive(LeaseOwnerId(index + n)),
             duration: Duration::seconds(30),
             consumer: Arc::new(Consumer { name: format!("c{}", index % 3), ..Consumer::default() }),

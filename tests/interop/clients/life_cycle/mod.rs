@@ -118,9 +118,8 @@ static SCENARIOS: &[Scenario] = &[
     scenario!("stubborn-one", slots::a_cancelled_handler_keeps_its_slot, needs: &[Need::Handlers]),
     scenario!("at-most-once", slots::an_at_most_once_worker_takes_only_what_it_starts),
     scenario!("recall", slots::prefetched_jobs_go_to_an_idle_consumer, needs: &[Need::Library]),
-    scenario!("queues-share", slots::queues_share_the_slots_and_none_starves, needs: &[Need::Library]),
-    scenario!("queues-idle", slots::a_waiting_job_goes_to_an_idle_worker, needs: &[Need::Library]),
-    scenario!("queues-once", slots::an_at_most_once_job_that_waits_for_another_queue_survives_a_stop,
+    scenario!("queues-slots", slots::each_queue_fills_its_own_slots_and_no_more, needs: &[Need::Library]),
+    scenario!("queues-crash", slots::a_crash_with_a_job_of_each_queue_blames_neither,
         needs: &[Need::Library]),
     scenario!("queues-deleted", slots::a_deleted_queue_ends_the_whole_worker, needs: &[Need::Library]),
 ];

@@ -92,7 +92,7 @@ impl Run {
     pub fn worker_of(&self, queues: &str, slots: u32) -> Worker {
         let mut command = self.command(queues, slots);
         command.envs(self.proxy.is_none().then_some(("BBQ_DISCOVERY", "true")));
-        Worker::spawn(command, slots)
+        Worker::spawn(command, queues.split(',').map(|_| slots).sum())
     }
 
     pub fn worker_with_grace(&self, slots: u32, grace_ms: u32) -> Worker {

@@ -1,11 +1,10 @@
 //! Scenarios about a worker's slots: a handler owns its slot until it returns, a worker takes only what it
-//! can start, and several queues share the slots.
+//! can start, and each queue has its own slots.
 
 use bbq_harness::within;
-use rustix::process::Signal;
 
 use super::run::{JOBS, Queue, Run};
-use super::worker::{Event, Worker};
+use super::worker::Event;
 
 /// The second queue of a worker.
 const MAILS: &str = "mails";
@@ -121,63 +120,47 @@ async fn create_both(run: &Run) -> Queue {
     mails
 }
 
-pub async fn queues_share_the_slots_and_none_starves(run: &mut Run) {
+pub async fn each_queue_fills_its_own_slots_and_no_more(run: &mut Run) {
     let mails = create_both(run).await;
-    run.jobs.publish(60).await;
+    run.jobs.publish(5).await;
     let mut worker = run.worker_of(BOTH, 2);
-    let mut running = worker.starts_any(2).await;
-    mails.publish(60).await;
-    mails.until_stats("a mail to wait at the worker", |stats| stats.leased > 0).await;
+    assert_eq!(worker.starts_any(2).await, [1, 2]);
+    mails.publish(5).await;
+    assert_eq!(worker.starts_any(2).await, [FIRST_MAIL, FIRST_MAIL + 1]);
     worker.stays_quiet().await;
-
-    // One slot comes free at a time, while both queues have a backlog.
-    for _ in 0..40 {
-        worker.tell(running.remove(0), "ok").await;
-        running.extend(worker.starts_any(1).await);
+    for queue in [&run.jobs, &mails] {
+        queue.until_stats("a lease for each slot", |stats| (stats.leased, stats.ready) == (2, 3)).await;
     }
-    let started_mails = worker.started[2..].iter().filter(|&&sequence| sequence >= FIRST_MAIL).count();
-    assert!((1..40).contains(&started_mails), "one queue starves: {:?}", worker.started);
 
-    worker.work_through(120 - worker.started.len()).await;
+    // A slot that comes free serves only its own queue.
+    for first in [FIRST_MAIL, 1] {
+        worker.tell(first, "ok").await;
+        worker.starts(first + 2, 1).await;
+    }
+
+    worker.work_through(4).await;
     run.conclude(&mut worker).await;
     mails.until_empty().await;
     worker.assert_no_job_started_twice();
 }
 
-pub async fn a_waiting_job_goes_to_an_idle_worker(run: &mut Run) {
+/// Each job is alone in its queue, but not in the worker.
+pub async fn a_crash_with_a_job_of_each_queue_blames_neither(run: &mut Run) {
     let mails = create_both(run).await;
     run.jobs.publish(1).await;
-    let mut busy = run.worker_of(BOTH, 1);
-    busy.starts(1, 1).await;
     mails.publish(1).await;
-    mails.until_stats("the mail to wait at the busy worker", |stats| stats.leased == 1).await;
+    let mut worker = run.worker_of(BOTH, 1);
+    assert_eq!(worker.starts_any(2).await, [1, FIRST_MAIL]);
+    worker.process.kill().await;
 
-    let mut idle = run.worker_of(MAILS, 1);
-    idle.starts(FIRST_MAIL, 1).await;
-    // A mail that comes later must not get stuck at the busy worker either.
-    mails.publish(1).await;
-    idle.finish_all().await;
-    idle.starts(FIRST_MAIL + 1, 1).await;
-    idle.finish_all().await;
+    for queue in [&run.jobs, &mails] {
+        queue.until_stats("the lease to end", |stats| stats.leased == 0).await;
+        assert_eq!(queue.dead_letters().await, [0; 0]);
+    }
+    let mut worker = run.worker_of(BOTH, 1);
+    worker.work_through(2).await;
+    run.conclude(&mut worker).await;
     mails.until_empty().await;
-    run.conclude(&mut busy).await;
-}
-
-/// The mail waits at the worker behind a job that outlasts the grace period.
-pub async fn an_at_most_once_job_that_waits_for_another_queue_survives_a_stop(run: &mut Run) {
-    run.create(&[]).await;
-    let mails = run.create_queue(MAILS, &["--delivery", "at-most-once"]).await;
-    run.jobs.publish(1).await;
-    let mut command = run.command(BOTH, 1);
-    command.env("BBQ_SCRIPTED_GRACE_MS", "100");
-    let mut worker = Worker::spawn(command, 1);
-    worker.starts(1, 1).await;
-    mails.publish(1).await;
-    mails.until_stats("the mail to leave for the worker", |stats| stats.ready == 0).await;
-
-    worker.process.signal(Signal::TERM);
-    assert_eq!(worker.process.wait().await.code(), Some(0));
-    mails.until_stats("the mail to return", |stats| stats.ready == 1).await;
 }
 
 pub async fn a_deleted_queue_ends_the_whole_worker(run: &mut Run) {

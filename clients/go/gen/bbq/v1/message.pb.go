@@ -92,7 +92,7 @@ const (
 	JobState_JOB_STATE_RUNNING JobState = 3
 	// Waiting for the next attempt after a failed one.
 	JobState_JOB_STATE_RETRYING JobState = 4
-	// Acked. In an AT_MOST_ONCE queue, that happens before the message is processed.
+	// Acked. In an AT_MOST_ONCE queue, it only means that a consumer has taken the message.
 	JobState_JOB_STATE_SUCCEEDED JobState = 5
 	// It became a dead letter. A redrive makes it READY again.
 	JobState_JOB_STATE_DEAD JobState = 6
@@ -561,8 +561,8 @@ func (x *MessageStatus) GetVersion() uint64 {
 // A message that is leased to one consumer until it is settled (acked or nacked) or the lease ends.
 type Delivery struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Identifies this delivery in Ack, Nack and Extend. Opaque. Empty in AT_MOST_ONCE queues, unless
-	// `ack_first` is set.
+	// Identifies this delivery in Ack, Nack and Extend. Opaque. Empty if it is from a Receive call to an
+	// AT_MOST_ONCE queue.
 	Receipt string `protobuf:"bytes,1,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	// The sequence number of the message in its queue. Starts at 1 and follows publish order.
 	Sequence uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`

@@ -89,8 +89,8 @@ const (
 	DeliveryMode_DELIVERY_MODE_UNSPECIFIED DeliveryMode = 0
 	// A message is redelivered until it is acked.
 	DeliveryMode_DELIVERY_MODE_AT_LEAST_ONCE DeliveryMode = 1
-	// A message is removed before it is processed, and is lost if the consumer then fails. It is removed when it is
-	// delivered, or when a worker is ready to start it; see `Delivery.ack_first`.
+	// A message is never delivered again once its consumer may have started on it, and is lost if that fails. A stream
+	// must still ack or nack it to get the next. See also `Delivery.ack_first`.
 	DeliveryMode_DELIVERY_MODE_AT_MOST_ONCE DeliveryMode = 2
 )
 
@@ -518,7 +518,8 @@ type QueueSettings struct {
 	// When a publish is confirmed. Default: SYNCED.
 	Durability Durability `protobuf:"varint,3,opt,name=durability,proto3,enum=bbq.v1.Durability" json:"durability,omitempty"`
 	// How long the server waits for a consumer that it does not hear from (visibility timeout): 1 s to 12 h.
-	// Default: 30 s.
+	// Unset means 30 s for sessions and Receive. A stream without a session then keeps its leases while it is open, up
+	// to the `processing_timeout` or else 30 minutes. The server reports an unset value as unset.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,4,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
 	// The number of attempts after which a message is dead-lettered. 0 means no limit. Default: 25 in an
 	// UNORDERED queue, and no limit in FIFO and BY_KEY queues, where giving up would break the order.
@@ -768,7 +769,7 @@ type Queue struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 128 characters from `[A-Za-z0-9._-]`, optionally in the form `namespace/name`.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// All settings, with defaults filled in.
+	// All settings, with defaults filled in, except for `lease_duration`.
 	Settings *QueueSettings `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"`
 	// When the queue was created.
 	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`

@@ -541,12 +541,13 @@ type SubscribeRequest struct {
 	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// The maximum number of unsettled messages on this stream: at most 10,000 (`limits.in_flight_messages`). 0
-	// means 100.
+	// means `concurrency`, or 1 if that is 0 too.
 	MaxInFlight uint32 `protobuf:"varint,2,opt,name=max_in_flight,json=maxInFlight,proto3" json:"max_in_flight,omitempty"`
 	// The maximum size of the unsettled messages on this stream, in bytes: at most 256 MiB. 0 means 16 MiB. A
 	// single message is always allowed, whatever its size.
 	MaxInFlightBytes uint64 `protobuf:"varint,3,opt,name=max_in_flight_bytes,json=maxInFlightBytes,proto3" json:"max_in_flight_bytes,omitempty"`
-	// The duration of each lease: 1 s to 12 h. Unset means the queue's `lease_duration`.
+	// The duration of each lease: 1 s to 12 h. Unset means the queue's `lease_duration`. If that is unset too, it is
+	// 30 s with a `session`, and otherwise the queue's `processing_timeout` or 30 minutes.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,4,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
 	// A label that ListLeases shows: at most 128 bytes. Optional.
 	ConsumerName string `protobuf:"bytes,5,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
@@ -564,7 +565,8 @@ type SubscribeRequest struct {
 	// - `broker.session_grace_ms` (15 s), if the server ended the stream, restarted or changed its leader;
 	// - until they expire, if the connection fell silent.
 	//
-	// Empty means no session.
+	// A worker of several queues uses one session for all, so that its crash is judged as one event. Empty means no
+	// session.
 	Session string `protobuf:"bytes,7,opt,name=session,proto3" json:"session,omitempty"`
 	// Requires `session`. The receipts from earlier streams that the consumer still holds: at most 10,000. It
 	// keeps these leases, even expired ones, unless their messages were leased again. The session's other
@@ -687,9 +689,8 @@ type WorkerStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Required.
 	State WorkerState `protobuf:"varint,1,opt,name=state,proto3,enum=bbq.v1.WorkerState" json:"state,omitempty"`
-	// The worker's slots that are taken by handlers of other queues, or by handlers whose lease has ended. They
-	// are subtracted from `max_in_flight`. If that leaves none, the worker still gets one message to wait for the
-	// next free slot, unless another consumer can start it.
+	// The number of this queue's handlers that still run although their lease has ended. It is subtracted from
+	// `max_in_flight`.
 	BusySlots     uint32 `protobuf:"varint,2,opt,name=busy_slots,json=busySlots,proto3" json:"busy_slots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1473,7 +1474,8 @@ type ExtendRequest struct {
 	// 1 to 10,000 receipts (`limits.batch_items`).
 	Receipts []string `protobuf:"bytes,2,rep,name=receipts,proto3" json:"receipts,omitempty"`
 	// The new duration of each lease, measured from now, clamped to the range from 1 s to 12 h. Unset means the
-	// queue's `lease_duration`. A lease never outlasts the queue's `processing_timeout`.
+	// queue's `lease_duration`. If that is unset too, it is 30 s, or the lease's original length for a stream without
+	// a session. A lease never outlasts the queue's `processing_timeout`.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,3,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
 	// By receipt, the progress for GetMessage: at most 1 KiB each. Only the latest is kept, in memory. The progress
 	// of a message without an `id` is ignored.

@@ -139,7 +139,7 @@ async fn random_work_under_flow_control_keeps_every_limit_and_loses_nothing() {
         });
         let settings = QueueSettings {
             max_attempts: 0,
-            lease_duration: Duration::seconds(3600),
+            lease_duration: Some(Duration::seconds(3600)),
             retry_backoff: random
                 .random_bool(0.5)
                 .then_some(RetryBackoff { max: Duration::seconds(2), ..RetryBackoff::DEFAULT }),

@@ -36,7 +36,7 @@ fn queue_commands() -> Vec<Golden> {
         ordering: Ordering::ByKey,
         delivery: DeliveryMode::AtMostOnce,
         durability: Durability::Buffered,
-        lease_duration: Duration(4),
+        lease_duration: Some(Duration(4)),
         max_attempts: 5,
         retry_backoff: Some(RetryBackoff {
             initial: Duration(60),
@@ -66,8 +66,8 @@ fn queue_commands() -> Vec<Golden> {
         outcome_retention: Duration(27),
     };
     let encoded_settings: &[u8] = &[
-        2, 1, 1, 4, 5, 1, 60, 61, 62, 1, 1, b'd', 8, 9, 10, 1, 12, 1, 0, 2, b'h', b'i', 16, 17, 0, 1, 1, 20,
-        21, 22, 1, 23, 1, 24, 25, 26, 27,
+        2, 1, 1, 1, 4, 5, 1, 60, 61, 62, 1, 1, b'd', 8, 9, 10, 1, 12, 1, 0, 2, b'h', b'i', 16, 17, 0, 1, 1,
+        20, 21, 22, 1, 23, 1, 24, 25, 26, 27,
     ];
     vec![
         (
@@ -139,11 +139,17 @@ fn lease_commands() -> Vec<Golden> {
     let lease_owner = LeaseOwnerId(6);
     let session = Some(SessionId([4, 5]));
     let consumer = Arc::new(Consumer { name: "n".into(), peer: "p".into(), transport: "t".into(), session });
-    let stream = LeaseTerms { lease_owner: LeaseOwner::Stream(lease_owner), duration: Duration(3), consumer };
+    let stream = LeaseTerms {
+        lease_owner: LeaseOwner::Stream(lease_owner),
+        duration: Duration(3),
+        consumer,
+        is_final: false,
+    };
     let receive = LeaseTerms {
         lease_owner: LeaseOwner::Receive(lease_owner),
         duration: Duration(3),
         consumer: Arc::default(),
+        is_final: true,
     };
     let plain = LeaseCandidate {
         sequence: Sequence(300),
@@ -167,7 +173,7 @@ fn lease_commands() -> Vec<Golden> {
         (
             Command::Lease { queue, terms: vec![receive], candidates: vec![plain, blocked] },
             [
-                &[16, 7, 1, 1, 6, 3, 0, 0, 0, 0, 2][..],
+                &[16, 7, 1, 1, 6, 3, 0, 0, 0, 0, 1, 2][..],
                 &[0xac, 2, 2, 1, 0, 9, 0, 0],
                 &[0xac, 2, 2, 0, 9, 1, 4, 5, 1, 1],
             ]
@@ -175,7 +181,7 @@ fn lease_commands() -> Vec<Golden> {
         ),
         (
             Command::Resume { queue, terms: stream, lease_refs: lease_refs() },
-            vec![2, 7, 0, 6, 3, 1, b'n', 1, b'p', 1, b't', 1, 4, 5, 1, 8, 2, 3],
+            vec![2, 7, 0, 6, 3, 1, b'n', 1, b'p', 1, b't', 1, 4, 5, 0, 1, 8, 2, 3],
         ),
         (Command::Ack { queue, lease_refs: lease_refs() }, vec![17, 7, 1, 8, 2, 3]),
         nack(Retry::Backoff, &[0]),
@@ -184,21 +190,13 @@ fn lease_commands() -> Vec<Golden> {
         nack(Retry::Unstarted, &[3]),
         nack(Retry::Snooze(Duration(9)), &[4, 9]),
         (
-            Command::Extend { queue, lease_refs: lease_refs(), duration: Duration(5) },
-            vec![19, 7, 1, 8, 2, 3, 5],
+            Command::Extend { queue, lease_refs: lease_refs(), duration: Some(Duration(5)) },
+            vec![19, 7, 1, 8, 2, 3, 1, 5],
         ),
+        (Command::Release { queue, lease_owner, end: StreamEnd::Server, limit: 4 }, vec![20, 7, 6, 1, 4]),
+        (Command::Release { queue, lease_owner, end: StreamEnd::CrashAlone, limit: 4 }, vec![20, 7, 6, 2, 4]),
         (
-            Command::Release { queue, lease_owner, ended_by: StreamEnd::Server, limit: 4 },
-            vec![20, 7, 6, 1, 4],
-        ),
-        (
-            Command::Detach {
-                queue,
-                lease_owner,
-                ended_by: StreamEnd::Consumer,
-                wait: Duration(3),
-                limit: 4,
-            },
+            Command::Detach { queue, lease_owner, end: StreamEnd::Crash, wait: Duration(3), limit: 4 },
             vec![21, 7, 6, 0, 3, 4],
         ),
     ]

@@ -62,9 +62,9 @@ type QueueServiceClient interface {
 	// are as durable as the queue's `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a quota
 	// or the disk is full.
 	Publish(context.Context, *v1.PublishRequest) (*v1.PublishResponse, error)
-	// Streams leased messages. Without a `session`, the stream owns the leases: when it ends, its unsettled
-	// messages are ready at once and the attempt counts, unless the server ended the stream. With a session,
-	// the leases outlive the stream.
+	// Streams leased messages, by default one at a time: ack or nack each to get the next. Without a `session`, the
+	// open stream keeps its leases, and its end requeues their messages at once. Unless the server ended it, that
+	// counts as a crash; see docs/reference/protocol.md. With a session, the leases outlive the stream.
 	Subscribe(context.Context, *v1.SubscribeRequest) (*connect.ServerStreamForClient[v1.SubscribeResponse], error)
 	// Long-polls for messages. Their leases are not tied to the connection; they last until they are settled or
 	// expire.
@@ -280,9 +280,9 @@ type QueueServiceHandler interface {
 	// are as durable as the queue's `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a quota
 	// or the disk is full.
 	Publish(context.Context, *v1.PublishRequest) (*v1.PublishResponse, error)
-	// Streams leased messages. Without a `session`, the stream owns the leases: when it ends, its unsettled
-	// messages are ready at once and the attempt counts, unless the server ended the stream. With a session,
-	// the leases outlive the stream.
+	// Streams leased messages, by default one at a time: ack or nack each to get the next. Without a `session`, the
+	// open stream keeps its leases, and its end requeues their messages at once. Unless the server ended it, that
+	// counts as a crash; see docs/reference/protocol.md. With a session, the leases outlive the stream.
 	Subscribe(context.Context, *v1.SubscribeRequest, *connect.ServerStream[v1.SubscribeResponse]) error
 	// Long-polls for messages. Their leases are not tied to the connection; they last until they are settled or
 	// expire.

@@ -248,8 +248,8 @@ export const MessageStatusSchema: GenMessage<MessageStatus> = /*@__PURE__*/
  */
 export type Delivery = Message$1<"bbq.v1.Delivery"> & {
   /**
-   * Identifies this delivery in Ack, Nack and Extend. Opaque. Empty in AT_MOST_ONCE queues, unless
-   * `ack_first` is set.
+   * Identifies this delivery in Ack, Nack and Extend. Opaque. Empty if it is from a Receive call to an
+   * AT_MOST_ONCE queue.
    *
    * @generated from field: string receipt = 1;
    */
@@ -436,7 +436,7 @@ export enum JobState {
   RETRYING = 4,
 
   /**
-   * Acked. In an AT_MOST_ONCE queue, that happens before the message is processed.
+   * Acked. In an AT_MOST_ONCE queue, it only means that a consumer has taken the message.
    *
    * @generated from enum value: JOB_STATE_SUCCEEDED = 5;
    */

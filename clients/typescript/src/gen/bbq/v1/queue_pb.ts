@@ -159,7 +159,8 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
 
   /**
    * How long the server waits for a consumer that it does not hear from (visibility timeout): 1 s to 12 h.
-   * Default: 30 s.
+   * Unset means 30 s for sessions and Receive. A stream without a session then keeps its leases while it is open, up
+   * to the `processing_timeout` or else 30 minutes. The server reports an unset value as unset.
    *
    * @generated from field: google.protobuf.Duration lease_duration = 4;
    */
@@ -330,7 +331,7 @@ export type Queue = Message<"bbq.v1.Queue"> & {
   name: string;
 
   /**
-   * All settings, with defaults filled in.
+   * All settings, with defaults filled in, except for `lease_duration`.
    *
    * @generated from field: bbq.v1.QueueSettings settings = 2;
    */
@@ -532,8 +533,8 @@ export enum DeliveryMode {
   AT_LEAST_ONCE = 1,
 
   /**
-   * A message is removed before it is processed, and is lost if the consumer then fails. It is removed when it is
-   * delivered, or when a worker is ready to start it; see `Delivery.ack_first`.
+   * A message is never delivered again once its consumer may have started on it, and is lost if that fails. A stream
+   * must still ack or nack it to get the next. See also `Delivery.ack_first`.
    *
    * @generated from enum value: DELIVERY_MODE_AT_MOST_ONCE = 2;
    */

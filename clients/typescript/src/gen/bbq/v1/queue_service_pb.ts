@@ -249,7 +249,7 @@ export type SubscribeRequest = Message<"bbq.v1.SubscribeRequest"> & {
 
   /**
    * The maximum number of unsettled messages on this stream: at most 10,000 (`limits.in_flight_messages`). 0
-   * means 100.
+   * means `concurrency`, or 1 if that is 0 too.
    *
    * @generated from field: uint32 max_in_flight = 2;
    */
@@ -264,7 +264,8 @@ export type SubscribeRequest = Message<"bbq.v1.SubscribeRequest"> & {
   maxInFlightBytes: bigint;
 
   /**
-   * The duration of each lease: 1 s to 12 h. Unset means the queue's `lease_duration`.
+   * The duration of each lease: 1 s to 12 h. Unset means the queue's `lease_duration`. If that is unset too, it is
+   * 30 s with a `session`, and otherwise the queue's `processing_timeout` or 30 minutes.
    *
    * @generated from field: google.protobuf.Duration lease_duration = 4;
    */
@@ -297,7 +298,8 @@ export type SubscribeRequest = Message<"bbq.v1.SubscribeRequest"> & {
    * - `broker.session_grace_ms` (15 s), if the server ended the stream, restarted or changed its leader;
    * - until they expire, if the connection fell silent.
    *
-   * Empty means no session.
+   * A worker of several queues uses one session for all, so that its crash is judged as one event. Empty means no
+   * session.
    *
    * @generated from field: string session = 7;
    */
@@ -352,9 +354,8 @@ export type WorkerStatus = Message<"bbq.v1.WorkerStatus"> & {
   state: WorkerState;
 
   /**
-   * The worker's slots that are taken by handlers of other queues, or by handlers whose lease has ended. They
-   * are subtracted from `max_in_flight`. If that leaves none, the worker still gets one message to wait for the
-   * next free slot, unless another consumer can start it.
+   * The number of this queue's handlers that still run although their lease has ended. It is subtracted from
+   * `max_in_flight`.
    *
    * @generated from field: uint32 busy_slots = 2;
    */
@@ -799,7 +800,8 @@ export type ExtendRequest = Message<"bbq.v1.ExtendRequest"> & {
 
   /**
    * The new duration of each lease, measured from now, clamped to the range from 1 s to 12 h. Unset means the
-   * queue's `lease_duration`. A lease never outlasts the queue's `processing_timeout`.
+   * queue's `lease_duration`. If that is unset too, it is 30 s, or the lease's original length for a stream without
+   * a session. A lease never outlasts the queue's `processing_timeout`.
    *
    * @generated from field: google.protobuf.Duration lease_duration = 3;
    */
@@ -1142,9 +1144,9 @@ export const QueueService: GenService<{
     output: typeof PublishResponseSchema;
   },
   /**
-   * Streams leased messages. Without a `session`, the stream owns the leases: when it ends, its unsettled
-   * messages are ready at once and the attempt counts, unless the server ended the stream. With a session,
-   * the leases outlive the stream.
+   * Streams leased messages, by default one at a time: ack or nack each to get the next. Without a `session`, the
+   * open stream keeps its leases, and its end requeues their messages at once. Unless the server ended it, that
+   * counts as a crash; see docs/reference/protocol.md. With a session, the leases outlive the stream.
    *
    * @generated from rpc bbq.v1.QueueService.Subscribe
    */
