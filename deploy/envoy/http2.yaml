@@ -13,6 +13,9 @@ static_resources:
               typed_config:
                 "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
                 stat_prefix: bbq
+                http2_protocol_options:
+                  # Otherwise a frozen or vanished worker keeps its message for up to 30 minutes.
+                  connection_keepalive: { interval: 10s, timeout: 30s }
                 http_filters:
                   - name: router
                     typed_config: { "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router }

@@ -22,6 +22,8 @@ static_resources:
                   # The connection's window has room for a full window of each stream.
                   initial_stream_window_size: 131071
                   initial_connection_window_size: 2147483647
+                  # Otherwise a frozen or vanished worker keeps its message for up to 30 minutes.
+                  connection_keepalive: { interval: 10s, timeout: 30s }
                 http_filters:
                   - name: router
                     typed_config: { "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router }

@@ -32,6 +32,7 @@ def _count(admin_port, name):
 def _keep_only_defaults(listener, cluster):
     route = {"match": {"prefix": "/"}, "route": {"cluster": "bbq", "timeout": "0s"}}
     _manager(listener)["route_config"] = {"virtual_hosts": [{"name": "bbq", "domains": ["*"], "routes": [route]}]}
+    del _manager(listener)["http2_protocol_options"]
     del cluster["connect_timeout"], cluster["outlier_detection"]
     (options,) = cluster["typed_extension_protocol_options"].values()
     options["explicit_http_config"] = dict.fromkeys(options["explicit_http_config"], {})
