@@ -50,6 +50,7 @@ ZENSICAL := $(BBQ_TOOLS)/zensical-$(call pin,zensical.txt)/bin/zensical
 
 # Tests that run these tools read their paths from the environment.
 export BBQ_TEST_BUF := $(BUF)
+export BBQ_TEST_ENVOY := $(ENVOY)
 export BBQ_TEST_GRPCURL := $(GRPCURL)
 export BBQ_TEST_NGINX := $(NGINX)
 export BBQ_TEST_PROMTOOL := $(PROMTOOL)
@@ -121,7 +122,7 @@ ifeq ($(ONLY),)
 	$(STEP) 'history checker' cargo test --locked --package bbq-harness
 endif
 
-test-interop: $(DEBUG_BINARY) $(SCENARIOS_BINARY) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) ## The five clients, the web page and third-party tools; needs root, Go, Node.js, Python, Java and Maven
+test-interop: $(DEBUG_BINARY) $(SCENARIOS_BINARY) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(ENVOY) ## The five clients, the web page and third-party tools; needs root, Go, Node.js, Python, Java and Maven
 	$(STEP) 'Debian packages' clients/examples/install
 	$(STEP) 'interop' $(TEST) $(INTEROP) --test interop -- --skip ::slow:: $(ONLY)
 ifeq ($(ONLY),)
@@ -150,8 +151,8 @@ test-deploy: $(RELEASE_BINARY) $(ENVOY) $(HELM) $(VALIDATE) $(PROMTOOL) ## Run d
 test-sqs: $(DEBUG_BINARY) ## Run real SQS clients, such as Celery, Spring and OpenTofu; SQS='celery spring' for some; needs root
 	@BBQ_ACCEPTANCE=1 tests/sqs/run $(DEBUG_BINARY) $(SQS)
 
-test-release: $(DEBUG_BINARY) $(GRPCURL) ## Install and start the server's packages, and run the demo, the guides and an upgrade from BBQ_PREVIOUS_BINARY; needs root, PostgreSQL and dpkg
-	@tests/release/run $(DEBUG_BINARY)
+test-release: $(DEBUG_BINARY) $(GRPCURL) $(ENVOY) ## Install and start the server's packages, and run the demo, the guides and an upgrade from BBQ_PREVIOUS_BINARY; needs root, Go, PostgreSQL and dpkg
+	@BBQ_ACCEPTANCE=1 tests/release/run $(DEBUG_BINARY)
 
 test-packages: ## Check the servers that `make packages` has built, and run the quick start on each under QEMU; needs micromamba, and qemu-user or root
 	@tests/packages/run target/packages/server $(ARCHITECTURES)

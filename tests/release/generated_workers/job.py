@@ -1,0 +1,20 @@
+"""Runs a job of test_generated_workers.py. The body is `NAME ACTION ARGUMENT [PADDING]`."""
+
+import os
+import time
+
+
+def job(body):
+    name, action, argument = body.decode().split()[:3]
+    # One write, because workers share their log.
+    os.write(1, f"start {name}\n".encode())
+    if action == "fail":
+        raise ValueError(argument)
+    if action == "sleep":
+        time.sleep(float(argument))
+    if action == "compute":
+        end = time.monotonic() + float(argument)
+        while time.monotonic() < end:
+            pass
+    while action == "await" and not os.path.exists(argument):
+        time.sleep(0.05)

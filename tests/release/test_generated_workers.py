@@ -1,0 +1,317 @@
+"""Workers that use only Subscribe, Ack and Nack meet backlogs, slow and failing jobs, kills and restarts.
+
+A case is a program, a route to the server and a queue of its own. Each test runs all its cases side by side.
+BBQ_ACCEPTANCE=1 selects every combination and the full sizes; pytest's `-rP` then shows each case's counts.
+"""
+
+import itertools
+import os
+import re
+import signal
+import time
+from contextlib import ExitStack
+
+import pytest
+from bbq_client import Client, Message, Profile, proto
+from conftest import BINARY, ROOT, Shell
+from generated_workers import RUBY, RUN_RUBY, build, start_envoy
+from launcher import HOST, Process, Server, eventually
+
+FULL = os.environ.get("BBQ_ACCEPTANCE") == "1"
+ORDERINGS = ["unordered", "fifo", "by_key"]
+# The routes other than "direct" are files in deploy/envoy.
+ROUTES = ["direct", "http2", "http3"]
+if FULL:
+    COMPLETE = list(itertools.product(["python", "go", "ruby"], ROUTES, ORDERINGS))
+else:
+    COMPLETE = [
+        ("python", "direct", "unordered"),
+        ("python", "http2", "fifo"),
+        ("go", "direct", "by_key"),
+        ("go", "http3", "unordered"),
+        ("ruby", "direct", "fifo"),
+        ("ruby", "http2", "by_key"),
+    ]
+ACK_ONLY = [("ack_only", "direct", ordering) for ordering in (ORDERINGS if FULL else ORDERINGS[:1])]
+ALL = COMPLETE + ACK_ONLY
+UNORDERED = sorted({(program, route, "unordered") for program, route, _ in COMPLETE})
+DIRECT = [each for each in UNORDERED if "direct" in each]
+KEYS = 4
+# Even the short one outlasts the server's keep-alive timeout of 10 s.
+LONG_JOB_SECONDS = 45 if FULL else 12
+
+
+class Site:
+    """The programs, the server and the proxies that all tests share."""
+
+    def __init__(self, shell):
+        self.shell = shell
+        self.commands = build(shell.directory)
+        self.server = shell.enter_context(Server(BINARY, shell.directory))
+        self.ports = {"direct": self.server.port} | {name: start_envoy(shell, name, self.server) for name in ROUTES[1:]}
+        self.profile = Profile.load(shell.directory / "bbq-data/client.toml")
+        self.client = shell.enter_context(Client.connect(self.profile))
+        self.numbers = itertools.count()
+
+
+class Case(ExitStack):
+    """A queue and its workers. Its jobs are numbered from 0, in the order of their publishes."""
+
+    def __init__(self, site, program, route, ordering, **settings):
+        super().__init__()
+        self.site, self.program, self.route, self.ordering = site, program, route, ordering
+        self.queue = f"{program}-{route}-{ordering}-{next(site.numbers)}"
+        self.log = site.shell.directory / f"{self.queue}.log"
+        self.log.touch()
+        self.workers = []
+        self.published = 0
+        site.client.ensure_queue(self.queue, ordering=ordering, **settings)
+        self.callback(lambda: print(self))
+
+    def __repr__(self):
+        errors = [line for line in self.log.read_text().splitlines() if not line.startswith("start ")]
+        return (
+            f"{self.queue}: {self.published} jobs, {len(self.starts())} starts, "
+            f"{self.unfinished()} unfinished, {self.dead_letters()} dead, last error {errors[-1:]}"
+        )
+
+    def key(self, number):
+        return str(number % KEYS) if self.ordering == "by_key" else ""
+
+    def publish(self, action, count=1):
+        """See generated_workers/job.py for the actions."""
+        numbers = range(self.published, self.published + count)
+        self.site.client.publish_all(self.queue, [Message(f"{each} {action}", ordering_key=self.key(each)) for each in numbers])
+        self.published += count
+
+    def publish_blocking(self, count):
+        """Publishes jobs that run until `unblock` is called."""
+        self.publish(f"await {self.queue}.unblocked", count)
+
+    def unblock(self):
+        (self.site.shell.directory / f"{self.queue}.unblocked").touch()
+
+    def start_worker(self, **variables):
+        shell = self.site.shell
+        defaults = {
+            "SCHEME": "https" if self.route == "direct" else "http",
+            "ADDRESS": f"{HOST}:{self.site.ports[self.route]}",
+            "TOKEN": self.site.profile.token,
+            "QUEUE": self.queue,
+            "ACK_QUEUE": self.queue,
+        }
+        worker = Process(self.site.commands[self.program], self.log, cwd=shell.directory, env=shell.environment | defaults | variables)
+        self.callback(worker.stop)
+        self.workers.append(worker)
+
+    def starts(self):
+        return [int(number) for number in re.findall(r"start (\d+)$", self.log.read_text(), re.MULTILINE)]
+
+    def stats(self):
+        return self.site.client.call(proto.GetQueueRequest(name=self.queue)).queue.stats
+
+    def unfinished(self):
+        stats = self.stats()
+        return stats.ready + stats.leased + stats.scheduled + stats.retrying + stats.blocked + stats.dead
+
+    def dead_letters(self):
+        queues = self.site.client.call(proto.ListQueuesRequest(prefix=f"{self.queue}.dead")).queues
+        return sum(queue.stats.ready for queue in queues)
+
+    def wait_for(self, what, check):
+        eventually(f"{what} in {self.queue}", check)
+
+    def wait_for_starts(self, count):
+        """Each start has its own timeout, so that a long backlog needs no speed."""
+        for reached in range(1, count + 1):
+            self.wait_for(f"start {reached}", lambda: len(self.starts()) >= reached)
+
+    def finish(self, repeated=()):
+        """Waits until the queue is empty. Each job must have started once and in order, and the `repeated` twice."""
+        expected = sorted([*range(self.published), *repeated])
+        self.wait_for_starts(len(expected))
+        self.wait_for("the last ack", lambda: not self.unfinished() or len(self.starts()) > len(expected))
+        assert sorted(self.starts()) == expected, self
+        assert self.dead_letters() == 0, self
+        if self.ordering != "unordered":
+            assert sorted(self.starts(), key=self.key) == sorted(expected, key=self.key), self
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    with Shell(tmp_path_factory.mktemp("workers")) as shell:
+        yield Site(shell)
+
+
+@pytest.fixture
+def create(site):
+    """Creates a case for each combination, with the given queue settings."""
+    with ExitStack() as stack:
+        yield lambda combinations, **settings: [stack.enter_context(Case(site, *each, **settings)) for each in combinations]
+
+
+def start_first_of_ten_jobs(cases):
+    for case in cases:
+        case.publish_blocking(10)
+        case.start_worker()
+    for case in cases:
+        case.wait_for_starts(1)
+    return cases
+
+
+def test_the_ruby_worker_runs_as_the_guide_says(shell):
+    shell.serve()
+    for name in ("tools", "proto"):
+        (shell.directory / name).symlink_to(ROOT / name)
+    (shell.directory / "jobs.rb").write_text(RUBY.replace("localhost:6789", shell.address))
+    shell.start(RUN_RUBY, until="hello\n")
+
+
+def test_each_job_of_a_backlog_runs_once(create):
+    cases = create(ALL)
+    for case in cases:
+        case.publish("sleep 1" if FULL else "sleep 0", 100 if FULL else 20)
+        case.start_worker()
+    for case in cases:
+        case.finish()
+
+
+def test_a_failing_job_costs_no_other_job(create):
+    # By default, an ordered queue retries for ever, and the jobs behind the failing one wait.
+    cases = create(each for each in ALL if "unordered" in each)
+    cases += create((each for each in ALL if "unordered" not in each), max_attempts=2)
+    good = 50 if FULL else 10
+    for case in cases:
+        case.publish("fail broken")
+        case.publish("sleep 0", good)
+        case.start_worker()
+
+    def supervise(case):
+        if case.workers[-1].poll() is not None:
+            assert case.program == "ack_only", case
+            case.start_worker()
+        return case.unfinished() <= (1 if case.ordering == "unordered" else 0)
+
+    for case in cases:
+        case.wait_for("the good jobs", lambda: supervise(case))
+        assert sorted(number for number in case.starts() if number) == list(range(1, good + 1)), case
+        assert case.unfinished() + case.dead_letters() == 1, case
+        if case.program != "ack_only":
+            case.wait_for("the nack's reason", lambda: case.site.client.list_failures(case.queue, search="broken"))
+
+
+def test_two_workers_share_a_backlog(create):
+    cases = create(ALL)
+    for case in cases:
+        case.publish_blocking(20)
+        case.start_worker()
+        case.start_worker()
+    for case in cases:
+        running = 1 if case.ordering == "fifo" else 2
+        case.wait_for("both workers", lambda: case.stats().consumers == 2)
+        assert case.stats().leased <= running, case
+        case.wait_for_starts(running)
+        case.unblock()
+    for case in cases:
+        case.finish()
+
+
+def test_a_long_job_runs_once_beside_an_idle_worker(create):
+    sleeping, computing = create(ALL), create(DIRECT if FULL else [])
+    cases = sleeping + computing
+    for case in cases:
+        case.start_worker()
+        case.start_worker()
+    for case in cases:
+        case.wait_for("both workers", lambda: case.stats().consumers == 2)
+    for case in cases:
+        case.publish(f"{'sleep' if case in sleeping else 'compute'} {LONG_JOB_SECONDS}")
+    for case in cases:
+        case.finish()
+
+
+def test_a_killed_worker_repeats_only_its_job_without_waiting_for_the_long_lease(site, create):
+    cases = start_first_of_ten_jobs(create(ALL))
+    for case in cases:
+        (lease,) = site.client.call(proto.ListLeasesRequest(queue=case.queue)).leases
+        assert lease.expires_at.seconds - lease.leased_at.seconds > 25 * 60, case
+        assert lease.transport == ("h3" if case.route == "http3" or (case.program, case.route) == ("go", "direct") else "h2")
+        case.workers[0].stop()
+        case.unblock()
+        case.start_worker()
+    for case in cases:
+        case.finish(repeated=case.starts()[:1])
+
+
+def test_a_killed_at_most_once_worker_does_not_cost_the_backlog(create):
+    cases = start_first_of_ten_jobs(create(UNORDERED + ACK_ONLY[:1], delivery="at_most_once"))
+    for case in cases:
+        assert case.stats().ready == 9, case
+        case.workers[0].stop()
+        case.wait_for("the end of the stream", lambda: case.stats().consumers == 0)
+        case.unblock()
+        case.start_worker()
+    for case in cases:
+        case.finish()
+
+
+def test_a_worker_whose_ack_fails_gives_up_its_stream(create):
+    cases = create(UNORDERED, max_attempts=2)
+    for case in cases:
+        case.publish("sleep 0")
+        case.start_worker(ACK_QUEUE="missing")
+    for case in cases:
+        case.wait_for("two streams to end", lambda: case.dead_letters() == 1)
+        assert case.starts() == [0, 0] and "missing" in case.log.read_text(), case
+
+
+def test_a_worker_prints_a_permanent_error_at_most_once_a_second(create):
+    began = time.monotonic()
+    errors = {}
+    for variable, error in {"TOKEN": "token is unknown", "QUEUE": "missing"}.items():
+        for case in create(UNORDERED if FULL else DIRECT):
+            case.start_worker(**{variable: "missing"})
+            errors[case] = error
+
+    def count(case):
+        return sum(errors[case] in line for line in case.log.read_text().splitlines())
+
+    for case in errors:
+        case.wait_for("two errors", lambda: count(case) >= 2)
+        assert count(case) <= time.monotonic() - began + 1, case
+
+
+def test_a_worker_receives_the_largest_body(create):
+    cases = create(UNORDERED if FULL else DIRECT)
+    for case in cases:
+        case.publish("sleep 0 ".ljust(4 * 1024 * 1024 - len("0 "), "x"))
+        case.start_worker()
+    for case in cases:
+        case.finish()
+
+
+@pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL] if FULL else [signal.SIGKILL], ids=lambda how: how.name)
+def test_a_restart_of_the_server_repeats_at_most_the_job_in_hand(site, create, how):
+    cases = start_first_of_ten_jobs(create(COMPLETE))
+    site.server.stop(how)
+    site.server.start()
+    for case in cases:
+        case.unblock()
+    for case in cases:
+        case.wait_for("the last ack", lambda: not case.unfinished())
+        in_hand, *later = case.starts()
+        case.finish(repeated=[in_hand] if in_hand in later else [])
+
+
+# Envoy's keep-alive takes 40 s, so this test has no short version.
+if FULL:
+
+    def test_the_job_of_a_frozen_worker_goes_to_another(create):
+        cases = start_first_of_ten_jobs(create(UNORDERED))
+        for case in cases:
+            case.workers[0].send_signal(signal.SIGSTOP)
+            os.waitpid(case.workers[0].pid, os.WUNTRACED)
+            case.unblock()
+            case.start_worker()
+        for case in cases:
+            case.finish(repeated=case.starts()[:1])
