@@ -166,6 +166,8 @@ pub struct Circuit {
     /// The latest start of an attempt that was acked. The time of the ack would prove nothing, because a job can
     /// finish after an outage has begun.
     pub succeeded_at: Timestamp,
+    /// How long the last acked attempt took.
+    pub succeeded_in: Duration,
     /// Whether the last acked message had failed before.
     pub has_retry_succeeded: bool,
     /// When a probe last closed the circuit.
@@ -278,7 +280,10 @@ impl Circuit {
             return FailureCost::Attempt;
         }
         // The backoff no longer grows, because it follows the counted attempts. This wait takes its place.
-        FailureCost::Wait(Duration(failing_for.0 / 4).max(CircuitBreaker::FIRST_PAUSE))
+        let backoff = Duration(failing_for.0 / 4).max(CircuitBreaker::FIRST_PAUSE);
+        // Another job must be able to start and succeed before the repeat, or that could never count.
+        let two_jobs = Duration(self.succeeded_in.0.saturating_mul(2)).min(breaker.max_open);
+        FailureCost::Wait(backoff.max(two_jobs))
     }
 
     /// Records an ack.
@@ -292,6 +297,7 @@ impl Circuit {
         }
         *self = Self {
             succeeded_at: self.succeeded_at.max(attempt.started_at),
+            succeeded_in: now.since(attempt.started_at),
             has_retry_succeeded: attempt.previous_failure_at.is_some_and(|at| at <= attempt.started_at),
             closed_at: self.closed_at,
             ..Self::default()

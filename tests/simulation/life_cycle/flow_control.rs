@@ -93,6 +93,8 @@ pub struct Circuit {
     failing_since: Option<u64>,
     /// The latest start of an attempt that succeeded.
     succeeded_at: u64,
+    /// How long the last attempt that succeeded took.
+    succeeded_in: u64,
     has_retry_succeeded: bool,
     opened_at: Option<u64>,
     /// The latest probe, until it fails.
@@ -109,6 +111,7 @@ impl Circuit {
             failures: Vec::new(),
             failing_since: None,
             succeeded_at: 0,
+            succeeded_in: 0,
             has_retry_succeeded: false,
             opened_at: None,
             probe: None,
@@ -204,7 +207,7 @@ impl Circuit {
             failing_for < self.breaker.max_open.0 && !(has_another_succeeded && attempt.has_uncounted);
         (attempt.is_last && may_be_outage).then(|| {
             log.note("spared", format_args!("{name} {}", attempt.sequence));
-            (failing_for / 4).max(FIRST_PAUSE_MS)
+            (failing_for / 4).max(FIRST_PAUSE_MS).max(self.breaker.max_open.0.min(2 * self.succeeded_in))
         })
     }
 
@@ -218,6 +221,7 @@ impl Circuit {
         }
         *self = Self {
             succeeded_at: self.succeeded_at.max(attempt.started),
+            succeeded_in: log.now - attempt.started,
             has_retry_succeeded: attempt.failed_at.is_some_and(|at| at <= attempt.started),
             closed_at: self.closed_at,
             ..Self::new(self.breaker)

@@ -280,6 +280,7 @@ mod tests {
                 failures: 11,
                 failing_since: Some(Timestamp(12)),
                 succeeded_at: Timestamp(13),
+                succeeded_in: bbq_types::Duration(18),
                 has_retry_succeeded: true,
                 closed_at: Timestamp(14),
                 open: Some(open),
@@ -297,7 +298,7 @@ mod tests {
             &[9],                               // outcomes from
             &[2, 3, 100, 2, 2, 10, 1],          // delayed runs
             &[1, 1, b'n', 10],                  // quota namespace, arrival time
-            &[11, 1, 12, 13, 1, 14, 1, 15, 1, 16, 17], // circuit
+            &[11, 1, 12, 13, 18, 1, 14, 1, 15, 1, 16, 17], // circuit
             &[1, 1, 2],                         // heavy keys
         ];
         let bytes = encode_queue(&record);
