@@ -417,6 +417,16 @@ impl Subject<'_> {
                      throttled. A worker's first ack ends that."
                 ),
             ),
+            BlockedReason::RetriesReserved { consumer, until } => (
+                proto::BlockedReason::Busy,
+                format!(
+                    "The next messages of queue {queue} are retries, which wait for a worker that has not just \
+                     failed. Those are busy. In {}, {} may take them.",
+                    self.remaining(*until),
+                    describe_consumer(consumer)
+                ),
+                self.failure_advice(),
+            ),
             BlockedReason::ActiveConsumerBusy { standby_consumers: waiting, leased, oldest } => (
                 proto::BlockedReason::Busy,
                 format!(

@@ -223,6 +223,9 @@ reasons! {
     SessionTaken = "SESSION_TAKEN", Aborted, No, Some(20), [],
         "Another stream took over this session. That can be an earlier request that arrived late."
             => "Subscribe again, unless you have opened the other stream on purpose.";
+    ConsumerTimeout = "CONSUMER_TIMEOUT", Aborted, No, Some(20), [],
+        "A stream without a session or a `lease_duration` kept its last message beyond the `processing_timeout`, or else 30 minutes."
+            => "Subscribe again. Ack or nack every delivery, and raise `processing_timeout` for longer jobs.";
     AttemptSuperseded = "ATTEMPT_SUPERSEDED", Aborted, No, None, [],
         "An attempt with the same ID and a higher number in `bbq-attempt` has arrived first."
             => "Use the answer to that attempt. Give each call a new ID.";

@@ -299,6 +299,11 @@ pub enum BrokerError {
     )]
     SessionTaken,
     #[error(
+        "this stream did not ack or nack message {sequence} within {limit}, so that attempt has failed. Subscribe \
+         again; settle every delivery, and raise the queue's processing_timeout for longer jobs"
+    )]
+    ConsumerTimeout { sequence: Sequence, limit: bbq_types::Duration },
+    #[error(
         "request_sequence {0} of this producer was already used for a different request; nothing was \
          stored. Give each process its own producer_id, also after a fork, and each request its own \
          request_sequence"

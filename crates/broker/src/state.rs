@@ -115,7 +115,7 @@ impl State {
         }
         let settled = effects.changes.iter().filter(|change| matches!(change, Change::Settled { .. }));
         let has_late_ack = is_ack && effects.ended_leases.len() < settled.count();
-        self.consumers.follow_leases(batch, &effects);
+        self.consumers.follow_leases(&self.replica.engine, batch, &effects);
         for change in &effects.changes {
             match change {
                 &Change::Settled { queue, sequence, .. } if has_late_ack => {

@@ -114,6 +114,7 @@ impl From<BrokerError> for ApiError {
             BrokerError::BatchFull => with_reason(Reason::BatchFull),
             BrokerError::RefusedBefore(reason) => with_reason(reason),
             BrokerError::SessionTaken => with_reason(Reason::SessionTaken),
+            BrokerError::ConsumerTimeout { .. } => with_reason(Reason::ConsumerTimeout),
             BrokerError::SequenceReused(_) => with_reason(Reason::SequenceReused),
             BrokerError::SequenceTooOld(_) => with_reason(Reason::SequenceTooOld),
             // This reason has the code INTERNAL, so that clients do not assume that nothing was stored.

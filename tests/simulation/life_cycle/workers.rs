@@ -165,7 +165,16 @@ impl Worker {
             match source {
                 Source::Stream(stream) => {
                     let Poll::Ready(event) = stream.poll_event(cx) else { return };
-                    arrived(*holder, event.expect("the stream stays open").expect("the stream stays open"));
+                    let may_time_out = holder.session.is_none() && self.options.lease.is_none();
+                    match event.expect("the stream stays open") {
+                        Err(BrokerError::ConsumerTimeout { .. }) if may_time_out => {
+                            // The model is not told, so it fails if the stream still had a lease.
+                            self.tasks.retain(|task| task.end.is_some_and(|(at, _)| at != u64::MAX));
+                            self.tasks.iter_mut().for_each(|task| task.is_lost = true);
+                            self.connection = None;
+                        }
+                        event => arrived(*holder, event.expect("the stream stays open")),
+                    }
                 }
                 Source::Receive(call) => {
                     let Poll::Ready(response) = call.poll_unpin(cx) else { return };

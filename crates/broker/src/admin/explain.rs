@@ -64,6 +64,8 @@ pub enum BlockedReason {
     },
     /// Only throttled workers have credit. `consumer` is the next to accept more, at `until`.
     WorkersThrottled { consumer: Arc<Consumer>, until: Timestamp },
+    /// Only retries are next, and they are kept from `consumer` until `until`, although it takes other messages.
+    RetriesReserved { consumer: Arc<Consumer>, until: Timestamp },
     /// The single active consumer has used up its credit.
     ActiveConsumerBusy {
         /// The number of standby consumers.
@@ -245,7 +247,9 @@ impl Explainer<'_> {
         }
         match self.ready(None) {
             // Failures may have led to these, but "keep failing" would give the wrong remedy.
-            specific @ (BlockedReason::WorkersThrottled { .. } | BlockedReason::LookAhead { .. }) => specific,
+            specific @ (BlockedReason::WorkersThrottled { .. }
+            | BlockedReason::RetriesReserved { .. }
+            | BlockedReason::LookAhead { .. }) => specific,
             reason => self.failing().unwrap_or(reason),
         }
     }
@@ -404,7 +408,12 @@ impl Explainer<'_> {
             }
             Blocked::WorkersThrottled(lease_owner, until) => {
                 let consumer = self.state.consumers().describe(lease_owner).map(|(consumer, ..)| consumer);
-                BlockedReason::WorkersThrottled { consumer: consumer.unwrap_or_default(), until }
+                let consumer = consumer.unwrap_or_default();
+                if state.consumers().ring(id).is_some_and(|ring| ring.is_paced(lease_owner, self.now)) {
+                    BlockedReason::WorkersThrottled { consumer, until }
+                } else {
+                    BlockedReason::RetriesReserved { consumer, until }
+                }
             }
             Blocked::Throttled(_) => starvation(queue, target)
                 .or_else(|| Some(BlockedReason::RateLimit { limit: settings.rate_limit?, ready }))

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
-use bbq_engine::{Effects, EndedLease, LeaseEnd, Queue};
+use bbq_engine::{Effects, EndedLease, Engine, LeaseEnd, Queue};
 use bbq_types::{
     Consumer, Duration, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, QueueId, ReceiptFailure, Sequence,
     SessionId, Timestamp,
@@ -276,7 +276,7 @@ impl Consumers {
 
     /// Follows a command's changes to leases: returns and charges credit, and notifies each stream of the leases
     /// that it did not end itself.
-    pub(crate) fn follow_leases(&mut self, batch: &mut Batch, effects: &Effects) {
+    pub(crate) fn follow_leases(&mut self, engine: &Engine, batch: &mut Batch, effects: &Effects) {
         for lease in &effects.restored_leases {
             self.ring_mut(lease.queue).into_iter().for_each(|ring| ring.on_lease_restored(lease));
         }
@@ -288,6 +288,25 @@ impl Consumers {
         }
         for (lease_owner, receipts) in lost {
             self.notify(batch, lease_owner, StreamEvent::Lost(receipts));
+        }
+        for lease in &effects.ended_leases {
+            if matches!(lease.end, LeaseEnd::Expired | LeaseEnd::TimedOut) {
+                self.close_if_stuck(engine, batch, lease);
+            }
+        }
+    }
+
+    /// Ends a plain stream whose last lease has reached the default bound, as RabbitMQ's `consumer_timeout` does.
+    /// Its handler may still be running, so further deliveries would time out unread, and use up their attempts.
+    fn close_if_stuck(&mut self, engine: &Engine, batch: &mut Batch, lease: &EndedLease) {
+        let id = lease.lease_owner;
+        let Some((consumer, queue)) = self.consumer(id).zip(engine.queue(lease.receipt.queue)) else {
+            return;
+        };
+        let has_default_lease = consumer.lease_duration.or(queue.settings().lease_duration).is_none();
+        if consumer.identity.session.is_none() && has_default_lease && !self.is_busy(id) {
+            let limit = queue.settings().plain_stream_lease().min(lease.held_for);
+            self.close(batch, id, BrokerError::ConsumerTimeout { sequence: lease.receipt.sequence, limit });
         }
     }
 

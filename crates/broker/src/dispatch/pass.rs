@@ -35,6 +35,8 @@ use crate::maintenance::expiry::is_expired;
 const PASS_MESSAGES_MAX: usize = 2048;
 /// The most lanes, or heads of ordering keys, that a pass goes past because they are on disk.
 const ON_DISK_MAX: usize = 256;
+/// The most retries that a pass goes past because they wait for a worker that is not throttled.
+const SKIPPED_RETRIES_MAX: usize = 64;
 
 /// The decisions of a pass. The caller applies it as the commands `Expire`, `DeadLetterLost` and `Lease`, in that order.
 #[derive(Default)]
@@ -113,6 +115,7 @@ struct Pass<'a> {
     /// The most important reason for which a lane has ended early.
     stalled: Blocked,
     skipped_tombstones: usize,
+    skipped_retries: usize,
     on_disk: usize,
     /// Whether the first message to lease is on disk. The rest of the pass only finds out what else to read.
     is_only_looking: bool,
@@ -141,11 +144,18 @@ pub(super) fn plan_pass(
         upcoming: Upcoming::default(),
         stalled: Blocked::NoneReady,
         skipped_tombstones: 0,
+        skipped_retries: 0,
         on_disk: 0,
         is_only_looking: false,
     };
     let flow = queue.ready_priorities().try_for_each(|priority| pass.serve_priority(priority));
-    let blocked = flow.break_value().unwrap_or(pass.stalled);
+    let blocked = match flow {
+        Break(blocked) => blocked,
+        Continue(()) if pass.skipped_retries > 0 && pass.stalled == Blocked::NoneReady => {
+            pass.why_no_consumer()
+        }
+        Continue(()) => pass.stalled,
+    };
     while let Some(UpcomingMessage { found, key, reserved_for }) = pass.upcoming.pop_until_last_reserved() {
         pass.add(reserved_for, Keys::Ordering(Some(key)), found);
     }
@@ -350,6 +360,21 @@ impl<'a> Pass<'a> {
         }
     }
 
+    /// Ends the pass at a message that no consumer has taken, unless it is a retry that the throttled workers leave
+    /// to the healthy ones. They can still take the messages behind it.
+    fn skip_if_retry(&mut self, found: &Found) -> Flow<Step> {
+        let queue = self.sources.queue;
+        let may_skip = !queue.is_fifo()
+            && queue.last_failed_by(found.message.sequence).is_some()
+            && self.skipped_retries < SKIPPED_RETRIES_MAX;
+        // No consumer regains credit during a pass, so the ring is searched only for the first retry.
+        if may_skip && (self.skipped_retries > 0 || self.ring.only_throttled().is_some()) {
+            self.skipped_retries += 1;
+            return Continue(Step::Passed);
+        }
+        Break(self.why_no_consumer())
+    }
+
     /// Leases or sets aside a message of an unordered or FIFO queue.
     fn offer(&mut self, lane: Lane, found: Found) -> Flow<Step> {
         let queue = self.sources.queue;
@@ -366,7 +391,7 @@ impl<'a> Pass<'a> {
         }
         let Some(lease_owner) = self.assign(&found) else {
             return match lane.kind {
-                _ if !queue.is_suspect(found.message.sequence) => Break(self.why_no_consumer()),
+                _ if !queue.is_suspect(found.message.sequence) => self.skip_if_retry(&found),
                 LaneKind::Key(_) => {
                     self.add(None, Keys::Fairness(None), found);
                     Continue(Step::Passed)
@@ -390,7 +415,7 @@ impl<'a> Pass<'a> {
             return if is_suspect {
                 Continue(self.stall(Blocked::Suspects))
             } else {
-                Break(self.why_no_consumer())
+                self.skip_if_retry(&found)
             };
         };
         let key = self.sources.queue.key_of(head);

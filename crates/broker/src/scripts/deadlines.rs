@@ -220,11 +220,11 @@ fn a_single_active_consumer_that_must_yield_gets_nothing_while_its_other_leases_
 fn a_single_active_consumer_without_a_standby_keeps_the_role() {
     check(
         "queue q single timeout:2s
-         join q s
+         join q s%x
          publish q a
-         delivered q -> s:a#1
+         delivered q -> s%x:a#1
          advance 2s
-         delivered q -> s:a#2",
+         delivered q -> s%x:a#2",
     );
 }
 

@@ -90,13 +90,13 @@ fn nothing_brings_an_at_most_once_message_back_and_the_backlog_stays() {
         ("nack a#1", "c"),
         ("nack unstarted a#1", "c"),
         ("snooze 0s a#1", "c"),
-        ("advance 1800s\n advance 11s", "c"),
+        ("advance 30s\n advance 11s", "c"),
         ("release q s", "b c"),
         ("release q s uncounted", "b c"),
         ("restart", "b c"),
     ] {
         check(&format!(
-            "queue q at-most-once
+            "queue q at-most-once 30s
              publish q a b c
              join q s 1 messages
              delivered q -> s:a#1
@@ -129,4 +129,33 @@ fn the_only_lease_of_the_last_chunk_was_not_alone() {
          release q s
          depth q -> {count} ready 0 leased"
     ));
+}
+
+#[test]
+fn a_job_that_overruns_its_timeout_costs_no_other_job_an_attempt() {
+    check(
+        "queue q timeout:2s attempts:1 keep-dead
+         publish q slow a b
+         join q s 1 messages
+         advance 2s
+         advance 60s
+         delivered q -> s:slow#1
+         reason slow -> max_attempts
+         ready q     -> a b
+         join q s 1 messages
+         delivered q -> s:a#1",
+    );
+}
+
+#[test]
+fn a_timeout_does_not_end_a_stream_that_runs_other_jobs() {
+    check(
+        "queue q timeout:2s attempts:1
+         publish q slow
+         join q s 2 messages
+         advance 1s
+         publish q a b
+         advance 1s
+         delivered q -> s:slow#1 s:a#1 s:b#1",
+    );
 }

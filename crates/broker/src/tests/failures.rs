@@ -260,6 +260,25 @@ async fn one_bad_message_slows_no_worker_down() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_retry_that_waits_for_a_busy_worker_holds_up_no_other_message() {
+    for ordering in [Ordering::Unordered, Ordering::ByKey] {
+        let mut farm = Farm::new(QueueSettings { ordering, ..attempts(25) }, Link::Stream, &[1; 2]).await;
+        let handler = |_, sequence| match sequence {
+            1 => HANG,
+            2 => Job::FailAfter(0),
+            _ => Job::AckAfter(0),
+        };
+        farm.publish(2).await;
+        farm.run(6000, handler).await;
+        let reason = farm.rig.handle.explain(farm.queue.clone(), None).await.unwrap();
+        assert!(matches!(reason, crate::BlockedReason::RetriesReserved { .. }), "{reason:?}");
+        farm.publish(20).await;
+        farm.run(500, handler).await;
+        assert_eq!(farm.outcome().await, (20, 0), "{ordering:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_worker_that_stops_failing_fills_its_slots_without_an_ack() {
     let mut farm = Farm::new(attempts(1), Link::Session, &[20; 2]).await;
     farm.publish(6).await;
@@ -422,6 +441,18 @@ async fn a_few_bad_messages_among_good_ones_become_dead_letters_and_open_no_circ
             .await;
     }
     assert_eq!((farm.outcome().await, farm.view().await.activity.circuit_openings), ((581, 19), 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bad_message_becomes_a_dead_letter_beside_jobs_that_outlast_its_backoff() {
+    let mut farm = Farm::new(with_breaker(attempts(2)), Link::Session, &[8]).await;
+    farm.step = 500;
+    for _ in 0..30 {
+        farm.publish(1).await;
+        farm.run(1000, |_, sequence| if sequence == 1 { Job::FailAfter(0) } else { Job::AckAfter(5000) })
+            .await;
+    }
+    assert_eq!(farm.outcome().await.1, 1);
 }
 
 #[tokio::test(start_paused = true)]
