@@ -541,7 +541,11 @@ impl Model {
         (entry.waits_since, entry.ready) = (now, (now + shortest, now + longest + lateness));
         match end {
             End::Crash | End::CrashAlone => entry.crashes += 1,
-            End::Nack(retry) if retry != Retry::Unstarted => entry.crashes = 0,
+            End::Nack(retry) if retry != Retry::Unstarted => {
+                // A consumer has survived it, so its uncounted crashes are no longer held against it.
+                entry.crashes = 0;
+                entry.kills = entry.kills.min(entry.attempts);
+            }
             End::Revoked => entry.receipt = None,
             _ => {}
         }
@@ -840,6 +844,16 @@ impl Model {
         self.circuit.as_mut().expect("the circuit is open").record_probe(sequence, log);
     }
 
+    fn may_be_throttled(&self, holder: &Holder, now: u64) -> bool {
+        self.streaks.get(&holder.worker()).is_some_and(|it| it.failures >= 2 && now <= it.at + THROTTLE_MS)
+    }
+
+    /// Whether `waiting` is a retry that the worker of `delivered` may have left to the healthy ones.
+    pub fn may_have_left(&self, delivered: &Entry, waiting: &Entry, now: u64) -> bool {
+        waiting.failed_at.is_some()
+            && delivered.lease.is_some_and(|lease| self.may_be_throttled(&lease.holder, now))
+    }
+
     /// The ready messages whose fairness key is not at its limit.
     pub fn deliverable(&self, now: u64) -> impl Iterator<Item = (u64, &Entry)> {
         let is_at_limit = self.key_limit();
@@ -871,13 +885,8 @@ impl Model {
             );
         }
         let last_expiry = |holder: &Holder| self.expiries.get(&holder.id).copied();
-        let may_be_throttled = |holder: &Holder| {
-            self.streaks
-                .get(&holder.worker())
-                .is_some_and(|it| it.failures >= 2 && now <= it.at + THROTTLE_MS)
-        };
         let has_room = |holder: &&Holder| {
-            self.held_by(holder).count() < self.credit(holder) && !may_be_throttled(holder)
+            self.held_by(holder).count() < self.credit(holder) && !self.may_be_throttled(holder, now)
         };
         let mut free: Vec<_> = consumers.iter().filter(has_room).filter(|_| !self.settings.paused).collect();
         if self.settings.single_active_consumer {

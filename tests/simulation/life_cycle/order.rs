@@ -7,7 +7,8 @@
 //! - A heavy fairness key does not delay the other messages of its priority.
 //!
 //! Messages that became ready in the same millisecond may go in any order, and so may those that one call or timer
-//! lets the server deliver. Suspects are exempt, because each waits for a consumer that holds no other.
+//! lets the server deliver. Suspects are exempt, because each waits for a consumer that holds no other. A throttled
+//! worker may go past a retry.
 
 use std::collections::BTreeMap;
 
@@ -42,9 +43,10 @@ impl Order {
                 self.displaced.entry(sequence).or_default();
             }
         }
-        let waiting: Vec<_> = queue.deliverable(log.now).filter(|(_, entry)| !entry.is_suspect()).collect();
+        let now = log.now;
+        let waiting: Vec<_> = queue.deliverable(now).filter(|(_, entry)| !entry.is_suspect()).collect();
         for (sequence, entry) in delivered.iter().filter(|(_, entry)| !entry.is_suspect()) {
-            for &(other, passed) in &waiting {
+            for &(other, passed) in waiting.iter().filter(|(_, it)| !queue.may_have_left(entry, it, now)) {
                 let what = || format!("{} {sequence} was delivered before {other}", queue.name);
                 assert!(passed.priority <= entry.priority, "{}, which has a higher priority", what());
                 let is_keyless = entry.fairness_key.is_none() && passed.fairness_key.is_none();
