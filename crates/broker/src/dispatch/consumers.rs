@@ -87,12 +87,12 @@ pub(crate) struct Consumers {
 }
 
 impl Consumers {
-    pub(super) fn register(&mut self, id: LeaseOwnerId, slot: NewConsumer, consumer: ConnectedConsumer) {
+    pub(super) fn register(&mut self, id: LeaseOwnerId, mut slot: NewConsumer, consumer: ConnectedConsumer) {
         if self.empty_rings.len() > self.empty_rings_sweep_at {
             self.empty_rings.retain(|_, ring| ring.is_worth_keeping(consumer.connected_at));
             self.empty_rings_sweep_at = 2 * self.empty_rings.len();
         }
-        let slot = NewConsumer { identity: Arc::clone(&consumer.identity), ..slot };
+        slot.identity = Arc::clone(&consumer.identity);
         let queue_consumers = self.by_queue.entry(consumer.queue).or_insert_with(|| QueueConsumers {
             ring: self.empty_rings.remove(&consumer.queue).unwrap_or_default(),
 
