@@ -62,6 +62,8 @@ import java.util.stream.IntStream;
 record Scenarios(Host host, Client client, String queue, int messages, int subscriptions) {
   private static final SubscribeOptions TEN_MINUTES = new SubscribeOptions().lease(Duration.ofMinutes(10));
   private static final Duration LONG = Duration.ofSeconds(30);
+  /** The first call loads Netty and TLS, which takes longer than the default deadline on a busy machine. */
+  private static final Duration FIRST_CALL = Duration.ofMinutes(10);
 
   void run(String scenario) throws Exception {
     switch (scenario) {
@@ -518,8 +520,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
 
   /** Runs a worker until SIGTERM, and reports no result. */
   private void work() {
-    // The first call loads Netty and TLS, which takes longer than the default deadline on a busy machine.
-    client.withDeadline(Duration.ofMinutes(10)).ensureQueue(queue);
+    client.withDeadline(FIRST_CALL).ensureQueue(queue);
     client.ensureQueue(queue + "-results");
     Runner.startsWorking();
     client.work(queue, this::handle);
@@ -550,7 +551,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
 
   private void create(String name, QueueSettings.Builder settings) {
     CreateQueueRequest request = CreateQueueRequest.newBuilder().setName(name).setSettings(settings).build();
-    client.admin(calls -> calls.createQueue(request));
+    client.withDeadline(FIRST_CALL).admin(calls -> calls.createQueue(request));
   }
 
   private Delivery receive() {
