@@ -176,7 +176,7 @@ soak: $(RELEASE_BINARY) ## ROUNDS=500 rounds of kill -9 and MINUTES=30 of churn
 hostile: $(RELEASE_BINARY) ## All attacks of tests/faults/hostile/, ten times as long
 	BBQ_HOSTILE=full $(LONG_RUN) hostile::
 
-fuzz: ## Fuzz the parsers of untrusted input, TIME=60 seconds each; TARGETS='entries frames' for some
+fuzz: ## Fuzz the parsers of untrusted input, TIME=60 seconds each; TARGETS='entries guard' for some
 	tools/fuzz $(TIME) $(TARGETS)
 
 crash-test: $(RELEASE_BINARY) ## Kill workers and servers under BBQ and Celery for five minutes, and count lost and doubled jobs; needs Redis

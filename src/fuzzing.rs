@@ -14,7 +14,7 @@ pub const TARGETS: [(&str, FuzzTarget); 17] = [
     ("config", config::fuzzing::config),
     ("control", bbq_transport::fuzzing::control),
     ("entries", bbq_store::fuzzing::entries),
-    ("frames", bbq_transport::fuzzing::frames),
+    ("guard", bbq_transport::fuzzing::guard),
     ("headers", bbq_transport::fuzzing::headers),
     ("journal", bbq_store::fuzzing::journal),
     ("keys", bbq_store::fuzzing::keys),

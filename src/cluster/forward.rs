@@ -18,6 +18,7 @@ use bbq_transport::origin;
 use bbq_types::Owner;
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
+use http::header::{CONNECTION, TE};
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderValue, Request, Response, Uri};
 use http_body::{Body as HttpBody, Frame, SizeHint};
@@ -93,6 +94,10 @@ impl Forwarder {
                     return retry_elsewhere_response(&no_leader(&reason));
                 }
             };
+        // h3 accepts any value of these two. hyper would remove the headers that `connection` names, including
+        // those that identify the caller, and the leader would take another `te` for a protocol error.
+        request.headers_mut().remove(CONNECTION);
+        request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
         origin::set_origin_header(&mut request);
         let reporter = Reporter::attach(&mut request, &connection);
         let mut uri = std::mem::take(request.uri_mut()).into_parts();

@@ -1,9 +1,9 @@
-//! gRPC over HTTP/3: the wire-level code that BBQ's server and Rust client share. The API is internal to
-//! them and may change in any version.
+//! Connects the `h3` crate to quinn, for BBQ's server and Rust client. The API is internal to them and may change
+//! in any version.
 //!
-//! h3 and h3-quinn run the connection: control streams, SETTINGS and GOAWAY. Request streams use
-//! [`FrameReader`] and [`FrameWriter`] instead, because h3 buffers whole frames, treats a truncated frame as
-//! the end of the body, and does not report that an idle stream was cancelled.
+//! h3 encodes and decodes every request and response. [`Connection`] gives it h3-quinn's unidirectional streams.
+//! [`RequestStream`] replaces h3-quinn's bidirectional ones, which cannot report that the peer has cancelled an
+//! idle stream. All input passes a [`FrameGuard`] on its way to h3.
 //!
 //! Invariant: a dropped request stream is reset with an HTTP/3 error code. quinn alone would finish it
 //! cleanly, which the peer would take for success.
@@ -11,17 +11,15 @@
 mod black_hole;
 mod close;
 pub mod codec;
-mod control;
-pub mod fields;
+mod connection;
+mod failure;
 pub mod gather;
-mod huffman;
-mod qpack;
-mod reader;
+mod guard;
+mod stream;
 pub mod udp;
-mod varint;
-mod writer;
 
 pub use close::{ClosableCubic, close, quic_code};
-pub use control::{ControlStreams, FieldLimit, passes_control_guard};
-pub use reader::{ChunkSource, FrameHeader, FrameReader, ReadError};
-pub use writer::FrameWriter;
+pub use connection::{Connection, Opener};
+pub use failure::StreamFailure;
+pub use guard::FrameGuard;
+pub use stream::{RecvHalf, RequestStream, SendHalf, SendHandle};

@@ -27,7 +27,8 @@ pub(super) fn reject_non_grpc<B>(request: &Request<B>) -> Option<Response<Body>>
 
 /// Whether the content type is `application/grpc`, alone or followed by a subtype (`+proto`) or parameters
 /// (`;`). `application/grpc-web` is a different protocol, and does not match.
-fn is_grpc(headers: &HeaderMap) -> bool {
+#[must_use]
+pub fn is_grpc(headers: &HeaderMap) -> bool {
     let Some(value) = headers.get(header::CONTENT_TYPE) else { return false };
     let bytes = value.as_bytes();
     bytes.len() >= GRPC_CONTENT_TYPE.len()

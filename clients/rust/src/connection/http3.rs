@@ -1,5 +1,4 @@
-//! One HTTP/3 connection (RFC 9114). The `h3` and `h3-quinn` crates run its control streams, and `bbq_http3`
-//! runs its request streams.
+//! One HTTP/3 connection (RFC 9114). The `h3` crate writes its requests and reads its responses.
 //!
 //! Invariants:
 //! - Dropping a call's future or its response body cancels the stream immediately.
@@ -12,14 +11,15 @@ use std::sync::Arc;
 use std::task::Context;
 use std::time::Duration;
 
-use bbq_http3::{ControlStreams, FieldLimit, FrameHeader, FrameReader, FrameWriter, ReadError, fields, udp};
-use bytes::Bytes;
+use bbq_http3::{Opener, RecvHalf, SendHalf, StreamFailure, udp};
+use bytes::{Buf as _, Bytes};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt, stream};
 use h3::ConnectionState as _;
-use h3::client::SendRequest;
-use h3::error::Code;
-use http::{Request, Response};
+use h3::client::{RequestStream, SendRequest};
+use h3::error::{Code, StreamError};
+use http::uri::{Authority, Scheme};
+use http::{Request, Response, Uri, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use quinn::{ConnectionError, TransportErrorCode, VarInt};
@@ -53,11 +53,10 @@ const INITIAL_RTT: Duration = Duration::from_millis(100);
 /// An established HTTP/3 connection.
 pub(super) struct Connection {
     /// The `h3` crate's handle. It tracks GOAWAY, and closes the connection when dropped.
-    h3: SendRequest<ControlStreams, Bytes>,
+    h3: SendRequest<Opener, Bytes>,
     connection: quinn::Connection,
     endpoint: quinn::Endpoint,
-    field_limit: FieldLimit,
-    authority: String,
+    authority: Authority,
     pub(super) url: String,
 }
 
@@ -72,11 +71,13 @@ impl Connection {
         let mut config = quinn::ClientConfig::new(tls);
         config.transport_config(Arc::new(transport_config()));
         let (endpoint, connection) = handshake(url, peer, host, config).await?;
-        let field_limit = FieldLimit::default();
+        let authority = format!("{}:{}", bracketed(host), peer.port());
+        let authority =
+            Authority::try_from(authority).map_err(|error| unreachable(url, error.to_string()))?;
         let (mut driver, h3) = h3::client::builder()
             .send_grease(false)
             .max_field_section_size(HEADER_BYTES_MAX)
-            .build(ControlStreams::new(&connection, &field_limit))
+            .build(bbq_http3::Connection::new(&connection, HEADER_BYTES_MAX))
             .await
             .map_err(|error| match connection.close_reason() {
                 Some(cause) => handshake_error(url, &cause),
@@ -87,14 +88,7 @@ impl Connection {
             let end = driver.wait_idle().await;
             tracing::debug!(%end, "HTTP/3 connection ended");
         });
-        Ok(Self {
-            h3,
-            field_limit,
-            connection,
-            endpoint,
-            authority: format!("{}:{}", bracketed(host), peer.port()),
-            url: url.to_owned(),
-        })
+        Ok(Self { h3, connection, endpoint, authority, url: url.to_owned() })
     }
 
     /// Whether the connection accepts new calls.
@@ -114,29 +108,27 @@ impl Connection {
     ///
     /// Cancel safe: dropping the future cancels the call on the wire.
     pub(super) async fn send(self: &Arc<Self>, request: Request<Body>) -> Result<Response<Body>, Error> {
-        let header_section = fields::encode_request(&request, &self.authority, self.field_limit.bytes());
-        let header_section = header_section.map_err(|error| Error::internal(error.to_string()))?;
-        // If no stream can be opened, nothing was sent.
-        let (send, recv) = self.connection.open_bi().await.map_err(|cause| {
-            certificate_error(&self.url, &cause)
-                .unwrap_or_else(|| Error::unprocessed(self.describe_loss(&cause)))
-        })?;
-        let mut writer = FrameWriter::new(send);
-        let mut frame_reader = FrameReader::new(recv);
-        writer.push_headers(&header_section);
-        let mut body_writer = Some(write_request_body(writer, request.into_body()).boxed());
-        let section = {
-            let mut section = pin!(frame_reader.read_header_section(HEADER_BYTES_MAX));
+        let (mut head, body) = request.into_parts();
+        let mut uri = head.uri.into_parts();
+        uri.scheme = Some(Scheme::HTTPS);
+        uri.authority = Some(self.authority.clone());
+        head.uri = Uri::from_parts(uri).map_err(|error| Error::internal(error.to_string()))?;
+        // h3 would close the connection if it contradicted the authority.
+        head.headers.remove(header::HOST);
+        let opened = self.h3.clone().send_request(Request::from_parts(head, ())).await;
+        let (send, mut recv) = opened.map_err(|error| self.unsent_error(&error))?.split();
+        let mut body_writer = Some(write_request_body(send, body).boxed());
+        let response = {
+            let mut response = pin!(recv.recv_response());
             poll_fn(|cx| {
                 poll_body_writer(&mut body_writer, cx);
-                section.as_mut().poll(cx)
+                response.as_mut().poll(cx)
             })
             .await
         };
-        let response = section.and_then(|section| fields::decode_response(section, HEADER_BYTES_MAX));
-        let response = response.map_err(|failure| self.call_error(failure))?;
+        let response = response.map_err(|error| self.call_error(error.into()))?;
         let connection = Arc::clone(self);
-        let mut body_frames = Box::pin(stream::try_unfold((frame_reader, 0), next_frame));
+        let mut body_frames = Box::pin(stream::try_unfold(recv, next_frame));
         let body = stream::poll_fn(move |cx| {
             poll_body_writer(&mut body_writer, cx);
             body_frames.poll_next_unpin(cx).map_err(|failure| connection.call_error(failure).into_status())
@@ -144,20 +136,29 @@ impl Connection {
         Ok(response.map(|()| Body::new(StreamBody::new(body))))
     }
 
+    /// The error of a request whose headers were not sent completely, so that the server cannot process it.
+    fn unsent_error(&self, error: &StreamError) -> Error {
+        match (error, self.connection.close_reason()) {
+            (StreamError::HeaderTooBig { actual_size, max_size }, _) => Error::internal(format!(
+                "the headers are too large: {actual_size} bytes, but the limit is {max_size}"
+            )),
+            (_, Some(cause)) => certificate_error(&self.url, &cause)
+                .unwrap_or_else(|| Error::unprocessed(self.describe_loss(&cause))),
+            (_, None) => Error::unprocessed("the server did not accept the call"),
+        }
+    }
+
     /// Converts a stream's failure into the caller's error.
-    fn call_error(&self, failure: ReadError) -> Error {
+    fn call_error(&self, failure: StreamFailure) -> Error {
         match (&failure, self.connection.close_reason()) {
-            (ReadError::Reset(Code::H3_REQUEST_REJECTED), _) => {
+            (StreamFailure::Reset(Code::H3_REQUEST_REJECTED), _) => {
                 Error::unprocessed("the server did not process the call (H3_REQUEST_REJECTED)")
             }
-            (ReadError::Reset(code), _) => Error::unavailable(format!("the call was reset: {code}")),
+            (StreamFailure::Reset(code), _) => Error::unavailable(format!("the call was reset: {code}")),
             // In TLS 1.3, the server rejects our certificate only after our side of the handshake is complete.
-            (ReadError::ConnectionLost, Some(cause)) => certificate_error(&self.url, &cause)
+            (StreamFailure::ConnectionLost, Some(cause)) => certificate_error(&self.url, &cause)
                 .unwrap_or_else(|| Error::unavailable(self.describe_loss(&cause))),
-            _ => {
-                failure.close_if_fatal(&self.connection);
-                Error::unavailable(format!("cannot read the response from {}: {failure}", self.url))
-            }
+            _ => Error::unavailable(format!("cannot read the response from {}: {failure}", self.url)),
         }
     }
 
@@ -231,23 +232,17 @@ async fn handshake(
     Ok((endpoint, connection))
 }
 
-/// Writes the request body, and flushes whenever no more of it is ready. Write errors are ignored here,
-/// because reading the response reports them.
-async fn write_request_body(mut writer: FrameWriter, mut body: Body) {
-    loop {
-        let frame = match body.frame().now_or_never() {
-            Some(frame) => frame,
-            None if writer.flush().await.is_ok() => body.frame().await,
-            None => return,
-        };
-        match frame {
-            Some(Ok(frame)) => writer.push_data(frame.into_data().unwrap_or_default()),
-            // Dropping the writer resets the stream, so the server cannot mistake the partial body for a
-            // complete request.
-            Some(Err(_)) => return,
-            None => return drop(writer.finish().await),
+/// Writes the request body. Write errors are ignored here, because reading the response reports them.
+async fn write_request_body(mut stream: RequestStream<SendHalf, Bytes>, mut body: Body) {
+    while let Some(frame) = body.frame().await {
+        // Dropping the stream resets it, so the server cannot mistake the partial body for a complete request.
+        let Ok(frame) = frame else { return };
+        let data = frame.into_data().unwrap_or_default();
+        if !data.is_empty() && stream.send_data(data).await.is_err() {
+            return;
         }
     }
+    _ = stream.finish().await;
 }
 
 fn poll_body_writer(body_writer: &mut Option<BoxFuture<'static, ()>>, cx: &mut Context<'_>) {
@@ -258,30 +253,15 @@ fn poll_body_writer(body_writer: &mut Option<BoxFuture<'static, ()>>, cx: &mut C
     }
 }
 
-/// The reader of a response body, and the bytes remaining in its current DATA frame.
-type BodyState = (FrameReader, u64);
+type ResponseStream = RequestStream<RecvHalf, Bytes>;
 
 async fn next_frame(
-    (mut frame_reader, mut remaining): BodyState,
-) -> Result<Option<(Frame<Bytes>, BodyState)>, ReadError> {
-    let mut trailers = None;
-    while remaining == 0 {
-        match poll_fn(|cx| frame_reader.poll_header(cx)).await? {
-            FrameHeader::Data(_) | FrameHeader::Headers(_) if trailers.is_some() => {
-                return Err(ReadError::UnexpectedFrame);
-            }
-            FrameHeader::Data(length) => remaining = length,
-            FrameHeader::Headers(length) => {
-                let section = frame_reader.read_payload(length, HEADER_BYTES_MAX).await?;
-                trailers = Some(fields::decode_trailers(section, HEADER_BYTES_MAX)?);
-            }
-            FrameHeader::Unknown(length) => _ = frame_reader.read_payload(length, HEADER_BYTES_MAX).await?,
-            // Trailers are yielded only at FIN. Dropping the stream before FIN would cancel the call.
-            FrameHeader::End => {
-                return Ok(trailers.map(|trailers| (Frame::trailers(trailers), (frame_reader, 0))));
-            }
-        }
-    }
-    let data = poll_fn(|cx| frame_reader.poll_payload(cx, &mut remaining)).await?;
-    Ok(Some((Frame::data(data), (frame_reader, remaining))))
+    mut stream: ResponseStream,
+) -> Result<Option<(Frame<Bytes>, ResponseStream)>, StreamFailure> {
+    let frame = match stream.recv_data().await? {
+        Some(mut data) => Some(Frame::data(data.copy_to_bytes(data.remaining()))),
+        // h3 returns the trailers only at FIN, so dropping the stream after them does not cancel the call.
+        None => stream.recv_trailers().await?.map(Frame::trailers),
+    };
+    Ok(frame.map(|frame| (frame, stream)))
 }

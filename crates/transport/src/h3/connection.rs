@@ -8,13 +8,15 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Poll, ready};
+use std::task::Poll;
 use std::time::Duration;
 
-use bbq_http3::{ControlStreams, FrameReader, FrameWriter, close};
+use bbq_http3::{RequestStream, close, quic_code};
 use bytes::Bytes;
 use h3::error::Code;
+use h3::frame::FrameStream;
 use h3::quic::StreamId;
+use h3::stream::BufRecvStream;
 use http::{Request, Response};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::body::Body;
@@ -51,7 +53,7 @@ pub(super) async fn serve<S>(
     S::Error: Into<BoxError>,
 {
     let _connection_guard = OpenConnectionGuard::open(&context.observer, Transport::H3);
-    let adapter = ControlStreams::new(&context.connection, &context.field_limit);
+    let adapter = bbq_http3::Connection::new(&context.connection, HEADER_BYTES_MAX);
     // Without a timeout, a client that grants no unidirectional streams would block `build` forever.
     let setup_deadline = Instant::now() + Duration::from_millis(settings.handshake_timeout_ms);
     let mut builder = h3::server::builder();
@@ -93,7 +95,7 @@ pub(super) async fn serve<S>(
 }
 
 struct ServerConnection<S> {
-    h3: Box<h3::server::Connection<ControlStreams, Bytes>>,
+    h3: Box<h3::server::Connection<bbq_http3::Connection, Bytes>>,
     /// The id in the last GOAWAY.
     goaway_id: Option<StreamId>,
     context: Arc<ConnectionContext>,
@@ -111,42 +113,49 @@ where
     /// Spawns a task for each request, until the connection is lost, or the client has sent GOAWAY and all
     /// calls have ended. Cancel safe.
     async fn accept_all(&mut self) {
-        let Self { h3, goaway_id, context, service, next_stream_id } = self;
-        let context = &*context;
-        let calls = &context.calls;
-        let accept_requests = async move {
-            while let Ok((send, recv)) = context.connection.accept_bi().await {
-                let id = u64::from(send.id());
-                // Wrap the streams now, so that they are reset even if their task never runs.
-                let mut writer = FrameWriter::new(send);
-                let mut frame_reader = FrameReader::new(recv);
-                if goaway_id.is_some_and(|goaway_id| id >= goaway_id.into_inner()) {
-                    writer.reset(Code::H3_REQUEST_REJECTED);
-                    frame_reader.stop(Code::H3_REQUEST_REJECTED);
-                    continue;
+        let context = Arc::clone(&self.context);
+        let mut next_stream = pin!(context.connection.accept_bi());
+        let mut calls_finished = pin!(context.calls.wait());
+        poll_fn(|cx| {
+            while let Poll::Ready(accepted) = next_stream.as_mut().poll(cx) {
+                let Ok((send, recv)) = accepted else { return Poll::Ready(()) };
+                self.spawn_request(send, recv);
+                next_stream.set(context.connection.accept_bi());
+            }
+            // This drives h3's control stream, and lets h3 close the connection for a request that broke the
+            // protocol. It yields no streams, because h3 gets those in `spawn_request`.
+            match self.h3.poll_accept_request_stream(cx) {
+                Poll::Pending => Poll::Pending,
+                // The client has sent GOAWAY.
+                Poll::Ready(Ok(_)) => {
+                    context.calls.close();
+                    calls_finished.as_mut().poll(cx)
                 }
-                *next_stream_id = id + 4;
-                context.flow_control.record_stream(calls.len());
-                let permit = context.stream_permit();
-                let call = request::run(Arc::clone(context), service.clone(), writer, frame_reader, permit);
-                // Boxed, because spawning and ending a task copy its future several times.
-                calls.spawn(Box::pin(call));
+                Poll::Ready(Err(_)) => Poll::Ready(()),
             }
+        })
+        .await;
+    }
+
+    /// Hands a new stream to h3, and starts the task that serves its request.
+    fn spawn_request(&mut self, mut send: quinn::SendStream, mut recv: quinn::RecvStream) {
+        let context = &self.context;
+        let id = u64::from(send.id());
+        let is_before_goaway = self.goaway_id.is_none_or(|goaway_id| id < goaway_id.into_inner());
+        let Some(guard) = context.admit_stream().filter(|_| is_before_goaway) else {
+            // These fail only if the stream has already ended.
+            _ = send.reset(quic_code(Code::H3_REQUEST_REJECTED));
+            _ = recv.stop(quic_code(Code::H3_REQUEST_REJECTED));
+            return;
         };
-        let mut calls_finished = pin!(calls.wait());
-        // h3 never sees a request, so this is ready only on the client's GOAWAY or on an error.
-        let watch_control_stream = poll_fn(|cx| match ready!(h3.poll_accept_request_stream(cx)) {
-            Ok(_) => {
-                calls.close();
-                calls_finished.as_mut().poll(cx)
-            }
-            Err(_) => Poll::Ready(()),
-        });
-        tokio::select! {
-            biased;
-            () = accept_requests => {}
-            () = watch_control_stream => {}
-        }
+        self.next_stream_id = id + 4;
+        context.flow_control.record_stream(context.calls.len());
+        let stream = RequestStream::new(send, recv, guard);
+        let handle = stream.send_handle();
+        let resolver = Box::new(self.h3.create_resolver(FrameStream::new(BufRecvStream::new(stream))));
+        let call = request::run(Arc::clone(context), self.service.clone(), resolver, handle);
+        // Boxed, because spawning and ending a task copy its future several times.
+        context.calls.spawn(Box::pin(call));
     }
 
     /// Sends GOAWAY and rejects requests from `id` on. Returns `None` if the connection is lost.

@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use bbq_http3::{FieldLimit, close};
-use bbq_limits::{FairSemaphore, Permit};
+use bbq_http3::{FrameGuard, SendHandle, close};
+use bbq_limits::FairSemaphore;
 use bbq_types::Disconnect;
 use bbq_types::Owner;
 use h3::error::Code;
@@ -17,12 +17,16 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::flow_control::FlowControl;
-use super::{H3Server, Liveness};
+use super::{H3Server, HEADER_BYTES_MAX, Liveness};
 use crate::early_cancels::EarlyCancelLimiter;
 use crate::observer::{OpenStreamGuard, TransportObserver};
 use crate::peer::{PeerInfo, Transport};
 use crate::quic::STRANGER_STREAMS;
 use crate::slots::ConnectionSlot;
+
+/// The estimated memory of a stream and its task, with headers of up to `SMALL_HEADER_BYTES`.
+const TASK_BYTES: u64 = 4096;
+const SMALL_HEADER_BYTES: u64 = 1024;
 
 /// How many finished response streams are tracked.
 const UNACKNOWLEDGED_MAX: usize = 256;
@@ -34,7 +38,6 @@ pub(super) struct ConnectionContext {
     pub(super) calls: TaskTracker,
     pub(super) slot: Arc<ConnectionSlot>,
     pub(super) flow_control: FlowControl,
-    pub(super) field_limit: FieldLimit,
     pub(super) header_timeout: Duration,
     pub(super) early_cancels: EarlyCancelLimiter,
     pub(super) unacknowledged: UnacknowledgedStreams,
@@ -59,7 +62,6 @@ impl ConnectionContext {
             peer,
             calls: TaskTracker::new(),
             slot,
-            field_limit: FieldLimit::default(),
             header_timeout: Duration::from_millis(settings.header_timeout_ms),
             early_cancels: EarlyCancelLimiter::new(
                 settings.early_cancels_burst,
@@ -106,10 +108,16 @@ impl ConnectionContext {
         }
     }
 
-    /// An empty permit for the memory of a new stream. `None` for the streams that even a stranger may have.
-    pub(super) fn stream_permit(&self) -> Option<Permit<Owner>> {
-        let owner = (self.calls.len() >= STRANGER_STREAMS as usize).then(|| self.slot.owner())?;
-        Some(self.stream_bytes.empty_permit(owner.get()?.clone()))
+    /// The guard for a new stream, which also holds that stream's share of memory. `None` if there is none left.
+    pub(super) fn admit_stream(&self) -> Option<FrameGuard> {
+        let guard = FrameGuard::for_request(HEADER_BYTES_MAX);
+        // The first streams are free, because even a stranger may have them.
+        let owner = (self.calls.len() >= STRANGER_STREAMS as usize).then(|| self.slot.owner());
+        let Some(owner) = owner.as_ref().and_then(|owner| owner.get()) else { return Some(guard) };
+        let mut permit = self.stream_bytes.try_acquire(owner, TASK_BYTES).ok()?;
+        Some(guard.with_reservation(move |length| {
+            length <= SMALL_HEADER_BYTES || permit.grow(length - SMALL_HEADER_BYTES).is_ok()
+        }))
     }
 
     pub(super) fn open_stream_guard(&self) -> OpenStreamGuard {
@@ -120,7 +128,7 @@ impl ConnectionContext {
 /// The most recently finished response streams, which the client may not have acknowledged yet.
 pub(super) struct UnacknowledgedStreams {
     capacity: usize,
-    streams: Mutex<VecDeque<quinn::SendStream>>,
+    streams: Mutex<VecDeque<SendHandle>>,
 }
 
 impl UnacknowledgedStreams {
@@ -130,7 +138,7 @@ impl UnacknowledgedStreams {
         Self { capacity, streams: Mutex::new(VecDeque::new()) }
     }
 
-    pub(super) fn push(&self, stream: quinn::SendStream) {
+    pub(super) fn push(&self, stream: SendHandle) {
         let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
         if streams.len() >= self.capacity {
             streams.pop_front();

@@ -6,7 +6,7 @@
 //! Invariants:
 //! - An incomplete body fails with ABORTED, because tonic would treat CANCELLED as a clean end.
 //! - A reset is detected even while the body is not being read, unless unread data precedes it.
-//! - Empty DATA frames, unknown frames and trailers are skipped.
+//! - The body ends only when the stream does. Trailers are discarded.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -14,19 +14,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 
-use bbq_http3::{FrameHeader, FrameReader, ReadError};
+use bbq_http3::{RecvHalf, StreamFailure};
 use bbq_limits::RequestMeter;
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use futures_util::task::AtomicWaker;
 use h3::error::Code;
 use http::{HeaderMap, header};
 use http_body::{Body, Frame, SizeHint};
 use tokio::time::timeout;
 use tonic::Status;
-
-/// The size limit for a request's trailers, in bytes. Trailers within it are skipped; larger ones fail the
-/// call.
-const TRAILERS_MAX: u64 = 16 * 1024;
 
 /// The maximum number of request body bytes that are read and discarded after the response, before the server
 /// sends STOP_SENDING.
@@ -43,11 +39,12 @@ pub(super) struct Upload {
 }
 
 struct UploadState {
-    frame_reader: FrameReader,
+    stream: h3::server::RequestStream<RecvHalf, Bytes>,
     phase: UploadPhase,
+    /// Data that was read in search of a reset, and that the handler has not taken yet.
+    read_ahead: Option<Bytes>,
     /// The bytes still expected according to `content-length`, if the request has one.
     expected_bytes: Option<u64>,
-    trailers_seen: bool,
     /// Whether the call has ended. If so, further reads by the handler fail.
     closed: bool,
 }
@@ -72,29 +69,21 @@ impl Wake for UploadWakers {
 }
 
 enum UploadPhase {
-    BetweenFrames,
-    /// Inside a DATA frame, with this many bytes remaining.
-    Data(u64),
-    /// Inside a frame that is skipped, with this many bytes remaining.
-    Skip(u64),
+    Data,
+    /// The data has ended, but the stream has not.
+    Trailers,
     Done,
-    Failed(ReadError),
+    Failed(StreamFailure),
 }
 
 impl Upload {
-    /// `frame_reader` must be positioned after the request's HEADERS frame.
-    pub(super) fn new(frame_reader: FrameReader, headers: &HeaderMap) -> Arc<Self> {
+    pub(super) fn new(stream: h3::server::RequestStream<RecvHalf, Bytes>, headers: &HeaderMap) -> Arc<Self> {
         let expected_bytes = headers
             .get(header::CONTENT_LENGTH)
             .and_then(|value| value.to_str().ok())
             .and_then(|value| value.parse().ok());
-        let state = UploadState {
-            frame_reader,
-            phase: UploadPhase::BetweenFrames,
-            expected_bytes,
-            trailers_seen: false,
-            closed: false,
-        };
+        let state =
+            UploadState { stream, phase: UploadPhase::Data, read_ahead: None, expected_bytes, closed: false };
         let wakers = Arc::<UploadWakers>::default();
         let waker = Waker::from(Arc::clone(&wakers));
         Arc::new(Self { state: Mutex::new(state), wakers, waker })
@@ -107,23 +96,21 @@ impl Upload {
 
     /// Resolves when the client resets the stream or violates HTTP/3 on it. Never resolves after a complete
     /// body.
-    pub(super) fn poll_cancelled(&self, cx: &mut Context<'_>) -> Poll<ReadError> {
+    ///
+    /// This reads only one chunk ahead, so it cannot see a reset that follows unread data. quinn's
+    /// `received_reset` could see it, but has two bugs if the rest of the stream is then read without
+    /// blocking: it leaks its waker, and it panics in debug builds.
+    pub(super) fn poll_cancelled(&self, cx: &mut Context<'_>) -> Poll<StreamFailure> {
         self.wakers.request_task.register(cx.waker());
         let mut state = self.lock();
-        match state.phase {
-            UploadPhase::Done => return Poll::Pending,
-            // The handler sees this error in the body, and may still respond with a status.
-            UploadPhase::Failed(ReadError::Truncated | ReadError::Stopped) => return Poll::Pending,
-            UploadPhase::Failed(failure) => return Poll::Ready(failure),
-            UploadPhase::BetweenFrames | UploadPhase::Data(_) | UploadPhase::Skip(_) => {}
-        }
-        match state.frame_reader.poll_reset(&mut Context::from_waker(&self.waker)) {
-            Poll::Ready(Some(failure)) => {
-                state.phase = UploadPhase::Failed(failure);
-                self.wakers.body.wake();
-                Poll::Ready(failure)
+        match ready!(state.poll_data(&mut Context::from_waker(&self.waker))) {
+            Ok(data) => {
+                state.read_ahead = data;
+                Poll::Pending
             }
-            Poll::Ready(None) | Poll::Pending => Poll::Pending,
+            // The handler sees this error in the body, and may still respond with a status.
+            Err(StreamFailure::Truncated | StreamFailure::Stopped) => Poll::Pending,
+            Err(failure) => Poll::Ready(failure),
         }
     }
 
@@ -131,9 +118,9 @@ impl Upload {
     pub(super) fn close(&self, code: Code) {
         let mut state = self.lock();
         state.closed = true;
-        state.frame_reader.stop(code);
+        state.stream.stop_sending(code);
         if !matches!(state.phase, UploadPhase::Done | UploadPhase::Failed(_)) {
-            state.phase = UploadPhase::Failed(ReadError::Stopped);
+            state.phase = UploadPhase::Failed(StreamFailure::Stopped);
         }
         drop(state);
         self.wakers.body.wake();
@@ -155,21 +142,11 @@ impl Upload {
                     break;
                 }
             }
-            Poll::Ready(Ok::<(), ReadError>(()))
+            Poll::Ready(Ok::<(), StreamFailure>(()))
         });
         // The response is complete, so an error or timeout here does not matter.
         let _ = timeout(LINGER_TIMEOUT, discard).await;
         self.close(Code::H3_NO_ERROR);
-    }
-
-    /// The error that ended the body, if any.
-    pub(super) fn failure(&self) -> Option<ReadError> {
-        match self.lock().phase {
-            UploadPhase::Failed(failure) => Some(failure),
-            UploadPhase::BetweenFrames | UploadPhase::Data(_) | UploadPhase::Skip(_) | UploadPhase::Done => {
-                None
-            }
-        }
     }
 
     fn lock(&self) -> MutexGuard<'_, UploadState> {
@@ -178,54 +155,40 @@ impl Upload {
 }
 
 impl UploadState {
-    fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, ReadError>> {
-        loop {
-            match &mut self.phase {
-                UploadPhase::Done => return Poll::Ready(Ok(None)),
-                UploadPhase::Failed(failure) => return Poll::Ready(Err(*failure)),
-                UploadPhase::Data(remaining) => {
-                    let data = ready!(self.frame_reader.poll_payload(cx, remaining))?;
-                    if *remaining == 0 {
-                        self.phase = UploadPhase::BetweenFrames;
-                    }
-                    return Poll::Ready(Ok(Some(data)));
-                }
-                UploadPhase::Skip(remaining) => {
-                    ready!(self.frame_reader.poll_payload(cx, remaining))?;
-                    if *remaining == 0 {
-                        self.phase = UploadPhase::BetweenFrames;
-                    }
-                }
-                UploadPhase::BetweenFrames => {
-                    let frame_header = ready!(self.frame_reader.poll_header(cx))?;
-                    self.phase = self.next_phase(frame_header)?;
-                }
-            }
+    /// The next piece of the body. A failure is final, because h3 may panic if it is polled after one.
+    fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamFailure>> {
+        if let Some(data) = self.read_ahead.take() {
+            return Poll::Ready(Ok(Some(data)));
         }
+        let result = ready!(self.poll_stream(cx));
+        Poll::Ready(result.inspect_err(|&failure| self.phase = UploadPhase::Failed(failure)))
     }
 
-    fn next_phase(&mut self, frame_header: FrameHeader) -> Result<UploadPhase, ReadError> {
-        match frame_header {
-            FrameHeader::End if self.expected_bytes.is_some_and(|remaining| remaining != 0) => {
-                Err(ReadError::Truncated)
-            }
-            FrameHeader::End => Ok(UploadPhase::Done),
-            FrameHeader::Data(_) | FrameHeader::Headers(_) if self.trailers_seen => {
-                Err(ReadError::UnexpectedFrame)
-            }
-            FrameHeader::Data(length) => {
-                if let Some(remaining) = &mut self.expected_bytes {
-                    *remaining = remaining.checked_sub(length).ok_or(ReadError::Malformed)?;
+    fn poll_stream(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamFailure>> {
+        loop {
+            match self.phase {
+                UploadPhase::Done => return Poll::Ready(Ok(None)),
+                UploadPhase::Failed(failure) => return Poll::Ready(Err(failure)),
+                UploadPhase::Data => {
+                    let Some(mut data) = ready!(self.stream.poll_recv_data(cx))? else {
+                        self.phase = UploadPhase::Trailers;
+                        continue;
+                    };
+                    // h3 0.0.8 does not check `content-length` (RFC 9114 §4.1.2).
+                    if let Some(expected) = &mut self.expected_bytes {
+                        let too_long = StreamFailure::Protocol(Code::H3_MESSAGE_ERROR);
+                        *expected = expected.checked_sub(data.remaining() as u64).ok_or(too_long)?;
+                    }
+                    return Poll::Ready(Ok(Some(data.copy_to_bytes(data.remaining()))));
                 }
-                Ok(if length == 0 { UploadPhase::BetweenFrames } else { UploadPhase::Data(length) })
+                UploadPhase::Trailers => {
+                    ready!(self.stream.poll_recv_trailers(cx))?;
+                    if self.expected_bytes.is_some_and(|expected| expected > 0) {
+                        return Poll::Ready(Err(StreamFailure::Truncated));
+                    }
+                    self.phase = UploadPhase::Done;
+                }
             }
-            FrameHeader::Headers(length) if length > TRAILERS_MAX => Err(ReadError::TooLarge(TRAILERS_MAX)),
-            FrameHeader::Headers(length) => {
-                self.trailers_seen = true;
-                Ok(if length == 0 { UploadPhase::BetweenFrames } else { UploadPhase::Skip(length) })
-            }
-            FrameHeader::Unknown(0) => Ok(UploadPhase::BetweenFrames),
-            FrameHeader::Unknown(length) => Ok(UploadPhase::Skip(length)),
         }
     }
 }
@@ -244,20 +207,20 @@ impl Body for RequestBody {
         upload.wakers.body.register(cx.waker());
         let mut state = upload.lock();
         if state.closed && !matches!(state.phase, UploadPhase::Done | UploadPhase::Failed(_)) {
-            state.phase = UploadPhase::Failed(ReadError::Stopped);
+            state.phase = UploadPhase::Failed(StreamFailure::Stopped);
+        }
+        if state.read_ahead.is_some() {
+            // Once that data is taken, the request task can look for a reset again.
+            upload.wakers.request_task.wake();
         }
         let result = ready!(state.poll_data(&mut Context::from_waker(&upload.waker)));
         Poll::Ready(match result {
             Ok(Some(data)) => {
-                if state.frame_reader.take_reset_recheck() {
-                    upload.wakers.request_task.wake();
-                }
                 meter.record(&data);
                 Some(Ok(Frame::data(data)))
             }
             Ok(None) => None,
             Err(failure) => {
-                state.phase = UploadPhase::Failed(failure);
                 upload.wakers.request_task.wake();
                 Some(Err(Status::aborted(format!("the request body is incomplete: {failure}"))))
             }

@@ -6,14 +6,15 @@ use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Waker};
 
-use bbq_http3::{ControlStreams, FieldLimit};
 use bbq_transport::h3::H3Settings;
 use h3::quic::{Connection as _, RecvStream as _};
 
 use crate::support::client::{Client, Raw, reset_code, response_frames};
 use crate::support::frames::{self, DATA, HEADERS, head};
+use crate::support::probe::{Event, next};
 use crate::support::{Server, Setup, eventually, within};
 
+const FRAME_ERROR: u64 = 0x106;
 const EXCESSIVE_LOAD: u64 = 0x107;
 const REQUEST_REJECTED: u64 = 0x10b;
 const MESSAGE_ERROR: u64 = 0x10e;
@@ -49,7 +50,6 @@ async fn a_header_of_a_mebibyte_is_refused_and_one_of_8_kib_is_not() {
     assert_eq!(client.send(request, b"ok").await.unwrap().body, b"ok");
 }
 
-/// h3's client Huffman-codes its headers, which exercises our decoder.
 #[tokio::test]
 async fn every_byte_that_a_header_may_have_is_decoded() {
     let (server, _events) = Server::start();
@@ -79,35 +79,43 @@ async fn malformed_requests_are_message_errors() {
     let raw = Raw::connect(&server).await;
     let good = frames::fields("/t/Echo");
     let mut bad = Vec::new();
-    for again in
-        [(":path", "/t/Echo"), (":method", "POST"), (":scheme", "https"), (":authority", "localhost")]
-    {
-        bad.push([vec![again], good.clone()].concat());
-    }
     for missing in 0..4 {
         let mut fields = good.clone();
         fields.remove(missing);
         bad.push(fields);
     }
-    bad.push([good.clone(), vec![(":path", "/late")]].concat());
-    bad.push([vec![(":status", "200")], good.clone()].concat());
-    for field in [
-        ("connection", "close"),
-        ("transfer-encoding", "chunked"),
-        ("upgrade", "h2c"),
-        ("Upper", "case"),
-        ("line", "feed\n"),
-        ("host", "elsewhere"),
-    ] {
+    for field in [("Upper", "case"), ("line", "feed\n"), ("host", "elsewhere")] {
         bad.push([good.clone(), vec![field]].concat());
     }
-    bad.push(good.iter().map(|&(name, value)| (name, if name == "te" { "gzip" } else { value })).collect());
     for fields in bad {
         let mut recv = raw.send_all(&frames::frame(HEADERS, &frames::section(&fields))).await;
         assert_eq!(reset_code(&mut recv).await, MESSAGE_ERROR, "{fields:?}");
     }
     assert!(events.try_recv().is_err(), "the service was never called");
     assert!(raw.connection.close_reason().is_none());
+}
+
+/// RFC 9114 calls these malformed, but h3 accepts them. The service must see one path, and no other in a header.
+#[tokio::test]
+async fn of_repeated_or_misplaced_pseudo_headers_the_last_counts() {
+    let (server, mut events) = Server::start();
+    let raw = Raw::connect(&server).await;
+    let extra = vec![("connection", "close"), (":status", "200"), (":path", "/t/Echo")];
+    let fields = [frames::fields("/t/Hang"), extra].concat();
+    let _recv = raw.send_all(&frames::frame(HEADERS, &frames::section(&fields))).await;
+    assert_eq!(next(&mut events).await, Event::Called("/t/Echo".to_owned()));
+}
+
+/// h3 would buffer all further input: for the rest of the id, or for the frame that is hidden behind it.
+#[tokio::test]
+async fn a_control_frame_that_is_not_exactly_its_id_ends_the_connection() {
+    const MAX_PUSH_ID: u64 = 0x0d;
+    let (server, _events) = Server::start();
+    for payload in [vec![], vec![0x40], [vec![0], head(UNKNOWN, 1 << 30)].concat()] {
+        let mut raw = Raw::connect(&server).await;
+        raw.control.write_all(&frames::frame(MAX_PUSH_ID, &payload)).await.unwrap();
+        assert_eq!(raw.closed().await, FRAME_ERROR, "{payload:?}");
+    }
 }
 
 #[tokio::test]
@@ -197,7 +205,7 @@ async fn no_unidirectional_stream_makes_h3_quinn_panic() {
 async fn a_control_stream_can_be_stopped_during_a_pending_read() {
     let (server, _events) = Server::start();
     let raw = Raw::connect(&server).await;
-    let mut streams = ControlStreams::new(&raw.connection, &FieldLimit::default());
+    let mut streams = bbq_http3::Connection::new(&raw.connection, 1024);
     let mut stream = within("a stream", poll_fn(|cx| streams.poll_accept_recv(cx))).await.unwrap();
     let id = stream.recv_id();
     let mut cx = Context::from_waker(Waker::noop());

@@ -64,6 +64,8 @@ async fn unknown_frames_and_trailers_are_skipped() {
         grease.clone(),
         frames::data(b"ab"),
         frames::frame(UNKNOWN, b""),
+        // WebTransport, which the server has not offered.
+        frames::frame(0x41, b"x"),
         frames::data(b"cd"),
         trailers,
         grease,

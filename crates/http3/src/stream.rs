@@ -1,0 +1,252 @@
+//! A request stream of quinn, in the form that h3 reads and writes.
+//!
+//! h3-quinn 0.0.10 keeps quinn's streams private, so its user sees STOP_SENDING only at the next write
+//! (hyperium/h3 issue 350). An idle Subscribe would then keep its leases. [`SendHandle`] closes that gap.
+//!
+//! Invariant: a half that is dropped before its end is reset or stopped with an HTTP/3 code.
+
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf as _, Bytes};
+use h3::error::Code;
+use h3::quic::{self, StreamErrorIncoming, StreamId, WriteBuf};
+
+use crate::{FrameGuard, StreamFailure, quic_code};
+
+/// How much of a frame is copied for one write. h3 only lends its bytes, and quinn must own them.
+const WRITE_BYTES_MAX: usize = 64 << 10;
+
+type StreamResult<T> = Result<T, StreamErrorIncoming>;
+
+/// Both directions of a request stream.
+pub struct RequestStream {
+    send: SendHalf,
+    recv: RecvHalf,
+}
+
+impl RequestStream {
+    #[must_use]
+    pub fn new(send: quinn::SendStream, recv: quinn::RecvStream, guard: FrameGuard) -> Self {
+        let handle = SendHandle(Arc::new(Mutex::new(SendState {
+            stream: send,
+            has_ended: false,
+            has_written: false,
+        })));
+        Self {
+            send: SendHalf { handle, frame: None, unsent: Bytes::new() },
+            recv: RecvHalf { stream: recv, guard, has_ended: false },
+        }
+    }
+
+    /// A handle that stays usable while h3 owns the stream, and after h3 has dropped it.
+    #[must_use]
+    pub fn send_handle(&self) -> SendHandle {
+        self.send.handle.clone()
+    }
+}
+
+/// Watches and resets the sending side of a [`RequestStream`]. Clones share the stream.
+#[derive(Clone)]
+pub struct SendHandle(Arc<Mutex<SendState>>);
+
+struct SendState {
+    stream: quinn::SendStream,
+    /// Whether the stream was finished or reset.
+    has_ended: bool,
+    has_written: bool,
+}
+
+impl SendHandle {
+    /// Resolves when the peer stops the stream or has acknowledged all of it, or when the connection is lost.
+    pub fn stopped(
+        &self,
+    ) -> impl Future<Output = Result<Option<quinn::VarInt>, quinn::StoppedError>> + Send + use<> {
+        self.lock().stream.stopped()
+    }
+
+    /// Sends RESET_STREAM, unless the stream was finished or reset before.
+    pub fn reset(&self, code: Code) {
+        self.lock().reset(code);
+    }
+
+    /// Whether h3 has begun to write a frame.
+    #[must_use]
+    pub fn has_written(&self) -> bool {
+        self.lock().has_written
+    }
+
+    fn lock(&self) -> MutexGuard<'_, SendState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl SendState {
+    fn reset(&mut self, code: Code) {
+        if !std::mem::replace(&mut self.has_ended, true) {
+            // Fails only if the stream has already ended.
+            _ = self.stream.reset(quic_code(code));
+        }
+    }
+}
+
+impl Drop for SendState {
+    fn drop(&mut self) {
+        self.reset(Code::H3_REQUEST_CANCELLED);
+    }
+}
+
+/// The sending side of a [`RequestStream`].
+pub struct SendHalf {
+    handle: SendHandle,
+    /// The rest of a large frame. Boxed to keep every stream small.
+    frame: Option<Box<WriteBuf<Bytes>>>,
+    /// The bytes before that rest which quinn has not taken yet.
+    unsent: Bytes,
+}
+
+fn next_write(frame: &mut WriteBuf<Bytes>) -> Bytes {
+    frame.copy_to_bytes(frame.remaining().min(WRITE_BYTES_MAX))
+}
+
+impl quic::SendStream<Bytes> for SendHalf {
+    fn send_data<T: Into<WriteBuf<Bytes>>>(&mut self, frame: T) -> StreamResult<()> {
+        if !self.unsent.is_empty() {
+            // An earlier write was cancelled in the middle of its frame.
+            return Err(StreamFailure::Stopped.into());
+        }
+        let mut frame = frame.into();
+        self.unsent = next_write(&mut frame);
+        self.frame = frame.has_remaining().then(|| Box::new(frame));
+        Ok(())
+    }
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<StreamResult<()>> {
+        let mut state = self.handle.lock();
+        while !self.unsent.is_empty() {
+            state.has_written = true;
+            // `write_chunks` is cancel safe, and removes from the chunk what it has written.
+            ready!(pin!(state.stream.write_chunks(std::slice::from_mut(&mut self.unsent))).poll(cx))
+                .map_err(StreamFailure::from)?;
+            if self.unsent.is_empty() {
+                self.unsent = self.frame.as_deref_mut().map(next_write).unwrap_or_default();
+            }
+        }
+        self.frame = None;
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_finish(&mut self, _: &mut Context<'_>) -> Poll<StreamResult<()>> {
+        let mut state = self.handle.lock();
+        state.has_ended = true;
+        Poll::Ready(state.stream.finish().map_err(|_| StreamFailure::Stopped.into()))
+    }
+
+    fn reset(&mut self, code: u64) {
+        self.handle.reset(code.into());
+    }
+
+    fn send_id(&self) -> StreamId {
+        stream_id(self.handle.lock().stream.id())
+    }
+}
+
+/// The receiving side of a [`RequestStream`].
+pub struct RecvHalf {
+    stream: quinn::RecvStream,
+    guard: FrameGuard,
+    /// Whether the stream was read to its end, or stopped.
+    has_ended: bool,
+}
+
+impl RecvHalf {
+    fn stop(&mut self, code: Code) {
+        if !std::mem::replace(&mut self.has_ended, true) {
+            // Fails only if the stream has already ended.
+            _ = self.stream.stop(quic_code(code));
+        }
+    }
+}
+
+impl quic::RecvStream for RecvHalf {
+    type Buf = Bytes;
+
+    fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<StreamResult<Option<Bytes>>> {
+        let result = ready!(self.guard.poll_next(|| {
+            // `read_chunk` is cancel safe, so a new future for each poll loses nothing.
+            let chunk = ready!(pin!(self.stream.read_chunk(usize::MAX, true)).poll(cx));
+            Poll::Ready(Ok(chunk.map_err(StreamFailure::from)?.map(|chunk| chunk.bytes)))
+        }));
+        self.has_ended |= matches!(result, Ok(None));
+        if let Some(failure) = result.as_ref().err().and_then(StreamFailure::within) {
+            self.stop(failure.code());
+        }
+        Poll::Ready(result)
+    }
+
+    fn stop_sending(&mut self, code: u64) {
+        self.stop(code.into());
+    }
+
+    fn recv_id(&self) -> StreamId {
+        stream_id(self.stream.id())
+    }
+}
+
+impl Drop for RecvHalf {
+    fn drop(&mut self) {
+        self.stop(Code::H3_REQUEST_CANCELLED);
+    }
+}
+
+fn stream_id(id: quinn::StreamId) -> StreamId {
+    u64::from(id).try_into().expect("a stream id is below 2^62")
+}
+
+impl quic::BidiStream<Bytes> for RequestStream {
+    type SendStream = SendHalf;
+    type RecvStream = RecvHalf;
+
+    fn split(self) -> (SendHalf, RecvHalf) {
+        (self.send, self.recv)
+    }
+}
+
+impl quic::SendStream<Bytes> for RequestStream {
+    fn send_data<T: Into<WriteBuf<Bytes>>>(&mut self, frame: T) -> StreamResult<()> {
+        self.send.send_data(frame)
+    }
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<StreamResult<()>> {
+        self.send.poll_ready(cx)
+    }
+
+    fn poll_finish(&mut self, cx: &mut Context<'_>) -> Poll<StreamResult<()>> {
+        self.send.poll_finish(cx)
+    }
+
+    fn reset(&mut self, code: u64) {
+        self.send.reset(code);
+    }
+
+    fn send_id(&self) -> StreamId {
+        self.send.send_id()
+    }
+}
+
+impl quic::RecvStream for RequestStream {
+    type Buf = Bytes;
+
+    fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<StreamResult<Option<Bytes>>> {
+        self.recv.poll_data(cx)
+    }
+
+    fn stop_sending(&mut self, code: u64) {
+        self.recv.stop_sending(code);
+    }
+
+    fn recv_id(&self) -> StreamId {
+        self.recv.recv_id()
+    }
+}
