@@ -45,8 +45,10 @@ interface Entry {
 export function withMiddleware(handler: Handler, middleware: Middleware[] = []): Run {
   checkHandler(handler);
   return middleware.reduceRight<Run>(wrap, async (job) => {
-    const result = await runToEnd(handler, job);
-    if (result !== undefined) job.setResult(result);
+    const result = await handler(job);
+    if (result === undefined) return;
+    await finishResult(result);
+    job.setResult(result);
   });
 }
 
@@ -65,7 +67,8 @@ function wrap(inner: Run, middleware: Middleware): Run {
       return watched(call, () => ignored.delete(call));
     };
     try {
-      await runToEnd(() => middleware(job, next), job);
+      const result = await middleware(job, next);
+      if (result !== undefined) await finishResult(result);
       // A middleware that has not waited for the handler's end cannot have overruled it.
       await Promise.all([...running, ...ignored]);
     } finally {
@@ -95,11 +98,10 @@ function watched<T>(promise: Promise<T>, onUse: () => void): Promise<T> {
   };
 }
 
-async function runToEnd(handler: Handler, job: Delivery): Promise<unknown> {
-  const result = await handler(job);
+/** Waits for the work that a handler or middleware has returned. Throws if it has returned an error. */
+function finishResult(result: unknown): Promise<void> {
   if (isError(result)) throw result;
-  if (result !== undefined) await search({ value: result, inObject: false }, new Set());
-  return result;
+  return search({ value: result, inObject: false }, new Set());
 }
 
 /** Throws INVALID_ARGUMENT if the end of a call to `handler` would not be the end of its work. */

@@ -32,6 +32,8 @@ const PREFETCH_MAX = 1_000;
 const SLOTS_CHECK_MS = 50;
 /** How many microtasks a handler gets before the next one starts. */
 const HEAD_START = 8;
+/** Awaiting this takes one microtask. `await undefined` would also allocate a promise each time. */
+const RESOLVED = Promise.resolve();
 const GRACE_OVER = "the worker is stopping, and its grace period has ended";
 
 type OnError = (error: unknown, job: Delivery) => void;
@@ -177,7 +179,7 @@ export class Worker implements Unfinished {
         hasStarted = true;
         void this.#handle(queue, job);
         // A handler that blocks after awaiting a cached value must do so before the turn is checked again.
-        for (let count = 0; count < HEAD_START && queue.running.size > 0; count += 1) await undefined;
+        for (let count = 0; count < HEAD_START && queue.running.size > 0; count += 1) await RESOLVED;
       }
       if (!hasStarted) await this.#changed.until(() => this.#isGraceOver || this.#queues.some(canStart));
     }

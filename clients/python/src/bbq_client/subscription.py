@@ -25,7 +25,8 @@ from .message import Nack
 
 # Seconds that `close` waits for pending settlements before it ends the session.
 DRAIN_TIMEOUT = 2.0
-# A loop that always finds a message waiting never suspends. After this many seconds it lets heartbeats run.
+# A loop that always finds a message waiting never suspends. After this many seconds it lets other tasks run.
+# `Pacer` alone would resume the same subscription first after each stall, and starve the others.
 TURN_MAX = 0.01
 
 
