@@ -68,7 +68,7 @@ pub use store::{
 
 /// The only format of data directories and backups that this build reads and writes. Raise it with every change
 /// to a byte layout, including a change to a type with a derived codec, such as `Command` or `QueueSettings`.
-pub const FORMAT: u32 = 14;
+pub const FORMAT: u32 = 15;
 
 #[cfg(test)]
 mod tests;

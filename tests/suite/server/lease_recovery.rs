@@ -85,6 +85,46 @@ async fn a_checkpoint_holds_leases_with_their_deadlines() {
     }
 }
 
+/// Opens a stopped server's database with sled itself, and returns the trees that have `text` in a value.
+fn trees_with(data: &Path, text: &str) -> Vec<String> {
+    let conf = String::from_utf8_lossy(&std::fs::read(data.join("state/conf")).unwrap()).into_owned();
+    let segment_bytes = conf.lines().find_map(|line| line.strip_prefix("segment_size: ")).unwrap();
+    let db = sled::Config::new()
+        .path(data.join("state"))
+        .segment_size(segment_bytes.parse().unwrap())
+        .open()
+        .unwrap();
+    let has_text = |value: sled::Result<sled::IVec>| String::from_utf8_lossy(&value.unwrap()).contains(text);
+    let trees =
+        db.tree_names().into_iter().filter(|name| db.open_tree(name).unwrap().iter().values().any(has_text));
+    trees.map(|name| String::from_utf8(name.to_vec()).unwrap()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lease_is_in_the_sled_tree_acquired_until_its_ack() {
+    const CONSUMER: &str = "the holder of the lease";
+    let mut server = Server::start().await;
+    let client = server.client().await;
+    client.create_queue(QUEUE, proto::QueueSettings::default()).await.unwrap();
+    client.publish(QUEUE, "job").await.unwrap();
+    let request = proto::ReceiveRequest {
+        queue: QUEUE.to_owned(),
+        consumer_name: CONSUMER.to_owned(),
+        lease_duration: HOUR.try_into().ok(),
+        ..Default::default()
+    };
+    let mut stub = proto::queue_service_client::QueueServiceClient::new(client.channel());
+    let receipt = stub.receive(request).await.unwrap().into_inner().deliveries.remove(0).receipt;
+    // A graceful stop ends with a checkpoint.
+    server.stop().await;
+    assert_eq!(trees_with(&server.data(), CONSUMER), ["acquired"]);
+
+    let mut server = server.restart().await;
+    assert_eq!(server.client().await.ack(QUEUE, &[receipt]).await.unwrap(), []);
+    server.stop().await;
+    assert_eq!(trees_with(&server.data(), CONSUMER), [""; 0]);
+}
+
 /// Checks both leases after a restart. The result is the same after a kill and after a graceful stop.
 async fn check_after_restart(server: Server, received_before: &Delivery) {
     let mut server = server.restart().await;

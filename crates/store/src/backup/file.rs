@@ -339,7 +339,7 @@ mod tests {
     fn file_matches_golden_bytes_and_round_trips() {
         let (file, _) = sample();
         let header = [
-            b"BBQBACK\0\0\0\0\x0e".to_vec(),
+            b"BBQBACK\0\0\0\0\x0f".to_vec(),
             vec![0, 0, 0, 0, 0, 0, 1, 2],
             vec![0, 0, 0, 0, 0, 0, 0, 1],
             vec![0, 0, 0, 0, 0, 0, 3, 4],

@@ -122,9 +122,11 @@ pub(crate) fn repair_checksums(bytes: &[u8], level: RepairLevel) -> Vec<u8> {
 /// Recomputes the leading checksum of a value, in the trees whose values have one.
 fn repair_value(tree: &str, key: &[u8], value: Vec<u8>) -> Vec<u8> {
     match (tree, Seed::of_key(key), value.get(8..)) {
-        ("chunks" | "parts" | "records" | "pages" | "paged" | "paged_in", Ok(seed), Some(content)) => {
-            chunk::with_checksum(content, seed)
-        }
+        (
+            "chunks" | "parts" | "records" | "acquired" | "pages" | "paged" | "paged_in",
+            Ok(seed),
+            Some(content),
+        ) => chunk::with_checksum(content, seed),
         _ => value,
     }
 }

@@ -1,7 +1,7 @@
 //! Turns a frozen memtable into the writes of one checkpoint, and commits them.
 //!
 //! `pack_new_messages` writes chunks (runs of messages stored as one value) for new messages right away.
-//! Everything else is collected in a `Plan`. `merge_changes` adds the updated delivery records, which hold
+//! Everything else is collected in a `Plan`. `merge_changes` adds the leases, the delivery records, which hold
 //! the delivery states of a chunk's messages, the bitmaps of paged messages, and the dead chunks, which have
 //! no live message left. `commit` applies the plan atomically.
 
@@ -14,13 +14,14 @@ use bbq_types::{
 
 use super::{CheckpointError, page_bodies};
 use crate::encoding::chunk::{self, ChunkBuilder};
-use crate::encoding::record::{self, DeliveryStates};
+use crate::encoding::record::DeliveryStates;
 use crate::encoding::rows::{self, ChunkKey, PageKey};
 use crate::encoding::{bitmap, opaque_row, page, producer, to_u64, topic};
 use crate::env::tree::{TransactionResult, TransactionalTree};
 use crate::memtable::{Delta, Memtable, PageChanges, SequenceRange, SubQueueChanges};
 use crate::state::blob_writer::BlobWriter;
-use crate::state::commit::{self, RowWrites, Writes};
+use crate::state::commit::{self, RowWrites, Writes, put_record};
+use crate::state::leases::{self, without_lease};
 use crate::state::paged::Bitmaps;
 use crate::state::sweep::{self, Sweep};
 use crate::state::{ChunkInfo, REMOVALS_PER_FLUSH, StateDb, chunk_info};
@@ -31,6 +32,7 @@ use crate::{MemoryUse, ReadError, Reader};
 pub(super) struct Plan {
     pub(super) queues: RowWrites,
     pub(super) records: RowWrites,
+    pub(super) acquired: RowWrites,
     pub(super) page_records: RowWrites,
     pub(super) paged: RowWrites,
     pub(super) paged_in: RowWrites,
@@ -143,6 +145,7 @@ pub(super) fn commit(
         &plan.page_records,
         &plan.paged,
         &plan.paged_in,
+        &plan.acquired,
         &plan.queues,
     ];
     Ok(commit::commit(state, &Writes { rows, others: &others }, rows_max)?)
@@ -281,7 +284,7 @@ impl RecordSplitter<'_> {
         let mut states = DeliveryStates::new();
         for (&sequence, delta) in self.changes.deltas.range(self.from..until) {
             if let Delta::Tracked(delivery_state) = delta {
-                states.insert(sequence, delivery_state.clone());
+                states.insert(sequence, without_lease(delivery_state));
             }
         }
         self.from = until;
@@ -297,15 +300,6 @@ impl RecordSplitter<'_> {
             ))),
         }
     }
-}
-
-/// Plans to replace a delivery record of `old_count` pieces. Empty `states` delete the record.
-fn put_record(writes: &mut RowWrites, key: ChunkKey, states: &DeliveryStates, old_count: u16) {
-    let pieces = if states.is_empty() { Vec::new() } else { record::encode(key.first, states) };
-    let piece_key = |piece: u16| if piece == 0 { key.encode().to_vec() } else { key.part(piece).to_vec() };
-    let count = u16::try_from(pieces.len()).expect("a record has few messages");
-    writes.extend((0..).map(piece_key).zip(pieces.into_iter().map(Some)));
-    writes.extend((count..old_count).map(|piece| (piece_key(piece), None)));
 }
 
 /// If a purged range spans more sequences than this, a background sweep removes its chunks. The checkpoint
@@ -345,6 +339,7 @@ pub(super) fn merge_changes(
     old: SubQueueBounds,
     new: SubQueueBounds,
 ) -> Result<(), CheckpointError> {
+    plan.acquired.extend(leases::plan_writes(state, id, &changes.deltas)?);
     let mut chunks = ChunksBySequence::new();
     let mut bitmaps = merge_paged_messages(state, plan, id, changes)?;
     collect_changed_chunks(state, id, changes, old, &bitmaps, &mut chunks)?;
@@ -361,7 +356,7 @@ pub(super) fn merge_changes(
         for (&sequence, delta) in changes.deltas.range(chunk.sequences()) {
             match delta {
                 Delta::Tracked(_) if bitmaps.contains(sequence) => None,
-                Delta::Tracked(delivery_state) => states.insert(sequence, delivery_state.clone()),
+                Delta::Tracked(delivery_state) => states.insert(sequence, without_lease(delivery_state)),
                 Delta::PagedOut | Delta::Settled => states.remove(&sequence),
             };
         }
@@ -403,7 +398,7 @@ fn merge_paged_messages(
         while let Some((&sequence, delta)) = deltas.next_if(|&(&sequence, _)| sequence <= old.last()) {
             match delta {
                 Delta::Tracked(delivery_state) if old.contains(sequence) => {
-                    states.insert(sequence, delivery_state.clone());
+                    states.insert(sequence, without_lease(delivery_state));
                     states_changed = true;
                     continue;
                 }

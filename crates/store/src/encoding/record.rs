@@ -9,7 +9,8 @@
 //! this same layout. If delivery has advanced past a message, and neither a record nor a bitmap of paged
 //! messages lists it, the message is settled: it was acked or otherwise removed.
 //!
-//! The records in the `paged_in` tree have the same layout, but each covers the sequences of a bitmap.
+//! The records in the trees `paged_in` and `acquired` have the same layout, but each covers the sequences of a
+//! bitmap. Only those in `acquired` hold leases.
 
 use std::collections::BTreeMap;
 

@@ -6,7 +6,7 @@
 //! ```text
 //! key                value   meaning
 //! "sum"              u64     checksum of queues, topics, bindings, producers and opaque_rows
-//! "sum", queue u32   u64     checksum of the queue's rows in records, page_records, paged and paged_in;
+//! "sum", queue u32   u64     checksum of the queue's rows in records, acquired, page_records, paged and paged_in;
 //!                            omitted if 0
 //! ```
 //!
@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bbq_types::{QueueId, QueueRecord};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{StateDb, invalid_key};
+use super::{StateDb, invalid_key, leases};
 use crate::ReadError;
 use crate::encoding::{Input, put_bytes, rows};
 use crate::env::tree::{TransactionResult, TransactionalTree};
@@ -54,7 +54,7 @@ impl Checksums {
             self.metadata = self.metadata.wrapping_add(delta);
             return;
         };
-        if matches!(tree, RECORDS_TREE | "page_records" | "paged" | "paged_in") {
+        if matches!(tree, RECORDS_TREE | leases::TREE | "page_records" | "paged" | "paged_in") {
             let sum = self.records.entry(queue).or_default();
             *sum = sum.wrapping_add(delta);
             return;
@@ -128,6 +128,7 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord]) -> Result<(), Read
     }
     let per_queue_trees = [
         (RECORDS_TREE, &state.records),
+        (leases::TREE, &state.acquired),
         ("page_records", &state.page_records),
         ("paged", &state.paged),
         ("paged_in", &state.paged_in),
@@ -151,9 +152,10 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord]) -> Result<(), Read
     let stored = load_per_queue(state)?;
     let mut queues = stored.keys().chain(computed.records.keys());
     match queues.find(|queue| stored.get(queue) != computed.records.get(queue)) {
-        Some(queue) => {
-            Err(mismatch_error(&format!("records, page_records, paged and paged_in of queue {}", queue.0)))
-        }
+        Some(queue) => Err(mismatch_error(&format!(
+            "records, acquired, page_records, paged and paged_in of queue {}",
+            queue.0
+        ))),
         None => Ok(()),
     }
 }

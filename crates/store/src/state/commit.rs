@@ -19,15 +19,17 @@
 use sled::transaction::TransactionError;
 
 use super::checksums::Checksums;
-use super::{BYTES_PER_FLUSH, REMOVALS_PER_FLUSH, StateDb};
+use super::{BYTES_PER_FLUSH, REMOVALS_PER_FLUSH, StateDb, leases};
 use crate::ReadError;
 use crate::encoding::chunk::VALUE_BYTES_MAX;
+use crate::encoding::record::{self, DeliveryStates};
+use crate::encoding::rows::ChunkKey;
 use crate::encoding::{Input, Malformed, put_bytes, read_flag};
 use crate::env::tree::{self, TransactionResult, TransactionalTree};
 
 /// The trees that a checkpoint writes rows to. `queues` follows those of its messages, because deleting a
 /// queue's row also deletes the checksums of its other rows. The redo log refers to a tree by its index.
-const TREES: [&str; 10] = [
+const TREES: [&str; 11] = [
     "sweeps",
     "topics",
     "bindings",
@@ -37,6 +39,7 @@ const TREES: [&str; 10] = [
     "page_records",
     "paged",
     "paged_in",
+    leases::TREE,
     "queues",
 ];
 const MARKER_KEY: &[u8] = b"redo";
@@ -50,6 +53,15 @@ const BATCH_BYTES: usize = 512 << 10;
 
 /// Writes to one tree. A `None` value deletes the key.
 pub(crate) type RowWrites = Vec<(Vec<u8>, Option<Vec<u8>>)>;
+
+/// Plans to replace a delivery record of `old_count` pieces. Empty `states` delete the record.
+pub(crate) fn put_record(writes: &mut RowWrites, key: ChunkKey, states: &DeliveryStates, old_count: u16) {
+    let pieces = if states.is_empty() { Vec::new() } else { record::encode(key.first, states) };
+    let piece_key = |piece: u16| if piece == 0 { key.encode().to_vec() } else { key.part(piece).to_vec() };
+    let count = u16::try_from(pieces.len()).expect("a record has few messages");
+    writes.extend((0..).map(piece_key).zip(pieces.into_iter().map(Some)));
+    writes.extend((count..old_count).map(|piece| (piece_key(piece), None)));
+}
 
 /// The writes of a checkpoint.
 pub(crate) struct Writes<'a> {
@@ -187,6 +199,7 @@ fn transact(
         &state.page_records,
         &state.paged,
         &state.paged_in,
+        &state.acquired,
         &state.queues,
     ];
     let result = tree::transaction(trees, |[meta, chunks, parts, trees @ ..]| {
@@ -288,7 +301,7 @@ mod tests {
         rows.iter().for_each(|&row| encode_row(&mut piece, row));
         assert_eq!(piece, b"\x06\x01k\x01\x02vw\x09\x01q\x00");
         assert_eq!(decode_rows(&piece), Ok(rows.to_vec()));
-        assert!(decode_rows(b"\x0a\x01q\x00").is_err());
+        assert!(decode_rows(b"\x0b\x01q\x00").is_err());
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //!                             "redo": state::commit; "bodies": blobs; "memory": memory_use
 //! queues, sweeps              encoding::rows, which also has the keys of chunks and pages
 //! chunks, parts               encoding::chunk
+//! acquired                    state::leases
 //! records, paged_in           encoding::record
 //! pages, page_records         encoding::page
 //! page_bodies                 encoding::page_bodies
@@ -26,6 +27,7 @@ pub(crate) mod checksums;
 pub(crate) mod commit;
 pub(crate) mod compaction;
 mod database;
+pub(crate) mod leases;
 pub(crate) mod paged;
 pub(crate) mod pages;
 pub(crate) mod reader;
@@ -71,6 +73,7 @@ pub(crate) struct StateDb {
     pub(crate) queues: Tree,
     pub(crate) chunks: Tree,
     pub(crate) records: Tree,
+    pub(crate) acquired: Tree,
     pub(crate) parts: Tree,
     pub(crate) pages: Tree,
     pub(crate) page_bodies: Tree,
@@ -184,6 +187,7 @@ impl StateDb {
             queues: tree("queues")?,
             chunks: tree("chunks")?,
             records: tree("records")?,
+            acquired: tree(leases::TREE)?,
             parts: tree("parts")?,
             pages: tree("pages")?,
             page_bodies: tree("page_bodies")?,
@@ -235,12 +239,13 @@ impl StateDb {
         Ok(trees)
     }
 
-    fn named_trees(&self) -> [(&'static str, &Tree); 16] {
+    fn named_trees(&self) -> [(&'static str, &Tree); 17] {
         [
             ("meta", &self.meta),
             ("queues", &self.queues),
             ("chunks", &self.chunks),
             ("records", &self.records),
+            (leases::TREE, &self.acquired),
             ("parts", &self.parts),
             ("page_bodies", &self.page_bodies),
             ("pages", &self.pages),

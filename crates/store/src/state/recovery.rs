@@ -16,7 +16,7 @@ use bbq_types::{
 use bytes::Bytes;
 
 use super::sweep::{Sweep, load_sweeps};
-use super::{REMOVALS_PER_FLUSH, StateDb, checksums, chunk_info, chunk_key, corrupt};
+use super::{REMOVALS_PER_FLUSH, StateDb, checksums, chunk_info, chunk_key, corrupt, leases};
 use crate::ReadError;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
@@ -38,7 +38,7 @@ pub struct Snapshot {
     pub engine: EngineRecord,
     /// All queues, by id.
     pub queues: Vec<QueueRecord>,
-    /// The delivery states that are not in a page, ordered by sequence within each sub-queue.
+    /// The delivery states that are not in a page, ordered by queue and sequence.
     pub tracked: Vec<(QueueId, Sequence, DeliveryState)>,
     /// The records of all pages, by queue and id.
     pub pages: Vec<(QueueId, PageRecord)>,
@@ -94,9 +94,8 @@ pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
             }
         }
     }
-    if !state.paged_in.is_empty() {
-        tracked.sort_unstable_by_key(|&(queue, sequence, _)| (queue, sequence));
-    }
+    tracked.sort_unstable_by_key(|&(queue, sequence, _)| (queue, sequence));
+    leases::load(state, &mut tracked, exists)?;
     let mut pages = decode_rows(&state.page_records, "page_records", page::decode_record)?;
     pages.retain(|&(queue, _)| exists(queue));
 

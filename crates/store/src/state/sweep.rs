@@ -137,7 +137,7 @@ fn remove_batch_of_queue(state: &StateDb, queue: QueueId) -> Result<bool, ReadEr
     let end = [&start[..], &[u8::MAX; ChunkKey::PART_BYTES]].concat();
     let StateDb { chunks, records, parts, pages, page_bodies, page_records, paged, paged_in, .. } = state;
     // A reader takes a page record without its page for damage, so the records go first.
-    for tree in [chunks, records, parts, page_records, page_bodies, pages, paged, paged_in] {
+    for tree in [chunks, records, &state.acquired, parts, page_records, page_bodies, pages, paged, paged_in] {
         let keys: Vec<_> = tree
             .range(start.clone()..=end.clone())
             .keys()

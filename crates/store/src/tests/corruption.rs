@@ -263,7 +263,7 @@ fn rows_of_an_earlier_checkpoint_are_detected() {
     };
     let rows = |tree: &Tree| tree.iter().map(Result::unwrap).collect::<Vec<_>>();
     let early = state(&early);
-    for name in ["queues", "records", "page_records", "paged", "paged_in"] {
+    for name in ["queues", "records", "acquired", "page_records", "paged", "paged_in"] {
         let pick = |state: &StateDb| state.tree(name).unwrap();
         let path = home.path().join(name);
         copy(&late, &path);

@@ -49,6 +49,7 @@ pub(super) fn check(
     checker.check_metadata()?;
     checker.check_chunks()?;
     checker.check_records()?;
+    checker.check_leases()?;
     checker.check_parts()?;
     checker.check_pages()?;
     checker.check_sled_blobs();
@@ -336,6 +337,16 @@ impl RowChecker<'_, '_> {
                     self.add_damage(location(), format!("piece {piece} of {pieces} is missing"));
                 }
             }
+        }
+        Ok(())
+    }
+
+    fn check_leases(&mut self) -> Result<(), ReadError> {
+        for row in &self.state.acquired {
+            let (key, value) = self.count_row(row)?;
+            let decoded = ChunkKey::decode(&key)
+                .and_then(|key| record::decode(&value, key, &mut DeliveryStates::new()));
+            self.ok_or_report(|| format!("tree acquired, key {}", hex(&key)), decoded);
         }
         Ok(())
     }
